@@ -1,6 +1,7 @@
 #!/bin/sh
 # Installs the Debian packages that building, running and showing weft need, if they are missing, and
 # those for each word that is given:
+#   bpf        to compile the flow cache
 #   browser    to try the dashboard
 #   clients    languages that look names up in their own way
 #   engines    container engines that tests run
@@ -38,6 +39,11 @@ need curl curl
 need openssl openssl
 for word in "$@"; do
   case $word in
+    bpf)
+      need clang clang
+      need llvm-strip llvm
+      [ -e /usr/include/bpf/bpf_helpers.h ] || missing="$missing libbpf-dev"
+      ;;
     browser)
       need chromium chromium
       ;;
@@ -80,7 +86,7 @@ for word in "$@"; do
       need haproxy haproxy
       need prometheus prometheus
       ;;
-    *) echo "deps.sh: $word is none of browser, clients, engines, names, packages, peers, web" >&2; exit 2 ;;
+    *) echo "deps.sh: $word is none of bpf, browser, clients, engines, names, packages, peers, web" >&2; exit 2 ;;
   esac
 done
 

@@ -260,6 +260,7 @@ impl Report {
             local_endpoints: snapshot.state.endpoints.by_id.len(),
             certificate_expires: rfc3339(expires),
             tables: self.tables(),
+            flow_cache_off: self.flow_cache_off(),
             encryption,
             findings,
         }
@@ -288,6 +289,15 @@ impl Report {
             error: status.error.clone(),
         });
         tables.chain(self.service_tables()).collect()
+    }
+
+    fn flow_cache_off(&self) -> BTreeMap<String, String> {
+        let (plane, snapshot) = (self.plane.status().borrow().clone(), self.snapshot());
+        let networks = plane.networks.iter().filter_map(|(id, network)| {
+            let reason = network.flow_cache_off.clone()?;
+            Some((snapshot.cluster.network(*id)?.name.to_string(), reason))
+        });
+        networks.collect()
     }
 }
 

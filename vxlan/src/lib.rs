@@ -18,6 +18,7 @@ mod default_route;
 mod events;
 mod fdb;
 mod firewall;
+mod flow_cache;
 mod forwarding;
 mod guard;
 mod host;

@@ -48,6 +48,7 @@ pub(crate) struct Found {
     pub(crate) carriage: Option<Carriage>,
     pub(crate) ports: BTreeSet<EndpointId>,
     pub(crate) seen: Seen,
+    pub(crate) flow_cache_off: Option<String>,
 }
 
 /// What a pass over a network's tables of services came to.
@@ -87,7 +88,8 @@ impl StatusWriter {
                 ..NetworkStatus::default()
             });
             entry.desired = target.is_some();
-            let Found { carriage, ports, seen } = found;
+            let Found { carriage, ports, seen, flow_cache_off } = found;
+            entry.flow_cache_off = flow_cache_off;
             (entry.carriage, entry.ports, entry.seen) = (carriage, ports, seen);
             count(&mut entry.tables, passes, occasion);
             take_into_force(&mut entry.in_force, &entry.tables, target.as_ref());

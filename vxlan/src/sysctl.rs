@@ -36,10 +36,11 @@ pub(crate) fn network() -> Settings {
         // Who announces an address is known by it, though nobody has asked: so floating ones are found.
         ("net/ipv4/conf/br0/arp_accept", "1"),
         ("net/ipv6/conf/br0/accept_untracked_na", "1"),
-        // Connections of services pass the connection table by once they have lasted: it must know
-        // how long they have, take what it sees of them for good, and keep those of which it saw a
-        // packet and not its acknowledgement, or the same probe again and again, as long as others.
+        // By their packets connections are told that nobody answers.
         ("net/netfilter/nf_conntrack_acct", "1"),
+        // The flow cache keeps most packets of a busy connection from the connection table: that must
+        // take what it sees for good, and keep connections of which it saw a packet and not its
+        // acknowledgement, or the same probe again and again, as long as others.
         ("net/netfilter/nf_conntrack_tcp_be_liberal", "1"),
         ("net/netfilter/nf_conntrack_tcp_ignore_invalid_rst", "1"),
         ("net/netfilter/nf_conntrack_tcp_timeout_max_retrans", "432000"),

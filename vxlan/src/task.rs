@@ -288,7 +288,8 @@ impl NetworkTask {
         memory.purge |= purge;
         let empty = ports.is_empty();
         let desired = network.is_some();
-        let found = Found { carriage, ports: ports.clone(), seen };
+        let flow_cache_off = kernel.flow_cache.off();
+        let found = Found { carriage, ports: ports.clone(), seen, flow_cache_off };
         self.context.status.network(self.id, network, found, &passes, occasion);
 
         if (!desired && empty) || memory.purge {

@@ -93,6 +93,7 @@ impl Work {
         let goal = target.network.as_deref().map(|network| Goal {
             network,
             pools: &target.pools,
+            services: target.services.as_deref(),
             reread: look.links || look.all,
             thorough: look.all,
         });

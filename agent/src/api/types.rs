@@ -222,6 +222,9 @@ pub struct Status {
     /// When this node's certificate ends, RFC 3339.
     pub certificate_expires: String,
     pub tables: Vec<TableStatus>,
+    /// The networks whose flow cache is off on this host, and why. They work, more slowly.
+    #[serde(default)]
+    pub flow_cache_off: BTreeMap<String, String>,
     pub encryption: EncryptionStatus,
     /// What an operator should look at, the worst first; empty when all is well.
     pub findings: Vec<Finding>,

@@ -101,6 +101,9 @@ fn show(status: &types::Status, details: bool, out: &mut Output<'_>) -> io::Resu
     writeln!(out, "underlay     {} mtu {}", node.address, node.underlay_mtu)?;
     writeln!(out, "certificate  until {}", status.certificate_expires)?;
     writeln!(out, "encryption   {}", offer(&status.encryption))?;
+    for (network, reason) in &status.flow_cache_off {
+        writeln!(out, "flow cache   off in {network}: {reason}")?;
+    }
     writeln!(out)?;
     out.table(
         ["TABLE", "NETWORK", "OPERATIONS", "DRIFT REPAIRED", "LAG", "ERROR"],

@@ -35,6 +35,8 @@ pub struct NetworkStatus {
     pub tables: BTreeMap<Table, TableStatus>,
     pub ports: BTreeSet<EndpointId>,
     pub seen: Seen,
+    /// Why all of its packets take the slow path, if they do.
+    pub flow_cache_off: Option<String>,
 }
 
 /// What the containers of a network show by what they send.

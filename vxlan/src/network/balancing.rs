@@ -69,7 +69,9 @@ impl NetworkKernel {
 
     /// What the traffic of the network's frontends has come to.
     pub(crate) fn counters(&mut self) -> Result<BTreeMap<Frontend, Counters>, QueryError> {
-        Ok(self.services.counters(&mut self.nft)?)
+        let mut counters = self.services.counters(&mut self.nft)?;
+        self.flow_cache.add_to(&mut counters);
+        Ok(counters)
     }
 
     /// The connections that clients of this host have now, by frontend and backend.

@@ -1,6 +1,7 @@
 //! One network's namespace: everything in it, brought to the desired state.
 
 mod balancing;
+mod caching;
 mod endpoints;
 mod policy;
 mod present;
@@ -8,6 +9,7 @@ mod present;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
+use weft_desired::NetworkBalance;
 use weft_model::{EndpointId, NetworkId};
 
 use self::present::is_macvlan;
@@ -20,6 +22,7 @@ use crate::{
     bridge::BRIDGE,
     carrier::{TAP, VXLAN},
     fdb::{self, Fdb, KernelFdb},
+    flow_cache::FlowCache,
     forwarding::{self, Forwarding, Remote},
     ingress::{self, KernelPolicy, Policy},
     links::{self, KernelLinks, Links},
@@ -45,6 +48,7 @@ use crate::{
 pub(crate) struct Goal<'a> {
     pub(crate) network: &'a OverlayNetwork,
     pub(crate) pools: &'a [IpNet],
+    pub(crate) services: Option<&'a NetworkBalance>,
     /// Read what is known, too: somebody may have changed it.
     pub(crate) reread: bool,
     /// Read also what seldom changes: settings, and the MTUs in sandboxes.
@@ -68,6 +72,7 @@ pub(crate) struct NetworkKernel {
     services: Services,
     /// Whether something of services may be here: it is looked for once.
     has_services: bool,
+    pub(crate) flow_cache: FlowCache,
     known: Known,
     /// Whether something of routes to other hosts' routers may be here: it is looked for once.
     has_ingress: bool,
@@ -95,6 +100,8 @@ struct Known {
     sysctls: bool,
     ingress: Option<Policy>,
     uplink: Option<UplinkState>,
+    /// The indexes of carrier and uplink.
+    trunks: Option<Vec<u32>>,
 }
 
 impl NetworkKernel {
@@ -123,6 +130,7 @@ impl NetworkKernel {
             rules: nft::Known::default(),
             services: Services::new(*seed),
             has_services: true,
+            flow_cache: FlowCache::default(),
             known: Known::default(),
             has_ingress: true,
             settled: false,
@@ -137,7 +145,7 @@ impl NetworkKernel {
     /// One pass over all tables, in the order in which they build on each other. Costs what differs,
     /// unless the goal says to read.
     pub(crate) fn reconcile(&mut self, goal: &Goal<'_>) -> Passes {
-        let Goal { network, pools, reread, thorough } = *goal;
+        let Goal { network, pools, reread, thorough, .. } = *goal;
         let thorough = thorough || !self.settled;
         if reread || thorough {
             let sysctls = self.known.sysctls && !thorough;
@@ -181,6 +189,7 @@ impl NetworkKernel {
         self.reconcile_rules(network, pools, &ports, &mut passes);
         self.reconcile_ingress(network, &mut passes);
         self.reconcile_uplink(network, &mut passes);
+        self.reconcile_flow_cache(goal, &ports);
 
         let whole = [Table::Links, Table::Uplink]
             .iter()
@@ -380,6 +389,7 @@ impl NetworkKernel {
         };
         let pass = reconcile(&mut kernel, |found| uplink::plan(&wanted, found));
         self.known.uplink = pass.errors.is_empty().then_some(wanted);
+        self.known.trunks = None;
         passes.insert(Table::Uplink, pass);
     }
 

@@ -111,15 +111,12 @@ fn change(datagram: &[u8]) -> Option<RuleChange> {
         let table = attribute(body.get(FAMILY_HEADER..).unwrap_or_default(), 1).map(text);
         match table.as_deref() {
             Some(SERVICES_TABLE) => Some(RuleChange::Services),
-            // The users' own.
-            Some(USER_TABLE) => None,
             _ => Some(RuleChange::Rules),
         }
     });
     changes.max()
 }
 
-const USER_TABLE: &str = "weft-user";
 const NFNLGRP_NFTABLES: u32 = 7;
 /// `NFT_MSG_NEWGEN` of `NFNL_SUBSYS_NFTABLES`.
 const NEW_GENERATION: u16 = 10 << 8 | 15;
@@ -141,12 +138,12 @@ mod tests {
     }
 
     #[test]
-    fn the_greatest_change_is_told_and_the_users_own_is_none() {
+    fn the_greatest_change_is_told() {
         let (new_rule, counted) = (10 << 8 | 6, notification(NEW_GENERATION, b"weft\0"));
         let [services, ours, user] = ["weft-services\0", "weft\0", "weft-user\0"]
             .map(|table| notification(new_rule, table.as_bytes()));
         assert_eq!(change(&counted), None);
-        assert_eq!(change(&[counted.clone(), user.clone()].concat()), None);
+        assert_eq!(change(&[counted.clone(), user.clone()].concat()), Some(RuleChange::Rules));
         assert_eq!(change(&[user, ours.clone()].concat()), Some(RuleChange::Rules));
         assert_eq!(change(&[services, ours, counted].concat()), Some(RuleChange::Services));
     }

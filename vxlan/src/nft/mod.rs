@@ -26,7 +26,7 @@ pub(crate) use tables::{Held, KernelRules, Known, keys, plan};
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{namespace::Namespace, table::KernelError};
+use crate::{namespace::Namespace, services::SERVICES_TABLE, table::KernelError};
 
 /// A table of nftables.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -170,6 +170,14 @@ impl Nft {
             Some((chain, attribute(&answer.body, RULE_USERDATA).and_then(comment)))
         });
         Ok(rules.collect())
+    }
+
+    /// The name of a table of a network's namespace in which somebody else has rules, if there is one.
+    pub(crate) fn table_with_foreign_rules(&mut self) -> Result<Option<String>, NetfilterError> {
+        let answers = self.socket.dump(&request(GET_RULE, None, Writer::default()))?;
+        let mut tables = answers.iter().filter_map(|rule| attribute(&rule.body, TABLE).map(text));
+        Ok(tables
+            .find(|table| !["weft", "weft_dns_pause", SERVICES_TABLE].contains(&table.as_str())))
     }
 
     /// The sets and maps of `table` that have a name, and their flags.

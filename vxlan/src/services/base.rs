@@ -5,7 +5,7 @@ use std::{borrow::Cow, collections::BTreeSet, net::IpAddr};
 use weft_model::{Family, MacAddr, Spread};
 
 use super::{
-    BRIDGE, INET, fast_path,
+    BRIDGE, INET,
     set::{Data, Key, Lasting, PARTS, Set},
     slots::Class,
 };
@@ -20,7 +20,6 @@ pub(crate) fn rules(gateway_mac: MacAddr, gateways: &BTreeSet<IpAddr>, seed: u32
     chains.extend(choices(seed));
     chains.extend(translate(gateways));
     chains.extend([dispatch(), requests(), lost(), answers()]);
-    chains.extend(fast_path::chains());
     chains.extend(lift(gateway_mac));
     Ruleset::new(Set::all().map(declaration).collect(), chains).along_with(USER)
 }
@@ -168,7 +167,7 @@ fn translate(gateways: &BTreeSet<IpAddr>) -> Vec<Chain> {
 /// Counts what clients send, as they sent it.
 fn requests() -> Chain {
     // Looking at the connection costs less than looking into a set.
-    let mut rules = vec!["ct direction reply return".into(), fast_path::IS_COUNTED.into()];
+    let mut rules = vec!["ct direction reply return".into()];
     for (ip, n) in FAMILIES {
         let address = format!("{ip} daddr . meta l4proto");
         rules.push(format!("{address} . th dport @port-requests{n} return"));
@@ -194,10 +193,9 @@ fn answers() -> Chain {
 /// as it is: only the gateway knows whom they had asked.
 fn lift(gateway_mac: MacAddr) -> Vec<Chain> {
     let mut rules = vec![
-        format!("ether daddr {gateway_mac} goto {}", fast_path::REQUESTS),
+        format!("ether daddr {gateway_mac} goto to-gateway"),
         // Whoever was sent something by a service has sent something to the gateway before.
         "ether daddr != @clients goto requests".into(),
-        fast_path::answered(),
     ];
     for (ip, n) in FAMILIES {
         let address = format!("{ip} saddr . meta l4proto");
@@ -212,7 +210,9 @@ fn lift(gateway_mac: MacAddr) -> Vec<Chain> {
     let hook = "type filter hook prerouting priority -200; policy accept;";
     let table = BRIDGE;
     let up = vec![format!("ether daddr set {gateway_mac} meta pkttype set host")];
-    let mut chains = vec![Chain { table, name: "lift".into(), hook: None, rules: up }];
+    // What comes from other hosts is for routers.
+    let noted = vec![format!("{HERE} update @clients {{ ether saddr }}")];
+    let mut chains = vec![Chain::new(table, "lift", up), Chain::new(table, "to-gateway", noted)];
     chains.extend(lift_requests());
     chains.push(Chain { table, name: "prerouting".into(), hook: Some(hook.into()), rules });
     chains
@@ -234,8 +234,7 @@ fn lift_requests() -> [Chain; 4] {
     let asked = FAMILIES
         .map(|(ip, n)| format!("{HERE} {ip} daddr . meta l4proto @fragments{n} goto requests{n}"));
     // The answers must go by the gateway as well.
-    let mut noted = Vec::from(fast_path::direct());
-    noted.extend(["update @clients { ether saddr }".into(), "goto lift".into()]);
+    let noted = vec!["update @clients { ether saddr }".into(), "goto lift".into()];
     let chain = |name, rules| Chain { table: BRIDGE, name: Cow::Borrowed(name), hook: None, rules };
     [
         chain("lift-request", noted),
@@ -252,17 +251,12 @@ fn declaration(set: Set) -> Declaration {
     };
     // A slot is a number like any that is drawn: there is no name for its type.
     let slot = "numgen random mod 2";
-    let way = format!("type {address} . inet_service");
     let key = match set.key() {
         Key::AddressProtocolPort => format!("type {address} . inet_proto . inet_service"),
         Key::AddressProtocol => format!("type {address} . inet_proto"),
         Key::AddressAddress => format!("type {address} . {address}"),
         Key::Address => format!("type {address}"),
         Key::Mac => "type ether_addr".into(),
-        Key::Mark => "type mark".into(),
-        Key::PortWay => format!("{way} . mark"),
-        Key::AddressWay => format!("{way} . mark . inet_service"),
-        Key::AnswerWay => format!("{way} . {address} . inet_service"),
         Key::Request => "typeof tcp dport . tcp ackseq".into(),
         Key::AddressProtocolPortSlot => {
             format!("typeof {ip} daddr . meta l4proto . th dport . {slot} : {ip} daddr . th dport")
@@ -274,10 +268,6 @@ fn declaration(set: Set) -> Declaration {
     let value = match set.data() {
         None | Some(Data::Slot) => "",
         Some(Data::Chain) => " : verdict",
-        Some(Data::Mark) => " : mark",
-        Some(Data::Address) => " : ipv4_addr",
-        Some(Data::Port) => " : inet_service",
-        Some(Data::Mac) => " : ether_addr",
     };
     let counter = if set.is_counted() { "\t\tcounter\n" } else { "" };
     let written = "\t\tsize 65536\n\t\tflags dynamic,timeout\n\t\ttimeout";

@@ -10,7 +10,7 @@ use weft_desired::{Frontend, NetworkBalance, Pool};
 use weft_model::{Family, MacAddr};
 
 use super::{
-    INET, fast_path,
+    INET,
     frontend::{Chain, Collection, Parts},
     kernel::{Actual, Change, rule_label},
     set::{Element, Kind, Set},
@@ -29,8 +29,6 @@ pub(crate) struct Installed {
     /// Nobody's any more, but connections that were made before may need them.
     pub(crate) lingering: BTreeSet<Element>,
     gateways: BTreeSet<IpAddr>,
-    /// Whose connections may pass the gateway by, by their marks.
-    marks: BTreeMap<u32, Frontend>,
     seed: u32,
 }
 
@@ -50,9 +48,6 @@ impl Installed {
         for frontend in gone {
             if let Some((pool, parts)) = self.frontends.remove(&frontend) {
                 counts.sub(&parts);
-                if let Some(mark) = self.mark(&frontend) {
-                    self.marks.remove(&mark);
-                }
                 change.gone_elements.extend(parts.affinity.map(|affinity| affinity.entry));
                 let before = slots(frontend, &pool, self.seed);
                 change.slot_diffs.push(SlotDiff::new(frontend, &before, &Slots::new()));
@@ -62,12 +57,7 @@ impl Installed {
         for (frontend, pool) in changed {
             let gateway =
                 desired.gateways.iter().any(|ip| Family::of(*ip) == Family::of(frontend.ip));
-            let mut parts = Parts::of(frontend, pool, self.seed, gateway);
-            if let Some(mark) = fast_path::mark(frontend)
-                && *self.marks.entry(mark).or_insert(frontend) == frontend
-            {
-                parts.elements.extend(fast_path::elements(frontend, mark));
-            }
+            let parts = Parts::of(frontend, pool, self.seed, gateway);
             counts.add(&parts);
             let after = slots(frontend, pool, self.seed);
             let held = self.frontends.insert(frontend, (Arc::clone(pool), parts.clone()));
@@ -91,11 +81,6 @@ impl Installed {
         change.slot_diffs.retain(|slot_diff| !slot_diff.is_empty());
         self.settle(counts, &mut change);
         change
-    }
-
-    /// The mark of a frontend that has one.
-    pub(crate) fn mark(&self, frontend: &Frontend) -> Option<u32> {
-        fast_path::mark(*frontend).filter(|mark| self.marks.get(mark) == Some(frontend))
     }
 
     /// The frontends that are none of `desired`, and those that are not as they are there; `anew`:

@@ -63,7 +63,6 @@ pub(crate) struct Tally {
 /// An element as the kernel tells of it.
 struct Found {
     key: Vec<u8>,
-    data: Vec<u8>,
     chain: Option<String>,
     tally: Tally,
 }
@@ -124,8 +123,8 @@ impl Kernel<'_> {
                     if set.has_slots() {
                         self.read_slots(set, actual)?;
                     } else if !matches!(set.learnt(), Some(Lasting::Seconds(_))) {
-                        for Found { key, data, chain, .. } in self.read_elements(set)? {
-                            actual.elements.insert(Element { set, key, data }, chain);
+                        for Found { key, chain, .. } in self.read_elements(set)? {
+                            actual.elements.insert(Element { set, key }, chain);
                         }
                     }
                 }
@@ -142,9 +141,7 @@ impl Kernel<'_> {
             found.extend(elements(body).filter_map(|element| {
                 let key = nested(element, &[ELEMENT_KEY, DATA_VALUE])?.to_vec();
                 let chain = nested(element, &[ELEMENT_DATA, 2, 2]).map(nft::text);
-                let data = nested(element, &[ELEMENT_DATA, DATA_VALUE]);
-                let data = data.unwrap_or_default().to_vec();
-                Some(Found { key, data, chain, tally: tally(element) })
+                Some(Found { key, chain, tally: tally(element) })
             }));
         };
         Ok(self.nft.socket.gather(&all_of(set), gather)?)
@@ -167,9 +164,7 @@ impl Kernel<'_> {
             }
         };
         let (slots, strange) = self.nft.socket.gather(&all_of(set), gather)?;
-        actual
-            .elements
-            .extend(strange.into_iter().map(|key| (Element { set, key, data: Vec::new() }, None)));
+        actual.elements.extend(strange.into_iter().map(|key| (Element { set, key }, None)));
         actual.slots.extend(slots.into_iter().map(|(frontend, mut slots)| {
             slots.sort_unstable();
             (frontend, slots)
@@ -226,7 +221,7 @@ impl Kernel<'_> {
     ) -> Result<(), KernelError> {
         let (mut gone, mut new) = (Items::new(), Items::new());
         for slot_diff in slot_diffs {
-            let Element { set, key, .. } = slots::base(slot_diff.frontend, self.seed);
+            let Element { set, key } = slots::base(slot_diff.frontend, self.seed);
             let key = |slot: u32| [key.as_slice(), &slots::tail(slot)].concat();
             let items = slot_diff.gone.iter().map(|slot| (key(*slot), Value::None));
             gone.entry(set).or_default().extend(items);
@@ -300,15 +295,11 @@ struct Edit<'a> {
 
 fn edits(change: &Change) -> BTreeMap<Place, Edit<'_>> {
     let mut edits: BTreeMap<_, Edit<'_>> = BTreeMap::new();
-    for Element { set, key, .. } in &change.gone_elements {
+    for Element { set, key } in &change.gone_elements {
         edits.entry((*set, key.clone())).or_default().gone = true;
     }
-    for (Element { set, key, data }, lead) in &change.new_elements {
-        let value = match lead {
-            Some(chain) => Value::Chain(chain),
-            None if data.is_empty() => Value::None,
-            None => Value::Data(data.clone()),
-        };
+    for (Element { set, key }, lead) in &change.new_elements {
+        let value = lead.as_deref().map_or(Value::None, Value::Chain);
         edits.entry((*set, key.clone())).or_default().new = Some(value);
     }
     edits

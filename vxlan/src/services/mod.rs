@@ -7,7 +7,6 @@
 mod base;
 pub(crate) mod conntrack;
 mod expression;
-mod fast_path;
 mod frontend;
 mod installed;
 mod jhash;
@@ -238,7 +237,7 @@ impl Services {
             let found = Kernel { nft, seed: self.seed }.tallies(set)?;
             tallies.extend(found.into_iter().map(|(key, tally)| ((set, key), tally)));
         }
-        let tally = |Element { set, key, .. }: Element| {
+        let tally = |Element { set, key }: Element| {
             let tally = tallies.get(&(set, key)).copied().unwrap_or_default();
             Traffic { packets: tally.packets, bytes: tally.bytes }
         };
@@ -248,17 +247,11 @@ impl Services {
                 let kind = if port.is_some() { with } else { without };
                 tally(Element::new(kind, ip, protocol, port.unwrap_or_default()))
             };
-            let mut counters = Counters {
+            Counters {
                 connections: of(Kind::PortConnections, Kind::AddressConnections).packets,
                 requests: of(Kind::PortRequests, Kind::AddressRequests),
                 answers: of(Kind::PortAnswers, Kind::AddressAnswers),
-            };
-            if let Some(mark) = self.installed.mark(frontend) {
-                // What passes the gateway by.
-                counters.requests += of(Kind::PortMarks, Kind::AddressMarks);
-                counters.answers += tally(Element::of_mark(Kind::Vips, mark, Vec::new()));
             }
-            counters
         };
         Ok(balance.frontends.keys().map(|frontend| (*frontend, counters(frontend))).collect())
     }

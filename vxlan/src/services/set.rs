@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, net::IpAddr};
 
 use weft_model::{Family, MacAddr, Protocol};
 
-use super::{BRIDGE, INET, fast_path};
+use super::{BRIDGE, INET};
 use crate::nft::{Table, protocol_number};
 
 /// A set or map of one of the tables.
@@ -48,26 +48,6 @@ pub(crate) enum Kind {
     Fragments,
     /// The MACs of this host's endpoints that have sent anything to the gateway in the last days.
     Clients,
-    /// Address, protocol and port of a frontend to its mark; counts packets from clients.
-    PortMarks,
-    /// Address and protocol of a frontend of all ports to its mark; counts packets from clients.
-    AddressMarks,
-    /// A frontend's mark to its address; counts packets to clients that pass the gateway by.
-    Vips,
-    /// A frontend's mark to its port.
-    VipPorts,
-    /// The backend of a connection, by client and mark; its port.
-    PortWays,
-    PortTargets,
-    /// The backend of a connection to a frontend of all ports.
-    AddressWays,
-    /// The mark of a connection, by backend and client.
-    AnswerWays,
-    /// Connections to backends themselves, by client and backend.
-    DirectWays,
-    /// The MAC of the backend of a connection.
-    PortMacs,
-    AddressMacs,
     /// Requests for a connection of which a refusal was kept from the client.
     Refused,
 }
@@ -77,8 +57,6 @@ pub(crate) enum Kind {
 pub(crate) struct Element {
     pub(crate) set: Set,
     pub(crate) key: Vec<u8>,
-    /// What a map of values has for the key; nothing in others.
-    pub(crate) data: Vec<u8>,
 }
 
 /// How a set's key is made.
@@ -91,10 +69,6 @@ pub(crate) enum Key {
     AddressAddress,
     Address,
     Mac,
-    Mark,
-    PortWay,
-    AddressWay,
-    AnswerWay,
     Request,
 }
 
@@ -103,10 +77,6 @@ pub(crate) enum Key {
 pub(crate) enum Data {
     Chain,
     Slot,
-    Mark,
-    Address,
-    Port,
-    Mac,
 }
 
 /// How long a rule remembers what it writes.
@@ -145,10 +115,6 @@ impl Set {
         match self.kind {
             Kind::PortAffinity | Kind::AddressAffinity => Some(Data::Chain),
             Kind::PortSlots(_) | Kind::AddressSlots(_) => Some(Data::Slot),
-            Kind::PortMarks | Kind::AddressMarks | Kind::AnswerWays => Some(Data::Mark),
-            Kind::Vips | Kind::PortWays | Kind::AddressWays => Some(Data::Address),
-            Kind::VipPorts | Kind::PortTargets => Some(Data::Port),
-            Kind::PortMacs | Kind::AddressMacs => Some(Data::Mac),
             _ => None,
         }
     }
@@ -158,10 +124,6 @@ impl Set {
         match self.kind {
             // Longer than the kernel tracks a connection in which nothing happens (five days).
             Kind::Clients => Some(Lasting::Days(6)),
-            Kind::PortWays | Kind::AddressWays | Kind::AnswerWays | Kind::DirectWays => {
-                Some(fast_path::WAYS_LAST)
-            }
-            Kind::PortTargets | Kind::PortMacs | Kind::AddressMacs => Some(fast_path::TARGETS_LAST),
             // Until the client has asked again.
             Kind::Refused => Some(Lasting::Seconds(2)),
             _ => None,
@@ -187,9 +149,6 @@ impl Set {
                 | Kind::AddressRequests
                 | Kind::PortAnswers
                 | Kind::AddressAnswers
-                | Kind::PortMarks
-                | Kind::AddressMarks
-                | Kind::Vips
         )
     }
 
@@ -205,24 +164,18 @@ impl Set {
             | Kind::PortRequests
             | Kind::PortAnswers
             | Kind::Masked
-            | Kind::Replies
-            | Kind::PortMarks => Key::AddressProtocolPort,
+            | Kind::Replies => Key::AddressProtocolPort,
             Kind::AddressAffinity
             | Kind::AddressConnections
             | Kind::AddressRequests
             | Kind::AddressAnswers
             | Kind::AddressReplies
-            | Kind::Fragments
-            | Kind::AddressMarks => Key::AddressProtocol,
+            | Kind::Fragments => Key::AddressProtocol,
             Kind::PortSlots(_) => Key::AddressProtocolPortSlot,
             Kind::AddressSlots(_) => Key::AddressProtocolSlot,
             Kind::Hairpins => Key::AddressAddress,
             Kind::Near => Key::Address,
             Kind::Clients => Key::Mac,
-            Kind::Vips | Kind::VipPorts => Key::Mark,
-            Kind::PortWays | Kind::PortTargets | Kind::PortMacs => Key::PortWay,
-            Kind::AddressWays | Kind::AddressMacs => Key::AddressWay,
-            Kind::AnswerWays | Kind::DirectWays => Key::AnswerWay,
             Kind::Refused => Key::Request,
         }
     }
@@ -248,17 +201,6 @@ impl fmt::Display for Set {
             Kind::AddressReplies => "address-replies",
             Kind::Fragments => "fragments",
             Kind::Clients => "clients",
-            Kind::PortMarks => "port-marks",
-            Kind::AddressMarks => "address-marks",
-            Kind::Vips => "vips",
-            Kind::VipPorts => "vip-ports",
-            Kind::PortWays => "port-ways",
-            Kind::PortTargets => "port-targets",
-            Kind::AddressWays => "address-ways",
-            Kind::AnswerWays => "answer-ways",
-            Kind::DirectWays => "direct-ways",
-            Kind::PortMacs => "port-macs",
-            Kind::AddressMacs => "address-macs",
             Kind::Refused => "refused",
         };
         match self.family {
@@ -289,26 +231,14 @@ impl Element {
                 key.extend([protocol_number(protocol), 0, 0, 0]);
             }
             Key::AddressAddress => key.extend(octets(ip)),
-            Key::Address | Key::Mac | Key::Mark => {}
-            Key::PortWay | Key::AddressWay | Key::AnswerWay | Key::Request => {}
+            Key::Address | Key::Mac | Key::Request => {}
         }
-        Self { set, key, data: Vec::new() }
-    }
-
-    /// An element of a map whose keys are marks.
-    pub(crate) fn of_mark(kind: Kind, mark: u32, data: Vec<u8>) -> Self {
-        let set = Set { kind, family: Family::V4 };
-        // As the kernel keeps it.
-        Self { set, key: mark.to_ne_bytes().to_vec(), data }
-    }
-
-    pub(crate) fn with(self, data: Vec<u8>) -> Self {
-        Self { data, ..self }
+        Self { set, key }
     }
 
     pub(crate) fn client(mac: MacAddr) -> Self {
         let set = Set { kind: Kind::Clients, family: Family::V4 };
-        Self { set, key: mac.octets().to_vec(), data: Vec::new() }
+        Self { set, key: mac.octets().to_vec() }
     }
 }
 
@@ -340,18 +270,4 @@ const KINDS: &[Kind] = &[
 ];
 
 /// Those that are there once.
-const SINGLE: &[Kind] = &[
-    Kind::Clients,
-    Kind::PortMarks,
-    Kind::AddressMarks,
-    Kind::Vips,
-    Kind::VipPorts,
-    Kind::PortWays,
-    Kind::PortTargets,
-    Kind::AddressWays,
-    Kind::AnswerWays,
-    Kind::DirectWays,
-    Kind::PortMacs,
-    Kind::AddressMacs,
-    Kind::Refused,
-];
+const SINGLE: &[Kind] = &[Kind::Clients, Kind::Refused];

@@ -13,7 +13,7 @@ mod talk;
 mod changes;
 mod direct;
 mod east_west;
-mod fast_path;
+mod flow_cache;
 mod ingress;
 mod ports;
 mod publications;

@@ -181,6 +181,11 @@ impl Sender {
         Ok(Self(socket))
     }
 
+    /// Sends that many bytes; tells whether an answer comes, and neither an error nor nothing.
+    pub(crate) fn is_answered(&self, length: usize) -> bool {
+        self.0.send(&vec![b'?'; length]).and_then(|_| self.0.recv(&mut [0; 1])).is_ok()
+    }
+
     /// Sends that many bytes and waits for the answer.
     pub(crate) fn ask(&self, length: usize) -> Result<Answer, Silence> {
         self.0.send(&vec![b'?'; length]).map_err(|error| silence(&error))?;

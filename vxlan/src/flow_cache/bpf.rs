@@ -1,0 +1,219 @@
+//! The commands of bpf(2) that the flow cache needs.
+
+#![expect(unsafe_code, reason = "the C library has no wrapper of bpf(2)")]
+
+use std::{
+    io,
+    mem::zeroed,
+    os::fd::{AsRawFd, FromRawFd as _, OwnedFd, RawFd},
+};
+
+use aya_obj::generated::{bpf_attr, bpf_cmd, bpf_insn, bpf_map_info, bpf_prog_info, bpf_prog_type};
+
+/// A classifier of tc in the kernel.
+#[derive(Debug)]
+pub(super) struct Program {
+    fd: OwnedFd,
+    pub(super) id: u32,
+}
+
+/// A map in the kernel.
+#[derive(Debug)]
+pub(super) struct Map {
+    fd: OwnedFd,
+    shape: Shape,
+}
+
+/// All that a map is made with.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) struct Shape {
+    name: Name,
+    kind: u32,
+    key_bytes: u32,
+    value_bytes: u32,
+    entries: u32,
+    flags: u32,
+}
+
+type Name = [libc::c_char; 16];
+
+impl Program {
+    pub(super) fn load(name: &str, instructions: &[bpf_insn]) -> io::Result<Self> {
+        // SAFETY: the kernel reads so many instructions, and a string.
+        unsafe {
+            let fd = open(bpf_cmd::BPF_PROG_LOAD, |attr| {
+                let load = &mut attr.__bindgen_anon_3;
+                load.prog_type = bpf_prog_type::BPF_PROG_TYPE_SCHED_CLS as u32;
+                load.prog_name = kernel_name(name);
+                load.insns = instructions.as_ptr() as u64;
+                load.insn_cnt = instructions.len() as u32;
+                load.license = c"Apache-2.0".as_ptr() as u64;
+            })?;
+            let id = describe(&fd, zeroed::<bpf_prog_info>())?.id;
+            Ok(Self { fd, id })
+        }
+    }
+}
+
+impl Map {
+    pub(super) fn create(shape: Shape) -> io::Result<Self> {
+        // SAFETY: there is no pointer in it.
+        let fd = unsafe {
+            open(bpf_cmd::BPF_MAP_CREATE, |attr| {
+                let map = &mut attr.__bindgen_anon_1;
+                (map.map_name, map.map_type, map.map_flags) = (shape.name, shape.kind, shape.flags);
+                (map.key_size, map.value_size) = (shape.key_bytes, shape.value_bytes);
+                map.max_entries = shape.entries;
+            })
+        }?;
+        Ok(Self { fd, shape })
+    }
+
+    /// The map of that `shape` that the program with the id `program` uses, if it has one.
+    pub(super) fn of_program(program: u32, shape: Shape) -> Option<Self> {
+        let mut ids = [0u32; 8];
+        // SAFETY: the one pointer is to `ids`, with their number. Zeros are a value of both descriptions.
+        unsafe {
+            let by_id = |command, id| {
+                open(command, |attr| attr.__bindgen_anon_6.__bindgen_anon_1.start_id = id).ok()
+            };
+            let (nr_map_ids, map_ids) = (ids.len() as u32, ids.as_mut_ptr() as u64);
+            let program = by_id(bpf_cmd::BPF_PROG_GET_FD_BY_ID, program)?;
+            describe(&program, bpf_prog_info { nr_map_ids, map_ids, ..zeroed() }).ok()?;
+            ids.into_iter().find_map(|id| {
+                let fd = by_id(bpf_cmd::BPF_MAP_GET_FD_BY_ID, id)?;
+                let map = describe(&fd, zeroed::<bpf_map_info>()).ok()?;
+                let found = Shape {
+                    name: map.name,
+                    kind: map.type_,
+                    key_bytes: map.key_size,
+                    value_bytes: map.value_size,
+                    entries: map.max_entries,
+                    flags: map.map_flags,
+                };
+                (found == shape).then_some(Self { fd, shape })
+            })
+        }
+    }
+
+    pub(super) fn get(&self, key: &[u8]) -> io::Result<Vec<u8>> {
+        self.element(bpf_cmd::BPF_MAP_LOOKUP_ELEM, Some(key))
+    }
+
+    pub(super) fn insert_zeros(&self, key: &[u8]) -> io::Result<()> {
+        self.element(bpf_cmd::BPF_MAP_UPDATE_ELEM, Some(key)).map(drop)
+    }
+
+    pub(super) fn remove(&self, key: &[u8]) -> io::Result<()> {
+        self.element(bpf_cmd::BPF_MAP_DELETE_ELEM, Some(key)).map(drop)
+    }
+
+    pub(super) fn keys(&self) -> io::Result<Vec<Vec<u8>>> {
+        let mut keys = Vec::new();
+        loop {
+            match self.element(bpf_cmd::BPF_MAP_GET_NEXT_KEY, keys.last().map(Vec::as_slice)) {
+                Ok(key) => keys.push(key),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(keys),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Carries out a command for one element of a hash table; returns its value or the next key.
+    fn element(&self, command: bpf_cmd, key: Option<&[u8]>) -> io::Result<Vec<u8>> {
+        let Shape { kind, key_bytes, value_bytes, .. } = self.shape;
+        assert!(kind == HASH && key.is_none_or(|key| key.len() == key_bytes as usize));
+        let mut room = match command {
+            bpf_cmd::BPF_MAP_DELETE_ELEM => Vec::new(),
+            bpf_cmd::BPF_MAP_GET_NEXT_KEY => vec![0; key_bytes as usize],
+            _ => vec![0; value_bytes as usize],
+        };
+        // SAFETY: key and room have the sizes that the kernel knows of this map.
+        unsafe {
+            call(command, |attr| {
+                let element = &mut attr.__bindgen_anon_2;
+                element.map_fd = self.fd.as_raw_fd().cast_unsigned();
+                element.key = key.map_or(0, |key| key.as_ptr() as u64);
+                if !room.is_empty() {
+                    element.__bindgen_anon_1.value = room.as_mut_ptr() as u64;
+                }
+            })
+        }?;
+        Ok(room)
+    }
+}
+
+impl Shape {
+    pub(super) fn of(name: &str, map: &aya_obj::Map) -> Self {
+        Self {
+            name: kernel_name(name),
+            kind: map.map_type(),
+            key_bytes: map.key_size(),
+            value_bytes: map.value_size(),
+            entries: map.max_entries(),
+            flags: map.map_flags(),
+        }
+    }
+}
+
+impl AsRawFd for Program {
+    fn as_raw_fd(&self) -> RawFd {
+        self.fd.as_raw_fd()
+    }
+}
+
+impl AsRawFd for Map {
+    fn as_raw_fd(&self) -> RawFd {
+        self.fd.as_raw_fd()
+    }
+}
+
+fn kernel_name(name: &str) -> Name {
+    std::array::from_fn(|at| name.as_bytes().get(at).map_or(0, |byte| *byte as libc::c_char))
+}
+
+/// # Safety
+///
+/// `T` is the kernel's description of what `fd` is, and its pointers are null or valid.
+unsafe fn describe<T>(fd: &OwnedFd, mut description: T) -> io::Result<T> {
+    // SAFETY: the kernel writes no more than the length given.
+    unsafe {
+        call(bpf_cmd::BPF_OBJ_GET_INFO_BY_FD, |attr| {
+            attr.info.bpf_fd = fd.as_raw_fd().cast_unsigned();
+            attr.info.info_len = size_of::<T>() as u32;
+            attr.info.info = &raw mut description as u64;
+        })
+    }?;
+    Ok(description)
+}
+
+/// # Safety
+///
+/// As [`call`], and `command` returns a new descriptor.
+unsafe fn open(command: bpf_cmd, fill: impl FnOnce(&mut bpf_attr)) -> io::Result<OwnedFd> {
+    // SAFETY: the caller's.
+    unsafe { Ok(OwnedFd::from_raw_fd(call(command, fill)?)) }
+}
+
+/// # Safety
+///
+/// The pointers that `fill` writes are valid for what `command` does with them.
+unsafe fn call(command: bpf_cmd, fill: impl FnOnce(&mut bpf_attr)) -> io::Result<RawFd> {
+    // SAFETY: it is plain data, and the kernel wants zeros where nothing is said.
+    let mut attr: bpf_attr = unsafe { zeroed() };
+    fill(&mut attr);
+    loop {
+        // SAFETY: the caller's.
+        let returned = unsafe {
+            libc::syscall(libc::SYS_bpf, command as u32, &raw mut attr, size_of::<bpf_attr>())
+        };
+        match nix::errno::Errno::result(returned) {
+            // A signal has interrupted the verifier.
+            Err(nix::errno::Errno::EAGAIN) => {}
+            outcome => return Ok(outcome? as RawFd),
+        }
+    }
+}
+
+/// `BPF_MAP_TYPE_HASH`.
+const HASH: u32 = 1;

@@ -1,0 +1,339 @@
+// The flow cache's two programs. mod.rs says what they are for; `make bpf` makes program.o of this.
+
+#include <stdbool.h>
+#include <stddef.h>
+
+#include <linux/bpf.h>
+#include <linux/if_ether.h>
+#include <linux/in.h>
+#include <linux/ip.h>
+#include <linux/ipv6.h>
+#include <linux/pkt_cls.h>
+#include <linux/tcp.h>
+#include <linux/udp.h>
+
+#include <bpf/bpf_endian.h>
+#include <bpf/bpf_helpers.h>
+
+// A test compares it with this file.
+const char source_digest[] SEC("source") = SOURCE_DIGEST;
+
+// How long what the slow path did to a packet is done to the next ones.
+#define LIFETIME_NS 100000000
+// So many packets of a flow must have been forwarded alike, without a pause, before it is cached.
+#define THRESHOLD 32
+// On to other filters and the slow path.
+#define PASS TC_ACT_UNSPEC
+
+enum { SOURCE, DESTINATION };
+
+// One direction of a connection on one link.
+struct flow {
+	__be32 ip[2][4]; // IPv4 has the first word
+	__be16 port[2];
+	__u32 link;
+	__u32 protocol;
+	__u32 is_v6;
+} __attribute__((aligned(8)));
+
+// What else the slow path reads or changes.
+struct hop {
+	__u16 macs[ETH_ALEN];
+	__u32 ttl;
+} __attribute__((aligned(8)));
+
+struct headers {
+	struct flow flow;
+	struct hop hop;
+};
+
+struct packet {
+	struct headers headers;
+	__u32 size; // bytes from the IP header on; of each segment, if it is yet to be cut
+	bool begins_or_ends;
+};
+
+// The headers of an entry never change: it is replaced.
+struct entry {
+	struct headers in, out;
+	__u64 expires;
+	__u32 largest; // size that has passed: a larger one may be too large for the next link
+	__u32 packets; // that the slow path has forwarded alike, up to THRESHOLD
+};
+
+// The packet that a processor has on the slow path.
+struct pending {
+	struct __sk_buff *skb;
+	struct packet packet;
+};
+
+// counters.rs has these two as well.
+struct frontend {
+	__be32 ip[4];
+	__be16 port; // 0 for every port
+	__u8 protocol;
+	__u8 is_v6;
+};
+struct traffic {
+	struct {
+		__u64 packets, bytes;
+	} as[2]; // SOURCE, of answers; DESTINATION, of requests
+};
+
+#define MAP(name, kind, key_type, value_type, entries, flags) \
+	struct {                                              \
+		__uint(type, BPF_MAP_TYPE_##kind);            \
+		__uint(key_size, sizeof(key_type));           \
+		__uint(value_size, sizeof(value_type));       \
+		__uint(max_entries, entries);                 \
+		__uint(map_flags, flags);                     \
+	} name SEC(".maps")
+
+MAP(flows, LRU_HASH, struct flow, struct entry, 4096, 0);
+MAP(pending, PERCPU_ARRAY, __u32, struct pending, 1, 0);
+MAP(frontends, HASH, struct frontend, struct traffic, 32768, BPF_F_NO_PREALLOC);
+
+#define SAME(a, b) same_words((const __u64 *)&(a), (const __u64 *)&(b), sizeof(a) / 8)
+
+static __always_inline bool same_words(const __u64 *a, const __u64 *b, int words)
+{
+	__u64 difference = 0;
+#pragma unroll
+	for (int i = 0; i < words; i++)
+		difference |= a[i] ^ b[i];
+	return !difference;
+}
+
+static __always_inline __u32 ip_header_size(bool is_v6)
+{
+	return is_v6 ? sizeof(struct ipv6hdr) : sizeof(struct iphdr);
+}
+
+// Reads unicast TCP and UDP without VLAN tag, IP options, extension headers or fragments.
+static __always_inline bool parse(struct __sk_buff *skb, struct packet *packet)
+{
+	struct flow *flow = &packet->headers.flow;
+	struct hop *hop = &packet->headers.hop;
+	bool is_v6 = skb->protocol == bpf_htons(ETH_P_IPV6);
+	if (skb->vlan_present || (!is_v6 && skb->protocol != bpf_htons(ETH_P_IP)))
+		return false;
+
+	// A network card may have left the headers behind a tunnel's in a page.
+	__u32 wanted = ETH_HLEN + ip_header_size(is_v6) + sizeof(struct tcphdr);
+	if ((void *)(long)skb->data + wanted > (void *)(long)skb->data_end)
+		bpf_skb_pull_data(skb, wanted < skb->len ? wanted : skb->len);
+	asm volatile("" ::: "memory");
+	void *frame = (void *)(long)skb->data, *end = (void *)(long)skb->data_end, *transport;
+
+	*flow = (struct flow){ .link = skb->ifindex, .is_v6 = is_v6 };
+	if (is_v6) {
+		struct ipv6hdr *ip = frame + ETH_HLEN;
+		transport = ip + 1;
+		if (transport + sizeof(struct udphdr) > end)
+			return false;
+		__builtin_memcpy(flow->ip, &ip->saddr, sizeof(flow->ip));
+		flow->protocol = ip->nexthdr;
+		hop->ttl = ip->hop_limit;
+	} else {
+		struct iphdr *ip = frame + ETH_HLEN;
+		transport = ip + 1;
+		if (transport + sizeof(struct udphdr) > end)
+			return false;
+		if (ip->ihl != sizeof(*ip) / 4 || ip->frag_off & bpf_htons(0x3fff))
+			return false;
+		flow->ip[SOURCE][0] = ip->saddr;
+		flow->ip[DESTINATION][0] = ip->daddr;
+		flow->protocol = ip->protocol;
+		hop->ttl = ip->ttl;
+	}
+	__builtin_memcpy(hop->macs, (__u16 *)frame, sizeof(hop->macs));
+	__builtin_memcpy(flow->port, (__be16 *)transport, sizeof(flow->port));
+
+	__u32 headers = ip_header_size(is_v6);
+	struct tcphdr *tcp = transport;
+	if (flow->protocol == IPPROTO_UDP) {
+		headers += sizeof(struct udphdr);
+		packet->begins_or_ends = false;
+	} else if (flow->protocol == IPPROTO_TCP && (void *)(tcp + 1) <= end) {
+		headers += tcp->doff * 4;
+		packet->begins_or_ends = tcp->syn || tcp->fin || tcp->rst || !tcp->ack;
+	} else {
+		return false;
+	}
+	packet->size = skb->gso_size ? headers + skb->gso_size : skb->len - ETH_HLEN;
+	bool is_multicast = *(__u8 *)frame & 1;
+	return !is_multicast;
+}
+
+// Counts a packet for the frontend that is one `side` of its flow, if there is one.
+static __always_inline void count(struct __sk_buff *skb, const struct flow *flow, int side)
+{
+	struct frontend key = { .port = flow->port[side], .protocol = flow->protocol, .is_v6 = flow->is_v6 };
+	__builtin_memcpy(key.ip, flow->ip[side], sizeof(key.ip));
+	struct traffic *traffic = bpf_map_lookup_elem(&frontends, &key);
+	if (!traffic) {
+		key.port = 0;
+		traffic = bpf_map_lookup_elem(&frontends, &key);
+	}
+	if (traffic) {
+		__sync_fetch_and_add(&traffic->as[side].packets, 1);
+		__sync_fetch_and_add(&traffic->as[side].bytes, skb->len - ETH_HLEN);
+	}
+}
+
+// What a checksum changes by when words do (RFC 1624).
+static __always_inline __u32 checksum_difference(const __be32 *from, const __be32 *to, int words)
+{
+	__u64 sum = 0;
+#pragma unroll
+	for (int i = 0; i < words; i++)
+		sum += (__u64)(__u32)~from[i] + to[i];
+	sum = (sum >> 32) + (__u32)sum;
+	return (sum >> 32) + sum;
+}
+
+// Gives a packet that has the headers `in` those of `out`. Not 0 if there is no memory for it.
+//
+// A card's sum over the whole packet (CHECKSUM_COMPLETE) stays right: a field and the checksum that
+// covers it cancel out, and the helpers are told of the rest.
+static __always_inline long rewrite(struct __sk_buff *skb, const struct headers *in, const struct headers *out)
+{
+	const struct flow *from = &in->flow, *to = &out->flow;
+	__u32 ips = checksum_difference(from->ip[0], to->ip[0], 8);
+	__u32 transport = ETH_HLEN + ip_header_size(from->is_v6);
+	long failed = bpf_skb_store_bytes(skb, 0, out->hop.macs, sizeof(out->hop.macs), 0);
+
+	if (from->is_v6) {
+		__u8 next_and_limit[2] = { to->protocol, out->hop.ttl };
+		failed |= bpf_skb_store_bytes(skb, ETH_HLEN + offsetof(struct ipv6hdr, nexthdr), next_and_limit,
+					      sizeof(next_and_limit), BPF_F_RECOMPUTE_CSUM);
+		failed |= bpf_skb_store_bytes(skb, ETH_HLEN + offsetof(struct ipv6hdr, saddr), to->ip,
+					      sizeof(to->ip), BPF_F_RECOMPUTE_CSUM);
+	} else {
+		struct iphdr *old = (void *)(long)skb->data + ETH_HLEN;
+		if ((void *)(old + 1) > (void *)(long)skb->data_end)
+			return -1;
+		struct iphdr ip = *old;
+		ip.ttl = out->hop.ttl;
+		ip.saddr = to->ip[SOURCE][0];
+		ip.daddr = to->ip[DESTINATION][0];
+		__u32 sum = checksum_difference((__be32 *)&ip, (__be32 *)old, sizeof(ip) / 4);
+		sum = (sum >> 16) + (__u16)sum + ip.check;
+		sum = (sum >> 16) + (__u16)sum;
+		ip.check = ((sum >> 16) + (__u16)sum) % 0xffff;
+		failed |= bpf_skb_store_bytes(skb, ETH_HLEN, &ip, sizeof(ip), 0);
+	}
+
+	bool is_udp = from->protocol == IPPROTO_UDP;
+	__u32 checksum = transport + (is_udp ? offsetof(struct udphdr, check) : offsetof(struct tcphdr, check));
+	__u64 flags = is_udp ? BPF_F_MARK_MANGLED_0 : 0;
+	failed |= bpf_l4_csum_replace(skb, checksum, 0, ips, flags | BPF_F_PSEUDO_HDR);
+	__be32 old_ports = *(__be32 *)from->port, ports = *(__be32 *)to->port;
+	if (old_ports != ports) {
+		failed |= bpf_l4_csum_replace(skb, checksum, old_ports, ports, flags | sizeof(ports));
+		failed |= bpf_skb_store_bytes(skb, transport, &ports, sizeof(ports), 0);
+	}
+	return failed;
+}
+
+// Finds the headers with which a packet shall leave, if it may skip the slow path.
+static __always_inline bool look_up(const struct packet *packet, struct headers *out)
+{
+	struct entry *entry = packet->begins_or_ends ? NULL : bpf_map_lookup_elem(&flows, &packet->headers.flow);
+	if (!entry)
+		return false;
+	// An LRU map reuses an entry's memory at once: first copy, then see that it is still this flow's.
+	*out = entry->out;
+	asm volatile("" ::: "memory");
+	return SAME(entry->in, packet->headers) && entry->packets >= THRESHOLD &&
+	       packet->size <= entry->largest && bpf_ktime_get_coarse_ns() < entry->expires;
+}
+
+static __always_inline struct pending *pending_here(void)
+{
+	__u32 only = 0;
+	return bpf_map_lookup_elem(&pending, &only);
+}
+
+// Where packets come in: forwards one as its predecessor was, or notes it for `weft_learn`.
+SEC("classifier")
+int weft_forward(struct __sk_buff *skb)
+{
+	struct pending *slow = pending_here();
+	if (!slow)
+		return PASS;
+	slow->skb = NULL;
+	struct packet packet = {};
+	if (!parse(skb, &packet))
+		return PASS;
+
+	struct headers cached;
+	if (!look_up(&packet, &cached)) {
+		*slow = (struct pending){ skb, packet };
+		return PASS;
+	}
+
+	const struct headers *in = &packet.headers, *out = &cached;
+	bool is_answer = !SAME(in->flow.ip[SOURCE], out->flow.ip[SOURCE]);
+	bool is_request = !SAME(in->flow.ip[DESTINATION], out->flow.ip[DESTINATION]);
+	if (is_answer)
+		count(skb, &out->flow, SOURCE);
+	if (is_request)
+		count(skb, &in->flow, DESTINATION);
+	bool is_changed = is_answer || is_request || !SAME(in->hop, out->hop) ||
+			  *(__be32 *)in->flow.port != *(__be32 *)out->flow.port;
+	if (is_changed && rewrite(skb, in, out))
+		return TC_ACT_SHOT;
+	return bpf_redirect(out->flow.link, 0);
+}
+
+// Forgets both directions: connection tracking shall see how a connection ends, and the next one of
+// the same ports may have another backend.
+static __always_inline void forget(const struct flow *in, const struct flow *out)
+{
+	struct flow back = *out;
+#pragma unroll
+	for (int side = SOURCE; side <= DESTINATION; side++) {
+		__builtin_memcpy(back.ip[side], out->ip[!side], sizeof(back.ip[side]));
+		back.port[side] = out->port[!side];
+	}
+	bpf_map_delete_elem(&flows, in);
+	bpf_map_delete_elem(&flows, &back);
+}
+
+// Where packets go out: takes note of what the slow path has made of one.
+SEC("classifier")
+int weft_learn(struct __sk_buff *skb)
+{
+	struct pending *slow = pending_here();
+	if (!slow)
+		return PASS;
+	// Of a flooded frame a copy leaves first. What the gateway itself sends has come by no link, but may
+	// be in the memory of a packet that was dropped.
+	bool is_pending = slow->skb == skb && skb->ingress_ifindex;
+	slow->skb = NULL;
+	struct packet packet = {};
+	if (!is_pending || !parse(skb, &packet) || packet.size != slow->packet.size)
+		return PASS;
+
+	const struct headers *in = &slow->packet.headers;
+	if (packet.begins_or_ends) {
+		forget(&in->flow, &packet.headers.flow);
+		return PASS;
+	}
+	__u64 now = bpf_ktime_get_coarse_ns();
+	struct entry *entry = bpf_map_lookup_elem(&flows, &in->flow);
+	if (entry && SAME(entry->in, *in) && SAME(entry->out, packet.headers) &&
+	    now < entry->expires + LIFETIME_NS) {
+		if (now >= entry->expires || packet.size > entry->largest)
+			entry->largest = packet.size;
+		if (now >= entry->expires)
+			entry->expires = now + LIFETIME_NS;
+		if (entry->packets < THRESHOLD)
+			entry->packets++;
+	} else {
+		struct entry first = { *in, packet.headers, now + LIFETIME_NS, packet.size, 1 };
+		bpf_map_update_elem(&flows, &in->flow, &first, BPF_ANY);
+	}
+	return PASS;
+}

@@ -1,0 +1,303 @@
+use std::{cell::RefCell, net::IpAddr};
+
+use weft_desired::{Counters, Frontend};
+use weft_model::Protocol;
+use weft_vxlan::Namespace;
+
+use crate::{
+    lab::{Host, Service, VIPS, eventually, in_lab, mac, net, run},
+    site::{PublishedPort, addresses, on_site},
+    talk::{Conversation, Sender, Silence, serve, throw_fragments},
+};
+
+#[test]
+fn busy_flows_skip_the_gateway_with_right_checksums_and_are_counted() {
+    in_lab(&[1, 2, 11], async |lab| {
+        for container in [2, 11] {
+            serve(container, lab.sandbox(container), 8080);
+        }
+        let inside = lab.one.network_namespace();
+        // A checksum that was left to the device is finished behind the cache, and checked.
+        let links = "$(ip -o link show type veth | grep -o ' v[0-9a-f]*@' | tr -d @) vx0";
+        run(&inside, &format!("for link in {links}; do ethtool -K $link tx off; done"));
+        for (offload, port, backend) in
+            [("on", Some(80), 2), ("on", None, 11), ("off", Some(80), 11), ("off", None, 2)]
+        {
+            for container in [1, backend] {
+                run(lab.sandbox(container), &format!("ethtool -K eth0 rx off tx {offload}"));
+            }
+            lab.one.serve(&service(port, &[backend]).balance(1)).await;
+            for ip in VIPS {
+                let to = (ip, asked(port));
+                let mut conversation = Conversation::start(lab.sandbox(1), to).unwrap();
+                assert!(is_cached(&inside, || talk(&mut conversation, 1)), "TCP to {to:?}");
+
+                let before = counted(&lab.one, ip).await;
+                let sender = Sender::start(lab.sandbox(1), to);
+                assert!(is_cached(&inside, || exchange(&sender)), "UDP to {to:?}");
+                let after = counted(&lab.one, ip).await;
+                for (before, after) in
+                    [(before.requests, after.requests), (before.answers, after.answers)]
+                {
+                    let bytes = if ip.is_ipv4() { 128 } else { 148 };
+                    assert_eq!(after.packets - before.packets, EXCHANGES, "{to:?}");
+                    assert_eq!(after.bytes - before.bytes, EXCHANGES * bytes, "{to:?}");
+                }
+            }
+        }
+    });
+}
+
+#[test]
+fn a_cached_flow_ends_when_the_slow_path_stops_forwarding_it() {
+    in_lab(&[1, 11], async |lab| {
+        serve(11, lab.sandbox(11), 8080);
+        lab.one.serve(&service(None, &[11]).balance(1)).await;
+        let (inside, sender) = cached_flow(&lab.one, lab.sandbox(1));
+        run(&inside, "ip route add blackhole 10.1.0.11");
+        let passed = (0..100_000).take_while(|_| sender.ask(100).is_ok()).count();
+        assert!(passed < 100_000, "the flow goes on");
+    });
+}
+
+#[test]
+fn packets_that_differ_from_their_flow_are_judged_by_the_slow_path() {
+    in_lab(&[1, 2], async |lab| {
+        serve(2, lab.sandbox(2), 8080);
+        lab.one.serve(&service(None, &[2]).balance(1)).await;
+        let client = lab.sandbox(1);
+        // By their lengths, so that no time passes between a hit and them.
+        run(
+            client,
+            &format!(
+                "nft add table netdev forge
+                 nft add chain netdev forge out '{{ type filter hook egress device eth0 priority 0; }}'
+                 nft add rule netdev forge out udp length 58 ether saddr set {}
+                 nft add rule netdev forge out udp length 68 ip ttl set 1",
+                mac(3)
+            ),
+        );
+        let narrow = "ip route add 10.1.0.2 dev br0 mtu lock 1000";
+        run(&lab.one.network_namespace(), narrow);
+        for (what, length) in [("another's MAC", 50), ("no hop left", 60), ("too large", 1200)] {
+            let (_, sender) = cached_flow(&lab.one, client);
+            (0..LASTED).for_each(|_| exchange(&sender));
+            assert!(!sender.is_answered(length), "{what}");
+        }
+    });
+}
+
+#[test]
+fn rules_of_others_see_every_packet_and_the_status_says_so() {
+    in_lab(&[1, 11], async |lab| {
+        serve(11, lab.sandbox(11), 8080);
+        lab.one.serve(&service(None, &[11]).balance(1)).await;
+        let (inside, sender) = cached_flow(&lab.one, lab.sandbox(1));
+        for (change, reason) in [
+            (
+                "add rule inet weft-user forward counter",
+                Some("the rules in table weft-user shall see every packet"),
+            ),
+            ("flush table inet weft-user", None),
+        ] {
+            run(&inside, &format!("nft {change}"));
+            eventually("the status follows", async || {
+                let off = lab.one.plane.status().borrow().networks[&net()].flow_cache_off.clone();
+                if off.as_deref() == reason { Ok(()) } else { Err(format!("{off:?}")) }
+            })
+            .await;
+            assert_eq!(is_cached(&inside, || exchange(&sender)), reason.is_none());
+        }
+    });
+}
+
+#[test]
+fn the_next_agent_goes_on_caching_and_counting() {
+    in_lab(&[1, 11], async |lab| {
+        serve(11, lab.sandbox(11), 8080);
+        let balance = service(None, &[11]).balance(1);
+        lab.one.serve(&balance).await;
+        let (inside, sender) = cached_flow(&lab.one, lab.sandbox(1));
+        let host = lab.one.restart(&balance).await;
+        host.serves(&balance).await;
+        assert!(is_cached(&inside, || exchange(&sender)));
+        assert_eq!(counted(&host, VIPS[0]).await.requests.packets, 2 * EXCHANGES);
+    });
+}
+
+#[test]
+fn connection_tracking_sees_a_cached_connection_end() {
+    in_lab(&[1, 11], async |lab| {
+        serve(11, lab.sandbox(11), 8080);
+        lab.one.serve(&service(None, &[11]).balance(1)).await;
+        let mut conversation = Conversation::start(lab.sandbox(1), (VIPS[0], 8080)).unwrap();
+        talk(&mut conversation, 500);
+        conversation.close();
+        eventually("the last acknowledgement was seen", async || {
+            let tracked = run(&lab.one.network_namespace(), "conntrack -L -p tcp");
+            if tracked.contains("TIME_WAIT") { Ok(()) } else { Err(tracked) }
+        })
+        .await;
+    });
+}
+
+#[test]
+fn the_next_connection_of_the_same_ports_may_have_another_backend() {
+    in_lab(&[1, 2, 11], async |lab| {
+        for container in [2, 11] {
+            for port in [8080, 9090] {
+                serve(container, lab.sandbox(container), port);
+            }
+        }
+        let client = lab.sandbox(1);
+        // After a second.
+        run(client, "sysctl -qw net.ipv4.tcp_tw_reuse=1");
+        for (port, backends) in [
+            (Some(80), &[(2, 8080), (11, 8080), (11, 9090), (2, 9090), (2, 8080)][..]),
+            (None, &[(2, 8080), (11, 8080), (2, 8080)]),
+        ] {
+            for &(backend, target) in backends {
+                let service = Service { target: port.map(|_| target), ..service(port, &[backend]) };
+                lab.one.serve(&service.balance(1)).await;
+                let again = || Conversation::start_from(client, 40_000, (VIPS[0], asked(port)));
+                let mut conversation = at_last(again).await;
+                assert_eq!(conversation.answer.container, backend);
+                talk(&mut conversation, 100);
+                conversation.close();
+            }
+        }
+    });
+}
+
+/// Begins the conversation as soon as the client's port may be used again.
+async fn at_last(begin: impl Fn() -> Result<Conversation, Silence>) -> Conversation {
+    let begun = RefCell::new(None);
+    eventually("the port may be used again", async || {
+        let conversation = begin().map_err(|silence| format!("{silence:?}"))?;
+        begun.replace(Some(conversation));
+        Ok(())
+    })
+    .await;
+    begun.into_inner().expect("it has begun")
+}
+
+#[test]
+fn a_cached_connection_outlives_its_backends_place_and_its_service() {
+    in_lab(&[1, 2, 11], async |lab| {
+        for container in [2, 11] {
+            serve(container, lab.sandbox(container), 8080);
+        }
+        for port in KINDS {
+            lab.one.serve(&service(port, &[11]).balance(1)).await;
+            let to = (VIPS[0], asked(port));
+            let mut conversation = Conversation::start(lab.sandbox(1), to).unwrap();
+            talk(&mut conversation, 100);
+            for containers in [&[2][..], &[]] {
+                lab.one.serve(&service(port, containers).balance(1)).await;
+                talk(&mut conversation, 100);
+            }
+            lab.one.serve(&Service::new(9, 9, &[2]).balance(1)).await;
+            talk(&mut conversation, 100);
+        }
+    });
+}
+
+#[test]
+fn who_came_by_another_host_and_ends_first_hears_the_rest() {
+    on_site(async |site| {
+        site.open(&[PublishedPort::new(8080, &[2])]).await;
+        for ip in addresses(1) {
+            let mut conversation = Conversation::start(&site.client, (ip, 8080)).unwrap();
+            talk(&mut conversation, LASTED);
+            // The server's own end comes after the client's.
+            conversation.close();
+        }
+    });
+}
+
+#[test]
+fn all_fragments_of_a_packet_go_by_the_gateway() {
+    in_lab(&[1, 11], async |lab| {
+        serve(11, lab.sandbox(11), 8080);
+        lab.one.serve(&service(None, &[11]).balance(1)).await;
+        let there = lab.sandbox(11);
+        // Before they are put together again.
+        run(
+            there,
+            "nft add table ip seen
+             nft add chain ip seen prerouting '{ type filter hook prerouting priority -450; }'
+             nft add rule ip seen prerouting 'ip frag-off & 0x3fff != 0' counter",
+        );
+        throw_fragments(lab.sandbox(1), 5555, "10.1.0.11:8080".parse().unwrap(), 50);
+        eventually("both parts of fifty packets have come", async || {
+            let seen = run(there, "nft list chain ip seen prerouting");
+            if seen.contains("packets 100 ") { Ok(()) } else { Err(seen) }
+        })
+        .await;
+    });
+}
+
+#[test]
+fn the_connection_table_keeps_what_it_sees_little_of() {
+    in_lab(&[1], async |lab| {
+        let settings = "acct tcp_be_liberal tcp_ignore_invalid_rst tcp_timeout_max_retrans \
+                        tcp_timeout_unacknowledged tcp_timeout_established";
+        let found = run(
+            &lab.one.network_namespace(),
+            &format!("for s in {settings}; do sysctl -n net.netfilter.nf_conntrack_$s; done"),
+        );
+        let found: Vec<_> = found.split_whitespace().collect();
+        assert_eq!(found, ["1", "1", "1", "432000", "432000", "432000"]);
+    });
+}
+
+/// Exchanges after which a connection is cached.
+const LASTED: u32 = 40;
+
+/// How the tests' connections find their backend.
+const KINDS: [Option<u16>; 2] = [Some(80), None];
+
+fn service(port: Option<u16>, containers: &[u8]) -> Service {
+    let target = port.map(|_| 8080);
+    Service { port, target, ..Service::new(0, 0, containers) }
+}
+
+/// The port at which clients find a service of `port`.
+fn asked(port: Option<u16>) -> u16 {
+    port.unwrap_or(8080)
+}
+
+fn talk(conversation: &mut Conversation, exchanges: u32) {
+    for n in 0..exchanges {
+        conversation.goes_on().unwrap_or_else(|silence| panic!("exchange {n}: {silence:?}"));
+    }
+}
+
+fn exchange(sender: &Sender) {
+    sender.ask(100).unwrap();
+}
+
+const EXCHANGES: u64 = 500;
+
+/// Whether the gateway sees less than half of the packets of [`EXCHANGES`] exchanges.
+fn is_cached(inside: &Namespace, mut exchange: impl FnMut()) -> bool {
+    let seen = || -> u64 {
+        run(inside, "awk '$1 == \"br0:\" { print $3 }' /proc/net/dev").trim().parse().unwrap()
+    };
+    let before = seen();
+    (0..EXCHANGES).for_each(|_| exchange());
+    seen() - before < EXCHANGES
+}
+
+/// A flow of UDP to the virtual address that is cached, and the namespace that it passes.
+fn cached_flow(host: &Host, client: &Namespace) -> (Namespace, Sender) {
+    let (inside, sender) = (host.network_namespace(), Sender::start(client, (VIPS[0], 8080)));
+    assert!(is_cached(&inside, || exchange(&sender)), "{:?}", host.plane.status().borrow());
+    (inside, sender)
+}
+
+async fn counted(host: &Host, ip: IpAddr) -> Counters {
+    let counters = host.plane.counters(net()).await.unwrap();
+    let udp = |frontend: &Frontend| frontend.ip == ip && frontend.protocol == Protocol::Udp;
+    counters.into_iter().find(|(frontend, _)| udp(frontend)).unwrap().1
+}

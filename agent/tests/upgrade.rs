@@ -54,6 +54,11 @@ fn endpoints_networks_services_and_the_identity_are_kept() {
     assert!(identity.issuer().is_some());
     let peers = peer_cache::load(directory.path());
     assert_ne!(peers, peer_cache::load(tempfile::tempdir().unwrap().path()));
+    let nobody = Default::default();
+    for (before, after) in [(&nobody, &peers), (&peers, &nobody)] {
+        peer_cache::save(directory.path(), before, after).unwrap();
+        assert_eq!(&peer_cache::load(directory.path()), after);
+    }
 }
 
 #[test]

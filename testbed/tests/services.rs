@@ -8,7 +8,7 @@ use weft_testbed::{Answer, By, Container, Echo, Lab, Stop, eventually};
 
 const SOON: Duration = Duration::from_secs(10);
 /// What an agent knows of the others, on the disk of a host.
-const PEER_CACHE: &str = "/var/lib/weft/peer-cache.json";
+const PEER_CACHE: &str = "/var/lib/weft/peer-cache";
 /// Where the containers serve.
 const TARGET: u16 = 7000;
 
@@ -250,13 +250,13 @@ fn a_host_that_has_acknowledged_a_drain_keeps_its_word_whatever_it_remembers() -
     host.weft("service create web --network app --port 80:7000")?.ok()?;
     let target = SocketAddr::new(site.vips("web")?[0], 80);
     site.settle(target, 3)?;
-    host.sh(&format!("cp {PEER_CACHE} {PEER_CACHE}.before"))?;
+    host.sh(&format!("mkdir {PEER_CACHE}.before; cp {PEER_CACHE}/* {PEER_CACHE}.before"))?;
     drained.weft("drain web1")?.ok()?;
 
     // Both end before the one has written down what the other said last.
     host.stop_agent(Stop::Killed)?;
     drained.stop_agent(Stop::Killed)?;
-    host.sh(&format!("cp {PEER_CACHE}.before {PEER_CACHE}"))?;
+    host.sh(&format!("cp {PEER_CACHE}.before/* {PEER_CACHE}"))?;
     host.start_agent()?;
     let inside = site.backends[2].0.namespace()?;
     let start = std::time::Instant::now();

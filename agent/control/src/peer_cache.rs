@@ -16,6 +16,9 @@ use weft_model::{
 /// space stay as long.
 const KEPT_SECONDS: u64 = 7 * 86_400;
 
+/// How exactly it is kept when a node was last heard: that alone is seldom worth a write.
+const HEARD_STEP_SECONDS: u64 = 3600;
+
 /// The records of other nodes, as they were last seen.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(from = "StoredCache")]
@@ -56,7 +59,7 @@ struct StoredPeer {
 }
 
 impl PeerCache {
-    /// The view, with every node in it that is cache and has not been heard yet.
+    /// The view, with every node in it that is cached and has not been heard yet.
     pub fn complete(&self, view: &Arc<ClusterView>) -> Arc<ClusterView> {
         let missing: Vec<_> = self.nodes.iter().filter(|(id, _)| !is_heard(view, **id)).collect();
         if missing.is_empty() {
@@ -81,9 +84,25 @@ impl PeerCache {
         self.nodes.retain(|id, _| !removed.contains(id));
     }
 
-    /// Whether every node that is cache has been heard.
+    /// Whether every node that is cached has been heard.
     pub fn are_all_in(&self, view: &ClusterView) -> bool {
         self.nodes.keys().all(|id| is_heard(view, *id))
+    }
+
+    /// Whether something of `node` is kept.
+    pub fn contains(&self, node: NodeId) -> bool {
+        self.nodes.contains_key(&node)
+    }
+
+    /// The nodes that are not as in `before`, each as a cache of its own.
+    pub fn changed_since(&self, before: &Self) -> impl Iterator<Item = (NodeId, Self)> {
+        let changed = self.nodes.iter().filter(|(id, peer)| before.nodes.get(id) != Some(peer));
+        changed.map(|(id, peer)| (*id, Self { nodes: [(*id, peer.clone())].into() }))
+    }
+
+    /// Takes in the nodes of `newer`.
+    pub fn merge(&mut self, newer: Self) {
+        self.nodes.extend(newer.nodes);
     }
 
     /// Takes in what is heard now; forgets who was silent too long.
@@ -93,7 +112,9 @@ impl PeerCache {
                 continue;
             }
             let silent = member.liveness != Liveness::Alive;
-            let heard = self.nodes.get(&member.id).filter(|_| silent).map_or(now, |m| m.heard);
+            let before = self.nodes.get(&member.id).map(|peer| peer.heard);
+            let stands = |heard: &u64| silent || heard.abs_diff(now) < HEARD_STEP_SECONDS;
+            let heard = before.filter(stands).unwrap_or(now);
             self.nodes.insert(member.id, CachedPeer { heard, member: Arc::clone(member) });
         }
         self.nodes.retain(|_, peer| peer.heard.saturating_add(KEPT_SECONDS) > now);
@@ -216,6 +237,20 @@ mod tests {
     }
 
     #[test]
+    fn a_change_of_one_node_is_none_of_the_others() {
+        let app = network(1, "app");
+        let three = || Builder::default().node(1).node(2).node(3).network(1, &app);
+        let mut before = PeerCache::default();
+        before.learn(&three().view(), node_id(1), 100);
+        let mut after = before.clone();
+        after.learn(&three().endpoint(2, &app, "web", "10.1.0.8").view(), node_id(1), 160);
+        let (nodes, parts): (Vec<_>, Vec<_>) = after.changed_since(&before).unzip();
+        assert_eq!(nodes, [node_id(2)]);
+        parts.into_iter().for_each(|part| before.merge(part));
+        assert_eq!(before, after);
+    }
+
+    #[test]
     fn a_removed_node_does_not_come_back() {
         let mut cache = PeerCache::default();
         cache.learn(&heard(), node_id(1), 100);
@@ -227,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_forgotten_after_a_week_of_silence_and_oneself_is_never_cache() {
+    fn a_node_is_forgotten_after_a_week_of_silence_and_oneself_is_never_cached() {
         let mut cache = PeerCache::default();
         cache.learn(&heard(), node_id(1), 100);
         assert_eq!(cache.nodes.keys().copied().collect::<Vec<_>>(), [node_id(2)]);

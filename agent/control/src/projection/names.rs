@@ -7,14 +7,14 @@ use std::{
 
 use weft_desired::{NetworkBalance, OverlayNetwork};
 use weft_model::{
-    DnsName, Endpoint, EndpointId, Label, Network, NetworkId, NodeId, Protocol, SandboxId,
+    DnsName, Endpoint, EndpointId, Label, Network, NetworkId, NodeId, Protocol, SandboxId, VtepAddr,
 };
 use weft_zone::{
     Attachment, Backend, BackendPort, Client, Directory, Entry, NetworkNames, Service,
 };
 
 use crate::{
-    cluster::{self, Cluster, ServiceView},
+    cluster::{self, Cluster, Part, ServiceView},
     request::Sandbox,
     state::{LocalEndpoint, LocalState, Orphan},
 };
@@ -29,7 +29,19 @@ const WEIGHT_LABEL: &str = "weft.weight";
 #[derive(Debug)]
 pub struct NamesProjection {
     domain: DnsName,
-    built: BTreeMap<NetworkId, (Contents, Arc<NetworkNames>)>,
+    built: BTreeMap<NetworkId, Built>,
+    /// Where the members were when these were built.
+    vteps: Vec<Option<VtepAddr>>,
+}
+
+/// The names of one network, and what they follow from.
+#[derive(Debug)]
+struct Built {
+    /// Absent in the warm-up, when they follow from this node's state, too.
+    part: Option<Arc<Part>>,
+    carried: Option<Carried>,
+    contents: Contents,
+    names: Arc<NetworkNames>,
 }
 
 /// What this host's kernel has, as its reconcilers last saw it.
@@ -49,7 +61,7 @@ struct Contents {
 
 impl NamesProjection {
     pub fn new(domain: DnsName) -> Self {
-        Self { domain, built: BTreeMap::new() }
+        Self { domain, built: BTreeMap::new(), vteps: Vec::new() }
     }
 
     /// The names of every network, and who may ask for which.
@@ -69,41 +81,53 @@ impl NamesProjection {
         let mut directory = Directory::new(self.domain.clone());
         directory.incomplete = kernel.warming_up;
         directory.is_alone = cluster.members().all(|member| member.id == me);
-        let mut built = BTreeMap::new();
+        let vteps: Vec<_> = cluster.members().map(|it| Some(it.node.as_ref()?.vtep)).collect();
+        let mut earlier = std::mem::take(&mut self.built);
         for network in cluster.networks() {
             let carried = active.contains(&network.id).then(|| kernel.carried(network.id));
             let warming_up = kernel.warming_up;
-            let contents = Reach { me, cluster, state, carried, warming_up }.contents(network.id);
-            let names = match self.built.remove(&network.id) {
-                Some((before, names)) if before == contents => names,
-                _ => Arc::new(names(network, &contents)),
+            let part = cluster.part(network.id).filter(|_| !warming_up).cloned();
+            let stands = |before: &Built| {
+                before.part.as_ref().zip(part.as_ref()).is_some_and(|(a, b)| Arc::ptr_eq(a, b))
+                    && before.carried == carried
+                    && self.vteps == vteps
             };
+            let reach = Reach { me, cluster, state, carried: carried.as_ref(), warming_up };
+            let (contents, names) = match earlier.remove(&network.id) {
+                Some(before) if stands(&before) => (before.contents, Some(before.names)),
+                before => {
+                    let contents = reach.contents(network.id);
+                    let same = before.filter(|before| before.contents == contents);
+                    (contents, same.map(|before| before.names))
+                }
+            };
+            let names = names.unwrap_or_else(|| Arc::new(index(network, &contents)));
             directory.networks.insert(network.id, Arc::clone(&names));
-            built.insert(network.id, (contents, names));
+            self.built.insert(network.id, Built { part, carried, contents, names });
         }
-        self.built = built;
+        self.vteps = vteps;
         directory.clients = clients(cluster, state);
         directory
     }
 }
 
-impl<'a> Kernel<'a> {
-    fn carried(self, network: NetworkId) -> Carried<'a> {
+impl Kernel<'_> {
+    fn carried(self, network: NetworkId) -> Carried {
         let Self { data_plane, .. } = self;
         let overlay = data_plane.networks.get(&network);
         let services = data_plane.services.networks.get(&network);
         Carried {
-            overlay: overlay.and_then(|status| status.in_force.forwarding.as_deref()),
-            services: services.and_then(|status| status.applied.as_deref()),
+            overlay: overlay.and_then(|status| status.in_force.forwarding.clone()),
+            services: services.and_then(|status| status.applied.clone()),
         }
     }
 }
 
 /// What of a network the kernel has; nothing before its first complete pass.
-#[derive(Clone, Copy, Debug)]
-struct Carried<'a> {
-    overlay: Option<&'a OverlayNetwork>,
-    services: Option<&'a NetworkBalance>,
+#[derive(Debug, Eq, PartialEq)]
+struct Carried {
+    overlay: Option<Arc<OverlayNetwork>>,
+    services: Option<Arc<NetworkBalance>>,
 }
 
 /// Decides what of one network may be answered: endpoints of nodes that are alive, or may be, and,
@@ -112,7 +136,7 @@ struct Reach<'a> {
     me: NodeId,
     cluster: &'a Cluster,
     state: &'a LocalState,
-    carried: Option<Carried<'a>>,
+    carried: Option<&'a Carried>,
     warming_up: bool,
 }
 
@@ -218,7 +242,7 @@ impl Reach<'_> {
             Some(_) if node == self.me => true,
             Some(carried) => {
                 let endpoint =
-                    carried.overlay.and_then(|overlay| overlay.remotes.get(&endpoint.mac));
+                    carried.overlay.as_deref().and_then(|overlay| overlay.remotes.get(&endpoint.mac));
                 let node = self.cluster.node(node);
                 endpoint.zip(node).is_some_and(|(endpoint, node)| endpoint.vtep == node.vtep)
             }
@@ -228,9 +252,9 @@ impl Reach<'_> {
     fn translates(&self, vip: IpAddr) -> bool {
         self.carried.is_none_or(|carried| {
             // The gateway must have taken the address on, too.
-            let taken_on = carried.overlay.is_some_and(|overlay| overlay.vips.contains(&vip));
+            let taken_on = carried.overlay.as_deref().is_some_and(|overlay| overlay.vips.contains(&vip));
             let is_in = |own: &NetworkBalance| own.frontends.keys().any(|at| at.ip == vip);
-            taken_on && carried.services.is_some_and(is_in)
+            taken_on && carried.services.as_deref().is_some_and(is_in)
         })
     }
 }
@@ -266,7 +290,7 @@ pub fn weight(endpoint: &Endpoint) -> u16 {
     endpoint.labels.get(WEIGHT_LABEL).and_then(|text| text.parse().ok()).unwrap_or(1)
 }
 
-fn names(network: &Network, contents: &Contents) -> NetworkNames {
+fn index(network: &Network, contents: &Contents) -> NetworkNames {
     let subnets = network.pools.iter().map(|pool| pool.subnet).collect();
     let (name, entries) = (network.name.clone(), contents.entries.iter().cloned());
     NetworkNames::new(name, network.internal, subnets, entries)

@@ -24,10 +24,7 @@ use nix::{
     },
 };
 
-use tokio::{
-    runtime::Handle,
-    task::{JoinHandle, spawn_blocking},
-};
+use tokio::runtime::Handle;
 
 use self::message::{
     Hook, accepted, acknowledged, add_chain, add_owned_table, add_rule, add_table, batch,
@@ -47,11 +44,9 @@ pub struct DnsRedirect {
 }
 
 impl DnsRedirect {
-    /// Begins to end it, in a runtime. It is over when the task is: the kernel waits for some 15 ms, until
-    /// no processor uses the rules any more.
-    pub fn end(mut self) -> JoinHandle<()> {
-        let owner = self.owner.take();
-        spawn_blocking(move || drop(owner))
+    /// Ends it now. Blocks for some 15 ms, until no processor uses the rules any more.
+    pub fn end(mut self) {
+        self.owner = None;
     }
 }
 

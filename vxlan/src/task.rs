@@ -69,14 +69,21 @@ struct Memory {
     /// Passes in a row that left something to do.
     failures: u32,
     purge: bool,
-    /// What the kernel has told of since the last look, and when that is due.
-    noticed: Option<(Instant, Look)>,
+    noticed: Option<Noticed>,
     /// When everything is read again.
     resync: Instant,
     /// When ports that nobody wants are looked for.
     strays: Instant,
     /// When connections are looked at.
     sweep: Instant,
+}
+
+/// What the kernel has told of since the last look.
+#[derive(Clone, Copy)]
+struct Noticed {
+    look: Look,
+    since: Instant,
+    due: Instant,
 }
 
 /// What ends a wait.
@@ -104,15 +111,24 @@ impl Memory {
 
     /// A change seldom comes alone; what comes with it needs no pass of its own.
     fn notice(&mut self, change: Change) {
-        let due = Instant::now() + DEBOUNCE;
-        let (_, look) = self.noticed.get_or_insert_with(|| (due, Look::default()));
+        let since = Instant::now();
+        let first = Noticed { look: Look::default(), since, due: since + DEBOUNCE };
+        let look = &mut self.noticed.get_or_insert(first).look;
         look.links |= change == Change::Links;
         look.services |= change == Change::Services;
     }
 
+    /// Puts the look off while work keeps coming: the kernel tells of our own changes, too, and each of
+    /// a row of attaches would wait for all tables to be read.
+    fn postpone(&mut self) {
+        if let Some(Noticed { since, due, .. }) = &mut self.noticed {
+            *due = (Instant::now() + DEBOUNCE).min(*since + LONGEST_DEBOUNCE);
+        }
+    }
+
     /// When something is due, whatever happens.
     fn next(&self) -> Instant {
-        let noticed = self.noticed.map(|(due, _)| due);
+        let noticed = self.noticed.map(|noticed| noticed.due);
         let others = [self.resync, self.strays, self.sweep];
         noticed.into_iter().chain(others).min().expect("there are three")
     }
@@ -121,8 +137,8 @@ impl Memory {
     fn take_due(&mut self, resync: Duration) -> (Wake, Look) {
         let now = Instant::now();
         let mut wake = Wake::KernelChanged;
-        let mut look = match self.noticed.take_if(|(due, _)| *due <= now) {
-            Some((_, look)) => look,
+        let mut look = match self.noticed.take_if(|noticed| noticed.due <= now) {
+            Some(noticed) => noticed.look,
             None => Look::default(),
         };
         if self.resync <= now {
@@ -171,6 +187,7 @@ impl NetworkTask {
                 }
             };
             opened = self.pass(opened, target, input, &mut memory).await;
+            memory.postpone();
 
             let (wake, command) = loop {
                 let due = memory.next();
@@ -397,6 +414,7 @@ async fn changes(opened: &mut Option<Opened>) -> Change {
 }
 
 const DEBOUNCE: Duration = Duration::from_millis(20);
+const LONGEST_DEBOUNCE: Duration = Duration::from_millis(200);
 const RETRY: Duration = Duration::from_secs(1);
 /// After a change of services, until connections are looked at; a further change comes first.
 const SOON: Duration = Duration::from_millis(10);

@@ -1,9 +1,10 @@
 //! What becomes of queries while no agent runs: they are dropped rather than refused, so that the C
 //! library asks again, and the next agent answers. The rules for that stay in the kernel.
 
-use std::{fmt::Write as _, net::IpAddr, path::Path};
+use std::{fmt::Write as _, net::IpAddr, path::{Path, PathBuf}};
 
-use weft_vxlan::{Chain, Namespace, load_rules, refuse_dns};
+use tokio::task::{JoinHandle, spawn_blocking};
+use weft_vxlan::{Chain, DnsRedirect, Namespace, load_rules, refuse_dns};
 
 /// Sees to it that queries to a network's gateways wait for the next agent when this one has ended.
 /// Blocks.
@@ -14,8 +15,46 @@ pub(super) fn prepare_gateways(network: &Namespace, gateways: &[IpAddr]) {
     }
 }
 
+/// The rules of a sandbox that leaves its last network.
+///
+/// They go after its interface: the kernel keeps the sandbox's nftables locked for some 15 ms when it
+/// removes them, and would wait for that with the removal of a link, and with every other link of the host.
+pub(super) struct Ending {
+    rules: Option<(DnsRedirect, PathBuf)>,
+    removal: Option<JoinHandle<()>>,
+}
+
+impl Ending {
+    pub(super) fn new(redirect: DnsRedirect, sandbox: PathBuf) -> Self {
+        Self { rules: Some((redirect, sandbox)), removal: None }
+    }
+
+    /// Begins to remove them, unless it has.
+    pub(super) fn begin(&mut self) {
+        if let Some((redirect, sandbox)) = self.rules.take() {
+            self.removal = Some(spawn_blocking(move || {
+                end(&sandbox);
+                redirect.end();
+            }));
+        }
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.removal.as_ref().is_some_and(JoinHandle::is_finished)
+    }
+
+    /// Waits until the sandbox can have new ones.
+    pub(super) async fn finish(mut self) {
+        self.begin();
+        if let Some(removal) = self.removal {
+            // One that has panicked has ended, too.
+            let _ = removal.await;
+        }
+    }
+}
+
 /// Lets queries be refused again in a sandbox that is on no network any more. Blocks.
-pub(super) fn end(sandbox: &Path) {
+fn end(sandbox: &Path) {
     // One that has ended has no rules left.
     let Ok(namespace) = Namespace::open(sandbox) else { return };
     if let Err(error) = refuse_dns(&namespace) {

@@ -20,7 +20,7 @@ use std::{
 
 use tokio::{
     sync::{Mutex, Notify, mpsc},
-    task::{JoinHandle, spawn_blocking},
+    task::spawn_blocking,
     time,
 };
 use tokio_util::{
@@ -38,7 +38,7 @@ use weft_vxlan::{
 use super::{
     ListenError, Listeners,
     entrances::{Inode, another_way, inode},
-    pause,
+    pause::Ending,
 };
 use crate::{api::types::Sandbox, control::Snapshots, sandbox::Locate as _};
 
@@ -65,7 +65,7 @@ pub struct SandboxListeners {
     listeners: Listeners,
     served: Arc<Mutex<BTreeMap<SandboxId, Served>>>,
     /// Redirections that are about to end. A sandbox has one at a time.
-    ending: Arc<Mutex<BTreeMap<SandboxId, JoinHandle<()>>>>,
+    ending: Arc<Mutex<BTreeMap<SandboxId, Ending>>>,
     /// A process that led into a sandbox has ended.
     doubt: Arc<Notify>,
     ended: mpsc::Sender<SandboxId>,
@@ -185,8 +185,16 @@ impl SandboxListeners {
         let mut looked = time::Instant::now();
         let mut unserved = BTreeSet::new();
         loop {
-            let residents = residents(&snapshots.borrow_and_update().state);
+            let state = Arc::clone(&snapshots.borrow_and_update().state);
+            let residents = residents(&state);
             self.retain(&residents).await;
+            self.ending.lock().await.retain(|sandbox, ending| {
+                let mut endpoints = state.endpoints.by_id.values();
+                if endpoints.all(|local| local.endpoint.sandbox != *sandbox) {
+                    ending.begin();
+                }
+                !ending.is_over()
+            });
             unserved.retain(|sandbox| residents.contains_key(sandbox));
             for resident in residents.values().filter(|resident| !resident.pending) {
                 if unserved.contains(&resident.sandbox) {
@@ -241,8 +249,7 @@ impl SandboxListeners {
         }
         let ending = self.ending.lock().await.remove(&resident.sandbox);
         if let Some(ending) = ending {
-            // One that has panicked has ended, too.
-            let _ = ending.await;
+            ending.finish().await;
         }
         let namespace = resident.open().await?;
         let path = namespace.path().to_owned();
@@ -319,11 +326,8 @@ impl SandboxListeners {
             if let Some(Served { asker: (network, ip), path, redirect, .. }) =
                 served.remove(&sandbox)
             {
-                let mut ending = self.ending.lock().await;
-                ending.retain(|_, ending| !ending.is_finished());
-                ending.insert(sandbox, redirect.end());
+                self.ending.lock().await.insert(sandbox, Ending::new(redirect, path));
                 self.listeners.unlisten_in_sandbox(network, ip).await;
-                self.tracker.spawn_blocking(move || pause::end(&path));
             }
         }
     }

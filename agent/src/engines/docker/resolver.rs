@@ -163,7 +163,7 @@ impl Resolvers {
             return;
         };
         // Before the sockets: in between, nobody would answer. The kernel takes its time over it.
-        if let Err(panic) = redirect.end().await {
+        if let Err(panic) = tokio::task::spawn_blocking(move || redirect.end()).await {
             std::panic::resume_unwind(panic.into_panic());
         }
         self.listeners.unlisten_in_sandbox(network, ip).await;

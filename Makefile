@@ -44,6 +44,12 @@ sim: ## Whole clusters with accidents in one process: 1,000 of 5 nodes, 20 of 50
 openapi: ## Write docs/openapi.json anew, after a change of the API
 	WEFT_WRITE_OPENAPI=1 $(CARGO) test -p weft-agent --lib openapi
 
+bpf: ## Compile the flow cache anew, after a change of its program.c
+	@deploy/deps.sh bpf
+	cd vxlan/src/flow_cache && clang -target bpfel -O2 -g -Wall -Werror -fno-strict-aliasing \
+		-fdebug-compilation-dir=. -I/usr/include/$$(cc -dumpmachine) \
+		-DSOURCE_DIGEST=\"$$(sha256sum program.c | cut -c-64)\" -c program.c && llvm-strip -g program.o
+
 check-monitoring: web-deps ## The rules for Prometheus, with their cases
 	promtool check rules deploy/monitoring/rules.yml
 	promtool test rules deploy/monitoring/rules_test.yml
@@ -60,6 +66,9 @@ bench: deps engine-deps web-deps name-deps bench-deps bench-build ## All benchma
 
 bench-check: deps ## Instructions that fixed work takes, against the kept ones; KEEP=1 keeps these
 	testbed/bench-check $(if $(KEEP),--keep)
+
+bench-agent: deps bench-build ## Commands from a shell; idle agents, up to 40 hosts with 1,100 containers
+	$(BENCH) bench-agent $(BENCH_OPTIONS)
 
 bench-converge: deps bench-build ## From attach on one host to reached on another, 200 times
 	$(BENCH) bench-converge
@@ -87,7 +96,7 @@ bench-deps:
 	echo boringtun 0.7.1 >>target/peers/versions
 
 bench-build:
-	$(CARGO) build --release --workspace --bins --example bench
+	$(CARGO) build --release --workspace --bins --example bench --example scale
 
 fuzz: ## Give every decoder 10 million changed inputs; FUZZ_INPUTS=n; with nightly, fuzz the sealed path by coverage, too
 	FUZZ_INPUTS=$(or $(FUZZ_INPUTS),10000000) $(CARGO) test --release --workspace --exclude weft-testbed fuzz_
@@ -136,4 +145,4 @@ clean: ## Take down labs that were left up, and remove what was built
 sweep: ## Take down labs that were left up
 	@if [ -x $(TESTBED) ]; then $(TESTBED) sweep; else echo "no testbed was built"; fi
 
-.PHONY: help build release demo test test-clients test-engines-next test-install test-dashboard check check-monitoring openapi bench bench-check bench-converge bench-dns bench-docker bench-ingress bench-plain bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps web-deps name-deps clean sweep
+.PHONY: help build release demo test test-clients test-engines-next test-install test-dashboard check check-monitoring openapi bpf bench bench-agent bench-check bench-converge bench-dns bench-docker bench-ingress bench-plain bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps web-deps name-deps clean sweep

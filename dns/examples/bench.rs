@@ -5,6 +5,7 @@
 //! All of them serve on loopback at once and are asked in turn, so that the machine's moods meet each
 //! alike. They and dnsperf share one processor: dnsperf needs more of it for a query than any of them, so
 //! on a processor of its own it would be what is measured. Each figure is the median of the rounds.
+//! What a server can answer with a processor to itself is measured by a client of our own, on another one.
 //! Latency is measured twice: with nothing else to do, and beside a process that never rests.
 #![expect(clippy::print_stdout, reason = "the figures are for people and scripts to read")]
 
@@ -19,6 +20,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use nix::{sched::{CpuSet, sched_getaffinity, sched_setaffinity}, sys::socket::{setsockopt, sockopt::UdpGsoSegment}, unistd::Pid};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_dns::{Config, Directory, Entry, NetworkNames, Resolvers, Server};
@@ -33,7 +35,10 @@ const STEADY: u32 = 2000;
 
 fn main() -> Result<(), Error> {
     let seconds: u32 = std::env::args().nth(1).map_or(Ok(2), |text| text.parse())?;
-    share_one_processor()?;
+    let allowed = sched_getaffinity(Pid::from_raw(0))?;
+    let mut processors = (0..CpuSet::count()).filter(|n| allowed.is_set(*n) == Ok(true));
+    let (shared, other) = processors.next().zip(processors.next()).ok_or("it takes two processors")?;
+    pin(shared)?;
     let dir = scratch()?;
     let names: Vec<(String, Ipv4Addr)> = (0..NAMES).map(name).collect();
     let queries = names.iter().map(|(name, _)| format!("{name} A\n")).collect::<String>();
@@ -52,14 +57,17 @@ fn main() -> Result<(), Error> {
         wait_for(port).map_err(|error| format!("{server}: {error}"))?;
     }
 
-    let mut full = vec![[(); 2].map(|()| Vec::new()); servers.len()];
+    let mut full = vec![[(); 3].map(|()| Vec::new()); servers.len()];
     for _ in 0..ROUNDS {
-        for ((_, port, pid), [rates, costs]) in servers.iter().zip(&mut full) {
+        for ((_, port, pid), [rates, costs, capacities]) in servers.iter().zip(&mut full) {
             let before = processor_seconds(*pid)?;
             let said = dnsperf(&dir.0, *port, &["-q", "100", "-l", &seconds.to_string()])?;
             rates.push(figure(&said, "Queries per second:")?);
             let used = processor_seconds(*pid)? - before;
             costs.push(used * 1e6 / figure(&said, "Queries completed:")?);
+            pin(other)?;
+            capacities.push(saturate(*port, &names, seconds)?);
+            pin(shared)?;
         }
     }
     let ports = servers.map(|(_, port, _)| port);
@@ -68,27 +76,28 @@ fn main() -> Result<(), Error> {
     let beside = latencies(&dir.0, ports)?;
     drop(neighbour);
 
-    println!("                                        alone         beside a busy process");
+    println!("            saturated  with dnsperf                alone         beside a busy process");
     println!(
-        "            queries/s  µs of processor  median   p99  median   p99  (µs, at {STEADY}/s)"
+        "            queries/s  queries/s  µs of processor  median   p99  median   p99  (µs, at {STEADY}/s)"
     );
     let mut figures = Vec::new();
     for (at_server, (server, ..)) in servers.iter().enumerate() {
-        let [rate, cost] = full[at_server].each_ref().map(|all| at(all, 50));
+        let [rate, cost, capacity] = full[at_server].each_ref().map(|all| at(all, 50));
         let ([median, p99], [busy_median, busy_p99]) = (quiet[at_server], beside[at_server]);
         println!(
-            "{server:<10} {rate:>10.0} {cost:>16.1} {median:>7.0} {p99:>5.0} {busy_median:>7.0} {busy_p99:>5.0}"
+            "{server:<10} {capacity:>10.0} {rate:>10.0} {cost:>16.1} {median:>7.0} {p99:>5.0} {busy_median:>7.0} {busy_p99:>5.0}"
         );
-        figures.push((server, [rate, cost, p99, busy_p99]));
+        figures.push((server, [capacity, rate, cost, p99, busy_p99]));
     }
     let (_, ours) = figures.remove(0);
-    for (server, theirs) in figures {
-        let rows = [("rate", true), ("cost", false), ("p99", false), ("p99_beside_busy", false)];
-        for ((row, more), (ours, theirs)) in rows.into_iter().zip(ours.into_iter().zip(theirs)) {
-            let ratio = ours / theirs;
-            let (sign, met) = if more { ('>', ratio > 1.0) } else { ('<', ratio < 1.0) };
+    for ((server, theirs), lead) in figures.into_iter().zip([1.3, 1.6]) {
+        let rates = ["capacity", "rate"].map(|row| (row, ">=", lead));
+        let times = ["cost", "p99", "p99_beside_busy"].map(|row| (row, "<=", 1.0));
+        let ratios = ours.into_iter().zip(theirs).map(|(ours, theirs)| ours / theirs);
+        for ((row, sign, bound), ratio) in rates.into_iter().chain(times).zip(ratios) {
+            let met = if sign == ">=" { ratio >= bound } else { ratio <= bound };
             let verdict = if met { "met" } else { "missed" };
-            println!("RESULT dns_{row}_of_{server} {ratio:.3} x target {sign} 1 {verdict}");
+            println!("RESULT dns_{row}_of_{server} {ratio:.3} x target {sign} {bound} {verdict}");
         }
     }
     Ok(())
@@ -129,17 +138,47 @@ fn processor_seconds(pid: u32) -> Result<f64, Error> {
     Ok(nanoseconds as f64 / 1e9)
 }
 
-/// Keeps this process, before it has threads, and its children on the first processor that it may use.
-fn share_one_processor() -> Result<(), Error> {
-    let status = fs::read_to_string("/proc/self/status")?;
-    let allowed = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"));
-    let first = allowed.and_then(|list| list.trim().split([',', '-']).next());
-    let (first, own) = (first.ok_or("no list of processors")?, std::process::id().to_string());
-    let pinned = Command::new("taskset").args(["-p", "-c", first, &own]).output()?;
-    match pinned.status.success() {
-        true => Ok(()),
-        false => Err(String::from_utf8_lossy(&pinned.stderr).into()),
+/// Keeps this thread on one processor, and the threads and processes that it starts.
+fn pin(processor: usize) -> Result<(), Error> {
+    let mut only = CpuSet::new();
+    only.set(processor)?;
+    Ok(sched_setaffinity(Pid::from_raw(0), &only)?)
+}
+
+/// The right answers a second of a server that always has queries waiting. The client takes less time
+/// than any server: the kernel cuts what one call sends into many queries (`UDP_SEGMENT`).
+fn saturate(port: u16, names: &[(String, Ipv4Addr)], seconds: u32) -> Result<f64, Error> {
+    const AT_ONCE: usize = 25;
+    let queries: Vec<_> = (0..).zip(names).map(|(id, (name, _))| query(id, name)).collect();
+    let socket = UdpSocket::bind("127.0.0.1:0")?;
+    socket.connect((Ipv4Addr::LOCALHOST, port))?;
+    socket.set_nonblocking(true)?;
+    setsockopt(&socket, UdpGsoSegment, &i32::try_from(queries[0].len())?)?;
+    let mut batches = queries.chunks_exact(AT_ONCE).cycle();
+    let (mut asked, mut answered, mut room) = (0, 0, [0; 512]);
+    let (started, span) = (Instant::now(), Duration::from_secs(seconds.into()));
+    while started.elapsed() < span || answered < asked {
+        if started.elapsed() < span && asked - answered <= 3 * AT_ONCE {
+            socket.send(&batches.next().ok_or("there are no names")?.concat())?;
+            asked += AT_ONCE;
+        }
+        if let Ok(length) = socket.recv(&mut room) {
+            let (name, ip) = &names[usize::from(u16::from_be_bytes([room[0], room[1]]))];
+            if !room[..length].ends_with(&ip.octets()) {
+                return Err(format!("port {port} does not say that {name} is {ip}").into());
+            }
+            answered += 1;
+        } else if started.elapsed() > 2 * span {
+            return Err(format!("port {port} has answered {answered} of {asked}").into());
+        }
     }
+    Ok(answered as f64 / started.elapsed().as_secs_f64())
+}
+
+/// A query for the IPv4 address of one label.
+fn query(id: u16, label: &str) -> Vec<u8> {
+    let (header, end) = (b"\x01\0\0\x01\0\0\0\0\0\0", b"\0\0\x01\0\x01");
+    [&id.to_be_bytes()[..], header, &[label.len() as u8], label.as_bytes(), end].concat()
 }
 
 const UNBOUND: u16 = 5302;
@@ -147,7 +186,7 @@ const DNSMASQ: u16 = 5303;
 
 fn name(number: u16) -> (String, Ipv4Addr) {
     let base = u32::from(Ipv4Addr::new(10, 64, 0, 2));
-    (format!("web-{number}"), Ipv4Addr::from(base + u32::from(number)))
+    (format!("web-{number:04}"), Ipv4Addr::from(base + u32::from(number)))
 }
 
 /// Starts a server of ours. It ends with the runtime.
@@ -226,8 +265,7 @@ fn wait_for(port: u16) -> Result<(), Error> {
     let socket = UdpSocket::bind("127.0.0.1:0")?;
     socket.connect((Ipv4Addr::LOCALHOST, port))?;
     socket.set_read_timeout(Some(Duration::from_millis(100)))?;
-    // web-0, IPv4.
-    let query = b"\0\x01\x01\0\0\x01\0\0\0\0\0\0\x05web-0\0\0\x01\0\x01";
+    let query = &query(0, &name(0).0);
     while Instant::now() < deadline {
         // Until it listens the port is refused.
         if socket.send(query).is_ok() && socket.recv(&mut [0; 512]).is_ok() {

@@ -18,6 +18,7 @@ enum Command {
         keep: bool,
     },
     Bench(benches::all::Options),
+    BenchAgent(benches::agent::Options),
     /// From attach on one host to resolved and reached on another
     BenchConverge,
     /// Docker's containers on weft against its own overlay in swarm mode
@@ -35,6 +36,7 @@ fn main() -> ExitCode {
     let done = match Command::parse() {
         Command::Demo { keep } => demo::run(keep),
         Command::Bench(options) => benches::all::run(&options),
+        Command::BenchAgent(options) => benches::agent::run(&options),
         Command::BenchConverge => benches::converge::run(),
         Command::BenchDocker => benches::docker::run(),
         Command::BenchIngress(options) => benches::ingress::run(&options),

@@ -1,4 +1,4 @@
-//! Simulates one large cluster in virtual time and prints how it does, as `RESULT name=value`.
+//! Simulates one large cluster in virtual time and prints how it does.
 //!
 //! `cargo run --release -p weft-replication --example scale -- [NODES] [ENDPOINTS_PER_NODE]`
 
@@ -18,8 +18,8 @@ fn main() {
     let argument =
         |place, default| std::env::args().nth(place).map_or(default, |text| text.parse().unwrap());
     let (nodes, endpoints): (u16, u16) = (argument(1, 500), argument(2, 4));
-    println!("RESULT nodes={nodes}");
-    println!("RESULT endpoints_per_node={endpoints}");
+    println!("nodes={nodes}");
+    println!("endpoints_per_node={endpoints}");
 
     let mut cluster = Cluster::new(1);
     for n in 1..=nodes {
@@ -42,17 +42,17 @@ fn main() {
         };
         view.members.values().filter(whole).count() == usize::from(nodes)
     });
-    println!("RESULT cold_start_all_ms={}", cold.last().unwrap().as_millis());
+    println!("cold_start_all_ms={}", cold.last().unwrap().as_millis());
 
     cluster.run(Duration::from_secs(5));
     let (span, before, began) = (Duration::from_secs(10), cluster.sent(), processor_time());
     cluster.run(span);
     let after = cluster.sent();
     let per_node = |total: u64| total as f64 / span.as_secs_f64() / f64::from(nodes);
-    println!("RESULT idle_messages_per_s_and_node={:.1}", per_node(after.0 - before.0));
-    println!("RESULT idle_sent_kB_per_s_and_node={:.1}", per_node(after.1 - before.1) / 1e3);
+    println!("idle_messages_per_s_and_node={:.1}", per_node(after.0 - before.0));
+    let sent = per_node(after.1 - before.1) / 1e3;
     let busy = (processor_time() - began).as_secs_f64() / span.as_secs_f64() / f64::from(nodes);
-    println!("RESULT idle_cpu_percent_of_a_core_per_node={:.3}", 100.0 * busy);
+    println!("idle_cpu_percent_of_a_core_per_node={:.3}", 100.0 * busy);
 
     let mut spread = Vec::new();
     for trial in 0..5 {
@@ -66,18 +66,20 @@ fn main() {
     spread.sort();
     for (name, share) in [("p50", 50), ("p99", 99), ("max", 100)] {
         let at = (spread.len() * share).div_ceil(100) - 1;
-        println!("RESULT publish_{name}_ms={}", spread[at].as_millis());
+        println!("publish_{name}_ms={}", spread[at].as_millis());
     }
 
     cluster.crash(nodes);
     let death = cluster.everywhere(nodes - 1, |cluster, n| {
         liveness(&cluster.view(n), nodes) == Some(Liveness::Suspect)
     });
-    println!("RESULT death_first_ms={}", death[0].as_millis());
-    println!("RESULT death_all_ms={}", death.last().unwrap().as_millis());
+    println!("death_first_ms={}", death[0].as_millis());
+    println!("death_all_ms={}", death.last().unwrap().as_millis());
     let suspicions = |n| cluster.running[&n].replicator.counters().suspicions;
     let wrong: u64 = (1..nodes).map(|n| suspicions(n).saturating_sub(1)).sum();
-    println!("RESULT wrong_suspicions={wrong}");
+    println!("wrong_suspicions={wrong}");
+    let verdict = if sent <= 20.0 { "met" } else { "missed" };
+    println!("RESULT gossip_idle_at_{nodes}_nodes {sent:.1} kB/s a node target <= 20 {verdict}");
 }
 
 /// How long this thread has run. It counts nothing while others have the processor.

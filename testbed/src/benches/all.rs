@@ -25,14 +25,16 @@ pub(crate) struct Options {
 #[expect(clippy::print_stdout, reason = "a benchmark reports")]
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let own = std::env::current_exe()?;
-    let names = own.with_file_name("examples").join("bench");
-    let runs: [(&str, &Path, &str); 6] = [
+    let [names, gossip] = ["bench", "scale"].map(|name| own.with_file_name("examples").join(name));
+    let runs: [(&str, &Path, &str); 8] = [
         ("attach", &own, "bench-converge"),
         ("plain networks", &own, "bench-plain"),
         ("encrypted networks", &own, "bench-sealed --wire segmenting --rounds 3 --seconds 2"),
         ("services", &own, "bench-ingress --rounds 7"),
         ("names", &names, ""),
         ("Docker", &own, "bench-docker"),
+        ("gossip", &gossip, ""),
+        ("the agent", &own, "bench-agent"),
     ];
     let started = Instant::now();
     let (mut rows, mut missing) = (Vec::new(), Vec::new());

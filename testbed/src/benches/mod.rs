@@ -1,5 +1,6 @@
 //! Benchmarks on labs.
 
+pub(crate) mod agent;
 pub(crate) mod all;
 pub(crate) mod converge;
 pub(crate) mod docker;

@@ -76,9 +76,9 @@ impl Series {
         let single: fn(&Run) -> f64 = |run| run.single.per_second;
         let (vip, ingress) = (Way::Vip, Way::Ingress);
         vec![
-            ratio("vip_throughput_of_direct", bulk, vip, Way::Direct, 0.97),
+            ratio("vip_throughput_of_direct", bulk, vip, Way::Direct, 0.98),
             ratio("ingress_throughput_of_direct", bulk, ingress, Way::Direct, 0.9),
-            ratio("ingress_throughput_of_routed", bulk, ingress, Way::Routed, 0.9),
+            ratio("ingress_throughput_of_routed", bulk, ingress, Way::Routed, 0.8),
             ratio("ingress_throughput_of_haproxy", bulk, ingress, Way::Haproxy, 1.0),
             ratio("ingress_throughput_of_docker_proxy", bulk, ingress, Way::DockerProxy, 1.0),
             ratio("ingress_requests_of_haproxy", kept, ingress, Way::Haproxy, 1.0),

@@ -84,7 +84,10 @@ impl Change {
 impl Kernel<'_> {
     /// Makes or mends what does not depend on services.
     pub(crate) fn install(&mut self, base: &Ruleset) -> Result<(), KernelError> {
-        if self.nft.load(&base.script()).is_ok() {
+        // nft 1.0 cannot make a rule for a map of slots that is there already, so that table may have to
+        // go. The bridge's stays: without its sets answers are not translated, and clients reset them.
+        let attempts = [String::new(), nft::removal(&[INET].into())];
+        if attempts.into_iter().any(|first| self.nft.load(&(first + &base.script())).is_ok()) {
             return Ok(());
         }
         // What is there cannot become ours by additions: a set or a hook of another kind.

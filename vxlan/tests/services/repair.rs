@@ -167,6 +167,21 @@ fn what_others_do_while_very_much_is_put_back_is_undone_as_well() {
 }
 
 #[test]
+fn connections_go_on_while_the_rules_are_replaced_as_by_another_release() {
+    in_lab(&[1, 11], async |lab| {
+        serve(11, lab.sandbox(11), 8080);
+        lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
+        let mut conversation = Conversation::start(lab.sandbox(1), (VIPS[0], 80)).unwrap();
+        // Only the kernel knows from now on that this backend's answers are translated.
+        lab.serve(&Service::new(80, 8080, &[]).balance(1)).await;
+        let repairs = lab.one.status().repairs;
+        run(&lab.one.network_namespace(), "nft add rule inet weft-services answers counter");
+        healed(&lab, repairs).await;
+        conversation.goes_on().unwrap();
+    });
+}
+
+#[test]
 fn rules_of_others_are_left_alone() {
     in_lab(&[1, 2], async |lab| {
         serve(2, lab.sandbox(2), 8080);

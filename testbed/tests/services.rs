@@ -137,6 +137,8 @@ fn every_client_reaches_all_backends_by_one_address_and_is_seen_itself() -> anyh
             }
         }
     }
+    let off = &site.lab.host(1).status()?["flow_cache_off"];
+    ensure!(*off == serde_json::json!({}), "the flow cache is off: {off}");
     site.lab.finish();
     Ok(())
 }

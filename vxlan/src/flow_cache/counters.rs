@@ -39,6 +39,13 @@ impl FrontendCounters {
         Ok(())
     }
 
+    pub(super) fn reset(&self) {
+        for frontend in self.frontends.iter().flatten() {
+            // It fails for want of memory alone, and counts on then.
+            let _ = self.map.insert_zeros(&key(frontend));
+        }
+    }
+
     /// Adds what was counted for `frontend`, if anything was.
     pub(super) fn add_to(&self, frontend: &Frontend, counters: &mut Counters) {
         let Ok(value) = self.map.get(&key(frontend)) else { return };

@@ -110,6 +110,11 @@ impl FlowCache {
         }
     }
 
+    /// Has all counters begin at zero: a sum that falls only in part would be taken for new traffic.
+    pub(crate) fn reset_counters(&self) {
+        self.loaded.iter().for_each(|loaded| loaded.counters.reset());
+    }
+
     fn turn_on(
         &mut self,
         netlink: &mut Netlink,

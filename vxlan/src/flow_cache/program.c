@@ -109,7 +109,8 @@ static __always_inline __u32 ip_header_size(bool is_v6)
 	return is_v6 ? sizeof(struct ipv6hdr) : sizeof(struct iphdr);
 }
 
-// Reads unicast TCP and UDP without VLAN tag, IP options, extension headers or fragments.
+// Reads unicast TCP and UDP without VLAN tag, IP options, extension headers or fragments. Nor with a wrong
+// version or length: nftables finds no port in those, so they could teach a way past a policy.
 static __always_inline bool parse(struct __sk_buff *skb, struct packet *packet)
 {
 	struct flow *flow = &packet->headers.flow;
@@ -131,6 +132,8 @@ static __always_inline bool parse(struct __sk_buff *skb, struct packet *packet)
 		transport = ip + 1;
 		if (transport + sizeof(struct udphdr) > end)
 			return false;
+		if (ip->version != 6 || bpf_ntohs(ip->payload_len) + sizeof(*ip) != skb->len - ETH_HLEN)
+			return false;
 		__builtin_memcpy(flow->ip, &ip->saddr, sizeof(flow->ip));
 		flow->protocol = ip->nexthdr;
 		hop->ttl = ip->hop_limit;
@@ -138,6 +141,8 @@ static __always_inline bool parse(struct __sk_buff *skb, struct packet *packet)
 		struct iphdr *ip = frame + ETH_HLEN;
 		transport = ip + 1;
 		if (transport + sizeof(struct udphdr) > end)
+			return false;
+		if (ip->version != 4 || bpf_ntohs(ip->tot_len) != skb->len - ETH_HLEN)
 			return false;
 		if (ip->ihl != sizeof(*ip) / 4 || ip->frag_off & bpf_htons(0x3fff))
 			return false;

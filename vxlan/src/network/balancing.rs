@@ -43,7 +43,12 @@ impl NetworkKernel {
             let macs: BTreeSet<MacAddr> =
                 self.known.ports.iter().flatten().map(|(_, port)| port.identity.mac).collect();
             match self.services.reconcile(&mut self.nft, desired, &macs, repaired) {
-                Ok(outcome) => pass.applied = outcome.applied,
+                Ok(outcome) => {
+                    pass.applied = outcome.applied;
+                    if outcome.counts_anew {
+                        self.flow_cache.reset_counters();
+                    }
+                }
                 Err(error) => {
                     pass.error = Some(Chain(&error).to_string());
                     return (Some(pass), None);

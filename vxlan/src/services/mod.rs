@@ -70,6 +70,8 @@ pub(crate) struct Services {
 pub(crate) struct Outcome {
     /// Transactions.
     pub(crate) applied: u64,
+    /// Whether the counters of all frontends begin at zero.
+    pub(crate) counts_anew: bool,
     /// Connections that the kernel was told to forget.
     pub(crate) forgotten: u64,
     /// Connections of which both ends are told that there is none any more.
@@ -149,6 +151,7 @@ impl Services {
                 outcome.applied += 1;
                 continue;
             };
+            outcome.counts_anew = !actual.elements.keys().any(|it| it.set.is_counted());
             let seeds = endpoints(macs, &actual);
             let new_elements = change.new_elements.into_iter().chain(seeds).collect();
             let change = Change { new_elements, ..change };

@@ -88,6 +88,41 @@ fn packets_that_differ_from_their_flow_are_judged_by_the_slow_path() {
 }
 
 #[test]
+fn malformed_packets_teach_no_way_past_a_rule_about_ports() {
+    in_lab(&[1, 2], async |lab| {
+        run(
+            lab.sandbox(2),
+            "nft add table netdev seen
+             nft add chain netdev seen in '{ type filter hook ingress device eth0 priority 0; }'
+             nft add rule netdev seen in ip length 2000 counter
+             nft add rule netdev seen in udp dport 9 counter",
+        );
+        // As a policy does it, in a table whose name does not turn the cache off.
+        run(
+            &lab.one.network_namespace(),
+            "nft add table bridge weft_dns_pause
+             nft add chain bridge weft_dns_pause out '{ type filter hook postrouting priority 0; }'
+             nft add rule bridge weft_dns_pause out udp dport 9 drop",
+        );
+        let macs = format!("{}{}", mac(2), mac(1)).replace(':', "");
+        let send = format!(
+            "import socket
+link = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
+frame = '{macs} 0800 4500 %04x 00000000 4011 0000 0a010001 0a010002 0009 0009 0008 0000'
+for length in [2000] * 99 + [28, 2000]: link.sendto(bytes.fromhex(frame % length), ('eth0', 0))"
+        );
+        run(lab.sandbox(1), &format!("python3 -c \"{send}\""));
+        eventually("the malformed ones alone have come", async || {
+            let seen = run(lab.sandbox(2), "nft list table netdev seen");
+            let is_so =
+                seen.contains("2000 counter packets 100 ") && seen.contains("9 counter packets 0 ");
+            if is_so { Ok(()) } else { Err(seen) }
+        })
+        .await;
+    });
+}
+
+#[test]
 fn rules_of_others_see_every_packet_and_the_status_says_so() {
     in_lab(&[1, 11], async |lab| {
         serve(11, lab.sandbox(11), 8080);
@@ -112,7 +147,7 @@ fn rules_of_others_see_every_packet_and_the_status_says_so() {
 }
 
 #[test]
-fn the_next_agent_goes_on_caching_and_counting() {
+fn the_next_agent_goes_on_caching_and_counts_as_long_as_the_tables_do() {
     in_lab(&[1, 11], async |lab| {
         serve(11, lab.sandbox(11), 8080);
         let balance = service(None, &[11]).balance(1);
@@ -122,6 +157,14 @@ fn the_next_agent_goes_on_caching_and_counting() {
         host.serves(&balance).await;
         assert!(is_cached(&inside, || exchange(&sender)));
         assert_eq!(counted(&host, VIPS[0]).await.requests.packets, 2 * EXCHANGES);
+
+        run(&inside, "nft delete table inet weft-services");
+        eventually("the table is back", async || match host.status().repairs {
+            0 => Err("nothing was repaired".to_owned()),
+            _ => Ok(()),
+        })
+        .await;
+        assert_eq!(counted(&host, VIPS[0]).await.requests.packets, 0);
     });
 }
 

@@ -38,7 +38,8 @@ pub struct Config {
     pub runtime_dir: PathBuf,
     /// The host's namespace; that of the thread which calls [`DataPlane::start`] when absent.
     pub host: Option<Namespace>,
-    /// How often everything is read again, notifications or not.
+    /// How often everything is read again, notifications or not; networks less often where there are more
+    /// than eight.
     pub resync: Duration,
     /// What carries encrypted networks. Without it none of them leaves this host: their tables and
     /// [`attach`](DataPlane::attach) say what is missing.

@@ -72,6 +72,11 @@ impl StatusWriter {
         self.0.subscribe()
     }
 
+    /// How many networks have a namespace here.
+    pub(crate) fn networks(&self) -> usize {
+        self.0.borrow().networks.len()
+    }
+
     /// Writes a pass over a network's tables that aimed at `target`, if the network is desired.
     pub(crate) fn network(
         &self,

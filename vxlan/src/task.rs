@@ -39,6 +39,15 @@ pub(crate) struct Context {
     pub(crate) seed: u32,
 }
 
+impl Context {
+    /// How long until a network is read again without a reason: longer on a host with many, where that
+    /// would be a third of what an idle agent does.
+    fn resync_interval(&self) -> Duration {
+        let networks = u32::try_from(self.status.networks()).unwrap_or(u32::MAX);
+        self.resync * networks.div_ceil(NETWORKS_PER_RESYNC).clamp(1, MOST_RESYNCS)
+    }
+}
+
 pub(crate) struct NetworkTask {
     pub(crate) id: NetworkId,
     pub(crate) context: Context,
@@ -156,8 +165,7 @@ impl Memory {
 impl NetworkTask {
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut opened = None;
-        let resync = self.context.resync;
-        let mut memory = Memory::new(resync);
+        let mut memory = Memory::new(self.context.resync);
         let look = Look { all: true, strays: true, ..Look::default() };
         let mut input = PassInput { command: None, unguarded: None, wake: Wake::Start, look };
         let mut broken = self.context.tunnel.as_ref().ok().map(Tunnel::broken);
@@ -213,7 +221,7 @@ impl NetworkTask {
                     Event::Stopped => return,
                     Event::Noticed(change) => memory.notice(change),
                     Event::Pass(wake, command) => break ((wake, Look::default()), command),
-                    Event::Due => break (memory.take_due(resync), None),
+                    Event::Due => break (memory.take_due(self.context.resync_interval()), None),
                 }
             };
             let (wake, look) = wake;
@@ -413,6 +421,9 @@ async fn changes(opened: &mut Option<Opened>) -> Change {
     }
 }
 
+const NETWORKS_PER_RESYNC: u32 = 8;
+/// Two minutes: for so long the rules remember who has sent from a foreign address.
+const MOST_RESYNCS: u32 = 4;
 const DEBOUNCE: Duration = Duration::from_millis(20);
 const LONGEST_DEBOUNCE: Duration = Duration::from_millis(200);
 const RETRY: Duration = Duration::from_secs(1);

@@ -31,7 +31,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         println!("{}", Figure { name, value, unit, target: Target::AtMost(most) });
     };
     let small = populated(&Options { hosts: 3, networks: 3, containers: 9 })?;
-    report("idle_cpu", idle(&small)?.percent, "% of a core", 0.2);
+    report("idle_cpu", idle(&small, 2 * RESYNC)?.percent, "% of a core", 0.2);
     let host = small.host(1);
     in_a_row(host, "ip netns add box$n")?;
     println!("starting the program takes {:.1} ms", in_a_row(host, "weft --version")?);
@@ -48,7 +48,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let large = populated(options)?;
     let (Options { hosts, networks, containers }, took) = (options, started.elapsed().as_secs());
     println!("{hosts} hosts, {networks} networks and {containers} containers in {took} s");
-    let Idle { percent, megabytes } = idle(&large)?;
+    let Idle { percent, megabytes } = idle(&large, 4 * RESYNC)?;
     report("idle_cpu_at_scale", percent, "% of a core", 0.5);
     report("idle_memory_at_scale", megabytes, "MB", 45.0);
     large.finish();
@@ -108,11 +108,11 @@ struct Idle {
     megabytes: f64,
 }
 
-fn idle(lab: &Lab) -> anyhow::Result<Idle> {
+fn idle(lab: &Lab, span: Duration) -> anyhow::Result<Idle> {
     let read = || lab.hosts().iter().map(|host| Usage::of(host)).collect::<Result<Vec<_>, _>>();
     pace(RESYNC);
     let before = read()?;
-    pace(2 * RESYNC);
+    pace(span);
     let (percent, megabytes): (Vec<_>, Vec<_>) = std::iter::zip(before, read()?)
         .map(|(before, after)| {
             let seconds = (after.at - before.at).as_secs_f64();
@@ -139,7 +139,7 @@ impl Usage {
     }
 }
 
-/// So often an agent compares everything with the kernel.
+/// So often an agent compares everything with the kernel; with many networks a quarter as often.
 const RESYNC: Duration = Duration::from_secs(30);
 /// Containers that start at a time.
 const AT_ONCE: usize = 12;

@@ -20,7 +20,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use nix::{sched::{CpuSet, sched_getaffinity, sched_setaffinity}, sys::socket::{setsockopt, sockopt::UdpGsoSegment}, unistd::Pid};
+use nix::{
+    sched::{CpuSet, sched_getaffinity, sched_setaffinity},
+    sys::socket::{setsockopt, sockopt::UdpGsoSegment},
+    unistd::Pid,
+};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_dns::{Config, Directory, Entry, NetworkNames, Resolvers, Server};
@@ -37,7 +41,8 @@ fn main() -> Result<(), Error> {
     let seconds: u32 = std::env::args().nth(1).map_or(Ok(2), |text| text.parse())?;
     let allowed = sched_getaffinity(Pid::from_raw(0))?;
     let mut processors = (0..CpuSet::count()).filter(|n| allowed.is_set(*n) == Ok(true));
-    let (shared, other) = processors.next().zip(processors.next()).ok_or("it takes two processors")?;
+    let (shared, other) =
+        processors.next().zip(processors.next()).ok_or("it takes two processors")?;
     pin(shared)?;
     let dir = scratch()?;
     let names: Vec<(String, Ipv4Addr)> = (0..NAMES).map(name).collect();
@@ -76,7 +81,9 @@ fn main() -> Result<(), Error> {
     let beside = latencies(&dir.0, ports)?;
     drop(neighbour);
 
-    println!("            saturated  with dnsperf                alone         beside a busy process");
+    println!(
+        "            saturated  with dnsperf                alone         beside a busy process"
+    );
     println!(
         "            queries/s  queries/s  µs of processor  median   p99  median   p99  (µs, at {STEADY}/s)"
     );

@@ -1,7 +1,11 @@
 //! What becomes of queries while no agent runs: they are dropped rather than refused, so that the C
 //! library asks again, and the next agent answers. The rules for that stay in the kernel.
 
-use std::{fmt::Write as _, net::IpAddr, path::{Path, PathBuf}};
+use std::{
+    fmt::Write as _,
+    net::IpAddr,
+    path::{Path, PathBuf},
+};
 
 use tokio::task::{JoinHandle, spawn_blocking};
 use weft_vxlan::{Chain, DnsRedirect, Namespace, load_rules, refuse_dns};

@@ -241,8 +241,10 @@ impl Reach<'_> {
             None => true,
             Some(_) if node == self.me => true,
             Some(carried) => {
-                let endpoint =
-                    carried.overlay.as_deref().and_then(|overlay| overlay.remotes.get(&endpoint.mac));
+                let endpoint = carried
+                    .overlay
+                    .as_deref()
+                    .and_then(|overlay| overlay.remotes.get(&endpoint.mac));
                 let node = self.cluster.node(node);
                 endpoint.zip(node).is_some_and(|(endpoint, node)| endpoint.vtep == node.vtep)
             }
@@ -252,7 +254,8 @@ impl Reach<'_> {
     fn translates(&self, vip: IpAddr) -> bool {
         self.carried.is_none_or(|carried| {
             // The gateway must have taken the address on, too.
-            let taken_on = carried.overlay.as_deref().is_some_and(|overlay| overlay.vips.contains(&vip));
+            let taken_on =
+                carried.overlay.as_deref().is_some_and(|overlay| overlay.vips.contains(&vip));
             let is_in = |own: &NetworkBalance| own.frontends.keys().any(|at| at.ip == vip);
             taken_on && carried.services.as_deref().is_some_and(is_in)
         })

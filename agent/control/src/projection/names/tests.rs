@@ -80,7 +80,7 @@ fn cluster(app: &Network) -> Builder {
         .change(2, member)
 }
 
-fn contents(cluster: &Cluster, app: &Network, carried: Option<Carried<'_>>) -> Contents {
+fn contents(cluster: &Cluster, app: &Network, carried: Option<&Carried>) -> Contents {
     let state = &LocalState::default();
     Reach { me: node_id(1), cluster, state, carried, warming_up: false }.contents(app.id)
 }
@@ -100,7 +100,7 @@ fn a_remote_name_is_answered_once_the_kernel_reaches_it() {
 
     let named = |status: &weft_desired::Status| -> Vec<String> {
         let kernel = Kernel { data_plane: status, warming_up: false };
-        let found = contents(&cluster, &app, Some(kernel.carried(app.id)));
+        let found = contents(&cluster, &app, Some(&kernel.carried(app.id)));
         let reached = found.entries.iter().filter(|entry| !entry.addresses.is_empty());
         reached.map(|entry| entry.names[0].to_string()).collect()
     };
@@ -124,7 +124,7 @@ fn an_agent_that_warms_up_answers_what_it_remembers_once_the_kernel_reaches_it()
         let kernel = Kernel { data_plane: plane, warming_up };
         let mut names = NamesProjection::new("weft.internal".parse().unwrap());
         let directory = names.directory(node_id(1), &built, &state, kernel);
-        let (contents, _) = &names.built[&app.id];
+        let contents = &names.built[&app.id].contents;
         (directory.incomplete, answers(contents))
     };
     let mut plane = weft_desired::Status::default();
@@ -215,7 +215,10 @@ fn a_virtual_address_is_answered_once_the_kernel_translates_it() {
     let state = state_with(&app, "one", "10.1.0.8");
     let desired = desired_state(host_context(), &built, &state, false);
     let named = |services: Option<&NetworkBalance>| {
-        let carried = Carried { overlay: Some(&desired.networks[&app.id]), services };
+        let carried = &Carried {
+            overlay: desired.networks.get(&app.id).cloned(),
+            services: services.cloned().map(Arc::new),
+        };
         answers(&contents(&built, &app, Some(carried)))["web"].clone()
     };
     assert_eq!(named(None), set(&[]));

@@ -31,6 +31,7 @@ need iperf3 iperf3
 need ethtool ethtool
 need socat socat
 need dnsmasq dnsmasq-base
+need dig bind9-dnsutils
 need conntrack conntrack
 need unshare util-linux
 need ps procps

@@ -36,7 +36,7 @@ pub(crate) fn network() -> Settings {
         // Who announces an address is known by it, though nobody has asked: so floating ones are found.
         ("net/ipv4/conf/br0/arp_accept", "1"),
         ("net/ipv6/conf/br0/accept_untracked_na", "1"),
-        // By their packets connections are told that nobody answers.
+        // Counts of packets show which connections nobody answers.
         ("net/netfilter/nf_conntrack_acct", "1"),
         // The flow cache keeps most packets of a busy connection from the connection table: that must
         // take what it sees for good, and keep connections of which it saw a packet and not its

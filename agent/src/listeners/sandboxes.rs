@@ -189,8 +189,10 @@ impl SandboxListeners {
             let residents = residents(&state);
             self.retain(&residents).await;
             self.ending.lock().await.retain(|sandbox, ending| {
-                let mut endpoints = state.endpoints.by_id.values();
-                if endpoints.all(|local| local.endpoint.sandbox != *sandbox) {
+                let is_leaving = |local: &LocalEndpoint| {
+                    local.endpoint.sandbox == *sandbox && local.state == EndpointState::Detaching
+                };
+                if !state.endpoints.by_id.values().any(is_leaving) {
                     ending.begin();
                 }
                 !ending.is_over()

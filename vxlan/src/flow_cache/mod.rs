@@ -82,7 +82,7 @@ impl FlowCache {
         thorough: bool,
     ) {
         let has_failed = !matches!(self.off, None | Some(Off::ForeignRules { .. }));
-        if links.len() < 2 || (has_failed && !thorough) {
+        if links.is_empty() || (has_failed && !thorough) {
             return;
         }
         if thorough {

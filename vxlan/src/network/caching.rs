@@ -6,6 +6,10 @@ use crate::{carrier::device, ports::Ports, uplink::UPLINK};
 impl NetworkKernel {
     /// Its failure is none of the pass: the network works without it.
     pub(super) fn reconcile_flow_cache(&mut self, goal: &Goal<'_>, ports: &Ports) {
+        // Such a network forwards nothing: that of the path probes, for one.
+        if ports.is_empty() && goal.network.uplink.is_none() {
+            return;
+        }
         let trunks = self.known.trunks.get_or_insert_with(|| {
             let names = device(goal.network.transport).into_iter().chain([UPLINK]);
             names.filter_map(|name| self.inside.index(name).ok()).collect()

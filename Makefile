@@ -67,7 +67,7 @@ bench: deps engine-deps web-deps name-deps bench-deps bench-build ## All benchma
 bench-check: deps ## Instructions that fixed work takes, against the kept ones; KEEP=1 keeps these
 	testbed/bench-check $(if $(KEEP),--keep)
 
-bench-agent: deps bench-build ## Commands from a shell; idle agents, up to 40 hosts with 1,100 containers
+bench-agent: deps bench-build ## Processor time and memory of idle agents, up to 40 hosts with 1,100 containers
 	$(BENCH) bench-agent $(BENCH_OPTIONS)
 
 bench-converge: deps bench-build ## From attach on one host to reached on another, 200 times

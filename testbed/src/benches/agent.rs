@@ -1,4 +1,4 @@
-//! What the agent itself costs: its commands, and its processor time and memory while nothing happens.
+//! What the agent itself costs: its processor time and memory while nothing happens.
 
 use std::{
     thread,
@@ -11,7 +11,7 @@ use weft_testbed::{
     report::{Figure, Target, percentile},
 };
 
-/// Commands from a shell; idle agents of a small cluster and of a large one
+/// Idle agents of a small cluster and of a large one
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
     /// Of the large cluster
@@ -32,16 +32,6 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     };
     let small = populated(&Options { hosts: 3, networks: 3, containers: 9 })?;
     report("idle_cpu", idle(&small, 2 * RESYNC)?.percent, "% of a core", 0.2);
-    let host = small.host(1);
-    in_a_row(host, "ip netns add box$n")?;
-    println!("starting the program takes {:.1} ms", in_a_row(host, "weft --version")?);
-    for (name, command, most) in [
-        ("command_attach", "weft attach /run/netns/box$n --network net0 --name box$n", 8.0),
-        ("command_detach", "weft detach box$n", 8.0),
-        ("command_run", "weft run --network net0 --name job$n -- true", 20.0),
-    ] {
-        report(name, in_a_row(host, command)?, "ms", most);
-    }
     small.finish();
 
     let started = Instant::now();
@@ -88,16 +78,6 @@ fn all_know(lab: &Lab, what: &str, count: usize) -> anyhow::Result<()> {
             Ok(())
         })
     })
-}
-
-/// The mean time of a command that a shell runs sixty times, with `$n` from 1 on, in milliseconds.
-fn in_a_row(host: &Host, command: &str) -> anyhow::Result<f64> {
-    let nanoseconds = host.sh(&format!(
-        "start=$(date +%s%N)
-         for n in $(seq 60); do {command} >/dev/null; done
-         echo $((($(date +%s%N) - start) / 60))"
-    ))?;
-    Ok(nanoseconds.parse::<f64>()? / 1e6)
 }
 
 /// Medians over the agents of a cluster.

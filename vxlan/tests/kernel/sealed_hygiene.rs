@@ -33,6 +33,8 @@ fn the_tunnel_hears_everybody_but_its_own_networks_workloads_and_tracks_nobody()
         one.attach(net.spec(1, &sandbox)).await;
         one.settled(net.id()).await;
         served(&one, &net).await;
+        // The tunnels have probed each other before the host was told of their ports.
+        run(&one.namespace, "conntrack -F");
         let tracked = || {
             let list = "conntrack -L -p udp 2>/dev/null | grep -o 'dport=[0-9]*' | sort -u";
             run(&one.namespace, list)

@@ -20,6 +20,7 @@ mod lifecycle;
 mod local;
 mod macvlan;
 mod mtu;
+mod namespaces;
 mod overlay;
 mod paths;
 mod policy;

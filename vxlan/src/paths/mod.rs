@@ -26,7 +26,7 @@ use self::{
 use crate::{
     Chain, NamespaceError,
     namespace::{Directory, Namespace, namespace_name},
-    underlay::link_mtus,
+    underlay::{UnderlayChanges, link_mtus},
 };
 
 /// Probes the hosts of the probe network as long as it is desired.
@@ -48,13 +48,19 @@ impl ProbeTask {
         let mut prober = Prober::default();
         let (mut opened, mut hosts) = (None, BTreeMap::new());
         let (mut look, mut told) = (Instant::now(), Instant::now());
+        let underlay = UnderlayChanges::follow(&self.host).ok();
+        let (mut targets, mut stale) = (BTreeMap::new(), Instant::now());
         loop {
             let desired = self.desired.borrow_and_update().clone();
             let changed = desired.filter(|desired| desired.probed != hosts);
             if look <= Instant::now() || changed.is_some() {
+                let news =
+                    underlay.as_ref().is_none_or(UnderlayChanges::have_come) || changed.is_some();
                 hosts = changed.map_or(hosts, |desired| desired.probed.clone());
                 look = Instant::now() + LOOK;
-                let targets = self.targets(&hosts).await;
+                if news || stale <= Instant::now() {
+                    (targets, stale) = (self.targets(&hosts).await, Instant::now() + THOROUGH);
+                }
                 opened = match targets.is_empty() {
                     true => None,
                     false => self.opened(opened).await,
@@ -63,10 +69,10 @@ impl ProbeTask {
                     // It is being made.
                     look = Instant::now() + if targets.is_empty() { LOOK } else { RETRY };
                 }
-                let targets = if opened.is_some() { targets } else { BTreeMap::new() };
-                prober.set_targets(Instant::now().into_std(), &targets);
+                let targets = if opened.is_some() { &targets } else { &BTreeMap::new() };
+                prober.set_targets(Instant::now().into_std(), targets);
             }
-            if let Some(Opened { socket, .. }) = &opened {
+            if let Some(Opened { socket, .. }) = &mut opened {
                 // What has arrived is taken first: a busy host must not find others silent.
                 let now = Instant::now().into_std();
                 while let Some(ping) = socket.receive() {
@@ -76,8 +82,9 @@ impl ProbeTask {
                     }
                 }
                 prober.due(now).into_iter().for_each(|probe| socket.send(probe));
+                socket.hear_requests(prober.is_in_doubt());
             }
-            if told + TELL <= Instant::now() {
+            if told + TELL <= Instant::now() || !prober.is_waiting() {
                 told = Instant::now();
                 self.tell(prober.paths());
             }
@@ -157,10 +164,12 @@ enum OpenError {
     Socket(#[from] io::Error),
 }
 
-/// How often the interfaces that lead to the hosts are looked at.
+/// How often the interfaces that lead to the hosts are looked at if the kernel has told of a change,
+/// and if it has not.
 const LOOK: Duration = Duration::from_secs(5);
+const THOROUGH: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_millis(200);
-/// How often at most the findings are told: every answer brings a new round-trip time.
+/// How often at most the findings are told while answers come in: every answer brings a new round-trip time.
 const TELL: Duration = Duration::from_millis(200);
 /// Bytes, where no route is known.
 const USUAL_MTU: u16 = 1500;

@@ -33,6 +33,15 @@ pub(super) struct Probe {
 #[derive(Debug, Default)]
 pub(super) struct Prober {
     peers: BTreeMap<Ipv6Addr, Peer>,
+    /// From when the moments are counted in which probes are sent.
+    epoch: Option<Instant>,
+}
+
+/// When the next probes follow those that are sent now, where all is well.
+#[derive(Clone, Copy, Debug)]
+struct Pace {
+    small: Duration,
+    full_size: Duration,
 }
 
 #[derive(Debug)]
@@ -87,15 +96,37 @@ impl Prober {
     /// Judges what was not answered in time, and lists the probes that are due. All answers that have
     /// arrived must have been taken before.
     pub(super) fn due(&mut self, now: Instant) -> Vec<Probe> {
-        // However many hosts there are, full-size probes take no more than so much.
-        let peers = u32::try_from(self.peers.len()).unwrap_or(u32::MAX);
-        let cadence = FULL_SIZE_INTERVAL.max(FULL_SIZE_PACE.saturating_mul(peers));
+        let pace = self.pace(now);
         let mut probes = Vec::new();
         for (&to, peer) in &mut self.peers {
-            let due = peer.due(now, cadence);
+            let due = peer.due(now, pace);
             probes.extend(due.map(|(sequence, size)| Probe { to, sequence, size }));
         }
         probes
+    }
+
+    /// Has probes come up to a second early, so that many leave in the same moment: to wake up costs
+    /// more than to send them.
+    fn pace(&mut self, now: Instant) -> Pace {
+        let peers = u32::try_from(self.peers.len()).unwrap_or(u32::MAX);
+        let step = Duration::from_secs(1) / peers.div_ceil(TOGETHER).next_power_of_two();
+        let age = now - *self.epoch.get_or_insert(now);
+        let aligned = |span: Duration| {
+            span - Duration::from_nanos(((age + span).as_nanos() % step.as_nanos()) as u64)
+        };
+        // However many hosts there are, full-size probes take no more than so much.
+        let full_size = FULL_SIZE_INTERVAL.max(FULL_SIZE_PACE.saturating_mul(peers));
+        Pace { small: aligned(INTERVAL), full_size: aligned(full_size) }
+    }
+
+    /// Whether a small probe may still be answered.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.peers.values().any(|peer| !peer.pending.is_empty())
+    }
+
+    /// Whether it matters who is [`heard`](Self::heard): only of a path that has lost a probe.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        self.peers.values().any(|peer| peer.lost > 0)
     }
 
     /// When [`due`](Self::due) has something to do; never without a host.
@@ -151,7 +182,7 @@ impl Peer {
         self.enter(now, VxlanPathState::Works);
     }
 
-    fn due(&mut self, now: Instant, cadence: Duration) -> impl Iterator<Item = (u16, u16)> + use<> {
+    fn due(&mut self, now: Instant, pace: Pace) -> impl Iterator<Item = (u16, u16)> + use<> {
         while self.pending.first().is_some_and(|(_, sent)| now >= *sent + PATIENCE) {
             self.pending.remove(0);
             self.lost += 1;
@@ -165,7 +196,7 @@ impl Peer {
         let mut full = None;
         if self.state == VxlanPathState::Works {
             self.mtu.expire(now, self.answered);
-            if let Some(size) = self.mtu.due(now, cadence) {
+            if let Some(size) = self.mtu.due(now, pace.full_size) {
                 self.sequence = self.sequence.wrapping_add(1);
                 self.mtu.sent(now, self.sequence.into(), size, self.rtt);
                 full = Some((self.sequence, size));
@@ -178,7 +209,7 @@ impl Peer {
             self.pending.push((self.sequence, now));
             self.silent.get_or_insert(now);
             let doubtful = (1..TRIES).contains(&self.lost);
-            self.next = now + if doubtful { RETRY } else { INTERVAL };
+            self.next = now + if doubtful { RETRY } else { pace.small };
             (self.sequence, SMALL)
         });
         full.into_iter().chain(small)
@@ -264,6 +295,8 @@ const FIRST_SILENCE: Duration = Duration::from_secs(7);
 const FULL_SIZE_INTERVAL: Duration = Duration::from_secs(5);
 /// The same between any two of them, to whatever hosts.
 const FULL_SIZE_PACE: Duration = Duration::from_millis(100);
+/// About so many hosts are probed in one moment; their answers fit a socket's buffer.
+const TOGETHER: u32 = 40;
 /// How many probes the loss is of.
 const COUNTED: u32 = 20;
 /// An IPv6 header and that of an echo request.
@@ -312,7 +345,7 @@ mod tests {
             self.now = self.now.max(self.prober.deadline().unwrap());
             let address = probe_address(PEER);
             // The other host probes, too.
-            if self.back {
+            if self.back && self.prober.is_in_doubt() {
                 self.prober.heard(self.now, address);
             }
             for probe in self.prober.due(self.now) {
@@ -407,25 +440,35 @@ mod tests {
 
     #[test]
     fn many_hosts_share_one_budget_of_full_size_probes() {
+        let large = moments(500).into_iter().flatten().filter(|probe| probe.size > SMALL).count();
+        assert!(large <= 100 * 10, "{large} in 100 s");
+    }
+
+    #[test]
+    fn probes_leave_together_but_not_all_at_once() {
+        assert!(moments(40).len() <= 100, "{}", moments(40).len());
+        let most = moments(500).iter().map(Vec::len).max();
+        assert!(most <= Some(100), "{most:?}");
+    }
+
+    /// What is sent to `hosts` that answer, moment by moment, in 100 seconds after they were met.
+    fn moments(hosts: u64) -> Vec<Vec<Probe>> {
         let (mut prober, start) = (Prober::default(), Instant::now());
         let vtep = "192.0.2.2".parse().unwrap();
         let target = |n: u64| {
             let mut bytes = [0; 16];
             bytes[..8].copy_from_slice(&n.to_be_bytes());
-            bytes[15] = n as u8;
+            bytes[15] = (n * 37) as u8;
             (NodeId::new(bytes), Target { vtep, port: 4789, link_mtu: 1500 })
         };
-        let targets = (0..500).map(target).collect();
-        prober.set_targets(start, &targets);
-        let (mut now, mut large) = (start, 0);
-        while now < start + Duration::from_secs(120) {
+        prober.set_targets(start, &(0..hosts).map(target).collect());
+        let (mut now, mut moments) = (start, Vec::new());
+        while now < start + Duration::from_secs(110) {
             now = now.max(prober.deadline().unwrap());
-            for probe in prober.due(now) {
-                large += u32::from(probe.size > SMALL);
-                prober.replied(now, probe.to, probe.sequence);
-            }
+            let probes = prober.due(now);
+            probes.iter().for_each(|probe| prober.replied(now, probe.to, probe.sequence));
+            moments.extend((now > start + Duration::from_secs(10)).then_some(probes));
         }
-        // 10 a second, and one to each when it is met.
-        assert!(large <= 120 * 10 + 1000, "{large}");
+        moments
     }
 }

@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use crate::{
     namespace::Namespace,
     neighbours::pair,
-    netlink::{NetlinkError, enlarge, messages},
+    netlink::{NetlinkError, decode, enlarge, split},
     nft::{Netfilter, RuleChange, RuleEvents},
     receive_buffer::ReceiveBuffer,
     table::KernelError,
@@ -123,10 +123,7 @@ async fn receive(socket: Option<&TokioSocket>, is_interesting: impl Fn(&[u8]) ->
 
 /// Whether a link has gone.
 fn is_removal(datagram: &[u8]) -> bool {
-    messages(datagram).iter().any(|message| {
-        let removal = |inner: &_| matches!(inner, RouteNetlinkMessage::DelLink(_));
-        matches!(&message.payload, NetlinkPayload::InnerMessage(inner) if removal(inner))
-    })
+    split(datagram).any(|(kind, _)| kind == libc::RTM_DELLINK)
 }
 
 /// Reads all that is there; tells whether any of it is of interest.
@@ -144,20 +141,27 @@ fn drain(socket: &TokioSocket, is_interesting: impl Fn(&[u8]) -> bool) -> bool {
 /// Whether a link, a neighbour entry or a sandbox has gone, a link has changed, or one of the `floating`
 /// addresses is somebody else's. Other additions of neighbours are the reconcilers' own.
 fn is_news(datagram: &[u8], floating: &BTreeSet<IpAddr>) -> bool {
-    messages(datagram).iter().any(|message| match &message.payload {
-        NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNeighbour(entry)) => {
-            !floating.is_empty() && pair(entry).is_some_and(|(ip, _)| floating.contains(&ip))
+    split(datagram).any(|(kind, message)| match kind {
+        libc::RTM_NEWNEIGH if !floating.is_empty() => {
+            announced(message).is_some_and(|ip| floating.contains(&ip))
         }
-        NetlinkPayload::InnerMessage(inner) => matches!(
-            inner,
-            RouteNetlinkMessage::NewLink(_)
-                | RouteNetlinkMessage::DelLink(_)
-                | RouteNetlinkMessage::DelNeighbour(_)
-                | RouteNetlinkMessage::DelRule(_)
-                | RouteNetlinkMessage::DelNsId(_)
-        ),
+        libc::RTM_NEWLINK
+        | libc::RTM_DELLINK
+        | libc::RTM_DELNEIGH
+        | libc::RTM_DELRULE
+        | libc::RTM_DELNSID => true,
         _ => false,
     })
+}
+
+/// The address of a new neighbour entry.
+fn announced(message: &[u8]) -> Option<IpAddr> {
+    match decode(message)?.payload {
+        NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNeighbour(entry)) => {
+            Some(pair(&entry)?.0)
+        }
+        _ => None,
+    }
 }
 
 /// `include/uapi/linux/rtnetlink.h`.

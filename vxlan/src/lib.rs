@@ -9,6 +9,7 @@
 //! Plain networks are carried by the kernel. Encrypted ones are carried by the tunnel of weft-seal,
 //! which gets of each a TAP and a snapshot of what it forwards; all else is the same for both.
 
+mod address;
 mod announce;
 mod attach;
 mod bridge;

@@ -4,16 +4,17 @@ use std::{
     collections::BTreeMap, net::IpAddr, os::fd::AsRawFd, sync::mpsc, thread, time::Duration,
 };
 
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_core::{
+    DecodeError, Emitable as _, NLM_F_CREATE, NLM_F_EXCL, NetlinkDeserializable, NetlinkHeader,
+    NlasIterator, ParseableParametrized as _,
+};
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
-    address::{
-        AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope, CacheInfo,
-    },
     link::{
         AfSpecInet6, AfSpecUnspec, BridgePortState, In6AddrGenMode, InfoBridge, InfoBridgePort,
         InfoData, InfoKind, InfoMacVlan, InfoPortData, InfoPortKind, InfoTun, InfoVeth, InfoVlan,
-        InfoVxlan, LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkMessage, MacVlanMode,
+        InfoVxlan, LinkAttribute, LinkExtentMask, LinkFlags, LinkHeader, LinkInfo, LinkMessage,
+        MacVlanMode,
     },
 };
 use nix::errno::Errno;
@@ -21,9 +22,8 @@ use weft_desired::{PortTraffic, Traffic};
 use weft_model::MacvlanMode;
 
 use crate::{
-    Prefix,
     namespace::Namespace,
-    netlink::{Netlink, NetlinkError, ignore_existing, ignore_missing},
+    netlink::{Netlink, NetlinkError, ignore_missing},
 };
 
 /// What we look at of a link.
@@ -53,12 +53,15 @@ pub(crate) struct Link {
     pub(crate) peer_traffic: PortTraffic,
 }
 
-impl Link {
-    pub(crate) fn read(message: LinkMessage) -> Self {
+impl NetlinkDeserializable for Link {
+    type Error = DecodeError;
+
+    fn deserialize(_: &NetlinkHeader, payload: &[u8]) -> Result<Self, DecodeError> {
+        let header = LinkHeader::parse(payload)?;
         let mut link = Self {
-            index: message.header.index,
+            index: header.index,
             name: String::new(),
-            up: message.header.flags.contains(LinkFlags::Up),
+            up: header.flags.contains(LinkFlags::Up),
             mtu: 0,
             queue_length: 0,
             mac: Vec::new(),
@@ -74,8 +77,12 @@ impl Link {
             address_generation: None,
             peer_traffic: PortTraffic::default(),
         };
-        for attribute in message.attributes {
-            match attribute {
+        for attribute in NlasIterator::new(&payload[header.buffer_len()..]) {
+            let attribute = attribute?;
+            if !DECODED.contains(&attribute.kind()) {
+                continue;
+            }
+            match LinkAttribute::parse_with_param(&attribute, header.interface_family)? {
                 LinkAttribute::IfName(name) => link.name = name,
                 LinkAttribute::Mtu(mtu) => link.mtu = mtu,
                 LinkAttribute::TxQueueLen(length) => link.queue_length = length,
@@ -97,9 +104,37 @@ impl Link {
                 _ => {}
             }
         }
-        link
+        Ok(link)
     }
+}
 
+/// The attributes that a [`Link`] is made of, of some forty.
+const DECODED: [u16; 11] = [
+    libc::IFLA_IFNAME,
+    libc::IFLA_MTU,
+    libc::IFLA_TXQLEN,
+    libc::IFLA_ADDRESS,
+    libc::IFLA_IFALIAS,
+    libc::IFLA_MASTER,
+    libc::IFLA_LINK,
+    libc::IFLA_LINK_NETNSID,
+    libc::IFLA_STATS64,
+    libc::IFLA_LINKINFO,
+    libc::IFLA_AF_SPEC,
+];
+
+/// A link of which nothing but the index is decoded.
+struct Index(u32);
+
+impl NetlinkDeserializable for Index {
+    type Error = DecodeError;
+
+    fn deserialize(_: &NetlinkHeader, payload: &[u8]) -> Result<Self, DecodeError> {
+        Ok(Self(LinkHeader::parse(payload)?.index))
+    }
+}
+
+impl Link {
     /// Whether its bridge forwards what it sends.
     pub(crate) fn forwards(&self) -> bool {
         let forwarding = InfoBridgePort::State(BridgePortState::Forwarding);
@@ -238,21 +273,20 @@ impl Netlink {
         &mut self,
         all: LinkMessage,
     ) -> Result<BTreeMap<String, Link>, NetlinkError> {
-        let links = self.dump(&RouteNetlinkMessage::GetLink(all))?;
-        let links = links.into_iter().filter_map(|message| match message {
-            RouteNetlinkMessage::NewLink(message) => Some(Link::read(message)),
-            _ => None,
-        });
-        Ok(links.map(|link| (link.name.clone(), link)).collect())
+        let links: Vec<Link> = self.dump(&RouteNetlinkMessage::GetLink(all))?;
+        Ok(links.into_iter().map(|link| (link.name.clone(), link)).collect())
     }
 
     /// One link.
     pub(crate) fn link(&mut self, name: &str) -> Result<Link, NetlinkError> {
-        match self.get(RouteNetlinkMessage::GetLink(named(name))) {
-            Ok(RouteNetlinkMessage::NewLink(message)) => Ok(Link::read(message)),
-            Err(error) if error.errno() != Some(Errno::ENODEV) => Err(error),
-            _ => Err(NetlinkError::NoInterface { name: name.to_owned() }),
-        }
+        self.link_as(name)
+    }
+
+    fn link_as<T: NetlinkDeserializable>(&mut self, name: &str) -> Result<T, NetlinkError> {
+        self.get(RouteNetlinkMessage::GetLink(named(name))).map_err(|error| match error.errno() {
+            Some(Errno::ENODEV) => NetlinkError::NoInterface { name: name.to_owned() },
+            _ => error,
+        })
     }
 
     /// One link, if it is there.
@@ -265,7 +299,7 @@ impl Netlink {
     }
 
     pub(crate) fn index(&mut self, name: &str) -> Result<u32, NetlinkError> {
-        Ok(self.link(name)?.index)
+        self.link_as(name).map(|Index(index)| index)
     }
 
     /// Creates a link. One of that name already there is an error: the caller planned without it.
@@ -335,7 +369,7 @@ impl Netlink {
             let _ = result.send(deleted);
         });
         loop {
-            match self.link(name) {
+            match self.index(name) {
                 Err(NetlinkError::NoInterface { .. }) => return Ok(()),
                 Err(error) => return Err(error),
                 Ok(_) => {}
@@ -346,56 +380,6 @@ impl Netlink {
                 Err(mpsc::RecvTimeoutError::Disconnected) => return self.delete_link(name),
             }
         }
-    }
-
-    /// The addresses of the link with `index`.
-    pub(crate) fn addresses(&mut self, index: u32) -> Result<Vec<Prefix>, NetlinkError> {
-        let all = self.all_addresses()?.into_iter();
-        Ok(all.filter(|(link, _)| *link == index).map(|(_, prefix)| prefix).collect())
-    }
-
-    /// The addresses of all links, by their indexes.
-    pub(crate) fn all_addresses(&mut self) -> Result<Vec<(u32, Prefix)>, NetlinkError> {
-        let all = RouteNetlinkMessage::GetAddress(AddressMessage::default());
-        let addresses = self.dump(&all)?.into_iter().filter_map(|message| match message {
-            RouteNetlinkMessage::NewAddress(message) => {
-                Some((message.header.index, prefix(&message)?))
-            }
-            _ => None,
-        });
-        Ok(addresses.collect())
-    }
-
-    /// Adds an address without duplicate detection: uniqueness is settled before, and the
-    /// detection would keep the address unusable for a second. Succeeds if it is there already.
-    pub(crate) fn add_address(&mut self, index: u32, prefix: Prefix) -> Result<(), NetlinkError> {
-        let message = RouteNetlinkMessage::NewAddress(address(index, prefix));
-        ignore_existing(self.request(message, NLM_F_CREATE | NLM_F_EXCL))
-    }
-
-    /// As [`add_address`](Self::add_address), but an address that nothing of ours sends from: its
-    /// preferred lifetime is over (RFC 6724 §5, rule 3).
-    pub(crate) fn add_virtual_address(
-        &mut self,
-        index: u32,
-        prefix: Prefix,
-    ) -> Result<(), NetlinkError> {
-        let mut message = address(index, prefix);
-        let mut lifetime = CacheInfo::default();
-        lifetime.ifa_valid = FOREVER;
-        message.attributes.push(AddressAttribute::CacheInfo(lifetime));
-        let message = RouteNetlinkMessage::NewAddress(message);
-        ignore_existing(self.request(message, NLM_F_CREATE | NLM_F_EXCL))
-    }
-
-    /// Removes an address. Succeeds if it has gone already.
-    pub(crate) fn delete_address(
-        &mut self,
-        index: u32,
-        prefix: Prefix,
-    ) -> Result<(), NetlinkError> {
-        let message = RouteNetlinkMessage::DelAddress(address(index, prefix));
-        ignore_missing(self.request(message, 0))
     }
 }
 
@@ -414,46 +398,5 @@ fn address_generation(family: &AfSpecUnspec) -> Option<In6AddrGenMode> {
     })
 }
 
-fn prefix(message: &AddressMessage) -> Option<Prefix> {
-    let len = message.header.prefix_len;
-    let find = |wanted: fn(&AddressAttribute) -> Option<IpAddr>| {
-        message.attributes.iter().find_map(wanted).map(|ip| Prefix { ip, len })
-    };
-    // On IPv4 `Local` is the address and `Address` may be a peer's; on IPv6 there is no `Local`.
-    find(|attribute| match attribute {
-        AddressAttribute::Local(ip) => Some(*ip),
-        _ => None,
-    })
-    .or_else(|| {
-        find(|attribute| match attribute {
-            AddressAttribute::Address(ip) => Some(*ip),
-            _ => None,
-        })
-    })
-}
-
-fn address(index: u32, Prefix { ip, len }: Prefix) -> AddressMessage {
-    let mut message = AddressMessage::default();
-    message.header.family = family(ip);
-    message.header.index = index;
-    message.header.prefix_len = len;
-    message.header.scope = AddressScope::Universe;
-    message.attributes = vec![AddressAttribute::Local(ip), AddressAttribute::Address(ip)];
-    match ip {
-        IpAddr::V4(v4) if len < 31 => {
-            let broadcast = u32::from(v4) | u32::MAX.checked_shr(len.into()).unwrap_or(0);
-            message.attributes.push(AddressAttribute::Broadcast(broadcast.into()));
-        }
-        IpAddr::V4(_) => {}
-        IpAddr::V6(_) => {
-            message.header.flags = AddressHeaderFlags::Nodad;
-            message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
-        }
-    }
-    message
-}
-
 /// How often a link that is being deleted is looked for.
 const LOOK_AGAIN: Duration = Duration::from_micros(100);
-/// `INFINITY_LIFE_TIME` of `include/net/addrconf.h`.
-const FOREVER: u32 = u32::MAX;

@@ -10,8 +10,8 @@ use std::{
 };
 
 use netlink_packet_core::{
-    ErrorMessage, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage,
-    NetlinkPayload,
+    ErrorMessage, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkBuffer, NetlinkDeserializable,
+    NetlinkHeader, NetlinkMessage, NetlinkPayload,
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
@@ -78,10 +78,10 @@ impl Netlink {
     ///
     /// Messages that this crate's netlink library cannot decode are left out: they describe
     /// objects that are not ours.
-    pub(crate) fn dump(
+    pub(crate) fn dump<T: NetlinkDeserializable>(
         &mut self,
         message: &RouteNetlinkMessage,
-    ) -> Result<Vec<RouteNetlinkMessage>, NetlinkError> {
+    ) -> Result<Vec<T>, NetlinkError> {
         for _ in 0..DUMP_ATTEMPTS {
             match self.dump_once(message.clone()) {
                 // The table changed while it was read, and entries may be missing.
@@ -92,11 +92,23 @@ impl Netlink {
         Err(NetlinkError::Interrupted)
     }
 
+    /// Reads the part of a table that `message` describes: the kernel leaves out the rest
+    /// (`NETLINK_GET_STRICT_CHK`, Linux 4.20).
+    pub(crate) fn dump_matching(
+        &mut self,
+        message: &RouteNetlinkMessage,
+    ) -> Result<Vec<RouteNetlinkMessage>, NetlinkError> {
+        self.socket.set_netlink_get_strict_chk(true)?;
+        let found = self.dump(message);
+        self.socket.set_netlink_get_strict_chk(false)?;
+        found
+    }
+
     /// Asks for one object.
-    pub(crate) fn get(
+    pub(crate) fn get<T: NetlinkDeserializable>(
         &mut self,
         message: RouteNetlinkMessage,
-    ) -> Result<RouteNetlinkMessage, NetlinkError> {
+    ) -> Result<T, NetlinkError> {
         let mut bytes = Vec::new();
         self.append(&mut bytes, message, 0);
         self.send(&bytes)?;
@@ -128,7 +140,7 @@ impl Netlink {
 
         let mut pending = requests.len();
         while pending > 0 {
-            let answers = match self.receive() {
+            let answers = match self.receive::<RouteNetlinkMessage>() {
                 Ok(answers) => answers,
                 Err(error) => {
                     let unanswered =
@@ -152,10 +164,10 @@ impl Netlink {
         results
     }
 
-    fn dump_once(
+    fn dump_once<T: NetlinkDeserializable>(
         &mut self,
         message: RouteNetlinkMessage,
-    ) -> Result<Vec<RouteNetlinkMessage>, NetlinkError> {
+    ) -> Result<Vec<T>, NetlinkError> {
         let mut bytes = Vec::new();
         self.append(&mut bytes, message, NLM_F_DUMP);
         self.send(&bytes)?;
@@ -200,7 +212,7 @@ impl Netlink {
         Ok(())
     }
 
-    fn receive(&self) -> Result<Vec<NetlinkMessage<RouteNetlinkMessage>>, NetlinkError> {
+    fn receive<T: NetlinkDeserializable>(&self) -> Result<Vec<NetlinkMessage<T>>, NetlinkError> {
         let mut buffer = ReceiveBuffer::take();
         let received = self.socket.recv_from(&mut &mut buffer[..], 0);
         let length = match received {
@@ -213,25 +225,26 @@ impl Netlink {
                 });
             }
         };
-        Ok(messages(&buffer[..length]))
+        Ok(split(&buffer[..length]).filter_map(|(_, message)| decode(message)).collect())
     }
 }
 
-/// Splits a datagram into its messages.
-pub(crate) fn messages(mut bytes: &[u8]) -> Vec<NetlinkMessage<RouteNetlinkMessage>> {
-    let mut found = Vec::new();
-    while let Some(prefix) = bytes.first_chunk::<4>() {
-        let length = u32::from_ne_bytes(*prefix) as usize;
-        if length < HEADER_SIZE || length > bytes.len() {
-            break;
-        }
-        match NetlinkMessage::deserialize(&bytes[..length]) {
-            Ok(message) => found.push(message),
-            Err(error) => tracing::debug!(%error, "left out a netlink message of unknown form"),
-        }
+/// Splits a datagram into its messages, each with its type (`RTM_NEWLINK` and its kin).
+pub(crate) fn split(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    std::iter::from_fn(move || {
+        let message = NetlinkBuffer::new_checked(bytes).ok()?;
+        let length = message.length() as usize;
+        let found = (message.message_type(), &bytes[..length]);
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-    }
-    found
+        Some(found)
+    })
+}
+
+/// Reads one message.
+pub(crate) fn decode<T: NetlinkDeserializable>(message: &[u8]) -> Option<NetlinkMessage<T>> {
+    NetlinkMessage::deserialize(message)
+        .inspect_err(|error| tracing::debug!(%error, "left out a netlink message of unknown form"))
+        .ok()
 }
 
 /// Gives `socket` room for a burst; without it the kernel drops answers and the caller waits in

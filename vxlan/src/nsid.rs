@@ -30,10 +30,7 @@ impl Netlink {
         let mut message = LinkMessage::default();
         message.header.index = index;
         message.attributes.extend(nsid.map(LinkAttribute::IfNetnsId));
-        match self.get(RouteNetlinkMessage::GetLink(message))? {
-            RouteNetlinkMessage::NewLink(message) => Ok(Link::read(message)),
-            _ => Err(NetlinkError::NoInterface { name: index.to_string() }),
-        }
+        self.get(RouteNetlinkMessage::GetLink(message))
     }
 
     /// The number that this namespace has given to `other`, if it has.

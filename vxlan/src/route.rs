@@ -101,7 +101,8 @@ impl Netlink {
     pub(crate) fn has_loopback_route(&mut self, index: u32) -> Result<bool, NetlinkError> {
         let mut all = RouteMessage::default();
         all.header.address_family = AddressFamily::Inet6;
-        let routes = self.dump(&RouteNetlinkMessage::GetRoute(all))?;
+        all.attributes.push(RouteAttribute::Oif(index));
+        let routes = self.dump_matching(&RouteNetlinkMessage::GetRoute(all))?;
         let wanted = IpAddr::V6(Ipv6Addr::LOCALHOST);
         Ok(routes.iter().any(|message| match message {
             RouteNetlinkMessage::NewRoute(route) => {

@@ -1,7 +1,8 @@
 //! Sandboxes on this host: making one for `weft run`, and telling which one a reference names.
 
 use std::{
-    fs, io,
+    fs,
+    io::{self, Write as _},
     path::{Path, PathBuf},
 };
 
@@ -99,9 +100,12 @@ pub fn leave_host(hostname: &str) -> Result<(), SandboxError> {
 /// There is no such file, or it cannot be covered.
 pub fn cover(target: &str, text: &str) -> Result<(), SandboxError> {
     let failed = |source| SandboxError::Cover { target: target.to_owned(), source };
-    let name = format!("weft-{}-{}", target.replace('/', "-"), std::process::id());
+    // Others write in that directory, too: the file must not be one that they have put there.
+    let name = format!("weft-{:032x}", rand::random::<u128>());
     let file = std::env::temp_dir().join(name);
-    fs::write(&file, text).map_err(failed)?;
+    fs::File::create_new(&file)
+        .and_then(|mut new| new.write_all(text.as_bytes()))
+        .map_err(failed)?;
     let none = None::<&str>;
     let mounted = mount(Some(&file), target, none, MsFlags::MS_BIND, none);
     // A bind mount keeps the file; its name is no longer needed.

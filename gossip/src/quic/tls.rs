@@ -2,7 +2,7 @@ use std::{sync::Arc, time::Duration};
 
 use aws_lc_rs::hmac;
 use quinn::{
-    EndpointConfig, IdleTimeout, TransportConfig, VarInt,
+    AckFrequencyConfig, EndpointConfig, IdleTimeout, TransportConfig, VarInt,
     crypto::rustls::{QuicClientConfig, QuicServerConfig},
 };
 use quinn_proto::HashedConnectionIdGenerator;
@@ -120,8 +120,12 @@ pub(super) fn endpoint_config(key: &PrivateKey) -> EndpointConfig {
 /// How packets go directly from host to host.
 pub(super) fn direct(timing: &Timing) -> TransportConfig {
     let idle = IdleTimeout::try_from(timing.rest()).expect("seconds fit a variable-length integer");
+    // Messages come one by one: an acknowledgement that waits for the next only wakes both sides again.
+    let mut at_once = AckFrequencyConfig::default();
+    at_once.ack_eliciting_threshold(VarInt::from_u32(0));
     let mut config = TransportConfig::default();
     config
+        .ack_frequency_config(Some(at_once))
         .max_idle_timeout(Some(idle))
         .keep_alive_interval(Some(timing.keep_alive))
         .initial_rtt(timing.initial_rtt)

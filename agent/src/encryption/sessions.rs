@@ -138,7 +138,7 @@ fn hold(
     session: &Session,
     now: Instant,
 ) -> Result<SessionKey, ExportError> {
-    let key = *session.id()?.as_bytes();
+    let key = *session.id().as_bytes();
     if keyring.lacks(peer, &key) {
         let secret = Zeroizing::new(session.export::<32>(LABEL, b"")?);
         let role = if session.dialled() { Role::Dialler } else { Role::Acceptor };

@@ -31,6 +31,8 @@ pub(super) struct Context {
     pub(super) relayed_client: quinn::ClientConfig,
     pub(super) relayed_server: Arc<quinn::ServerConfig>,
     pub(super) has_relay: bool,
+    /// Turns to dial peers that have not answered before.
+    pub(super) redials: Arc<Semaphore>,
     pub(super) events: mpsc::Sender<Event>,
     pub(super) inbound: mpsc::Sender<Received>,
     pub(super) totals: Arc<Counters>,

@@ -25,8 +25,19 @@ impl Dialer {
         self.dial.is_none().then_some(self.retry_at)
     }
 
-    pub(super) fn begin(&mut self, address: SocketAddr, context: Context) {
-        self.dial = Some(Box::pin(async move { (address, dial(address, &context).await) }));
+    /// Begins an attempt. One at a peer that `was_silent` is put off while [`REDIALS_AT_ONCE`] such are
+    /// under way.
+    pub(super) fn begin(&mut self, address: SocketAddr, was_silent: bool, context: &Context) {
+        let turn = was_silent.then(|| context.redials.clone().try_acquire_owned());
+        let Ok(turn) = turn.transpose() else {
+            self.retry_at = Instant::now() + context.timing.dial.mul_f64(rand::random());
+            return;
+        };
+        let context = context.clone();
+        self.dial = Some(Box::pin(async move {
+            let _turn = turn;
+            (address, dial(address, &context).await)
+        }));
     }
 
     /// The outcome of the attempt under way; cancel-safe. Pends while there is none.
@@ -62,3 +73,7 @@ async fn dial(address: SocketAddr, context: &Context) -> Result<Link, Failure> {
     };
     time::timeout(limit, attempt).await.unwrap_or_else(|_| Err(Failure::timeout(limit)))
 }
+
+/// Of one agent, to all peers together. Hosts that are too busy to answer in time would otherwise keep
+/// each other so by their attempts alone.
+pub(super) const REDIALS_AT_ONCE: usize = 6;

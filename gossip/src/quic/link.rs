@@ -12,6 +12,7 @@ use super::{
     query,
     refusal::{Failure, Refusal},
     relay::node_behind,
+    session::SessionId,
     traffic::{Meter, Way},
     trust::PeerIdentity,
 };
@@ -24,6 +25,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(super) struct Link {
     pub(super) connection: Connection,
+    pub(super) session: SessionId,
     /// Where the peer was when the connection was made.
     pub(super) address: SocketAddr,
     pub(super) peer: Arc<PeerIdentity>,
@@ -58,6 +60,8 @@ impl Link {
             address,
             relayed: node_behind(address).is_some(),
             own,
+            session: SessionId::of(&connection)
+                .ok_or_else(|| Refusal::Request("the TLS session has failed".into()))?,
             connection,
         })
     }

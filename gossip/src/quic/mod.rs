@@ -40,7 +40,7 @@ use bytes::Bytes;
 use quinn::{Endpoint, EndpointConfig, Runtime, ServerConfig, TokioRuntime, VarInt};
 use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
-use tokio::sync::{Mutex, mpsc, watch};
+use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_model::NodeId;
 
@@ -159,6 +159,7 @@ impl QuicCarrier {
             relayed_client: client(tls::relayed(&timing)),
             relayed_server: Arc::new(server(tls::relayed(&timing))),
             has_relay,
+            redials: Arc::new(Semaphore::new(dialer::REDIALS_AT_ONCE)),
             endpoint: endpoint.clone(),
             events,
             inbound,

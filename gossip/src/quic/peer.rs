@@ -237,12 +237,12 @@ impl Peer {
         let now = Instant::now();
         if self.direct_due().is_some_and(|at| at <= now) {
             let address = self.addresses[self.turn % self.addresses.len()];
-            self.direct.begin(address, self.context.clone());
+            self.direct.begin(address, self.unanswered > 0, &self.context);
         }
         if let Some((node, at)) = self.relay_due()
             && at <= now
         {
-            self.relay.begin(virtual_address(node), self.context.clone());
+            self.relay.begin(virtual_address(node), self.unanswered > 0, &self.context);
         }
     }
 

@@ -17,6 +17,7 @@ use super::{
 /// can still be derived from it.
 #[derive(Clone, Debug)]
 pub struct Session {
+    id: SessionId,
     connection: Connection,
     peer: Arc<PeerIdentity>,
     dialled: bool,
@@ -28,6 +29,7 @@ pub struct Session {
 impl Session {
     pub(super) fn new(link: &Link) -> Self {
         Self {
+            id: link.session,
             connection: link.connection.clone(),
             peer: link.peer.clone(),
             dialled: link.dialled,
@@ -63,8 +65,8 @@ impl Session {
     }
 
     /// The same at both ends, and of no other session.
-    pub fn id(&self) -> Result<SessionId, ExportError> {
-        self.export("weft session id", b"").map(SessionId)
+    pub fn id(&self) -> SessionId {
+        self.id
     }
 
     /// Derives `N` bytes that only the two ends of this session can compute (RFC 8446 §7.5).
@@ -106,6 +108,13 @@ impl Session {
 pub struct SessionId([u8; 16]);
 
 impl SessionId {
+    /// None if TLS has failed on the connection.
+    pub(super) fn of(connection: &Connection) -> Option<Self> {
+        let mut id = [0; 16];
+        connection.export_keying_material(&mut id, b"weft session id", b"").ok()?;
+        Some(Self(id))
+    }
+
     pub fn as_bytes(&self) -> &[u8; 16] {
         &self.0
     }

@@ -6,7 +6,10 @@ use weft_gossip::{
     quic::{FailureReason, Reading, Timing},
 };
 
-use crate::cluster::{Agent, Cluster, LIMIT, settled};
+use crate::{
+    cluster::{Agent, Cluster, LIMIT, settled},
+    gateway::Sink,
+};
 
 #[tokio::test]
 async fn a_message_arrives_with_the_senders_identity_and_can_be_answered() {
@@ -74,7 +77,7 @@ async fn two_that_dial_at_once_settle_on_one_connection_and_lose_nothing() {
     assert_eq!(&gamma.recv().await.message[..], b"from beta");
     assert_eq!(&beta.recv().await.message[..], b"from gamma");
 
-    let id = |a: &Agent, b: &Agent| a.carrier.session(b.node()).and_then(|s| s.id().ok());
+    let id = |a: &Agent, b: &Agent| a.carrier.session(b.node()).map(|s| s.id());
     // Longer than a surplus connection lingers: then there is no other, and this one has stayed.
     let span = Timing::default().linger + Duration::from_millis(500);
     let agreed = || id(&beta, &gamma).filter(|one| Some(*one) == id(&gamma, &beta));
@@ -108,7 +111,7 @@ async fn a_cluster_that_speaks_all_at_once_settles_on_one_connection_for_each_pa
         }
     }
 
-    let id = |a: &Agent, b: &Agent| a.carrier.session(b.node()).and_then(|s| s.id().ok());
+    let id = |a: &Agent, b: &Agent| a.carrier.session(b.node()).map(|s| s.id());
     let snapshot = || {
         let ids = pairs().filter(|(a, b)| a.node() < b.node()).map(|(a, b)| (id(a, b), id(b, a)));
         ids.collect::<Vec<_>>()
@@ -135,7 +138,7 @@ async fn a_cluster_that_keeps_all_connections_settles_on_one_for_each_pair() {
     let agreed = || {
         let ids = pairs().filter(|(a, b)| a.node() != b.node()).map(|(a, b)| {
             let sessions = a.carrier.sessions(b.node());
-            sessions.iter().filter_map(|session| session.id().ok()).collect::<Vec<_>>()
+            sessions.iter().filter_map(|session| Some(session.id())).collect::<Vec<_>>()
         });
         let ids: Vec<_> = ids.collect();
         let distinct: BTreeSet<_> = ids.iter().flatten().copied().collect();
@@ -156,7 +159,7 @@ async fn both_ends_derive_the_same_keys_and_others_for_another_context() {
     let key = |s: &weft_gossip::quic::Session, context: &[u8]| {
         s.export::<32>("weft data 1", context).unwrap()
     };
-    assert_eq!(here.id().unwrap(), there.id().unwrap());
+    assert_eq!(here.id(), there.id());
     assert_eq!(key(&here, b"epoch 1"), key(&there, b"epoch 1"));
     assert_ne!(key(&here, b"epoch 1"), key(&here, b"epoch 2"));
     assert_ne!(here.export::<32>("another", b"epoch 1").unwrap(), key(&here, b"epoch 1"));
@@ -222,6 +225,24 @@ async fn sending_to_nobody_neither_blocks_nor_keeps_more_than_the_newest() {
     assert!(beta.carrier.failures()[&FailureReason::Timeout] >= 1);
 
     // Others are served meanwhile.
+    beta.send(&cluster.issuer, "hello");
+    cluster.issuer.recv().await;
+}
+
+#[tokio::test]
+async fn many_silent_peers_are_dialled_again_six_at_a_time() {
+    let cluster = Cluster::start();
+    let dial = Duration::from_millis(300);
+    let beta = Agent::start_with(cluster.admit("beta").await, |config| config.timing.dial = dial);
+    let silent: Vec<_> = (0..40).map(|_| Sink::open()).collect();
+    let begin = Instant::now();
+    silent.iter().for_each(|sink| beta.carrier.send(sink.address(), "lost".into()));
+
+    beta.until("each was dialled, and 30 once more", |carrier| {
+        (carrier.failures().get(&FailureReason::Timeout) >= Some(&70)).then_some(())
+    })
+    .await;
+    assert!(begin.elapsed() >= dial * (1 + 30 / 6), "{:?}", begin.elapsed());
     beta.send(&cluster.issuer, "hello");
     cluster.issuer.recv().await;
 }

@@ -44,7 +44,7 @@ impl Site {
 
     fn session_id(&self) -> Option<SessionId> {
         let session = self.outside.agent.carrier.session(self.inside.node())?;
-        session.id().ok()
+        Some(session.id())
     }
 
     fn assert_alive(&self) {

@@ -104,7 +104,7 @@ impl Lab {
         let both = |_: &QuicCarrier| {
             let here = one.agent.carrier.session(two.node())?;
             let there = two.agent.carrier.session(one.node())?;
-            let same = here.id().unwrap() == there.id().unwrap();
+            let same = here.id() == there.id();
             (same && here.relayed() == relayed).then_some([here, there])
         };
         one.agent.until("agreed", both).await
@@ -253,7 +253,7 @@ async fn a_host_of_ipv4_alone_and_one_of_ipv6_alone_meet_by_the_detour() {
     let both = |_: &QuicCarrier| {
         let here = four.carrier.session(six.node())?;
         let there = six.carrier.session(four.node())?;
-        (here.relayed() && here.id().unwrap() == there.id().unwrap()).then_some(())
+        (here.relayed() && here.id() == there.id()).then_some(())
     };
     four.until("agreed", both).await;
     println!("RESULT relay_after_ms={}", begin.elapsed().as_millis());

@@ -123,5 +123,5 @@ fn all_have_new_sessions_after_the_restart_of_a_killed_agent_before_its_silence_
 
 fn ids(here: &Member, there: &Member) -> BTreeSet<SessionId> {
     let sessions = here.agent.carrier.sessions(there.node());
-    sessions.iter().filter_map(|session| Session::id(session).ok()).collect()
+    sessions.iter().map(Session::id).collect()
 }

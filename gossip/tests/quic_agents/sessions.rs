@@ -48,7 +48,7 @@ async fn an_idle_pair_replaces_its_connection_too() {
     let beta = Agent::start_with(cluster.admit("beta").await, |config| config.timing = brisk());
     beta.send(&cluster.issuer, "hello");
     cluster.issuer.recv().await;
-    let first = sessions(&beta, &cluster.issuer)[0].id().unwrap();
+    let first = sessions(&beta, &cluster.issuer)[0].id();
     let renewed = |_: &_| {
         let ids = ids(&sessions(&beta, &cluster.issuer));
         (!ids.is_empty() && !ids.contains(&first)).then_some(())
@@ -159,7 +159,7 @@ fn sessions(here: &Agent, there: &Agent) -> Vec<Session> {
 }
 
 fn ids(sessions: &[Session]) -> Vec<SessionId> {
-    sessions.iter().map(|session| session.id().unwrap()).collect()
+    sessions.iter().map(|session| session.id()).collect()
 }
 
 fn brisk() -> Timing {

@@ -15,7 +15,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 use tokio_util::sync::CancellationToken;
-use weft_control::{Snapshot, cluster::Cluster};
+use weft_control::cluster::Cluster;
 use weft_model::{EndpointId, Liveness, NetworkId, NodeId};
 
 use crate::{
@@ -53,7 +53,7 @@ pub fn record(report: Report, stop: CancellationToken) -> (Events, impl Future<O
     let (noted, events) = watch::channel(Arc::<VecDeque<Event>>::default());
     let task = async move {
         let mut interval = clock::every(INTERVAL);
-        let mut cluster: Option<(Arc<Cluster>, Facts)> = None;
+        let mut cluster: Option<Arc<Cluster>> = None;
         let mut findings = Facts::new();
         let mut looked: Option<Instant> = None;
         while stop.run_until_cancelled(interval.tick()).await.is_some() {
@@ -62,8 +62,7 @@ pub fn record(report: Report, stop: CancellationToken) -> (Events, impl Future<O
             if snapshot.warming_up {
                 continue;
             }
-            let same =
-                cluster.as_ref().is_some_and(|(last, _)| Arc::ptr_eq(last, &snapshot.cluster));
+            let same = cluster.as_ref().is_some_and(|last| Arc::ptr_eq(last, &snapshot.cluster));
             let mut news = Vec::new();
             if !same || looked.is_none_or(|at| at.elapsed() >= FINDINGS) {
                 looked = Some(Instant::now());
@@ -72,10 +71,9 @@ pub fn record(report: Report, stop: CancellationToken) -> (Events, impl Future<O
                 findings = found;
             }
             if !same {
-                let facts = facts(&snapshot);
                 // There was no last one when the agent started.
-                news.extend(cluster.iter().flat_map(|(_, last)| changes(last, &facts)));
-                cluster = Some((Arc::clone(&snapshot.cluster), facts));
+                let last = cluster.replace(Arc::clone(&snapshot.cluster));
+                news.extend(last.iter().flat_map(|last| happened(last, &snapshot.cluster)));
             }
             if !news.is_empty() {
                 noted.send_modify(|events| {
@@ -144,8 +142,12 @@ struct Change {
     state: String,
 }
 
-fn facts(snapshot: &Snapshot) -> Facts {
-    let cluster = &snapshot.cluster;
+fn happened(before: &Cluster, after: &Cluster) -> Vec<Change> {
+    changes(&facts(before, after), &facts(after, before))
+}
+
+/// Of `cluster`, without the networks that are the same in `other`.
+fn facts(cluster: &Cluster, other: &Cluster) -> Facts {
     let mut facts = Facts::new();
     let mut note = |key, subject: String, state: String| {
         facts.insert(key, Fact { subject, state });
@@ -159,7 +161,7 @@ fn facts(snapshot: &Snapshot) -> Facts {
         };
         note(Key::Node(member.id), node.name.to_string(), state.to_owned());
     }
-    for network in cluster.networks() {
+    for network in cluster.networks().filter(|network| !cluster.shares(other, network.id)) {
         let state = match cluster.conflict(network.id) {
             None => "there",
             Some(_) => "disabled",
@@ -218,30 +220,18 @@ fn changes(before: &Facts, after: &Facts) -> Vec<Change> {
 
 #[cfg(test)]
 mod tests {
-    use weft_control::{
-        fixture::{Builder, network, node_id},
-        state::LocalState,
-    };
+    use weft_control::fixture::{Builder, network};
 
     use super::*;
-
-    fn read(cluster: Builder) -> Facts {
-        facts(&Snapshot {
-            me: node_id(1),
-            cluster: Arc::new(cluster.build()),
-            state: Arc::new(LocalState::default()),
-            warming_up: false,
-            disk_failure: None,
-            disconnected: BTreeMap::new(),
-        })
-    }
 
     #[test]
     fn what_differs_between_two_readings_has_happened() {
         let app = network(1, "app");
         let cluster = || Builder::default().node(1).node(2).network(1, &app);
         let said = |before: Builder, after: Builder| -> Vec<String> {
-            let changes = changes(&read(before), &read(after)).into_iter();
+            let before = before.build();
+            let after = before.renew(after.view(), &BTreeMap::new(), &[].into());
+            let changes = happened(&before, &after).into_iter();
             changes.map(|its| format!("{} {} {}", its.kind, its.subject, its.state)).collect()
         };
         assert!(said(cluster(), cluster()).is_empty());

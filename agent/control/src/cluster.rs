@@ -10,7 +10,7 @@ mod services;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
 use weft_model::{ClusterView, Liveness, Member};
@@ -40,12 +40,14 @@ pub struct Cluster {
 }
 
 /// What the records say about one network. A cluster shares it with the one before it as long as the
-/// records say the same.
+/// records say the same of it and of the nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Part {
     places: Vec<Place>,
     services: services::Services,
     policies: BTreeMap<Label, PolicyRecord>,
+    has_draining: bool,
+    refused: OnceLock<BTreeMap<NodeId, u64>>,
 }
 
 /// Where an endpoint is.
@@ -103,6 +105,8 @@ impl Cluster {
             let before = self.parts.get(&network.id).filter(|_| {
                 let is_same = |(old, new): &(&Member, &Member)| says_same(old, new, network.id);
                 self.network(network.id) == Some(network)
+                    && self.conflict(network.id)
+                        == conflicts.get(&network.id).map(|id| &networks[id])
                     && changes.as_ref().is_some_and(|changes| changes.iter().all(is_same))
             });
             before.map_or_else(|| Arc::new(part(&view, network)), Arc::clone)
@@ -114,6 +118,17 @@ impl Cluster {
     /// What is known of a network: another value if there is anything new.
     pub(crate) fn part(&self, network: NetworkId) -> Option<&Arc<Part>> {
         self.parts.get(&network)
+    }
+
+    /// Whether nothing is new of a network, or of any node, between this cluster and one that it was
+    /// [renewed](Self::renew) from or to: what was derived for the network from the one holds for the other.
+    pub fn shares(&self, other: &Self, network: NetworkId) -> bool {
+        self.part(network).zip(other.part(network)).is_some_and(|(a, b)| Arc::ptr_eq(a, b))
+    }
+
+    /// Whether any node says that it has a draining endpoint in a network.
+    pub(crate) fn has_draining(&self, network: NetworkId) -> bool {
+        self.part(network).is_some_and(|part| part.has_draining)
     }
 
     pub fn members(&self) -> impl Iterator<Item = &Member> {
@@ -209,6 +224,15 @@ impl Cluster {
         view
     }
 
+    /// The nodes that ask for more of a network's address space than anybody lends them, and for how
+    /// many blocks and addresses more.
+    pub fn refused(&self, network: &Network) -> BTreeMap<NodeId, u64> {
+        let count = || weft_ipam::refused(network, &self.space_view(network.id));
+        self.part(network.id)
+            .map(|part| part.refused.get_or_init(count).clone())
+            .unwrap_or_default()
+    }
+
     /// The addresses of a network that containers take by themselves, and who has them now.
     pub(crate) fn floating(&self, network: &Network) -> BTreeMap<IpAddr, Option<FloatingHolder>> {
         let mut floating: BTreeMap<IpAddr, Option<FloatingHolder>> = BTreeMap::new();
@@ -236,7 +260,10 @@ fn part(view: &ClusterView, network: &Network) -> Part {
     let registers = registers(view, network.id);
     let places = places(view, network, &registers);
     let services = services::services(view, network, &registers, &places);
-    Part { places, services, policies: policies::policies(view, network.id) }
+    let policies = policies::policies(view, network.id);
+    let conditions = view.members.values().filter_map(|member| member.conditions.get(&network.id));
+    let has_draining = conditions.flat_map(BTreeMap::values).any(|condition| condition.draining);
+    Part { places, services, policies, has_draining, refused: OnceLock::new() }
 }
 
 /// The members whose records are not the same values as before, old and new; nothing if a member came,
@@ -256,9 +283,10 @@ fn changes<'a>(
     Some(changed.map(|(old, new)| (old.as_ref(), new.as_ref())).collect())
 }
 
-/// Whether a member says nothing new of what a [`Part`] and the address space come from.
+/// Whether a member says nothing new of itself or of a network.
 fn says_same(old: &Member, new: &Member, network: NetworkId) -> bool {
     old.liveness == new.liveness
+        && old.node == new.node
         && old.endpoints.get(&network) == new.endpoints.get(&network)
         && old.loans.get(&network) == new.loans.get(&network)
         && old.holds.get(&network) == new.holds.get(&network)
@@ -386,9 +414,9 @@ fn registers(view: &ClusterView, network: NetworkId) -> weft_ipam::View<'_> {
     let members = || view.members.values();
     let live = members().filter(|member| member.liveness == Liveness::Alive);
     weft_ipam::View {
-        loans: members().filter_map(|m| Some((m.id, m.loans.get(&network)?))).collect(),
-        holds: members().filter_map(|m| Some((m.id, m.holds.get(&network)?))).collect(),
-        wants: members().filter_map(|m| Some((m.id, m.wants.get(&network)?))).collect(),
+        loans: members().filter_map(|m| Some((m.id, &**m.loans.get(&network)?))).collect(),
+        holds: members().filter_map(|m| Some((m.id, &**m.holds.get(&network)?))).collect(),
+        wants: members().filter_map(|m| Some((m.id, &**m.wants.get(&network)?))).collect(),
         live: live.map(|member| member.id).collect(),
         nodes: view.members.len(),
         revoked: BTreeSet::clone(&view.removed),

@@ -97,11 +97,11 @@ impl Builder {
         let [AddressGrant { unit, seq, .. }] = endpoint.addresses[..] else { unreachable!() };
         let lender = self.members.get_mut(&network.lenders[0]).unwrap();
         let loan = Loan { to: node_id(n), seq, except: BTreeSet::new() };
-        lender.loans.entry(network.id).or_default().loans.insert(unit, loan);
+        Arc::make_mut(lender.loans.entry(network.id).or_default()).loans.insert(unit, loan);
         self.change(n, |member| {
             let hold = Hold { seq, transferred: BTreeSet::new() };
-            member.holds.entry(network.id).or_default().held.insert(unit, hold);
-            member.endpoints.entry(network.id).or_default().insert(endpoint.id, endpoint);
+            Arc::make_mut(member.holds.entry(network.id).or_default()).held.insert(unit, hold);
+            member.endpoints.entry(network.id).or_default().insert(endpoint.id, endpoint.into());
         })
     }
 
@@ -132,13 +132,13 @@ impl Builder {
         let (unit, seq) = (Unit::Address(ip), 1);
         let lender = self.members.get_mut(&network.lenders[0]).unwrap();
         let loan = Loan { to: node_id(n), seq, except: BTreeSet::new() };
-        lender.loans.entry(network.id).or_default().loans.insert(unit, loan);
+        Arc::make_mut(lender.loans.entry(network.id).or_default()).loans.insert(unit, loan);
         service.vips.push(AddressGrant { ip, unit, seq });
         let id = EndpointId::from([0xee; 16]);
         service.lease = Some(VipLease { node: node_id(n), id });
         self.change(n, |member| {
             let hold = Hold { seq, transferred: BTreeSet::new() };
-            member.holds.entry(network.id).or_default().held.insert(unit, hold);
+            Arc::make_mut(member.holds.entry(network.id).or_default()).held.insert(unit, hold);
         })
     }
 
@@ -152,7 +152,8 @@ impl Builder {
     ) -> Self {
         let ip: IpAddr = ip.parse().unwrap();
         self.change(n, |member| {
-            let mut all = member.endpoints.get_mut(&network.id).unwrap().values_mut();
+            let mut all =
+                member.endpoints.get_mut(&network.id).unwrap().values_mut().map(Arc::make_mut);
             change(all.find(|endpoint| endpoint.ips().any(|own| own == ip)).unwrap());
         })
     }

@@ -46,10 +46,10 @@ struct StoredPeer {
     heard: u64,
     node: Node,
     networks: BTreeMap<NetworkId, NetworkRecord>,
-    endpoints: BTreeMap<NetworkId, Vec<Endpoint>>,
-    loans: BTreeMap<NetworkId, LoanRecord>,
-    holds: BTreeMap<NetworkId, HoldRecord>,
-    wants: BTreeMap<NetworkId, WantRecord>,
+    endpoints: BTreeMap<NetworkId, Vec<Arc<Endpoint>>>,
+    loans: BTreeMap<NetworkId, Arc<LoanRecord>>,
+    holds: BTreeMap<NetworkId, Arc<HoldRecord>>,
+    wants: BTreeMap<NetworkId, Arc<WantRecord>>,
     #[serde(default)]
     services: BTreeMap<NetworkId, Vec<ServiceRecord>>,
     #[serde(default)]

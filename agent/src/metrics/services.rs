@@ -187,6 +187,8 @@ fn key(cluster: &Cluster, network: NetworkId, name: &Label) -> Key {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
     use weft_control::fixture::{Builder, network};
     use weft_model::Protocol;
@@ -225,7 +227,7 @@ mod tests {
             .endpoint(1, &app, "one", "10.1.0.8")
             .change(1, |member| {
                 let mut endpoints = member.endpoints.get_mut(&app.id).unwrap().values_mut();
-                endpoints.next().unwrap().service = "web".parse().ok();
+                Arc::make_mut(endpoints.next().unwrap()).service = "web".parse().ok();
             })
             .build();
         let all = backends(&cluster);

@@ -237,6 +237,8 @@ const DEFAULT_PATH: &str = "/metrics";
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use weft_gossip::Member;
 
     use super::*;
@@ -248,7 +250,8 @@ mod tests {
             pairs.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect();
         move |member| {
             let mut endpoints = member.endpoints.get_mut(&id).unwrap().values_mut();
-            endpoints.find(|endpoint| endpoint.name.as_str() == name).unwrap().labels = pairs;
+            Arc::make_mut(endpoints.find(|endpoint| endpoint.name.as_str() == name).unwrap())
+                .labels = pairs;
         }
     }
 
@@ -273,7 +276,7 @@ mod tests {
             .change(2, labelled(&app, "web", &web))
             .change(2, |member| {
                 let mut endpoints = member.endpoints.get_mut(&app.id).unwrap().values_mut();
-                endpoints.next().unwrap().service = "web".parse().ok();
+                Arc::make_mut(endpoints.next().unwrap()).service = "web".parse().ok();
             })
             .change(1, labelled(&db, "main", &[("weft.scrape", "true")]))
             .change(2, |member| member.liveness = liveness)

@@ -338,7 +338,7 @@ fn networks(cluster: &Cluster) -> Vec<Found> {
 /// Members that ask for more addresses than one host may have unused.
 fn greedy(cluster: &Cluster) -> Vec<Found> {
     let refused = |network: &Network| {
-        let refused = weft_ipam::refused(network, &cluster.space_view(network.id));
+        let refused = cluster.refused(network);
         let network = network.name.clone();
         refused.into_iter().map(move |(node, count)| {
             let name = cluster.node_name(node);

@@ -201,7 +201,9 @@ mod tests {
         // The lender has lent the addresses to somebody else since.
         let lent = cluster().change(1, |member| {
             let registers = member.loans.values_mut();
-            registers.flat_map(|its| its.loans.values_mut()).for_each(|loan| loan.to = node_id(3));
+            registers
+                .flat_map(|its| Arc::make_mut(its).loans.values_mut())
+                .for_each(|loan| loan.to = node_id(3));
         });
         for (_, why) in hidden(lent, "web") {
             assert!(why.as_ref().is_some_and(|why| why.contains("lender")), "{why:?}");

@@ -1,4 +1,4 @@
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{
     Condition, Endpoint, EndpointId, HoldRecord, LoanRecord, NetworkRecord, Node, PolicyRecord,
@@ -6,16 +6,16 @@ use crate::{
 };
 use serde::{Serialize, Serializer, de::DeserializeOwned};
 
-/// What a node says under one of its keys.
+/// What a node says under one of its keys. What there is much of, views share with the record.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Record {
     Node(Node),
     Network(NetworkRecord),
     /// All endpoints of one bucket; none once the last has gone.
-    Endpoints(Vec<Endpoint>),
-    Loan(LoanRecord),
-    Hold(HoldRecord),
-    Want(WantRecord),
+    Endpoints(Vec<Arc<Endpoint>>),
+    Loan(Arc<LoanRecord>),
+    Hold(Arc<HoldRecord>),
+    Want(Arc<WantRecord>),
     /// All services of one bucket.
     Services(Vec<ServiceRecord>),
     /// Those of the endpoints of one bucket that there is something to say about.

@@ -30,10 +30,10 @@ pub struct Member {
     /// Absent until the node's own record has arrived.
     pub node: Option<Node>,
     pub networks: BTreeMap<NetworkId, NetworkRecord>,
-    pub endpoints: BTreeMap<NetworkId, BTreeMap<EndpointId, Endpoint>>,
-    pub loans: BTreeMap<NetworkId, LoanRecord>,
-    pub holds: BTreeMap<NetworkId, HoldRecord>,
-    pub wants: BTreeMap<NetworkId, WantRecord>,
+    pub endpoints: BTreeMap<NetworkId, BTreeMap<EndpointId, Arc<Endpoint>>>,
+    pub loans: BTreeMap<NetworkId, Arc<LoanRecord>>,
+    pub holds: BTreeMap<NetworkId, Arc<HoldRecord>>,
+    pub wants: BTreeMap<NetworkId, Arc<WantRecord>>,
     pub services: BTreeMap<NetworkId, BTreeMap<Label, ServiceRecord>>,
     pub conditions: BTreeMap<NetworkId, BTreeMap<EndpointId, Condition>>,
     /// The draining endpoints that the node sends no new flow to.
@@ -105,7 +105,7 @@ impl Member {
             Record::Endpoints(endpoints) => {
                 for endpoint in endpoints {
                     let network = self.endpoints.entry(endpoint.network).or_default();
-                    network.insert(endpoint.id, endpoint.clone());
+                    network.insert(endpoint.id, Arc::clone(endpoint));
                 }
             }
             Record::Loan(loans) => insert(&mut self.loans, key, loans),

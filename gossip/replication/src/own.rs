@@ -196,7 +196,7 @@ mod tests {
     #[test]
     fn a_bad_record_neither_keeps_the_others_back_nor_replaces_what_it_was() {
         let mut own = records();
-        let want = || Some(Record::Want(WantRecord::default()));
+        let want = || Some(Record::Want(WantRecord::default().into()));
         let outcome = own.write(vec![(Key::Want(id(1)), want()), (Key::Loan(id(1)), want())]);
         assert_eq!(outcome.written.len(), 1);
         assert!(matches!(outcome.refused[..], [EncodeError::Mismatch { key: Key::Loan(_) }]));
@@ -224,7 +224,7 @@ mod tests {
     fn the_last_write_tells_the_total_of_all() {
         let mut own = records();
         for (network, record) in [(1, true), (2, true), (1, false), (3, true), (2, true)] {
-            let record = record.then(|| Record::Want(WantRecord::default()));
+            let record = record.then(|| Record::Want(WantRecord::default().into()));
             let last = own.write(vec![(Key::Want(id(network)), record)]).written;
             let Some(last) = last.last() else { continue };
             assert_eq!(peek(&last.value).of, Total::of(vers(&own).into_iter()));
@@ -237,7 +237,7 @@ mod tests {
     #[test]
     fn every_record_is_younger_than_its_incarnation() {
         let mut own = records();
-        own.write(vec![(Key::Want(id(1)), Some(Record::Want(WantRecord::default())))]);
+        own.write(vec![(Key::Want(id(1)), Some(Record::Want(WantRecord::default().into())))]);
         assert!(own.is_foreign(7 << 32));
         own.restart_after(7 << 32 | 3);
         assert!(vers(&own).into_iter().all(|ver| ver > 8 << 32 && !own.is_foreign(ver)));

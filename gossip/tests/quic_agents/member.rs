@@ -74,7 +74,7 @@ impl Member {
     pub(crate) async fn tell(&self, other: &Self) -> Duration {
         let network = NetworkId::from([self.told.fetch_add(1, Ordering::Relaxed); 16]);
         let begin = Instant::now();
-        let record = Record::Want(WantRecord::default());
+        let record = Record::Want(WantRecord::default().into());
         self.gossip.publish(vec![(Key::Want(network), Some(record))]).await.unwrap();
         let mut view = other.gossip.view();
         let has = |view: &Arc<ClusterView>| {

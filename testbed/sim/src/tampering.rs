@@ -35,7 +35,7 @@ impl Host {
         let claim = Endpoint { id, ..claimed.clone() };
         agent
             .replicator
-            .publish(world.instant(), vec![(key(id), Some(Record::Endpoints(vec![claim])))]);
+            .publish(world.instant(), vec![(key(id), Some(Record::Endpoints(vec![claim.into()])))]);
         self.after_replication(world);
     }
 }

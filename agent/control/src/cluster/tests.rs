@@ -30,7 +30,7 @@ fn an_endpoint_counts_only_if_its_lender_agrees() {
         .network(1, &app)
         .endpoint(2, &app, "web", "10.1.0.8")
         .change(2, |m| {
-            m.endpoints.get_mut(&app.id).unwrap().insert(forged.id, forged.clone());
+            m.endpoints.get_mut(&app.id).unwrap().insert(forged.id, forged.clone().into());
         })
         .build();
     assert_eq!(names(&cluster, app.id), [("web".into(), node_id(2), true)]);
@@ -61,7 +61,7 @@ fn whoever_claims_the_id_of_anothers_endpoint_does_not_hide_it() {
     let cluster = cluster.endpoint(3, &app, "forged", "10.1.0.9").change(3, |member| {
         let all = member.endpoints.get_mut(&app.id).unwrap();
         let (_, forged) = all.pop_first().unwrap();
-        all.insert(id, Endpoint { id, seq: u64::MAX, ..forged });
+        all.insert(id, Endpoint { id, seq: u64::MAX, ..Endpoint::clone(&forged) }.into());
     });
     let found = names(&cluster.build(), app.id);
     assert_eq!(found, [("forged".into(), node_id(3), true), ("web".into(), node_id(2), true)]);
@@ -133,7 +133,7 @@ fn newer_records_mean_the_same_whatever_was_known_before() {
         }),
     ];
     let web = first().change(2, |member| {
-        let endpoints = member.endpoints.get_mut(&app.id).unwrap().values_mut();
+        let endpoints = member.endpoints.get_mut(&app.id).unwrap().values_mut().map(Arc::make_mut);
         endpoints.for_each(|own| own.service = "web".parse().ok());
     });
     let before = web.build();

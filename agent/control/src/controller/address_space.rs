@@ -16,6 +16,9 @@ use crate::{
     state::LocalState,
 };
 
+/// How long a space is left alone for which nothing but the time is new, whatever happens in others.
+const REST_SECONDS: u64 = super::LONGEST_PAUSE.as_secs() / 2;
+
 /// The address spaces of all networks at this node.
 #[derive(Debug)]
 pub(crate) struct AddressSpaces {
@@ -68,7 +71,9 @@ impl AddressSpaces {
         let mut fenced = Vec::new();
         for network in cluster.networks() {
             let part = cluster.part(network.id).expect("every network has one");
-            let is_same = |(known, at): &(Arc<Part>, u64)| Arc::ptr_eq(known, part) && *at == now;
+            let is_same = |(known, at): &(Arc<Part>, u64)| {
+                Arc::ptr_eq(known, part) && at.abs_diff(now) < REST_SECONDS
+            };
             if self.advanced.get(&network.id).is_some_and(is_same) {
                 continue;
             }

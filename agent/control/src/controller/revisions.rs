@@ -27,7 +27,7 @@ pub(super) fn without_future(view: &Arc<ClusterView>, now: u64) -> Option<Arc<Cl
         member.services.values_mut().for_each(|all| all.retain(|_, one| one.revision <= last));
         member.policies.values_mut().for_each(|all| all.retain(|_, one| one.revision <= last));
         for endpoint in member.endpoints.values_mut().flat_map(BTreeMap::values_mut) {
-            endpoint.floating.retain(|_, taken| *taken <= last);
+            Arc::make_mut(endpoint).floating.retain(|_, taken| *taken <= last);
         }
         let view = believed.get_or_insert_with(|| ClusterView::clone(view));
         view.members.insert(*id, Arc::new(member));

@@ -6,15 +6,16 @@ use std::{
     time::Duration,
 };
 
-use weft_desired::{Desired, DesiredServices};
+use weft_desired::{Desired, DesiredServices, OverlayNetwork};
 use weft_model::{DnsName, Key, NetworkId, Record};
 
 use super::Controller;
 use crate::{
+    cluster::Cluster,
     event::Effect,
     projection::{
         Acknowledged, Kernel, NamesProjection, carried, desired_network, desired_services,
-        desired_state, drained, own_records,
+        desired_state_keeping, drained, own_records,
     },
     state::LocalState,
 };
@@ -23,6 +24,7 @@ use crate::{
 pub(crate) struct Told {
     /// To the kernel.
     desired: Option<Arc<Desired>>,
+    sources: Option<Sources>,
     names: NamesProjection,
     /// When everything was last brought up to date, and whether that was in the warm-up.
     settled: (Duration, bool),
@@ -30,10 +32,18 @@ pub(crate) struct Told {
     unused: BTreeMap<NetworkId, Duration>,
 }
 
+/// What the kernel's desired state is derived from.
+#[derive(Debug)]
+struct Sources {
+    cluster: Arc<Cluster>,
+    state: Arc<LocalState>,
+    provisional: bool,
+}
+
 impl Told {
     pub(crate) fn new(domain: DnsName) -> Self {
         let (names, settled) = (NamesProjection::new(domain), (Duration::ZERO, true));
-        Self { desired: None, names, settled, unused: BTreeMap::new() }
+        Self { desired: None, sources: None, names, settled, unused: BTreeMap::new() }
     }
 
     pub(crate) fn settled(&self) -> (Duration, bool) {
@@ -55,6 +65,16 @@ impl Told {
         self.unused.keys().copied().collect()
     }
 
+    /// A network as the kernel was told it, if nothing is new for it: a change elsewhere in the cluster
+    /// costs the network that it is in.
+    fn unchanged(&self, network: NetworkId, now: &Sources) -> Option<Arc<OverlayNetwork>> {
+        let before = self.sources.as_ref()?;
+        let stands = Arc::ptr_eq(&before.state, &now.state)
+            && before.provisional == now.provisional
+            && before.cluster.shares(&now.cluster, network);
+        self.desired.as_ref()?.networks.get(&network).filter(|_| stands).cloned()
+    }
+
     /// Whether a network has been kept for long enough.
     pub(crate) fn keeps_too_long(&self, now: Duration, keep: Duration) -> bool {
         self.unused.values().any(|since| *since + keep <= now)
@@ -72,8 +92,11 @@ impl Controller {
         let (host, cluster, durable) =
             (self.config.host, &self.known.cluster, self.store.durable());
         let services = desired_services(host, cluster, durable, self.told.services(), provisional);
-        let mut desired =
-            Desired { services, ..desired_state(host, cluster, durable, provisional) };
+        let sources = Sources { cluster: Arc::clone(cluster), state: durable.share(), provisional };
+        let kept = |network| self.told.unchanged(network, &sources);
+        let networks = desired_state_keeping(host, cluster, durable, provisional, kept);
+        let mut desired = Desired { services, ..networks };
+        self.told.sources = Some(sources);
         let (now, keep) = (self.now.uptime, self.config.keep_unused);
         for id in self.told.unused(&desired, now, keep) {
             if let Some(network) = cluster.network(id) {

@@ -9,10 +9,10 @@ mod records;
 mod services;
 
 pub use names::{Kernel, NamesProjection, weight};
-pub(crate) use networks::desired_network;
 pub use networks::{
     HostContext, LEAST_UNDERLAY_MTU, SealedPorts, desired_state, gateway_ips, mtu, uplink_capacity,
 };
+pub(crate) use networks::{desired_network, desired_state_keeping};
 pub use policies::{ISOLATION, policies_of, refusing};
 pub(crate) use records::carries;
 pub use records::{Drained, OwnRecords, own_records, with_own};

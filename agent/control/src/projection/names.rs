@@ -7,7 +7,7 @@ use std::{
 
 use weft_desired::{NetworkBalance, OverlayNetwork};
 use weft_model::{
-    DnsName, Endpoint, EndpointId, Label, Network, NetworkId, NodeId, Protocol, SandboxId, VtepAddr,
+    DnsName, Endpoint, EndpointId, Label, Network, NetworkId, NodeId, Protocol, SandboxId,
 };
 use weft_zone::{
     Attachment, Backend, BackendPort, Client, Directory, Entry, NetworkNames, Service,
@@ -30,8 +30,6 @@ const WEIGHT_LABEL: &str = "weft.weight";
 pub struct NamesProjection {
     domain: DnsName,
     built: BTreeMap<NetworkId, Built>,
-    /// Where the members were when these were built.
-    vteps: Vec<Option<VtepAddr>>,
 }
 
 /// The names of one network, and what they follow from.
@@ -61,7 +59,7 @@ struct Contents {
 
 impl NamesProjection {
     pub fn new(domain: DnsName) -> Self {
-        Self { domain, built: BTreeMap::new(), vteps: Vec::new() }
+        Self { domain, built: BTreeMap::new() }
     }
 
     /// The names of every network, and who may ask for which.
@@ -81,7 +79,6 @@ impl NamesProjection {
         let mut directory = Directory::new(self.domain.clone());
         directory.incomplete = kernel.warming_up;
         directory.is_alone = cluster.members().all(|member| member.id == me);
-        let vteps: Vec<_> = cluster.members().map(|it| Some(it.node.as_ref()?.vtep)).collect();
         let mut earlier = std::mem::take(&mut self.built);
         for network in cluster.networks() {
             let carried = active.contains(&network.id).then(|| kernel.carried(network.id));
@@ -90,7 +87,6 @@ impl NamesProjection {
             let stands = |before: &Built| {
                 before.part.as_ref().zip(part.as_ref()).is_some_and(|(a, b)| Arc::ptr_eq(a, b))
                     && before.carried == carried
-                    && self.vteps == vteps
             };
             let reach = Reach { me, cluster, state, carried: carried.as_ref(), warming_up };
             let (contents, names) = match earlier.remove(&network.id) {
@@ -105,7 +101,6 @@ impl NamesProjection {
             directory.networks.insert(network.id, Arc::clone(&names));
             self.built.insert(network.id, Built { part, carried, contents, names });
         }
-        self.vteps = vteps;
         directory.clients = clients(cluster, state);
         directory
     }

@@ -68,11 +68,24 @@ pub fn desired_state(
     state: &LocalState,
     provisional: bool,
 ) -> Desired {
+    desired_state_keeping(context, cluster, state, provisional, |_| None)
+}
+
+/// The same, without deriving the networks again that are `kept` from before.
+pub(crate) fn desired_state_keeping(
+    context: HostContext,
+    cluster: &Cluster,
+    state: &LocalState,
+    provisional: bool,
+    kept: impl Fn(NetworkId) -> Option<Arc<OverlayNetwork>>,
+) -> Desired {
     let carried = carried(cluster, state);
     let networks = carried.iter().filter_map(|id| {
         let network = cluster.network(*id).map(AsRef::as_ref);
         let network = network.or_else(|| state.networks.by_id.get(id))?;
-        Some((*id, desired_network(context, cluster, state, network, provisional)))
+        let derive = || desired_network(context, cluster, state, network, provisional);
+        let kept = kept(*id).inspect(|kept| debug_assert_eq!(*kept, derive(), "it has changed"));
+        Some((*id, kept.unwrap_or_else(derive)))
     });
     let mut networks: BTreeMap<_, _> = networks.collect();
     let probed = probed_hosts(context, cluster, &networks);

@@ -82,30 +82,30 @@ fn all_records<'a>(
         let defined = state.networks.by_id.get(&network);
         let lends = defined.is_some_and(|network| network.lenders.contains(&me));
         if lends || *own.loans != LoanRecord::default() {
-            records.insert(Key::Loan(network), Record::Loan(own.loans.clone()));
+            records.insert(Key::Loan(network), Record::Loan(Arc::new(own.loans.clone())));
         }
         if *own.holds != HoldRecord::default() {
-            records.insert(Key::Hold(network), Record::Hold(own.holds.clone()));
+            records.insert(Key::Hold(network), Record::Hold(Arc::new(own.holds.clone())));
         }
         if *own.wants != WantRecord::default() {
-            records.insert(Key::Want(network), Record::Want(own.wants.clone()));
+            records.insert(Key::Want(network), Record::Want(Arc::new(own.wants.clone())));
         }
     }
-    let mut buckets: BTreeMap<Key, Vec<Endpoint>> = BTreeMap::new();
+    let mut buckets: BTreeMap<Key, Vec<Arc<Endpoint>>> = BTreeMap::new();
     let attached = state.endpoints.by_id.values();
     let attached = attached.filter(|local| local.state == EndpointState::Attached);
     for local in attached.filter(|local| is_connected(local.endpoint.id)) {
         let Endpoint { id, network, .. } = local.endpoint;
         let key = Key::Endpoints(network, Bucket::of(id));
         let endpoint = Endpoint { default_route: local.default_route, ..local.endpoint.clone() };
-        buckets.entry(key).or_default().push(endpoint);
+        buckets.entry(key).or_default().push(Arc::new(endpoint));
     }
     for (id, orphan) in &state.endpoints.orphans {
         let space = state.spaces.get(&orphan.network);
         let grants = space.into_iter().flat_map(|space| space.grants_of(*id)).collect();
         if let Some(endpoint) = orphan.endpoint(*id, grants) {
             let key = Key::Endpoints(orphan.network, Bucket::of(*id));
-            buckets.entry(key).or_default().push(endpoint);
+            buckets.entry(key).or_default().push(Arc::new(endpoint));
         }
     }
     records.extend(buckets.into_iter().map(|(key, bucket)| (key, Record::Endpoints(bucket))));

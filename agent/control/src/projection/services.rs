@@ -96,7 +96,7 @@ pub fn drained(
     before: Acknowledged<'_>,
 ) -> Drained {
     let mut drained = Drained::new();
-    for id in carried {
+    for id in carried.iter().filter(|id| before.held || cluster.has_draining(**id)) {
         let wanted = desired.networks.get(id);
         let applied = status.networks.get(id).and_then(|status| status.applied.as_ref());
         let settled = match (applied, wanted) {

@@ -70,7 +70,8 @@ fn whoever_missed_a_withdrawal_notices_that_there_is_one_record_less() {
         }
         reader.records(node(1)).count()
     };
-    let record = |n| Some(Record::Want(WantRecord { addresses: [ip(n)].into(), ..<_>::default() }));
+    let record =
+        |n| Some(Record::Want(WantRecord { addresses: [ip(n)].into(), ..<_>::default() }.into()));
     publish(&mut writer, vec![(want(1), record(1)), (want(2), record(1))]);
     assert_eq!(sync(&mut reader, &writer), 2);
 
@@ -153,13 +154,13 @@ fn value(key: Key, ver: u64) -> String {
             let mut record = HoldRecord::default();
             let unit = weft_model::Unit::Block(weft_model::Family::V4, 1);
             record.released.insert(unit, ver);
-            Record::Hold(record)
+            Record::Hold(record.into())
         }
         _ => {
             let ip = std::net::Ipv4Addr::from(ver as u32).into();
             let mut record = WantRecord::default();
             record.addresses.insert(ip);
-            Record::Want(record)
+            Record::Want(record.into())
         }
     };
     encode(key, &record, ver).unwrap()
@@ -173,7 +174,7 @@ fn push(replica: &mut Replica, node: NodeId, key: &str, text: &str) -> bool {
 #[test]
 fn what_a_node_has_not_signed_is_refused_whoever_brings_it() {
     let mut own = OwnRecords::new(1, 0, Arc::new(Toy(1)));
-    own.write(vec![(want(1), Some(Record::Want(WantRecord::default())))]);
+    own.write(vec![(want(1), Some(Record::Want(WantRecord::default().into())))]);
     let all: Vec<_> = own.all().iter().map(|w| (w.key.to_string(), w.value.to_string())).collect();
     let [certificate, record] = &all[..] else { panic!("{all:?}") };
     let taken = |values: &[(u64, &(String, String))]| {

@@ -475,7 +475,7 @@ pub(crate) fn endpoint(net: u8, number: u8, seq: u64) -> (Key, Record) {
         default_route: false,
         floating: [].into(),
     };
-    (endpoint_key(net, number), Record::Endpoints(vec![endpoint]))
+    (endpoint_key(net, number), Record::Endpoints(vec![endpoint.into()]))
 }
 
 pub(crate) fn endpoint_key(net: u8, number: u8) -> Key {

@@ -12,7 +12,7 @@ fn an_oversized_bucket_is_refused_by_name_and_holds_no_other_news_back() {
     let (key, before) = endpoint(1, 7, 1);
     cluster.publish(1, vec![(key, Some(before.clone()))]);
     let Record::Endpoints(one) = &before else { panic!("{before:?}") };
-    let crowd = (0..2000).map(|seq| Endpoint { seq, ..one[0].clone() }).collect();
+    let crowd = (0..2000).map(|seq| Endpoint { seq, ..Endpoint::clone(&one[0]) }.into()).collect();
 
     let (other, small) = endpoint(2, 8, 1);
     let batch = vec![(key, Some(Record::Endpoints(crowd))), (other, Some(small.clone()))];
@@ -94,14 +94,14 @@ fn the_longest_value_still_travels_by_anti_entropy_and_blocks_nothing() {
         let mut longer = record.clone();
         longer.addresses.insert(std::net::Ipv6Addr::from(bits).into());
         if n % 50 == 0 || n > 1800 {
-            let batch = vec![(key, Some(Record::Want(longer.clone())))];
+            let batch = vec![(key, Some(Record::Want(longer.clone().into())))];
             if !cluster.try_publish(1, batch).is_empty() {
                 break;
             }
         }
         record = longer;
     }
-    cluster.publish(1, vec![(key, Some(Record::Want(record)))]);
+    cluster.publish(1, vec![(key, Some(Record::Want(record.into())))]);
     let (later, record) = endpoint(1, 7, 1);
     cluster.publish(1, vec![(later, Some(record))]);
     cluster.converge(Duration::from_secs(10));

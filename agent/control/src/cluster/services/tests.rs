@@ -1,4 +1,4 @@
-use weft_model::{Check, EndpointId, Hold, HoldRecord, Probe, ServiceState, Unit, Verdict};
+use weft_model::{Check, Hold, HoldRecord, Probe, ServiceState, Unit, Verdict};
 
 use super::*;
 use crate::fixture::{Builder, endpoint, network, node_id};
@@ -161,7 +161,7 @@ fn a_virtual_address_outlives_the_records_of_its_lender_and_its_holder() {
         cluster = cluster.change(4, |member| {
             let hold = |seq| Hold { seq, transferred: BTreeSet::new() };
             let held = held.into_iter().map(|(unit, seq)| (unit, hold(seq))).collect();
-            member.holds.insert(app.id, HoldRecord { held, released: BTreeMap::new() });
+            member.holds.insert(app.id, HoldRecord { held, released: BTreeMap::new() }.into());
         });
         let mut view = ClusterView::clone(&cluster.view());
         view.members.retain(|id, _| !gone.iter().any(|n| node_id(*n) == *id));
@@ -269,7 +269,7 @@ fn an_endpoint_that_nobody_confirms_serves_nothing() {
     let app = network(1, "app");
     let forged = endpoint(&app, "web", "10.1.0.9");
     let cluster = nodes(2).network(1, &app).service(1, 1, &web(&app)).change(2, |member| {
-        let all: BTreeMap<EndpointId, Endpoint> = [(forged.id, forged.clone())].into();
+        let all = [(forged.id, forged.clone().into())].into();
         member.endpoints.insert(app.id, all);
     });
     assert!(states(&cluster.build(), &app).is_empty());

@@ -51,9 +51,9 @@ fn declared(builder: Builder, service: Definition) -> Builder {
     builder.change(1, |member| {
         for grant in &service.vips {
             let loan = weft_model::Loan { to: node_id(1), seq: 1, except: BTreeSet::new() };
-            member.loans.entry(network).or_default().loans.insert(grant.unit, loan);
+            Arc::make_mut(member.loans.entry(network).or_default()).loans.insert(grant.unit, loan);
             let hold = weft_model::Hold { seq: 1, transferred: BTreeSet::new() };
-            member.holds.entry(network).or_default().held.insert(grant.unit, hold);
+            Arc::make_mut(member.holds.entry(network).or_default()).held.insert(grant.unit, hold);
         }
         member.services.entry(network).or_default().insert(service.name.clone(), record);
     })
@@ -62,7 +62,7 @@ fn declared(builder: Builder, service: Definition) -> Builder {
 /// Two backends of `web`, on nodes 1 and 2, and an endpoint that is called so.
 fn cluster(app: &Network) -> Builder {
     let member = |m: &mut weft_model::Member| {
-        for endpoint in m.endpoints.get_mut(&app.id).unwrap().values_mut() {
+        for endpoint in m.endpoints.get_mut(&app.id).unwrap().values_mut().map(Arc::make_mut) {
             endpoint.labels.insert(PORT_LABEL.into(), "8080".into());
             if endpoint.name.as_str() != "web" {
                 endpoint.service = "web".parse().ok();

@@ -191,7 +191,7 @@ fn no_node_can_claim_the_mac_of_the_gateway_or_of_a_local_endpoint() {
             .endpoint(2, &app, "far", "10.1.0.9")
             .change(2, |member| {
                 let endpoints = member.endpoints.get_mut(&app.id).unwrap();
-                endpoints.values_mut().for_each(|endpoint| endpoint.mac = mac);
+                endpoints.values_mut().for_each(|endpoint| Arc::make_mut(endpoint).mac = mac);
             })
             .build();
         let desired = desired_state(host_context(), &cluster, &state, false);
@@ -208,7 +208,7 @@ fn no_node_can_take_the_mac_that_belongs_to_anothers_address() {
             let endpoints = member.endpoints.get_mut(&app.id).unwrap();
             let (_, endpoint) = endpoints.pop_first().unwrap();
             let id = weft_model::EndpointId::from([first_or_last; 16]);
-            endpoints.insert(id, Endpoint { id, mac, ..endpoint });
+            endpoints.insert(id, Endpoint { id, mac, ..Endpoint::clone(&endpoint) }.into());
         };
         let cluster = Builder::default()
             .node(1)

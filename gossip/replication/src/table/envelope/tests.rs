@@ -71,13 +71,16 @@ fn a_long_record_is_compressed_and_a_compressed_one_is_always_readable() {
 
     let golden =
         r#"{"v":1,"ver":1,"z":"KLUv/SAhCQEAeyJibG9ja3MiOltdLCJhZGRyZXNzZXMiOltdfSAgICAg"}"#;
-    assert_eq!(decode(key, golden), Content::Record(Box::new(Record::Want(WantRecord::default()))));
+    assert_eq!(
+        decode(key, golden),
+        Content::Record(Box::new(Record::Want(WantRecord::default().into())))
+    );
 }
 
 #[test]
 fn a_newer_agents_fields_are_ignored_and_its_formats_counted() {
     let key = Key::Hold(NetworkId::from([0x11; 16]));
-    let empty = Content::Record(Box::new(Record::Hold(HoldRecord::default())));
+    let empty = Content::Record(Box::new(Record::Hold(HoldRecord::default().into())));
     for (text, content) in [
         (r#"{"v":1,"ver":1,"sig":"AAAA","when":5,"record":{"mood":"new"}}"#, empty),
         (r#"{"v":1,"ver":1,"record":null}"#, Content::Withdrawn),
@@ -122,7 +125,7 @@ fn a_record_that_is_too_long_is_refused_with_its_key_and_the_limit() {
                 .map(|ip: std::net::IpAddr| ip),
         );
     }
-    let refused = encode(key, &Record::Want(record), 1);
+    let refused = encode(key, &Record::Want(record.into()), 1);
     assert!(matches!(refused, Err(EncodeError::TooLong { .. })), "{refused:?}");
 }
 
@@ -178,7 +181,7 @@ proptest! {
         }
         let network = NetworkId::from([0x11; 16]);
         for (key, record) in
-            [(Key::Loan(network), Record::Loan(loans)), (Key::Hold(network), Record::Hold(holds))]
+            [(Key::Loan(network), Record::Loan(loans.into())), (Key::Hold(network), Record::Hold(holds.into()))]
         {
             let value = encode(key, &record, ver).unwrap();
             prop_assert_eq!(peek(&value).ver, ver);
@@ -193,5 +196,5 @@ fn wants(count: usize) -> Record {
     for ip in (first..).take(count) {
         record.addresses.insert(std::net::Ipv4Addr::from(ip).into());
     }
-    Record::Want(record)
+    Record::Want(record.into())
 }

@@ -15,12 +15,11 @@ use nix::{
     mount::{MntFlags, MsFlags, mount, umount2},
     sched::{CloneFlags, setns, unshare},
     sys::statfs::{FsType, fstatfs},
-    unistd::{getpid, gettid},
 };
 use tokio::sync::oneshot;
 use weft_model::NetworkId;
 
-use crate::{Chain, cookie};
+use crate::cookie;
 
 /// An open network namespace. Keeps it alive.
 #[derive(Clone, Debug)]
@@ -70,8 +69,8 @@ impl Namespace {
         }
     }
 
-    /// Runs `f` inside the namespace, and is back in its own when it returns or panics. `f` must not leave
-    /// the namespace.
+    /// Runs `f` inside the namespace and waits for it: on a thread of its own, which costs about 80 µs,
+    /// unless the calling thread is there already. `f` must not leave the namespace.
     ///
     /// Sockets that `f` makes stay in the namespace wherever they are used later; so do processes
     /// that it starts.
@@ -84,17 +83,10 @@ impl Namespace {
         T: Send,
         E: Send + From<NamespaceError>,
     {
-        let home = Self::current()?;
-        if home.is(self) {
+        if self.is_current() {
             return f();
         }
-        // The first thread stays: its namespace is what others see as the process's. So does one that
-        // lacks the right to come back.
-        if gettid() != getpid() && home.enter().is_ok() {
-            self.enter()?;
-            let _back = ReturnTo(home);
-            return f();
-        }
+        // A thread that has changed its namespace must end: a pool would hand it to others.
         thread::scope(|scope| {
             scope
                 .spawn(|| {
@@ -106,7 +98,7 @@ impl Namespace {
         })
     }
 
-    /// As [`run`](Self::run), but on a thread of its own: `f` may take as long as it likes.
+    /// As [`run`](Self::run), without blocking the caller's runtime.
     ///
     /// # Errors
     ///
@@ -158,6 +150,11 @@ impl Namespace {
         self.identity().is_some_and(|this| Some(this) == other.identity())
     }
 
+    fn is_current(&self) -> bool {
+        let here = fs::metadata(CURRENT).ok().as_ref().map(identity);
+        here.is_some() && here == self.identity()
+    }
+
     fn identity(&self) -> Option<(u64, u64)> {
         self.file.metadata().ok().as_ref().map(identity)
     }
@@ -176,19 +173,6 @@ impl Namespace {
             path: self.path.clone(),
             source: errno.into(),
         })
-    }
-}
-
-/// Takes the thread back to a namespace when it is dropped.
-struct ReturnTo(Namespace);
-
-impl Drop for ReturnTo {
-    fn drop(&mut self) {
-        if let Err(error) = self.0.enter() {
-            // A panic could be caught, and the thread would do the host's work in a container.
-            tracing::error!(error = %Chain(&error), "a thread cannot return to its network namespace");
-            std::process::abort();
-        }
     }
 }
 

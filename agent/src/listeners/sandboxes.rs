@@ -257,9 +257,22 @@ impl SandboxListeners {
         let path = namespace.path().to_owned();
         let inode = inode(&path).ok_or(ServeError::Ended)?;
         let inside = namespace.clone();
-        let opened = spawn_blocking(move || inside.run(|| listen_here(&inside)));
-        let (redirect, sockets) =
-            opened.await.unwrap_or_else(|panic| resume_unwind(panic.into_panic()))?;
+        let opened = namespace.run_async(move || -> Result<_, ServeError> {
+            if has_resolver(&fs::read_to_string("/proc/thread-self/net/udp")?) {
+                return Err(ServeError::Taken);
+            }
+            // Without it there is no such address.
+            inside.take_up_loopback()?;
+            let bind = |port| -> io::Result<Sockets> {
+                Ok((UdpSocket::bind((RESOLVER, port))?, TcpListener::bind((RESOLVER, port))?))
+            };
+            let sockets = bind(PORT).or_else(|_| bind(0))?;
+            let (udp, tcp) = (sockets.0.local_addr()?.port(), sockets.1.local_addr()?.port());
+            let redirect = redirect_dns(&inside, RESOLVER, udp, tcp)?;
+            hold_dns(&inside, RESOLVER)?;
+            Ok((redirect, sockets))
+        });
+        let (redirect, sockets) = opened.await?;
         let kept = (sockets.0.try_clone()?, sockets.1.try_clone()?);
         let resolvers = resident.resolvers_from(&namespace);
         self.listeners.listen_in_sandbox(asker, resolvers, sockets).await?;
@@ -350,23 +363,6 @@ impl SandboxListeners {
         }
         ended
     }
-}
-
-/// Opens sockets in the sandbox that the calling thread is in, and leads its queries to them.
-fn listen_here(sandbox: &Namespace) -> Result<(DnsRedirect, Sockets), ServeError> {
-    if has_resolver(&fs::read_to_string("/proc/thread-self/net/udp")?) {
-        return Err(ServeError::Taken);
-    }
-    // Without it there is no such address.
-    sandbox.take_up_loopback()?;
-    let bind = |port| -> io::Result<Sockets> {
-        Ok((UdpSocket::bind((RESOLVER, port))?, TcpListener::bind((RESOLVER, port))?))
-    };
-    let sockets = bind(PORT).or_else(|_| bind(0))?;
-    let (udp, tcp) = (sockets.0.local_addr()?.port(), sockets.1.local_addr()?.port());
-    let redirect = redirect_dns(sandbox, RESOLVER, udp, tcp)?;
-    hold_dns(sandbox, RESOLVER)?;
-    Ok((redirect, sockets))
 }
 
 /// A server that is asked from inside a sandbox.

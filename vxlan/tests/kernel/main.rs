@@ -20,7 +20,6 @@ mod lifecycle;
 mod local;
 mod macvlan;
 mod mtu;
-mod namespaces;
 mod overlay;
 mod paths;
 mod policy;

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use weft_testbed::{
-    Host, Lab, eventually, pace,
+    Host, Lab, Stop, eventually, pace,
     report::{Figure, Target, percentile},
 };
 
@@ -38,9 +38,13 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let large = populated(options)?;
     let (Options { hosts, networks, containers }, took) = (options, started.elapsed().as_secs());
     println!("{hosts} hosts, {networks} networks and {containers} containers in {took} s");
-    let Idle { percent, megabytes } = idle(&large, 4 * RESYNC)?;
+    let ticks: Vec<_> = Usage::of_all(&large)?.iter().map(|usage| usage.ticks).collect();
+    println!("each agent has computed for {:.1} s until then", percentile(&ticks, 50.0) / 100.0);
+    let Idle { percent, megabytes, file_megabytes } = idle(&large, 4 * RESYNC)?;
+    println!("{file_megabytes:.0} MB of its memory are the files of program and libraries");
     report("idle_cpu_at_scale", percent, "% of a core", 0.5);
     report("idle_memory_at_scale", megabytes, "MB", 45.0);
+    println!("all agents started anew: all is well after {} s", restart_all(&large)?.as_secs());
     large.finish();
     Ok(())
 }
@@ -80,26 +84,40 @@ fn all_know(lab: &Lab, what: &str, count: usize) -> anyhow::Result<()> {
     })
 }
 
+/// Kills all agents and starts them again; tells how long it takes until none has anything to report.
+fn restart_all(lab: &Lab) -> anyhow::Result<Duration> {
+    lab.hosts().iter().try_for_each(|host| host.stop_agent(Stop::Killed))?;
+    let started = Instant::now();
+    lab.hosts().iter().try_for_each(|host| host.start_agent())?;
+    for host in lab.hosts() {
+        let what = format!("all is well on {}", host.name());
+        eventually(Duration::from_secs(180), &what, || host.weft("status")?.ok().map(drop))?;
+    }
+    Ok(started.elapsed())
+}
+
 /// Medians over the agents of a cluster.
 struct Idle {
     /// Of one core.
     percent: f64,
     /// Resident, the program's file included.
     megabytes: f64,
+    file_megabytes: f64,
 }
 
 fn idle(lab: &Lab, span: Duration) -> anyhow::Result<Idle> {
-    let read = || lab.hosts().iter().map(|host| Usage::of(host)).collect::<Result<Vec<_>, _>>();
     pace(RESYNC);
-    let before = read()?;
+    let before = Usage::of_all(lab)?;
     pace(span);
-    let (percent, megabytes): (Vec<_>, Vec<_>) = std::iter::zip(before, read()?)
-        .map(|(before, after)| {
-            let seconds = (after.at - before.at).as_secs_f64();
-            ((after.ticks - before.ticks) / seconds, after.kibibytes / 1024.0)
-        })
-        .unzip();
-    Ok(Idle { percent: percentile(&percent, 50.0), megabytes: percentile(&megabytes, 50.0) })
+    let after = Usage::of_all(lab)?;
+    let median = |of: fn((&Usage, &Usage)) -> f64| {
+        percentile(&std::iter::zip(&before, &after).map(of).collect::<Vec<_>>(), 50.0)
+    };
+    Ok(Idle {
+        percent: median(|(from, to)| (to.ticks - from.ticks) / (to.at - from.at).as_secs_f64()),
+        megabytes: median(|(_, to)| to.kibibytes / 1024.0),
+        file_megabytes: median(|(_, to)| to.file_kibibytes / 1024.0),
+    })
 }
 
 struct Usage {
@@ -107,15 +125,22 @@ struct Usage {
     /// Hundredths of a second, also of threads and children that have ended (proc_pid_stat(5)).
     ticks: f64,
     kibibytes: f64,
+    file_kibibytes: f64,
 }
 
 impl Usage {
+    fn of_all(lab: &Lab) -> anyhow::Result<Vec<Self>> {
+        lab.hosts().iter().map(|host| Self::of(host)).collect()
+    }
+
     fn of(host: &Host) -> anyhow::Result<Self> {
         let text = host.sh("cd /proc/$(pgrep -f '^weft agent')
              awk '{ print $14 + $15 + $16 + $17 }' stat
-             awk '/^VmRSS/ { print $2 }' status")?;
-        let (ticks, kibibytes) = text.split_once('\n').context("the agent has ended")?;
-        Ok(Self { at: Instant::now(), ticks: ticks.parse()?, kibibytes: kibibytes.parse()? })
+             awk '/^(VmRSS|RssFile)/ { print $2 }' status")?;
+        let numbers = text.lines().map(str::parse).collect::<Result<Vec<f64>, _>>()?;
+        let &[ticks, kibibytes, file_kibibytes] =
+            numbers.first_chunk().context("the agent has ended")?;
+        Ok(Self { at: Instant::now(), ticks, kibibytes, file_kibibytes })
     }
 }
 

@@ -44,10 +44,14 @@ pub(crate) fn run() -> anyhow::Result<()> {
             }
             println!("{:<7} {:<9.2} {:<9.2}", round + 1, rates[0][round], rates[1][round]);
         }
+        // The machine's speed changes within seconds: only what was measured back to back is compared.
+        let ratios: Vec<_> =
+            std::iter::zip(&rates[0], &rates[1]).map(|(weft, made)| weft / made).collect();
+        let [low, value, high] = [25.0, 50.0, 75.0].map(|share| percentile(&ratios, share));
         let [weft, made] = rates.map(|values| percentile(&values, 50.0));
         ensure!(made > 0.0, "nothing passes by hand");
-        println!("median  {weft:<9.2} {made:<9.2}");
-        figures.push(Figure { name, value: weft / made, unit: "x", target });
+        println!("median  {weft:<9.2} {made:<9.2} half of the ratios are {low:.2} to {high:.2}");
+        figures.push(Figure { name, value, unit: "x", target });
     }
     for figure in figures {
         println!("{figure}");
@@ -71,5 +75,5 @@ const LOADS: [(&str, &str, Load, Target); 2] = [
         Target::AtLeast(1.2),
     ),
 ];
-const ROUNDS: usize = 7;
-const SECONDS: u32 = 3;
+const ROUNDS: usize = 21;
+const SECONDS: u32 = 1;

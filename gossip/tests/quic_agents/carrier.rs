@@ -138,7 +138,7 @@ async fn a_cluster_that_keeps_all_connections_settles_on_one_for_each_pair() {
     let agreed = || {
         let ids = pairs().filter(|(a, b)| a.node() != b.node()).map(|(a, b)| {
             let sessions = a.carrier.sessions(b.node());
-            sessions.iter().filter_map(|session| Some(session.id())).collect::<Vec<_>>()
+            sessions.iter().map(|session| session.id()).collect::<Vec<_>>()
         });
         let ids: Vec<_> = ids.collect();
         let distinct: BTreeSet<_> = ids.iter().flatten().copied().collect();

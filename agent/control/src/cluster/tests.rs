@@ -11,6 +11,25 @@ fn names(cluster: &Cluster, id: NetworkId) -> Vec<(String, NodeId, bool)> {
 }
 
 #[test]
+fn a_network_is_shared_with_the_cluster_before_unless_it_or_a_node_has_changed() {
+    let (app, db) = (network(1, "app"), network(2, "db"));
+    let base = || Builder::default().node(1).node(2).network(1, &app).network(1, &db);
+    let before = base().build();
+    let shared = |after: Builder| {
+        let after = before.renew(after.view(), &BTreeMap::new(), &BTreeSet::new());
+        [app.id, db.id].map(|network| after.shares(&before, network))
+    };
+    assert_eq!(shared(base()), [true, true]);
+    assert_eq!(shared(base().endpoint(2, &app, "web", "10.1.0.8")), [false, true]);
+    assert_eq!(
+        shared(base().network(2, &Network { encrypted: true, ..network(3, "db") })),
+        [true, false]
+    );
+    let narrower = base().change(2, |member| member.node.as_mut().unwrap().underlay_mtu = 1400);
+    assert_eq!(shared(narrower), [false, false]);
+}
+
+#[test]
 fn a_network_removed_here_has_ended_before_anybody_heard() {
     let app = network(1, "app");
     let view = Builder::default().node(1).node(2).network(2, &app).view();

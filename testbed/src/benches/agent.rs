@@ -23,6 +23,9 @@ pub(crate) struct Options {
     /// Of the large cluster; those of one host are in as many networks as they can be
     #[arg(long, default_value_t = 1100)]
     containers: usize,
+    /// At the end, start all agents of the large cluster anew: two minutes more
+    #[arg(long)]
+    restart: bool,
 }
 
 #[expect(clippy::print_stdout, reason = "a benchmark reports")]
@@ -30,13 +33,14 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let report = |name, value, unit, most| {
         println!("{}", Figure { name, value, unit, target: Target::AtMost(most) });
     };
-    let small = populated(&Options { hosts: 3, networks: 3, containers: 9 })?;
+    let small = populated(&Options { hosts: 3, networks: 3, containers: 9, restart: false })?;
     report("idle_cpu", idle(&small, 2 * RESYNC)?.percent, "% of a core", 0.2);
     small.finish();
 
     let started = Instant::now();
     let large = populated(options)?;
-    let (Options { hosts, networks, containers }, took) = (options, started.elapsed().as_secs());
+    let (Options { hosts, networks, containers, .. }, took) =
+        (options, started.elapsed().as_secs());
     println!("{hosts} hosts, {networks} networks and {containers} containers in {took} s");
     let ticks: Vec<_> = Usage::of_all(&large)?.iter().map(|usage| usage.ticks).collect();
     println!("each agent has computed for {:.1} s until then", percentile(&ticks, 50.0) / 100.0);
@@ -44,13 +48,15 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     println!("{file_megabytes:.0} MB of its memory are the files of program and libraries");
     report("idle_cpu_at_scale", percent, "% of a core", 0.5);
     report("idle_memory_at_scale", megabytes, "MB", 45.0);
-    println!("all agents started anew: all is well after {} s", restart_all(&large)?.as_secs());
+    if options.restart {
+        println!("all agents started anew: all is well after {} s", restart_all(&large)?.as_secs());
+    }
     large.finish();
     Ok(())
 }
 
 /// A cluster in which every host knows of all containers.
-fn populated(&Options { hosts, networks, containers }: &Options) -> anyhow::Result<Lab> {
+fn populated(&Options { hosts, networks, containers, .. }: &Options) -> anyhow::Result<Lab> {
     let lab = Lab::cluster(hosts)?;
     for n in 0..networks {
         let subnet = format!("10.{}.0.0/20", 100 + n);

@@ -122,6 +122,7 @@ impl Cluster {
 
     /// Whether nothing is new of a network, or of any node, between this cluster and one that it was
     /// [renewed](Self::renew) from or to: what was derived for the network from the one holds for the other.
+    /// What members acknowledge as [drained](Member::drained) is not compared.
     pub fn shares(&self, other: &Self, network: NetworkId) -> bool {
         self.part(network).zip(other.part(network)).is_some_and(|(a, b)| Arc::ptr_eq(a, b))
     }
@@ -283,7 +284,7 @@ fn changes<'a>(
     Some(changed.map(|(old, new)| (old.as_ref(), new.as_ref())).collect())
 }
 
-/// Whether a member says nothing new of itself or of a network.
+/// Whether a member says nothing new of itself or of a network, but for what it has drained.
 fn says_same(old: &Member, new: &Member, network: NetworkId) -> bool {
     old.liveness == new.liveness
         && old.node == new.node

@@ -65,8 +65,7 @@ impl Told {
         self.unused.keys().copied().collect()
     }
 
-    /// A network as the kernel was told it, if nothing is new for it: a change elsewhere in the cluster
-    /// costs the network that it is in.
+    /// The last desired state of a network, if nothing that it is derived from has changed.
     fn unchanged(&self, network: NetworkId, now: &Sources) -> Option<Arc<OverlayNetwork>> {
         let before = self.sources.as_ref()?;
         let stands = Arc::ptr_eq(&before.state, &now.state)

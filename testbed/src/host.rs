@@ -195,8 +195,20 @@ impl Host {
         Container::start(Arc::clone(self), name)
     }
 
-    /// Ends every process of the host at once, as when its power fails.
-    pub fn power_off(&self) {
+    /// Lets the host's power fail: it says no goodbye, and answers nothing once this returns.
+    ///
+    /// # Errors
+    ///
+    /// The host is off.
+    pub fn power_off(&self) -> anyhow::Result<()> {
+        // A network namespace outlives its processes, and would go on answering.
+        self.sh("ip link del eth0")?;
+        self.kill_all();
+        Ok(())
+    }
+
+    /// Ends every process of the host. The kernel takes its links down some time later.
+    pub(crate) fn kill_all(&self) {
         if let Some(mut holder) = locked(&self.holder).take() {
             holder.kill();
         }

@@ -371,7 +371,7 @@ impl Drop for Lab {
         if !self.finished {
             print_logs(&self.hosts);
         }
-        self.hosts.iter().for_each(|host| host.power_off());
+        self.hosts.iter().for_each(|host| host.kill_all());
     }
 }
 

@@ -47,10 +47,8 @@ impl Nat {
     /// Gives the namespaces of process `pid`, the host's, an `eth0` behind the router.
     pub(crate) fn plug(&self, pid: u32, mtu_bytes: u16) -> anyhow::Result<()> {
         let (index, address) = (self.index, Self::inner_address(self.index));
-        // The cable of a host that lost its power a moment ago may still be there.
         self.sh(&format!(
-            "ip link del lan 2>/dev/null || true
-             ip link add lan mtu {mtu_bytes} type veth \
+            "ip link add lan mtu {mtu_bytes} type veth \
                 peer name eth0 address 02:98:00:00:00:{index:02x} mtu {mtu_bytes} netns {pid}
              ip address add 192.168.{index}.1/24 dev lan
              ip link set lan up

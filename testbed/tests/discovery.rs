@@ -62,13 +62,7 @@ fn a_host_is_on_a_network_until_it_is_taken_off_whatever_ends_meanwhile() -> any
     one.sh("for link in $(ls /sys/class/net | grep wfx); do ip link del $link; done")?;
     check("after the loss of its interface", &[&far, &near])?;
 
-    one.power_off();
-    eventually(SOON, "the kernel has taken down its namespaces", || {
-        match lab.underlay_sh("ip link show p1") {
-            Ok(link) => Err(link),
-            Err(_) => Ok(()),
-        }
-    })?;
+    one.power_off()?;
     lab.power_on(1)?;
     one.start_agent()?;
     check("after a reboot", &[&far])?;
@@ -141,7 +135,7 @@ fn prometheus_scrapes_the_containers_of_all_hosts_and_follows_them() -> anyhow::
 
     // What is on a host without power stays a target that is down: an alert needs one.
     let start = Instant::now();
-    lab.host(3).power_off();
+    lab.host(3).power_off()?;
     let down: BTreeSet<String> = ["c3", "c4", "h3"].map(str::to_owned).into();
     prometheus.sees_down(&expected, &down)?;
     println!("a host without power is down after {:?}", start.elapsed());

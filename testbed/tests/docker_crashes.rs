@@ -89,7 +89,7 @@ fn a_host_that_lost_its_power_comes_back_with_its_containers() -> anyhow::Result
     two.container("client", "--network app")?;
     two.finds("client", "www", &[one.address("web", "app")?])?;
 
-    lab.host(1).power_off();
+    lab.host(1).power_off()?;
     eventually(SOON, "its names are withheld", || two.misses("client", "www"))?;
     lab.power_on(1)?;
     lab.host(1).start_agent()?;

@@ -244,7 +244,7 @@ fn names_of_a_host_without_power_vanish_and_it_comes_back_clean() -> anyhow::Res
     let lost = attached(lab.host(3), "c3", "")?;
     one.reaches("c3", SOON)?;
 
-    lab.host(3).power_off();
+    lab.host(3).power_off()?;
     resolves_to(&one, "c3", &[], SOON)?;
     drop(lost);
     lab.power_on(3)?;

@@ -242,7 +242,7 @@ fn backends_of_a_dead_host_get_nothing_after_five_seconds() -> anyhow::Result<()
         ensure!(names.len() == 3, "{names:?}");
         Ok(())
     })?;
-    lab.host(3).power_off();
+    lab.host(3).power_off()?;
     let off = Instant::now();
     eventually(Duration::from_secs(5), "the dead host's backend gets nothing", || {
         let names = names(&client, &vips, 24)?;

@@ -176,7 +176,7 @@ fn a_host_that_is_switched_off_takes_nobody_with_it() -> anyhow::Result<()> {
     // Clients of one ingress do not notice that another goes, with the backend on a third.
     let [target, _] = site.targets(1);
     let asked = Instant::now();
-    site.lab.host(2).power_off();
+    site.lab.host(2).power_off()?;
     site.backends.remove(1);
     // When those began that failed, and how many there were in all.
     let (mut failures, mut asks) = (Vec::new(), 0);

@@ -1,6 +1,7 @@
 //! The testbed keeps its own promises; no agent takes part.
 
 use std::{
+    fs::File,
     io::{Read as _, Write as _},
     net::{TcpListener, TcpStream, UdpSocket},
     os::unix::process::ExitStatusExt as _,
@@ -42,8 +43,11 @@ fn hosts_reach_each_other_until_cut_partitioned_or_powered_off() -> anyhow::Resu
     lab.heal()?;
 
     lab.host(2).sh("echo kept >/var/lib/weft/file; echo gone >/run/file")?;
-    lab.host(2).power_off();
-    ensure!(ping(1, 2).is_err() && lab.host(2).namespace().is_err(), "h2 is off");
+    // A busy kernel takes a namespace down late; one that is held open, not at all.
+    let _lingers = File::open(lab.host(2).namespace()?)?;
+    lab.host(2).power_off()?;
+    ensure!(ping(1, 2).is_err(), "h2 answers without power");
+    ensure!(lab.host(2).namespace().is_err(), "h2 can be entered without power");
     lab.power_on(2)?;
     eventually(SOON, "h2 is back", || ping(1, 2))?;
     ensure!(lab.host(2).sh("cat /var/lib/weft/file")? == "kept", "a disk outlives the power");
@@ -186,7 +190,8 @@ fn a_router_before_a_host_lets_in_answers_alone_and_changes_ports() -> anyhow::R
     let length = asks.recv(&mut buffer)?;
     ensure!(&buffer[..length] == b"last", "{:?} came in", &buffer[..length]);
 
-    hidden.power_off();
+    let _lingers = File::open(hidden.namespace()?)?;
+    hidden.power_off()?;
     lab.power_on(2)?;
     eventually(SOON, "h2 is back behind its router", || {
         hidden.exec(&["ping", "-n", "-c1", "-W1", &open.address().to_string()])?.ok()

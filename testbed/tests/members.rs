@@ -84,7 +84,7 @@ fn a_cluster_outlives_its_first_host_by_an_issuer_or_a_backup() -> anyhow::Resul
     ensure!(lab.host(2).weft("token create")?.code == 1, "it is no issuer yet");
     lab.host(1).weft("issuer add h2")?.ok()?;
     let token = eventually(SOON, "h2 is an issuer", || lab.host(2).weft("token create")?.ok())?;
-    lab.host(1).power_off();
+    lab.host(1).power_off()?;
 
     let join = |index: u8, token: &str| {
         let host = lab.host(index);

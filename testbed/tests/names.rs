@@ -74,7 +74,7 @@ fn the_world_is_asked_as_the_options_say_and_never_for_what_is_ours() -> anyhow:
     ensure!(!all.was_asked("nas.lab.example") && of_lab.was_asked("nas.lab.example"));
 
     // The host of `db` is lost: it has no address then, in no search domain either.
-    three.power_off();
+    three.power_off()?;
     let own = one.container("own")?;
     own.attach("app", "")?;
     eventually(SOON, "db is hidden", || {

@@ -191,7 +191,7 @@ fn whatever_changes_nobody_gets_a_wrong_answer_and_no_request_is_lost_that_could
             11 if !lost && start.elapsed() > span / 2 && backends.iter().any(|b| b.0 != 4) => {
                 lost = true;
                 deaths.push((Instant::now(), UNHEARD));
-                lab.host(4).power_off();
+                lab.host(4).power_off()?;
                 backends.retain(|(host, ..)| *host != 4);
                 "lost a host"
             }

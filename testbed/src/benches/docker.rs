@@ -166,7 +166,7 @@ impl Side {
 /// Cuts the first host's power, and waits until neither network gives its names any more.
 fn lose_a_host(lab: &Lab, sides: &mut [Side; 2]) -> anyhow::Result<()> {
     let start = Instant::now();
-    lab.host(1).power_off();
+    lab.host(1).power_off()?;
     thread::scope(|scope| {
         let waits: Vec<_> = sides
             .iter_mut()

@@ -94,7 +94,7 @@ impl Containerd {
 impl Drop for Containerd {
     fn drop(&mut self) {
         // Containers are no children of the daemon; they end with the host's first process.
-        self.host.power_off();
+        self.host.kill_all();
     }
 }
 

@@ -219,7 +219,7 @@ impl Engine for Docker {
 impl Drop for Docker {
     fn drop(&mut self) {
         // Containers are no children of the daemon; they end with the host's first process.
-        self.host.power_off();
+        self.host.kill_all();
         if let Some(mut entered) = self.entered().take() {
             let _ = entered.kill();
             let _ = entered.wait();

@@ -183,7 +183,7 @@ impl Engine for Podman {
 
 impl Drop for Podman {
     fn drop(&mut self) {
-        self.host.power_off();
+        self.host.kill_all();
         // The last processes are still being reaped.
         let _ = eventually(Duration::from_secs(5), "the control groups go", || {
             cgroups::remove(|name| name == self.cgroup)

@@ -66,12 +66,11 @@ impl Dialer {
 
 async fn dial(address: SocketAddr, context: &Context) -> Result<Link, Failure> {
     let limit = context.timing.dial;
-    let attempt = async {
-        let link = context.connect(address).await?;
-        link.accepted().await?;
-        Ok(link)
-    };
-    time::timeout(limit, attempt).await.unwrap_or_else(|_| Err(Failure::timeout(limit)))
+    let late = |_| Failure::timeout(limit);
+    let link = time::timeout(limit, context.connect(address)).await.map_err(late)??;
+    // The limit is there to find silent peers soon. This one has answered, and may be far away.
+    time::timeout(limit, link.accepted()).await.map_err(late)??;
+    Ok(link)
 }
 
 /// Of one agent, to all peers together. Hosts that are too busy to answer in time would otherwise keep

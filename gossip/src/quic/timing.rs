@@ -3,7 +3,8 @@ use std::time::Duration;
 /// The periods of a carrier. The defaults suit hosts of one site.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
-    /// How long one attempt to reach a peer may take.
+    /// How long the handshake with a peer may take, which is two round trips; the peer has as long
+    /// again to say that it accepts.
     pub dial: Duration,
     /// The longest wait between two attempts, while there is something to send.
     pub retry: Duration,

@@ -8,7 +8,7 @@ use weft_gossip::{
 
 use crate::{
     cluster::{Agent, Cluster, LIMIT, settled},
-    gateway::Sink,
+    gateway::{Gateway, Sink},
 };
 
 #[tokio::test]
@@ -227,6 +227,16 @@ async fn sending_to_nobody_neither_blocks_nor_keeps_more_than_the_newest() {
     // Others are served meanwhile.
     beta.send(&cluster.issuer, "hello");
     cluster.issuer.recv().await;
+}
+
+#[tokio::test]
+async fn a_peer_on_the_other_side_of_the_earth_admits_and_is_reached() {
+    let ocean = Gateway::start().await;
+    ocean.delay(Duration::from_millis(400));
+    let cluster = Cluster::start_with(|config| ocean.shelter(config));
+    let far = Agent::start(cluster.admit("far").await);
+    far.send(&cluster.issuer, "hello");
+    assert_eq!(&cluster.issuer.recv().await.message[..], b"hello");
 }
 
 #[tokio::test]

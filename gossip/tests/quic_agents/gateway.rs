@@ -2,8 +2,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
+use futures::{FutureExt as _, StreamExt as _, stream::FuturesOrdered};
 use tokio::{
     net::UdpSocket,
     sync::{mpsc, watch},
@@ -27,6 +29,7 @@ pub(crate) struct Gateway {
 struct Rules {
     blocked: BTreeSet<SocketAddr>,
     all_blocked: bool,
+    delay: Duration,
     /// Counts the times at which all mappings were forgotten.
     generation: u64,
 }
@@ -71,6 +74,11 @@ impl Gateway {
         let mut rules = self.rules.lock().unwrap();
         rules.blocked.clear();
         rules.all_blocked = false;
+    }
+
+    /// Makes every round trip longer by `delay`.
+    pub(crate) fn delay(&self, delay: Duration) {
+        self.rules.lock().unwrap().delay = delay;
     }
 
     /// Forgets who has which port: from now on the host sees all senders at other ones.
@@ -119,10 +127,15 @@ impl Mapping {
     async fn run(self, mut to_send: mpsc::Receiver<Vec<u8>>, host: SocketAddr) {
         let outer = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let mut packet = [0; 65_536];
+        let mut under_way = FuturesOrdered::new();
         loop {
             tokio::select! {
                 out = to_send.recv() => {
                     let Some(out) = out else { return };
+                    let delay = self.rules.lock().unwrap().delay;
+                    under_way.push_back(tokio::time::sleep(delay).map(|()| out));
+                }
+                Some(out) = under_way.next() => {
                     if self.is_open() {
                         let _ = outer.send_to(&out, host).await;
                     }

@@ -1,9 +1,16 @@
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    time::Duration,
+};
 
 use domain::base::{Message, Rtype, iana::Rcode};
 use weft_dns::{Config, Share, UpstreamLimits};
 
 use crate::{lab::*, service::*};
+
+/// Nobody listens there: the port is assigned to no service, and too low to be given to another test.
+const CLOSED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4);
 
 /// Limits under which a test that waits for a timeout is quick.
 fn hasty() -> Config {
@@ -162,11 +169,7 @@ async fn only_the_reply_to_what_was_asked_is_taken() {
 #[tokio::test]
 async fn a_server_that_fails_or_is_silent_is_passed_over() {
     let (failing, silent, good) = (Stub::start(), Stub::start(), Stub::start());
-    let closed = {
-        let (udp, _tcp) = socket_pair();
-        udp.local_addr().unwrap()
-    };
-    let servers = vec![failing.address, closed, silent.address, good.address];
+    let servers = vec![failing.address, CLOSED, silent.address, good.address];
     let bench = Bench::start(hasty(), servers);
     let packet = query("example.com", Rtype::A);
     let (got, _, _, _) = tokio::join!(
@@ -305,11 +308,7 @@ async fn without_a_server_there_is_no_such_name_until_one_is_known() {
     // Without an SOA record, so that nobody keeps it.
     assert_eq!(line_of(&bench.ask_udp(&packet).await), "NXDOMAIN");
     assert_eq!(bench.server.counters().snapshot().upstream.without_server, 1);
-    let nobody = {
-        let (udp, _tcp) = socket_pair();
-        udp.local_addr().unwrap()
-    };
-    let implied = weft_dns::Resolvers { is_implied: true, ..vec![nobody].into() };
+    let implied = weft_dns::Resolvers { is_implied: true, ..vec![CLOSED].into() };
     bench.upstream.send_replace(implied);
     assert_eq!(line_of(&bench.ask_udp(&packet).await), "NXDOMAIN");
 

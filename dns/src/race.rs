@@ -1,6 +1,9 @@
 //! Which of several servers is asked when, and whose reply counts. Time is an argument.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use tokio::time::Instant;
 use weft_zone::is_denial;
@@ -21,6 +24,8 @@ pub(crate) struct Race {
     next_start: Instant,
     /// Those that were asked and have not settled, and how often they were.
     open: BTreeMap<usize, usize>,
+    /// By when each attempt should be answered, and by which rank; the earliest first.
+    expected: VecDeque<(Instant, usize)>,
     settled: Vec<bool>,
     answer: Option<Vec<u8>>,
     /// The word of the server of lowest rank that there is no such name.
@@ -44,6 +49,7 @@ impl Race {
             upcoming,
             next_start: now,
             open: BTreeMap::new(),
+            expected: VecDeque::new(),
             settled: vec![false; suspect.len()],
             suspect,
             answer: None,
@@ -63,17 +69,25 @@ impl Race {
         let rank = self.upcoming.pop()?;
         let is_first_time = !self.open.contains_key(&rank);
         *self.open.entry(rank).or_default() += 1;
+        self.expected.push_back((now + interval, rank));
         let at_once = is_first_time && self.suspect[rank] && self.has_fresh();
         self.next_start = if at_once { now } else { now + interval };
         Some(rank)
     }
 
+    /// A server that has let its interval pass without a reply; once for each time it was asked.
+    pub(crate) fn overdue(&mut self, now: Instant) -> Option<usize> {
+        self.expected.front().filter(|(by, _)| *by <= now)?;
+        self.expected.pop_front().map(|(_, rank)| rank)
+    }
+
     /// Takes what a server replied, or that it could not be asked.
     pub(crate) fn settle(&mut self, rank: usize, reply: Option<Vec<u8>>) {
         self.open.remove(&rank);
+        self.expected.retain(|(_, other)| *other != rank);
         self.settled[rank] = true;
         match reply {
-            None => self.next_start = self.next_start.min(Instant::now()),
+            None => self.next_start = self.started,
             Some(reply) if is_failure(&reply) => {
                 self.failure.get_or_insert(reply);
                 self.next_start = self.started;
@@ -94,9 +108,9 @@ impl Race {
             return None;
         }
         let start = more.then_some(self.next_start);
-        let grace = self.denial.is_some().then_some(self.grace);
-        let times = [Some(self.deadline), start, grace.filter(|_| self.waits_for_suspects())];
-        times.into_iter().flatten().min()
+        let grace = (self.denial.is_some() && self.waits_for_suspects()).then_some(self.grace);
+        let overdue = self.expected.front().map(|(by, _)| *by);
+        [Some(self.deadline), start, grace, overdue].into_iter().flatten().min()
     }
 
     /// Whether nothing that may still come would change the reply.
@@ -165,6 +179,17 @@ mod tests {
         assert_eq!(race.next(second, INTERVAL), Some(1));
         race.settle(1, reply(Rcode::NXDOMAIN));
         (race, now)
+    }
+
+    #[test]
+    fn a_server_is_overdue_in_the_instant_in_which_it_is_passed_over() {
+        let (mut race, now) = race(&[false, false]);
+        assert_eq!(race.next(now, INTERVAL), Some(0));
+        let mut at = |now| (race.overdue(now), race.next(now, INTERVAL));
+        assert_eq!(at(now + INTERVAL - Duration::from_nanos(1)), (None, None));
+        assert_eq!(at(now + INTERVAL), (Some(0), Some(1)));
+        race.settle(1, reply(Rcode::SERVFAIL));
+        assert_eq!(race.overdue(now + 2 * INTERVAL), None, "one was told of, one has replied");
     }
 
     #[test]

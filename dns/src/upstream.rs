@@ -143,18 +143,26 @@ impl Upstream {
         let mut race = Race::new(started, deadline, GRACE, suspect, self.limits.rounds);
         let mut attempts = futures::stream::FuturesUnordered::new();
         loop {
-            while let Some(rank) = race.next(Instant::now(), self.limits.attempt) {
+            let now = Instant::now();
+            while let Some(rank) = race.overdue(now) {
+                tracing::debug!(server = ?targets[rank], "an upstream resolver takes its time");
+                self.counters.timeouts.increment();
+                self.suspect(&targets[rank], true);
+            }
+            if race.is_over(now) {
+                break;
+            }
+            while let Some(rank) = race.next(now, self.limits.attempt) {
                 attempts.push(self.attempt(rank, &targets[rank], forward, transport));
             }
             let Some(until) = race.wake() else { break };
             tokio::select! {
+                // A reply that is there is not overdue.
+                biased;
                 Some((rank, reply)) = futures::StreamExt::next(&mut attempts) => {
                     race.settle(rank, reply);
                 }
                 () = time::sleep_until(until) => {}
-            }
-            if race.is_over(Instant::now()) {
-                break;
             }
         }
         race.into_reply().map_or(Resolved::Silence, Resolved::Reply)
@@ -169,18 +177,7 @@ impl Upstream {
         transport: Transport,
     ) -> (usize, Option<Vec<u8>>) {
         let started = Instant::now();
-        let exchange = Exchange::new(&forward.query);
-        let mut exchange = std::pin::pin!(exchange.run(target, transport, &self.counters));
-        let replied = match time::timeout(self.limits.attempt, &mut exchange).await {
-            Ok(replied) => replied,
-            Err(_) => {
-                tracing::debug!(server = ?target, "an upstream resolver takes its time");
-                self.counters.timeouts.increment();
-                self.suspect(target, true);
-                exchange.await
-            }
-        };
-        match replied {
+        match Exchange::new(&forward.query).run(target, transport, &self.counters).await {
             Ok(reply) => {
                 self.suspect(target, false);
                 self.counters.reply(started.elapsed());

@@ -132,7 +132,9 @@ mod tests {
 
     #[test]
     fn the_kernels_own_table_is_understood() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        // An address of this process alone: at 127.0.0.1, other programs' connections would count.
+        let own = Ipv4Addr::from_bits(Ipv4Addr::new(127, 128, 0, 0).to_bits() | std::process::id());
+        let listener = std::net::TcpListener::bind((own, 0)).unwrap();
         let address = listener.local_addr().unwrap();
         let namespace = Namespace::current().unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();

@@ -1,12 +1,15 @@
-//! This resolver against unbound and dnsmasq, with the same 5,000 names and dnsperf.
+//! Benchmarks weft's DNS server against unbound and dnsmasq, using dnsperf and the same 5,000
+//! names.
 //!
-//! `make bench-dns`, or `cargo run --release -p weft-dns --example bench [SECONDS]`
+//! Run `make bench-dns` or `cargo run --release -p weft-dns --example bench [SECONDS]`.
 //!
-//! All of them serve on loopback at once and are asked in turn, so that the machine's moods meet each
-//! alike. They and dnsperf share one processor: dnsperf needs more of it for a query than any of them, so
-//! on a processor of its own it would be what is measured. Each figure is the median of the rounds.
-//! What a server can answer with a processor to itself is measured by a client of our own, on another one.
-//! Latency is measured twice: with nothing else to do, and beside a process that never rests.
+//! All servers run on loopback at the same time and are queried in turn, so background load affects
+//! them equally. The servers share one CPU with dnsperf. dnsperf spends more CPU time per query
+//! than any of the servers, so it would be the bottleneck on a CPU of its own. Each figure is the
+//! median over all rounds.
+//!
+//! The capacity of a server with a dedicated CPU is measured by a built-in client on a second CPU.
+//! Latency is measured twice: on an idle CPU and next to a busy loop.
 #![expect(clippy::print_stdout, reason = "the figures are for people and scripts to read")]
 
 use std::{
@@ -34,7 +37,7 @@ type Error = Box<dyn std::error::Error>;
 
 const NAMES: u16 = 5000;
 const ROUNDS: usize = 5;
-/// Queries a second at which the latency is measured.
+/// Query rate for the latency measurement, per second.
 const STEADY: u32 = 2000;
 
 fn main() -> Result<(), Error> {
@@ -110,10 +113,11 @@ fn main() -> Result<(), Error> {
     Ok(())
 }
 
-/// The 50th and 99th percentile of each server's answers at [`STEADY`] queries a second, in µs.
+/// Returns each server's median and 99th percentile latency in µs, at [`STEADY`] queries per
+/// second.
 fn latencies(dir: &Path, ports: [u16; 3]) -> Result<[[f64; 2]; 3], Error> {
     let mut found = [(); 3].map(|()| [Vec::new(), Vec::new()]);
-    // One hiccup of the machine is a hundredth of a round's queries.
+    // A single scheduling stall delays 1% of a round's queries, so use extra rounds.
     for _ in 0..3 * ROUNDS {
         for (port, [medians, p99s]) in ports.iter().zip(&mut found) {
             let pace = STEADY.to_string();
@@ -128,14 +132,15 @@ fn latencies(dir: &Path, ports: [u16; 3]) -> Result<[[f64; 2]; 3], Error> {
     Ok(found.map(|both| both.map(|all| at(&all, 50))))
 }
 
-/// The value that `percent` of all are below.
+/// Returns the given percentile of `values`.
 fn at(values: &[f64], percent: usize) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     sorted.get(sorted.len() * percent / 100).copied().unwrap_or(f64::NAN)
 }
 
-/// What the threads of a process have used of the processors (`Documentation/scheduler/sched-stats.rst`).
+/// Returns the CPU time used by all threads of a process
+/// (`Documentation/scheduler/sched-stats.rst`).
 fn processor_seconds(pid: u32) -> Result<f64, Error> {
     let mut nanoseconds = 0;
     for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
@@ -145,15 +150,17 @@ fn processor_seconds(pid: u32) -> Result<f64, Error> {
     Ok(nanoseconds as f64 / 1e9)
 }
 
-/// Keeps this thread on one processor, and the threads and processes that it starts.
+/// Pins the calling thread, and all threads and processes that it spawns, to one CPU.
 fn pin(processor: usize) -> Result<(), Error> {
     let mut only = CpuSet::new();
     only.set(processor)?;
     Ok(sched_setaffinity(Pid::from_raw(0), &only)?)
 }
 
-/// The right answers a second of a server that always has queries waiting. The client takes less time
-/// than any server: the kernel cuts what one call sends into many queries (`UDP_SEGMENT`).
+/// Returns the rate of correct answers per second from a server that always has queries queued.
+///
+/// The client is faster than any of the servers because the kernel splits each send into many
+/// queries (`UDP_SEGMENT`).
 fn saturate(port: u16, names: &[(String, Ipv4Addr)], seconds: u32) -> Result<f64, Error> {
     const AT_ONCE: usize = 25;
     let queries: Vec<_> = (0..).zip(names).map(|(id, (name, _))| query(id, name)).collect();
@@ -182,7 +189,7 @@ fn saturate(port: u16, names: &[(String, Ipv4Addr)], seconds: u32) -> Result<f64
     Ok(answered as f64 / started.elapsed().as_secs_f64())
 }
 
-/// A query for the IPv4 address of one label.
+/// Builds an A query for a single-label name.
 fn query(id: u16, label: &str) -> Vec<u8> {
     let (header, end) = (b"\x01\0\0\x01\0\0\0\0\0\0", b"\0\0\x01\0\x01");
     [&id.to_be_bytes()[..], header, &[label.len() as u8], label.as_bytes(), end].concat()
@@ -196,7 +203,7 @@ fn name(number: u16) -> (String, Ipv4Addr) {
     (format!("web-{number:04}"), Ipv4Addr::from(base + u32::from(number)))
 }
 
-/// Starts a server of ours. It ends with the runtime.
+/// Starts weft's DNS server, which stops when the runtime shuts down.
 fn serve(names: &[(String, Ipv4Addr)]) -> Result<(SocketAddr, impl Sized + use<>), Error> {
     let entries: Result<Vec<Entry>, Error> = names
         .iter()
@@ -247,7 +254,7 @@ fn dnsmasq(dir: &Path, names: &[(String, Ipv4Addr)]) -> Result<Running, Error> {
     run(&mut command)
 }
 
-/// Asks the server at `port` for all names again and again; returns what dnsperf says.
+/// Runs dnsperf against `port`, cycling through all names, and returns its output.
 fn dnsperf(dir: &Path, port: u16, options: &[&str]) -> Result<String, Error> {
     let mut command = Command::new("dnsperf");
     command.args(["-s", "127.0.0.1", "-p", &port.to_string(), "-c", "8", "-T", "1"]);
@@ -260,7 +267,7 @@ fn dnsperf(dir: &Path, port: u16, options: &[&str]) -> Result<String, Error> {
     Ok(said)
 }
 
-/// The number behind `what`.
+/// Parses the number that follows the prefix `what` in dnsperf's output.
 fn figure(said: &str, what: &str) -> Result<f64, Error> {
     let line = said.lines().find_map(|line| line.trim().strip_prefix(what));
     let number = line.and_then(|line| line.split_whitespace().next());
@@ -274,7 +281,7 @@ fn wait_for(port: u16) -> Result<(), Error> {
     socket.set_read_timeout(Some(Duration::from_millis(100)))?;
     let query = &query(0, &name(0).0);
     while Instant::now() < deadline {
-        // Until it listens the port is refused.
+        // The query fails with `ECONNREFUSED` until the server is listening.
         if socket.send(query).is_ok() && socket.recv(&mut [0; 512]).is_ok() {
             return Ok(());
         }
@@ -288,7 +295,7 @@ fn run(command: &mut Command) -> Result<Running, Error> {
     Ok(Running(spawned.map_err(|error| format!("{:?}: {error}", command.get_program()))?))
 }
 
-/// A process that ends with the benchmark.
+/// A child process that is killed on drop.
 struct Running(Child);
 
 impl Drop for Running {
@@ -298,7 +305,7 @@ impl Drop for Running {
     }
 }
 
-/// A directory that goes with the benchmark.
+/// A temporary directory that is removed on drop.
 struct Scratch(std::path::PathBuf);
 
 fn scratch() -> Result<Scratch, Error> {

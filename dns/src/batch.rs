@@ -1,4 +1,4 @@
-//! Many queries by one system call, and their answers by another.
+//! Batched UDP I/O: one `recvmmsg` call receives many queries, and `sendmmsg` sends their answers.
 
 #![expect(unsafe_code, reason = "sendmmsg and recvmmsg have no wrapper that reuses its arrays")]
 
@@ -12,23 +12,24 @@ use std::{
 
 use socket2::{SockAddr, SockAddrStorage};
 
-/// Queries that are received at a time.
+/// Maximum number of queries per `recvmmsg` call.
 const SLOTS: usize = 32;
 
-/// Room for queries, and for the answers to them.
+/// Reusable buffers for a batch of queries and their answers.
 pub(crate) struct Batch {
     queries: Box<[u8]>,
     received: Box<[libc::mmsghdr; SLOTS]>,
     sent: Box<[libc::mmsghdr; SLOTS]>,
     pieces: Box<[libc::iovec; SLOTS]>,
     clients: Box<[libc::sockaddr_storage; SLOTS]>,
-    /// By the slots of their queries.
+    /// Queued answers, each with the slot of its query.
     answers: Vec<(usize, Vec<u8>)>,
 }
 
 impl Batch {
     pub(crate) fn new() -> Self {
-        // SAFETY: all of these are plain data for which zeros are a value.
+        // SAFETY: `mmsghdr`, `iovec` and `sockaddr_storage` are plain C structs that are valid when
+        // zeroed.
         unsafe {
             Self {
                 queries: vec![0; SLOTS * MAX_QUERY].into(),
@@ -41,11 +42,11 @@ impl Batch {
         }
     }
 
-    /// Receives what is there, at most [`SLOTS`] queries; tells how many.
+    /// Receives up to [`SLOTS`] queries without blocking and returns their number.
     ///
     /// # Errors
     ///
-    /// `WouldBlock` if nothing is there.
+    /// Returns `WouldBlock` if the socket has no pending query.
     pub(crate) fn receive(&mut self, socket: &impl AsFd) -> io::Result<usize> {
         for (slot, room) in self.queries.chunks_exact_mut(MAX_QUERY).enumerate() {
             self.pieces[slot] =
@@ -56,8 +57,8 @@ impl Batch {
             header.msg_iov = &raw mut self.pieces[slot];
             header.msg_iovlen = 1;
         }
-        // SAFETY: every header was just filled with rooms of its own, of the lengths that it says,
-        // which live through the call and which nothing else refers to.
+        // SAFETY: each header points to its own buffers, with the correct lengths. The buffers
+        // outlive the call and are not aliased.
         let received = unsafe {
             libc::recvmmsg(
                 socket.as_fd().as_raw_fd(),
@@ -70,25 +71,28 @@ impl Batch {
         usize::try_from(received).map_err(|_| io::Error::last_os_error())
     }
 
-    /// The query in `slot`, and who sent it. To be asked for slots below the last count only.
+    /// Returns the query in `slot` and its source address.
+    ///
+    /// `slot` must be less than the count returned by the last [`receive`](Self::receive).
     pub(crate) fn query(&self, slot: usize) -> Option<(&[u8], SocketAddr)> {
         let header = &self.received[slot];
         let len = (header.msg_len as usize).min(MAX_QUERY);
         let mut storage = SockAddrStorage::zeroed();
-        // SAFETY: both are a `sockaddr_storage`, which zeros are a value of.
+        // SAFETY: source and destination are both initialised `sockaddr_storage` values.
         unsafe { *storage.view_as() = self.clients[slot] };
-        // SAFETY: the kernel wrote an address of this length.
+        // SAFETY: the kernel wrote a socket address of `msg_namelen` bytes.
         let from = unsafe { SockAddr::new(storage, header.msg_hdr.msg_namelen) };
         Some((&self.queries[slot * MAX_QUERY..][..len], from.as_socket()?))
     }
 
-    /// Takes the answer to the query in `slot`, for [`send`](Self::send).
+    /// Queues the answer to the query in `slot` for the next [`send`](Self::send).
     pub(crate) fn answer(&mut self, slot: usize, message: Vec<u8>) {
         self.answers.push((slot, message));
     }
 
-    /// Sends all answers without waiting; tells how many the socket did not take. A full buffer loses
-    /// them, as any UDP packet may be lost.
+    /// Sends all queued answers without blocking and returns the number that the socket rejected.
+    ///
+    /// Answers are dropped if the send buffer is full, like any other lost UDP packet.
     pub(crate) fn send(&mut self, socket: &impl AsFd) -> usize {
         for (at, (slot, message)) in self.answers.iter().enumerate() {
             self.pieces[at] = libc::iovec {
@@ -104,9 +108,8 @@ impl Batch {
         let (mut next, mut lost) = (0, 0);
         while next < self.answers.len() {
             let rest = &mut self.sent[next..self.answers.len()];
-            // SAFETY: these headers were just filled; what they point to (answers, addresses and our
-            // own arrays) lives through the call, and the kernel writes to none of it but the headers'
-            // `msg_len`.
+            // SAFETY: the headers were initialised above. The answers, addresses and iovecs that
+            // they point to outlive the call, and the kernel writes only each header's `msg_len`.
             let sent = unsafe {
                 libc::sendmmsg(
                     socket.as_fd().as_raw_fd(),
@@ -115,7 +118,8 @@ impl Batch {
                     libc::MSG_DONTWAIT,
                 )
             };
-            // An error is that of the first one; the others may go elsewhere.
+            // A `sendmmsg` error applies to the first message only. Skip that message and send the
+            // rest.
             let sent = usize::try_from(sent).unwrap_or(0);
             lost += usize::from(sent == 0);
             next += sent.max(1);
@@ -125,7 +129,8 @@ impl Batch {
     }
 }
 
-/// Longer queries, in bytes, are cut off, and so malformed. A query is a name and some options.
+/// Maximum query size in bytes, ample for one name and EDNS options. Longer queries are truncated
+/// and then fail to parse.
 const MAX_QUERY: usize = 2048;
 
 #[cfg(test)]
@@ -148,7 +153,7 @@ mod tests {
                 let (query, from) = batch.query(slot).unwrap();
                 assert_eq!(from, client.local_addr().unwrap());
                 let answer = [query, b"!"].concat();
-                // One of them gets none.
+                // The second client gets no answer.
                 if slot != 1 {
                     batch.answer(slot, answer);
                 }
@@ -172,7 +177,7 @@ mod tests {
             client.send_to(b"a", server.local_addr().unwrap()).unwrap();
         }
         assert_eq!(batch.receive(&server).unwrap(), 3);
-        // No UDP packet holds so much.
+        // 70,000 bytes exceed the maximum UDP payload.
         for (slot, len) in [(0, 70_000), (1, 2), (2, 70_000)] {
             batch.answer(slot, vec![7; len]);
         }

@@ -1,4 +1,4 @@
-//! Counts of what was asked and what became of it.
+//! Query and upstream counters, which the agent exports as metrics.
 
 use std::{
     collections::BTreeMap,
@@ -11,14 +11,14 @@ use std::{
 
 use weft_model::NetworkId;
 
-/// All counts of one server, as one moment showed them. Counts only grow.
+/// A point-in-time copy of a server's counters. All counters are monotonic.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Snapshot {
     pub networks: BTreeMap<NetworkId, QueryCounts>,
     pub upstream: UpstreamCounts,
 }
 
-/// Writes a struct of counts twice: as plain numbers, and as the atomics behind them.
+/// Defines a struct of plain counter values and a matching struct of atomics.
 macro_rules! counts {
     ($(#[$doc:meta])* $plain:ident, $atomic:ident { $($(#[$field_doc:meta])* $field:ident,)* }) => {
         $(#[$doc])*
@@ -41,58 +41,60 @@ macro_rules! counts {
 }
 
 counts! {
-    /// What became of the queries of one network. Each query is counted once, except where a field
-    /// says otherwise.
+    /// Query outcomes for one network. Each query is counted in exactly one field, except where
+    /// noted.
     QueryCounts, QueryCounters {
-        /// With records of ours.
+        /// Queries answered with local records.
         answered,
-        /// The name exists, the type does not.
+        /// Queries for an existing name that has no record of the requested type.
         nodata,
-        /// No such name, or a name that an internal network may not resolve.
+        /// Queries for a name that does not exist, or that an internal network may not resolve.
         nxdomain,
-        /// Answered by an upstream server, whatever it said.
+        /// Queries answered by an upstream server, with any response code.
         forwarded,
-        /// FORMERR, NOTIMP, BADVERS, REFUSED.
+        /// Queries rejected with FORMERR, NOTIMP, BADVERS or REFUSED.
         refused,
-        /// SERVFAIL: no upstream server answered in time, or the network stayed unknown.
+        /// Queries that got SERVFAIL because no upstream server replied in time or the network was
+        /// still unknown at the deadline.
         failed,
-        /// Had to wait for their turn, and are counted above as well.
+        /// Queries queued by the concurrency limit. These are also counted by outcome.
         delayed,
-        /// SERVFAIL: too many queries of one port waited already, or it waited for too long.
+        /// Queries that got SERVFAIL because the client's queue was full or they timed out in the
+        /// queue.
         over_limit,
-        /// Without an answer: what came was no query, or the socket took no more (those are counted
-        /// above as well).
+        /// Packets that were not queries, and answers that the socket rejected. Rejected answers
+        /// are also counted by outcome.
         dropped,
-        /// UDP answers, counted above as well, that told the client to come by TCP.
+        /// UDP answers with the TC bit set. These are also counted by outcome.
         truncated,
-        /// TCP connections that had to wait for their turn.
+        /// TCP connections queued by the connection limit.
         connections_delayed,
-        /// TCP connections closed at once because too many of one port waited already.
+        /// TCP connections closed immediately because the client's queue was full.
         connections_refused,
     }
 }
 
 counts! {
-    /// What the upstream servers did. One query may take several attempts.
+    /// Counters for upstream DNS servers. One query may take several attempts.
     UpstreamCounts, UpstreamCounters {
-        /// Queries, whatever came of them.
+        /// Queries to be forwarded, regardless of outcome.
         queries,
-        /// Attempts that ended with a reply.
+        /// Attempts that received a reply.
         replies,
-        /// The time those replies took, all together, in microseconds.
+        /// Total latency of all upstream replies, in microseconds.
         reply_micros,
-        /// Attempts without a reply in time.
+        /// Attempts that timed out.
         timeouts,
-        /// Attempts that ended with a socket error, such as a refused port.
+        /// Attempts that failed with a socket error, such as `ECONNREFUSED`.
         errors,
-        /// Packets that were no reply to what was asked: a late reply, or a forgery.
+        /// Upstream packets that did not match the query, such as late or forged replies.
         mismatches,
-        /// Queries that were not sent because no server is known.
+        /// Queries that were not forwarded because no upstream server is known.
         without_server,
     }
 }
 
-/// One number that only grows.
+/// A monotonic counter.
 #[derive(Debug, Default)]
 pub(crate) struct Count(AtomicU64);
 
@@ -117,7 +119,7 @@ impl UpstreamCounters {
     }
 }
 
-/// A server's counts; clones show the same.
+/// A handle to a server's counters. Clones share the same values.
 #[derive(Clone, Debug, Default)]
 pub struct Counters {
     networks: Arc<Mutex<BTreeMap<NetworkId, Arc<QueryCounters>>>>,
@@ -138,7 +140,7 @@ impl Counters {
         networks.entry(id).or_default().clone()
     }
 
-    /// Ends the counts of a network that is no longer served.
+    /// Removes the counters of a network that is no longer served.
     pub(crate) fn forget(&self, id: NetworkId) {
         self.networks.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
     }

@@ -1,9 +1,10 @@
-//! One query to one server.
+//! A single query and reply exchange with one upstream server.
 //!
-//! Every attempt has a socket of its own, so a random port, chosen by the kernel, beside a random
-//! id (RFC 5452 §9.2). The socket is connected, so the kernel drops what other addresses send.
-//! Sockets are made on the runtime's threads: those must be in the host's network namespace, from
-//! where resolvers on its loopback address can be reached.
+//! Each attempt uses a new socket, so it has a random source port in addition to a random message
+//! id (RFC 5452 §9.2). The socket is connected, so the kernel drops packets from other addresses.
+//!
+//! Sockets are created on the runtime's threads. Those threads must be in the host's network
+//! namespace to reach resolvers on the host's loopback address.
 
 use std::{
     io,
@@ -18,19 +19,19 @@ use tokio::{
 
 use crate::{Transport, counters::UpstreamCounters, fallback::Fallback};
 
-/// Who is asked.
+/// An upstream server to query.
 #[derive(Clone, Debug)]
 pub(crate) enum Target {
     Host(SocketAddr),
-    /// From inside a sandbox.
+    /// A resolver that is reached from inside a sandbox's network namespace.
     Sandbox(Fallback),
 }
 
-/// One query to one server, over a socket that is connected to it.
+/// One query to one upstream server, over a connected socket.
 pub(crate) struct Exchange<'a> {
-    /// As the client sent it.
+    /// The query as the client sent it.
     asked: &'a [u8],
-    /// The same with an id of ours.
+    /// The query with a new random message id.
     sent: Vec<u8>,
 }
 
@@ -41,7 +42,7 @@ impl<'a> Exchange<'a> {
         Self { asked, sent }
     }
 
-    /// Returns the server's reply, as one to what the client sent.
+    /// Sends the query and returns the server's reply, rewritten to match the client's query.
     pub(crate) async fn run(
         &self,
         target: &Target,
@@ -79,9 +80,9 @@ impl<'a> Exchange<'a> {
         self.accept(&reply).ok_or_else(|| io::Error::other("the reply is not to what was asked"))
     }
 
-    /// Returns `reply` if it belongs to the query.
+    /// Returns `reply`, rewritten for the client, if its id and question match the query.
     ///
-    /// Some servers leave out the question when they report an error; no other reply may.
+    /// Only error replies may omit the question section, as some servers do.
     fn accept(&self, reply: &[u8]) -> Option<Vec<u8>> {
         let message = Message::from_slice(reply).ok()?;
         let same_id = reply[..ID_LEN] == self.sent[..ID_LEN];
@@ -96,7 +97,7 @@ impl<'a> Exchange<'a> {
     }
 }
 
-/// Returns `reply` with the id of `query` and its spelling of the name.
+/// Rewrites `reply` to carry the message id of `query` and the same letter case in the name.
 pub(crate) fn addressed(mut reply: Vec<u8>, query: &[u8]) -> Vec<u8> {
     reply[..ID_LEN].copy_from_slice(&query[..ID_LEN]);
     let has_question = question_bytes(&reply).is_some_and(|question| !question.is_empty());
@@ -136,7 +137,7 @@ async fn tcp_to(target: &Target) -> io::Result<TcpStream> {
     }
 }
 
-/// The question section of `message`.
+/// Returns the question section of `message`.
 fn question_bytes(message: &[u8]) -> Option<&[u8]> {
     let end = Message::from_slice(message).ok()?.answer().ok()?.pos();
     message.get(HEADER_LEN..end)
@@ -144,5 +145,6 @@ fn question_bytes(message: &[u8]) -> Option<&[u8]> {
 
 const ID_LEN: usize = 2;
 const HEADER_LEN: usize = 12;
-/// More than what is asked for: a larger reply is cut off, and then made a truncated answer.
+/// Receive buffer size, larger than the advertised EDNS payload. A reply that exceeds it is cut
+/// off, and the client gets an answer with the TC bit set.
 const MAX_UDP_REPLY: usize = 4096;

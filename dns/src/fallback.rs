@@ -1,14 +1,16 @@
 use std::{fmt, io, pin::Pin, sync::Arc};
 
-/// Makes sockets that lead to a sandbox's own resolver. They must be made inside the sandbox.
+/// A factory for sockets connected to a sandbox's own resolver. The sockets must be created in the
+/// sandbox's network namespace.
 pub type Open<T> =
     Arc<dyn Fn() -> Pin<Box<dyn Future<Output = io::Result<T>> + Send>> + Send + Sync>;
 
-/// The resolver that a sandbox had before ours, such as Docker's at 127.0.0.11: asked for all names
-/// that are not the cluster's, instead of the host's resolvers.
+/// A sandbox's original resolver, such as Docker's at 127.0.0.11.
+///
+/// The sandbox's queries for non-cluster names go to this resolver instead of the host's resolvers.
 #[derive(Clone)]
 pub struct Fallback {
-    /// Connected to the resolver.
+    /// Opens a UDP socket connected to the resolver.
     pub udp: Open<std::net::UdpSocket>,
     pub tcp: Open<std::net::TcpStream>,
 }

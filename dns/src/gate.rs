@@ -1,5 +1,6 @@
-//! How many things may be under way at a time: for one port of a network, and for all. What comes
-//! beyond that waits for its turn; only where too many wait already, it is refused.
+//! Concurrency limits for queries and TCP connections, per client and in total.
+//!
+//! Work that exceeds a limit is queued. It is rejected only if the client's queue is full.
 
 use std::{
     collections::BTreeMap,
@@ -10,22 +11,24 @@ use std::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use weft_model::NetworkId;
 
-/// Who asks: a network, and the first address that a sandbox of this host has there. All that ask
-/// from addresses which no such sandbox has are one: addresses can be made up.
+/// The identity of a client for limits: a network and the first address of a local sandbox in it.
+///
+/// Source addresses can be spoofed, so all addresses that belong to no local sandbox share the key
+/// `None`.
 pub(crate) type Port = (NetworkId, Option<IpAddr>);
 
-/// Limits of a [`Gate`].
+/// Concurrency limits for queries or TCP connections.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Share {
-    /// Things under way for one port.
+    /// Maximum number of active queries or connections per client.
     pub per_port: usize,
-    /// Things of one port that wait for their turn.
+    /// Maximum number of queued queries or connections per client.
     pub waiting: usize,
-    /// Things under way for all.
+    /// Maximum number of active queries or connections across all clients.
     pub total: usize,
 }
 
-/// Gives out places up to its limits. Clones share them.
+/// A concurrency limiter with one bounded queue per client. Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct Gate {
     share: Share,
@@ -45,7 +48,8 @@ impl Gate {
         Self { share, total, ports: Arc::default() }
     }
 
-    /// Takes a place in the queue of `port` until it is dropped; nothing if the queue is full.
+    /// Reserves a slot in the client's queue until the slot is dropped. Returns `None` if the queue
+    /// is full.
     pub(crate) fn queue(&self, port: Port) -> Option<Place> {
         let mut ports = self.ports.lock().unwrap_or_else(PoisonError::into_inner);
         let new = || Queue { turns: Arc::new(Semaphore::new(self.share.per_port)), places: 0 };
@@ -59,7 +63,7 @@ impl Gate {
     }
 }
 
-/// One place behind a [`Gate`].
+/// A queued or active slot in a [`Gate`].
 #[derive(Debug)]
 pub(crate) struct Place {
     gate: Gate,
@@ -69,7 +73,8 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    /// Waits for its turn, and keeps it from then on; returns whether it had to wait. Cancel-safe.
+    /// Acquires the per-client and global permits, which are held until drop. Returns whether the
+    /// call had to wait. Cancel-safe.
     pub(crate) async fn enter(&mut self) -> bool {
         let (own, waited) = take(&self.turns).await;
         let (total, waited_for_all) = take(&self.gate.total).await;

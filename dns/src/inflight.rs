@@ -1,7 +1,8 @@
-//! Queries under way upstream: who asks the same meanwhile gets the same reply.
+//! Coalesces identical upstream queries, so that concurrent clients share one reply.
 //!
-//! This also ends loops. A resolver that asks this agent, which asks it in turn, would make one query
-//! many thousands; so it waits for the reply that waits for it, and both end at the deadline.
+//! Coalescing also breaks forwarding loops. If an upstream resolver forwards a query back to this
+//! agent, the second query waits for the first and both time out. Otherwise one query would
+//! multiply into thousands.
 
 use std::{
     collections::BTreeMap,
@@ -10,7 +11,7 @@ use std::{
 
 use tokio::sync::watch;
 
-/// Replies that are waited for, by query.
+/// Pending upstream replies, keyed by query.
 #[derive(Debug)]
 pub(crate) struct Inflight<T>(Mutex<BTreeMap<Vec<u8>, watch::Receiver<Option<T>>>>);
 
@@ -21,7 +22,7 @@ impl<T> Default for Inflight<T> {
 }
 
 impl<T: Clone> Inflight<T> {
-    /// Returns what `ask` does, or what somebody does who asks the same already.
+    /// Awaits `ask`, or shares the result of an identical query that is already in flight.
     pub(crate) async fn share(&self, query: Vec<u8>, ask: impl Future<Output = T>) -> T {
         loop {
             match self.join(&query) {
@@ -32,7 +33,8 @@ impl<T: Clone> Inflight<T> {
                     return found;
                 }
                 Err(mut reply) => {
-                    // Without one, who asked has given up: then it is for the next to ask.
+                    // If the first caller was cancelled, the channel closes without a reply and a
+                    // waiting caller takes over.
                     if let Ok(found) = reply.wait_for(Option::is_some).await {
                         return found.clone().expect("just seen");
                     }
@@ -41,7 +43,8 @@ impl<T: Clone> Inflight<T> {
         }
     }
 
-    /// Returns where to put the reply, or where it will come from.
+    /// Registers `query` and returns the sender for its reply, or returns a receiver if the query
+    /// is already in flight.
     fn join(&self, query: &[u8]) -> Result<watch::Sender<Option<T>>, watch::Receiver<Option<T>>> {
         let mut queries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match queries.get(query).filter(|reply| reply.has_changed().is_ok()) {
@@ -55,7 +58,7 @@ impl<T: Clone> Inflight<T> {
     }
 }
 
-/// Takes a query off when it has ended, one way or another.
+/// A guard that unregisters a query when it completes or is cancelled.
 struct Entry<'a, T> {
     inflight: &'a Inflight<T>,
     query: &'a [u8],

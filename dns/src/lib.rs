@@ -1,8 +1,10 @@
-//! The resolver of one host: names of the overlay networks in, answers out, all else upstream.
+//! The DNS server of one host. It answers names in overlay networks and forwards all other queries
+//! upstream.
 //!
-//! [`Directory`] is what the agent knows; [`answer()`] decides, without IO, what a query gets from
-//! it; [`Server`] serves the listeners of all networks; queries for other names go to the host's
-//! resolvers as they came.
+//! The agent publishes the cluster's names as a [`Directory`] snapshot. [`Server`] receives queries
+//! on the listeners of all networks and passes each to [`answer()`], which decides on the response
+//! without I/O. Queries for external names go to the host's [`Resolvers`]. [`Counters`] records the
+//! outcomes for the agent's metrics.
 
 mod batch;
 mod counters;

@@ -1,4 +1,4 @@
-//! One question about a name, as a program of a container asks it.
+//! Address lookups for diagnostics, against a live server or directly against a [`Directory`].
 
 use std::{
     io::{self, ErrorKind},
@@ -13,22 +13,22 @@ use domain::{
 use weft_model::NetworkId;
 use weft_zone::{Asker, Directory, Reply, Transport, answer};
 
-/// What is said about a name.
+/// The result of an address lookup.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Said {
-    /// The response code, as in `NOERROR`; `forwarded` if other servers are asked, `waits` if the answer
-    /// is not known yet.
+    /// The DNS response code, such as `NOERROR`. The value is `forwarded` if the query would go
+    /// upstream, and `waits` if the answer is not known yet.
     pub code: String,
-    /// IPv4 and IPv6.
+    /// The IPv4 and IPv6 addresses of the name.
     pub addresses: Vec<IpAddr>,
 }
 
-/// Asks `server` for the addresses of `name`, from the calling thread's network namespace. Blocks for at
-/// most `patience`.
+/// Queries `server` for the addresses of `name` from the calling thread's network namespace. Blocks
+/// for at most `patience`.
 ///
 /// # Errors
 ///
-/// The name is none, or no answer comes.
+/// Fails if `name` is not a valid DNS name or the server does not reply in time.
 pub fn ask_server(server: SocketAddr, name: &str, patience: Duration) -> io::Result<Said> {
     let socket = UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
     socket.connect(server)?;
@@ -40,7 +40,7 @@ pub fn ask_server(server: SocketAddr, name: &str, patience: Duration) -> io::Res
             let left = patience.checked_sub(begun.elapsed()).filter(|left| !left.is_zero());
             socket.set_read_timeout(Some(left.ok_or(ErrorKind::TimedOut)?))?;
             let length = socket.recv(&mut buffer)?;
-            // The id comes first.
+            // The first two bytes are the message id.
             if buffer[..length].starts_with(&query[..2]) {
                 return Ok(Ok(buffer[..length].to_vec()));
             }
@@ -48,11 +48,11 @@ pub fn ask_server(server: SocketAddr, name: &str, patience: Duration) -> io::Res
     })
 }
 
-/// What this host answers to a container of `network` that is on no other.
+/// Returns the answer that this host would give to a container attached only to `network`.
 ///
 /// # Errors
 ///
-/// The name is none.
+/// Fails if `name` is not a valid DNS name.
 pub fn would_answer(directory: &Directory, network: NetworkId, name: &str) -> io::Result<Said> {
     let address = IpAddr::from(Ipv4Addr::UNSPECIFIED);
     let asker = Asker { network, address, transport: Transport::Tcp, falls_through: false };
@@ -66,7 +66,8 @@ pub fn would_answer(directory: &Directory, network: NetworkId, name: &str) -> io
     })
 }
 
-/// Asks for IPv4 and IPv6 addresses. `ask` returns the reply, or the word for why there is none.
+/// Looks up the A and AAAA records of `name`. `ask` returns either the reply or a status word for
+/// [`Said::code`].
 fn ask_both(
     name: &str,
     mut ask: impl FnMut(&[u8]) -> io::Result<Result<Vec<u8>, &'static str>>,

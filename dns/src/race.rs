@@ -1,4 +1,5 @@
-//! Which of several servers is asked when, and whose reply counts. Time is an argument.
+//! Schedules staggered attempts across upstream servers and selects the reply. The caller supplies
+//! the time and performs the I/O.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -10,25 +11,25 @@ use weft_zone::is_denial;
 
 use crate::upstream::is_failure;
 
-/// One query to a list of servers; a rank is a place in that list.
+/// The state of one query to a list of upstream servers. A rank is an index into that list.
 #[derive(Debug)]
 pub(crate) struct Race {
     started: Instant,
     deadline: Instant,
-    /// When a server that was silent of late is no longer waited for.
+    /// The time after which a negative answer no longer waits for unresponsive servers.
     grace: Instant,
-    /// Whether each server was silent of late.
+    /// Whether each server was recently unresponsive, by rank.
     suspect: Vec<bool>,
-    /// Ranks still to be asked, the next one last.
+    /// Ranks still to be queried, in reverse order.
     upcoming: Vec<usize>,
     next_start: Instant,
-    /// Those that were asked and have not settled, and how often they were.
+    /// Number of attempts for each server that has neither replied nor failed yet.
     open: BTreeMap<usize, usize>,
-    /// By when each attempt should be answered, and by which rank; the earliest first.
+    /// The timeout and rank of each outstanding attempt, earliest first.
     expected: VecDeque<(Instant, usize)>,
     settled: Vec<bool>,
     answer: Option<Vec<u8>>,
-    /// The word of the server of lowest rank that there is no such name.
+    /// The negative answer from the lowest-ranked server so far, with that rank.
     denial: Option<(usize, Vec<u8>)>,
     failure: Option<Vec<u8>>,
 }
@@ -58,8 +59,10 @@ impl Race {
         }
     }
 
-    /// The server to ask now, if one is due. The one after it is due `interval` later, or at once
-    /// where little is expected of this one.
+    /// Returns the rank of the server to query now, if an attempt is due.
+    ///
+    /// The next attempt is due after `interval`, or immediately if this server was recently
+    /// unresponsive.
     pub(crate) fn next(&mut self, now: Instant, interval: Duration) -> Option<usize> {
         let settled = &self.settled;
         while self.upcoming.pop_if(|rank| settled[*rank]).is_some() {}
@@ -75,13 +78,13 @@ impl Race {
         Some(rank)
     }
 
-    /// A server that has let its interval pass without a reply; once for each time it was asked.
+    /// Returns the rank of a server whose attempt has timed out. Each attempt is reported once.
     pub(crate) fn overdue(&mut self, now: Instant) -> Option<usize> {
         self.expected.front().filter(|(by, _)| *by <= now)?;
         self.expected.pop_front().map(|(_, rank)| rank)
     }
 
-    /// Takes what a server replied, or that it could not be asked.
+    /// Records a server's reply, or `None` if the attempt failed with an I/O error.
     pub(crate) fn settle(&mut self, rank: usize, reply: Option<Vec<u8>>) {
         self.open.remove(&rank);
         self.expected.retain(|(_, other)| *other != rank);
@@ -101,7 +104,7 @@ impl Race {
         }
     }
 
-    /// When to look again if no reply comes before; nothing if nobody is left to reply.
+    /// Returns the time of the next timer event, or `None` if no server is left to reply.
     pub(crate) fn wake(&self) -> Option<Instant> {
         let more = !self.upcoming.is_empty();
         if self.open.is_empty() && !more {
@@ -113,7 +116,7 @@ impl Race {
         [Some(self.deadline), start, grace, overdue].into_iter().flatten().min()
     }
 
-    /// Whether nothing that may still come would change the reply.
+    /// Returns whether the result is final, so that no outstanding reply can change it.
     pub(crate) fn is_over(&self, now: Instant) -> bool {
         now >= self.deadline
             || self.answer.is_some()
@@ -127,7 +130,7 @@ impl Race {
         self.answer.or_else(|| self.denial.map(|(_, reply)| reply)).or(self.failure)
     }
 
-    /// Whether a server is to come that was not asked yet.
+    /// Returns whether an upcoming server has no attempt outstanding.
     fn has_fresh(&self) -> bool {
         self.upcoming.iter().any(|rank| !self.open.contains_key(rank))
     }
@@ -170,7 +173,8 @@ mod tests {
         assert!(race.is_over(now + Duration::from_millis(500)));
     }
 
-    /// The first of two servers is silent, the second says that there is no such name.
+    /// Returns a race in which the first server has not replied and the second has returned
+    /// NXDOMAIN.
     fn race_of_a_slow_first(is_suspect: bool) -> (Race, Instant) {
         let (mut race, now) = race(&[is_suspect, false]);
         assert_eq!(race.next(now, INTERVAL), Some(0));

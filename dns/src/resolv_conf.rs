@@ -1,22 +1,23 @@
-//! The host's `/etc/resolv.conf` (resolv.conf(5)).
+//! Parser for the host's `/etc/resolv.conf` (resolv.conf(5)), the source of the upstream servers.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 
 use crate::Resolvers;
 
-/// What a `resolv.conf` says.
+/// The parsed contents of a `resolv.conf` file.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct ResolvConf {
-    /// In the order of the file, port 53, without duplicates.
+    /// Name servers in file order, with port 53 and without duplicates.
     pub servers: Vec<SocketAddr>,
-    /// The last `search` or `domain` line's domains.
+    /// Domains from the last `search` or `domain` line.
     pub search: Vec<String>,
-    /// All `options`, in order.
+    /// Values of all `options` lines, in order.
     pub options: Vec<String>,
 }
 
 impl ResolvConf {
-    /// Whom the C library would ask: without a `nameserver` line, this host itself.
+    /// Returns the servers that libc would query. Without a `nameserver` line, libc queries
+    /// localhost.
     pub fn into_resolvers(self) -> Resolvers {
         match self.servers.is_empty() {
             true => Resolvers {
@@ -29,8 +30,9 @@ impl ResolvConf {
     }
 }
 
-/// Reads the text of a `resolv.conf`. Lines that say nothing we know are skipped, as the C library
-/// does. `index_of` tells the index of an interface, for link-local addresses (`fe80::1%eth0`).
+/// Parses a `resolv.conf` file, skipping unrecognised lines as libc does.
+///
+/// `index_of` maps an interface name to its index, for link-local addresses such as `fe80::1%eth0`.
 pub fn parse(text: &str, index_of: impl Fn(&str) -> Option<u32>) -> ResolvConf {
     let mut conf = ResolvConf::default();
     for line in text.lines() {
@@ -49,7 +51,7 @@ pub fn parse(text: &str, index_of: impl Fn(&str) -> Option<u32>) -> ResolvConf {
     conf
 }
 
-/// Reads an address with or without a zone.
+/// Parses a name server address with an optional IPv6 zone id.
 fn server(text: &str, index_of: &impl Fn(&str) -> Option<u32>) -> Option<SocketAddr> {
     let Some((ip, zone)) = text.split_once('%') else {
         return Some((text.parse::<IpAddr>().ok()?, DNS_PORT).into());

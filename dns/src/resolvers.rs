@@ -2,21 +2,20 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use weft_model::DnsName;
 
-/// The servers that know names which are not the cluster's.
+/// The upstream DNS servers for names outside the cluster.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Resolvers {
-    /// In the order in which to ask them.
+    /// The default servers, in order of preference.
     pub servers: Vec<SocketAddr>,
-    /// Whether nobody named them: they are where the C library looks if there is no other. They need
-    /// not exist.
+    /// Whether `servers` is libc's default (localhost) rather than configured. An implied server
+    /// may not exist.
     pub is_implied: bool,
-    /// The servers for names in some domains, instead of the others. Of several domains the longest
-    /// counts.
+    /// Per-domain servers that override `servers`. The longest matching domain wins.
     pub domains: BTreeMap<DnsName, Vec<SocketAddr>>,
 }
 
 impl Resolvers {
-    /// The servers for `name`, which is in lower case and without a final dot.
+    /// Returns the servers for `name`, which must be lower case and have no trailing dot.
     pub(crate) fn servers_for(&self, name: &str) -> &[SocketAddr] {
         let is_within = |domain: &str| {
             let rest = name.strip_suffix(domain);

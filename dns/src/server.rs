@@ -1,4 +1,4 @@
-//! The listeners of all networks of this host.
+//! Starts and stops the UDP and TCP listeners for this host's networks and sandboxes.
 
 use std::{
     collections::BTreeMap,
@@ -25,10 +25,10 @@ use crate::{
     withheld::Withheld,
 };
 
-/// How a server answers.
+/// DNS server configuration.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Config {
-    /// How long a client may keep an answer of ours, in whole seconds.
+    /// TTL of local answers, rounded down to whole seconds.
     pub ttl: Duration,
     pub upstream: UpstreamLimits,
     pub tcp: TcpLimits,
@@ -44,13 +44,14 @@ impl Default for Config {
     }
 }
 
-/// What a TCP client may take up.
+/// Resource limits for TCP clients.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct TcpLimits {
     pub connections: Share,
-    /// Queries of one connection that are under way upstream; the next is read when one is done.
+    /// Maximum number of pending queries per connection. At the limit, reading pauses until a query
+    /// completes.
     pub pipelined: usize,
-    /// How long a connection may be without a whole query, and a client may take for an answer.
+    /// Timeout for receiving a complete query on an idle connection, and for writing an answer.
     pub idle: Duration,
 }
 
@@ -64,7 +65,8 @@ impl Default for TcpLimits {
     }
 }
 
-/// Serves any number of networks, each on sockets that the caller made in its namespace.
+/// A DNS server for any number of networks. The caller creates the sockets in each network's
+/// namespace.
 #[derive(Debug)]
 pub struct Server {
     shared: Arc<Shared>,
@@ -75,12 +77,14 @@ pub struct Server {
 }
 
 impl Server {
-    /// Makes a server without listeners. `directory` and `upstream` (the host's resolvers) may change
-    /// at any time; the next query sees it. All tasks are in `tracker` and end with `cancel`.
+    /// Starts a server without listeners.
+    ///
+    /// Changes to `directory` and `upstream` (the host's resolvers) apply from the next query. All
+    /// tasks are tracked by `tracker` and stop when `cancel` is cancelled.
     ///
     /// # Errors
     ///
-    /// There is no thread to be had.
+    /// Fails if the UDP thread cannot be started.
     pub fn start(
         config: Config,
         directory: watch::Receiver<Arc<Directory>>,
@@ -102,16 +106,16 @@ impl Server {
         Ok(Self { shared, udp, tracker, cancel, listeners: BTreeMap::new() })
     }
 
-    /// Serves `network` on a pair of sockets, which must be bound to one address of the network's
-    /// gateway: answers leave from the address that was asked only because the socket has no other.
-    /// A network may have several pairs, one for each gateway address. Who asks in this network is
-    /// told apart by source address: the network must not let a sandbox send from another's.
+    /// Serves `network` on a UDP and a TCP socket. Must be called within a Tokio runtime.
     ///
-    /// Call from within the runtime.
+    /// Both sockets must be bound to one specific gateway address of the network, so that answers
+    /// are sent from the address that was queried. A network may have one socket pair per gateway
+    /// address. Clients are identified by source address, so the network must prevent address
+    /// spoofing between sandboxes.
     ///
     /// # Errors
     ///
-    /// The sockets cannot be used by the runtime, or are served already.
+    /// Fails if the sockets cannot be registered with the runtime or the address is already served.
     pub fn listen(
         &mut self,
         network: NetworkId,
@@ -121,13 +125,16 @@ impl Server {
         self.serve(network, None, Vec::new(), udp, tcp)
     }
 
-    /// Serves one sandbox on a pair of sockets inside its own namespace, such as behind Docker's
-    /// 127.0.0.11. Whoever asks there is the sandbox with `address` in `network`, whatever the
-    /// source address. Names that are not ours go to `resolvers`, if there are any, in their order.
+    /// Serves one sandbox on sockets inside its own namespace, for example behind Docker's
+    /// 127.0.0.11.
+    ///
+    /// Every query on these sockets is attributed to the sandbox with `address` in `network`,
+    /// regardless of its source address. If `resolvers` is not empty, queries for external names go
+    /// to those resolvers in order.
     ///
     /// # Errors
     ///
-    /// As [`Server::listen`].
+    /// See [`Server::listen`].
     pub fn listen_in_sandbox(
         &mut self,
         network: NetworkId,
@@ -176,14 +183,16 @@ impl Server {
         Ok(address)
     }
 
-    /// Stops serving `network` at its gateway; sandboxes are served on. When this returns those sockets
-    /// are closed, also those of connections, and the counts are gone if nobody asks any more.
+    /// Stops the gateway listeners of `network`. Listeners inside sandboxes keep running.
+    ///
+    /// The gateway sockets and their TCP connections are closed when this returns. The network's
+    /// counters are removed with its last listener.
     pub async fn unlisten(&mut self, network: NetworkId) {
         self.stop(network, |key| key.sandbox.is_none()).await;
         self.exclude_own();
     }
 
-    /// Stops serving the sandbox with `address` in `network` inside its own namespace.
+    /// Stops the listeners inside the sandbox that has `address` in `network`.
     pub async fn unlisten_in_sandbox(&mut self, network: NetworkId, address: IpAddr) {
         self.stop(network, |key| key.sandbox == Some(address)).await;
     }
@@ -202,15 +211,15 @@ impl Server {
         }
     }
 
-    /// The networks that are served, and on which addresses.
+    /// Returns the network and address of every listener.
     pub fn listening(&self) -> impl Iterator<Item = (NetworkId, SocketAddr)> {
         self.listeners
             .iter()
             .flat_map(|(network, listeners)| listeners.keys().map(|key| (*network, key.address)))
     }
 
-    /// Sees to it that none of the networks' listeners is taken for a resolver upstream. In the
-    /// sandboxes, whatever the address is, it is another one there.
+    /// Excludes the gateway listeners from the upstream servers, to prevent loops. Sandbox
+    /// listeners are in other namespaces, so their addresses need no exclusion.
     fn exclude_own(&self) {
         let keys = self.listeners.values().flat_map(BTreeMap::keys);
         let own = keys.filter(|key| key.sandbox.is_none()).map(|key| key.address);
@@ -222,7 +231,7 @@ impl Server {
     }
 }
 
-/// A network cannot be served.
+/// An error from adding a DNS listener.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
     #[error("the DNS sockets of network {network} cannot be used")]
@@ -235,14 +244,15 @@ pub enum ListenError {
     Served { network: NetworkId, address: SocketAddr },
 }
 
-/// A pair of sockets. Sandboxes have the same addresses, each in its own namespace.
+/// Identifies a listener. The key includes the sandbox because different namespaces reuse the same
+/// address.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 struct ListenerKey {
     sandbox: Option<IpAddr>,
     address: SocketAddr,
 }
 
-/// The tasks of one pair of sockets.
+/// The tasks that serve one UDP and TCP socket pair.
 #[derive(Clone, Debug)]
 struct Listener {
     cancel: CancellationToken,

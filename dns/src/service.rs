@@ -1,4 +1,5 @@
-//! What becomes of the queries of one listener.
+//! Transport-independent query processing for one listener: local answers, queueing, forwarding and
+//! counting.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -22,26 +23,28 @@ use crate::{
     withheld::Withheld,
 };
 
-/// What all listeners have in common.
+/// State shared by all listeners.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) config: Config,
     pub(crate) directory: watch::Receiver<Arc<Directory>>,
     pub(crate) upstream: Upstream,
-    /// Queries that are not answered at once.
+    /// Limiter for queries that cannot be answered immediately.
     pub(crate) queries: Gate,
     pub(crate) connections: Gate,
     pub(crate) withheld: Withheld,
     pub(crate) counters: Counters,
 }
 
-/// What the tasks of one listener work with.
+/// State shared by the tasks of one listener.
 #[derive(Clone, Debug)]
 pub(crate) struct Service {
     pub(crate) network: NetworkId,
-    /// Who asks, where that is known without looking at the source address.
+    /// The client's overlay address if the listener is inside a sandbox. Overrides the source
+    /// address.
     pub(crate) sandbox: Option<IpAddr>,
-    /// Where else than at the host's resolvers names that are not ours are asked.
+    /// The sandbox's own resolvers. If not empty, they replace the host's resolvers for external
+    /// names.
     pub(crate) resolvers: Arc<[Fallback]>,
     pub(crate) counters: Arc<QueryCounters>,
     pub(crate) shared: Arc<Shared>,
@@ -49,19 +52,19 @@ pub(crate) struct Service {
     pub(crate) cancel: CancellationToken,
 }
 
-/// How a query goes on.
+/// The next step for a received packet.
 pub(crate) enum Step {
     Send(Vec<u8>),
-    /// To be answered by [`Service::finish`].
+    /// The query must be completed asynchronously by [`Service::finish`].
     Wait(Pending),
     Nothing,
 }
 
-/// A query that has its place among those that wait.
+/// A query that holds a limiter slot and awaits its answer.
 pub(crate) struct Pending {
     query: Vec<u8>,
     asker: Asker,
-    /// Where it goes; nowhere if the directory is to say so first.
+    /// The query to send upstream, or `None` if the decision awaits a directory update.
     forward: Option<Forward>,
     place: Place,
 }
@@ -75,7 +78,7 @@ impl Service {
         &self.counters
     }
 
-    /// Takes a place for a connection; nothing if too many of this asker's wait already.
+    /// Reserves a slot for a TCP connection. Returns `None` if the client's queue is full.
     pub(crate) fn queue_connection(&self, address: IpAddr) -> Option<Place> {
         let port = self.port(&self.shared.directory.borrow(), self.address(address));
         let place = self.shared.connections.queue(port);
@@ -85,7 +88,7 @@ impl Service {
         place
     }
 
-    /// Decides about a query and counts it.
+    /// Answers a query immediately or queues it, and updates the counters.
     pub(crate) fn take(&self, packet: &[u8], address: IpAddr, transport: Transport) -> Step {
         let address = self.address(address);
         let falls_through = !self.resolvers.is_empty();
@@ -115,7 +118,7 @@ impl Service {
         }
     }
 
-    /// Answers a query as soon as that is possible, but with SERVFAIL before the client gives up.
+    /// Completes a pending query. Returns SERVFAIL at the deadline, before the client times out.
     pub(crate) async fn finish(&self, mut pending: Pending) -> Vec<u8> {
         let deadline = Instant::now() + self.shared.config.upstream.deadline;
         match time::timeout_at(deadline, pending.place.enter()).await {
@@ -147,7 +150,7 @@ impl Service {
         self.forward(&forward, &pending.asker).await
     }
 
-    /// Waits for a directory that knows what to say.
+    /// Waits for a directory update that allows a decision on the query.
     async fn decided(&self, pending: &Pending) -> Option<Reply> {
         let mut directory = self.shared.directory.clone();
         loop {
@@ -163,11 +166,12 @@ impl Service {
         answer(packet, asker, directory, self.shared.config.ttl, &mut rand::rng())
     }
 
-    /// Returns what others say about a name that is not ours.
+    /// Forwards a query for an external name and returns the reply for the client.
     ///
-    /// Who says that there is no name that a container could have, may be wrong in a moment. And if
-    /// nobody says anything about a single label, there is none: SERVFAIL would end the search list
-    /// of musl, and glibc would call it a passing fault.
+    /// Negative answers for names that a container could take get a short TTL, because that
+    /// container may start at any moment. If upstream fails on a single-label name, the result is
+    /// NXDOMAIN. SERVFAIL would abort musl's search list, and glibc would report a temporary
+    /// failure.
     async fn forward(&self, forward: &Forward, asker: &Asker) -> Vec<u8> {
         let directory = self.shared.directory.borrow().clone();
         let client = directory.client(asker.network, asker.address);
@@ -211,7 +215,8 @@ impl Service {
         }
     }
 
-    /// Sees to it that the asker gets no other name's address for the one that it asked for in vain.
+    /// Records that a cluster name had no address, so that search-domain expansions of the name get
+    /// NXDOMAIN.
     fn withhold(&self, query: &[u8], directory: &Directory, address: IpAddr) {
         let name = name_of(query);
         let inside = name.strip_suffix(directory.domain().as_str());
@@ -223,7 +228,8 @@ impl Service {
         self.sandbox.unwrap_or(source).to_canonical()
     }
 
-    /// Whose share a query takes from. A sandbox has one, however many addresses it has.
+    /// Returns the limiter key for a client. All addresses of a sandbox in this network share one
+    /// key.
     fn port(&self, directory: &Directory, address: IpAddr) -> Port {
         let client = directory.client(self.network, address);
         let own = client.and_then(|client| {
@@ -246,5 +252,5 @@ impl Service {
     }
 }
 
-/// How long a denial may be kept of a name that a container could have.
+/// Maximum TTL of a negative answer for a name that a container could take.
 const DENIAL: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! Queries by TCP (RFC 7766): many on one connection, answered as they are ready.
+//! DNS over TCP (RFC 7766). Queries on a connection are pipelined and may be answered out of order.
 
 use std::{io, net::IpAddr, time::Duration};
 
@@ -25,7 +25,7 @@ pub(crate) async fn serve(listener: TcpListener, service: Service) {
         };
         match accepted {
             Ok((stream, from)) => {
-                // Without a place the stream is dropped, which closes it.
+                // If the client's queue is full, dropping the stream closes the connection.
                 if let Some(place) = service.queue_connection(from.ip()) {
                     service.tasks.spawn(in_turn(stream, from.ip(), service.clone(), place));
                 }
@@ -38,7 +38,8 @@ pub(crate) async fn serve(listener: TcpListener, service: Service) {
     }
 }
 
-/// Serves a connection when it is its turn. Until then its queries wait in the kernel.
+/// Waits for a connection permit, then serves the connection. Early queries stay in the socket
+/// buffer.
 async fn in_turn(stream: TcpStream, from: IpAddr, service: Service, mut place: Place) {
     let stop = service.cancel.clone();
     match stop.run_until_cancelled(place.enter()).await {
@@ -49,27 +50,28 @@ async fn in_turn(stream: TcpStream, from: IpAddr, service: Service, mut place: P
     Connection::new(stream, from, service, place).run().await;
 }
 
-/// Puts the length in front of a message (RFC 1035 §4.2.2).
+/// Prefixes a DNS message with its two-byte length (RFC 1035 §4.2.2).
 pub(crate) fn frame(message: &[u8]) -> Vec<u8> {
     let len = u16::try_from(message.len()).expect("no DNS message is longer than 64 KiB");
     [len.to_be_bytes().as_slice(), message].concat()
 }
 
-/// One client's connection. One task reads and writes; what goes upstream has a task each.
+/// A client's TCP connection. One task reads and writes, and each pending query runs in its own
+/// task.
 struct Connection {
     stream: TcpStream,
     from: IpAddr,
     service: Service,
     _place: Place,
-    /// What was read and not yet taken.
+    /// Received bytes that have not been parsed yet.
     input: BytesMut,
-    /// The client has no more queries.
+    /// Whether the client has closed its sending side.
     ended: bool,
-    /// Queries under way upstream.
+    /// Number of queries that await an answer.
     pending: usize,
     replies: mpsc::Receiver<Vec<u8>>,
     reply: mpsc::Sender<Vec<u8>>,
-    /// When the connection is closed unless an answer was sent before or is awaited.
+    /// The idle deadline. Each answer resets it, and it does not apply while queries are pending.
     deadline: Instant,
 }
 
@@ -105,7 +107,7 @@ impl Connection {
                 Wake::Read(read) => self.read(read).await,
                 Wake::Reply(reply) => {
                     self.pending -= 1;
-                    // A place is free again for a query that was read already.
+                    // A pipeline slot is now free, so process any buffered queries.
                     self.send(&reply).await && self.take_queries().await
                 }
             };
@@ -119,14 +121,14 @@ impl Connection {
         let reads = !self.ended && self.pending < self.service.tcp_limits().pipelined;
         tokio::select! {
             () = self.service.cancel.cancelled() => Wake::Stop,
-            // What is under way upstream has a deadline of its own.
+            // Pending queries have their own deadline, so the idle timeout does not apply.
             () = time::sleep_until(self.deadline), if self.pending == 0 => Wake::Stop,
             Some(reply) = self.replies.recv() => Wake::Reply(reply),
             read = self.stream.read_buf(&mut self.input), if reads => Wake::Read(read),
         }
     }
 
-    /// Takes what a read brought; returns whether the connection goes on.
+    /// Processes the result of a read. Returns whether to keep the connection open.
     async fn read(&mut self, read: io::Result<usize>) -> bool {
         match read {
             Ok(0) => self.ended = true,
@@ -143,7 +145,7 @@ impl Connection {
             };
             let sent = match self.service.take(&query, self.from, Transport::Tcp) {
                 Step::Send(message) => self.send(&message).await,
-                // Whoever sends what is no query gets no second chance.
+                // Close the connection if the message is not a DNS query.
                 Step::Nothing => false,
                 Step::Wait(pending) => {
                     self.pending += 1;
@@ -152,7 +154,8 @@ impl Connection {
                         let stop = service.cancel.clone();
                         tokio::select! {
                             () = stop.cancelled() => {}
-                            // The connection may be gone by then.
+                            // Ignore the send error: the connection may have closed in the
+                            // meantime.
                             message = service.finish(pending) => drop(reply.send(message).await),
                         }
                     });
@@ -166,7 +169,7 @@ impl Connection {
         true
     }
 
-    /// Sends one answer; returns whether the client took it in time.
+    /// Sends one answer. Returns whether the write completed within the idle timeout.
     async fn send(&mut self, message: &[u8]) -> bool {
         let idle = self.service.tcp_limits().idle;
         let framed = frame(message);
@@ -179,7 +182,7 @@ impl Connection {
     }
 }
 
-/// Takes the first whole message off `input`.
+/// Removes and returns the first complete message in `input`.
 fn next_frame(input: &mut BytesMut) -> Option<Bytes> {
     let len = usize::from(u16::from_be_bytes(*input.first_chunk()?));
     if input.len() < LENGTH_LEN + len {

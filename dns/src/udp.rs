@@ -1,7 +1,7 @@
-//! Queries by UDP: one thread answers them on all sockets.
+//! DNS over UDP. One dedicated thread serves all sockets with epoll.
 //!
-//! A runtime would do a good deal between a query's arrival and its answer, and between the answer and the
-//! next wait: half of the time that a single query takes. What cannot be answered at once is left to it.
+//! The thread bypasses the async runtime, whose overhead would be half of the time spent on a
+//! single query. Queries that cannot be answered immediately are handed to the runtime.
 
 use std::{
     collections::BTreeMap,
@@ -30,11 +30,11 @@ use crate::{
     service::{Pending, Service, Step},
 };
 
-/// The thread. It ends when this is dropped.
+/// A handle to the UDP thread, which exits when the handle is dropped.
 #[derive(Debug)]
 pub(crate) struct UdpThread(Arc<Sockets>);
 
-/// What it answers on.
+/// The sockets that the UDP thread polls.
 #[derive(Debug)]
 pub(crate) struct Sockets {
     epoll: Epoll,
@@ -47,14 +47,16 @@ pub(crate) struct Sockets {
 struct Served {
     socket: UdpSocket,
     service: Service,
-    /// Where queries wait.
+    /// The runtime that completes pending queries.
     runtime: Handle,
 }
 
 impl UdpThread {
+    /// Spawns the UDP thread.
+    ///
     /// # Errors
     ///
-    /// There is no thread to be had, or no descriptor.
+    /// Fails if the thread or its file descriptors cannot be created.
     pub(crate) fn start() -> io::Result<Self> {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
         let end = EventFd::from_flags(EfdFlags::EFD_CLOEXEC)?;
@@ -79,7 +81,7 @@ impl Drop for UdpThread {
     }
 }
 
-/// Answers what arrives at `socket`, which does not block, until the service is cancelled.
+/// Registers the non-blocking `socket` with the UDP thread until the listener is cancelled.
 pub(crate) async fn serve(socket: UdpSocket, service: Service, sockets: Arc<Sockets>) {
     let stop = service.cancel.clone();
     let served = Arc::new(Served { socket, service, runtime: Handle::current() });
@@ -113,7 +115,8 @@ impl Sockets {
                 if event.data() == END {
                     return;
                 }
-                // Under the lock, so that a socket that was taken off is in nobody's hands.
+                // Hold the lock while answering, so that this thread never uses a socket after its
+                // removal.
                 let answered = self.served().get(&event.data()).map(|s| answer(s, &mut batch));
                 if let Some(Err(error)) = answered {
                     tracing::warn!(%error, "failed to receive DNS queries");
@@ -128,18 +131,19 @@ impl Sockets {
     }
 }
 
-/// Has the kernel let this thread run soon after a query arrives, also on a busy machine: it works for
-/// microseconds, and who asked waits for it.
+/// Raises the calling thread's scheduling priority to keep DNS latency low on a busy host. Each
+/// query takes only microseconds of CPU time.
 #[expect(unsafe_code, reason = "no wrapper at hand sets the priority of a thread")]
 fn go_first() {
-    // SAFETY: takes and changes nothing of ours. 0 is the calling thread (`setpriority(2)`, NOTES).
+    // SAFETY: `setpriority` takes no pointers. An id of 0 selects the calling thread
+    // (`setpriority(2)`, NOTES).
     if unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, PRIORITY) } != 0 {
         let error = io::Error::last_os_error();
         tracing::debug!(%error, "the thread that answers DNS queries has no priority over others");
     }
 }
 
-/// Answers what has piled up at a socket, at most a batch: it is the others' turn then.
+/// Answers at most one batch of queries from a socket, so that other sockets are not starved.
 fn answer(served: &Arc<Served>, batch: &mut Batch) -> io::Result<()> {
     let Served { socket, service, .. } = &**served;
     let received = match batch.receive(socket) {
@@ -177,9 +181,11 @@ fn answer_later(served: &Arc<Served>, pending: Pending, to: SocketAddr) {
     tasks.spawn_on(finish, &runtime);
 }
 
-/// As a `nice` value. With it the 99th percentile is 0.7 to 0.9 of what it is without on a machine with a
-/// load of 7, and the rate is the same; a shorter time slice besides costs a fifth of the rate.
+/// Nice value of the UDP thread.
+///
+/// At a load average of 7, this value cuts p99 latency by 10 to 30% at the same throughput. Also
+/// shortening the time slice would cost 20% of the throughput.
 const PRIORITY: i32 = -10;
-/// The event that ends the thread.
+/// The epoll token of the shutdown event.
 const END: u64 = 0;
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(100);

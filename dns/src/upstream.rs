@@ -1,4 +1,5 @@
-//! Queries for names that are not ours, sent on to others as they came.
+//! Forwards queries for external names to upstream servers, with failover and tracking of
+//! unresponsive servers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,15 +25,15 @@ use crate::{
     race::Race,
 };
 
-/// How many queries go upstream at a time, and how long they may take.
+/// Concurrency limits and timeouts for forwarded queries.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct UpstreamLimits {
     pub queries: Share,
-    /// How long one server may take before the next is asked as well.
+    /// Time to wait for one server before also querying the next.
     pub attempt: Duration,
-    /// How long a query may take in all. Clients ask again after 5 s (resolv.conf(5), `timeout`).
+    /// Total timeout of a query. Clients retry after 5 s by default (`timeout` in resolv.conf(5)).
     pub deadline: Duration,
-    /// How often the list of servers is gone through.
+    /// Number of passes over the server list.
     pub rounds: usize,
 }
 
@@ -47,24 +48,24 @@ impl Default for UpstreamLimits {
     }
 }
 
-/// What became of a query upstream.
+/// The outcome of a forwarded query.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum Resolved {
     Reply(Vec<u8>),
-    /// There are servers, and none has answered in time.
+    /// No upstream server replied in time.
     Silence,
-    /// There is nobody to ask.
+    /// No upstream server is available.
     NoServer,
 }
 
-/// The way to the host's resolvers.
+/// A client for the upstream DNS servers.
 #[derive(Debug)]
 pub(crate) struct Upstream {
     limits: UpstreamLimits,
     resolvers: watch::Receiver<Resolvers>,
-    /// Where this agent listens itself.
+    /// This agent's own listen addresses.
     own: Mutex<BTreeSet<SocketAddr>>,
-    /// When a server that has not replied since last kept a query waiting.
+    /// The time of the last timeout of each server that has not replied since.
     suspects: Mutex<BTreeMap<SocketAddr, Instant>>,
     inflight: Inflight<Resolved>,
     counters: Arc<UpstreamCounters>,
@@ -80,19 +81,21 @@ impl Upstream {
         Self { limits, resolvers, own, suspects, inflight, counters }
     }
 
-    /// Tells where this agent listens: it is never asked there, whoever wrote that address where.
+    /// Sets this agent's listen addresses. Queries are never forwarded to them, even if they are
+    /// configured as upstream servers.
     pub(crate) fn exclude(&self, own: BTreeSet<SocketAddr>) {
         *self.own.lock().unwrap_or_else(PoisonError::into_inner) = own;
     }
 
-    /// Whether a query that comes from this host itself may come from one of its resolvers, and so
-    /// would go in a circle.
+    /// Returns whether an upstream server for the query runs on this host. Forwarding the host's
+    /// own queries to such a server could loop.
     pub(crate) fn leads_back(&self, forward: &Forward) -> bool {
-        // Only an address of this host can be bound to.
+        // Binding succeeds only for a local address.
         self.servers(forward).0.iter().any(|s| std::net::UdpSocket::bind((s.ip(), 0)).is_ok())
     }
 
-    /// Asks the host's resolvers, or those that a sandbox has for itself.
+    /// Forwards a query to the sandbox's resolvers in `inside`, or to the host's resolvers if
+    /// `inside` is empty.
     pub(crate) async fn resolve(
         &self,
         forward: &Forward,
@@ -119,7 +122,8 @@ impl Upstream {
             self.ask(forward, transport, targets).await
         };
         match resolved {
-            // More than the client takes: it is told to come by TCP.
+            // The reply exceeds the client's limit, so set the TC bit to make the client retry over
+            // TCP.
             Resolved::Reply(reply) if reply.len() > forward.limit => {
                 Resolved::Reply(truncated(&forward.query))
             }
@@ -127,14 +131,15 @@ impl Upstream {
         }
     }
 
-    /// Asks the servers in their order: the next one when one fails, or takes its time. The first that
-    /// knows the name is believed. That there is no such name, a later one may say only if no earlier
-    /// one is still expected to answer: of a company's names, the public servers know nothing.
+    /// Queries the servers in order, starting the next one when a server fails or is slow.
+    ///
+    /// The first positive answer wins. A negative answer is accepted only when no earlier server is
+    /// still expected to reply, because a public fallback server does not know private names.
     async fn ask(&self, forward: &Forward, transport: Transport, targets: Vec<Target>) -> Resolved {
         let started = Instant::now();
         let suspect: Vec<bool> = targets.iter().map(|target| self.is_suspect(target)).collect();
         let patience = match forward.scope {
-            // A container that is misspelt, mostly.
+            // A single-label name is usually a misspelt container name, so fail fast.
             Scope::Single if suspect.iter().all(|suspect| *suspect) => GRACE,
             Scope::Single => SINGLE_DEADLINE.min(self.limits.deadline),
             Scope::Shared | Scope::Public => self.limits.deadline,
@@ -157,7 +162,8 @@ impl Upstream {
             }
             let Some(until) = race.wake() else { break };
             tokio::select! {
-                // A reply that is there is not overdue.
+                // Poll replies first, so that a reply that has already arrived does not count as a
+                // timeout.
                 biased;
                 Some((rank, reply)) = futures::StreamExt::next(&mut attempts) => {
                     race.settle(rank, reply);
@@ -168,7 +174,8 @@ impl Upstream {
         race.into_reply().map_or(Resolved::Silence, Resolved::Reply)
     }
 
-    /// Asks one server once, and waits for as long as the query does.
+    /// Sends one query to one server. The attempt has no timeout and is cancelled when the race
+    /// ends.
     async fn attempt(
         &self,
         rank: usize,
@@ -191,7 +198,8 @@ impl Upstream {
         }
     }
 
-    /// The servers for a query, and whether nobody named them.
+    /// Returns the upstream servers for a query, and whether they are implied rather than
+    /// configured.
     fn servers(&self, forward: &Forward) -> (Vec<SocketAddr>, bool) {
         let resolvers = self.resolvers.borrow();
         let servers = match resolvers.domains.is_empty() {
@@ -219,23 +227,23 @@ impl Upstream {
     }
 }
 
-/// Whether a reply says no more than that its sender cannot or will not answer.
+/// Returns whether `reply` is SERVFAIL, REFUSED or NOTIMP.
 pub(crate) fn is_failure(reply: &[u8]) -> bool {
     Message::from_slice(reply).is_ok_and(|message| {
         matches!(message.header().rcode(), Rcode::SERVFAIL | Rcode::REFUSED | Rcode::NOTIMP)
     })
 }
 
-/// The name that is asked for, in lower case and without a final dot.
+/// Returns the queried name in lower case, without a trailing dot.
 pub(crate) fn name_of(query: &[u8]) -> String {
     let question = Message::from_slice(query).ok().and_then(|query| query.sole_question().ok());
     let name = question.map(|question| question.qname().to_string().to_ascii_lowercase());
     name.unwrap_or_default().trim_end_matches('.').to_owned()
 }
 
-/// For how long a server that was silent is not waited for.
+/// Time for which a server counts as unresponsive after a timeout.
 const SUSPICION: Duration = Duration::from_secs(30);
-/// How long a server that was silent may take to contradict the others.
+/// Time that an unresponsive server gets to override another server's negative answer.
 const GRACE: Duration = Duration::from_millis(500);
-/// How long a query for a single label may take.
+/// Timeout of a query for a single-label name.
 const SINGLE_DEADLINE: Duration = Duration::from_secs(2);

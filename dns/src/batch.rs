@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_asked_is_answered_over_either_family_by_one_and_the_same_batch() {
+    fn batch_is_reusable_across_address_families() {
         let mut batch = Batch::new();
         for any in ["127.0.0.1:0", "[::1]:0", "127.0.0.1:0"] {
             let server = UdpSocket::bind(any).unwrap();
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_the_socket_refuses_costs_the_others_nothing() {
+    fn rejected_answer_does_not_block_others() {
         let (mut batch, server) = (Batch::new(), UdpSocket::bind("127.0.0.1:0").unwrap());
         let client = UdpSocket::bind("127.0.0.1:0").unwrap();
         for _ in 0..3 {

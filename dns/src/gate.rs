@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_comes_beyond_a_limit_waits_and_who_comes_beyond_the_queue_is_refused() {
+    async fn excess_work_is_queued_then_rejected() {
         let gate = Gate::new(Share { per_port: 2, waiting: 1, total: 3 });
         let network = NetworkId::from([1; 16]);
         let [a, b] = ["10.0.0.2", "10.0.0.3"].map(|ip| (network, ip.parse().ok()));

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_would_be_answered_is_told_without_asking_anybody() {
+    fn would_answer_resolves_from_directory() {
         let network = NetworkId::from([1; 16]);
         let mut directory = Directory::new("weft.internal".parse().unwrap());
         let web = ["10.1.0.8", "fd00::8"].map(|ip| ip.parse().unwrap());

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_server_denies_a_name_only_if_the_first_is_not_expected_to_answer() {
+    fn negative_answer_waits_for_preferred_server() {
         let (mut race, now) = race_of_a_slow_first(false);
         assert!(!race.is_over(now + INTERVAL + INTERVAL));
         race.settle(0, reply(Rcode::SERVFAIL));
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_overdue_in_the_instant_in_which_it_is_passed_over() {
+    fn server_times_out_when_next_starts() {
         let (mut race, now) = race(&[false, false]);
         assert_eq!(race.next(now, INTERVAL), Some(0));
         let mut at = |now| (race.overdue(now), race.next(now, INTERVAL));
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_fails_makes_room_for_the_next_at_once() {
+    fn failure_starts_next_server_immediately() {
         let (mut race, now) = race(&[false, false]);
         assert_eq!(race.next(now, INTERVAL), Some(0));
         assert_eq!(race.next(now, INTERVAL), None);

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_resolv_conf_is_read_as_the_c_library_reads_it() {
+    fn parse_matches_libc() {
         let text = "# made by hand\n\
             nameserver 127.0.0.53 # stub\n\
             nameserver not-an-address\n\
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_server_the_host_itself_is_asked_if_it_answers() {
+    fn missing_nameserver_implies_localhost() {
         let conf = parse("search corp.example", |_| None);
         assert!(conf.servers.is_empty());
         let resolvers = conf.into_resolvers();

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_domain_has_a_name() {
+    fn longest_matching_domain_wins() {
         let at = |last: u8| SocketAddr::from(([192, 0, 2, last], 53));
         let domain = |text: &str, last| (text.parse().unwrap(), vec![at(last)]);
         let mut resolvers = Resolvers::from(vec![at(1)]);

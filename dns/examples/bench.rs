@@ -10,7 +10,7 @@
 //!
 //! The capacity of a server with a dedicated CPU is measured by a built-in client on a second CPU.
 //! Latency is measured twice: on an idle CPU and next to a busy loop.
-#![expect(clippy::print_stdout, reason = "the figures are for people and scripts to read")]
+#![expect(clippy::print_stdout, reason = "the benchmark prints its results")]
 
 use std::{
     fmt::Write as _,
@@ -45,7 +45,7 @@ fn main() -> Result<(), Error> {
     let allowed = sched_getaffinity(Pid::from_raw(0))?;
     let mut processors = (0..CpuSet::count()).filter(|n| allowed.is_set(*n) == Ok(true));
     let (shared, other) =
-        processors.next().zip(processors.next()).ok_or("it takes two processors")?;
+        processors.next().zip(processors.next()).ok_or("the benchmark needs two CPUs")?;
     pin(shared)?;
     let dir = scratch()?;
     let names: Vec<(String, Ipv4Addr)> = (0..NAMES).map(name).collect();
@@ -173,17 +173,20 @@ fn saturate(port: u16, names: &[(String, Ipv4Addr)], seconds: u32) -> Result<f64
     let (started, span) = (Instant::now(), Duration::from_secs(seconds.into()));
     while started.elapsed() < span || answered < asked {
         if started.elapsed() < span && asked - answered <= 3 * AT_ONCE {
-            socket.send(&batches.next().ok_or("there are no names")?.concat())?;
+            socket.send(&batches.next().ok_or("no names to query")?.concat())?;
             asked += AT_ONCE;
         }
         if let Ok(length) = socket.recv(&mut room) {
             let (name, ip) = &names[usize::from(u16::from_be_bytes([room[0], room[1]]))];
             if !room[..length].ends_with(&ip.octets()) {
-                return Err(format!("port {port} does not say that {name} is {ip}").into());
+                return Err(format!("server on port {port} did not resolve {name} to {ip}").into());
             }
             answered += 1;
         } else if started.elapsed() > 2 * span {
-            return Err(format!("port {port} has answered {answered} of {asked}").into());
+            return Err(format!(
+                "server on port {port} answered only {answered} of {asked} queries"
+            )
+            .into());
         }
     }
     Ok(answered as f64 / started.elapsed().as_secs_f64())
@@ -213,7 +216,7 @@ fn serve(names: &[(String, Ipv4Addr)]) -> Result<(SocketAddr, impl Sized + use<>
     let subnets = vec!["10.64.0.0/16".parse()?];
     let names = NetworkNames::new("app".parse()?, false, subnets, entries?);
     let took = started.elapsed().as_secs_f64() * 1e3;
-    println!("{NAMES} names are indexed in {took:.1} ms");
+    println!("indexed {NAMES} names in {took:.1} ms");
     let network = NetworkId::from([1; 16]);
     let mut directory = Directory::new("weft.internal".parse()?);
     directory.networks.insert(network, Arc::new(names));
@@ -262,7 +265,10 @@ fn dnsperf(dir: &Path, port: u16, options: &[&str]) -> Result<String, Error> {
     let said = String::from_utf8(ran.stdout)?;
     let (sent, completed) = (figure(&said, "Queries sent:")?, figure(&said, "Queries completed:")?);
     if !ran.status.success() || !said.contains("NOERROR") || completed < sent * 0.999 {
-        return Err(format!("dnsperf asked {sent} and got {completed}:\n{said}").into());
+        return Err(format!(
+            "dnsperf run failed with {completed} of {sent} queries completed:\n{said}"
+        )
+        .into());
     }
     Ok(said)
 }
@@ -271,7 +277,7 @@ fn dnsperf(dir: &Path, port: u16, options: &[&str]) -> Result<String, Error> {
 fn figure(said: &str, what: &str) -> Result<f64, Error> {
     let line = said.lines().find_map(|line| line.trim().strip_prefix(what));
     let number = line.and_then(|line| line.split_whitespace().next());
-    Ok(number.ok_or_else(|| format!("dnsperf says no {what:?}:\n{said}"))?.parse()?)
+    Ok(number.ok_or_else(|| format!("dnsperf output has no {what:?} line:\n{said}"))?.parse()?)
 }
 
 fn wait_for(port: u16) -> Result<(), Error> {
@@ -286,7 +292,7 @@ fn wait_for(port: u16) -> Result<(), Error> {
             return Ok(());
         }
     }
-    Err("it does not answer within 10 s".into())
+    Err("server did not answer within 10 s".into())
 }
 
 fn run(command: &mut Command) -> Result<Running, Error> {

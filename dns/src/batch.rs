@@ -1,6 +1,6 @@
 //! Batched UDP I/O: one `recvmmsg` call receives many queries, and `sendmmsg` sends their answers.
 
-#![expect(unsafe_code, reason = "sendmmsg and recvmmsg have no wrapper that reuses its arrays")]
+#![expect(unsafe_code, reason = "no safe wrapper for sendmmsg and recvmmsg reuses its arrays")]
 
 use std::{
     io,

@@ -77,7 +77,8 @@ impl<'a> Exchange<'a> {
 
         let mut reply = vec![0; stream.read_u16().await?.into()];
         stream.read_exact(&mut reply).await?;
-        self.accept(&reply).ok_or_else(|| io::Error::other("the reply is not to what was asked"))
+        self.accept(&reply)
+            .ok_or_else(|| io::Error::other("upstream reply does not match the query"))
     }
 
     /// Returns `reply`, rewritten for the client, if its id and question match the query.

@@ -88,7 +88,7 @@ async fn take(turns: &Arc<Semaphore>) -> (OwnedSemaphorePermit, bool) {
         Ok(permit) => (permit, false),
         Err(_) => {
             let permit = Arc::clone(turns).acquire_owned().await;
-            (permit.expect("it is never closed"), true)
+            (permit.expect("the semaphore is never closed"), true)
         }
     }
 }
@@ -116,13 +116,13 @@ mod tests {
         let [a, b] = ["10.0.0.2", "10.0.0.3"].map(|ip| (network, ip.parse().ok()));
 
         let mut own = [gate.queue(a).unwrap(), gate.queue(a).unwrap(), gate.queue(a).unwrap()];
-        assert!(gate.queue(a).is_none(), "beyond its own queue");
+        assert!(gate.queue(a).is_none(), "the client's queue should be full");
         assert_eq!(own[0].enter().now_or_never(), Some(false));
         assert_eq!(own[1].enter().now_or_never(), Some(false));
-        assert_eq!(own[2].enter().now_or_never(), None, "beyond its own share");
+        assert_eq!(own[2].enter().now_or_never(), None, "the per-client limit should be reached");
         let (mut first, mut second) = (gate.queue(b).unwrap(), gate.queue(b).unwrap());
         assert_eq!(first.enter().now_or_never(), Some(false));
-        assert_eq!(second.enter().now_or_never(), None, "beyond the limit for all");
+        assert_eq!(second.enter().now_or_never(), None, "the global limit should be reached");
 
         let [done, _still, mut waiting] = own;
         drop(done);

@@ -36,7 +36,7 @@ impl<T: Clone> Inflight<T> {
                     // If the first caller was cancelled, the channel closes without a reply and a
                     // waiting caller takes over.
                     if let Ok(found) = reply.wait_for(Option::is_some).await {
-                        return found.clone().expect("just seen");
+                        return found.clone().expect("wait_for returned a value that is Some");
                     }
                 }
             }

@@ -193,7 +193,11 @@ mod tests {
         assert_eq!(at(now + INTERVAL - Duration::from_nanos(1)), (None, None));
         assert_eq!(at(now + INTERVAL), (Some(0), Some(1)));
         race.settle(1, reply(Rcode::SERVFAIL));
-        assert_eq!(race.overdue(now + 2 * INTERVAL), None, "one was told of, one has replied");
+        assert_eq!(
+            race.overdue(now + 2 * INTERVAL),
+            None,
+            "server 0 was already reported and server 1 has replied"
+        );
     }
 
     #[test]
@@ -204,7 +208,11 @@ mod tests {
         race.settle(0, reply(Rcode::REFUSED));
         assert_eq!(race.next(now, INTERVAL), Some(1));
         race.settle(1, None);
-        assert_eq!(race.next(now + INTERVAL, INTERVAL), None, "who failed is not asked twice");
+        assert_eq!(
+            race.next(now + INTERVAL, INTERVAL),
+            None,
+            "a failed server should not be retried"
+        );
         assert_eq!(race.wake(), None);
         assert_eq!(race.into_reply(), reply(Rcode::REFUSED));
     }

@@ -234,13 +234,13 @@ impl Server {
 /// An error from adding a DNS listener.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    #[error("the DNS sockets of network {network} cannot be used")]
+    #[error("failed to set up the DNS sockets of network {network}")]
     Socket {
         network: NetworkId,
         #[source]
         source: io::Error,
     },
-    #[error("network {network} is served on {address} already: unlisten it first")]
+    #[error("network {network} already has a DNS listener on {address}")]
     Served { network: NetworkId, address: SocketAddr },
 }
 

@@ -52,7 +52,7 @@ async fn in_turn(stream: TcpStream, from: IpAddr, service: Service, mut place: P
 
 /// Prefixes a DNS message with its two-byte length (RFC 1035 §4.2.2).
 pub(crate) fn frame(message: &[u8]) -> Vec<u8> {
-    let len = u16::try_from(message.len()).expect("no DNS message is longer than 64 KiB");
+    let len = u16::try_from(message.len()).expect("DNS messages are shorter than 64 KiB");
     [len.to_be_bytes().as_slice(), message].concat()
 }
 

@@ -76,7 +76,7 @@ impl UdpThread {
 impl Drop for UdpThread {
     fn drop(&mut self) {
         if let Err(error) = self.0.end.write(1) {
-            tracing::warn!(%error, "the thread that answers DNS queries goes on");
+            tracing::warn!(%error, "failed to stop the DNS UDP thread");
         }
     }
 }
@@ -90,7 +90,7 @@ pub(crate) async fn serve(socket: UdpSocket, service: Service, sockets: Arc<Sock
     let event = EpollEvent::new(EpollFlags::EPOLLIN, id);
     match sockets.epoll.add(&served.socket, event) {
         Ok(()) => stop.cancelled().await,
-        Err(error) => tracing::warn!(%error, "cannot wait for DNS queries"),
+        Err(error) => tracing::warn!(%error, "failed to register a DNS socket with epoll"),
     }
     let _ = sockets.epoll.delete(&served.socket);
     sockets.served().remove(&id);
@@ -106,7 +106,7 @@ impl Sockets {
                 Ok(ready) => &events[..ready],
                 Err(Errno::EINTR) => continue,
                 Err(error) => {
-                    tracing::error!(%error, "cannot wait for DNS queries");
+                    tracing::error!(%error, "failed to poll the DNS sockets");
                     thread::park_timeout(PAUSE_AFTER_ERROR);
                     continue;
                 }
@@ -133,13 +133,13 @@ impl Sockets {
 
 /// Raises the calling thread's scheduling priority to keep DNS latency low on a busy host. Each
 /// query takes only microseconds of CPU time.
-#[expect(unsafe_code, reason = "no wrapper at hand sets the priority of a thread")]
+#[expect(unsafe_code, reason = "no available safe wrapper sets a thread's priority")]
 fn go_first() {
     // SAFETY: `setpriority` takes no pointers. An id of 0 selects the calling thread
     // (`setpriority(2)`, NOTES).
     if unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, PRIORITY) } != 0 {
         let error = io::Error::last_os_error();
-        tracing::debug!(%error, "the thread that answers DNS queries has no priority over others");
+        tracing::debug!(%error, "failed to raise the priority of the DNS UDP thread");
     }
 }
 
@@ -160,7 +160,7 @@ fn answer(served: &Arc<Served>, batch: &mut Batch) -> io::Result<()> {
     }
     let lost = batch.send(socket);
     if lost > 0 {
-        tracing::trace!(lost, "lost DNS answers");
+        tracing::trace!(lost, "failed to send DNS answers");
         service.counters().dropped.add(lost as u64);
     }
     Ok(())
@@ -174,7 +174,7 @@ fn answer_later(served: &Arc<Served>, pending: Pending, to: SocketAddr) {
         let finished = service.finish(pending);
         let Some(reply) = service.cancel.run_until_cancelled(finished).await else { return };
         if let Err(error) = socket.send_to(&reply, to) {
-            tracing::trace!(%to, %error, "lost a DNS answer");
+            tracing::trace!(%to, %error, "failed to send a DNS answer");
             service.counters().dropped.increment();
         }
     };

@@ -150,7 +150,7 @@ impl Upstream {
         loop {
             let now = Instant::now();
             while let Some(rank) = race.overdue(now) {
-                tracing::debug!(server = ?targets[rank], "an upstream resolver takes its time");
+                tracing::debug!(server = ?targets[rank], "upstream DNS server timed out");
                 self.counters.timeouts.increment();
                 self.suspect(&targets[rank], true);
             }
@@ -191,7 +191,7 @@ impl Upstream {
                 (rank, Some(reply))
             }
             Err(error) => {
-                tracing::debug!(server = ?target, %error, "an upstream resolver cannot be asked");
+                tracing::debug!(server = ?target, %error, "failed to query upstream DNS server");
                 self.counters.errors.increment();
                 (rank, None)
             }

@@ -1,8 +1,9 @@
-//! Names of ours that were just asked for in vain.
+//! Stops search-domain expansion from redirecting a cluster name that currently has no address.
 //!
-//! The C library then looks for them in its search domains: `db` becomes `db.corp.example`. Where that
-//! domain has an address for whatever is asked, a program would send somebody else what is meant for the
-//! container whose host is not heard.
+//! After a negative answer, libc retries with its search domains: `db` becomes `db.corp.example`.
+//! If that domain has a wildcard record, traffic for a container on an unreachable host would go to
+//! an unrelated server. This module remembers such names briefly, so that the expanded queries get
+//! NXDOMAIN.
 
 use std::{
     collections::BTreeSet,
@@ -15,7 +16,8 @@ use tokio::time::Instant;
 
 use crate::gate::Port;
 
-/// Remembers names for one to two times [`AGE`].
+/// Cluster names that recently had no address, per client. Entries expire after one to two times
+/// [`AGE`].
 #[derive(Debug)]
 pub(crate) struct Withheld(Mutex<Names>);
 
@@ -32,12 +34,12 @@ impl Withheld {
         Self(Mutex::new(Names { since: now, recent, older }))
     }
 
-    /// Notes that `port` was told that `name` has no address.
+    /// Records that a client received a negative answer for `name`.
     pub(crate) fn note(&self, port: Port, name: &str, now: Instant) {
         self.at(now, |names| names.recent.insert((port, name.to_owned())));
     }
 
-    /// Whether `name` is one that `port` was told so of, with a domain behind it.
+    /// Returns whether `name` is a name recorded for this client followed by a search domain.
     pub(crate) fn has_below(&self, port: Port, name: &str, now: Instant) -> bool {
         self.at(now, |names| {
             name.match_indices('.').any(|(end, _)| {
@@ -59,7 +61,7 @@ impl Withheld {
     }
 }
 
-/// Longer than the C library takes to go through its search domains.
+/// Minimum lifetime of an entry, longer than libc takes to try all its search domains.
 const AGE: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use weft_dns::{Directory, Entry, NetworkNames, Reply, Transport, UDP_PAYLOAD};
 
 use crate::lab::*;
 
-/// Asks as the sandbox on `app` and `back`.
+/// Sends a query from the sandbox that is attached to both `app` and `back`.
 fn ask_both(name: &str, rtype: Rtype) -> String {
     line(&ask(&query(name, rtype), &directory(), APP, "10.32.0.66"))
 }
@@ -43,7 +43,7 @@ fn what_we_do_not_know_is_denied_in_our_names_and_forwarded_otherwise() {
     for (name, rtype, expected) in [
         ("web1", Rtype::AAAA, "fd00:32::2"),
         ("web1", Rtype::ANY, "10.32.0.2"),
-        // The name exists: no NXDOMAIN, whatever the type.
+        // An existing name never gets NXDOMAIN, regardless of the record type.
         ("shop_web_2", Rtype::AAAA, "NODATA shop_web_2"),
         ("shop_web_2.app", Rtype::AAAA, "NODATA app"),
         ("shop_web_2.app.weft.internal", Rtype::AAAA, "NODATA weft.internal"),
@@ -55,7 +55,7 @@ fn what_we_do_not_know_is_denied_in_our_names_and_forwarded_otherwise() {
         ("weft.internal", Rtype::A, "NODATA weft.internal"),
         ("weft.internal", Rtype::SOA, "weft.internal. nobody.invalid. 1 5 5 5 5"),
         ("app.weft.internal", Rtype::A, "NODATA weft.internal"),
-        // Something lies below it: db.corp.example.
+        // These are empty non-terminals above db.corp.example.
         ("corp.example.weft.internal", Rtype::A, "NODATA weft.internal"),
         ("example.app.weft.internal", Rtype::A, "NODATA weft.internal"),
         ("example.app", Rtype::A, "NODATA app"),
@@ -65,7 +65,7 @@ fn what_we_do_not_know_is_denied_in_our_names_and_forwarded_otherwise() {
         ("x.web1.weft.internal", Rtype::A, "NXDOMAIN weft.internal"),
         ("nope.back", Rtype::A, "NXDOMAIN back"),
         ("tasks.nope.back", Rtype::A, "NXDOMAIN back"),
-        // There is cash.app, too.
+        // `app` is also a public TLD, so unknown names below it are forwarded.
         ("nope.app", Rtype::A, "forward"),
         ("tasks.nope.app", Rtype::A, "forward"),
         ("web1.back", Rtype::A, "NXDOMAIN back"),
@@ -96,7 +96,7 @@ fn addresses_have_names_and_overlay_addresses_are_never_asked_for_upstream() {
         ("77.0.32.10.in-addr.arpa", "NXDOMAIN 0.32.10.in-addr.arpa"),
         ("x.2.0.32.10.in-addr.arpa", "NXDOMAIN 0.32.10.in-addr.arpa"),
         ("0.32.10.in-addr.arpa", "NODATA 0.32.10.in-addr.arpa"),
-        // A network that this asker is not on: its names stay unknown.
+        // The client is not attached to this network, so its names are hidden.
         ("2.0.35.10.in-addr.arpa", "NXDOMAIN 0.35.10.in-addr.arpa"),
         ("32.10.in-addr.arpa", "forward"),
         ("4.3.2.1.in-addr.arpa", "forward"),
@@ -114,7 +114,7 @@ fn an_asker_sees_its_own_networks_only() {
         (APP, "10.32.0.3", "cache.back.weft.internal", "NXDOMAIN weft.internal"),
         (APP, "10.32.0.66", "hidden", "forward"),
         (APP, "10.32.0.66", "hidden.dark.weft.internal", "NXDOMAIN weft.internal"),
-        // Not a sandbox of this host that we know: the network it asks in.
+        // An unknown source address sees only the listener's network.
         (APP, "10.32.0.200", "db", "10.32.0.9"),
         (BACK, "10.33.0.200", "db", "10.33.0.9"),
         (APP, "::ffff:10.32.0.66", "cache", "10.33.0.5"),
@@ -128,7 +128,7 @@ fn an_asker_sees_its_own_networks_only() {
 fn of_two_networks_that_know_a_name_the_first_answers() {
     let asked =
         |at, address| records(&bytes_of(ask(&query("db", Rtype::A), &directory(), at, address)));
-    // Whichever network's gateway it asks.
+    // The result is the same on either network's gateway.
     assert_eq!(asked(APP, "10.32.0.66"), ["10.32.0.9"]);
     assert_eq!(asked(BACK, "10.33.0.66"), ["10.32.0.9"]);
     assert_eq!(asked(APP, "10.32.0.7"), ["10.33.0.9"]);
@@ -174,7 +174,7 @@ fn the_host_has_the_names_that_docker_and_podman_give_it() {
     for name in ["host.weft.internal", "host.docker.internal", "host.containers.internal"] {
         let packet = query(name, Rtype::A);
         assert_eq!(line(&ask(&packet, &directory, APP, "10.32.0.66")), "192.0.2.1");
-        // From there no way leads out.
+        // An internal network has no route to the host.
         let internal = ask(&packet, &directory, VAULT, "10.34.0.2");
         assert_eq!(line(&internal), format!("NODATA {name}"));
     }
@@ -202,7 +202,7 @@ fn a_name_that_was_a_containers_is_asked_nowhere_else() {
         let reply = ask(&query(name, Rtype::A), &after, APP, "10.32.0.66");
         assert_eq!(line(&reply), expected, "{name}");
     }
-    // Who is not on that network never knew it.
+    // Former names apply only to clients attached to that network.
     let packet = query("web1", Rtype::A);
     assert_eq!(line(&ask(&packet, &after, BACK, "10.33.0.200")), "forward");
 }
@@ -316,7 +316,7 @@ fn edns_is_answered_in_version_0_only() {
     assert!(records(newer.as_slice()).is_empty());
 }
 
-/// A service of `count` backends, IPv4.
+/// Returns a directory with one service that has `count` IPv4 backends.
 fn large_service(count: u32) -> Directory {
     let base = u32::from(std::net::Ipv4Addr::new(10, 64, 0, 2));
     let addresses = (base..base + count).map(|ip| std::net::Ipv4Addr::from(ip).into());
@@ -348,7 +348,7 @@ fn an_answer_too_large_for_udp_has_as_much_as_fits_and_says_so_if_all_was_asked_
             let Reply::Answer { message, truncated, .. } = reply else { panic!("no answer") };
             assert_eq!(truncated, is_all);
             assert_eq!(Message::from_slice(&message).unwrap().header().tc(), is_all);
-            // One more record of 16 bytes would have been too much.
+            // Another 16-byte record would exceed the limit.
             assert!((limit - 15..=limit).contains(&message.len()), "{} of {limit}", message.len());
             let opt = Message::from_slice(&message).unwrap().opt();
             assert_eq!(opt.is_some(), packet.len() > plain.len());
@@ -436,7 +436,7 @@ fn nothing_is_denied_while_names_may_be_missing() {
         assert_eq!(asked(true, name, Rtype::A, at, address), before, "{name}");
         assert_eq!(asked(false, name, Rtype::A, at, address), after, "{name}");
     }
-    // What is known to have no such address is said to have none.
+    // A known name without that record type gets NODATA immediately.
     assert_eq!(asked(true, "db", Rtype::AAAA, APP, "10.32.0.3"), "NODATA");
 }
 

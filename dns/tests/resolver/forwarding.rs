@@ -9,10 +9,10 @@ use weft_dns::{Config, Share, UpstreamLimits};
 
 use crate::{lab::*, service::*};
 
-/// Nobody listens there: the port is assigned to no service, and too low to be given to another test.
+/// A closed port: it is unassigned and below the ephemeral range that other tests use.
 const CLOSED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4);
 
-/// Limits under which a test that waits for a timeout is quick.
+/// Returns a configuration with short upstream timeouts.
 fn hasty() -> Config {
     let upstream = UpstreamLimits {
         attempt: Duration::from_millis(500),
@@ -28,7 +28,7 @@ async fn a_foreign_name_is_answered_by_the_upstream_server() {
     let bench = Bench::start(Config::default(), vec![stub.address]);
     let packet = query("wWw.Example.com", Rtype::A);
 
-    // A server that does not keep the spelling of the name.
+    // Simulate a server that does not preserve the case of the name.
     let lower = |query: &[u8]| {
         let mut query = query.to_vec();
         query[12..].make_ascii_lowercase();
@@ -71,7 +71,7 @@ async fn a_name_that_a_container_may_have_is_not_asked_for_before_all_are_known(
     assert_eq!(sent[2..], packet[2..]);
     assert_eq!((line_of(&new), line_of(&other)), ("NXDOMAIN".into(), "NXDOMAIN".into()));
 
-    // Nobody else could have it.
+    // A single-node cluster has no peers that could own the name.
     let mut alone = directory();
     (alone.incomplete, alone.is_alone) = (true, true);
     bench.directory.send_replace(std::sync::Arc::new(alone));
@@ -96,7 +96,7 @@ async fn a_single_label_that_nobody_answers_for_does_not_exist() {
     assert_eq!(line_of(&bench.ask_udp(&packet).await), "NXDOMAIN nosuch");
 }
 
-/// As the C library asks with `search corp.example`, where that domain has an address for everything.
+/// Replays libc's queries with `search corp.example`, where that domain has a wildcard record.
 #[tokio::test]
 async fn a_name_of_ours_without_an_address_gets_none_from_a_search_domain() {
     let stub = Stub::start();
@@ -113,7 +113,7 @@ async fn a_name_of_ours_without_an_address_gets_none_from_a_search_domain() {
         assert!(ask(name).await.starts_with("NODATA"), "{name}");
         assert_eq!(ask(&format!("lost.{domain}")).await, "NXDOMAIN");
     }
-    // Nothing of that was asked upstream, and other names of the domain are.
+    // None of these queries was forwarded, but other names in the search domain still are.
     assert_eq!(bench.server.counters().snapshot().upstream.queries, 0);
     assert_eq!(ask("web").await, "10.32.0.2");
     let packet = query("web.corp.example", Rtype::A);
@@ -137,7 +137,7 @@ async fn every_query_has_a_random_id_and_port() {
         };
         tokio::join!(bench.ask_udp(&packet), serve);
     }
-    // Chance makes some alike now and then, but not this many of 32.
+    // Allow for a few random collisions among the 32 queries.
     assert!(ids.len() > 29 && ports.len() > 24, "{ids:?} {ports:?}");
 }
 
@@ -155,7 +155,7 @@ async fn only_the_reply_to_what_was_asked_is_taken() {
         for wrong in [wrong_id, other_name, no_question, sent.clone(), vec![0; 5]] {
             stub.reply_udp(&wrong, from).await;
         }
-        // The right one, from a socket that was not asked.
+        // Send a matching reply from the wrong source port.
         let stranger = Stub::start();
         stranger.reply_udp(&reply_with(&sent, Rcode::NOERROR, 2), from).await;
         stub.reply_udp(&reply(&sent, Rcode::NOERROR), from).await;
@@ -197,7 +197,7 @@ async fn a_server_that_was_silent_delays_one_query_and_not_the_next() {
     }
     assert_eq!(bench.server.counters().snapshot().upstream.timeouts, 1);
 
-    // It is asked all the same, and believed when it answers again.
+    // The unresponsive server is still queried, and its answer wins once it recovers.
     let (got, _, _) = tokio::join!(
         bench.ask_udp(&packet),
         good.serve_udp(|query| reply(query, Rcode::NXDOMAIN)),
@@ -218,7 +218,7 @@ async fn a_slow_name_is_waited_for_and_moves_nobody_to_another_server() {
     let packet = query("slow.work.example", Rtype::A);
     let slow = async {
         let (sent, from) = own.next_udp().await;
-        // The public server knows nothing of it, and says so first.
+        // The public server replies first, with NXDOMAIN.
         public.serve_udp(|query| reply(query, Rcode::NXDOMAIN)).await;
         own.reply_udp(&reply(&sent, Rcode::NOERROR), from).await;
     };
@@ -244,7 +244,7 @@ async fn the_agent_never_asks_itself() {
     let upstream = bench.server.counters().snapshot().upstream;
     assert_eq!((upstream.queries, upstream.replies), (1, 1), "{upstream:?}");
 
-    // Behind somebody else, who sends on to us what we send: it waits for itself, and ends.
+    // If the upstream server forwards the query back, both queries are coalesced and time out.
     let (udp, tcp) = socket_pair();
     bench.server.listen(network(BACK), udp, tcp).unwrap();
     bench.upstream.send_replace(vec![stub.address].into());
@@ -294,7 +294,7 @@ async fn a_query_that_nobody_answers_fails_after_two_rounds() {
     assert_eq!(line_of(&got), "SERVFAIL");
     assert!(Message::from_slice(&got).unwrap().opt().is_some());
     assert_eq!(bench.counts().failed, 1);
-    // Two rounds, each with a query of its own.
+    // Each of the two rounds sends a separate query.
     assert_eq!(bench.server.counters().snapshot().upstream.timeouts, 2);
     let sent = [stub.next_udp().await.0, stub.next_udp().await.0];
     assert_eq!(sent[0][2..], sent[1][2..]);
@@ -305,7 +305,7 @@ async fn without_a_server_there_is_no_such_name_until_one_is_known() {
     let stub = Stub::start();
     let bench = Bench::start(Config::default(), vec![]);
     let packet = query("example.com", Rtype::A);
-    // Without an SOA record, so that nobody keeps it.
+    // The answer has no SOA record, so it is not cached.
     assert_eq!(line_of(&bench.ask_udp(&packet).await), "NXDOMAIN");
     assert_eq!(bench.server.counters().snapshot().upstream.without_server, 1);
     let implied = weft_dns::Resolvers { is_implied: true, ..vec![CLOSED].into() };
@@ -329,7 +329,7 @@ async fn beyond_its_share_an_asker_waits_for_its_turn() {
 
     let serve = async {
         let (sent, from) = stub.next_udp().await;
-        // Our own names need no place.
+        // Local names bypass the limiter.
         assert_eq!(line_of(&bench.ask_udp(&query("web1", Rtype::A)).await), "10.32.0.2");
         assert_eq!(line_of(&bench.ask_udp(&third).await), "SERVFAIL");
         stub.reply_udp(&reply(&sent, Rcode::NOERROR), from).await;
@@ -359,7 +359,7 @@ async fn a_reply_too_large_for_a_udp_client_tells_it_to_come_by_tcp() {
     let bench = Bench::start(Config::default(), vec![stub.address]);
     let packet = query("example.com", Rtype::A);
 
-    // A server that sends more than it may, and one that says so itself.
+    // One server exceeds the payload limit, and the other sets the TC bit itself.
     let oversized = |query: &[u8]| reply_with(query, Rcode::NOERROR, 100);
     let honest = |query: &[u8]| {
         let mut reply = reply_with(query, Rcode::NOERROR, 3);

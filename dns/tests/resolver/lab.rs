@@ -1,4 +1,4 @@
-//! A host's names, and queries and answers in a form that tests can compare.
+//! A directory fixture, and helpers that build queries and summarise answers.
 //!
 //! ```text
 //! app   10.32.0.0/24, fd00:32::/64   web1, web2 (service web), db        sandbox 10.32.0.66: app, back
@@ -95,7 +95,7 @@ pub(crate) fn directory() -> Directory {
     directory
 }
 
-/// Adds a sandbox with addresses in some networks, in the order in which it looks for names.
+/// Adds a sandbox that is attached to the given networks, in lookup order.
 pub(crate) fn add_client(
     directory: &mut Directory,
     attached: &[(u8, Vec<&str>)],
@@ -142,7 +142,7 @@ pub(crate) fn query_with_edns(name: &str, rtype: Rtype, payload: u16, version: u
     additional.finish()
 }
 
-/// Asks `directory` by UDP as the sandbox with `address` in network `at`.
+/// Answers a UDP query from the sandbox with `address` in network `at`.
 pub(crate) fn ask(packet: &[u8], directory: &Directory, at: u8, address: &str) -> Reply {
     let (network, address) = (network(at), ip(address));
     let asker = Asker { network, address, transport: Transport::Udp, falls_through: false };
@@ -156,14 +156,14 @@ pub(crate) fn bytes_of(reply: Reply) -> Vec<u8> {
     }
 }
 
-/// The data of all answer records, in order.
+/// Returns the data of all answer records, in order.
 pub(crate) fn records(message: &[u8]) -> Vec<String> {
     let message = Message::from_slice(message).unwrap();
     let answers = message.answer().unwrap().limit_to::<AllRecordData<_, _>>();
     answers.map(|record| record.unwrap().data().to_string()).collect()
 }
 
-/// One line about a reply: its records, sorted, or its code and who owns the SOA record.
+/// Summarises a reply in one line: its sorted records, or its response code and SOA owner.
 pub(crate) fn line(reply: &Reply) -> String {
     match reply {
         Reply::Drop => "drop".to_owned(),

@@ -70,7 +70,7 @@ async fn many_queries_on_one_connection_are_answered_even_in_pieces() {
     let packet = query("web1", Rtype::A);
     let frame = [(packet.len() as u16).to_be_bytes().as_slice(), &packet].concat();
     let stream_of_bytes = frame.repeat(50);
-    // Pieces that end in the length, in the header and across messages.
+    // The chunk boundaries fall inside the length prefix, the header and the question.
     for piece in stream_of_bytes.chunks(frame.len() + 1) {
         stream.write_all(piece).await.unwrap();
         stream.flush().await.unwrap();
@@ -112,7 +112,7 @@ async fn a_connection_without_a_whole_query_is_closed_however_many_bytes_drip() 
         loop {
             tokio::select! {
                 end = read.read(&mut closed) => return end,
-                // A length of 64 KiB, and then as slowly as can be.
+                // Announce a 64 KiB message, then send it one byte at a time.
                 _ = drip.tick() => drop(write.write_all(&[0xff]).await),
             }
         }
@@ -153,7 +153,7 @@ async fn an_asker_has_so_many_connections_and_the_next_waits_for_its_turn() {
     let mut beyond = bench.connect().await;
     assert_eq!(read_frame(&mut beyond).await, None);
     assert_eq!(bench.counts().connections_refused, 1);
-    // Other queries are served all the same.
+    // The connection limit does not affect UDP queries.
     assert_eq!(line_of(&bench.ask_udp(&packet).await), "10.32.0.2");
 
     drop(held);
@@ -192,7 +192,7 @@ async fn a_network_that_is_no_longer_served_has_no_socket_left() {
     let still = within(ask_udp(other, &query("cache", Rtype::A))).await;
     assert_eq!(line_of(&still), "10.33.0.5");
 
-    // The same address serves again.
+    // The address can be reused for a new listener.
     let tcp = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
     tcp.set_reuse_address(true).unwrap();
     tcp.bind(&bench.address.into()).unwrap();

@@ -1,4 +1,4 @@
-//! The resolver from outside: its answers as a client reads them, and its sockets on loopback.
+//! Integration tests for the DNS server: answers as clients see them, and listeners on loopback.
 #![expect(clippy::unwrap_used, reason = "a test's helper fails as the test itself does")]
 
 mod answers;

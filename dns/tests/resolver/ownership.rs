@@ -1,4 +1,4 @@
-//! What is ours is answered here, whatever happens to hosts and whoever lies upstream.
+//! Property test: cluster names are always answered locally, even when their hosts are unreachable.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
@@ -11,7 +11,7 @@ use crate::lab::*;
 const NETWORKS: [&str; 4] = ["app", "back", "dev", "corp"];
 const NAMES: [&str; 5] = ["db", "web", "api", "nas", "tasks.web"];
 
-/// A container: its network, its name, its address, and what is known of it at a moment.
+/// A container's network, name, last address octet and current state.
 #[derive(Clone, Debug)]
 struct Container {
     network: usize,
@@ -23,9 +23,9 @@ struct Container {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum State {
     Up,
-    /// Its host is not heard.
+    /// The container's host is unreachable.
     Lost,
-    /// The kernel does not reach it yet.
+    /// The data path to the container is not programmed yet.
     Coming,
 }
 
@@ -70,7 +70,7 @@ fn directory(containers: &[Container], attached: &[usize]) -> Directory {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
-    /// Every answer from upstream is a lie here: so what must hold is that nobody is asked there.
+    /// Upstream servers are untrusted here, so a cluster name must never be forwarded.
     #[test]
     fn a_name_of_ours_is_never_somebody_elses_address_nor_another_networks(
         moments in vec(vec(any_container(), 0..8), 1..4),
@@ -87,7 +87,7 @@ proptest! {
             now = directory(containers, attached);
             history.follow(&mut now, at as u64);
         }
-        // The forms in which a network is named mean that one alone.
+        // A name qualified with a network matches only that network.
         let (asked, wanted) = match form {
             0 => (name.to_owned(), None),
             1 => (format!("{name}.weft.internal"), None),
@@ -110,7 +110,7 @@ proptest! {
                 let known: BTreeSet<String> =
                     current.iter().map(|container| address(container).to_string()).collect();
                 prop_assert!(told.iter().all(|ip| known.contains(ip)), "{told:?} of {known:?}");
-                // The first network that knows it, and no other.
+                // All addresses must come from the first network that has the name.
                 let first = attached.iter().find(|at| current.iter().any(|c| c.network == **at));
                 let prefix = first.map(|at| format!("10.{}.", 40 + at));
                 let is_first = |ip: &String| prefix.as_ref().is_some_and(|own| ip.starts_with(own));

@@ -39,7 +39,7 @@ fn any_asker() -> impl Strategy<Value = Asker> {
     })
 }
 
-/// Names made of the labels that matter.
+/// Generates names from labels that are significant to the fixture or the resolver.
 fn any_name() -> impl Strategy<Value = String> {
     let label = select(vec![
         "web1",
@@ -88,7 +88,7 @@ fn any_type() -> impl Strategy<Value = Rtype> {
     ]
 }
 
-/// Checks what holds for each answer to whatever was asked.
+/// Checks the invariants that hold for every answer.
 fn check(packet: &[u8], asker: &Asker, reply: &Reply) -> Result<(), TestCaseError> {
     let Reply::Answer { message, truncated, .. } = reply else {
         return Ok(());

@@ -1,4 +1,4 @@
-//! A server on loopback, its client, and an upstream server whose answers the test chooses.
+//! Test harness: a DNS server on loopback, a client, and a scriptable upstream server.
 
 use std::{
     future::Future,
@@ -19,7 +19,7 @@ use weft_dns::{Config, Directory, QueryCounts, Resolvers, Server};
 
 use crate::lab::*;
 
-/// A server with one network, `app`, on 127.0.0.1. The client is 127.0.0.1 too.
+/// A DNS server that serves the network `app` on 127.0.0.1, to clients on 127.0.0.1.
 pub(crate) struct Bench {
     pub(crate) server: Server,
     pub(crate) address: SocketAddr,
@@ -45,7 +45,7 @@ impl Bench {
         self.server.counters().snapshot().networks[&network(APP)]
     }
 
-    /// Waits until the counts are as `wanted` says.
+    /// Waits until the counters satisfy `wanted`.
     pub(crate) async fn counted(&self, wanted: impl Fn(&QueryCounts) -> bool) {
         let deadline = Instant::now() + PATIENCE;
         while !wanted(&self.counts()) {
@@ -69,7 +69,7 @@ impl Bench {
     }
 }
 
-/// A UDP and a TCP socket on the same free port of 127.0.0.1.
+/// Binds a UDP and a TCP socket to the same free port on 127.0.0.1.
 pub(crate) fn socket_pair() -> (std::net::UdpSocket, std::net::TcpListener) {
     (0..100)
         .find_map(|_| {
@@ -95,7 +95,7 @@ pub(crate) async fn write_frame(stream: &mut TcpStream, message: &[u8]) {
     stream.write_all(&[len.to_be_bytes().as_slice(), message].concat()).await.unwrap();
 }
 
-/// Returns the next message, nothing if the server closed the connection.
+/// Returns the next message, or `None` if the server closed the connection.
 pub(crate) async fn read_frame(stream: &mut TcpStream) -> Option<Vec<u8>> {
     within(async {
         let len = stream.read_u16().await.ok()?;
@@ -110,7 +110,7 @@ pub(crate) async fn within<T>(work: impl Future<Output = T>) -> T {
     time::timeout(PATIENCE, work).await.expect("in time")
 }
 
-/// An upstream server: the test takes each query and answers as it likes, or not.
+/// A fake upstream server. The test receives each query and chooses the reply.
 pub(crate) struct Stub {
     pub(crate) address: SocketAddr,
     udp: UdpSocket,
@@ -139,14 +139,14 @@ impl Stub {
         self.udp.send_to(message, to).await.unwrap();
     }
 
-    /// Answers one UDP query with `reply`.
+    /// Answers one UDP query with `reply` and returns the query.
     pub(crate) async fn serve_udp(&self, reply: impl Fn(&[u8]) -> Vec<u8>) -> Vec<u8> {
         let (query, from) = self.next_udp().await;
         self.reply_udp(&reply(&query), from).await;
         query
     }
 
-    /// Answers one query by TCP with `reply`.
+    /// Answers one TCP query with `reply` and returns the query.
     pub(crate) async fn serve_tcp(&self, reply: impl Fn(&[u8]) -> Vec<u8>) -> Vec<u8> {
         let (mut stream, _) = within(self.tcp.accept()).await.unwrap();
         let query = read_frame(&mut stream).await.expect("a query");
@@ -155,12 +155,12 @@ impl Stub {
     }
 }
 
-/// A reply with `rcode` and, if that is no error, one address.
+/// Builds a reply with `rcode`. A NOERROR reply contains one A record.
 pub(crate) fn reply(query: &[u8], rcode: Rcode) -> Vec<u8> {
     reply_with(query, rcode, 1)
 }
 
-/// A reply with `rcode` and, if that is no error, `count` addresses.
+/// Builds a reply with `rcode`. A NOERROR reply contains `count` A records.
 pub(crate) fn reply_with(query: &[u8], rcode: Rcode, count: u8) -> Vec<u8> {
     use domain::{base::iana::Class, rdata::A};
 
@@ -175,5 +175,5 @@ pub(crate) fn reply_with(query: &[u8], rcode: Rcode, count: u8) -> Vec<u8> {
     answer.finish()
 }
 
-/// How long anything may take on a busy machine.
+/// Timeout for each test step, long enough for a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);

@@ -1,4 +1,4 @@
-//! Services: virtual addresses, tasks and SRV records.
+//! Tests for service names: VIPs, `tasks.` names and SRV records.
 
 use domain::{
     base::{Message, Rtype},
@@ -26,8 +26,12 @@ fn backend(endpoint: &Endpoint, weight: u16, ports: &[BackendPort]) -> Backend {
     }
 }
 
-/// `web` has virtual addresses and two backends, `rr` is the same without virtual addresses, `idle`
-/// has none of either, and `plain` is a service of one backend without ports.
+/// Returns a directory with four services.
+///
+/// - `web` has VIPs and two backends.
+/// - `rr` has the same backends and no VIPs.
+/// - `idle` has neither VIPs nor backends.
+/// - `plain` has one backend without ports.
 fn directory() -> Directory {
     let one = endpoint(0x11, "one", &["10.32.0.2", "fd00:32::2"]);
     let two = endpoint(0x12, "two", &["10.32.0.3"]);
@@ -58,7 +62,7 @@ fn directory() -> Directory {
     directory
 }
 
-/// Asks from an address that is as far from one backend as from the other.
+/// Sends a query from an address that shares an equally long prefix with both backends.
 fn asked(name: &str, rtype: Rtype) -> String {
     line(&ask(&query(name, rtype), &directory(), APP, "10.32.0.99"))
 }
@@ -91,7 +95,7 @@ fn a_service_is_its_virtual_addresses_and_its_tasks_are_the_backends() {
     for name in ["250.0.32.10.in-addr.arpa", v6] {
         assert_eq!(asked(name, Rtype::PTR), "web.app.weft.internal.");
     }
-    // What a service shares with its backend is the backend's to name.
+    // An address shared by a service and its backend resolves to the backend's name.
     assert_eq!(asked("2.0.32.10.in-addr.arpa", Rtype::PTR), "one.app.weft.internal.");
 }
 
@@ -120,7 +124,7 @@ fn srv_records_name_each_ready_backend_its_port_and_its_weight() {
         for (ports, expected) in [
             ("_80._tcp", http),
             ("_http._tcp", http),
-            // Where nothing is asked for by that number, who listens at it is meant.
+            // A number that matches no service port matches the backend's target port.
             ("_8080._tcp", http),
             ("_domain._udp", dns),
         ] {
@@ -142,7 +146,7 @@ fn srv_records_name_each_ready_backend_its_port_and_its_weight() {
     assert_eq!(asked("plain", Rtype::SRV), "NODATA plain");
     assert_eq!(asked("one", Rtype::SRV), "NODATA one");
     assert_eq!(asked("_80._tcp.nope.weft.internal", Rtype::SRV), "NXDOMAIN weft.internal");
-    // Whoever asks for addresses there is not told of servers.
+    // An A query for an SRV name returns no records.
     assert_eq!(asked("_80._tcp.web.app", Rtype::A), "NODATA _80._tcp.web.app");
 }
 
@@ -192,10 +196,10 @@ fn more_srv_records_than_fit_are_cut_off_by_udp_and_complete_by_tcp() {
     let read = Message::from_slice(&message).unwrap();
     assert!(truncated && read.header().tc() && message.len() <= 1232, "{}", message.len());
     assert!(read.header_counts().ancount() > 10);
-    // The OPT record alone.
+    // The additional section holds only the OPT record.
     assert_eq!(read.header_counts().arcount(), 1);
 
-    // What does not fit beside the answer is left out, and no reason to come again by TCP.
+    // Additional records that do not fit are omitted without setting the TC bit.
     let packet = query_with_edns("_80._tcp.web", Rtype::SRV, 512, 0);
     let names = weft_dns::NetworkNames::new(label("app"), false, Vec::new(), Vec::new());
     let backends = endpoints[..8].iter().map(|endpoint| backend(endpoint, 1, &ports)).collect();

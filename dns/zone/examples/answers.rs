@@ -1,4 +1,5 @@
-//! Answers 20,000 queries for 5,000 names: fixed work, whose instructions `make bench-check` counts.
+//! Answers 20,000 queries for 5,000 names. `make bench-check` counts the instructions of this fixed
+//! workload.
 
 use std::{hint::black_box, net::Ipv4Addr, sync::Arc, time::Duration};
 
@@ -37,7 +38,7 @@ fn ip(n: u16) -> Ipv4Addr {
     Ipv4Addr::new(10, 64, high, low)
 }
 
-/// Asks for the IPv4 address of a name of one label.
+/// Builds an A query for a single-label name.
 fn query(name: &str) -> Vec<u8> {
     let mut bytes = vec![7, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, name.len() as u8];
     bytes.extend(name.as_bytes());

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_with_a_domain_behind_it_is_known_for_a_second_or_two() {
+    fn search_expansions_are_blocked_until_expiry() {
         let start = Instant::now();
         let port = |n| (NetworkId::from([n; 16]), None);
         let withheld = Withheld::new(start);

@@ -14,7 +14,7 @@ fn ask_both(name: &str, rtype: Rtype) -> String {
 }
 
 #[test]
-fn an_endpoint_answers_to_all_its_names_in_all_their_forms() {
+fn endpoint_resolves_by_all_name_forms() {
     for (name, addresses) in [
         ("web1", "10.32.0.2"),
         ("www", "10.32.0.2"),
@@ -39,7 +39,7 @@ fn an_endpoint_answers_to_all_its_names_in_all_their_forms() {
 }
 
 #[test]
-fn what_we_do_not_know_is_denied_in_our_names_and_forwarded_otherwise() {
+fn unknown_names_are_denied_or_forwarded() {
     for (name, rtype, expected) in [
         ("web1", Rtype::AAAA, "fd00:32::2"),
         ("web1", Rtype::ANY, "10.32.0.2"),
@@ -83,7 +83,7 @@ fn what_we_do_not_know_is_denied_in_our_names_and_forwarded_otherwise() {
 }
 
 #[test]
-fn addresses_have_names_and_overlay_addresses_are_never_asked_for_upstream() {
+fn overlay_reverse_lookups_stay_local() {
     let v6 = "2.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.2.3.0.0.0.0.d.f.ip6.arpa";
     let missing = v6.replacen('2', "5", 1);
     let v6_zone = "0.0.0.0.0.0.0.0.2.3.0.0.0.0.d.f.ip6.arpa";
@@ -106,7 +106,7 @@ fn addresses_have_names_and_overlay_addresses_are_never_asked_for_upstream() {
 }
 
 #[test]
-fn an_asker_sees_its_own_networks_only() {
+fn client_sees_only_attached_networks() {
     for (at, address, name, expected) in [
         (APP, "10.32.0.66", "db", "10.32.0.9"),
         (APP, "10.32.0.3", "db", "10.32.0.9"),
@@ -125,7 +125,7 @@ fn an_asker_sees_its_own_networks_only() {
 }
 
 #[test]
-fn of_two_networks_that_know_a_name_the_first_answers() {
+fn first_attached_network_wins() {
     let asked =
         |at, address| records(&bytes_of(ask(&query("db", Rtype::A), &directory(), at, address)));
     // The result is the same on either network's gateway.
@@ -136,7 +136,7 @@ fn of_two_networks_that_know_a_name_the_first_answers() {
 }
 
 #[test]
-fn a_name_of_the_own_project_goes_before_those_of_others() {
+fn own_compose_project_takes_precedence() {
     let of = |project: &str, last: u8| Entry {
         project: Some(project.to_owned()),
         ..Entry::new(vec!["api".parse().unwrap()], vec![ip(&format!("10.33.0.{last}"))])
@@ -157,7 +157,7 @@ fn a_name_of_the_own_project_goes_before_those_of_others() {
 }
 
 #[test]
-fn a_link_is_known_to_one_container_and_goes_before_everybody_elses_name() {
+fn link_alias_is_private_and_takes_precedence() {
     let mut directory = directory();
     let linked = (network(APP), ip("10.32.0.66"));
     let client = Arc::make_mut(directory.clients.get_mut(&linked).unwrap());
@@ -168,7 +168,7 @@ fn a_link_is_known_to_one_container_and_goes_before_everybody_elses_name() {
 }
 
 #[test]
-fn the_host_has_the_names_that_docker_and_podman_give_it() {
+fn docker_and_podman_host_names_resolve() {
     let mut directory = directory();
     directory.host = vec![ip("192.0.2.1")];
     for name in ["host.weft.internal", "host.docker.internal", "host.containers.internal"] {
@@ -181,7 +181,7 @@ fn the_host_has_the_names_that_docker_and_podman_give_it() {
 }
 
 #[test]
-fn a_name_that_was_a_containers_is_asked_nowhere_else() {
+fn former_container_name_is_not_forwarded() {
     let before = directory();
     let mut history = weft_dns::NameHistory::default();
     history.follow(&mut before.clone(), 0);
@@ -208,7 +208,7 @@ fn a_name_that_was_a_containers_is_asked_nowhere_else() {
 }
 
 #[test]
-fn only_a_sandbox_with_no_other_network_than_internal_ones_is_cut_off_from_upstream() {
+fn internal_only_sandbox_cannot_forward() {
     let packet = query("example.com", Rtype::A);
     let cut_off = ask(&packet, &directory(), VAULT, "10.34.0.2");
     assert_eq!(line(&cut_off), "NXDOMAIN");
@@ -223,12 +223,12 @@ fn only_a_sandbox_with_no_other_network_than_internal_ones_is_cut_off_from_upstr
 }
 
 #[test]
-fn who_asks_in_a_network_that_the_directory_does_not_know_waits() {
+fn query_in_unknown_network_waits() {
     assert_eq!(line(&ask(&query("web1", Rtype::A), &directory(), 9, "10.32.0.2")), "wait");
 }
 
 #[test]
-fn an_answer_repeats_the_question_letter_by_letter() {
+fn answer_preserves_question_case() {
     let packet = query("wEb1.APP", Rtype::A);
     let message =
         Message::from_octets(bytes_of(ask(&packet, &directory(), APP, "10.32.0.66"))).unwrap();
@@ -243,7 +243,7 @@ fn an_answer_repeats_the_question_letter_by_letter() {
 }
 
 #[test]
-fn what_is_no_plain_query_is_refused_with_the_code_that_says_why() {
+fn invalid_queries_get_matching_rcode() {
     let plain = query("web1", Rtype::A);
     let with = |change: &dyn Fn(&mut Vec<u8>)| {
         let mut packet = plain.clone();
@@ -300,7 +300,7 @@ fn what_is_no_plain_query_is_refused_with_the_code_that_says_why() {
 }
 
 #[test]
-fn edns_is_answered_in_version_0_only() {
+fn edns_supports_only_version_0() {
     let message = |version| {
         let packet = query_with_edns("web1", Rtype::A, 4096, version);
         Message::from_octets(bytes_of(ask(&packet, &directory(), APP, "10.32.0.66"))).unwrap()
@@ -334,7 +334,7 @@ fn large_service(count: u32) -> Directory {
 }
 
 #[test]
-fn an_answer_too_large_for_udp_has_as_much_as_fits_and_says_so_if_all_was_asked_for() {
+fn oversized_udp_answer_sets_tc_only_for_tasks() {
     let directory = large_service(200);
     for (name, is_all) in [("tasks.web", true), ("web", false)] {
         let plain = query(name, Rtype::A);
@@ -357,7 +357,7 @@ fn an_answer_too_large_for_udp_has_as_much_as_fits_and_says_so_if_all_was_asked_
 }
 
 #[test]
-fn an_answer_by_tcp_has_what_fits_64_kib() {
+fn tcp_answer_is_capped_at_64_kib() {
     for (count, expected) in [(200, 200), (6000, (65_535 - 27) / 16)] {
         let asker = weft_dns::Asker {
             network: network(APP),
@@ -374,7 +374,7 @@ fn an_answer_by_tcp_has_what_fits_64_kib() {
 }
 
 #[test]
-fn backends_come_in_another_order_each_time() {
+fn backend_order_is_randomised() {
     let directory = large_service(20);
     let asker = weft_dns::Asker {
         network: network(APP),
@@ -394,7 +394,7 @@ fn backends_come_in_another_order_each_time() {
 }
 
 #[test]
-fn a_forwarded_query_offers_no_more_than_fits_the_overlay() {
+fn forwarded_query_caps_edns_payload() {
     let asked = query_with_edns("example.com", Rtype::A, 4096, 0);
     let Reply::Forward(forward) = ask(&asked, &directory(), APP, "10.32.0.66") else {
         panic!("not forwarded");
@@ -412,7 +412,7 @@ fn a_forwarded_query_offers_no_more_than_fits_the_overlay() {
 }
 
 #[test]
-fn nothing_is_denied_while_names_may_be_missing() {
+fn incomplete_directory_defers_nxdomain() {
     let asked = |incomplete: bool, name: &str, rtype, at: u8, address: &str| {
         let mut directory = directory();
         directory.incomplete = incomplete;
@@ -441,7 +441,7 @@ fn nothing_is_denied_while_names_may_be_missing() {
 }
 
 #[test]
-fn who_asks_for_an_endpoint_that_the_kernel_does_not_reach_yet_waits() {
+fn query_for_pending_endpoint_waits() {
     let far = Entry { pending: true, ..Entry::new(vec!["far".parse().unwrap()], Vec::new()) };
     let lost = Entry::new(vec!["lost".parse().unwrap()], Vec::new());
     let mut directory = directory();

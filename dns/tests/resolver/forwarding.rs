@@ -23,7 +23,7 @@ fn hasty() -> Config {
 }
 
 #[tokio::test]
-async fn a_foreign_name_is_answered_by_the_upstream_server() {
+async fn external_name_is_forwarded() {
     let stub = Stub::start();
     let bench = Bench::start(Config::default(), vec![stub.address]);
     let packet = query("wWw.Example.com", Rtype::A);
@@ -50,7 +50,7 @@ async fn a_foreign_name_is_answered_by_the_upstream_server() {
 }
 
 #[tokio::test]
-async fn a_name_that_a_container_may_have_is_not_asked_for_before_all_are_known() {
+async fn single_label_waits_for_complete_directory() {
     let stub = Stub::start();
     let bench = Bench::start(Config::default(), vec![stub.address]);
     let known = |incomplete| {
@@ -80,7 +80,7 @@ async fn a_name_that_a_container_may_have_is_not_asked_for_before_all_are_known(
 }
 
 #[tokio::test]
-async fn a_single_label_that_nobody_answers_for_does_not_exist() {
+async fn failed_single_label_query_gets_nxdomain() {
     let stub = Stub::start();
     let bench = Bench::start(Config::default(), vec![stub.address]);
     let packet = query("nosuch", Rtype::A);
@@ -98,7 +98,7 @@ async fn a_single_label_that_nobody_answers_for_does_not_exist() {
 
 /// Replays libc's queries with `search corp.example`, where that domain has a wildcard record.
 #[tokio::test]
-async fn a_name_of_ours_without_an_address_gets_none_from_a_search_domain() {
+async fn search_domain_cannot_shadow_cluster_name() {
     let stub = Stub::start();
     let bench = Bench::start(Config::default(), vec![stub.address]);
     let lost = weft_dns::Entry::new(vec!["lost".parse().unwrap()], Vec::new());
@@ -123,7 +123,7 @@ async fn a_name_of_ours_without_an_address_gets_none_from_a_search_domain() {
 }
 
 #[tokio::test]
-async fn every_query_has_a_random_id_and_port() {
+async fn upstream_queries_randomise_id_and_port() {
     let stub = Stub::start();
     let bench = Bench::start(Config::default(), vec![stub.address]);
     let packet = query("example.com", Rtype::A);
@@ -142,7 +142,7 @@ async fn every_query_has_a_random_id_and_port() {
 }
 
 #[tokio::test]
-async fn only_the_reply_to_what_was_asked_is_taken() {
+async fn mismatched_replies_are_ignored() {
     let stub = Stub::start();
     let bench = Bench::start(Config::default(), vec![stub.address]);
     let serve = async {
@@ -167,7 +167,7 @@ async fn only_the_reply_to_what_was_asked_is_taken() {
 }
 
 #[tokio::test]
-async fn a_server_that_fails_or_is_silent_is_passed_over() {
+async fn failing_and_unresponsive_servers_are_skipped() {
     let (failing, silent, good) = (Stub::start(), Stub::start(), Stub::start());
     let servers = vec![failing.address, CLOSED, silent.address, good.address];
     let bench = Bench::start(hasty(), servers);
@@ -184,7 +184,7 @@ async fn a_server_that_fails_or_is_silent_is_passed_over() {
 }
 
 #[tokio::test]
-async fn a_server_that_was_silent_delays_one_query_and_not_the_next() {
+async fn unresponsive_server_delays_only_one_query() {
     let (silent, good) = (Stub::start(), Stub::start());
     let bench = Bench::start(hasty(), vec![silent.address, good.address]);
     let packet = query("example.com", Rtype::A);
@@ -212,7 +212,7 @@ async fn a_server_that_was_silent_delays_one_query_and_not_the_next() {
 }
 
 #[tokio::test]
-async fn a_slow_name_is_waited_for_and_moves_nobody_to_another_server() {
+async fn slow_preferred_server_beats_fallback_nxdomain() {
     let (own, public) = (Stub::start(), Stub::start());
     let bench = Bench::start(hasty(), vec![own.address, public.address]);
     let packet = query("slow.work.example", Rtype::A);
@@ -233,7 +233,7 @@ async fn a_slow_name_is_waited_for_and_moves_nobody_to_another_server() {
 }
 
 #[tokio::test]
-async fn the_agent_never_asks_itself() {
+async fn forwarding_loops_terminate() {
     let stub = Stub::start();
     let mut bench = Bench::start(hasty(), Vec::new());
     let packet = query("example.com", Rtype::A);
@@ -259,7 +259,7 @@ async fn the_agent_never_asks_itself() {
 }
 
 #[tokio::test]
-async fn a_domain_has_servers_of_its_own() {
+async fn domain_uses_its_own_servers() {
     let (public, own) = (Stub::start(), Stub::start());
     let bench = Bench::start(Config::default(), Vec::new());
     let mut resolvers = weft_dns::Resolvers::from(vec![public.address]);
@@ -274,7 +274,7 @@ async fn a_domain_has_servers_of_its_own() {
 }
 
 #[tokio::test]
-async fn if_all_servers_fail_the_client_gets_the_first_ones_reply() {
+async fn first_failure_is_returned_when_all_fail() {
     let (first, second) = (Stub::start(), Stub::start());
     let bench = Bench::start(Config::default(), vec![first.address, second.address]);
     let packet = query("example.com", Rtype::A);
@@ -287,7 +287,7 @@ async fn if_all_servers_fail_the_client_gets_the_first_ones_reply() {
 }
 
 #[tokio::test]
-async fn a_query_that_nobody_answers_fails_after_two_rounds() {
+async fn unanswered_query_fails_after_two_rounds() {
     let stub = Stub::start();
     let bench = Bench::start(hasty(), vec![stub.address]);
     let got = bench.ask_udp(&query_with_edns("example.com", Rtype::A, 1232, 0)).await;
@@ -301,7 +301,7 @@ async fn a_query_that_nobody_answers_fails_after_two_rounds() {
 }
 
 #[tokio::test]
-async fn without_a_server_there_is_no_such_name_until_one_is_known() {
+async fn missing_upstream_gives_nxdomain() {
     let stub = Stub::start();
     let bench = Bench::start(Config::default(), vec![]);
     let packet = query("example.com", Rtype::A);
@@ -319,7 +319,7 @@ async fn without_a_server_there_is_no_such_name_until_one_is_known() {
 }
 
 #[tokio::test]
-async fn beyond_its_share_an_asker_waits_for_its_turn() {
+async fn queries_over_client_limit_are_queued() {
     let stub = Stub::start();
     let queries = Share { per_port: 1, waiting: 1, total: 10 };
     let upstream = UpstreamLimits { queries, ..UpstreamLimits::default() };
@@ -341,7 +341,7 @@ async fn beyond_its_share_an_asker_waits_for_its_turn() {
 }
 
 #[tokio::test]
-async fn a_tcp_client_is_served_by_tcp_and_without_truncation() {
+async fn tcp_query_is_forwarded_over_tcp() {
     let stub = Stub::start();
     let bench = Bench::start(Config::default(), vec![stub.address]);
     let packet = query("example.com", Rtype::A);
@@ -354,7 +354,7 @@ async fn a_tcp_client_is_served_by_tcp_and_without_truncation() {
 }
 
 #[tokio::test]
-async fn a_reply_too_large_for_a_udp_client_tells_it_to_come_by_tcp() {
+async fn oversized_upstream_reply_sets_tc() {
     let stub = Stub::start();
     let bench = Bench::start(Config::default(), vec![stub.address]);
     let packet = query("example.com", Rtype::A);

@@ -10,7 +10,7 @@ use weft_dns::{Config, Fallback, ListenError, Share, TcpLimits, UpstreamLimits};
 use crate::{lab::*, service::*};
 
 #[tokio::test]
-async fn a_name_is_answered_by_udp_and_by_tcp_and_counted() {
+async fn udp_and_tcp_queries_are_counted() {
     let bench = Bench::start(Config::default(), vec![]);
     for (name, expected) in [
         ("web1", "10.32.0.2"),
@@ -30,7 +30,7 @@ async fn a_name_is_answered_by_udp_and_by_tcp_and_counted() {
 }
 
 #[tokio::test]
-async fn a_changed_directory_holds_for_the_next_query() {
+async fn directory_update_applies_to_next_query() {
     let bench = Bench::start(Config::default(), vec![]);
     let packet = query("later.app.weft.internal", Rtype::A);
     assert_eq!(line_of(&bench.ask_udp(&packet).await), "NXDOMAIN weft.internal");
@@ -44,7 +44,7 @@ async fn a_changed_directory_holds_for_the_next_query() {
 }
 
 #[tokio::test]
-async fn a_client_that_was_told_to_come_by_tcp_gets_everything_there() {
+async fn truncated_answer_is_complete_over_tcp() {
     let bench = Bench::start(Config::default(), vec![]);
     bench.directory.send_modify(|directory| {
         let name = "tasks.web".parse().unwrap();
@@ -64,7 +64,7 @@ async fn a_client_that_was_told_to_come_by_tcp_gets_everything_there() {
 }
 
 #[tokio::test]
-async fn many_queries_on_one_connection_are_answered_even_in_pieces() {
+async fn fragmented_pipelined_queries_are_answered() {
     let bench = Bench::start(Config::default(), vec![]);
     let mut stream = bench.connect().await;
     let packet = query("web1", Rtype::A);
@@ -83,7 +83,7 @@ async fn many_queries_on_one_connection_are_answered_even_in_pieces() {
 }
 
 #[tokio::test]
-async fn a_slow_upstream_does_not_hold_up_the_other_queries_of_a_connection() {
+async fn slow_upstream_does_not_block_pipeline() {
     let stub = Stub::start();
     let bench = Bench::start(Config::default(), vec![stub.address]);
     let mut stream = bench.connect().await;
@@ -97,7 +97,7 @@ async fn a_slow_upstream_does_not_hold_up_the_other_queries_of_a_connection() {
 }
 
 #[tokio::test]
-async fn a_connection_without_a_whole_query_is_closed_however_many_bytes_drip() {
+async fn trickling_connection_times_out() {
     let idle = Duration::from_millis(100);
     let tcp = TcpLimits { idle, ..TcpLimits::default() };
     let bench = Bench::start(Config { tcp, ..Config::default() }, vec![]);
@@ -121,7 +121,7 @@ async fn a_connection_without_a_whole_query_is_closed_however_many_bytes_drip() 
 }
 
 #[tokio::test]
-async fn a_connection_stays_while_an_answer_is_awaited_from_upstream() {
+async fn pending_query_suspends_idle_timeout() {
     let (silent, good) = (Stub::start(), Stub::start());
     let config = Config {
         tcp: TcpLimits { idle: Duration::from_millis(50), ..TcpLimits::default() },
@@ -137,7 +137,7 @@ async fn a_connection_stays_while_an_answer_is_awaited_from_upstream() {
 }
 
 #[tokio::test]
-async fn an_asker_has_so_many_connections_and_the_next_waits_for_its_turn() {
+async fn connections_over_client_limit_are_queued() {
     let connections = Share { per_port: 2, waiting: 1, total: 10 };
     let tcp = TcpLimits { connections, ..TcpLimits::default() };
     let bench = Bench::start(Config { tcp, ..Config::default() }, vec![]);
@@ -162,7 +162,7 @@ async fn an_asker_has_so_many_connections_and_the_next_waits_for_its_turn() {
 }
 
 #[tokio::test]
-async fn what_is_no_query_gets_no_answer_and_is_counted() {
+async fn non_queries_are_dropped_and_counted() {
     let bench = Bench::start(Config::default(), vec![]);
     let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.send_to(&[1, 2, 3], bench.address).await.unwrap();
@@ -177,7 +177,7 @@ async fn what_is_no_query_gets_no_answer_and_is_counted() {
 }
 
 #[tokio::test]
-async fn a_network_that_is_no_longer_served_has_no_socket_left() {
+async fn unlisten_closes_all_sockets() {
     let mut bench = Bench::start(Config::default(), vec![]);
     let (udp, tcp) = socket_pair();
     let other = bench.server.listen(network(BACK), udp, tcp).unwrap();
@@ -202,7 +202,7 @@ async fn a_network_that_is_no_longer_served_has_no_socket_left() {
 }
 
 #[tokio::test]
-async fn in_a_sandbox_the_source_address_does_not_matter() {
+async fn sandbox_listener_ignores_source_address() {
     let mut bench = Bench::start(Config::default(), vec![]);
     let packet = query("db", Rtype::A);
     assert_eq!(line_of(&bench.ask_udp(&packet).await), "10.32.0.9");
@@ -221,7 +221,7 @@ async fn in_a_sandbox_the_source_address_does_not_matter() {
 }
 
 #[tokio::test]
-async fn a_sandbox_with_a_resolver_of_its_own_asks_that_one_even_in_an_internal_network() {
+async fn sandbox_resolver_is_used_on_internal_network() {
     let (host, own) = (Stub::start(), Stub::start());
     let mut bench = Bench::start(Config::default(), vec![host.address]);
     let to = own.address;
@@ -256,7 +256,7 @@ async fn a_sandbox_with_a_resolver_of_its_own_asks_that_one_even_in_an_internal_
 }
 
 #[tokio::test]
-async fn an_address_is_served_once() {
+async fn duplicate_listener_is_rejected() {
     let mut bench = Bench::start(Config::default(), vec![]);
     let (udp, tcp) = socket_pair();
     let twin = (udp.try_clone().unwrap(), tcp.try_clone().unwrap());
@@ -266,7 +266,7 @@ async fn an_address_is_served_once() {
 }
 
 #[tokio::test]
-async fn all_tasks_end_with_the_server() {
+async fn cancellation_stops_all_tasks() {
     let stub = Stub::start();
     let bench = Bench::start(Config::default(), vec![stub.address]);
     let mut stream = bench.connect().await;

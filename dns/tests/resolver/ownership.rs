@@ -72,7 +72,7 @@ proptest! {
 
     /// Upstream servers are untrusted here, so a cluster name must never be forwarded.
     #[test]
-    fn a_name_of_ours_is_never_somebody_elses_address_nor_another_networks(
+    fn cluster_name_resolves_only_to_its_owner(
         moments in vec(vec(any_container(), 0..8), 1..4),
         attached in Just((0..NETWORKS.len()).collect::<Vec<_>>()).prop_shuffle(),
         many in 1..=NETWORKS.len(),

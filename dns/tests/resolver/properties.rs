@@ -114,7 +114,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn no_bytes_make_it_panic_and_every_answer_parses(
+    fn random_bytes_yield_valid_answers(
         packet in vec(any::<u8>(), 0..300),
         asker in any_asker(),
     ) {
@@ -123,7 +123,7 @@ proptest! {
     }
 
     #[test]
-    fn no_damaged_query_makes_it_panic_and_every_answer_parses(
+    fn corrupted_queries_yield_valid_answers(
         name in any_name(),
         rtype in any_type(),
         edns in any::<Option<u16>>(),
@@ -148,7 +148,7 @@ proptest! {
     }
 
     #[test]
-    fn nothing_of_a_network_that_the_asker_is_not_on_is_ever_told(
+    fn unattached_networks_never_leak(
         name in any_name(),
         rtype in any_type(),
         at in select(vec![APP, BACK, VAULT, DARK]),
@@ -180,7 +180,7 @@ proptest! {
     }
 
     #[test]
-    fn a_well_formed_query_gets_its_own_question_back(
+    fn answer_echoes_question(
         name in any_name(),
         rtype in select(vec![Rtype::A, Rtype::AAAA, Rtype::PTR, Rtype::SRV]),
         asker in any_asker(),

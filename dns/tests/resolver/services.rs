@@ -78,7 +78,7 @@ fn forms(name: &str) -> [String; 5] {
 }
 
 #[test]
-fn a_service_is_its_virtual_addresses_and_its_tasks_are_the_backends() {
+fn service_resolves_to_vips_and_tasks_to_backends() {
     for (name, v4, v6) in [
         ("web", "10.32.0.250", "fd00:32::250"),
         ("tasks.web", "10.32.0.2 10.32.0.3", "fd00:32::2"),
@@ -100,7 +100,7 @@ fn a_service_is_its_virtual_addresses_and_its_tasks_are_the_backends() {
 }
 
 #[test]
-fn a_service_without_a_backend_exists_all_the_same() {
+fn service_without_backends_gets_nodata() {
     for (form, zone) in [
         ("idle", "idle"),
         ("tasks.idle", "tasks.idle"),
@@ -117,7 +117,7 @@ fn a_service_without_a_backend_exists_all_the_same() {
 }
 
 #[test]
-fn srv_records_name_each_ready_backend_its_port_and_its_weight() {
+fn srv_lists_backend_ports_and_weights() {
     let http = "0 1 8080 111111111111.app.weft.internal 0 3 8080 121212121212.app.weft.internal";
     let dns = "0 1 53 111111111111.app.weft.internal 0 3 53 121212121212.app.weft.internal";
     for service in ["web", "tasks.web", "rr", "tasks.rr"] {
@@ -151,7 +151,7 @@ fn srv_records_name_each_ready_backend_its_port_and_its_weight() {
 }
 
 #[test]
-fn the_targets_of_srv_records_come_with_their_addresses_and_stand_for_one_backend() {
+fn srv_targets_resolve_to_single_backends() {
     let packet = query_with_edns("_http._tcp.web", Rtype::SRV, 1232, 0);
     let message = bytes_of(ask(&packet, &directory(), APP, "10.32.0.2"));
     let message = Message::from_slice(&message).unwrap();
@@ -176,7 +176,7 @@ fn the_targets_of_srv_records_come_with_their_addresses_and_stand_for_one_backen
 }
 
 #[test]
-fn more_srv_records_than_fit_are_cut_off_by_udp_and_complete_by_tcp() {
+fn large_srv_answer_is_truncated_over_udp() {
     let endpoints: Vec<Endpoint> =
         (1..=40).map(|n| endpoint(n, "web", &[&format!("10.32.0.{n}")])).collect();
     let ports = [port(Protocol::Tcp, 80, 80)];

@@ -345,7 +345,9 @@ fn oversized_udp_answer_sets_tc_only_for_tasks() {
             (query_with_edns(name, Rtype::A, 4096, 0), 1232),
         ] {
             let reply = ask(&packet, &directory, APP, "10.64.1.2");
-            let Reply::Answer { message, truncated, .. } = reply else { panic!("no answer") };
+            let Reply::Answer { message, truncated, .. } = reply else {
+                panic!("expected a local answer")
+            };
             assert_eq!(truncated, is_all);
             assert_eq!(Message::from_slice(&message).unwrap().header().tc(), is_all);
             // Another 16-byte record would exceed the limit.
@@ -390,14 +392,14 @@ fn backend_order_is_randomised() {
             records(&bytes_of(reply)).swap_remove(0)
         })
         .collect();
-    assert_eq!(firsts.len(), 20, "every backend comes first at some time: {firsts:?}");
+    assert_eq!(firsts.len(), 20, "every backend should come first at least once: {firsts:?}");
 }
 
 #[test]
 fn forwarded_query_caps_edns_payload() {
     let asked = query_with_edns("example.com", Rtype::A, 4096, 0);
     let Reply::Forward(forward) = ask(&asked, &directory(), APP, "10.32.0.66") else {
-        panic!("not forwarded");
+        panic!("expected the query to be forwarded");
     };
     let sent = Message::from_slice(&forward.query).unwrap();
     assert_eq!(sent.opt().unwrap().udp_payload_size(), UDP_PAYLOAD);
@@ -406,7 +408,7 @@ fn forwarded_query_caps_edns_payload() {
 
     let plain = query("example.com", Rtype::A);
     let Reply::Forward(forward) = ask(&plain, &directory(), APP, "10.32.0.66") else {
-        panic!("not forwarded");
+        panic!("expected the query to be forwarded");
     };
     assert_eq!((forward.query, forward.limit), (plain, 512));
 }

@@ -62,7 +62,7 @@ async fn single_label_waits_for_complete_directory() {
     let (packet, public) = (query("new", Rtype::A), query("example.com", Rtype::A));
     let later = async {
         let sent = stub.serve_udp(|query| reply(query, Rcode::NXDOMAIN)).await;
-        assert_eq!(sent[2..], public[2..], "only this one is asked for");
+        assert_eq!(sent[2..], public[2..], "only the public name should be forwarded");
         known(false);
         stub.serve_udp(|query| reply(query, Rcode::NXDOMAIN)).await
     };

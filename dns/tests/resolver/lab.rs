@@ -152,7 +152,7 @@ pub(crate) fn ask(packet: &[u8], directory: &Directory, at: u8, address: &str) -
 pub(crate) fn bytes_of(reply: Reply) -> Vec<u8> {
     match reply {
         Reply::Answer { message, .. } => message,
-        other => panic!("no answer but {other:?}"),
+        other => panic!("expected a local answer, got {other:?}"),
     }
 }
 

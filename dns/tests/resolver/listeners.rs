@@ -79,7 +79,11 @@ async fn fragmented_pipelined_queries_are_answered() {
     for _ in 0..50 {
         assert_eq!(line_of(&read_frame(&mut stream).await.unwrap()), "10.32.0.2");
     }
-    assert_eq!(read_frame(&mut stream).await, None, "closed when all is answered");
+    assert_eq!(
+        read_frame(&mut stream).await,
+        None,
+        "the connection should close after the last answer"
+    );
 }
 
 #[tokio::test]
@@ -249,7 +253,7 @@ async fn sandbox_resolver_is_used_on_internal_network() {
     let by_tcp = async {
         let mut stream = within(TcpStream::connect(sandbox)).await.unwrap();
         write_frame(&mut stream, &packet).await;
-        read_frame(&mut stream).await.expect("an answer")
+        read_frame(&mut stream).await.expect("the server should answer")
     };
     let (got, _) = tokio::join!(by_tcp, own.serve_tcp(answer));
     assert_eq!(line_of(&got), "192.0.2.1");

@@ -1,5 +1,5 @@
 //! Integration tests for the DNS server: answers as clients see them, and listeners on loopback.
-#![expect(clippy::unwrap_used, reason = "a test's helper fails as the test itself does")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod answers;
 mod forwarding;

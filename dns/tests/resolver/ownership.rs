@@ -103,23 +103,23 @@ proptest! {
         let from = IpAddr::from([10, 40 + attached[0] as u8, 0, 1]).to_string();
         let reply = ask(&query(&asked, Rtype::A), &now, attached[0] as u8, &from);
         match reply {
-            Reply::Forward(_) => prop_assert!(!is_ours, "{asked} is asked upstream"),
+            Reply::Forward(_) => prop_assert!(!is_ours, "cluster name {asked} was forwarded"),
             Reply::Answer { message, .. } => {
                 let current: Vec<_> = moments[moments.len() - 1].iter().filter(is_meant).collect();
                 let told = records(&message);
                 let known: BTreeSet<String> =
                     current.iter().map(|container| address(container).to_string()).collect();
-                prop_assert!(told.iter().all(|ip| known.contains(ip)), "{told:?} of {known:?}");
+                prop_assert!(told.iter().all(|ip| known.contains(ip)), "answer {told:?} is not a subset of {known:?}");
                 // All addresses must come from the first network that has the name.
                 let first = attached.iter().find(|at| current.iter().any(|c| c.network == **at));
                 let prefix = first.map(|at| format!("10.{}.", 40 + at));
                 let is_first = |ip: &String| prefix.as_ref().is_some_and(|own| ip.starts_with(own));
-                prop_assert!(told.iter().all(is_first), "{told:?} of {prefix:?}");
+                prop_assert!(told.iter().all(is_first), "answer {told:?} is outside {prefix:?}");
                 let is_up = current.iter().any(|c| Some(&c.network) == first && c.state == State::Up);
                 prop_assert_eq!(told.is_empty(), !is_up);
             }
             Reply::Wait => prop_assert!(is_ours),
-            Reply::Drop => prop_assert!(false, "no reply"),
+            Reply::Drop => prop_assert!(false, "the query was dropped"),
         }
     }
 }

@@ -174,7 +174,7 @@ proptest! {
                 (DARK, ["10.35.", "hidden", ".dark."]),
             ] {
                 let told = marks.iter().any(|mark| data.contains(mark));
-                prop_assert!(!told || seen.contains(&number), "{} tells {}", data, number);
+                prop_assert!(!told || seen.contains(&number), "record {} leaks network {}", data, number);
             }
         }
     }

@@ -49,7 +49,11 @@ impl Bench {
     pub(crate) async fn counted(&self, wanted: impl Fn(&QueryCounts) -> bool) {
         let deadline = Instant::now() + PATIENCE;
         while !wanted(&self.counts()) {
-            assert!(Instant::now() < deadline, "counts are {:?}", self.counts());
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for counters: {:?}",
+                self.counts()
+            );
             tokio::task::yield_now().await;
         }
     }
@@ -65,7 +69,7 @@ impl Bench {
     pub(crate) async fn ask_tcp(&self, packet: &[u8]) -> Vec<u8> {
         let mut stream = self.connect().await;
         write_frame(&mut stream, packet).await;
-        read_frame(&mut stream).await.expect("an answer")
+        read_frame(&mut stream).await.expect("the server should answer")
     }
 }
 
@@ -77,7 +81,7 @@ pub(crate) fn socket_pair() -> (std::net::UdpSocket, std::net::TcpListener) {
             let udp = std::net::UdpSocket::bind(tcp.local_addr().unwrap()).ok()?;
             Some((udp, tcp))
         })
-        .expect("a port free for both")
+        .expect("a port should be free for both UDP and TCP")
 }
 
 pub(crate) async fn ask_udp(server: SocketAddr, packet: &[u8]) -> Vec<u8> {
@@ -107,7 +111,7 @@ pub(crate) async fn read_frame(stream: &mut TcpStream) -> Option<Vec<u8>> {
 }
 
 pub(crate) async fn within<T>(work: impl Future<Output = T>) -> T {
-    time::timeout(PATIENCE, work).await.expect("in time")
+    time::timeout(PATIENCE, work).await.expect("the operation should finish before the timeout")
 }
 
 /// A fake upstream server. The test receives each query and chooses the reply.
@@ -149,7 +153,7 @@ impl Stub {
     /// Answers one TCP query with `reply` and returns the query.
     pub(crate) async fn serve_tcp(&self, reply: impl Fn(&[u8]) -> Vec<u8>) -> Vec<u8> {
         let (mut stream, _) = within(self.tcp.accept()).await.unwrap();
-        let query = read_frame(&mut stream).await.expect("a query");
+        let query = read_frame(&mut stream).await.expect("the connection should carry a query");
         write_frame(&mut stream, &reply(&query)).await;
         query
     }

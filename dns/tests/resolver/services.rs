@@ -191,7 +191,7 @@ fn large_srv_answer_is_truncated_over_udp() {
     let packet = query_with_edns("web", Rtype::SRV, 4096, 0);
     let Reply::Answer { message, truncated, .. } = ask(&packet, &directory, APP, "10.32.0.2")
     else {
-        panic!("no answer");
+        panic!("expected a local answer");
     };
     let read = Message::from_slice(&message).unwrap();
     assert!(truncated && read.header().tc() && message.len() <= 1232, "{}", message.len());
@@ -207,7 +207,7 @@ fn large_srv_answer_is_truncated_over_udp() {
     let mut few = directory.clone();
     few.networks.insert(network(APP), names.into());
     let Reply::Answer { message, truncated, .. } = ask(&packet, &few, APP, "10.32.0.2") else {
-        panic!("no answer");
+        panic!("expected a local answer");
     };
     let counts = Message::from_slice(&message).unwrap().header_counts();
     assert!(!truncated && message.len() <= 512);

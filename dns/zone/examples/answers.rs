@@ -27,7 +27,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         let query = query(&format!("web-{}", n % NAMES));
         match black_box(answer(&query, &asker, &directory, ttl, &mut random)) {
             Reply::Answer { .. } => {}
-            _ => return Err("a name is not answered".into()),
+            _ => return Err("a query was not answered locally".into()),
         }
     }
     Ok(())

@@ -1,10 +1,11 @@
-//! From the bytes of a query to the bytes of its answer.
+//! Parses a DNS query and encodes its answer.
 //!
-//! Nothing here waits or fails: whatever arrives, the result is an answer, a query to send on or to ask
-//! again later, or silence. Names that nobody may resolve from an `internal` network get NXDOMAIN
-//! rather than REFUSED or SERVFAIL: musl ignores the latter two until its timeout, glibc reports them
-//! as a passing fault that programs retry. That NXDOMAIN has no SOA record, so nobody caches it
-//! (RFC 2308 §5).
+//! Nothing in this module blocks or fails. Every packet is answered, forwarded, deferred or
+//! dropped.
+//!
+//! External names queried from an `internal` network get NXDOMAIN rather than REFUSED or SERVFAIL.
+//! musl ignores those two codes until it times out, and glibc reports them as temporary failures,
+//! which applications retry. The NXDOMAIN has no SOA record, so it is not cached (RFC 2308 §5).
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
@@ -29,68 +30,71 @@ use crate::{
     view::{self, Finding, Scope, View},
 };
 
-/// How a query came, and its answer goes.
+/// The transport protocol of a query and its answer.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Transport {
     Udp,
     Tcp,
 }
 
-/// Where a query came from.
+/// The origin of a DNS query.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Asker {
-    /// The network whose listener was asked.
+    /// The network whose listener received the query.
     pub network: NetworkId,
     pub address: IpAddr,
     pub transport: Transport,
-    /// Whether it has a resolver of its own for names that are not ours. That one decides what an
-    /// internal network may ask.
+    /// Whether the client has its own resolver for external names. That resolver then enforces the
+    /// restrictions of internal networks.
     pub falls_through: bool,
 }
 
-/// What to do about a query.
+/// The action to take for a query.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Reply {
     Answer {
         message: Vec<u8>,
         outcome: Outcome,
         truncated: bool,
-        /// Whether the name is or was a container's, and has no address now: no other name may take its
-        /// place.
+        /// Whether the name belongs or belonged to a container and has no address now. The server
+        /// must then block search-domain expansions of the name.
         withheld: bool,
     },
     Forward(Forward),
-    /// The directory will know more in a moment: to be decided again when it has changed.
+    /// The answer is not known yet. Retry the query after the next directory update.
     Wait,
-    /// Too short for a header, or itself a response: to answer could start a loop.
+    /// The packet is shorter than a DNS header or is itself a response. Replying could start a
+    /// loop.
     Drop,
 }
 
-/// A query for the upstream resolvers.
+/// A query to forward to the upstream resolvers.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Forward {
-    /// As the client sent it, except that it offers no more than [`UDP_PAYLOAD`] bytes.
+    /// The client's query, with its EDNS payload size capped at [`UDP_PAYLOAD`].
     pub query: Vec<u8>,
-    /// Bytes that the client takes in one answer.
+    /// Maximum answer size that the client accepts, in bytes.
     pub limit: usize,
     pub scope: Scope,
 }
 
-/// What became of a query that was answered at once.
+/// The outcome of a locally answered query.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Outcome {
     Answered,
     NoData,
     NxDomain,
-    /// FORMERR, NOTIMP, BADVERS or REFUSED.
+    /// The query was rejected with FORMERR, NOTIMP, BADVERS or REFUSED.
     Refused,
 }
 
-/// The largest UDP answer that is sent, in bytes, however much the client offers: it fits every
+/// Maximum size of a UDP answer in bytes, even if the client advertises more. This size fits every
 /// overlay's MTU (dnsflagday.net 2020).
 pub const UDP_PAYLOAD: u16 = 1232;
 
-/// Decides about one query. `ttl` is that of all records, and how long a negative answer holds.
+/// Answers one query from `directory`, or decides to forward, defer or drop it.
+///
+/// `ttl` applies to all records and to negative caching.
 pub fn answer(
     packet: &[u8],
     asker: &Asker,
@@ -133,22 +137,23 @@ pub fn answer(
     }
 }
 
-/// SERVFAIL to `query`, which was to be forwarded.
+/// Builds a SERVFAIL answer to `query`.
 pub fn servfail(query: &[u8]) -> Vec<u8> {
     without_records(query, OptRcode::SERVFAIL, false)
 }
 
-/// REFUSED to `query`: the client is to ask another server.
+/// Builds a REFUSED answer to `query`, which makes the client try its next server.
 pub fn refused(query: &[u8]) -> Vec<u8> {
     without_records(query, OptRcode::REFUSED, false)
 }
 
-/// NXDOMAIN to `query`, which nobody could be asked. Nobody keeps it: it has no SOA record.
+/// Builds an NXDOMAIN answer to `query`. The answer has no SOA record, so it is not cached.
 pub fn nxdomain(query: &[u8]) -> Vec<u8> {
     without_records(query, OptRcode::NXDOMAIN, false)
 }
 
-/// NXDOMAIN to `query` that holds for `ttl`, by the word of `domain`.
+/// Builds an NXDOMAIN answer to `query` that is cacheable for `ttl`. The SOA record names `domain`
+/// as the primary server.
 pub fn denial(query: &[u8], domain: &DnsName, ttl: Duration) -> Vec<u8> {
     let Ok(query) = Query::parse(query) else { return nxdomain(query) };
     let limit = usize::from(UDP_PAYLOAD);
@@ -157,12 +162,12 @@ pub fn denial(query: &[u8], domain: &DnsName, ttl: Duration) -> Vec<u8> {
     draft.negative(zone, OptRcode::NXDOMAIN, domain)
 }
 
-/// An answer to `query` that says no more than that the client should come again by TCP.
+/// Builds an empty answer to `query` with the TC bit set, which makes the client retry over TCP.
 pub fn truncated(query: &[u8]) -> Vec<u8> {
     without_records(query, OptRcode::NOERROR, true)
 }
 
-/// Whether the TC bit is set.
+/// Returns whether the TC bit is set in `reply`.
 pub fn is_truncated(reply: &[u8]) -> bool {
     Message::from_slice(reply).is_ok_and(|message| message.header().tc())
 }
@@ -178,7 +183,7 @@ fn without_records(packet: &[u8], rcode: OptRcode, truncated: bool) -> Vec<u8> {
     draft.finish(answer.additional(), rcode)
 }
 
-/// A header alone: the answer to what could not be read further.
+/// Builds a header-only answer to a packet that could not be parsed.
 fn bare(packet: &[u8], rcode: Rcode) -> Vec<u8> {
     let mut section = HeaderSection::new();
     if let Ok(message) = Message::from_slice(packet) {
@@ -192,17 +197,17 @@ fn bare(packet: &[u8], rcode: Rcode) -> Vec<u8> {
     section.as_slice().to_vec()
 }
 
-/// A query that was read to its end.
+/// A fully parsed query.
 struct Query<'a> {
     message: &'a Message<[u8]>,
     question: Question<ParsedName<&'a [u8]>>,
     edns: Option<Edns>,
 }
 
-/// The sender's OPT record (RFC 6891 §6.1).
+/// The client's EDNS OPT record (RFC 6891 §6.1).
 #[derive(Clone, Copy, Debug)]
 struct Edns {
-    /// Where in the packet the record starts.
+    /// Byte offset of the OPT record in the packet.
     offset: usize,
     payload: u16,
     version: u8,
@@ -232,7 +237,8 @@ impl<'a> Query<'a> {
             return None;
         }
         let question = message.sole_question().ok()?;
-        // There is nothing before the question that its name could point to.
+        // The question holds the first name in the packet, so a compression pointer has no valid
+        // target.
         if question.qname().is_compressed() {
             return None;
         }
@@ -264,7 +270,7 @@ impl<'a> Query<'a> {
         Key::of_wire(labels.filter(|label| !label.is_empty()))
     }
 
-    /// Why this query gets no answer, whatever its name is.
+    /// Returns the error code for an unsupported EDNS version, class or record type.
     fn refusal(&self) -> Option<OptRcode> {
         let (class, rtype) = (self.question.qclass(), self.question.qtype());
         match (class, rtype) {
@@ -272,7 +278,7 @@ impl<'a> Query<'a> {
             (_, Rtype::OPT) => Some(OptRcode::FORMERR),
             (_, Rtype::AXFR | Rtype::IXFR) => Some(OptRcode::REFUSED),
             (_, Rtype::ANY) if matches!(class, Class::IN | Class::ANY) => None,
-            // The rest of the range is for meta-types (RFC 6895 §3.1).
+            // Types 128 to 255 are reserved for query types and meta-types (RFC 6895 §3.1).
             (_, meta) if (128..=255).contains(&meta.to_int()) => Some(OptRcode::NOTIMP),
             (Class::IN | Class::ANY, _) => None,
             _ => Some(OptRcode::REFUSED),
@@ -292,14 +298,14 @@ impl<'a> Query<'a> {
     fn forward(&self, transport: Transport, scope: Scope) -> Forward {
         let mut query = self.message.as_slice().to_vec();
         if let Some(edns) = self.edns.filter(|edns| edns.payload > UDP_PAYLOAD) {
-            // The payload size lies behind the root's one byte and the type's two.
+            // The payload size follows the root name (1 byte) and the record type (2 bytes).
             let at = edns.offset + 3;
             query[at..at + 2].copy_from_slice(&UDP_PAYLOAD.to_be_bytes());
         }
         Forward { query, limit: self.limit(transport), scope }
     }
 
-    /// The rightmost `labels` labels of the name that was asked for.
+    /// Returns the rightmost `labels` labels of the queried name.
     fn zone(&self, labels: usize) -> ParsedName<&'a [u8]> {
         let qname = self.question.qname();
         let skipped = qname.label_count().saturating_sub(labels + 1);
@@ -309,7 +315,7 @@ impl<'a> Query<'a> {
 
 type Target = StaticCompressor<Vec<u8>>;
 
-/// An answer in the making.
+/// A builder for the answer to one query.
 struct Draft<'a> {
     query: &'a Query<'a>,
     forwards: bool,
@@ -333,7 +339,7 @@ impl Draft<'_> {
                 let family = match rtype {
                     Rtype::A => Some(true),
                     Rtype::AAAA => Some(false),
-                    // One record set is enough for ANY (RFC 8482 §4.1).
+                    // One record set is a valid answer to an ANY query (RFC 8482 §4.1).
                     Rtype::ANY => Some(ips.iter().any(IpAddr::is_ipv4)),
                     _ => None,
                 };
@@ -354,8 +360,8 @@ impl Draft<'_> {
         if pushed.is_ok() && answer.counts().ancount() == 0 {
             return self.nothing(&finding, domain);
         }
-        // By TCP there is no larger answer to come back for: what fits 64 KiB is all there is. And who
-        // asks for somebody that serves, has enough with those that fit.
+        // Set the TC bit only if a retry would help. TCP answers cannot exceed 64 KiB, and a client
+        // that needs just one backend can use the addresses that fit.
         let is_choice = matches!(finding, Finding::Addresses { all: false, .. });
         let truncated = pushed.is_err() && transport == Transport::Udp && !is_choice;
         answer.header_mut().set_tc(truncated);
@@ -367,8 +373,8 @@ impl Draft<'_> {
         Reply::Answer { message, outcome: Outcome::Answered, truncated, withheld: false }
     }
 
-    /// Adds the addresses of `targets`. What does not fit is left out: it was not asked for
-    /// (RFC 2181 §9).
+    /// Adds the addresses of SRV targets to the additional section. Records that do not fit are
+    /// omitted without setting the TC bit (RFC 2181 §9).
     fn push_addresses(&self, additional: &mut AdditionalBuilder<Target>, targets: &[view::Target]) {
         let named: BTreeMap<&DnsName, &[IpAddr]> =
             targets.iter().map(|target| (&target.name, target.addresses.as_slice())).collect();
@@ -386,7 +392,7 @@ impl Draft<'_> {
         }
     }
 
-    /// Says that there is no such name, or no such record.
+    /// Builds the NXDOMAIN or NODATA reply for `finding`.
     fn nothing(&self, finding: &Finding, domain: &DnsName) -> Reply {
         let withheld =
             matches!(finding, Finding::Empty { .. } | Finding::Missing { former: true, .. });
@@ -405,16 +411,16 @@ impl Draft<'_> {
         Reply::Answer { message, outcome, truncated: false, withheld }
     }
 
-    /// An answer without records, and how long it holds (RFC 2308 §2).
+    /// Builds a negative answer with an SOA record, which sets its cache lifetime (RFC 2308 §2).
     fn negative(&self, zone: usize, rcode: OptRcode, domain: &DnsName) -> Vec<u8> {
         let mut authority = self.start(rcode).authority();
         authority.header_mut().set_aa(true);
-        // Where it does not fit, the answer is as right without it, but is not cached.
+        // If the SOA record does not fit, the answer is still valid but is not cached.
         let _ = authority.push(self.soa(zone, domain));
         self.finish(authority.additional(), rcode)
     }
 
-    /// Begins an answer, leaving room for the OPT record.
+    /// Starts an answer and reserves space for the OPT record.
     fn start(&self, rcode: OptRcode) -> AnswerBuilder<Target> {
         let target = StaticCompressor::new(Vec::with_capacity(512));
         let builder = MessageBuilder::from_target(target).expect("a vector grows as needed");
@@ -424,7 +430,7 @@ impl Draft<'_> {
         answer.header_mut().set_ra(self.forwards);
         answer.header_mut().set_cd(self.query.message.header().cd());
         let reserved = if self.query.edns.is_some() { OPT_LEN } else { 0 };
-        // The builder's limit is the first length that is too long.
+        // The builder's size limit is exclusive.
         answer.set_push_limit(self.limit - reserved + 1);
         answer
     }
@@ -463,7 +469,7 @@ impl Draft<'_> {
         answer.push((self.query.question.qname(), Class::IN, self.ttl(), data))
     }
 
-    /// The start of authority of the rightmost `labels` labels of the name that was asked for.
+    /// Returns an SOA record owned by the rightmost `labels` labels of the queried name.
     fn soa(&self, labels: usize, domain: &DnsName) -> impl ComposeRecord {
         let ttl = self.ttl();
         let (mname, rname) = (wire(domain.as_str()), wire("nobody.invalid"));
@@ -484,7 +490,7 @@ fn wire(name: &str) -> Name<Vec<u8>> {
     Name::vec_from_str(name).expect("a checked name fits the wire")
 }
 
-/// An OPT record without options, in bytes.
+/// Size of an OPT record without options, in bytes.
 const OPT_LEN: usize = 11;
-/// What every client takes by UDP, in bytes (RFC 1035 §4.2.1).
+/// UDP message size that every client accepts, in bytes (RFC 1035 §4.2.1).
 const MIN_UDP_PAYLOAD: usize = 512;

@@ -1,7 +1,7 @@
-//! What the names of a host are answered from.
+//! The data from which this host answers DNS queries.
 //!
-//! A [`Directory`] is an immutable snapshot that the agent replaces as a whole. Networks are shared
-//! by reference, so a change in one network rebuilds that network's [`NetworkNames`] and no other.
+//! A [`Directory`] is an immutable snapshot that the agent replaces as a whole. Snapshots share
+//! networks by reference, so a change in one network rebuilds only that network's [`NetworkNames`].
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
@@ -14,26 +14,26 @@ use crate::{
     view::{Attached, View},
 };
 
-/// The label that holds the names which an endpoint alone has for others: `ALIAS=NAME`, joined by
-/// commas.
+/// The endpoint label that holds link aliases as comma-separated `ALIAS=NAME` pairs. Only the
+/// labelled container can resolve these aliases.
 pub const LINKS_LABEL: &str = "weft.links";
 
-/// All that the listeners of this host answer from.
+/// A snapshot of all names and clients known to this host's DNS server.
 #[derive(Clone, Debug)]
 pub struct Directory {
     pub networks: BTreeMap<NetworkId, Arc<NetworkNames>>,
-    /// Who asks: the sandbox that has this address in this network on this host. An address that is
-    /// not listed sees only the network it asks in.
+    /// Local sandboxes, keyed by network and source address. An unlisted address sees only the
+    /// network of the listener that it queries.
     pub clients: BTreeMap<(NetworkId, IpAddr), Arc<Client>>,
-    /// Whether there may be names that the agent has not heard of since it started. Nothing is
-    /// denied meanwhile: the answer waits.
+    /// Whether the agent may still be missing names after startup. Negative answers are deferred
+    /// while this is set.
     pub incomplete: bool,
-    /// Whether there is no other node that could have names.
+    /// Whether this is the only node, so that no peer can own a missing name.
     pub is_alone: bool,
-    /// Where containers reach this host: what `host.<domain>` stands for, and the names that Docker
-    /// and Podman have for it.
+    /// The addresses at which containers reach this host. They are the answer for `host.<domain>`
+    /// and for Docker's and Podman's host names.
     pub host: Vec<IpAddr>,
-    /// Names that were a container's a while ago: nobody else is asked for them.
+    /// Names that recently belonged to containers. Queries for these names are never forwarded.
     pub former: FormerNames,
     domain: DnsName,
     pub(crate) domain_key: Key,
@@ -41,7 +41,7 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// Returns a directory without networks for the cluster domain `domain`.
+    /// Creates an empty directory for the cluster domain `domain`.
     pub fn new(domain: DnsName) -> Self {
         let host = Key::of(["host"].into_iter().chain(domain.labels()));
         let docker =
@@ -64,18 +64,18 @@ impl Directory {
         &self.domain
     }
 
-    /// Whether a name that is not known may be another node's.
+    /// Returns whether an unknown name may still arrive from a peer.
     pub(crate) fn may_learn_names(&self) -> bool {
         self.incomplete && !self.is_alone
     }
 
-    /// The sandbox of this host that has `address` in `network`.
+    /// Returns the local sandbox that has `address` in `network`.
     pub fn client(&self, network: NetworkId, address: IpAddr) -> Option<&Arc<Client>> {
         self.clients.get(&(network, address.to_canonical()))
     }
 
-    /// What `asker` sees when it asks the listener of `network`; nothing while the directory does
-    /// not know that network.
+    /// Returns the names visible to `asker` on the listener of `network`, or `None` if the network
+    /// is not in the directory yet.
     pub(crate) fn view<'a>(&'a self, network: NetworkId, asker: &'a IpAddr) -> Option<View<'a>> {
         let asked = self.networks.get(&network)?;
         let client = self.client(network, *asker).map(AsRef::as_ref);
@@ -94,20 +94,21 @@ impl Directory {
     }
 }
 
-/// A sandbox of this host, as one who asks for names.
+/// A local sandbox in its role as a DNS client.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Client {
-    /// In the order in which names are looked for: the first network that knows a name answers.
+    /// Attached networks in lookup order. The first network that has a name answers for it.
     pub attachments: Vec<Attachment>,
-    /// The project (of compose) that it is part of.
+    /// The sandbox's Compose project.
     pub project: Option<String>,
-    /// Names that it alone has for others, as Docker's links: those before all that a network knows.
+    /// Docker-style link aliases that only this sandbox can resolve. They take precedence over all
+    /// network names.
     pub links: BTreeMap<Label, Label>,
-    /// Whether it is this host itself, which has resolvers of its own.
+    /// Whether the client is the host itself, which has its own resolvers.
     pub is_host: bool,
 }
 
-/// A network that a sandbox is on, and its addresses there.
+/// A network that a sandbox is attached to, with the sandbox's addresses in it.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Attachment {
     pub network: NetworkId,
@@ -115,7 +116,8 @@ pub struct Attachment {
 }
 
 impl Client {
-    /// Adds an endpoint of the sandbox. Those added first are looked at first.
+    /// Adds an endpoint of the sandbox. Networks are searched in the order in which their endpoints
+    /// were added.
     pub fn add(&mut self, endpoint: &Endpoint) {
         let addresses = endpoint.ips().collect();
         self.attachments.push(Attachment { network: endpoint.network, addresses });

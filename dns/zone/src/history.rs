@@ -1,5 +1,7 @@
-//! Names that were a container's. They stay the cluster's for a day: a resolver upstream that answers
-//! everything must not turn `db` into somebody else's address while `db` is being replaced.
+//! Reserves the names of removed containers for one day.
+//!
+//! Without the reservation, an upstream resolver with wildcard answers could resolve `db` to an
+//! unrelated address while the container `db` is being replaced.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -7,15 +9,15 @@ use weft_model::NetworkId;
 
 use crate::{directory::Directory, network::NetworkNames};
 
-/// Names that ended, by network, and when each stops to be ours, in seconds since 1970.
+/// Former names by network, each with the expiry of its reservation as a Unix time in seconds.
 pub type Ended = BTreeMap<NetworkId, Arc<BTreeMap<String, u64>>>;
 
-/// The names that containers of each network had within the last day.
+/// The names that containers in each network had within the last day.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct FormerNames(Ended);
 
 impl FormerNames {
-    /// Whether `<name>` was one of `network`.
+    /// Returns whether `key` is a former name in `network`.
     pub(crate) fn has(&self, network: NetworkId, key: &str) -> bool {
         self.0.get(&network).is_some_and(|names| names.contains_key(key))
     }
@@ -32,7 +34,7 @@ impl FormerNames {
         let names = Arc::make_mut(self.0.entry(network).or_default());
         names.extend(keys.into_iter().map(|key| (key.to_owned(), until)));
         if names.len() > MOST {
-            // Some more than needed, so that this is done seldom.
+            // Evict down to 90% of the limit, so that the sort runs rarely.
             let excess = names.len() - MOST * 9 / 10;
             let mut ends: Vec<_> = names.iter().map(|(key, end)| (*end, key.clone())).collect();
             ends.sort_unstable();
@@ -52,9 +54,9 @@ impl FormerNames {
     }
 }
 
-/// Follows directories, one after the other, and tells each what its predecessors had.
+/// Tracks the names that disappear between successive directories.
 ///
-/// Time comes as an argument, in seconds since 1970: what is remembered outlives the process.
+/// Callers pass the time as Unix seconds, because the history is persisted across restarts.
 #[derive(Clone, Debug, Default)]
 pub struct NameHistory {
     current: BTreeMap<NetworkId, Arc<NetworkNames>>,
@@ -62,14 +64,15 @@ pub struct NameHistory {
 }
 
 impl NameHistory {
-    /// Goes on from what [`Self::remembered`] returned.
+    /// Restores a history from the result of [`Self::remembered`].
     pub fn new(remembered: Ended, now: u64) -> Self {
         let mut former = FormerNames(remembered);
         former.expire(now);
         Self { current: BTreeMap::new(), former }
     }
 
-    /// Tells `directory` which names ended before it; returns whether any did since the last one.
+    /// Records the names removed since the previous directory and sets `directory.former`. Returns
+    /// whether any name was removed.
     pub fn follow(&mut self, directory: &mut Directory, now: u64) -> bool {
         let mut ended = false;
         for (&id, before) in &self.current {
@@ -92,7 +95,8 @@ impl NameHistory {
         ended
     }
 
-    /// What a successor needs to know: names that ended, and those that may end before it starts.
+    /// Returns the names to persist. Current names are included, because their containers may be
+    /// removed before the agent restarts.
     pub fn remembered(&self, now: u64) -> Ended {
         let mut former = self.former.clone();
         for (&id, names) in &self.current {
@@ -103,14 +107,15 @@ impl NameHistory {
     }
 }
 
-/// Nobody is known by the short id of an ended container, and there are many of them.
+/// Returns whether `key` looks like a short id. Short ids are numerous and never reused, so they
+/// are not reserved.
 fn is_short_id(key: &str) -> bool {
     key.len() == 12 && key.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// How long a name stays ours, in seconds.
+/// Reservation time of a former name, in seconds.
 const DAY: u64 = 24 * 60 * 60;
-/// Names of one network that are remembered; the oldest go first.
+/// Maximum number of former names per network. The oldest are evicted first.
 const MOST: usize = 10_000;
 
 #[cfg(test)]

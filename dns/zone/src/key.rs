@@ -1,23 +1,25 @@
-//! The order in which names are stored and compared.
+//! The normalised form in which DNS names are stored and compared.
 
-/// A name as the tables hold it: labels from the root down, lower-cased, joined by dots.
+/// A DNS name in lookup form: lower case, with its labels in reverse order.
 ///
-/// `tasks.web.app` is `app.web.tasks`: what lies below a name is then what its key is a prefix of.
+/// `tasks.web.app` becomes `app.web.tasks`, so the key of a name is a prefix of the keys of its
+/// subdomains.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Key(String);
 
 impl Key {
-    /// Reads labels in the usual order, the leftmost first.
+    /// Builds a key from labels in the usual order, leftmost first.
     pub(crate) fn of<'a>(labels: impl DoubleEndedIterator<Item = &'a str>) -> Self {
         let mut text = String::new();
         Self::write(&mut text, labels);
         Self(text)
     }
 
-    /// Reads labels from the wire, the leftmost first, the root not among them. A byte that no name
-    /// of ours has becomes one that cannot match.
+    /// Builds a key from wire-format labels, leftmost first and without the root label.
+    ///
+    /// Bytes that are invalid in cluster names become `?`, which matches no stored name.
     pub(crate) fn of_wire<'a>(labels: impl Iterator<Item = &'a [u8]>) -> Self {
-        // Written from its end, since the leftmost label comes last.
+        // Fill the buffer backwards, because the leftmost label comes last in a key.
         let mut text = [b'.'; MAX_NAME];
         let mut start = MAX_NAME;
         for label in labels {
@@ -62,11 +64,11 @@ impl Key {
         self.labels().count()
     }
 
-    /// What of this key lies below `ancestor`.
+    /// Returns the part of this key below `ancestor`.
     pub(crate) fn below(&self, ancestor: &Self) -> Option<&str> {
         crate::view::below(&self.0, &ancestor.0)
     }
 }
 
-/// The bytes of the longest name on the wire, which has a length before each label (RFC 1035 §3.1).
+/// Maximum length of a name in wire format, including each label's length byte (RFC 1035 §3.1).
 const MAX_NAME: usize = 255;

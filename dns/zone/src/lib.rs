@@ -1,7 +1,8 @@
-//! What is answered to a DNS query: names of the overlay networks in, answers out. No async, no IO, no
+//! The pure core of weft's DNS server. It maps queries to answers without async code, I/O or a
 //! clock.
 //!
-//! [`Directory`] is what the agent knows; [`answer()`] decides what a query gets from it.
+//! The agent builds a [`Directory`] from the cluster state. The server in `weft-dns` calls
+//! [`answer()`] for each packet and acts on the resulting [`Reply`].
 
 mod answer;
 mod directory;

@@ -1,6 +1,6 @@
-/// Why programs never ask for `name` by DNS; nothing if they do.
+/// Returns the reason why applications never send a DNS query for `name`, or `None` if they do.
 ///
-/// The C library reads a lone number as an IPv4 address (inet_aton(3)), and knows `localhost` itself.
+/// libc parses a plain number as an IPv4 address (inet_aton(3)) and resolves `localhost` itself.
 pub fn why_never_asked(name: &str) -> Option<&'static str> {
     let number = match name.strip_prefix("0x") {
         Some(digits) => u32::from_str_radix(digits, 16).ok(),

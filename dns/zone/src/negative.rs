@@ -1,10 +1,10 @@
-//! Denials that come from upstream: for how long they hold.
+//! Detects negative answers from upstream servers and caps their cache lifetime.
 
 use std::time::Duration;
 
 use domain::base::{Message, Rtype, iana::Rcode};
 
-/// Whether a reply says that there is no such name, or none of the type that was asked for.
+/// Returns whether `reply` is a negative answer (NXDOMAIN or NODATA).
 pub fn is_denial(reply: &[u8]) -> bool {
     Message::from_slice(reply).is_ok_and(|message| {
         let header = message.header();
@@ -14,8 +14,9 @@ pub fn is_denial(reply: &[u8]) -> bool {
     })
 }
 
-/// Lets nobody keep a denial for longer than `most`: the life of its authority records, and what the
-/// SOA record among them says about such answers (RFC 2308 §5).
+/// Caps the cache lifetime of a negative answer at `most`.
+///
+/// Lowers the TTL of each authority record and the MINIMUM field of the SOA record (RFC 2308 §5).
 pub fn shorten_denial(reply: &mut [u8], most: Duration) {
     let most = u32::try_from(most.as_secs()).unwrap_or(u32::MAX);
     for at in lifetimes(reply).unwrap_or_default() {
@@ -27,7 +28,7 @@ pub fn shorten_denial(reply: &mut [u8], most: Duration) {
     }
 }
 
-/// Where the numbers are that say how long the authority section holds.
+/// Returns the byte offsets of the TTL and SOA MINIMUM fields in the authority section.
 fn lifetimes(reply: &[u8]) -> Option<Vec<usize>> {
     let message = Message::from_slice(reply).ok()?;
     let mut authority = message.authority().ok()?;
@@ -35,7 +36,7 @@ fn lifetimes(reply: &[u8]) -> Option<Vec<usize>> {
     while let Some(record) = authority.next() {
         let record = record.ok()?;
         let end = authority.pos();
-        // Before the data are its length, in two bytes, and the time to live.
+        // RDATA is preceded by the TTL (4 bytes) and RDLENGTH (2 bytes).
         found.push(end.checked_sub(usize::from(record.rdlen()) + 6)?);
         if record.rtype() == Rtype::SOA {
             found.push(end.checked_sub(4)?);
@@ -74,7 +75,7 @@ mod tests {
         assert_eq!(record.ttl().as_secs(), 5);
         let soa = record.to_record::<Soa<_>>().unwrap().unwrap();
         assert_eq!((soa.data().minimum().as_secs(), soa.data().refresh()), (5, day));
-        // What is no message stays as it is.
+        // A malformed message is left unchanged.
         let mut cut = reply[..40].to_vec();
         shorten_denial(&mut cut, Duration::ZERO);
         assert_eq!(cut, reply[..40]);

@@ -1,4 +1,5 @@
-//! The names of one network.
+//! The name index of one network, which the agent rebuilds when the network's endpoints or services
+//! change.
 
 use std::{collections::BTreeMap, hash::BuildHasher as _, net::IpAddr, sync::Arc};
 
@@ -7,33 +8,36 @@ use weft_model::{DnsName, Endpoint, Label, Subnet};
 
 use crate::{key::Key, service::Service, top_level::is_top_level_domain, view::below};
 
-/// The names of one network.
+/// An index of the DNS names in one network.
 ///
-/// Sorted tables over one string: built in one pass and a sort, without an allocation per name.
+/// The index consists of sorted tables over one shared string, so building it takes one pass and a
+/// sort, with no allocation per name.
 #[derive(Clone, Debug)]
 pub struct NetworkNames {
     name: Label,
     internal: bool,
-    /// Whether `<name>.<network>` may be a public domain.
+    /// Whether the network is named after a TLD, so that `<name>.<network>` may be a public domain.
     is_public: bool,
     subnets: Vec<Subnet>,
-    /// All keys, one after the other.
+    /// All keys, concatenated.
     text: String,
-    /// Sorted by key, then entry.
+    /// Ranges of `text`, sorted by key and then by entry.
     spans: Vec<Span>,
-    /// Of each key, the first span.
+    /// Index of the first span of each key.
     first: HashTable<u32>,
     hasher: DefaultHashBuilder,
     entries: Vec<Entry>,
-    /// Sorted by address.
+    /// Reverse lookup table of addresses and entry indices, sorted by address.
     pointers: Vec<(IpAddr, u32)>,
-    /// By the keys of their names and of their `tasks.` names.
+    /// Services, keyed by both `<service>` and `tasks.<service>`.
     services: BTreeMap<String, Arc<Service>>,
 }
 
 impl NetworkNames {
-    /// Indexes `entries`. Those without a name are left out; one without an address says that its
-    /// names exist. Where two entries have one address, the first gives its reverse name.
+    /// Builds the index of `entries`.
+    ///
+    /// Entries without names are skipped. An entry without addresses still makes its names exist.
+    /// If two entries share an address, the first provides the PTR record.
     pub fn new(
         name: Label,
         internal: bool,
@@ -83,7 +87,7 @@ impl NetworkNames {
         }
     }
 
-    /// Adds the backends of services: their SRV records.
+    /// Adds the service backends that SRV queries return.
     pub fn with_services(mut self, services: impl IntoIterator<Item = Service>) -> Self {
         for service in services {
             let name = service.name.clone();
@@ -99,7 +103,8 @@ impl NetworkNames {
         &self.name
     }
 
-    /// Whether nothing that is asked in this network goes upstream.
+    /// Returns whether the network is internal. Queries from an internal network are not forwarded
+    /// upstream.
     pub fn is_internal(&self) -> bool {
         self.internal
     }
@@ -112,12 +117,12 @@ impl NetworkNames {
         self.is_public
     }
 
-    /// All keys, sorted, each once for every entry that answers to it.
+    /// Returns all keys in sorted order. A key appears once for each entry that has it.
     pub(crate) fn keys(&self) -> impl Iterator<Item = &str> {
         self.spans.iter().map(|span| span.key(&self.text))
     }
 
-    /// The entries that answer to `<name>` or `<name>.<network>`.
+    /// Returns the entries that match `key` as `<name>` or `<name>.<network>`.
     pub(crate) fn entries(&self, key: &str) -> impl Iterator<Item = &Entry> {
         let qualified = below(key, self.name.as_str()).filter(|rest| !rest.is_empty());
         self.entries_of(key).chain(qualified.into_iter().flat_map(|rest| self.entries_of(rest)))
@@ -133,14 +138,14 @@ impl NetworkNames {
             .map(|span| &self.entries[span.entry as usize])
     }
 
-    /// The services that `<name>` or `<name>.<network>` stands for.
+    /// Returns the services that match `key` as `<name>` or `<name>.<network>`.
     pub(crate) fn services(&self, key: &str) -> impl Iterator<Item = &Service> {
         let qualified = below(key, self.name.as_str()).and_then(|rest| self.services.get(rest));
         self.services.get(key).into_iter().chain(qualified).map(AsRef::as_ref)
     }
 
-    /// Whether some name lies below `<name>` or `<name>.<network>`, so that it exists itself (RFC 8020
-    /// §2). Of the network's own name that is always said.
+    /// Returns whether `key`, read as `<name>` or `<name>.<network>`, has subdomains and therefore
+    /// exists (RFC 8020 §2). The network's own name always exists.
     pub(crate) fn has_below(&self, key: &str) -> bool {
         let has = |key: &str| {
             let parent = format!("{key}.");
@@ -150,7 +155,7 @@ impl NetworkNames {
         has(key) || below(key, self.name.as_str()).is_some_and(|rest| rest.is_empty() || has(rest))
     }
 
-    /// The name that a reverse look-up gives.
+    /// Returns the name for the PTR record of `ip`.
     pub(crate) fn canonical(&self, ip: IpAddr) -> Option<&DnsName> {
         let at = self.pointers.binary_search_by_key(&ip, |(ip, _)| *ip).ok()?;
         self.entries[self.pointers[at].1 as usize].names.first()
@@ -170,17 +175,17 @@ impl Span {
     }
 }
 
-/// Some names of one network and the addresses that all of them stand for.
+/// A set of names in one network and the addresses that they resolve to.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Entry {
-    /// Relative to the network. The first is the one that reverse look-ups give.
+    /// Names relative to the network. Reverse lookups return the first name.
     pub names: Vec<DnsName>,
-    /// None if nobody can be reached by these names now: they exist all the same, and are asked
-    /// nowhere else.
+    /// The reachable addresses. If empty, the names still exist and queries for them are not
+    /// forwarded.
     pub addresses: Vec<IpAddr>,
-    /// The project (of compose) that it is part of: its members find each other first.
+    /// The entry's Compose project. Clients prefer entries from their own project.
     pub project: Option<String>,
-    /// Whether an address is to come any moment: queries wait for it.
+    /// Whether an address is about to become available. Queries are deferred until then.
     pub pending: bool,
 }
 
@@ -189,7 +194,7 @@ impl Entry {
         Self { names, addresses, ..Self::default() }
     }
 
-    /// The names of an endpoint by itself: its name, aliases and short id.
+    /// Creates an entry for an endpoint's name, aliases and short id.
     pub fn endpoint(endpoint: &Endpoint) -> Self {
         let names = [DnsName::from(endpoint.name.clone())]
             .into_iter()
@@ -200,7 +205,8 @@ impl Entry {
         Self { names, addresses: endpoint.ips().collect(), project, pending: false }
     }
 
-    /// The same, the service that nothing else is known about, and `tasks.<service>`.
+    /// Creates an entry like [`Self::endpoint`] that also has the names `<service>` and
+    /// `tasks.<service>`. Used for services that have no entries of their own.
     pub fn member(endpoint: &Endpoint) -> Self {
         let mut entry = Self::endpoint(endpoint);
         let tasks = endpoint.service.iter().flat_map(|name| format!("tasks.{name}").parse());
@@ -208,17 +214,17 @@ impl Entry {
         entry
     }
 
-    /// A service's name and what it stands for: its virtual addresses, or its backends'.
+    /// Creates an entry that resolves a service name to its VIPs or its backend addresses.
     pub fn service(name: Label, addresses: Vec<IpAddr>) -> Self {
         Self::new(vec![name.into()], addresses)
     }
 
-    /// `tasks.<service>` and the addresses of its backends.
+    /// Creates an entry that resolves `tasks.<service>` to the backend addresses.
     pub fn tasks(service: &Label, addresses: Vec<IpAddr>) -> Self {
         let name = format!("tasks.{service}").parse();
         Self::new(name.into_iter().collect(), addresses)
     }
 }
 
-/// The label by which compose says of which project a container is.
+/// The label in which Compose stores a container's project name.
 pub(crate) const PROJECT_LABEL: &str = "com.docker.compose.project";

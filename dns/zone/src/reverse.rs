@@ -1,4 +1,5 @@
-//! Names of addresses: `4.3.2.10.in-addr.arpa` (RFC 1035 §3.5) and `….ip6.arpa` (RFC 3596 §2.5).
+//! Parses reverse DNS names: `4.3.2.10.in-addr.arpa` (RFC 1035 §3.5) and `….ip6.arpa` (RFC 3596
+//! §2.5).
 
 use std::net::IpAddr;
 
@@ -7,17 +8,17 @@ use weft_model::Subnet;
 
 use crate::key::Key;
 
-/// The part of an address that a reverse name spells.
+/// The address prefix encoded in a reverse DNS name.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Reverse {
     range: IpNet,
     labels: usize,
-    /// Whether every label was part of the address.
+    /// Whether every label parsed as part of the address.
     exact: bool,
 }
 
 impl Reverse {
-    /// Reads the key of a reverse name; nothing if it is another name.
+    /// Parses `key`, or returns `None` if it is not under `in-addr.arpa` or `ip6.arpa`.
     pub(crate) fn parse(key: &Key) -> Option<Self> {
         let mut labels = key.labels();
         let ("arpa", family @ ("in-addr" | "ip6")) = (labels.next()?, labels.next()?) else {
@@ -31,12 +32,12 @@ impl Reverse {
         Some(Self { range, labels: digits.len() + 2, exact: used == digits.len() })
     }
 
-    /// The addresses below this name.
+    /// Returns the address range that this reverse name covers.
     pub(crate) fn range(&self) -> IpNet {
         self.range
     }
 
-    /// The address, if the name spells one and no more.
+    /// Returns the address if the name encodes a complete address without extra labels.
     pub(crate) fn address(&self) -> Option<IpAddr> {
         let whole = self.range.prefix_len() == self.range.max_prefix_len();
         (whole && self.exact).then_some(self.range.addr())
@@ -50,7 +51,7 @@ impl Reverse {
         self.labels
     }
 
-    /// The labels of the shortest reverse name whose addresses `subnet` covers in part or whole.
+    /// Returns the label count of the smallest reverse zone that contains `subnet`.
     pub(crate) fn zone_labels(subnet: Subnet) -> usize {
         match subnet.net() {
             IpNet::V4(net) => 2 + usize::from(net.prefix_len() / 8),
@@ -59,7 +60,7 @@ impl Reverse {
     }
 }
 
-/// Returns the range and how many labels gave it.
+/// Parses leading octet labels and returns the prefix and the number of labels used.
 fn ipv4(digits: &[&str]) -> (IpNet, usize) {
     let octets: Vec<u8> = digits
         .iter()
@@ -72,7 +73,7 @@ fn ipv4(digits: &[&str]) -> (IpNet, usize) {
     (Ipv4Net::new(bytes.into(), bits).expect("at most 32 bits").into(), octets.len())
 }
 
-/// Returns the range and how many labels gave it.
+/// Parses leading nibble labels and returns the prefix and the number of labels used.
 fn ipv6(digits: &[&str]) -> (IpNet, usize) {
     let nibbles: Vec<u128> = digits
         .iter()

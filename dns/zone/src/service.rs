@@ -1,39 +1,39 @@
-//! The backends of a service, and where they listen: what SRV records say (RFC 2782).
+//! Service backends and their ports, the source of SRV records (RFC 2782).
 
 use std::net::IpAddr;
 
 use weft_model::{DnsName, Label, Protocol};
 
-/// The backends of one service. Its addresses are an [`Entry`](crate::Entry) of their own.
+/// The backends of one service. The service's addresses are in a separate [`Entry`](crate::Entry).
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Service {
     pub name: Label,
-    /// Those that may get new connections.
+    /// Backends that may receive new connections.
     pub backends: Vec<Backend>,
 }
 
-/// One member of a service.
+/// One backend of a service.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Backend {
-    /// Relative to the network; it stands for this backend alone.
+    /// The SRV target name, relative to the network. It resolves to this backend only.
     pub target: DnsName,
     pub addresses: Vec<IpAddr>,
-    /// Its share among the backends.
+    /// The backend's SRV weight.
     pub weight: u16,
     pub ports: Vec<BackendPort>,
 }
 
-/// A port of a service at one of its backends.
+/// A mapping from a service port to a port of one backend.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct BackendPort {
     pub protocol: Protocol,
-    /// The port that it is asked for by.
+    /// The service port that clients use.
     pub port: u16,
-    /// The port that the backend listens at.
+    /// The port on which the backend listens.
     pub target: u16,
 }
 
-/// What a name says about a port: `_http._tcp`, `_8080._udp`.
+/// The port and protocol in an SRV query name, such as `_http._tcp` or `_8080._udp`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Wanted {
     protocol: Protocol,
@@ -41,8 +41,8 @@ pub(crate) struct Wanted {
 }
 
 impl Wanted {
-    /// Reads the two labels in front of a service's name, without their underscores; nothing if there
-    /// is no such port.
+    /// Parses the port and protocol labels, given without underscores. Returns `None` for an
+    /// unknown port name or protocol.
     pub(crate) fn parse(port: &str, protocol: &str) -> Option<Self> {
         let known = || NAMES.iter().find(|(name, _)| *name == port).map(|(_, number)| *number);
         let digits = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
@@ -50,8 +50,8 @@ impl Wanted {
         Some(Self { protocol: protocol.parse().ok()?, port })
     }
 
-    /// The backend's ports that are meant: those that are asked for by this number; if there is none,
-    /// those that listen at it.
+    /// Returns the mappings whose service port matches, or else the mappings whose target port
+    /// matches.
     pub(crate) fn among(self, ports: &[BackendPort]) -> Vec<BackendPort> {
         let of = |number: fn(&BackendPort) -> u16| -> Vec<BackendPort> {
             let meant =
@@ -63,7 +63,7 @@ impl Wanted {
     }
 }
 
-/// Names of ports in the registry of RFC 6335 that containers are likely to serve.
+/// Service names from the IANA port registry (RFC 6335) that are common in containers.
 const NAMES: &[(&str, u16)] = &[
     ("amqp", 5672),
     ("amqps", 5671),

@@ -1,17 +1,17 @@
-//! Which of a name's addresses are answered, and in which order.
+//! Selects and orders the addresses in an answer so that clients spread evenly across backends.
 //!
-//! C libraries sort what they get: the address that has the most leading bits in common with the
-//! client's own comes first (RFC 6724 §5, rule 9; glibc and musl do so for IPv4, too). Of a service's
-//! addresses, the same few would get all connections.
+//! libc sorts the answer by longest prefix shared with the client's address (RFC 6724 §5, rule 9).
+//! glibc and musl apply this rule to IPv4 too. With a plain shuffle, the same few backends would
+//! get all connections.
 
 use std::net::IpAddr;
 
 use rand::{Rng, seq::SliceRandom};
 
-/// Chooses an address to come first, each as often as any other, and leaves out those that a client at
-/// `source` would put before it. The rest follow in random order, for clients that try the next one.
+/// Picks a uniformly random first address and removes the addresses that a client at `source` would
+/// sort before it. The rest follow in random order, as fallbacks.
 ///
-/// Families are chosen from each for itself: a query asks for one.
+/// Each address family is treated separately, because a query requests only one.
 pub(crate) fn spread(ips: &mut Vec<IpAddr>, source: &[IpAddr], rng: &mut impl Rng) {
     if ips.len() < 2 {
         return;
@@ -23,7 +23,7 @@ pub(crate) fn spread(ips: &mut Vec<IpAddr>, source: &[IpAddr], rng: &mut impl Rn
     ips.retain(|ip| most[usize::from(ip.is_ipv4())].is_some_and(|most| common(*ip) <= most));
 }
 
-/// The leading bits that two addresses have in common; nothing if they are of different families.
+/// Returns the length of the common prefix of two addresses, or `None` if their families differ.
 fn common_bits(a: IpAddr, b: IpAddr) -> Option<u32> {
     match (a, b) {
         (IpAddr::V4(a), IpAddr::V4(b)) => Some((a.to_bits() ^ b.to_bits()).leading_zeros()),
@@ -56,7 +56,7 @@ mod tests {
             for v4 in [true, false] {
                 let mut sorted: Vec<_> = ips.iter().filter(|ip| ip.is_ipv4() == v4).collect();
                 let own = source.iter().find(|own| own.is_ipv4() == v4).unwrap();
-                // A stable sort, as in the C libraries.
+                // libc also uses a stable sort.
                 sorted.sort_by_key(|ip| std::cmp::Reverse(common_bits(*own, **ip)));
                 *first.entry(*sorted[0]).or_default() += 1;
             }

@@ -1,8 +1,9 @@
-//! The top-level domains of the public DNS, as of December 2026.
+//! The top-level domains of the public DNS, as of December 2026. Used to detect network names that
+//! overlap public domains.
 
 use std::{collections::HashSet, sync::LazyLock};
 
-/// Whether there are public domains below `label`, as `go.dev` is below `dev`.
+/// Returns whether `label` is a public top-level domain, such as `dev`.
 pub fn is_top_level_domain(label: &str) -> bool {
     TOP_LEVEL_DOMAINS.contains(label)
 }

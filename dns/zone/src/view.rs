@@ -1,8 +1,9 @@
-//! What one asker may know: names, addresses and reverse names of the networks it is attached to.
+//! Name lookup for one client, restricted to the networks that the client is attached to.
 //!
-//! An entry called `web` in network `app` answers to `web`, `web.app`, `web.app.weft.internal` and
-//! `web.weft.internal`. Where several of the asker's networks know a name, one of them answers: that
-//! with members of the asker's own project, else the first in the asker's order.
+//! An entry `web` in network `app` matches `web`, `web.app`, `web.app.weft.internal` and
+//! `web.weft.internal`. If several attached networks have a name, only one answers. A network with
+//! matching entries from the client's Compose project wins, and otherwise the first network in
+//! lookup order.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -18,7 +19,7 @@ use crate::{
     spread::spread,
 };
 
-/// The networks of one asker, in the order in which names are looked for.
+/// The networks visible to one client, in lookup order.
 pub(crate) struct View<'a> {
     directory: &'a Directory,
     networks: Vec<Attached<'a>>,
@@ -26,65 +27,68 @@ pub(crate) struct View<'a> {
     links: Option<&'a BTreeMap<Label, Label>>,
 }
 
-/// A network that the asker is on.
+/// A network that the client is attached to.
 pub(crate) struct Attached<'a> {
     pub(crate) id: NetworkId,
     pub(crate) names: &'a NetworkNames,
-    /// The asker's addresses there.
+    /// The client's addresses in this network.
     pub(crate) own: &'a [IpAddr],
 }
 
-/// What the directory says about a name.
+/// The result of looking up a name in the directory.
 ///
-/// `zone` is the number of labels, counted from the root, of the name that owns the SOA record: a
-/// negative answer's scope (RFC 2308 §3).
+/// `zone` is the label count, from the root, of the name that owns the SOA record in a negative
+/// answer (RFC 2308 §3).
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum Finding {
     Addresses {
         ips: Vec<IpAddr>,
         zone: usize,
-        /// Whether all of them were asked for, not just some that serve.
+        /// Whether the client needs the complete list, as for `tasks.` names, rather than any one
+        /// backend.
         all: bool,
     },
     Pointers {
         names: Vec<DnsName>,
         zone: usize,
     },
-    /// Where a service is served; only for who asks for that. Not empty.
+    /// A non-empty list of SRV targets, returned only for SRV queries.
     Targets {
         targets: Vec<Target>,
         zone: usize,
     },
-    /// The cluster domain itself.
+    /// The name is the cluster domain itself.
     Apex {
         zone: usize,
     },
-    /// The name exists and has no record of its own.
+    /// The name exists but has no records.
     Empty {
         zone: usize,
     },
     Missing {
         zone: usize,
-        /// Whether a container had the name a while ago.
+        /// Whether the name recently belonged to a container.
         former: bool,
     },
-    /// There will be something to say in a moment.
+    /// The result depends on an upcoming directory update.
     Pending,
-    /// Not ours to answer.
+    /// The name is outside the cluster.
     Foreign(Scope),
 }
 
-/// What a name that is not ours looks like, and so what an answer from upstream is worth.
+/// The class of an external name, which determines its upstream timeout and negative TTL.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Scope {
-    /// A container could have it: `nas`, `tasks.web`. Seldom known upstream, and maybe ours soon.
+    /// A name that a container could take at any time, such as `nas` or `tasks.web`. Upstream
+    /// servers rarely know such names.
     Single,
-    /// Below a network that is called like a top-level domain: `go.dev`. Maybe ours soon, too.
+    /// A name below a network that is named after a TLD, such as `go.dev`. A container could take
+    /// this name too.
     Shared,
     Public,
 }
 
-/// One SRV record, and the addresses of whom it names.
+/// One SRV record and the addresses of its target.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Target {
     pub(crate) name: DnsName,
@@ -103,7 +107,8 @@ impl<'a> View<'a> {
         Self { directory, networks, project, links: client.map(|client| &client.links) }
     }
 
-    /// Whether names that are not ours may go upstream: some network of the asker is not internal.
+    /// Returns whether external names may be forwarded, which requires at least one non-internal
+    /// network.
     pub(crate) fn forwards(&self) -> bool {
         self.names().any(|network| !network.is_internal())
     }
@@ -124,7 +129,7 @@ impl<'a> View<'a> {
             },
         };
         match found {
-            // What is not known yet may be there.
+            // While the directory is incomplete, a missing name may still arrive from a peer.
             Finding::Missing { .. } | Finding::Foreign(Scope::Single | Scope::Shared)
                 if self.directory.may_learn_names() =>
             {
@@ -134,15 +139,15 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Whom the asker means by a name that it alone has.
+    /// Returns the target of `name` if it is one of the client's link aliases.
     fn linked(&self, name: &Key) -> Option<Key> {
         let links = self.links.filter(|links| !links.is_empty())?;
         let name = links.get(&name.as_str().parse::<Label>().ok()?)?;
         Some(Key::of([name.as_str()].into_iter()))
     }
 
-    /// Looks for the backends of a service: `<service>`, `tasks.<service>`, or either behind
-    /// `_port._protocol`. What no backend is found for is found as any other name is.
+    /// Looks up the SRV targets of `<service>` or `tasks.<service>`, optionally prefixed with
+    /// `_port._protocol`. Falls back to an ordinary lookup if no backend matches.
     pub(crate) fn find_backends(&self, name: &Key, rng: &mut impl Rng) -> Finding {
         let inside = name.below(&self.directory.domain_key);
         let key = inside.unwrap_or(name.as_str());
@@ -177,7 +182,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Where this host is reached: by the way that leads to the world, if there is one.
+    /// Returns the host's addresses, or no records if the client has only internal networks.
     fn find_host(&self, name: &Key) -> Finding {
         let zone = name.label_count();
         match self.forwards() && !self.directory.host.is_empty() {
@@ -186,7 +191,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Looks for a name below the cluster domain. Here we know every name.
+    /// Looks up a name below the cluster domain, for which this server is authoritative.
     fn find_inside(&self, rest: &str, rng: &mut impl Rng) -> Finding {
         let zone = self.directory.domain_key.label_count();
         if rest.is_empty() {
@@ -199,10 +204,10 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Looks for a bare name or `<name>.<network>`.
+    /// Looks up a bare name or `<name>.<network>`.
     ///
-    /// A single label below one of the asker's networks is ours even if we do not know it. Where a
-    /// network has the name of a top-level domain, only names that are or were a container's are.
+    /// This server is authoritative for every single label below one of the client's networks. If
+    /// the network is named after a TLD, that applies only to current and former container names.
     fn find_outside(&self, name: &Key, rng: &mut impl Rng) -> Finding {
         let text = name.as_str();
         let labels = name.label_count();
@@ -225,8 +230,10 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Looks for the names of an address. No address of any overlay subnet is asked for upstream:
-    /// overlay subnets do not overlap what the hosts route, so nobody there could know it.
+    /// Looks up the PTR record of an address.
+    ///
+    /// Queries for overlay addresses are never forwarded. Overlay subnets do not overlap the hosts'
+    /// routes, so no upstream server can know them.
     fn find_reverse(&self, reverse: &Reverse) -> Finding {
         let ours = self.directory.networks.values().flat_map(|network| network.subnets());
         let Some(subnet) = ours.copied().find(|s| s.net().contains(&reverse.range())) else {
@@ -244,15 +251,15 @@ impl<'a> View<'a> {
         };
         match self.names().find_map(full).map(|name| name.parse()) {
             Some(Ok(name)) => Finding::Pointers { names: vec![name], zone },
-            // Known, but the full name is longer than DNS permits.
+            // The address is known, but its fully qualified name exceeds the DNS length limit.
             Some(Err(_)) => Finding::Empty { zone },
             None if self.directory.may_learn_names() => Finding::Pending,
             None => Finding::Missing { zone, former: false },
         }
     }
 
-    /// What stands behind `<name>` or `<name>.<network>` in the one network that answers for it;
-    /// nothing if none knows it.
+    /// Resolves `<name>` or `<name>.<network>` in the preferred network that has the name. Returns
+    /// `None` if no attached network has it.
     fn look_up(&self, key: &str, zone: usize, rng: &mut impl Rng) -> Option<Finding> {
         let of_project = self.project.and_then(|_| self.entries(key, self.project));
         let (entries, own) = of_project.or_else(|| self.entries(key, None))?;
@@ -275,8 +282,8 @@ impl<'a> View<'a> {
         Some(Finding::Addresses { ips, zone, all })
     }
 
-    /// The entries of the first network that has any for `key`, of `project` if one is given, and the
-    /// asker's addresses in that network.
+    /// Returns the entries for `key` from the first network that has any, together with the
+    /// client's addresses in that network. If `project` is set, only its entries count.
     fn entries(
         &self,
         key: &str,
@@ -295,7 +302,7 @@ impl<'a> View<'a> {
         self.networks.iter().map(|network| network.names)
     }
 
-    /// Whether some name lies below `key`, so that it exists itself.
+    /// Returns whether `key` has subdomains and therefore exists.
     fn exists(&self, key: &str) -> bool {
         self.names().any(|network| network.has_below(key))
     }
@@ -304,13 +311,14 @@ impl<'a> View<'a> {
         self.names().any(|network| network.entries(key).next().is_some())
     }
 
-    /// Whether `key` is `_port._protocol.<name>` of a name that exists: it has no SRV record, but
-    /// NXDOMAIN would deny that the service exists at all.
+    /// Returns whether `key` is `_port._protocol.<name>` for an existing name. Such a query gets
+    /// NODATA, because NXDOMAIN would imply that the service does not exist.
     fn exists_without_port(&self, key: &str) -> bool {
         ported(key).is_some_and(|(owner, ..)| self.has(owner))
     }
 
-    /// Whether a container of one of the asker's networks had this name, with or without a port.
+    /// Returns whether a container in one of the client's networks recently had this name, ignoring
+    /// any `_port._protocol` prefix.
     fn was_ours(&self, key: &str) -> bool {
         let owner = ported(key).map_or(key, |(owner, ..)| owner);
         let former = &self.directory.former;
@@ -322,23 +330,24 @@ impl<'a> View<'a> {
     }
 }
 
-/// Whether the name is one that a container could have, by its form alone: `<name>`, `tasks.<name>`,
-/// or either behind `_port._protocol`.
+/// Returns whether `key` has the form of a container name: `<name>` or `tasks.<name>`, optionally
+/// prefixed with `_port._protocol`.
 fn is_single(key: &str) -> bool {
     let owner = ported(key).map_or(key, |(owner, ..)| owner);
     let bare = owner.strip_suffix(".tasks").unwrap_or(owner);
     !bare.is_empty() && !bare.contains('.')
 }
 
-/// Takes `_port._protocol.<name>` apart: the key of the name, and the two labels before it without
-/// their underscores.
+/// Splits the key of `_port._protocol.<name>` into the name's key, the port and the protocol,
+/// without underscores.
 fn ported(key: &str) -> Option<(&str, &str, &str)> {
     let (rest, port) = key.rsplit_once('.')?;
     let (owner, protocol) = rest.rsplit_once('.')?;
     Some((owner, port.strip_prefix('_')?, protocol.strip_prefix('_')?))
 }
 
-/// What of `key` lies below `ancestor`: empty if they are the same, nothing if it lies elsewhere.
+/// Returns the part of `key` below `ancestor`. The result is empty if both are equal, and `None` if
+/// `key` is not under `ancestor`.
 pub(crate) fn below<'a>(key: &'a str, ancestor: &str) -> Option<&'a str> {
     let rest = key.strip_prefix(ancestor)?;
     match rest.is_empty() {

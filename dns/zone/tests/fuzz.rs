@@ -1,4 +1,4 @@
-//! Queries that no client sends, and answers that no server gives.
+//! Fuzzes the DNS parsers with malformed queries and upstream replies.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -9,7 +9,7 @@ use weft_zone::{
     is_truncated, nxdomain, refused, servfail, shorten_denial, truncated,
 };
 
-/// A query for `name`: one question of type `kind`, with or without EDNS.
+/// Builds a query for `name` with record type `kind`, with or without EDNS.
 fn query(name: &str, kind: u16, edns: bool) -> Vec<u8> {
     let mut bytes = vec![7, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, u8::from(edns)];
     for label in name.split('.').filter(|label| !label.is_empty()) {
@@ -53,7 +53,7 @@ fn fuzz_queries_are_answered_passed_on_or_dropped() {
             is_denial(&reply);
         }
         denial(packet, directory.domain(), ttl);
-        // The same bytes, as an upstream server may send them.
+        // Treat the same bytes as a reply from an upstream server.
         is_denial(packet);
         is_truncated(packet);
         shorten_denial(&mut packet.to_vec(), ttl);

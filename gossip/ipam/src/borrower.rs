@@ -8,8 +8,8 @@ use crate::{
     state::{State, Transition},
 };
 
-/// Holds that their lender has lent again: only after this node was removed by an
-/// operator, rightly or not.
+/// Ends the holds whose block owner has delegated the unit again. This happens only after an
+/// operator has removed this node from the cluster.
 pub(crate) fn fenced(local: &LocalView<'_>, own: &State) -> Vec<Transition> {
     let taken = |unit: Unit, seq: u64| {
         let moved =
@@ -20,7 +20,7 @@ pub(crate) fn fenced(local: &LocalView<'_>, own: &State) -> Vec<Transition> {
     lost.map(|(&unit, _)| Transition::End { unit }).collect()
 }
 
-/// Loans to this node that it has neither begun nor ended.
+/// Starts a hold for each delegation to this node that it has neither accepted nor released yet.
 pub(crate) fn starts(local: &LocalView<'_>, own: &State) -> Vec<Transition> {
     let mut starts = Vec::new();
     for lender in local.layout.lenders_for(own.node) {
@@ -35,8 +35,11 @@ pub(crate) fn starts(local: &LocalView<'_>, own: &State) -> Vec<Transition> {
     starts
 }
 
-/// Addresses that another node asks for by number and that lie idle in a block held here. They
-/// go back to the lender until the loan ends; a quarantined one too, as it is asked for.
+/// Transfers unused addresses out of locally held blocks when another node requests them as fixed
+/// addresses.
+///
+/// Each address returns to the block owner until the block's delegation ends. An explicit request
+/// overrides the quarantine.
 pub(crate) fn transfers(
     local: &LocalView<'_>,
     own: &State,
@@ -55,8 +58,8 @@ pub(crate) fn transfers(
     transfers
 }
 
-/// Holds to give back: single addresses out of use, blocks that another node needs more, and
-/// blocks beyond the reserve that have been empty for long.
+/// Ends the holds that this node no longer needs: unused single addresses, blocks that another node
+/// needs urgently, and long-idle blocks beyond the reserve.
 pub(crate) fn returns(
     local: &LocalView<'_>,
     own: &State,
@@ -101,7 +104,7 @@ fn block_returns(
     let mut shortage = local.urgent_shortage(family);
     let mut returns = Vec::new();
 
-    // A block given back to a lender that is away would be nobody's until it returns.
+    // A block returned to an unreachable owner would be unusable until that owner is back.
     let can_take = |index: BlockIndex| {
         let lender = local.layout.lender(Unit::Block(family, index));
         lender.is_some_and(|lender| local.answers(lender))
@@ -125,7 +128,7 @@ fn block_returns(
         let needed_here = demand.pending > demand.free - free;
         let in_reserve = free > 0 && demand.free - free < demand.pending + demand.reserve;
         let unused = is_quiet && clock.quiet_for(unit) >= clock.idle;
-        // Quarantine ends early for an endpoint that would get no address otherwise, here or there.
+        // Cut the quarantine short if an endpoint on any node would otherwise get no address.
         let needed_there = shortage > 0 && !needed_here;
         if needed_there || (unused && !in_reserve) {
             shortage = shortage.saturating_sub(1);
@@ -136,7 +139,7 @@ fn block_returns(
     returns
 }
 
-/// Addresses that other live nodes ask for by number and do not have yet.
+/// Returns the fixed addresses that other live nodes have requested but not yet received.
 fn wanted_elsewhere(local: &LocalView<'_>, own: &State) -> BTreeSet<IpAddr> {
     let others = local.wanted_addresses().filter(|(node, _)| *node != own.node);
     others.map(|(_, ip)| ip).collect()

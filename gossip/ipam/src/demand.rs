@@ -7,12 +7,12 @@ use crate::{
     state::State,
 };
 
-/// What an endpoint asks for.
+/// An endpoint's request for an address.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum Ask {
-    /// Any address of the family, out of the dynamic range.
+    /// Any address of the given family from the dynamic range.
     Any(Family),
-    /// This very address, from anywhere in the subnet.
+    /// A specific address from anywhere in the subnet.
     Fixed(IpAddr),
 }
 
@@ -25,8 +25,8 @@ impl Ask {
     }
 }
 
-/// The asks that could not be met at once, with the time of the last try. Not kept over a
-/// restart: who still waits will ask again.
+/// Address requests that could not be met immediately, each with the time of its last attempt. They
+/// are not persisted, because waiting callers retry after a restart.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub(crate) struct Requests(pub(crate) BTreeMap<(EndpointId, Family), (Ask, u64)>);
 
@@ -47,17 +47,17 @@ impl Requests {
     }
 }
 
-/// The local clock and its limits, in seconds. Nothing that others see depends on it.
+/// The local time and IPAM timeouts, in seconds. Published records never contain these times.
 pub(crate) struct Clock<'a> {
     pub(crate) now: u64,
     pub(crate) quarantine: u64,
     pub(crate) idle: u64,
-    /// Since when each held block is without a lease.
+    /// The time since which each held block has had no lease.
     pub(crate) quiet_since: &'a BTreeMap<Unit, u64>,
 }
 
 impl Clock<'_> {
-    /// Whether an address is in quarantine that was given back at `since`.
+    /// Returns whether an address released at `since` is still quarantined.
     pub(crate) fn is_quarantine(&self, since: u64) -> bool {
         self.now < since.saturating_add(self.quarantine)
     }
@@ -67,17 +67,20 @@ impl Clock<'_> {
     }
 }
 
-/// What this node has and needs of one family, in addresses.
+/// This node's supply of and demand for addresses of one family.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Demand {
     pub(crate) free: usize,
-    /// Endpoints that wait for any address.
+    /// Number of endpoints waiting for a dynamic address.
     pub(crate) pending: usize,
-    /// Free addresses to keep at hand: a quarter of a block and at least one, so that the next
-    /// block is asked for before it is needed. None where the pool has fewer blocks than there
-    /// are nodes: others would lack what is kept here. Nor before the first endpoint in a large cluster,
-    /// where most nodes never have one in most networks: whatever is kept, all others hear of and
-    /// remember.
+    /// Number of free addresses to keep, so that the next block is requested before it is needed.
+    ///
+    /// The reserve is a quarter of a block and at least one address. It is zero in two cases:
+    ///
+    /// - The pool has fewer blocks than the cluster has nodes, so a reserve would starve other
+    ///   nodes.
+    /// - The cluster is large and this node has not used the network yet. Most nodes never use most
+    ///   networks, and every held block is replicated to all peers.
     pub(crate) reserve: usize,
 }
 
@@ -102,10 +105,10 @@ impl Demand {
     }
 }
 
-/// Up to so many nodes each keeps addresses at hand in every network.
+/// Largest cluster in which every node keeps an address reserve in every network.
 const FEW_NODES: usize = 16;
 
-/// The addresses of held blocks that can be given to whoever asks for any.
+/// Returns the addresses in held blocks that are available for dynamic allocation.
 pub(crate) fn free<'a>(
     local: &'a LocalView<'_>,
     own: &'a State,
@@ -115,8 +118,9 @@ pub(crate) fn free<'a>(
     unleased(local, own, family).filter(|grant| !own.is_quarantined(grant.ip, clock))
 }
 
-/// How many addresses [`free`] has of one block. It looks only at those that somebody has or had: of the
-/// 256 of a block in IPv6 that is a few.
+/// Counts the addresses that [`free`] yields for one block.
+///
+/// Visits only the unavailable addresses, which are usually few of the 256 in an IPv6 block.
 pub(crate) fn free_in(
     local: &LocalView<'_>,
     own: &State,
@@ -126,7 +130,8 @@ pub(crate) fn free_in(
 ) -> usize {
     let Some((first, last)) = local.layout.ends(family, index) else { return 0 };
     let size = local.layout.blocks(family).map_or(0, |blocks| blocks.size() as usize);
-    // Each address counts once: what the lender left out of the loan is its word, and may be any.
+    // The block owner may exclude any address from a delegation, so these sets can overlap. Count
+    // each address once.
     let unusable = local.layout.unusable_in(family, index);
     let transferred = hold.transferred.range(first..=last).filter(|ip| !unusable.contains(*ip));
     let is_ours = |ip: &&IpAddr| !unusable.contains(*ip) && !hold.transferred.contains(*ip);
@@ -136,7 +141,7 @@ pub(crate) fn free_in(
     size - unusable.len() - transferred.count() - leased.count() - quarantined.count()
 }
 
-/// The addresses of held blocks that no endpoint has: the free ones and the quarantined ones.
+/// Returns the addresses in held blocks that have no lease, including quarantined addresses.
 pub(crate) fn unleased<'a>(
     local: &'a LocalView<'_>,
     own: &'a State,
@@ -150,11 +155,11 @@ pub(crate) fn unleased<'a>(
     })
 }
 
-/// What to ask of the lenders: the blocks held now, as many more as demand and reserve need, and
-/// the addresses that were asked for by number.
+/// Computes this node's request to the block owners: the blocks already held, further blocks for
+/// pending demand and the reserve, and fixed addresses.
 ///
-/// A block for the reserve is asked only of a lender that can spare one after all other wants; a
-/// block that an endpoint waits for is asked in any case, marked urgent.
+/// A reserve block is requested only from an owner that can spare one after all other requests. A
+/// block that an endpoint is waiting for is always requested, and is marked urgent.
 pub(crate) fn wants(
     local: &LocalView<'_>,
     own: &State,
@@ -188,9 +193,11 @@ pub(crate) fn wants(
     wants
 }
 
-/// Whom to ask for each further block: the first lender, in this node's order, that answers and
-/// can spare one; for a needed block failing that one that has any, then one that answers, then
-/// the first of all, which hears of it when it is back.
+/// Chooses a block owner for each additional block, in this node's order of preference.
+///
+/// The first choice is a reachable owner with a spare block. A block that an endpoint needs falls
+/// back to an owner with any free block, then to any reachable owner, then to the first owner,
+/// which receives the request when it is back.
 fn choose(
     local: &LocalView<'_>,
     own: &State,
@@ -213,7 +220,8 @@ fn choose(
             Stock { lender, free, spare }
         })
         .collect();
-    // Who starves at one lender will turn to the others, so a reserve must leave that many.
+    // Nodes that one owner cannot serve will try the other owners, so the reserve must leave enough
+    // blocks for them.
     let spare: usize = stock.iter().map(|stock| stock.spare).sum();
     let wished = wished.min(needed.max(spare.saturating_sub(local.urgent_shortage(family))));
     let answering = stock.first().map(|stock| stock.lender).or_else(|| order.first().copied());
@@ -283,7 +291,7 @@ mod tests {
         }
         assert!(most > 100, "blocks were held");
 
-        // A lender may say that it has left out everything, the gateway too.
+        // A block owner may exclude every address of a block, including the gateway.
         let mut own = machine.saved_state().clone();
         let layout = Layout::of(&network);
         for (unit, hold) in &mut own.holds.held {
@@ -295,7 +303,7 @@ mod tests {
         assert_eq!(compare(&network, &view, &own, 300), 0);
     }
 
-    /// Counts the free addresses of both families in both ways, and returns the most of one.
+    /// Checks that [`free_in`] and [`free`] agree for both families, and returns the larger count.
     fn compare(network: &Network, view: &View<'_>, own: &State, now: u64) -> usize {
         let local = LocalView { layout: Layout::of(network), view, own: Some(own) };
         let clock = Clock { now, quarantine: 60, idle: 600, quiet_since: &BTreeMap::new() };

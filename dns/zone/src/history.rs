@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_remembered_for_a_day_after_its_end_and_through_a_restart() {
+    fn former_name_survives_restart_for_one_day() {
         let network = NetworkId::from([1; 16]);
         let mut history = NameHistory::default();
         let at = |names: &[&str], now: u64, history: &mut NameHistory| {
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn so_many_names_are_remembered_and_the_newest_of_them() {
+    fn oldest_former_names_are_evicted() {
         let network = NetworkId::from([1; 16]);
         let mut former = FormerNames::default();
         for until in 0..12 {

@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_that_are_addresses_to_the_c_library_are_no_names() {
+    fn numeric_names_and_localhost_bypass_dns() {
         for name in ["1234", "0", "0x7f", "0177", "4294967295", "localhost"] {
             assert!(why_never_asked(name).is_some(), "{name}");
         }

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_denial_holds_for_seconds_whatever_its_sender_says() {
+    fn negative_ttl_is_capped() {
         let name = |text: &str| Name::vec_from_str(text).unwrap();
         let mut question = MessageBuilder::new_vec().question();
         question.push((name("db"), Rtype::A)).unwrap();

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reverse_name_spells_an_address_or_a_range() {
+    fn reverse_name_parses_to_prefix() {
         for (name, range, exact) in [
             ("4.3.2.10.in-addr.arpa", "10.2.3.4/32", true),
             ("3.2.10.in-addr.arpa", "10.2.3.0/24", true),
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_name_gives_its_address() {
+    fn complete_reverse_name_yields_address() {
         assert_eq!(parse("4.3.2.10.in-addr.arpa").unwrap().address(), "10.2.3.4".parse().ok());
         assert_eq!(parse("4.3.2.1.10.in-addr.arpa").unwrap().address(), None);
         let v6 = "9.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.2.3.0.0.0.0.d.f.ip6.arpa";

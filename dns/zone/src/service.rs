@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_is_asked_for_by_number_or_by_its_registered_name() {
+    fn srv_port_parses_by_number_or_name() {
         let wanted = |protocol, port| Some(Wanted { protocol, port });
         assert_eq!(Wanted::parse("http", "tcp"), wanted(Protocol::Tcp, 80));
         assert_eq!(Wanted::parse("53", "udp"), wanted(Protocol::Udp, 53));
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn the_port_of_the_service_goes_before_the_backends() {
+    fn service_port_takes_precedence_over_target() {
         let port = |port, target| BackendPort { protocol: Protocol::Tcp, port, target };
         let ports = [port(80, 8080), port(8080, 9090), port(443, 8443)];
         let meant = |text| Wanted::parse(text, "tcp").unwrap().among(&ports);

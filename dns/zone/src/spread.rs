@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_that_sorts_addresses_uses_each_of_them_equally_often() {
+    fn sorting_client_uses_addresses_evenly() {
         let ip = |text: &str| -> IpAddr { text.parse().unwrap() };
         let all: Vec<IpAddr> =
             ["10.1.0.2", "10.1.0.3", "10.1.0.9", "10.1.0.12", "fd00::2", "fd00::9"]

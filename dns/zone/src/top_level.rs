@@ -16,7 +16,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn networks_of_tutorials_are_told_from_public_domains() {
+    fn common_network_names_are_classified() {
         for label in ["app", "dev", "net", "shop", "de", "xn--p1ai"] {
             assert!(is_top_level_domain(label), "{label}");
         }

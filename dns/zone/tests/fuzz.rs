@@ -26,7 +26,7 @@ fn query(name: &str, kind: u16, edns: bool) -> Vec<u8> {
 }
 
 #[test]
-fn fuzz_queries_are_answered_passed_on_or_dropped() {
+fn fuzz_queries_and_upstream_replies() {
     let network = NetworkId::from([1; 16]);
     let address: IpAddr = "10.1.0.8".parse().unwrap();
     let entry = Entry::new(vec!["web".parse().unwrap()], vec![address]);

@@ -260,7 +260,7 @@ mod tests {
     use crate::{Ipam, Layout, Timing, View};
 
     #[test]
-    fn as_many_addresses_are_counted_as_can_be_given() {
+    fn free_count_matches_free_addresses() {
         let me = NodeId::from([1; 16]);
         let network: Network = serde_json::from_value(serde_json::json!({
             "id": "0a".repeat(16), "name": "app", "vni": 5000, "creator": me, "lenders": [me],

@@ -423,10 +423,11 @@ impl Draft<'_> {
     /// Starts an answer and reserves space for the OPT record.
     fn start(&self, rcode: OptRcode) -> AnswerBuilder<Target> {
         let target = StaticCompressor::new(Vec::with_capacity(512));
-        let builder = MessageBuilder::from_target(target).expect("a vector grows as needed");
+        let builder =
+            MessageBuilder::from_target(target).expect("a Vec always has room for the header");
         let mut answer = builder
             .start_answer(self.query.message, rcode.rcode())
-            .expect("a question is at most 259 bytes and no limit is set yet");
+            .expect("a question is at most 259 bytes and no size limit is set yet");
         answer.header_mut().set_ra(self.forwards);
         answer.header_mut().set_cd(self.query.message.header().cd());
         let reserved = if self.query.edns.is_some() { OPT_LEN } else { 0 };
@@ -445,7 +446,7 @@ impl Draft<'_> {
                     opt.set_rcode(rcode);
                     Ok(())
                 })
-                .expect("one record more is no overflow");
+                .expect("the OPT record fits once the size limit is cleared");
         }
         additional.finish().into_target()
     }
@@ -487,7 +488,7 @@ fn srv(target: &view::Target) -> Srv<Name<Vec<u8>>> {
 }
 
 fn wire(name: &str) -> Name<Vec<u8>> {
-    Name::vec_from_str(name).expect("a checked name fits the wire")
+    Name::vec_from_str(name).expect("a validated name is a valid DNS name")
 }
 
 /// Size of an OPT record without options, in bytes.

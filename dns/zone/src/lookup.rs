@@ -8,8 +8,8 @@ pub fn why_never_asked(name: &str) -> Option<&'static str> {
         None => name.parse().ok(),
     };
     match name {
-        "localhost" => Some("to programs it is the container itself"),
-        _ if number.is_some() => Some("programs read it as an IPv4 address"),
+        "localhost" => Some("applications resolve it to the container's own loopback address"),
+        _ if number.is_some() => Some("applications parse it as an IPv4 address"),
         _ => None,
     }
 }

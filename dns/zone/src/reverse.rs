@@ -69,8 +69,11 @@ fn ipv4(digits: &[&str]) -> (IpNet, usize) {
         .collect();
     let mut bytes = [0; 4];
     bytes[..octets.len()].copy_from_slice(&octets);
-    let bits = u8::try_from(octets.len() * 8).expect("at most four octets");
-    (Ipv4Net::new(bytes.into(), bits).expect("at most 32 bits").into(), octets.len())
+    let bits = u8::try_from(octets.len() * 8).expect("an IPv4 address has at most four octets");
+    (
+        Ipv4Net::new(bytes.into(), bits).expect("an IPv4 prefix has at most 32 bits").into(),
+        octets.len(),
+    )
 }
 
 /// Parses leading nibble labels and returns the prefix and the number of labels used.
@@ -81,8 +84,11 @@ fn ipv6(digits: &[&str]) -> (IpNet, usize) {
         .map_while(|text| u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 1))
         .collect();
     let value = (0..).zip(&nibbles).fold(0, |value, (at, nibble)| value | nibble << (124 - 4 * at));
-    let bits = u8::try_from(nibbles.len() * 4).expect("at most 32 nibbles");
-    (Ipv6Net::new(value.into(), bits).expect("at most 128 bits").into(), nibbles.len())
+    let bits = u8::try_from(nibbles.len() * 4).expect("an IPv6 address has at most 32 nibbles");
+    (
+        Ipv6Net::new(value.into(), bits).expect("an IPv6 prefix has at most 128 bits").into(),
+        nibbles.len(),
+    )
 }
 
 #[cfg(test)]

@@ -63,7 +63,10 @@ mod tests {
         }
         for (ip, count) in first {
             let share = if ip.is_ipv4() { 1500 } else { 3000 };
-            assert!(count.abs_diff(share) < 200, "{ip}: {count} of {share}");
+            assert!(
+                count.abs_diff(share) < 200,
+                "{ip} came first {count} times, expected about {share}"
+            );
         }
     }
 }

@@ -47,7 +47,7 @@ fn fuzz_queries_and_upstream_replies() {
         let asker = Asker { network, address, transport, falls_through: false };
         if let Reply::Answer { message, .. } = answer(packet, &asker, &directory, ttl, &mut random)
         {
-            assert_eq!(message.get(..2), packet.get(..2), "it answers that query");
+            assert_eq!(message.get(..2), packet.get(..2), "the answer should carry the query's id");
         }
         for reply in [servfail(packet), refused(packet), nxdomain(packet), truncated(packet)] {
             is_denial(&reply);

@@ -109,7 +109,9 @@ fn block_returns(
         let lender = local.layout.lender(Unit::Block(family, index));
         lender.is_some_and(|lender| local.answers(lender))
     };
-    let ends = |index| local.layout.ends(family, index).expect("it has a lender");
+    let ends = |index| {
+        local.layout.ends(family, index).expect("a block with an owner is within the layout")
+    };
     let quarantined_since = |index| {
         let (first, last) = ends(index);
         own.quarantined(first..=last, clock).map(|(_, since)| *since).max()

@@ -289,7 +289,7 @@ mod tests {
 
             most = most.max(compare(&network, &view, machine.saved_state(), now));
         }
-        assert!(most > 100, "blocks were held");
+        assert!(most > 100, "the node should have held blocks");
 
         // A block owner may exclude every address of a block, including the gateway.
         let mut own = machine.saved_state().clone();

@@ -1,4 +1,4 @@
-//! Simulates one large cluster in virtual time and prints how it does.
+//! Simulates a large cluster in virtual time and prints convergence times and idle costs.
 //!
 //! `cargo run --release -p weft-replication --example scale -- [NODES] [ENDPOINTS_PER_NODE]`
 
@@ -25,7 +25,7 @@ fn main() {
     for n in 1..=nodes {
         let of_node = (0..endpoints).map(|e| endpoint((n % 20) as u8, e as u8, 1));
         let records = of_node.chain([(Key::Node, node_record(n))]).collect();
-        // Real agents have not all begun in the same second.
+        // Generations are start timestamps, so vary them as in a real cluster.
         cluster.start_as(
             n,
             FIRST_GENERATION + u32::from(n).wrapping_mul(40_503) % 10_000_000,
@@ -82,14 +82,15 @@ fn main() {
     println!("RESULT gossip_idle_at_{nodes}_nodes {sent:.1} kB/s a node target <= 20 {verdict}");
 }
 
-/// How long this thread has run. It counts nothing while others have the processor.
+/// Returns the CPU time of the current thread, excluding time spent waiting for a CPU.
 fn processor_time() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     Duration::from_nanos(text.split(' ').next().unwrap().parse().unwrap())
 }
 
 impl Cluster {
-    /// Waits until `reached` holds at all nodes; returns when it did at each, in order.
+    /// Runs the cluster until `reached` is true on every node. Returns the time that each node
+    /// took, in ascending order.
     fn everywhere(&mut self, nodes: u16, reached: impl Fn(&Self, u16) -> bool) -> Vec<Duration> {
         let start = self.now;
         let mut waiting: Vec<_> = (1..=nodes).collect();

@@ -2,14 +2,14 @@ use std::fmt;
 
 use weft_model::{NodeId, Record};
 
-/// What one member may take of everybody's memory and time.
+/// Per-member quota. Bounds the memory and CPU time that one member can consume on other nodes.
 const BUDGET: Usage = Usage { records: 8192, bytes: 8 << 20, endpoints: 4096 };
 
-/// What the records of one member take.
+/// Resource usage of one member's records.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Usage {
     pub(crate) records: usize,
-    /// Of keys and encoded values.
+    /// Total size of the keys and encoded values.
     pub(crate) bytes: usize,
     pub(crate) endpoints: usize,
 }
@@ -35,7 +35,7 @@ impl Usage {
         self.endpoints -= other.endpoints;
     }
 
-    /// Which limit this is beyond, if any.
+    /// Returns the first resource whose quota is exceeded, if any.
     pub(crate) fn beyond(&self) -> Option<Resource> {
         let limits = [
             (self.records > BUDGET.records, Resource::Records),
@@ -46,7 +46,7 @@ impl Usage {
     }
 }
 
-/// What a member has a budget of.
+/// A resource with a per-member quota.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Resource {
     Records,
@@ -55,7 +55,7 @@ pub enum Resource {
 }
 
 impl Resource {
-    /// How much of it one member may have published.
+    /// Returns the maximum amount of this resource that one member may publish.
     pub fn limit(self) -> usize {
         match self {
             Self::Records => BUDGET.records,
@@ -65,12 +65,12 @@ impl Resource {
     }
 }
 
-/// A member that publishes more than its budget: what is beyond it is refused here.
+/// A member that has exceeded its quota. The local replica rejects the excess writes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct OverBudget {
     pub node: NodeId,
     pub resource: Resource,
-    /// Writes that were refused so far.
+    /// Number of writes rejected so far.
     pub refused: u64,
 }
 

@@ -4,39 +4,43 @@ use weft_model::{ClusterId, NodeId};
 
 use crate::{Key, Record, Signer, Statement, Unsigned};
 
-/// What replication needs to know of its node and cluster.
+/// Replication settings and initial state of the local node.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub node: NodeId,
     pub cluster: ClusterId,
-    /// How often this node's agent has started. The caller keeps it on disk and writes the next
-    /// one, synced, before it starts: records written under a generation that was used before do
-    /// not spread.
+    /// Number that increases with every agent start. The caller must persist and fsync the new
+    /// value before starting, because peers ignore records written under a reused generation.
     pub generation: u32,
-    /// The generation before, if there was one. Whoever still has records of a later one shows that the
-    /// caller's disk is an old copy: see [`Counters::forgotten_lives`](crate::Counters).
+    /// Generation of the previous run, as read from disk. If a peer holds this node's records from
+    /// a later generation, the state directory is a stale copy. See
+    /// [`Counters::forgotten_lives`](crate::Counters).
     pub previous_generation: Option<u32>,
-    /// The last mark on the caller's disk: see [`Replicator::set_mark`](crate::Replicator::set_mark).
+    /// Last state marker persisted by the caller. See
+    /// [`Replicator::set_mark`](crate::Replicator::set_mark).
     pub mark: u64,
-    /// Where other agents were last known to be.
+    /// Last known addresses of other agents.
     pub seeds: Vec<SocketAddr>,
-    /// All of this node's records as they stand at the start. What an earlier life published and
-    /// this list lacks, peers take for withdrawn.
+    /// Complete set of this node's records at startup. Peers delete any record from a previous run
+    /// that is not in this list.
     pub records: Vec<(Key, Record)>,
-    /// What this node knew of the issuers' decisions when it last ran.
+    /// Signed statements persisted by the previous run.
     pub statements: Vec<Statement>,
     pub timing: Timing,
-    /// To how many members a change is pushed at a time, those in the same network first; the next
-    /// as many follow 10 ms later. Up to this cluster size a new or returning member is also pushed
-    /// all records by everybody, above it by those in the same networks. Zero pushes nothing and
-    /// leaves all to anti-entropy.
+    /// Batch size for eager push, in members. Members that share a network with the change come
+    /// first, and batches are 10 ms apart.
+    ///
+    /// In a cluster up to this size, every node pushes all its records to a new or returning
+    /// member. In a larger cluster, only nodes that share a network with that member do. Zero
+    /// disables eager push, which leaves replication to anti-entropy.
     pub push_slice: usize,
-    /// Signs this node's records and checks those of others. An agent has to set it.
+    /// Signs local records and verifies remote records. An agent must override the default,
+    /// [`Unsigned`].
     pub signer: Arc<dyn Signer>,
 }
 
 impl Config {
-    /// The settings for a cluster of up to some hundred nodes, without seeds and records.
+    /// Returns defaults for clusters of up to a few hundred nodes, with no seeds or records.
     pub fn new(node: NodeId, cluster: ClusterId, generation: u32) -> Self {
         Self {
             node,
@@ -54,27 +58,28 @@ impl Config {
     }
 }
 
-/// The durations of replication.
+/// Replication intervals and timeouts.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
-    /// Between two rounds of anti-entropy.
+    /// Interval between anti-entropy rounds.
     pub gossip_interval: Duration,
-    /// The silence after which a member is suspect. From three gossip intervals on it is asked whether
-    /// it is there, soon twenty times a second: at a loss of 30 %, 15 such questions remain without an
-    /// answer once in 25,000 times.
+    /// Time without a sign of life after which a member becomes suspect.
+    ///
+    /// Pings start after three gossip intervals and ramp up to 20 per second. At 30% packet loss,
+    /// the chance that 15 pings in a row go unanswered is 1 in 25,000.
     pub suspect_after: Duration,
-    /// How long withdrawals are kept. Whoever misses them for longer gets all of the node's records
-    /// again.
+    /// Tombstone retention time. A peer that misses a tombstone for longer refetches all records of
+    /// the writing node.
     pub grace: Duration,
-    /// How long the records of a member that is not alive stay in the view, unless
-    /// [`Replicator::forget`](crate::Replicator::forget) drops them.
+    /// Time for which the records of a dead member stay in the view, unless
+    /// [`Replicator::forget`](crate::Replicator::forget) drops them earlier.
     pub forget_after: Duration,
-    /// How long a leaving node waits for the members' receipts.
+    /// Maximum time that a leaving node waits for acks from the other members.
     pub leave_timeout: Duration,
 }
 
 impl Timing {
-    /// The silence after which a member is asked whether it is there.
+    /// Returns the time without a sign of life after which a member is pinged.
     pub(crate) fn ask_after(&self) -> Duration {
         3 * self.gossip_interval
     }

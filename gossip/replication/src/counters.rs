@@ -1,45 +1,45 @@
 use crate::frame::Kind;
 
-/// What gossip has done so far and how it stands: a snapshot for metrics.
+/// Snapshot of the gossip counters and gauges, used for metrics.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Counters {
     pub gossip: Flow,
     pub push: Flow,
     pub receipt: Flow,
     pub statements: Flow,
-    /// Received messages that could not be read, or came from where they may not.
+    /// Received messages that were malformed or came from an unauthorised sender.
     pub rejected: u64,
-    /// Gossip intervals passed.
+    /// Anti-entropy rounds run.
     pub rounds: u64,
-    /// Records of others that their node has not signed, and statements that no issuer has.
+    /// Remote records and statements rejected because of a missing or invalid signature.
     pub forged: u64,
-    /// Changes pushed to members.
+    /// Changes sent to members by eager push.
     pub pushes: u64,
-    /// Times that a new or returning member was pushed all records.
+    /// Pushes of all local records to a new or returning member.
     pub full_pushes: u64,
-    /// Extra exchanges started to find lost members.
+    /// Extra exchanges started to reconnect to suspect members.
     pub searches: u64,
-    /// Peers that became suspect.
+    /// Transitions of a peer from alive to suspect.
     pub suspicions: u64,
-    /// Times that this agent stood still for longer than two gossip intervals.
+    /// Stalls of this agent that lasted longer than two gossip intervals.
     pub frozen: u64,
-    /// Times that records of an earlier life of this node with a number as high as its own were
-    /// met: its generation did not grow.
+    /// Times that a peer held a record from a previous run of this node with a write number at
+    /// least as high as the current one. Indicates that the generation did not increase.
     pub conflicts: u64,
-    /// Times that records of a life of this node were met that its disk knows nothing of: the disk is an
-    /// old copy.
+    /// Times that a peer held records from a run of this node that the local disk does not know.
+    /// Indicates that the state directory is a stale copy.
     pub forgotten_lives: u64,
-    /// The generation that this node's writes are numbered with; now.
+    /// Current generation of this node's write numbers (gauge).
     pub generation: u32,
-    /// Members by liveness, this node included; now.
+    /// Members that are alive, including this node (gauge).
     pub alive: u64,
     pub suspect: u64,
     pub left: u64,
-    /// Keys of all members that this version does not know; now.
+    /// Keys across all members that this version does not recognise (gauge).
     pub unknown_keys: u64,
-    /// Values of all members that this version cannot read; now.
+    /// Values across all members that this version cannot decode (gauge).
     pub undecodable: u64,
-    /// Bytes that the digest of the cluster takes before it is compressed; now.
+    /// Uncompressed size of the full cluster digest (gauge).
     pub digest_bytes: u64,
 }
 
@@ -66,7 +66,7 @@ impl Counters {
     }
 }
 
-/// Messages of one kind.
+/// Message and byte counters for one message kind.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Flow {
     pub sent_messages: u64,

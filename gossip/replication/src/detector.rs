@@ -5,62 +5,63 @@ use std::{
 
 use weft_model::NodeId;
 
-/// Decides who is alive, by evidence.
+/// Failure detector that classifies each peer as alive or suspect.
 ///
-/// A node is alive as long as it is heard: by a packet of its own, by its host's kernel, or by
-/// several members that report ever newer heartbeats of it. One member alone can neither keep a dead
-/// node alive nor have a live one declared dead. Time in which this agent itself did not run is not
-/// counted as silence of others.
+/// A peer stays alive while there is evidence for it: a packet from its agent, a probe response
+/// from its kernel, or increasing heartbeats reported by several members. With [`MANY_WITNESSES`]
+/// or more live peers, a single member can neither keep a dead node alive nor get a live node
+/// marked suspect. Time during which the local agent was stalled does not count against peers.
 #[derive(Debug)]
 pub(crate) struct Detector {
     timing: DetectorTiming,
     peers: BTreeMap<NodeId, Peer>,
-    /// When [`tick`](Self::tick) is to be called.
+    /// Time at which the next call to [`tick`](Self::tick) is expected.
     due: Instant,
 }
 
-/// The detector's durations.
+/// Intervals and timeouts of the failure detector.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DetectorTiming {
-    /// Between two heartbeats of a node.
+    /// Interval between a node's heartbeats.
     pub(crate) beat: Duration,
-    /// How late a tick may be without consequences.
+    /// Tick delay that is tolerated without extending the peers' timeouts.
     pub(crate) slack: Duration,
-    /// How late it may be before it counts as a stall of this agent.
+    /// Tick delay above which the local agent counts as stalled.
     pub(crate) stall: Duration,
-    /// The silence after which a peer is suspect.
+    /// Time without a sign of life after which a peer becomes suspect.
     pub(crate) suspect_after: Duration,
 }
 
-/// What one tick found.
+/// Result of one failure detector tick.
 #[derive(Debug, Default, Eq, PartialEq)]
 pub(crate) struct Verdict {
     pub(crate) suspects: Vec<NodeId>,
-    /// This agent has stood still.
+    /// Whether the local agent was stalled before this tick.
     pub(crate) stalled: bool,
 }
 
-/// An incarnation of a node, and how often it has beaten.
+/// A node's incarnation number and heartbeat count.
 pub(crate) type Beat = (u64, u64);
 
 #[derive(Debug)]
 struct Peer {
-    /// When it was last heard, or first told of.
+    /// Time of the last sign of life, or of the first report of this peer.
     heard: Instant,
-    /// When it last spoke itself.
+    /// Time of the last packet received directly from this peer.
     spoke: Instant,
     reports: Reports,
-    /// The heartbeat from which on reports count as a return.
+    /// `Some` while the peer is suspect. Holds the first heartbeat reported since then, which is
+    /// the baseline for detecting recovery.
     suspect: Option<Option<Beat>>,
 }
 
-/// The two highest heartbeats of a node that different members have reported.
+/// The two highest heartbeats reported for a node by distinct members.
 #[derive(Debug, Default)]
 struct Reports {
     highest: Beat,
     by: Option<NodeId>,
     confirmed: Beat,
-    /// When `confirmed` last became newer.
+    /// Time at which `confirmed` last advanced.
     renewed: Option<Instant>,
 }
 
@@ -69,7 +70,8 @@ impl Detector {
         Self { timing, peers: BTreeMap::new(), due: now }
     }
 
-    /// Notes a packet of the node itself. Returns whether it was not alive before.
+    /// Records a packet received directly from `node`. Returns `true` if the node was suspect or
+    /// unknown.
     pub(crate) fn heard(&mut self, node: NodeId, now: Instant) -> bool {
         match self.peers.entry(node) {
             Entry::Vacant(vacant) => {
@@ -88,16 +90,16 @@ impl Detector {
         }
     }
 
-    /// Notes that the node's host has answered. That keeps a node alive whose agent is silent, but
-    /// brings none back: its host may have started anew.
+    /// Records a probe response from the host of `node`. The response keeps a live node alive but
+    /// does not revive a suspect node, because the host may have rebooted.
     pub(crate) fn host_answered(&mut self, node: NodeId, now: Instant) {
         if let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.suspect.is_none()) {
             peer.heard = now;
         }
     }
 
-    /// Notes which heartbeat of `node` the member `by` has told. `witnesses` are the members that
-    /// could tell one. Returns whether `node` was not alive before and is now.
+    /// Records a heartbeat of `node` reported by the member `by`. `witnesses` is the number of
+    /// members that could report on `node`. Returns `true` if the report revives a suspect node.
     pub(crate) fn reported(
         &mut self,
         node: NodeId,
@@ -108,7 +110,7 @@ impl Detector {
     ) -> bool {
         let Some(peer) = self.peers.get_mut(&node) else { return false };
         if by == node {
-            // It has been heard itself, and knows best.
+            // A node's own report overrides all indirect reports.
             peer.reports = Reports { highest: beat, by: None, confirmed: beat, renewed: Some(now) };
             return false;
         }
@@ -120,14 +122,15 @@ impl Detector {
             return false;
         }
         let Some(since) = &mut peer.suspect else {
-            // An old heartbeat may arrive late: what counts is when it was made. A busy agent beats
-            // more slowly than it should.
+            // Reports can arrive late, so estimate when the heartbeat was generated. The factor 3/2
+            // allows for a busy agent whose heartbeats are slower than the interval.
             let beats = if newest.0 == before.0 { newest.1 - before.1 } else { u64::MAX };
             let beats = u32::try_from(beats).unwrap_or(u32::MAX).min(MANY_BEATS);
             peer.heard = now.min(peer.heard + beats * self.timing.beat * 3 / 2);
             return false;
         };
-        // Members may know different last heartbeats of a node that died long ago.
+        // Members may hold different final heartbeats for a long-dead node, so require several new
+        // heartbeats before reviving the node.
         let (incarnation, count) = *since.get_or_insert(newest);
         if newest.0 > incarnation {
             *since = Some(newest);
@@ -140,14 +143,14 @@ impl Detector {
         true
     }
 
-    /// The heartbeat of `node` in its incarnation `number` that this node can vouch for.
+    /// Returns the highest confirmed heartbeat of `node` in incarnation `number`, or zero.
     pub(crate) fn beat(&self, node: NodeId, number: u64) -> u64 {
         let confirmed = self.peers.get(&node).map(|peer| peer.reports.confirmed);
         confirmed.filter(|beat| beat.0 == number).map_or(0, |beat| beat.1)
     }
 
-    /// The same if `node` is alive and the heartbeat has lately become newer, else zero. What two
-    /// members have of a node so differs by less than 128.
+    /// Returns the confirmed heartbeat of `node` if the node is alive and the heartbeat advanced
+    /// recently, otherwise zero. Non-zero results on two members therefore differ by less than 128.
     pub(crate) fn recent_beat(&self, node: NodeId, number: u64, now: Instant) -> u64 {
         let is_recent = |peer: &Peer| {
             let renewed =
@@ -160,7 +163,8 @@ impl Detector {
         }
     }
 
-    /// Notes a node whose records have come from others. Returns whether it was not known.
+    /// Adds a node learned through relayed records, initially as suspect. Returns `true` if the
+    /// node was unknown.
     pub(crate) fn told_of(&mut self, node: NodeId, now: Instant) -> bool {
         let Entry::Vacant(vacant) = self.peers.entry(node) else { return false };
         vacant.insert(Peer {
@@ -180,13 +184,13 @@ impl Detector {
         self.peers.iter().filter(|(_, peer)| peer.suspect.is_none()).map(|(&node, _)| node)
     }
 
-    /// Whether all live peers have spoken themselves within `span`.
+    /// Returns whether every live peer has sent a packet directly to this node within `span`.
     pub(crate) fn all_speak(&self, span: Duration, now: Instant) -> bool {
         let mut alive = self.peers.values().filter(|peer| peer.suspect.is_none());
         alive.all(|peer| now.duration_since(peer.spoke) < span)
     }
 
-    /// How many peers there are, alive or not.
+    /// Returns the number of peers, alive or suspect.
     pub(crate) fn known(&self) -> usize {
         self.peers.len()
     }
@@ -195,7 +199,7 @@ impl Detector {
         self.peers.iter().filter(|(_, peer)| peer.suspect.is_some()).map(|(&node, _)| node)
     }
 
-    /// The live peers that have not been heard for `span`.
+    /// Returns the live peers that have shown no sign of life for `span`.
     pub(crate) fn silent(&self, span: Duration, now: Instant) -> impl Iterator<Item = NodeId> {
         let silent = move |peer: &Peer| now.duration_since(peer.heard) >= span;
         let peers =
@@ -203,7 +207,8 @@ impl Detector {
         peers.map(|(&node, _)| node)
     }
 
-    /// How long ago the peer was heard or first told of.
+    /// Returns the time since the last sign of life from `node`, or since the node was first
+    /// reported.
     pub(crate) fn silence(&self, node: NodeId, now: Instant) -> Option<Duration> {
         self.peers.get(&node).map(|peer| now.duration_since(peer.heard))
     }
@@ -212,23 +217,24 @@ impl Detector {
         self.peers.remove(&node);
     }
 
-    /// When the first of the live peers will not have been heard for `span`.
+    /// Returns the earliest time at which a live peer will have shown no sign of life for `span`.
     pub(crate) fn next_silence(&self, span: Duration) -> Option<Instant> {
         let alive = self.peers.values().filter(|peer| peer.suspect.is_none());
         alive.map(|peer| peer.heard + span).min()
     }
 
-    /// Says when [`tick`](Self::tick) will be called next: if that is later, this agent did not run.
+    /// Sets the expected time of the next [`tick`](Self::tick). A later tick means that the local
+    /// agent was stalled.
     pub(crate) fn expect_tick(&mut self, due: Instant) {
         self.due = due;
     }
 
-    /// Finds who has become suspect.
+    /// Marks the peers that have timed out as suspect and returns them.
     pub(crate) fn tick(&mut self, now: Instant) -> Verdict {
         let DetectorTiming { slack, stall, suspect_after, .. } = self.timing;
         let late = now.saturating_duration_since(self.due);
         if late > slack {
-            // Nobody was listened to in that time.
+            // The local agent received nothing during the stall, so extend every peer's timeout.
             for peer in self.peers.values_mut() {
                 peer.heard = now.min(peer.heard + late);
             }
@@ -259,18 +265,19 @@ impl Reports {
         }
     }
 
-    /// The newest heartbeat that one member has reported, or `several`.
+    /// Returns the highest reported heartbeat. If `several` is set, only heartbeats confirmed by a
+    /// second member count.
     fn newest(&self, several: bool) -> Beat {
         if several { self.confirmed } else { self.highest }
     }
 }
 
-/// With fewer members than this that could report a node, one is believed.
+/// Number of live peers from which a reported heartbeat needs confirmation by a second member.
 const MANY_WITNESSES: usize = 3;
 const REVIVING_BEATS: u64 = 4;
-/// For so many beats a heartbeat counts as recent.
+/// Number of heartbeat intervals for which a heartbeat counts as recent.
 const RECENT_BEATS: u32 = 40;
-/// As good as for ever.
+/// Cap on the heartbeats credited for one report. Large enough to be effectively unlimited.
 const MANY_BEATS: u32 = 1000;
 
 #[cfg(test)]
@@ -382,8 +389,8 @@ mod tests {
             self.detector.reported(node(of), node(by), (1, beat), 5, self.now)
         }
 
-        /// Ticks for `span`, with `each` before each tick, which is given how many there were since
-        /// the start. Returns who became suspect and how long after the start.
+        /// Ticks the detector for `span`, calling `each` with an increasing heartbeat count before
+        /// every tick. Returns the new suspects with the time elapsed since the clock was created.
         fn run(
             &mut self,
             span: Duration,

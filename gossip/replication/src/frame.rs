@@ -1,16 +1,16 @@
 use bytes::Bytes;
 use zstd::zstd_safe;
 
-/// What a message between agents holds, told by its first byte.
+/// Message kind, encoded in the first byte of a frame.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum Kind {
-    /// A message of chitchat's, compressed.
+    /// A compressed anti-entropy message in chitchat's encoding.
     Gossip,
-    /// Records straight from their writer, compressed.
+    /// Compressed records sent directly by their writer.
     Push,
-    /// The receipt of a push.
+    /// The ack for a push.
     Receipt,
-    /// Decisions of the issuers.
+    /// Signed statements of the cluster CA and issuers.
     Statements,
 }
 
@@ -27,7 +27,7 @@ impl Kind {
     }
 }
 
-/// Puts `body` into a message.
+/// Builds a frame from the kind byte and the compressed `body`.
 pub(crate) fn seal(kind: Kind, body: &[u8]) -> Bytes {
     let packed = compress(body);
     let mut message = Vec::with_capacity(1 + packed.len());
@@ -36,19 +36,19 @@ pub(crate) fn seal(kind: Kind, body: &[u8]) -> Bytes {
     message.into()
 }
 
-/// Tells the kind of a message and returns its packed body.
+/// Splits a frame into its kind and its compressed body.
 ///
 /// # Errors
 ///
-/// The kind is not known.
+/// Fails if the frame is empty or the kind is unknown.
 pub(crate) fn kind_of(message: &Bytes) -> Result<(Kind, Bytes), FrameError> {
     let code = message.first().copied().ok_or(FrameError::Empty)?;
     let kind = Kind::ALL.into_iter().find(|kind| kind.code() == code);
     Ok((kind.ok_or(FrameError::Kind(code))?, message.slice(1..)))
 }
 
-/// One zstd frame (RFC 8878) that states its length. Most messages are short: those are stored as
-/// they are, which costs a hundredth of the time.
+/// Encodes `body` as one zstd frame (RFC 8878) with a content size. Short bodies, the common case,
+/// go into a raw block, which is much cheaper than running the compressor.
 pub(crate) fn compress(body: &[u8]) -> Vec<u8> {
     if body.len() < COMPRESS_FROM_BYTES {
         return store(body);
@@ -56,12 +56,12 @@ pub(crate) fn compress(body: &[u8]) -> Vec<u8> {
     zstd::bulk::compress(body, LEVEL).expect("a buffer in memory takes what is compressed into it")
 }
 
-/// Unpacks one zstd frame, but never to more than `limit` bytes: the frame's own statement of its
-/// length is checked before anything is allocated, and holds during decompression.
+/// Decompresses one zstd frame to at most `limit` bytes. The declared content size is checked
+/// before allocating and is enforced during decompression.
 ///
 /// # Errors
 ///
-/// It is no zstd frame, states no length, or states a longer one.
+/// Fails if the frame is corrupt, has no content size, or declares more than `limit` bytes.
 pub(crate) fn decompress(packed: &[u8], limit: usize) -> Result<Vec<u8>, FrameError> {
     if let Some(body) = stored(packed).filter(|body| body.len() <= limit) {
         return Ok(body.to_vec());
@@ -76,7 +76,7 @@ pub(crate) fn decompress(packed: &[u8], limit: usize) -> Result<Vec<u8>, FrameEr
     zstd::bulk::decompress(packed, length).map_err(|_| FrameError::Corrupt)
 }
 
-/// A frame with a single segment, whose one block is not compressed.
+/// Builds a single-segment zstd frame with one raw (uncompressed) block.
 fn store(body: &[u8]) -> Vec<u8> {
     let length = body.len() as u32;
     let mut frame = Vec::with_capacity(STORED_HEAD_BYTES + body.len());
@@ -87,7 +87,7 @@ fn store(body: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// The body of a frame that [`store`] made.
+/// Returns the body of a frame built by [`store`], or `None` for any other frame.
 fn stored(frame: &[u8]) -> Option<&[u8]> {
     let (length, rest) = frame.strip_prefix(&STORED)?.split_first_chunk::<4>()?;
     let (block, body) = rest.split_first_chunk::<3>()?;
@@ -96,7 +96,7 @@ fn stored(frame: &[u8]) -> Option<&[u8]> {
     (block == length.checked_shl(3)? | 1 && body.len() == length as usize).then_some(body)
 }
 
-/// A message that no agent of this version sends.
+/// An error decoding a frame.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FrameError {
     #[error("the message is empty")]
@@ -109,10 +109,11 @@ pub(crate) enum FrameError {
     TooLong { stated: u64, limit: usize },
 }
 
-/// zstd's fastest regular level: messages are small and many.
+/// Fastest regular zstd level, because messages are small and frequent.
 const LEVEL: i32 = 1;
 const COMPRESS_FROM_BYTES: usize = 1024;
-/// The magic number, and a descriptor: a single segment whose length is stated in four bytes.
+/// zstd magic number, followed by a frame header descriptor for a single segment with a four-byte
+/// content size.
 const STORED: [u8; 5] = [0x28, 0xb5, 0x2f, 0xfd, 0b1010_0000];
 const STORED_HEAD_BYTES: usize = 12;
 

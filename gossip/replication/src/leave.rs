@@ -7,7 +7,7 @@ use weft_model::NodeId;
 
 use crate::push::Push;
 
-/// The announcement that this node leaves, until all have confirmed it.
+/// A pending leave announcement, retransmitted until every member acks it or the timeout expires.
 #[derive(Debug)]
 pub(crate) struct LeaveAnnouncement {
     waiting: BTreeSet<NodeId>,
@@ -17,7 +17,7 @@ pub(crate) struct LeaveAnnouncement {
 }
 
 impl LeaveAnnouncement {
-    /// An announcement that was sent to the members `waiting` as `pushes`.
+    /// Tracks an announcement that has been sent as `pushes` to the members in `waiting`.
     pub(crate) fn new(
         waiting: BTreeSet<NodeId>,
         pushes: Vec<Push>,
@@ -33,7 +33,8 @@ impl LeaveAnnouncement {
         }
     }
 
-    /// Who has not confirmed, and what to send to them again, if it is time.
+    /// Returns the members that have not acked and the pushes to resend, if a retransmission is
+    /// due.
     pub(crate) fn repeat(&mut self, now: Instant) -> Option<(Vec<NodeId>, Vec<Push>)> {
         (self.repeat_at <= now).then(|| {
             self.repeat_at = now + REPEAT;
@@ -41,13 +42,14 @@ impl LeaveAnnouncement {
         })
     }
 
-    /// How many have not confirmed, once that is final.
+    /// Returns the number of missing acks, or `None` while the announcement is still pending.
     pub(crate) fn outcome(&self, now: Instant) -> Option<usize> {
         (self.waiting.is_empty() || self.until <= now).then_some(self.waiting.len())
     }
 }
 
-/// The number on the receipts. There is one announcement at a time.
+/// Ack number of the leave announcement. A constant suffices because only one announcement is
+/// pending at a time.
 pub(crate) const RECEIPT: u64 = 1;
 
 const REPEAT: Duration = Duration::from_millis(200);

@@ -1,12 +1,13 @@
-//! How the nodes of a cluster learn each other's records, as a value.
+//! Sans-IO replication of node records across the cluster.
 //!
-//! Every node writes records under typed [`Key`]s of its own; a [`Replicator`] brings them to all
-//! other nodes and shows everybody's in one immutable [`ClusterView`]. Two paths carry a change: an
-//! eager push straight to the members, and anti-entropy, which catches what the push missed.
+//! Each node writes records under its own typed [`Key`]s. A [`Replicator`] distributes them to all
+//! other nodes and merges every node's records into an immutable [`ClusterView`], from which the
+//! agent derives the desired kernel state. A change travels on two paths: an eager push directly to
+//! the members, and periodic anti-entropy, which repairs lost pushes.
 //!
-//! No IO, no clock, no randomness of its own: messages and the time come in, and [`Effect`]s come
-//! out. So the agent's task and a simulation run the same code, and the same inputs give the same
-//! outputs.
+//! The crate performs no IO and has no clock or entropy source. The caller passes in messages, the
+//! time and a seeded RNG, and executes the returned [`Effect`]s. The agent and the simulation
+//! therefore run the same deterministic code.
 
 mod budget;
 mod config;

@@ -7,22 +7,22 @@ use crate::{
     sync::{Sync, SyncError},
 };
 
-/// A message from another agent.
+/// A decoded message from another agent.
 #[derive(Debug)]
 pub(crate) enum Message {
     Sync(Sync),
     Push(Push),
-    /// The receipt of a push with this number.
+    /// The ack for the push with this number.
     Receipt(u64),
     Statements(Exchange),
 }
 
 impl Message {
-    /// Reads what was received.
+    /// Decompresses and decodes a received frame.
     ///
     /// # Errors
     ///
-    /// No agent of this version sends that.
+    /// Fails if the frame is malformed, too large or of an unknown kind.
     pub(crate) fn read(received: &Bytes) -> Result<Self, MessageError> {
         let (kind, packed) = frame::kind_of(received)?;
         Ok(match kind {
@@ -51,7 +51,7 @@ impl Message {
     }
 }
 
-/// A message that is not taken.
+/// The reason for rejecting a received message.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MessageError {
     #[error("the sender has this node's own identity")]
@@ -68,5 +68,5 @@ pub(crate) enum MessageError {
     Sync(#[from] SyncError),
 }
 
-/// Agents up to 0.1 send no longer one, and take none.
+/// Maximum size of an anti-entropy message. Agents up to version 0.1 enforce the same limit.
 pub(crate) const MAX_SYNC_BYTES: usize = 128 * 1024;

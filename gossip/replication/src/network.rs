@@ -1,5 +1,7 @@
-//! A network between simulated hosts: latency, loss, partitions and crashes in virtual time, all
-//! drawn from one seed.
+//! A simulated network with latency, packet loss, partitions and host crashes.
+//!
+//! The network runs in virtual time and draws all randomness from one seed, so simulations are
+//! reproducible.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,14 +12,14 @@ use std::{
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-/// Messages of type `M` that are on their way.
+/// A simulated network that carries messages of type `M`.
 #[derive(Debug)]
 pub struct Network<M> {
-    /// By time of arrival; the number tells apart what arrives at the same instant.
+    /// In-flight messages, keyed by arrival time and a sequence number that breaks ties.
     travelling: BTreeMap<(Instant, u64), Parcel<M>>,
-    /// Who is cut off, and with whom. Addresses that are not listed are the mainland.
+    /// Partition number of each isolated address. Unlisted addresses form the main partition.
     islands: BTreeMap<SocketAddr, u32>,
-    /// Ways that are cut, from the first address to the second.
+    /// Blocked one-way paths, as (source, destination).
     cut: BTreeSet<(SocketAddr, SocketAddr)>,
     latency: RangeInclusive<Duration>,
     loss: f64,
@@ -25,7 +27,7 @@ pub struct Network<M> {
     traffic: Traffic,
 }
 
-/// A message that has arrived.
+/// A delivered message with its source and destination.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Parcel<M> {
     pub from: SocketAddr,
@@ -33,16 +35,16 @@ pub struct Parcel<M> {
     pub message: M,
 }
 
-/// Counts of what was given to the network.
+/// Message counters of the simulated network.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Traffic {
     pub messages: u64,
-    /// Messages that were lost or cut off.
+    /// Messages dropped by packet loss, a partition or a blocked path.
     pub dropped: u64,
 }
 
 impl<M> Network<M> {
-    /// A network without loss whose messages take half a millisecond to two.
+    /// Creates a lossless network with a latency of 0.5 to 2 ms.
     pub fn new(seed: u64) -> Self {
         Self {
             travelling: BTreeMap::new(),
@@ -55,35 +57,35 @@ impl<M> Network<M> {
         }
     }
 
-    /// Sets how long messages travel from now on: equally distributed over the range.
+    /// Sets the latency of subsequent messages, which is drawn uniformly from the range.
     pub fn set_latency(&mut self, latency: RangeInclusive<Duration>) {
         self.latency = latency;
     }
 
-    /// Sets which share of the messages is lost from now on, 0 to 1.
+    /// Sets the loss probability of subsequent messages, from 0 to 1.
     pub fn set_loss(&mut self, loss: f64) {
         self.loss = loss;
     }
 
-    /// Cuts `island` off from all other addresses, but not from each other. Islands that were cut
-    /// off before stay so.
+    /// Moves the addresses in `island` into a new partition, where they can reach only each other.
+    /// Existing partitions remain.
     pub fn isolate(&mut self, island: impl IntoIterator<Item = SocketAddr>) {
         let number = self.islands.values().max().map_or(1, |last| last + 1);
         self.islands.extend(island.into_iter().map(|address| (address, number)));
     }
 
-    /// Cuts the way from `one` to `other`, not the one back.
+    /// Blocks traffic from `one` to `other`. The reverse direction is unaffected.
     pub fn cut(&mut self, one: SocketAddr, other: SocketAddr) {
         self.cut.insert((one, other));
     }
 
-    /// Ends all partitions.
+    /// Removes all partitions and unblocks all paths.
     pub fn heal(&mut self) {
         self.islands.clear();
         self.cut.clear();
     }
 
-    /// Drops what is on the way to `address`, as when its host loses power.
+    /// Drops all in-flight messages to `address`, as if its host had lost power.
     pub fn crash(&mut self, address: SocketAddr) {
         self.travelling.retain(|_, parcel| parcel.to != address);
     }
@@ -101,18 +103,18 @@ impl<M> Network<M> {
         }
     }
 
-    /// When the next message arrives.
+    /// Returns the arrival time of the next in-flight message.
     pub fn next_arrival(&self) -> Option<Instant> {
         self.travelling.first_key_value().map(|((due, _), _)| *due)
     }
 
-    /// The next message that has arrived by `now`.
+    /// Removes and returns the next message that has arrived by `now`.
     pub fn receive(&mut self, now: Instant) -> Option<Parcel<M>> {
         let first = self.travelling.first_entry()?;
         (first.key().0 <= now).then(|| first.remove())
     }
 
-    /// What the hosts have sent so far.
+    /// Returns the message counters since the network was created.
     pub fn traffic(&self) -> Traffic {
         self.traffic
     }
@@ -157,7 +159,8 @@ mod tests {
     }
 
     impl Network<(u8, u8)> {
-        /// The pairs among three hosts of which the first reaches the second.
+        /// Returns every (source, destination) pair among three hosts for which a message is
+        /// delivered.
         fn reached(&mut self) -> Vec<(u8, u8)> {
             let now = Instant::now();
             for (from, to) in [(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)] {

@@ -3,12 +3,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use weft_model::NodeId;
 
-/// Messages for many members, sent to a slice of them at a time.
+/// Paces the fan-out of a message by sending to one batch of members at a time.
 ///
-/// In a large cluster a change goes to every member straight from its writer: one short message
-/// each is a small part of what it would cost to pass the change on by extra exchanges, each of
-/// which carries a digest of the whole cluster. The slices keep that from being one burst, and from
-/// opening hundreds of connections at the same instant.
+/// The writer sends each change directly to every member. That is much cheaper than spreading the
+/// change through extra anti-entropy exchanges, which each carry a digest of the whole cluster.
+/// Batching avoids a traffic burst and hundreds of simultaneous handshakes.
 #[derive(Debug)]
 pub(crate) struct Outbox {
     slice: usize,
@@ -16,7 +15,7 @@ pub(crate) struct Outbox {
     due: Option<Instant>,
 }
 
-/// One message and who still has to get it, the next ones last.
+/// A message and its remaining receivers, in reverse sending order.
 #[derive(Debug)]
 struct Pending {
     message: Bytes,
@@ -24,7 +23,7 @@ struct Pending {
 }
 
 impl Outbox {
-    /// An outbox that sends to `slice` members at a time; if that is zero, to none.
+    /// Creates an outbox with a batch size of `slice` members. Zero disables sending.
     pub(crate) fn new(slice: usize) -> Self {
         Self { slice, pending: Vec::new(), due: None }
     }
@@ -33,7 +32,8 @@ impl Outbox {
         self.slice
     }
 
-    /// Takes a message and returns those of `receivers`, the first of them, who get it now.
+    /// Queues `message` for `receivers` and returns the first batch, which the caller sends
+    /// immediately.
     pub(crate) fn post(
         &mut self,
         message: Bytes,
@@ -49,12 +49,12 @@ impl Outbox {
         first
     }
 
-    /// When the next slice is due.
+    /// Returns the time at which the next batch is due.
     pub(crate) fn due(&self) -> Option<Instant> {
         self.due
     }
 
-    /// The next slice of each message.
+    /// Removes and returns the next batch of receivers for each pending message.
     pub(crate) fn take(&mut self, now: Instant) -> Vec<(Bytes, Vec<NodeId>)> {
         let slice = self.slice;
         let taken = self
@@ -75,7 +75,7 @@ fn next_slice(receivers: &mut Vec<NodeId>, slice: usize) -> Vec<NodeId> {
     next
 }
 
-/// Between two slices. 500 members take eight slices of 64.
+/// Delay between batches. With batches of 64, a push to 500 members takes eight batches.
 const SLICE_PAUSE: Duration = Duration::from_millis(10);
 
 #[cfg(test)]

@@ -1,35 +1,39 @@
-//! What a digest of many members says, in a few hundred bytes.
+//! Digest hashes, which summarise the digest of a large cluster in a few hundred bytes.
+//!
+//! Members are split into 32 groups with one hash each. The receiver compares the hashes with its
+//! own and starts a full anti-entropy exchange only for the groups that differ.
 
 use sha2::{Digest, Sha256};
 use weft_model::NodeId;
 
 use crate::sync::{Incarnation, Summary};
 
-/// A digest in short: whether two members know the same, and the heartbeats of who is alive.
+/// Compact form of a digest: a hash per member group, plus the heartbeats of live members.
 #[derive(Debug, Eq, PartialEq)]
 pub(crate) struct Outline {
-    /// Goes into the sums, and is another one each time: no record can be made to hide a difference,
-    /// and none stays hidden by chance.
+    /// Random per-message salt for the hashes. Prevents crafted collisions, and keeps an accidental
+    /// collision from hiding a difference for more than one round.
     pub(crate) salt: u64,
     pub(crate) groups: Vec<Group>,
 }
 
-/// The members of one group.
+/// Hash and heartbeats of one member group.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Group {
-    /// Of everything in their summaries but the heartbeats; of those only whether there is one.
+    /// Truncated SHA-256 of the members' summaries. Covers whether each member has a heartbeat, but
+    /// not the heartbeat's value.
     pub(crate) sum: [u8; 4],
-    /// The lowest byte of each heartbeat that there is, in the order of the members' ids.
+    /// Low byte of each non-zero heartbeat, in node ID order.
     pub(crate) beats: Vec<u8>,
 }
 
-/// Some of the groups that members fall into by the last byte of their ids.
+/// A bit set of member groups. The last byte of a node ID determines the node's group.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Groups(pub(crate) u32);
 
 impl Outline {
-    /// The outline of `digest`, whose summaries are in the order of the members' ids and have a
-    /// heartbeat, other than zero, only where it is a recent one.
+    /// Hashes `digest`. The summaries must be sorted by node ID, and heartbeats that are not recent
+    /// must be zero.
     pub(crate) fn of(digest: &[Summary], salt: u64) -> Self {
         let mut sums = vec![Sha256::new_with_prefix(salt.to_le_bytes()); GROUPS];
         let mut groups = vec![Group::default(); GROUPS];
@@ -51,8 +55,8 @@ impl Outline {
         Self { salt, groups }
     }
 
-    /// Compares it with `digest`, which is our own. Returns what its sender's digest says of members
-    /// that are alive, and the groups of which that is not known because the two differ.
+    /// Compares the received hashes with the local `digest`. Returns the sender's summaries of live
+    /// members, reconstructed for the matching groups, and the set of groups that differ.
     pub(crate) fn compare(&self, digest: &[Summary]) -> (Vec<Summary>, Groups) {
         let ours = Self::of(digest, self.salt);
         let differ =
@@ -79,7 +83,7 @@ impl Groups {
     }
 }
 
-/// The heartbeat with the lowest byte `low` that is nearest to `known`.
+/// Reconstructs a heartbeat from its low byte by choosing the value nearest to `known`.
 fn nearest(known: u64, low: u8) -> u64 {
     let ahead = low.wrapping_sub(known as u8).cast_signed();
     known.saturating_add_signed(ahead.into())
@@ -89,7 +93,7 @@ fn group_of(node: NodeId) -> usize {
     usize::from(node.as_bytes()[15]) % GROUPS
 }
 
-/// As many as a [`Groups`] has bits.
+/// Number of member groups, equal to the number of bits in [`Groups`].
 pub(crate) const GROUPS: usize = 32;
 
 #[cfg(test)]

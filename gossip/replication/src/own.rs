@@ -10,7 +10,7 @@ use crate::{
     },
 };
 
-/// The records that this node has published.
+/// The records published by the local node, with their write numbers and signatures.
 #[derive(Debug)]
 pub(crate) struct OwnRecords {
     clock: WriteClock,
@@ -21,7 +21,7 @@ pub(crate) struct OwnRecords {
     total: Total,
 }
 
-/// The last mark on this node's disk, and as it was last written.
+/// The last persisted state marker and the write that published it.
 #[derive(Debug)]
 struct Mark {
     number: u64,
@@ -35,7 +35,7 @@ struct Own {
     value: Arc<str>,
 }
 
-/// One write, encoded and signed.
+/// One encoded and signed write.
 #[derive(Clone, Debug)]
 pub(crate) struct Written {
     pub(crate) key: Arc<str>,
@@ -43,7 +43,7 @@ pub(crate) struct Written {
     pub(crate) value: Arc<str>,
 }
 
-/// What came of a batch.
+/// Result of writing a batch of records.
 #[derive(Debug, Default)]
 pub(crate) struct Outcome {
     pub(crate) written: Vec<Written>,
@@ -68,9 +68,11 @@ impl OwnRecords {
         own
     }
 
-    /// Writes a batch and returns what it changed, the node's own record last: agents up to 0.1
-    /// take whoever has that for complete. A record that cannot be encoded does not keep the others
-    /// back; what was published under its key stays.
+    /// Writes a batch and returns the writes that changed a record.
+    ///
+    /// The node record comes last, because agents up to version 0.1 treat it as the end of a node's
+    /// state. A record that fails to encode keeps its previous value and does not block the rest of
+    /// the batch.
     pub(crate) fn write(&mut self, batch: Vec<(Key, Option<Record>)>) -> Outcome {
         let batch: BTreeMap<_, _> = batch.into_iter().collect();
         let mut outcome = Outcome::default();
@@ -86,12 +88,12 @@ impl OwnRecords {
         outcome
     }
 
-    /// Whether a write of this node with number `ver` is none of this incarnation's.
+    /// Returns whether write number `ver` is higher than any that this incarnation has issued.
     pub(crate) fn is_foreign(&self, ver: u64) -> bool {
         ver >= self.clock.next()
     }
 
-    /// Says that `mark` is on this node's disk now.
+    /// Publishes `mark` as the state marker that is now persisted on this node.
     pub(crate) fn set_mark(&mut self, mark: u64) -> Written {
         let ver = self.clock.next();
         self.clock.tick();
@@ -113,8 +115,8 @@ impl OwnRecords {
         self.clock.generation()
     }
 
-    /// Begins an incarnation after `seen`, a number that an earlier life of this node has used, and
-    /// writes all records again.
+    /// Starts a new incarnation and rewrites all records. The new write numbers exceed `seen`, a
+    /// write number from a previous run of this node.
     pub(crate) fn restart_after(&mut self, seen: u64) {
         self.clock.restart_after(seen);
         self.total = Total::default();
@@ -129,7 +131,7 @@ impl OwnRecords {
         }
     }
 
-    /// This node's own record, changed to say that it is leaving.
+    /// Returns the local node record with its state set to `Leaving`.
     pub(crate) fn leaving(&self) -> Option<Node> {
         match self.records.get(&Key::Node).map(|own| &own.record) {
             Some(Record::Node(node)) => Some(Node { state: NodeState::Leaving, ..node.clone() }),
@@ -137,8 +139,8 @@ impl OwnRecords {
         }
     }
 
-    /// Everything that is published now: the certificate first, without which the rest cannot be
-    /// checked, and the node's own record last.
+    /// Returns all published writes. The certificate comes first, because receivers need it to
+    /// verify the other writes, and the node record comes last.
     pub(crate) fn all(&self) -> Vec<Written> {
         let records = self.records.iter().rev().map(|(key, own)| Written {
             key: key.to_string().into(),
@@ -149,7 +151,7 @@ impl OwnRecords {
         std::iter::once(self.certificate.1.clone()).chain(mark).chain(records).collect()
     }
 
-    /// Publishes the certificate that this node has now.
+    /// Publishes the node's current certificate.
     pub(crate) fn write_certificate(&mut self) -> Written {
         let ver = self.clock.next();
         self.clock.tick();

@@ -1,17 +1,17 @@
 use std::sync::Arc;
 
-/// Records on their way straight from their writer. The receiver takes them only from the writer
-/// itself, as the carrier has authenticated it.
+/// Records sent directly by their writer. The receiver attributes them to the sender that the
+/// transport authenticated, so a push cannot carry another node's records.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Push {
-    /// Asks for a receipt of this number; zero asks for none.
+    /// Number that the receiver echoes in an ack. Zero requests no ack.
     pub(crate) receipt: u64,
     /// Keys and encoded values.
     pub(crate) records: Vec<(String, Arc<str>)>,
 }
 
 impl Push {
-    /// Distributes records over as few pushes as fit their size limit. There is at least one.
+    /// Packs records into pushes that each fit the size limit. Always returns at least one push.
     pub(crate) fn split(records: impl IntoIterator<Item = (String, Arc<str>)>) -> Vec<Self> {
         let mut pushes = vec![Self::default()];
         let mut length = 0;
@@ -39,11 +39,11 @@ impl Push {
         body
     }
 
-    /// Reads what [`Push::encode`] wrote.
+    /// Decodes the output of [`Push::encode`].
     ///
     /// # Errors
     ///
-    /// The format is not known, or the body ends early or is no text.
+    /// Fails if the format is unknown, the body is truncated, or a key or value is not UTF-8.
     pub(crate) fn decode(body: &[u8]) -> Result<Self, PushError> {
         let mut rest = body;
         match take(&mut rest)? {
@@ -60,7 +60,7 @@ impl Push {
     }
 }
 
-/// A push that no agent of this version sends.
+/// An error decoding a push.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PushError {
     #[error("pushes of format {0} are not known: is the sender's version newer?")]
@@ -71,7 +71,7 @@ pub(crate) enum PushError {
     Text,
 }
 
-/// The longest body of a push, in bytes: one record of any size fits.
+/// Maximum size of a push body. Large enough for the largest single record.
 pub(crate) const MAX_PUSH_BYTES: usize = 512 * 1024;
 
 fn length_of(text: &str) -> u32 {

@@ -17,8 +17,8 @@ use crate::{
     table::{Content, Signed},
 };
 
-/// The newest known value of every key of every node. Newer (by the writer's own number) wins, so
-/// the order and the number of deliveries do not matter.
+/// The latest known value of every key of every node. The highest write number wins, so reordered
+/// and duplicated deliveries give the same result.
 #[derive(Debug)]
 pub(crate) struct Replica {
     own: NodeId,
@@ -26,28 +26,28 @@ pub(crate) struct Replica {
     nodes: BTreeMap<NodeId, NodeRecords>,
 }
 
-/// What became of values that somebody has sent.
+/// Result of applying received values to the replica.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Taken {
-    /// The node's records are others than before.
+    /// Whether the node's records changed.
     pub(crate) changed: bool,
-    /// Values that the node has not signed.
+    /// Number of values rejected because of a missing or invalid signature.
     pub(crate) forged: u64,
 }
 
 impl Replica {
-    /// A replica for the node `own`, whose own writes are believed.
+    /// Creates a replica for the local node `own`, whose writes skip signature verification.
     pub(crate) fn new(own: NodeId, signer: Arc<dyn Signer>) -> Self {
         Self { own, signer, nodes: BTreeMap::new() }
     }
 
-    /// Takes a value that its writer has sent itself.
+    /// Applies a value received directly from its writer, `node`.
     pub(crate) fn take(&mut self, node: NodeId, value: Value, now: Instant) -> Taken {
         let signer = (node != self.own).then_some(&*self.signer);
         self.nodes.entry(node).or_insert_with(|| NodeRecords::new(node)).push(value, signer, now)
     }
 
-    /// Takes what the member `from` knows of a node.
+    /// Applies an anti-entropy delta received from the member `from`.
     pub(crate) fn apply(&mut self, delta: NodeDelta, from: NodeId, now: Instant) -> Taken {
         let node = delta.incarnation.node;
         if delta.values.is_empty() && !self.nodes.contains_key(&node) {
@@ -61,7 +61,7 @@ impl Replica {
         taken
     }
 
-    /// Whether this node has signed the value itself, in whatever life.
+    /// Returns whether `value` was signed by the local node, in this run or a previous one.
     pub(crate) fn is_own(&self, value: &Value) -> bool {
         let key = self.signer.key_of(self.own, &self.signer.certificate());
         Signed::read(&value.key, &value.text)
@@ -69,8 +69,8 @@ impl Replica {
             .is_some_and(|(signed, key)| signed.is_by(&key, &*self.signer))
     }
 
-    /// What is known of the members in `groups`, for a digest; `heartbeat` tells how often a node was
-    /// last known to have beaten.
+    /// Builds the digest of the members in `groups`. `heartbeat` supplies the latest known
+    /// heartbeat for a node and incarnation.
     pub(crate) fn digest(
         &self,
         groups: Groups,
@@ -87,14 +87,14 @@ impl Replica {
             .collect()
     }
 
-    /// Bytes that the digest takes.
+    /// Returns the uncompressed size of the full digest, assuming IPv4 addresses.
     pub(crate) fn digest_bytes(&self) -> u64 {
         (self.nodes.len() * SUMMARY_BYTES) as u64
     }
 
-    /// What the sender of `digest`, which is about `groups`, lacks, up to about `limit` bytes,
-    /// beginning with the node `from`: so one large node does not keep the others' news back each
-    /// time.
+    /// Returns the values in `groups` that the sender of `digest` is missing, up to about `limit`
+    /// bytes. The scan starts at node `from`, which callers vary so that one node with many records
+    /// cannot starve the rest.
     pub(crate) fn delta(
         &self,
         groups: Groups,
@@ -102,7 +102,7 @@ impl Replica {
         from: NodeId,
         limit: usize,
     ) -> Vec<NodeDelta> {
-        // Older agents list several incarnations of a node, the newest last.
+        // Older agents list several incarnations of a node, with the newest last.
         let theirs: BTreeMap<_, _> =
             digest.iter().map(|summary| (summary.incarnation.node, summary)).collect();
         let mut left = limit;
@@ -117,7 +117,8 @@ impl Replica {
         delta
     }
 
-    /// Notes that somebody else still has what was forgotten here.
+    /// Postpones the expiry of a forgotten node if `summary` shows that a peer still holds its
+    /// records.
     pub(crate) fn note(&mut self, summary: &Summary, now: Instant) {
         if let Some(records) = self.nodes.get_mut(&summary.incarnation.node)
             && summary.dropped_to < summary.version
@@ -126,8 +127,8 @@ impl Replica {
         }
     }
 
-    /// Drops withdrawals that are older than `grace`, and what was forgotten once nobody has it any
-    /// more; asks again for records of which some are missing.
+    /// Drops tombstones older than `grace`, and forgotten nodes that no peer has advertised for
+    /// `grace`. Also schedules a refetch of incomplete record sets.
     pub(crate) fn expire(&mut self, now: Instant, grace: Duration) {
         for (node, records) in &mut self.nodes {
             records.expire(now, grace);
@@ -138,36 +139,36 @@ impl Replica {
         self.nodes.retain(|_, records| !records.is_gone(now, grace));
     }
 
-    /// Drops all records of `node` and refuses the same writes from now on.
+    /// Drops all records of `node` and rejects those writes if a peer sends them again.
     pub(crate) fn forget(&mut self, node: NodeId, now: Instant) {
         if let Some(records) = self.nodes.get_mut(&node) {
             records.forget(now);
         }
     }
 
-    /// Drops everything about `node`, which is no member any more.
+    /// Drops all state for `node`, which has been removed from the cluster.
     pub(crate) fn remove(&mut self, node: NodeId) {
         self.nodes.remove(&node);
     }
 
-    /// Takes writes of a forgotten node again.
+    /// Undoes [`forget`](Self::forget), so that the node's earlier writes are accepted again.
     pub(crate) fn recall(&mut self, node: NodeId) {
         if let Some(records) = self.nodes.get_mut(&node) {
             records.recall();
         }
     }
 
-    /// Whether `node` has published its own record: without that it is no member.
+    /// Returns whether `node` has published a node record, which makes it a member.
     pub(crate) fn is_member(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(NodeRecords::has_node_record)
     }
 
-    /// Where `node` says that it is reached.
+    /// Returns the advertised address of `node`.
     pub(crate) fn address(&self, node: NodeId) -> Option<SocketAddr> {
         self.nodes.get(&node)?.address()
     }
 
-    /// Whether the agent of `node` reads outlines.
+    /// Returns whether the agent on `node` supports digest hashes.
     pub(crate) fn reads_outlines(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(NodeRecords::reads_outlines)
     }
@@ -176,7 +177,7 @@ impl Replica {
         self.nodes.get(&node).into_iter().flat_map(NodeRecords::records)
     }
 
-    /// How many keys of `node` this version does not know, and how many values it cannot read.
+    /// Returns the number of unknown keys and the number of undecodable values of `node`.
     pub(crate) fn unreadable(&self, node: NodeId) -> (usize, usize) {
         self.nodes.get(&node).map_or((0, 0), |records| {
             (records.count(&Content::Unknown), records.count(&Content::Undecodable))

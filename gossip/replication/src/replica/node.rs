@@ -19,27 +19,27 @@ use crate::{
     },
 };
 
-/// The records of one node.
+/// The replicated records of one node.
 ///
-/// They prove themselves: each value is signed by the node, counts up within its
-/// incarnation, and tells the total of all, so that what is missing is noticed. Of what a relay says about them
-/// nothing else counts.
+/// Records are self-authenticating, so a relaying peer does not have to be trusted. Each value is
+/// signed by its writer, has a version that increases within the incarnation, and carries a
+/// [`Total`] of all live records that reveals omissions.
 ///
-/// Agents up to 0.1 do not sign. Their records are taken from themselves alone, over their own
-/// connections, as long as [`UNSIGNED_TAKEN`].
+/// Agents up to version 0.1 do not sign. Their records are accepted only over a direct connection
+/// from the writer, and only while [`UNSIGNED_TAKEN`] is set.
 #[derive(Debug)]
 pub(super) struct NodeRecords {
     node: NodeId,
-    /// The incarnation that the versions belong to; zero before anything is known.
+    /// Incarnation number that the versions belong to. Zero until the first value arrives.
     number: u64,
-    /// Everything up to this version is known, as far as others have told.
+    /// Highest version up to which peers claim to have sent every write.
     version: u64,
     entries: BTreeMap<Arc<str>, Entry>,
-    /// What the node's own record says: each digest has it.
+    /// Advertised address from the node record, cached because every digest needs it.
     address: Option<SocketAddr>,
-    /// With which the node signs.
+    /// Public key that verifies the node's signatures.
     key: Option<[u8; 32]>,
-    /// Of the newest write.
+    /// Header of the newest write.
     newest: Header,
     repeats: Repeats,
     usage: Usage,
@@ -48,15 +48,15 @@ pub(super) struct NodeRecords {
     unsigned: Unproved,
 }
 
-/// What was told of a node that does not sign.
+/// Unauthenticated metadata of a node that does not sign its records.
 #[derive(Debug, Default)]
 struct Unproved {
     address: Option<SocketAddr>,
-    /// Withdrawals up to this version have been dropped.
+    /// Version up to which tombstones have been garbage-collected.
     dropped_to: u64,
 }
 
-/// How often missing records were asked for since the last one came.
+/// Refetch attempts made since the last new record arrived.
 #[derive(Debug, Default)]
 struct Repeats {
     progress: bool,
@@ -65,21 +65,22 @@ struct Repeats {
 
 #[derive(Debug)]
 struct Forgotten {
-    /// Writes up to this number are not taken again.
+    /// Highest write number to reject.
     to: u64,
-    /// When another member last had the records.
+    /// Last time that a peer advertised the forgotten records.
     offered: Instant,
 }
 
 #[derive(Debug)]
 struct Entry {
-    /// Absent if this version does not know it.
+    /// The parsed key, or `None` if this version of weft does not recognise it.
     key: Option<Key>,
     text: Arc<str>,
     ver: u64,
-    /// Zero until it was told for this incarnation, or again after something was found missing.
+    /// Version within the current incarnation. Zero while unconfirmed, which is the case after a
+    /// new incarnation or a refetch starts.
     version: u64,
-    /// When the withdrawal arrived.
+    /// Arrival time, if the entry is a tombstone.
     withdrawn: Option<Instant>,
     content: Content,
 }
@@ -102,7 +103,7 @@ impl NodeRecords {
         }
     }
 
-    /// Takes a value from the node itself. Without a `signer` it is not checked.
+    /// Applies a value received directly from its writer. Skips verification if `signer` is `None`.
     pub(super) fn push(
         &mut self,
         value: Value,
@@ -125,7 +126,7 @@ impl NodeRecords {
         Taken { changed: changed | self.drop_missing(), forged: 0 }
     }
 
-    /// Takes what a member knows; `own` if that is the node itself.
+    /// Applies an anti-entropy delta. `own` is set if the sender is the writer of the records.
     pub(super) fn apply(
         &mut self,
         delta: NodeDelta,
@@ -161,8 +162,8 @@ impl NodeRecords {
         taken
     }
 
-    /// Takes a value that proves itself. Returns its write number and whether it changed anything,
-    /// or none if the node has not signed it.
+    /// Verifies and stores a signed value. Returns its write number and whether the records
+    /// changed, or `None` if the signature is invalid.
     fn take_signed(
         &mut self,
         mut value: Value,
@@ -204,8 +205,8 @@ impl NodeRecords {
         Some((header.ver, self.set(value, header, now)))
     }
 
-    /// Begins an incarnation whose values are all still to come; those of the last one stay until
-    /// they have.
+    /// Starts tracking a new incarnation. Values of the previous incarnation stay visible until the
+    /// new set is complete.
     fn begin(&mut self, number: u64) {
         self.number = number;
         self.start_over();
@@ -226,8 +227,8 @@ impl NodeRecords {
             self.key = None;
             self.unsigned = Unproved { address: Some(incarnation.address), dropped_to: 0 };
         }
-        // Withdrawals between our version and the sender's have been dropped there: what is not
-        // told again is gone.
+        // The sender has garbage-collected tombstones that this replica never received. Resync from
+        // version zero, and treat every record that is not resent as deleted.
         let missed = self.version < dropped_to && self.unsigned.dropped_to < dropped_to;
         if from > self.version || missed && from > 0 {
             return false;
@@ -246,7 +247,8 @@ impl NodeRecords {
             changed |= self.set(value, header, now);
         }
         self.version = to;
-        // Such a node writes its own record last when it starts: whoever has that has all.
+        // An agent that does not sign writes its node record last at startup, so the arrival of
+        // that record means that the set is complete.
         if self.entries.get(NODE_KEY).is_none_or(|entry| entry.version == 0) {
             return changed;
         }
@@ -307,7 +309,8 @@ impl NodeRecords {
         changed
     }
 
-    /// Drops what the node no longer has, once everything that it has is here.
+    /// Drops unconfirmed entries once the confirmed entries match the writer's total. Returns
+    /// whether any entry was dropped.
     fn drop_missing(&mut self) -> bool {
         if !self.is_complete() {
             return false;
@@ -323,7 +326,8 @@ impl NodeRecords {
         Total::of(live.map(|entry| entry.ver)) == self.newest.of
     }
 
-    /// Begins again from nothing if records are missing that nobody sends of his own accord.
+    /// Resets the known version to zero, so that peers resend all records, if the set is incomplete
+    /// and no record has arrived since the previous call.
     pub(super) fn ask_again_if_incomplete(&mut self) {
         let idle = !std::mem::take(&mut self.repeats.progress);
         let wanting = self.key.is_some() && self.over.is_none() && self.forgotten.is_none();
@@ -372,8 +376,8 @@ impl NodeRecords {
         (self.number > 0).then_some(summary)
     }
 
-    /// What the owner of the summary `theirs` lacks of these records. Takes its size off `left`,
-    /// which becomes zero when something had to stay out.
+    /// Returns the values that a peer with the summary `theirs` is missing. Subtracts their size
+    /// from the byte budget `left`, and zeroes the budget if a value did not fit.
     pub(super) fn delta(&self, theirs: Option<&Summary>, left: &mut usize) -> Option<NodeDelta> {
         let ours = self.summary()?;
         let known = match theirs {
@@ -414,7 +418,7 @@ impl NodeRecords {
     }
 
     pub(super) fn expire(&mut self, now: Instant, grace: Duration) {
-        // The newest write stays: it tells what there is.
+        // Keep the newest write even if it is a tombstone, because it carries the current total.
         let newest = self.newest.ver;
         let is_old = |entry: &Entry| {
             let old = entry.withdrawn.is_some_and(|withdrawn| now >= withdrawn + grace);
@@ -449,12 +453,12 @@ impl NodeRecords {
         }
     }
 
-    /// Whether it was forgotten, and by everybody else.
+    /// Returns whether the node is forgotten and no peer has advertised its records for `grace`.
     pub(super) fn is_gone(&self, now: Instant, grace: Duration) -> bool {
         self.forgotten.as_ref().is_some_and(|forgotten| now >= forgotten.offered + grace)
     }
 
-    /// Whether nothing at all is known.
+    /// Returns whether the node has no entries and is not marked as forgotten.
     pub(super) fn is_blank(&self) -> bool {
         self.entries.is_empty() && self.forgotten.is_none()
     }
@@ -505,7 +509,7 @@ impl Entry {
     }
 }
 
-/// Whether this version takes records without a signature: those before 0.3 do.
+/// Whether this build accepts unsigned records. True for versions before 0.3.
 const UNSIGNED_TAKEN: bool = {
     let (major, minor) = (env!("CARGO_PKG_VERSION_MAJOR"), env!("CARGO_PKG_VERSION_MINOR"));
     matches!((major.as_bytes(), minor.as_bytes()), (b"0", b"1" | b"2"))

@@ -293,7 +293,7 @@ mod tests {
     };
 
     #[test]
-    fn a_silent_peer_is_suspect_after_the_set_time_and_alive_at_the_first_sign() {
+    fn peer_times_out_then_recovers() {
         let mut clock = Clock::new();
         clock.hear([1, 2, 3, 4]);
         let suspects = clock.run(Duration::from_secs(3), |clock, _| clock.hear([2, 3, 4]));
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_of_our_own_accuses_nobody() {
+    fn local_stall_suspects_no_peer() {
         let mut clock = Clock::new();
         clock.hear([1, 2]);
         clock.now += Duration::from_secs(60);
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn several_members_can_vouch_for_a_node_and_one_alone_cannot() {
+    fn indirect_liveness_needs_two_reporters() {
         let mut clock = Clock::new();
         clock.hear([1]);
         clock.report(1, 1, 1);
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_exaggerates_has_nobody_declared_dead() {
+    fn inflated_heartbeat_causes_no_suspicion() {
         let mut clock = Clock::new();
         clock.hear([1]);
         clock.report(1, 1, 1);
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_others_tell_of_is_suspect_until_it_beats() {
+    fn relayed_node_is_suspect_until_heartbeats_advance() {
         let mut clock = Clock::new();
         assert!(clock.detector.told_of(node(1), clock.now));
         for (by, beat) in [(2, 70), (3, 71), (4, 72), (5, 73)] {
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_answers_keeps_its_node_alive_and_brings_none_back() {
+    fn host_probe_sustains_but_never_revives() {
         let mut clock = Clock::new();
         clock.hear([1]);
         let answers = |clock: &mut Clock, _| clock.detector.host_answered(node(1), clock.now);

@@ -125,7 +125,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_sealed_body_comes_out_unchanged(body in prop::collection::vec(any::<u8>(), 0..4096)) {
+        fn frame_round_trips(body in prop::collection::vec(any::<u8>(), 0..4096)) {
             for kind in Kind::ALL {
                 let (read, packed) = kind_of(&seal(kind, &body)).unwrap();
                 prop_assert_eq!(read, kind);
@@ -134,7 +134,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_break_the_frame_parser(message in prop::collection::vec(any::<u8>(), 0..512)) {
+        fn arbitrary_frame_respects_size_limit(message in prop::collection::vec(any::<u8>(), 0..512)) {
             if let Ok((_, packed)) = kind_of(&message.into())
                 && let Ok(body) = decompress(&packed, 1 << 16)
             {
@@ -143,7 +143,7 @@ mod tests {
         }
 
         #[test]
-        fn a_damaged_frame_never_unpacks_beyond_the_limit(
+        fn corrupt_frame_respects_size_limit(
             at in 0usize..40, bit in 0u8..8, length in 0usize..9000,
         ) {
             let mut packed = compress(&vec![7; length]);
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_frame_is_one_of_zstd() {
+    fn raw_block_frame_is_valid_zstd() {
         for length in [0, 1, 255, 256, 1023] {
             let body = vec![7; length];
             let frame = compress(&body);
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_decompression_bomb_is_refused_before_it_is_unpacked() {
+    fn decompression_bomb_is_rejected() {
         let bomb = compress(&vec![0; 64 << 20]);
         assert!(bomb.len() < 16 << 10, "{}", bomb.len());
         let refused = decompress(&bomb, 1 << 20);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_hides_its_length_is_refused() {
+    fn frame_without_content_size_is_rejected() {
         let mut stream = zstd::stream::Encoder::new(Vec::new(), 1).unwrap();
         std::io::Write::write_all(&mut stream, &[0; 4096]).unwrap();
         let packed = stream.finish().unwrap();

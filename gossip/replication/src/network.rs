@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_arrives_after_its_latency() {
+    fn message_arrives_after_latency() {
         let mut network = Network::new(1);
         let (start, latency) = (Instant::now(), Duration::from_millis(30));
         network.set_latency(latency..=latency);
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_same_island_is_reached_until_the_partition_heals() {
+    fn partition_blocks_traffic_until_healed() {
         let mut network = Network::new(1);
         network.isolate([address(1), address(2)]);
         assert_eq!(network.reached(), [(1, 2), (2, 1)]);
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn the_set_share_of_messages_is_lost_and_a_crash_takes_the_rest() {
+    fn loss_and_crash_drop_messages() {
         let mut network = Network::new(7);
         network.set_loss(0.2);
         let now = Instant::now();

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_receiver_gets_a_message_once_and_the_first_ones_first() {
+    fn receivers_get_message_once_in_order() {
         let mut now = Instant::now();
         let mut outbox = Outbox::new(3);
         let all: Vec<_> = (0..8).map(|n| NodeId::from([n; 16])).collect();
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn slices_of_nobody_send_nothing() {
+    fn zero_batch_size_sends_nothing() {
         let mut outbox = Outbox::new(0);
         let now = Instant::now();
         assert_eq!(outbox.post(Bytes::new(), vec![NodeId::from([1; 16])], now), []);

@@ -104,7 +104,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_outline_tells_the_heartbeats_that_the_digest_has(
+        fn digest_hash_preserves_heartbeats(
             beats in prop::collection::vec((0u64..100_000, -120i64..120), 1..100),
         ) {
             let ours: Vec<_> = (0..).zip(&beats).map(|(n, (beat, _))| summary(n, *beat)).collect();
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_differs_is_found_and_hides_no_other_group() {
+    fn difference_affects_only_its_group() {
         let ours: Vec<_> = (0..100).map(|n| summary(n, 9)).collect();
         let change = |change: fn(&mut Summary)| {
             let mut theirs = ours.clone();

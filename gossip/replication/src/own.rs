@@ -196,7 +196,7 @@ mod tests {
     use crate::{Unsigned, table::peek};
 
     #[test]
-    fn a_bad_record_neither_keeps_the_others_back_nor_replaces_what_it_was() {
+    fn invalid_record_is_skipped_and_keeps_old_value() {
         let mut own = records();
         let want = || Some(Record::Want(WantRecord::default().into()));
         let outcome = own.write(vec![(Key::Want(id(1)), want()), (Key::Loan(id(1)), want())]);
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_not_changed_is_not_written_again() {
+    fn unchanged_record_is_not_rewritten() {
         let mut own = records();
         let batch = || vec![(Key::Network(id(1)), Some(Record::Network(NetworkRecord::Removed)))];
         let mut changes = |batch| own.write(batch).written.len();
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_write_tells_the_total_of_all() {
+    fn last_write_carries_total_of_live_records() {
         let mut own = records();
         for (network, record) in [(1, true), (2, true), (1, false), (3, true), (2, true)] {
             let record = record.then(|| Record::Want(WantRecord::default().into()));
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn every_record_is_younger_than_its_incarnation() {
+    fn restart_renumbers_all_records() {
         let mut own = records();
         own.write(vec![(Key::Want(id(1)), Some(Record::Want(WantRecord::default().into())))]);
         assert!(own.is_foreign(7 << 32));

@@ -103,7 +103,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_push_reads_as_it_was_written(
+        fn push_round_trips(
             receipt in any::<u64>(),
             records in prop::collection::vec((".*", ".*"), 0..8),
         ) {
@@ -113,14 +113,14 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_break_the_push_parser(body in prop::collection::vec(any::<u8>(), 0..256)) {
+        fn arbitrary_push_decodes_canonically_or_fails(body in prop::collection::vec(any::<u8>(), 0..256)) {
             if let Ok(push) = Push::decode(&body) {
                 prop_assert_eq!(push.encode(), body);
             }
         }
 
         #[test]
-        fn a_damaged_push_is_refused_or_reads_as_another(
+        fn corrupt_push_decodes_canonically_or_fails(
             at in any::<prop::sample::Index>(), bit in 0u8..8, cut in any::<prop::sample::Index>(),
         ) {
             let records = vec![("node".to_owned(), "{}".into()), ("a".to_owned(), "bc".into())];
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn every_part_of_a_split_fits_one_message() {
+    fn split_pushes_fit_size_limit() {
         let value: Arc<str> = "x".repeat(crate::MAX_VALUE_BYTES).into();
         let records = (0..40).map(|n| (format!("key{n}"), value.clone()));
         let pushes = Push::split(records);

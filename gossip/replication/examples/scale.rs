@@ -2,10 +2,10 @@
 //!
 //! `cargo run --release -p weft-replication --example scale -- [NODES] [ENDPOINTS_PER_NODE]`
 
-#![expect(clippy::print_stdout, reason = "its output is what it is for")]
-#![expect(clippy::unwrap_used, reason = "it is a measurement, not part of the agent")]
+#![expect(clippy::print_stdout, reason = "the example prints its measurements")]
+#![expect(clippy::unwrap_used, reason = "benchmark code, not part of the agent")]
 
-#[allow(dead_code, reason = "the tests use more of it")]
+#[allow(dead_code, reason = "the module is shared with the tests, which use all of it")]
 #[path = "../tests/sim/cluster.rs"]
 mod cluster;
 
@@ -97,7 +97,11 @@ impl Cluster {
         let mut took = Vec::new();
         while !waiting.is_empty() {
             let so_far = self.now - start;
-            assert!(so_far < Duration::from_secs(60), "{} nodes wait", waiting.len());
+            assert!(
+                so_far < Duration::from_secs(60),
+                "{} nodes did not converge within 60 s",
+                waiting.len()
+            );
             let before = waiting.len();
             waiting.retain(|&n| !reached(self, n));
             took.resize(took.len() + before - waiting.len(), so_far);

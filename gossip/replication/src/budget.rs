@@ -83,6 +83,9 @@ impl fmt::Display for OverBudget {
             Resource::Endpoints => "endpoints",
         };
         let limit = resource.limit();
-        write!(f, "node {node} publishes more than {limit} {what}: {refused} writes were refused")
+        write!(
+            f,
+            "node {node} exceeded its limit of {limit} {what}: {refused} writes were rejected"
+        )
     }
 }

@@ -342,7 +342,10 @@ mod tests {
             }
         };
         assert_eq!(clock.run(Duration::from_secs(20), two), []);
-        assert!(clock.detector.beat(node(1), 1) < 1000, "and is not quoted");
+        assert!(
+            clock.detector.beat(node(1), 1) < 1000,
+            "the inflated heartbeat must not be relayed"
+        );
     }
 
     #[test]
@@ -350,7 +353,7 @@ mod tests {
         let mut clock = Clock::new();
         assert!(clock.detector.told_of(node(1), clock.now));
         for (by, beat) in [(2, 70), (3, 71), (4, 72), (5, 73)] {
-            assert!(!clock.report(1, by, beat), "different last heartbeats of a dead node");
+            assert!(!clock.report(1, by, beat), "stale heartbeats must not revive a dead node");
         }
         assert!((74..90).any(|beat| [2, 3].into_iter().any(|by| clock.report(1, by, beat))));
         assert!(clock.detector.is_alive(node(1)));

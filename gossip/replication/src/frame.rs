@@ -53,7 +53,7 @@ pub(crate) fn compress(body: &[u8]) -> Vec<u8> {
     if body.len() < COMPRESS_FROM_BYTES {
         return store(body);
     }
-    zstd::bulk::compress(body, LEVEL).expect("a buffer in memory takes what is compressed into it")
+    zstd::bulk::compress(body, LEVEL).expect("in-memory zstd compression cannot fail")
 }
 
 /// Decompresses one zstd frame to at most `limit` bytes. The declared content size is checked
@@ -99,13 +99,13 @@ fn stored(frame: &[u8]) -> Option<&[u8]> {
 /// An error decoding a frame.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FrameError {
-    #[error("the message is empty")]
+    #[error("empty message")]
     Empty,
-    #[error("messages of kind {0} are not known: is the sender's version newer?")]
+    #[error("unknown message kind {0}: the sender may run a newer version")]
     Kind(u8),
-    #[error("the body is no zstd frame of known length")]
+    #[error("message body is not a valid zstd frame with a content size")]
     Corrupt,
-    #[error("the body would take {stated} bytes, more than {limit}")]
+    #[error("message body decompresses to {stated} bytes, which exceeds the limit of {limit}")]
     TooLong { stated: u64, limit: usize },
 }
 

@@ -54,11 +54,11 @@ impl Message {
 /// The reason for rejecting a received message.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MessageError {
-    #[error("the sender has this node's own identity")]
+    #[error("the sender has the same node ID as this node")]
     Echo,
-    #[error("the receipt has no number")]
+    #[error("ack body is not an 8-byte number")]
     Receipt,
-    #[error("the statements are not readable: {0}")]
+    #[error("failed to decode statements: {0}")]
     Statements(serde_json::Error),
     #[error(transparent)]
     Frame(#[from] FrameError),

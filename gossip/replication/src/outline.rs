@@ -136,8 +136,8 @@ mod tests {
             change(|summary| summary.heartbeat = 0),
         ] {
             let (told, differ) = Outline::of(&theirs, 7).compare(&ours);
-            assert_eq!(differ, Groups(1 << 8), "of 40, the last five bits");
-            assert_eq!(told.len(), 97, "8, 40 and 72 are left out");
+            assert_eq!(differ, Groups(1 << 8), "node 40 belongs to group 8");
+            assert_eq!(told.len(), 97, "nodes 8, 40 and 72 are in the differing group");
         }
     }
 

@@ -127,7 +127,7 @@ impl OwnRecords {
         }
         for (key, own) in std::mem::take(&mut self.records).into_iter().rev() {
             let again = self.set(key, Some(own.record));
-            again.expect("its length does not depend on the write number");
+            again.expect("the size check does not depend on the write number");
         }
     }
 
@@ -203,7 +203,7 @@ mod tests {
         assert_eq!(outcome.written.len(), 1);
         assert!(matches!(outcome.refused[..], [EncodeError::Mismatch { key: Key::Loan(_) }]));
         let before = vers(&own);
-        assert_eq!(before.len(), 2, "the certificate and one record");
+        assert_eq!(before.len(), 2, "expected the certificate and one record");
 
         let removed = Some(Record::Network(NetworkRecord::Removed));
         let outcome = own.write(vec![(Key::Want(id(1)), removed)]);

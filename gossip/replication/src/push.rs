@@ -21,7 +21,7 @@ impl Push {
                 length = RECORD_OVERHEAD + key.len() + value.len();
                 pushes.push(Self::default());
             }
-            let last = pushes.last_mut().expect("there is at least one");
+            let last = pushes.last_mut().expect("the list starts with one push");
             last.records.push((key, value));
         }
         pushes
@@ -63,11 +63,11 @@ impl Push {
 /// An error decoding a push.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PushError {
-    #[error("pushes of format {0} are not known: is the sender's version newer?")]
+    #[error("unknown push format {0}: the sender may run a newer version")]
     Format(u8),
-    #[error("the push ends early")]
+    #[error("truncated push message")]
     Short,
-    #[error("a record is not UTF-8 text")]
+    #[error("pushed record is not valid UTF-8")]
     Text,
 }
 

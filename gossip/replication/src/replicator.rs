@@ -29,10 +29,11 @@ use crate::{
     view::refreshed,
 };
 
-/// One member of a cluster: its own records, and what it knows of all others.
+/// The replication state machine of one cluster member. Holds the local records and a replica of
+/// every other node's records.
 ///
-/// After each call, [`poll`](Self::poll) gives what there is to do, and [`view`](Self::view) what is
-/// known. [`tick`](Self::tick) is to be called at [`next_deadline`](Self::next_deadline).
+/// After each call, drain the effects with [`poll`](Self::poll) and read the merged state with
+/// [`view`](Self::view). Call [`tick`](Self::tick) at [`next_deadline`](Self::next_deadline).
 #[derive(Debug)]
 pub struct Replicator {
     config: Settings,
@@ -40,15 +41,15 @@ pub struct Replicator {
     replica: Replica,
     statements: Arc<Statements>,
     detector: Detector,
-    /// Where members were last heard.
+    /// Last known address of each member.
     addresses: BTreeMap<NodeId, SocketAddr>,
     outbox: Outbox,
     leaving: Option<LeaveAnnouncement>,
     earlier: Option<EarlierLife>,
     heartbeat: u64,
-    /// Whom this node has asked since the last round for what their outlines show to differ.
+    /// Peers that were sent a SYN since the last round because their digest hashes differed.
     asked: BTreeSet<NodeId>,
-    /// Who has begun an exchange with this node since the last round.
+    /// Peers that started an exchange with this node since the last round.
     met: BTreeSet<NodeId>,
     schedule: Schedule,
     view: View,
@@ -57,32 +58,35 @@ pub struct Replicator {
     rng: StdRng,
 }
 
-/// What the owner of a [`Replicator`] has to do.
+/// An action that the caller of a [`Replicator`] must perform.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Effect {
-    /// Send `message` to `node`, which was last known at `address`; without a node, to whoever is
-    /// there.
+    /// Send `message` to `node`, whose last known address is `address`. If `node` is `None`, send
+    /// to any agent at that address.
     Send { node: Option<NodeId>, address: SocketAddr, message: Bytes },
-    /// `node` says that it is reached at `address`.
+    /// Inform the transport that `node` advertises `address`.
     Introduce { node: NodeId, address: SocketAddr },
-    /// Find out whether the host of `node` answers although its agent, at `address`, does not; if so,
-    /// call [`Replicator::host_answered`]. It is asked for again each gossip interval.
+    /// Probe the host of `node`, whose agent at `address` is unresponsive, and call
+    /// [`Replicator::host_answered`] if the host responds. Repeats every gossip interval.
     ProbeHost { node: NodeId, address: SocketAddr },
 }
 
-/// A member was not forgotten.
+/// The error returned when forgetting a member that is still alive.
 #[derive(Debug, thiserror::Error)]
 #[error("node {0} is alive: stop its agent or revoke its identity first")]
 pub struct Alive(pub NodeId);
 
-/// The life that this node's disk remembers, while others are asked whether they know a later one. This
-/// node publishes nothing meanwhile: what an old copy says would take its containers from the others.
+/// Startup check for a stale state directory.
+///
+/// The node publishes nothing until a peer confirms that it holds no records newer than the local
+/// disk, or the check times out. Publishing stale records would remove the node's running
+/// containers from the peers' views.
 #[derive(Clone, Copy, Debug)]
 struct EarlierLife {
     last: u32,
-    /// When nobody is waited for any more.
+    /// Deadline for a peer's response.
     until: Instant,
-    /// The disk is an old copy: it stays at that.
+    /// Set once the state directory is known to be stale. The node then never publishes.
     forgotten: bool,
 }
 
@@ -95,30 +99,30 @@ struct Settings {
     signer: Arc<dyn Signer>,
 }
 
-/// When the next things are due that no message brings.
+/// Deadlines of the timer-driven work.
 #[derive(Debug)]
 struct Schedule {
     tick: Instant,
-    /// When the last round was.
+    /// Start time of the last anti-entropy round.
     last_round: Instant,
     round: Instant,
     expiry: Instant,
-    /// From when on rounds may be rarer, unless something changes.
+    /// Time from which rounds may slow down. Every change postpones it.
     calm: Instant,
 }
 
 #[derive(Debug, Default)]
 struct View {
     current: Arc<ClusterView>,
-    /// Members whose part is to be made anew.
+    /// Members whose entry in the view must be rebuilt.
     dirty: BTreeSet<NodeId>,
     removed: Arc<BTreeSet<NodeId>>,
     successors: Arc<BTreeMap<NodeId, NodeId>>,
 }
 
 impl Replicator {
-    /// A member whose agent is reached at `address`. Its view holds its own records at once, but for
-    /// those that cannot be encoded: they are left out, which is logged.
+    /// Creates the replicator for an agent that advertises `address`. The local records are in the
+    /// view on return. Records that fail to encode are logged and skipped.
     pub fn new(config: Config, address: SocketAddr, mut rng: StdRng, now: Instant) -> Self {
         let Config {
             node,
@@ -141,7 +145,7 @@ impl Replicator {
             stall: 2 * interval,
             suspect_after: timing.suspect_after,
         };
-        // Agents that start together need not speak together ever after.
+        // Add jitter so that agents started together do not gossip in lockstep.
         let round = now + interval.mul_f64(rng.random());
         let mut replicator = Self {
             own: OwnRecords::new(generation, mark, Arc::clone(&signer)),
@@ -179,7 +183,8 @@ impl Replicator {
         }
         replicator.keep(&replicator.own.all(), now);
         replicator.refresh_view(now);
-        // Each exchange makes a connection: after a restart peers still use their old ones.
+        // Contact several seeds at once. Each exchange opens a new connection, which replaces the
+        // connection that the peer still holds from before a restart.
         let seeds = &replicator.config.seeds;
         let first: Vec<_> =
             seeds.choose_multiple(&mut replicator.rng, SEEDS_AT_START).copied().collect();
@@ -194,9 +199,11 @@ impl Replicator {
         replicator
     }
 
-    /// Sets records of this node, or withdraws those given as `None`. Returns what cannot be
-    /// encoded: the rest of the batch is published, and under the keys of those stays what was there
-    /// before. Peers get the batch in one message where it fits.
+    /// Sets local records, or deletes those given as `None`. Peers receive the batch in one message
+    /// if it fits.
+    ///
+    /// Returns an error for each record that fails to encode. Such a record keeps its previous
+    /// value, and the rest of the batch is still published.
     pub fn publish(
         &mut self,
         now: Instant,
@@ -212,8 +219,8 @@ impl Replicator {
         refused
     }
 
-    /// Tells the members that `mark`, a number that grows, is on this node's disk. If this node starts
-    /// with a lower one, its disk is an old copy.
+    /// Publishes `mark`, an increasing state marker that the caller has persisted. If the node
+    /// later starts with a lower marker, its state directory is detected as stale.
     pub fn set_mark(&mut self, now: Instant, mark: u64) {
         let written = [self.own.set_mark(mark)];
         self.keep(&written, now);
@@ -222,7 +229,7 @@ impl Replicator {
         self.refresh_view(now);
     }
 
-    /// Tells the members that this node has another certificate, as its [`Signer`] gives it.
+    /// Publishes the current certificate of the [`Signer`] after a renewal.
     pub fn renew_certificate(&mut self, now: Instant) {
         let written = [self.own.write_certificate()];
         self.keep(&written, now);
@@ -231,8 +238,8 @@ impl Replicator {
         self.refresh_view(now);
     }
 
-    /// Announces to all live members that this node stops. How that went tells
-    /// [`left`](Self::left).
+    /// Announces to all live members that this node is stopping. Poll [`left`](Self::left) for the
+    /// result.
     pub fn leave(&mut self, now: Instant) {
         let Some(node) = self.own.leaving() else {
             tracing::warn!(
@@ -250,8 +257,8 @@ impl Replicator {
         self.refresh_view(now);
     }
 
-    /// How many members have not confirmed that this node leaves: none until all have, or the time
-    /// for it is over.
+    /// Returns the number of members that did not ack the leave announcement, or `None` while acks
+    /// are outstanding and the timeout has not expired.
     pub fn left(&self, now: Instant) -> Option<usize> {
         match &self.leaving {
             Some(leaving) => leaving.outcome(now),
@@ -259,12 +266,12 @@ impl Replicator {
         }
     }
 
-    /// Drops a member that is not alive, and its records, from the view. It comes back whole if it
-    /// is ever heard again.
+    /// Drops a suspect or departed member and its records from the view. The member returns with
+    /// all its records if it contacts this node again.
     ///
     /// # Errors
     ///
-    /// The node is alive.
+    /// Fails if the member is alive.
     pub fn forget(&mut self, now: Instant, node: NodeId) -> Result<(), Alive> {
         let member = self.view.current.members.get(&node);
         let left = member.is_some_and(|member| member.has_left());
@@ -280,8 +287,8 @@ impl Replicator {
         Ok(())
     }
 
-    /// Takes a message of the member `from`, as the carrier has authenticated it, to which answers
-    /// can be sent at `address`.
+    /// Processes a message from the member `from`, which the transport has authenticated. Responses
+    /// go to `address`.
     pub fn receive(&mut self, now: Instant, from: NodeId, address: SocketAddr, message: &Bytes) {
         let read = match from == self.config.node {
             true => Err(MessageError::Echo),
@@ -326,13 +333,13 @@ impl Replicator {
         self.refresh_view(now);
     }
 
-    /// When [`tick`](Self::tick) is to be called next.
+    /// Returns the time at which to call [`tick`](Self::tick) next.
     pub fn next_deadline(&self) -> Instant {
         self.outbox.due().map_or(self.schedule.tick, |due| due.min(self.schedule.tick))
     }
 
-    /// Does what is due. Calls that come early or late do no harm, but one that comes late by more
-    /// than two gossip intervals is taken for a stall of this agent.
+    /// Runs the timers that are due. Early and late calls are safe, but a call that is more than
+    /// two gossip intervals late counts as a stall of this agent.
     pub fn tick(&mut self, now: Instant) {
         if self.outbox.due().is_some_and(|due| due <= now) {
             for (message, slice) in self.outbox.take(now) {
@@ -371,33 +378,33 @@ impl Replicator {
         self.refresh_view(now);
     }
 
-    /// What is to be done, in this order.
+    /// Returns the next effect. The caller must perform effects in order.
     pub fn poll(&mut self) -> Option<Effect> {
         self.effects.pop_front()
     }
 
-    /// Everybody's records. Another `Arc` after each change.
+    /// Returns the merged records of all members. Every change produces a new `Arc`.
     pub fn view(&self) -> &Arc<ClusterView> {
         &self.view.current
     }
 
-    /// Members that publish more than one may.
+    /// Returns the members that have exceeded their quota.
     pub fn over_budget(&self) -> Vec<OverBudget> {
         self.replica.over_budget().collect()
     }
 
-    /// Notes that the carrier has had a packet of `node`, be it without a message.
+    /// Records that the transport received a packet from `node`, with or without a message.
     pub fn heard(&mut self, now: Instant, node: NodeId) {
         self.hear(node, now);
         self.refresh_view(now);
     }
 
-    /// Notes that the host of `node` is up.
+    /// Records that the host of `node` responded to a probe.
     pub fn host_answered(&mut self, now: Instant, node: NodeId) {
         self.detector.host_answered(node, now);
     }
 
-    /// What has happened so far.
+    /// Returns a snapshot of the counters and gauges.
     pub fn counters(&self) -> Counters {
         let mut counters = self.counters;
         counters.generation = self.own.generation();
@@ -433,7 +440,7 @@ impl Replicator {
     }
 }
 
-/// Who is alive.
+/// Liveness tracking.
 impl Replicator {
     fn hear(&mut self, node: NodeId, now: Instant) {
         if !self.is_removed(node) && self.detector.heard(node, now) {
@@ -441,11 +448,12 @@ impl Replicator {
         }
     }
 
-    /// Gives all of our records to a node that was not alive before.
+    /// Sends the statement digest and all local records to a node that has just become alive.
     fn welcome(&mut self, node: NodeId) {
         self.view.dirty.insert(node);
         self.replica.recall(node);
-        // First of all, so that a member that was cut off does not go on to believe who was removed.
+        // Offer statements first, so that a member returning from a partition stops trusting
+        // removed nodes as early as possible.
         self.offer_statements(node);
         self.push_all(node);
     }
@@ -458,7 +466,8 @@ impl Replicator {
             tracing::info!(%node, "a member has not been heard for too long");
             self.view.dirty.insert(node);
         }
-        // Whoever may be there is asked before it is judged, and twice at a time when that is in vain.
+        // Ping unresponsive peers before marking them suspect. After another half interval without
+        // a response, send two pings per tick.
         let Timing { gossip_interval, .. } = self.config.timing;
         let silence = self.config.timing.ask_after();
         let ping = Push { receipt: PING, records: Vec::new() }.encode();
@@ -475,7 +484,7 @@ impl Replicator {
     fn forget_the_silent(&mut self, now: Instant) {
         let limit = self.config.timing.forget_after;
         let silent = |node: &NodeId| self.detector.silence(*node, now).is_some_and(|s| s >= limit);
-        // Whoever joins later must know to whom a silent node has lent its addresses.
+        // Keep dead block owners, because nodes that join later need their delegation records.
         let lends = |node: &NodeId| {
             let mut records = self.replica.records(*node);
             records.any(|(_, record)| matches!(record, Record::Loan(all) if !all.loans.is_empty()))
@@ -483,17 +492,17 @@ impl Replicator {
         let silent: Vec<_> =
             self.detector.suspects().filter(|node| silent(node) && !lends(node)).collect();
         for node in silent {
-            // It is suspect, so it can be forgotten.
+            // Cannot fail, because the node is suspect.
             let _ = self.forget(now, node);
         }
     }
 }
 
-/// How long others are waited for who may know a later life of this node.
+/// Maximum time that the startup check for a stale state directory waits for a peer.
 const MEMORY: Duration = Duration::from_secs(3);
 const TICKS_PER_INTERVAL: u32 = 5;
 const EXPIRY_ROUNDS: u32 = 20;
 const MAX_PINGS: usize = 32;
-/// The number on the receipts of pings.
+/// Ack number used by pings, which are empty pushes.
 const PING: u64 = 2;
 const SEEDS_AT_START: usize = 16;

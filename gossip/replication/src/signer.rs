@@ -4,30 +4,32 @@ use weft_model::NodeId;
 
 use crate::Statement;
 
-/// Signs this node's records, and checks those of others.
+/// Signs local records, and verifies the records and statements of other nodes.
 pub trait Signer: fmt::Debug + Send + Sync {
-    /// This node's certificate, in DER.
+    /// Returns the local node's certificate chain in DER.
     fn certificate(&self) -> Vec<u8>;
 
-    /// A signature under the key of that certificate.
+    /// Signs `message` with the local node's private key.
     fn sign(&self, message: &[u8]) -> Vec<u8>;
 
-    /// The public key that `certificate` gives to `node`; none unless the cluster's authority says
-    /// so. When the certificate expires plays no part: a record outlives it.
+    /// Returns the public key in `certificate` if the certificate belongs to `node` and chains to
+    /// the cluster CA. Expiry is ignored, because records outlive certificates.
     fn key_of(&self, node: NodeId, certificate: &[u8]) -> Option<[u8; 32]>;
 
-    /// Whether the holder of `key` has signed `message`.
+    /// Returns whether `signature` is a valid signature of `message` under `key`.
     fn verify(&self, key: &[u8; 32], message: &[u8], signature: &[u8]) -> bool;
 
-    /// Whether `statement` was signed by the holder of this certificate (DER in base64), or by an
-    /// authority that this node trusts by itself.
+    /// Returns whether `statement` was signed with the key of `certificate` (base64 DER). If
+    /// `certificate` is `None`, verifies against the CAs in the local trust store.
     fn is_decided(&self, statement: &Statement, certificate: Option<&str>) -> bool;
 
-    /// Whether this node trusts by itself the authority with that key, which is not the cluster's first.
+    /// Returns whether the local trust store holds the rotated-in CA with this key ID. The
+    /// cluster's original CA has no key ID.
     fn trusts(&self, authority: NodeId) -> bool;
 }
 
-/// Signs nothing and believes everything, so that a simulation need not calculate signatures.
+/// A [`Signer`] that produces empty signatures and accepts every signature. Saves CPU time in
+/// simulations.
 #[derive(Clone, Copy, Debug)]
 pub struct Unsigned;
 

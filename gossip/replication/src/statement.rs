@@ -1,5 +1,7 @@
-//! What the cluster's issuers have decided for good: signed, kept by every member, and passed on until
-//! all have the same.
+//! Signed statements: permanent cluster-wide decisions such as node removals, issuer appointments
+//! and CA rotations.
+//!
+//! Every member stores all statements and exchanges them with its peers until the sets match.
 
 use std::{collections::BTreeMap, collections::BTreeSet, sync::Arc};
 
@@ -9,41 +11,42 @@ use weft_model::{Label, NodeId};
 
 use crate::Signer;
 
-/// A decision of the cluster's authority, or of an issuer that it has appointed.
+/// A [`Decision`] signed by the cluster CA or by an appointed issuer.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Statement {
-    /// The [`Decision`] as JSON: this is signed.
+    /// The [`Decision`] as JSON. The signature covers this text.
     pub text: String,
-    /// Ed25519, in base64.
+    /// Ed25519 signature in base64.
     pub sig: String,
-    /// The issuer that has signed it, or the key of an authority that is not the cluster's first.
+    /// Node ID of the signing issuer, or key ID of a rotated-in CA. `None` for the cluster's
+    /// original CA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<NodeId>,
 }
 
-/// What a [`Statement`] says.
+/// The content of a [`Statement`].
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Decision {
-    /// A node is no member any more and never will be again. What it has lent of networks' addresses, its
-    /// `successor` lends from now on.
+    /// Permanently removes a node. `successor` takes over the address blocks that the node owned.
     Remove {
         node: NodeId,
         name: Label,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         successor: Option<NodeId>,
     },
-    /// A node may admit others and remove them, by this certificate (DER in base64). Only the authority
-    /// says so.
+    /// Appoints a node as an issuer, which may admit and remove nodes using `certificate` (base64
+    /// DER). Only the cluster CA can sign this decision.
     Appoint { node: NodeId, name: Label, certificate: String },
-    /// A node may not do that any more, nor ever again. Of the certificates that it has issued, those of
-    /// the nodes `certified` stay good. Only the authority says so.
+    /// Permanently revokes an issuer. Certificates that it issued stay valid only for the nodes in
+    /// `certified`. Only the cluster CA can sign this decision.
     Dismiss { node: NodeId, certified: BTreeSet<NodeId> },
-    /// The cluster has another authority from now on, with this certificate (DER in base64). What the
-    /// present one has certified and decided stays good. Only that one says so.
+    /// Rotates the cluster CA to `certificate` (base64 DER). Certificates and statements signed by
+    /// the outgoing CA stay valid. Only the outgoing CA can sign this decision.
     Replace { authority: NodeId, certificate: String },
-    /// An authority before the present one counts no more, with all that it has certified and decided; what
-    /// is to stay was repeated. Absent is the cluster's first. Only a later one says so.
+    /// Retires a previous CA, which invalidates its certificates and statements. Statements that
+    /// must survive are re-signed beforehand. `authority` is `None` for the original CA. Only a
+    /// later CA can sign this decision.
     Retire {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         authority: Option<NodeId>,
@@ -51,7 +54,7 @@ pub enum Decision {
 }
 
 impl Statement {
-    /// None for what only a newer version understands.
+    /// Parses the decision. Returns `None` if this version does not recognise it.
     pub fn decision(&self) -> Option<Decision> {
         serde_json::from_str(&self.text).ok()
     }
@@ -63,7 +66,8 @@ impl Statement {
     }
 }
 
-/// All statements that a member knows. They only become more, so any two sets can be united.
+/// The set of statements known to a member. Decisions are never undone, so any two sets can be
+/// merged.
 #[derive(Clone, Debug, Default)]
 pub struct Statements {
     by_id: BTreeMap<u64, Statement>,
@@ -71,32 +75,32 @@ pub struct Statements {
     successors: BTreeMap<NodeId, NodeId>,
     issuers: BTreeMap<NodeId, Appointment>,
     dismissed: BTreeMap<NodeId, BTreeSet<NodeId>>,
-    /// Authorities after the first, by their keys.
+    /// Rotated-in CAs, by key ID.
     authorities: BTreeMap<NodeId, Successor>,
-    /// Authorities that count no more.
+    /// Retired CAs. `None` is the cluster's original CA.
     retired: BTreeSet<Option<NodeId>>,
 }
 
-/// An authority that has taken another's place.
+/// A CA that replaced an earlier CA.
 #[derive(Clone, Debug, Eq, PartialEq)]
 struct Successor {
     before: Option<NodeId>,
     certificate: String,
 }
 
-/// What an issuer was given.
+/// The name and intermediate CA certificate of an appointed issuer.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Appointment {
     pub name: Label,
-    /// DER, in base64.
+    /// The issuer's certificate as base64 DER.
     pub certificate: String,
-    /// The authority that has signed it; absent for the cluster's first.
+    /// Key ID of the signing CA, or `None` for the cluster's original CA.
     by: Option<NodeId>,
 }
 
 impl Statements {
-    /// Takes in `statement` if the cluster's authority has signed it, or an issuer that may. Returns
-    /// whether it is new, or none if it is forged.
+    /// Adds `statement` if the cluster CA or an authorised issuer signed it. Returns whether the
+    /// statement is new, or `None` if it fails verification.
     pub(crate) fn add(&mut self, statement: Statement, signer: &dyn Signer) -> Option<bool> {
         let id = statement.id();
         if self.by_id.contains_key(&id) {
@@ -104,7 +108,8 @@ impl Statements {
         }
         let by = statement.by;
         if self.retired.contains(&by) || by.is_some_and(|node| self.dismissed.contains_key(&node)) {
-            // The authority has repeated what counts of it.
+            // The signer is retired or dismissed. The current CA has re-signed the statements that
+            // still apply.
             return Some(false);
         }
         let issuer = by.and_then(|node| self.issuers.get(&node));
@@ -125,14 +130,16 @@ impl Statements {
             }
             Some(Decision::Remove { node, name, successor }) => {
                 self.removed.insert(node, name);
-                // Two issuers may remove it in the same moment: all members must agree on one successor.
+                // Two issuers can remove a node concurrently. Choose the lowest node ID so that all
+                // members agree on the successor.
                 let known = self.successors.get(&node).copied();
                 let first = successor.into_iter().chain(known).min();
                 self.successors.extend(first.map(|first| (node, first)));
             }
             _ if by_issuer => return None,
             Some(Decision::Appoint { node, name, certificate }) => {
-                // The present authority repeats what the one before has signed.
+                // A new CA re-signs existing appointments, so prefer the certificate from the later
+                // CA.
                 let is_older = |known: &Appointment| self.rank(known.by) > self.rank(by);
                 if !self.dismissed.contains_key(&node)
                     && !self.issuers.get(&node).is_some_and(is_older)
@@ -159,26 +166,27 @@ impl Statements {
         Some(true)
     }
 
-    /// How many authorities there were before this one.
+    /// Returns the position of `authority` in the CA rotation chain. Later CAs rank higher.
     fn rank(&self, authority: Option<NodeId>) -> usize {
         let before =
             |authority: &Option<NodeId>| Some(self.authorities.get(&(*authority)?)?.before);
         std::iter::successors(Some(authority), before).take(self.authorities.len() + 1).count()
     }
 
-    /// The key and the certificate of the authority that has taken the place of `authority`, if one has.
+    /// Returns the key ID and certificate of the CA that replaced `authority`, if any.
     pub fn successor_of(&self, authority: Option<NodeId>) -> Option<(NodeId, &str)> {
         let mut all = self.authorities.iter();
         let (key, successor) = all.find(|(_, successor)| successor.before == authority)?;
         Some((*key, &successor.certificate))
     }
 
-    /// Whether an authority counts no more.
+    /// Returns whether the CA with this key ID is retired. `None` is the cluster's original CA.
     pub fn is_retired(&self, authority: Option<NodeId>) -> bool {
         self.retired.contains(&authority)
     }
 
-    /// All of them, in an order in which another set takes them in.
+    /// Returns all statements in dependency order, so that a receiver learns each signer before it
+    /// verifies that signer's statements.
     pub fn iter(&self) -> impl Iterator<Item = &Statement> {
         let place = |statement: &&Statement| {
             let by_issuer = statement.by.is_some_and(|node| self.issuers.contains_key(&node));
@@ -190,32 +198,34 @@ impl Statements {
         all.into_iter()
     }
 
-    /// The nodes that may admit and remove others, besides those with the authority's key.
+    /// Returns the appointed issuers. Nodes that hold the CA key need no appointment and are not
+    /// listed.
     pub fn issuers(&self) -> &BTreeMap<NodeId, Appointment> {
         &self.issuers
     }
 
-    /// Former issuers, and the nodes whose certificates of theirs stay good.
+    /// Returns the dismissed issuers, each with the nodes whose certificates from that issuer stay
+    /// valid.
     pub fn dismissed(&self) -> &BTreeMap<NodeId, BTreeSet<NodeId>> {
         &self.dismissed
     }
 
-    /// The nodes that were removed, and the names that they had.
+    /// Returns the removed nodes and their names.
     pub fn removed(&self) -> &BTreeMap<NodeId, Label> {
         &self.removed
     }
 
-    /// Who lends addresses in the place of removed nodes.
+    /// Returns, for each removed node, the node that took over its address blocks.
     pub fn successors(&self) -> &BTreeMap<NodeId, NodeId> {
         &self.successors
     }
 
-    /// What another member compares with its own; nothing as long as there are no statements.
+    /// Returns the digest to send to peers, or `None` if the set is empty.
     pub(crate) fn summary(&self) -> Option<Exchange> {
         (!self.by_id.is_empty()).then(|| self.digest())
     }
 
-    /// What to say to a member that has said `theirs`.
+    /// Returns the responses to the peer's message `theirs`.
     pub(crate) fn answer(&self, theirs: &Exchange) -> Vec<Exchange> {
         match theirs {
             Exchange::Digest { .. } if *theirs == self.digest() => Vec::new(),
@@ -245,15 +255,16 @@ impl Statements {
     }
 }
 
-/// By which two members come to have the same statements.
+/// A message of the protocol that synchronises the statement sets of two members.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Exchange {
-    /// How many statements the sender has, and the sum of their ids.
+    /// The sender's statement count and the wrapping sum of the statement IDs.
     Digest { count: usize, sum: u64 },
-    /// The ids of all that it has. An id is the first 8 bytes of SHA-256 over the text.
+    /// The IDs of all the sender's statements. An ID is the first 8 bytes of the SHA-256 of the
+    /// statement text and signer.
     Known(Vec<u64>),
-    /// Some that the receiver may lack.
+    /// Statements that the receiver may be missing.
     Statements(Vec<Statement>),
 }
 
@@ -263,14 +274,14 @@ impl Exchange {
     }
 }
 
-/// The removed nodes as a view shows them: all but the reader itself.
+/// Returns the removed nodes for the cluster view, excluding the local node `own`.
 pub(crate) fn others(statements: &Statements, own: NodeId) -> Arc<BTreeSet<NodeId>> {
     Arc::new(statements.removed.keys().copied().filter(|node| *node != own).collect())
 }
 
-/// Some 400 bytes each.
+/// Maximum number of statements per message. A statement is about 400 bytes.
 const STATEMENTS_AT_ONCE: usize = 512;
-/// The longest exchange, in bytes of JSON: the ids of 25,000 statements.
+/// Maximum JSON size of a statement message. Fits the IDs of 25,000 statements.
 pub(crate) const MAX_EXCHANGE_BYTES: usize = 512 * 1024;
 
 #[cfg(test)]
@@ -339,7 +350,7 @@ mod tests {
         assert_eq!(add(&remove(other), Some(one)), None);
         assert_eq!(add(&appoint(late), Some(one)), None);
 
-        // The authority repeats what the issuer has decided, and dismisses it.
+        // The CA re-signs the issuer's decision and then dismisses the issuer.
         assert_eq!(add(&remove(node), None), Some(true));
         let dismissal = Decision::Dismiss { node: one, certified: [late].into() };
         assert_eq!(add(&dismissal, None), Some(true));
@@ -369,7 +380,7 @@ mod tests {
         assert_eq!(add(&removal(first, None), Some(first)), None, "it is none yet");
         assert_eq!(add(&replace(first), None), Some(true));
         assert_eq!(add(&appoint("new"), Some(first)), Some(true));
-        // Both count until the first one ends; of two certificates the later authority's.
+        // Both CAs are valid until the first is retired. The later CA's appointment wins.
         assert_eq!(add(&appoint("older"), None), Some(true));
         assert_eq!(add(&removal(node, None), Some(first)), Some(true));
         assert_eq!(add(&replace(second), Some(issuer)), None, "an issuer is none");

@@ -1,8 +1,9 @@
-//! The messages of anti-entropy: digests, and deltas for what a digest lacks.
+//! Wire encoding of the anti-entropy messages: digests, digest hashes and deltas.
 //!
-//! The encoding is that of chitchat 0.11, which agents up to 0.1 use; docs/wire.md describes it.
-//! Those agents stop over a key that is not printable ASCII, and over versions near the largest
-//! number or out of order. So such a message is refused as a whole, and nothing of it is passed on.
+//! The encoding is compatible with chitchat 0.11, which agents up to version 0.1 use. See
+//! docs/internals/wire-formats.md. Those agents crash on keys that are not printable ASCII, and on
+//! versions that are out of order or close to overflow. The decoder therefore rejects such a
+//! message entirely, so that none of its content is relayed.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -13,11 +14,13 @@ use weft_model::NodeId;
 
 use crate::outline::{GROUPS, Group, Groups, Outline};
 
-/// One step of an exchange: A sends a digest, B answers with its own and what A lacks, A with what
-/// B lacks. All of it may be about some groups of members only.
+/// One message of the three-way exchange. A sends its digest (SYN), B responds with its own digest
+/// and the values that A is missing (SYN-ACK), and A sends the values that B is missing (ACK). An
+/// exchange can be limited to some member groups.
 #[derive(Debug, Eq, PartialEq)]
 pub(crate) enum Sync {
-    /// A digest in short. Whoever has another begins an exchange about the groups that differ.
+    /// Per-group hashes of the sender's digest. The receiver sends a SYN for the groups that
+    /// differ.
     Outline(Outline),
     Syn {
         groups: Groups,
@@ -32,60 +35,60 @@ pub(crate) enum Sync {
     Ack {
         delta: Vec<NodeDelta>,
     },
-    /// The SYN was of another cluster.
+    /// Response to a SYN that carried another cluster's ID.
     BadCluster,
 }
 
-/// A node as one of its starts has announced it.
+/// Identifies one run of a node's agent.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Incarnation {
     pub(crate) node: NodeId,
-    /// Higher with each start.
+    /// Incarnation number, which increases with every agent start.
     pub(crate) number: u64,
     pub(crate) address: SocketAddr,
 }
 
-/// What the sender of a digest has of one node.
+/// Digest entry that describes the sender's copy of one node's records.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Summary {
     pub(crate) incarnation: Incarnation,
     pub(crate) heartbeat: u64,
-    /// Withdrawals up to this version have been dropped.
+    /// Version up to which tombstones have been garbage-collected.
     pub(crate) dropped_to: u64,
-    /// Everything up to this version is known.
+    /// Version up to which the sender has every write.
     pub(crate) version: u64,
 }
 
-/// All values of one node in a range of versions, in their order.
+/// The values of one node within a version range, in version order.
 #[derive(Debug, Eq, PartialEq)]
 pub(crate) struct NodeDelta {
     pub(crate) incarnation: Incarnation,
     pub(crate) dropped_to: u64,
-    /// The range begins after this version.
+    /// Start of the version range (exclusive).
     pub(crate) from: u64,
-    /// The last version of the range.
+    /// End of the version range (inclusive).
     pub(crate) to: u64,
     pub(crate) values: Vec<Value>,
 }
 
-/// A value as it is stored under a key of its node.
+/// An encoded record with its key and version.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Value {
     pub(crate) key: Arc<str>,
     pub(crate) text: Arc<str>,
     pub(crate) version: u64,
-    /// It says that the record is gone, and is dropped some time later.
+    /// Whether the value is a tombstone, which is garbage-collected after the grace period.
     pub(crate) withdrawal: bool,
 }
 
 impl Value {
-    /// Bytes that it takes in a delta.
+    /// Returns the encoded size of the value in a delta.
     pub(crate) fn encoded_bytes(&self) -> usize {
         VALUE_OVERHEAD + self.key.len() + self.text.len()
     }
 }
 
-/// A message that no agent sends, or that would stop an older one.
+/// An anti-entropy message that is malformed or would crash an older agent.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SyncError {
     #[error("key {0:?} is not printable ASCII")]
@@ -127,11 +130,11 @@ impl Sync {
         writer.0
     }
 
-    /// Reads what [`Sync::encode`] or chitchat wrote.
+    /// Decodes the output of [`Sync::encode`] or of chitchat.
     ///
     /// # Errors
     ///
-    /// It is no such message, or a harmful one.
+    /// Fails if the message is malformed or would crash an older agent.
     pub(crate) fn decode(message: &[u8]) -> Result<Self, SyncError> {
         let mut reader = Reader(message);
         if reader.take()? != MAGIC.to_le_bytes() || reader.byte()? != PROTOCOL {
@@ -389,15 +392,17 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Stands for what has no node's id, and is left out of what is read: SHA-256 gives nobody zeros.
+/// Returns the placeholder for an unparsable node ID. The decoder drops entries with this ID. Real
+/// IDs are SHA-256 prefixes and are never all zeros in practice.
 fn nobody() -> NodeId {
     NodeId::from([0; 16])
 }
 
-/// Versions from here on are refused: agents up to 0.1 add to them without looking.
+/// Exclusive upper bound on versions. Agents up to version 0.1 increment versions without an
+/// overflow check.
 pub(crate) const MAX_VERSION: u64 = 1 << 62;
 
-/// Bytes of one summary with an IPv4 address.
+/// Encoded size of one digest entry with an IPv4 address.
 pub(crate) const SUMMARY_BYTES: usize = 73;
 
 const MAGIC: u16 = 45_139;
@@ -407,7 +412,8 @@ const SYN_ACK: u8 = 1;
 const ACK: u8 = 2;
 const BAD_CLUSTER: u8 = 3;
 const OUTLINE: u8 = 4;
-/// Added to a step that is not about all groups; which, follows it.
+/// Flag in the message type for an exchange that is limited to some groups. The group bit set
+/// follows the type byte.
 const SOME_GROUPS: u8 = 16;
 const END: u8 = 0;
 const COMPRESSED: u8 = 1;

@@ -41,7 +41,7 @@ fn a_record_absent_from_a_later_state_was_withdrawn() {
     for (key, ver) in [(want(1), 5), (want(2), 6), (want(3), 99)] {
         push(&mut replica, node(1), &key.to_string(), &value(key, ver));
     }
-    // An agent of version 0.1 counts versions apart from writes.
+    // Version 0.1 agents number versions independently of write numbers.
     let own = ("node".to_owned(), withdrawal(30));
     let (kept, gone) = ((want(2).to_string(), value(want(2), 29)), &want(1).to_string());
     replica.apply(delta(7, 0, &[(1, &kept)]), node(1), Instant::now());
@@ -191,7 +191,7 @@ fn what_a_node_has_not_signed_is_refused_whoever_brings_it() {
     assert_eq!(taken(&[(1, certificate), (2, &moved)]), (1, 0));
 }
 
-/// Signs with a sum that everybody can calculate, which nobody in these tests does for another.
+/// An insecure test signer whose signature is a checksum seeded with the node number.
 #[derive(Debug)]
 struct Toy(u8);
 
@@ -235,7 +235,7 @@ fn incarnation(number: u64) -> Incarnation {
     Incarnation { node: node(1), number, address: ([192, 0, 2, 1], 6790).into() }
 }
 
-/// What the first node has after the version `from`.
+/// Builds a delta for node 1 that covers the versions after `from`.
 fn delta(number: u64, from: u64, values: &[(u64, &(String, String))]) -> NodeDelta {
     let values = values.iter().map(|&(version, (key, text))| Value {
         key: key.as_str().into(),

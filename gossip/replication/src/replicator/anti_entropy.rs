@@ -1,4 +1,4 @@
-//! Anti-entropy: exchanges by which two members come to know the same.
+//! Anti-entropy: periodic digest exchanges that bring two replicas into sync.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Instant};
 
@@ -36,7 +36,8 @@ impl Replicator {
                 self.met.insert(from);
                 self.note(from, &digest, now);
                 let ours = self.digest(groups);
-                // Whoever has just started waits for what it has said before.
+                // A sender that omits itself from its digest is running the stale-state check and
+                // is waiting for its own records, so send those first.
                 let waits = groups.contain(from)
                     && !digest.iter().any(|summary| summary.incarnation.node == from);
                 let room = ANSWER_BYTES.saturating_sub(ours.len() * SUMMARY_BYTES).min(DELTA_BYTES);
@@ -51,7 +52,8 @@ impl Replicator {
                 let is_told = delta.iter().any(|delta| delta.incarnation.node == own);
                 self.note(from, &digest, now);
                 self.apply(from, delta, now);
-                // An answer to this node's last life leaves out what it had said.
+                // End the stale-state check only if the peer sent this node's records or has none.
+                // A response to a SYN from the previous run omits the records and proves nothing.
                 if is_told || !is_known {
                     self.speak_up();
                 }
@@ -65,7 +67,7 @@ impl Replicator {
         }
     }
 
-    /// Begins an exchange with `node`, or with whoever is at `address`.
+    /// Starts an exchange with `node`, or with any agent at `address` if `node` is `None`.
     pub(super) fn start_sync(&mut self, node: Option<NodeId>, address: SocketAddr) {
         let message = frame::seal(Kind::Gossip, &self.syn(Groups::ALL).encode());
         self.counters.sent(Kind::Gossip, message.len());
@@ -76,14 +78,14 @@ impl Replicator {
         Sync::Syn { groups, cluster: self.config.cluster.clone(), digest: self.digest(groups) }
     }
 
-    /// Tells `node` in short what this node knows.
+    /// Sends the hashes of the local digest to `node`.
     fn send_outline(&mut self, node: NodeId, now: Instant) {
         let outline = Outline::of(&self.recent_digest(now), self.rng.random());
         self.send(node, Kind::Gossip, &Sync::Outline(outline).encode());
     }
 
-    /// What is missing in `digest`, which is about `groups`, up to about `limit` bytes of values,
-    /// beginning with the records of `first`.
+    /// Returns the values in `groups` that are missing from `digest`, up to about `limit` bytes.
+    /// Starts with the records of `first`, or with a random node.
     fn delta(
         &mut self,
         groups: Groups,
@@ -103,7 +105,8 @@ impl Replicator {
         self.digest_with(groups, |node, number| self.detector.beat(node, number))
     }
 
-    /// The same, but with heartbeats only of who is alive and has beaten lately.
+    /// Builds the full digest with heartbeats only for live members whose heartbeat advanced
+    /// recently.
     fn recent_digest(&self, now: Instant) -> Vec<Summary> {
         self.digest_with(Groups::ALL, |node, number| self.detector.recent_beat(node, number, now))
     }
@@ -113,13 +116,13 @@ impl Replicator {
             if node == self.config.node { self.heartbeat } else { beat(node, number) }
         });
         if self.earlier.is_some() {
-            // Whoever takes this node for ignorant tells what it has said before.
+            // Omit the local node, so that the peer sends back all records from previous runs.
             digest.retain(|summary| summary.incarnation.node != self.config.node);
         }
         digest
     }
 
-    /// Takes signs of life from the digest of `from`.
+    /// Feeds the heartbeats in the digest of `from` to the failure detector.
     pub(super) fn note(&mut self, from: NodeId, digest: &[Summary], now: Instant) {
         let witnesses = self.detector.alive().count();
         for summary in digest {
@@ -148,7 +151,8 @@ impl Replicator {
             self.introduce(node, before);
             if self.replica.is_member(node) && self.detector.told_of(node, now) {
                 self.view.dirty.insert(node);
-                // It need not find us by chance. A large cluster is not met all at once.
+                // Contact the new node instead of waiting for it to pick this node at random. Large
+                // clusters skip this to avoid a burst of connections.
                 if self.detector.known() <= self.outbox.slice() {
                     self.push_all(node);
                 }
@@ -156,7 +160,7 @@ impl Replicator {
         }
     }
 
-    /// Notes what became of records of `node` that `from` has sent.
+    /// Updates the view and the counters after applying records of `node` received from `from`.
     pub(super) fn count(&mut self, from: NodeId, node: NodeId, taken: Taken) {
         if taken.changed {
             self.view.dirty.insert(node);
@@ -167,7 +171,7 @@ impl Replicator {
         }
     }
 
-    /// Tells where `node` is reached, if that was different `before`.
+    /// Emits [`Effect::Introduce`] if the advertised address of `node` differs from `before`.
     pub(super) fn introduce(&mut self, node: NodeId, before: Option<SocketAddr>) {
         if let Some(address) = self.replica.address(node).filter(|now| Some(*now) != before) {
             self.addresses.insert(node, address);
@@ -175,14 +179,15 @@ impl Replicator {
         }
     }
 
-    /// Looks for records of this node that it has not written since it started.
+    /// Checks a delta about the local node for writes from another run, and moves to a higher
+    /// generation if their numbers conflict with the current run.
     pub(super) fn meet_earlier_life(&mut self, delta: &NodeDelta, now: Instant) {
         if self.is_forgotten_life(delta) {
             return;
         }
         let newest = delta.values.iter().map(|value| (peek(&value.text).ver, value));
         let newest = newest.max_by_key(|(ver, _)| *ver);
-        // Whoever can say so without our key must not choose our numbers.
+        // Require the local node's signature, so that a peer cannot force its write numbers up.
         let Some((number, _)) =
             newest.filter(|(ver, value)| self.own.is_foreign(*ver) && self.replica.is_own(value))
         else {
@@ -202,8 +207,9 @@ impl Replicator {
         self.push(&all, 0, receivers, now);
     }
 
-    /// Whether these are records of a life after the one that the disk remembers. As long as this node
-    /// asks for them it has told nobody anything, so none of them is of this life, whatever its number.
+    /// Returns whether `delta` holds local records that are newer than the state directory. The
+    /// node publishes nothing during the stale-state check, so none of the records can come from
+    /// the current run, even if the generation matches.
     fn is_forgotten_life(&mut self, delta: &NodeDelta) -> bool {
         let Some(earlier) = self.earlier else { return false };
         let mark = self.own.mark();
@@ -222,7 +228,8 @@ impl Replicator {
         is_found
     }
 
-    /// Publishes what was held back, unless it comes from an old copy.
+    /// Ends the stale-state check and pushes all local records, unless the state directory is
+    /// stale.
     pub(super) fn speak_up(&mut self) {
         if self.earlier.is_some_and(|earlier| !earlier.forgotten) {
             self.earlier = None;
@@ -231,15 +238,18 @@ impl Replicator {
         }
     }
 
-    /// One round: exchanges with some live members, and a search for lost ones. When all `is_calm`, with
-    /// all members but those that have begun an exchange since the last round: these know what this node
-    /// knows.
+    /// Runs one anti-entropy round: syncs with a few live members, retries suspects and seeds, and
+    /// probes unresponsive hosts.
+    ///
+    /// If `is_calm` is set, syncs with every member except those that started an exchange since the
+    /// last round, which are already up to date.
     pub(super) fn round(&mut self, is_calm: bool, now: Instant) {
         self.counters.rounds += 1;
         self.asked.clear();
         self.heartbeat += 1;
         let alive: Vec<_> = self.detector.alive().collect();
-        // Whoever is silent is asked whether it is there; what others know they can tell.
+        // Skip unresponsive peers. They are being pinged, and responsive peers can report their
+        // heartbeats.
         let silence = self.config.timing.ask_after();
         let silent: BTreeSet<_> = self.detector.silent(silence, now).collect();
         let mut met = std::mem::take(&mut self.met);
@@ -255,7 +265,7 @@ impl Replicator {
         let partners: Vec<_> =
             heard.choose_multiple(&mut self.rng, 2 * count).map(|n| **n).collect();
         for (place, node) in partners.into_iter().enumerate() {
-            // An outline has no answer, so there are twice as many.
+            // A matching digest hash gets no response, so send hashes to twice as many peers.
             if in_short && self.replica.reads_outlines(node) {
                 self.send_outline(node, now);
             } else if place < count
@@ -267,7 +277,8 @@ impl Replicator {
                 self.offer_statements(node);
             }
         }
-        // All members together try a lost one some times a round.
+        // Scale the probability so that the whole cluster makes only a few reconnection attempts
+        // per round.
         let share = (TRIES_PER_ROUND / (1.0 + alive.len() as f64)).min(1.0);
         let suspects: Vec<_> = self.detector.suspects().collect();
         if let Some(&node) = suspects.choose(&mut self.rng)
@@ -291,7 +302,8 @@ impl Replicator {
         }
         let silent = self.detector.silent(self.config.timing.suspect_after / 2, now);
         for node in silent {
-            // Behind a NAT it is heard from another address: what answers at its own is another host.
+            // A node behind NAT sends from an address other than its advertised one. A probe to the
+            // advertised address could then reach an unrelated host.
             let heard_at = self.addresses.get(&node).copied();
             if let Some(address) = self.replica.address(node).filter(|own| heard_at == Some(*own)) {
                 self.effects.push_back(Effect::ProbeHost { node, address });
@@ -301,12 +313,14 @@ impl Replicator {
     }
 }
 
-/// From so many live peers on a round has three exchanges instead of two, and these begin with outlines.
-/// Digests of fewer are short, and heal a partition sooner: they also have the heartbeats of suspects.
+/// Number of live peers from which a round uses digest hashes, and three exchanges instead of two.
+/// Smaller clusters send full digests, which are short and heal partitions faster because they
+/// include the heartbeats of suspects.
 const MANY_MEMBERS: usize = 16;
 const EXCHANGES: usize = 3;
 const TRIES_PER_ROUND: f64 = 4.0;
-/// Values in one message.
+/// Byte budget for the values in one message.
 const DELTA_BYTES: usize = 64 * 1024;
-/// A digest and the values beside it; what remains of a message is for the heads of the values' nodes.
+/// Byte budget for the digest and values of a SYN-ACK. The rest of the message is reserved for
+/// per-node delta headers.
 const ANSWER_BYTES: usize = MAX_SYNC_BYTES - 8 * 1024;

@@ -1,4 +1,4 @@
-//! Eager push: changes go straight to the members.
+//! Eager push: sends local changes directly to all live members.
 
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
@@ -15,7 +15,7 @@ use crate::{
 };
 
 impl Replicator {
-    /// Puts writes of our own into our replica and view.
+    /// Applies local writes to the local replica and marks the view for a rebuild.
     pub(super) fn keep(&mut self, written: &[Written], now: Instant) {
         for Written { key, value, .. } in written {
             let (key, text) = (Arc::clone(key), Arc::clone(value));
@@ -25,7 +25,8 @@ impl Replicator {
         self.view.dirty.insert(self.config.node);
     }
 
-    /// The live members, those in the networks that `written` is about first.
+    /// Returns the live members. If they span several batches, members of the networks affected by
+    /// `written` come first.
     pub(super) fn receivers(&mut self, written: &[Written]) -> Vec<NodeId> {
         let mut receivers: Vec<_> = self.detector.alive().collect();
         if receivers.len() > self.outbox.slice() {
@@ -38,7 +39,8 @@ impl Replicator {
         receivers
     }
 
-    /// Sends a change straight to the members.
+    /// Pushes `written` to `receivers` and returns the pushes for retransmission. Sends nothing
+    /// during the stale-state check.
     pub(super) fn push(
         &mut self,
         written: &[Written],
@@ -61,9 +63,10 @@ impl Replicator {
         pushes
     }
 
-    /// Sends all of our records to `node`.
+    /// Pushes all local records to `node`.
     pub(super) fn push_all(&mut self, node: NodeId) {
-        // In a large cluster all would do so at the same time, so only those do that are needed.
+        // In a large cluster, only nodes that share a network push, so that the receiver is not
+        // flooded.
         let few = self.detector.alive().count() <= self.outbox.slice();
         let near = few || self.outbox.slice() > 0 && self.shares_network(node);
         if near && self.earlier.is_none() && self.addresses.contains_key(&node) {

@@ -1,4 +1,5 @@
-//! When the next round is due: soon where there is news, less often in a small cluster that is calm.
+//! Schedules anti-entropy rounds: every gossip interval after a change, and less often in a small
+//! idle cluster.
 
 use std::time::Instant;
 
@@ -6,8 +7,8 @@ use super::{Replicator, TICKS_PER_INTERVAL};
 use crate::Timing;
 
 impl Replicator {
-    /// Whether each two members of this small cluster need to speak only once in a while: they all reach
-    /// each other, there is no news, and nobody is looked for who was lost a moment ago.
+    /// Returns whether rounds may slow down. That requires a small cluster, direct contact with
+    /// every live peer, no recent change and no recently lost member.
     pub(super) fn is_calm(&self, now: Instant) -> bool {
         let Timing { grace, .. } = self.config.timing;
         let is_missed = |node| self.detector.silence(node, now).is_some_and(|span| span <= grace);
@@ -17,7 +18,7 @@ impl Replicator {
             && !self.detector.suspects().any(is_missed)
     }
 
-    /// When there is something to do again that no message brings.
+    /// Returns the time at which the next timer is due.
     pub(super) fn next_tick(&self, now: Instant) -> Instant {
         let soonest = now + self.config.timing.gossip_interval / TICKS_PER_INTERVAL;
         if self.leaving.is_some() || self.earlier.is_some() {
@@ -27,13 +28,14 @@ impl Replicator {
         silence.map_or(self.schedule.round, |at| at.min(self.schedule.round)).max(soonest)
     }
 
-    /// Notes that there is news: whoever has missed it is to get it in one of the next rounds.
+    /// Restarts the idle timer after a change, so that peers that missed the push catch up in the
+    /// next rounds.
     pub(super) fn stir(&mut self, now: Instant) {
         self.schedule.calm = now + CALM_AFTER * self.config.timing.gossip_interval;
         self.hurry();
     }
 
-    /// Has the next round follow the last one as soon as it may.
+    /// Moves the next round forward to one gossip interval after the last round.
     pub(super) fn hurry(&mut self) {
         let soon = self.schedule.last_round + self.config.timing.gossip_interval;
         self.schedule.round = self.schedule.round.min(soon);
@@ -41,8 +43,10 @@ impl Replicator {
     }
 }
 
-/// How many peers a cluster may have that is ever calm: more would have more to say to each other then.
+/// Maximum number of peers for slow rounds. A slow round contacts every peer, which would increase
+/// traffic in a larger cluster.
 const FEW_PEERS: usize = 7;
-/// After so many gossip intervals without news it is, and rounds are [`CALM_ROUNDS`] intervals apart.
+/// Number of gossip intervals without a change after which rounds slow down to one every
+/// [`CALM_ROUNDS`] intervals.
 pub(super) const CALM_AFTER: u32 = 10;
 pub(super) const CALM_ROUNDS: u32 = 2;

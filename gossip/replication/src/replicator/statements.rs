@@ -1,4 +1,4 @@
-//! Decisions of the issuers: who is no member any more.
+//! Distributes and applies signed statements, such as node removals.
 
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
@@ -11,8 +11,8 @@ use crate::{
 };
 
 impl Replicator {
-    /// Takes in a decision, and tells all members. Returns false if the cluster's authority has not
-    /// signed it.
+    /// Applies a statement and sends it to all live members. Returns `false` if the statement is
+    /// not signed by the cluster CA or an authorised issuer.
     pub fn decide(&mut self, now: Instant, statement: Statement) -> bool {
         let mut known = Statements::clone(&self.statements);
         if known.add(statement.clone(), &*self.config.signer).is_none() {
@@ -20,7 +20,8 @@ impl Replicator {
         }
         let mut receivers: Vec<_> = self.detector.alive().collect();
         if let Some(Decision::Remove { node, .. }) = statement.decision() {
-            // It is told first: soon nobody speaks with it any more.
+            // Notify the removed node first, before the other members close their connections to
+            // it.
             receivers.sort_by_key(|receiver| *receiver != node);
         }
         let message = Exchange::Statements(vec![statement.clone()]);
@@ -35,23 +36,24 @@ impl Replicator {
         true
     }
 
-    /// The certificates that members have published, as [`Signer::certificate`](crate::Signer) gives
-    /// them.
+    /// Returns the certificate that each member has published, in the format of
+    /// [`Signer::certificate`](crate::Signer).
     pub fn certificates(&self) -> BTreeMap<NodeId, Vec<u8>> {
         self.replica.certificates().collect()
     }
 
-    /// What the issuers have decided. Another `Arc` after each change.
+    /// Returns all known statements. Every change produces a new `Arc`.
     pub fn statements(&self) -> &Arc<Statements> {
         &self.statements
     }
 
-    /// Whether `node` was removed for good: nothing that it says counts.
+    /// Returns whether `node` has been permanently removed. Messages and records from removed nodes
+    /// are ignored.
     pub(super) fn is_removed(&self, node: NodeId) -> bool {
         node != self.config.node && self.statements.removed().contains_key(&node)
     }
 
-    /// Tells `node` how many decisions this node knows.
+    /// Sends the digest of the local statement set to `node`.
     pub(super) fn offer_statements(&mut self, node: NodeId) {
         if let Some(summary) = self.statements.summary() {
             self.send(node, Kind::Statements, &summary.encode());
@@ -76,7 +78,8 @@ impl Replicator {
         }
     }
 
-    /// Keeps a decision and follows it. Returns whether it is new, or none if it is forged.
+    /// Stores and applies a statement. Returns whether the statement is new, or `None` if it fails
+    /// verification.
     pub(super) fn learn(&mut self, statement: Statement) -> Option<bool> {
         let decision = statement.decision();
         let signer = Arc::clone(&self.config.signer);

@@ -1,8 +1,8 @@
-/// Numbers the writes of one node: grows with each write, and over restarts.
+/// Source of a node's write numbers, which increase with every write and across restarts.
 ///
-/// The upper half of a number is the node's generation (how often its agent started, kept on disk
-/// by the caller), the lower half counts the writes since then. An incarnation has the number of
-/// its generation with a lower half of zero, and a record the lower half of its number as version.
+/// The upper 32 bits are the generation, which the caller persists and increases at every agent
+/// start. The lower 32 bits count the writes within the generation and serve as the record's
+/// version. An incarnation number is a write number whose lower 32 bits are zero.
 #[derive(Debug)]
 pub(crate) struct WriteClock {
     last: u64,
@@ -13,40 +13,39 @@ impl WriteClock {
         Self { last: u64::from(generation.max(1)) << 32 }
     }
 
-    /// The generation that counts now.
     pub(crate) fn generation(&self) -> u32 {
         (self.last >> 32) as u32
     }
 
-    /// The number of the next write.
+    /// Returns the number of the next write without consuming it.
     pub(crate) fn next(&self) -> u64 {
         self.last + 1
     }
 
-    /// Counts one write.
+    /// Consumes one write number.
     pub(crate) fn tick(&mut self) {
         self.last += 1;
     }
 
-    /// Begins the generation after that of `seen`, a number which this node is known to have used in
-    /// an earlier life.
+    /// Advances to a generation above both the current one and that of `seen`, a write number from
+    /// a previous run of this node.
     pub(crate) fn restart_after(&mut self, seen: u64) {
         self.last = (self.last.max(seen) & GENERATION).saturating_add(1 << 32);
     }
 }
 
-/// The incarnation that the write number `ver` belongs to.
+/// Returns the incarnation number that write number `ver` belongs to.
 pub(crate) fn incarnation_of(ver: u64) -> u64 {
     ver & GENERATION
 }
 
-/// The version that the write number `ver` has within its incarnation.
+/// Returns the version of write number `ver` within its incarnation.
 pub(crate) fn version_of(ver: u64) -> u64 {
     ver & !GENERATION
 }
 
-/// Whether the records of an incarnation prove themselves. Those of agents up to 0.1, whose
-/// incarnations never have a round number, do not.
+/// Returns whether the records of `incarnation` are signed. Agents up to version 0.1 do not sign,
+/// and the lower 32 bits of their incarnation numbers are never zero.
 pub(crate) fn is_signed(incarnation: u64) -> bool {
     version_of(incarnation) == 0
 }

@@ -6,22 +6,22 @@ use weft_model::{Key, ReadRecord, Record};
 use super::signed::SIGNED_BYTES;
 use crate::frame;
 
-/// The longest record, in bytes of JSON.
+/// Maximum size of a record's JSON before compression.
 pub const MAX_RECORD_BYTES: usize = 256 * 1024;
 
-/// The longest encoded value, in bytes.
+/// Maximum size of an encoded value.
 ///
-/// chitchat 0.11.2 sends a value only if it fits one of its messages whole (65,507 bytes); one that
-/// does not is never sent, and neither is any later write of its node. What remains of a message
-/// after the rest of an answer is the limit here. Where a large cluster's digest takes the rest,
-/// the value still travels in the third message of an exchange, which has no digest.
+/// chitchat 0.11.2 sends a value only if it fits into one message of 65,507 bytes. A larger value
+/// is never sent and blocks all later writes of its node. This limit leaves room for the rest of a
+/// response. If a large cluster's digest fills that room, the value still fits into the ACK, which
+/// has no digest.
 pub const MAX_VALUE_BYTES: usize = 60 * 1024;
 
-/// Encodes `record` as this writer's write number `ver`.
+/// Encodes `record` in an envelope with write number `ver`.
 ///
 /// # Errors
 ///
-/// The record is of another kind or network than `key`, or too long.
+/// Fails if the record is too large, or its kind or network does not match `key`.
 pub(crate) fn encode(key: Key, record: &Record, ver: u64) -> Result<String, EncodeError> {
     if !record.fits(key) {
         return Err(EncodeError::Mismatch { key });
@@ -32,13 +32,14 @@ pub(crate) fn encode(key: Key, record: &Record, ver: u64) -> Result<String, Enco
         return Err(too_long(json.len(), MAX_RECORD_BYTES));
     }
     let value = if json.len() < COMPRESS_FROM_BYTES {
-        // Spliced, as `Envelope` prints it, rather than parsed and printed again.
+        // Splice the JSON into the `Envelope` layout to avoid parsing and serialising it again.
         format!(r#"{{"v":{FORMAT},"ver":{ver},"record":{json}}}"#)
     } else {
         let z = BASE64.encode(frame::compress(json.as_bytes()));
         print(&Envelope { v: FORMAT, ver, z: Some(z) })
     };
-    // As if `ver` had all its digits, and signed: a value that fits once fits under any number.
+    // Assume the longest write number and a signature, so that the size check gives the same result
+    // when the record is rewritten later.
     let digits = ver.checked_ilog10().unwrap_or(0) as usize + 1;
     let bytes = value.len() - digits + MAX_VER_DIGITS + SIGNED_BYTES;
     if bytes > MAX_VALUE_BYTES {
@@ -47,13 +48,13 @@ pub(crate) fn encode(key: Key, record: &Record, ver: u64) -> Result<String, Enco
     Ok(value)
 }
 
-/// Encodes that the writer's record is gone, as its write number `ver`.
+/// Encodes a tombstone with write number `ver`.
 pub(crate) fn withdrawal(ver: u64) -> String {
     print(&Envelope { v: FORMAT, ver, z: None })
 }
 
-/// Reads the value of `key`. Fields that this version does not know are ignored; the signature
-/// (`sig`) is one of them.
+/// Decodes the value stored under `key`. Ignores unknown fields and does not verify the signature
+/// (`sig`).
 pub(crate) fn decode(key: Key, value: &str) -> Content {
     match Record::read(key, Value(value)) {
         Ok(None) => Content::Withdrawn,
@@ -62,18 +63,18 @@ pub(crate) fn decode(key: Key, value: &str) -> Content {
     }
 }
 
-/// What a value says.
+/// The decoded content of a value.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum Content {
     Record(Box<Record>),
     Withdrawn,
-    /// Of a newer format, or broken.
+    /// A value that is corrupt or uses a newer format.
     Undecodable,
-    /// Under a key that this version does not know.
+    /// A value whose key this version does not recognise.
     Unknown,
 }
 
-/// A record that cannot be published.
+/// An error encoding a record for publication.
 #[derive(Debug, thiserror::Error)]
 pub enum EncodeError {
     #[error("the record for key {key} is of another kind or network: give the one that key names")]
@@ -86,7 +87,7 @@ pub enum EncodeError {
 }
 
 impl EncodeError {
-    /// The key of the record that was refused.
+    /// Returns the key of the rejected record.
     pub fn key(&self) -> Key {
         match *self {
             Self::Mismatch { key } | Self::TooLong { key, .. } => key,
@@ -98,7 +99,7 @@ impl EncodeError {
 struct Envelope {
     v: u32,
     ver: u64,
-    /// The record's JSON, zstd, base64; instead of `record` where that is shorter.
+    /// The record's JSON, zstd-compressed and base64-encoded. Replaces `record` for large records.
     #[serde(skip_serializing_if = "Option::is_none")]
     z: Option<String>,
 }

@@ -292,7 +292,7 @@ mod tests {
     use crate::Unsigned;
 
     #[test]
-    fn two_members_have_the_union_after_an_exchange_that_ends() {
+    fn exchange_terminates_with_union() {
         for (ours, theirs) in [(0..0, 0..3), (0..3, 0..3), (0..5, 3..9), (0..1200, 7..8)] {
             let mut sides = [set(ours), set(theirs)];
             let union: BTreeSet<_> =
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_a_newer_version_understands_is_kept_and_passed_on() {
+    fn unknown_decision_is_stored_and_relayed() {
         let mut set = Statements::default();
         let new = Statement { text: r#"{"promote":{}}"#.into(), sig: String::new(), by: None };
         assert_eq!(set.add(new.clone(), &Unsigned), Some(true));
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn an_issuer_removes_nodes_but_no_issuers_until_the_authority_dismisses_it() {
+    fn issuer_may_only_remove_nodes_until_dismissed() {
         let [one, other, node, late] = [1, 2, 3, 4].map(|n| NodeId::from([n; 16]));
         let name: Label = "h".parse().unwrap();
         let remove = |node| removal(node, None);
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_is_replaced_and_what_it_has_not_repeated_ends_with_the_one_before() {
+    fn retiring_ca_drops_its_statements() {
         let [first, second, node, issuer] = [1, 2, 3, 4].map(|n| NodeId::from([n; 16]));
         let mut set = Statements::default();
         let mut add = |decision: &Decision, by| set.add(statement(decision, by), &Unsigned);
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_successors_all_members_know_the_same() {
+    fn concurrent_removals_agree_on_successor() {
         let [node, one, other] = [1, 2, 3].map(|n| NodeId::from([n; 16]));
         for order in [[Some(one), Some(other), None], [None, Some(other), Some(one)]] {
             let mut set = Statements::default();

@@ -9,7 +9,7 @@ use crate::{
 };
 
 #[test]
-fn an_older_value_never_replaces_a_newer_one() {
+fn older_value_never_replaces_newer() {
     let mut replica = Replica::new(node(0), Arc::new(Unsigned));
     assert!(push(&mut replica, node(1), "wants", "no envelope"));
     let (key, new) = (want(1), value(want(1), 9));
@@ -23,7 +23,7 @@ fn an_older_value_never_replaces_a_newer_one() {
 }
 
 #[test]
-fn what_cannot_be_read_is_kept_and_counted() {
+fn unreadable_values_are_kept_and_counted() {
     let mut replica = Replica::new(node(0), Arc::new(Unsigned));
     push(&mut replica, node(1), "future/thing", "{}");
     push(&mut replica, node(1), &want(1).to_string(), r#"{"v":2,"ver":5,"body":[]}"#);
@@ -36,7 +36,7 @@ fn what_cannot_be_read_is_kept_and_counted() {
 }
 
 #[test]
-fn a_record_absent_from_a_later_state_was_withdrawn() {
+fn unsigned_resync_deletes_absent_records() {
     let mut replica = Replica::new(node(0), Arc::new(Unsigned));
     for (key, ver) in [(want(1), 5), (want(2), 6), (want(3), 99)] {
         push(&mut replica, node(1), &key.to_string(), &value(key, ver));
@@ -53,7 +53,7 @@ fn a_record_absent_from_a_later_state_was_withdrawn() {
 }
 
 #[test]
-fn whoever_missed_a_withdrawal_notices_that_there_is_one_record_less() {
+fn missed_tombstone_triggers_refetch() {
     let (now, grace) = (Instant::now(), Duration::from_secs(60));
     let mut own = OwnRecords::new(1, 0, Arc::new(Unsigned));
     let mut writer = Replica::new(node(1), Arc::new(Unsigned));
@@ -87,7 +87,7 @@ fn whoever_missed_a_withdrawal_notices_that_there_is_one_record_less() {
 }
 
 #[test]
-fn a_forgotten_node_comes_back_only_when_it_is_recalled() {
+fn forgotten_node_returns_only_after_recall() {
     let mut replica = Replica::new(node(0), Arc::new(Unsigned));
     push(&mut replica, node(1), &want(1).to_string(), &value(want(1), 5));
     replica.forget(node(1), Instant::now());
@@ -98,7 +98,7 @@ fn a_forgotten_node_comes_back_only_when_it_is_recalled() {
 
 proptest! {
     #[test]
-    fn order_and_repetition_of_deliveries_do_not_matter(
+    fn replica_ignores_reordering_and_duplicates(
         writes in prop::collection::vec((0u8..3, 0u8..4, any::<bool>()), 1..20),
         order in prop::collection::vec(any::<prop::sample::Index>(), 0..60),
     ) {
@@ -127,7 +127,7 @@ proptest! {
     }
 
     #[test]
-    fn no_key_or_value_breaks_the_replica(
+    fn malformed_values_yield_no_records(
         key in "(node|want/[0-9a-f]{32}|.*)", value in r#"(\{"v":1,"ver":[0-9]{1,20}(,"(record|z)":.{0,30})?\}|.*)"#,
     ) {
         let mut replica = Replica::new(node(0), Arc::new(Unsigned));
@@ -172,7 +172,7 @@ fn push(replica: &mut Replica, node: NodeId, key: &str, text: &str) -> bool {
 }
 
 #[test]
-fn what_a_node_has_not_signed_is_refused_whoever_brings_it() {
+fn relayed_record_needs_valid_signature() {
     let mut own = OwnRecords::new(1, 0, Arc::new(Toy(1)));
     own.write(vec![(want(1), Some(Record::Want(WantRecord::default().into())))]);
     let all: Vec<_> = own.all().iter().map(|w| (w.key.to_string(), w.value.to_string())).collect();

@@ -4,18 +4,18 @@ use super::*;
 
 proptest! {
     #[test]
-    fn no_bytes_break_the_reader(message in prop::collection::vec(any::<u8>(), 0..300), kind in 0u8..32) {
+    fn arbitrary_message_does_not_panic(message in prop::collection::vec(any::<u8>(), 0..300), kind in 0u8..32) {
         let _ = Sync::decode(&message);
         let _ = Sync::decode(&[&header(kind)[..], &message].concat());
     }
 
     #[test]
-    fn no_delta_breaks_the_reader(operations in prop::collection::vec(0u8..5, 0..300)) {
+    fn arbitrary_delta_does_not_panic(operations in prop::collection::vec(0u8..5, 0..300)) {
         let _ = Sync::decode(&ack(&[&operations]));
     }
 
     #[test]
-    fn a_message_reads_as_it_was_written(
+    fn sync_message_round_trips(
         versions in prop::collection::btree_set(1u64..1000, 0..40), text in ".*", v6 in any::<bool>(),
         groups in any::<u32>().prop_map(Groups),
     ) {
@@ -42,13 +42,13 @@ proptest! {
 }
 
 #[test]
-fn a_key_that_stops_older_agents_is_refused() {
+fn non_ascii_key_is_rejected() {
     let operations = [node(), value("é", 1)].concat();
     assert!(matches!(Sync::decode(&ack(&[&operations])), Err(SyncError::Key(_))));
 }
 
 #[test]
-fn a_version_that_would_overflow_or_step_back_is_refused() {
+fn huge_or_unordered_version_is_rejected() {
     for operations in [
         [node(), value("a", u64::MAX)].concat(),
         [node(), value("a", 9), value("b", 9)].concat(),
@@ -59,7 +59,7 @@ fn a_version_that_would_overflow_or_step_back_is_refused() {
 }
 
 #[test]
-fn blocks_that_unpack_without_end_are_refused() {
+fn delta_decompression_bomb_is_rejected() {
     let zeros = zstd::bulk::compress(&[0; 65_000], 1).unwrap();
     let mut message = header(ACK).to_vec();
     for _ in 0..1000 {
@@ -73,7 +73,7 @@ fn blocks_that_unpack_without_end_are_refused() {
 }
 
 #[test]
-fn what_is_no_node_is_left_out() {
+fn invalid_node_id_is_skipped() {
     let unknown = [&[NODE, 1, 0, b'x'], &[0; 8][..], &[4, 10, 0, 0, 1, 0, 0], &[0; 16]].concat();
     let operations = [unknown, value("a", 3), node(), value("b", 1)].concat();
     let Ok(Sync::Ack { delta }) = Sync::decode(&ack(&[&operations])) else { panic!() };

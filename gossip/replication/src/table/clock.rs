@@ -57,21 +57,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_later_generation_outnumbers_every_write_of_an_earlier_one() {
+    fn later_generation_outnumbers_earlier_writes() {
         let mut before = WriteClock::new(6);
         (0..1000).for_each(|_| before.tick());
         assert!(incarnation_of(WriteClock::new(7).next()) > before.next());
     }
 
     #[test]
-    fn a_clock_that_was_set_back_goes_on_after_what_it_is_shown() {
+    fn restart_advances_past_seen_generation() {
         let mut clock = WriteClock::new(1);
         clock.restart_after(9 << 32 | 5);
         assert_eq!(clock.next(), 10 << 32 | 1);
     }
 
     #[test]
-    fn a_write_number_has_an_incarnation_and_a_version() {
+    fn write_number_splits_into_incarnation_and_version() {
         assert_eq!((incarnation_of(3 << 32 | 7), version_of(3 << 32 | 7)), (3 << 32, 7));
         assert!(is_signed(3 << 32) && !is_signed(3 << 32 | 1));
     }

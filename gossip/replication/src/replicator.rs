@@ -73,7 +73,9 @@ pub enum Effect {
 
 /// The error returned when forgetting a member that is still alive.
 #[derive(Debug, thiserror::Error)]
-#[error("node {0} is alive: stop its agent or revoke its identity first")]
+#[error(
+    "cannot forget node {0} because it is alive: stop its agent or remove the node with `weft node rm`"
+)]
 pub struct Alive(pub NodeId);
 
 /// Startup check for a stale state directory.
@@ -174,12 +176,12 @@ impl Replicator {
         };
         for statement in statements {
             if replicator.learn(statement).is_none() {
-                tracing::error!("a kept decision is not signed by the cluster's authority");
+                tracing::error!("ignoring a stored statement that is not signed by the cluster CA");
             }
         }
         let records = records.into_iter().map(|(key, record)| (key, Some(record))).collect();
         for refusal in replicator.own.write(records).refused {
-            tracing::error!(error = %refusal, "one of the first records is not published");
+            tracing::error!(error = %refusal, "failed to publish a record at startup");
         }
         replicator.keep(&replicator.own.all(), now);
         replicator.refresh_view(now);
@@ -242,9 +244,7 @@ impl Replicator {
     /// result.
     pub fn leave(&mut self, now: Instant) {
         let Some(node) = self.own.leaving() else {
-            tracing::warn!(
-                "cannot announce that this node leaves: it has published no node record"
-            );
+            tracing::warn!("cannot announce shutdown to peers: no node record has been published");
             return;
         };
         let written = self.own.write(vec![(Key::Node, Some(Record::Node(node)))]).written;
@@ -278,7 +278,7 @@ impl Replicator {
         if node == self.config.node || (self.detector.is_alive(node) && !left) {
             return Err(Alive(node));
         }
-        tracing::info!(%node, "forgetting a member");
+        tracing::info!(%node, "dropping member from the cluster view");
         self.replica.forget(node, now);
         self.detector.forget(node);
         self.addresses.remove(&node);
@@ -298,7 +298,7 @@ impl Replicator {
             Ok(read) => read,
             Err(error) => {
                 self.counters.rejected += 1;
-                tracing::debug!(%from, %address, %error, "message is not readable");
+                tracing::debug!(%from, %address, %error, "failed to decode gossip message");
                 return;
             }
         };
@@ -463,7 +463,7 @@ impl Replicator {
         self.counters.frozen += u64::from(verdict.stalled);
         self.counters.suspicions += verdict.suspects.len() as u64;
         for node in verdict.suspects {
-            tracing::info!(%node, "a member has not been heard for too long");
+            tracing::info!(%node, "member timed out and is now suspect");
             self.view.dirty.insert(node);
         }
         // Ping unresponsive peers before marking them suspect. After another half interval without

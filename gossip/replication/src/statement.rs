@@ -270,7 +270,7 @@ pub(crate) enum Exchange {
 
 impl Exchange {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("plain fields become JSON")
+        serde_json::to_vec(self).expect("a statement exchange serialises to JSON")
     }
 }
 
@@ -302,7 +302,7 @@ mod tests {
             let mut messages = 0;
             while let Some((from, message)) = under_way.pop_front() {
                 messages += 1;
-                assert!(messages < 20, "the exchange does not end");
+                assert!(messages < 20, "the exchange did not terminate");
                 let message = serde_json::from_slice(&message.encode()).unwrap();
                 let side = &mut sides[1 - from];
                 if let Exchange::Statements(new) = &message {
@@ -343,7 +343,7 @@ mod tests {
             |node| Decision::Appoint { node, name: name.clone(), certificate: String::new() };
         let mut set = Statements::default();
         let mut add = |decision: &Decision, by| set.add(statement(decision, by), &Unsigned);
-        assert_eq!(add(&remove(node), Some(one)), None, "it is none yet");
+        assert_eq!(add(&remove(node), Some(one)), None, "the signer is not an issuer yet");
         assert_eq!(add(&appoint(one), None), Some(true));
         assert_eq!(add(&appoint(other), None), Some(true));
         assert_eq!(add(&remove(node), Some(one)), Some(true));
@@ -357,7 +357,7 @@ mod tests {
         assert_eq!(add(&remove(late), Some(one)), Some(false));
         let again =
             Decision::Appoint { node: one, name: name.clone(), certificate: "another".into() };
-        assert_eq!(add(&again, None), Some(true), "which has no effect");
+        assert_eq!(add(&again, None), Some(true), "a reappointment is stored but has no effect");
         assert!(set.issuers().keys().eq([&other]) && set.removed().keys().eq([&node]));
         let mut reader = Statements::default();
         assert!(set.iter().all(|one| reader.add(one.clone(), &Unsigned) == Some(true)));
@@ -377,14 +377,18 @@ mod tests {
         };
         assert_eq!(add(&appoint("old"), None), Some(true));
         assert_eq!(add(&removal(node, None), None), Some(true));
-        assert_eq!(add(&removal(first, None), Some(first)), None, "it is none yet");
+        assert_eq!(add(&removal(first, None), Some(first)), None, "the signer is not a CA yet");
         assert_eq!(add(&replace(first), None), Some(true));
         assert_eq!(add(&appoint("new"), Some(first)), Some(true));
         // Both CAs are valid until the first is retired. The later CA's appointment wins.
         assert_eq!(add(&appoint("older"), None), Some(true));
         assert_eq!(add(&removal(node, None), Some(first)), Some(true));
-        assert_eq!(add(&replace(second), Some(issuer)), None, "an issuer is none");
-        assert_eq!(add(&Decision::Retire { authority: None }, None), None, "nobody ends itself");
+        assert_eq!(add(&replace(second), Some(issuer)), None, "an issuer must not rotate the CA");
+        assert_eq!(
+            add(&Decision::Retire { authority: None }, None),
+            None,
+            "a CA must not retire itself"
+        );
         assert_eq!(add(&Decision::Retire { authority: None }, Some(first)), Some(true));
         assert_eq!(add(&removal(second, None), None), Some(false));
         assert_eq!(set.successor_of(None), Some((first, "")));

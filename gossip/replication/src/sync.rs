@@ -93,11 +93,11 @@ impl Value {
 pub(crate) enum SyncError {
     #[error("key {0:?} is not printable ASCII")]
     Key(String),
-    #[error("version {0} is out of range or goes backwards")]
+    #[error("version {0} is out of range or out of order")]
     Version(u64),
-    #[error("the delta unpacks to more than {MAX_DELTA_BYTES} bytes")]
+    #[error("delta decompresses to more than {MAX_DELTA_BYTES} bytes")]
     TooLong,
-    #[error("it is no message of anti-entropy")]
+    #[error("malformed anti-entropy message")]
     Malformed,
 }
 
@@ -242,7 +242,7 @@ impl Writer {
     }
 
     fn short(&mut self, length: usize) {
-        let length = u16::try_from(length).expect("whoever makes a message keeps to the limits");
+        let length = u16::try_from(length).expect("callers keep lengths within 16 bits");
         self.0.extend(length.to_le_bytes());
     }
 }

@@ -19,7 +19,10 @@ fn older_value_never_replaces_newer() {
     assert_eq!(replica.records(node(1)).count(), 1);
     assert!(push(&mut replica, node(1), &key.to_string(), &withdrawal(10)));
     assert_eq!(replica.records(node(1)).count(), 0);
-    assert!(!push(&mut replica, node(1), &key.to_string(), &value(key, 9)), "no resurrection");
+    assert!(
+        !push(&mut replica, node(1), &key.to_string(), &value(key, 9)),
+        "a deleted record must not reappear"
+    );
 }
 
 #[test]
@@ -46,10 +49,14 @@ fn unsigned_resync_deletes_absent_records() {
     let (kept, gone) = ((want(2).to_string(), value(want(2), 29)), &want(1).to_string());
     replica.apply(delta(7, 0, &[(1, &kept)]), node(1), Instant::now());
     let is_there = replica.records(node(1)).any(|(key, _)| key.to_string() == *gone);
-    assert!(is_there, "the rest is to come");
+    assert!(is_there, "old records must stay until the new state is complete");
     assert!(replica.apply(delta(7, 1, &[(2, &own)]), node(1), Instant::now()).changed);
     let left: Vec<_> = replica.records(node(1)).map(|(key, _)| key).collect();
-    assert_eq!(left, [want(2), want(3)], "the third was pushed ahead of the state");
+    assert_eq!(
+        left,
+        [want(2), want(3)],
+        "record 3 was pushed after the delta's snapshot and must stay"
+    );
 }
 
 #[test]
@@ -78,7 +85,11 @@ fn missed_tombstone_triggers_refetch() {
     publish(&mut writer, vec![(want(1), None)]);
     publish(&mut writer, vec![(want(2), record(2))]);
     writer.expire(now + 2 * grace, grace);
-    assert_eq!(sync(&mut reader, &writer), 2, "of the withdrawal nobody can tell any more");
+    assert_eq!(
+        sync(&mut reader, &writer),
+        2,
+        "the tombstone has expired, so the delta cannot carry it"
+    );
     for _ in 0..2 {
         reader.expire(now, grace);
     }
@@ -183,7 +194,11 @@ fn relayed_record_needs_valid_signature() {
         (taken.forged, replica.records(node(1)).count())
     };
     assert_eq!(taken(&[(1, certificate), (2, record)]), (0, 1));
-    assert_eq!(taken(&[(2, record)]), (1, 0), "nobody knows with which key");
+    assert_eq!(
+        taken(&[(2, record)]),
+        (1, 0),
+        "a record cannot be verified without the certificate"
+    );
     let altered = (record.0.clone(), record.1.replace("[]", "[ ]"));
     assert_ne!(altered, *record);
     assert_eq!(taken(&[(1, certificate), (2, &altered)]), (1, 0));

@@ -63,7 +63,9 @@ impl Replicator {
                 }
             }
             Sync::Ack { delta } => self.apply(from, delta, now),
-            Sync::BadCluster => tracing::debug!(%from, "a member takes us for another cluster's"),
+            Sync::BadCluster => {
+                tracing::debug!(%from, "peer rejected the exchange: cluster ID mismatch")
+            }
         }
     }
 
@@ -167,7 +169,7 @@ impl Replicator {
         }
         if taken.forged > 0 {
             self.counters.forged += taken.forged;
-            tracing::debug!(%from, %node, "records are not signed by their node");
+            tracing::debug!(%from, %node, "rejected records with an invalid signature");
         }
     }
 
@@ -195,9 +197,9 @@ impl Replicator {
         };
         tracing::error!(
             number,
-            "records of an earlier life of this node are as new as its own: was its generation \
-             file lost or restored, or does another agent run with its identity? Going on \
-             with higher numbers"
+            "a peer holds records of this node with conflicting write numbers, moving to a \
+             higher generation: check whether the generation file was lost or restored, or \
+             another agent uses this identity"
         );
         self.counters.conflicts += 1;
         self.own.restart_after(number);
@@ -219,9 +221,7 @@ impl Replicator {
         };
         let is_found = delta.values.iter().filter(is_later).any(|value| self.replica.is_own(value));
         if is_found && !earlier.forgotten {
-            tracing::error!(
-                "this node has said more since than its disk knows: its state is an old copy"
-            );
+            tracing::error!("state directory is stale: peers hold newer records from this node");
             self.counters.forgotten_lives += 1;
             self.earlier = Some(EarlierLife { forgotten: true, ..earlier });
         }

@@ -68,7 +68,7 @@ impl Replicator {
                     Some(false) => {}
                     None => {
                         self.counters.forged += 1;
-                        tracing::debug!(%from, "a decision is not signed by the authority");
+                        tracing::debug!(%from, "rejected a statement that is not signed by the cluster CA or an issuer");
                     }
                 }
             }
@@ -111,19 +111,19 @@ impl Replicator {
                 tracing::error!(%name, "this node has been removed from the cluster");
             }
             Some(Decision::Remove { node, name, .. }) => {
-                tracing::info!(%node, %name, "a node has been removed from the cluster");
+                tracing::info!(%node, %name, "node removed from the cluster");
             }
             Some(Decision::Appoint { node, name, .. }) => {
-                tracing::info!(%node, %name, "a node may admit and remove others from now on");
+                tracing::info!(%node, %name, "node appointed as an issuer");
             }
             Some(Decision::Dismiss { node, .. }) => {
-                tracing::info!(%node, "a node may not admit and remove others any more");
+                tracing::info!(%node, "node dismissed as an issuer");
             }
             Some(Decision::Replace { .. }) => {
-                tracing::info!("the cluster has another authority: certificates are renewed");
+                tracing::info!("cluster CA replaced, node certificates will be renewed");
             }
             Some(Decision::Retire { .. }) => {
-                tracing::info!("the authority before the present one counts no more");
+                tracing::info!("previous cluster CA retired");
             }
             None => {}
         }

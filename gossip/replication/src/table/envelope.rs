@@ -27,7 +27,7 @@ pub(crate) fn encode(key: Key, record: &Record, ver: u64) -> Result<String, Enco
         return Err(EncodeError::Mismatch { key });
     }
     let too_long = |bytes, limit| EncodeError::TooLong { key, bytes, limit };
-    let json = serde_json::to_string(record).expect("records have no keys but strings");
+    let json = serde_json::to_string(record).expect("records have only string map keys");
     if json.len() > MAX_RECORD_BYTES {
         return Err(too_long(json.len(), MAX_RECORD_BYTES));
     }
@@ -77,11 +77,11 @@ pub(crate) enum Content {
 /// An error encoding a record for publication.
 #[derive(Debug, thiserror::Error)]
 pub enum EncodeError {
-    #[error("the record for key {key} is of another kind or network: give the one that key names")]
+    #[error("cannot publish record {key}: its kind or network does not match the key")]
     Mismatch { key: Key },
     #[error(
-        "the record for key {key} takes {bytes} bytes, more than {limit}: split it or remove \
-         labels, aliases or entries"
+        "cannot publish record {key}: its size of {bytes} bytes exceeds the limit of \
+         {limit}; remove labels, aliases or entries"
     )]
     TooLong { key: Key, bytes: usize, limit: usize },
 }
@@ -140,7 +140,7 @@ impl ReadRecord for Value<'_> {
 }
 
 fn print(envelope: &Envelope) -> String {
-    serde_json::to_string(envelope).expect("an envelope has no keys but strings")
+    serde_json::to_string(envelope).expect("an envelope serialises to JSON")
 }
 
 const FORMAT: u32 = 1;

@@ -3,44 +3,44 @@ use std::{net::SocketAddr, sync::Arc};
 use bytes::Bytes;
 use weft_model::NodeId;
 
-/// The longest message that a carrier takes, in bytes.
+/// Maximum size of a message that a [`Carrier`] accepts.
 pub const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
-/// Carries messages between agents. Neither delivery nor order is promised.
+/// A transport for messages between agents. Delivery and ordering are not guaranteed.
 pub trait Carrier: Send + Sync + 'static {
-    /// The address at which other agents reach this one.
+    /// Returns the address that this agent advertises to peers.
     fn address(&self) -> SocketAddr;
 
-    /// Hands `message` to the peer at `to`. Never blocks; drops and counts what cannot be sent,
-    /// which includes everything longer than [`MAX_MESSAGE_BYTES`].
+    /// Sends `message` to the peer at `to` without blocking. Drops and counts messages that cannot
+    /// be sent, including those larger than [`MAX_MESSAGE_BYTES`].
     fn send(&self, to: SocketAddr, message: Bytes);
 
-    /// The same to `node`, which was last known to be at `address`: for a carrier that finds its own
-    /// ways to a node.
+    /// Sends `message` to `node`, whose last known address is `address`. A transport that routes by
+    /// node ID may use another path.
     fn send_to(&self, _node: NodeId, address: SocketAddr, message: Bytes) {
         self.send(address, message);
     }
 
-    /// Tells that `node` says it is reached at `address`: a carrier that finds its own ways may use
-    /// another one to it.
+    /// Records that `node` advertises `address`. A transport that routes by node ID may still use
+    /// another path.
     fn introduce(&self, _node: NodeId, _address: SocketAddr) {}
 
-    /// How many packets have come from each member that is connected, whether they held a message or
-    /// not: a number that changes is a sign of life.
+    /// Returns a received-packet counter for each connected member, including packets without a
+    /// message. An increasing counter is a sign of life.
     fn packets(&self) -> Vec<(NodeId, u64)> {
         Vec::new()
     }
 
-    /// The next message and who sent it. Cancel-safe. Pends for ever once the carrier has stopped.
+    /// Receives the next message. Cancel-safe. Never completes once the transport has stopped.
     fn recv(&self) -> impl Future<Output = Received> + Send;
 }
 
-/// A message as it arrived.
+/// A received message and its sender.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Received {
-    /// The sender, as the carrier has authenticated it.
+    /// The sender's node ID, as authenticated by the transport.
     pub from: NodeId,
-    /// Where the sender is reached: an answer sent there arrives.
+    /// The address to which responses can be sent.
     pub address: SocketAddr,
     pub message: Bytes,
 }

@@ -7,8 +7,8 @@ use weft_model::{ClusterView, Member, NodeId};
 
 use crate::replica::Replica;
 
-/// The members of `view` with those in `dirty` made anew, unless that changes nothing. Whoever has not
-/// published its own record is no member, but for the node `own`.
+/// Rebuilds the `dirty` members of `view` and returns the new member map, or `None` if nothing
+/// changed. Nodes without a node record are left out, except for the local node `own`.
 pub(crate) fn refreshed(
     view: &ClusterView,
     own: NodeId,

@@ -1,4 +1,7 @@
-//! The one codec between records and the wire, the numbers of writes, and signatures.
+//! Encodes records as signed wire values and assigns their write numbers.
+//!
+//! Every local record passes through this module on its way to the peers, and every remote record
+//! on its way into the replica.
 
 mod clock;
 mod envelope;

@@ -3,19 +3,20 @@ use serde::Deserialize;
 
 use crate::Signer;
 
-/// The key under which a node's certificate is published. It is none of [`Key`](crate::Key)'s: only
-/// replication reads it.
+/// Key under which a node publishes its certificate. Internal to replication, so it has no
+/// [`Key`](crate::Key) variant.
 pub(crate) const CERTIFICATE_KEY: &str = "cert";
-/// Under which each node tells the last mark on its disk.
+/// Key under which a node publishes its last persisted state marker.
 pub(crate) const MARK_KEY: &str = "mark";
 
-/// Sums up all live records of a node after a write, its certificate among them. Every value says
-/// it, signed: so nobody can leave a record out, or show an old one, while passing the others on.
+/// Count and checksum of a node's live records, including its certificate, as of one write. Every
+/// value carries a signed total, so a relaying peer cannot omit a record or substitute an old
+/// version undetected.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq)]
 #[serde(from = "(u64, u64)")]
 pub(crate) struct Total {
     records: u64,
-    /// Of their write numbers, modulo 2^64.
+    /// Sum of the records' write numbers, modulo 2^64.
     sum: u64,
 }
 
@@ -43,7 +44,7 @@ impl From<(u64, u64)> for Total {
     }
 }
 
-/// What every value says of its write, also one of a newer format.
+/// The envelope fields that are present in every value format, including future ones.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 pub(crate) struct Header {
     pub(crate) ver: u64,
@@ -52,7 +53,7 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    /// Whether `value`, which has this header, says nothing else.
+    /// Returns whether `value`, from which this header was parsed, is a tombstone with no payload.
     pub(crate) fn is_withdrawal(&self, value: &str) -> bool {
         let Some((_, rest)) = value.split_once(&format!(r#""ver":{}"#, self.ver)) else {
             return false;
@@ -61,12 +62,13 @@ impl Header {
     }
 }
 
-/// Reads the header alone; zeros for what is no envelope at all.
+/// Parses only the envelope header. Returns a zeroed header if `value` is not an envelope.
 pub(crate) fn peek(value: &str) -> Header {
     serde_json::from_str(value).unwrap_or_default()
 }
 
-/// Closes `value`, an envelope for `key`, with the writer's total and signature.
+/// Appends the writer's total and signature to the envelope `value`. The signature also covers
+/// `key`.
 pub(crate) fn sign(key: &str, value: &str, total: Total, signer: &dyn Signer) -> String {
     let open = value.strip_suffix('}').expect("an envelope is a JSON object");
     let body = format!(r#"{open},"of":[{},{}]"#, total.records, total.sum);
@@ -74,7 +76,7 @@ pub(crate) fn sign(key: &str, value: &str, total: Total, signer: &dyn Signer) ->
     format!(r#"{body}{SIGNATURE}{signature}"}}"#)
 }
 
-/// A signed value, taken apart.
+/// A value split into the signed message and the signature.
 #[derive(Debug)]
 pub(crate) struct Signed {
     message: Vec<u8>,
@@ -82,25 +84,28 @@ pub(crate) struct Signed {
 }
 
 impl Signed {
-    /// The signature in the value of `key`, if there is one.
+    /// Extracts the signature from the value stored under `key`. Returns `None` if the value is
+    /// unsigned.
     pub(crate) fn read(key: &str, value: &str) -> Option<Self> {
         let (body, rest) = value.rsplit_once(SIGNATURE)?;
         let signature = BASE64.decode(rest.strip_suffix("\"}")?).ok()?;
         Some(Self { message: message(key, body), signature })
     }
 
-    /// Whether the holder of `public` has signed it.
+    /// Returns whether the signature is valid under the key `public`.
     pub(crate) fn is_by(&self, public: &[u8; 32], signer: &dyn Signer) -> bool {
         signer.verify(public, &self.message, &self.signature)
     }
 }
 
-/// Encodes a node's certificate as its write number `ver`, and that its agent reads outlines.
+/// Encodes a node's certificate with write number `ver`. The value also advertises support for
+/// digest hashes.
 pub(crate) fn encode_certificate(der: &[u8], ver: u64) -> String {
     format!(r#"{{"v":1,"ver":{ver},"outlines":true,"cert":"{}"}}"#, BASE64.encode(der))
 }
 
-/// Whether the agent that wrote a certificate's value reads outlines. Earlier ones do not say.
+/// Returns whether a certificate value advertises support for digest hashes. Older agents omit the
+/// flag.
 pub(crate) fn reads_outlines(value: &str) -> bool {
     #[derive(Default, Deserialize)]
     struct Body {
@@ -110,12 +115,12 @@ pub(crate) fn reads_outlines(value: &str) -> bool {
     serde_json::from_str::<Body>(value).unwrap_or_default().outlines
 }
 
-/// Encodes the mark that is on a node's disk as its write number `ver`.
+/// Encodes a node's persisted state marker with write number `ver`.
 pub(crate) fn encode_mark(mark: u64, ver: u64) -> String {
     format!(r#"{{"v":1,"ver":{ver},"mark":{mark}}}"#)
 }
 
-/// Reads what [`encode_mark`] wrote; zero for anything else.
+/// Decodes the output of [`encode_mark`]. Returns zero for any other value.
 pub(crate) fn decode_mark(value: &str) -> u64 {
     #[derive(Default, Deserialize)]
     struct Body {
@@ -125,7 +130,7 @@ pub(crate) fn decode_mark(value: &str) -> u64 {
     serde_json::from_str::<Body>(value).unwrap_or_default().mark
 }
 
-/// Reads what [`encode_certificate`] wrote.
+/// Decodes the output of [`encode_certificate`].
 pub(crate) fn decode_certificate(value: &str) -> Option<Vec<u8>> {
     #[derive(Deserialize)]
     struct Body {
@@ -138,7 +143,7 @@ fn message(key: &str, body: &str) -> Vec<u8> {
     [key, "\n", body].concat().into_bytes()
 }
 
-/// Bytes that [`sign`] adds at most.
+/// Maximum number of bytes that [`sign`] adds to a value.
 pub(super) const SIGNED_BYTES: usize = 160;
 
 const SIGNATURE: &str = r#","sig":""#;

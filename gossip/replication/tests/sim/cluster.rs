@@ -18,44 +18,44 @@ use weft_replication::{
     network::{Network, Parcel},
 };
 
-/// Nodes of one cluster, by number, in virtual time. Node `n` has the address 10.0.x.y and all its
-/// seeds are the first three nodes.
+/// A simulated cluster of numbered nodes in virtual time. Node `n` has the address 10.0.x.y, where
+/// x and y are the bytes of `n`. Nodes 1 to 3 are the seeds.
 pub(crate) struct Cluster {
     pub(crate) now: Instant,
     pub(crate) network: Network<Packet>,
     pub(crate) running: BTreeMap<u16, Running>,
-    /// Hosts whose kernel answers, with or without an agent.
+    /// Hosts that are powered on and respond to probes, whether or not their agent is running.
     hosts: BTreeSet<u16>,
-    /// Agents that stand still.
+    /// Stalled agents, which neither tick nor receive messages.
     pub(crate) frozen: BTreeSet<u16>,
-    /// What arrived where no node runs.
+    /// Packets that arrived at an address with no running agent.
     pub(crate) undelivered: Vec<Parcel<Packet>>,
-    /// Over all messages so far.
+    /// Running hash of all delivered packets.
     trace: DefaultHasher,
     generations: BTreeMap<u16, u32>,
-    /// Whether nodes start from copies of their disks that were made before their last start.
+    /// If set, nodes start from a stale disk snapshot taken before their previous run.
     pub(crate) old_disks: bool,
-    /// What is on the disks of nodes that start.
+    /// State marker that starting nodes find on disk.
     pub(crate) mark: u64,
     configure: fn(&mut Config),
     seed: u64,
 }
 
-/// Agents number their starts by the seconds since 1970.
+/// Initial generation. Real agents use their start time as a Unix timestamp.
 pub(crate) const FIRST_GENERATION: u32 = 1_766_000_000;
 
-/// What travels between hosts.
+/// A packet on the simulated network.
 #[derive(Clone, Debug, Hash)]
 pub(crate) enum Packet {
     Message(Bytes),
-    /// Asks the kernel of a host whether it is there.
+    /// A host liveness probe, to which the destination's kernel responds.
     Probe,
     Answer,
 }
 
 pub(crate) struct Running {
     pub(crate) replicator: Replicator,
-    /// What the node has published.
+    /// The records that the node has published, which every peer should converge to.
     pub(crate) records: BTreeMap<Key, Record>,
 }
 
@@ -81,7 +81,7 @@ impl Cluster {
         }
     }
 
-    /// A cluster of nodes 1 to `size` that all see each other.
+    /// Starts nodes 1 to `size` and waits for them to converge.
     pub(crate) fn of(size: u16, seed: u64) -> Self {
         let mut cluster = Self::new(seed);
         cluster.start_all(size);
@@ -95,12 +95,12 @@ impl Cluster {
         self.converge(Duration::from_secs(20));
     }
 
-    /// Starts node `n` anew, one generation later than the last time.
+    /// Starts node `n` with its next generation.
     pub(crate) fn start(&mut self, n: u16, records: BTreeMap<Key, Record>) {
         self.start_with(n, records, Vec::new());
     }
 
-    /// The same, with decisions that it has kept.
+    /// Starts node `n` with its next generation and persisted `statements`.
     pub(crate) fn start_with(
         &mut self,
         n: u16,
@@ -115,12 +115,13 @@ impl Cluster {
         self.launch(n, (generation, previous), records, statements);
     }
 
-    /// The generation that node `n` was last started in.
+    /// Returns the generation of the latest run of node `n`.
     pub(crate) fn last_generation(&self, n: u16) -> u32 {
         self.generations[&n] - 1
     }
 
-    /// Starts node `n` in a generation that may have been before. `previous` is the one on its disk.
+    /// Starts node `n` with an explicit, possibly reused `generation`. `previous` is the generation
+    /// found on disk.
     pub(crate) fn start_as(
         &mut self,
         n: u16,
@@ -153,24 +154,24 @@ impl Cluster {
         self.send(n);
     }
 
-    /// Takes the power from node `n`.
+    /// Powers off node `n` and returns its records.
     pub(crate) fn crash(&mut self, n: u16) -> BTreeMap<Key, Record> {
         self.hosts.remove(&n);
         self.kill(n)
     }
 
-    /// Stops the agent of node `n` without a word, while its host runs on.
+    /// Kills the agent of node `n` without a leave announcement. The host stays up.
     pub(crate) fn kill(&mut self, n: u16) -> BTreeMap<Key, Record> {
         self.network.crash(address(n));
         self.running.remove(&n).unwrap().records
     }
 
-    /// Takes the power from a host whose agent does not run.
+    /// Powers off a host whose agent is already stopped.
     pub(crate) fn power_off(&mut self, n: u16) {
         self.hosts.remove(&n);
     }
 
-    /// Has node `n` announce that it leaves, and stops it. Returns how many have not confirmed.
+    /// Stops node `n` after a leave announcement. Returns the number of missing acks.
     pub(crate) fn leave(&mut self, n: u16) -> usize {
         self.running.get_mut(&n).unwrap().replicator.leave(self.now);
         self.send(n);
@@ -195,7 +196,7 @@ impl Cluster {
         assert!(refused.is_empty(), "{refused:?}");
     }
 
-    /// Publishes without keeping in mind what.
+    /// Publishes `batch` without updating the node's expected records. Returns the encoding errors.
     pub(crate) fn try_publish(
         &mut self,
         n: u16,
@@ -206,12 +207,12 @@ impl Cluster {
         refused
     }
 
-    /// Sends what no node of ours has sent.
+    /// Sends a hand-built message from node `from` to node `to`.
     pub(crate) fn inject(&mut self, from: u16, to: u16, message: Bytes) {
         self.network.send(self.now, address(from), address(to), Packet::Message(message));
     }
 
-    /// Messages and bytes that all nodes have sent.
+    /// Returns the total messages and bytes sent by the running nodes, excluding statements.
     pub(crate) fn sent(&self) -> (u64, u64) {
         let counters = self.running.values().map(|running| running.replicator.counters());
         let flows =
@@ -229,7 +230,7 @@ impl Cluster {
         self.running.get_mut(&at).unwrap().replicator.forget(self.now, node(n))
     }
 
-    /// Has node `n` spread a decision.
+    /// Submits `statement` on node `n`, which distributes it.
     pub(crate) fn decide(&mut self, n: u16, statement: Statement) {
         assert!(self.running.get_mut(&n).unwrap().replicator.decide(self.now, statement));
         self.send(n);
@@ -248,7 +249,7 @@ impl Cluster {
         Arc::clone(self.running[&n].replicator.view())
     }
 
-    /// Cuts the way between `one` and `other`, which both go on to reach all others.
+    /// Blocks both directions between `one` and `other`. Both can still reach all other nodes.
     pub(crate) fn cut(&mut self, one: u16, other: u16) {
         self.network.cut(address(one), address(other));
         self.network.cut(address(other), address(one));
@@ -261,7 +262,7 @@ impl Cluster {
         }
     }
 
-    /// Goes on to the next event, or to `end`.
+    /// Advances time to the next event, or to `end` if that is earlier.
     pub(crate) fn step(&mut self, end: Instant) {
         let awake = self.running.iter().filter(|(n, _)| !self.frozen.contains(n));
         let deadlines = awake.map(|(_, running)| running.replicator.next_deadline());
@@ -318,13 +319,14 @@ impl Cluster {
         }
     }
 
-    /// Waits until every running node sees every running node alive, with exactly what it has
-    /// published, and nobody else alive. Returns how long it took.
+    /// Runs until every running node sees exactly the running nodes as alive, each with the records
+    /// it published. Returns the elapsed time.
     pub(crate) fn converge(&mut self, within: Duration) -> Duration {
         self.until(within, Self::difference)
     }
 
-    /// Waits until `difference` finds none; else panics with it. Returns how long it took.
+    /// Runs until `difference` returns `None`, and returns the elapsed time. Panics with the last
+    /// difference after `within`.
     pub(crate) fn until(
         &mut self,
         within: Duration,
@@ -422,8 +424,8 @@ fn number(address: SocketAddr) -> u16 {
     u16::from_be_bytes([high, low])
 }
 
-/// In the order of their numbers, and else as irregular as real ones: messages full of them do not
-/// shrink when they are compressed.
+/// Returns the ID of node `n`. IDs sort by `n` but are otherwise pseudo-random, so that they
+/// compress as poorly as real IDs.
 pub(crate) fn node(n: u16) -> NodeId {
     let mut bytes =
         u128::from(n).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835).to_be_bytes();
@@ -457,7 +459,7 @@ pub(crate) fn node_record(n: u16) -> Record {
     })
 }
 
-/// The bucket of one endpoint, and what it holds when that endpoint is there.
+/// Returns the bucket key of an endpoint and a record that contains only that endpoint.
 pub(crate) fn endpoint(net: u8, number: u8, seq: u64) -> (Key, Record) {
     let id = EndpointId::from([number; 16]);
     let ip = [10, 32, net, number].into();

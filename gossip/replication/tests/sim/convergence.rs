@@ -37,8 +37,8 @@ struct Story {
     push_slice: Option<usize>,
 }
 
-/// Plays a random story of joins, departures, crashes, restarts, partitions and writes, a fifth of
-/// all messages lost, and checks that all live nodes agree some time after its end.
+/// Runs a random sequence of joins, leaves, crashes, restarts, partitions and writes at 20% packet
+/// loss, then checks that all running nodes converge.
 fn converges(story: Story) {
     let Story { seed, size, steps, push_slice } = story;
     println!("seed {seed}: {size} nodes, {steps} steps");
@@ -110,7 +110,7 @@ fn step(
     }
 }
 
-/// Starts a node that is down, often with less than it had before.
+/// Restarts a stopped node with a random subset of its previous records.
 fn revive(
     cluster: &mut Cluster,
     down: &mut BTreeMap<u16, BTreeMap<Key, Record>>,

@@ -1,4 +1,4 @@
-//! Messages that no agent sends.
+//! Fuzzes the replicator with mutated messages.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ fn fuzz_no_message_stops_an_agent() {
     let text = serde_json::to_string(&decision).unwrap();
     cluster.decide(1, Statement { text, sig: String::new(), by: None });
     cluster.run(Duration::from_secs(2));
-    // What was meant for the third: a good message of each kind, as kind and body.
+    // Seed the fuzzer with the valid messages sent to the killed node, each as a kind byte and an
+    // uncompressed body.
     let sent = std::mem::take(&mut cluster.undelivered);
     let seeds = sent.iter().filter_map(|parcel| match &parcel.message {
         Packet::Message(message) => {

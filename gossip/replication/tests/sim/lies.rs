@@ -1,4 +1,4 @@
-//! What one member can do to the others by what it says.
+//! Tests that a member which sends false digests or excessive records cannot disrupt other members.
 
 use std::time::Duration;
 
@@ -92,7 +92,7 @@ fn a_member_that_publishes_too_much_is_named_and_stops_nobody() {
 
 const FIRST: u64 = FIRST_GENERATION as u64;
 
-/// The begin of an exchange whose sender claims to know of `nodes` an incarnation and a heartbeat.
+/// Builds a SYN whose digest claims the given (node, incarnation, heartbeat) entries.
 fn syn(nodes: &[(NodeId, u64, u64)]) -> Bytes {
     let mut body = 45_139u16.to_le_bytes().to_vec();
     body.extend([0, 0]);
@@ -105,7 +105,7 @@ fn syn(nodes: &[(NodeId, u64, u64)]) -> Bytes {
     frame(&body)
 }
 
-/// A delta that says: there is nothing of `node` up to `version`.
+/// Builds an ACK with an empty delta, which claims that `node` has no records up to `version`.
 fn ack(node: NodeId, incarnation: u64, version: u64) -> Bytes {
     let mut operations = vec![0];
     operations.extend(id(node, incarnation));

@@ -88,7 +88,7 @@ fn a_removed_key_is_gone_everywhere_even_where_the_removal_was_missed() {
 
     cluster.network.isolate([address(3)]);
     cluster.publish(1, vec![(key, None)]);
-    // Longer than withdrawn keys are kept: nobody can tell node 3 of the removal any more.
+    // Outlast the tombstone retention time, so that node 3 never receives the tombstone.
     cluster.run(Duration::from_secs(40 * 60));
     let (endpoint, record) = endpoint(1, 7, 1);
     cluster.publish(1, vec![(endpoint, Some(record))]);
@@ -214,7 +214,8 @@ fn an_old_copy_shows_even_if_it_starts_under_the_number_of_the_life_that_it_lack
     let records = cluster.crash(2);
     cluster.start(2, records);
     cluster.converge(Duration::from_secs(10));
-    // Two starts in one second, and a copy of the disk from between them.
+    // Simulate two starts within one second, where the second start uses a disk snapshot taken
+    // before the first.
     let records = cluster.crash(2);
     cluster.run(Duration::from_secs(1));
     let lacking = cluster.last_generation(2);

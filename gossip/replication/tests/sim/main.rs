@@ -1,4 +1,4 @@
-//! Whole clusters in one process: the real code over a network in memory, in virtual time.
+//! Runs whole clusters of real replicators in one process, on a simulated network in virtual time.
 
 #![expect(clippy::print_stdout, reason = "seeds and measured figures, shown when asked for")]
 #![expect(clippy::unwrap_used, reason = "all of it is test code")]

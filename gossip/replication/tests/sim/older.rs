@@ -1,4 +1,4 @@
-//! Members of version 0.1, which run chitchat and sign nothing.
+//! Tests interoperability with version 0.1 agents, which run chitchat and do not sign records.
 
 use std::{
     net::SocketAddr,
@@ -23,8 +23,8 @@ use crate::cluster::{Cluster, Packet, address, endpoint, network, node};
 
 #[tokio::test(start_paused = true)]
 async fn a_cluster_of_two_versions_shares_all_records() {
-    // In the larger one newer members have outlines for each other, which the older one does not
-    // read. Its records are taken from itself alone, which takes longer there.
+    // The larger cluster uses digest hashes, which the 0.1 agent does not support. Convergence is
+    // slower there, because unsigned records are accepted only directly from their writer.
     for size in [3, 66] {
         share_all_records(size).await;
     }
@@ -56,7 +56,7 @@ async fn share_all_records(size: u16) {
     assert!(of(&key.to_string()).unwrap().contains("web7"), "{known:?}");
     assert!(!of(&Key::Network(network(1)).to_string()).unwrap().contains("record"), "{known:?}");
 
-    // It changes a record, and starts again as a newer version.
+    // The 0.1 agent deletes a record and is then upgraded to the current version.
     older.set(&Key::Want(network(2)).to_string(), r#"{"v":1,"ver":4294967305}"#).await;
     let is_changed = |cluster: &Cluster| cluster.view(1).members[&node(OLDER)].wants.is_empty();
     older.run_until(&mut cluster, is_changed).await;
@@ -65,12 +65,12 @@ async fn share_all_records(size: u16) {
     cluster.converge(Duration::from_secs(10));
 }
 
-/// Its number.
+/// Node number of the version 0.1 agent.
 const OLDER: u16 = 99;
 
 const NODE: &str = r#"{"v":1,"ver":4294967300,"record":{"name":"old","vtep":"10.0.0.99","address":"10.0.0.99:4790","version":"0.1.0","state":"up","underlay_mtu":1500}}"#;
 
-/// A node that speaks chitchat and the frames around it, and nothing else.
+/// A minimal version 0.1 agent: chitchat with weft's message framing.
 struct Older {
     handle: ChitchatHandle,
     arrivals: mpsc::UnboundedSender<(SocketAddr, Bytes)>,
@@ -97,7 +97,7 @@ impl Older {
         Self { handle, arrivals, sent }
     }
 
-    /// Lets both run until `reached` holds.
+    /// Runs the cluster and the 0.1 agent until `reached` is true.
     async fn run_until(&self, cluster: &mut Cluster, reached: impl Fn(&Cluster) -> bool) {
         let deadline = Instant::now() + Duration::from_secs(90);
         while !reached(cluster) {
@@ -106,7 +106,7 @@ impl Older {
         }
     }
 
-    /// Lets both run in the same time.
+    /// Runs the cluster and the 0.1 agent in lockstep for `span`.
     async fn run(&self, cluster: &mut Cluster, span: Duration) {
         let end = Instant::now() + span;
         while Instant::now() < end {
@@ -127,7 +127,7 @@ impl Older {
         self.handle.with_chitchat(|chitchat| chitchat.self_node_state().set(key, value)).await;
     }
 
-    /// What it knows of another node.
+    /// Returns the keys and values that the 0.1 agent holds for node `n`.
     async fn values_of(&self, n: u16) -> Vec<(String, String)> {
         let values = self.handle.with_chitchat(|chitchat| {
             let states = chitchat.node_states().iter();

@@ -1,4 +1,4 @@
-//! Nodes that are removed for good.
+//! Tests permanent node removal.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ fn a_removed_node_is_gone_everywhere_and_stays_away() {
     cluster.decide(2, removal(5));
     cluster.until(Duration::from_secs(1), |cluster| has_gone(cluster, 1..=4, 5));
 
-    // It speaks on, and so do records that somebody still has of it.
+    // The removed node keeps publishing, and peers must ignore its records.
     let (key, record) = endpoint(1, 8, 2);
     cluster.publish(5, vec![(key, Some(record))]);
     cluster.run(Duration::from_secs(60));
@@ -71,7 +71,7 @@ fn a_successor_has_the_name_at_once() {
     });
 }
 
-/// A member among `readers` that still knows node `n`.
+/// Describes the first node among `readers` that has not applied the removal of node `n`, if any.
 fn has_gone(cluster: &Cluster, readers: std::ops::RangeInclusive<u16>, n: u16) -> Option<String> {
     readers.into_iter().find_map(|reader| {
         let view = cluster.view(reader);

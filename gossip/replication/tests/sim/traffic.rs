@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use crate::cluster::Cluster;
 
-/// Whole digests would take 25 kB a second.
+/// Sending full digests instead of digest hashes would cost 25 kB/s per node.
 #[test]
 fn a_node_of_an_idle_cluster_of_80_sends_less_than_5_kb_a_second() {
     let mut cluster = Cluster::of(80, 1);
@@ -15,7 +15,8 @@ fn a_node_of_an_idle_cluster_of_80_sends_less_than_5_kb_a_second() {
     assert!(rate < 5000, "{rate} bytes");
 }
 
-/// Otherwise it would be 24 a second: an exchange, which is two messages, of everybody with everybody twice.
+/// Without slow rounds, three nodes would send 24 messages per second: a two-message exchange for
+/// each ordered pair, twice per second.
 #[test]
 fn two_of_a_small_cluster_have_one_exchange_a_second_once_it_is_calm() {
     let mut cluster = Cluster::of(3, 1);
@@ -27,7 +28,7 @@ fn two_of_a_small_cluster_have_one_exchange_a_second_once_it_is_calm() {
     cluster.run(Duration::from_secs(8));
     let calm = messages(&mut cluster);
     assert!((5.5..7.0).contains(&calm), "{calm} messages a second");
-    // Whoever is lost is looked for as often as ever.
+    // A lost member restores the normal round rate.
     cluster.crash(3);
     cluster.run(Duration::from_secs(8));
     let searching = messages(&mut cluster);

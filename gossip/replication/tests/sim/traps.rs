@@ -25,7 +25,7 @@ fn an_oversized_bucket_is_refused_by_name_and_holds_no_other_news_back() {
     let text = refused[0].to_string();
     assert!(text.contains(&key.to_string()) && text.contains(" bytes"), "{text}");
 
-    // The rest of the batch is told, and under the refused key stays what was there.
+    // The rest of the batch replicates, and the rejected key keeps its previous value.
     cluster.running.get_mut(&1).unwrap().records.insert(other, small);
     cluster.converge(Duration::from_secs(3));
     let (third, later) = endpoint(3, 9, 1);
@@ -67,9 +67,10 @@ fn a_node_that_starts_as_its_own_double_overcomes_its_past() {
             let (key, record) = endpoint(1, e, 1);
             cluster.publish(3, vec![(key, Some(record))]);
         }
-        // Until anti-entropy has spread it too, not the push alone.
+        // Wait until anti-entropy, and not only the push, has covered the records.
         cluster.run(Duration::from_secs(5));
-        // The same generation and the same first records: to the others the very same node.
+        // Restart with the same generation and initial records, so that peers cannot detect the
+        // restart.
         let mut records = cluster.crash(3);
         records.retain(|key, _| *key == Key::Node);
         cluster.start_as(3, FIRST_GENERATION, None, records);
@@ -87,7 +88,7 @@ fn the_longest_value_still_travels_by_anti_entropy_and_blocks_nothing() {
     cluster.start_all(3);
     let mut record = WantRecord::default();
     let key = Key::Want(network(1));
-    // Random addresses, which do not compress, up to the limit.
+    // Fill the record up to the size limit with random, incompressible addresses.
     for n in 0u128.. {
         let digest = NetworkId::from(n.to_be_bytes()).digest(b"ip");
         let bits = u128::from_be_bytes(digest[..16].try_into().unwrap());
@@ -136,7 +137,7 @@ fn messages_that_nobody_sends_are_counted_and_change_nothing() {
     for kind in 1..=3 {
         cluster.inject(9, 1, [&[kind], &bomb[..]].concat().into());
     }
-    // With the receiver's own identity.
+    // A message that carries the receiver's own node ID.
     cluster.inject(1, 1, push_of("node", "{}"));
     cluster.until(Duration::from_secs(2), |cluster| {
         let rejected = cluster.running[&1].replicator.counters().rejected - before;
@@ -150,7 +151,7 @@ fn messages_that_nobody_sends_are_counted_and_change_nothing() {
 #[test]
 fn a_stalled_agent_accuses_nobody() {
     let mut cluster = Cluster::of(3, 10);
-    // All agents stand still while the clock goes on.
+    // Advance the clock without running any agent.
     cluster.now += Duration::from_secs(30);
     cluster.run(Duration::from_secs(10));
     for n in 1..=3 {

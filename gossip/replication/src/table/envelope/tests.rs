@@ -14,8 +14,8 @@ fn values_are_encoded_as_they_always_were() {
     assert_eq!(withdrawal(3), r#"{"v":1,"ver":3}"#);
 }
 
-/// Values as the first version wrote them. Only added to, never changed: agents of all versions
-/// run in one cluster.
+/// Returns values as the first release encoded them. Add entries but never change them, because
+/// different agent versions share a cluster.
 fn corpus() -> Vec<(Key, u64, &'static str)> {
     let network = NetworkId::from([0x11; 16]);
     let bucket = "22".parse().unwrap();

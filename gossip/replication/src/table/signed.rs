@@ -154,7 +154,7 @@ mod tests {
     use crate::{Unsigned, table::withdrawal};
 
     #[test]
-    fn a_signed_value_has_a_header_and_is_bound_to_its_key() {
+    fn signature_is_bound_to_key() {
         let total = Total::of([7, u64::MAX].into_iter());
         let value = sign("a", &withdrawal(9), total, &Unsigned);
         assert_eq!(value, r#"{"v":1,"ver":9,"of":[2,6],"sig":""}"#);
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_total_tells_an_omission_and_an_old_value() {
+    fn total_detects_omitted_and_stale_records() {
         let mut total = Total::of([5, 6, 9].into_iter());
         assert_ne!(total, Total::of([5, 9].into_iter()));
         assert_ne!(total, Total::of([5, 6, 8].into_iter()));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_reads_as_it_was_written() {
+    fn certificate_and_marker_round_trip() {
         assert_eq!((decode_mark(&encode_mark(7, 3)), decode_mark(&withdrawal(3))), (7, 0));
         let value = encode_certificate(b"der", 3);
         assert_eq!(decode_certificate(&value).unwrap(), b"der");

@@ -7,21 +7,21 @@ use weft_replication::{Key, Record};
 use crate::cluster::{Cluster, address, endpoint, endpoint_key, network, node_record};
 
 #[test]
-fn fifty_nodes_converge_whatever_happens_to_them() {
+fn fifty_nodes_converge_under_faults() {
     for seed in [1, 2, 3] {
         converges(Story { seed, size: 50, steps: 120, push_slice: None });
     }
 }
 
 #[test]
-fn small_clusters_converge_whatever_happens_to_them() {
+fn small_clusters_converge_under_faults() {
     for seed in 100..130 {
         converges(Story { seed, size: 2 + (seed % 9) as u16, steps: 60, push_slice: None });
     }
 }
 
 #[test]
-fn clusters_that_push_in_small_slices_or_not_at_all_converge_too() {
+fn clusters_converge_with_limited_or_no_push() {
     for seed in 200..206 {
         converges(Story { seed, size: 12, steps: 60, push_slice: Some(2) });
     }

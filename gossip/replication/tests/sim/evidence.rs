@@ -5,7 +5,7 @@ use weft_replication::{Key, Liveness};
 use crate::cluster::{Cluster, endpoint, has_endpoint, liveness, node_record};
 
 #[test]
-fn survivors_of_any_loss_agree_within_5_s_and_stay_so() {
+fn survivors_detect_crashes_within_5_s() {
     let mut slowest = Duration::ZERO;
     for (size, lost) in [(3, 1), (3, 2), (7, 4), (33, 1), (33, 10), (33, 17), (33, 30), (33, 32)] {
         for seed in 0..3 {
@@ -35,7 +35,7 @@ fn survivors_of_any_loss_agree_within_5_s_and_stay_so() {
 }
 
 #[test]
-fn nobody_is_suspected_wrongly_when_three_of_ten_messages_are_lost() {
+fn no_false_suspicion_at_30_percent_loss() {
     for (size, minutes) in [(2, 60), (3, 60), (5, 20), (12, 10), (50, 2)] {
         let mut cluster = Cluster::of(size, 3);
         cluster.network.set_loss(0.3);
@@ -48,7 +48,7 @@ fn nobody_is_suspected_wrongly_when_three_of_ten_messages_are_lost() {
 }
 
 #[test]
-fn an_agent_that_stands_still_for_30_s_is_not_suspected_and_suspects_nobody() {
+fn stalled_agent_causes_no_suspicion() {
     for size in [2, 3, 8, 30] {
         let mut cluster = Cluster::of(size, 1);
         cluster.frozen.insert(2);
@@ -63,7 +63,7 @@ fn an_agent_that_stands_still_for_30_s_is_not_suspected_and_suspects_nobody() {
 }
 
 #[test]
-fn a_host_lives_without_its_agent_but_not_without_power() {
+fn node_stays_alive_until_host_powers_off() {
     let mut cluster = Cluster::of(4, 1);
     let (key, record) = endpoint(1, 7, 1);
     cluster.publish(4, vec![(key, Some(record))]);
@@ -90,7 +90,7 @@ fn a_host_lives_without_its_agent_but_not_without_power() {
 }
 
 #[test]
-fn a_node_that_has_left_stays_so_on_every_host_also_after_their_restarts() {
+fn left_state_survives_peer_restarts() {
     let mut cluster = Cluster::of(5, 1);
     assert_eq!(cluster.leave(5), 0);
     for n in 1..=4 {

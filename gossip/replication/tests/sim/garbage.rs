@@ -8,7 +8,7 @@ use weft_replication::{Decision, Statement};
 use crate::cluster::{Cluster, Packet, address, endpoint, node};
 
 #[test]
-fn fuzz_no_message_stops_an_agent() {
+fn fuzz_replicator_messages() {
     let mut cluster = Cluster::of(3, 1);
     cluster.kill(3);
     for number in 0..8 {

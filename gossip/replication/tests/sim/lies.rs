@@ -9,7 +9,7 @@ use weft_replication::Liveness;
 use crate::cluster::{Cluster, FIRST_GENERATION, address, endpoint, liveness, node};
 
 #[test]
-fn nodes_that_do_not_exist_change_nothing() {
+fn invented_nodes_are_ignored() {
     let mut cluster = Cluster::of(3, 1);
     let before = cluster.view(1);
     let invented: Vec<_> = (100..160).map(|n| (node(n), FIRST << 32, 5)).collect();
@@ -24,7 +24,7 @@ fn nodes_that_do_not_exist_change_nothing() {
 }
 
 #[test]
-fn no_number_freezes_the_records_of_another() {
+fn forged_versions_do_not_block_updates() {
     let mut cluster = Cluster::of(4, 2);
     for incarnation in [FIRST << 32, (FIRST + 1) << 32, (FIRST << 32) + 1, u64::MAX - 1, u64::MAX] {
         for to in [1, 3] {
@@ -43,7 +43,7 @@ fn no_number_freezes_the_records_of_another() {
 }
 
 #[test]
-fn one_member_cannot_keep_a_dead_one_alive() {
+fn single_member_cannot_keep_dead_node_alive() {
     let mut cluster = Cluster::of(6, 3);
     cluster.crash(5);
     for beat in 1000..1100 {
@@ -56,7 +56,7 @@ fn one_member_cannot_keep_a_dead_one_alive() {
 }
 
 #[test]
-fn what_a_member_leaves_out_is_found_in_the_end() {
+fn omitted_records_are_refetched() {
     let mut cluster = Cluster::configured(4, |config| config.push_slice = 0);
     cluster.start_all(3);
     for e in 0..5 {
@@ -69,7 +69,7 @@ fn what_a_member_leaves_out_is_found_in_the_end() {
 }
 
 #[test]
-fn a_member_that_publishes_too_much_is_named_and_stops_nobody() {
+fn over_quota_member_is_reported_and_capped() {
     let mut cluster = Cluster::of(3, 5);
     for net in 1..=150 {
         let batch = (0..64).map(|e| endpoint(net, e, 1));

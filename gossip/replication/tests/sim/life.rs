@@ -8,7 +8,7 @@ use crate::cluster::{
 };
 
 #[test]
-fn a_leaving_node_is_hidden_at_once_and_knows_that_all_have_heard() {
+fn leave_is_acked_and_visible_immediately() {
     let mut cluster = Cluster::of(5, 1);
     let start = cluster.now;
     assert_eq!(cluster.leave(5), 0);
@@ -24,7 +24,7 @@ fn a_leaving_node_is_hidden_at_once_and_knows_that_all_have_heard() {
 }
 
 #[test]
-fn leaving_takes_no_longer_than_its_timeout_when_nobody_answers() {
+fn leave_times_out_without_acks() {
     let mut cluster = Cluster::of(3, 1);
     cluster.network.isolate([address(3)]);
     let start = cluster.now;
@@ -33,7 +33,7 @@ fn leaving_takes_no_longer_than_its_timeout_when_nobody_answers() {
 }
 
 #[test]
-fn the_announcement_of_leaving_is_repeated_until_it_arrives() {
+fn leave_is_retransmitted_under_loss() {
     let mut arrived = 0;
     for seed in 0..10 {
         let mut cluster = Cluster::of(3, seed);
@@ -44,7 +44,7 @@ fn the_announcement_of_leaving_is_repeated_until_it_arrives() {
 }
 
 #[test]
-fn what_a_restarted_node_no_longer_publishes_is_withdrawn_and_the_rest_never_flickers() {
+fn restart_deletes_only_dropped_records() {
     for seed in 0..5 {
         let mut cluster = Cluster::of(3, seed);
         let kept: Vec<_> = (0..30).map(|e| endpoint(1, e, 1)).collect();
@@ -67,7 +67,7 @@ fn what_a_restarted_node_no_longer_publishes_is_withdrawn_and_the_rest_never_fli
 }
 
 #[test]
-fn a_restarted_node_replaces_its_earlier_life() {
+fn restart_supersedes_previous_incarnation() {
     let mut cluster = Cluster::of(3, 4);
     for life in 1..6 {
         let records = cluster.crash(3);
@@ -79,7 +79,7 @@ fn a_restarted_node_replaces_its_earlier_life() {
 }
 
 #[test]
-fn a_removed_key_is_gone_everywhere_even_where_the_removal_was_missed() {
+fn deletion_converges_after_tombstone_expiry() {
     let mut cluster = Cluster::of(3, 5);
     let key = Key::Network(network(1));
     let record = Record::Network(NetworkRecord::Removed);
@@ -98,7 +98,7 @@ fn a_removed_key_is_gone_everywhere_even_where_the_removal_was_missed() {
 }
 
 #[test]
-fn a_suspect_is_kept_for_long_and_dropped_when_it_is_forgotten() {
+fn suspect_is_kept_until_forgotten() {
     let mut cluster = Cluster::of(3, 6);
     let (key, record) = endpoint(1, 7, 1);
     cluster.publish(3, vec![(key, Some(record))]);
@@ -119,7 +119,7 @@ fn a_suspect_is_kept_for_long_and_dropped_when_it_is_forgotten() {
 }
 
 #[test]
-fn a_forgotten_node_that_was_only_cut_off_comes_back_whole() {
+fn forgotten_node_returns_after_partition_heals() {
     let mut cluster = Cluster::of(3, 7);
     let (key, record) = endpoint(1, 7, 1);
     cluster.publish(3, vec![(key, Some(record))]);
@@ -135,7 +135,7 @@ fn a_forgotten_node_that_was_only_cut_off_comes_back_whole() {
 }
 
 #[test]
-fn a_dead_member_is_forgotten_after_the_long_grace() {
+fn dead_member_is_forgotten_after_a_day() {
     let mut cluster = Cluster::of(2, 8);
     cluster.crash(2);
     cluster.run(Duration::from_secs(24 * 3600 - 60));
@@ -145,7 +145,7 @@ fn a_dead_member_is_forgotten_after_the_long_grace() {
 }
 
 #[test]
-fn only_the_changed_member_of_a_view_is_made_anew() {
+fn view_rebuilds_only_changed_member() {
     let mut cluster = Cluster::of(3, 9);
     let before = cluster.view(1);
     let (key, record) = endpoint(1, 7, 1);
@@ -159,7 +159,7 @@ fn only_the_changed_member_of_a_view_is_made_anew() {
 }
 
 #[test]
-fn a_quiet_cluster_makes_no_new_views() {
+fn idle_cluster_keeps_same_view() {
     let mut cluster = Cluster::of(4, 10);
     cluster.start(5, [(Key::Node, node_record(5))].into());
     cluster.converge(Duration::from_secs(5));
@@ -169,7 +169,7 @@ fn a_quiet_cluster_makes_no_new_views() {
 }
 
 #[test]
-fn records_of_the_same_batch_travel_in_one_message() {
+fn batch_is_pushed_in_one_message() {
     let mut cluster = Cluster::of(2, 11);
     let before = cluster.running[&1].replicator.counters().push.sent_messages;
     let batch = (0..50).map(|e| endpoint(1, e, 1));
@@ -180,7 +180,7 @@ fn records_of_the_same_batch_travel_in_one_message() {
 }
 
 #[test]
-fn an_old_copy_shows_within_one_life_too() {
+fn stale_disk_is_detected_by_marker() {
     let mut cluster = Cluster::of(4, 7);
     let mark = |cluster: &mut Cluster, mark| cluster.set_mark(2, mark);
     mark(&mut cluster, 600);
@@ -196,7 +196,7 @@ fn an_old_copy_shows_within_one_life_too() {
 }
 
 #[test]
-fn an_old_copy_of_a_disk_shows_as_others_remember_more() {
+fn stale_disk_is_detected_by_generation() {
     let mut cluster = Cluster::of(4, 6);
     for (old_disks, found) in [(false, 0), (true, 1)] {
         let records = cluster.crash(2);
@@ -209,7 +209,7 @@ fn an_old_copy_of_a_disk_shows_as_others_remember_more() {
 }
 
 #[test]
-fn an_old_copy_shows_even_if_it_starts_under_the_number_of_the_life_that_it_lacks() {
+fn stale_disk_is_detected_despite_reused_generation() {
     let mut cluster = Cluster::of(4, 8);
     let records = cluster.crash(2);
     cluster.start(2, records);

@@ -22,7 +22,7 @@ use weft_replication::{Key, Record};
 use crate::cluster::{Cluster, Packet, address, endpoint, network, node};
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_of_two_versions_shares_all_records() {
+async fn mixed_version_cluster_replicates_all_records() {
     // The larger cluster uses digest hashes, which the 0.1 agent does not support. Convergence is
     // slower there, because unsigned records are accepted only directly from their writer.
     for size in [3, 66] {

@@ -5,7 +5,7 @@ use weft_replication::Liveness;
 use crate::cluster::{Cluster, endpoint, has_endpoint, liveness};
 
 #[test]
-fn two_that_reach_each_other_only_by_others_stay_alive_for_each_other() {
+fn indirectly_connected_nodes_stay_alive() {
     for (size, loss) in [(3, 0.0), (3, 0.05), (6, 0.05)] {
         for seed in 0..10 {
             let mut cluster = Cluster::of(size, seed);
@@ -25,7 +25,7 @@ fn two_that_reach_each_other_only_by_others_stay_alive_for_each_other() {
 }
 
 #[test]
-fn news_gets_round_a_cut_within_two_seconds() {
+fn update_bypasses_cut_within_2_s() {
     let mut slowest = Duration::ZERO;
     for seed in 0..20 {
         let mut cluster = Cluster::of(3, seed);
@@ -43,7 +43,7 @@ fn news_gets_round_a_cut_within_two_seconds() {
 }
 
 #[test]
-fn a_node_that_joins_is_seen_by_one_that_it_does_not_reach() {
+fn joiner_is_seen_without_direct_path() {
     for seed in 0..10 {
         let mut cluster = Cluster::of(3, seed);
         cluster.cut(1, 4);

@@ -7,7 +7,7 @@ use weft_replication::{Decision, Key, Statement};
 use crate::cluster::{Cluster, endpoint, has_endpoint, node, node_record};
 
 #[test]
-fn a_removed_node_is_gone_everywhere_and_stays_away() {
+fn removed_node_never_returns() {
     let mut cluster = Cluster::of(5, 1);
     let (key, record) = endpoint(1, 7, 1);
     cluster.publish(5, vec![(key, Some(record))]);
@@ -30,7 +30,7 @@ fn a_removed_node_is_gone_everywhere_and_stays_away() {
 }
 
 #[test]
-fn who_was_cut_off_learns_of_a_removal_before_it_takes_anything_of_the_removed_one() {
+fn partitioned_node_learns_removal_after_heal() {
     let mut cluster = Cluster::of(6, 2);
     let records = cluster.crash(4);
     cluster.network.isolate([5, 6].map(crate::cluster::address));
@@ -44,7 +44,7 @@ fn who_was_cut_off_learns_of_a_removal_before_it_takes_anything_of_the_removed_o
 }
 
 #[test]
-fn decisions_of_both_sides_of_a_partition_hold_on_both() {
+fn removals_merge_after_partition() {
     let mut cluster = Cluster::of(8, 3);
     cluster.network.isolate([5, 6, 7, 8].map(crate::cluster::address));
     cluster.run(Duration::from_secs(10));
@@ -59,7 +59,7 @@ fn decisions_of_both_sides_of_a_partition_hold_on_both() {
 }
 
 #[test]
-fn a_successor_has_the_name_at_once() {
+fn removed_node_name_is_reusable() {
     let mut cluster = Cluster::of(3, 4);
     cluster.crash(3);
     cluster.decide(1, removal(3));

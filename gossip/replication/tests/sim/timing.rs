@@ -5,7 +5,7 @@ use weft_replication::{Key, Liveness};
 use crate::cluster::{Cluster, address, endpoint, has_endpoint, liveness, node_record};
 
 #[test]
-fn an_endpoint_is_on_all_of_three_nodes_within_5_ms_and_one_latency() {
+fn push_arrives_within_one_latency() {
     for seed in 0..20 {
         let mut cluster = Cluster::of(3, seed);
         let latency = Duration::from_millis(2);
@@ -24,7 +24,7 @@ fn an_endpoint_is_on_all_of_three_nodes_within_5_ms_and_one_latency() {
 }
 
 #[test]
-fn a_crashed_node_of_three_is_suspect_within_4_s_and_keeps_its_records() {
+fn crashed_node_is_suspect_within_4_s() {
     let mut slowest = Duration::ZERO;
     for seed in 0..20 {
         let mut cluster = Cluster::of(3, seed);
@@ -47,7 +47,7 @@ fn a_crashed_node_of_three_is_suspect_within_4_s_and_keeps_its_records() {
 }
 
 #[test]
-fn a_node_that_was_cut_off_is_back_everywhere_within_1500_ms() {
+fn partition_heals_within_1500_ms() {
     let mut slowest = Duration::ZERO;
     for seed in 0..10 {
         for cut_for in [10, 100, 1000] {
@@ -67,7 +67,7 @@ fn a_node_that_was_cut_off_is_back_everywhere_within_1500_ms() {
 }
 
 #[test]
-fn nobody_is_suspected_wrongly_when_a_fifth_of_all_messages_is_lost() {
+fn no_false_suspicion_at_20_percent_loss() {
     for (size, seeds, minutes) in [(2, 2, 30), (3, 2, 30), (5, 1, 10), (12, 1, 4), (50, 1, 1)] {
         for seed in 0..seeds {
             let mut cluster = Cluster::of(size, seed);
@@ -83,7 +83,7 @@ fn nobody_is_suspected_wrongly_when_a_fifth_of_all_messages_is_lost() {
 }
 
 #[test]
-fn half_of_a_cluster_falling_silent_is_believed_within_5_s() {
+fn even_split_is_detected_within_5_s() {
     for seed in 0..20 {
         let mut cluster = Cluster::of(6, seed);
         cluster.network.isolate([4, 5, 6].map(address));
@@ -104,7 +104,7 @@ fn half_of_a_cluster_falling_silent_is_believed_within_5_s() {
 }
 
 #[test]
-fn a_joining_node_has_the_whole_view_within_2_s() {
+fn joiner_converges_within_2_s() {
     for seed in 0..10 {
         let mut cluster = Cluster::of(5, seed);
         for n in 1..=5 {

@@ -4,7 +4,7 @@ use crate::cluster::Cluster;
 
 /// Sending full digests instead of digest hashes would cost 25 kB/s per node.
 #[test]
-fn a_node_of_an_idle_cluster_of_80_sends_less_than_5_kb_a_second() {
+fn idle_80_nodes_send_under_5_kb_per_s() {
     let mut cluster = Cluster::of(80, 1);
     cluster.run(Duration::from_secs(3));
     let (span, before) = (Duration::from_secs(10), cluster.sent());
@@ -18,7 +18,7 @@ fn a_node_of_an_idle_cluster_of_80_sends_less_than_5_kb_a_second() {
 /// Without slow rounds, three nodes would send 24 messages per second: a two-message exchange for
 /// each ordered pair, twice per second.
 #[test]
-fn two_of_a_small_cluster_have_one_exchange_a_second_once_it_is_calm() {
+fn idle_small_cluster_slows_down() {
     let mut cluster = Cluster::of(3, 1);
     let messages = |cluster: &mut Cluster| {
         let before = cluster.sent().0;

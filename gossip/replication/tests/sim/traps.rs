@@ -7,7 +7,7 @@ use weft_replication::{EncodeError, Key, Record};
 use crate::cluster::{Cluster, FIRST_GENERATION, address, endpoint, network, node};
 
 #[test]
-fn an_oversized_bucket_is_refused_by_name_and_holds_no_other_news_back() {
+fn oversized_record_does_not_block_batch() {
     let mut cluster = Cluster::of(3, 12);
     let (key, before) = endpoint(1, 7, 1);
     cluster.publish(1, vec![(key, Some(before.clone()))]);
@@ -34,7 +34,7 @@ fn an_oversized_bucket_is_refused_by_name_and_holds_no_other_news_back() {
 }
 
 #[test]
-fn a_generation_that_did_not_grow_is_noticed_and_overcome() {
+fn reused_generation_is_detected_and_resolved() {
     for (seed, generation) in [(1, FIRST_GENERATION + 2), (2, FIRST_GENERATION + 1), (3, 5), (4, 0)]
     {
         let mut cluster = Cluster::of(3, seed);
@@ -60,7 +60,7 @@ fn a_generation_that_did_not_grow_is_noticed_and_overcome() {
 }
 
 #[test]
-fn a_node_that_starts_as_its_own_double_overcomes_its_past() {
+fn identical_restart_supersedes_old_records() {
     for seed in 0..5 {
         let mut cluster = Cluster::of(3, seed);
         for e in 0..10 {
@@ -83,7 +83,7 @@ fn a_node_that_starts_as_its_own_double_overcomes_its_past() {
 }
 
 #[test]
-fn the_longest_value_still_travels_by_anti_entropy_and_blocks_nothing() {
+fn largest_value_replicates_by_anti_entropy() {
     let mut cluster = Cluster::configured(5, |config| config.push_slice = 0);
     cluster.start_all(3);
     let mut record = WantRecord::default();
@@ -110,7 +110,7 @@ fn the_longest_value_still_travels_by_anti_entropy_and_blocks_nothing() {
 }
 
 #[test]
-fn a_push_speaks_for_its_sender_only() {
+fn push_affects_only_sender_records() {
     let mut cluster = Cluster::of(2, 8);
     let value = r#"{"v":1,"ver":18446744073709551615,"record":"removed"}"#;
     cluster.inject(9, 1, push_of(&Key::Network(network(1)).to_string(), value));
@@ -127,7 +127,7 @@ fn a_push_speaks_for_its_sender_only() {
 }
 
 #[test]
-fn messages_that_nobody_sends_are_counted_and_change_nothing() {
+fn malformed_messages_are_counted_and_ignored() {
     let mut cluster = Cluster::of(2, 9);
     let before = cluster.running[&1].replicator.counters().rejected;
     let bomb = zstd::bulk::compress(&vec![0; 64 << 20], 1).unwrap();
@@ -149,7 +149,7 @@ fn messages_that_nobody_sends_are_counted_and_change_nothing() {
 }
 
 #[test]
-fn a_stalled_agent_accuses_nobody() {
+fn cluster_wide_stall_causes_no_suspicion() {
     let mut cluster = Cluster::of(3, 10);
     // Advance the clock without running any agent.
     cluster.now += Duration::from_secs(30);
@@ -161,7 +161,7 @@ fn a_stalled_agent_accuses_nobody() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_messages() {
+fn same_seed_gives_same_trace() {
     let trace = |seed| {
         let mut cluster = Cluster::of(7, seed);
         cluster.network.set_loss(0.2);
@@ -184,7 +184,7 @@ fn the_same_seed_gives_the_same_messages() {
 }
 
 #[test]
-fn a_simulated_minute_costs_little() {
+fn steady_writes_stay_within_traffic_budget() {
     for size in [5, 50] {
         let mut cluster = Cluster::of(size, 1);
         let began = std::time::Instant::now();

@@ -5,7 +5,7 @@ use super::*;
 use crate::table::peek;
 
 #[test]
-fn values_are_encoded_as_they_always_were() {
+fn encoding_matches_golden_values() {
     for (key, ver, text) in corpus() {
         let Content::Record(record) = decode(key, text) else { panic!("{text}") };
         assert_eq!(encode(key, &record, ver).unwrap(), text);
@@ -61,7 +61,7 @@ fn corpus() -> Vec<(Key, u64, &'static str)> {
 }
 
 #[test]
-fn a_long_record_is_compressed_and_a_compressed_one_is_always_readable() {
+fn large_record_is_compressed() {
     let key = Key::Want(NetworkId::from([0x11; 16]));
     let record = wants(500);
     let value = encode(key, &record, 77).unwrap();
@@ -78,7 +78,7 @@ fn a_long_record_is_compressed_and_a_compressed_one_is_always_readable() {
 }
 
 #[test]
-fn a_newer_agents_fields_are_ignored_and_its_formats_counted() {
+fn decode_skips_unknown_fields_but_not_formats() {
     let key = Key::Hold(NetworkId::from([0x11; 16]));
     let empty = Content::Record(Box::new(Record::Hold(HoldRecord::default().into())));
     for (text, content) in [
@@ -97,7 +97,7 @@ fn a_newer_agents_fields_are_ignored_and_its_formats_counted() {
 }
 
 #[test]
-fn a_record_under_another_networks_key_is_neither_written_nor_read() {
+fn record_with_mismatched_key_is_rejected() {
     let (ours, theirs) = (NetworkId::from([0x11; 16]), NetworkId::from([0x12; 16]));
     let (_, ver, text) = corpus().remove(4);
     let here = Key::Endpoints(ours, "22".parse().unwrap());
@@ -109,7 +109,7 @@ fn a_record_under_another_networks_key_is_neither_written_nor_read() {
 }
 
 #[test]
-fn a_record_that_is_too_long_is_refused_with_its_key_and_the_limit() {
+fn oversized_record_error_names_key_and_limit() {
     let key = Key::Want(NetworkId::from([0x11; 16]));
     let error = encode(key, &wants(60_000), 1).unwrap_err().to_string();
     assert!(error.contains("want/1111") && error.contains("262144"), "{error}");
@@ -130,7 +130,7 @@ fn a_record_that_is_too_long_is_refused_with_its_key_and_the_limit() {
 }
 
 #[test]
-fn a_bomb_inside_a_value_is_undecodable() {
+fn compression_bomb_is_undecodable() {
     let bomb = BASE64.encode(frame::compress(&vec![b' '; 8 << 20]));
     let text = format!(r#"{{"v":1,"ver":1,"z":"{bomb}"}}"#);
     assert!(text.len() < 4096);
@@ -139,7 +139,7 @@ fn a_bomb_inside_a_value_is_undecodable() {
 
 proptest! {
     #[test]
-    fn a_fit_value_fits_under_every_number(count in 0usize..3000, small in any::<u16>(), large in any::<u64>()) {
+    fn size_check_ignores_write_number(count in 0usize..3000, small in any::<u16>(), large in any::<u64>()) {
         let key = Key::Want(NetworkId::from([0x11; 16]));
         let record = wants(count);
         let small = encode(key, &record, small.into());
@@ -147,7 +147,7 @@ proptest! {
     }
 
     #[test]
-    fn no_text_breaks_the_value_parser(
+    fn arbitrary_value_round_trips_or_fails(
         kind in 0u8..6,
         text in r#"\{"v":[0-3],"ver":[0-9]{1,21}(,"(record|z|sig)":(".{0,20}"|[0-9]|\[\]|\{\}|\[\[.{0,9}\]\])){0,3}\}|.*"#,
     ) {
@@ -167,7 +167,7 @@ proptest! {
     }
 
     #[test]
-    fn every_register_comes_out_as_it_went_in(
+    fn ipam_records_round_trip(
         units in prop::collection::btree_map(any::<u32>(), (any::<[u8; 16]>(), any::<u64>()), 0..60),
         ver in any::<u64>(),
     ) {

@@ -334,7 +334,7 @@ impl Cluster {
     ) -> Duration {
         let start = self.now;
         while let Some(found) = difference(self) {
-            assert!(self.now - start < within, "after {within:?} still: {found}");
+            assert!(self.now - start < within, "timed out after {within:?}: {found}");
             self.run(Duration::from_millis(5));
         }
         self.now - start
@@ -360,7 +360,9 @@ impl Cluster {
             let wrong = expected.iter().find(|(id, member)| alive.get(id) != Some(member));
             let extra = alive.keys().find(|id| !expected.contains_key(id));
             let seen = wrong.map(|(id, _)| view.members.get(id));
-            Some(format!("node {n} lacks {wrong:?}, sees {seen:?}, has too much {extra:?}"))
+            Some(format!(
+                "node {n}: expected {wrong:?}, found {seen:?}, unexpected live member {extra:?}"
+            ))
         })
     }
 }
@@ -412,7 +414,9 @@ fn expected_member(n: u16, records: &BTreeMap<Key, Record>) -> Member {
                 let all = all.into_iter().map(|policy| (policy.name.clone(), policy));
                 member.policies.entry(network).or_default().extend(all);
             }
-            (None, _) | (Some(_), Record::Node(_)) => panic!("{key} has {record:?}"),
+            (None, _) | (Some(_), Record::Node(_)) => {
+                panic!("key {key} does not match record {record:?}")
+            }
         }
     }
     member

@@ -19,9 +19,12 @@ fn survivors_detect_crashes_within_5_s() {
                         true => Liveness::Alive,
                         false => Liveness::Suspect,
                     };
-                    (1..=size)
-                        .find(|&n| liveness(&view, n) != Some(wanted(n)))
-                        .map(|n| format!("{size} - {lost}, seed {seed}: {at} is wrong about {n}"))
+                    (1..=size).find(|&n| liveness(&view, n) != Some(wanted(n))).map(|n| {
+                        format!(
+                            "{size} nodes, {lost} crashed, seed {seed}: node {at} has the wrong \
+                         liveness for node {n}"
+                        )
+                    })
                 })
             };
             slowest = slowest.max(cluster.until(Duration::from_secs(5), wrong));
@@ -85,7 +88,7 @@ fn node_stays_alive_until_host_powers_off() {
     cluster.power_off(4);
     cluster.until(Duration::from_secs(5), |cluster| {
         let wrong = (1..=3).find(|&n| liveness(&cluster.view(n), 4) != Some(Liveness::Suspect));
-        wrong.map(|n| format!("node {n} does not notice"))
+        wrong.map(|n| format!("node {n} has not marked node 4 as suspect"))
     });
 }
 
@@ -99,7 +102,11 @@ fn left_state_survives_peer_restarts() {
         cluster.start(n, records);
         cluster.run(Duration::from_secs(20));
         for at in 1..=4 {
-            assert_eq!(liveness(&cluster.view(at), 5), Some(Liveness::Left), "{at} after {n}");
+            assert_eq!(
+                liveness(&cluster.view(at), 5),
+                Some(Liveness::Left),
+                "view of node {at} after restarting node {n}"
+            );
         }
     }
     cluster.start(5, [(Key::Node, node_record(5))].into());

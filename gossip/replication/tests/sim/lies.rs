@@ -16,7 +16,7 @@ fn invented_nodes_are_ignored() {
     cluster.inject(3, 1, syn(&invented));
     cluster.inject(3, 2, syn(&invented));
     cluster.run(Duration::from_secs(30));
-    assert!(std::sync::Arc::ptr_eq(&before, &cluster.view(1)), "not even the view");
+    assert!(std::sync::Arc::ptr_eq(&before, &cluster.view(1)), "the view must not be rebuilt");
     for n in 1..=3 {
         let counters = cluster.running[&n].replicator.counters();
         assert_eq!((counters.suspicions, counters.searches), (0, 0));

@@ -17,7 +17,11 @@ fn leave_is_acked_and_visible_immediately() {
         assert_eq!(liveness(&cluster.view(n), 5), Some(Liveness::Left), "{n}");
     }
     cluster.run(Duration::from_secs(10));
-    assert_eq!(liveness(&cluster.view(1), 5), Some(Liveness::Left), "nor suspect later");
+    assert_eq!(
+        liveness(&cluster.view(1), 5),
+        Some(Liveness::Left),
+        "a departed node must not become suspect"
+    );
 
     cluster.start(5, [(Key::Node, node_record(5))].into());
     cluster.converge(Duration::from_secs(3));
@@ -40,7 +44,7 @@ fn leave_is_retransmitted_under_loss() {
         cluster.network.set_loss(0.4);
         arrived += usize::from(cluster.leave(3) == 0);
     }
-    assert!(arrived >= 8, "{arrived} of 10");
+    assert!(arrived >= 8, "only {arrived} of 10 announcements were fully acked");
 }
 
 #[test]
@@ -57,7 +61,7 @@ fn restart_deletes_only_dropped_records() {
         cluster.start(3, records);
         let deadline = cluster.now + Duration::from_secs(5);
         while has_endpoint(&cluster.view(1), 3, 2, 99) {
-            assert!(cluster.now < deadline, "the endpoint is withdrawn in time");
+            assert!(cluster.now < deadline, "the dropped endpoint was not deleted in time");
             cluster.step(deadline);
             let current = cluster.view(1);
             assert!((0..30).all(|e| has_endpoint(&current, 3, 1, e)), "{current:?}");
@@ -111,7 +115,7 @@ fn suspect_is_kept_until_forgotten() {
     cluster.forget(1, 3).unwrap();
     assert_eq!(liveness(&cluster.view(1), 3), None);
     cluster.run(Duration::from_secs(60));
-    assert_eq!(liveness(&cluster.view(1), 3), None, "and does not come back from others");
+    assert_eq!(liveness(&cluster.view(1), 3), None, "peers must not reintroduce a forgotten node");
     assert_eq!(liveness(&cluster.view(2), 3), Some(Liveness::Suspect));
 
     cluster.start(3, records);

@@ -1,7 +1,7 @@
 //! Runs whole clusters of real replicators in one process, on a simulated network in virtual time.
 
-#![expect(clippy::print_stdout, reason = "seeds and measured figures, shown when asked for")]
-#![expect(clippy::unwrap_used, reason = "all of it is test code")]
+#![expect(clippy::print_stdout, reason = "prints seeds and measurements for --nocapture")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod cluster;
 mod convergence;

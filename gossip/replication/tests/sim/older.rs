@@ -101,7 +101,7 @@ impl Older {
     async fn run_until(&self, cluster: &mut Cluster, reached: impl Fn(&Cluster) -> bool) {
         let deadline = Instant::now() + Duration::from_secs(90);
         while !reached(cluster) {
-            assert!(Instant::now() < deadline, "not within 90 s");
+            assert!(Instant::now() < deadline, "condition not reached within 90 s");
             self.run(cluster, Duration::from_secs(1)).await;
         }
     }

@@ -35,7 +35,7 @@ fn update_bypasses_cut_within_2_s() {
         cluster.publish(1, vec![(key, Some(record))]);
         let arrived = |cluster: &Cluster| {
             let has = has_endpoint(&cluster.view(2), 1, 1, 7);
-            (!has).then(|| format!("seed {seed}: nothing"))
+            (!has).then(|| format!("seed {seed}: node 2 has not received the endpoint"))
         };
         slowest = slowest.max(cluster.until(Duration::from_secs(2), arrived));
     }

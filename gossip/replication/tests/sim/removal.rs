@@ -37,7 +37,10 @@ fn partitioned_node_learns_removal_after_heal() {
     cluster.run(Duration::from_secs(10));
     cluster.decide(1, removal(6));
     cluster.run(Duration::from_secs(10));
-    assert!(cluster.view(5).members.contains_key(&node(6)), "they are cut off together");
+    assert!(
+        cluster.view(5).members.contains_key(&node(6)),
+        "nodes 5 and 6 share a partition and cannot know of the removal"
+    );
     cluster.network.heal();
     cluster.start(4, records);
     cluster.until(Duration::from_secs(10), |cluster| has_gone(cluster, 1..=5, 6));
@@ -77,7 +80,7 @@ fn has_gone(cluster: &Cluster, readers: std::ops::RangeInclusive<u16>, n: u16) -
         let view = cluster.view(reader);
         let gone = !view.members.contains_key(&node(n)) && view.removed.contains(&node(n));
         assert!(!gone || !has_endpoint(&view, n, 1, 7));
-        (!gone).then(|| format!("node {reader} still knows node {n}"))
+        (!gone).then(|| format!("node {reader} has not removed node {n}"))
     })
 }
 

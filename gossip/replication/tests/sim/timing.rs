@@ -12,7 +12,10 @@ fn push_arrives_within_one_latency() {
         let start = cluster.now;
         let (key, record) = endpoint(1, 7, 1);
         cluster.publish(1, vec![(key, Some(record))]);
-        assert!(has_endpoint(&cluster.view(1), 1, 1, 7), "own view when publish returns");
+        assert!(
+            has_endpoint(&cluster.view(1), 1, 1, 7),
+            "the local view must be updated when publish returns"
+        );
         for n in [2, 3] {
             cluster.until(Duration::from_secs(1), |cluster| {
                 (!has_endpoint(&cluster.view(n), 1, 1, 7)).then(|| n.to_string())
@@ -40,7 +43,10 @@ fn crashed_node_is_suspect_within_4_s() {
         });
         slowest = slowest.max(took);
         for n in [1, 2] {
-            assert!(has_endpoint(&cluster.view(n), 3, 1, 7), "hidden is not forgotten");
+            assert!(
+                has_endpoint(&cluster.view(n), 3, 1, 7),
+                "a suspect node must keep its records"
+            );
         }
     }
     println!("RESULT dead_node_suspect_3_nodes_max_ms={}", slowest.as_millis());
@@ -94,7 +100,7 @@ fn even_split_is_detected_within_5_s() {
                 others
                     .into_iter()
                     .find(|&other| liveness(&view, other) != Some(Liveness::Suspect))
-                    .map(|other| format!("{n} still sees {other}"))
+                    .map(|other| format!("node {n} has not marked node {other} as suspect"))
             })
         });
         println!("RESULT half_silent_6_nodes_ms={}", took.as_millis());

@@ -12,7 +12,7 @@ fn idle_80_nodes_send_under_5_kb_per_s() {
     let (_, bytes) = cluster.sent();
     let rate = (bytes - before.1) / span.as_secs() / 80;
     println!("RESULT idle_80_nodes_bytes_per_s_and_node={rate}");
-    assert!(rate < 5000, "{rate} bytes");
+    assert!(rate < 5000, "{rate} bytes per second and node");
 }
 
 /// Without slow rounds, three nodes would send 24 messages per second: a two-message exchange for
@@ -27,10 +27,10 @@ fn idle_small_cluster_slows_down() {
     };
     cluster.run(Duration::from_secs(8));
     let calm = messages(&mut cluster);
-    assert!((5.5..7.0).contains(&calm), "{calm} messages a second");
+    assert!((5.5..7.0).contains(&calm), "{calm} messages per second while idle");
     // A lost member restores the normal round rate.
     cluster.crash(3);
     cluster.run(Duration::from_secs(8));
     let searching = messages(&mut cluster);
-    assert!(searching > 8.0, "{searching} messages a second");
+    assert!(searching > 8.0, "{searching} messages per second with a lost member");
 }

@@ -141,7 +141,7 @@ fn malformed_messages_are_counted_and_ignored() {
     cluster.inject(1, 1, push_of("node", "{}"));
     cluster.until(Duration::from_secs(2), |cluster| {
         let rejected = cluster.running[&1].replicator.counters().rejected - before;
-        (rejected != 11).then(|| format!("{rejected} rejected"))
+        (rejected != 11).then(|| format!("{rejected} messages rejected, expected 11"))
     });
     let (key, record) = endpoint(1, 7, 1);
     cluster.publish(2, vec![(key, Some(record))]);

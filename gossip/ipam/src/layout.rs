@@ -5,8 +5,10 @@ use std::{
 
 use weft_model::{BlockIndex, Family, Network, NodeId, Pool, Unit};
 
-/// How the address space of a network is cut into units, and which node lends which unit: a pure
-/// function of the network's definition and of who was removed, so every node has the same.
+/// The division of a network's address space into units, and the owner of each unit.
+///
+/// The layout depends only on the network definition and the successors of removed nodes, so all
+/// nodes compute the same result.
 #[derive(Clone, Copy, Debug)]
 pub struct Layout<'a> {
     network: &'a Network,
@@ -14,13 +16,13 @@ pub struct Layout<'a> {
 }
 
 impl<'a> Layout<'a> {
-    /// As the network was defined.
+    /// Returns the layout as originally defined, before any node removal.
     pub fn of(network: &'a Network) -> Self {
         static NOBODY: BTreeMap<NodeId, NodeId> = BTreeMap::new();
         Self::after(network, &NOBODY)
     }
 
-    /// After nodes were removed: what they have lent, their `successors` lend.
+    /// Returns the layout in which `successors` own the units of removed nodes.
     pub fn after(network: &'a Network, successors: &'a BTreeMap<NodeId, NodeId>) -> Self {
         Self { network, successors }
     }
@@ -29,23 +31,24 @@ impl<'a> Layout<'a> {
         self.network
     }
 
-    /// The blocks of the pool of `family`, if the network has one.
+    /// Returns the blocks of the network's pool for `family`, if it has one.
     pub fn blocks(self, family: Family) -> Option<Blocks<'a>> {
         self.network.pool(family).map(Blocks::of)
     }
 
-    /// Whether an endpoint may have `ip`: a host address of a pool that is not reserved.
+    /// Returns whether `ip` can be assigned to an endpoint, that is, whether it is an unreserved
+    /// host address in a pool.
     pub fn is_usable(self, ip: IpAddr) -> bool {
         self.network.pool_of(ip).is_some_and(|pool| pool.subnet.is_host(ip) && !reserved(pool, ip))
     }
 
-    /// The block that `ip` lies in; none outside the range that is cut into blocks.
+    /// Returns the block that contains `ip`, or `None` if `ip` is outside the dynamic range.
     pub fn block_of(self, ip: IpAddr) -> Option<Unit> {
         let blocks = self.blocks(Family::of(ip))?;
         Some(Unit::Block(Family::of(ip), blocks.index_of(ip)?))
     }
 
-    /// Whether `ip` is one of the addresses of `unit`.
+    /// Returns whether `unit` contains `ip`.
     pub fn covers(self, unit: Unit, ip: IpAddr) -> bool {
         match unit {
             Unit::Block(..) => self.block_of(ip) == Some(unit),
@@ -53,26 +56,26 @@ impl<'a> Layout<'a> {
         }
     }
 
-    /// The one node that lends `unit`, until it is removed from the cluster. None if the network has
-    /// no such unit.
+    /// Returns the owner of `unit`, or `None` if the network has no such unit. The owner changes
+    /// only when it is removed from the cluster.
     pub fn lender(self, unit: Unit) -> Option<NodeId> {
         self.first_lender(unit).map(|lender| self.successor(lender))
     }
 
-    /// Whether `unit` was lent by a node that has a successor. Its last loans may be known to nobody but
-    /// their borrowers.
+    /// Returns whether `unit` was inherited from a removed node. The removed node's last
+    /// delegations may be known only to their holders.
     pub(crate) fn is_inherited(self, unit: Unit) -> bool {
         self.first_lender(unit).is_some_and(|lender| self.successors.contains_key(&lender))
     }
 
-    /// All nodes that lend, in the order of their shares.
+    /// Returns the block owners in the order in which blocks are assigned to them.
     pub(crate) fn lenders(self) -> Vec<NodeId> {
         self.network.lenders.iter().map(|lender| self.successor(*lender)).collect()
     }
 
     fn successor(self, lender: NodeId) -> NodeId {
         let next = |node: &NodeId| self.successors.get(node).copied();
-        // Issuers that name each other must not keep anybody here.
+        // Bound the chain, because issuers may have declared a cycle of successors.
         let chain = std::iter::successors(Some(lender), next).take(self.successors.len() + 1);
         chain.last().expect("it begins with the lender")
     }
@@ -94,8 +97,10 @@ impl<'a> Layout<'a> {
         }
     }
 
-    /// The lenders in the order in which `node` asks them: itself first, then round from a place
-    /// that its id gives, so that the nodes spread over the lenders.
+    /// Returns the block owners in `node`'s order of preference.
+    ///
+    /// `node` comes first if it is an owner. The other owners are rotated by an offset derived from
+    /// the node id, which spreads requests across them.
     pub fn lenders_for(self, node: NodeId) -> Vec<NodeId> {
         let lenders = self.lenders();
         let first = leading_u64(node.as_bytes()) % lenders.len() as u64;
@@ -109,7 +114,7 @@ impl<'a> Layout<'a> {
         order
     }
 
-    /// The addresses of a block that an endpoint may have, in order.
+    /// Returns the assignable addresses of a block, in ascending order.
     pub fn usable_in(self, family: Family, index: BlockIndex) -> impl Iterator<Item = IpAddr> {
         let blocks = self.blocks(family).filter(|blocks| index < blocks.count);
         let span = blocks.map_or(0..0, |blocks| blocks.span(index));
@@ -117,21 +122,21 @@ impl<'a> Layout<'a> {
         span.map(move |number| address(family, number)).filter(move |ip| !unusable.contains(ip))
     }
 
-    /// The first and the last address of a block, usable or not.
+    /// Returns the first and last address of a block, whether or not they are assignable.
     pub(crate) fn ends(self, family: Family, index: BlockIndex) -> Option<(IpAddr, IpAddr)> {
         let blocks = self.blocks(family).filter(|blocks| index < blocks.count)?;
         let span = blocks.span(index);
         Some((address(family, span.start), address(family, span.end - 1)))
     }
 
-    /// The addresses of a block that no endpoint may have.
+    /// Returns the addresses of a block that cannot be assigned to endpoints.
     pub(crate) fn unusable_in(self, family: Family, index: BlockIndex) -> BTreeSet<IpAddr> {
         let Some(pool) = self.network.pool(family) else { return BTreeSet::new() };
         let blocks = Blocks::of(pool);
         unusable(pool).filter(|ip| blocks.index_of(*ip) == Some(index)).collect()
     }
 
-    /// The blocks that `lender` lends, in order.
+    /// Returns the blocks owned by `lender`, in ascending order.
     pub(crate) fn share(
         self,
         lender: NodeId,
@@ -142,7 +147,7 @@ impl<'a> Layout<'a> {
         (0..count).filter(move |&index| lenders[index as usize % lenders.len()] == lender)
     }
 
-    /// How many blocks `lender` lends that have at least one usable address.
+    /// Counts the blocks owned by `lender` that have at least one assignable address.
     pub(crate) fn share_size(self, lender: NodeId, family: Family) -> usize {
         let Some(blocks) = self.blocks(family) else { return 0 };
         let lenders = self.lenders();
@@ -154,7 +159,7 @@ impl<'a> Layout<'a> {
         all - unusable.filter(|&b| self.lender(Unit::Block(family, b)) == Some(lender)).count()
     }
 
-    /// How many addresses the subnet of `family` has; 0 without one.
+    /// Returns the number of addresses in the subnet of `family`, or 0 if there is no such subnet.
     pub(crate) fn size(self, family: Family) -> usize {
         let Some(pool) = self.network.pool(family) else { return 0 };
         let net = pool.subnet.net();
@@ -162,13 +167,14 @@ impl<'a> Layout<'a> {
         1_usize.checked_shl(bits).unwrap_or(usize::MAX)
     }
 
-    /// How many blocks the pool has that have at least one usable address.
+    /// Counts the blocks of the pool that have at least one assignable address.
     pub(crate) fn usable_blocks(self, family: Family) -> usize {
         let count = self.blocks(family).map_or(0, |blocks| blocks.count as usize);
         count - self.unusable_blocks(family).len()
     }
 
-    /// Blocks in which no address is usable. Only those that touch an unusable address can be.
+    /// Returns the blocks without any assignable address. Only blocks that contain a reserved
+    /// address need checking.
     fn unusable_blocks(self, family: Family) -> BTreeSet<BlockIndex> {
         let Some(pool) = self.network.pool(family) else { return BTreeSet::new() };
         let (blocks, unusable) = (Blocks::of(pool), unusable(pool).collect::<BTreeSet<_>>());
@@ -191,23 +197,24 @@ impl<'a> Layout<'a> {
     }
 }
 
-/// The aligned, equal blocks of one pool's dynamic range.
+/// The aligned, equally sized blocks of one pool's dynamic range.
 #[derive(Clone, Copy, Debug)]
 pub struct Blocks<'a> {
     pool: &'a Pool,
-    /// The first address of the range, as a number.
+    /// The first address of the range, as an integer.
     base: u128,
-    /// Block size, as a power of two.
+    /// Base-2 logarithm of the block size.
     size_log2: u32,
     count: BlockIndex,
 }
 
 impl<'a> Blocks<'a> {
-    /// Cuts a range of 2^n addresses into 32 blocks or more, where it has that many addresses.
+    /// Divides the pool's range into at least 32 blocks, or into single addresses if the range is
+    /// smaller than that.
     ///
-    /// IPv4: 8 addresses a block in a /24, twice as many for each four-fold size, 64 from /18 on.
-    /// IPv6: 256 addresses, and no more than 2^16 blocks: what lies above them in the range is
-    /// given out only by number.
+    /// IPv4 blocks have 8 addresses in a /24. The size doubles for every two bits of shorter
+    /// prefix, up to 64 addresses at /18. IPv6 blocks have up to 256 addresses, and there are at
+    /// most 2^16 of them. Addresses beyond the last block can only be requested as fixed addresses.
     fn of(pool: &'a Pool) -> Self {
         let range = pool.range.unwrap_or_else(|| pool.subnet.net());
         let range_log2 = u32::from(range.max_prefix_len() - range.prefix_len());
@@ -229,7 +236,7 @@ impl<'a> Blocks<'a> {
         self.count
     }
 
-    /// Addresses a block, the unusable ones included.
+    /// Returns the number of addresses per block, including reserved ones.
     pub fn size(&self) -> u32 {
         1 << self.size_log2
     }
@@ -242,14 +249,15 @@ impl<'a> Blocks<'a> {
         BlockIndex::try_from(index).ok().filter(|&index| index < self.count)
     }
 
-    /// The addresses of one block, as numbers.
+    /// Returns the addresses of one block as an integer range.
     fn span(&self, index: BlockIndex) -> std::ops::Range<u128> {
         let first = self.base + (u128::from(index) << self.size_log2);
         first..first + u128::from(self.size())
     }
 }
 
-/// The addresses of a pool's subnet that no endpoint may have, some of them more than once.
+/// Returns the subnet's network, broadcast, gateway and auxiliary addresses that endpoints cannot
+/// use. May contain duplicates.
 fn unusable(pool: &Pool) -> impl Iterator<Item = IpAddr> {
     let net = pool.subnet.net();
     let ends = [net.network(), net.broadcast()].into_iter();

@@ -7,8 +7,8 @@ use crate::{
     state::{State, Transition},
 };
 
-/// The next unit to lend, if a node wants one that is free: addresses asked for by number first,
-/// then blocks.
+/// Returns the next delegation of a free unit to a requesting node. Fixed addresses take priority
+/// over blocks.
 pub(crate) fn next_loan(local: &LocalView<'_>, own: &State) -> Option<Transition> {
     let single = || single_loan(local, own);
     let block = |family| block_loan(local, own, family);
@@ -27,11 +27,11 @@ fn single_loan(local: &LocalView<'_>, own: &State) -> Option<Transition> {
 }
 
 fn block_loan(local: &LocalView<'_>, own: &State, family: Family) -> Option<Transition> {
-    // Nodes in need first, then who has fewest.
+    // Serve urgent requests first, then the node with the fewest blocks.
     let order = |claim: &Claim| (!claim.urgent, claim.has, claim.node);
     let Claim { node: to, urgent, .. } = local.claims(own.node, family).min_by_key(order)?;
-    // Free blocks are kept for nodes in need that have asked a lender without any: they turn to
-    // this one as soon as they see them.
+    // Keep free blocks for urgent requests that are waiting at an exhausted owner. Those nodes
+    // switch to this owner as soon as they see its free blocks.
     if !urgent && local.free_blocks(own.node, family) <= local.urgent_shortage(family) {
         return None;
     }

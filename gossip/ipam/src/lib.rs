@@ -1,19 +1,31 @@
-//! Address management of one network on one node, without a store and without consensus.
+//! IP address management (IPAM) for one network on one node, without a central store or consensus.
 //!
-//! The address space is cut into units ([`Layout`]). Every unit has one lender by declaration,
-//! and only the lender lends it. Two registers with one writer each say who has a unit: the
-//! lender's loan `{to, seq}`, and the borrower's hold or release of that loan. A unit is lent
-//! again only after its borrower has released the loan, or an operator has removed the borrower;
-//! a loan is begun only if its `seq` is higher than all that were released. Both sides sync their
-//! registers to disk before anyone sees them, so neither partitions nor crashes nor lost, late or
-//! repeated messages give one address to two nodes.
+//! [`Ipam`] is a node's state machine. The controller feeds it a [`View`] of the gossiped records
+//! and the current time, persists its [`State`], and then publishes its [`Records`]. [`accepts`] is
+//! the rule with which peers validate a claimed address. This crate performs no I/O.
 //!
-//! An address asked for by number may lie in a block that another node holds. That node transfers it
-//! to the lender until the block's loan ends, and the lender lends it singly. While such a loan is
-//! out, the address is excepted from further loans of the block.
+//! # Delegation
 //!
-//! [`Ipam`] is the state machine of one node; [`accepts`] is the rule by which every other node
-//! judges a claimed address. Nothing here does IO: time, views and disk are the caller's.
+//! [`Layout`] divides the address space into units, which are blocks or single addresses. Each unit
+//! has one owner (`lender` in the API), and only the owner delegates it. Two single-writer records
+//! determine who has a unit: the owner's delegation `{to, seq}` (a `Loan`), and the holder's
+//! acceptance or release of that delegation (a `Hold`).
+//!
+//! - An owner delegates a unit again only after the holder has released it or an operator has
+//!   removed the holder.
+//! - A node accepts a delegation only if its `seq` is higher than any that the node has released
+//!   for the unit.
+//! - Both sides sync their records to disk before publishing them.
+//!
+//! Partitions, crashes and lost, delayed or duplicated messages therefore never give one address to
+//! two nodes.
+//!
+//! # Fixed addresses
+//!
+//! A requested fixed address may lie in a block that another node holds. The holder transfers the
+//! address back to the owner until the block's delegation ends, and the owner delegates the address
+//! individually. While that delegation is active, later delegations of the block exclude the
+//! address.
 
 mod borrower;
 mod demand;

@@ -7,29 +7,30 @@ use weft_model::{BlockIndex, Family, HoldRecord, Loan, LoanRecord, NodeId, Unit,
 
 use crate::{Layout, State, View};
 
-/// The registers as one node has them: its own from its state, never from what others echo, all
-/// others from its view.
+/// The IPAM records as one node sees them. The node's own records come from its state, never from
+/// gossip, and its peers' records come from the view.
 #[derive(Clone, Copy)]
 pub(crate) struct LocalView<'a> {
     pub(crate) layout: Layout<'a>,
     pub(crate) view: &'a View<'a>,
-    /// The node's own registers; none for a mere observer, which has all in its view.
+    /// The node's own state, or `None` for an observer that reads all records from the view.
     pub(crate) own: Option<&'a State>,
 }
 
 impl<'a> LocalView<'a> {
-    /// The lender's register for `unit`.
+    /// Returns the owner's latest delegation of `unit`.
     pub(crate) fn loan(&self, unit: Unit) -> Option<&'a Loan> {
         self.loans(self.layout.lender(unit)?)?.loans.get(&unit)
     }
 
-    /// The loan of `unit` that still binds its lender: neither given back by the borrower, as far
-    /// as known here, nor void by the borrower's removal.
+    /// Returns the active delegation of `unit`. A delegation ends when its holder is known to have
+    /// released it or is removed from the cluster.
     pub(crate) fn outstanding(&self, unit: Unit) -> Option<&'a Loan> {
         self.loan(unit).filter(|loan| self.binds(unit, loan))
     }
 
-    /// The node that may give out `ip`, as far as known here. Only an address without one may be lent.
+    /// Returns the node known to be entitled to allocate `ip`. An address may be delegated only if
+    /// this is `None`.
     pub(crate) fn borrower_of(&self, ip: IpAddr) -> Option<NodeId> {
         let unheard = || {
             let inherited = self.layout.is_inherited(Unit::Address(ip));
@@ -38,8 +39,10 @@ impl<'a> LocalView<'a> {
         self.lent_to(ip).or_else(unheard)
     }
 
-    /// Who has `ip` by the lender's register: it has the address on loan, or the block around it, which
-    /// was lent with the address and of which it has not transferred it.
+    /// Returns the holder of `ip` according to the owner's records.
+    ///
+    /// That node holds either the address itself or its block. A block counts only if the address
+    /// was neither excluded from the delegation nor transferred back.
     pub(crate) fn lent_to(&self, ip: IpAddr) -> Option<NodeId> {
         if let Some(loan) = self.outstanding(Unit::Address(ip)) {
             return Some(loan.to);
@@ -52,7 +55,7 @@ impl<'a> LocalView<'a> {
         (!transferred && !loan.except.contains(&ip)).then_some(loan.to)
     }
 
-    /// The nodes that say that they may give out `ip`.
+    /// Returns the nodes whose own hold records cover `ip`.
     pub(crate) fn holders_of(&self, ip: IpAddr) -> impl Iterator<Item = NodeId> {
         let block = self.layout.block_of(ip);
         let has = move |record: &HoldRecord| {
@@ -68,8 +71,8 @@ impl<'a> LocalView<'a> {
         all.filter(move |(_, record)| has(record)).map(|(node, _)| node)
     }
 
-    /// The addresses of a block that its lender may not put into a loan of the block, if the
-    /// block can be lent: it is free and has usable addresses beside them.
+    /// Returns the addresses to exclude from a new delegation of a block. Returns `None` if the
+    /// block is already delegated or no assignable address would remain.
     pub(crate) fn exceptions(&self, family: Family, index: BlockIndex) -> Option<BTreeSet<IpAddr>> {
         let block = Unit::Block(family, index);
         let inherited = self.layout.is_inherited(block);
@@ -86,12 +89,12 @@ impl<'a> LocalView<'a> {
         (!remaining.is_empty()).then_some(except)
     }
 
-    /// How many blocks of `lender` could be lent now, as far as known here.
+    /// Counts the blocks of `lender` that are known to be available for delegation.
     pub(crate) fn free_blocks(&self, lender: NodeId, family: Family) -> usize {
         let share = self.layout.share_size(lender, family);
         let Some(record) = self.loans(lender) else { return share };
 
-        // A block whose addresses are all lent one by one is as good as lent.
+        // A block also counts as taken if all its addresses are delegated individually.
         let touched: BTreeSet<BlockIndex> = record
             .loans
             .keys()
@@ -107,7 +110,7 @@ impl<'a> LocalView<'a> {
         share - touched.into_iter().filter(|&b| self.is_taken(family, b)).count()
     }
 
-    /// How many blocks of `lender` each node has on loan.
+    /// Counts the blocks that `lender` has delegated to each node.
     pub(crate) fn borrowed(&self, lender: NodeId, family: Family) -> BTreeMap<NodeId, usize> {
         let mut borrowed = BTreeMap::new();
         for (_, to) in self.lent_blocks(lender, family) {
@@ -131,7 +134,7 @@ impl<'a> LocalView<'a> {
         })
     }
 
-    /// The live nodes that want more blocks of `lender` than they have, this one included.
+    /// Returns the unmet block requests to `lender` from all live nodes, including this one.
     pub(crate) fn claims(&self, lender: NodeId, family: Family) -> impl Iterator<Item = Claim> {
         let borrowed = self.borrowed(lender, family);
         self.wants().filter_map(move |(node, want)| {
@@ -144,9 +147,11 @@ impl<'a> LocalView<'a> {
         })
     }
 
-    /// How many more blocks `node` may be lent now, whatever it asks for: of those in which it has
-    /// no endpoint, a quarter of the network's. So no member can take the address space by asking
-    /// for it, and one that starts many endpoints gets more as soon as the first ones are seen.
+    /// Returns how many more blocks may be delegated to `node`.
+    ///
+    /// A node may hold at most a quarter of the network's blocks without an endpoint in them, so
+    /// one member cannot exhaust the address space. A node that starts many endpoints gets more
+    /// blocks as soon as the first endpoints are published.
     fn allowance(&self, node: NodeId, family: Family) -> usize {
         if Some(node) == self.me() {
             return usize::MAX;
@@ -161,8 +166,7 @@ impl<'a> LocalView<'a> {
         (self.layout.usable_blocks(family) / 4).max(1).saturating_sub(unused)
     }
 
-    /// The addresses that live nodes ask for by number and do not have yet. Of each node only as many
-    /// count as it may get.
+    /// Returns the unmet fixed-address requests of live nodes, limited to each node's allowance.
     pub(crate) fn wanted_addresses(&self) -> impl Iterator<Item = (NodeId, IpAddr)> {
         self.wants().filter(|(_, want)| !want.addresses.is_empty()).flat_map(move |(node, want)| {
             [Family::V4, Family::V6].into_iter().flat_map(move |family| {
@@ -182,8 +186,8 @@ impl<'a> LocalView<'a> {
         wanted.filter(move |ip| self.lent_to(*ip) != Some(node))
     }
 
-    /// How many more addresses `node` may be lent one by one: of those that no endpoint of it has, an
-    /// eighth of the network's, and at least 4.
+    /// Returns how many more single addresses may be delegated to `node`. Its unused single
+    /// addresses are limited to an eighth of the subnet or 4, whichever is greater.
     fn address_allowance(&self, node: NodeId, family: Family) -> usize {
         if Some(node) == self.me() {
             return usize::MAX;
@@ -193,15 +197,15 @@ impl<'a> LocalView<'a> {
         (self.layout.size(family) / 8).max(4).saturating_sub(unused)
     }
 
-    /// How many blocks and single addresses `node` asks for in vain: it leaves unused as many as it may
-    /// have. An agent uses up what it has first.
+    /// Counts the blocks and single addresses denied to `node` because it has reached its limit of
+    /// unused units. A well-behaved agent uses its units before requesting more.
     pub(crate) fn refused(&self, node: NodeId, want: &WantRecord, family: Family) -> u64 {
         let blocks = want.blocks.iter().filter(|((_, of), _)| *of == family);
         let blocks = blocks.map(|(&(lender, _), &wanted)| {
             let has = self.borrowed(lender, family).get(&node).copied().unwrap_or(0);
             u64::from(wanted).saturating_sub(has as u64)
         });
-        // What it may get is looked for only where something is missing, which is seldom so.
+        // Compute the allowance only for unmet requests, which are rare.
         let blocks = match blocks.sum::<u64>() {
             missing if missing > 0 && self.allowance(node, family) == 0 => missing,
             _ => 0,
@@ -213,7 +217,7 @@ impl<'a> LocalView<'a> {
         blocks + single
     }
 
-    /// The addresses that are lent to `node` one by one.
+    /// Returns the addresses that are individually delegated to `node`.
     fn lent_addresses(&self, node: NodeId) -> BTreeSet<IpAddr> {
         let lenders = BTreeSet::from_iter(self.layout.lenders());
         let loans = lenders.into_iter().filter_map(|lender| self.loans(lender));
@@ -229,14 +233,14 @@ impl<'a> LocalView<'a> {
         self.view.endpoints.get(&ip).is_some_and(|&(of, _)| of == node)
     }
 
-    /// How many blocks the live nodes other than this one want of `lender` beyond what they have.
+    /// Counts the blocks that live peers have requested from `lender` but not yet received.
     pub(crate) fn unmet(&self, lender: NodeId, family: Family, need: Need) -> usize {
         let counts = |claim: &Claim| need == Need::Any || claim.urgent;
         let others = self.claims(lender, family).filter(|claim| Some(claim.node) != self.me());
         others.filter(counts).map(|claim| claim.missing).sum()
     }
 
-    /// How many blocks are wanted by other nodes in need, of lenders that have none free.
+    /// Counts the blocks that peers urgently need from owners that have too few free blocks.
     pub(crate) fn urgent_shortage(&self, family: Family) -> usize {
         let is_urgent = |(node, want): (NodeId, &WantRecord)| {
             Some(node) != self.me() && want.urgent.contains(&family)
@@ -252,7 +256,7 @@ impl<'a> LocalView<'a> {
         lenders.into_iter().map(short).sum()
     }
 
-    /// The wants of the live nodes, this one included.
+    /// Returns the request records of all live nodes, including this one.
     pub(crate) fn wants(&self) -> impl Iterator<Item = (NodeId, &'a WantRecord)> {
         let me = self.me();
         let others = self.view.wants.iter().map(|(&node, &want)| (node, want));
@@ -277,7 +281,7 @@ impl<'a> LocalView<'a> {
         }
     }
 
-    /// Whether `node` can be asked: it is this node, or a live one.
+    /// Returns whether `node` is this node or a live peer, and has not been removed.
     pub(crate) fn answers(&self, node: NodeId) -> bool {
         let live = self.me() == Some(node) || self.view.live.contains(&node);
         live && !self.view.revoked.contains(&node)
@@ -289,8 +293,8 @@ impl<'a> LocalView<'a> {
 
     fn binds(&self, unit: Unit, loan: &Loan) -> bool {
         let released = self.holds(loan.to).and_then(|holds| holds.released.get(&unit));
-        // A lender knows its latest loan. Whoever says that he has given back a later one would have it
-        // lend without end.
+        // The owner knows its latest `seq` and accepts only a release of exactly that delegation. A
+        // bogus higher `seq` would otherwise make it delegate the unit in an endless loop.
         let lends = self.me().is_some() && self.layout.lender(unit) == self.me();
         let released =
             released.is_some_and(|&seq| if lends { seq == loan.seq } else { seq >= loan.seq });
@@ -303,18 +307,18 @@ impl<'a> LocalView<'a> {
     }
 }
 
-/// What a node wants of one lender beyond what it has.
+/// A node's unmet request for blocks from one owner.
 pub(crate) struct Claim {
     pub(crate) node: NodeId,
-    /// Blocks that it has of this lender.
+    /// Number of blocks that the node already holds from this owner.
     pub(crate) has: usize,
-    /// Blocks that it may get. At least one.
+    /// Number of additional blocks that the node may receive, at least one.
     pub(crate) missing: usize,
-    /// Endpoints wait for an address.
+    /// Whether endpoints on the node are waiting for an address.
     pub(crate) urgent: bool,
 }
 
-/// Which wants count.
+/// A filter on the urgency of block requests.
 #[derive(Clone, Copy, Eq, PartialEq)]
 pub(crate) enum Need {
     Any,

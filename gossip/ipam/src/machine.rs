@@ -21,23 +21,22 @@ use crate::{
     usage,
 };
 
-/// The addresses of one network on one node: what the node lends, borrows and gives out.
+/// The IPAM state machine for one network on one node. It delegates, holds and allocates addresses.
 ///
-/// A value without IO. Its owner calls [`step`](Self::step) whenever the view changes and now and
-/// then as time passes, and writes the state to disk after every call that may have changed it:
+/// The type performs no I/O. Call [`step`](Self::step) periodically and whenever the view changes,
+/// and persist the state after every call that may have changed it:
 ///
 /// ```text
-/// if no write is under way and let Some(unsaved) = ipam.unsaved() {
-///     begin to write unsaved.state() to disk and to sync it
+/// if no write is in progress and let Some(unsaved) = ipam.unsaved() {
+///     start writing and syncing unsaved.state()
 /// }
-/// when that is done:   ipam.saved(unsaved), publish ipam.records(), look for unsaved() again
-/// when that failed:    ipam.revert(), refuse what was waiting for the write
+/// on success: ipam.saved(unsaved), publish ipam.records(), check unsaved() again
+/// on failure: ipam.revert(), fail the requests that were waiting for the write
 /// ```
 ///
-/// Steps, allocations and releases may go on while a write is under way: they build on the newer
-/// state, and the next write has them. [`records`](Self::records) only ever shows what was saved,
-/// so the registers cannot leave the node before they are on its disk. A grant is to be used only
-/// once it is saved, too.
+/// Steps, allocations and releases may continue during a write and are included in the next write.
+/// [`records`](Self::records) returns only saved state, so records cannot be published before they
+/// are on disk. Likewise, do not use a grant until it is saved.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Ipam {
     network: Arc<Network>,
@@ -49,18 +48,18 @@ pub struct Ipam {
 }
 
 impl Ipam {
-    /// Begins with nothing lent and nothing held: for a network that this node never carried.
-    /// A node that did must [`restore`](Self::restore) what it saved.
+    /// Creates an empty state machine for a network that this node has never joined. A node with
+    /// saved state must call [`restore`](Self::restore) instead.
     pub fn new(network: Arc<Network>, node: NodeId, timing: Timing) -> Self {
         let state = State::new(network.id, node);
         Self::with_state(network, timing, state)
     }
 
-    /// Goes on from what was saved.
+    /// Restores the state machine from saved state.
     ///
     /// # Errors
     ///
-    /// The state is another node's or network's, or from a newer release.
+    /// Fails if the state belongs to another node or network, or was written by a newer release.
     pub fn restore(
         network: Arc<Network>,
         node: NodeId,
@@ -82,16 +81,17 @@ impl Ipam {
         }
     }
 
-    /// Does all that the view calls for: begins and ends holds, transfers, asks, lends. `now` is the
-    /// local clock in seconds; it may jump, which shortens or prolongs waits but never doubles an
-    /// address.
+    /// Reconciles holds, transfers, requests and delegations with `view`.
+    ///
+    /// `now` is the local clock in seconds. A clock jump shortens or extends timeouts but never
+    /// causes a duplicate address.
     pub fn step(&mut self, view: &View<'_>, now: u64) -> Step {
         self.settle(view, now);
         Step { changed: self.state != self.saved, fenced: self.fenced().copied().collect() }
     }
 
-    /// Goes on with the register of a node that has been removed, for the units that this node lends in
-    /// its place: `view` names it as the successor.
+    /// Adopts a removed node's delegations for the units that this node now owns. `view` must name
+    /// this node as the successor.
     pub fn inherit(&mut self, loans: &LoanRecord, view: &View<'_>) {
         let layout = Layout::after(&self.network, &view.successors);
         let own = &mut self.state.loans.loans;
@@ -105,19 +105,19 @@ impl Ipam {
         }
     }
 
-    /// Gives `endpoint` an address: the same one again if it has one that fits.
+    /// Allocates an address to `endpoint`, or returns its existing address if that satisfies the
+    /// request.
     ///
-    /// Of the free addresses it takes the one that was out of use longest, those never used
-    /// first, so that what others still remember of an address (ARP caches, DNS answers,
-    /// connection tracking) has the most time to expire. Where none is free, quarantine ends early
-    /// for the address that has been in it for longest: nobody waits for a lender while there is
-    /// an address here. The reserve that [`step`](Self::step) asks for makes this rare.
+    /// Picks the least recently used free address, starting with addresses never used, so that ARP
+    /// caches, DNS answers and conntrack entries have the most time to expire. If no address is
+    /// free, the oldest quarantined address is reused instead of waiting for a block owner. The
+    /// reserve that [`step`](Self::step) requests makes this rare.
     ///
     /// # Errors
     ///
-    /// See [`Refusal`]. If [`Refusal::may_pass`], the ask was noted and passed on: try again after
-    /// each view change until the caller's own deadline, then [`release`](Self::release) the
-    /// endpoint, which withdraws the ask.
+    /// See [`Refusal`]. If [`Refusal::may_pass`] is true, the request stays registered with the
+    /// block owners. Retry after each view change. To give up, [`release`](Self::release) the
+    /// endpoint, which withdraws the request.
     pub fn allocate(
         &mut self,
         endpoint: EndpointId,
@@ -136,7 +136,8 @@ impl Ipam {
         self.requests.0.insert(key, (ask, now));
         let mut grant = self.choose(ask, view, now);
         if grant.is_none() {
-            // It may begin a loan that has just arrived, or one of our own.
+            // Settling may accept a newly arrived delegation or delegate a block that this node
+            // owns.
             self.settle(view, now);
             grant = self.choose(ask, view, now).or_else(|| self.end_quarantine(ask, view));
         }
@@ -152,8 +153,9 @@ impl Ipam {
         Ok(grant)
     }
 
-    /// Takes back every address of `endpoint`, and what it still asks for. The addresses are
-    /// quarantined before they are given out again. Returns the addresses; none if the endpoint is unknown.
+    /// Releases all addresses and pending requests of `endpoint`, and quarantines the addresses.
+    ///
+    /// Returns the released addresses, which is empty for an unknown endpoint.
     pub fn release(&mut self, endpoint: EndpointId, now: u64) -> Vec<IpAddr> {
         self.requests.0.retain(|(of, _), _| *of != endpoint);
         let of_endpoint = self.state.leases.values().filter(|lease| lease.endpoint == endpoint);
@@ -168,46 +170,50 @@ impl Ipam {
         leases.into_iter().map(|lease| lease.grant.ip).collect()
     }
 
-    /// Every address in use here, also of endpoints that the caller no longer knows.
+    /// Returns all leases on this node, including those of endpoints that the caller no longer
+    /// tracks.
     pub fn leases(&self) -> impl Iterator<Item = &Lease> {
         self.state.leases.values()
     }
 
-    /// Leases whose space was lent elsewhere, because this node counts as removed. They stay
-    /// until their endpoint is released.
+    /// Returns the leases whose unit was delegated elsewhere after this node's removal from the
+    /// cluster. Each lease remains until its endpoint is released.
     pub fn fenced(&self) -> impl Iterator<Item = &Lease> {
         self.state.leases.values().filter(|lease| !self.state.is_backed(lease))
     }
 
-    /// What is not on disk yet, if anything. Write one such value after the other: the next only
-    /// after [`saved`](Self::saved) or [`revert`](Self::revert) was told how this one ended.
+    /// Returns the state to persist, if it differs from the saved state.
+    ///
+    /// Only one write may be in progress. Report its outcome with [`saved`](Self::saved) or
+    /// [`revert`](Self::revert) before starting the next.
     pub fn unsaved(&self) -> Option<Unsaved> {
         (self.state != self.saved).then(|| Unsaved { state: self.state.clone() })
     }
 
-    /// Says that `unsaved` is on disk, synced. What changed since it was taken is still unsaved.
+    /// Records that `unsaved` has been synced to disk. Changes made since it was taken remain
+    /// unsaved.
     pub fn saved(&mut self, unsaved: Unsaved) {
         self.saved = unsaved.state;
     }
 
-    /// Goes back to what was last saved, because a write failed.
+    /// Rolls back to the last saved state after a failed write.
     ///
-    /// All that happened since is undone. Grants made since are void: refuse who waits for them.
-    /// Addresses released since are leased again: release them once more. Loans and holds follow
-    /// from the view with the next [`step`](Self::step).
+    /// Grants made since that state are void, so fail the requests that await them. Addresses
+    /// released since then are leased again and must be released again. The next
+    /// [`step`](Self::step) recomputes delegations and holds from the view.
     ///
-    /// A write may have reached the disk in spite of its error. So the next one must not be left
-    /// out, even if nothing seems to be unsaved.
+    /// A failed write may still have reached the disk. The caller must therefore write again, even
+    /// if [`unsaved`](Self::unsaved) returns `None`.
     pub fn revert(&mut self) {
         self.state = self.saved.clone();
     }
 
-    /// The state as last saved: what a restart would go on from.
+    /// Returns the last saved state, from which a restart would resume.
     pub fn saved_state(&self) -> &State {
         &self.saved
     }
 
-    /// This node's registers as last saved: what may be published.
+    /// Returns this node's last saved records, which are safe to publish.
     pub fn records(&self) -> Records<'_> {
         let State { loans, holds, wants, .. } = &self.saved;
         Records { loans, holds, wants }
@@ -230,7 +236,7 @@ impl Ipam {
         self.apply(view, now, borrower::returns);
         self.ask(view, now);
         while self.lend(view, now) {}
-        // What this node lends to itself is there at once.
+        // Accept delegations from this node to itself immediately.
         self.apply(view, now, |local, own, _, _| borrower::starts(local, own));
         self.age(now);
         self.ask(view, now);
@@ -258,7 +264,7 @@ impl Ipam {
         true
     }
 
-    /// The address to give for `ask`, out of what is held.
+    /// Selects an address for `ask` from the units that this node holds.
     fn choose(&self, ask: Ask, view: &View<'_>, now: u64) -> Option<AddressGrant> {
         let clock = clock(&self.timing, &self.quiet_since, now);
         let local = local_view(&self.network, view, &self.state);
@@ -272,8 +278,8 @@ impl Ipam {
         }
     }
 
-    /// The address that has been in quarantine for longest. One that was asked for by number needs
-    /// no such way out: its quarantine holds nobody back who wants that very address.
+    /// Selects the address that has been quarantined longest. Fixed requests ignore the quarantine,
+    /// so they need no such fallback.
     fn end_quarantine(&self, ask: Ask, view: &View<'_>) -> Option<AddressGrant> {
         let Ask::Any(family) = ask else { return None };
         let local = local_view(&self.network, view, &self.state);
@@ -281,13 +287,13 @@ impl Ipam {
             .min_by_key(|grant| (self.last_used(grant.ip), grant.ip))
     }
 
-    /// When `ip` was last given back; zero if never.
+    /// Returns the time at which `ip` was last released, or zero if it never was.
     fn last_used(&self, ip: IpAddr) -> u64 {
         self.state.last_used.get(&ip).copied().unwrap_or(0)
     }
 
-    /// Brings the marks of the local clock up to date. A mark from the future, left by a clock
-    /// that was set back, becomes one of now.
+    /// Expires old requests and updates block idle times. Timestamps in the future, left by a clock
+    /// that was set back, are clamped to `now`.
     fn age(&mut self, now: u64) {
         for since in self.state.last_used.values_mut() {
             *since = now.min(*since);
@@ -311,8 +317,8 @@ impl Ipam {
     }
 }
 
-/// Two values that differ only in their network's definition hash alike: a checker of models
-/// compares values of one network.
+/// The hash omits the network definition and timing, because a model checker compares states of a
+/// single network.
 impl Hash for Ipam {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         self.state.hash(hasher);
@@ -322,14 +328,15 @@ impl Hash for Ipam {
     }
 }
 
-/// How long things wait on this node. Others are not told.
+/// IPAM timeouts. They are local to this node and are not published.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Timing {
-    /// How long a released address is kept from endpoints that ask for any, while others are free.
+    /// Time for which a released address is excluded from dynamic allocation, as long as other
+    /// addresses are free.
     pub quarantine: Duration,
-    /// How long a block beyond the reserve stays empty before it is given back.
+    /// Time for which a block beyond the reserve stays empty before it is returned to its owner.
     pub idle: Duration,
-    /// How long an unmet request is passed on to the lenders without being repeated.
+    /// Time after which an unmet request expires unless the caller retries it.
     pub request_timeout: Duration,
 }
 
@@ -343,18 +350,18 @@ impl Default for Timing {
     }
 }
 
-/// The outcome of a step.
+/// The outcome of [`Ipam::step`].
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 #[must_use = "a changed state must be saved, and fenced endpoints detached"]
 pub struct Step {
-    /// There is something to save, then to publish.
+    /// Whether the state must be saved and then published.
     pub changed: bool,
-    /// Leases that are no longer this node's: detach their endpoints, then release them. Listed
-    /// in every step until then.
+    /// Leases that this node has lost. Detach their endpoints and then release them. Every step
+    /// lists a lease until it is released.
     pub fenced: Vec<Lease>,
 }
 
-/// A state on its way to the disk.
+/// A state snapshot that is waiting to be written to disk.
 #[derive(Debug)]
 #[must_use = "hand it back to `Ipam::saved` once its state is synced"]
 pub struct Unsaved {
@@ -367,7 +374,7 @@ impl Unsaved {
     }
 }
 
-/// A node's own registers for one network.
+/// The IPAM records that a node publishes for one network.
 #[derive(Clone, Copy, Debug)]
 pub struct Records<'a> {
     pub loans: &'a LoanRecord,
@@ -394,7 +401,8 @@ pub enum RestoreError {
     Node { network: String, expected: NodeId, found: NodeId },
 }
 
-/// More often than that no unit is lent: another node's number must not be the last one.
+/// Highest delegation `seq` accepted from a removed node's records. The limit keeps a forged `seq`
+/// from overflowing on the next delegation.
 const MOST_LOANS: u64 = 1 << 48;
 
 type Rule = fn(&LocalView<'_>, &State, &Requests, &Clock<'_>) -> Vec<Transition>;

@@ -4,18 +4,18 @@ use weft_model::{AddressGrant, Network, NodeId, Unit};
 
 use crate::{Layout, View, local_view::LocalView};
 
-/// Whether an observer may believe that `node` has `grant`'s address.
+/// Returns whether `node`'s claim to the address in `grant` is valid.
 ///
-/// The registers alone decide, so of two grants for one address that different nodes claim, no
-/// observer accepts both, whatever it has heard and in whichever order: the lender's register for
-/// a unit names one node, and a grant out of a block does not count while the address is lent
-/// singly.
+/// The result depends only on the IPAM records. An observer never accepts claims by two nodes to
+/// one address, regardless of which records it has received. The owner's record names one holder
+/// per unit, and a grant from a block is invalid while the address is delegated individually.
 ///
-/// Where no lender's word is known, because the observer came after the lender's end or the lender's
-/// successor has not heard of a loan, an address belongs to the one node that says so. If several do,
-/// it is nobody's: none of them can take it from another by what it claims.
+/// The owner's record may be missing, because the observer joined after the owner failed or the
+/// owner's successor never saw the delegation. The address then belongs to the only node that
+/// claims to hold it. If several nodes claim it, all are rejected, so that a false claim cannot
+/// take over an address.
 ///
-/// `view` holds the observer's own registers too, if it has any.
+/// `view` must include the observer's own records, if it has any.
 pub fn accepts(network: &Network, node: NodeId, grant: &AddressGrant, view: &View<'_>) -> bool {
     let layout = Layout::after(network, &view.successors);
     let local = LocalView { layout, view, own: None };
@@ -26,14 +26,14 @@ pub fn accepts(network: &Network, node: NodeId, grant: &AddressGrant, view: &Vie
             || !is_told && local.lent_to(grant.ip).is_none() && is_only_holder(&local, node, grant))
 }
 
-/// Whether nobody has `ip`, neither by a lender's word nor by his own.
+/// Returns whether `ip` is neither delegated by its owner nor claimed by any holder.
 pub fn is_free(network: &Network, ip: IpAddr, view: &View<'_>) -> bool {
     let local = LocalView { layout: Layout::after(network, &view.successors), view, own: None };
     local.lent_to(ip).is_none() && local.holders_of(ip).next().is_none()
 }
 
-/// The nodes that ask for more of the address space than anybody lends them, with how many blocks and
-/// single addresses that is: they leave unused what they have.
+/// Returns the nodes whose requests are denied because they hold too much unused address space,
+/// each with the number of denied blocks and single addresses.
 pub fn refused(network: &Network, view: &View<'_>) -> BTreeMap<NodeId, u64> {
     let local = LocalView { layout: Layout::after(network, &view.successors), view, own: None };
     let families = || network.pools.iter().map(|pool| pool.subnet.family());
@@ -122,7 +122,7 @@ mod tests {
             assert!(!believed(&holds, 3, grant(claim.0, claim.1)), "{claim:?}");
         }
 
-        // One that has transferred the address to its lender claims it no more.
+        // A holder that has transferred the address back to the owner no longer claims it.
         let mut holds = alone;
         let hold = Hold { seq: 1, transferred: BTreeSet::from([ip]) };
         holds.insert(node(2), HoldRecord { held: [(block, hold)].into(), ..Default::default() });

@@ -6,7 +6,7 @@ use crate::{
     Ask, Lease, State, Usage, demand::Clock, layout::reserved, local_view::LocalView, usage,
 };
 
-/// Why an endpoint gets no address, or not yet.
+/// The reason why an address allocation failed, permanently or for now.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Refusal {
     #[error("network {network} has no {family} subnet: ask for the other family")]
@@ -61,8 +61,8 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Whether the same ask may be met later without anyone changing it: worth another try after
-    /// the next view change.
+    /// Returns whether the failure is temporary, so that the same request may succeed after a view
+    /// change.
     pub fn may_pass(&self) -> bool {
         match self {
             Self::Exhausted(_)
@@ -81,19 +81,19 @@ impl Refusal {
     }
 }
 
-/// A pool without a block to lend.
+/// Details of a pool that has no free block left.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Shortage {
     pub network: Label,
     pub subnet: Subnet,
-    /// Blocks of the pool, and addresses a block.
+    /// Number of blocks in the pool that have assignable addresses.
     pub blocks: usize,
     pub block_size: u32,
-    /// What this node has.
+    /// This node's address usage.
     pub usage: Usage,
-    /// How many blocks each other node has on loan.
+    /// Number of blocks delegated to each other node.
     pub holders: BTreeMap<NodeId, usize>,
-    /// Lenders that could not be asked.
+    /// Block owners that are unreachable.
     pub unreachable: Vec<NodeId>,
 }
 
@@ -126,7 +126,7 @@ impl fmt::Display for Usage {
     }
 }
 
-/// The answer for an endpoint that has `lease`.
+/// Answers a repeated request from an endpoint that already has `lease`.
 pub(crate) fn recheck(
     network: &Network,
     own: &State,
@@ -144,7 +144,7 @@ pub(crate) fn recheck(
     }
 }
 
-/// Refuses what no waiting can bring.
+/// Rejects requests that would also fail on a retry.
 pub(crate) fn check(local: &LocalView<'_>, own: &State, ask: Ask) -> Result<(), Refusal> {
     let layout = local.layout;
     let network = || layout.network().name.clone();
@@ -176,7 +176,7 @@ pub(crate) fn check(local: &LocalView<'_>, own: &State, ask: Ask) -> Result<(), 
     }
 }
 
-/// Why an ask that passed the check was not met.
+/// Returns the reason why a request that passed [`check`] could not be met.
 pub(crate) fn explain(local: &LocalView<'_>, own: &State, clock: &Clock<'_>, ask: Ask) -> Refusal {
     match ask {
         Ask::Any(family) => explain_any(local, own, clock, family),

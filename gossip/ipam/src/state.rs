@@ -12,11 +12,12 @@ use weft_model::{
 
 use crate::{Layout, RestoreError, demand::Clock};
 
-/// All that one node must remember of one network's addresses, as one value for one file.
+/// A node's persistent IPAM state for one network.
 ///
-/// A node that comes back with less than it published gives out duplicates: forgetting `released`
-/// lets it use a loan twice, forgetting `loans` lets it lend a unit twice. So the value is synced
-/// to disk before its registers leave the node, and a node that has lost it needs a new identity.
+/// Losing published state causes duplicate addresses. Without `released` a node can accept a
+/// delegation twice, and without `loans` it can delegate a unit twice. The state is therefore
+/// synced to disk before its records are published, and a node that has lost it needs a new
+/// identity.
 #[derive(Clone, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
 pub struct State {
     pub(crate) version: u32,
@@ -26,19 +27,19 @@ pub struct State {
     pub(crate) holds: HoldRecord,
     pub(crate) wants: WantRecord,
     pub(crate) leases: BTreeMap<IpAddr, Lease>,
-    /// When the addresses held here were last given back, or, lent singly, arrived: seconds of
-    /// this node's clock.
+    /// Local time in seconds at which each held address was last released or was received as a
+    /// single address.
     pub(crate) last_used: BTreeMap<IpAddr, u64>,
 }
 
-/// An address in use by an endpoint of this node.
+/// An address allocated to an endpoint on this node.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
 pub struct Lease {
     pub endpoint: EndpointId,
     pub grant: AddressGrant,
 }
 
-/// A change of one register. Every rule yields these, and nothing else changes the registers.
+/// A change to one of the node's records, produced by an allocation rule.
 #[derive(Clone, Debug)]
 pub(crate) enum Transition {
     Lend {
@@ -55,7 +56,7 @@ pub(crate) enum Transition {
         block: Unit,
         ip: IpAddr,
     },
-    /// Ends a hold: it is given back, or the lender has taken it.
+    /// Ends a hold that this node returns or that the owner has reassigned.
     End {
         unit: Unit,
     },
@@ -78,12 +79,12 @@ impl State {
         }
     }
 
-    /// Makes sure that this is what `node` saved of the network with id `id`. `network` names it in
-    /// errors.
+    /// Verifies that this state belongs to `node` and to the network `id`. `network` is the name
+    /// used in errors.
     ///
     /// # Errors
     ///
-    /// It is another node's or network's, or from a newer release.
+    /// Fails if the state belongs to another node or network, or was written by a newer release.
     pub fn check(&self, network: &str, id: NetworkId, node: NodeId) -> Result<(), RestoreError> {
         let network = network.to_owned();
         if self.version > Self::VERSION {
@@ -98,18 +99,18 @@ impl State {
         Ok(())
     }
 
-    /// The addresses that an endpoint has.
+    /// Returns the addresses allocated to `endpoint`.
     pub fn grants_of(&self, endpoint: EndpointId) -> impl Iterator<Item = AddressGrant> {
         let leases = self.leases.values().filter(move |lease| lease.endpoint == endpoint);
         leases.map(|lease| lease.grant)
     }
 
-    /// Whether an endpoint of this node has had an address out of what it holds.
+    /// Returns whether a local endpoint uses or has used an address that this node holds.
     pub(crate) fn was_used(&self) -> bool {
         !self.leases.is_empty() || !self.last_used.is_empty()
     }
 
-    /// Whether the node has ever lent anything of the network.
+    /// Returns whether this node has ever delegated a unit of the network.
     pub fn lends(&self) -> bool {
         !self.loans.loans.is_empty()
     }
@@ -121,8 +122,8 @@ impl State {
                 self.loans.loans.insert(unit, Loan { to, seq, except });
             }
             Transition::Start { unit, seq, except } => {
-                // What was lent singly before is out of this loan for good, so it counts as transferred
-                // from the start: no later view is needed to know it.
+                // Excluded addresses stay outside this delegation for its whole lifetime. Record
+                // them as transferred, so that the hold does not depend on later views.
                 self.holds.held.insert(unit, Hold { seq, transferred: except });
                 if let Unit::Address(ip) = unit {
                     self.last_used.insert(ip, now);
@@ -149,7 +150,7 @@ impl State {
         }
     }
 
-    /// The hold under which this node may use `ip`, and its sequence number.
+    /// Returns the held unit that contains `ip` and the hold's sequence number.
     pub(crate) fn holder_of(&self, network: &Network, ip: IpAddr) -> Option<(Unit, u64)> {
         let single = Unit::Address(ip);
         if let Some(hold) = self.holds.held.get(&single) {
@@ -160,7 +161,7 @@ impl State {
         (!hold.transferred.contains(&ip)).then_some((block, hold.seq))
     }
 
-    /// The blocks of one family that are held.
+    /// Returns the held blocks of one family.
     pub(crate) fn blocks(&self, family: Family) -> impl Iterator<Item = (u32, &Hold)> {
         self.holds.held.iter().filter_map(move |(&unit, hold)| match unit {
             Unit::Block(of, index) => (of == family).then_some((index, hold)),
@@ -174,18 +175,18 @@ impl State {
             .find(|lease| lease.endpoint == endpoint && Family::of(lease.grant.ip) == family)
     }
 
-    /// Whether the hold that a lease rests on is still this node's.
+    /// Returns whether this node still has the hold from which `lease` was allocated.
     pub(crate) fn is_backed(&self, lease: &Lease) -> bool {
         let AddressGrant { unit, seq, .. } = lease.grant;
         self.holds.held.get(&unit).is_some_and(|hold| hold.seq == seq)
     }
 
-    /// Whether `ip` was given back too recently to be given out without need.
+    /// Returns whether `ip` was released within the quarantine period.
     pub(crate) fn is_quarantined(&self, ip: IpAddr, clock: &Clock<'_>) -> bool {
         self.last_used.get(&ip).is_some_and(|since| clock.is_quarantine(*since))
     }
 
-    /// The addresses of a range for which that holds, and since when.
+    /// Returns the quarantined addresses in `range` with their release times.
     pub(crate) fn quarantined(
         &self,
         range: RangeInclusive<IpAddr>,

@@ -2,18 +2,20 @@ use weft_model::{Family, Network, Unit};
 
 use crate::{Layout, State, View, demand, demand::Clock, local_view::LocalView};
 
-/// What a node has of one family of a network. `owned` is the sum of the next four.
+/// A node's address usage for one family of a network. `owned` is the sum of `leased`,
+/// `quarantined`, `free` and `set_aside`.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Usage {
-    /// Blocks held.
+    /// Number of held blocks.
     pub blocks: usize,
-    /// Addresses that this node may give out: of its blocks, and held singly.
+    /// Number of addresses that this node may allocate, in held blocks or held individually.
     pub owned: usize,
     pub leased: usize,
     pub quarantined: usize,
-    /// Given out next. Once there are none, the quarantined ones are, the oldest first.
+    /// Number of addresses available for dynamic allocation. When none are left, quarantined
+    /// addresses are reused, oldest first.
     pub free: usize,
-    /// Held singly, without an endpoint yet.
+    /// Number of individually held addresses that have no endpoint yet.
     pub set_aside: usize,
 }
 

@@ -5,30 +5,30 @@ use std::{
 
 use weft_model::{EndpointId, HoldRecord, LoanRecord, NodeId, WantRecord};
 
-/// What a node has heard of the others, for one network.
+/// The IPAM records that a node has received from its peers, for one network.
 ///
-/// The registers may be old, but of each writer's register an older version must never take the
-/// place of a newer one while the process lives. After a restart they may start from nothing.
-/// Registers of dead nodes stay in it: what they lent is still lent. What a removed node has lent is in
-/// its successor's.
+/// Records may be stale, but an older version must never replace a newer one while the process
+/// runs. After a restart the view may start empty. Records of failed nodes stay in the view,
+/// because their delegations remain valid. A removed node's delegations move to its successor's
+/// record.
 #[derive(Clone, Debug, Default)]
 pub struct View<'a> {
     pub loans: BTreeMap<NodeId, &'a LoanRecord>,
     pub holds: BTreeMap<NodeId, &'a HoldRecord>,
     pub wants: BTreeMap<NodeId, &'a WantRecord>,
-    /// Nodes that the failure detector believes to be up. Decides whom to ask and whom to wait
-    /// for, never whom an address belongs to.
+    /// Nodes that the failure detector considers alive. Liveness affects where requests go, never
+    /// the ownership of an address.
     pub live: BTreeSet<NodeId>,
-    /// How many nodes the cluster has, silent ones too: in a large one a node keeps addresses at hand
-    /// only where it has had an endpoint.
+    /// Number of nodes in the cluster, including unreachable ones. In a large cluster, a node keeps
+    /// a reserve only in networks where it has had an endpoint.
     pub nodes: usize,
-    /// Nodes removed by an operator, for good: their space may be lent again.
+    /// Nodes permanently removed by an operator. Their units may be delegated again.
     pub revoked: BTreeSet<NodeId>,
-    /// Who lends what a removed node has lent.
+    /// The node that takes over the units owned by each removed node.
     pub successors: BTreeMap<NodeId, NodeId>,
-    /// Addresses that stay with services although the node was removed that had them on loan.
+    /// Addresses that services keep after the removal of the node that held them.
     pub kept: BTreeSet<IpAddr>,
-    /// Who has which address, of the endpoints that are accepted. Decides how much more a node may
-    /// be lent, and names the other side in refusals.
+    /// The node and endpoint of each validated address. Used to compute allowances and to name the
+    /// conflicting endpoint in errors.
     pub endpoints: BTreeMap<IpAddr, (NodeId, EndpointId)>,
 }

@@ -1,4 +1,4 @@
-//! What endpoints get, and what they are told when they get nothing.
+//! Tests for address allocation and its errors.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -89,7 +89,7 @@ fn a_network_that_is_all_lent_gives_out_quarantined_addresses_at_once() {
     }
 }
 
-/// The only addresses that are not in use are quarantined on another node.
+/// All unused addresses are quarantined on another node.
 #[test]
 fn a_node_without_space_gets_quarantined_addresses_of_another() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/29"], 1), 2);
@@ -105,7 +105,7 @@ fn a_node_without_space_gets_quarantined_addresses_of_another() {
     assert_eq!(cluster.now, now, "no quarantine has passed");
 }
 
-/// The reserve brings the next block before quarantine has to end early.
+/// The reserve fetches the next block before a quarantine has to be cut short.
 #[test]
 fn containers_in_a_row_leave_quarantine_alone_while_lenders_have_space() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/24"], 1), 2);
@@ -201,7 +201,7 @@ fn in_a_large_cluster_a_node_has_space_where_it_has_had_an_endpoint() {
     rounds(&mut cluster);
     assert_eq!(free(&cluster), [true; 3]);
 
-    // What was kept while the cluster was small is given back.
+    // Reserves from the time when the cluster was small are returned.
     cluster.others = 100;
     cluster.now += TIMING.idle.as_secs();
     rounds(&mut cluster);
@@ -313,7 +313,7 @@ fn a_node_removed_while_alive_loses_its_addresses_at_every_observer() {
     cluster.round();
     assert!(cluster.is_accepted(2, 1, &old));
 
-    // The lender knows of the removal, the removed node does not.
+    // The block owner knows about the removal, but the removed node does not.
     cluster.removed.insert(1);
     cluster.hosts[0].revoked.insert(node_id(1));
     let mut others = (0..5).map_while(|_| cluster.allocate(0, ANY).ok());
@@ -342,7 +342,7 @@ fn the_successor_of_a_removed_lender_lends_its_share_and_no_address_twice() {
     let first = until_served(&mut cluster, 1);
     cluster.allocate(0, ANY).unwrap();
     cluster.round();
-    // The last loan is known to the lender and its borrower alone.
+    // Only the owner and the holder know about the last delegation.
     cluster.allocate(2, ANY).ok();
     for (from, to) in [(2, 0), (0, 2), (2, 0)] {
         cluster.send(from, to);
@@ -361,7 +361,7 @@ fn the_successor_of_a_removed_lender_lends_its_share_and_no_address_twice() {
         assert!(cluster.is_accepted(at, 1, &first) && cluster.is_accepted(at, 2, &last), "{at}");
     }
 
-    // Five addresses: two are in use, and what the removed node had is free again.
+    // Two of the five addresses are in use. The removed node's address is free again.
     for at in [1, 3, 3] {
         cluster.allocate(at, ANY).ok();
         let waits = |cluster: &Cluster| !cluster.hosts[at].waiting.is_empty();
@@ -373,7 +373,7 @@ fn the_successor_of_a_removed_lender_lends_its_share_and_no_address_twice() {
     }
     cluster.allocate(3, ANY).unwrap_err();
 
-    // The successor is removed as well.
+    // Remove the successor as well.
     cluster.remove(3, 1);
     cluster.allocate(2, ANY).ok();
     until_served(&mut cluster, 2);
@@ -381,7 +381,8 @@ fn the_successor_of_a_removed_lender_lends_its_share_and_no_address_twice() {
     cluster.check().unwrap();
 }
 
-/// The lender would lend the same block again and again, and its agent do nothing else.
+/// Without this rule, the owner would delegate the same block in an endless loop and hang its
+/// agent.
 #[test]
 fn who_has_given_back_what_he_never_had_gets_it_once() {
     let mut ipam = Ipam::new(network(&["10.0.0.0/29"], 1), node_id(0), TIMING);
@@ -440,7 +441,7 @@ fn two_hundred_nodes_that_all_need_an_address_have_one_after_three_rounds() {
     }
 }
 
-/// Rounds until the one waiting endpoint of `at` has its address.
+/// Runs gossip rounds until the waiting endpoint on host `at` gets its address.
 pub(crate) fn until_served(cluster: &mut Cluster, at: usize) -> weft_model::AddressGrant {
     let endpoint = *cluster.hosts[at].waiting.keys().next().unwrap();
     for _ in 0..6 {

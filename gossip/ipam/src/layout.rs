@@ -295,7 +295,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pool_is_cut_into_many_equal_blocks() {
+    fn pool_divides_into_equal_blocks() {
         for (subnet, range, size, count) in [
             ("10.0.0.0/29", None, 1, 8),
             ("10.0.0.0/27", None, 1, 32),
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn every_address_has_one_lender_and_every_block_is_in_one_share() {
+    fn every_unit_has_one_owner() {
         for (subnet, range) in [
             ("10.0.0.0/29", None),
             ("10.0.0.0/24", None),
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_in_the_network_has_no_lender() {
+    fn unit_outside_network_has_no_owner() {
         let network = network("10.0.0.0/24", None, 2);
         let layout = Layout::of(&network);
         for unit in [
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_asks_itself_first_and_each_lender_once() {
+    fn owner_order_starts_with_self() {
         let network = network("10.0.0.0/24", None, 3);
         let layout = Layout::of(&network);
         for &lender in &network.lenders {

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn without_the_lenders_word_an_address_is_its_only_holders_and_nobody_takes_it_by_a_claim() {
+    fn sole_holder_is_accepted_without_owner_record() {
         let network = network();
         let ip = "10.1.0.9".parse().unwrap();
         let block = Layout::of(&network).block_of(ip).unwrap();

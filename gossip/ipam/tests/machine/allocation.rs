@@ -9,7 +9,7 @@ use weft_model::{EndpointId, Family, HoldRecord, Unit, WantRecord};
 pub(crate) const ANY: Ask = Ask::Any(Family::V4);
 
 #[test]
-fn a_lender_gives_out_addresses_with_nobody_else_there() {
+fn owner_allocates_without_peers() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/24", "fd00::/64"], 1), 1);
     let ips: BTreeSet<IpAddr> = (0..253).map(|_| cluster.allocate(0, ANY).unwrap().ip).collect();
     assert_eq!(ips.len(), 253);
@@ -18,7 +18,7 @@ fn a_lender_gives_out_addresses_with_nobody_else_there() {
 }
 
 #[test]
-fn an_endpoint_that_asks_again_gets_the_same_address() {
+fn repeated_request_returns_same_address() {
     let mut ipam = Ipam::new(network(&["10.0.0.0/24"], 1), node_id(0), TIMING);
     let view = View::default();
     let grant = ipam.allocate(endpoint(1), ANY, &view, 0).unwrap();
@@ -32,7 +32,7 @@ fn an_endpoint_that_asks_again_gets_the_same_address() {
 }
 
 #[test]
-fn a_released_address_is_quarantined_while_others_are_free() {
+fn released_address_is_quarantined() {
     let mut ipam = Ipam::new(network(&["10.0.0.0/29"], 1), node_id(0), TIMING);
     let view = View::default();
     let all: Vec<IpAddr> =
@@ -50,7 +50,7 @@ fn a_released_address_is_quarantined_while_others_are_free() {
 }
 
 #[test]
-fn a_node_alone_starts_and_stops_containers_in_a_row_without_end() {
+fn single_node_reuses_oldest_address() {
     let mut ipam = Ipam::new(network(&["10.0.0.0/28"], 1), node_id(0), TIMING);
     let view = View::default();
     let mut used = Vec::new();
@@ -70,7 +70,7 @@ fn a_node_alone_starts_and_stops_containers_in_a_row_without_end() {
 }
 
 #[test]
-fn a_network_that_is_all_lent_gives_out_quarantined_addresses_at_once() {
+fn exhausted_network_skips_quarantine() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/28"], 1), 2);
     for _ in 0..8 {
         for _ in 0..3 {
@@ -91,7 +91,7 @@ fn a_network_that_is_all_lent_gives_out_quarantined_addresses_at_once() {
 
 /// All unused addresses are quarantined on another node.
 #[test]
-fn a_node_without_space_gets_quarantined_addresses_of_another() {
+fn starved_node_gets_peers_quarantined_addresses() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/29"], 1), 2);
     for _ in 0..5 {
         cluster.allocate(0, ANY).unwrap();
@@ -107,7 +107,7 @@ fn a_node_without_space_gets_quarantined_addresses_of_another() {
 
 /// The reserve fetches the next block before a quarantine has to be cut short.
 #[test]
-fn containers_in_a_row_leave_quarantine_alone_while_lenders_have_space() {
+fn churn_respects_quarantine_while_blocks_remain() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/24"], 1), 2);
     let mut used = BTreeSet::new();
     cluster.round();
@@ -122,7 +122,7 @@ fn containers_in_a_row_leave_quarantine_alone_while_lenders_have_space() {
 }
 
 #[test]
-fn a_clock_set_back_prolongs_no_quarantine_beyond_its_length() {
+fn clock_rollback_does_not_extend_quarantine() {
     let mut ipam = Ipam::new(network(&["10.0.0.0/29"], 1), node_id(0), TIMING);
     let view = View::default();
     for n in 1..=5 {
@@ -135,7 +135,7 @@ fn a_clock_set_back_prolongs_no_quarantine_beyond_its_length() {
 }
 
 #[test]
-fn what_happens_during_a_write_is_in_the_next_one() {
+fn changes_during_write_reach_next_write() {
     let mut ipam = Ipam::new(network(&["10.0.0.0/24"], 1), node_id(0), TIMING);
     let view = View::default();
     let first = ipam.allocate(endpoint(1), ANY, &view, 0).unwrap();
@@ -157,7 +157,7 @@ fn what_happens_during_a_write_is_in_the_next_one() {
 }
 
 #[test]
-fn a_refused_write_undoes_what_was_to_be_written() {
+fn failed_write_reverts_changes() {
     let mut ipam = Ipam::new(network(&["10.0.0.0/24"], 1), node_id(0), TIMING);
     let view = View::default();
     let kept = ipam.allocate(endpoint(1), ANY, &view, 0).unwrap();
@@ -177,7 +177,7 @@ fn a_refused_write_undoes_what_was_to_be_written() {
 }
 
 #[test]
-fn every_node_has_space_before_its_first_endpoint() {
+fn nodes_prefetch_blocks_in_small_cluster() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/24", "fd00::/64"], 2), 5);
     for _ in 0..3 {
         cluster.round();
@@ -192,7 +192,7 @@ fn every_node_has_space_before_its_first_endpoint() {
 }
 
 #[test]
-fn in_a_large_cluster_a_node_has_space_where_it_has_had_an_endpoint() {
+fn large_cluster_reserves_only_after_use() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/24"], 1), 3);
     let rounds = |cluster: &mut Cluster| (0..3).for_each(|_| cluster.round());
     let free = |cluster: &Cluster| {
@@ -218,7 +218,7 @@ fn in_a_large_cluster_a_node_has_space_where_it_has_had_an_endpoint() {
 }
 
 #[test]
-fn the_next_block_is_there_before_the_first_is_used_up() {
+fn next_block_arrives_before_exhaustion() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/24"], 1), 2);
     for _ in 0..40 {
         for _ in 0..3 {
@@ -229,7 +229,7 @@ fn the_next_block_is_there_before_the_first_is_used_up() {
 }
 
 #[test]
-fn blocks_beyond_the_reserve_go_back_after_a_while() {
+fn idle_blocks_beyond_reserve_are_returned() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/24"], 1), 1);
     for _ in 0..100 {
         cluster.allocate(0, ANY).unwrap();
@@ -247,7 +247,7 @@ fn blocks_beyond_the_reserve_go_back_after_a_while() {
 }
 
 #[test]
-fn asks_that_no_waiting_can_meet_are_refused_for_good() {
+fn invalid_requests_fail_permanently() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/24"], 1), 2);
     for (ask, text) in [
         (Ask::Any(Family::V6), "has no IPv6 subnet"),
@@ -261,7 +261,7 @@ fn asks_that_no_waiting_can_meet_are_refused_for_good() {
 }
 
 #[test]
-fn an_exhausted_network_names_who_has_what() {
+fn exhaustion_error_lists_holders() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/29"], 1), 2);
     for _ in 0..5 {
         cluster.allocate(0, ANY).unwrap();
@@ -278,7 +278,7 @@ fn an_exhausted_network_names_who_has_what() {
 }
 
 #[test]
-fn a_node_cut_off_from_the_lenders_names_them() {
+fn partition_error_lists_unreachable_owners() {
     let mut ipam = Ipam::new(network(&["10.0.0.0/24"], 2), node_id(4), TIMING);
     let refusal = ipam.allocate(endpoint(1), ANY, &View::default(), 0).unwrap_err();
     let text = refusal.to_string();
@@ -286,7 +286,7 @@ fn a_node_cut_off_from_the_lenders_names_them() {
 }
 
 #[test]
-fn the_last_address_goes_to_the_node_that_has_none() {
+fn last_address_goes_to_starved_node() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/29"], 2), 5);
     for at in 0..4 {
         cluster.allocate(at, ANY).ok();
@@ -306,7 +306,7 @@ fn the_last_address_goes_to_the_node_that_has_none() {
 }
 
 #[test]
-fn a_node_removed_while_alive_loses_its_addresses_at_every_observer() {
+fn removed_live_node_loses_addresses() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/29"], 1), 3);
     cluster.allocate(1, ANY).ok();
     let old = until_served(&mut cluster, 1);
@@ -336,7 +336,7 @@ fn a_node_removed_while_alive_loses_its_addresses_at_every_observer() {
 }
 
 #[test]
-fn the_successor_of_a_removed_lender_lends_its_share_and_no_address_twice() {
+fn successor_inherits_blocks_without_duplicates() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/29"], 1), 4);
     cluster.allocate(1, ANY).ok();
     let first = until_served(&mut cluster, 1);
@@ -384,7 +384,7 @@ fn the_successor_of_a_removed_lender_lends_its_share_and_no_address_twice() {
 /// Without this rule, the owner would delegate the same block in an endless loop and hang its
 /// agent.
 #[test]
-fn who_has_given_back_what_he_never_had_gets_it_once() {
+fn bogus_release_grants_block_once() {
     let mut ipam = Ipam::new(network(&["10.0.0.0/29"], 1), node_id(0), TIMING);
     let layout = weft_ipam::Layout::of(ipam.network()).blocks(Family::V4).unwrap().count();
     let blocks = (0..layout).map(|index| Unit::Block(Family::V4, index));
@@ -406,7 +406,7 @@ fn who_has_given_back_what_he_never_had_gets_it_once() {
 }
 
 #[test]
-fn nothing_is_published_before_it_is_saved() {
+fn records_are_published_only_after_save() {
     let mut ipam = Ipam::new(network(&["10.0.0.0/24"], 1), node_id(0), TIMING);
     let grant = ipam.allocate(endpoint(1), ANY, &View::default(), 0).unwrap();
     assert!(ipam.records().loans.loans.is_empty() && ipam.records().holds.held.is_empty());
@@ -426,7 +426,7 @@ fn nothing_is_published_before_it_is_saved() {
 }
 
 #[test]
-fn two_hundred_nodes_that_all_need_an_address_have_one_after_three_rounds() {
+fn two_hundred_nodes_allocate_in_three_rounds() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/16"], 3), 200);
     for at in 0..200 {
         let _ = cluster.allocate(at, ANY);

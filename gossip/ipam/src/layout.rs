@@ -77,7 +77,7 @@ impl<'a> Layout<'a> {
         let next = |node: &NodeId| self.successors.get(node).copied();
         // Bound the chain, because issuers may have declared a cycle of successors.
         let chain = std::iter::successors(Some(lender), next).take(self.successors.len() + 1);
-        chain.last().expect("it begins with the lender")
+        chain.last().expect("the chain starts with the original owner")
     }
 
     fn first_lender(self, unit: Unit) -> Option<NodeId> {

@@ -352,7 +352,7 @@ impl Default for Timing {
 
 /// The outcome of [`Ipam::step`].
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-#[must_use = "a changed state must be saved, and fenced endpoints detached"]
+#[must_use = "a changed state must be saved, and fenced endpoints must be detached"]
 pub struct Step {
     /// Whether the state must be saved and then published.
     pub changed: bool,
@@ -363,7 +363,7 @@ pub struct Step {
 
 /// A state snapshot that is waiting to be written to disk.
 #[derive(Debug)]
-#[must_use = "hand it back to `Ipam::saved` once its state is synced"]
+#[must_use = "pass this to `Ipam::saved` once its state is synced to disk"]
 pub struct Unsaved {
     state: State,
 }
@@ -385,18 +385,18 @@ pub struct Records<'a> {
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     #[error(
-        "the saved addresses of network {network} have format {version}, newer than this release \
-         can read: start the release that wrote them"
+        "the saved IPAM state of network {network} has format version {version}, which this \
+             release cannot read: run the newer weft release that wrote it"
     )]
     Version { network: String, version: u32 },
     #[error(
-        "the saved addresses of network {network} ({expected}) are those of network {found}: put \
-         the right file back"
+        "the saved IPAM state of network {network} ({expected}) belongs to network {found}: \
+             restore the correct state file"
     )]
     Network { network: String, expected: NetworkId, found: NetworkId },
     #[error(
-        "the saved addresses of network {network} belong to node {found}, not to this node \
-         {expected}: restore this node's own state directory or give the node a new identity"
+        "the saved IPAM state of network {network} belongs to node {found}, not to this node \
+             ({expected}): restore this node's own state directory or give the node a new identity"
     )]
     Node { network: String, expected: NodeId, found: NodeId },
 }

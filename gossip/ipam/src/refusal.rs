@@ -9,53 +9,56 @@ use crate::{
 /// The reason why an address allocation failed, permanently or for now.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Refusal {
-    #[error("network {network} has no {family} subnet: ask for the other family")]
+    #[error("network {network} has no {family} subnet: request an address of the other IP version")]
     NoPool { network: Label, family: Family },
-    #[error("address {ip} is not in network {network} ({subnets}): ask for one inside")]
+    #[error(
+        "address {ip} is not in network {network} ({subnets}): choose an address in the network"
+    )]
     Outside { network: Label, ip: IpAddr, subnets: String },
-    #[error("address {ip} of network {network} is {what}: ask for another")]
+    #[error("address {ip} in network {network} is {what}: choose another address")]
     Reserved { network: Label, ip: IpAddr, what: String },
     #[error(
-        "address {ip} of network {network} is in use by endpoint {} on node {}: remove that \
-         endpoint or ask for another address", endpoint.short(), node.short()
+        "address {ip} in network {network} is in use by endpoint {} on node {}: detach that \
+         endpoint or choose another address", endpoint.short(), node.short()
     )]
     InUse { network: Label, ip: IpAddr, node: NodeId, endpoint: EndpointId },
     #[error(
-        "endpoint {} already has address {ip} in network {network}: release it before asking for \
-         {asked}", endpoint.short()
+        "endpoint {} already has address {ip} in network {network}: detach the endpoint before \
+         requesting {asked}", endpoint.short()
     )]
     HasOther { network: Label, endpoint: EndpointId, ip: IpAddr, asked: IpAddr },
     #[error(
-        "address {ip} of endpoint {} in network {network} was lent elsewhere, because this node \
-         was removed from the cluster: detach and release the endpoint", endpoint.short()
+        "address {ip} of endpoint {} in network {network} was reassigned because this node was \
+         removed from the cluster: detach the endpoint", endpoint.short()
     )]
     Fenced { network: Label, endpoint: EndpointId, ip: IpAddr },
     #[error("{0}")]
     Exhausted(Box<Shortage>),
     #[error(
-        "no node that lends {family} addresses of network {network} can be reached ({}), and those \
-         held here are in use: {usage}; restore the connection or release endpoints here",
+        "cannot allocate an {family} address in network {network}: all block owners are \
+         unreachable ({}) and this node has no free address ({usage}); check `weft node ls`, or \
+         detach containers on this node to release addresses",
         list(lenders)
     )]
     LendersUnreachable { network: Label, family: Family, lenders: Vec<NodeId>, usage: Usage },
     #[error(
-        "address {ip} of network {network} can be lent by node {} alone, which cannot be reached: \
-         bring its agent or the connection back, or ask for another address", node.short()
+        "cannot allocate {ip} in network {network}: node {}, which owns its address block, is \
+         unreachable; check `weft node ls` or choose another address", node.short()
     )]
     LenderUnreachable { network: Label, ip: IpAddr, node: NodeId },
     #[error(
-        "address {ip} of network {network} is lent to node {}, which cannot be reached: bring its \
-         agent or the connection back, or ask for another address", node.short()
+        "cannot allocate {ip} in network {network}: the address is delegated to node {}, which is \
+         unreachable; check `weft node ls` or choose another address", node.short()
     )]
     HolderUnreachable { network: Label, ip: IpAddr, node: NodeId },
     #[error(
-        "address {ip} of network {network} is lent to node {}, which has not transferred it: it \
-         may be in use or set aside there; try again once it is free, or ask for another address",
+        "cannot allocate {ip} in network {network}: node {} holds the address and may be using or \
+         reserving it; retry once it is free or choose another address",
         node.short()
     )]
     Kept { network: Label, ip: IpAddr, node: NodeId },
     #[error(
-        "node {} has not lent address space of network {network} yet: try again", asked.short()
+        "node {} has not delegated addresses in network {network} to this node yet: try again", asked.short()
     )]
     Waiting { network: Label, asked: NodeId },
 }
@@ -103,8 +106,9 @@ impl fmt::Display for Shortage {
         let elsewhere: usize = holders.values().sum();
         write!(
             f,
-            "network {network} has no free address left for this node: of the {blocks} blocks of \
-             {block_size} in {subnet}, {} are here ({usage}) and {elsewhere} on {} other nodes",
+            "network {network} has no free address left for this node: {subnet} has {blocks} \
+             blocks of size {block_size}, {} on this node ({usage}) and {elsewhere} on {} other \
+             nodes",
             usage.blocks,
             holders.len(),
         )?;
@@ -113,16 +117,18 @@ impl fmt::Display for Shortage {
             write!(f, " ({})", each.collect::<Vec<_>>().join(", "))?;
         }
         if !unreachable.is_empty() {
-            write!(f, ", and lenders cannot be reached ({})", list(unreachable))?;
+            write!(f, ", and some block owners are unreachable ({})", list(unreachable))?;
         }
-        f.write_str("; release endpoints or make a network with a larger subnet")
+        f.write_str(
+            "; detach containers to release addresses, or create a network with a larger subnet",
+        )
     }
 }
 
 impl fmt::Display for Usage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { leased, quarantined, owned, .. } = self;
-        write!(f, "{leased} of {owned} addresses leased, {quarantined} in quarantine")
+        write!(f, "{leased} of {owned} addresses leased, {quarantined} quarantined")
     }
 }
 
@@ -205,7 +211,7 @@ fn explain_any(local: &LocalView<'_>, own: &State, clock: &Clock<'_>, family: Fa
             *holders.entry(node).or_default() += count;
         }
     }
-    let blocks = layout.blocks(family).expect("the check found a pool of the family");
+    let blocks = layout.blocks(family).expect("check verified that the family has a pool");
     Refusal::Exhausted(Box::new(Shortage {
         network,
         subnet: blocks.pool().subnet,
@@ -220,7 +226,8 @@ fn explain_any(local: &LocalView<'_>, own: &State, clock: &Clock<'_>, family: Fa
 fn explain_fixed(local: &LocalView<'_>, own: &State, ip: IpAddr) -> Refusal {
     let layout = local.layout;
     let network = layout.network().name.clone();
-    let lender = layout.lender(Unit::Address(ip)).expect("the check found a pool of the address");
+    let lender =
+        layout.lender(Unit::Address(ip)).expect("check verified that the address is in a pool");
     if !local.answers(lender) {
         return Refusal::LenderUnreachable { network, ip, node: lender };
     }

@@ -130,8 +130,11 @@ impl State {
                 }
             }
             Transition::Transfer { block, ip } => {
-                let hold =
-                    self.holds.held.get_mut(&block).expect("only a held block is transferred of");
+                let hold = self
+                    .holds
+                    .held
+                    .get_mut(&block)
+                    .expect("addresses are transferred only from held blocks");
                 hold.transferred.insert(ip);
                 self.last_used.remove(&ip);
             }

@@ -42,7 +42,7 @@ fn released_address_is_quarantined() {
     assert_eq!(ipam.usage(Family::V4, 60).quarantined, 2);
 
     let fifth = ipam.allocate(endpoint(5), ANY, &view, 60).unwrap().ip;
-    assert!(!all.contains(&fifth), "{fifth} was free and never used");
+    assert!(!all.contains(&fifth), "{fifth} should be an address that was never used");
     assert_eq!(ipam.allocate(endpoint(6), Ask::Fixed(all[0]), &view, 60).unwrap().ip, all[0]);
     ipam.release(endpoint(6), 61);
     assert_eq!(ipam.allocate(endpoint(7), ANY, &view, 130).unwrap().ip, all[1]);
@@ -64,7 +64,7 @@ fn single_node_reuses_oldest_address() {
         assert_eq!(
             different.len(),
             13,
-            "the address that is free for longest comes next: {used:?}"
+            "the least recently used address should be allocated next: {used:?}"
         );
     }
 }
@@ -102,7 +102,7 @@ fn starved_node_gets_peers_quarantined_addresses() {
     let now = cluster.now;
     cluster.allocate(1, ANY).unwrap_err();
     until_served(&mut cluster, 1);
-    assert_eq!(cluster.now, now, "no quarantine has passed");
+    assert_eq!(cluster.now, now, "the address should arrive before the quarantine ends");
 }
 
 /// The reserve fetches the next block before a quarantine has to be cut short.
@@ -117,7 +117,7 @@ fn churn_respects_quarantine_while_blocks_remain() {
         let grant = cluster.allocate(1, ANY).unwrap();
         let endpoint = *cluster.hosts[1].running.keys().next().unwrap();
         cluster.release(1, endpoint);
-        assert!(used.insert(grant.ip), "{} was used a moment ago", grant.ip);
+        assert!(used.insert(grant.ip), "{} was reused during its quarantine", grant.ip);
     }
 }
 
@@ -142,7 +142,7 @@ fn changes_during_write_reach_next_write() {
     let writing = ipam.unsaved().unwrap();
     let second = ipam.allocate(endpoint(2), ANY, &view, 0).unwrap();
     ipam.release(endpoint(1), 0);
-    assert_eq!(ipam.records().loans.loans.len(), 0, "nothing is published before it is saved");
+    assert_eq!(ipam.records().loans.loans.len(), 0, "unsaved records must not be published");
 
     ipam.saved(writing);
     assert!(ipam.records().holds.held.contains_key(&first.unit));
@@ -185,7 +185,7 @@ fn nodes_prefetch_blocks_in_small_cluster() {
     for at in 0..5 {
         for family in [Family::V4, Family::V6] {
             let usage = cluster.hosts[at].ipam.usage(family, cluster.now);
-            assert!(usage.free > 0, "host {at} has {usage:?}");
+            assert!(usage.free > 0, "host {at} has no free address: {usage:?}");
             assert!(cluster.allocate(at, Ask::Any(family)).is_ok());
         }
     }
@@ -271,9 +271,10 @@ fn exhaustion_error_lists_holders() {
     assert!(refusal.may_pass());
     assert_eq!(
         refusal.to_string(),
-        "network app has no free address left for this node: of the 5 blocks of 1 in \
-         10.0.0.0/29, 0 are here (0 of 0 addresses leased, 0 in quarantine) and 5 on 1 other nodes \
-         (010101010101 has 5); release endpoints or make a network with a larger subnet"
+        "network app has no free address left for this node: 10.0.0.0/29 has 5 blocks of size 1, \
+         0 on this node (0 of 0 addresses leased, 0 quarantined) and 5 on 1 other nodes \
+         (010101010101 has 5); detach containers to release addresses, or create a network with \
+         a larger subnet"
     );
 }
 
@@ -332,7 +333,7 @@ fn removed_live_node_loses_addresses() {
         cluster.deliver(message);
     }
     cluster.step(1, &BTreeSet::new());
-    assert!(cluster.hosts[1].running.is_empty(), "the fenced endpoint is detached");
+    assert!(cluster.hosts[1].running.is_empty(), "the fenced endpoint should be detached");
 }
 
 #[test]
@@ -450,7 +451,7 @@ pub(crate) fn until_served(cluster: &mut Cluster, at: usize) -> weft_model::Addr
             return grant;
         }
     }
-    panic!("still waiting: {:?}", cluster.retry(at, endpoint));
+    panic!("endpoint still has no address: {:?}", cluster.retry(at, endpoint));
 }
 
 pub(crate) fn kept(ip: IpAddr, holder: usize) -> Refusal {

@@ -1,17 +1,18 @@
-//! Changed copies of good inputs, for tests of decoders: the same in every run, on any compiler.
+//! A deterministic mutation fuzzer for decoder tests. It generates the same inputs in every run and
+//! works on any toolchain.
 //!
-//! A test with `fuzz` in its name is a target of `make fuzz`, which gives it more inputs
-//! (`FUZZ_INPUTS`).
+//! `make fuzz` runs every test with `fuzz_` in its name and raises the number of inputs through
+//! `FUZZ_INPUTS`.
 
-/// So many inputs a target gets in a test.
+/// Default number of mutated inputs per target.
 const INPUTS: u64 = 20_000;
 
-/// Gives `target` the `seeds`, and then many inputs that are made of them. Whatever it does not survive
-/// is printed.
+/// Calls `target` with each seed and then with mutations of the seeds. Prints the input if `target`
+/// panics.
 ///
 /// # Panics
 ///
-/// If there is no seed, or `FUZZ_INPUTS` is no number.
+/// Panics if `seeds` is empty or `FUZZ_INPUTS` is not a number.
 pub fn fuzz(seeds: &[Vec<u8>], mut target: impl FnMut(&[u8])) {
     let inputs =
         std::env::var("FUZZ_INPUTS").map_or(INPUTS, |inputs| inputs.parse().expect("a number"));
@@ -24,7 +25,7 @@ pub fn fuzz(seeds: &[Vec<u8>], mut target: impl FnMut(&[u8])) {
     }
 }
 
-/// Prints an input if the target panics.
+/// A guard that prints the input if the target panics.
 struct Shown<'a>(&'a [u8]);
 
 impl Drop for Shown<'_> {
@@ -35,12 +36,13 @@ impl Drop for Shown<'_> {
     }
 }
 
-/// A seed with a few changes: bytes, bits, a cut, a piece doubled, a piece of another seed.
+/// Returns a random seed with a few mutations: byte changes, bit flips, truncation, duplication or
+/// splicing.
 fn changed(seeds: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
     let mut bytes = seeds[random.below(seeds.len())].clone();
     for _ in 0..=random.below(6) {
         let at = random.below(bytes.len() + 1);
-        // Most of what matters is in front.
+        // Favour the first 100 bytes, where the headers are.
         let near = random.below(bytes.len().min(100) + 1);
         match random.below(7) {
             0..=1 => bytes.get_mut(near).into_iter().for_each(|byte| *byte = random.next() as u8),
@@ -59,7 +61,7 @@ fn changed(seeds: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
     bytes
 }
 
-/// Marsaglia's xorshift: the same numbers in every run.
+/// Marsaglia's xorshift generator, which yields the same sequence in every run.
 struct Random(u64);
 
 impl Random {

@@ -1,4 +1,5 @@
-//! What goes wrong.
+//! Fault injection: crashes, reboots, disk errors, partitions, clock jumps and false address
+//! claims.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use crate::{
 };
 
 impl Simulation {
-    /// Something goes wrong, or is mended.
+    /// Injects one random fault or repairs an earlier one.
     pub(crate) fn have_accident(&mut self) {
         let place = self.world.below(self.hosts.len());
         match self.world.below(100) {
@@ -80,7 +81,7 @@ impl Simulation {
         self.hosts[place].disk.condition = condition;
     }
 
-    /// An agent says that it has what another host has.
+    /// Makes an agent falsely claim the addresses of an endpoint on another host.
     fn claim(&mut self, place: usize) {
         let Self { hosts, world, .. } = self;
         let running: Vec<_> = world.audit.running.keys().copied().collect();
@@ -101,7 +102,7 @@ impl Simulation {
         self.world.network.set_latency(latency);
     }
 
-    /// Mends everything. Clocks stay as they are.
+    /// Clears all faults and restarts stopped agents. Clocks are not reset.
     pub(crate) fn mend(&mut self) {
         self.lose_requests();
         self.heal_network();
@@ -116,5 +117,5 @@ impl Simulation {
     }
 }
 
-/// Seconds since the Unix epoch.
+/// Initial wall-clock time of every host, in seconds since the Unix epoch.
 pub(crate) const START_OF_CLOCKS: u64 = 1_800_000_000;

@@ -1,4 +1,4 @@
-//! What must hold at every moment.
+//! Safety invariants that must hold throughout a simulation.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,25 +14,25 @@ use weft_model::{EndpointId, Label, NetworkId, SandboxId};
 
 use crate::kernel::Port;
 
-/// What users were told, and what that has to do with kernels and disks.
+/// A record of the results returned to users, against which kernels and disks are checked.
 #[derive(Debug, Default)]
 pub(crate) struct Audit {
-    /// The containers that somebody was told are attached, and that nobody stops.
+    /// Containers that were reported as attached and are not being stopped.
     pub(crate) running: BTreeMap<EndpointId, Running>,
-    /// The last one of them.
+    /// The most recently attached container.
     pub(crate) latest: Option<EndpointId>,
-    /// Networks that somebody has asked to be removed: what is in them may go at any time.
+    /// Networks whose removal was requested. Their endpoints may disappear at any time.
     pub(crate) doomed: BTreeSet<NetworkId>,
-    /// By which names an address has ever been had.
+    /// All container names that each address has ever had.
     pub(crate) names: BTreeMap<(NetworkId, IpAddr), BTreeSet<Label>>,
-    /// Who has an address in its kernel.
+    /// The host and endpoint whose port currently has each address.
     holders: BTreeMap<(NetworkId, IpAddr), (usize, EndpointId)>,
-    /// When an address was last given up.
+    /// The time at which each address was last released.
     released: BTreeMap<(NetworkId, IpAddr), Duration>,
     fault: Option<String>,
 }
 
-/// A container as its user knows it.
+/// A running container, as reported to its user.
 #[derive(Clone, Debug)]
 pub(crate) struct Running {
     pub(crate) host: usize,
@@ -43,7 +43,7 @@ pub(crate) struct Running {
 }
 
 impl Audit {
-    /// Keeps the first fault.
+    /// Records a violation if `holds` is false. Only the first violation is kept.
     pub(crate) fn expect(&mut self, holds: bool, fault: impl FnOnce() -> String) {
         if !holds && self.fault.is_none() {
             self.fault = Some(fault());
@@ -87,23 +87,23 @@ impl Audit {
         }
     }
 
-    /// A clock has jumped: quarantines may have ended.
+    /// Clears the release times after a clock jump, which may have ended quarantines early.
     pub(crate) fn forget_releases(&mut self) {
         self.released.clear();
     }
 
-    /// When the address was given up that somebody has now.
+    /// Returns the time at which `ip` was last released.
     pub(crate) fn released(&self, network: NetworkId, ip: IpAddr) -> Option<Duration> {
         self.released.get(&(network, ip)).copied()
     }
 
-    /// The containers of one host that nobody may forget.
+    /// Returns the running containers of `host`, except those in networks that are being removed.
     pub(crate) fn kept(&self, host: usize) -> impl Iterator<Item = (&EndpointId, &Running)> {
         let is_doomed = |own: &Running| self.doomed.contains(&own.network);
         self.running.iter().filter(move |(_, own)| own.host == host && !is_doomed(own))
     }
 
-    /// Checks the state that a host has on disk.
+    /// Checks that a host's saved state lists all its running containers as attached.
     pub(crate) fn written(&mut self, host: usize, state: &LocalState) {
         let is_there = |(id, running): &(&EndpointId, &Running)| {
             let own = state.endpoints.get(**id);
@@ -123,8 +123,8 @@ impl Audit {
         self.expect(fault.is_none(), || fault.unwrap_or_default());
     }
 
-    /// Checks that an observer takes each address for one node's at most. `credulous` is one that
-    /// does not ask the lenders.
+    /// Checks that `host` attributes each address to at most one node. With `credulous`, claims are
+    /// not validated against the block owners' records.
     pub(crate) fn observed(&mut self, host: usize, cluster: &Cluster, credulous: bool) {
         let mut owners = BTreeMap::new();
         for network in cluster.networks().map(|network| network.id) {

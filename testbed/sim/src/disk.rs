@@ -4,31 +4,31 @@ use rand::Rng;
 use weft_control::{peer_cache::PeerCache, state::LocalState};
 use weft_model::{ClusterView, NodeId};
 
-/// The state directory of a host. What is written here is there after every crash; what is being
-/// written is there or not.
+/// A host's simulated state directory. Completed writes survive any crash, and a write in progress
+/// may or may not survive.
 #[derive(Clone, Debug)]
 pub(crate) struct Disk {
     pub(crate) condition: Condition,
-    /// The state file, as bytes: it is read back by the real codec.
+    /// The contents of the state file. On start they pass through the real JSON codec.
     state: Arc<LocalState>,
     writing: Option<Arc<LocalState>>,
-    /// Of the agent's last start.
+    /// The generation of the agent's last start.
     generation: Option<u32>,
-    /// What the other nodes were told to know an old copy by.
+    /// The mark published to peers, which lets them detect a restored old copy of the disk.
     mark: u64,
     peers: PeerCache,
-    /// The newest view that the peer cache was written from, and when, in seconds since the epoch.
+    /// The latest view to be merged into the peer cache, with its Unix time in seconds.
     heard: Option<(Arc<ClusterView>, u64)>,
 }
 
-/// What is wrong with the disk.
+/// The health of a simulated disk.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Condition {
     Fine,
     Slow,
     Full,
     ReadOnly,
-    /// Writes reach the disk, but the last sync fails.
+    /// Writes reach the disk, but the final sync reports an error.
     FailsLate,
 }
 
@@ -45,12 +45,12 @@ impl Disk {
         }
     }
 
-    /// What is in the state file.
+    /// Returns the contents of the state file.
     pub(crate) fn state(&self) -> &LocalState {
         &self.state
     }
 
-    /// Begins to replace the state file. Returns how long that takes.
+    /// Starts replacing the state file and returns the duration of the write.
     pub(crate) fn begin(&mut self, state: Arc<LocalState>, random: &mut impl Rng) -> Duration {
         self.writing = Some(state);
         Duration::from_micros(match self.condition {
@@ -60,7 +60,7 @@ impl Disk {
         })
     }
 
-    /// Ends the write that is under way.
+    /// Completes the write in progress.
     pub(crate) fn finish(&mut self) -> Result<(), String> {
         let state = self.writing.take();
         let refusal = match self.condition {
@@ -75,7 +75,7 @@ impl Disk {
         refusal.map_or(Ok(()), |refusal| Err(refusal.into()))
     }
 
-    /// The process or the host has gone in the middle of whatever it was writing.
+    /// Simulates a crash, which either completes or discards the write in progress.
     pub(crate) fn crash(&mut self, random: &mut impl Rng) {
         let refuses = matches!(self.condition, Condition::Full | Condition::ReadOnly);
         if let Some(state) = self.writing.take().filter(|_| !refuses && random.random_bool(0.5)) {
@@ -89,18 +89,19 @@ impl Disk {
         }
     }
 
-    /// Writes a mark that no copy has which was made before. Returns it.
+    /// Writes and returns a new mark that earlier copies of the disk do not have.
     pub(crate) fn set_mark(&mut self) -> u64 {
         self.mark += 1;
         self.mark
     }
 
-    /// What an agent finds that starts at `unix`; nothing if it cannot write that it does.
+    /// Loads the state for an agent that starts at `unix`. Returns `None` if the disk cannot record
+    /// the new generation.
     pub(crate) fn start(&mut self, me: NodeId, unix: u64) -> Option<Found> {
         if !matches!(self.condition, Condition::Fine | Condition::Slow) {
             return None;
         }
-        // As the identity counts them.
+        // Compute the generation in the same way as the real node identity.
         let previous = self.generation;
         let clock = u32::try_from(unix).expect("before the year 2106");
         let generation = previous.map_or(clock, |last| clock.max(last + 1));
@@ -121,12 +122,12 @@ impl Disk {
     }
 }
 
-/// The state directory as a starting agent reads it.
+/// The contents of the state directory at agent startup.
 pub(crate) struct Found {
     pub(crate) state: LocalState,
     pub(crate) peers: PeerCache,
     pub(crate) generation: u32,
-    /// The generation before.
+    /// The generation of the previous start.
     pub(crate) previous: Option<u32>,
     pub(crate) mark: u64,
 }

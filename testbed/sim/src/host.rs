@@ -1,4 +1,4 @@
-//! One host: a disk and a kernel that outlive everything, and an agent that may die at any time.
+//! A simulated host. Its disk and kernel outlive its agent, which may crash at any time.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -36,36 +36,36 @@ pub(crate) struct Host {
     pub(crate) disk: Disk,
     pub(crate) kernel: Kernel,
     pub(crate) agent: Option<Agent>,
-    /// Seconds since the Unix epoch at the start of the simulation, by this host's clock.
+    /// This host's wall-clock time at the start of the simulation, in Unix seconds.
     pub(crate) clock: u64,
-    /// An earlier copy of its disk.
+    /// An earlier copy of the host's disk.
     pub(crate) copy: Option<Disk>,
-    /// Whether its disk is that copy now.
+    /// Whether the host currently uses the old copy of its disk.
     pub(crate) is_restored: bool,
-    /// Whether its kernel takes seconds for what takes milliseconds elsewhere.
+    /// Whether kernel reconciliation takes up to seconds instead of milliseconds.
     pub(crate) is_slow: bool,
     starts: u32,
 }
 
-/// The process.
+/// A simulated agent process.
 #[derive(Debug)]
 pub(crate) struct Agent {
     pub(crate) core: Controller,
     pub(crate) replicator: Replicator,
     started: Duration,
     requests: u64,
-    /// What the core has been told.
+    /// The last cluster view passed to the controller.
     view: Arc<ClusterView>,
-    /// Whether it is about to be told more.
+    /// Whether a view update is already scheduled.
     has_news: bool,
-    /// When replication wakes next.
+    /// The time of the replicator's next tick.
     replicates_at: Duration,
-    /// As it was last shown.
+    /// The cluster state from the controller's last snapshot.
     pub(crate) cluster: Arc<Cluster>,
     desired: Option<Arc<Desired>>,
     is_passing: bool,
     pub(crate) directory: Option<Arc<Directory>>,
-    /// How many more effects are carried out before it is killed.
+    /// Number of effects to execute before an injected crash.
     pub(crate) effects_left: Option<u32>,
 }
 
@@ -85,8 +85,8 @@ impl Host {
         }
     }
 
-    /// Starts the agent, unless it runs. Returns whether it runs then: one that cannot write to its
-    /// state directory ends at once.
+    /// Starts the agent if it is stopped, and returns whether it is running. The start fails if the
+    /// state directory is not writable.
     pub(crate) fn start(&mut self, world: &mut World) -> bool {
         if self.agent.is_some() {
             return true;
@@ -157,7 +157,7 @@ impl Host {
         true
     }
 
-    /// Ends the agent without a word.
+    /// Kills the agent without a graceful shutdown.
     pub(crate) fn kill(&mut self, world: &mut World) {
         if self.agent.take().is_some() {
             note!(world, self.place, "the agent is killed");
@@ -166,7 +166,7 @@ impl Host {
         }
     }
 
-    /// The host loses power and starts again: containers and kernel state are gone.
+    /// Simulates a power failure and reboot, which destroys all containers and kernel state.
     pub(crate) fn reboot(&mut self, world: &mut World) {
         self.kill(world);
         note!(world, self.place, "the host reboots");
@@ -176,7 +176,7 @@ impl Host {
         self.kernel.reboot();
     }
 
-    /// A container ends, and its ports with it.
+    /// Removes a container's sandbox and its ports.
     pub(crate) fn end_sandbox(&mut self, world: &mut World, sandbox: &String) {
         let ports: Vec<_> =
             self.kernel.ports.iter().filter(|(_, port)| port.sandbox == *sandbox).collect();
@@ -188,7 +188,7 @@ impl Host {
         }
     }
 
-    /// Somebody deletes the interface of a container that goes on running.
+    /// Deletes the interface of a running container without involving the agent.
     pub(crate) fn delete_port(&mut self, world: &mut World, endpoint: EndpointId) {
         if let Some(port) = self.kernel.ports.remove(&endpoint) {
             note!(world, self.place, "the port of endpoint {} is deleted", endpoint.short());
@@ -204,7 +204,7 @@ impl Host {
         }
     }
 
-    /// Asks the agent something; nothing if none runs.
+    /// Sends a request to the agent. Returns `None` if the agent is not running.
     pub(crate) fn ask(&mut self, world: &mut World, request: Request) -> Option<RequestId> {
         let agent = self.agent.as_mut()?;
         agent.requests += 1;
@@ -219,7 +219,7 @@ impl Host {
         self.step(world, Event::Cancelled(request));
     }
 
-    /// Takes in what was scheduled for this host.
+    /// Processes an event that was scheduled for this host.
     pub(crate) fn woken(&mut self, world: &mut World, start: u32, why: Why) {
         let Some(agent) = self.agent.as_mut().filter(|_| start == self.starts) else { return };
         match why {
@@ -229,7 +229,7 @@ impl Host {
                 self.step(world, Event::Tick);
                 self.wake(world, TICK, Why::Tick);
             }
-            // It was woken earlier for more urgent things.
+            // Ignore a stale timer that an earlier tick has superseded.
             Why::Replicate if world.now < agent.replicates_at => {}
             Why::Replicate => {
                 agent.replicates_at = Duration::MAX;
@@ -266,14 +266,14 @@ impl Host {
         }
     }
 
-    /// Takes a message of another agent's.
+    /// Delivers a replication message from a peer.
     pub(crate) fn receive(&mut self, world: &mut World, from: SocketAddr, message: &bytes::Bytes) {
         let Some(agent) = &mut self.agent else { return };
         agent.replicator.receive(world.instant(), node_id(place(from)), from, message);
         self.after_replication(world);
     }
 
-    /// Gives the core an event and carries out what it asks for.
+    /// Passes an event to the controller and executes the resulting effects.
     pub(crate) fn step(&mut self, world: &mut World, event: Event) {
         let unix = self.unix(world);
         let Some(agent) = &mut self.agent else { return };
@@ -343,8 +343,8 @@ impl Host {
         }
     }
 
-    /// A container here asks for the last one that was attached anywhere: what connects to something new
-    /// does so at once.
+    /// Resolves the most recently attached container from a local container, as clients often
+    /// connect right after a start.
     fn look_up_latest(&self, world: &mut World) {
         let running = &world.audit.running;
         let Some(latest) = world.audit.latest.and_then(|id| running.get(&id)) else { return };
@@ -396,7 +396,8 @@ impl Host {
         Some(match work {
             KernelWork::Attach(work) => {
                 let endpoint = work.spec.endpoint;
-                // Whoever attaches waits for the network's namespace.
+                // A real attach waits for the network's namespace, so apply the desired state
+                // first.
                 if let Some(desired) = self.agent.as_ref().and_then(|agent| agent.desired.as_ref())
                 {
                     self.kernel.apply(desired);
@@ -434,7 +435,7 @@ impl Host {
         })
     }
 
-    /// Sends what replication has to send, and sees to it that the core hears of news.
+    /// Sends the replicator's queued messages, and schedules its next tick and any view update.
     pub(crate) fn after_replication(&mut self, world: &mut World) {
         let Some(agent) = &mut self.agent else { return };
         while let Some(sending) = agent.replicator.poll() {
@@ -453,7 +454,7 @@ impl Host {
         let next = world.since_start(agent.replicator.next_deadline()).max(world.now);
         let is_earlier = next < agent.replicates_at;
         agent.replicates_at = next.min(agent.replicates_at);
-        // Changes that come close together are taken in together.
+        // Coalesce view changes that arrive close together.
         let has_news = !agent.has_news && !Arc::ptr_eq(agent.replicator.view(), &agent.view);
         agent.has_news |= has_news;
         if is_earlier {
@@ -475,7 +476,7 @@ impl Host {
 }
 
 const TICK: Duration = Duration::from_millis(500);
-/// Short, so that address blocks change hands often.
+/// Idle timeout of address blocks. It is short so that blocks often move between nodes.
 const IDLE: Duration = Duration::from_secs(3);
 
 fn name_of(effect: &Effect) -> &'static str {
@@ -490,7 +491,7 @@ fn name_of(effect: &Effect) -> &'static str {
     }
 }
 
-/// What is asked, in a line.
+/// Formats a request as one line for the event log.
 fn brief(request: &Request) -> String {
     match request {
         Request::CreateNetwork(create) => {

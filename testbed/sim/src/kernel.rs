@@ -1,5 +1,7 @@
-//! What the kernel of a host promises, as far as the tests on the real one have shown: what is
-//! desired is there after a pass, a port lives as long as its sandbox, and all outlives the agent.
+//! A model of a host's kernel, limited to behaviour that the kernel tests have verified.
+//!
+//! A reconciliation pass applies the desired state, a port lives as long as its sandbox, and all
+//! kernel state outlives the agent.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,18 +18,18 @@ use weft_model::{EndpointId, NetworkId, SandboxId, VtepAddr};
 
 #[derive(Debug, Default)]
 pub(crate) struct Kernel {
-    /// Counts the boots of the host.
+    /// Number of times that the host has rebooted.
     pub(crate) boot: u32,
-    /// The network namespaces of containers.
+    /// The containers' network namespaces.
     pub(crate) sandboxes: BTreeSet<SandboxId>,
     pub(crate) ports: BTreeMap<EndpointId, Port>,
-    /// Those that have a namespace, as they were last programmed.
+    /// Networks that have a namespace, as last programmed.
     pub(crate) networks: BTreeMap<NetworkId, Arc<OverlayNetwork>>,
     services: BTreeMap<NetworkId, Arc<NetworkBalance>>,
     host: Arc<HostPublish>,
 }
 
-/// The veth of a container.
+/// A container's veth port.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Port {
     pub(crate) network: NetworkId,
@@ -36,7 +38,7 @@ pub(crate) struct Port {
 }
 
 impl Kernel {
-    /// One pass of all reconcilers.
+    /// Runs one pass of all reconcilers.
     pub(crate) fn apply(&mut self, desired: &Desired) {
         for (id, network) in &desired.networks {
             let mut network = Arc::clone(network);
@@ -55,7 +57,7 @@ impl Kernel {
         self.host = Arc::clone(&desired.services.host);
     }
 
-    /// What the reconcilers report. `desired` is what they were last asked for and brought about.
+    /// Returns the reconcilers' status. `desired` is the state that they last applied.
     pub(crate) fn status(&self, desired: Option<&Desired>) -> Status {
         let network = |id: &NetworkId| {
             let own = desired.and_then(|desired| desired.networks.get(id));
@@ -96,11 +98,11 @@ impl Kernel {
         self.ports.iter().filter(move |(_, port)| port.network == network)
     }
 
-    /// Connects a sandbox; succeeds if it is connected already.
+    /// Attaches a sandbox to a network. The operation is idempotent.
     ///
     /// # Errors
     ///
-    /// The sandbox or the network's namespace is not there.
+    /// Fails if the sandbox or the network's namespace does not exist.
     pub(crate) fn attach(&mut self, work: &AttachWork) -> Result<Port, String> {
         let Sandbox::Path(path) = &work.spec.sandbox else {
             return Err(format!("{} is not simulated", work.spec.sandbox));
@@ -119,7 +121,7 @@ impl Kernel {
         Ok(port)
     }
 
-    /// Ends a sandbox and all of its ports, which it returns.
+    /// Removes a sandbox and its ports, and returns the affected endpoints.
     pub(crate) fn end_sandbox(&mut self, sandbox: &SandboxId) -> Vec<EndpointId> {
         self.sandboxes.remove(sandbox);
         let gone = self.ports.iter().filter(|(_, port)| port.sandbox == *sandbox);
@@ -141,8 +143,7 @@ impl Kernel {
         present
     }
 
-    /// Where packets from a container of `network` to `ip` go: to this host's own port, or to another
-    /// host.
+    /// Returns the next hop from a container in `network` to `ip`: a local port or a remote VTEP.
     pub(crate) fn route(&self, network: NetworkId, ip: IpAddr) -> Option<Route> {
         if self.ports_of(network).any(|(_, port)| port.ips.contains(&ip)) {
             return Some(Route::Local);

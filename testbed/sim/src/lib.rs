@@ -1,9 +1,12 @@
-//! A whole cluster in one process, from one seed: nodes with the agents' own decisions, replication,
-//! address management and names, on simulated disks, kernels and wires, in virtual time.
+//! A deterministic simulator that runs a whole cluster in one process, in virtual time.
 //!
-//! [`run`] lets users work and accidents happen, and checks what must hold: some of it always, the
-//! rest soon after the last accident. The same seed gives the same run; [`explain`] tells what
-//! happened in it. A [`Mutant`] is a planted fault, which the checks must find.
+//! Each node runs the real controller, replication, IPAM and DNS logic against a simulated disk,
+//! kernel and network.
+//!
+//! [`run`] generates a workload, injects faults and checks invariants. Safety invariants must
+//! always hold, and the cluster must converge soon after the last fault. The same seed reproduces
+//! the same run, and [`explain`] returns its event log. A [`Mutant`] is a deliberate bug that the
+//! checks must detect.
 
 mod accident;
 mod audit;

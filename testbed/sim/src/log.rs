@@ -1,7 +1,7 @@
 use std::{collections::VecDeque, fmt, time::Duration};
 
-/// What has happened, for people. Written only when a failed seed is run again: most runs pass, and
-/// words cost more than all else in them.
+/// A human-readable event log. It is enabled only to replay a seed, because formatting would
+/// dominate the run time.
 #[derive(Debug)]
 pub(crate) struct Log {
     lines: Option<VecDeque<String>>,
@@ -29,10 +29,10 @@ impl Log {
     }
 }
 
-/// Enough for the last minutes of a small cluster.
+/// Maximum number of log lines, enough for the last few minutes of a small cluster.
 const MOST_LINES: usize = 20_000;
 
-/// Notes what happened to a host, if anybody will read it.
+/// Logs an event for a host if the log is enabled.
 macro_rules! note {
     ($world:expr, $host:expr, $($text:tt)+) => {
         if $world.log.is_enabled() {

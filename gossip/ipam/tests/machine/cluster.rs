@@ -1,5 +1,5 @@
-//! A few nodes and the gossip between them: it loses, repeats, delays and reorders registers, each
-//! register on its own, but never puts an older version of one in the place of a newer.
+//! A test cluster with simulated gossip. Each record can be lost, duplicated, delayed or reordered
+//! independently, but an older version never replaces a newer one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,7 +29,7 @@ pub(crate) fn endpoint_id(number: u64) -> EndpointId {
     EndpointId::from(bytes)
 }
 
-/// A network with the gateway on the first host address of each subnet.
+/// Returns a network whose gateways are the first host address of each subnet.
 pub(crate) fn network(subnets: &[&str], lenders: usize) -> Arc<Network> {
     let pools: Vec<_> = subnets
         .iter()
@@ -46,7 +46,7 @@ pub(crate) fn network(subnets: &[&str], lenders: usize) -> Arc<Network> {
     Arc::new(serde_json::from_value(network).unwrap())
 }
 
-/// One register as it travels.
+/// The payload of one gossiped record.
 #[derive(Clone, Debug)]
 pub(crate) enum Body {
     Loans(LoanRecord),
@@ -72,11 +72,11 @@ pub(crate) struct Message {
 pub(crate) struct Host {
     pub(crate) ipam: Ipam,
     pub(crate) disk: String,
-    /// Endpoints with an address in use. They outlive a crash of the agent.
+    /// Endpoints that have an address. They survive an agent crash.
     pub(crate) running: BTreeMap<EndpointId, AddressGrant>,
     pub(crate) waiting: BTreeMap<EndpointId, Ask>,
     pub(crate) revoked: BTreeSet<NodeId>,
-    /// Truly gone: it does nothing any more.
+    /// Whether the host has stopped and no longer takes part in gossip.
     pub(crate) stopped: bool,
     published: Vec<Register>,
     heard: BTreeMap<(usize, usize), Register>,
@@ -87,14 +87,14 @@ pub(crate) struct Cluster {
     pub(crate) hosts: Vec<Host>,
     pub(crate) flying: Vec<Message>,
     pub(crate) now: u64,
-    /// Nodes that an operator removed, dead or not.
+    /// Nodes that an operator has removed, whether or not they are still running.
     pub(crate) removed: BTreeSet<usize>,
-    /// Who lends in the place of a removed node.
+    /// The node that takes over the blocks of each removed node.
     pub(crate) successors: BTreeMap<NodeId, NodeId>,
-    /// The part of its state that a broken node finds empty after a restart.
+    /// JSON pointer to the part of the state that is erased on restart, as an injected fault.
     pub(crate) forgotten: Option<&'static str>,
     endpoints: u64,
-    /// Nodes that have nothing to do with the network.
+    /// Number of additional cluster nodes that do not use the network.
     pub(crate) others: usize,
 }
 
@@ -133,7 +133,7 @@ impl Cluster {
         }
     }
 
-    /// A new endpoint on `at` asks for an address.
+    /// Requests an address for a new endpoint on host `at`.
     pub(crate) fn allocate(&mut self, at: usize, ask: Ask) -> Result<AddressGrant, Refusal> {
         self.endpoints += 1;
         let endpoint = endpoint_id(self.endpoints);
@@ -141,7 +141,7 @@ impl Cluster {
         self.retry(at, endpoint)
     }
 
-    /// A waiting endpoint on `at` asks again.
+    /// Retries the request of a waiting endpoint on host `at`.
     pub(crate) fn retry(
         &mut self,
         at: usize,
@@ -168,7 +168,8 @@ impl Cluster {
         answer
     }
 
-    /// Asks like [`Self::allocate`], but the agent dies before it has saved the outcome.
+    /// Requests an address like [`Self::allocate`], but crashes the agent before it saves the
+    /// result.
     pub(crate) fn allocate_and_crash(&mut self, at: usize, ask: Ask) {
         self.endpoints += 1;
         let endpoint = endpoint_id(self.endpoints);
@@ -186,7 +187,7 @@ impl Cluster {
         self.publish(at);
     }
 
-    /// `unheard` are the nodes that `at` takes for dead.
+    /// Steps host `at`, which considers the nodes in `unheard` unreachable.
     pub(crate) fn step(&mut self, at: usize, unheard: &BTreeSet<usize>) {
         let step = self.with_view(at, unheard, Ipam::step);
         self.save(at);
@@ -196,7 +197,7 @@ impl Cluster {
         }
     }
 
-    /// The agent dies and starts again: its view is gone, its endpoints run on.
+    /// Restarts the agent on host `at`. Its view is lost, but its endpoints keep running.
     pub(crate) fn crash(&mut self, at: usize) {
         let mut file: serde_json::Value = serde_json::from_str(&self.hosts[at].disk).unwrap();
         if let Some(pointer) = self.forgotten {
@@ -233,7 +234,7 @@ impl Cluster {
         }
     }
 
-    /// All hear all, removals too, and each makes a step.
+    /// Delivers all records and removals to all hosts, then steps each host.
     pub(crate) fn round(&mut self) {
         self.flying.clear();
         for from in self.present() {
@@ -251,8 +252,8 @@ impl Cluster {
         }
     }
 
-    /// Has all who are there learn of removals: the successor of a node takes up what it had last heard
-    /// of it.
+    /// Removes host `at` and informs all other hosts. The successor inherits the last delegation
+    /// record that it received from `at`.
     pub(crate) fn remove(&mut self, at: usize, successor: usize) {
         self.removed.insert(at);
         self.hosts[at].stopped = true;
@@ -275,8 +276,8 @@ impl Cluster {
         (0..self.hosts.len()).filter(|&at| !self.hosts[at].stopped).collect()
     }
 
-    /// I1: the addresses in use on nodes that are not removed differ. I2: every observer accepts
-    /// each address of one node at most.
+    /// Checks that no address is in use on two nodes that have not been removed, and that no
+    /// observer accepts an address for two nodes.
     pub(crate) fn check(&self) -> Result<(), String> {
         let mut in_use = BTreeMap::new();
         for (at, host) in self.hosts.iter().enumerate() {
@@ -309,7 +310,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// I3: what a node holds it can give out all by itself.
+    /// Checks that host `at` can allocate its free addresses without contacting any peer.
     pub(crate) fn check_alone(&self, at: usize) -> Result<(), String> {
         for family in [Family::V4, Family::V6] {
             let usage = self.hosts[at].ipam.usage(family, self.now);
@@ -323,7 +324,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether `observer` accepts the endpoint address that `owner` publishes.
+    /// Returns whether `observer` accepts `owner`'s claim to `grant`.
     pub(crate) fn is_accepted(&self, observer: usize, owner: usize, grant: &AddressGrant) -> bool {
         let view = self.view(observer, true, &BTreeSet::new());
         accepts(&self.network, node_id(owner), grant, &view)

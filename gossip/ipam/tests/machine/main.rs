@@ -1,4 +1,5 @@
-//! The address machine as its caller sees it: alone, among others, and under a model checker.
+//! Integration tests for the IPAM state machine: on one node, in a simulated cluster and under a
+//! model checker.
 
 #[cfg(test)]
 mod allocation;

@@ -1,5 +1,5 @@
-//! The machine under a model checker: every interleaving, within bounds, of two or three nodes, one
-//! lender, and gossip that is late, lost and out of order.
+//! Model checks of the IPAM state machine. They explore every bounded interleaving of two or three
+//! nodes with one block owner, under delayed, lost and reordered gossip.
 
 use std::{
     collections::BTreeMap,
@@ -33,7 +33,7 @@ fn no_crash_puts_an_address_on_two_nodes() {
     }
 }
 
-/// Of a block of two addresses, in use where the lender is or elsewhere.
+/// Uses a block of two addresses, held either by the owner or by another node.
 #[test]
 fn no_address_transferred_out_of_a_block_is_on_two_nodes() {
     for asks in [[ANY, FIRST], [FIRST, ANY]] {
@@ -76,7 +76,8 @@ fn a_lender_that_forgets_its_loans_is_caught() {
     checker.assert_any_discovery(DUPLICATE);
 }
 
-/// Starts where node 1 has an address and the register that says so is on its way a second time.
+/// Starts from a state in which node 1 has an address and a copy of its delegation is still in
+/// flight.
 #[test]
 fn a_node_that_forgets_what_it_released_is_caught() {
     let past = vec![
@@ -116,7 +117,7 @@ fn an_observer_that_ignores_the_loans_is_caught() {
     checker.assert_any_discovery(TWO_OWNERS);
 }
 
-/// Node 1 gets an address, and both nodes know it.
+/// Returns the actions after which node 1 has an address and both nodes know about it.
 fn node_1_runs() -> Vec<Act> {
     vec![
         Act::Ask(1),
@@ -130,7 +131,8 @@ fn node_1_runs() -> Vec<Act> {
     ]
 }
 
-/// Node 1 has had the only address and has given it back; the block stays with it. All know.
+/// Returns the actions after which node 1 has released the only address but still holds its block,
+/// and all nodes know about it.
 fn node_1_is_done() -> Vec<Act> {
     let mut past = node_1_runs();
     past.push(Act::Stop(1));
@@ -159,7 +161,7 @@ const REUSED: &str = "a removed node and its successor both have the address";
 const TRANSFERRED: &str = "an address is transferred and used by another node";
 const DUPLICATE: &str = "an address is in use on one node at most";
 
-/// What a broken node leaves out when it restarts.
+/// The part of its state that a faulty node loses on restart.
 #[derive(Clone, Copy)]
 enum Forgets {
     Released,
@@ -169,29 +171,29 @@ enum Forgets {
 
 struct Lending {
     network: Arc<Network>,
-    /// What each node asks for; nothing, where it merely lends.
+    /// Each node's address request, or `None` for a node that only delegates.
     asks: Vec<Option<Ask>>,
-    /// Crashes each node may have.
+    /// Maximum number of crashes per node.
     crashes: [u8; 3],
-    /// Turns a unit may be lent.
+    /// Maximum number of delegations per unit.
     turns: u64,
-    /// Times a node may publish.
+    /// Maximum number of record versions that a node publishes.
     versions: u64,
     forgets: Option<Forgets>,
-    /// Whether an operator may remove node 1 while it is alive.
+    /// Whether an operator may remove node 1 while it is still running.
     removal: bool,
-    /// Observers that believe whatever they hear.
+    /// Whether observers accept every claim without validation.
     credulous: bool,
-    /// How long an empty block stays with its node; the clock stands still.
+    /// Idle timeout of an empty block. The clock never advances, so only zero expires.
     idle: Duration,
-    /// What has happened before the search begins.
+    /// Actions applied before the search starts.
     past: Vec<Act>,
 }
 
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 struct Cluster {
     hosts: Vec<Host>,
-    /// Node 1 was removed, though it is alive, and the lender has heard of it.
+    /// Whether node 1 was removed while still running, and the block owner knows about the removal.
     removed: bool,
 }
 
@@ -201,7 +203,7 @@ struct Host {
     running: Option<AddressGrant>,
     crashes: u8,
     published: Arc<Published>,
-    /// Of each other node, what was heard last and what is under way.
+    /// The latest records received from each peer.
     heard: BTreeMap<usize, Arc<Published>>,
     coming: BTreeMap<usize, Arc<Published>>,
 }
@@ -221,7 +223,7 @@ enum Act {
     Stop(usize),
     Step(usize),
     Crash(usize),
-    /// A register leaves; whatever was under way is lost.
+    /// Puts a node's current records in flight, replacing any undelivered copy.
     Send {
         from: usize,
         to: usize,
@@ -330,7 +332,7 @@ impl Model for Lending {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::<Self>::always(DUPLICATE, |_, cluster| {
-                // Two nodes have it after a wrong removal: that is the operator's word.
+                // A duplicate is expected if the operator removed a node that is still running.
                 if cluster.removed {
                     return true;
                 }
@@ -365,17 +367,18 @@ impl Model for Lending {
 }
 
 impl Lending {
-    /// A subnet of which only the address .6 can be given out.
+    /// Creates a model in which only the address .6 is assignable.
     fn new() -> Self {
         Self::within("10.0.0.0/29", 2..6)
     }
 
-    /// A subnet of which only the block of .2 and .3 can be given out.
+    /// Creates a model in which only the block of .2 and .3 is assignable.
     fn with_two() -> Self {
         Self::within("10.0.0.0/26", 4..63)
     }
 
-    /// Node 0 merely lends, node 1 has an address and node 2 asks for the same.
+    /// Creates a model in which node 0 only delegates, node 1 takes the only address, and node 2
+    /// requests the same address.
     fn to_a_third() -> Self {
         Self { asks: vec![None, Some(ANY), Some(FIXED)], idle: LONG, ..Self::new() }
     }
@@ -465,7 +468,7 @@ impl Cluster {
         }
     }
 
-    /// The addresses that `at` accepts, of any node, in order.
+    /// Returns the addresses that host `at` accepts for any node, sorted.
     fn accepted(&self, lending: &Lending, at: usize) -> Vec<IpAddr> {
         let mut known = self.hosts[at].heard.clone();
         known.insert(at, self.hosts[at].published.clone());

@@ -1,4 +1,5 @@
-//! Any interleaving of endpoints, gossip, crashes and removals, on the machine itself.
+//! Property tests that run the IPAM state machine through random interleavings of allocations,
+//! gossip, crashes and removals.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
@@ -43,7 +44,7 @@ fn a_lender_that_forgets_its_loans_is_caught() {
     assert!(finds_a_fault("/loans/loans"));
 }
 
-/// Whether the checks above can fail: a run in which restarts lose a part of the state.
+/// Returns whether the invariant checks fail when restarts lose the given part of the state.
 fn finds_a_fault(forgotten: &'static str) -> bool {
     let config = ProptestConfig { cases: 3000, failure_persistence: None, ..Default::default() };
     let config = ProptestConfig { max_shrink_iters: 0, ..config };
@@ -79,18 +80,18 @@ enum Act {
     Retry(Index, Index),
     Release(Index, Index),
     Step(Index, BTreeSet<usize>),
-    /// A node hears another's registers as they are; copies stay on the way.
+    /// Delivers one node's current records to another and leaves copies in flight.
     Talk(Index, Index),
     Send(Index, Index),
-    /// The last field: a copy stays on the way.
+    /// Delivers a message in flight. If the flag is set, a copy stays in flight.
     Deliver(Index, bool),
     Lose(Index),
     Crash(Index),
     Pass(u64),
     SetClockBack(u64),
-    /// An operator removes a dead node.
+    /// An operator removes a node that has stopped.
     Remove(Index),
-    /// An operator removes a node that is alive.
+    /// An operator removes a node that is still running.
     RemoveWrongly(Index),
     HearOfRemovals(Index),
 }
@@ -131,7 +132,7 @@ fn networks() -> impl Strategy<Value = Arc<Network>> {
     (subnets, 1_usize..=2).prop_map(|(subnets, lenders)| network(&subnets, lenders))
 }
 
-/// Returns the host that acted, if one did.
+/// Applies `act` and returns the affected host, if any.
 fn play(cluster: &mut Cluster, act: &Act) -> Option<usize> {
     let present = cluster.present();
     let place = |index: &Index| present[index.index(present.len())];
@@ -234,8 +235,8 @@ fn pick<'a>(
     if len == 0 { None } else { of.nth(which.index(len)).copied() }
 }
 
-/// I5: with all links up, every node gets an address while there are blocks enough, and an
-/// address that nobody uses can be had by number from any node.
+/// Checks liveness once all links are up. Every node must get a dynamic address, and an unused
+/// address must be available as a fixed address.
 fn heal_and_serve(cluster: &mut Cluster) -> Result<(), String> {
     const ROUNDS: usize = 8;
     for at in cluster.removed.clone() {

@@ -1,4 +1,4 @@
-//! Addresses that are asked for by number, and go from one node to another.
+//! Tests for fixed addresses that move between nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,7 +39,7 @@ fn a_fixed_address_comes_out_of_another_nodes_block() {
     assert!(matches!(refusal, Refusal::InUse { node, .. } if node == node_id(2)), "{refusal}");
 }
 
-/// Lender and holder are the same node, or different ones.
+/// Covers the cases in which the block owner is the holder, the requester or a third node.
 #[test]
 fn an_address_in_use_is_kept_and_handed_over_once_it_is_given_back() {
     for (holder, asker) in [(0, 1), (1, 0), (1, 2)] {
@@ -48,7 +48,7 @@ fn an_address_in_use_is_kept_and_handed_over_once_it_is_given_back() {
             cluster.round();
         }
         let used = cluster.allocate(holder, ANY).unwrap();
-        // In use, but not told to anybody: set aside for an endpoint to come, for one.
+        // The address is leased but peers have not seen the endpoint, as with a reservation.
         let refusal = cluster.allocate(asker, Ask::Fixed(used.ip)).unwrap_err();
         assert_eq!((refusal.may_pass(), &refusal), (true, &kept(used.ip, holder)));
         let endpoint = *cluster.hosts[holder].running.keys().next().unwrap();
@@ -66,7 +66,7 @@ fn an_address_in_use_is_kept_and_handed_over_once_it_is_given_back() {
         cluster.release(holder, endpoint);
         assert_eq!(until_served(&mut cluster, asker).ip, used.ip);
         assert!(holds(&cluster)[&used.unit].transferred.contains(&used.ip));
-        // And back: it is quarantined where it was last, and is had from there too.
+        // Move the address back, although it is quarantined on the node that used it last.
         let endpoint = *cluster.hosts[asker].running.keys().next().unwrap();
         cluster.release(asker, endpoint);
         cluster.round();
@@ -76,8 +76,8 @@ fn an_address_in_use_is_kept_and_handed_over_once_it_is_given_back() {
     }
 }
 
-/// A lender that has lost its view may hear an old register first, in which its borrower has transferred
-/// the address: under an earlier loan of the block.
+/// After a restart, the owner may first receive a stale hold record that shows the address as
+/// transferred under an earlier delegation of the block.
 #[test]
 fn what_was_transferred_out_of_an_earlier_loan_of_a_block_is_not_lent() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/24"], 1), 3);
@@ -92,7 +92,7 @@ fn what_was_transferred_out_of_an_earlier_loan_of_a_block_is_not_lent() {
     cluster.send(1, 0);
     let old = std::mem::take(&mut cluster.flying);
 
-    // All goes back to the lender, and the block comes once more to the same node.
+    // All units return to the owner, which then delegates the block to the same node again.
     let endpoint = *cluster.hosts[2].running.keys().next().unwrap();
     cluster.release(2, endpoint);
     let more: Vec<IpAddr> =
@@ -204,7 +204,7 @@ fn a_fixed_address_outside_the_range_is_lent_and_given_back() {
     assert_eq!(again.unwrap_or_else(|_| until_served(&mut cluster, 0)).seq, 2);
 }
 
-/// A member asks for all blocks and all addresses there are, and says that it is in need.
+/// One member urgently requests every block and every address.
 #[test]
 fn what_a_member_asks_for_and_does_not_use_leaves_most_of_the_network_to_others() {
     let lender = node_id(0);
@@ -232,11 +232,11 @@ fn what_a_member_asks_for_and_does_not_use_leaves_most_of_the_network_to_others(
     let units = lent(&mut ipam, &view);
     assert_eq!(units.len(), 8 + 32, "{units:?}");
     let told = View { loans: [(lender, ipam.records().loans)].into(), ..view.clone() };
-    // The addresses of the 8 blocks, without the first two, count as given.
+    // The 62 assignable addresses in the 8 delegated blocks count as granted.
     let (blocks, addresses) = (u64::from(u32::MAX) - 8, 253 - 32 - 62);
     assert_eq!(refused(ipam.network(), &told), [(greedy, blocks + addresses)].into());
 
-    // It begins to use one address, and one block: then it may have another of each.
+    // Using one address and its block raises each allowance by at most one.
     let address = units.iter().find_map(|unit| match unit {
         Unit::Address(ip) => Some(*ip),
         Unit::Block(..) => None,

@@ -17,7 +17,7 @@ use weft_model::{
 };
 
 #[test]
-fn no_reachable_state_has_an_address_on_two_nodes() {
+fn no_reachable_state_duplicates_address() {
     for asks in [[ANY, FIXED], [FIXED, ANY], [FIXED, FIXED]] {
         let checker = check(Lending { asks: asks.map(Some).to_vec(), ..Lending::new() });
         assert!(checker.state_count() < MOST_STATES, "the bounds leave out reachable states");
@@ -26,7 +26,7 @@ fn no_reachable_state_has_an_address_on_two_nodes() {
 }
 
 #[test]
-fn no_crash_puts_an_address_on_two_nodes() {
+fn crashes_never_duplicate_address() {
     for crashes in [[1, 0, 0], [0, 1, 0]] {
         let checker = check(Lending { crashes, ..Lending::new() });
         checker.assert_properties();
@@ -35,7 +35,7 @@ fn no_crash_puts_an_address_on_two_nodes() {
 
 /// Uses a block of two addresses, held either by the owner or by another node.
 #[test]
-fn no_address_transferred_out_of_a_block_is_on_two_nodes() {
+fn transfer_from_block_never_duplicates_address() {
     for asks in [[ANY, FIRST], [FIRST, ANY]] {
         let asks = asks.map(Some).to_vec();
         let lending = Lending { asks, idle: LONG, versions: 5, ..Lending::with_two() };
@@ -48,7 +48,7 @@ fn no_address_transferred_out_of_a_block_is_on_two_nodes() {
 }
 
 #[test]
-fn no_address_transferred_to_a_third_node_is_on_two_nodes() {
+fn transfer_to_third_node_never_duplicates_address() {
     let checker = check(Lending { past: node_1_is_done(), versions: 5, ..Lending::to_a_third() });
     assert!(checker.state_count() < MOST_STATES, "the bounds leave out reachable states");
     checker.assert_no_discovery(DUPLICATE);
@@ -57,7 +57,7 @@ fn no_address_transferred_to_a_third_node_is_on_two_nodes() {
 }
 
 #[test]
-fn a_holder_that_forgets_what_it_transferred_is_caught() {
+fn checker_detects_lost_transfers() {
     let mut past = node_1_is_done();
     past.push(Act::Ask(2));
     for (from, to) in [(2, 1), (2, 0), (1, 0), (0, 2)] {
@@ -70,7 +70,7 @@ fn a_holder_that_forgets_what_it_transferred_is_caught() {
 }
 
 #[test]
-fn a_lender_that_forgets_its_loans_is_caught() {
+fn checker_detects_lost_delegations() {
     let forgets = Some(Forgets::Loans);
     let checker = check(Lending { crashes: [1, 0, 0], forgets, ..Lending::new() });
     checker.assert_any_discovery(DUPLICATE);
@@ -79,7 +79,7 @@ fn a_lender_that_forgets_its_loans_is_caught() {
 /// Starts from a state in which node 1 has an address and a copy of its delegation is still in
 /// flight.
 #[test]
-fn a_node_that_forgets_what_it_released_is_caught() {
+fn checker_detects_lost_releases() {
     let past = vec![
         Act::Ask(1),
         Act::Send { from: 1, to: 0 },
@@ -97,7 +97,7 @@ fn a_node_that_forgets_what_it_released_is_caught() {
 }
 
 #[test]
-fn a_wrong_removal_gives_no_observer_an_address_twice() {
+fn removing_live_node_keeps_observers_consistent() {
     let checker = check(Lending {
         removal: true,
         turns: 2,
@@ -111,7 +111,7 @@ fn a_wrong_removal_gives_no_observer_an_address_twice() {
 }
 
 #[test]
-fn an_observer_that_ignores_the_loans_is_caught() {
+fn checker_detects_unvalidated_claims() {
     let past = node_1_runs();
     let checker = check(Lending { removal: true, credulous: true, past, ..Lending::new() });
     checker.assert_any_discovery(TWO_OWNERS);

@@ -21,7 +21,7 @@ proptest! {
     })]
 
     #[test]
-    fn no_address_is_on_two_nodes_and_wants_are_met_once_all_hear_all(
+    fn addresses_stay_unique_and_requests_converge(
         network in networks(),
         hosts in 2_usize..=5,
         acts in vec(act(), 1..120),
@@ -35,12 +35,12 @@ proptest! {
 }
 
 #[test]
-fn a_host_that_forgets_what_it_released_is_caught() {
+fn simulation_detects_lost_releases() {
     assert!(finds_a_fault("/holds/released"));
 }
 
 #[test]
-fn a_lender_that_forgets_its_loans_is_caught() {
+fn simulation_detects_lost_delegations() {
     assert!(finds_a_fault("/loans/loans"));
 }
 

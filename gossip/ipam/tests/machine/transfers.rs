@@ -13,7 +13,7 @@ use weft_ipam::{Ask, Ipam, Refusal, View, refused};
 use weft_model::{Family, Unit, WantRecord};
 
 #[test]
-fn a_fixed_address_comes_out_of_another_nodes_block() {
+fn fixed_address_transfers_from_peer_block() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/24"], 1), 3);
     for _ in 0..3 {
         cluster.round();
@@ -41,7 +41,7 @@ fn a_fixed_address_comes_out_of_another_nodes_block() {
 
 /// Covers the cases in which the block owner is the holder, the requester or a third node.
 #[test]
-fn an_address_in_use_is_kept_and_handed_over_once_it_is_given_back() {
+fn used_address_transfers_after_release() {
     for (holder, asker) in [(0, 1), (1, 0), (1, 2)] {
         let mut cluster = Cluster::new(network(&["10.0.0.0/24"], 1), 3);
         for _ in 0..3 {
@@ -79,7 +79,7 @@ fn an_address_in_use_is_kept_and_handed_over_once_it_is_given_back() {
 /// After a restart, the owner may first receive a stale hold record that shows the address as
 /// transferred under an earlier delegation of the block.
 #[test]
-fn what_was_transferred_out_of_an_earlier_loan_of_a_block_is_not_lent() {
+fn stale_transfer_record_is_ignored() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/24"], 1), 3);
     for _ in 0..3 {
         cluster.round();
@@ -134,7 +134,7 @@ fn what_was_transferred_out_of_an_earlier_loan_of_a_block_is_not_lent() {
 }
 
 #[test]
-fn who_asks_for_an_address_of_a_node_that_is_away_is_told_of_that_node() {
+fn fixed_address_error_names_unreachable_node() {
     let away = |gone: usize| {
         let mut cluster = Cluster::new(network(&["10.0.0.0/24"], 1), 3);
         for _ in 0..3 {
@@ -168,7 +168,7 @@ fn who_asks_for_an_address_of_a_node_that_is_away_is_told_of_that_node() {
 }
 
 #[test]
-fn an_address_that_moved_to_another_node_is_no_longer_accepted_of_the_first() {
+fn moved_address_invalidates_old_claim() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/24"], 1), 3);
     for _ in 0..3 {
         cluster.round();
@@ -188,7 +188,7 @@ fn an_address_that_moved_to_another_node_is_no_longer_accepted_of_the_first() {
 }
 
 #[test]
-fn a_fixed_address_outside_the_range_is_lent_and_given_back() {
+fn fixed_address_outside_range_is_reusable() {
     let mut cluster = Cluster::new(network(&["fd00::/64"], 2), 3);
     let wanted = ip("fd00::beef:0:0:1");
     assert!(cluster.allocate(2, Ask::Fixed(wanted)).is_err());
@@ -206,7 +206,7 @@ fn a_fixed_address_outside_the_range_is_lent_and_given_back() {
 
 /// One member urgently requests every block and every address.
 #[test]
-fn what_a_member_asks_for_and_does_not_use_leaves_most_of_the_network_to_others() {
+fn greedy_member_cannot_exhaust_network() {
     let lender = node_id(0);
     let greedy = node_id(1);
     let mut ipam = Ipam::new(network(&["10.0.0.0/24"], 1), lender, TIMING);

@@ -14,8 +14,8 @@ const INPUTS: u64 = 20_000;
 ///
 /// Panics if `seeds` is empty or `FUZZ_INPUTS` is not a number.
 pub fn fuzz(seeds: &[Vec<u8>], mut target: impl FnMut(&[u8])) {
-    let inputs =
-        std::env::var("FUZZ_INPUTS").map_or(INPUTS, |inputs| inputs.parse().expect("a number"));
+    let inputs = std::env::var("FUZZ_INPUTS")
+        .map_or(INPUTS, |inputs| inputs.parse().expect("FUZZ_INPUTS should be a number"));
     let mut random = Random(0x9e37_79b9_7f4a_7c15);
     let changed = (0..inputs).map(|_| changed(seeds, &mut random));
     for input in seeds.iter().cloned().chain(changed) {
@@ -29,7 +29,7 @@ pub fn fuzz(seeds: &[Vec<u8>], mut target: impl FnMut(&[u8])) {
 struct Shown<'a>(&'a [u8]);
 
 impl Drop for Shown<'_> {
-    #[expect(clippy::print_stderr, reason = "a test that fails says why")]
+    #[expect(clippy::print_stderr, reason = "a failing test prints its input")]
     fn drop(&mut self) {
         eprintln!("input: {:?}", String::from_utf8_lossy(self.0));
         eprintln!("bytes: {:02x?}", self.0);

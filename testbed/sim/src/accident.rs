@@ -27,14 +27,14 @@ impl Simulation {
             46..62 => self.change_disk(place),
             62..72 => {
                 let other = self.world.below(self.hosts.len());
-                note!(self.world, place, "messages to n{other} are lost from now on");
+                note!(self.world, place, "dropping all messages to n{other}");
                 self.world.network.cut(address(place), address(other));
             }
             72..80 => {
                 let count = 1 + self.world.below(self.hosts.len() / 2);
                 let island: Vec<_> =
                     (0..count).map(|step| (place + step) % self.hosts.len()).collect();
-                note!(self.world, place, "{island:?} are cut off from all others");
+                note!(self.world, place, "partitioning nodes {island:?} from the rest");
                 self.world.network.isolate(island.into_iter().map(address));
             }
             80..90 => self.heal_network(),
@@ -42,7 +42,7 @@ impl Simulation {
                 let days = [0, 1, 40][self.world.below(3)];
                 let clock = &mut self.hosts[place].clock;
                 *clock = START_OF_CLOCKS + days * 86_400;
-                note!(self.world, place, "the clock is set to day {days}");
+                note!(self.world, place, "clock set to day {days}");
                 self.world.audit.forget_releases();
             }
             94..96 => self.hosts[place].is_slow ^= true,
@@ -77,7 +77,7 @@ impl Simulation {
             Condition::FailsLate,
         ];
         let condition = conditions[self.world.below(conditions.len())];
-        note!(self.world, place, "the disk is {condition:?}");
+        note!(self.world, place, "disk condition set to {condition:?}");
         self.hosts[place].disk.condition = condition;
     }
 
@@ -94,7 +94,7 @@ impl Simulation {
     }
 
     fn heal_network(&mut self) {
-        note!(self.world, "*", "the network is whole");
+        note!(self.world, "*", "network faults cleared");
         self.world.network.heal();
         self.world.network.set_loss(0.0);
         self.world.duplicates = 0.0;

@@ -67,7 +67,8 @@ impl Audit {
             if let Some((other, its)) = before.filter(|(_, its)| *its != endpoint) {
                 self.expect(false, || {
                     format!(
-                        "{ip} of network {} is held by endpoint {} on n{other} and by {} on n{host}",
+                        "duplicate address {ip} in network {}: endpoint {} on n{other} and \
+                         endpoint {} on n{host}",
                         port.network.short(),
                         its.short(),
                         endpoint.short()
@@ -115,7 +116,7 @@ impl Audit {
         let fault = lost.map(|(id, running)| {
             let own = state.endpoints.get(*id).map(|own| own.state);
             format!(
-                "the disk of n{host} has forgotten {}, endpoint {}, which runs: {own:?}",
+                "the saved state of n{host} lost running container {} (endpoint {}, state {own:?})",
                 running.name,
                 id.short()
             )
@@ -146,7 +147,7 @@ impl Audit {
             for (ip, node) in claims {
                 let before = owners.insert((network, ip), node).filter(|before| *before != node);
                 self.expect(before.is_none(), || {
-                    format!("n{host} takes {ip} of network {} for two nodes'", network.short())
+                    format!("n{host} accepts {ip} in network {} for two nodes", network.short())
                 });
             }
         }

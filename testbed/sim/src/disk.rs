@@ -103,18 +103,18 @@ impl Disk {
         }
         // Compute the generation in the same way as the real node identity.
         let previous = self.generation;
-        let clock = u32::try_from(unix).expect("before the year 2106");
+        let clock = u32::try_from(unix).expect("the clock is before the year 2106");
         let generation = previous.map_or(clock, |last| clock.max(last + 1));
         self.generation = Some(generation);
         if let Some((view, unix)) = self.heard.take() {
             self.peers.learn(&view, me, unix);
         }
         let (state, peers) = (self.state.as_ref(), &self.peers);
-        let state = serde_json::to_vec(state).expect("the state is plain data");
-        let peers = serde_json::to_vec(peers).expect("records are plain data");
+        let state = serde_json::to_vec(state).expect("the state serialises to JSON");
+        let peers = serde_json::to_vec(peers).expect("the peer cache serialises to JSON");
         Some(Found {
-            state: serde_json::from_slice(&state).expect("a state is read back"),
-            peers: serde_json::from_slice(&peers).expect("records are read back"),
+            state: serde_json::from_slice(&state).expect("the saved state deserialises"),
+            peers: serde_json::from_slice(&peers).expect("the saved peer cache deserialises"),
             generation,
             previous,
             mark: self.mark,

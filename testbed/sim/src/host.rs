@@ -92,14 +92,14 @@ impl Host {
             return true;
         }
         let Some(mut found) = self.disk.start(self.id, self.unix(world)) else {
-            note!(world, self.place, "the agent cannot start: its disk takes nothing");
+            note!(world, self.place, "agent failed to start: disk is not writable");
             return false;
         };
         if world.is(Mutant::ForgetsReleases) || world.is(Mutant::ForgetsLoans) {
             Mutant::forget(world.mutant, &mut found.state);
         }
         self.starts += 1;
-        note!(world, self.place, "the agent starts, for the {}. time", self.starts);
+        note!(world, self.place, "agent started (start {})", self.starts);
         let quarantine = if world.is(Mutant::SkipsQuarantine) {
             Duration::ZERO
         } else {
@@ -112,11 +112,11 @@ impl Host {
                 local: address.ip().into(),
                 vxlan_port: 4789,
                 sealed: None,
-                uplink_pool: "169.254.192.0/18".parse().expect("a prefix"),
+                uplink_pool: "169.254.192.0/18".parse().expect("the uplink pool is a valid prefix"),
             },
             timing: Timing { quarantine, idle: IDLE, ..Timing::default() },
             keep_unused: Duration::from_secs(2),
-            domain: "weft.internal".parse().expect("a name"),
+            domain: "weft.internal".parse().expect("the cluster domain is a valid name"),
             encryption_missing: None,
             seed: world.random.random(),
         };
@@ -129,7 +129,8 @@ impl Host {
             boot: self.kernel.boot.to_string(),
         };
         let now = Now { uptime: Duration::ZERO, unix: self.unix(world) };
-        let core = Controller::restore(config, start, now).expect("its own state");
+        let core =
+            Controller::restore(config, start, now).expect("the saved state belongs to this node");
         let mut settings =
             weft_replication::Config::new(self.id, ClusterId::from([9; 16]), found.generation);
         settings.previous_generation = found.previous;
@@ -160,7 +161,7 @@ impl Host {
     /// Kills the agent without a graceful shutdown.
     pub(crate) fn kill(&mut self, world: &mut World) {
         if self.agent.take().is_some() {
-            note!(world, self.place, "the agent is killed");
+            note!(world, self.place, "agent killed");
             world.network.crash(address(self.place));
             self.disk.crash(&mut world.random);
         }
@@ -169,7 +170,7 @@ impl Host {
     /// Simulates a power failure and reboot, which destroys all containers and kernel state.
     pub(crate) fn reboot(&mut self, world: &mut World) {
         self.kill(world);
-        note!(world, self.place, "the host reboots");
+        note!(world, self.place, "host rebooted");
         for (endpoint, port) in std::mem::take(&mut self.kernel.ports) {
             world.audit.port_gone(world.now, endpoint, &port);
         }
@@ -191,7 +192,7 @@ impl Host {
     /// Deletes the interface of a running container without involving the agent.
     pub(crate) fn delete_port(&mut self, world: &mut World, endpoint: EndpointId) {
         if let Some(port) = self.kernel.ports.remove(&endpoint) {
-            note!(world, self.place, "the port of endpoint {} is deleted", endpoint.short());
+            note!(world, self.place, "port of endpoint {} deleted", endpoint.short());
             world.audit.port_gone(world.now, endpoint, &port);
             self.tell_of_port(world, endpoint);
         }
@@ -215,7 +216,7 @@ impl Host {
     }
 
     pub(crate) fn cancel(&mut self, world: &mut World, request: RequestId) {
-        note!(world, self.place, "nobody waits for request {} any more", request.0);
+        note!(world, self.place, "request {} cancelled", request.0);
         self.step(world, Event::Cancelled(request));
     }
 
@@ -246,7 +247,7 @@ impl Host {
             Why::Disk => {
                 let outcome = self.disk.finish();
                 if let Err(refusal) = &outcome {
-                    note!(world, self.place, "the disk refuses a write: {refusal}");
+                    note!(world, self.place, "disk write failed: {refusal}");
                 }
                 if !self.is_restored {
                     world.audit.written(self.place, self.disk.state());
@@ -282,7 +283,7 @@ impl Host {
             let Some(agent) = &mut self.agent else { return };
             match &mut agent.effects_left {
                 Some(0) => {
-                    note!(world, self.place, "killed before {}", name_of(&effect));
+                    note!(world, self.place, "injected crash before effect: {}", name_of(&effect));
                     return self.kill(world);
                 }
                 Some(left) => *left -= 1,
@@ -364,7 +365,9 @@ impl Host {
         }
         let refused = agent.replicator.publish(world.instant(), changes);
         let place = self.place;
-        world.audit.expect(refused.is_empty(), || format!("n{place} cannot publish: {refused:?}"));
+        world.audit.expect(refused.is_empty(), || {
+            format!("n{place} failed to publish records: {refused:?}")
+        });
         self.after_replication(world);
     }
 
@@ -404,7 +407,13 @@ impl Host {
                 }
                 let outcome = self.kernel.attach(&work);
                 if let Ok(port) = &outcome {
-                    note!(world, self.place, "endpoint {} has {:?}", endpoint.short(), port.ips);
+                    note!(
+                        world,
+                        self.place,
+                        "endpoint {} attached with addresses {:?}",
+                        endpoint.short(),
+                        port.ips
+                    );
                     world.audit.port_made(self.place, endpoint, port, &work.endpoint.endpoint.name);
                 }
                 let attached = Attached { ifname: "eth0".into(), host_ifname: "veth0".into() };
@@ -428,7 +437,7 @@ impl Host {
                 KernelResult::PortsScanned { request, ports, taken: [].into() }
             }
             KernelWork::CheckParent { request, .. } => {
-                let none = Refusal::new(RefusalKind::Failed, "there is no such interface");
+                let none = Refusal::new(RefusalKind::Failed, "parent interface does not exist");
                 KernelResult::Parent { request, outcome: Err(none) }
             }
             KernelWork::SetDefaultRoute(_) | KernelWork::ReleaseParents(_) => return None,
@@ -448,7 +457,7 @@ impl Host {
             }
         }
         if agent.replicator.counters().forgotten_lives > 0 {
-            note!(world, self.place, "the agent ends: its state is an old copy");
+            note!(world, self.place, "agent exited: its state is an old copy");
             return self.kill(world);
         }
         let next = world.since_start(agent.replicator.next_deadline()).max(world.now);
@@ -499,7 +508,7 @@ fn brief(request: &Request) -> String {
             format!("create network {} {}", create.name, subnets.join(" "))
         }
         Request::RemoveNetwork { network, force } => {
-            format!("remove network {}{}", &network[..12], if *force { " by force" } else { "" })
+            format!("remove network {}{}", &network[..12], if *force { " (forced)" } else { "" })
         }
         Request::Attach(AttachRequest {
             attach: Attach { name, network, addresses, .. }, ..
@@ -513,23 +522,23 @@ fn brief(request: &Request) -> String {
 
 pub(crate) fn node_id(place: usize) -> NodeId {
     let mut bytes = [0xa0; 16];
-    bytes[0] = u8::try_from(place).expect("few hosts") + 1;
+    bytes[0] = u8::try_from(place).expect("the host index fits in one byte") + 1;
     NodeId::from(bytes)
 }
 
 pub(crate) fn address(place: usize) -> SocketAddr {
-    let last = u8::try_from(place).expect("few hosts") + 1;
+    let last = u8::try_from(place).expect("the host index fits in one byte") + 1;
     ([192, 0, 2, last], 6790).into()
 }
 
 pub(crate) fn place(address: SocketAddr) -> usize {
-    let IpAddr::V4(ip) = address.ip() else { panic!("{address} is none of ours") };
+    let IpAddr::V4(ip) = address.ip() else { panic!("{address} is not a simulated host") };
     usize::from(ip.octets()[3]) - 1
 }
 
 fn node_record(place: usize) -> Node {
     Node {
-        name: format!("n{place}").parse().expect("a label"),
+        name: format!("n{place}").parse().expect("the node name is a valid label"),
         vtep: address(place).ip().into(),
         address: address(place),
         version: "0.1.0".into(),

@@ -105,15 +105,15 @@ impl Kernel {
     /// Fails if the sandbox or the network's namespace does not exist.
     pub(crate) fn attach(&mut self, work: &AttachWork) -> Result<Port, String> {
         let Sandbox::Path(path) = &work.spec.sandbox else {
-            return Err(format!("{} is not simulated", work.spec.sandbox));
+            return Err(format!("sandbox {} is not supported by the simulator", work.spec.sandbox));
         };
         let sandbox = path.display().to_string();
         if !self.sandboxes.contains(&sandbox) {
-            return Err(format!("there is no sandbox {sandbox}"));
+            return Err(format!("sandbox {sandbox} does not exist"));
         }
         let network = work.spec.network;
         if !self.networks.contains_key(&network) {
-            return Err(format!("network {network} is not there"));
+            return Err(format!("network {network} has no namespace"));
         }
         let ips = work.spec.addresses.iter().map(|prefix| prefix.ip).collect();
         let port = Port { network, sandbox, ips };

@@ -302,7 +302,9 @@ impl Cluster {
                     let before = owners.insert(grant.ip, from).filter(|&before| before != from);
                     if let Some(before) = before {
                         let ip = grant.ip;
-                        return Err(format!("host {at} has {ip} on hosts {before} and {from}"));
+                        return Err(format!(
+                            "host {at} accepts {ip} for both host {before} and host {from}"
+                        ));
                     }
                 }
             }
@@ -318,7 +320,9 @@ impl Cluster {
             let endpoint = endpoint_id(u64::MAX);
             let answer = alone.allocate(endpoint, Ask::Any(family), &View::default(), self.now);
             if usage.free > 0 && answer.is_err() {
-                return Err(format!("host {at} is alone, has {usage:?}, and refuses: {answer:?}"));
+                return Err(format!(
+                    "isolated host {at} failed to allocate despite {usage:?}: {answer:?}"
+                ));
             }
         }
         Ok(())

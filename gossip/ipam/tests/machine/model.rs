@@ -20,7 +20,10 @@ use weft_model::{
 fn no_reachable_state_duplicates_address() {
     for asks in [[ANY, FIXED], [FIXED, ANY], [FIXED, FIXED]] {
         let checker = check(Lending { asks: asks.map(Some).to_vec(), ..Lending::new() });
-        assert!(checker.state_count() < MOST_STATES, "the bounds leave out reachable states");
+        assert!(
+            checker.state_count() < MOST_STATES,
+            "the search hit the state limit before finishing"
+        );
         checker.assert_properties();
     }
 }
@@ -40,7 +43,10 @@ fn transfer_from_block_never_duplicates_address() {
         let asks = asks.map(Some).to_vec();
         let lending = Lending { asks, idle: LONG, versions: 5, ..Lending::with_two() };
         let checker = check(lending);
-        assert!(checker.state_count() < MOST_STATES, "the bounds leave out reachable states");
+        assert!(
+            checker.state_count() < MOST_STATES,
+            "the search hit the state limit before finishing"
+        );
         checker.assert_no_discovery(DUPLICATE);
         checker.assert_no_discovery(TWO_OWNERS);
         checker.assert_any_discovery(TRANSFERRED);
@@ -50,7 +56,7 @@ fn transfer_from_block_never_duplicates_address() {
 #[test]
 fn transfer_to_third_node_never_duplicates_address() {
     let checker = check(Lending { past: node_1_is_done(), versions: 5, ..Lending::to_a_third() });
-    assert!(checker.state_count() < MOST_STATES, "the bounds leave out reachable states");
+    assert!(checker.state_count() < MOST_STATES, "the search hit the state limit before finishing");
     checker.assert_no_discovery(DUPLICATE);
     checker.assert_no_discovery(TWO_OWNERS);
     checker.assert_any_discovery(TRANSFERRED);
@@ -105,7 +111,7 @@ fn removing_live_node_keeps_observers_consistent() {
         past: node_1_runs(),
         ..Lending::new()
     });
-    assert!(checker.state_count() < MOST_STATES, "the bounds leave out reachable states");
+    assert!(checker.state_count() < MOST_STATES, "the search hit the state limit before finishing");
     checker.assert_no_discovery(TWO_OWNERS);
     checker.assert_any_discovery(REUSED);
 }
@@ -156,10 +162,10 @@ const ANY: Ask = Ask::Any(Family::V4);
 const FIXED: Ask = Ask::Fixed(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 6)));
 const FIRST: Ask = Ask::Fixed(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2)));
 const LONG: Duration = Duration::from_secs(1);
-const TWO_OWNERS: &str = "an observer has an address on one node at most";
-const REUSED: &str = "a removed node and its successor both have the address";
+const TWO_OWNERS: &str = "an observer accepts an address for at most one node";
+const REUSED: &str = "a removed node and another node both use the address";
 const TRANSFERRED: &str = "an address is transferred and used by another node";
-const DUPLICATE: &str = "an address is in use on one node at most";
+const DUPLICATE: &str = "an address is in use on at most one node";
 
 /// The part of its state that a faulty node loses on restart.
 #[derive(Clone, Copy)]
@@ -349,7 +355,7 @@ impl Model for Lending {
                 let running = |host: &Host| host.running.is_some();
                 !lending.removal || cluster.hosts.iter().all(running)
             }),
-            Property::<Self>::sometimes("an address changes hands", |_, cluster| {
+            Property::<Self>::sometimes("an address moves to another node", |_, cluster| {
                 let [first, second, ..] = &cluster.hosts[..] else { return false };
                 let had = !first.published.holds.released.is_empty();
                 had && first.running.is_none() && second.running.is_some()

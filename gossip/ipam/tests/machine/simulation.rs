@@ -67,7 +67,7 @@ fn play_all(cluster: &mut Cluster, acts: &[Act]) -> Result<(), String> {
             Some(at) => cluster.check_alone(at),
             None => Ok(()),
         });
-        checked.map_err(|fault| format!("after act {turn}, {act:?}: {fault}"))?;
+        checked.map_err(|fault| format!("after action {turn} ({act:?}): {fault}"))?;
     }
     Ok(())
 }
@@ -270,7 +270,7 @@ fn heal_and_serve(cluster: &mut Cluster) -> Result<(), String> {
         .flat_map(|index| layout.usable_in(Family::V4, index))
         .find(|ip| !used.contains(ip));
     let Some(ip) = free else { return Ok(()) };
-    let _ = cluster.allocate(*members.last().ok_or("no member")?, Ask::Fixed(ip));
+    let _ = cluster.allocate(*members.last().ok_or("the cluster has no members")?, Ask::Fixed(ip));
     serve(cluster, &members, ROUNDS)
 }
 
@@ -290,5 +290,5 @@ fn serve(cluster: &mut Cluster, members: &[usize], rounds: usize) -> Result<(), 
     }
     let waiting: Vec<_> = members.iter().map(|&at| (at, &cluster.hosts[at].waiting)).collect();
     let states: Vec<_> = members.iter().map(|&at| &cluster.hosts[at].disk).collect();
-    Err(format!("still waiting after {rounds} rounds: {waiting:?}\n{states:#?}"))
+    Err(format!("endpoints still have no address after {rounds} rounds: {waiting:?}\n{states:#?}"))
 }

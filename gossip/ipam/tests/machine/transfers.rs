@@ -60,7 +60,7 @@ fn used_address_transfers_after_release() {
         let holds = |cluster: &Cluster| cluster.hosts[holder].ipam.records().holds.held.clone();
         assert!(
             holds(&cluster).values().all(|hold| hold.transferred.is_empty()),
-            "transferred while in use"
+            "the address was transferred while in use"
         );
 
         cluster.release(holder, endpoint);
@@ -152,7 +152,7 @@ fn fixed_address_error_names_unreachable_node() {
         assert_eq!(
             cluster.retry(2, waiting).unwrap_err(),
             refusal,
-            "nobody gives it out meanwhile"
+            "the request should keep failing while the node is unreachable"
         );
         cluster.hosts[gone].stopped = false;
         assert_eq!(until_served(&mut cluster, 2).ip, used.ip);
@@ -163,7 +163,10 @@ fn fixed_address_error_names_unreachable_node() {
     let holder = away(1);
     assert!(matches!(holder, Refusal::HolderUnreachable { node, .. } if node == node_id(1)));
     for refusal in [lender, holder] {
-        assert!(refusal.may_pass() && refusal.to_string().contains("ask for another"), "{refusal}");
+        assert!(
+            refusal.may_pass() && refusal.to_string().contains("choose another address"),
+            "{refusal}"
+        );
     }
 }
 
@@ -184,7 +187,10 @@ fn moved_address_invalidates_old_claim() {
     let new = until_served(&mut cluster, 2);
     cluster.round();
     assert!(cluster.is_accepted(0, 2, &new));
-    assert!(!cluster.is_accepted(0, 1, &old), "a late record of the old endpoint");
+    assert!(
+        !cluster.is_accepted(0, 1, &old),
+        "a stale record of the old endpoint should be rejected"
+    );
 }
 
 #[test]
@@ -228,7 +234,11 @@ fn greedy_member_cannot_exhaust_network() {
         units
     };
 
-    assert_eq!(refused(ipam.network(), &view), BTreeMap::new(), "it has nothing yet");
+    assert_eq!(
+        refused(ipam.network(), &view),
+        BTreeMap::new(),
+        "a node that holds nothing is within its allowance"
+    );
     let units = lent(&mut ipam, &view);
     assert_eq!(units.len(), 8 + 32, "{units:?}");
     let told = View { loans: [(lender, ipam.records().loans)].into(), ..view.clone() };
@@ -246,5 +256,5 @@ fn greedy_member_cannot_exhaust_network() {
     assert!(more.len() > units.len() && more.len() <= units.len() + 2, "{more:?}");
 
     let left = (0..).take_while(|&n| ipam.allocate(endpoint_id(n), ANY, &view, 0).is_ok()).count();
-    assert!(left > 140, "{left} addresses are left for the lender's own endpoints");
+    assert!(left > 140, "only {left} addresses are left for the owner's endpoints");
 }

@@ -1,4 +1,4 @@
-//! `weft-sim`: runs clusters with accidents, many at a time.
+//! The `weft-sim` command, which runs many simulated clusters in parallel.
 
 #![expect(clippy::print_stdout, reason = "it is a command, and this is its output")]
 
@@ -16,24 +16,24 @@ use std::{
 use clap::{Parser, ValueEnum};
 use weft_sim::{Fault, Mutant, Options, explain, run};
 
-/// Runs clusters with accidents from seeds.
+/// Run deterministic cluster simulations with injected faults.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Nodes of each cluster.
+    /// Number of nodes in each cluster.
     #[arg(long, default_value_t = 5)]
     nodes: usize,
-    /// How many seeds, beginning with `--from`.
+    /// Number of seeds to run, starting at `--from`.
     #[arg(long, default_value_t = 100)]
     seeds: u64,
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// Run one seed and tell what happens.
+    /// Run a single seed and print its event log.
     #[arg(long, conflicts_with_all = ["seeds", "from"])]
     seed: Option<u64>,
-    /// Plant a fault.
+    /// Enable a deliberate bug that the checks should detect.
     #[arg(long)]
     mutant: Option<Mutant>,
-    /// Plant every fault in turn, and fail if one is not found.
+    /// Enable each deliberate bug in turn, and fail if any goes undetected.
     #[arg(long, conflicts_with = "mutant")]
     mutants: bool,
 }
@@ -88,7 +88,7 @@ fn report(seed: u64, outcome: Result<(), Fault>) -> ExitCode {
     }
 }
 
-/// Runs the seeds on all processors until one fails. Returns the lowest that has failed by then.
+/// Runs the seeds on all CPUs until one fails, and returns the lowest failing seed.
 fn first_fault(seeds: Range<u64>, options: impl Fn(u64) -> Options + Sync) -> Option<(u64, Fault)> {
     let next = AtomicU64::new(seeds.start);
     let found: Mutex<Option<(u64, Fault)>> = Mutex::new(None);

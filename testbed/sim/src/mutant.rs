@@ -6,39 +6,40 @@ use weft_model::ClusterView;
 
 use crate::world::World;
 
-/// A planted fault: what a node would do if one of its rules were missing. The simulation must find
-/// each. They are planted around the core, in what it is told and in what is done for it, so the core
-/// has no switch for any of them.
+/// A deliberate bug that the simulation must detect.
+///
+/// Each mutant disables one safety rule by altering the controller's inputs or the execution of its
+/// effects, so the controller needs no test switches.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 pub enum Mutant {
-    /// What is written counts as on disk before it is there.
+    /// Report writes as durable before they reach the disk.
     AnswersBeforeDisk,
-    /// Requests are answered before the other nodes are told.
+    /// Answer requests before publishing the records to peers.
     AnswersBeforePublish,
-    /// A node that starts again does not know which loans it gave back.
+    /// Lose the list of released delegations on restart.
     ForgetsReleases,
-    /// A node that starts again does not know what it has lent.
+    /// Lose the list of granted delegations on restart.
     ForgetsLoans,
-    /// Released addresses are given out again at once.
+    /// Reuse released addresses immediately.
     SkipsQuarantine,
-    /// Ports that vanish are not reported.
+    /// Do not report deleted ports to the controller.
     IgnoresPorts,
-    /// Ports stay when their endpoint is detached.
+    /// Leave the port in place when its endpoint is detached.
     LeavesPorts,
-    /// Records that are withdrawn or emptied stay published.
+    /// Keep withdrawn and emptied records published.
     KeepsWithdrawn,
-    /// The kernel counts as programmed before it is.
+    /// Report the desired state as applied before the kernel is programmed.
     ReportsEarly,
-    /// What the kernel is to be is dropped while it is being changed.
+    /// Drop desired-state updates that arrive during a reconciliation pass.
     DropsPrograms,
-    /// Observers take every address for the node's that claims it.
+    /// Accept every address claim without validation.
     BelievesClaims,
-    /// News of the cluster that is older than what is known replaces it.
+    /// Sometimes replace the cluster view with an older one.
     GoesBack,
 }
 
 impl Mutant {
-    /// What a starting node finds of its state.
+    /// Erases the part of a restarting node's IPAM state that `mutant` loses.
     pub(crate) fn forget(mutant: Option<Self>, state: &mut LocalState) {
         let lost = match mutant {
             Some(Self::ForgetsReleases) => "/holds/released",
@@ -52,7 +53,7 @@ impl Mutant {
         }
     }
 
-    /// The view that the core is told.
+    /// Returns the view to pass to the controller, which may be stale under [`Self::GoesBack`].
     pub(crate) fn distort(
         world: &mut World,
         before: &Arc<ClusterView>,

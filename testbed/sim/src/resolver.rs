@@ -1,4 +1,4 @@
-//! Looks up names as a container does.
+//! Resolves names as a container would, and checks the answers.
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
@@ -12,17 +12,17 @@ use crate::{
     world::World,
 };
 
-/// What became of a query for the IPv4 addresses of a name.
+/// The result of an A query.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum Found {
     Addresses(BTreeSet<IpAddr>),
-    /// There is no such name.
+    /// The name has no address in the cluster.
     Nothing,
-    /// It is not known yet, or nobody answers.
+    /// The answer is deferred or the agent is not running.
     Unknown,
 }
 
-/// Asks the resolver of `host` as the container at `own` would.
+/// Queries the resolver of `host` on behalf of the container `own`.
 pub(crate) fn look_up(host: &Host, world: &mut World, own: &Running, name: &Label) -> Found {
     let directory = host.agent.as_ref().and_then(|agent| agent.directory.clone());
     let (Some(directory), Some(&address)) = (directory, own.ips.first()) else {
@@ -41,8 +41,8 @@ pub(crate) fn look_up(host: &Host, world: &mut World, own: &Running, name: &Labe
     }
 }
 
-/// Checks that a name is only answered with addresses that the asker's host can reach, and that
-/// belong to whoever has, or had, the name in that network.
+/// Checks that every address returned for `name` belongs or belonged to that name and is routable
+/// from the client's host.
 pub(crate) fn check_answer(host: &Host, world: &mut World, asker: EndpointId, name: &Label) {
     let own = world.audit.running[&asker].clone();
     let Found::Addresses(found) = look_up(host, world, &own, name) else { return };
@@ -66,8 +66,8 @@ pub(crate) fn check_answer(host: &Host, world: &mut World, asker: EndpointId, na
     }
 }
 
-/// Checks that a name stands for those containers that have it, and is denied where none has. Of
-/// several an answer may have some.
+/// Checks that `name` resolves to a non-empty subset of the containers with that name, or to
+/// nothing if there are none. Also checks the route to each of those containers.
 pub(crate) fn check_exactly(
     host: &Host,
     world: &mut World,
@@ -106,7 +106,7 @@ pub(crate) fn check_exactly(
     Ok(())
 }
 
-/// A query for the IPv4 addresses of a name of one label (RFC 1035 §4.1).
+/// Builds an A query for a single-label name (RFC 1035 §4.1).
 fn query(name: &str) -> Vec<u8> {
     let mut packet = vec![0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     packet.push(u8::try_from(name.len()).expect("a label has 63 bytes at most"));
@@ -115,14 +115,14 @@ fn query(name: &str) -> Vec<u8> {
     packet
 }
 
-/// The IPv4 addresses in an answer to [`query`].
+/// Extracts the IPv4 addresses from an answer to [`query`].
 fn addresses(message: &[u8]) -> BTreeSet<IpAddr> {
     let count = u16::from_be_bytes([message[6], message[7]]);
     let question = 12 + 1 + usize::from(message[12]) + 1 + 4;
     let mut records = &message[question..];
     let mut found = BTreeSet::new();
     for _ in 0..count {
-        // The owner is the question's name: two bytes that point to it.
+        // Each record's owner is a two-byte compression pointer to the question's name.
         assert_eq!(records[0] & 0xc0, 0xc0, "an owner that is not compressed: {message:?}");
         let length = usize::from(u16::from_be_bytes([records[10], records[11]]));
         if let Ok(octets) = <[u8; 4]>::try_from(&records[12..12 + length]) {

@@ -1,6 +1,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
-/// What is to happen, in order of time; of equal times in the order in which it was scheduled.
+/// An event queue ordered by time. Events with equal times keep their insertion order.
 #[derive(Debug)]
 pub(crate) struct Schedule<T> {
     due: BTreeMap<(Duration, u64), T>,
@@ -21,7 +21,7 @@ impl<T> Schedule<T> {
         self.due.first_key_value().map(|((time, _), _)| *time)
     }
 
-    /// The next thing that is due at `now`.
+    /// Removes and returns the next event that is due at `now`.
     pub(crate) fn take(&mut self, now: Duration) -> Option<T> {
         let first = self.due.first_entry()?;
         (first.key().0 <= now).then(|| first.remove())

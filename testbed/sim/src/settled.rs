@@ -1,4 +1,4 @@
-//! What must hold soon after the last accident.
+//! Convergence checks that must pass soon after the last injected fault.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use weft_model::{EndpointId, Liveness, Member, NetworkId, NodeId};
 
 use crate::{audit::Running, host::Host, resolver, users::Users, world::World};
 
-/// Finds what is not yet, or no longer, as it must be.
+/// Runs all convergence checks and returns the first failure.
 pub(crate) fn check(hosts: &[Host], world: &mut World, users: &Users) -> Result<(), String> {
     check_views(hosts)?;
     let removed: BTreeSet<NetworkId> = world.audit.doomed.clone();
@@ -19,7 +19,7 @@ pub(crate) fn check(hosts: &[Host], world: &mut World, users: &Users) -> Result<
     check_names(hosts, world)
 }
 
-/// All nodes know the same.
+/// Checks that all nodes are alive and have identical cluster views.
 fn check_views(hosts: &[Host]) -> Result<(), String> {
     let mut first: Option<(usize, Vec<&Member>)> = None;
     for host in hosts {
@@ -54,7 +54,7 @@ fn check_views(hosts: &[Host]) -> Result<(), String> {
     Ok(())
 }
 
-/// Every network that somebody was told of is known everywhere.
+/// Checks that `host` knows every network whose creation succeeded.
 fn check_networks(host: &Host, users: &Users) -> Result<(), String> {
     let Some(agent) = &host.agent else { return Ok(()) };
     match users.created.iter().find(|id| agent.cluster.network(**id).is_none()) {
@@ -63,7 +63,7 @@ fn check_networks(host: &Host, users: &Users) -> Result<(), String> {
     }
 }
 
-/// The disk has exactly those endpoints whose containers run.
+/// Checks that the saved state lists exactly the endpoints of running containers.
 fn check_state(host: &Host, world: &World, doomed: &BTreeSet<NetworkId>) -> Result<(), String> {
     let state = host.disk.state();
     let of_host = world.audit.kept(host.place).map(|(id, _)| *id);
@@ -77,7 +77,8 @@ fn check_state(host: &Host, world: &World, doomed: &BTreeSet<NetworkId>) -> Resu
     Ok(())
 }
 
-/// The kernel has the ports of the containers that run, and a way to every other of their networks.
+/// Checks that the kernel has exactly the ports of local containers and the routes to remote
+/// containers in their networks.
 fn check_kernel(host: &Host, world: &World) -> Result<(), String> {
     let expected: BTreeSet<EndpointId> = world.audit.kept(host.place).map(|(id, _)| *id).collect();
     let ports = host.kernel.ports.iter();
@@ -112,7 +113,8 @@ fn check_kernel(host: &Host, world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// From every host with a container, names lead to all others of its network.
+/// Checks that every host with a container resolves and routes to all containers in the same
+/// network.
 fn check_names(hosts: &[Host], world: &mut World) -> Result<(), String> {
     let running: Vec<Running> = world
         .audit

@@ -1,4 +1,4 @@
-//! A cluster, its users and its accidents, from one seed.
+//! The main loop, which drives hosts, workload and fault injection from one seed.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::{
     world::World,
 };
 
-/// What a run is made of. The same options give the same run.
+/// The parameters of a simulation. The same options always produce the same run.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     pub seed: u64,
@@ -19,10 +19,10 @@ pub struct Options {
     pub mutant: Option<Mutant>,
 }
 
-/// Why a run has failed.
+/// An invariant violation that ended a run.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Fault {
-    /// When, since the cluster was started.
+    /// Virtual time of the violation, measured from the start of the run.
     pub at: Duration,
     pub what: String,
 }
@@ -33,16 +33,16 @@ pub(crate) struct Simulation {
     pub(crate) users: Users,
 }
 
-/// Runs one cluster through its accidents.
+/// Runs one simulation.
 ///
 /// # Errors
 ///
-/// Something did not hold that must hold.
+/// Returns the first invariant violation.
 pub fn run(options: Options) -> Result<(), Fault> {
     Simulation::new(options, false).run()
 }
 
-/// Runs it again and returns what happened, for people.
+/// Runs one simulation like [`run`] and also returns its event log.
 pub fn explain(options: Options) -> (Result<(), Fault>, String) {
     let mut simulation = Simulation::new(options, true);
     let outcome = simulation.run();
@@ -79,7 +79,7 @@ impl Simulation {
         Ok(())
     }
 
-    /// Users work, and things go wrong.
+    /// Runs the workload with fault injection for `span`.
     fn be_busy(&mut self, span: Duration) -> Result<(), Fault> {
         let end = self.world.now + span;
         let mut accident = self.world.now + self.world.millis(0, 3000);
@@ -98,8 +98,8 @@ impl Simulation {
         Ok(())
     }
 
-    /// Hosts start with old copies of their disks: their agents must notice that and end, before any
-    /// other node hears anything of it. Then the disks are put right.
+    /// Restarts hosts from old copies of their disks and checks that their agents detect the
+    /// rollback and exit. Then restores the current disks and checks convergence.
     fn restore_copies(&mut self) -> Result<(), Fault> {
         let copied = |host: &&mut Host| host.copy.is_some();
         for host in self.hosts.iter_mut().filter(copied) {
@@ -122,7 +122,7 @@ impl Simulation {
         self.settle()
     }
 
-    /// All is well: everything comes to rest, and everybody sees the same.
+    /// Advances time until the cluster converges, and fails after [`REST`].
     fn settle(&mut self) -> Result<(), Fault> {
         let mended = self.world.now;
         loop {
@@ -137,7 +137,7 @@ impl Simulation {
         }
     }
 
-    /// Time passes.
+    /// Advances virtual time by `span` and processes all events that become due.
     fn pass(&mut self, span: Duration) -> Result<(), Fault> {
         let end = self.world.now + span;
         while let Some(next) = self.next().filter(|next| *next <= end) {
@@ -152,7 +152,7 @@ impl Simulation {
         Ok(())
     }
 
-    /// Nobody will answer what was asked of agents that have died.
+    /// Abandons the pending requests to agents that have crashed.
     pub(crate) fn lose_requests(&mut self) {
         let Self { hosts, world, users } = self;
         for place in 0..hosts.len() {
@@ -167,7 +167,7 @@ impl Simulation {
         self.world.schedule.next().into_iter().chain(arrival).min()
     }
 
-    /// Does the next thing that is due.
+    /// Delivers the next due message or scheduled event.
     fn go_on(&mut self) {
         let Self { hosts, world, users } = self;
         let host = if let Some(parcel) = world.network.receive(world.instant()) {
@@ -193,5 +193,5 @@ impl Simulation {
 }
 
 const PHASES: u32 = 2;
-/// How soon after the last accident all must be as if there had been none.
+/// Time allowed for the cluster to converge after the last injected fault.
 const REST: Duration = Duration::from_secs(10);

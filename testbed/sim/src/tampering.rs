@@ -1,11 +1,11 @@
-//! What people and hostile members do to a host.
+//! Faults caused by operators or malicious members: restored disk copies and false address claims.
 
 use weft_model::{Bucket, Endpoint, EndpointId, Key, Record};
 
 use crate::{host::Host, log::note, world::World};
 
 impl Host {
-    /// Somebody copies the disk. Nodes mark their disks now and then, so that old copies can be known.
+    /// Copies the disk, then advances the node's mark so that peers can recognise the copy as old.
     pub(crate) fn copy_disk(&mut self, world: &mut World) {
         let Some(agent) = &mut self.agent else { return };
         note!(world, self.place, "its disk is copied");
@@ -14,7 +14,7 @@ impl Host {
         self.after_replication(world);
     }
 
-    /// The disk changes places with its copy, while the agent does not run. Containers go on.
+    /// Kills the agent and swaps the disk with its copy. Containers keep running.
     pub(crate) fn swap_disk(&mut self, world: &mut World) {
         self.kill(world);
         if let Some(copy) = &mut self.copy {
@@ -24,10 +24,11 @@ impl Host {
         }
     }
 
-    /// Tells the others that this host has the addresses of an endpoint elsewhere.
+    /// Publishes a false claim to the addresses of an endpoint on another host.
     pub(crate) fn claim(&mut self, world: &mut World, claimed: &Endpoint) {
         let Some(agent) = &mut self.agent else { return };
-        // The core knows nothing of it, and does not write there.
+        // Use a bucket that the controller does not publish, so that it does not overwrite the
+        // claim.
         let key = |id| Key::Endpoints(claimed.network, Bucket::of(id));
         let mut ids = (0..Bucket::COUNT).map(|last| EndpointId::from([last; 16]));
         let Some(id) = ids.find(|id| !agent.core.records().contains_key(&key(*id))) else { return };

@@ -1,5 +1,5 @@
-//! Who uses the cluster: makes networks, runs containers, stops them, looks up names; and takes every
-//! answer at its word.
+//! The simulated workload. Users create networks, start and stop containers and resolve names, and
+//! they rely on every response.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +16,7 @@ use weft_model::{EndpointId, NetworkId, SandboxId};
 
 use crate::{audit::Running, host::Host, log::note, resolver, world::World};
 
-/// What somebody waits for.
+/// A request that awaits its response.
 #[derive(Debug)]
 struct Asked {
     since: Duration,
@@ -34,13 +34,13 @@ enum What {
 #[derive(Debug, Default)]
 pub(crate) struct Users {
     asked: BTreeMap<(usize, RequestId), Asked>,
-    /// Networks that somebody was told exist, and nobody has asked to remove.
+    /// Networks that were reported as created and whose removal has not been requested.
     pub(crate) created: BTreeSet<NetworkId>,
     containers: u32,
 }
 
 impl Users {
-    /// One user does something.
+    /// Performs one random user action.
     pub(crate) fn act(&mut self, hosts: &mut [Host], world: &mut World) {
         match world.below(100) {
             0..8 => {
@@ -55,10 +55,10 @@ impl Users {
         self.take_answers(hosts, world);
     }
 
-    /// On one host, or on several in the same moment.
+    /// Requests a new network on one host, or on three hosts at the same time.
     pub(crate) fn create_network(&mut self, hosts: &mut [Host], world: &mut World, name: &str) {
-        // A /24 has 32 blocks of addresses. Where there are more hosts than that, addresses are given
-        // out again early.
+        // A /24 has only 32 blocks. Use a /20 in larger clusters, where a shortage of blocks would
+        // cut quarantines short.
         let subnets = match name {
             "small" => vec!["10.77.0.0/28".to_owned()],
             _ if hosts.len() <= 16 => Vec::new(),
@@ -100,7 +100,7 @@ impl Users {
         self.containers += 1;
         let network = NETWORKS[world.below(NETWORKS.len())];
         let sandbox = format!("/run/netns/c{}", self.containers);
-        // Some names come again and again, as those of restarted containers do.
+        // Reuse some names, as restarted containers do.
         let name = match world.chance(0.2) {
             true => format!("web{}", world.below(3)),
             false => format!("c{}", self.containers),
@@ -119,7 +119,7 @@ impl Users {
         self.wait(place, id, What::Attach { sandbox, fresh }, world);
     }
 
-    /// A container is detached and ends, or ends by itself; or it goes on and loses its interface.
+    /// Picks a random container and detaches it, lets it exit or deletes its interface.
     fn stop(&mut self, hosts: &mut [Host], world: &mut World) {
         let running: Vec<EndpointId> = world.audit.running.keys().copied().collect();
         let Some(&endpoint) = world.pick(&running) else { return };
@@ -141,7 +141,7 @@ impl Users {
         }
     }
 
-    /// A container looks up the name of another.
+    /// Resolves one random container's name from another container and checks the answer.
     fn look_up(&mut self, hosts: &mut [Host], world: &mut World) {
         let running: Vec<EndpointId> = world.audit.running.keys().copied().collect();
         let (Some(&asker), Some(&asked)) = (world.pick(&running), world.pick(&running)) else {
@@ -157,7 +157,7 @@ impl Users {
         }
     }
 
-    /// Whoever waits for too long gives up.
+    /// Cancels requests that have timed out.
     pub(crate) fn give_up(&mut self, hosts: &mut [Host], world: &mut World) {
         let patience = Duration::from_secs(20);
         let late = self.asked.iter().filter(|(_, asked)| asked.since + patience < world.now);
@@ -168,7 +168,7 @@ impl Users {
         }
     }
 
-    /// The agent of a host has died: nobody will answer what it was asked.
+    /// Abandons all pending requests to the crashed agent on `host`.
     pub(crate) fn agent_died(&mut self, host: usize, hosts: &mut [Host], world: &mut World) {
         let lost: Vec<_> = self.asked.keys().filter(|(of, _)| *of == host).copied().collect();
         for (host, request) in lost {
@@ -176,7 +176,7 @@ impl Users {
         }
     }
 
-    /// Without an answer a container does not go on.
+    /// Abandons a request and removes the container that was waiting for the response.
     fn forget(&mut self, host: usize, id: RequestId, hosts: &mut [Host], world: &mut World) {
         let Some(Asked { what, .. }) = self.asked.remove(&(host, id)) else { return };
         if let What::Attach { sandbox, .. } | What::Detach { sandbox, .. } = what {
@@ -232,8 +232,9 @@ impl Users {
     }
 }
 
-/// A container is told that it is connected. `since` is given if its address was to be one that
-/// nobody has had for a while.
+/// Checks the invariants of a successful attach and records the container as running.
+///
+/// `since` is the time of the request, if the address must not have been in quarantine.
 fn attached(
     host: &mut Host,
     world: &mut World,
@@ -255,7 +256,7 @@ fn attached(
     });
     let endpoint = local.endpoint;
     if world.audit.doomed.contains(&endpoint.network) {
-        // Its network was removed while it was being attached.
+        // Removal of the network was requested during the attach.
         return host.end_sandbox(world, sandbox);
     }
     let ips: BTreeSet<IpAddr> = endpoint.ips().collect();
@@ -287,7 +288,8 @@ fn attached(
     world.audit.latest = Some(id);
 }
 
-/// The names that networks are given. The addresses of `small` run out.
+/// The names of the simulated networks. `small` has a /28 subnet, so it runs out of addresses.
 pub(crate) const NETWORKS: [&str; 4] = ["app", "db", "lan", "small"];
-/// Shorter than a node's, as it counts from the end of the port.
+/// The minimum quarantine that the checks require. It is shorter than the agent's, because it is
+/// measured from the removal of the port.
 const QUARANTINE: Duration = Duration::from_secs(20);

@@ -12,29 +12,29 @@ use weft_replication::network::Network;
 
 use crate::{audit::Audit, log::Log, mutant::Mutant, schedule::Schedule};
 
-/// What all hosts share: time, wires, chance.
+/// State shared by all hosts: virtual time, the network and the random number generator.
 #[derive(Debug)]
 pub(crate) struct World {
-    /// Since the simulation began.
+    /// Virtual time since the start of the simulation.
     pub(crate) now: Duration,
     epoch: Instant,
     pub(crate) network: Network<Bytes>,
     pub(crate) schedule: Schedule<Wake>,
     pub(crate) random: StdRng,
-    /// The share of messages that arrive twice, 0 to 1.
+    /// Probability that a message is duplicated, from 0 to 1.
     pub(crate) duplicates: f64,
     pub(crate) mutant: Option<Mutant>,
     pub(crate) log: Log,
     pub(crate) audit: Audit,
-    /// What agents have answered since the users last looked: host, request, answer.
+    /// Agent responses that the workload has not processed yet, as host, request id and result.
     pub(crate) answers: Vec<(usize, RequestId, Result<Answer, Refusal>)>,
 }
 
-/// Something that is to happen to the agent of a host, unless that has been started again meanwhile.
+/// An event scheduled for a host's agent. It is discarded if the agent restarts first.
 #[derive(Debug)]
 pub(crate) struct Wake {
     pub(crate) host: usize,
-    /// The agent's start that is meant.
+    /// The agent's start count when the event was scheduled.
     pub(crate) start: u32,
     pub(crate) why: Why,
 }
@@ -42,15 +42,15 @@ pub(crate) struct Wake {
 #[derive(Debug)]
 pub(crate) enum Why {
     Tick,
-    /// Replication has something to do.
+    /// The replicator's timer has expired.
     Replicate,
-    /// The records of the cluster have changed.
+    /// The cluster view has changed.
     View,
-    /// The disk is done.
+    /// A disk write has completed.
     Disk,
-    /// A planted fault has kept records back.
+    /// Records delayed by [`Mutant::AnswersBeforePublish`] are due for publication.
     Publish(Vec<(Key, Option<Record>)>),
-    /// The reconcilers have a new desired state.
+    /// The reconcilers apply a new desired state.
     Pass,
     Kernel(KernelWork),
     PortGone(EndpointId),
@@ -72,12 +72,12 @@ impl World {
         }
     }
 
-    /// The time as replication has it.
+    /// Returns the virtual time as an `Instant`, for the replicator.
     pub(crate) fn instant(&self) -> Instant {
         self.epoch + self.now
     }
 
-    /// The time since the simulation began at an instant of replication's.
+    /// Converts one of the replicator's instants to time since the start of the simulation.
     pub(crate) fn since_start(&self, instant: Instant) -> Duration {
         instant.saturating_duration_since(self.epoch)
     }
@@ -94,7 +94,7 @@ impl World {
         self.random.random_bool(probability)
     }
 
-    /// A span between the two, in milliseconds.
+    /// Returns a random duration between `least` and `most` milliseconds.
     pub(crate) fn millis(&mut self, least: u64, most: u64) -> Duration {
         Duration::from_micros(self.random.random_range(least * 1000..=most * 1000))
     }

@@ -1,4 +1,4 @@
-//! A part of `make sim`, and every seed that has ever found a fault.
+//! Runs a few of the seeds from `make sim`, and every seed that has exposed a bug.
 
 use std::thread;
 
@@ -34,8 +34,8 @@ fn hold(hosts: usize, seed: u64) {
     }
 }
 
-/// As many as a build without optimisation runs in some seconds.
+/// Number of seeds that a debug build runs in a few seconds.
 const SEEDS: u64 = 4;
 
-/// Nodes and seed.
+/// Node count and seed of each run that has exposed a bug.
 const FOUND: [(usize, u64); 5] = [(5, 4), (5, 12), (5, 24), (5, 476), (5, 478)];

@@ -5,7 +5,7 @@ use std::thread;
 use weft_sim::{Mutant, Options, explain, run};
 
 #[test]
-fn clusters_hold_through_accidents() {
+fn clusters_survive_injected_faults() {
     thread::scope(|scope| {
         for first in [0, 1] {
             scope.spawn(move || (first..SEEDS).step_by(2).for_each(|seed| hold(5, seed)));
@@ -14,12 +14,12 @@ fn clusters_hold_through_accidents() {
 }
 
 #[test]
-fn seeds_that_found_a_fault_find_none() {
+fn regression_seeds_pass() {
     FOUND.into_iter().for_each(|(hosts, seed)| hold(hosts, seed));
 }
 
 #[test]
-fn a_seed_runs_twice_alike() {
+fn same_seed_reproduces_same_failure() {
     let options = Options { seed: 3, hosts: 3, mutant: Some(Mutant::LeavesPorts) };
     let outcome = run(options);
     assert!(outcome.is_err(), "a port that stays is noticed");

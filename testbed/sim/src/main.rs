@@ -1,6 +1,6 @@
 //! The `weft-sim` command, which runs many simulated clusters in parallel.
 
-#![expect(clippy::print_stdout, reason = "it is a command, and this is its output")]
+#![expect(clippy::print_stdout, reason = "the command prints its results")]
 
 use std::{
     ops::Range,
@@ -50,11 +50,12 @@ fn main() -> ExitCode {
     if arguments.mutants {
         let mut found = true;
         for &mutant in Mutant::value_variants() {
-            let name = mutant.to_possible_value().expect("none is hidden");
+            let name =
+                mutant.to_possible_value().expect("no mutant is hidden from the command line");
             match first_fault(seeds.clone(), |seed| options(seed, Some(mutant))) {
                 Some((seed, fault)) => println!("{}: seed {seed}: {}", name.get_name(), fault.what),
                 None => {
-                    println!("{}: not found", name.get_name());
+                    println!("{}: not detected", name.get_name());
                     found = false;
                 }
             }
@@ -66,13 +67,13 @@ fn main() -> ExitCode {
     let (count, nodes, took) = (arguments.seeds, arguments.nodes, begun.elapsed());
     match fault {
         None => {
-            println!("{count} clusters of {nodes} nodes held, in {:.1} s", took.as_secs_f64());
+            println!("{count} clusters of {nodes} nodes passed in {:.1} s", took.as_secs_f64());
             ExitCode::SUCCESS
         }
         Some((seed, fault)) => {
             let (again, events) = explain(options(seed, arguments.mutant));
             println!("{events}");
-            assert_eq!(again, Err(fault), "seed {seed} does not run twice alike");
+            assert_eq!(again, Err(fault), "seed {seed} is not deterministic");
             report(seed, again)
         }
     }
@@ -82,7 +83,7 @@ fn report(seed: u64, outcome: Result<(), Fault>) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(Fault { at, what }) => {
-            println!("seed {seed}, {:.3} s: {what}", at.as_secs_f64());
+            println!("seed {seed} failed at {:.3} s: {what}", at.as_secs_f64());
             ExitCode::FAILURE
         }
     }
@@ -103,7 +104,7 @@ fn first_fault(seeds: Range<u64>, options: impl Fn(u64) -> Options + Sync) -> Op
                     }
                     if let Err(fault) = run(options(seed)) {
                         next.store(seeds.end, Ordering::Relaxed);
-                        let mut found = found.lock().expect("nobody panics with it");
+                        let mut found = found.lock().expect("the result lock is not poisoned");
                         if found.as_ref().is_none_or(|(other, _)| seed < *other) {
                             *found = Some((seed, fault));
                         }
@@ -112,5 +113,5 @@ fn first_fault(seeds: Range<u64>, options: impl Fn(u64) -> Options + Sync) -> Op
             });
         }
     });
-    found.into_inner().expect("nobody panics with it")
+    found.into_inner().expect("the result lock is not poisoned")
 }

@@ -47,9 +47,10 @@ impl Mutant {
             _ => return,
         };
         for space in state.spaces.values_mut() {
-            let mut file = serde_json::to_value(&*space).expect("plain data");
-            *file.pointer_mut(lost).expect("a register") = serde_json::json!([]);
-            *space = serde_json::from_value(file).expect("the same, with less in it");
+            let mut file =
+                serde_json::to_value(&*space).expect("the IPAM state serialises to JSON");
+            *file.pointer_mut(lost).expect("the IPAM state has this field") = serde_json::json!([]);
+            *space = serde_json::from_value(file).expect("the edited IPAM state deserialises");
         }
     }
 

@@ -51,17 +51,14 @@ pub(crate) fn check_answer(host: &Host, world: &mut World, asker: EndpointId, na
         let owners = world.audit.names.get(&(own.network, ip));
         let is_right = owners.is_some_and(|names| names.contains(name));
         world.audit.expect(is_right, || {
-            format!("n{}: {name} is answered with {ip}, which was never its address", host.place)
+            format!("n{}: {name} resolves to {ip}, which never belonged to that name", host.place)
         });
         let mut running = world.audit.running.values();
         let is_there = running.any(|other| {
             other.host != host.place && other.network == own.network && other.ips.contains(&ip)
         });
         world.audit.expect(route.is_some() || !is_there, || {
-            format!(
-                "n{}: {name} is answered with {ip}, which the kernel does not reach",
-                host.place
-            )
+            format!("n{}: {name} resolves to {ip}, but the kernel has no route to it", host.place)
         });
     }
 }
@@ -86,7 +83,7 @@ pub(crate) fn check_exactly(
     };
     if !is_right {
         return Err(format!(
-            "n{}: {name} of network {} is {found:?}, and belongs to {expected:?}",
+            "n{}: {name} in network {} resolves to {found:?}, expected {expected:?}",
             host.place,
             own.network.short()
         ));
@@ -99,7 +96,10 @@ pub(crate) fn check_exactly(
                 false => Route::Remote(address(other.host).ip().into()),
             };
             if route != Some(right) {
-                return Err(format!("n{}: {name} at {ip} is {route:?}, not {right:?}", host.place));
+                return Err(format!(
+                    "n{}: the route to {name} ({ip}) is {route:?}, expected {right:?}",
+                    host.place
+                ));
             }
         }
     }
@@ -109,7 +109,7 @@ pub(crate) fn check_exactly(
 /// Builds an A query for a single-label name (RFC 1035 §4.1).
 fn query(name: &str) -> Vec<u8> {
     let mut packet = vec![0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
-    packet.push(u8::try_from(name.len()).expect("a label has 63 bytes at most"));
+    packet.push(u8::try_from(name.len()).expect("a label has at most 63 bytes"));
     packet.extend(name.as_bytes());
     packet.extend([0, 0, 1, 0, 1]);
     packet
@@ -123,7 +123,11 @@ fn addresses(message: &[u8]) -> BTreeSet<IpAddr> {
     let mut found = BTreeSet::new();
     for _ in 0..count {
         // Each record's owner is a two-byte compression pointer to the question's name.
-        assert_eq!(records[0] & 0xc0, 0xc0, "an owner that is not compressed: {message:?}");
+        assert_eq!(
+            records[0] & 0xc0,
+            0xc0,
+            "the record's owner name is not compressed: {message:?}"
+        );
         let length = usize::from(u16::from_be_bytes([records[10], records[11]]));
         if let Ok(octets) = <[u8; 4]>::try_from(&records[12..12 + length]) {
             found.insert(IpAddr::from(octets));

@@ -23,7 +23,9 @@ pub(crate) fn check(hosts: &[Host], world: &mut World, users: &Users) -> Result<
 fn check_views(hosts: &[Host]) -> Result<(), String> {
     let mut first: Option<(usize, Vec<&Member>)> = None;
     for host in hosts {
-        let Some(agent) = &host.agent else { return Err(format!("n{} has no agent", host.place)) };
+        let Some(agent) = &host.agent else {
+            return Err(format!("the agent on n{} is not running", host.place));
+        };
         let view = agent.replicator.view();
         let members: Vec<&Member> = view.members.values().map(AsRef::as_ref).collect();
         let alive = members.iter().filter(|member| member.liveness == Liveness::Alive).count();
@@ -34,7 +36,7 @@ fn check_views(hosts: &[Host]) -> Result<(), String> {
             };
             let silent: Vec<_> = hosts.iter().filter(silent).map(|other| other.place).collect();
             return Err(format!(
-                "n{} knows {} nodes, and does not hear {silent:?}",
+                "n{} knows {} nodes and considers {silent:?} unreachable",
                 host.place,
                 members.len()
             ));
@@ -44,7 +46,7 @@ fn check_views(hosts: &[Host]) -> Result<(), String> {
             Some((place, others)) => {
                 if let Some((one, _)) = others.iter().zip(&members).find(|(a, b)| a != b) {
                     return Err(format!(
-                        "n{place} and n{} have different records of {}",
+                        "n{place} and n{} have different records for node {}",
                         host.place, one.id
                     ));
                 }
@@ -72,7 +74,10 @@ fn check_state(host: &Host, world: &World, doomed: &BTreeSet<NetworkId>) -> Resu
     let found: BTreeSet<EndpointId> = own.map(|own| own.endpoint.id).collect();
     if found != expected {
         let differ: Vec<_> = found.symmetric_difference(&expected).map(EndpointId::short).collect();
-        return Err(format!("the disk of n{} is wrong about {differ:?}", host.place));
+        return Err(format!(
+            "the saved state of n{} has missing or extra endpoints {differ:?}",
+            host.place
+        ));
     }
     Ok(())
 }
@@ -86,7 +91,7 @@ fn check_kernel(host: &Host, world: &World) -> Result<(), String> {
     let found: BTreeSet<EndpointId> = ports.map(|(id, _)| *id).collect();
     if found != expected {
         let differ: Vec<_> = found.symmetric_difference(&expected).map(EndpointId::short).collect();
-        return Err(format!("the kernel of n{} is wrong about ports {differ:?}", host.place));
+        return Err(format!("the kernel of n{} has missing or extra ports {differ:?}", host.place));
     }
     let mut elsewhere: BTreeMap<NetworkId, BTreeSet<(NodeId, std::net::IpAddr)>> = BTreeMap::new();
     for running in world.audit.running.values().filter(|running| running.host != host.place) {
@@ -96,7 +101,10 @@ fn check_kernel(host: &Host, world: &World) -> Result<(), String> {
     let users = host.kernel.networks.iter().filter(|(id, _)| **id != PROBE_NETWORK);
     for (id, network) in users.filter(|(id, _)| !world.audit.doomed.contains(id)) {
         if host.kernel.ports_of(*id).next().is_none() {
-            return Err(format!("n{} carries network {} for nobody", host.place, network.name));
+            return Err(format!(
+                "n{} still has network {} although it has no local ports",
+                host.place, network.name
+            ));
         }
         let remotes = network.remotes.values();
         let found: BTreeSet<_> =
@@ -105,7 +113,7 @@ fn check_kernel(host: &Host, world: &World) -> Result<(), String> {
         if found != expected {
             let differ: Vec<_> = found.symmetric_difference(&expected).collect();
             return Err(format!(
-                "the kernel of n{} is wrong about {differ:?} of network {}",
+                "the kernel of n{} has missing or extra remote addresses {differ:?} in network {}",
                 host.place, network.name
             ));
         }

@@ -113,7 +113,9 @@ impl Simulation {
                 continue;
             }
             if host.agent.is_some() {
-                return Err(self.fault(format!("n{place} goes on with an old copy of its state")));
+                return Err(
+                    self.fault(format!("n{place} keeps running with an old copy of its state"))
+                );
             }
             host.swap_disk(&mut self.world);
             host.copy = None;
@@ -130,7 +132,9 @@ impl Simulation {
             match settled::check(&self.hosts, &mut self.world, &self.users) {
                 Ok(()) => return Ok(()),
                 Err(what) if self.world.now >= mended + REST => {
-                    return Err(self.fault(format!("{REST:?} after the last accident {what}")));
+                    return Err(self.fault(format!(
+                        "not converged {REST:?} after the last injected fault: {what}"
+                    )));
                 }
                 Err(_) => {}
             }

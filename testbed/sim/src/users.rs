@@ -69,7 +69,7 @@ impl Users {
         };
         let request = serde_json::json!({"name": name, "subnets": subnets});
         let request: weft_control::request::CreateNetwork =
-            serde_json::from_value(request).expect("a request");
+            serde_json::from_value(request).expect("the JSON is a valid network request");
         let first = world.below(hosts.len());
         let count = if world.chance(0.7) { 1 } else { 3 };
         let length = hosts.len();
@@ -111,7 +111,7 @@ impl Users {
             "network": network, "name": name, "sandbox": Sandbox::Path(sandbox.clone().into()),
             "addresses": fixed.into_iter().collect::<Vec<_>>(),
         }))
-        .expect("a request");
+        .expect("the JSON is a valid attach request");
         hosts[place].kernel.sandboxes.insert(sandbox.clone());
         let fresh = fixed.is_none() && network != "small";
         let request = AttachRequest { attach, sandbox: sandbox.clone(), reserved: Vec::new() };
@@ -127,7 +127,7 @@ impl Users {
         match world.below(10) {
             0 => hosts[host].delete_port(world, endpoint),
             1..5 => {
-                note!(world, host, "container {name} ends");
+                note!(world, host, "container {name} exited");
                 world.audit.running.remove(&endpoint);
                 hosts[host].end_sandbox(world, &sandbox);
             }
@@ -216,7 +216,7 @@ impl Users {
                 let stays = host.kernel.ports.contains_key(&endpoint);
                 world.audit.expect(!stays, || {
                     format!(
-                        "n{}: endpoint {} is detached and has a port",
+                        "n{}: endpoint {} still has a port after its detach",
                         host.place,
                         endpoint.short()
                     )
@@ -226,7 +226,9 @@ impl Users {
             (What::Detach { sandbox, .. }, Err(_)) => host.end_sandbox(world, &sandbox),
             (What::Create | What::Remove, _) => {}
             (What::Attach { .. }, Ok(answer)) => {
-                world.audit.expect(false, || format!("an attachment is answered with {answer:?}"));
+                world.audit.expect(false, || {
+                    format!("unexpected response to an attach request: {answer:?}")
+                });
             }
         }
     }
@@ -245,14 +247,15 @@ fn attached(
     let place = host.place;
     let Some(local) = host.disk.state().endpoints.get(id).cloned() else {
         return world.audit.expect(false, || {
-            format!(
-                "n{place} has said that {} is attached, and its disk has no word of it",
-                id.short()
-            )
+            format!("n{place} reported endpoint {} as attached before saving it", id.short())
         });
     };
     world.audit.expect(local.state == EndpointState::Attached, || {
-        format!("n{place} has said that {} is attached, which is {:?}", id.short(), local.state)
+        format!(
+            "n{place} reported endpoint {} as attached, but its saved state is {:?}",
+            id.short(),
+            local.state
+        )
     });
     let endpoint = local.endpoint;
     if world.audit.doomed.contains(&endpoint.network) {
@@ -265,7 +268,7 @@ fn attached(
         let told = told.and_then(|own| own.endpoints.get(&endpoint.network)?.get(&id));
         world.audit.expect(told.is_some(), || {
             format!(
-                "n{place} has said that {} is attached before it told the others",
+                "n{place} reported container {} as attached before publishing it",
                 endpoint.name
             )
         });
@@ -277,9 +280,7 @@ fn attached(
         let released = world.audit.released(endpoint.network, *ip);
         let early = released.zip(since).is_some_and(|(at, since)| at + QUARANTINE > since);
         world.audit.expect(!early, || {
-            format!(
-                "n{place} gives out {ip} that was released a moment ago, though others are free"
-            )
+            format!("n{place} allocated quarantined address {ip} although other addresses are free")
         });
     }
     let (network, name, sandbox) = (endpoint.network, endpoint.name, sandbox.clone());

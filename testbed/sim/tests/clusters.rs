@@ -22,7 +22,7 @@ fn regression_seeds_pass() {
 fn same_seed_reproduces_same_failure() {
     let options = Options { seed: 3, hosts: 3, mutant: Some(Mutant::LeavesPorts) };
     let outcome = run(options);
-    assert!(outcome.is_err(), "a port that stays is noticed");
+    assert!(outcome.is_err(), "the leaked port should be detected");
     assert_eq!(explain(options).0, outcome);
 }
 
@@ -30,7 +30,7 @@ fn hold(hosts: usize, seed: u64) {
     let options = Options { seed, hosts, mutant: None };
     if let Err(fault) = run(options) {
         let (_, events) = explain(options);
-        panic!("seed {seed} of {hosts} nodes: {fault:?}\n{events}");
+        panic!("seed {seed} with {hosts} nodes failed: {fault:?}\n{events}");
     }
 }
 

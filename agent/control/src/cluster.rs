@@ -1,6 +1,8 @@
-//! What the cluster's records mean: which networks there are, and who has which endpoint.
+//! Cluster state derived from gossip records: networks, endpoints, services and policies.
 //!
-//! Pure. Every node derives the same from the same records, so conflicts need no negotiation.
+//! The controller builds a [`Cluster`] from each new [`ClusterView`], and the projections read it
+//! to compute the desired kernel state and the DNS directory. The derivation is deterministic, so
+//! all nodes with the same records resolve conflicts in the same way without negotiating.
 
 mod addresses;
 mod backend_state;
@@ -24,23 +26,25 @@ pub use self::{
     services::{Backend, ServiceView},
 };
 
-/// The cluster as this node understands it. Immutable.
+/// An immutable snapshot of the cluster, derived from the records that this node has.
 #[derive(Clone, Debug, Default)]
 pub struct Cluster {
     view: Arc<ClusterView>,
     networks: BTreeMap<NetworkId, Arc<Network>>,
     removed: BTreeSet<NetworkId>,
-    /// Those among them that are removed as long as nobody has endpoints in them.
+    /// The subset of `removed` whose removal is undone if any node has an endpoint in the network.
     unused: BTreeSet<NetworkId>,
-    /// The network that a name stands for.
+    /// Index from network name to network id.
     names: BTreeMap<Label, NetworkId>,
-    /// Networks that are disabled, and the one that has their name or VNI.
+    /// Maps each disabled network to the network that won the conflict over its name, VNI or tag.
     conflicts: BTreeMap<NetworkId, NetworkId>,
     parts: BTreeMap<NetworkId, Arc<Part>>,
 }
 
-/// What the records say about one network. A cluster shares it with the one before it as long as the
-/// records say the same of it and of the nodes.
+/// The derived state of one network.
+///
+/// Successive [`Cluster`] snapshots share this value until a record of the network or of a node
+/// changes, so pointer equality detects changes.
 #[derive(Debug, Default)]
 pub(crate) struct Part {
     places: Vec<Place>,
@@ -50,14 +54,14 @@ pub(crate) struct Part {
     refused: OnceLock<BTreeMap<NodeId, u64>>,
 }
 
-/// Where an endpoint is.
+/// The key of an endpoint in the [`ClusterView`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 struct Place {
     node: NodeId,
     endpoint: EndpointId,
 }
 
-/// An endpoint, the node that has it, and whether that node can be reached.
+/// An endpoint, together with its node and that node's liveness.
 #[derive(Clone, Copy, Debug)]
 pub struct Placed<'a> {
     pub node: NodeId,
@@ -65,10 +69,10 @@ pub struct Placed<'a> {
     pub alive: bool,
 }
 
-/// Who has a floating address. Of two, the greater has it.
+/// An endpoint's claim to a floating address. The greatest claim owns the address.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct FloatingHolder {
-    /// When it took it, in seconds since the Unix epoch, or more.
+    /// The time of the claim in Unix seconds, raised if needed to exceed the previous claim.
     pub(crate) taken: u64,
     pub(crate) node: NodeId,
     pub(crate) endpoint: EndpointId,
@@ -78,9 +82,9 @@ pub(crate) struct FloatingHolder {
 impl Cluster {
     /// Derives the cluster from the records of all members.
     ///
-    /// `known` are definitions that this node remembers: a network lives on although none of
-    /// those who carry it has been heard yet. `ended` are those whose removal it tells, or is about
-    /// to tell.
+    /// `known` holds the network definitions persisted on this node, which keep a network alive
+    /// before any peer has published it. `ended` holds the networks whose removal this node has
+    /// published or is about to publish.
     pub fn resolve(
         view: Arc<ClusterView>,
         known: &BTreeMap<NetworkId, Network>,
@@ -89,7 +93,8 @@ impl Cluster {
         Self::default().renew(view, known, ended)
     }
 
-    /// The same from newer records.
+    /// Derives the cluster as [`resolve`](Self::resolve) does, reusing the state of unchanged
+    /// networks from `self`.
     pub fn renew(
         &self,
         view: Arc<ClusterView>,
@@ -115,19 +120,21 @@ impl Cluster {
         Self { view, networks, removed, unused, names, conflicts, parts }
     }
 
-    /// What is known of a network: another value if there is anything new.
+    /// Returns the derived state of `network`. The pointer changes whenever the state does.
     pub(crate) fn part(&self, network: NetworkId) -> Option<&Arc<Part>> {
         self.parts.get(&network)
     }
 
-    /// Whether nothing is new of a network, or of any node, between this cluster and one that it was
-    /// [renewed](Self::renew) from or to: what was derived for the network from the one holds for the other.
-    /// What members acknowledge as [drained](Member::drained) is not compared.
+    /// Returns whether `network` and all nodes are unchanged between two snapshots related by
+    /// [`renew`](Self::renew).
+    ///
+    /// If so, values derived for the network from either snapshot are valid for both. Drain acks
+    /// ([`Member::drained`]) are not compared.
     pub fn shares(&self, other: &Self, network: NetworkId) -> bool {
         self.part(network).zip(other.part(network)).is_some_and(|(a, b)| Arc::ptr_eq(a, b))
     }
 
-    /// Whether any node says that it has a draining endpoint in a network.
+    /// Returns whether any node reports a draining endpoint in `network`.
     pub(crate) fn has_draining(&self, network: NetworkId) -> bool {
         self.part(network).is_some_and(|part| part.has_draining)
     }
@@ -144,7 +151,7 @@ impl Cluster {
         self.member(id)?.node.as_ref()
     }
 
-    /// The node's name; its id where it has not been heard yet.
+    /// Returns the node's name, or its short id if its node record has not arrived.
     pub fn node_name(&self, id: NodeId) -> String {
         self.node(id).map_or_else(|| id.short(), |node| node.name.to_string())
     }
@@ -165,8 +172,8 @@ impl Cluster {
         self.networks.get(&id)
     }
 
-    /// Finds a network by name, also by what an engine calls it, by id, or by the start of an id that only
-    /// one network has.
+    /// Finds a network by its name, its container engine name, its id, or a unique id prefix of at
+    /// least four characters.
     pub fn find_network(&self, text: &str) -> Option<&Arc<Network>> {
         if let Some(id) = self.names.get(&Label::standing_for(text)) {
             return self.network(*id);
@@ -182,17 +189,17 @@ impl Cluster {
         self.removed.contains(&id)
     }
 
-    /// Whether a network is removed only as long as nobody has endpoints in it.
+    /// Returns whether the network was removed as unused, which a new endpoint on any node undoes.
     pub(crate) fn is_unused(&self, id: NetworkId) -> bool {
         self.unused.contains(&id)
     }
 
-    /// The network that disables `id`, having the same name or VNI.
+    /// Returns the network that disables `id` by having the same name, VNI or encryption tag.
     pub fn conflict(&self, id: NetworkId) -> Option<&Arc<Network>> {
         self.network(*self.conflicts.get(&id)?)
     }
 
-    /// The endpoints of a network that hold a valid address, on all nodes.
+    /// Returns the endpoints of `network` on all nodes, except those with an invalid address grant.
     pub fn endpoints(&self, network: NetworkId) -> impl Iterator<Item = Placed<'_>> {
         let places = self.parts.get(&network).into_iter().flat_map(|part| &part.places);
         places.map(move |place| self.placed(network, *place))
@@ -207,7 +214,7 @@ impl Cluster {
         }
     }
 
-    /// What the address space of `network` decides from.
+    /// Returns the input for the IPAM state machine of `network`.
     pub fn space_view(&self, network: NetworkId) -> weft_ipam::View<'_> {
         let mut view = registers(&self.view, network);
         for placed in self.endpoints(network) {
@@ -225,8 +232,8 @@ impl Cluster {
         view
     }
 
-    /// The nodes that ask for more of a network's address space than anybody lends them, and for how
-    /// many blocks and addresses more.
+    /// Returns, for each node, the number of blocks and addresses that it has requested in
+    /// `network` and that no block owner grants.
     pub fn refused(&self, network: &Network) -> BTreeMap<NodeId, u64> {
         let count = || weft_ipam::refused(network, &self.space_view(network.id));
         self.part(network.id)
@@ -234,7 +241,7 @@ impl Cluster {
             .unwrap_or_default()
     }
 
-    /// The addresses of a network that containers take by themselves, and who has them now.
+    /// Returns the floating addresses of `network`, each with its current holder, if any.
     pub(crate) fn floating(&self, network: &Network) -> BTreeMap<IpAddr, Option<FloatingHolder>> {
         let mut floating: BTreeMap<IpAddr, Option<FloatingHolder>> = BTreeMap::new();
         for Placed { node, endpoint, .. } in self.endpoints(network.id) {
@@ -267,8 +274,9 @@ fn part(view: &ClusterView, network: &Network) -> Part {
     Part { places, services, policies, has_draining, refused: OnceLock::new() }
 }
 
-/// The members whose records are not the same values as before, old and new; nothing if a member came,
-/// went or was removed.
+/// Returns the old and new records of each member that changed.
+///
+/// Returns `None` if the membership, the set of removed nodes or their successors changed.
 fn changes<'a>(
     before: &'a ClusterView,
     after: &'a ClusterView,
@@ -284,7 +292,8 @@ fn changes<'a>(
     Some(changed.map(|(old, new)| (old.as_ref(), new.as_ref())).collect())
 }
 
-/// Whether a member says nothing new of itself or of a network, but for what it has drained.
+/// Returns whether a member's liveness, node record and records for `network` are unchanged,
+/// ignoring drain acks.
 fn says_same(old: &Member, new: &Member, network: NetworkId) -> bool {
     old.liveness == new.liveness
         && old.node == new.node
@@ -297,8 +306,7 @@ fn says_same(old: &Member, new: &Member, network: NetworkId) -> bool {
         && old.policies.get(&network) == new.policies.get(&network)
 }
 
-/// The networks that are removed, and those among them that are so because nobody has endpoints in
-/// them.
+/// Returns all removed networks, and the subset that was removed as unused.
 fn removed(view: &ClusterView) -> (BTreeSet<NetworkId>, BTreeSet<NetworkId>) {
     let members = || view.members.values();
     let is_used = |id: &NetworkId| {
@@ -329,16 +337,16 @@ fn networks(
         NetworkRecord::Removed | NetworkRecord::Unused => None,
     });
     let mut networks: BTreeMap<NetworkId, Arc<Network>> = BTreeMap::new();
-    // Of what is another host's alone nothing is to be heard.
+    // Host-local networks are never gossiped, so ignore any that appear in a member's records.
     let heard = heard.filter(|network| !network.driver.is_local());
     for network in known.values().chain(heard).filter(|network| !removed.contains(&network.id)) {
         let first = networks.entry(network.id).or_insert_with(|| Arc::new(network.clone()));
-        // Made alike on two hosts in the same moment.
+        // Two hosts created the same network concurrently. The lower creator id wins.
         if network.creator < first.creator {
             *first = Arc::new(Network { encrypted: first.encrypted, ..network.clone() });
         }
-        // A definition never changes, and all who carry it repeat it. Whoever says otherwise must
-        // not bring a host that hears of the network for the first time to send it in clear.
+        // Definitions are immutable, so all copies should match. If they differ, encryption wins: a
+        // forged copy must not make a host send the network's traffic in cleartext.
         if network.encrypted && !first.encrypted && !first.driver.is_local() {
             Arc::make_mut(first).encrypted = true;
         }
@@ -346,11 +354,12 @@ fn networks(
     networks
 }
 
-/// Settles who has a name, a VNI or a tag that two networks claim: an encrypted one, so that nobody
-/// is led to a plain one by its name, then the lower id. Only two sides of a partition, or two hosts
-/// in the same moment, can claim the same name or VNI.
+/// Resolves conflicts over network names, VNIs and encryption tags, and returns the name index and
+/// the disabled networks.
 ///
-/// A network of this host alone goes behind those of all hosts, which must agree on them.
+/// Conflicts arise from concurrent creation or from a partition. An encrypted network wins, so that
+/// its name never resolves to an unencrypted network; then the lower id wins. Host-local networks
+/// rank last, because all hosts must agree on the winner among overlay networks.
 fn settle(
     networks: &BTreeMap<NetworkId, Arc<Network>>,
 ) -> (BTreeMap<Label, NetworkId>, BTreeMap<NetworkId, NetworkId>) {
@@ -378,12 +387,13 @@ fn settle(
     (names, conflicts)
 }
 
-/// What names an encrypted network inside a sealed packet.
+/// Returns the four bytes that identify an encrypted network inside a sealed packet.
 fn sealed_tag(network: &Network) -> Option<[u8; 4]> {
     network.encrypted.then(|| *network.id.as_bytes().first_chunk().expect("an id has 16 bytes"))
 }
 
-/// Whether packets of one of the two networks could be taken for packets of the other.
+/// Returns whether two networks are indistinguishable on the wire, because they share a VNI or an
+/// encryption tag.
 pub fn is_mistakable(one: &Network, other: &Network) -> bool {
     if one.driver.is_local() || other.driver.is_local() {
         return false;
@@ -391,9 +401,10 @@ pub fn is_mistakable(one: &Network, other: &Network) -> bool {
     one.vni == other.vni || sealed_tag(one).is_some_and(|tag| sealed_tag(other) == Some(tag))
 }
 
-/// The endpoints that the lenders' registers confirm, in the order of their ids.
+/// Returns the endpoints whose addresses the allocation tables confirm, sorted by endpoint id.
 ///
-/// An id is random, so two nodes do not have the same by chance: each keeps its own, whoever claims it.
+/// Endpoint ids are random, so a duplicate on another node is forged. Both endpoints are kept, so
+/// that a forgery cannot hide the original.
 fn places(view: &ClusterView, network: &Network, registers: &weft_ipam::View<'_>) -> Vec<Place> {
     let members = view.members.values().filter(|member| member.liveness != Liveness::Left);
     let endpoints = members.flat_map(|member| {
@@ -410,7 +421,7 @@ fn places(view: &ClusterView, network: &Network, registers: &weft_ipam::View<'_>
     places
 }
 
-/// The registers of one network, as all members have published them.
+/// Collects the IPAM records that all members have published for `network`.
 fn registers(view: &ClusterView, network: NetworkId) -> weft_ipam::View<'_> {
     let members = || view.members.values();
     let live = members().filter(|member| member.liveness == Liveness::Alive);

@@ -1,11 +1,12 @@
-//! What a node decides, as one value.
+//! The node's state machine: takes an [`Event`] and returns [`Effect`]s.
 //!
-//! An [`Event`] goes in, [`Effect`]s come out. Nothing here waits, reads a clock, draws a random
-//! number or touches the kernel, so a test can hold a whole cluster of these.
+//! The controller never blocks, reads a clock, gathers entropy or calls the kernel, so a test can
+//! simulate a whole cluster in one process.
 //!
-//! Requests and news change the node's state at once. The world learns of it when the disk has it:
-//! records, the kernel's desired state, kernel work and answers are derived from [`Durable`] state.
-//! A name is answered when the kernel has said that it reaches the endpoint.
+//! Requests and gossip updates change the in-memory state immediately, but a change becomes visible
+//! only after it is persisted. Gossip records, the desired kernel state, kernel operations and
+//! responses are all derived from [`Durable`](crate::Durable) state. DNS returns an endpoint's
+//! address only after the data plane reports a path to the endpoint.
 
 mod address_space;
 mod attach;
@@ -60,49 +61,52 @@ use crate::{
     store::{Store, Write},
 };
 
-/// How long a request may wait for a lender's answer.
+/// The maximum time a request waits for a block owner to delegate an address.
 pub const GRANT_DEADLINE: Duration = Duration::from_secs(5);
-/// How long a request may wait for news of a network that was created elsewhere a moment ago.
+/// The maximum time a request waits for an unknown network, which another node may have just
+/// created.
 const NETWORK_DEADLINE: Duration = Duration::from_secs(1);
-/// How long nothing may be brought up to date where nothing happens: quarantines of addresses end,
-/// and what failed is tried again.
+/// The maximum interval between reconcile passes on an idle node. Periodic passes expire address
+/// quarantines and retry failed operations.
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
-/// More rounds than any chain of own consequences has; what is left waits for the next event.
+/// The maximum number of reconcile rounds per event, chosen to exceed any chain of follow-up
+/// changes. Remaining work waits for the next event.
 const MAX_ROUNDS: usize = 8;
 
-/// What does not change while the agent runs.
+/// Controller settings that are fixed for the lifetime of the agent.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub host: HostContext,
     pub timing: Timing,
-    /// How long a network stays in this host's kernel after its last container here.
+    /// The time a network stays in the kernel after its last local container detaches.
     pub keep_unused: Duration,
-    /// The domain of names.
+    /// The cluster's DNS domain.
     pub domain: DnsName,
-    /// Why this host takes no part in encrypted networks, if it does not.
+    /// The reason this host cannot join encrypted networks, or `None` if it can.
     pub encryption_missing: Option<String>,
-    /// Where ids come from: different for every node and every start.
+    /// The seed for generating ids. Must be unique to each node and each agent start.
     pub seed: [u8; 32],
 }
 
-/// What a node starts from.
+/// The persisted and observed state that a [`Controller`] starts from.
 #[derive(Debug)]
 pub struct Start {
-    /// As the disk has it.
+    /// The node state loaded from disk.
     pub state: LocalState,
-    /// What other nodes said before this start.
+    /// The peer records cached by the previous agent run.
     pub peers: PeerCache,
-    /// This host's own record.
+    /// This host's node record.
     pub node: Node,
-    /// The endpoints that have a port in the kernel.
+    /// The endpoints whose port (network interface) exists in the kernel.
     pub ports: BTreeSet<EndpointId>,
-    /// What of these an earlier identity of this host has made: all, if the state is new.
+    /// The subset of `ports` created by a previous identity of this host. Contains all ports if the
+    /// state is new.
     pub orphans: BTreeMap<EndpointId, Orphan>,
-    /// Names the time since the host was last booted (`/proc/sys/kernel/random/boot_id`).
+    /// The kernel's boot id (`/proc/sys/kernel/random/boot_id`), used to detect a reboot.
     pub boot: String,
 }
 
-/// The decisions of one node.
+/// The deterministic state machine that makes all control-plane decisions of one node.
 #[derive(Debug)]
 pub struct Controller {
     config: Config,
@@ -118,7 +122,7 @@ pub struct Controller {
     effects: Vec<Effect>,
 }
 
-/// This host, as it was last seen.
+/// The latest observed state of this host.
 #[derive(Debug)]
 struct Host {
     node: Node,
@@ -126,22 +130,22 @@ struct Host {
     verdicts: Arc<Verdicts>,
 }
 
-/// What an event makes it necessary to look at.
+/// The outputs that must be recomputed after an event.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Scope {
     Nothing,
-    /// The kernel has something else than before: names follow it.
+    /// Only the DNS directory, because the data plane status changed.
     Names,
     Everything,
 }
 
 impl Controller {
-    /// Goes on from what a predecessor left. The first [`Event::Tick`] brings the effects of the
-    /// start.
+    /// Restores the controller from the state of the previous agent run. The first [`Event::Tick`]
+    /// returns the start-up effects.
     ///
     /// # Errors
     ///
-    /// The address space in the state is another node's, or newer than this agent.
+    /// Fails if the stored IPAM state belongs to another node or was written by a newer version.
     pub fn restore(config: Config, start: Start, now: Now) -> Result<Self, RestoreError> {
         let Start { mut state, peers, node, ports, orphans, boot } = start;
         state.endpoints.orphans.extend(orphans);
@@ -164,20 +168,20 @@ impl Controller {
             effects: Vec::new(),
             config,
         };
-        // What gossip starts with is told already.
+        // Gossip starts with these records (see `records`), so discard the publish effect.
         node.publish();
         node.effects.clear();
-        // Whoever asks for the first snapshot finds this node in it.
+        // The first snapshot must already include this node.
         node.understand();
         Ok(node)
     }
 
-    /// What this node says as it starts.
+    /// Returns this node's public records, which seed gossip at start-up.
     pub fn records(&self) -> &BTreeMap<Key, Record> {
         &self.known.own().public
     }
 
-    /// Takes in what has happened, and returns what is to be done about it, in order.
+    /// Applies `event` and returns the resulting effects, which the caller must execute in order.
     pub fn step(&mut self, now: Now, event: Event) -> Vec<Effect> {
         self.now = now;
         match self.take_in(event) {
@@ -285,7 +289,8 @@ impl Controller {
         }
     }
 
-    /// Whether a tick has more to do than to look: walking every endpoint twice a second is dear.
+    /// Returns whether a tick needs a full reconcile pass. Walking every endpoint on every tick
+    /// (twice a second) would be too expensive.
     fn is_due(&self) -> bool {
         let (at, in_warm_up) = self.told.settled();
         in_warm_up
@@ -297,11 +302,11 @@ impl Controller {
             || self.now.uptime.saturating_sub(at) >= LONGEST_PAUSE
     }
 
-    /// Derives everything that follows from the state and from what is known.
+    /// Recomputes all outputs from the local state and the cluster's records.
     fn settle(&mut self) {
         self.told.begin(self.now.uptime, self.is_warming_up());
-        // Each round may cause another: a loan that this node makes to itself, for one, or an address
-        // that is free by now and that another request has been waiting for.
+        // One round can create work for the next: the node may delegate a block to itself, or
+        // release an address that a pending request needs.
         for _ in 0..MAX_ROUNDS {
             self.understand();
             self.note_verdicts();
@@ -325,15 +330,16 @@ impl Controller {
         self.tell_names();
         self.list_ports_once();
         self.start_kernel_work();
-        // An answer waits for the disk to have all that was changed before it; the last round may have
-        // answered after its own write, and nothing else would call for another one.
+        // A response is held until all earlier changes are on disk. The last round may have queued
+        // a response after its own write, and no other event would trigger that write.
         self.write();
-        // Whoever is answered may look at once.
+        // Publish the snapshot first, because a client may query the state as soon as it has its
+        // response.
         self.effects.push(Effect::Show(Arc::new(self.snapshot())));
         self.send_answers();
     }
 
-    /// Has the disk take over what has changed.
+    /// Starts persisting pending changes, unless a write is already in flight.
     fn write(&mut self) {
         if self.store.is_writing() {
             return;
@@ -349,8 +355,9 @@ impl Controller {
         }
     }
 
-    /// Undoes what the disk has refused, and refuses who waits for it. What has happened meanwhile is
-    /// found out again.
+    /// Rolls back to the durable state after a failed write and fails the requests that were
+    /// waiting for it. Later passes rediscover the cluster and kernel changes that the rollback
+    /// discards.
     fn undo(&mut self, reason: String) {
         tracing::warn!(reason, "the state cannot be written: changes are refused until it can");
         self.store.refused(self.now.uptime, reason);
@@ -364,7 +371,7 @@ impl Controller {
         self.store.state()
     }
 
-    /// The state of the node, for everybody but the core.
+    /// Returns a read-only snapshot of the node for status and API consumers.
     pub fn snapshot(&self) -> Snapshot {
         Snapshot {
             me: self.config.host.me,

@@ -1,15 +1,15 @@
-//! Which virtual addresses count.
+//! Validation of service VIPs against the IPAM allocation tables.
 
 use weft_ipam::Layout;
 use weft_model::ClusterView;
 use weft_model::{AddressGrant, Network, NodeId};
 
-/// Whether `holder` has the address of a service, as the registers say.
+/// Returns whether the VIP `grant` held by node `holder` is valid.
 ///
-/// A service outlives the hosts that gave it its address. Where the holder was removed from the cluster,
-/// or neither he nor the lender is known any more, the service's own record is believed, unless somebody
-/// who is known has the address on loan. Lenders leave it out of what they lend as long as the service has
-/// it. If holder and lender come back, their registers decide again.
+/// A service outlives the nodes that allocated its VIP. If the holder was removed from the cluster,
+/// or if both the holder and the block owner are unknown, the service record is trusted unless the
+/// address is delegated to a known node. Block owners do not delegate the address while the service
+/// uses it. If the holder and the block owner return, their allocation tables apply again.
 pub(super) fn confirmed(
     view: &ClusterView,
     network: &Network,

@@ -1,18 +1,18 @@
-//! Whether an endpoint gets new connections of a service.
+//! Readiness of service backends, derived from node liveness, draining and health checks.
 
 use weft_model::{Condition, Endpoint, Label, Service, Verdict};
 use weft_model::{Liveness, Member};
 
-/// Whether a backend gets new connections, and why it does not.
+/// The readiness of a backend. Only `Ready` backends receive new connections.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum BackendState {
     Ready,
-    /// The service has a check, and no verdict has come yet.
+    /// The service has a health check that has not produced a result yet.
     Starting,
-    /// With the check's reason, for people.
+    /// The health check failed, with a human-readable reason.
     Unhealthy(String),
     Draining,
-    /// Its node is not heard.
+    /// The backend's node is unreachable or has left the cluster.
     Unreachable,
 }
 
@@ -21,7 +21,7 @@ impl BackendState {
         *self == Self::Ready
     }
 
-    /// The word in status and metrics.
+    /// Returns the name of the state in status output and metric labels.
     pub fn as_str(&self) -> &'static str {
         match self {
             Self::Ready => "ready",
@@ -33,7 +33,8 @@ impl BackendState {
     }
 }
 
-/// A check that is declared fails closed: without a verdict there are no connections.
+/// Returns the state of a backend. Health checks fail closed: a backend without a result receives
+/// no connections.
 pub(super) fn state(
     member: &Member,
     endpoint: &Endpoint,

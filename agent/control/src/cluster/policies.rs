@@ -1,4 +1,4 @@
-//! Which policies a network has.
+//! Merges the policy records of all members into the current policies of each network.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -7,19 +7,19 @@ use weft_model::{ClusterView, Label, NetworkId, Policy, PolicyRecord};
 use super::Cluster;
 
 impl Cluster {
-    /// The revisions that hold in a network, removals among them.
+    /// Returns the latest revision of each policy in `network`, including tombstones.
     pub fn policy_records(&self, network: NetworkId) -> impl Iterator<Item = &PolicyRecord> {
         self.parts.get(&network).into_iter().flat_map(|part| part.policies.values())
     }
 
-    /// The policies of a network, by name.
+    /// Returns the policies of `network`, sorted by name.
     pub fn policies(&self, network: NetworkId) -> impl Iterator<Item = (&Label, &Policy)> {
         let records = self.policy_records(network);
         records.filter_map(|record| Some((&record.name, record.defined()?)))
     }
 }
 
-/// Of all that is said of a name, what holds.
+/// Selects the latest revision of each policy from the records of all members.
 pub(super) fn policies(view: &ClusterView, network: NetworkId) -> BTreeMap<Label, PolicyRecord> {
     let mut latest: BTreeMap<Label, PolicyRecord> = BTreeMap::new();
     let said = view.members.values().filter_map(|member| member.policies.get(&network));

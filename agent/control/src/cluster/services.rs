@@ -1,4 +1,4 @@
-//! Which services there are, and who serves them.
+//! Derives each network's services, backends and VIPs from the records of all members.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -17,27 +17,27 @@ use super::{
     backend_state::{BackendState, condition, state, state_when_heard},
 };
 
-/// A service of a network, as every node understands it.
+/// A service with its validated VIPs and its backends on all nodes.
 #[derive(Clone, Copy, Debug)]
 pub struct ServiceView<'a> {
     pub name: &'a Label,
     pub network: NetworkId,
-    /// The revision that holds; absent where nobody declared the service and endpoints call
-    /// themselves members of it.
+    /// The latest revision of the service record. `None` for an implied service, which exists only
+    /// because endpoints declare themselves its backends.
     pub record: Option<&'a ServiceRecord>,
-    /// The virtual addresses that the lender's registers confirm.
+    /// The VIPs that the allocation tables confirm.
     pub vips: &'a [IpAddr],
     cluster: &'a Cluster,
     backends: &'a [(Place, BackendState)],
 }
 
 impl<'a> ServiceView<'a> {
-    /// What was declared; nothing if it is implied.
+    /// Returns the service's definition, or `None` for an implied service.
     pub fn definition(&self) -> Option<&'a Service> {
         defined(self.record?)
     }
 
-    /// Every endpoint that serves it, or would if it could, on all nodes.
+    /// Returns the backends on all nodes, including those that are not ready.
     pub fn backends(&self) -> impl Iterator<Item = Backend<'a>> + use<'a> {
         let (cluster, network) = (self.cluster, self.network);
         self.backends.iter().map(move |(place, state)| {
@@ -46,8 +46,10 @@ impl<'a> ServiceView<'a> {
         })
     }
 
-    /// Whether a backend gets new connections. One whose node is not heard counts `as_remembered`, or
-    /// not at all.
+    /// Returns whether `backend` receives new connections.
+    ///
+    /// If `as_remembered` is set, a backend on an unreachable node counts with its last known
+    /// state. Otherwise it receives no connections.
     pub fn gets_connections(&self, backend: &Backend<'_>, as_remembered: bool) -> bool {
         match backend.state {
             BackendState::Ready => true,
@@ -56,8 +58,8 @@ impl<'a> ServiceView<'a> {
         }
     }
 
-    /// What part of its share a backend is to get that gets connections, in percent: less than all
-    /// while it starts slowly.
+    /// Returns the percentage of its weight that a ready backend gets, which is below 100 during
+    /// slow start.
     pub fn share(&self, backend: &Backend<'_>) -> u8 {
         let member = self.cluster.member(backend.node);
         let condition = member.and_then(|member| condition(member, backend.endpoint));
@@ -66,21 +68,22 @@ impl<'a> ServiceView<'a> {
         verdict.map_or(100, |verdict| verdict.share().max(1))
     }
 
-    /// Whether a backend would be ready if only its node were heard.
+    /// Returns whether `backend` would be ready if its node were reachable.
     fn is_fit(&self, backend: &Backend<'_>) -> bool {
         let Some(member) = self.cluster.member(backend.node) else { return false };
         let condition = condition(member, backend.endpoint);
         state_when_heard(condition, self.name, self.definition()).is_ready()
     }
 
-    /// Whether it is reached at a port of every host, which therefore all carry its network.
+    /// Returns whether the service publishes a port in ingress mode, which requires its network on
+    /// every host.
     pub fn is_ingress(&self) -> bool {
         let published = self.definition().into_iter().flat_map(|service| &service.published);
         published.into_iter().any(|port| port.mode == PublishMode::Ingress)
     }
 }
 
-/// An endpoint that serves.
+/// An endpoint in its role as a service backend.
 #[derive(Clone, Copy, Debug)]
 pub struct Backend<'a> {
     pub node: NodeId,
@@ -88,16 +91,17 @@ pub struct Backend<'a> {
     pub state: &'a BackendState,
 }
 
-/// What was derived of one service.
+/// The derived state of one service.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Derived {
-    /// The member whose word is repeated: of several that say the same, any.
+    /// A member that publishes the latest revision of the service record. `None` for an implied
+    /// service.
     teller: Option<NodeId>,
     vips: Vec<IpAddr>,
     backends: Vec<(Place, BackendState)>,
 }
 
-/// The services of one network, removed ones apart.
+/// The services of one network, with tombstones kept separately.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Services {
     standing: BTreeMap<Label, Derived>,
@@ -105,7 +109,7 @@ pub(super) struct Services {
 }
 
 impl Cluster {
-    /// The services of a network, by name: the declared ones, and those that endpoints imply.
+    /// Returns the declared and implied services of `network`, sorted by name.
     pub fn services(&self, network: NetworkId) -> impl Iterator<Item = ServiceView<'_>> {
         let parts = self.parts.get(&network).into_iter();
         parts
@@ -134,7 +138,7 @@ impl Cluster {
         }
     }
 
-    /// The revisions that hold in a network, removals among them.
+    /// Returns the latest revision of each service in `network`, including tombstones.
     pub fn service_records(&self, network: NetworkId) -> impl Iterator<Item = &ServiceRecord> {
         let parts = self.parts.get(&network).into_iter();
         parts.map(|part| &part.services).flat_map(move |services| {
@@ -147,7 +151,7 @@ impl Cluster {
         })
     }
 
-    /// The revision of a name that holds, a removal or not.
+    /// Returns the latest revision of the service `name`, which may be a tombstone.
     pub fn service_record(&self, network: NetworkId, name: &Label) -> Option<&ServiceRecord> {
         let services = &self.parts.get(&network)?.services;
         let standing = services.standing.get(name).and_then(|derived| derived.teller);
@@ -159,27 +163,27 @@ impl Cluster {
         self.member(node)?.services.get(&network)?.get(name)
     }
 
-    /// What the node of an endpoint says of its state.
+    /// Returns the drain and health state that an endpoint's own node reports for it.
     pub fn condition(&self, placed: &Placed<'_>) -> Option<&Condition> {
         condition(self.member(placed.node)?, placed.endpoint)
     }
 
-    /// Whether some service of the network is reached at a port of every host that carries it:
-    /// nothing comes into a network that is internal, or of one host alone.
+    /// Returns whether a service of `network` publishes an ingress port. Always false for internal
+    /// and host-local networks.
     pub fn has_ingress(&self, network: NetworkId) -> bool {
         let open = |network: &Network| !network.internal && !network.driver.is_local();
         self.network(network).is_some_and(|network| open(network))
             && self.services(network).any(|service| service.is_ingress())
     }
 
-    /// Whether every node is to carry the network, for such a service. No node is drawn into one that
-    /// is disabled.
+    /// Returns whether every node must set up `network` to serve an ingress port. Always false for
+    /// a network disabled by a conflict.
     pub fn is_entered_everywhere(&self, network: NetworkId) -> bool {
         self.conflict(network).is_none() && self.has_ingress(network)
     }
 
-    /// The nodes that carry a network: those with endpoints in it, and every node if it is
-    /// entered everywhere. Those that left are not among them.
+    /// Returns the nodes that participate in `network`: those with endpoints in it, or all nodes if
+    /// it has an ingress port. Nodes that have left are excluded.
     pub fn carriers(&self, network: NetworkId) -> BTreeSet<NodeId> {
         let with_endpoints = self.endpoints(network).map(|placed| placed.node);
         let mut carriers: BTreeSet<NodeId> = with_endpoints.collect();
@@ -191,7 +195,7 @@ impl Cluster {
     }
 }
 
-/// Derives the services of one network from what all members say.
+/// Derives the services of `network` from the records of all members.
 pub(super) fn services(
     view: &ClusterView,
     network: &Network,
@@ -215,7 +219,8 @@ pub(super) fn services(
     services
 }
 
-/// Of all that is said of a name, the highest revision, and of two alike the higher writer's.
+/// Selects the latest revision of each service, with a member that publishes it. The higher writer
+/// id breaks ties.
 fn latest(view: &ClusterView, network: NetworkId) -> BTreeMap<&Label, (&ServiceRecord, NodeId)> {
     let mut latest: BTreeMap<&Label, (&ServiceRecord, NodeId)> = BTreeMap::new();
     for member in view.members.values() {
@@ -239,13 +244,13 @@ fn defined(record: &ServiceRecord) -> Option<&Service> {
     record.defined().map(AsRef::as_ref)
 }
 
-/// Whether what is said of a name is about that name in that network.
+/// Returns whether the definition inside `record` matches the record's name and `network`.
 fn is_of(record: &ServiceRecord, network: NetworkId) -> bool {
     defined(record).is_none_or(|service| service.name == record.name && service.network == network)
 }
 
-/// An endpoint serves what it says; one that says nothing serves what is declared under one of its
-/// names.
+/// Adds each endpoint as a backend of the service that it names. An endpoint that names no service
+/// backs every declared service matching its name or an alias.
 fn add_backends(
     view: &ClusterView,
     network: NetworkId,
@@ -277,8 +282,8 @@ fn add_backends(
     }
 }
 
-/// Lets a virtual address count if its holder's grant of it is confirmed, and neither an endpoint nor a service
-/// before it in the alphabet has it.
+/// Accepts each VIP whose grant is valid and whose address is not used by an endpoint or by an
+/// alphabetically earlier service.
 fn confirm_vips(
     view: &ClusterView,
     network: &Network,

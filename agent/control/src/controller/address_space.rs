@@ -1,4 +1,4 @@
-//! Address space: one state machine for each network, and their place in the node's state.
+//! Runs one IPAM state machine per network and persists its state with the node's.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,33 +16,35 @@ use crate::{
     state::LocalState,
 };
 
-/// How long a space is left alone for which nothing but the time is new, whatever happens in others.
+/// The minimum interval in seconds between IPAM steps for a network whose records have not changed.
 const REST_SECONDS: u64 = super::LONGEST_PAUSE.as_secs() / 2;
 
-/// The address spaces of all networks at this node.
+/// The IPAM state machines of this node, one per network.
 #[derive(Debug)]
 pub(crate) struct AddressSpaces {
     node: NodeId,
     timing: Timing,
     machines: BTreeMap<NetworkId, Ipam>,
-    /// What is on its way to the disk.
+    /// The IPAM states included in the disk write in flight.
     writing: Vec<(NetworkId, Unsaved)>,
-    /// Whether addresses were given back, or requests for some withdrawn, since the last step: others
-    /// may wait for them.
+    /// Whether an address was released or an address request cancelled since the last step, which
+    /// may unblock pending requests.
     released: bool,
-    /// What each space was last advanced with, and in which second. None once it has changed in another
-    /// way.
+    /// The network state and the Unix time of each machine's last step. An entry is removed when
+    /// its machine changes outside a step.
     advanced: BTreeMap<NetworkId, (Arc<Part>, u64)>,
 }
 
 impl AddressSpaces {
-    /// Goes on from what the state holds. Addresses of what is not in the state are given back: a
-    /// request had them that waited for more when the agent ended. `now` is in seconds since the Unix
-    /// epoch.
+    /// Restores the IPAM state machines from `state`. `now` is in Unix seconds.
+    ///
+    /// Releases leases that belong to no stored endpoint or VIP. Such leases are left by requests
+    /// that were still pending when the agent exited.
     ///
     /// # Errors
     ///
-    /// One of them is another node's or network's, or newer than this agent.
+    /// Fails if a stored IPAM state belongs to another node or network, or was written by a newer
+    /// version.
     pub(crate) fn restore(
         state: &LocalState,
         node: NodeId,
@@ -56,7 +58,7 @@ impl AddressSpaces {
                     let network = Arc::new(network.clone());
                     machines.insert(*id, machine(network, state, node, timing, now)?);
                 }
-                // It goes on once somebody tells of the network.
+                // The machine is restored later, when a peer publishes the network's definition.
                 None => space.check(&id.short(), *id, node)?,
             }
         }
@@ -64,8 +66,10 @@ impl AddressSpaces {
         Ok(Self { node, timing, machines, writing, released, advanced })
     }
 
-    /// Advances the space of every network for which there is something new. Returns the leases whose
-    /// space was lent to another node, because this one was removed.
+    /// Steps the IPAM machine of every network that changed or is due.
+    ///
+    /// Returns the fenced leases: addresses that were delegated to another node because this node
+    /// was removed from the cluster.
     pub(crate) fn step(&mut self, cluster: &Cluster, state: &LocalState, now: u64) -> Vec<Lease> {
         self.released = false;
         let mut fenced = Vec::new();
@@ -83,7 +87,8 @@ impl AddressSpaces {
                     .expect("what the state holds was checked at the start")
             });
             let step = machine.step(&cluster.space_view(network.id), now);
-            // Fenced leases are listed until their endpoints have gone.
+            // Keep stepping while leases are fenced, so that they are reported until their
+            // endpoints are gone.
             match step.fenced.is_empty() {
                 true => drop(self.advanced.insert(network.id, (Arc::clone(part), now))),
                 false => drop(self.advanced.remove(&network.id)),
@@ -93,7 +98,7 @@ impl AddressSpaces {
         fenced
     }
 
-    /// Lends on what a removed node has lent of a network, `loans`, as far as `view` names this node as
+    /// Takes over the delegations (`loans`) of a removed block owner, if `view` names this node as
     /// its successor.
     fn inherit(&mut self, network: NetworkId, loans: &LoanRecord, view: &View<'_>) {
         if let Some(machine) = self.machines.get_mut(&network) {
@@ -106,7 +111,7 @@ impl AddressSpaces {
         self.machines.get(&network)
     }
 
-    /// This node's registers, as the disk has them.
+    /// Returns this node's persisted IPAM records for each network.
     pub(crate) fn registers(&self) -> impl Iterator<Item = (NetworkId, weft_ipam::Records<'_>)> {
         self.machines.iter().map(|(id, machine)| (*id, machine.records()))
     }
@@ -120,8 +125,10 @@ impl AddressSpaces {
         self.released
     }
 
-    /// Takes back the addresses of an endpoint, and what it still asks for; in every network where
-    /// none is given, because a name may have come to stand for another one meanwhile.
+    /// Releases the addresses of `endpoint` and cancels its pending address requests.
+    ///
+    /// With no `network`, searches all networks, because the network name in a pending request may
+    /// have resolved to different networks over time.
     pub(crate) fn release(&mut self, network: Option<NetworkId>, endpoint: EndpointId, now: u64) {
         for (id, machine) in &mut self.machines {
             if network.is_none_or(|network| network == *id) {
@@ -132,8 +139,8 @@ impl AddressSpaces {
         }
     }
 
-    /// Writes every space that has changed into `state`, which is to be written next. What is told
-    /// of the spaces is what the disk has.
+    /// Passes each changed IPAM state to the `state` callback for the next disk write. A change is
+    /// published only after that write completes.
     pub(crate) fn stage(&mut self, mut state: impl FnMut(NetworkId, &weft_ipam::State)) {
         self.writing.clear();
         for (id, machine) in &self.machines {
@@ -152,7 +159,7 @@ impl AddressSpaces {
         }
     }
 
-    /// Undoes everything that the disk does not have.
+    /// Discards all IPAM changes that are not on disk.
     pub(crate) fn revert(&mut self) {
         self.writing.clear();
         self.advanced.clear();
@@ -161,7 +168,7 @@ impl AddressSpaces {
         }
     }
 
-    /// This node's address space in every network, a row a family.
+    /// Returns this node's address usage in each network, with one entry per address family.
     pub(crate) fn usage(&self, now: u64) -> BTreeMap<NetworkId, Vec<SpaceStatus>> {
         let rows = |machine: &Ipam| {
             let families = machine.network().pools.iter().map(|pool| pool.subnet.family());
@@ -182,7 +189,7 @@ impl AddressSpaces {
 }
 
 impl Controller {
-    /// Takes over the lending of nodes that were members in `before` and have been removed since.
+    /// Inherits the delegations of nodes that were members in `before` and have since been removed.
     pub(super) fn succeed_removed(&mut self, before: &Cluster) {
         let successors = self.known.successors();
         for lender in successors.keys().filter_map(|node| before.member(*node)) {
@@ -193,7 +200,7 @@ impl Controller {
         }
     }
 
-    /// Advances the spaces, and detaches what was fenced.
+    /// Steps the IPAM machines and detaches endpoints whose addresses were fenced.
     pub(super) fn step_spaces(&mut self) {
         for lease in self.spaces.step(&self.known.cluster, self.store.state(), self.now.unix) {
             tracing::warn!(
@@ -238,8 +245,10 @@ impl Controller {
     }
 }
 
-/// The address space of a network as `state` has it: a node that has lent, borrowed or given back
-/// anything of it must never begin anew, even if it has not carried the network since.
+/// Restores the IPAM machine of `network` from `state`, or creates a machine if none is stored.
+///
+/// A node that has ever delegated, held or released addresses must resume from its stored state,
+/// even if it has not participated in the network since.
 fn machine(
     network: Arc<Network>,
     state: &LocalState,
@@ -260,7 +269,7 @@ fn machine(
     Ok(machine)
 }
 
-/// What `why` says, with the names of nodes and endpoints in place of their ids.
+/// Formats an IPAM error, replacing node and endpoint ids with node, endpoint and service names.
 fn with_names(cluster: &Cluster, network: NetworkId, why: &weft_ipam::Refusal) -> String {
     let text = cluster.members().fold(why.to_string(), |text, member| {
         text.replace(&member.id.short(), &cluster.node_name(member.id))
@@ -288,7 +297,7 @@ mod tests {
     use super::*;
     use crate::fixture::{Builder, endpoint, network, node_id, state_with};
 
-    /// A node that began anew would take loans for new that it has given back.
+    /// A node that lost its IPAM state would mistake delegations it had released for new ones.
     #[test]
     fn the_space_of_a_network_that_is_not_carried_here_goes_on_after_a_restart() {
         let app = network(1, "app");

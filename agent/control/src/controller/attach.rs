@@ -1,4 +1,4 @@
-//! From a request to an endpoint: checks, addresses and ports.
+//! Validates attach requests and allocates the endpoint's addresses, MAC address and host ports.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -37,7 +37,8 @@ impl Controller {
         self.allocate(&network, id, ask).map(|grant| grant.ip)
     }
 
-    /// Writes the endpoint into the state, if everything that it needs is there.
+    /// Validates an attach request, allocates its resources and adds the endpoint to the state as
+    /// `Attaching`.
     pub(super) fn grant_endpoint(
         &mut self,
         id: EndpointId,
@@ -133,7 +134,8 @@ impl Controller {
         }
     }
 
-    /// Checks the request against what this sandbox and this host have already.
+    /// Validates an attach request against the network's subnets and this host's existing
+    /// endpoints.
     fn check_fit(
         &self,
         network: &Network,
@@ -155,11 +157,12 @@ impl Controller {
         for local in self.state().endpoints.by_id.values() {
             match self.check_beside(local, network, request, sandbox) {
                 Ok(()) => {}
-                // It is about to be gone.
+                // The conflicting endpoint is being detached, so wait for it to disappear.
                 Err(reason) if local.state == EndpointState::Detaching => {
                     return Err(WaitReason::Waits { reason, patience: GRANT_DEADLINE });
                 }
-                // Its sandbox may have ended a moment ago.
+                // The container that has the name may have just exited, so check its sandbox before
+                // failing.
                 Err(reason) if reason.field == Some("name") => {
                     return Err(WaitReason::NameTaken { endpoint: local.endpoint.id, reason });
                 }
@@ -169,7 +172,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Checks the request against one endpoint of this host.
+    /// Checks an attach request for conflicts with the existing endpoint `local`.
     fn check_beside(
         &self,
         local: &LocalEndpoint,
@@ -179,7 +182,7 @@ impl Controller {
     ) -> Result<(), Refusal> {
         let other = &local.endpoint;
         let name = self.network_name(other.network);
-        // A name is free as soon as nobody is told of it.
+        // A detaching endpoint is no longer published, so its name can be reused.
         let is_named = local.state != EndpointState::Detaching && other.name == request.name;
         if other.network == network.id && is_named {
             return Err(Refusal::conflict(
@@ -214,7 +217,8 @@ impl Controller {
         Ok(())
     }
 
-    /// One sandbox cannot tell apart two networks with overlapping subnets.
+    /// Rejects attaching one sandbox to two networks with overlapping subnets, which would make its
+    /// routes ambiguous.
     fn check_overlap(&self, network: &Network, other: NetworkId) -> Result<(), Refusal> {
         let Some(other) = self.known.cluster.network(other) else { return Ok(()) };
         for pool in &network.pools {
@@ -258,7 +262,8 @@ impl Controller {
         }
     }
 
-    /// One address a family; all or none.
+    /// Allocates one address for each address family of `network`. Fails unless all allocations
+    /// succeed.
     fn addresses(
         &mut self,
         network: &Network,
@@ -287,7 +292,8 @@ impl Controller {
         }
         let pool = self.config.host.uplink_pool;
         let capacity = uplink_capacity(pool);
-        // Networks of an earlier identity may still have the first ones in the kernel.
+        // Networks left in the kernel by a previous identity of this host may still use the lowest
+        // uplink slots.
         let first = if self.state().endpoints.orphans.is_empty() { 0 } else { capacity / 2 };
         if self.store.state_mut().networks.take_uplink(network.id, capacity, first) {
             return Ok(());

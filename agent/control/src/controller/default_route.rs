@@ -1,7 +1,8 @@
-//! Which of a sandbox's networks its default route leads through.
+//! Selects the endpoint that provides a sandbox's default route.
 //!
-//! Of the endpoints that may have it, the one of the highest priority; of equals, the one that has it
-//! already, else the first by its network's name. When that one is detached another takes over.
+//! The eligible endpoint with the highest gateway priority wins. On a tie, the current holder keeps
+//! the route; if there is no holder, the first network by name wins. When the holder is detached,
+//! the next eligible endpoint takes over.
 
 use std::net::IpAddr;
 
@@ -16,7 +17,8 @@ use crate::{
 };
 
 impl Controller {
-    /// Takes the default route of `sandbox` from the endpoint that has it, in the state.
+    /// Clears the default-route flag of the endpoint that has it in `sandbox`. Does not touch the
+    /// kernel.
     pub(super) fn take_default_route(&mut self, sandbox: &SandboxId) {
         let holder = self.state().endpoints.default_route(sandbox);
         if let Some(holder) = holder.map(|local| local.endpoint.id) {
@@ -24,8 +26,8 @@ impl Controller {
         }
     }
 
-    /// What leads the default route through `local`, if it shall have it and another one of the same
-    /// sandbox may have had it.
+    /// Returns the route change needed if `local` takes the default route from another endpoint of
+    /// its sandbox. Returns `None` for sandboxes whose routes a container engine manages.
     pub(super) fn default_route_of(&self, local: &LocalEndpoint) -> Option<DefaultRoute> {
         let Gateways { own, others } = self.gateways_of(local);
         let is_engine = matches!(local.sandbox, Sandbox::Engine(_));
@@ -38,7 +40,7 @@ impl Controller {
         })
     }
 
-    /// Gives the default route of `sandbox` to another endpoint, where there is none.
+    /// Assigns the default route of `sandbox` to the next eligible endpoint, if no endpoint has it.
     pub(super) fn reassign_default_route(&mut self, sandbox: &SandboxId) {
         let state = self.state();
         let next = state.endpoints.next_default_route(sandbox, &state.networks.by_id);
@@ -71,7 +73,7 @@ impl Controller {
     }
 }
 
-/// The gateways of an endpoint, and of the others of its sandbox.
+/// The gateways of an endpoint's network and of the other networks in its sandbox.
 struct Gateways {
     own: Vec<IpAddr>,
     others: Vec<IpAddr>,

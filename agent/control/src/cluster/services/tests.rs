@@ -141,7 +141,7 @@ fn a_virtual_address_counts_if_its_holder_has_it_and_no_endpoint_does() {
         if taken {
             cluster = cluster.endpoint(holder, &app, "box", "10.1.0.8");
         }
-        // Whoever changes a service last need not hold its addresses.
+        // The last writer of a service record need not be the node that holds its VIPs.
         let cluster = cluster.service(3, 1, &service).build();
         cluster.service(app.id, &label("web")).unwrap().vips.len()
     };
@@ -153,7 +153,7 @@ fn a_virtual_address_counts_if_its_holder_has_it_and_no_endpoint_does() {
 #[test]
 fn a_virtual_address_outlives_the_records_of_its_lender_and_its_holder() {
     let app = Network { lenders: vec![node_id(3)], ..network(1, "app") };
-    // Node 3 lends and node 2 holds; node 1, and perhaps others, repeat what it said.
+    // Node 3 owns the block and node 2 holds the VIP. Node 1 replicates the service record.
     let vips = |gone: &[u8], held: Option<(Unit, u64)>| {
         let mut service = web(&app);
         let mut cluster = nodes(4).network(1, &app).vip(2, &app, &mut service, "10.1.0.8");
@@ -184,7 +184,7 @@ fn a_virtual_address_outlives_the_removal_of_its_holder_and_takes_nobodys_addres
         let mut service = web(&app);
         let cluster = nodes(3).network(1, &app).vip(2, &app, &mut service, "10.1.0.8");
         let cluster = cluster.endpoint(3, &app, "db", "10.1.0.9").service(1, 1, &service);
-        // Whoever forges a record chooses its numbers.
+        // A forged record can carry any sequence number.
         let ip = ip.parse().unwrap();
         let grant = AddressGrant { ip, unit: Unit::Address(ip), seq: u64::MAX };
         if service.vips[0].ip != ip {
@@ -259,7 +259,7 @@ fn a_network_that_nothing_comes_into_is_carried_by_hosts_with_endpoints_alone() 
     assert_eq!(carriers(&app, None), (all, true));
     let internal = Network { internal: true, ..app.clone() };
     assert_eq!(carriers(&internal, None), (own.clone(), false));
-    // Another one has its name: this one is disabled, and hosts that have part in it go on.
+    // A name conflict disables the network. Only hosts with endpoints keep participating.
     let before = Network { id: NetworkId::from([0; 16]), ..app.clone() };
     assert_eq!(carriers(&app, Some(&before)), (own, true));
 }

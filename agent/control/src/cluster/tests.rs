@@ -11,7 +11,7 @@ fn names(cluster: &Cluster, id: NetworkId) -> Vec<(String, NodeId, bool)> {
 }
 
 #[test]
-fn a_network_is_shared_with_the_cluster_before_unless_it_or_a_node_has_changed() {
+fn unchanged_network_is_shared_between_snapshots() {
     let (app, db) = (network(1, "app"), network(2, "db"));
     let base = || Builder::default().node(1).node(2).network(1, &app).network(1, &db);
     let before = base().build();
@@ -30,7 +30,7 @@ fn a_network_is_shared_with_the_cluster_before_unless_it_or_a_node_has_changed()
 }
 
 #[test]
-fn a_network_removed_here_has_ended_before_anybody_heard() {
+fn local_removal_applies_before_gossip() {
     let app = network(1, "app");
     let view = Builder::default().node(1).node(2).network(2, &app).view();
     let known = BTreeMap::from([(app.id, app.clone())]);
@@ -40,7 +40,7 @@ fn a_network_removed_here_has_ended_before_anybody_heard() {
 }
 
 #[test]
-fn an_endpoint_counts_only_if_its_lender_agrees() {
+fn endpoint_needs_confirmed_address_grant() {
     let app = network(1, "app");
     let forged = endpoint(&app, "forged", "10.1.0.9");
     let cluster = Builder::default()
@@ -56,7 +56,7 @@ fn an_endpoint_counts_only_if_its_lender_agrees() {
 }
 
 #[test]
-fn a_silent_node_keeps_its_endpoints_but_they_are_not_alive() {
+fn suspect_node_keeps_endpoints_as_not_alive() {
     let app = network(1, "app");
     let built = |liveness| {
         Builder::default()
@@ -72,7 +72,7 @@ fn a_silent_node_keeps_its_endpoints_but_they_are_not_alive() {
 }
 
 #[test]
-fn whoever_claims_the_id_of_anothers_endpoint_does_not_hide_it() {
+fn forged_endpoint_id_does_not_hide_original() {
     let app = network(1, "app");
     let id = endpoint(&app, "web", "10.1.0.8").id;
     let cluster = Builder::default().node(1).node(2).node(3).network(1, &app);
@@ -87,7 +87,7 @@ fn whoever_claims_the_id_of_anothers_endpoint_does_not_hide_it() {
 }
 
 #[test]
-fn what_was_lent_to_a_removed_node_is_free() {
+fn removed_node_delegations_are_revoked() {
     let app = network(1, "app");
     let cluster = Builder::default().node(1).node(2).network(1, &app);
     let before = cluster.endpoint(2, &app, "web", "10.1.0.8").build();
@@ -100,7 +100,7 @@ fn what_was_lent_to_a_removed_node_is_free() {
 }
 
 #[test]
-fn a_removed_network_is_gone_whoever_still_carries_it() {
+fn network_tombstone_overrides_definitions() {
     let app = network(1, "app");
     let cluster = Builder::default()
         .node(1)
@@ -115,7 +115,7 @@ fn a_removed_network_is_gone_whoever_still_carries_it() {
 }
 
 #[test]
-fn an_unused_network_is_gone_until_somebody_has_a_container_in_it() {
+fn endpoint_revives_network_removed_as_unused() {
     let app = network(1, "app");
     let told = |record: NetworkRecord| {
         let builder = Builder::default().node(1).node(2).node(3).network(1, &app);
@@ -131,7 +131,7 @@ fn an_unused_network_is_gone_until_somebody_has_a_container_in_it() {
 }
 
 #[test]
-fn newer_records_mean_the_same_whatever_was_known_before() {
+fn renew_matches_resolve() {
     let (app, db) = (network(1, "app"), network(2, "db"));
     let first = || {
         let builder = Builder::default().node(1).node(2).node(3);
@@ -167,7 +167,7 @@ fn newer_records_mean_the_same_whatever_was_known_before() {
 }
 
 #[test]
-fn no_member_can_take_the_encryption_off_a_network() {
+fn member_cannot_downgrade_network_encryption() {
     let secret = Network { encrypted: true, ..network(1, "secret") };
     let plain = Network { encrypted: false, ..secret.clone() };
     for [first, second] in [[&plain, &secret], [&secret, &plain]] {
@@ -182,7 +182,7 @@ fn no_member_can_take_the_encryption_off_a_network() {
 }
 
 #[test]
-fn of_two_networks_with_one_name_or_vni_the_lower_id_has_it() {
+fn lower_id_wins_name_or_vni_conflict() {
     let (first, mut second, mut third) = (network(1, "app"), network(2, "app"), network(3, "db"));
     second.creator = node_id(2);
     third.vni = first.vni;
@@ -200,7 +200,7 @@ fn of_two_networks_with_one_name_or_vni_the_lower_id_has_it() {
 }
 
 #[test]
-fn a_plain_network_never_takes_the_name_of_an_encrypted_one() {
+fn encrypted_network_wins_name_conflict() {
     let secret = Network { encrypted: true, ..network(2, "secret") };
     let plain = network(1, "secret");
     let cluster = Builder::default().node(1).network(1, &plain).network(1, &secret).build();
@@ -210,7 +210,7 @@ fn a_plain_network_never_takes_the_name_of_an_encrypted_one() {
 }
 
 #[test]
-fn of_two_encrypted_networks_that_packets_cannot_tell_apart_the_lower_id_goes_before() {
+fn lower_id_wins_encryption_tag_conflict() {
     let near = NetworkId::from([1, 1, 1, 1, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9]);
     let conflict = |encrypted: [bool; 2]| {
         let first = Network { encrypted: encrypted[0], ..network(1, "app") };
@@ -224,7 +224,7 @@ fn of_two_encrypted_networks_that_packets_cannot_tell_apart_the_lower_id_goes_be
 }
 
 #[test]
-fn a_network_of_one_host_goes_behind_those_of_all_and_no_member_has_a_part_in_it() {
+fn local_network_loses_conflicts_and_ignores_peers() {
     let (shared, other) = (network(2, "app"), network(3, "db"));
     let local = Network { driver: Driver::Bridge, vni: other.vni, ..network(1, "app") };
     let foreign = Network { driver: Driver::Bridge, ..network(4, "foreign") };
@@ -246,7 +246,7 @@ fn a_network_of_one_host_goes_behind_those_of_all_and_no_member_has_a_part_in_it
 }
 
 #[test]
-fn a_network_is_found_by_name_id_or_unique_start_of_its_id() {
+fn network_found_by_name_id_or_prefix() {
     let cluster = Builder::default()
         .node(1)
         .network(1, &network(1, "app"))

@@ -299,7 +299,7 @@ mod tests {
 
     /// A node that lost its IPAM state would mistake delegations it had released for new ones.
     #[test]
-    fn the_space_of_a_network_that_is_not_carried_here_goes_on_after_a_restart() {
+    fn ipam_state_of_unknown_network_survives_restart() {
         let app = network(1, "app");
         let cluster = Builder::default().node(1).network(1, &app).build();
         let (view, timing) = (cluster.space_view(app.id), Timing::default());
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_without_an_endpoint_is_free_after_a_restart() {
+    fn restart_releases_lease_without_endpoint() {
         let app = network(1, "app");
         let cluster = Builder::default().node(1).network(1, &app).build();
         let (view, timing) = (cluster.space_view(app.id), Timing::default());

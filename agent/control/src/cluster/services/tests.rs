@@ -28,7 +28,7 @@ fn states(cluster: &Cluster, network: &Network) -> Vec<(String, BackendState)> {
 }
 
 #[test]
-fn the_highest_revision_holds_and_of_two_alike_the_higher_writers() {
+fn highest_revision_then_highest_writer_wins() {
     let app = network(1, "app");
     let said = |first: u64, second: u64| {
         let of = |affinity| Service { affinity: Some(affinity), ..web(&app) };
@@ -41,7 +41,7 @@ fn the_highest_revision_holds_and_of_two_alike_the_higher_writers() {
 }
 
 #[test]
-fn a_removal_is_a_revision_too_and_is_told() {
+fn tombstone_is_a_published_revision() {
     let app = network(1, "app");
     let removed = |revision| {
         let cluster = nodes(3).network(1, &app).service(2, 2, &web(&app));
@@ -55,7 +55,7 @@ fn a_removal_is_a_revision_too_and_is_told() {
 }
 
 #[test]
-fn what_is_said_of_another_name_or_network_does_not_count() {
+fn record_with_mismatched_name_or_network_is_ignored() {
     let (app, db) = (network(1, "app"), network(2, "db"));
     for foreign in [Service { name: label("api"), ..web(&app) }, web(&db)] {
         let state = ServiceState::Defined(Box::new(foreign));
@@ -66,7 +66,7 @@ fn what_is_said_of_another_name_or_network_does_not_count() {
 }
 
 #[test]
-fn an_endpoint_serves_what_it_says_and_without_a_word_what_it_is_called() {
+fn backend_matches_by_service_then_by_name() {
     let app = network(1, "app");
     let cluster = nodes(2)
         .network(1, &app)
@@ -88,7 +88,7 @@ fn an_endpoint_serves_what_it_says_and_without_a_word_what_it_is_called() {
 }
 
 #[test]
-fn a_backend_is_ready_only_if_nothing_speaks_against_it() {
+fn backend_state_follows_liveness_drain_and_check() {
     let app = network(1, "app");
     let id = endpoint(&app, "web", "10.1.0.8").id;
     let state = |service: &Service, liveness, draining, verdict: Option<Verdict>| {
@@ -116,7 +116,7 @@ fn a_backend_is_ready_only_if_nothing_speaks_against_it() {
 }
 
 #[test]
-fn nobody_speaks_for_the_endpoints_of_another_node() {
+fn condition_from_another_node_is_ignored() {
     let app = network(1, "app");
     let endpoint = endpoint(&app, "web", "10.1.0.8").id;
     let lie = Condition { endpoint, draining: true, verdicts: BTreeMap::new() };
@@ -130,7 +130,7 @@ fn nobody_speaks_for_the_endpoints_of_another_node() {
 }
 
 #[test]
-fn a_virtual_address_counts_if_its_holder_has_it_and_no_endpoint_does() {
+fn vip_needs_valid_grant_and_unused_address() {
     let app = network(1, "app");
     let vips = |holder: u8, said: u8, taken: bool| {
         let mut service = web(&app);
@@ -151,7 +151,7 @@ fn a_virtual_address_counts_if_its_holder_has_it_and_no_endpoint_does() {
 }
 
 #[test]
-fn a_virtual_address_outlives_the_records_of_its_lender_and_its_holder() {
+fn vip_outlives_block_owner_and_holder_records() {
     let app = Network { lenders: vec![node_id(3)], ..network(1, "app") };
     // Node 3 owns the block and node 2 holds the VIP. Node 1 replicates the service record.
     let vips = |gone: &[u8], held: Option<(Unit, u64)>| {
@@ -178,7 +178,7 @@ fn a_virtual_address_outlives_the_records_of_its_lender_and_its_holder() {
 }
 
 #[test]
-fn a_virtual_address_outlives_the_removal_of_its_holder_and_takes_nobodys_address() {
+fn vip_survives_holder_removal_without_stealing_addresses() {
     let app = network(1, "app");
     let vips = |ip: &str| {
         let mut service = web(&app);
@@ -201,7 +201,7 @@ fn a_virtual_address_outlives_the_removal_of_its_holder_and_takes_nobodys_addres
 }
 
 #[test]
-fn of_two_services_with_one_address_the_first_by_name_has_it() {
+fn duplicate_vip_goes_to_first_service_name() {
     let app = network(1, "app");
     let mut service = web(&app);
     let cluster = nodes(2).network(1, &app).vip(2, &app, &mut service, "10.1.0.8");
@@ -212,7 +212,7 @@ fn of_two_services_with_one_address_the_first_by_name_has_it() {
 }
 
 #[test]
-fn every_node_carries_a_network_with_a_port_at_every_host() {
+fn ingress_port_makes_all_nodes_participate() {
     let app = network(1, "app");
     let carriers = |mode: Option<PublishMode>| {
         let mut service = web(&app);
@@ -235,7 +235,7 @@ fn every_node_carries_a_network_with_a_port_at_every_host() {
 }
 
 #[test]
-fn a_network_that_nothing_comes_into_is_carried_by_hosts_with_endpoints_alone() {
+fn internal_or_disabled_network_skips_idle_nodes() {
     let mut service = web(&network(1, "app"));
     service.published.push(weft_model::Publication {
         protocol: weft_model::Protocol::Tcp,
@@ -265,7 +265,7 @@ fn a_network_that_nothing_comes_into_is_carried_by_hosts_with_endpoints_alone() 
 }
 
 #[test]
-fn an_endpoint_that_nobody_confirms_serves_nothing() {
+fn unconfirmed_endpoint_is_not_a_backend() {
     let app = network(1, "app");
     let forged = endpoint(&app, "web", "10.1.0.9");
     let cluster = nodes(2).network(1, &app).service(1, 1, &web(&app)).change(2, |member| {

@@ -389,7 +389,9 @@ fn settle(
 
 /// Returns the four bytes that identify an encrypted network inside a sealed packet.
 fn sealed_tag(network: &Network) -> Option<[u8; 4]> {
-    network.encrypted.then(|| *network.id.as_bytes().first_chunk().expect("an id has 16 bytes"))
+    network
+        .encrypted
+        .then(|| *network.id.as_bytes().first_chunk().expect("a network id has 16 bytes"))
 }
 
 /// Returns whether two networks are indistinguishable on the wire, because they share a VNI or an

@@ -359,7 +359,10 @@ impl Controller {
     /// waiting for it. Later passes rediscover the cluster and kernel changes that the rollback
     /// discards.
     fn undo(&mut self, reason: String) {
-        tracing::warn!(reason, "the state cannot be written: changes are refused until it can");
+        tracing::warn!(
+            reason,
+            "failed to write the agent state; rejecting changes until a write succeeds"
+        );
         self.store.refused(self.now.uptime, reason);
         self.spaces.revert();
         self.known.forget_understanding();

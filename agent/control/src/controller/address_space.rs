@@ -74,7 +74,7 @@ impl AddressSpaces {
         self.released = false;
         let mut fenced = Vec::new();
         for network in cluster.networks() {
-            let part = cluster.part(network.id).expect("every network has one");
+            let part = cluster.part(network.id).expect("every network has derived state");
             let is_same = |(known, at): &(Arc<Part>, u64)| {
                 Arc::ptr_eq(known, part) && at.abs_diff(now) < REST_SECONDS
             };
@@ -84,7 +84,7 @@ impl AddressSpaces {
             let (node, timing) = (self.node, self.timing);
             let machine = self.machines.entry(network.id).or_insert_with(|| {
                 machine(Arc::clone(network), state, node, timing, now)
-                    .expect("what the state holds was checked at the start")
+                    .expect("stored IPAM state was validated at start-up")
             });
             let step = machine.step(&cluster.space_view(network.id), now);
             // Keep stepping while leases are fenced, so that they are reported until their
@@ -205,7 +205,8 @@ impl Controller {
         for lease in self.spaces.step(&self.known.cluster, self.store.state(), self.now.unix) {
             tracing::warn!(
                 endpoint = %lease.endpoint, address = %lease.grant.ip,
-                "the address was lent to another node, because this one was removed: detaching"
+                "detaching endpoint: its address was reassigned because this node was \
+                 removed from the cluster"
             );
             self.begin_detach(lease.endpoint);
             if self.store.state().services.vips.contains_key(&lease.endpoint) {
@@ -225,7 +226,7 @@ impl Controller {
         let view = cluster.space_view(network.id);
         self.spaces.advanced.remove(&network.id);
         let machine = self.spaces.machines.get_mut(&network.id);
-        let machine = machine.expect("every network was stepped before");
+        let machine = machine.expect("IPAM is stepped for every network before allocation");
         machine.allocate(endpoint, ask, &view, self.now.unix).map_err(|why| {
             let message = with_names(cluster, network.id, &why);
             let reason = Refusal::new(RefusalKind::Unavailable, message);
@@ -310,7 +311,7 @@ mod tests {
 
         assert!(AddressSpaces::restore(&state, node_id(2), timing, 101).is_err());
         let mut spaces = AddressSpaces::restore(&state, node_id(1), timing, 101).unwrap();
-        assert!(spaces.of(app.id).is_none(), "nobody has told of the network");
+        assert!(spaces.of(app.id).is_none(), "the network definition has not arrived yet");
         spaces.step(&cluster, &state, 101);
         assert_eq!(spaces.of(app.id).unwrap().saved_state(), &state.spaces[&app.id]);
     }

@@ -28,7 +28,7 @@ impl Controller {
         let gone = || Refusal {
             field: Some("network"),
             ..Refusal::missing(format!(
-                "network {} is not there any more: create it again",
+                "network {} no longer exists; create it again with `weft network create`",
                 network.short()
             ))
         };
@@ -54,7 +54,8 @@ impl Controller {
                 reason: Refusal {
                     field: Some("network"),
                     ..Refusal::missing(format!(
-                        "there is no network {}: create it, or see weft network ls",
+                        "network {} not found; list networks with `weft network ls`, or \
+                         create it with `weft network create`",
                         request.network
                     ))
                 },
@@ -115,7 +116,10 @@ impl Controller {
                 field: Some("network"),
                 ..Refusal::new(
                     RefusalKind::Unavailable,
-                    format!("network {} is encrypted, but here is {missing}", network.name),
+                    format!(
+                        "cannot use encrypted network {} on this host: {missing}",
+                        network.name
+                    ),
                 )
             });
         }
@@ -124,7 +128,8 @@ impl Controller {
             Some(other) => Err(Refusal::conflict(
                 "network",
                 format!(
-                    "network {} ({}) is disabled: {} ({}) has the same name or VNI; remove one of them",
+                    "network {} ({}) is disabled: its name or VNI conflicts with network {} \
+                     ({}); remove one of the two with `weft network rm ID`",
                     network.name,
                     network.id.short(),
                     other.name,
@@ -147,7 +152,8 @@ impl Controller {
             if network.pool_of(*ip).is_none() {
                 let subnets: Vec<_> = network.pools.iter().map(|p| p.subnet.to_string()).collect();
                 let message = format!(
-                    "{ip} lies outside {} of network {}: give one inside it",
+                    "address {ip} is outside the subnets ({}) of network {}; choose an \
+                     address inside a subnet",
                     subnets.join(", "),
                     network.name
                 );
@@ -188,7 +194,8 @@ impl Controller {
             return Err(Refusal::conflict(
                 "name",
                 format!(
-                    "{} is attached to {name} on this host already: detach it, or take another name",
+                    "endpoint {} already exists in network {name} on this host; choose \
+                     another name, or remove the endpoint with `weft detach`",
                     other.name
                 ),
             ));
@@ -202,7 +209,10 @@ impl Controller {
         if other.network == network.id {
             return Err(Refusal::conflict(
                 "sandbox",
-                format!("the sandbox is attached to {name} already, as {}", other.name),
+                format!(
+                    "the container is already attached to network {name} as endpoint {}",
+                    other.name
+                ),
             ));
         }
         self.check_overlap(network, other.network)?;
@@ -210,7 +220,8 @@ impl Controller {
             return Err(Refusal::conflict(
                 "ifname",
                 format!(
-                    "the sandbox has an interface of that name already, on {name}: take another"
+                    "the container already uses the requested interface name for network \
+                     {name}; choose another interface name"
                 ),
             ));
         }
@@ -226,7 +237,9 @@ impl Controller {
                 return Err(Refusal::conflict(
                     "network",
                     format!(
-                        "{} of {} overlaps {} of {}, to which the sandbox is attached: use networks with different subnets",
+                        "subnet {} of network {} overlaps subnet {} of network {}, which the \
+                         container is already attached to; use networks with distinct \
+                         subnets",
                         pool.subnet, network.name, same.subnet, other.name
                     ),
                 ));
@@ -246,7 +259,12 @@ impl Controller {
         let there = self.known.cluster.endpoints(network.id).map(|p| (p.endpoint, p.node));
         let gateway = MacAddr::for_gateway(network.id);
         if mac == gateway {
-            return Err(Refusal::conflict("mac", format!("{mac} is the gateway's: take another")));
+            return Err(Refusal::conflict(
+                "mac",
+                format!(
+                    "MAC address {mac} is reserved for the network's gateway; choose another MAC address"
+                ),
+            ));
         }
         let mut others = here.chain(there).filter(|(endpoint, _)| endpoint.id != id);
         match others.find(|(endpoint, _)| endpoint.mac == mac) {
@@ -254,7 +272,8 @@ impl Controller {
             Some((endpoint, node)) => Err(Refusal::conflict(
                 "mac",
                 format!(
-                    "{mac} is in use by {} on {}: take another",
+                    "MAC address {mac} is in use by endpoint {} on node {}; choose another \
+                     MAC address",
                     endpoint.name,
                     self.known.cluster.node_name(node)
                 ),
@@ -301,7 +320,9 @@ impl Controller {
         Err(Refusal::new(
             RefusalKind::Unavailable,
             format!(
-                "every pair of uplink_pool {pool} is in use: remove networks, or give a larger pool"
+                "cannot allocate uplink addresses: uplink_pool {pool} is exhausted; remove \
+                 unused networks with `weft network rm`, or set a larger uplink_pool in the \
+                 agent's configuration"
             ),
         ))
     }

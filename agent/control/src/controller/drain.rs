@@ -1,5 +1,4 @@
-//! Endpoints that get no new connections, and what checks have found: what of the conditions of this
-//! node's endpoints outlives the agent.
+//! Persists the drain flags and health check results of local endpoints across agent restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +10,7 @@ use crate::{
 };
 
 impl Controller {
-    /// Lets endpoints get no new connections, or get them again. Returns the endpoints.
+    /// Starts or cancels draining for `target` and returns the affected endpoints.
     pub(super) fn drain(
         &mut self,
         target: &DrainTarget,
@@ -34,7 +33,8 @@ impl Controller {
         Ok(found)
     }
 
-    /// Notes what checks have found; forgets the endpoints that have gone.
+    /// Stores the latest health check results and deletes the drain and health state of removed
+    /// endpoints.
     pub(super) fn note_verdicts(&mut self) {
         let verdicts = noted(self.state(), &self.known.cluster, &self.host.verdicts);
         if self.state().endpoints.verdicts != verdicts {
@@ -48,8 +48,8 @@ impl Controller {
     }
 }
 
-/// What holds of the checks of this host's endpoints: what was found, and before anything was, what
-/// was found by the agent's predecessor.
+/// Merges new health check results over the stored ones, which may come from the previous agent
+/// run. Drops results for services that no longer have a check.
 fn noted(
     state: &LocalState,
     cluster: &Cluster,

@@ -1,4 +1,4 @@
-//! The host's own addresses on networks.
+//! Attaches the host's own network namespace to networks (`weft expose` and `weft hide`).
 
 use std::net::IpAddr;
 
@@ -11,11 +11,12 @@ use crate::{
     state::{EndpointState, LocalEndpoint},
 };
 
-/// What identifies the host's own sandbox, also after a reboot.
+/// The sandbox id of the host's network namespace, stable across reboots.
 pub const HOST_SANDBOX: &str = "host";
 
 impl Controller {
-    /// Puts the host on a network; nothing to do if it is.
+    /// Attaches the host to `network`. Succeeds without changes if the host is already attached
+    /// with the requested addresses.
     pub(super) fn expose(&mut self, request: RequestId, network: String, ips: Vec<IpAddr>) {
         let found = self.known.cluster.find_network(&network);
         let present = found.and_then(|found| self.exposure(found.id));
@@ -55,7 +56,7 @@ impl Controller {
         }
     }
 
-    /// Takes the host off a network; nothing to do if it is not on it.
+    /// Detaches the host from `network`. Succeeds if the host is not attached.
     pub(super) fn hide(&mut self, request: RequestId, network: &str) {
         let network = match self.find_network(network) {
             Ok(network) => network,

@@ -1,12 +1,12 @@
-//! Addresses that containers take by themselves, as keepalived does.
+//! Tracks floating addresses, which containers claim by announcing them, as keepalived does.
 
 use weft_desired::Status;
 
 use super::{Controller, replicated::next_revision};
 
 impl Controller {
-    /// Takes note of the endpoints of this host that have announced a floating address since `before`.
-    /// Returns whether there are any.
+    /// Records claims for the floating addresses that local endpoints have announced since the
+    /// status `before`. Returns whether any claim was recorded.
     pub(super) fn note_floating(&mut self, before: &Status) -> bool {
         let mut taken = Vec::new();
         for (id, status) in &self.host.data_plane.networks {
@@ -20,7 +20,8 @@ impl Controller {
                 });
                 let Some(endpoint) = by else { continue };
                 let holder = self.known.cluster.floating(network).remove(ip).flatten();
-                // What is there when the agent starts may have been so before another one took it.
+                // An announcement in the first status after start-up may predate another endpoint's
+                // claim, so it never displaces a holder.
                 if holder.is_some_and(|holder| old.is_none() || holder.endpoint == endpoint.id) {
                     continue;
                 }

@@ -1,4 +1,4 @@
-//! Ports of this host for one endpoint.
+//! Allocates host ports for an endpoint's published ports.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,14 +20,15 @@ use crate::{
     request::{PortRequest, PublishedPort},
 };
 
-/// Where ports come from that nobody asked for by number: Linux's own (net.ipv4.ip_local_port_range).
+/// The range for automatically assigned host ports: the Linux default for
+/// `net.ipv4.ip_local_port_range`.
 const EPHEMERAL: RangeInclusive<u16> = 32_768..=60_999;
 
-/// How many ports are looked at in advance where any of a range will do.
+/// The number of candidate ports to scan at once when any port in a range is acceptable.
 const AHEAD: usize = 64;
 
 impl Controller {
-    /// The ports of the host for what an endpoint asks; all or none.
+    /// Allocates a host port for each request. Fails unless all requests can be satisfied.
     pub(super) fn host_ports_for(
         &self,
         network: &Network,
@@ -41,8 +42,10 @@ impl Controller {
     }
 }
 
-/// Chooses a port of the host for each request: the first that nobody has, neither by what the
-/// cluster says, whose `owner` is asked for, nor by what a scan of this host has found.
+/// Picks the first free host port for each request.
+///
+/// A port is in use if `owner` reports a service or endpoint for it, or if `scan` found a process
+/// bound to it.
 fn choose(
     requests: &[PortRequest],
     scan: &PortScan,
@@ -160,7 +163,8 @@ mod tests {
         Taken { port, owner: None, left_for: None }
     }
 
-    /// Chooses as the controller does, with a scan wherever one is wanted; says how many there were.
+    /// Runs port selection as the controller does, scanning on demand. Returns the number of scans
+    /// and the result.
     fn chosen(requests: &[PortRequest], in_use: &[u16]) -> (usize, Result<Vec<u16>, String>) {
         let mut scan = PortScan::default();
         for scans in 0.. {

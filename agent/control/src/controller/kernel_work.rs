@@ -1,7 +1,7 @@
-//! Endpoints between state and kernel: what is begun, what has ended, what is taken back.
+//! Schedules the kernel operations that attach and detach endpoints, and applies their results.
 //!
-//! An endpoint lasts as long as its sandbox. A port that vanishes while its sandbox is there is made
-//! again; the endpoint's names are withheld meanwhile.
+//! An endpoint lives as long as its sandbox. If its port (network interface) disappears while the
+//! sandbox exists, the port is recreated, and the endpoint is withdrawn from DNS in the meantime.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,24 +21,26 @@ use crate::{
     state::{EndpointState, LocalEndpoint, LocalState},
 };
 
-/// How long an endpoint is left alone after it could not be connected again, or detached.
+/// The delay before retrying to reconnect an endpoint that lost its port.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// The kernel work of this host.
+/// The queued, running and failed kernel operations of this host.
 #[derive(Debug, Default)]
 pub(crate) struct Work {
-    /// What an endpoint needs as soon as the disk speaks of it.
+    /// Operations that start once the endpoint's state change is on disk.
     due: BTreeMap<EndpointId, Due>,
     in_flight: BTreeSet<EndpointId>,
-    /// Endpoints without a port though they were attached, and when they are looked at again.
+    /// Attached endpoints whose port has disappeared, with the uptime of the next reconnect
+    /// attempt.
     lost: BTreeMap<EndpointId, Duration>,
-    /// Those among them that could not be connected again, and why.
+    /// The last reconnect error of each endpoint in `lost` that has one.
     refused: BTreeMap<EndpointId, String>,
-    /// Whether ports may have vanished that nobody has told of.
+    /// Whether a port resync is needed because removal events may have been missed.
     unlisted: bool,
-    /// Interfaces that are looked at for networks to come.
+    /// Network create requests that are waiting for a check of their macvlan parent interface.
     pub(super) parents_checked: BTreeMap<RequestId, (InterfaceName, CreateNetwork)>,
-    /// Those that networks were last known to be on.
+    /// The macvlan parent interfaces in use at the last reconcile pass. `None` before the first
+    /// pass.
     pub(super) parents: Option<BTreeSet<InterfaceName>>,
 }
 
@@ -49,7 +51,8 @@ enum Due {
 }
 
 impl Due {
-    /// The state of an endpoint that needs it. Attached is an endpoint that is connected again.
+    /// Returns whether this operation applies to an endpoint in `state`. Attaching an `Attached`
+    /// endpoint reconnects it.
     fn fits(self, state: EndpointState) -> bool {
         match self {
             Self::Attach => matches!(state, EndpointState::Attaching | EndpointState::Attached),
@@ -59,7 +62,8 @@ impl Due {
 }
 
 impl Work {
-    /// What a predecessor has left to do, and what may have changed since.
+    /// Rebuilds the queue at start-up: detaches endpoints whose operation was interrupted, and
+    /// marks attached endpoints without a port as lost.
     pub(super) fn resume(state: &LocalState, ports: &BTreeSet<EndpointId>) -> Self {
         let mut work = Self { unlisted: true, ..Self::default() };
         for (id, local) in &state.endpoints.by_id {
@@ -78,7 +82,7 @@ impl Work {
         self.due.insert(endpoint, Due::Attach);
     }
 
-    /// Whether an endpoint is without its port at the moment.
+    /// Returns whether the port of an attached endpoint is currently missing from the kernel.
     pub(crate) fn is_lost(&self, endpoint: EndpointId) -> bool {
         self.lost.contains_key(&endpoint)
     }
@@ -92,16 +96,17 @@ impl Work {
         self.in_flight.contains(&endpoint)
     }
 
-    /// Has the ports compared with the state again: notices may have been missed.
+    /// Schedules a port resync, because port removal events may have been lost.
     pub(super) fn look_again(&mut self) {
         self.unlisted = true;
     }
 }
 
 impl Controller {
-    /// Compares the state with the kernel, where single notices may have been missed: once the data
-    /// plane has looked at every network with endpoints, for it tells of ports that vanish from then
-    /// on.
+    /// Lists the kernel's ports if a resync is scheduled.
+    ///
+    /// Waits until the data plane has reported on every network with local endpoints, because only
+    /// then does it report later port removals itself.
     pub(super) fn list_ports_once(&mut self) {
         let plane = &self.host.data_plane.networks;
         let mut endpoints = self.state().endpoints.by_id.values();
@@ -121,14 +126,15 @@ impl Controller {
         }
     }
 
-    /// Finds out whether the sandbox of an endpoint is there.
+    /// Starts a check of whether the endpoint's sandbox still exists.
     pub(super) fn look_for_sandbox(&mut self, id: EndpointId) {
         let Some(local) = self.state().endpoints.get(id) else { return };
         let (sandbox, sandbox_id) = (local.sandbox.clone(), local.endpoint.sandbox.clone());
         self.kernel(KernelWork::CheckSandbox { endpoint: id, sandbox, id: sandbox_id });
     }
 
-    /// Finds out why an endpoint has no port.
+    /// Marks an endpoint as lost and checks its sandbox, to decide between reconnecting and
+    /// detaching it.
     fn look_for_lost(&mut self, id: EndpointId) {
         self.work.lost.insert(id, self.now.uptime + RETRY);
         self.look_for_sandbox(id);
@@ -164,13 +170,14 @@ impl Controller {
         }
     }
 
-    /// Detaches an endpoint for somebody who waits for its end.
+    /// Starts detaching `endpoint` and responds to `request` when the detach completes.
     pub(super) fn detach(&mut self, request: RequestId, endpoint: EndpointId) {
         self.requests.wait(endpoint, Waiter::Detach(request));
         self.begin_detach(endpoint);
     }
 
-    /// Withdraws an endpoint; its port and then its address follow.
+    /// Marks an endpoint as `Detaching`, which withdraws it from peers. Its port is removed next,
+    /// and its addresses are released last.
     pub(super) fn begin_detach(&mut self, id: EndpointId) {
         let Some(local) = self.state().endpoints.get(id) else { return };
         if local.state == EndpointState::Detaching {
@@ -189,7 +196,8 @@ impl Controller {
         );
     }
 
-    /// Refuses who asked for an endpoint, also who was about to be told that it is there.
+    /// Fails all attach requests for an endpoint, including those whose success response is still
+    /// queued.
     fn refuse_attach(&mut self, id: EndpointId, refusal: &Refusal) {
         let told = self.requests.take_attached(id);
         for request in self.requests.take_waiters(id, true).into_iter().chain(told) {
@@ -197,7 +205,7 @@ impl Controller {
         }
     }
 
-    /// Begins again what has failed.
+    /// Retries failed detaches, and reconnects that are due.
     pub(super) fn retry_kernel_work(&mut self) {
         let now = self.now.uptime;
         let is_due = |(_, at): &(&EndpointId, &Duration)| **at <= now;
@@ -214,7 +222,7 @@ impl Controller {
         self.start_kernel_work();
     }
 
-    /// Begins what the state speaks of, as far as that is on disk.
+    /// Starts each queued kernel operation whose endpoint state is on disk.
     pub(super) fn start_kernel_work(&mut self) {
         for (id, due) in mem::take(&mut self.work.due) {
             let state = |state: &LocalState| state.endpoints.get(id).map(|local| local.state);
@@ -250,7 +258,8 @@ impl Controller {
         }
     }
 
-    /// Tells everybody the MAC address that somebody else has given an endpoint.
+    /// Adopts and publishes a MAC address that was changed outside weft, unless it conflicts with
+    /// another endpoint or the gateway.
     fn follow_mac(&mut self, id: EndpointId, mac: MacAddr) {
         let Some(local) = self.state().endpoints.get(id) else { return };
         let network = self.known.cluster.network(local.endpoint.network).cloned();
@@ -267,7 +276,7 @@ impl Controller {
 
     fn finish_attach(&mut self, id: EndpointId, outcome: Result<Attached, Refusal>) {
         self.work.in_flight.remove(&id);
-        // Whoever withdrew it meanwhile has said what comes next.
+        // If a detach began while the attach was running, the detach is already queued.
         let state = self.state().endpoints.get(id).map(|local| local.state);
         let Some(state) = state.filter(|state| *state != EndpointState::Detaching) else { return };
         match outcome {
@@ -278,7 +287,7 @@ impl Controller {
                 local.ifname = Some(attached.ifname);
                 local.state = EndpointState::Attached;
                 tracing::info!(name = %local.endpoint.name, endpoint = %id, "attached");
-                // Whoever asked and went away does not know that there is something to detach.
+                // All requesters have cancelled, so no client would ever detach this endpoint.
                 if self.requests.is_abandoned(id) {
                     return self.begin_detach(id);
                 }
@@ -288,7 +297,8 @@ impl Controller {
             }
             Err(refusal) if state == EndpointState::Attached => {
                 tracing::warn!(endpoint = %id, error = %refusal, "cannot connect the endpoint again; will try later");
-                // The first time it may be that the sandbox has just ended.
+                // Retry sooner after the first failure, which often means that the sandbox has just
+                // exited.
                 let is_first = self.work.refused.insert(id, refusal.message).is_none();
                 let pause = if is_first { RETRY / 10 } else { RETRY };
                 self.work.lost.insert(id, self.now.uptime + pause);
@@ -337,7 +347,8 @@ impl Controller {
             sandbox: match &local.sandbox {
                 Sandbox::Pid(pid) => weft_desired::Sandbox::Pid(*pid),
                 Sandbox::Path(path) => weft_desired::Sandbox::Path(path.clone()),
-                // The engine has moved an interface in before, and will not do so again.
+                // The container engine moves the interface only on the first attach, so a reconnect
+                // must move it directly.
                 Sandbox::Engine(path) if local.state == EndpointState::Attached => {
                     weft_desired::Sandbox::Path(path.clone())
                 }

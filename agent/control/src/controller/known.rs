@@ -1,4 +1,4 @@
-//! What this node knows of the cluster.
+//! Maintains this node's [`Cluster`] from gossip, the peer cache and the node's own records.
 
 use std::{
     borrow::Cow,
@@ -18,25 +18,25 @@ use crate::{
     state::LocalState,
 };
 
-/// How long an agent listens before it takes entries out of the kernel, at least, and at most while
-/// nodes that it remembers are silent.
+/// The minimum warm-up: the time after start-up during which the agent collects gossip and removes
+/// no kernel entries. Warm-up lasts up to `MAX_WARM_UP` while cached peers have not been seen.
 const WARM_UP: Duration = Duration::from_secs(2);
 const LONGEST_WARM_UP: Duration = Duration::from_secs(10);
 
-/// The records of all nodes, and what they mean.
+/// The records of all nodes and the [`Cluster`] derived from them.
 #[derive(Debug)]
 pub(crate) struct Known {
-    /// As heard.
+    /// The latest view received from gossip.
     view: Arc<ClusterView>,
-    /// What was heard before this agent started, of nodes that are silent since.
+    /// Cached records of peers that have not been seen since the agent started.
     peers: PeerCache,
-    /// What this node says, and what of that is of no concern to others. It need not come back from
-    /// them to count.
+    /// This node's public and private records. They take effect locally without a round trip
+    /// through gossip.
     own: OwnRecords,
     pub(crate) cluster: Arc<Cluster>,
-    /// Whether the records, or the networks of this node, have changed since they were understood.
+    /// Whether the records or this node's networks have changed since `cluster` was derived.
     stale: bool,
-    /// Whether something that was said is not believed before some time has passed.
+    /// Whether some revisions were ignored because their timestamps are too far in the future.
     early: bool,
 }
 
@@ -47,7 +47,7 @@ impl Known {
         Self { view, peers, own, cluster: Arc::new(cluster), stale: true, early: false }
     }
 
-    /// Takes in what is heard; returns whether anything of others is new.
+    /// Stores a new gossip view. Returns whether any peer's records or the membership changed.
     pub(crate) fn hear(&mut self, me: NodeId, view: Arc<ClusterView>) -> bool {
         let before = mem::replace(&mut self.view, view);
         let others = |view: &Arc<ClusterView>| {
@@ -67,7 +67,7 @@ impl Known {
         is_new
     }
 
-    /// Who lends addresses in the place of removed nodes.
+    /// Returns the map from each removed node to the node that inherits its address blocks.
     pub(crate) fn successors(&self) -> &BTreeMap<NodeId, NodeId> {
         &self.view.successors
     }
@@ -83,12 +83,13 @@ impl Known {
         }
     }
 
-    /// Has the cluster understood anew: this node's own networks have changed.
+    /// Marks the derived cluster as stale, after a change to this node's own networks.
     pub(crate) fn forget_understanding(&mut self) {
         self.stale = true;
     }
 
-    /// Has the cluster understood anew if time changes what is believed.
+    /// Marks the derived cluster as stale if it ignored future revisions, which may be acceptable
+    /// by now.
     pub(crate) fn let_time_pass(&mut self) {
         self.stale |= self.early;
     }
@@ -98,8 +99,9 @@ impl Known {
     }
 }
 
-/// `view` without the word that a network is unused of which this host knows better: `used` are those
-/// in which it has endpoints, also ones that it has told nobody of yet.
+/// Returns `view` without the `Unused` tombstones of the networks in `used`.
+///
+/// `used` holds the networks with local endpoints, including endpoints that are not published yet.
 fn still_used(mut view: Arc<ClusterView>, used: &BTreeSet<NetworkId>) -> Arc<ClusterView> {
     let is_wrong = |(id, record): (&NetworkId, &NetworkRecord)| {
         *record == NetworkRecord::Unused && used.contains(id)
@@ -123,7 +125,7 @@ fn understand(
     state: &LocalState,
 ) -> Cluster {
     let mut own = Cow::Borrowed(own);
-    // What was removed a moment ago may not be told yet.
+    // Include recent removals that have not been published yet.
     for id in &state.networks.unused {
         let record = Record::Network(NetworkRecord::Unused);
         own.to_mut().public.insert(Key::Network(*id), record);
@@ -133,7 +135,8 @@ fn understand(
 }
 
 impl Controller {
-    /// Understands the newest records, if there are newer ones.
+    /// Derives the cluster again if it is stale, and updates the networks, services and policies
+    /// that this node replicates.
     pub(super) fn understand(&mut self) {
         if !mem::take(&mut self.known.stale) {
             return;
@@ -151,7 +154,7 @@ impl Controller {
             let unused = networks.removed.keys().filter(|id| cluster.is_unused(**id)).copied();
             networks.unused.extend(unused.collect::<Vec<_>>());
         }
-        // Somebody was quicker, and has a container in it.
+        // Undo the removal of an unused network if a node attached a container to it concurrently.
         let unused = self.store.state().networks.unused.iter();
         let used = unused.filter(|id| !cluster.is_removed(**id));
         for id in used.copied().collect::<Vec<_>>() {
@@ -171,7 +174,8 @@ impl Controller {
         self.take_uplinks();
     }
 
-    /// Whether others may have endpoints here that this agent, just started, has not heard of.
+    /// Returns whether the agent has started so recently that it may still be missing peers'
+    /// records.
     pub(super) fn is_warming_up(&self) -> bool {
         let age = self.now.uptime;
         let Known { view, peers, .. } = &self.known;

@@ -1,4 +1,4 @@
-//! Endpoints of this host as their users name them.
+//! Looks up local endpoints and networks by user-supplied name or id.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,8 @@ use crate::{
 };
 
 impl Controller {
-    /// The endpoints of this host of a name or id; those of one network, if one is given.
+    /// Returns the local endpoints that match a name or an id prefix of at least eight characters,
+    /// optionally within one network.
     pub(super) fn find_all_local(
         &self,
         text: &str,
@@ -66,7 +67,8 @@ impl Controller {
         }
     }
 
-    /// Says that an endpoint is not here, and where it is if that is known.
+    /// Builds the error for an endpoint that is not on this host, naming the endpoint's node if
+    /// known.
     fn not_here(&self, text: &str, wanted: Option<NetworkId>) -> Refusal {
         let cluster = &self.known.cluster;
         let elsewhere = cluster
@@ -83,7 +85,7 @@ impl Controller {
         })
     }
 
-    /// Gives an endpoint other names.
+    /// Replaces the name, aliases, service and labels of a local endpoint.
     pub(super) fn describe(
         &mut self,
         id: EndpointId,
@@ -125,7 +127,7 @@ impl Controller {
     }
 }
 
-/// Says that this host has no endpoint of that id.
+/// Builds the error for an endpoint id that does not exist on this host.
 pub(super) fn unknown(id: EndpointId) -> Refusal {
     let id = id.short();
     Refusal::missing(format!("there is no endpoint {id} on this host: weft ps lists them"))

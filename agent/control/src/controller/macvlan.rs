@@ -1,4 +1,4 @@
-//! What an endpoint on a macvlan network must fit.
+//! Validation of attach requests for macvlan networks.
 
 use weft_model::{Endpoint, MacvlanMode, Network};
 
@@ -7,8 +7,8 @@ use crate::{
     request::{Attach, Sandbox},
 };
 
-/// Refuses a sandbox whose engine moves interfaces by itself: one that is part of another cannot wait
-/// for that in the host's namespace.
+/// Rejects macvlan attachments through a container engine that moves interfaces itself. A macvlan
+/// sub-interface cannot be left in the host namespace for the engine to move.
 pub(super) fn check(network: &Network, request: &Attach) -> Result<(), Refusal> {
     let engine = matches!(request.sandbox, Sandbox::Engine(_));
     match network.options.macvlan.filter(|_| engine) {
@@ -23,7 +23,8 @@ pub(super) fn check(network: &Network, request: &Attach) -> Result<(), Refusal> 
     }
 }
 
-/// Refuses a MAC address that an endpoint of another network on the same parent has.
+/// Rejects a MAC address that is used by an endpoint of another network on the same parent
+/// interface.
 pub(super) fn check_mac(
     network: &Network,
     request: &Attach,
@@ -46,7 +47,8 @@ pub(super) fn check_mac(
     }
 }
 
-/// Refuses a second endpoint where one has the parent for itself.
+/// Rejects a second endpoint on a `passthru` network, where one container has exclusive use of the
+/// parent interface.
 pub(super) fn check_beside(network: &Network, other: &Endpoint) -> Result<(), Refusal> {
     let Some(macvlan) = network.options.macvlan else { return Ok(()) };
     if macvlan.mode != MacvlanMode::Passthru || other.network != network.id {

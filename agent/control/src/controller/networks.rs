@@ -1,4 +1,4 @@
-//! Networks that come and go.
+//! Creates and removes networks, and cleans up the state of removed networks.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -13,14 +13,16 @@ use crate::{
     state::Networks,
 };
 
-/// How long the removal of a network is told at least, in seconds: news is everywhere long before.
+/// The minimum time in seconds for which a network tombstone is published. Gossip converges much
+/// sooner.
 const REMOVAL_TOLD_SECONDS: u64 = 60;
-/// How long the address space of an unused network is kept, in seconds: it goes on if somebody has a
-/// container in it after all.
+/// The time in seconds for which IPAM state is kept after a network is removed as unused, in case a
+/// concurrent attach revives the network.
 const UNUSED_KEPT_SECONDS: u64 = 10;
 
 impl Controller {
-    /// Makes a network; one on an interface of this host once that has been looked at.
+    /// Creates a network. For a macvlan network with a parent interface, starts a check of that
+    /// interface first.
     pub(super) fn begin_create(&mut self, id: RequestId, request: CreateNetwork) {
         let network = match self.define(&request) {
             Ok(network) => network,
@@ -49,7 +51,7 @@ impl Controller {
         definition::define(request, fresh, me, cluster, self.now.unix)
     }
 
-    /// Makes this host's network that was never asked to be made.
+    /// Creates the predefined host-local `bridge` network.
     pub(super) fn create_default_bridge(&mut self) -> Result<(), Refusal> {
         let fresh = self.fresh_network_id();
         let (me, cluster) = (self.config.host.me, &self.known.cluster);
@@ -58,7 +60,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Whether it is made already, though the cluster may not be understood anew yet.
+    /// Returns whether the `bridge` network is in the local state, which can be ahead of the
+    /// derived cluster.
     pub(super) fn has_default_bridge(&self) -> bool {
         let is_default = |network: &Network| network.name.as_str() == DEFAULT_BRIDGE;
         let mut networks = self.state().networks.by_id.values();
@@ -98,8 +101,9 @@ impl Controller {
         Ok(())
     }
 
-    /// Removes a network that an engine has made, if nothing uses it on any host: no endpoint or one to
-    /// come, no service, no policy. A host that begins to use it in this moment brings it back.
+    /// Removes a network created by a container engine, unless any host has an endpoint, service or
+    /// policy in it or this host has reserved an address. A concurrent attach on another host
+    /// revives the network.
     pub(super) fn end_network(&mut self, id: NetworkId) {
         let cluster = &self.known.cluster;
         let Some(network) = cluster.network(id).filter(|network| network.options.transient) else {
@@ -119,7 +123,8 @@ impl Controller {
         self.known.forget_understanding();
     }
 
-    /// The endpoints that use a network, as `NAME on HOST`; one host's pending ones included.
+    /// Lists the endpoints of `network` as `NAME on HOST`, including local endpoints that are not
+    /// published yet.
     fn users(&self, network: NetworkId) -> Vec<String> {
         let me = self.config.host.me;
         let here = self.known.cluster.node_name(me);
@@ -135,7 +140,8 @@ impl Controller {
             .collect()
     }
 
-    /// Lets go of networks that somebody removed.
+    /// Detaches the local endpoints of removed networks, then deletes those networks' IPAM state
+    /// and uplinks.
     pub(super) fn drop_removed_networks(&mut self) {
         let state = self.state();
         let present = state.spaces.keys().chain(state.networks.uplinks.keys()).copied();
@@ -167,8 +173,10 @@ impl Controller {
         self.release_parents();
     }
 
-    /// Tells no longer of removals that everybody has heard of: while a member is silent it may still
-    /// carry the network, and one that is silent for a day is forgotten.
+    /// Deletes old network tombstones once no member publishes the network's definition.
+    ///
+    /// Tombstones are kept while any member is unreachable, because that member may still have the
+    /// definition. Gossip drops a member after a day without contact.
     fn forget_removals(&mut self) {
         let (now, me, cluster) = (self.now.unix, self.config.host.me, &self.known.cluster);
         let others = || cluster.members().filter(|member| member.id != me);
@@ -193,8 +201,8 @@ impl Controller {
         }
     }
 
-    /// Removes VLANs that were made for networks which have gone. An endpoint that needs one after
-    /// all has it made again.
+    /// Deletes the VLAN interfaces that weft created for networks that no longer exist. A later
+    /// attach recreates a VLAN if it needs one.
     fn release_parents(&mut self) {
         let networks = self.state().networks.by_id.values();
         let of_networks = networks.filter_map(|network| network.options.macvlan?.parent);

@@ -1,7 +1,7 @@
-//! Containers that an earlier identity of this host has attached, and whose state is lost.
+//! Handles orphans: containers attached by a previous identity of this host, whose state is lost.
 //!
-//! They go on: their ports, networks and names stay as long as they run. Nobody else gets their
-//! addresses.
+//! An orphan keeps its port, its network and DNS service for as long as it runs. Its addresses are
+//! reserved so that no other endpoint receives them.
 
 use weft_ipam::Ask;
 use weft_model::EndpointId;
@@ -10,7 +10,7 @@ use super::Controller;
 use crate::{request::AttachRequest, state::Orphan};
 
 impl Controller {
-    /// Takes the addresses of orphaned ports, as far as their lenders agree by now.
+    /// Tries to reserve the addresses of orphaned ports that this node has not leased yet.
     pub(super) fn reserve_for_orphans(&mut self) {
         let orphans = &self.state().endpoints.orphans;
         let mut missing = Vec::new();
@@ -23,14 +23,15 @@ impl Controller {
         }
         for (id, network, ip) in missing {
             if let Some(network) = self.known.cluster.network(network).cloned() {
-                // Until the earlier identity is removed, its lender keeps them for that one.
+                // Allocation fails until the previous identity is removed, because the address is
+                // still delegated to that identity.
                 let _ = self.allocate(&network, id, Ask::Fixed(ip));
             }
         }
     }
 
-    /// The orphaned port by which a sandbox is on a network already. An endpoint that takes its id takes
-    /// over the port, and the container notices nothing.
+    /// Returns the orphaned port that already connects the request's sandbox to the network. An
+    /// endpoint that reuses this id adopts the port without disrupting the container.
     pub(super) fn orphan_of(&self, request: &AttachRequest) -> Option<EndpointId> {
         let network = self.known.cluster.find_network(&request.attach.network)?.id;
         let mut orphans = self.state().endpoints.orphans.iter();
@@ -40,7 +41,7 @@ impl Controller {
         orphans.find(|(_, orphan)| is_its(orphan)).map(|(id, _)| *id)
     }
 
-    /// Lets go of an orphaned port whose container has ended.
+    /// Deletes an orphan whose port has disappeared, and releases its addresses.
     pub(super) fn drop_orphan(&mut self, id: EndpointId) {
         if !self.state().endpoints.orphans.contains_key(&id) {
             return;

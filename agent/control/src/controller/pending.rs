@@ -1,5 +1,5 @@
-//! Requests that are not granted yet: they wait for their network, for a lender, for a look at the
-//! host's ports.
+//! Retries requests that are waiting for a network definition, an address delegation or a host port
+//! scan.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,51 +18,52 @@ use crate::{
     request::{Answer, AttachRequest, PortRequest, RequestId, Reservation, ServiceOrder},
 };
 
-/// How long the kernel may take to end the namespace of a process that has ended.
+/// The time allowed for the kernel to destroy a network namespace after its last process exits.
 const SANDBOX_DEADLINE: Duration = Duration::from_secs(2);
 
-/// A request that is not granted yet.
+/// A request that has not been granted yet.
 #[derive(Debug)]
 pub(crate) struct Pending {
-    /// What stands for it in the address space: the endpoint to come, for one.
+    /// The id under which the request holds IPAM leases. For an attach, it becomes the endpoint id.
     pub(super) id: EndpointId,
     pub(super) request: RequestId,
     what: PendingRequest,
     scan: PortScan,
-    /// The endpoint that has the name, and whether its sandbox is there, once that is known.
+    /// The endpoint that has the requested name, and whether its sandbox exists (`None` until
+    /// checked).
     holder: Option<(EndpointId, Option<bool>)>,
     since: Duration,
 }
 
-/// What is asked for.
+/// The operations that may have to wait for a resource.
 #[derive(Debug)]
 pub(crate) enum PendingRequest {
     Attach(Box<AttachRequest>),
-    /// An address for an endpoint to come.
+    /// Reserves an address for a future endpoint.
     Reserve {
         network: NetworkId,
         ask: Ask,
     },
     Service(Box<ServiceOrder>),
-    /// Ports for an endpoint that is attached.
+    /// Publishes host ports for an attached endpoint.
     Ports {
         endpoint: EndpointId,
         requests: Vec<PortRequest>,
     },
 }
 
-/// Why a request is not granted now.
+/// The reason a request cannot be granted now.
 #[derive(Debug)]
 pub(crate) enum WaitReason {
     Refused(Refusal),
-    /// These ports of the host have not been looked at yet.
+    /// These host ports must be scanned first.
     PortsUnknown(BTreeSet<HostPort>),
-    /// Another endpoint of this host has the name.
+    /// Another local endpoint has the requested name.
     NameTaken {
         endpoint: EndpointId,
         reason: Refusal,
     },
-    /// It may be granted within `patience` of its arrival.
+    /// The request is retried until `timeout` after its arrival, and then fails with `reason`.
     Waits {
         reason: Refusal,
         patience: Duration,
@@ -82,7 +83,7 @@ impl Controller {
         self.requests.pending.push(Pending { id, request, what, scan, holder: None, since });
     }
 
-    /// Tries again all that waits.
+    /// Retries all pending requests, and fails those that are invalid or have timed out.
     pub(super) fn grant_pending(&mut self) {
         for mut pending in mem::take(&mut self.requests.pending) {
             let Err(reason) = self.grant(&pending) else { continue };
@@ -95,7 +96,8 @@ impl Controller {
                     Some((holder, Some(true))) if holder == endpoint => {
                         self.refuse(&pending, reason);
                     }
-                    // The kernel says when a namespace has ended, some time after its last process.
+                    // The kernel reports that a namespace is gone some time after its last process
+                    // exits.
                     Some((holder, _)) if holder == endpoint => {
                         self.keep_pending(pending, reason, SANDBOX_DEADLINE);
                     }
@@ -131,7 +133,7 @@ impl Controller {
         self.answer(pending.request, Err(refusal));
     }
 
-    /// Takes note of which ports of this host are in use.
+    /// Stores the result of a host port scan for the pending request `id`.
     pub(super) fn finish_port_scan(
         &mut self,
         id: EndpointId,
@@ -143,7 +145,8 @@ impl Controller {
         }
     }
 
-    /// Takes note of whether the sandbox of an endpoint is there.
+    /// Passes the result of a sandbox check to the requests that are waiting for the name of
+    /// `endpoint`.
     pub(super) fn note_sandbox(&mut self, endpoint: EndpointId, exists: bool) {
         for pending in &mut self.requests.pending {
             if let Some((holder, known)) = &mut pending.holder
@@ -154,7 +157,7 @@ impl Controller {
         }
     }
 
-    /// Grants a request, or says what stands in the way.
+    /// Grants a pending request, or returns the reason it must wait or fail.
     fn grant(&mut self, pending: &Pending) -> Result<(), WaitReason> {
         let Pending { id, request, what, scan, .. } = pending;
         match what {

@@ -1,4 +1,4 @@
-//! Who may connect to whom, as it is declared here.
+//! Adds and removes network policies, and replicates those written by peers.
 
 use std::sync::Arc;
 
@@ -13,13 +13,14 @@ use crate::{
     refusal::Refusal,
 };
 
-/// How many policies a network may have: each takes a part of one record.
+/// The maximum number of policies per network. All of them must fit in one gossip record.
 const MOST_POLICIES: usize = 128;
-/// How many ports one of them may name.
+/// The maximum number of ports per policy.
 const MOST_PORTS: usize = 64;
 
 impl Controller {
-    /// Declares a policy, and gives its name, which follows from what it says: so it is there once.
+    /// Adds a policy and returns its name. The name is a hash of the content, so adding the same
+    /// policy again creates no duplicate.
     pub(super) fn add_policy(&mut self, network: &str, policy: Policy) -> Result<Label, Refusal> {
         let network = self.policed(network)?;
         for (field, selector) in [("from", &policy.from), ("to", &policy.to)] {
@@ -59,7 +60,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Takes over what holds by now of the policies that this node speaks of.
+    /// Updates the stored policy records to the latest revisions that this node replicates.
     pub(super) fn follow_policies(&mut self) {
         let (me, now) = (self.config.host.me, self.now.unix);
         let policies = replicated_policies(self.state(), &self.known.cluster, me, now);
@@ -68,7 +69,7 @@ impl Controller {
         }
     }
 
-    /// The network that is meant, if weft sees what passes in it.
+    /// Looks up a network, and fails if its driver does not support policies.
     fn policed(&self, text: &str) -> Result<Arc<Network>, Refusal> {
         let network = self.known.cluster.find_network(text).cloned().ok_or_else(|| Refusal {
             field: Some("network"),
@@ -89,7 +90,7 @@ impl Controller {
         }
     }
 
-    /// The revision that holds: the cluster's, or one that was written a moment ago.
+    /// Returns the latest revision of a policy, including a local write that is not published yet.
     fn policy_record(&self, network: &Network, name: &Label) -> Option<&PolicyRecord> {
         let heard = self.known.cluster.policy_records(network.id).find(|one| one.name == *name);
         let written = self.state().policies.get(&network.id).and_then(|all| all.get(name));
@@ -110,7 +111,8 @@ impl Controller {
     }
 }
 
-/// The action, and eight digits that follow from the rest.
+/// Derives a policy's name: its action followed by eight hex digits of a hash of the network id and
+/// the policy.
 fn name_of(network: &Network, policy: &Policy) -> Label {
     let text = serde_json::to_vec(policy).expect("a policy is plain data");
     let digest = network.id.digest(&text);

@@ -1,5 +1,7 @@
-//! Ports of this host that open and close while their endpoint is attached: an engine says so when it
-//! knows which of a container's networks leads out. The kernel has them before the engine hears of it.
+//! Opens and closes the published ports of an attached endpoint.
+//!
+//! A container engine requests this once it has chosen the network that provides the container's
+//! external connectivity. The response is sent only after the kernel has applied the change.
 
 use std::{collections::BTreeSet, mem, time::Duration};
 
@@ -21,33 +23,34 @@ use crate::{
     store::Epoch,
 };
 
-/// How long the kernel may take for ports.
+/// The time allowed for the data plane to apply a change to published ports.
 const KERNEL_DEADLINE: Duration = Duration::from_secs(5);
 
-/// A change of an endpoint's ports that the kernel is yet to take over.
+/// A change to an endpoint's published ports that the data plane has not applied yet.
 #[derive(Debug)]
 pub(crate) struct PortChange {
     pub(super) request: RequestId,
     endpoint: EndpointId,
     network: NetworkId,
-    /// The kernel is told when the disk has it.
+    /// The store epoch of the change. The data plane receives the change once this epoch is on
+    /// disk.
     epoch: Epoch,
-    /// Of the agent's uptime.
+    /// The agent uptime at which the request times out.
     deadline: Duration,
 }
 
-/// How far the kernel is with what it shall know of ports.
+/// The data plane's progress in applying a port change.
 #[derive(Debug, Eq, PartialEq)]
 enum Progress {
     Pending,
     Done,
-    /// A process was quicker.
+    /// Another process, named by the string, bound the port first.
     Taken(HostPort, String),
 }
 
 impl Controller {
-    /// Changes the ports of an endpoint of an engine's, and whether its container's default route leads
-    /// through it: takes both away where there are no requests.
+    /// Sets the published ports of a container engine's endpoint and marks it as the container's
+    /// default route. If `requests` is `None`, clears both.
     pub(super) fn change_ports(
         &mut self,
         request: RequestId,
@@ -67,8 +70,8 @@ impl Controller {
         }
     }
 
-    /// Answers when the kernel has what the state says of an endpoint's ports; at once where no
-    /// `network` is concerned.
+    /// Responds to `request` once the data plane has applied the endpoint's ports, or without
+    /// waiting for the data plane if `network` is `None`.
     pub(super) fn await_ports(
         &mut self,
         request: RequestId,
@@ -83,8 +86,8 @@ impl Controller {
         self.requests.port_changes.push(change);
     }
 
-    /// Gives an endpoint ports and its container's default route, in the state. Returns its network, if
-    /// it has ports, or had some.
+    /// Stores an endpoint's published ports and gives it the default route. Returns the endpoint's
+    /// network, or `None` if the endpoint has no ports before or after the change.
     pub(super) fn grant_ports(
         &mut self,
         id: EndpointId,
@@ -97,7 +100,7 @@ impl Controller {
         let LocalEndpoint { endpoint, ports: before, .. } = local;
         let network = endpoint.network;
         let known = self.known.cluster.network(network).cloned().ok_or_else(|| unknown(id))?;
-        // Those that it has stand in the way of none.
+        // Clear the endpoint's current ports so that they do not conflict with the new ones.
         if !before.is_empty() {
             self.local_mut(id).ports.clear();
         }
@@ -129,8 +132,8 @@ impl Controller {
         had.then_some(local.endpoint.network)
     }
 
-    /// Answers who waits for the kernel to take ports over. Takes those back that it cannot have;
-    /// returns whether there were any.
+    /// Responds to port changes that have completed, failed or timed out. Clears the ports of
+    /// failed changes, and returns whether any were cleared.
     pub(super) fn answer_port_changes(&mut self) -> bool {
         let mut given_up = false;
         for change in mem::take(&mut self.requests.port_changes) {
@@ -172,7 +175,8 @@ impl Controller {
     }
 }
 
-/// How far the kernel is with `desired`, as far as `network` and the ports of one of its endpoints go.
+/// Compares the data plane's `status` with `desired`, for the published `ports` of one endpoint in
+/// `network`.
 fn progress(
     network: NetworkId,
     ports: &[PublishedPort],
@@ -225,7 +229,7 @@ mod tests {
         status.host.taken.insert(at, "nginx".into());
         let taken = Progress::Taken(at, "nginx".into());
         assert_eq!(progress(app, &[own], &desired, &status), taken);
-        // Another's misfortune.
+        // A conflict on another endpoint's port does not fail this change.
         assert_eq!(progress(app, &[], &desired, &status), Progress::Done);
     }
 }

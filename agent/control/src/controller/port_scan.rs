@@ -1,4 +1,4 @@
-//! Which ports of this host other processes have.
+//! Results of scanning for host ports that other processes have bound.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,20 +7,20 @@ use std::{
 
 use weft_desired::{HostPort, Taken};
 
-/// What is known of the ports that one request needs.
+/// The scan results for the host ports that one request needs.
 #[derive(Debug, Default)]
 pub(crate) struct PortScan {
-    /// Who has it, for those that are taken.
+    /// The scanned ports. Ports in use map to an error message that names the owner.
     seen: BTreeMap<HostPort, Option<String>>,
     under_way: bool,
 }
 
-/// Whether a port can be published.
+/// The availability of a host port.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum PortUse<'a> {
     Unknown,
     Free,
-    /// With a sentence that names the owner.
+    /// The port is in use. Holds an error message that names the owner.
     Taken(&'a str),
 }
 
@@ -33,7 +33,7 @@ impl PortScan {
         }
     }
 
-    /// Notes that a scan begins; returns whether none was under way.
+    /// Marks a scan as running. Returns `false` if a scan was already running.
     pub(crate) fn begin(&mut self) -> bool {
         !mem::replace(&mut self.under_way, true)
     }

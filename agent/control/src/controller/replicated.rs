@@ -1,4 +1,4 @@
-//! What this node replicates of services and policies, and for how long it remembers those that were removed.
+//! Selects the service and policy records that this node replicates, and expires their tombstones.
 
 use std::{
     cmp::Reverse,
@@ -9,24 +9,27 @@ use weft_model::{Label, NetworkId, NodeId, PolicyRecord, Revised, ServiceRecord}
 
 use crate::{cluster::Cluster, state::LocalState};
 
-/// How long a removal is told, in seconds. A host that is not heard for a day is forgotten by the
-/// others, and one that is heard has learned of it.
+/// The lifetime of a tombstone in seconds. Within this time each peer has either received the
+/// tombstone or, after a day without contact, been dropped from gossip.
 const TOLD_SECONDS: u64 = 2 * 86_400;
-/// How many removals are told of one network: of more, the latest.
+/// The maximum number of service or policy tombstones per network. The oldest expire first.
 const MOST_REMOVALS: usize = 1024;
 
-/// The revision to write after `before`: the time in seconds since the Unix epoch, or one more where
-/// that is no progress. So a removal's age shows, and what is declared anew goes before what a host
-/// that was off for long still says of the name.
+/// Returns the revision that follows `before`: the current Unix time in seconds, or `before + 1` if
+/// that is greater.
+///
+/// Using the time gives each tombstone an age, and lets a recreated object supersede stale records
+/// from a host that was offline for a long time.
 pub(super) fn next_revision(before: Option<u64>, now: u64) -> u64 {
     before.map_or(now, |before| now.max(before + 1))
 }
 
-/// What this node says about services: what it wrote, what it holds the addresses of, and what is
-/// said of networks in which it has endpoints. Of each name, the revision that holds.
+/// Returns the latest revision of each service that this node replicates: services that it wrote,
+/// whose VIPs it holds, or in whose network it has endpoints.
 ///
-/// A removal is told until it is old, or one of too many, and longer where some member still says
-/// what it has removed. All nodes decide that alike, so none takes it up from another again.
+/// A tombstone is dropped when it expires or exceeds the per-network limit, unless a member still
+/// publishes the removed service. All nodes apply the same rule, so none copies a dropped tombstone
+/// back from a peer.
 pub(super) fn replicated(
     state: &LocalState,
     cluster: &Cluster,
@@ -55,8 +58,9 @@ pub(super) fn replicated(
     services
 }
 
-/// What this node says about policies: what it wrote, and what is said of networks that it carries. So
-/// a policy is there as long as its network, whoever has gone.
+/// Returns the policies that this node replicates: those it wrote and those of networks whose
+/// definition it stores. A policy therefore lives as long as its network, even if its writer
+/// leaves.
 pub(super) fn replicated_policies(
     state: &LocalState,
     cluster: &Cluster,
@@ -79,7 +83,8 @@ pub(super) fn replicated_policies(
     policies
 }
 
-/// What was `written` here, or what is `heard` where that holds.
+/// Merges records received from the cluster into the locally stored records, keeping the latest
+/// revision of each name.
 fn latest<'a, T: Clone + 'a>(
     mut written: BTreeMap<Label, Revised<T>>,
     heard: impl Iterator<Item = &'a Revised<T>>,
@@ -93,7 +98,8 @@ fn latest<'a, T: Clone + 'a>(
     written
 }
 
-/// The removals among `known` that need not be told any more: `said` is what others say.
+/// Returns the names of the tombstones in `known` that can be dropped, given the records that peers
+/// publish.
 fn spent<T>(
     known: &BTreeMap<Label, Revised<T>>,
     said: &[&BTreeMap<Label, Revised<T>>],
@@ -129,7 +135,8 @@ mod tests {
         Builder::default().node(1).node(2).network(1, &network(1, "app"))
     }
 
-    /// The names that node 1 speaks of, if node 2 has removed what `removed` names.
+    /// Returns the service names that node 1 replicates after node 2 has published the tombstones
+    /// in `removed`.
     fn told(builder: Builder, removed: &[(&str, u64)]) -> Vec<String> {
         let app = network(1, "app");
         let remove = |builder: Builder, (name, at): &(&str, u64)| {
@@ -165,7 +172,7 @@ mod tests {
     fn what_is_declared_anew_goes_before_all_that_was_said_earlier() {
         assert_eq!(next_revision(None, NOW), NOW);
         assert_eq!(next_revision(Some(NOW - 7), NOW), NOW);
-        // Twice in one second, or after a host whose clock is ahead.
+        // Covers two writes in one second, and a previous writer whose clock is ahead.
         assert_eq!(next_revision(Some(NOW), NOW), NOW + 1);
         assert_eq!(next_revision(Some(NOW + 3600), NOW), NOW + 3601);
     }

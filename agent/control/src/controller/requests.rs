@@ -1,4 +1,4 @@
-//! Who waits for what.
+//! Tracks requests in progress and holds responses until their changes are on disk.
 
 use std::{collections::BTreeMap, mem};
 
@@ -15,17 +15,18 @@ use crate::{
 
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
-    /// Not granted yet: they wait for their network, a lender, a look at the host's ports.
+    /// Requests waiting for a network definition, an address delegation or a host port scan.
     pub(super) pending: Vec<Pending>,
-    /// Who waits for an endpoint's kernel work. Nobody, if all who did have gone.
+    /// Requests waiting for each endpoint's kernel operation. An empty list means that all were
+    /// cancelled.
     pub(super) waiters: BTreeMap<EndpointId, Vec<Waiter>>,
-    /// Changes of endpoints' ports that the kernel is yet to take over.
+    /// Changes to published ports that the data plane has not applied yet.
     pub(super) port_changes: Vec<PortChange>,
-    /// What is answered once disk and others have what it says.
+    /// Success responses, each held until its epoch is on disk and published.
     answers: Vec<(Epoch, RequestId, Answer)>,
 }
 
-/// Who waits for the end of kernel work.
+/// A request that is waiting for a kernel operation to finish.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Waiter {
     Attach(RequestId),
@@ -33,7 +34,7 @@ pub(crate) enum Waiter {
 }
 
 impl Requests {
-    /// Whether time alone may change what becomes of a request.
+    /// Returns whether any request has a running timeout.
     pub(crate) fn is_waiting(&self) -> bool {
         !self.pending.is_empty() || !self.port_changes.is_empty()
     }
@@ -50,12 +51,13 @@ impl Requests {
         self.waiters.entry(endpoint).or_default().push(waiter);
     }
 
-    /// Whether somebody asked for an endpoint, and all who did have gone.
+    /// Returns whether every request that was waiting for `endpoint` has been cancelled.
     pub(super) fn is_abandoned(&self, endpoint: EndpointId) -> bool {
         self.waiters.get(&endpoint).is_some_and(Vec::is_empty)
     }
 
-    /// Takes those who wait for an endpoint to be attached, or detached.
+    /// Removes and returns the attach requests waiting for `endpoint`, or the detach requests if
+    /// `attach` is false.
     pub(super) fn take_waiters(&mut self, endpoint: EndpointId, attach: bool) -> Vec<RequestId> {
         let waiters = self.waiters.remove(&endpoint).unwrap_or_default();
         let mut taken = Vec::new();
@@ -69,7 +71,7 @@ impl Requests {
         taken
     }
 
-    /// Takes those who are about to be told that an endpoint is attached.
+    /// Removes the queued attach responses for `endpoint` and returns their request ids.
     pub(super) fn take_attached(&mut self, endpoint: EndpointId) -> Vec<RequestId> {
         let tells = |answer: &Answer| matches!(answer, Answer::Endpoint(id) if *id == endpoint);
         let taken = self.answers.extract_if(.., |(_, _, answer)| tells(answer));
@@ -78,7 +80,8 @@ impl Requests {
 }
 
 impl Controller {
-    /// Answers a refusal at once, and all else when it cannot be undone and the others know.
+    /// Responds to a request. Errors are sent immediately; a success is held until the change is on
+    /// disk and published.
     pub(super) fn answer(&mut self, id: RequestId, answer: Result<Answer, Refusal>) {
         match answer {
             Ok(answer) => self.requests.answers.push((self.store.epoch(), id, answer)),
@@ -86,8 +89,8 @@ impl Controller {
         }
     }
 
-    /// Answers that something is done which was on disk before it began, and which a restart would do
-    /// again: that needs no further write.
+    /// Queues a success response that needs no further disk write, because the operation was
+    /// persisted before it began and a restart would repeat it.
     pub(super) fn answer_done(&mut self, id: RequestId) {
         self.requests.answers.push((self.store.last_written(), id, Answer::Done));
     }
@@ -101,7 +104,8 @@ impl Controller {
         }
     }
 
-    /// Takes note that nobody waits for an answer any more.
+    /// Handles a cancelled request: releases its pending allocations and removes it from all wait
+    /// lists.
     pub(super) fn cancel(&mut self, id: RequestId) {
         let is_of = |pending: &mut Pending| pending.request == id;
         for pending in self.requests.pending.extract_if(.., is_of).collect::<Vec<_>>() {
@@ -114,7 +118,8 @@ impl Controller {
         }
     }
 
-    /// Refuses all whose changes the disk has refused, and takes back what was begun for them.
+    /// Fails all requests that depended on a failed disk write, and rolls back attaches in
+    /// progress.
     pub(super) fn refuse_unwritten(&mut self) {
         let reason = self.store.failure().unwrap_or_default().to_owned();
         let refusal = Refusal::new(
@@ -134,13 +139,14 @@ impl Controller {
         for id in refused {
             self.answer(id, Err(refusal.clone()));
         }
-        // Nobody waits any more for what was being attached.
+        // The attach requests have failed, so their endpoints must be removed.
         self.requests.waiters.clear();
         let endpoints = self.store.state().endpoints.by_id.values();
         let attaching = endpoints.filter(|local| local.state == EndpointState::Attaching);
         for id in attaching.map(|local| local.endpoint.id).collect::<Vec<_>>() {
             if self.work.is_in_flight(id) {
-                // It is taken back when the kernel has ended it.
+                // An empty wait list makes `finish_attach` detach the endpoint when the kernel
+                // operation completes.
                 self.requests.waiters.insert(id, Vec::new());
             } else {
                 self.begin_detach(id);

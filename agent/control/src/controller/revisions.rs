@@ -1,16 +1,19 @@
-//! Revisions of services and policies, and times at which addresses were taken, that nobody can have
-//! written yet.
+//! Filters out service and policy revisions and floating address claims that are dated too far in
+//! the future.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use weft_model::{ClusterView, Member};
 
-/// How far a revision may be ahead of the clock, in seconds. A revision is the time, or one more than
-/// the one before, and the highest one holds: without a limit that grows, whoever claims the highest
-/// number would have the last word for good. Wide, so that a clock that is wrong hides nothing.
+/// The maximum time in seconds by which a revision may be ahead of the local clock.
+///
+/// Revisions are timestamps and the highest wins, so without a moving limit a forged `u64::MAX`
+/// could never be superseded. The limit is generous so that a wrong clock does not hide valid
+/// records.
 const AHEAD_SECONDS: u64 = 366 * 86_400;
 
-/// `view` without the revisions that are too far ahead of `now`, if there are any.
+/// Returns `view` without the revisions that are too far ahead of `now`, or `None` if there are no
+/// such revisions.
 pub(super) fn without_future(view: &Arc<ClusterView>, now: u64) -> Option<Arc<ClusterView>> {
     let last = now.saturating_add(AHEAD_SECONDS);
     let is_early = |member: &Member| {
@@ -60,7 +63,7 @@ mod tests {
                     .all(|member| member.services.values().all(BTreeMap::is_empty))
             );
         }
-        // The highest one that is believed has a successor that is believed a second later.
+        // The successor of the highest acceptable revision becomes acceptable one second later.
         let highest = now + AHEAD_SECONDS;
         assert!(without_future(&heard(highest), now).is_none());
         assert!(without_future(&heard(next_revision(Some(highest), now)), now + 1).is_none());

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_range_is_looked_at_at_once() {
+    fn port_range_needs_one_scan() {
         let requests: Vec<_> = (9000..10_000).map(|port| request(Some(port), None)).collect();
         let (scans, ports) = chosen(&requests, &[]);
         assert_eq!((scans, ports.unwrap().len()), (1, 1000));
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_range_the_first_port_is_taken_that_nobody_has() {
+    fn first_free_port_in_range_is_chosen() {
         let any = request(Some(8080), Some(8090));
         assert_eq!(chosen(&[any, any], &[8080]), (1, Ok(vec![8082, 8083])));
         let (_, refused) = chosen(&[request(Some(8080), Some(8081))], &[8080]);

@@ -208,7 +208,7 @@ mod tests {
     use crate::fixture::network;
 
     #[test]
-    fn a_port_is_open_when_the_kernel_follows_and_no_process_was_quicker() {
+    fn port_change_completes_once_applied_without_conflict() {
         let app = network(1, "app").id;
         let own = PublishedPort {
             host_ip: None,

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_is_told_for_two_days_and_longer_where_somebody_has_not_heard_it() {
+    fn tombstone_expires_unless_peer_has_definition() {
         let young = NOW - TOLD_SECONDS;
         let removed = [("young", young), ("old", young - 1), ("missed", young - 1)];
         assert_eq!(told(nodes(), &removed), ["young"]);
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn of_very_many_removals_the_latest_are_told() {
+    fn tombstone_limit_keeps_newest() {
         let names: Vec<String> = (0..MOST_REMOVALS + 50).map(|n| format!("s{n:05}")).collect();
         let removed: Vec<(&str, u64)> =
             names.iter().zip(NOW - 5000..).map(|(name, at)| (name.as_str(), at)).collect();
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_declared_anew_goes_before_all_that_was_said_earlier() {
+    fn next_revision_supersedes_earlier_ones() {
         assert_eq!(next_revision(None, NOW), NOW);
         assert_eq!(next_revision(Some(NOW - 7), NOW), NOW);
         // Covers two writes in one second, and a previous writer whose clock is ahead.

@@ -47,7 +47,7 @@ mod tests {
     };
 
     #[test]
-    fn no_revision_has_the_last_word() {
+    fn any_accepted_revision_can_be_superseded() {
         let (app, now) = (network(1, "app"), 1_800_000_000);
         let name = "web".parse().unwrap();
         let removed = weft_model::ServiceState::Removed;

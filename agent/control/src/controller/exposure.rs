@@ -45,7 +45,8 @@ impl Controller {
         if let Some(other) = ips.into_iter().find(|ip| !own.contains(ip)) {
             let own: Vec<_> = own.iter().map(ToString::to_string).collect();
             let message = format!(
-                "this host is on {network} as {} already, not as {other}: weft hide {network} first",
+                "cannot expose network {network} with address {other}: this host is already \
+                 attached as {}; run `weft hide {network}` first",
                 own.join(", ")
             );
             self.answer(request, Err(Refusal::conflict("addresses", message)));

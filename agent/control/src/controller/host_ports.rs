@@ -65,7 +65,7 @@ fn choose(
             let meets = |place: &HostPort| others.clone().any(|other| overlap(other, place));
             let in_the_way = places.iter().find_map(|place| {
                 let owner = match meets(place) {
-                    true => Some("the same container".to_owned()),
+                    true => Some("another port mapping of this container".to_owned()),
                     false => owner(place),
                 };
                 match (owner, scan.of(place)) {
@@ -107,10 +107,10 @@ fn candidates(request: &PortRequest) -> RangeInclusive<u16> {
 
 fn none_free(candidates: &RangeInclusive<u16>, reason: Option<String>) -> Refusal {
     let (first, last) = (candidates.start(), candidates.end());
-    let why = reason.unwrap_or_else(|| format!("{first}-{last} has no port"));
+    let why = reason.unwrap_or_else(|| format!("port range {first}-{last} is empty"));
     let message = match first == last {
         true => why,
-        false => format!("no port from {first} to {last} is free: {why}"),
+        false => format!("no free host port in range {first}-{last}: {why}"),
     };
     Refusal { field: Some("ports"), ..Refusal::new(RefusalKind::Conflict, message) }
 }
@@ -120,27 +120,33 @@ fn check(network: &Network, request: &PortRequest) -> Result<(), Refusal> {
     if network.internal {
         return refuse(
             "ports",
-            format!("network {name} is internal: nothing comes in from outside"),
+            format!(
+                "cannot publish ports: network {name} is internal; use a network created without \
+             --internal"
+            ),
         );
     }
     if !network.driver.has_gateway() {
         return refuse(
             "ports",
             format!(
-                "network {name} has driver {}: its containers are on the host's link themselves",
+                "cannot publish ports: network {name} uses the {} driver, which puts \
+                 containers directly on the host's link; connect to the container's own \
+                 address instead",
                 network.driver
             ),
         );
     }
     if request.container_port == 0 || request.host_port == Some(0) {
-        return refuse("ports", "port 0 is none: give one from 1 to 65535");
+        return refuse("ports", "invalid port 0: expected a port from 1 to 65535");
     }
     let family = request.host_ip.map(Family::of);
     match family.filter(|family| network.pool(*family).is_none()) {
         Some(family) => refuse(
             "ports",
             format!(
-                "network {name} has no {family} subnet: publish at an address of the other family"
+                "cannot publish on an {family} host address: network {name} has no {family} \
+                 subnet; use a host address of the other IP family"
             ),
         ),
         None => Ok(()),
@@ -200,7 +206,7 @@ mod tests {
         assert_eq!(chosen(&[any, any], &[8080]), (1, Ok(vec![8082, 8083])));
         let (_, refused) = chosen(&[request(Some(8080), Some(8081))], &[8080]);
         let refused = refused.unwrap_err();
-        assert!(refused.starts_with("no port from 8080 to 8081 is free: "), "{refused}");
+        assert!(refused.starts_with("no free host port in range 8080-8081: "), "{refused}");
         assert!(refused.contains("service web"), "{refused}");
         assert_eq!(chosen(&[request(None, None)], &[32_768]), (1, Ok(vec![32_769])));
     }

@@ -147,10 +147,10 @@ impl Controller {
         };
         let name = &local.endpoint.name;
         if exists {
-            tracing::warn!(%name, endpoint = %id, "the port has vanished though its sandbox is there: connecting it again");
+            tracing::warn!(%name, endpoint = %id, "endpoint lost its port but its sandbox still exists; reconnecting");
             self.work.attach(id);
         } else {
-            tracing::info!(%name, endpoint = %id, "the sandbox has ended");
+            tracing::info!(%name, endpoint = %id, "sandbox no longer exists; detaching endpoint");
             self.begin_detach(id);
         }
     }
@@ -191,7 +191,7 @@ impl Controller {
             id,
             &Refusal::new(
                 RefusalKind::Conflict,
-                "the network was removed, or the endpoint detached, in the meantime",
+                "attach was interrupted: the endpoint was detached or its network was removed",
             ),
         );
     }
@@ -269,7 +269,7 @@ impl Controller {
         match self.check_mac(&network, id, mac) {
             Ok(()) => self.local_mut(id).endpoint.mac = mac,
             Err(refusal) => {
-                tracing::warn!(endpoint = %id, %refusal, "the endpoint is not reached: its MAC address was changed");
+                tracing::warn!(endpoint = %id, %refusal, "endpoint is unreachable: its MAC address was changed to one that is already in use");
             }
         }
     }
@@ -296,7 +296,7 @@ impl Controller {
                 }
             }
             Err(refusal) if state == EndpointState::Attached => {
-                tracing::warn!(endpoint = %id, error = %refusal, "cannot connect the endpoint again; will try later");
+                tracing::warn!(endpoint = %id, error = %refusal, "failed to reconnect endpoint; will retry");
                 // Retry sooner after the first failure, which often means that the sandbox has just
                 // exited.
                 let is_first = self.work.refused.insert(id, refusal.message).is_none();
@@ -321,7 +321,7 @@ impl Controller {
             self.reassign_default_route(&endpoint.sandbox);
         }
         if let Err(refusal) = &outcome {
-            tracing::warn!(endpoint = %id, error = %refusal, "cannot detach; will try again");
+            tracing::warn!(endpoint = %id, error = %refusal, "failed to detach endpoint; will retry");
         }
         for request in self.requests.take_waiters(id, false) {
             match &outcome {

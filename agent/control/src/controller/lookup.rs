@@ -41,7 +41,9 @@ impl Controller {
 
     pub(super) fn find_network(&self, name: &str) -> Result<NetworkId, Refusal> {
         self.known.cluster.find_network(name).map(|network| network.id).ok_or_else(|| {
-            Refusal::missing(format!("there is no network {name}: weft network ls lists them"))
+            Refusal::missing(format!(
+                "network {name} not found; list networks with `weft network ls`"
+            ))
         })
     }
 
@@ -59,7 +61,8 @@ impl Controller {
                 Err(Refusal::new(
                     RefusalKind::Conflict,
                     format!(
-                        "{text} is on {}: name one with --network",
+                        "endpoint {text} is attached to several networks ({}); select one \
+                         with --network",
                         networks.collect::<Vec<_>>().join(", ")
                     ),
                 ))
@@ -78,10 +81,12 @@ impl Controller {
             .find(|placed| placed.endpoint.name.as_str() == text);
         Refusal::missing(match elsewhere {
             Some(placed) => format!(
-                "{text} is attached on {}, not here: detach it there",
+                "endpoint {text} is on node {}, not on this host; run the command on that node",
                 cluster.node_name(placed.node)
             ),
-            None => format!("there is no endpoint {text} on this host: weft ps lists them"),
+            None => {
+                format!("endpoint {text} not found on this host; list endpoints with `weft ps`")
+            }
         })
     }
 
@@ -101,7 +106,8 @@ impl Controller {
             return Err(Refusal::conflict(
                 "name",
                 format!(
-                    "another endpoint of this host is called {} in {} already: detach it, or take another name",
+                    "endpoint {} already exists in network {} on this host; choose another \
+                     name, or remove the endpoint with `weft detach`",
                     description.name,
                     self.network_name(network)
                 ),
@@ -130,5 +136,5 @@ impl Controller {
 /// Builds the error for an endpoint id that does not exist on this host.
 pub(super) fn unknown(id: EndpointId) -> Refusal {
     let id = id.short();
-    Refusal::missing(format!("there is no endpoint {id} on this host: weft ps lists them"))
+    Refusal::missing(format!("endpoint {id} not found on this host; list endpoints with `weft ps`"))
 }

@@ -16,7 +16,9 @@ pub(super) fn check(network: &Network, request: &Attach) -> Result<(), Refusal> 
         Some(_) => Err(Refusal::conflict(
             "network",
             format!(
-                "network {} has driver macvlan, which weft has for weft run, weft attach, CNI and podman: docker network create -d macvlan makes one of Docker's own",
+                "cannot attach a Docker container to macvlan network {}: weft supports \
+                 macvlan only with `weft run`, `weft attach`, CNI and Podman; use Docker's \
+                 own driver with `docker network create -d macvlan`",
                 network.name
             ),
         )),
@@ -38,7 +40,8 @@ pub(super) fn check_mac(
             Err(Refusal::conflict(
                 "mac",
                 format!(
-                    "{mac} is in use by {}, which is on {parent} too: take another",
+                    "MAC address {mac} is in use by endpoint {} on the same parent interface \
+                     {parent}; choose another MAC address",
                     other.name
                 ),
             ))
@@ -54,11 +57,13 @@ pub(super) fn check_beside(network: &Network, other: &Endpoint) -> Result<(), Re
     if macvlan.mode != MacvlanMode::Passthru || other.network != network.id {
         return Ok(());
     }
-    let parent = macvlan.parent.map_or_else(|| "its parent".into(), |parent| parent.to_string());
+    let parent =
+        macvlan.parent.map_or_else(|| "its parent interface".into(), |parent| parent.to_string());
     Err(Refusal::conflict(
         "network",
         format!(
-            "network {} gives {parent} to one container alone (macvlan_mode=passthru), and {} has it: detach {} first",
+            "network {} allows only one container on {parent} (macvlan_mode=passthru), and \
+             endpoint {} is already attached; run `weft detach {}` first",
             network.name, other.name, other.name
         ),
     ))

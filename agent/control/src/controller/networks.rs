@@ -78,13 +78,15 @@ impl Controller {
 
     pub(super) fn remove_network(&mut self, network: &str, force: bool) -> Result<(), Refusal> {
         let id = self.find_network(network)?;
-        let found = self.known.cluster.network(id).cloned().expect("just found");
+        let found =
+            self.known.cluster.network(id).cloned().expect("the network was just looked up");
         let users = self.users(id);
         if !force && !users.is_empty() {
             return Err(Refusal::new(
                 RefusalKind::Conflict,
                 format!(
-                    "network {} is in use by {}: detach them, or remove it with --force",
+                    "cannot remove network {}: it is in use by {}; detach the endpoints \
+                     first, or use `weft network rm --force`",
                     found.name,
                     users.join(", ")
                 ),
@@ -115,7 +117,7 @@ impl Controller {
         if is_reserved || is_declared || !self.users(id).is_empty() {
             return;
         }
-        tracing::info!(network = %network.name, %id, "nothing uses the network any more: removed");
+        tracing::info!(network = %network.name, %id, "removed unused network");
         let now = self.now.unix;
         let networks = &mut self.store.state_mut().networks;
         networks.removed.insert(id, now);

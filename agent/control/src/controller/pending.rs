@@ -113,7 +113,7 @@ impl Controller {
                     }
                     let reason = Refusal::new(
                         RefusalKind::Unavailable,
-                        "it is not known yet which ports of this host are in use: try again",
+                        "timed out checking which host ports are in use; try again",
                     );
                     self.keep_pending(pending, reason, GRANT_DEADLINE);
                 }

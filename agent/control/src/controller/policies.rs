@@ -27,7 +27,11 @@ impl Controller {
             refuse_bulk(field, label_bytes(&selector.labels))?;
         }
         if policy.ports.len() > MOST_PORTS {
-            let message = format!("{} ports: give at most {MOST_PORTS}", policy.ports.len());
+            let message = format!(
+                "policy has too many ports: {} (the limit is {MOST_PORTS}); split it into \
+             several policies",
+                policy.ports.len()
+            );
             return Err(Refusal::field("ports", message));
         }
         let name = name_of(&network, &policy);
@@ -36,13 +40,14 @@ impl Controller {
             return Err(Refusal::conflict(
                 "network",
                 format!(
-                    "network {} has {MOST_POLICIES} policies: remove some, or put several ports or \
-                     labels into one",
+                    "cannot add policy: network {} has reached the limit of {MOST_POLICIES} \
+                     policies; remove some with `weft policy rm`, or combine several ports in \
+                     one policy",
                     network.name
                 ),
             ));
         }
-        tracing::info!(policy = %name, network = %network.name, "policy declared");
+        tracing::info!(policy = %name, network = %network.name, "policy added");
         self.write_policy(&network, name.clone(), Revision::Defined(policy));
         Ok(name)
     }
@@ -51,7 +56,7 @@ impl Controller {
         let network = self.policed(network)?;
         if self.policy_record(&network, name).is_none_or(|record| record.defined().is_none()) {
             return Err(Refusal::missing(format!(
-                "network {0} has no policy {name}: weft policy ls {0} lists them",
+                "policy {name} not found in network {0}; list policies with `weft policy ls {0}`",
                 network.name
             )));
         }
@@ -74,7 +79,8 @@ impl Controller {
         let network = self.known.cluster.find_network(text).cloned().ok_or_else(|| Refusal {
             field: Some("network"),
             ..Refusal::missing(format!(
-                "there is no network {text}: create it, or see weft network ls"
+                "network {text} not found; list networks with `weft network ls`, or create \
+                 it with `weft network create`"
             ))
         })?;
         match network.driver {
@@ -82,8 +88,8 @@ impl Controller {
             Driver::Macvlan => Err(Refusal::field(
                 "network",
                 format!(
-                    "network {} is a link of the host (macvlan), on which weft filters nothing: use \
-                     another driver",
+                    "network {} does not support policies: weft cannot filter macvlan \
+                     traffic; use an overlay or bridge network",
                     network.name
                 ),
             )),
@@ -114,9 +120,9 @@ impl Controller {
 /// Derives a policy's name: its action followed by eight hex digits of a hash of the network id and
 /// the policy.
 fn name_of(network: &Network, policy: &Policy) -> Label {
-    let text = serde_json::to_vec(policy).expect("a policy is plain data");
+    let text = serde_json::to_vec(policy).expect("a policy serialises to JSON");
     let digest = network.id.digest(&text);
     let digits: String = digest.iter().take(4).map(|byte| format!("{byte:02x}")).collect();
     let name = format!("{}-{digits}", policy.action.as_str());
-    name.parse().expect("letters and digits are a label")
+    name.parse().expect("the action and hex digits form a valid label")
 }

@@ -156,12 +156,14 @@ impl Controller {
                 }
                 Progress::Pending => Refusal::new(
                     RefusalKind::Failed,
-                    "the kernel did not take the ports over in time: see weft status",
+                    "timed out applying published ports to the kernel; run `weft status` for \
+                     details",
                 ),
                 Progress::Taken(port, owner) => Refusal::conflict(
                     "ports",
                     format!(
-                        "port {port} of this host is in use by {owner}: stop it, or publish another port"
+                        "host port {port} is in use by {owner}; stop that process, or \
+                         publish a different port"
                     ),
                 ),
             };

@@ -125,7 +125,8 @@ impl Controller {
         let refusal = Refusal::new(
             RefusalKind::Unavailable,
             format!(
-                "the agent's state cannot be written to disk: {reason}; free space, or make the directory writable, and try again"
+                "cannot write the agent's state to disk: {reason}; free up disk space or \
+                 make the state directory writable, then try again"
             ),
         );
         let mut refused: Vec<RequestId> =

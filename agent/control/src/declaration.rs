@@ -1,4 +1,6 @@
-//! What a request makes of a service's definition. Pure.
+//! Applies service requests to service definitions and validates the result.
+//!
+//! These are pure functions. The controller allocates the VIPs and stores the new revision.
 
 use std::collections::BTreeSet;
 
@@ -16,14 +18,15 @@ use crate::{
     request::{CreateService, UpdateService, Vip},
 };
 
-/// A definition, and the virtual addresses that it is to have.
+/// A new service definition and the VIPs requested for it.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Change {
     pub(crate) service: Service,
     pub(crate) vip: Vip,
 }
 
-/// What `order` makes of the definition that stands, if one does; nothing if it removes it.
+/// Applies `order` to the service's current definition, if any. Returns `None` if the request
+/// removes the service.
 pub(crate) fn changed(
     standing: Option<&Service>,
     order: &ServiceOrder,
@@ -124,7 +127,7 @@ fn updated(standing: &Service, update: &UpdateService) -> Change {
     }
 }
 
-/// The definition with the virtual addresses that it has.
+/// Wraps `service` in a change that keeps its current VIPs.
 fn kept(service: Service) -> Change {
     let vip = match service.vips.is_empty() {
         true => Vip::None,
@@ -133,7 +136,7 @@ fn kept(service: Service) -> Change {
     Change { service, vip }
 }
 
-/// Adds a publication. The very same one once more changes nothing.
+/// Adds a published port to `service`. Adding an identical entry has no effect.
 fn publish(service: &mut Service, publication: Publication) -> Result<(), Refusal> {
     if service.published.contains(&publication) {
         return Ok(());
@@ -143,12 +146,12 @@ fn publish(service: &mut Service, publication: Publication) -> Result<(), Refusa
     Ok(())
 }
 
-/// The ports of hosts at which a service is published.
+/// Returns the host ports on which `service` is published.
 pub(crate) fn ports_of(service: &Service) -> impl Iterator<Item = HostPort> {
     service.published.iter().flat_map(|its| host_ports(its.host_ip, its.protocol, its.port.get()))
 }
 
-/// Refuses a definition that no host could put into force.
+/// Validates a service definition against its network and the record size limits.
 pub(crate) fn check(service: &Service, vip: &Vip, network: &Network) -> Result<(), Refusal> {
     if !network.driver.has_gateway() && (*vip != Vip::None || !service.published.is_empty()) {
         return refuse(
@@ -177,7 +180,7 @@ pub(crate) fn check(service: &Service, vip: &Vip, network: &Network) -> Result<(
     Ok(())
 }
 
-/// About what one port takes in a record.
+/// The approximate size of one port entry in a gossip record.
 const PORT_BYTES: usize = 64;
 
 fn check_publication(
@@ -247,9 +250,10 @@ fn check_check(check: &Check) -> Result<(), Refusal> {
     }
 }
 
-/// What is wrong with a request, if anything: it goes out as it is.
+/// Returns the reason an HTTP probe is invalid, if any. The path and headers are sent unescaped, so
+/// they must be valid HTTP.
 fn check_http(HttpProbe { path, headers, .. }: &HttpProbe) -> Option<&'static str> {
-    // A token of RFC 9110 §5.6.2.
+    // Header names are tokens (RFC 9110 §5.6.2).
     let is_token = |c: char| c.is_ascii_alphanumeric() || "!#$%&'*+-.^_`|~".contains(c);
     let has_odd_name = |name: &String| name.is_empty() || !name.chars().all(is_token);
     if !path.starts_with('/') {
@@ -265,7 +269,7 @@ fn check_http(HttpProbe { path, headers, .. }: &HttpProbe) -> Option<&'static st
     }
 }
 
-/// Milliseconds.
+/// The minimum health check interval in milliseconds.
 const LEAST_INTERVAL: u32 = 100;
 
 #[cfg(test)]
@@ -312,7 +316,7 @@ mod tests {
         let change = changed(None, &order, &app).unwrap().unwrap();
         assert_eq!(change.vip, Vip::None);
         assert_eq!(change.service.published, [publication(8080, 80)]);
-        // Once more is no change.
+        // Publishing the same port again is idempotent.
         let again = changed(Some(&change.service), &order, &app).unwrap().unwrap();
         assert_eq!(again, change);
         assert!(check(&again.service, &again.vip, &app).is_ok());

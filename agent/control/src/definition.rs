@@ -1,4 +1,7 @@
-//! From what a user asks for to the definition of a network. Pure.
+//! Turns a [`CreateNetwork`] request into a validated [`Network`] definition.
+//!
+//! These pure functions choose the network's id, subnets, VNI and block owners. The controller
+//! stores the result and publishes it through gossip.
 
 mod macvlan;
 pub(crate) use macvlan::without_addresses;
@@ -20,24 +23,24 @@ use crate::{
 };
 use options::{options, refuse_narrow};
 
-/// Where IPv4 subnets that nobody asked for by number come from, a /24 each. Those of one host alone
-/// have a range of their own: other hosts do not know which are taken.
+/// The range from which overlay networks get an automatic IPv4 /24. Host-local networks use the
+/// separate `LOCAL_POOL`, because other hosts cannot see which subnets they occupy.
 const DEFAULT_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 32, 0, 0), 12);
 const LOCAL_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 48, 0, 0), 12);
 const DEFAULT_PREFIX: u8 = 24;
-/// How many nodes share the lending of a network's addresses.
+/// The maximum number of block owners among which a network's address space is divided.
 const LENDERS: usize = 5;
 
-/// Defines the network that `request` asks for.
+/// Builds the definition of the network that `request` describes.
 ///
-/// The id of a network of all hosts follows from its definition: hosts that are told to create the
-/// same one in the same moment create one network. `fresh` is the id of one that is this host's alone.
-/// `now` is in seconds since the Unix epoch and is only shown.
+/// An overlay network's id is a hash of its definition, so hosts that concurrently create the same
+/// network end up with one network. A host-local network gets the id `fresh`. `now` is the creation
+/// time in Unix seconds and is used only for display.
 ///
 /// # Errors
 ///
-/// A name that is taken, or values that do not fit each other or some node's host routes. Each
-/// refusal names the field.
+/// Fails if the name is taken, if the request is inconsistent, or if a subnet overlaps a host's
+/// routes or DNS resolvers. The error names the offending field.
 pub fn define(
     request: &CreateNetwork,
     fresh: NetworkId,
@@ -59,7 +62,8 @@ pub fn define(
     loop {
         let seed = derived_id(&[&text, &attempt.to_be_bytes()]);
         let network = define_as(request, seed, me, cluster, now)?;
-        // What was picked is part of it, for hosts may pick differently while news travels.
+        // Hash the chosen subnets and block owners too, because hosts may choose differently before
+        // gossip converges.
         let picked = serde_json::to_vec(&(&network.pools, &network.lenders));
         let id = derived_id(&[seed.as_bytes(), &picked.expect("pools have no keys but strings")]);
         if !cluster.is_removed(id) && cluster.network(id).is_none() {
@@ -74,10 +78,10 @@ fn derived_id(parts: &[&[u8]]) -> NetworkId {
     NetworkId::from(*digest.first_chunk::<16>().expect("a digest has 32 bytes"))
 }
 
-/// The name of the network of this host that is made when it is first asked for.
+/// The name of the predefined host-local network, which is created on first use.
 pub(crate) const DEFAULT_BRIDGE: &str = "bridge";
 
-/// What a name stands for that no network may be given.
+/// Returns the purpose of a reserved network name, or `None` if `name` is not reserved.
 fn predefined(name: &str) -> Option<&'static str> {
     match name {
         DEFAULT_BRIDGE => Some("a network of each host alone"),
@@ -87,11 +91,11 @@ fn predefined(name: &str) -> Option<&'static str> {
     }
 }
 
-/// Defines this host's network [`DEFAULT_BRIDGE`].
+/// Builds the definition of this host's predefined `bridge` network.
 ///
 /// # Errors
 ///
-/// As [`define`].
+/// Fails in the same cases as [`define`].
 pub fn define_default_bridge(
     id: NetworkId,
     me: NodeId,
@@ -145,7 +149,7 @@ fn define_as(
     if let Some(macvlan) = &chosen.options.macvlan {
         macvlan::refuse_neighbours(request, macvlan, &pools, cluster)?;
     }
-    // As in Docker: where nothing is behind the containers' interfaces, nothing leads out.
+    // As in Docker, a macvlan network without a parent interface is internal.
     let alone = chosen.options.macvlan.is_some_and(|macvlan| macvlan.parent.is_none());
     let network = Network {
         id,
@@ -185,7 +189,8 @@ fn pools(
                 format!("{other} and {subnet} are both {}: give one a family", subnet.family()),
             );
         }
-        // A macvlan network has the subnet of a link that its host is on.
+        // Skip the overlap check for macvlan networks, which normally share the subnet of a host
+        // link.
         if request.driver.has_gateway() {
             refuse_overlap(*subnet, carriers, cluster)?;
         }
@@ -221,7 +226,8 @@ fn pools(
     Ok(pools)
 }
 
-/// Refuses addresses that lie in none of the subnets: they would be lost in silence.
+/// Rejects gateways, ranges and auxiliary addresses outside every subnet, which would otherwise be
+/// silently ignored. Also rejects an auxiliary address that equals a gateway.
 fn refuse_strays(request: &CreateNetwork, pools: &[Pool]) -> Result<(), Refusal> {
     let subnets = pools.iter().map(|pool| pool.subnet.to_string()).collect::<Vec<_>>().join(", ");
     let stray = |net: IpNet| !pools.iter().any(|pool| pool.subnet.net().contains(&net));
@@ -265,18 +271,18 @@ fn one<T: ToString>(
     }
 }
 
-/// The nodes that may carry a network.
+/// The nodes that may participate in a network.
 #[derive(Clone, Copy, Debug)]
 pub enum Carriers {
     All,
     Only(NodeId),
 }
 
-/// The shortest prefix of a host's route that keeps networks from being there.
+/// The shortest prefix length at which a host route blocks overlapping subnets.
 const WIDEST_ROUTE: u8 = 8;
 
-/// Refuses a subnet that the host of some carrier routes or asks for names: containers of that host
-/// could no longer reach what is there.
+/// Rejects a subnet that overlaps a route or contains a DNS resolver of a participating host,
+/// because that host's containers could no longer reach those addresses.
 fn refuse_overlap(subnet: Subnet, carriers: Carriers, cluster: &Cluster) -> Result<(), Refusal> {
     let carries = |node| match carriers {
         Carriers::All => true,
@@ -284,7 +290,7 @@ fn refuse_overlap(subnet: Subnet, carriers: Carriers, cluster: &Cluster) -> Resu
     };
     for member in cluster.members().filter(|member| carries(member.id)) {
         let Some(node) = &member.node else { continue };
-        // Wider ones are default routes by another name, and would leave no subnet at all.
+        // Wider routes act as default routes (such as 0.0.0.0/1) and would block every subnet.
         let mut routes = node.routes.iter().filter(|route| route.prefix_len() >= WIDEST_ROUTE);
         if let Some(route) = routes.find(|route| subnet.overlaps(**route)) {
             return refuse(
@@ -308,8 +314,8 @@ fn refuse_overlap(subnet: Subnet, carriers: Carriers, cluster: &Cluster) -> Resu
     Ok(())
 }
 
-/// The first /24 of the carriers' pool that is not in `besides`, no network has and none of their
-/// hosts routes.
+/// Returns the first /24 in the automatic range that does not overlap `besides`, an existing
+/// network, or a route or DNS resolver of a participating host.
 pub fn free_subnet(
     carriers: Carriers,
     cluster: &Cluster,
@@ -339,7 +345,7 @@ pub fn free_subnet(
         })
 }
 
-/// A unique local /64 (RFC 4193 §3.2.2), its global id a function of the network's id.
+/// Derives a unique local IPv6 /64 (RFC 4193 §3.2.2) from the network id.
 pub fn unique_local(id: NetworkId) -> Subnet {
     let [a, b, c, d, e, f, g, ..] = id.digest(b"ula");
     let prefix = [0xfd, a, b, c, d, e, f, g, 0, 0, 0, 0, 0, 0, 0, 0];
@@ -352,8 +358,8 @@ fn free_vni(id: NetworkId, cluster: &Cluster) -> Vni {
     (0..).map(|attempt| Vni::derive(id, attempt)).find(|vni| !taken.contains(vni)).expect("endless")
 }
 
-/// Some of the nodes that are alive, this one counted as such: for each network others, and whoever
-/// chooses finds the same.
+/// Chooses a network's block owners from the live nodes and this node. Hashing with the network id
+/// spreads networks over nodes and gives the same result on every node.
 fn lenders(id: NetworkId, me: NodeId, cluster: &Cluster) -> Vec<NodeId> {
     let mut nodes: Vec<NodeId> = cluster.alive().into_iter().chain([me]).collect();
     nodes.sort_by_cached_key(|node| id.digest(node.as_bytes()));

@@ -1,5 +1,7 @@
-//! What happens to a node, and what it does about it: everything that passes between the core and
-//! the world.
+//! The controller's interface: the [`Event`]s that it consumes and the [`Effect`]s that it returns.
+//!
+//! The agent turns API requests, gossip updates and kernel results into events. It executes each
+//! effect and reports the outcome, if any, as another event.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,133 +24,135 @@ use crate::{
     state::{LocalEndpoint, LocalState},
 };
 
-/// The time of an event, by two clocks of the host.
+/// The time of an event on the host's monotonic and wall clocks.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Now {
-    /// Since the agent started; never goes back.
+    /// Monotonic time since the agent started.
     pub uptime: Duration,
-    /// Seconds since the Unix epoch; may jump.
+    /// Wall-clock time in seconds since the Unix epoch. May jump in either direction.
     pub unix: u64,
 }
 
-/// What the checks of this host's endpoints have found. Whether one is draining is not asked of them.
+/// Health check results for local endpoints, by network. The `draining` field of each [`Condition`]
+/// is ignored.
 pub type Verdicts = BTreeMap<NetworkId, Vec<Condition>>;
 
-/// Something that happened.
+/// An input to the controller.
 #[derive(Debug)]
 pub enum Event {
     Request(RequestId, Request),
-    /// Whoever asked does not wait any more.
+    /// The client stopped waiting for the response to this request.
     Cancelled(RequestId),
-    /// The outcome of the last [`Effect::Persist`], with the reason if it failed.
+    /// The outcome of the last [`Effect::Persist`], with the error message on failure.
     Disk(Result<(), String>),
-    /// News of the cluster. The node's own records are among them.
+    /// A new gossip view of the cluster, which includes this node's own records.
     View(Arc<ClusterView>),
-    /// This host's own record has changed.
+    /// This host's node record changed.
     Node(Node),
     Verdicts(Arc<Verdicts>),
     DataPlane(Arc<Status>),
     Kernel(KernelResult),
-    /// The port of an endpoint has vanished from the kernel, or is about to: its sandbox has ended.
+    /// An endpoint's port (network interface) has disappeared or is about to, usually because its
+    /// sandbox exited.
     PortGone(EndpointId),
-    /// Time has passed. Comes at least every half second.
+    /// A timer tick. Must be sent at least every 500 ms.
     Tick,
 }
 
-/// Something to do. Effects are carried out in the order in which they come; what one of them starts
-/// may end later.
+/// An action for the agent to execute. Effects must be started in order, but may complete
+/// asynchronously.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// Write the state to disk and sync it, then say so by [`Event::Disk`]. There is no second one
-    /// before that.
+    /// Write the state to disk, sync it, and report the outcome with [`Event::Disk`]. At most one
+    /// write is in flight.
     Persist(Arc<LocalState>),
-    /// Tell the other nodes; withdrawn are the records that are absent.
+    /// Publish changed records to peers. `None` withdraws a record.
     Publish(Vec<(Key, Option<Record>)>),
-    /// Bring the kernel to this state.
+    /// Reconcile the kernel with this desired state.
     Program(Arc<Desired>),
-    /// Answer names from this directory.
+    /// Answer DNS queries from this directory.
     Resolve(Arc<Directory>),
-    /// Show this to whoever asks for the node's state.
+    /// Serve status and API queries from this snapshot.
     Show(Arc<Snapshot>),
     Kernel(KernelWork),
     Answer(RequestId, Result<Answer, Refusal>),
 }
 
-/// What the node knows, as one consistent value: nothing in it is undone by a crash.
+/// A consistent, read-only view of the node. Contains only local changes that survive a crash.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     pub me: NodeId,
     pub cluster: Arc<Cluster>,
     pub state: Arc<LocalState>,
-    /// Whether nodes may be missing that have not been heard since this agent started.
+    /// Whether the agent has just started and may still be missing peers' records.
     pub warming_up: bool,
-    /// Why the state cannot be written to disk, if it cannot.
+    /// The error from the last state write, if that write failed.
     pub disk_failure: Option<String>,
-    /// Endpoints of this host that have lost their port and could not be connected again, and why.
+    /// Local endpoints that lost their port and failed to reconnect, each with the error message.
     pub disconnected: BTreeMap<EndpointId, String>,
 }
 
-/// Work on the kernel that ends with a [`KernelResult`].
+/// A kernel operation. Unless noted otherwise, the agent reports its outcome as a [`KernelResult`].
 #[derive(Clone, Debug)]
 pub enum KernelWork {
-    /// Connect a sandbox, or find that it is, and answer names to it.
+    /// Connect a sandbox to a network, or adopt its existing port, and start serving DNS to it.
     Attach(Box<AttachWork>),
     Detach {
         network: NetworkId,
         endpoint: EndpointId,
     },
-    /// Lead the default route of a sandbox through one of its interfaces. Has no result.
+    /// Set a sandbox's default route. Produces no result.
     SetDefaultRoute(DefaultRoute),
-    /// List the ports of all networks.
+    /// List the endpoint ports of all networks.
     ListPorts,
-    /// Find out whether a sandbox is still there.
+    /// Check whether a sandbox still exists.
     CheckSandbox {
         endpoint: EndpointId,
         sandbox: Sandbox,
         id: SandboxId,
     },
-    /// Find out which ports of this host other processes have.
+    /// Check which of these host ports other processes have bound.
     ScanPorts {
         request: EndpointId,
         ports: BTreeSet<HostPort>,
     },
-    /// Find out whether an interface of this host can have a macvlan network.
+    /// Check whether a host interface can be the parent of a macvlan network.
     CheckParent {
         request: RequestId,
         parent: InterfaceName,
         mode: MacvlanMode,
-        /// Bytes.
+        /// The requested MTU in bytes.
         mtu: Option<u16>,
     },
-    /// Remove the VLANs that were made for networks, but for these. Has no result.
+    /// Delete the VLAN interfaces that weft created, except the listed ones. Produces no result.
     ReleaseParents(BTreeSet<InterfaceName>),
 }
 
-/// Everything that it takes to connect a sandbox.
+/// The parameters for connecting a sandbox to a network.
 #[derive(Clone, Debug)]
 pub struct AttachWork {
     pub spec: AttachSpec,
-    /// To be set once the interface is there.
+    /// The default route to set after the interface is created.
     pub default_route: Option<DefaultRoute>,
-    /// Where names are to be answered before the sandbox is told that it is connected: at these
-    /// addresses of the network's gateway, or inside the sandbox if there are none.
+    /// The gateway addresses on which DNS must be listening before the attach completes. If empty,
+    /// DNS listens inside the sandbox.
     pub resolvers: Vec<IpAddr>,
     pub endpoint: LocalEndpoint,
 }
 
-/// The default route of a sandbox.
+/// The default route to install in a sandbox.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct DefaultRoute {
     pub sandbox: Sandbox,
     pub id: SandboxId,
-    /// The interface that it leads through; that of the attachment where absent.
+    /// The outgoing interface. `None` selects the interface being attached.
     pub ifname: Option<String>,
     pub gateways: Vec<IpAddr>,
-    /// Gateways by which it may lead now.
+    /// The gateways of existing default routes that this route may replace.
     pub displaced: Vec<IpAddr>,
 }
 
-/// What became of [`KernelWork`].
+/// The outcome of a [`KernelWork`] operation.
 #[derive(Clone, Debug)]
 pub enum KernelResult {
     Attached {
@@ -169,12 +173,12 @@ pub enum KernelResult {
         ports: BTreeSet<HostPort>,
         taken: BTreeMap<HostPort, Taken>,
     },
-    /// Somebody has given the interface of an attached endpoint another MAC address.
+    /// The MAC address of an attached endpoint's interface was changed outside weft.
     MacChanged {
         endpoint: EndpointId,
         mac: MacAddr,
     },
-    /// With the addresses that this host has on the interface's link.
+    /// The outcome of a parent check. On success, holds the host's addresses on the parent's link.
     Parent {
         request: RequestId,
         outcome: Result<Vec<IpAddr>, Refusal>,

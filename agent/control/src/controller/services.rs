@@ -1,4 +1,4 @@
-//! Services that are declared here, what this node repeats of others', and virtual addresses.
+//! Handles service requests, replicates service records, and allocates and releases VIPs.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
@@ -25,8 +25,8 @@ use crate::{
 };
 
 impl Controller {
-    /// Writes what is ordered into the state, if everything that it needs is there. `id` is to stand
-    /// for the service in the address space.
+    /// Validates a service request, allocates its VIPs and writes the new revision to the state.
+    /// New VIPs are leased under `id`.
     pub(super) fn grant_service(
         &mut self,
         id: EndpointId,
@@ -55,7 +55,8 @@ impl Controller {
         Ok(key)
     }
 
-    /// The network that is meant.
+    /// Resolves the network of a service request. If the request names no network, searches for the
+    /// service in all networks.
     fn network_of(
         &self,
         name: &ServiceName,
@@ -77,7 +78,7 @@ impl Controller {
         })
     }
 
-    /// The revision that holds: the cluster's, or one that was written a moment ago.
+    /// Returns the latest revision of a service, including a local write that is not published yet.
     fn record(&self, key: &ServiceKey) -> Option<&ServiceRecord> {
         let heard = self.known.cluster.service_record(key.network, &key.name);
         let written =
@@ -110,7 +111,7 @@ impl Controller {
         self.write_service(key, ServiceState::Removed);
     }
 
-    /// Gives a service the virtual addresses that it is to have.
+    /// Allocates, keeps or clears the VIPs of `service` according to `vip`.
     fn take_vips(
         &mut self,
         id: EndpointId,
@@ -124,7 +125,7 @@ impl Controller {
                 service.lease = None;
                 return Ok(());
             }
-            // What it has, it keeps.
+            // Keep the existing VIPs if there is already one for each address family.
             Vip::Auto if service.vips.len() == network.pools.len() => return Ok(()),
             Vip::Auto => &[],
             Vip::Addresses(fixed) => {
@@ -159,7 +160,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Refuses ports that somebody else has. Those of `before` are held for the service already.
+    /// Rejects published ports that another service, endpoint or host process uses. Ports in
+    /// `before` are not scanned, because the agent already binds them for this service.
     fn check_ports_of(
         &self,
         service: &Service,
@@ -171,7 +173,8 @@ impl Controller {
                 return Err(Refusal::conflict("published", taken(&port, &owner)).into());
             }
         }
-        // At hosts that have a backend only, this one may have no part.
+        // Scan only ingress ports. A host-mode port opens only on hosts with a backend, which may
+        // exclude this host.
         let everywhere = |publication: &&Publication| publication.mode == PublishMode::Ingress;
         let fresh = service.published.iter().filter(|its| !before.contains(its));
         let mut unseen = BTreeSet::new();
@@ -191,7 +194,8 @@ impl Controller {
         }
     }
 
-    /// Who has a port of this host already, or of every host; `except` may.
+    /// Describes the service or local endpoint that publishes a port overlapping `port`, ignoring
+    /// the service `except`.
     pub(super) fn owner_of_port(
         &self,
         port: &HostPort,
@@ -220,7 +224,7 @@ impl Controller {
         })
     }
 
-    /// Takes over what holds by now of the services that this node speaks of.
+    /// Updates the stored service records to the latest revisions that this node replicates.
     pub(super) fn follow_services(&mut self) {
         let (me, now) = (self.config.host.me, self.now.unix);
         let services = replicated(self.state(), &self.known.cluster, me, now);
@@ -229,11 +233,11 @@ impl Controller {
         }
     }
 
-    /// Notes which ports that are to be published programs of this host have; tells whether that is
-    /// news.
+    /// Stores the set of published ports that other processes on this host have bound. Returns
+    /// whether the set changed.
     pub(super) fn note_claims(&mut self) -> bool {
         let host = &self.host.data_plane.services.host;
-        // Before the first look nobody knows.
+        // The set is unknown until the data plane has completed its first pass.
         if host.applied.is_none() || host.taken.keys().eq(&self.state().services.claimed) {
             return false;
         }
@@ -242,7 +246,7 @@ impl Controller {
         true
     }
 
-    /// Gives every network that is carried an uplink.
+    /// Allocates uplink addresses for every network that this host participates in.
     pub(super) fn take_uplinks(&mut self) {
         let cluster = Arc::clone(&self.known.cluster);
         for id in carried(&cluster, self.state()) {
@@ -254,7 +258,7 @@ impl Controller {
         }
     }
 
-    /// Whether there are virtual addresses that no service has any more.
+    /// Returns whether this node holds VIPs that no service uses.
     pub(super) fn has_unused_vips(&self) -> bool {
         self.state()
             .services
@@ -270,8 +274,8 @@ impl Controller {
         lease == Some(VipLease { node: self.config.host.me, id })
     }
 
-    /// Gives virtual addresses back that no service has any more, once this host's kernel has let go
-    /// of them. Then they rest, as those of endpoints do.
+    /// Releases unused VIPs once the local data plane has stopped serving them. Released VIPs are
+    /// quarantined like endpoint addresses.
     pub(super) fn return_unused_vips(&mut self) {
         if self.is_warming_up() {
             return;
@@ -293,7 +297,7 @@ impl Controller {
         }
     }
 
-    /// Whether this host may still answer at an address that `id` stands for.
+    /// Returns whether the local data plane still serves a VIP leased under `id`.
     fn is_in_kernel(&self, network: NetworkId, id: EndpointId) -> bool {
         let Some(space) = self.spaces.of(network) else { return false };
         let of_service = space.leases().filter(|lease| lease.endpoint == id);
@@ -304,8 +308,8 @@ impl Controller {
     }
 }
 
-/// The one network that has a service of that name; with `by_members`, also where nobody declared
-/// one but endpoints have the name.
+/// Returns the only network that has a declared service called `name`. If `by_members` is set,
+/// endpoints with that name or service also match.
 fn find_service<'a>(
     cluster: &'a Cluster,
     name: &Label,
@@ -344,7 +348,7 @@ fn is_declared(view: &ServiceView<'_>) -> bool {
     view.definition().is_some()
 }
 
-/// Says that a port has an owner.
+/// Formats the error for a host port that `owner` has already published.
 pub(super) fn taken(port: &HostPort, owner: &str) -> String {
     format!("port {port} belongs to {owner}: take another, or take that one back first")
 }

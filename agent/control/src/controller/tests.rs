@@ -1,4 +1,4 @@
-//! One node, held in a test: what it does about requests, and in which order.
+//! Tests of a single controller: its responses to requests and the order of its effects.
 
 use std::collections::BTreeMap;
 
@@ -15,23 +15,23 @@ use crate::{
     state::{EndpointState, Orphan},
 };
 
-/// A node with a disk and a kernel that do what they are asked, when they are asked.
+/// A controller with a fake disk and a fake kernel that execute effects synchronously.
 struct Lab {
     node: Controller,
     uptime: Duration,
     records: BTreeMap<Key, Record>,
-    /// What the disk has.
+    /// The last persisted state.
     disk: LocalState,
     disk_is_full: bool,
     sandboxes_exist: bool,
     answers: BTreeMap<u64, Result<Answer, Refusal>>,
     log: Vec<&'static str>,
-    /// The networks that the kernel is to have.
+    /// The networks in the latest desired kernel state.
     kernel: BTreeSet<NetworkId>,
     services: DesiredServices,
-    /// Whether ports that no endpoint has stay in it.
+    /// Whether the latest desired state keeps ports that belong to no known endpoint.
     keeps_unknown: bool,
-    /// What is heard of others.
+    /// The records of the simulated peers.
     others: ClusterView,
 }
 
@@ -88,7 +88,7 @@ impl Lab {
         lab
     }
 
-    /// Takes an event in and carries out everything that follows from it.
+    /// Applies `event` and recursively executes all resulting effects.
     fn step(&mut self, event: Event) {
         self.uptime += Duration::from_millis(10);
         let now = Now { uptime: self.uptime, unix: 1_800_000_000 + self.uptime.as_secs() };
@@ -202,11 +202,12 @@ fn an_endpoint_is_on_disk_before_the_kernel_and_with_the_others_before_the_answe
     assert_eq!(lab.attached(), [("web".into(), EndpointState::Attached)]);
     lab.detach("web").unwrap().unwrap();
     assert_eq!(lab.attached(), []);
-    // The name is free.
+    // The name can be reused after the detach.
     lab.attach("web").unwrap().unwrap();
 }
 
-/// A restart would find it detaching, and do it again.
+/// The second write is unnecessary because a restart would find the endpoint `Detaching` and repeat
+/// the detach.
 #[test]
 fn who_has_a_container_detached_waits_for_the_kernel_but_not_for_a_second_write() {
     let mut lab = Lab::new();
@@ -226,7 +227,7 @@ fn who_has_a_container_detached_waits_for_the_kernel_but_not_for_a_second_write(
     let effects = step(Event::Kernel(detached));
     assert!(effects.iter().any(|effect| matches!(effect, Effect::Persist(_))));
     assert!(is_answered(&effects));
-    // Whoever is answered may ask for it at once.
+    // A client may query the state as soon as it has the response, so the endpoint must be gone.
     for effect in effects {
         match effect {
             Effect::Show(snapshot) => assert!(!snapshot.state.endpoints.knows(endpoint)),
@@ -260,7 +261,7 @@ fn containers_whose_state_is_lost_go_on_and_keep_their_addresses() {
     };
     assert_ne!(address(&mut lab), ips);
 
-    // Attached again, the container has its port and its address as before.
+    // Attaching the orphan again adopts its existing port and address.
     let mut adopting = Lab::start(lab.disk.clone(), [id].into());
     adopting.attach("old").unwrap().unwrap();
     adopting.uptime += Duration::from_secs(20);
@@ -275,7 +276,7 @@ fn containers_whose_state_is_lost_go_on_and_keep_their_addresses() {
     });
     let told: BTreeSet<_> = told.flatten().collect();
     assert!(told.len() == 2 && told.contains(&format!("lost-{}", id.short())), "{told:?}");
-    // So it is after another start.
+    // The orphan survives another agent restart.
     let mut again = Lab::start(
         lab.disk.clone(),
         lab.disk.endpoints.by_id.keys().copied().chain([id]).collect(),
@@ -316,7 +317,8 @@ fn the_successor_of_a_removed_node_lends_its_addresses_but_for_those_in_use() {
         .flat_map(|placed| placed.endpoint.ips().collect::<Vec<_>>())
         .collect();
     assert_eq!(ips.len(), 2, "both count, at two addresses: {ips:?}");
-    // Nobody else may be left who tells of the network.
+    // The successor must publish the network definition, because it may be the last node that has
+    // it.
     assert!(lab.records.contains_key(&Key::Network(app.id)));
 }
 
@@ -382,7 +384,7 @@ fn the_removal_of_a_network_is_told_until_everybody_has_heard_of_it() {
     lab.uptime += Duration::from_secs(90);
     lab.step(Event::Tick);
     assert!(!lab.records.contains_key(&Key::Network(id)) && lab.disk.networks.removed.is_empty());
-    // The next one of that definition may have that id.
+    // Once the tombstone has expired, an identical definition may reuse the network id.
     lab.create("app").unwrap();
 }
 
@@ -408,7 +410,6 @@ fn a_network_stays_in_the_kernel_for_a_while_after_its_last_container_unless_it_
     assert!(lab.kernel.is_empty());
 }
 
-/// Two containers that pass an address on as keepalived does.
 #[test]
 fn who_publishes_a_port_is_answered_as_soon_as_the_kernel_has_it() {
     let mut lab = Lab::new();
@@ -449,7 +450,7 @@ fn a_floating_address_is_whose_container_has_announced_it_last() {
     let own = lab.disk.endpoints.by_id.values().map(|local| local.endpoint.clone());
     let [first, second] = own.collect::<Vec<_>>().try_into().unwrap();
     let network = lab.disk.networks.by_id[&first.network].clone();
-    // What the network does not keep free may be somebody's.
+    // Only auxiliary addresses can float, because IPAM may allocate any other address.
     let (vip, other) = ("10.44.0.200".parse().unwrap(), "10.44.0.201".parse().unwrap());
     let holder = |lab: &Lab| {
         let floating = lab.node.snapshot().cluster.floating(&network);

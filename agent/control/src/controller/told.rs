@@ -1,4 +1,7 @@
-//! What the world was last told, and what is new.
+//! Emits the controller's outputs: the desired kernel state, the DNS directory and gossip records.
+//!
+//! The previous outputs are cached, so that unchanged networks are not derived again and unchanged
+//! records are not published again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,17 +25,18 @@ use crate::{
 
 #[derive(Debug)]
 pub(crate) struct Told {
-    /// To the kernel.
+    /// The last desired state sent to the data plane.
     desired: Option<Arc<Desired>>,
     sources: Option<Sources>,
     names: NamesProjection,
-    /// When everything was last brought up to date, and whether that was in the warm-up.
+    /// The uptime of the last reconcile pass, and whether that pass ran during warm-up.
     settled: (Duration, bool),
-    /// Networks in the kernel that no container here uses, and since when.
+    /// Networks kept in the kernel without local containers, with the uptime at which each became
+    /// idle.
     unused: BTreeMap<NetworkId, Duration>,
 }
 
-/// What the kernel's desired state is derived from.
+/// The inputs from which the desired kernel state was derived.
 #[derive(Debug)]
 struct Sources {
     cluster: Arc<Cluster>,
@@ -54,8 +58,8 @@ impl Told {
         self.settled = (uptime, warming_up);
     }
 
-    /// The networks to keep though nothing here uses them: a network that its last container has left
-    /// is often needed again at once, and slow to make.
+    /// Updates and returns the idle networks that stay in the kernel. A network is slow to set up
+    /// and is often needed again soon after its last container leaves.
     fn unused(&mut self, used: &Desired, now: Duration, keep: Duration) -> Vec<NetworkId> {
         let present = self.desired.iter().flat_map(|desired| desired.networks.keys());
         let unused = present.filter(|id| !used.networks.contains_key(id));
@@ -65,7 +69,7 @@ impl Told {
         self.unused.keys().copied().collect()
     }
 
-    /// The last desired state of a network, if nothing that it is derived from has changed.
+    /// Returns the previous desired state of `network` if none of its inputs changed.
     fn unchanged(&self, network: NetworkId, now: &Sources) -> Option<Arc<OverlayNetwork>> {
         let before = self.sources.as_ref()?;
         let stands = Arc::ptr_eq(&before.state, &now.state)
@@ -74,7 +78,7 @@ impl Told {
         self.desired.as_ref()?.networks.get(&network).filter(|_| stands).cloned()
     }
 
-    /// Whether a network has been kept for long enough.
+    /// Returns whether any network has been idle for at least `keep`.
     pub(crate) fn keeps_too_long(&self, now: Duration, keep: Duration) -> bool {
         self.unused.values().any(|since| *since + keep <= now)
     }
@@ -85,7 +89,7 @@ impl Told {
 }
 
 impl Controller {
-    /// Tells the kernel and the other nodes what is new for them.
+    /// Sends the desired state to the data plane and this node's records to peers, if they changed.
     pub(super) fn tell(&mut self) {
         let provisional = self.is_warming_up();
         let (host, cluster, durable) =
@@ -111,7 +115,8 @@ impl Controller {
         self.publish();
     }
 
-    /// Names follow what the kernel has, not what it shall have.
+    /// Emits the DNS directory, based on the state that the data plane has applied rather than the
+    /// desired state.
     pub(super) fn tell_names(&mut self) {
         let kernel = Kernel { data_plane: &self.host.data_plane, warming_up: self.is_warming_up() };
         let (me, durable) = (self.config.host.me, self.store.durable());
@@ -119,7 +124,8 @@ impl Controller {
         self.effects.push(Effect::Resolve(Arc::new(directory)));
     }
 
-    /// Tells the others what changed of this node's records, and itself what is of no concern to them.
+    /// Publishes this node's changed records to peers. Records of host-local networks are applied
+    /// only locally.
     pub(super) fn publish(&mut self) {
         let durable = self.store.durable();
         let is_connected = |id| !self.work.is_lost(id);
@@ -142,8 +148,8 @@ impl Controller {
         self.known.say(own);
     }
 
-    /// Notes what the kernel sends no new connection to any more; returns whether that has changed.
-    /// The others are told once it is on disk.
+    /// Stores drain acks for the endpoints that the local data plane no longer sends new
+    /// connections to. Returns whether the acks changed. They are published once they are on disk.
     pub(super) fn acknowledge(&mut self) -> bool {
         let Some(desired) = self.told.services() else { return false };
         let (cluster, state) = (&self.known.cluster, self.store.state());
@@ -159,8 +165,8 @@ impl Controller {
     }
 }
 
-/// Empties buckets rather than withdrawing them while their network exists: so the coming and going
-/// of endpoints leaves no tombstones.
+/// Keeps previously published buckets as empty records while their network exists, so that endpoint
+/// churn creates no gossip tombstones.
 fn keep_empty_buckets(
     records: &mut BTreeMap<Key, Record>,
     told: &BTreeMap<Key, Record>,

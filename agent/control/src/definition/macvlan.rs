@@ -1,4 +1,4 @@
-//! What macvlan networks on one parent leave each other.
+//! Validation of macvlan networks that share a parent interface with each other and with the host.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -6,11 +6,11 @@ use weft_model::{Macvlan, MacvlanMode, Network, Pool, Subnet};
 
 use crate::{cluster::Cluster, refusal::Refusal, request::CreateNetwork};
 
-/// Refuses a network that cannot be beside those that are on its parent already.
+/// Checks a new macvlan network against the existing networks on its parent interface.
 ///
 /// # Errors
 ///
-/// One of the two has the parent for itself, or they have overlapping subnets.
+/// Fails if either network uses `passthru` mode or if their subnets overlap.
 pub(super) fn refuse_neighbours(
     request: &CreateNetwork,
     macvlan: &Macvlan,
@@ -46,8 +46,8 @@ pub(super) fn refuse_neighbours(
     Ok(())
 }
 
-/// Sets aside the addresses that the host itself has on the parent, as `host`, `host-2` and so on:
-/// no container may get one.
+/// Reserves the host's own addresses on the parent interface as auxiliary addresses (`host`,
+/// `host-2` and so on), so that IPAM never assigns them to a container.
 pub(crate) fn without_addresses(mut request: CreateNetwork, own: &[IpAddr]) -> CreateNetwork {
     let inside = |ip: &IpAddr| request.subnets.iter().any(|subnet| subnet.contains(*ip));
     let known: BTreeSet<IpAddr> =

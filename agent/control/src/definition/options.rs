@@ -1,4 +1,4 @@
-//! The options of a network.
+//! Parses and validates network options (`--opt KEY=VALUE`).
 
 use weft_model::{Driver, Family, InterfaceName, Macvlan, MacvlanMode, NetworkOptions, Pool};
 
@@ -7,17 +7,17 @@ use crate::{
     request::CreateNetwork,
 };
 
-/// What `options` and the fields that mean the same ask for.
+/// The settings parsed from a request's `options` and the equivalent top-level fields.
 pub(super) struct Chosen {
     pub(super) encrypted: bool,
     pub(super) options: NetworkOptions,
 }
 
-/// Reads what `request` asks for.
+/// Parses the options of `request`.
 ///
 /// # Errors
 ///
-/// An option that there is not, or that does not fit its value or the driver.
+/// Fails if an option is unknown, has an invalid value or is not supported by the driver.
 pub(super) fn options(request: &CreateNetwork) -> Result<Chosen, Refusal> {
     let mut encrypted = request.encrypted;
     let mut options = NetworkOptions {
@@ -109,7 +109,7 @@ pub(super) fn options(request: &CreateNetwork) -> Result<Chosen, Refusal> {
     Ok(Chosen { encrypted, options })
 }
 
-/// Refuses an MTU that no link with IPv6 can have (RFC 8200 §5).
+/// Rejects an MTU below the IPv6 minimum (RFC 8200 §5) on a network with an IPv6 subnet.
 pub(super) fn refuse_narrow(options: &NetworkOptions, pools: &[Pool]) -> Result<(), Refusal> {
     let has_v6 = pools.iter().any(|pool| pool.subnet.family() == Family::V6);
     match options.mtu.filter(|mtu| has_v6 && *mtu < LEAST_V6) {
@@ -135,10 +135,10 @@ fn mode(name: &str) -> Result<MacvlanMode, Refusal> {
     })
 }
 
-/// Docker's own name for `icc`.
+/// Docker's name for the `icc` option.
 const DOCKER_ICC: &str = "com.docker.network.bridge.enable_icc";
 
-/// Reads an option that is on or off. Its name alone switches it on, as in Docker.
+/// Parses a boolean option. An empty value means true, as in Docker.
 fn switch(key: &str, value: &str) -> Result<bool, Refusal> {
     match value {
         "" | "true" => Ok(true),
@@ -147,6 +147,7 @@ fn switch(key: &str, value: &str) -> Result<bool, Refusal> {
     }
 }
 
-/// Bytes: what IPv4 hosts may send unasked (RFC 791), and the most that a VXLAN packet can carry.
+/// Valid MTUs in bytes, from the datagram size that every IPv4 host must accept (RFC 791) to the
+/// largest VXLAN payload.
 const MTU_RANGE: std::ops::RangeInclusive<u16> = 576..=65_450;
 const LEAST_V6: u16 = 1280;

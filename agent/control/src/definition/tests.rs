@@ -41,10 +41,10 @@ fn hosts_that_create_the_same_network_in_the_same_moment_create_one() {
     let [first, second] = [1, 2].map(|n| define_at(n, &cluster).unwrap());
     let again = Network { creator: first.creator, created: first.created, ..second };
     assert_eq!(again, first);
-    // Whoever picks another subnet or other lenders has made another network.
+    // A different choice of subnet or block owners gives a different network id.
     let alone = Builder::default().node(1).build();
     assert_ne!(define_at(1, &alone).unwrap().id, first.id);
-    // A removal is for good: the next one of that name has another id.
+    // Removal is permanent, so recreating the network gives a new id.
     let removed = BTreeSet::from([first.id]);
     let after = Cluster::resolve(three_nodes().view(), &BTreeMap::new(), &removed);
     assert_ne!(define_at(1, &after).unwrap().id, first.id);

@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn publishing_what_nobody_declared_declares_it_without_an_address() {
+    fn publish_creates_missing_service_without_vip() {
         let app = network(1, "app");
         let order = ServiceOrder::Publish { name: name(), publication: publication(8080, 80) };
         let change = changed(None, &order, &app).unwrap().unwrap();
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_one_service_leads_to_one_port() {
+    fn duplicate_or_internal_publish_is_rejected() {
         let app = network(1, "app");
         let service = Service {
             published: vec![publication(8080, 80), publication(8080, 81)],
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_update_does_not_name_stays_and_null_takes_away() {
+    fn update_keeps_omitted_fields_and_clears_null() {
         let app = network(1, "app");
         let update = |json: serde_json::Value| {
             let update: UpdateService = serde_json::from_value(json).unwrap();
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unpublished_was_published_before() {
+    fn unpublish_requires_matching_port() {
         let app = network(1, "app");
         let before = Service {
             published: vec![publication(8080, 80), publication(8081, 80)],
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_that_could_not_be_run_is_refused() {
+    fn invalid_health_check_is_rejected() {
         let app = network(1, "app");
         let checked = |probe: Probe, interval: u32| {
             let probe = Check { probe, interval, timeout: 1, rise: 1, fall: 1, slow_start: 0 };

@@ -190,7 +190,7 @@ impl Lab {
 }
 
 #[test]
-fn an_endpoint_is_on_disk_before_the_kernel_and_with_the_others_before_the_answer() {
+fn attach_persists_then_programs_then_publishes() {
     let mut lab = Lab::new();
     lab.create("app").unwrap();
     lab.log.clear();
@@ -209,7 +209,7 @@ fn an_endpoint_is_on_disk_before_the_kernel_and_with_the_others_before_the_answe
 /// The second write is unnecessary because a restart would find the endpoint `Detaching` and repeat
 /// the detach.
 #[test]
-fn who_has_a_container_detached_waits_for_the_kernel_but_not_for_a_second_write() {
+fn detach_response_skips_second_write() {
     let mut lab = Lab::new();
     lab.create("app").unwrap();
     lab.attach("web").unwrap().unwrap();
@@ -238,7 +238,7 @@ fn who_has_a_container_detached_waits_for_the_kernel_but_not_for_a_second_write(
 }
 
 #[test]
-fn containers_whose_state_is_lost_go_on_and_keep_their_addresses() {
+fn orphans_keep_running_with_their_addresses() {
     let mut lab = Lab::new();
     let Ok(Answer::Network(network)) = lab.create("app") else { panic!("it is created") };
     lab.attach("old").unwrap().unwrap();
@@ -289,7 +289,7 @@ fn containers_whose_state_is_lost_go_on_and_keep_their_addresses() {
 }
 
 #[test]
-fn the_successor_of_a_removed_node_lends_its_addresses_but_for_those_in_use() {
+fn successor_inherits_blocks_except_used_addresses() {
     let (gone, stays) = (node_id(2), node_id(3));
     let mut app = network(1, "app");
     (app.creator, app.lenders) = (gone, vec![gone]);
@@ -323,7 +323,7 @@ fn the_successor_of_a_removed_node_lends_its_addresses_but_for_those_in_use() {
 }
 
 #[test]
-fn a_full_disk_refuses_what_needs_it_and_forgets_nothing() {
+fn full_disk_rejects_changes_and_keeps_state() {
     let mut lab = Lab::new();
     lab.create("app").unwrap();
     lab.attach("web").unwrap().unwrap();
@@ -341,7 +341,7 @@ fn a_full_disk_refuses_what_needs_it_and_forgets_nothing() {
 }
 
 #[test]
-fn an_endpoint_outlives_its_port_but_not_its_hosts_reboot() {
+fn endpoint_survives_port_loss_but_not_reboot() {
     let mut lab = Lab::new();
     lab.create("app").unwrap();
     lab.attach("web").unwrap().unwrap();
@@ -361,7 +361,7 @@ fn an_endpoint_outlives_its_port_but_not_its_hosts_reboot() {
 }
 
 #[test]
-fn the_name_of_a_container_that_has_just_ended_is_free_as_soon_as_the_kernel_says_so() {
+fn name_is_reusable_once_sandbox_is_gone() {
     let mut lab = Lab::new();
     lab.create("app").unwrap();
     lab.attach("job").unwrap().unwrap();
@@ -376,7 +376,7 @@ fn the_name_of_a_container_that_has_just_ended_is_free_as_soon_as_the_kernel_say
 }
 
 #[test]
-fn the_removal_of_a_network_is_told_until_everybody_has_heard_of_it() {
+fn network_tombstone_expires() {
     let mut lab = Lab::new();
     let Ok(Answer::Network(id)) = lab.create("app") else { panic!("it is created") };
     lab.ask(4, Request::RemoveNetwork { network: "app".into(), force: false }).unwrap().unwrap();
@@ -389,7 +389,7 @@ fn the_removal_of_a_network_is_told_until_everybody_has_heard_of_it() {
 }
 
 #[test]
-fn a_network_stays_in_the_kernel_for_a_while_after_its_last_container_unless_it_is_removed() {
+fn idle_network_lingers_in_kernel_unless_removed() {
     let mut lab = Lab::new();
     let Ok(Answer::Network(id)) = lab.create("app") else { panic!("it is created") };
     assert!(lab.kernel.is_empty());
@@ -411,7 +411,7 @@ fn a_network_stays_in_the_kernel_for_a_while_after_its_last_container_unless_it_
 }
 
 #[test]
-fn who_publishes_a_port_is_answered_as_soon_as_the_kernel_has_it() {
+fn port_request_completes_when_kernel_applies_it() {
     let mut lab = Lab::new();
     lab.create("app").unwrap();
     lab.attach("web").unwrap().unwrap();
@@ -431,7 +431,7 @@ fn who_publishes_a_port_is_answered_as_soon_as_the_kernel_has_it() {
 }
 
 #[test]
-fn a_floating_address_is_whose_container_has_announced_it_last() {
+fn last_announcer_holds_floating_address() {
     let mut lab = Lab::new();
     let definition = serde_json::json!({
         "name": "app", "subnets": ["10.44.0.0/24"], "aux_addresses": {"vip": "10.44.0.200"},
@@ -469,7 +469,7 @@ fn a_floating_address_is_whose_container_has_announced_it_last() {
 }
 
 #[test]
-fn a_network_of_an_engine_ends_unless_it_is_used_and_comes_back_if_somebody_was_quicker() {
+fn transient_network_is_removed_when_unused_and_revived() {
     let mut lab = Lab::new();
     let request = serde_json::json!({"name": "app", "options": {"transient": "true"}});
     let request = Request::CreateNetwork(serde_json::from_value(request).unwrap());

@@ -79,7 +79,7 @@ mod tests {
     };
 
     #[test]
-    fn networks_share_a_parent_unless_one_has_it_for_itself() {
+    fn parent_is_shared_unless_passthru() {
         let on = |mode| {
             let mut lan = network(1, "lan");
             lan.driver = Driver::Macvlan;
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn no_container_gets_an_address_that_the_host_has_on_the_parent() {
+    fn host_addresses_on_parent_are_reserved() {
         let aux = |json: serde_json::Value, own: &[&str]| {
             let own: Vec<_> = own.iter().map(|ip| ip.parse().unwrap()).collect();
             let request = serde_json::from_value(json).unwrap();
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_macvlan_network_may_have_a_subnet_that_its_host_routes_and_no_parent_means_internal() {
+    fn macvlan_options_and_host_routes_are_validated() {
         let cluster = Builder::default()
             .node(1)
             .change_node(1, |node| node.routes = vec!["10.9.0.0/24".parse().unwrap()])

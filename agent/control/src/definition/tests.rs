@@ -19,7 +19,7 @@ fn three_nodes() -> Builder {
 }
 
 #[test]
-fn a_picked_subnet_avoids_routes_of_all_hosts_and_other_networks() {
+fn automatic_subnet_avoids_routes_and_networks() {
     let mut taken = network(1, "taken");
     taken.pools[0].subnet = "10.33.0.0/24".parse().unwrap();
     taken.pools[0].gateway = taken.pools[0].subnet.first_host();
@@ -32,7 +32,7 @@ fn a_picked_subnet_avoids_routes_of_all_hosts_and_other_networks() {
 }
 
 #[test]
-fn hosts_that_create_the_same_network_in_the_same_moment_create_one() {
+fn concurrent_identical_creates_yield_one_network() {
     let json = serde_json::json!({"name": "app", "ipv6": true});
     let define_at = |n: u8, cluster: &Cluster| {
         define(&request(json.clone()), network_id(n), node_id(n), cluster, u64::from(n))
@@ -51,7 +51,7 @@ fn hosts_that_create_the_same_network_in_the_same_moment_create_one() {
 }
 
 #[test]
-fn ipv6_adds_a_unique_local_subnet_of_the_networks_own() {
+fn ipv6_flag_adds_unique_local_subnet() {
     let cluster = three_nodes().build();
     let network = define_in(&cluster, serde_json::json!({"name": "app", "ipv6": true})).unwrap();
     assert_eq!(network.pools.len(), 2);
@@ -59,7 +59,7 @@ fn ipv6_adds_a_unique_local_subnet_of_the_networks_own() {
 }
 
 #[test]
-fn what_does_not_fit_is_refused_with_field_value_and_remedy() {
+fn invalid_request_error_names_field_and_value() {
     let cluster = three_nodes().network(1, &network(1, "old")).build();
     for (fields, field, words) in [
         (
@@ -133,7 +133,7 @@ fn what_does_not_fit_is_refused_with_field_value_and_remedy() {
 }
 
 #[test]
-fn a_network_is_encrypted_if_the_flag_or_the_option_says_so_and_only_then() {
+fn encryption_follows_flag_or_option() {
     let cluster = three_nodes().build();
     for (fields, encrypted) in [
         (serde_json::json!({}), false),
@@ -151,14 +151,14 @@ fn a_network_is_encrypted_if_the_flag_or_the_option_says_so_and_only_then() {
 }
 
 #[test]
-fn no_host_keeps_all_subnets_for_itself() {
+fn default_like_routes_do_not_block_subnets() {
     let routes = ["0.0.0.0/1", "128.0.0.0/1", "::/0"].map(|route| route.parse().unwrap());
     let cluster = three_nodes().change_node(2, |node| node.routes = routes.into()).build();
     define_in(&cluster, serde_json::json!({"name": "app"})).unwrap();
 }
 
 #[test]
-fn a_network_of_one_host_looks_at_that_host_only() {
+fn local_network_checks_only_local_routes() {
     let cluster = three_nodes()
         .change_node(2, |node| node.routes = vec!["10.48.0.0/13".parse().unwrap()])
         .build();
@@ -187,7 +187,7 @@ fn a_network_of_one_host_looks_at_that_host_only() {
 }
 
 #[test]
-fn what_is_predefined_is_not_created_by_hand() {
+fn reserved_network_names_are_rejected() {
     let cluster = three_nodes().build();
     for name in ["bridge", "host", "none"] {
         for driver in ["bridge", "overlay"] {

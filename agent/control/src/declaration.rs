@@ -38,7 +38,7 @@ pub(crate) fn changed(
             Some(_) => Err(Refusal::conflict(
                 "name",
                 format!(
-                    "service {} of network {} is declared already: weft service update changes it",
+                    "service {} already exists in network {}; change it with `weft service update`",
                     create.name, network.name
                 ),
             )),
@@ -65,7 +65,9 @@ pub(crate) fn changed(
             match service.published.len() < before {
                 true => Ok(Some(kept(service))),
                 false => Err(Refusal::missing(format!(
-                    "port {target}/{protocol} of service {} is not published: weft service inspect shows what is",
+                    "service {} has no matching published port for target \
+                     {target}/{protocol}; list its published ports with `weft service \
+                     inspect`",
                     name.service
                 ))),
             }
@@ -79,7 +81,7 @@ pub(crate) fn changed(
 
 fn missing(service: &weft_model::Label, network: &Network) -> Refusal {
     Refusal::missing(format!(
-        "there is no service {service} in network {}: weft service ls lists them",
+        "service {service} not found in network {}; list services with `weft service ls`",
         network.name
     ))
 }
@@ -157,7 +159,8 @@ pub(crate) fn check(service: &Service, vip: &Vip, network: &Network) -> Result<(
         return refuse(
             "network",
             format!(
-                "network {} has driver {}: its traffic does not pass by weft, so that its services have no virtual addresses (--vip none) and cannot be published",
+                "network {} uses the {} driver, which bypasses weft's load balancer; create \
+                 the service with `--vip none` and without published ports",
                 network.name, network.driver
             ),
         );
@@ -168,7 +171,10 @@ pub(crate) fn check(service: &Service, vip: &Vip, network: &Network) -> Result<(
     let mut ports = BTreeSet::new();
     for ServicePort { protocol, port, .. } in &service.ports {
         if !ports.insert((protocol, port)) {
-            return refuse("ports", format!("port {port}/{protocol} stands twice: give it once"));
+            return refuse(
+                "ports",
+                format!("service port {port}/{protocol} is specified more than once"),
+            );
         }
     }
     if let Some(check) = &service.check {
@@ -193,24 +199,37 @@ fn check_publication(
     if network.internal {
         return refuse(
             "published",
-            format!("network {} is internal: nothing comes in from outside", network.name),
+            format!(
+                "cannot publish ports: network {} is internal; use a network created without --internal",
+                network.name
+            ),
         );
     }
     if proxy_protocol && protocol == Protocol::Udp {
         return refuse(
             "published",
-            format!("{at}: the PROXY protocol is for TCP: leave it away, or publish a tcp port"),
+            format!(
+                "cannot publish {at}: the PROXY protocol requires TCP; omit --proxy-protocol, or \
+             publish a TCP port"
+            ),
         );
     }
     if proxy_protocol && mode == PublishMode::Host && source == Source::Local {
-        return refuse("published", format!("{at}: mode host needs no --source local"));
+        return refuse(
+            "published",
+            format!(
+                "cannot publish {at} with the PROXY protocol: `--mode host` already uses only local \
+         backends; omit `--source local`"
+            ),
+        );
     }
     let family = host_ip.map(weft_model::Family::of);
     if let Some(family) = family.filter(|family| network.pool(*family).is_none()) {
         return refuse(
             "published",
             format!(
-                "network {} has no {family} subnet: publish at an address of the other family",
+                "cannot publish on an {family} host address: network {} has no {family} \
+                 subnet; use a host address of the other IP family",
                 network.name
             ),
         );
@@ -225,7 +244,7 @@ fn check_publication(
             return Err(Refusal::conflict(
                 "published",
                 format!(
-                    "{at} is published by service {} already: unpublish it first",
+                    "{at} is already published by service {}; remove it with `weft unpublish` first",
                     service.name
                 ),
             ));
@@ -237,15 +256,15 @@ fn check_publication(
 fn check_check(check: &Check) -> Result<(), Refusal> {
     let Check { probe, interval, timeout, rise, fall, .. } = check;
     let wrong = match probe {
-        _ if *interval < LEAST_INTERVAL => Some("give an interval of at least 100 ms"),
-        _ if *timeout == 0 => Some("give a timeout"),
-        _ if *rise == 0 || *fall == 0 => Some("give at least 1 for rise and fall"),
+        _ if *interval < LEAST_INTERVAL => Some("the interval must be at least 100 ms"),
+        _ if *timeout == 0 => Some("the timeout must be greater than 0"),
+        _ if *rise == 0 || *fall == 0 => Some("rise and fall must be at least 1"),
         Probe::Http(probe) => check_http(probe),
-        Probe::Exec { command } if command.is_empty() => Some("give a command"),
+        Probe::Exec { command } if command.is_empty() => Some("the command must not be empty"),
         Probe::Tcp { .. } | Probe::Exec { .. } | Probe::Engine => None,
     };
     match wrong {
-        Some(wrong) => refuse("check", format!("the check cannot be run: {wrong}")),
+        Some(wrong) => refuse("check", format!("invalid health check: {wrong}")),
         None => refuse_bulk("check", serde_json::to_vec(check).map_or(0, |text| text.len())),
     }
 }
@@ -257,13 +276,13 @@ fn check_http(HttpProbe { path, headers, .. }: &HttpProbe) -> Option<&'static st
     let is_token = |c: char| c.is_ascii_alphanumeric() || "!#$%&'*+-.^_`|~".contains(c);
     let has_odd_name = |name: &String| name.is_empty() || !name.chars().all(is_token);
     if !path.starts_with('/') {
-        Some("give a path that begins with /")
+        Some("the HTTP path must start with /")
     } else if path.contains(|c: char| c.is_whitespace() || c.is_control()) {
-        Some("give a path without blanks")
+        Some("the HTTP path must not contain whitespace or control characters")
     } else if headers.keys().any(has_odd_name) {
-        Some("give headers names of letters, digits and hyphens")
+        Some("header names must be HTTP tokens, such as X-Request-Id")
     } else if headers.values().any(|value| value.contains(|c: char| c.is_control())) {
-        Some("give headers values of one line")
+        Some("header values must not contain line breaks or other control characters")
     } else {
         None
     }

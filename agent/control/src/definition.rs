@@ -51,13 +51,13 @@ pub fn define(
     if let Some(what) = predefined(request.name.as_str()) {
         return Err(Refusal::conflict(
             "name",
-            format!("{} is predefined, {what}: take another name", request.name),
+            format!("network name {} is reserved for {what}; choose another name", request.name),
         ));
     }
     if request.driver.is_local() {
         return define_as(request, fresh, me, cluster, now);
     }
-    let text = serde_json::to_vec(request).expect("a request has no keys but strings");
+    let text = serde_json::to_vec(request).expect("a request has only string map keys");
     let mut attempt: u64 = 0;
     loop {
         let seed = derived_id(&[&text, &attempt.to_be_bytes()]);
@@ -65,7 +65,7 @@ pub fn define(
         // Hash the chosen subnets and block owners too, because hosts may choose differently before
         // gossip converges.
         let picked = serde_json::to_vec(&(&network.pools, &network.lenders));
-        let id = derived_id(&[seed.as_bytes(), &picked.expect("pools have no keys but strings")]);
+        let id = derived_id(&[seed.as_bytes(), &picked.expect("pools have only string map keys")]);
         if !cluster.is_removed(id) && cluster.network(id).is_none() {
             return Ok(Network { id, vni: free_vni(id, cluster), ..network });
         }
@@ -75,7 +75,7 @@ pub fn define(
 
 fn derived_id(parts: &[&[u8]]) -> NetworkId {
     let digest = NetworkId::from([0; 16]).digest(&parts.concat());
-    NetworkId::from(*digest.first_chunk::<16>().expect("a digest has 32 bytes"))
+    NetworkId::from(*digest.first_chunk::<16>().expect("a SHA-256 digest has 32 bytes"))
 }
 
 /// The name of the predefined host-local network, which is created on first use.
@@ -84,9 +84,9 @@ pub(crate) const DEFAULT_BRIDGE: &str = "bridge";
 /// Returns the purpose of a reserved network name, or `None` if `name` is not reserved.
 fn predefined(name: &str) -> Option<&'static str> {
     match name {
-        DEFAULT_BRIDGE => Some("a network of each host alone"),
-        "host" => Some("the host's own network"),
-        "none" => Some("no network at all"),
+        DEFAULT_BRIDGE => Some("each host's default bridge network"),
+        "host" => Some("host networking"),
+        "none" => Some("containers without a network"),
         _ => None,
     }
 }
@@ -103,7 +103,7 @@ pub fn define_default_bridge(
     now: u64,
 ) -> Result<Network, Refusal> {
     let request = CreateNetwork {
-        name: DEFAULT_BRIDGE.parse().expect("a label"),
+        name: DEFAULT_BRIDGE.parse().expect("the default bridge name is a valid label"),
         driver: Driver::Bridge,
         subnets: Vec::new(),
         gateways: Vec::new(),
@@ -128,14 +128,15 @@ fn define_as(
     let taken = cluster.find_network(request.name.as_str());
     if let Some(network) = taken.filter(|network| network.name == request.name) {
         let kind = match (network.driver, network.encrypted) {
-            (Driver::Bridge | Driver::Macvlan, _) => "on this host alone",
+            (Driver::Bridge | Driver::Macvlan, _) => "local to this host",
             (Driver::Overlay, true) => "encrypted",
             (Driver::Overlay, false) => "not encrypted",
         };
         return Err(Refusal::conflict(
             "name",
             format!(
-                "network {} exists already, {kind}, with id {}: use it, or remove it first",
+                "network {} already exists ({kind}, id {}); choose another name, or remove \
+                 it with `weft network rm`",
                 request.name,
                 network.id.short()
             ),
@@ -186,7 +187,10 @@ fn pools(
         if let Some(other) = subnets.insert(subnet.family(), *subnet) {
             return refuse(
                 "subnets",
-                format!("{other} and {subnet} are both {}: give one a family", subnet.family()),
+                format!(
+                    "subnets {other} and {subnet} are both {}; specify at most one subnet per IP family",
+                    subnet.family()
+                ),
             );
         }
         // Skip the overlap check for macvlan networks, which normally share the subnet of a host
@@ -231,7 +235,12 @@ fn pools(
 fn refuse_strays(request: &CreateNetwork, pools: &[Pool]) -> Result<(), Refusal> {
     let subnets = pools.iter().map(|pool| pool.subnet.to_string()).collect::<Vec<_>>().join(", ");
     let stray = |net: IpNet| !pools.iter().any(|pool| pool.subnet.net().contains(&net));
-    let outside = |value: String| format!("{value} lies outside {subnets}: give one inside it");
+    let outside = |value: String| {
+        format!(
+            "{value} is outside the network's subnets ({subnets}); choose a value inside a subnet, \
+     or set --subnet"
+        )
+    };
     if let Some(ip) = request.gateways.iter().find(|ip| stray(IpNet::from(**ip))) {
         return refuse("gateways", outside(ip.to_string()));
     }
@@ -246,7 +255,9 @@ fn refuse_strays(request: &CreateNetwork, pools: &[Pool]) -> Result<(), Refusal>
     if let Some((name, ip)) = request.aux_addresses.iter().find(|(_, ip)| gateways.contains(ip)) {
         return refuse(
             "aux_addresses",
-            format!("{name}={ip} is the gateway: give another address"),
+            format!(
+                "auxiliary address {name}={ip} is the network's gateway; choose another address"
+            ),
         );
     }
     Ok(())
@@ -263,7 +274,7 @@ fn one<T: ToString>(
         _ => refuse(
             field,
             format!(
-                "{} and {} are both {family}: give one a family",
+                "{} and {} are both {family}; specify at most one per IP family",
                 values[0].to_string(),
                 values[1].to_string()
             ),
@@ -296,7 +307,7 @@ fn refuse_overlap(subnet: Subnet, carriers: Carriers, cluster: &Cluster) -> Resu
             return refuse(
                 "subnets",
                 format!(
-                    "{subnet} overlaps the route {route} of host {}: give another subnet",
+                    "subnet {subnet} overlaps route {route} on host {}; choose another subnet",
                     node.name
                 ),
             );
@@ -305,7 +316,8 @@ fn refuse_overlap(subnet: Subnet, carriers: Carriers, cluster: &Cluster) -> Resu
             return refuse(
                 "subnets",
                 format!(
-                    "{subnet} contains the DNS resolver {resolver} of host {}: give another subnet",
+                    "subnet {subnet} contains DNS resolver {resolver} of host {}; choose \
+                     another subnet",
                     node.name
                 ),
             );
@@ -330,17 +342,20 @@ pub fn free_subnet(
         .flat_map(|network| network.pools.iter().map(|pool| pool.subnet.net()))
         .chain(besides.iter().map(|subnet| subnet.net()))
         .collect();
-    let mut candidates = pool.subnets(DEFAULT_PREFIX).expect("24 lies between 12 and 32");
+    let mut candidates = pool.subnets(DEFAULT_PREFIX).expect("a /12 can be split into /24 subnets");
     candidates
         .find_map(|net| {
-            let subnet = Subnet::try_from(IpNet::V4(net)).expect("a /24 of a private range");
+            let subnet = Subnet::try_from(IpNet::V4(net)).expect("a private /24 is a valid subnet");
             let free = !taken.iter().any(|other| subnet.overlaps(*other));
             (free && refuse_overlap(subnet, carriers, cluster).is_ok()).then_some(subnet)
         })
         .ok_or_else(|| {
             Refusal::conflict(
                 "subnets",
-                format!("every /{DEFAULT_PREFIX} of {pool} is in use by a network or a host route: give another subnet by --subnet"),
+                format!(
+                    "cannot choose a subnet: every /{DEFAULT_PREFIX} in {pool} overlaps a \
+                 network or a host route; specify one with --subnet"
+                ),
             )
         })
 }
@@ -349,8 +364,8 @@ pub fn free_subnet(
 pub fn unique_local(id: NetworkId) -> Subnet {
     let [a, b, c, d, e, f, g, ..] = id.digest(b"ula");
     let prefix = [0xfd, a, b, c, d, e, f, g, 0, 0, 0, 0, 0, 0, 0, 0];
-    let net = ipnet::Ipv6Net::new(prefix.into(), 64).expect("64 is a prefix length");
-    Subnet::try_from(IpNet::V6(net)).expect("a /64 of fd00::/8")
+    let net = ipnet::Ipv6Net::new(prefix.into(), 64).expect("64 is a valid IPv6 prefix length");
+    Subnet::try_from(IpNet::V6(net)).expect("a /64 in fd00::/8 is a valid subnet")
 }
 
 fn free_vni(id: NetworkId, cluster: &Cluster) -> Vni {

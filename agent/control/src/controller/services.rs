@@ -50,7 +50,7 @@ impl Controller {
             let reservation = VipReservation { network: network.id, service: service.name.clone() };
             self.store.state_mut().services.vips.insert(id, reservation);
         }
-        tracing::info!(service = %key.name, network = %network.name, "service declared");
+        tracing::info!(service = %key.name, network = %network.name, "service created or updated");
         self.write_service(&key, ServiceState::Defined(Box::new(service)));
         Ok(key)
     }
@@ -71,7 +71,8 @@ impl Controller {
             reason: Refusal {
                 field: Some("network"),
                 ..Refusal::missing(format!(
-                    "there is no network {text}: create it, or see weft network ls"
+                    "network {text} not found; list networks with `weft network ls`, or \
+                     create it with `weft network create`"
                 ))
             },
             patience: NETWORK_DEADLINE,
@@ -141,7 +142,8 @@ impl Controller {
             return Err(Refusal::field(
                 "vip",
                 format!(
-                    "{ip} lies outside {} of network {}: give one inside it",
+                    "VIP {ip} is outside the subnets ({}) of network {}; choose an address \
+                     inside a subnet",
                     subnets.join(", "),
                     network.name
                 ),
@@ -206,7 +208,7 @@ impl Controller {
             let others = services.filter(|view| except != Some((network.id, view.name)));
             for other in others.filter_map(|view| view.definition()) {
                 if ports_of(other).any(|its| overlap(&its, port)) {
-                    return Some(format!("service {} of network {}", other.name, network.name));
+                    return Some(format!("service {} in network {}", other.name, network.name));
                 }
             }
         }
@@ -216,7 +218,7 @@ impl Controller {
             });
             its.into_iter().any(|its| overlap(&its, port)).then(|| {
                 format!(
-                    "container {} of network {} on this host",
+                    "container {} in network {} on this host",
                     local.endpoint.name,
                     self.network_name(local.endpoint.network)
                 )
@@ -253,7 +255,7 @@ impl Controller {
             if let Some(network) = cluster.network(id)
                 && let Err(refusal) = self.take_uplink(network)
             {
-                tracing::warn!(network = %network.name, error = %refusal, "no ingress");
+                tracing::warn!(network = %network.name, error = %refusal, "failed to allocate an uplink; ingress is unavailable for the network");
             }
         }
     }
@@ -330,15 +332,19 @@ fn find_service<'a>(
         [network] => Ok(network),
         [] => Err(Refusal::missing(match by_members {
             true => format!(
-                "there is neither a service nor a container {name}: name its network with --network to publish it all the same"
+                "no service or container named {name} found; to publish it before it exists, \
+                 specify its network with --network"
             ),
-            false => format!("there is no service {name}: weft service ls lists them"),
+            false => format!("service {name} not found; list services with `weft service ls`"),
         })),
         several => {
             let names: Vec<_> = several.iter().map(|network| network.name.to_string()).collect();
             Err(Refusal::new(
                 RefusalKind::Conflict,
-                format!("{name} is in {}: name one with --network", names.join(", ")),
+                format!(
+                    "service {name} exists in several networks ({}); select one with --network",
+                    names.join(", ")
+                ),
             ))
         }
     }
@@ -350,5 +356,8 @@ fn is_declared(view: &ServiceView<'_>) -> bool {
 
 /// Formats the error for a host port that `owner` has already published.
 pub(super) fn taken(port: &HostPort, owner: &str) -> String {
-    format!("port {port} belongs to {owner}: take another, or take that one back first")
+    format!(
+        "host port {port} is already published by {owner}; choose another port, or unpublish the \
+     existing one first"
+    )
 }

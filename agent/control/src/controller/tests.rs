@@ -166,7 +166,7 @@ impl Lab {
 
     fn create(&mut self, name: &str) -> Result<Answer, Refusal> {
         let request = serde_json::from_value(serde_json::json!({"name": name})).unwrap();
-        self.ask(1, Request::CreateNetwork(request)).expect("it is answered")
+        self.ask(1, Request::CreateNetwork(request)).expect("the create request gets a response")
     }
 
     fn attach(&mut self, name: &str) -> Option<Result<Answer, Refusal>> {
@@ -240,7 +240,9 @@ fn detach_response_skips_second_write() {
 #[test]
 fn orphans_keep_running_with_their_addresses() {
     let mut lab = Lab::new();
-    let Ok(Answer::Network(network)) = lab.create("app") else { panic!("it is created") };
+    let Ok(Answer::Network(network)) = lab.create("app") else {
+        panic!("failed to create the network")
+    };
     lab.attach("old").unwrap().unwrap();
     let (id, local) = lab.disk.endpoints.by_id.pop_first().unwrap();
     let ips: Vec<_> = local.endpoint.ips().collect();
@@ -253,7 +255,11 @@ fn orphans_keep_running_with_their_addresses() {
     assert!(lab.keeps_unknown);
     let again = lab.create("app").unwrap();
     assert!(matches!(again, Answer::Network(id) if id == network), "{again:?}");
-    assert_eq!(lab.kernel, BTreeSet::from([network]), "it needs its network");
+    assert_eq!(
+        lab.kernel,
+        BTreeSet::from([network]),
+        "the orphan's network must stay in the kernel"
+    );
     let address = |lab: &mut Lab| {
         lab.attach("new").unwrap().unwrap();
         let local = lab.disk.endpoints.by_id.values().next().unwrap();
@@ -297,7 +303,7 @@ fn successor_inherits_blocks_except_used_addresses() {
     let mut lab = Lab::new();
     lab.others = ClusterView::clone(&others.endpoint(3, &app, "db", "10.1.0.2").view());
     lab.publish(Vec::new());
-    assert!(lab.attach("early").is_none(), "the lender does not answer");
+    assert!(lab.attach("early").is_none(), "the request must wait for the block owner");
     lab.uptime += Duration::from_secs(20);
     lab.step(Event::Tick);
 
@@ -307,7 +313,7 @@ fn successor_inherits_blocks_except_used_addresses() {
     lab.publish(Vec::new());
     lab.attach("web").unwrap().unwrap();
     let Some(Record::Loan(loans)) = lab.records.get(&Key::Loan(app.id)) else {
-        panic!("it lends: {:?}", lab.records)
+        panic!("the successor published no delegations: {:?}", lab.records)
     };
     assert!(loans.loans.values().any(|loan| loan.to == stays), "{loans:?}");
     let snapshot = lab.node.snapshot();
@@ -316,7 +322,7 @@ fn successor_inherits_blocks_except_used_addresses() {
         .endpoints(app.id)
         .flat_map(|placed| placed.endpoint.ips().collect::<Vec<_>>())
         .collect();
-    assert_eq!(ips.len(), 2, "both count, at two addresses: {ips:?}");
+    assert_eq!(ips.len(), 2, "expected two valid endpoints with distinct addresses: {ips:?}");
     // The successor must publish the network definition, because it may be the last node that has
     // it.
     assert!(lab.records.contains_key(&Key::Network(app.id)));
@@ -378,7 +384,7 @@ fn name_is_reusable_once_sandbox_is_gone() {
 #[test]
 fn network_tombstone_expires() {
     let mut lab = Lab::new();
-    let Ok(Answer::Network(id)) = lab.create("app") else { panic!("it is created") };
+    let Ok(Answer::Network(id)) = lab.create("app") else { panic!("failed to create the network") };
     lab.ask(4, Request::RemoveNetwork { network: "app".into(), force: false }).unwrap().unwrap();
     assert!(lab.records.contains_key(&Key::Network(id)));
     lab.uptime += Duration::from_secs(90);
@@ -391,7 +397,7 @@ fn network_tombstone_expires() {
 #[test]
 fn idle_network_lingers_in_kernel_unless_removed() {
     let mut lab = Lab::new();
-    let Ok(Answer::Network(id)) = lab.create("app") else { panic!("it is created") };
+    let Ok(Answer::Network(id)) = lab.create("app") else { panic!("failed to create the network") };
     assert!(lab.kernel.is_empty());
     let detach = |lab: &mut Lab, request| {
         let detach = Request::Detach { endpoint: "web".into(), network: None };
@@ -473,18 +479,20 @@ fn transient_network_is_removed_when_unused_and_revived() {
     let mut lab = Lab::new();
     let request = serde_json::json!({"name": "app", "options": {"transient": "true"}});
     let request = Request::CreateNetwork(serde_json::from_value(request).unwrap());
-    let Some(Ok(Answer::Network(id))) = lab.ask(1, request) else { panic!("it is created") };
+    let Some(Ok(Answer::Network(id))) = lab.ask(1, request) else {
+        panic!("failed to create the network")
+    };
     let network = |lab: &Lab| lab.node.snapshot().cluster.network(id).cloned();
     let defined = network(&lab).unwrap();
     let end = |lab: &mut Lab| drop(lab.ask(9, Request::EndNetwork(id)).unwrap().unwrap());
     lab.attach("web").unwrap().unwrap();
     end(&mut lab);
-    assert!(network(&lab).is_some(), "it is in use");
+    assert!(network(&lab).is_some(), "a network in use must not be removed");
     lab.detach("web").unwrap().unwrap();
     end(&mut lab);
     assert_eq!(network(&lab), None);
     assert_eq!(lab.records[&Key::Network(id)], Record::Network(NetworkRecord::Unused));
-    assert!(lab.disk.spaces.contains_key(&id), "whoever comes now goes on with it");
+    assert!(lab.disk.spaces.contains_key(&id), "IPAM state must be kept for a concurrent attach");
 
     let others = Builder::default().node(1).node(2).network(2, &defined);
     let ip = defined.pools[0].subnet.first_host().to_string().replace(".0.1", ".0.9");

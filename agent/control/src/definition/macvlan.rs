@@ -25,7 +25,9 @@ pub(super) fn refuse_neighbours(
             return Err(Refusal::conflict(
                 "options",
                 format!(
-                    "{parent} is in use by network {}, with macvlan_mode={}: a network with macvlan_mode=passthru has its parent for itself, so take another parent for {}, or remove {}",
+                    "parent interface {parent} is in use by network {} (macvlan_mode={}), \
+                     and passthru mode requires exclusive use; choose another parent for \
+                     network {}, or run `weft network rm {}`",
                     other.name, has.mode, request.name, other.name
                 ),
             ));
@@ -36,7 +38,8 @@ pub(super) fn refuse_neighbours(
                 return Err(Refusal::conflict(
                     "subnets",
                     format!(
-                        "{} overlaps {} of network {}, which is on {parent} too: give another subnet, or use {}",
+                        "subnet {} overlaps subnet {} of network {} on the same parent \
+                         interface {parent}; choose another subnet, or use network {}",
                         pool.subnet, same.subnet, other.name, other.name
                     ),
                 ));

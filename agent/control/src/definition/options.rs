@@ -32,7 +32,10 @@ pub(super) fn options(request: &CreateNetwork) -> Result<Chosen, Refusal> {
                 let Some(mtu) = mtu else {
                     return refuse(
                         "options",
-                        format!("mtu={value} is no usable MTU: give {least} to {most} bytes"),
+                        format!(
+                            "invalid option mtu={value}: expected a number of bytes from {least} \
+                         to {most}"
+                        ),
                     );
                 };
                 options.mtu = Some(mtu);
@@ -43,7 +46,8 @@ pub(super) fn options(request: &CreateNetwork) -> Result<Chosen, Refusal> {
                     return refuse(
                         "options",
                         format!(
-                            "multicast is for networks of several hosts, and {} is of this one alone: leave it out",
+                            "option multicast requires the overlay driver, but network {} is \
+                             local to this host; omit the option",
                             request.name
                         ),
                     );
@@ -56,7 +60,8 @@ pub(super) fn options(request: &CreateNetwork) -> Result<Chosen, Refusal> {
                     return refuse(
                         "options",
                         format!(
-                            "{key}={value} needs driver overlay or bridge: create {} with -d bridge",
+                            "option {key}={value} requires the overlay or bridge driver; \
+                             create network {} with `-d bridge`",
                             request.name
                         ),
                     );
@@ -67,7 +72,8 @@ pub(super) fn options(request: &CreateNetwork) -> Result<Chosen, Refusal> {
                     return refuse(
                         "options",
                         format!(
-                            "{key}={value} needs driver macvlan: create {} with -d macvlan",
+                            "option {key}={value} requires the macvlan driver; create \
+                             network {} with `-d macvlan`",
                             request.name
                         ),
                     );
@@ -82,7 +88,10 @@ pub(super) fn options(request: &CreateNetwork) -> Result<Chosen, Refusal> {
                 if request.encrypted && !encrypted {
                     return refuse(
                         "options",
-                        format!("encrypted={value} contradicts encrypted: give one of them"),
+                        format!(
+                            "option encrypted={value} conflicts with --encrypted; specify only \
+                         one of them"
+                        ),
                     );
                 }
             }
@@ -90,7 +99,8 @@ pub(super) fn options(request: &CreateNetwork) -> Result<Chosen, Refusal> {
                 return refuse(
                     "options",
                     format!(
-                        "{key} is no option of network {}: there are mtu, multicast, encrypted, icc, transient, parent and macvlan_mode",
+                        "unknown option {key} for network {}; valid options are mtu, \
+                         multicast, encrypted, icc, transient, parent and macvlan_mode",
                         request.name
                     ),
                 );
@@ -101,7 +111,8 @@ pub(super) fn options(request: &CreateNetwork) -> Result<Chosen, Refusal> {
         return refuse(
             "encrypted",
             format!(
-                "nothing of {} goes between hosts, so there is nothing to encrypt: leave it out, or take driver overlay",
+                "cannot encrypt network {}: its traffic never passes between hosts; omit \
+                 --encrypted, or use `-d overlay`",
                 request.name
             ),
         );
@@ -117,21 +128,27 @@ pub(super) fn refuse_narrow(options: &NetworkOptions, pools: &[Pool]) -> Result<
         Some(mtu) => refuse(
             "options",
             format!(
-                "mtu={mtu} is too small for IPv6: give {LEAST_V6} bytes or more, or no IPv6 subnet"
+                "option mtu={mtu} is too small for IPv6; set an MTU of at least {LEAST_V6}, \
+                 or create the network without IPv6"
             ),
         ),
     }
 }
 
 fn parent(name: &str) -> Result<InterfaceName, Refusal> {
-    name.parse().map_err(|error| Refusal::field("options", format!("parent={name}: {error}")))
+    name.parse().map_err(|error| {
+        Refusal::field("options", format!("invalid option parent={name}: {error}"))
+    })
 }
 
 fn mode(name: &str) -> Result<MacvlanMode, Refusal> {
     let found = MacvlanMode::ALL.into_iter().find(|mode| mode.as_str() == name);
     found.ok_or_else(|| {
         let all = MacvlanMode::ALL.map(MacvlanMode::as_str).join(", ");
-        Refusal::field("options", format!("macvlan_mode={name}: there are {all}"))
+        Refusal::field(
+            "options",
+            format!("invalid option macvlan_mode={name}: expected one of {all}"),
+        )
     })
 }
 
@@ -143,7 +160,7 @@ fn switch(key: &str, value: &str) -> Result<bool, Refusal> {
     match value {
         "" | "true" => Ok(true),
         "false" => Ok(false),
-        _ => refuse("options", format!("{key}={value}: give true or false")),
+        _ => refuse("options", format!("invalid option {key}={value}: expected true or false")),
     }
 }
 

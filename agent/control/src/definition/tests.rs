@@ -128,7 +128,7 @@ fn invalid_request_error_names_field_and_value() {
     for encrypted in [false, true] {
         let again = serde_json::json!({"name": "old", "encrypted": encrypted});
         let taken = define_in(&cluster, again).unwrap_err();
-        assert!(taken.message.contains("exists already, not encrypted"), "{taken}");
+        assert!(taken.message.contains("already exists (not encrypted"), "{taken}");
     }
 }
 

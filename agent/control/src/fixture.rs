@@ -1,4 +1,4 @@
-//! Clusters made by hand, for tests of pure functions.
+//! Builders for in-memory clusters and node states, used by tests in this and other crates.
 
 #![allow(clippy::unwrap_used, reason = "it is for tests, here and in other crates")]
 
@@ -30,14 +30,14 @@ pub fn network_id(n: u8) -> NetworkId {
     NetworkId::from([n; 16])
 }
 
-/// A cluster under construction.
+/// A builder for test clusters. Nodes are identified by small numbers.
 #[derive(Default)]
 pub struct Builder {
     members: BTreeMap<NodeId, Member>,
 }
 
 impl Builder {
-    /// Adds node `n`, called `hN`, with VTEP 192.0.2.N.
+    /// Adds node `n`, named `hN`, with VTEP 192.0.2.N.
     pub fn node(mut self, n: u8) -> Self {
         let ip = IpAddr::from([192, 0, 2, n]);
         let node = Node {
@@ -83,7 +83,7 @@ impl Builder {
         self.change(n, |member| change(member.node.as_mut().unwrap()))
     }
 
-    /// Lets node `n` carry `network`.
+    /// Makes node `n` publish the definition of `network`.
     pub fn network(self, n: u8, network: &Network) -> Self {
         let record = NetworkRecord::Defined(network.clone());
         self.change(n, |member| {
@@ -91,7 +91,7 @@ impl Builder {
         })
     }
 
-    /// Gives node `n` an endpoint with a properly lent address.
+    /// Adds an endpoint to node `n`, with a valid delegation for its address.
     pub fn endpoint(mut self, n: u8, network: &Network, name: &str, ip: &str) -> Self {
         let endpoint = endpoint(network, name, ip);
         let [AddressGrant { unit, seq, .. }] = endpoint.addresses[..] else { unreachable!() };
@@ -105,13 +105,13 @@ impl Builder {
         })
     }
 
-    /// Lets node `n` say that it wrote revision `revision` of a service.
+    /// Makes node `n` publish `service` as its writer, at the given revision.
     pub fn service(self, n: u8, revision: u64, service: &Service) -> Self {
         let state = ServiceState::Defined(Box::new(service.clone()));
         self.service_record(n, service.network, &service.name, revision, state)
     }
 
-    /// Lets node `n` say that it wrote a revision of a service, or removed it.
+    /// Makes node `n` publish a service definition or tombstone as its writer.
     pub fn service_record(
         self,
         n: u8,
@@ -126,7 +126,7 @@ impl Builder {
         })
     }
 
-    /// Lends node `n` a virtual address for `service`.
+    /// Delegates `ip` to node `n` and adds it to `service` as a VIP.
     pub fn vip(mut self, n: u8, network: &Network, service: &mut Service, ip: &str) -> Self {
         let ip: IpAddr = ip.parse().unwrap();
         let (unit, seq) = (Unit::Address(ip), 1);
@@ -142,7 +142,7 @@ impl Builder {
         })
     }
 
-    /// Lets the endpoint of node `n` at `ip` be what `change` makes of it.
+    /// Applies `change` to the endpoint of node `n` that has the address `ip`.
     pub fn change_endpoint(
         self,
         n: u8,
@@ -158,7 +158,7 @@ impl Builder {
         })
     }
 
-    /// Lets node `n` say something of the state of one of its endpoints.
+    /// Makes node `n` publish the drain and health state of an endpoint.
     pub fn condition(self, n: u8, network: &Network, condition: Condition) -> Self {
         self.change(n, |member| {
             let all = member.conditions.entry(network.id).or_default();
@@ -176,7 +176,7 @@ impl Builder {
     }
 }
 
-/// A network lent by node 1, 10.N.0.0/24.
+/// Returns an overlay network with subnet 10.N.0.0/24 and node 1 as its only block owner.
 pub fn network(n: u8, name: &str) -> Network {
     let subnet = format!("10.{n}.0.0/24").parse().unwrap();
     Network {
@@ -200,7 +200,7 @@ pub fn network(n: u8, name: &str) -> Network {
     }
 }
 
-/// An endpoint whose address is lent singly.
+/// Returns an endpoint whose address is delegated individually rather than as part of a block.
 pub fn endpoint(network: &Network, name: &str, ip: &str) -> Endpoint {
     let ip: IpAddr = ip.parse().unwrap();
     let digest = network.id.digest(format!("{name}/{ip}").as_bytes());
@@ -222,7 +222,7 @@ pub fn endpoint(network: &Network, name: &str, ip: &str) -> Endpoint {
     }
 }
 
-/// What node 1 needs to derive its kernel's state: VTEP 192.0.2.1.
+/// Returns the host settings of node 1, with VTEP 192.0.2.1.
 pub fn host_context() -> HostContext {
     HostContext {
         me: node_id(1),
@@ -233,7 +233,7 @@ pub fn host_context() -> HostContext {
     }
 }
 
-/// The state of a node with one attached endpoint and uplink slot 3.
+/// Returns a node state with one attached endpoint, whose network has uplink slot 3.
 pub fn state_with(network: &Network, name: &str, ip: &str) -> LocalState {
     let endpoint = endpoint(network, name, ip);
     let mut state = LocalState::default();

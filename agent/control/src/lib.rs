@@ -1,8 +1,18 @@
-//! What a node decides: which networks there are, who has which address, what the kernel shall hold
-//! and which names are answered. No async, no IO, no clock, no randomness of its own.
+//! The control plane of a weft node, written as a deterministic state machine.
 //!
-//! State flows one way: an [`Event`] goes into the [`Controller`], [`Effect`]s come out. [`cluster`]
-//! understands the records of all nodes; [`projection`] derives what the world shall be.
+//! This crate decides which networks exist, which endpoint has which address, what the kernel
+//! should contain and what DNS returns. It has no async code, I/O, clock or entropy source, so the
+//! agent and the simulator run the same logic.
+//!
+//! Data flows in one direction:
+//!
+//! 1. The agent passes an [`Event`] (a [`request`], a gossip update or a kernel result) to the
+//!    [`Controller`].
+//! 2. The controller updates the node's [`state`] and derives a [`cluster`] snapshot from the
+//!    records of all nodes.
+//! 3. [`projection`] computes the desired kernel state, the DNS directory and this node's records.
+//! 4. The controller returns [`Effect`]s. The agent executes them and reports the results and the
+//!    data plane status as new events.
 
 pub mod cluster;
 mod controller;

@@ -1,15 +1,17 @@
-//! How much a user may say about one object. It travels in records of bounded length, and a record
-//! that is too long would keep a node from telling anything.
+//! Size limits for user input.
+//!
+//! Labels, aliases and ports are replicated in gossip records of bounded size. Requests are checked
+//! before they change any state, because one oversized record would stop the node from publishing.
 
 use weft_model::Labels;
 
 use crate::refusal::{Refusal, refuse};
 
-/// The most that one field of a request may bring, in bytes: a record takes 60 KiB packed
+/// The maximum size in bytes of one request field. A record is limited to 60 KiB when packed
 /// (`weft_gossip::MAX_VALUE_BYTES`) and may have to hold several endpoints.
 pub const MOST: usize = 4096;
 
-/// Refuses `field` if it brings more than a record can carry.
+/// Rejects `field` if its size exceeds [`MOST`] bytes.
 pub fn refuse_bulk(field: &'static str, bytes: usize) -> Result<(), Refusal> {
     match bytes <= MOST {
         true => Ok(()),
@@ -17,14 +19,15 @@ pub fn refuse_bulk(field: &'static str, bytes: usize) -> Result<(), Refusal> {
     }
 }
 
-/// The length of all keys and values.
+/// Returns the total length of all label keys and values in bytes.
 pub fn label_bytes(labels: &Labels) -> usize {
     labels.iter().map(|(key, value)| key.len() + value.len()).sum()
 }
-/// How many ports of the host may lead to one endpoint: the agent holds each by a socket a family.
+/// The maximum number of host ports that one endpoint may publish. The agent holds one socket for
+/// each port and address family.
 pub const MOST_PORTS: usize = 1024;
 
-/// Says that there are more.
+/// Formats the error for a container that publishes more than [`MOST_PORTS`] ports.
 pub fn too_many_ports(count: usize) -> String {
     format!(
         "{count} ports of the host for one container, each of which takes the agent a descriptor: give at most {MOST_PORTS}"

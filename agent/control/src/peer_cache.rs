@@ -1,5 +1,7 @@
-//! What other nodes last said, kept on disk: an agent that starts again takes up the kernel's
-//! state as it is, before it has heard anybody.
+//! An on-disk cache of the last records received from each peer.
+//!
+//! After a restart, the controller fills gaps in the gossip view from this cache. The agent can
+//! then keep the existing kernel state before it has reconnected to any peer.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,25 +14,26 @@ use weft_model::{
     NetworkRecord, Node, NodeId, PolicyRecord, ServiceRecord, WantRecord,
 };
 
-/// How long a node is kept that is never heard. Long: its forwarding entries and its part of the address
-/// space stay as long.
+/// The time in seconds for which an unreachable peer stays cached. Generous, because the peer's
+/// forwarding entries and address blocks expire with it.
 const KEPT_SECONDS: u64 = 7 * 86_400;
 
-/// How exactly it is kept when a node was last heard: that alone is seldom worth a write.
+/// The resolution in seconds of a peer's last-seen time. Coarse, so that the timestamp alone rarely
+/// causes a disk write.
 const HEARD_STEP_SECONDS: u64 = 3600;
 
-/// The records of other nodes, as they were last seen.
+/// The last known records of each peer.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(from = "StoredCache")]
 pub struct PeerCache {
     nodes: BTreeMap<NodeId, CachedPeer>,
 }
 
-/// One node's records: the same ones that the view has, not another copy.
+/// The cached records of one peer, shared with the gossip view rather than copied.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize)]
 #[serde(into = "StoredPeer")]
 struct CachedPeer {
-    /// Seconds since the Unix epoch by this host's clock.
+    /// The time the peer was last seen, in Unix seconds on this host's clock.
     heard: u64,
     member: Arc<Member>,
 }
@@ -40,7 +43,7 @@ struct StoredCache {
     nodes: BTreeMap<NodeId, StoredPeer>,
 }
 
-/// One node's records, as the file has them.
+/// The on-disk format of one peer's records.
 #[derive(Deserialize, Serialize)]
 struct StoredPeer {
     heard: u64,
@@ -59,7 +62,8 @@ struct StoredPeer {
 }
 
 impl PeerCache {
-    /// The view, with every node in it that is cached and has not been heard yet.
+    /// Returns `view` extended with every cached peer that gossip has not reported yet, marked as
+    /// suspect.
     pub fn complete(&self, view: &Arc<ClusterView>) -> Arc<ClusterView> {
         let missing: Vec<_> = self.nodes.iter().filter(|(id, _)| !is_heard(view, **id)).collect();
         if missing.is_empty() {
@@ -72,40 +76,41 @@ impl PeerCache {
         Arc::new(whole)
     }
 
-    /// Drops the nodes that have been heard: from then on the view alone knows them, also when it
-    /// forgets them.
+    /// Drops peers that appear in `view` or were removed from the cluster. From then on gossip is
+    /// authoritative for them, including when it expires them.
     pub fn forget_heard(&mut self, view: &ClusterView) {
         self.nodes.retain(|id, _| !is_heard(view, *id));
         self.forget_removed(&view.removed);
     }
 
-    /// Drops nodes that were removed from the cluster.
+    /// Drops peers that were removed from the cluster.
     pub fn forget_removed(&mut self, removed: &BTreeSet<NodeId>) {
         self.nodes.retain(|id, _| !removed.contains(id));
     }
 
-    /// Whether every node that is cached has been heard.
+    /// Returns whether `view` has a node record for every cached peer.
     pub fn are_all_in(&self, view: &ClusterView) -> bool {
         self.nodes.keys().all(|id| is_heard(view, *id))
     }
 
-    /// Whether something of `node` is kept.
+    /// Returns whether the cache has records of `node`.
     pub fn contains(&self, node: NodeId) -> bool {
         self.nodes.contains_key(&node)
     }
 
-    /// The nodes that are not as in `before`, each as a cache of its own.
+    /// Returns each peer whose entry differs from `before`, as a single-peer cache.
     pub fn changed_since(&self, before: &Self) -> impl Iterator<Item = (NodeId, Self)> {
         let changed = self.nodes.iter().filter(|(id, peer)| before.nodes.get(id) != Some(peer));
         changed.map(|(id, peer)| (*id, Self { nodes: [(*id, peer.clone())].into() }))
     }
 
-    /// Takes in the nodes of `newer`.
+    /// Adds the peers of `newer`, replacing existing entries.
     pub fn merge(&mut self, newer: Self) {
         self.nodes.extend(newer.nodes);
     }
 
-    /// Takes in what is heard now; forgets who was silent too long.
+    /// Updates the cache from `view`, and drops peers that were removed or have been unreachable
+    /// for a week.
     pub fn learn(&mut self, view: &ClusterView, me: NodeId, now: u64) {
         for member in view.members.values().filter(|member| member.id != me) {
             if member.node.is_none() {
@@ -122,13 +127,13 @@ impl PeerCache {
     }
 }
 
-/// Whether the node itself has been heard since this agent started.
+/// Returns whether the node record of `id` has arrived since the agent started.
 fn is_heard(view: &ClusterView, id: NodeId) -> bool {
     view.members.get(&id).is_some_and(|member| member.node.is_some())
 }
 
 impl CachedPeer {
-    /// The node, as long as it has not been heard since.
+    /// Returns the cached member, marked as suspect.
     fn silent(&self) -> Arc<Member> {
         if self.member.liveness == Liveness::Suspect {
             return Arc::clone(&self.member);

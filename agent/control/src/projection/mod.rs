@@ -1,5 +1,7 @@
-//! Pure projections of the cluster and this node's state: what others are told, what the kernel
-//! shall hold, what names are answered.
+//! Pure functions that compute the controller's outputs from the cluster and the node's state.
+//!
+//! The outputs are the records to publish to peers, the desired kernel state for the data plane,
+//! and the directory for the DNS server. The controller emits them as effects.
 
 mod names;
 mod networks;

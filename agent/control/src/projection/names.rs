@@ -19,38 +19,38 @@ use crate::{
     state::{LocalEndpoint, LocalState, Orphan},
 };
 
-/// The label by which an endpoint names its port where its service declares none: `8080`,
-/// `53/udp`.
+/// The label that sets an endpoint's port, such as `8080` or `53/udp`, when its service declares no
+/// ports.
 const PORT_LABEL: &str = "weft.port";
-/// The label by which an endpoint says how much of its service's connections it takes.
+/// The label that sets an endpoint's load-balancing weight.
 const WEIGHT_LABEL: &str = "weft.weight";
 
-/// Builds the directory of names; keeps the networks that did not change.
+/// Builds the DNS directory, reusing the names of unchanged networks.
 #[derive(Debug)]
 pub struct NamesProjection {
     domain: DnsName,
     built: BTreeMap<NetworkId, Built>,
 }
 
-/// The names of one network, and what they follow from.
+/// The cached DNS names of one network, with the inputs they were built from.
 #[derive(Debug)]
 struct Built {
-    /// Absent in the warm-up, when they follow from this node's state, too.
+    /// `None` during warm-up, when names also depend on the local state and are always rebuilt.
     part: Option<Arc<Part>>,
     carried: Option<Carried>,
     contents: Contents,
     names: Arc<NetworkNames>,
 }
 
-/// What this host's kernel has, as its reconcilers last saw it.
+/// The state of the local data plane, as last reported by its reconcilers.
 #[derive(Clone, Copy, Debug)]
 pub struct Kernel<'a> {
     pub data_plane: &'a weft_desired::Status,
-    /// Whether this agent may not have heard all others since it started.
+    /// Whether the agent has just started and may still be missing peers' records.
     pub warming_up: bool,
 }
 
-/// What a network's names are made of.
+/// The DNS entries and services of one network, before indexing.
 #[derive(Debug, Eq, PartialEq)]
 struct Contents {
     entries: Vec<Entry>,
@@ -62,12 +62,15 @@ impl NamesProjection {
         Self { domain, built: BTreeMap::new() }
     }
 
-    /// The names of every network, and who may ask for which.
+    /// Builds the DNS directory: the names in every network, and the networks that each local
+    /// client may query.
     ///
-    /// In a network that this host carries, an endpoint of another host has an address once the kernel
-    /// can reach it, and a virtual address is told once the kernel translates it. A name stays without
-    /// one while its host is not heard. While this agent is warming up, hosts count as heard, and what
-    /// has no address yet is waited for. So is what nobody has, unless this node knows of no other.
+    /// In a network with local endpoints, a remote endpoint resolves only once the kernel can
+    /// forward to it, and a VIP only once the kernel translates it. Endpoints on unreachable nodes
+    /// keep their names but have no addresses.
+    ///
+    /// During warm-up all nodes count as reachable, and queries wait for names that have no address
+    /// yet. Queries for unknown names also wait, unless this node has no peers.
     pub fn directory(
         &mut self,
         me: NodeId,
@@ -118,15 +121,17 @@ impl Kernel<'_> {
     }
 }
 
-/// What of a network the kernel has; nothing before its first complete pass.
+/// The state of a network that the data plane has applied. Each field is `None` until its
+/// reconciler completes a pass.
 #[derive(Debug, Eq, PartialEq)]
 struct Carried {
     overlay: Option<Arc<OverlayNetwork>>,
     services: Option<Arc<NetworkBalance>>,
 }
 
-/// Decides what of one network may be answered: endpoints of nodes that are alive, or may be, and,
-/// where the network is carried here, what the kernel has.
+/// Selects the addresses that DNS may return for one network. An endpoint's node must be alive (or
+/// assumed alive during warm-up). If the network has local endpoints, the kernel must also have a
+/// path to the address.
 struct Reach<'a> {
     me: NodeId,
     cluster: &'a Cluster,
@@ -136,8 +141,8 @@ struct Reach<'a> {
 }
 
 impl Reach<'_> {
-    /// A service that somebody declared has its name for itself, whatever endpoints are called. A
-    /// backend that is not ready does not answer to its service's name.
+    /// Builds the DNS entries of `network`. A declared service's name shadows endpoints with the
+    /// same name. Backends that are not ready are left out of their service's answers.
     fn contents(&self, network: NetworkId) -> Contents {
         let declared: BTreeSet<&str> = self
             .cluster
@@ -189,8 +194,8 @@ impl Reach<'_> {
         Contents { entries, services }
     }
 
-    /// The names of a service that nobody declared: each project has its own of that name, be it without
-    /// a backend that is ready.
+    /// Builds the DNS entries of an implied service. Each project gets its own entries, even if it
+    /// has no ready backend.
     fn implied(&self, service: ServiceView<'_>) -> Vec<Entry> {
         let mut projects: BTreeMap<Option<String>, Vec<IpAddr>> = BTreeMap::new();
         for backend in service.backends() {
@@ -225,7 +230,7 @@ impl Reach<'_> {
             .collect()
     }
 
-    /// As the data plane sees it.
+    /// Returns whether `backend` receives new connections, by the same rule as the load balancer.
     fn is_ready(&self, service: ServiceView<'_>, backend: &cluster::Backend<'_>) -> bool {
         let as_remembered = self.warming_up && !self.state.services.has_drained(backend.endpoint);
         service.gets_connections(backend, as_remembered)
@@ -248,7 +253,7 @@ impl Reach<'_> {
 
     fn translates(&self, vip: IpAddr) -> bool {
         self.carried.is_none_or(|carried| {
-            // The gateway must have taken the address on, too.
+            // The VIP needs both an address on the gateway and a load balancer frontend.
             let taken_on =
                 carried.overlay.as_deref().is_some_and(|overlay| overlay.vips.contains(&vip));
             let is_in = |own: &NetworkBalance| own.frontends.keys().any(|at| at.ip == vip);
@@ -257,8 +262,8 @@ impl Reach<'_> {
     }
 }
 
-/// The ports that a backend serves: those that its service declares, else the one that it names
-/// itself.
+/// Returns the ports declared by the backend's service, or else the port in the backend's
+/// `weft.port` label.
 fn ports(service: ServiceView<'_>, endpoint: &Endpoint) -> Vec<BackendPort> {
     let declared = service.definition().into_iter().flat_map(|service| &service.ports);
     let declared: Vec<_> = declared
@@ -274,7 +279,7 @@ fn ports(service: ServiceView<'_>, endpoint: &Endpoint) -> Vec<BackendPort> {
     }
 }
 
-/// Reads `8080` or `53/udp`.
+/// Parses a port such as `8080` or `53/udp`.
 fn port(text: &str) -> Option<BackendPort> {
     let (number, protocol) = match text.split_once('/') {
         Some((number, protocol)) => (number, protocol.parse().ok()?),
@@ -295,8 +300,8 @@ fn index(network: &Network, contents: &Contents) -> NetworkNames {
         .with_services(contents.services.iter().cloned())
 }
 
-/// Who asks from each local address. As in Docker, names are looked for first in the network of the
-/// highest gateway priority; of equals, in that whose name comes first.
+/// Maps each local address to its DNS client. As in Docker, a client's networks are searched by
+/// descending gateway priority, then by network name.
 fn clients(cluster: &Cluster, state: &LocalState) -> BTreeMap<(NetworkId, IpAddr), Arc<Client>> {
     let mut sandboxes: BTreeMap<&SandboxId, Vec<&LocalEndpoint>> = BTreeMap::new();
     for local in state.endpoints.by_id.values() {

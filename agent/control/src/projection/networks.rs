@@ -23,18 +23,19 @@ use crate::{
     state::{EndpointState, LocalState},
 };
 
-/// What the plane's projection needs besides records.
+/// The host settings needed to derive the desired kernel state.
 #[derive(Clone, Copy, Debug)]
 pub struct HostContext {
     pub me: NodeId,
     pub local: VtepAddr,
     pub vxlan_port: u16,
-    /// Where sealed packets come, if this host takes part in encrypted networks.
+    /// The UDP ports for encrypted traffic. `None` if this host does not support encrypted
+    /// networks.
     pub sealed: Option<SealedPorts>,
     pub uplink_pool: Ipv4Net,
 }
 
-/// Consecutive UDP ports, one a lane.
+/// A range of consecutive UDP ports for encrypted traffic, with one port per lane (receive socket).
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct SealedPorts {
     pub first: u16,
@@ -47,21 +48,23 @@ impl SealedPorts {
     }
 }
 
-/// Where the IPv6 ends of uplinks come from: a unique local prefix (RFC 4193) of weft's own.
+/// The unique local prefix (RFC 4193) from which uplinks get their IPv6 addresses.
 const UPLINK_POOL_V6: Ipv6Net =
     Ipv6Net::new_assert(Ipv6Addr::new(0xfd77, 0x6566, 0x7401, 0, 0, 0, 0, 0), 112);
 
-/// Bytes of an outer IP header (RFC 791, RFC 8200).
+/// The size in bytes of the outer IPv4 header (RFC 791). `IP_V6` is the IPv6 equivalent (RFC 8200).
 const IP_V4: u16 = 20;
 const IP_V6: u16 = 40;
-/// Bytes that VXLAN adds to a packet besides: UDP 8, VXLAN 8, inner Ethernet 14.
+/// VXLAN overhead in bytes, excluding the outer IP header: UDP 8, VXLAN 8, inner Ethernet 14.
 const PLAIN: u16 = 8 + 8 + 14;
-/// Bytes that sealing adds to a packet besides: UDP 8, header 16, meta 8, inner Ethernet 14, tag 16.
+/// Encryption overhead in bytes, excluding the outer IP header: UDP 8, header 16, metadata 8, inner
+/// Ethernet 14, AEAD tag 16.
 const SEALED: u16 = 8 + 16 + 8 + 14 + 16;
 
-/// The kernel's desired state on this host, without services.
+/// Computes this host's desired kernel state, excluding services.
 ///
-/// It is `provisional` as long as other nodes may have more than what was heard.
+/// Set `provisional` while peers' records may be incomplete, so that the data plane keeps entries
+/// that are not in the desired state.
 pub fn desired_state(
     context: HostContext,
     cluster: &Cluster,
@@ -71,7 +74,7 @@ pub fn desired_state(
     desired_state_keeping(context, cluster, state, provisional, |_| None)
 }
 
-/// The same, without deriving the networks again that are `kept` from before.
+/// Computes the same state as [`desired_state`], but reuses the networks that `kept` returns.
 pub(crate) fn desired_state_keeping(
     context: HostContext,
     cluster: &Cluster,
@@ -108,7 +111,7 @@ pub(crate) fn desired_state_keeping(
     }
 }
 
-/// One network as this host carries it.
+/// Computes the desired kernel state of one network on this host.
 pub(crate) fn desired_network(
     context: HostContext,
     cluster: &Cluster,
@@ -128,16 +131,18 @@ fn overlay_network(
 ) -> OverlayNetwork {
     let mut remotes: BTreeMap<MacAddr, RemoteEndpoint> = BTreeMap::new();
     let (mut flood, mut forwarders) = (BTreeMap::new(), BTreeSet::new());
-    // Of two networks that packets cannot tell apart only one may be carried between hosts.
+    // If two networks are indistinguishable on the wire, only the conflict winner forwards between
+    // hosts.
     let before = cluster.conflict(network.id);
     let settled = before.is_none_or(|before| !is_mistakable(before, network));
     let others = cluster.endpoints(network.id).filter(|p| settled && p.node != context.me);
-    // An earlier identity of this host may still be known, and its containers are here.
+    // A previous identity of this host may still be a member, but its containers are local.
     let orphans = &state.endpoints.orphans;
     let others = others.filter(|placed| !orphans.contains_key(&placed.endpoint.id));
-    // Of what is one host's alone, no other host has a part, whatever it says.
+    // A host-local network has no remote endpoints, even if a peer publishes some.
     let others = others.filter(|_| !network.driver.is_local());
-    // Another node may not draw frames to itself that belong on this host.
+    // A peer must not divert traffic by claiming the MAC address of a local endpoint or the
+    // gateway.
     let own: BTreeSet<MacAddr> = state
         .endpoints
         .of(network.id)
@@ -148,7 +153,7 @@ fn overlay_network(
     let floating = cluster.floating(network);
     for placed in others.filter(|placed| !own.contains(&placed.endpoint.mac)) {
         let Some(node) = cluster.node(placed.node) else { continue };
-        // A VXLAN device, and a tunnel's socket, has one family of VTEPs.
+        // A VXLAN device or tunnel socket can reach VTEPs of only one address family.
         if Family::of(node.vtep.ip()) != Family::of(context.local.ip()) {
             continue;
         }
@@ -159,7 +164,8 @@ fn overlay_network(
         if placed.endpoint.forwards() {
             forwarders.insert(placed.endpoint.mac);
         }
-        // Nobody takes a MAC by a record that is made of the addresses of another's.
+        // If two endpoints claim one MAC address, prefer the endpoint whose IP address the MAC is
+        // derived from.
         match remotes.entry(placed.endpoint.mac) {
             Entry::Vacant(entry) => drop(entry.insert(endpoint)),
             Entry::Occupied(mut entry) if is_made_of(placed.endpoint, network.id) => {
@@ -221,7 +227,8 @@ fn transport(context: HostContext, network: &Network) -> Transport {
     }
 }
 
-/// How what comes to published ports gets to the other hosts of the network, if some of it may.
+/// Returns the routes that forward ingress traffic to the network's other hosts, or `None` if the
+/// network has no ingress port.
 fn ingress_routes(
     context: HostContext,
     cluster: &Cluster,
@@ -242,7 +249,8 @@ fn ingress_routes(
     })
 }
 
-/// Whether an endpoint's MAC follows from its addresses, which others cannot have.
+/// Returns whether the endpoint's MAC address is derived from one of its IP addresses, which IPAM
+/// keeps unique.
 fn is_made_of(endpoint: &Endpoint, network: NetworkId) -> bool {
     endpoint.ips().any(|ip| MacAddr::for_address(network, ip) == endpoint.mac)
 }
@@ -253,17 +261,19 @@ fn gateways(network: &Network) -> Vec<Prefix> {
     network.pools.iter().map(gateway).collect()
 }
 
-/// The least MTU that a link can have: IPv4 needs 68 bytes (RFC 791), but hosts may send 576; IPv6
-/// needs 1280 (RFC 8200 §5).
+/// The minimum MTU of an IPv4 network. IPv4 links need only 68 bytes, but hosts may send 576 (RFC
+/// 791). IPv6 requires 1280 (RFC 8200 §5).
 const LEAST_MTU_V4: u16 = 576;
 const LEAST_MTU_V6: u16 = 1280;
 
-/// The least underlay MTU that networks follow (RFC 8200 §5): one host that says less must not make
-/// everybody's packets small. `weft status` names it.
+/// The floor applied to each node's underlay MTU (RFC 8200 §5), so that one misconfigured host
+/// cannot shrink packets for the whole cluster. `weft status` reports hosts below it.
 pub const LEAST_UNDERLAY_MTU: u16 = 1280;
 
-/// Bytes that a packet in `network` may have, so that it fits the underlay of every node that may
-/// carry it. What no link could have, whoever says it, is raised to what it needs.
+/// Returns the MTU of `network` in bytes.
+///
+/// Uses the `mtu` option if set, and otherwise the largest MTU that fits the underlay of every node
+/// that may participate. The result is never below the minimum for the network's IP families.
 pub fn mtu(network: &Network, cluster: &Cluster) -> u16 {
     let around = |outer| match (network.driver, network.encrypted) {
         (Driver::Bridge | Driver::Macvlan, _) => 0,
@@ -283,7 +293,7 @@ pub fn mtu(network: &Network, cluster: &Cluster) -> u16 {
     network.options.mtu.or(least).unwrap_or_else(|| 1500 - around(IP_V4)).max(floor)
 }
 
-/// How many networks of one host can have an uplink.
+/// Returns the number of uplinks that `pool` provides. Each uplink uses a pair of addresses.
 pub fn uplink_capacity(pool: Ipv4Net) -> u16 {
     let pairs = 1_u64 << (32 - u32::from(pool.prefix_len())).saturating_sub(1);
     u16::try_from(pairs.min(1 << 15)).expect("at most 2^15")
@@ -309,7 +319,7 @@ pub(super) fn uplink(
     })
 }
 
-/// Names the route a sandbox needs for its gateway addresses.
+/// Returns the gateway address of each subnet of `network`.
 pub fn gateway_ips(network: &Network) -> Vec<IpAddr> {
     network.pools.iter().map(|pool| pool.gateway).collect()
 }

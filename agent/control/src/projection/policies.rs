@@ -13,10 +13,10 @@ use crate::{
     state::{EndpointState, LocalState},
 };
 
-/// The name under which `icc=false` is listed as a policy.
+/// The name of the implicit deny-all policy that represents `icc=false`.
 pub const ISOLATION: &str = "icc-false";
 
-/// The policies of a network, by name, with what its options come to.
+/// Returns the policies of `network` by name, including the implicit policy for `icc=false`.
 pub fn policies_of(cluster: &Cluster, network: &Network) -> BTreeMap<Label, Policy> {
     let declared =
         cluster.policies(network.id).map(|(name, policy)| (name.clone(), policy.clone()));
@@ -28,8 +28,10 @@ pub fn policies_of(cluster: &Cluster, network: &Network) -> BTreeMap<Label, Poli
     declared.chain(isolation).collect()
 }
 
-/// The policy that refuses a connection between two endpoints of a network, if one does. Without a port
-/// it is anything that has none, such as an ICMP echo.
+/// Returns the name of a policy that denies a connection between two endpoints, or `None` if the
+/// connection is allowed.
+///
+/// A `port` of `None` stands for traffic without ports, such as an ICMP echo.
 pub fn refusing(
     cluster: &Cluster,
     network: &Network,
@@ -46,11 +48,11 @@ pub fn refusing(
     denied.or_else(|| verdict.denied.get(&None)).map(|name| (*name).clone())
 }
 
-/// What policies refuse of connections to the endpoints of this host.
+/// Compiles the network's policies into filter rules for connections to local endpoints.
 ///
-/// Endpoints that the same policies are about are one group. Who has an address of the network and is
-/// not known yet may be anybody: all that is denied to some is denied to him, and what is allowed to all
-/// is allowed.
+/// Source endpoints that match the same policies form one group. An unknown source address could
+/// belong to any endpoint, so every deny policy applies to it, but only the allow policies that
+/// match all sources.
 pub(super) fn network_policy(
     cluster: &Cluster,
     state: &LocalState,
@@ -60,7 +62,8 @@ pub(super) fn network_policy(
     if policies.values().all(|policy| policy.action == PolicyAction::Allow) {
         return NetworkPolicy::default();
     }
-    // One that is being attached is not told to anybody yet, and must not be open meanwhile.
+    // Use the local state, because an attaching endpoint is not published yet but must already be
+    // protected.
     let local: BTreeMap<EndpointId, &Endpoint> = state
         .endpoints
         .of(network.id)
@@ -97,7 +100,8 @@ pub(super) fn network_policy(
     if result.denied.is_empty() { NetworkPolicy::default() } else { result }
 }
 
-/// The groups of those who connect: which policies are about each.
+/// Groups of source endpoints: maps each group id to the policies whose `from` selector matches the
+/// group.
 struct Groups<'a>(BTreeMap<u32, BTreeSet<&'a Label>>, &'a BTreeMap<Label, Policy>);
 
 impl<'a> Groups<'a> {
@@ -108,12 +112,12 @@ impl<'a> Groups<'a> {
         Self([(NetworkPolicy::UNKNOWN, of_unknown)].into(), policies)
     }
 
-    /// The group of an endpoint. Its number follows from the policies that are about it, so that others
-    /// keep theirs when one is added.
+    /// Returns the group id of `endpoint`. The id is a hash of the matching policy names, so it
+    /// stays the same when other groups are added.
     fn of(&mut self, endpoint: &Endpoint) -> u32 {
         let about = self.1.iter().filter(|(_, policy)| policy.from.selects(endpoint));
         let about: BTreeSet<&Label> = about.map(|(name, _)| name).collect();
-        // FNV-1a, 32 bits.
+        // 32-bit FNV-1a.
         let hash = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
         let text = about.iter().flat_map(|name| name.as_str().bytes().chain([0]));
         let mut group = text.fold(0x811c_9dc5, hash).max(NetworkPolicy::GATEWAY + 1);
@@ -125,10 +129,11 @@ impl<'a> Groups<'a> {
     }
 }
 
-/// What the policies about two endpoints come to.
+/// The combined effect of the policies that match one source and one destination.
 #[derive(Debug, Default, Eq, PartialEq)]
 struct Verdict<'a> {
-    /// Without a port: everything that is not allowed.
+    /// The denied ports, each with the responsible policy. The key `None` denies all traffic that
+    /// is not in `allowed`.
     denied: BTreeMap<Option<PolicyPort>, &'a Label>,
     allowed: BTreeSet<PolicyPort>,
 }
@@ -156,7 +161,7 @@ impl<'a> Verdict<'a> {
         denied.retain(|port, _| port.is_none_or(|port| !allowed.contains(&port)));
         match denied.contains_key(&None) {
             true => denied.retain(|port, _| port.is_none()),
-            // Nothing else is refused, so nothing needs to be excepted.
+            // Without a deny-all rule, no allow exceptions are needed.
             false => allowed.clear(),
         }
         verdict
@@ -184,8 +189,8 @@ mod tests {
         Policy { action, from: selector(from), to: selector(&[("role", "db")]), ports }
     }
 
-    /// Node 1 has db at 10.1.0.8; node 2 has api at .9 and cron at .10. Tells which ports of db `from`
-    /// reaches, of 80 and 81, and whether any other one.
+    /// Returns which of ports 80 and 81 on `db` the address `from` can reach, and whether it can
+    /// reach other ports. `db` is 10.1.0.8 on node 1; `api` (.9) and `cron` (.10) are on node 2.
     fn reached(policies: &[Policy], from: &str) -> (Vec<u16>, bool) {
         let app = network(1, "app");
         let label = |value: &str| Labels::from([("role".into(), value.into())]);
@@ -215,7 +220,7 @@ mod tests {
             result.allowed.contains(&asked)
                 || !result.denied.contains_key(&asked) && !result.denied.contains_key(&any)
         };
-        // Who asks what refuses a connection is told of what the kernel does.
+        // `refusing` must agree with the rules compiled for the kernel.
         let db = &state.endpoints.by_id.values().next().unwrap().endpoint;
         let mut endpoints = cluster.endpoints(app.id);
         if let Some(from) = endpoints.find(|its| its.endpoint.ips().any(|ip| ip == from)) {

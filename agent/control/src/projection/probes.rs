@@ -12,10 +12,11 @@ use weft_model::{Family, NetworkId, Node, NodeId, VtepAddr};
 use super::networks::HostContext;
 use crate::cluster::Cluster;
 
-/// The network in which this host answers the probes of others, and sends its own; none on a host
-/// without a plain network.
+/// Returns the internal VXLAN network that carries path probes. Returns `None` if this host has no
+/// unencrypted overlay network, or if no peer supports probes.
 ///
-/// Every node may ask, for two hosts do not hear in the same moment that they share a network.
+/// The network includes every peer that supports probes, because two hosts do not learn at the same
+/// time that they share a network.
 pub(super) fn probe_network(
     context: HostContext,
     cluster: &Cluster,
@@ -60,7 +61,8 @@ pub(super) fn probe_network(
     })
 }
 
-/// The nodes that this host shares plain `networks` with, and that answer probes.
+/// Returns the peers to probe: those that share an unencrypted overlay network with this host and
+/// support probes.
 pub(super) fn probed_hosts(
     context: HostContext,
     cluster: &Cluster,
@@ -85,12 +87,13 @@ fn plain(
     networks.values().map(AsRef::as_ref).filter(|network| network.transport.vni().is_some())
 }
 
-/// A VXLAN device has one family of VTEPs.
+/// Returns whether `vtep` has the local VTEP's address family. A VXLAN device supports only one
+/// family.
 fn is_reachable(context: HostContext, vtep: VtepAddr) -> bool {
     Family::of(vtep.ip()) == Family::of(context.local.ip())
 }
 
-/// The other nodes that frames of a network are sent to.
+/// Returns the peers to which `network` forwards frames.
 fn forwarded_to(network: &OverlayNetwork) -> impl Iterator<Item = NodeId> {
     let endpoints = network.remotes.values().map(|remote| remote.node);
     endpoints.chain(network.ingress.iter().flat_map(|routes| routes.routers.keys().copied()))
@@ -119,14 +122,14 @@ mod tests {
                 .endpoint(2, &app, "db", "10.1.0.9")
                 .endpoint(3, &other, "far", "10.2.0.9")
                 .endpoint(4, &app, "old", "10.1.0.10")
-                // Node 4's agent is of a version that has no probe network.
+                // Node 4 has no `interface_mtu`, like an agent version without probe support.
                 .change_node(2, |node| node.interface_mtu = Some(1500))
                 .change_node(3, |node| node.interface_mtu = Some(1500))
                 .build();
             let state = state_with(&app, "web", "10.1.0.8");
             let desired = desired_state(host_context(), &cluster, &state, false);
             assert_eq!(desired.probed.keys().copied().collect::<Vec<_>>(), expected);
-            // Whoever asks is answered.
+            // Probes are answered for all peers that support them, even without a shared network.
             let answered =
                 desired.networks.get(&PROBE_NETWORK).map(|network| network.remotes.len());
             assert_eq!(answered, (!encrypted).then_some(2));

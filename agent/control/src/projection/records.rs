@@ -10,19 +10,19 @@ use weft_model::{
 
 use crate::state::{EndpointState, LocalState};
 
-/// The draining endpoints that a node sends no new connection to, by network.
+/// Drain acks: the draining endpoints that a node no longer sends new connections to, by network.
 pub type Drained = BTreeMap<NetworkId, BTreeSet<EndpointId>>;
 
-/// The records of a node's own key space.
+/// The records that this node writes.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct OwnRecords {
-    /// What everybody is told.
+    /// Records published to all peers.
     pub public: BTreeMap<Key, Record>,
-    /// What is of this host alone: the records of its local networks.
+    /// Records of host-local networks, which are never published.
     pub private: BTreeMap<Key, Record>,
 }
 
-/// Everything that this node says.
+/// Builds all of this node's records from its state.
 pub fn own_records<'a>(
     me: NodeId,
     node: &Node,
@@ -46,8 +46,8 @@ pub fn own_records<'a>(
     OwnRecords { public, private }
 }
 
-/// The view with this node as it describes itself now, private records included: so a network of one
-/// host comes to its names and addresses by the same rules as those of all hosts.
+/// Returns `view` with this node's member entry replaced by `own`, including the private records.
+/// Host-local networks thereby use the same DNS and IPAM code as overlay networks.
 pub fn with_own(view: &ClusterView, me: NodeId, own: &OwnRecords) -> Arc<ClusterView> {
     let records = own.public.iter().chain(&own.private).map(|(key, record)| (*key, record));
     let mut whole = view.clone();
@@ -78,7 +78,8 @@ fn all_records<'a>(
         records.insert(Key::Network(*network), Record::Network(record));
     }
     for (network, own) in registers {
-        // A lender's says that nothing is lent; of others an empty one would say nothing.
+        // A block owner publishes even an empty table, to state that nothing is delegated. Other
+        // nodes omit an empty table.
         let defined = state.networks.by_id.get(&network);
         let lends = defined.is_some_and(|network| network.lenders.contains(&me));
         if lends || *own.loans != LoanRecord::default() {
@@ -112,7 +113,7 @@ fn all_records<'a>(
     records
 }
 
-/// What this node says about services and about the state of its endpoints.
+/// Builds this node's service records and the drain and health records of its endpoints.
 fn service_records(state: &LocalState) -> BTreeMap<Key, Record> {
     let mut services: BTreeMap<Key, Vec<ServiceRecord>> = BTreeMap::new();
     for (network, known) in &state.services.records {
@@ -138,8 +139,8 @@ fn service_records(state: &LocalState) -> BTreeMap<Key, Record> {
     services.chain(conditions).collect()
 }
 
-/// Whether this node repeats the definition of `network`: so a network is known as long as one of
-/// those lives who made it, lend its addresses or have endpoints in it.
+/// Returns whether this node replicates the definition of `network`. A network stays known while
+/// its creator, one of its block owners or a node with endpoints in it remains in the cluster.
 pub(crate) fn carries(me: NodeId, active: &BTreeSet<NetworkId>, network: &Network) -> bool {
     network.creator == me || network.lenders.contains(&me) || active.contains(&network.id)
 }
@@ -195,7 +196,7 @@ mod tests {
         assert_eq!(cluster.find_network("local").unwrap().id, local.id);
         let member = cluster.member(node_id(1)).unwrap();
         assert_eq!(member.endpoints[&local.id].len(), 1);
-        // Nobody else has a part in it.
+        // Peers cannot see the host-local network.
         assert!(Cluster::resolve(told, &known, &ended).find_network("local").is_none());
     }
 }

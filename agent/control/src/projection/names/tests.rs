@@ -11,7 +11,7 @@ use crate::{
     projection::{desired_services, desired_state},
 };
 
-/// What answers to each name, sorted.
+/// Returns the sorted addresses that each DNS name resolves to.
 fn answers(contents: &Contents) -> BTreeMap<String, BTreeSet<String>> {
     let mut answers: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for entry in &contents.entries {
@@ -27,8 +27,7 @@ fn set(texts: &[&str]) -> BTreeSet<String> {
     texts.iter().map(ToString::to_string).collect()
 }
 
-/// A service of `app` as node 1 declares it; its virtual address, if it has one, is lent by
-/// node 1 to itself.
+/// Returns a service definition whose VIP, if any, is delegated individually.
 fn definition(network: &Network, name: &str, vip: Option<&str>) -> Definition {
     let bare = serde_json::json!({"name": name, "network": network.id});
     let mut service: Definition = serde_json::from_value(bare).unwrap();
@@ -59,7 +58,7 @@ fn declared(builder: Builder, service: Definition) -> Builder {
     })
 }
 
-/// Two backends of `web`, on nodes 1 and 2, and an endpoint that is called so.
+/// Builds a cluster with a backend of `web` on each of nodes 1 and 2, plus an endpoint named `web`.
 fn cluster(app: &Network) -> Builder {
     let member = |m: &mut weft_model::Member| {
         for endpoint in m.endpoints.get_mut(&app.id).unwrap().values_mut().map(Arc::make_mut) {
@@ -168,7 +167,7 @@ fn a_declared_service_has_its_name_for_itself_and_an_implied_one_shares_it() {
     assert_eq!(implied["web"], set(&["10.1.0.8", "10.1.0.9", "10.1.0.10"]));
     assert_eq!(implied["tasks.web"], set(&["10.1.0.8", "10.1.0.9"]));
 
-    // Declared, it has the endpoint of its name for a backend too.
+    // Once the service is declared, the endpoint named `web` also becomes a backend.
     let all = set(&["10.1.0.8", "10.1.0.9", "10.1.0.10"]);
     for (vip, own) in [(None, all.clone()), (Some("10.1.0.200"), set(&["10.1.0.200"]))] {
         let built = declared(cluster(&app), definition(&app, "web", vip)).build();

@@ -49,7 +49,7 @@ fn an_encrypted_network_is_sealed_to_nodes_and_a_plain_one_never_is() {
         assert_eq!(nodes, [crate::fixture::node_id(2)]);
         assert_eq!(desired.host.sealed_ports, BTreeSet::from([6791, 6792]));
 
-        // A host that cannot seal does not fall back to what anybody can read.
+        // A host without encryption support must not fall back to plain VXLAN.
         let desired = desired_state(host_context(), &cluster, &state, false);
         let carried = &desired.networks[&app.id];
         assert_eq!(carried.transport == Transport::Sealed, encrypted);

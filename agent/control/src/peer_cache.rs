@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_heard_before_is_there_again_but_not_alive() {
+    fn cached_peer_is_restored_as_suspect() {
         let mut cache = PeerCache::default();
         cache.learn(&heard(), node_id(1), 100);
         let text = serde_json::to_vec(&cache).unwrap();
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_heard_does_not_come_back_as_it_once_was() {
+    fn seen_peer_is_dropped_from_cache() {
         let mut cache = PeerCache::default();
         cache.learn(&heard(), node_id(1), 100);
         let alone = Builder::default().node(1).view();
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_one_node_is_none_of_the_others() {
+    fn changed_since_returns_only_changed_peers() {
         let app = network(1, "app");
         let three = || Builder::default().node(1).node(2).node(3).network(1, &app);
         let mut before = PeerCache::default();
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_node_does_not_come_back() {
+    fn removed_node_is_dropped_from_cache() {
         let mut cache = PeerCache::default();
         cache.learn(&heard(), node_id(1), 100);
         let mut alone = Builder::default().node(1).view();
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_forgotten_after_a_week_of_silence_and_oneself_is_never_cached() {
+    fn cache_expires_peers_and_excludes_self() {
         let mut cache = PeerCache::default();
         cache.learn(&heard(), node_id(1), 100);
         assert_eq!(cache.nodes.keys().copied().collect::<Vec<_>>(), [node_id(2)]);

@@ -238,7 +238,7 @@ mod tests {
     const GATEWAY: &str = "10.1.0.1";
 
     #[test]
-    fn what_is_denied_does_not_pass_unless_it_is_allowed_and_the_rest_does() {
+    fn allow_overrides_deny_and_default_is_allow() {
         use PolicyAction::{Allow, Deny};
         let api = [("role", "api")];
         for (policies, of_api, of_cron) in [
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_known_yet_passes_only_where_everybody_does() {
+    fn unknown_source_passes_only_universal_allows() {
         use PolicyAction::{Allow, Deny};
         let api = [("role", "api")];
         let denied = [policy(Deny, &api, &[])];
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_is_being_attached_is_guarded_and_a_network_can_be_isolated_as_a_whole() {
+    fn isolation_covers_attaching_endpoint() {
         let mut app = network(1, "app");
         app.options.isolated = true;
         let cluster = Builder::default().node(1).network(1, &app).build();

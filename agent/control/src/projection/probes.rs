@@ -110,7 +110,7 @@ mod tests {
     };
 
     #[test]
-    fn hosts_are_probed_that_share_a_plain_network_and_no_others() {
+    fn only_peers_sharing_plain_network_are_probed() {
         let (app, other) = (network(1, "app"), network(2, "other"));
         for (encrypted, expected) in [(false, vec![node_id(2)]), (true, Vec::new())] {
             let app = Network { encrypted, ..app.clone() };

@@ -156,7 +156,7 @@ mod tests {
     };
 
     #[test]
-    fn whoever_has_no_addresses_of_a_network_says_so_only_if_he_lends_them() {
+    fn only_block_owner_publishes_empty_table() {
         let app = network(1, "app");
         let [lender, other] = [node_id(1), node_id(2)];
         assert_eq!(app.lenders, [lender]);
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_of_this_host_is_told_to_nobody_and_known_here() {
+    fn local_network_records_stay_private() {
         let local = Network { driver: Driver::Bridge, ..network(1, "local") };
         let mut state = state_with(&local, "web", "10.1.0.8");
         for network in [&local, &network(2, "app")] {

@@ -85,7 +85,7 @@ fn contents(cluster: &Cluster, app: &Network, carried: Option<&Carried>) -> Cont
 }
 
 #[test]
-fn a_remote_name_is_answered_once_the_kernel_reaches_it() {
+fn remote_name_resolves_once_kernel_forwards() {
     let app = network(1, "app");
     let cluster = Builder::default()
         .node(1)
@@ -114,7 +114,7 @@ fn a_remote_name_is_answered_once_the_kernel_reaches_it() {
 }
 
 #[test]
-fn an_agent_that_warms_up_answers_what_it_remembers_once_the_kernel_reaches_it() {
+fn warm_up_resolves_cached_peers_once_applied() {
     let app = network(1, "app");
     let built = declared(cluster(&app), definition(&app, "web", Some("10.1.0.200")));
     let built = built.change(2, |member| member.liveness = Liveness::Suspect).build();
@@ -145,7 +145,7 @@ fn an_agent_that_warms_up_answers_what_it_remembers_once_the_kernel_reaches_it()
 }
 
 #[test]
-fn a_node_without_others_denies_names_at_once() {
+fn node_without_peers_is_marked_alone() {
     let app = network(1, "app");
     let is_alone = |builder: Builder| {
         let plane = weft_desired::Status::default();
@@ -161,7 +161,7 @@ fn a_node_without_others_denies_names_at_once() {
 }
 
 #[test]
-fn a_declared_service_has_its_name_for_itself_and_an_implied_one_shares_it() {
+fn only_declared_service_shadows_endpoint_name() {
     let app = network(1, "app");
     let implied = answers(&contents(&cluster(&app).build(), &app, None));
     assert_eq!(implied["web"], set(&["10.1.0.8", "10.1.0.9", "10.1.0.10"]));
@@ -179,7 +179,7 @@ fn a_declared_service_has_its_name_for_itself_and_an_implied_one_shares_it() {
 }
 
 #[test]
-fn what_is_not_ready_is_in_no_answer_of_its_service_and_the_name_stays() {
+fn unready_backend_is_omitted_but_name_remains() {
     let app = network(1, "app");
     let drained = |builder: Builder| {
         builder.change(1, |member| {
@@ -208,7 +208,7 @@ fn what_is_not_ready_is_in_no_answer_of_its_service_and_the_name_stays() {
 }
 
 #[test]
-fn a_virtual_address_is_answered_once_the_kernel_translates_it() {
+fn vip_resolves_once_kernel_translates_it() {
     let app = network(1, "app");
     let built = declared(cluster(&app), definition(&app, "web", Some("10.1.0.200"))).build();
     let state = state_with(&app, "one", "10.1.0.8");
@@ -240,7 +240,7 @@ fn a_virtual_address_is_answered_once_the_kernel_translates_it() {
 }
 
 #[test]
-fn a_backends_ports_are_the_services_and_else_its_own() {
+fn backend_ports_fall_back_to_label() {
     let app = network(1, "app");
     let port = |protocol, port, target| BackendPort { protocol, port, target };
     let ports = |builder: Builder| {

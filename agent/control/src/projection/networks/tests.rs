@@ -2,7 +2,7 @@ use super::*;
 use crate::fixture::{Builder, host_context, network, state_with};
 
 #[test]
-fn only_networks_with_a_local_endpoint_are_carried() {
+fn only_networks_with_local_endpoints_are_desired() {
     let (app, db) = (network(1, "app"), network(2, "db"));
     let cluster = Builder::default()
         .node(1)
@@ -27,7 +27,7 @@ fn only_networks_with_a_local_endpoint_are_carried() {
 }
 
 #[test]
-fn an_encrypted_network_is_sealed_to_nodes_and_a_plain_one_never_is() {
+fn transport_follows_encryption_flag() {
     for encrypted in [true, false] {
         let app = Network { encrypted, ..network(1, "app") };
         let cluster = Builder::default()
@@ -58,7 +58,7 @@ fn an_encrypted_network_is_sealed_to_nodes_and_a_plain_one_never_is() {
 }
 
 #[test]
-fn containers_that_route_for_others_are_known_by_their_label() {
+fn forward_label_marks_forwarders() {
     let app = network(1, "app");
     let routes = |endpoint: &mut Endpoint| {
         endpoint.labels.insert("weft.forward".into(), "true".into());
@@ -79,7 +79,7 @@ fn containers_that_route_for_others_are_known_by_their_label() {
 }
 
 #[test]
-fn a_floating_address_leads_to_who_took_it_last_and_all_that_may_take_it_may_send_from_it() {
+fn floating_address_routes_to_latest_claim() {
     let vip: IpAddr = "10.1.0.200".parse().unwrap();
     let mut app = network(1, "app");
     app.pools[0].aux.insert("vip".into(), vip);
@@ -111,7 +111,7 @@ fn a_floating_address_leads_to_who_took_it_last_and_all_that_may_take_it_may_sen
 }
 
 #[test]
-fn a_silent_nodes_forwarding_entries_stay() {
+fn suspect_node_keeps_forwarding_entries() {
     let app = network(1, "app");
     let cluster = Builder::default()
         .node(1)
@@ -127,7 +127,7 @@ fn a_silent_nodes_forwarding_entries_stay() {
 }
 
 #[test]
-fn the_least_underlay_decides_the_mtu_unless_the_network_says() {
+fn mtu_follows_smallest_underlay_unless_set() {
     let mut app = network(1, "app");
     let cluster =
         Builder::default().node(1).node(2).change_node(2, |node| node.underlay_mtu = 1400).build();
@@ -146,7 +146,7 @@ fn the_least_underlay_decides_the_mtu_unless_the_network_says() {
 }
 
 #[test]
-fn a_network_of_this_host_alone_has_its_mtu_and_no_remotes() {
+fn local_network_has_host_mtu_and_no_remotes() {
     let app = Network { driver: Driver::Bridge, ..network(1, "app") };
     let cluster =
         Builder::default().node(1).node(2).change_node(2, |node| node.underlay_mtu = 1400).build();
@@ -165,7 +165,7 @@ fn a_network_of_this_host_alone_has_its_mtu_and_no_remotes() {
 }
 
 #[test]
-fn no_node_can_make_links_impossible_by_a_senseless_mtu() {
+fn mtu_is_clamped_to_protocol_minimum() {
     let mut app = network(1, "app");
     let cluster =
         Builder::default().node(1).node(2).change_node(2, |node| node.underlay_mtu = 0).build();
@@ -179,7 +179,7 @@ fn no_node_can_make_links_impossible_by_a_senseless_mtu() {
 }
 
 #[test]
-fn no_node_can_claim_the_mac_of_the_gateway_or_of_a_local_endpoint() {
+fn peer_cannot_claim_local_or_gateway_mac() {
     let app = network(1, "app");
     let state = state_with(&app, "web", "10.1.0.8");
     let taken = state.endpoints.of(app.id).next().unwrap().endpoint.mac;
@@ -200,7 +200,7 @@ fn no_node_can_claim_the_mac_of_the_gateway_or_of_a_local_endpoint() {
 }
 
 #[test]
-fn no_node_can_take_the_mac_that_belongs_to_anothers_address() {
+fn peer_cannot_steal_derived_mac() {
     let app = network(1, "app");
     let mac = MacAddr::for_address(app.id, "10.1.0.9".parse().unwrap());
     for first_or_last in [0, 0xff] {
@@ -227,7 +227,7 @@ fn no_node_can_take_the_mac_that_belongs_to_anothers_address() {
 }
 
 #[test]
-fn an_internal_network_has_no_uplink_and_a_conflicting_one_no_remotes() {
+fn internal_conflicting_network_lacks_uplink_and_remotes() {
     let mut app = network(2, "app");
     app.internal = true;
     let mut other = network(1, "other");

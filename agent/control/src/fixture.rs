@@ -1,6 +1,6 @@
 //! Builders for in-memory clusters and node states, used by tests in this and other crates.
 
-#![allow(clippy::unwrap_used, reason = "it is for tests, here and in other crates")]
+#![allow(clippy::unwrap_used, reason = "test support code, also used by other crates")]
 
 use std::{
     collections::{BTreeMap, BTreeSet},

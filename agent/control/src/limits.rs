@@ -15,7 +15,10 @@ pub const MOST: usize = 4096;
 pub fn refuse_bulk(field: &'static str, bytes: usize) -> Result<(), Refusal> {
     match bytes <= MOST {
         true => Ok(()),
-        false => refuse(field, format!("{bytes} bytes of {field}: give at most {MOST} in all")),
+        false => refuse(
+            field,
+            format!("{field} too large: {bytes} bytes in total (the limit is {MOST})"),
+        ),
     }
 }
 
@@ -30,6 +33,7 @@ pub const MOST_PORTS: usize = 1024;
 /// Formats the error for a container that publishes more than [`MOST_PORTS`] ports.
 pub fn too_many_ports(count: usize) -> String {
     format!(
-        "{count} ports of the host for one container, each of which takes the agent a descriptor: give at most {MOST_PORTS}"
+        "too many published ports for one container: {count} (the limit is {MOST_PORTS}, \
+         because the agent holds a socket for each port)"
     )
 }

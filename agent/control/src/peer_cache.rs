@@ -146,7 +146,7 @@ impl From<CachedPeer> for StoredPeer {
     fn from(CachedPeer { heard, member }: CachedPeer) -> Self {
         Self {
             heard,
-            node: member.node.clone().expect("only nodes with a record of their own are kept"),
+            node: member.node.clone().expect("only peers with a node record are cached"),
             networks: member.networks.clone(),
             endpoints: listed(&member.endpoints),
             loans: member.loans.clone(),

@@ -87,7 +87,9 @@ pub(crate) fn desired_state_keeping(
         let network = cluster.network(*id).map(AsRef::as_ref);
         let network = network.or_else(|| state.networks.by_id.get(id))?;
         let derive = || desired_network(context, cluster, state, network, provisional);
-        let kept = kept(*id).inspect(|kept| debug_assert_eq!(*kept, derive(), "it has changed"));
+        let kept = kept(*id).inspect(|kept| {
+            debug_assert_eq!(*kept, derive(), "the cached desired state of a network is stale")
+        });
         Some((*id, kept.unwrap_or_else(derive)))
     });
     let mut networks: BTreeMap<_, _> = networks.collect();
@@ -296,7 +298,7 @@ pub fn mtu(network: &Network, cluster: &Cluster) -> u16 {
 /// Returns the number of uplinks that `pool` provides. Each uplink uses a pair of addresses.
 pub fn uplink_capacity(pool: Ipv4Net) -> u16 {
     let pairs = 1_u64 << (32 - u32::from(pool.prefix_len())).saturating_sub(1);
-    u16::try_from(pairs.min(1 << 15)).expect("at most 2^15")
+    u16::try_from(pairs.min(1 << 15)).expect("the capacity is capped at 2^15")
 }
 
 pub(super) fn uplink(

@@ -22,7 +22,7 @@ pub fn policies_of(cluster: &Cluster, network: &Network) -> BTreeMap<Label, Poli
         cluster.policies(network.id).map(|(name, policy)| (name.clone(), policy.clone()));
     let isolation = network.options.isolated.then(|| {
         let (from, to, ports) = (Selector::default(), Selector::default(), Vec::new());
-        let name = ISOLATION.parse().expect("it is a label");
+        let name = ISOLATION.parse().expect("the isolation policy name is a valid label");
         (name, Policy { action: PolicyAction::Deny, from, to, ports })
     });
     declared.chain(isolation).collect()

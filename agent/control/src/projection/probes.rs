@@ -36,7 +36,7 @@ pub(super) fn probe_network(
     }
     Some(OverlayNetwork {
         id: PROBE_NETWORK,
-        name: "path-probes".parse().expect("it is a label"),
+        name: "path-probes".parse().expect("the probe network name is a valid label"),
         transport: Transport::Vxlan {
             vni: probe_vni(),
             local: context.local,

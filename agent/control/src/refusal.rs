@@ -1,24 +1,25 @@
-/// Why a request is not met: what is wrong, and what to do about it.
+/// The error for a rejected request. The message is shown to the user and states the cause and,
+/// where possible, the fix.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("{message}")]
 pub struct Refusal {
     pub kind: RefusalKind,
-    /// The field of the request that is to blame, where one is.
+    /// The request field that caused the error, if any.
     pub field: Option<&'static str>,
     pub message: String,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum RefusalKind {
-    /// The request itself is wrong.
+    /// The request is malformed or inconsistent.
     Invalid,
-    /// What it names does not exist.
+    /// An object named in the request does not exist.
     Missing,
-    /// It does not fit what there is.
+    /// The request conflicts with existing state.
     Conflict,
-    /// It may work later: somebody cannot be reached, or something is used up.
+    /// A peer is unreachable or a resource is exhausted. A retry may succeed.
     Unavailable,
-    /// This host could not do it.
+    /// The operation failed on this host.
     Failed,
 }
 
@@ -40,7 +41,7 @@ impl Refusal {
     }
 }
 
-/// Refuses a request because of one of its fields.
+/// Returns an [`Invalid`](RefusalKind::Invalid) error for the request field `field`.
 pub fn refuse<T>(field: &'static str, message: impl Into<String>) -> Result<T, Refusal> {
     Err(Refusal::field(field, message))
 }

@@ -1,5 +1,8 @@
-//! What can be asked of a node, and what it answers. The API, the command line and the container
-//! engines use the same types.
+//! Requests to the controller and their responses.
+//!
+//! The HTTP API, the CLI and the container engine plugins share these types. The agent delivers
+//! each request as an [`Event`](crate::Event) and receives the response as an
+//! [`Effect`](crate::Effect).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,11 +24,12 @@ use crate::{
     refusal::{Refusal, refuse},
 };
 
-/// Names a request until it is answered. The caller of the core chooses it, and never twice.
+/// Identifies a request until its response is sent. The caller chooses the id and must never reuse
+/// it.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct RequestId(pub u64);
 
-/// What is asked.
+/// An operation for the controller to perform.
 #[derive(Clone, Debug)]
 pub enum Request {
     CreateNetwork(CreateNetwork),
@@ -33,10 +37,10 @@ pub enum Request {
         network: String,
         force: bool,
     },
-    /// Removes a network that an engine has made, if nothing uses it.
+    /// Removes a network created by a container engine, if it is unused.
     EndNetwork(NetworkId),
     Attach(AttachRequest),
-    /// Sets an address aside for an endpoint to come.
+    /// Reserves an address for a future endpoint.
     Reserve {
         network: NetworkId,
         ask: Ask,
@@ -51,8 +55,8 @@ pub enum Request {
         target: DrainTarget,
         draining: bool,
     },
-    /// Opens ports of this host for an endpoint, whose sandbox's default route an engine leads
-    /// through it; closes them, and takes the route away, where there are none.
+    /// Publishes host ports for a container engine's endpoint and marks the endpoint as its
+    /// sandbox's default route. `None` closes the ports and clears the mark.
     Ports(EndpointId, Option<Vec<PortRequest>>),
     Service(ServiceOrder),
     Expose {
@@ -73,7 +77,7 @@ pub enum Request {
     Usage,
 }
 
-/// What a request is answered with if it is not refused.
+/// The response to a successful request.
 #[derive(Clone, Debug)]
 pub enum Answer {
     Done,
@@ -87,23 +91,23 @@ pub enum Answer {
     Usage(BTreeMap<NetworkId, Vec<SpaceStatus>>),
 }
 
-/// An attachment whose sandbox has been identified.
+/// An attach request whose sandbox has been resolved to an id.
 #[derive(Clone, Debug)]
 pub struct AttachRequest {
     pub attach: Attach,
     pub sandbox: SandboxId,
-    /// The addresses that were reserved for it.
+    /// The ids of the address reservations made for this endpoint.
     pub reserved: Vec<EndpointId>,
 }
 
-/// An address that was set aside for an endpoint to come. An agent that starts anew knows of none.
+/// An address reserved for a future endpoint. Reservations do not survive an agent restart.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Reservation {
     pub id: EndpointId,
     pub ip: IpAddr,
 }
 
-/// The names of an endpoint, and what its user says about it.
+/// The user-supplied metadata of an endpoint.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Description {
     pub name: Label,
@@ -112,22 +116,22 @@ pub struct Description {
     pub labels: Labels,
 }
 
-/// Names a service.
+/// The unique key of a service.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct ServiceKey {
     pub network: NetworkId,
     pub name: Label,
 }
 
-/// A service as a user names it.
+/// A user-supplied reference to a service.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct ServiceName {
     pub service: Label,
-    /// A network's name or id; the only one with such a service where absent.
+    /// The network's name or id. May be omitted if only one network has a service with this name.
     pub network: Option<String>,
 }
 
-/// What is asked of a service.
+/// An operation on a service.
 #[derive(Clone, Debug)]
 pub enum ServiceOrder {
     Create(CreateService),
@@ -135,12 +139,12 @@ pub enum ServiceOrder {
         name: ServiceName,
         update: UpdateService,
     },
-    /// Declares the service without a virtual address where nobody has.
+    /// Publishes a port. Creates the service without a VIP if it does not exist.
     Publish {
         name: ServiceName,
         publication: Publication,
     },
-    /// Takes back every publication that fits.
+    /// Removes all matching published ports.
     Unpublish {
         name: ServiceName,
         port: Option<u16>,
@@ -150,29 +154,30 @@ pub enum ServiceOrder {
     Remove(ServiceName),
 }
 
-/// What is to be drained, or no longer.
+/// The endpoints that a drain request applies to.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum DrainTarget {
     Endpoint(EndpointId),
-    /// The endpoints of a name or id on this host; on all of its networks where none is given.
+    /// The local endpoints with this name or id, in `network` or in all networks if it is `None`.
     Named {
         endpoint: String,
         network: Option<String>,
     },
-    /// Every endpoint of this host, those to come included.
+    /// All endpoints on this host, including any attached later.
     Node,
 }
 
-/// `POST /v1/networks`
+/// Request body of `POST /v1/networks`.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct CreateNetwork {
     pub name: Label,
-    /// `overlay`, for all hosts; `bridge`, for this one alone; or `macvlan`, for the link of one of its
-    /// interfaces.
+    /// The network driver: `overlay` spans all hosts, `bridge` is local to this host, and `macvlan`
+    /// attaches containers to the link of a host interface.
     #[serde(default)]
     pub driver: Driver,
-    /// At most one a family; an IPv4 one is picked when there is none.
+    /// Subnets in CIDR notation, at most one per IP family. If empty, an IPv4 subnet is chosen
+    /// automatically.
     #[serde(default)]
     pub subnets: Vec<Subnet>,
     #[serde(default)]
@@ -184,16 +189,19 @@ pub struct CreateNetwork {
     pub aux_addresses: BTreeMap<String, IpAddr>,
     #[serde(default)]
     pub internal: bool,
-    /// Seals what goes between hosts. A host that cannot do so gets no endpoint in it.
+    /// Encrypts traffic between hosts. Hosts without encryption support cannot attach endpoints to
+    /// the network.
     #[serde(default)]
     pub encrypted: bool,
-    /// Adds an IPv6 subnet where none is given.
+    /// Adds a unique local IPv6 subnet if `subnets` has no IPv6 subnet.
     #[serde(default)]
     pub ipv6: bool,
     #[serde(default)]
     pub labels: Labels,
-    /// `mtu` (bytes), `multicast`, `encrypted` (true, false, or empty for true), `icc`, `transient` (it
-    /// ends when engines have removed it and nothing uses it); of macvlan `parent` and `macvlan_mode`.
+    /// Driver options: `mtu` (bytes), `multicast`, `encrypted`, `icc` and `transient`, plus
+    /// `parent` and `macvlan_mode` for macvlan networks. Boolean options accept `true`, `false`, or
+    /// an empty string for true. A `transient` network is deleted once container engines have
+    /// removed it and it is unused.
     #[serde(default)]
     pub options: BTreeMap<String, String>,
 }
@@ -201,42 +209,44 @@ pub struct CreateNetwork {
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 pub struct SpaceStatus {
     pub family: Family,
-    /// Addresses that this node may give out without asking.
+    /// The number of addresses that this node can allocate without contacting another node.
     pub owned: u64,
     pub free: u64,
     pub leased: u64,
     pub quarantined: u64,
 }
 
-/// `POST /v1/endpoints`
+/// Request body of `POST /v1/endpoints`.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Attach {
-    /// A network's name or id.
+    /// The name or id of the network to attach to.
     pub network: String,
     pub name: Label,
     pub sandbox: Sandbox,
     #[serde(default)]
     pub aliases: Vec<DnsName>,
-    /// Fixed addresses, one a family at most.
+    /// Static IP addresses, at most one per IP family.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
     #[serde(default)]
     pub mac: Option<MacAddr>,
-    /// The interface's name in the sandbox; the first free `ethN` when absent.
+    /// The interface name inside the container. Defaults to the first free `ethN`.
     #[serde(default)]
     pub ifname: Option<String>,
-    /// Whether the sandbox's default route may lead through it, unless its network is internal.
+    /// Whether this endpoint may provide the container's default route. Ignored on internal
+    /// networks.
     #[serde(default = "yes")]
     pub default_route: bool,
-    /// The endpoint of the highest priority has the sandbox's default route.
+    /// The priority for the default route. The container's endpoint with the highest priority
+    /// provides the route.
     #[serde(default)]
     pub gateway_priority: i32,
     #[serde(default)]
     pub service: Option<Label>,
     #[serde(default)]
     pub labels: Labels,
-    /// Ports of this host that lead to it.
+    /// Host ports to forward to the endpoint.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<PortRequest>,
 }
@@ -251,35 +261,36 @@ fn yes() -> bool {
 pub enum Sandbox {
     Pid(u32),
     Path(PathBuf),
-    /// One that a container engine names and need not have made yet: the engine moves the interface
-    /// in by itself. Not for requests.
+    /// A namespace managed by a container engine, which moves the interface into it. The path may
+    /// not exist yet. Not accepted in API requests.
     Engine(PathBuf),
-    /// The host's own. For exposures only.
+    /// The host's own network namespace. Used only by `POST /v1/exposures`.
     Host,
 }
 
-/// `POST /v1/services`
+/// Request body of `POST /v1/services`.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct CreateService {
     pub name: Label,
-    /// A network's name or id.
+    /// The name or id of the service's network.
     pub network: String,
     #[serde(default)]
     pub vip: Vip,
-    /// What of the virtual address is translated; every TCP and UDP port, unchanged, if none is
-    /// given.
+    /// The VIP ports to forward to backends. If empty, all TCP and UDP ports are forwarded
+    /// unchanged.
     #[serde(default)]
     pub ports: Vec<ServicePort>,
     #[serde(default)]
     pub spread: Spread,
-    /// Seconds for which a client address keeps its backend.
+    /// Session affinity: the number of seconds for which a client address keeps using the same
+    /// backend.
     #[serde(default)]
     pub affinity: Option<u32>,
     #[serde(default)]
     pub check: Option<Check>,
-    /// Seconds for which a connection may go without an answer while the backend's host is silent; 0
-    /// for ever.
+    /// Seconds after which an unanswered connection to a backend on an unreachable host is reset. 0
+    /// disables the reset.
     #[serde(default)]
     pub reset_after: Option<u32>,
     #[serde(default)]
@@ -288,20 +299,21 @@ pub struct CreateService {
     pub labels: Labels,
 }
 
-/// Which virtual addresses a service has.
+/// The virtual IP addresses (VIPs) to assign to a service.
 #[derive(Clone, Debug, Default, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Vip {
-    /// One of each family of the network.
+    /// Allocate one VIP for each IP family of the network.
     #[default]
     Auto,
-    /// None: the name resolves to the backends.
+    /// Assign no VIP. The service name resolves to the backend addresses.
     None,
-    /// These, one a family at most, and one for each family that is not among them.
+    /// Use these VIPs, at most one per IP family. VIPs for the network's other families are
+    /// allocated automatically.
     Addresses(Vec<IpAddr>),
 }
 
-/// `PATCH /v1/services/SERVICE?network=…`: what is absent stays as it is.
+/// Request body of `PATCH /v1/services/SERVICE?network=…`. Omitted fields are left unchanged.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateService {
@@ -311,10 +323,10 @@ pub struct UpdateService {
     pub ports: Option<Vec<ServicePort>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spread: Option<Spread>,
-    /// `null` takes it away.
+    /// Session affinity in seconds. `null` disables affinity.
     #[serde(default, deserialize_with = "given", skip_serializing_if = "Option::is_none")]
     pub affinity: Option<Option<u32>>,
-    /// `null` takes it away.
+    /// The health check. `null` removes the check.
     #[serde(default, deserialize_with = "given", skip_serializing_if = "Option::is_none")]
     pub check: Option<Option<Check>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -325,24 +337,25 @@ pub struct UpdateService {
     pub labels: Option<Labels>,
 }
 
-/// Tells a field that is `null` from one that is absent.
+/// Deserialises a field into `Some`, so that an explicit `null` differs from an omitted field.
 fn given<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
     T::deserialize(deserializer).map(Some)
 }
 
-/// A port of the host that leads to one endpoint, as it is asked for.
+/// A request to forward a host port to one endpoint.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct PortRequest {
-    /// The one address of the host; every address where absent.
+    /// The host address to listen on. Defaults to all addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_ip: Option<IpAddr>,
-    /// The first port of which any will do; a free one of the ephemeral range where absent.
+    /// The host port, or the first port of a range to choose from. Defaults to a free ephemeral
+    /// port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_port: Option<u16>,
-    /// The last one; the first where absent.
+    /// The last port of the range to choose from. Defaults to `host_port`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_port_last: Option<u16>,
     pub container_port: u16,
@@ -350,7 +363,7 @@ pub struct PortRequest {
     pub protocol: Protocol,
 }
 
-/// A port of the host that leads to one endpoint.
+/// A host port that forwards to one endpoint.
 #[derive(
     Clone, Copy, Debug, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
 )]
@@ -364,11 +377,12 @@ pub struct PublishedPort {
 }
 
 impl Attach {
-    /// The service that the endpoint is one task of: as it is said, or by the label `weft.service`.
+    /// Returns the service that the endpoint backs: the `service` field, or else the `weft.service`
+    /// label.
     ///
     /// # Errors
     ///
-    /// The label names none.
+    /// Fails if the label's value is not a valid service name.
     pub fn service(&self) -> Result<Option<Label>, Refusal> {
         let Some(text) = self.labels.get(SERVICE_LABEL).filter(|_| self.service.is_none()) else {
             return Ok(self.service.clone());
@@ -378,11 +392,12 @@ impl Attach {
         })
     }
 
-    /// Checks what the request says by itself.
+    /// Validates the request without reference to the cluster's state.
     ///
     /// # Errors
     ///
-    /// Two addresses of one family, an impossible interface name, or more than a record can carry.
+    /// Fails if there are two addresses of one family, if the interface or service name is invalid,
+    /// or if a size limit is exceeded.
     pub fn check(&self) -> Result<(), Refusal> {
         let mut families = BTreeSet::new();
         if let Some(ip) = self.addresses.iter().find(|ip| !families.insert(Family::of(**ip))) {
@@ -409,24 +424,25 @@ impl Attach {
     }
 }
 
-/// The label by which a container says which service it is a task of.
+/// The label that makes a container a backend of the named service.
 pub const SERVICE_LABEL: &str = "weft.service";
 
-/// The kernel's own rule (net/core/dev.c, dev_valid_name); `lo` is taken in every sandbox.
+/// Returns whether the kernel accepts `name` (`dev_valid_name()` in net/core/dev.c). Also rejects
+/// `lo`, which exists in every namespace.
 fn is_interface_name(name: &str) -> bool {
     let is_odd = |c: char| c == '/' || c == ':' || c.is_whitespace();
     (1..=15).contains(&name.len()) && !["lo", ".", ".."].contains(&name) && !name.contains(is_odd)
 }
 
 impl Description {
-    /// Whether it is what `endpoint` says already.
+    /// Returns whether `endpoint` already has this metadata.
     pub fn is_of(&self, endpoint: &Endpoint) -> bool {
         let Self { name, aliases, service, labels } = self;
         (name, aliases, service, labels)
             == (&endpoint.name, &endpoint.aliases, &endpoint.service, &endpoint.labels)
     }
 
-    /// Refuses more than a record can carry.
+    /// Rejects aliases or labels that exceed the size limit.
     pub(crate) fn check(&self) -> Result<(), Refusal> {
         refuse_bulk("aliases", self.aliases.iter().map(|alias| alias.as_str().len()).sum())?;
         refuse_bulk("labels", label_bytes(&self.labels))

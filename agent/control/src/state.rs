@@ -1,5 +1,8 @@
-//! This node's own records, as they stand on disk: everything that it must know after a crash, and
-//! nothing that it can learn again.
+//! The node's persistent state.
+//!
+//! The state holds what the node needs after a crash and cannot recover from its peers. The
+//! controller modifies it, the agent writes it to disk, and the projections derive gossip records
+//! and the desired kernel state from it. The serde representation is the on-disk format.
 
 mod endpoints;
 mod networks;
@@ -18,7 +21,7 @@ pub use self::{
     services::{Services, VipReservation},
 };
 
-/// The state of one node. Its parts know nothing of each other.
+/// The persistent state of one node. Its parts are independent of each other.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 pub struct LocalState {
     #[serde(flatten)]
@@ -27,27 +30,31 @@ pub struct LocalState {
     pub endpoints: Endpoints,
     #[serde(flatten)]
     pub services: Services,
-    /// What this node says about policies: those it wrote, and those of networks that it carries;
-    /// removed ones among them.
+    /// The policy records that this node replicates, including tombstones: those it wrote and those
+    /// of networks whose definition it stores.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub policies: BTreeMap<NetworkId, BTreeMap<Label, PolicyRecord>>,
-    /// Address space, by network.
+    /// The IPAM state of each network.
     #[serde(default)]
     pub spaces: BTreeMap<NetworkId, weft_ipam::State>,
-    /// Names the boot of the host that this state is of. Sandboxes end with it.
+    /// The kernel boot id at the last agent start. A different id means a reboot, which destroys
+    /// all sandboxes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot: Option<String>,
 }
 
 impl LocalState {
-    /// Whether this node begins now. What the kernel has of weft's then is an earlier identity's.
+    /// Returns whether the state is empty, as on a node's first start. Any weft objects in the
+    /// kernel then belong to a previous identity of the host.
     pub fn is_new(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Takes up what a predecessor left. Endpoints that nobody was told of are taken back, and after
-    /// a reboot so are those of containers that have no port. `ports` are the endpoints that have
-    /// one, `now` is in seconds since the Unix epoch.
+    /// Prepares the stored state for a new agent run.
+    ///
+    /// Marks interrupted attaches as `Detaching`. After a reboot, does the same for container
+    /// endpoints without a port. `ports` lists the endpoints whose port exists in the kernel, and
+    /// `now` is in Unix seconds.
     pub(crate) fn resume(&mut self, ports: &BTreeSet<EndpointId>, boot: String, now: u64) {
         self.endpoints.orphans.retain(|id, _| ports.contains(id));
         let rebooted = self.boot.as_ref().is_some_and(|before| *before != boot);
@@ -63,13 +70,13 @@ impl LocalState {
         }
     }
 
-    /// The networks in which this host has endpoints, or of whose addresses it has lent some.
+    /// Returns the networks in which this host has endpoints or has delegated addresses.
     pub(crate) fn active_networks(&self) -> BTreeSet<NetworkId> {
         let lent = self.spaces.iter().filter(|(_, space)| space.lends()).map(|(id, _)| *id);
         self.endpoints.networks().into_iter().chain(lent).collect()
     }
 
-    /// Forgets the networks of this host alone that nothing is left of.
+    /// Deletes the removal marker of each host-local network that has no state left.
     pub(crate) fn forget_ended(&mut self) {
         let Self { networks, endpoints, services, spaces, .. } = self;
         let Networks { ended, by_id, uplinks, .. } = networks;

@@ -1,4 +1,8 @@
-//! The node's state, and how much of it is on disk.
+//! Tracks which changes to the node's state are on disk.
+//!
+//! The controller modifies a working copy and asks the agent to persist it. Outputs are derived
+//! only from the [`Durable`] copy, so a crash cannot lose a change that peers or the kernel have
+//! seen.
 
 use std::{ops::Deref, sync::Arc, time::Duration};
 
@@ -6,11 +10,13 @@ use weft_model::EndpointId;
 
 use crate::state::{LocalEndpoint, LocalState};
 
-/// How long a disk is left alone after it has refused a write that nobody waits for.
+/// The delay before retrying a failed write, unless a request is waiting for it.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// A state that a crash cannot undo. Only [`Store`] makes one, when the disk has it, or would lead to
-/// it. What others are told, and what the kernel is told, is derived from nothing else.
+/// A node state that a crash cannot undo.
+///
+/// The state is either on disk or is what recovery would reach from the disk. Gossip records and
+/// the desired kernel state are derived only from this type.
 #[derive(Clone, Debug)]
 pub struct Durable(Arc<LocalState>);
 
@@ -28,35 +34,36 @@ impl Deref for Durable {
     }
 }
 
-/// When a change was made, counted in writes: the change is on disk when that write is.
+/// The sequence number of the disk write that includes a change.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct Epoch(u64);
 
-/// The state that this node works on, and the one that the disk has.
+/// The working copy and the durable copy of the node's state.
 ///
-/// One write is under way at a time; what changes meanwhile is written together afterwards. If the
-/// disk refuses, all changes since the last write are undone.
+/// One write is in flight at a time, and changes made meanwhile are batched into the next write. A
+/// failed write rolls back all changes since the last successful write.
 #[derive(Debug)]
 pub(crate) struct Store {
     working: Arc<LocalState>,
     durable: Durable,
     writing: Option<Arc<LocalState>>,
-    /// Of the changes that are made now.
+    /// The epoch assigned to new changes.
     epoch: u64,
-    /// Every change of this epoch and those before is on disk.
+    /// The latest epoch whose changes are all on disk.
     done: u64,
-    /// Whether the disk has endpoints that have ended.
+    /// Whether the state on disk still lists endpoints that have finished detaching, which forces a
+    /// write.
     has_ended: bool,
     failure: Option<Failure>,
 }
 
-/// What is to be done about the changes up to now.
+/// The action needed to persist the current changes.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Write {
-    /// Nothing: the disk has them.
+    /// All changes are already on disk.
     Done,
     Begin(Arc<LocalState>),
-    /// They are written after the write that is under way, or when the disk is tried again.
+    /// The changes must wait for the write in flight, or for the retry delay after a failure.
     Later,
 }
 
@@ -67,7 +74,7 @@ struct Failure {
 }
 
 impl Store {
-    /// Goes on from what the disk has.
+    /// Creates a store from the state loaded from disk.
     pub(crate) fn new(durable: Arc<LocalState>) -> Self {
         Self {
             working: Arc::clone(&durable),
@@ -96,18 +103,21 @@ impl Store {
         self.failure.as_ref().map(|failure| failure.reason.as_str())
     }
 
-    /// The epoch of the changes that are made now.
+    /// Returns the epoch assigned to new changes.
     pub(crate) fn epoch(&self) -> Epoch {
         Epoch(self.epoch)
     }
 
-    /// The latest epoch whose changes are on disk.
+    /// Returns the latest epoch whose changes are on disk.
     pub(crate) fn last_written(&self) -> Epoch {
         Epoch(self.done)
     }
 
-    /// Takes out an endpoint that is detached, and that the disk has as detaching: after a crash that
-    /// would be done again. So it is gone for everybody at once.
+    /// Removes a detached endpoint from both the working and the durable state, without waiting for
+    /// a write.
+    ///
+    /// This is safe because the endpoint is stored as `Detaching`, so crash recovery would detach
+    /// it again.
     pub(crate) fn end(&mut self, id: EndpointId) -> Option<LocalEndpoint> {
         self.has_ended = true;
         let states = [&mut self.durable.0].into_iter().chain(&mut self.writing);
@@ -117,7 +127,7 @@ impl Store {
         self.state_mut().endpoints.by_id.remove(&id)
     }
 
-    /// Whether the changes of an epoch are on disk.
+    /// Returns whether the changes of `epoch` are on disk.
     pub(crate) fn has(&self, epoch: Epoch) -> bool {
         epoch.0 <= self.done
     }
@@ -126,14 +136,15 @@ impl Store {
         self.writing.is_some()
     }
 
-    /// Begins to write what has changed, unless the disk is busy or has just refused. `urgent` says
-    /// that a request waits for it.
+    /// Starts a write if there are changes and no write is in flight. After a failure, waits for
+    /// the retry delay unless `urgent` indicates that a request is waiting.
     pub(crate) fn write(&mut self, now: Duration, urgent: bool) -> Write {
         if self.writing.is_some() {
             return Write::Later;
         }
         let is_same = Arc::ptr_eq(&self.working, &self.durable.0) || self.working == self.durable.0;
-        // A disk that has refused may have the newer state all the same.
+        // A failed write may still have reached the disk, so write again after a failure even if
+        // nothing changed.
         if is_same && self.failure.is_none() && !self.has_ended {
             self.working = Arc::clone(&self.durable.0);
             self.done = self.epoch;
@@ -150,7 +161,7 @@ impl Store {
         Write::Begin(Arc::clone(&self.working))
     }
 
-    /// Takes note that the last write has reached the disk.
+    /// Records that the write in flight succeeded.
     pub(crate) fn written(&mut self) {
         if let Some(state) = self.writing.take() {
             self.durable = Durable(state);
@@ -159,8 +170,7 @@ impl Store {
         }
     }
 
-    /// Takes note that the disk has refused the last write, and undoes all changes since the one
-    /// before.
+    /// Records that the write in flight failed, and rolls back to the durable state.
     pub(crate) fn refused(&mut self, now: Duration, reason: String) {
         self.writing = None;
         self.working = Arc::clone(&self.durable.0);
@@ -180,7 +190,7 @@ mod tests {
         store.epoch()
     }
 
-    /// How many changes are written.
+    /// Returns the number of test changes in the write that began, or `None` if no write began.
     fn begun(write: Write) -> Option<usize> {
         match write {
             Write::Begin(state) => Some(state.networks.removed.len()),

@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{DnsName, EndpointId, Family, Label, Labels, MacAddr, Network, NetworkId, Unit};
 
-/// Names the sandbox (a container's network namespace) on its host: endpoints with the same value
-/// on one node share it. Opaque outside that node.
+/// Identifies a sandbox (a container's network namespace) on its host. Endpoints on one node with
+/// the same id share a namespace. Opaque to other nodes.
 pub type SandboxId = String;
 
-/// One attachment of a sandbox to a network, as its host publishes it.
+/// An attachment of a sandbox to a network, as published by its host.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(try_from = "unchecked::Endpoint")]
 pub struct Endpoint {
@@ -21,32 +21,34 @@ pub struct Endpoint {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<DnsName>,
     pub mac: MacAddr,
-    /// One a family at most, IPv4 first; at least one.
+    /// The endpoint's addresses: at least one, at most one per IP family, IPv4 first.
     pub addresses: Vec<AddressGrant>,
     pub sandbox: SandboxId,
-    /// For agents of version 0.1: of two hosts that claim the same endpoint, they believe the higher.
+    /// Kept for version 0.1 agents, which accept the higher value when two hosts claim the same
+    /// endpoint id.
     #[serde(default)]
     pub seq: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<Label>,
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
-    /// Whether the sandbox's default route leads through it, so that what it answers to the world
-    /// comes by the network's gateway.
+    /// Whether this endpoint provides the sandbox's default route, so that replies to external
+    /// clients pass through the network's gateway.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub default_route: bool,
-    /// The floating addresses that it has taken, and when, in seconds since the Unix epoch or more:
-    /// of all endpoints, the one that took an address last has it.
+    /// The floating addresses that this endpoint has claimed, with the time of each claim. The
+    /// latest claim in the network owns the address. Times are Unix seconds, raised if needed to
+    /// exceed the previous claim.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub floating: BTreeMap<IpAddr, u64>,
 }
 
 impl Endpoint {
-    /// Returns the endpoint if it can be reached at all.
+    /// Validates the endpoint's addresses.
     ///
     /// # Errors
     ///
-    /// It has no address, or two of one family.
+    /// Fails if the endpoint has no address, or two addresses of one IP family.
     pub fn checked(self) -> Result<Self, InvalidEndpoint> {
         let families: BTreeSet<_> = self.ips().map(Family::of).collect();
         let why = match () {
@@ -61,33 +63,34 @@ impl Endpoint {
         self.addresses.iter().map(|grant| grant.ip)
     }
 
-    /// Whether its sandbox routes for others, as its label says: it may send from addresses that are
-    /// not the network's.
+    /// Returns whether the endpoint has the label `weft.forward=true`, which lets it route traffic
+    /// with source addresses outside the network.
     pub fn forwards(&self) -> bool {
         self.labels.get(FORWARD_LABEL).is_some_and(|value| value == "true")
     }
 
-    /// The addresses that its sandbox may take by itself, as keepalived does: those of its label that
-    /// `network` keeps free.
+    /// Returns the floating addresses that the endpoint may claim: those in its `weft.floating`
+    /// label that are auxiliary addresses of `network`.
     pub fn may_take<'a>(&'a self, network: &'a Network) -> impl Iterator<Item = IpAddr> + 'a {
         let is_free = |ip: &IpAddr| network.pools.iter().any(|pool| pool.is_auxiliary(*ip));
         floating_addresses(&self.labels).filter(is_free)
     }
 }
 
-/// The floating addresses that labels name, whatever network they are of.
+/// Parses the `weft.floating` label, skipping invalid entries. The addresses are not checked
+/// against any network.
 pub fn floating_addresses(labels: &Labels) -> impl Iterator<Item = IpAddr> {
     let texts = labels.get(FLOATING_LABEL).into_iter().flat_map(|text| text.split(','));
     texts.filter_map(|text| text.trim().parse().ok())
 }
 
-/// The label of a container that routes for others.
+/// The label that allows a container to act as a router.
 const FORWARD_LABEL: &str = "weft.forward";
-/// The label of a container that may take addresses by itself; commas between them.
+/// The label that lists a container's floating addresses, separated by commas.
 const FLOATING_LABEL: &str = "weft.floating";
 
-/// An address and the loan under which its host may use it. Other nodes accept the address only
-/// if the lender's register says the same.
+/// An address and the delegation under which its host may use it. Peers accept the address only if
+/// the block owner's allocation table matches.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
 pub struct AddressGrant {
     pub ip: IpAddr,
@@ -102,7 +105,7 @@ pub struct InvalidEndpoint {
     why: &'static str,
 }
 
-/// The same fields before their check; what serde reads.
+/// Unvalidated mirror of [`Endpoint`], which serde reads before validation.
 mod unchecked {
     use super::*;
 

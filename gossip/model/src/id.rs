@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-/// Text that is no 128-bit identifier.
+/// The error for a string that is not a valid 128-bit id.
 #[derive(Debug, thiserror::Error)]
 #[error("{text:?} is not {what}: give 32 lower-case hexadecimal digits")]
 pub struct InvalidId {
@@ -28,12 +28,13 @@ macro_rules! id {
                 &self.0
             }
 
-            /// The first 12 hexadecimal digits, as tables show it.
+            /// Returns the first 12 hexadecimal digits, as shown in tables.
             pub fn short(&self) -> String {
                 hex::encode(&self.0[..6])
             }
 
-            /// SHA-256 over this identifier and `context`: a stable source of derived values.
+            /// Returns the SHA-256 hash of this id followed by `context`, for deriving stable
+            /// values from the id.
             pub fn digest(&self, context: &[u8]) -> [u8; 32] {
                 Sha256::new().chain_update(self.0).chain_update(context).finalize().into()
             }
@@ -88,24 +89,25 @@ macro_rules! id {
 }
 
 id!(
-    /// Names one cluster; chosen at random by `weft init`. Part of every certificate.
+    /// The id of a cluster, generated at random by `weft init` and included in every certificate.
     ClusterId,
     "a cluster id"
 );
 id!(
-    /// Names one node: the first half of SHA-256 over its public key (DER SubjectPublicKeyInfo).
-    /// A node that has lost its key is another node.
+    /// The id of a node: the first 16 bytes of the SHA-256 hash of its public key (DER
+    /// SubjectPublicKeyInfo). A host that loses its key becomes a new node.
     NodeId,
     "a node id"
 );
 id!(
-    /// Names one network; chosen at random by its creator, so that two networks which were given
-    /// the same name on two sides of a partition stay two networks.
+    /// The id of a network. An overlay network's id is a hash of its definition, and a host-local
+    /// network's id is random. Networks with the same name but different definitions have different
+    /// ids.
     NetworkId,
     "a network id"
 );
 id!(
-    /// Names one attachment of a sandbox to a network; chosen at random.
+    /// The randomly generated id of an endpoint (an attachment of a container to a network).
     EndpointId,
     "an endpoint id"
 );

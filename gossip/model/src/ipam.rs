@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::NodeId;
 
-/// An address family.
+/// An IP address family.
 #[derive(
     Clone, Copy, Debug, Deserialize, Eq, Hash, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
 )]
@@ -37,10 +37,10 @@ impl fmt::Display for Family {
     }
 }
 
-/// The place of a block in its pool, counted from the pool's first block.
+/// The zero-based index of an address block within its pool.
 pub type BlockIndex = u32;
 
-/// What is lent as one piece: a block of a pool, or one address.
+/// The unit of delegation: a block of a pool, or a single address.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Unit {
@@ -57,62 +57,68 @@ impl fmt::Display for Unit {
     }
 }
 
-/// A lender's register for one unit: who has it, under which sequence number.
+/// The delegation of one unit to a node: an entry in the block owner's allocation table.
 #[derive(Clone, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
 pub struct Loan {
     pub to: NodeId,
-    /// Grows by one with each loan of the unit.
+    /// A sequence number that increases each time the unit is delegated.
     pub seq: u64,
-    /// Addresses of the block that are lent one by one and so are not the borrower's.
+    /// Addresses in the block that are delegated individually and so are excluded from this
+    /// delegation.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub except: BTreeSet<IpAddr>,
 }
 
-/// All loans of one network by one lender. Written by the lender only, fsynced before it is
-/// gossiped; a unit once lent stays listed, so that its `seq` is never forgotten.
+/// A block owner's allocation table for one network.
+///
+/// Only the block owner writes this record, and it syncs the record to disk before gossiping it.
+/// Entries are never deleted, so that sequence numbers are never reused.
 #[derive(Clone, Debug, Default, Deserialize, Eq, Hash, PartialEq, Serialize)]
 pub struct LoanRecord {
     #[serde(default, with = "pairs")]
     pub loans: BTreeMap<Unit, Loan>,
 }
 
-/// One unit as its borrower has it.
+/// A node's acceptance of a delegated unit.
 #[derive(Clone, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
 pub struct Hold {
-    /// The sequence number of the loan that this hold answers.
+    /// The sequence number of the accepted delegation.
     pub seq: u64,
-    /// Addresses of the block that the borrower has transferred to the lender, to be lent singly.
+    /// Addresses in the block that the holder has returned to the block owner for individual
+    /// delegation.
     #[serde(rename = "ceded", default, skip_serializing_if = "BTreeSet::is_empty")]
     pub transferred: BTreeSet<IpAddr>,
 }
 
-/// What one host holds and has released of one network's space. Written by that host only,
-/// fsynced before it is gossiped.
+/// The units that one node holds and has released in one network. Only that node writes this
+/// record, and it syncs the record to disk before gossiping it.
 #[derive(Clone, Debug, Default, Deserialize, Eq, Hash, PartialEq, Serialize)]
 pub struct HoldRecord {
     #[serde(default, with = "pairs")]
     pub held: BTreeMap<Unit, Hold>,
-    /// The highest sequence number that was given back, kept as long as the network exists.
+    /// The highest released sequence number of each unit, kept for as long as the network exists.
     #[serde(default, with = "pairs")]
     pub released: BTreeMap<Unit, u64>,
 }
 
-/// What one host asks of the lenders of one network. Level-triggered: it stays until it is met.
+/// One node's address requests to the block owners of a network. Level-triggered: a request stays
+/// in the record until it is satisfied.
 #[derive(Clone, Debug, Default, Deserialize, Eq, Hash, PartialEq, Serialize)]
 pub struct WantRecord {
-    /// How many blocks the host would like to have on loan from each lender, in all.
+    /// The total number of blocks that the node wants from each block owner, per IP family.
     #[serde(default, with = "pairs")]
     pub blocks: BTreeMap<(NodeId, Family), u32>,
-    /// Fixed addresses that are asked for.
+    /// The static addresses that the node requests.
     #[serde(default)]
     pub addresses: BTreeSet<IpAddr>,
-    /// Families in which an endpoint waits for an address. Lenders meet these wants first, and
-    /// other hosts give up blocks for them that they only keep in reserve.
+    /// The IP families in which an endpoint is waiting for an address. Block owners serve these
+    /// requests first, and other nodes release spare blocks for them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub urgent: BTreeSet<Family>,
 }
 
-/// Maps with structured keys, as lists of pairs: JSON keys are strings only.
+/// Serialises maps with structured keys as lists of pairs, because JSON object keys must be
+/// strings.
 mod pairs {
     use std::collections::BTreeMap;
 

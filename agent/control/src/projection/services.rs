@@ -1,4 +1,4 @@
-//! What services this host's kernel shall know.
+//! Computes the load balancer and published port configuration for this host's kernel.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,10 +27,11 @@ use crate::{
     state::{EndpointState, LocalEndpoint, LocalState},
 };
 
-/// The services of every network that this host carries, and its published ports.
+/// Computes the desired load balancer state and the published ports of every network that this host
+/// participates in.
 ///
-/// What is as it was `before` is the same allocation. While this agent is `warming_up`, a backend
-/// whose node has not been heard yet counts as it was remembered.
+/// Parts that are equal to those in `before` reuse the same `Arc`. While `warming_up`, backends on
+/// peers that have not been seen yet keep their cached state.
 pub fn desired_services(
     context: HostContext,
     cluster: &Cluster,
@@ -68,8 +69,8 @@ pub fn desired_services(
     DesiredServices { networks, host }
 }
 
-/// The networks that must be in this host's kernel: those with endpoints here, and those with a
-/// service that is reached at every host.
+/// Returns the networks that this host must set up in its kernel: those with local endpoints or an
+/// ingress port.
 pub fn carried(cluster: &Cluster, state: &LocalState) -> BTreeSet<NetworkId> {
     let mut carried = state.endpoints.networks();
     let networks = cluster.networks().map(|network| network.id);
@@ -77,17 +78,20 @@ pub fn carried(cluster: &Cluster, state: &LocalState) -> BTreeSet<NetworkId> {
     carried
 }
 
-/// What this host has acknowledged before.
+/// The drain acks that this host has already recorded.
 #[derive(Clone, Copy, Debug)]
 pub struct Acknowledged<'a> {
     pub drained: &'a Drained,
-    /// Whether that goes before what is remembered of a node that has not been heard yet.
+    /// Whether the acks override the cached records of peers that have not been seen yet. Set
+    /// during warm-up.
     pub held: bool,
 }
 
-/// The draining endpoints that this host's kernel sends no new connection to: of the networks that
-/// are `carried` here, where what is in force is what was asked for last, and those of `before` that
-/// are still so.
+/// Computes this host's drain acks: the draining endpoints in the `carried` networks that the
+/// kernel no longer sends new connections to.
+///
+/// A new ack requires that the data plane has applied the latest desired state. An ack in `before`
+/// is kept while the endpoint is still draining and is not a backend.
 pub fn drained(
     cluster: &Cluster,
     carried: &BTreeSet<NetworkId>,
@@ -102,7 +106,7 @@ pub fn drained(
         let settled = match (applied, wanted) {
             (Some(applied), Some(wanted)) => Arc::ptr_eq(applied, wanted) || applied == wanted,
             (None, Some(_)) => false,
-            // Where nothing is wanted nothing will be put in force.
+            // A network without frontends has no desired state to wait for.
             (_, None) => true,
         };
         let Acknowledged { drained: before, held } = before;
@@ -129,9 +133,10 @@ fn is_backend(balance: &NetworkBalance, endpoint: EndpointId) -> bool {
     balance.frontends.values().any(|pool| pool.backends.contains_key(&endpoint))
 }
 
-/// The one address of a host that a port is at, and the family.
+/// Expands a published port into one [`HostPort`] for each address family that it covers.
 ///
-/// The unspecified address of a family stands for every address of it.
+/// No `host_ip` means all addresses of both families. An unspecified address (`0.0.0.0` or `::`)
+/// means all addresses of that family.
 pub fn host_ports(
     host_ip: Option<IpAddr>,
     protocol: Protocol,
@@ -144,7 +149,7 @@ pub fn host_ports(
     families.map(move |family| HostPort { ip, family, protocol, port })
 }
 
-/// Whether a connection could come to both.
+/// Returns whether two host ports could match the same connection.
 pub fn overlap(one: &HostPort, other: &HostPort) -> bool {
     let same_place = one.ip.is_none() || other.ip.is_none() || one.ip == other.ip;
     same_place && (one.family, one.protocol, one.port) == (other.family, other.protocol, other.port)
@@ -158,7 +163,7 @@ struct View<'a> {
     warming_up: bool,
 }
 
-/// What is behind one port of the host.
+/// The backends and load-balancing settings behind one host port.
 struct PublishedTarget {
     service: Label,
     backends: BTreeMap<EndpointId, Backend>,
@@ -168,7 +173,7 @@ struct PublishedTarget {
     proxied: bool,
 }
 
-/// Where a port of the host leads to, and whether by a proxy.
+/// The uplink address that a host port forwards to, and whether it uses the PROXY protocol.
 struct UplinkPort {
     to: SocketAddr,
     proxied: bool,
@@ -198,8 +203,8 @@ impl View<'_> {
         (balance, ports)
     }
 
-    /// The backends whose hosts are silent, and how long connections to them wait. An agent that has
-    /// just started is the one who has not heard.
+    /// Returns the reset timeout for each backend address on an unreachable node. Empty during
+    /// warm-up, when peers only appear unreachable because this agent has just started.
     fn silent(&self, network: &Network) -> BTreeMap<IpAddr, Duration> {
         let mut silent = BTreeMap::new();
         if self.warming_up {
@@ -241,8 +246,7 @@ impl View<'_> {
         }
     }
 
-    /// Adds the ports at which the service is published here; returns whether connections may be
-    /// handed on to other hosts with their clients' addresses.
+    /// Adds the ports on which `service` is published on this host to `targets`.
     fn add_published(
         &self,
         service: &ServiceView<'_>,
@@ -272,7 +276,8 @@ impl View<'_> {
         }
     }
 
-    /// Adds the ports that lead to one endpoint of this host. They were there before any service's.
+    /// Adds the ports published by individual local endpoints, which replace overlapping service
+    /// ports.
     fn add_endpoint_ports(
         &self,
         network: &Network,
@@ -320,7 +325,7 @@ impl View<'_> {
         }
     }
 
-    /// Those that get new connections.
+    /// Returns the backends that receive new connections, with their effective weights.
     fn backends(
         &self,
         service: &ServiceView<'_>,
@@ -339,7 +344,8 @@ impl View<'_> {
         let found = ready.into_iter().filter_map(|(backend, share)| {
             let ip = backend.endpoint.ips().find(|ip| Family::of(*ip) == family)?;
             let node = backend.node;
-            // As long as one starts slowly, all shares are in tenths.
+            // While any backend is in slow start, scale all weights by ten so that partial weights
+            // are integers.
             let tenths = if is_whole { 1 } else { u16::from(share / 10).max(1) };
             let weight = weight(backend.endpoint).saturating_mul(tenths);
             let backend_of = Backend { ip, port, weight, node, local: node == me };
@@ -347,7 +353,7 @@ impl View<'_> {
         });
         let mut backends = BTreeMap::new();
         for (id, backend) in found {
-            // Whoever claims the id of another's endpoint does not take its place.
+            // A forged duplicate endpoint id must not displace another node's backend.
             let id = match backends.contains_key(&id) {
                 true => distinct(id, backend.node),
                 false => id,
@@ -363,11 +369,10 @@ fn distinct(id: EndpointId, node: NodeId) -> EndpointId {
     EndpointId::from(*digest.first_chunk::<16>().expect("SHA-256 has 32 bytes"))
 }
 
-/// What source address the backends of a service see of clients that come to a published port, and
-/// why.
+/// Returns the source address mode that applies to a published port, with a human-readable reason.
 ///
-/// A backend whose default route leads elsewhere would send its answers to a client's own address
-/// where nobody waits for them; so it sees the gateway's.
+/// Falls back to SNAT if any backend's default route uses another network, because that backend's
+/// replies to the client address would bypass the load balancer.
 pub fn source_in_force(service: &ServiceView<'_>, publication: &Publication) -> (Source, String) {
     let stray = service.backends().find(|backend| !backend.endpoint.default_route);
     let source = match (publication.source, stray) {
@@ -387,7 +392,7 @@ pub fn source_in_force(service: &ServiceView<'_>, publication: &Publication) -> 
     (source, why)
 }
 
-/// Whether only backends of the host itself get what comes to a published port.
+/// Returns whether a published port forwards only to backends on the receiving host.
 pub fn is_local_only(publication: &Publication) -> bool {
     publication.mode == PublishMode::Host || publication.source == Source::Local
 }
@@ -396,7 +401,8 @@ fn affinity(seconds: Option<u32>) -> Option<Duration> {
     seconds.map(|seconds| Duration::from_secs(seconds.into()))
 }
 
-/// Gives every published port one at the network's end of the uplink.
+/// Assigns each published port an internal port on the network's end of the uplink, and adds a
+/// frontend for that internal port.
 fn through_uplink(
     targets: BTreeMap<HostPort, PublishedTarget>,
     uplink: Option<&Uplink>,
@@ -423,10 +429,10 @@ fn through_uplink(
     ports
 }
 
-/// The port at the network's end of the uplink for a port of the host: where a digest of what it is
-/// for falls, or the next free one after it. So only those that collide move when others come and go.
+/// Picks the internal uplink port for a host port by hashing, with linear probing on collisions.
+/// Adding or removing other ports therefore moves only ports that collide.
 fn internal_port(service: &Label, at: &HostPort, is_free: impl Fn(u16) -> bool) -> Option<u16> {
-    // FNV-1a (RFC 9923): small, and the same in every release.
+    // FNV-1a (RFC 9923), because the hash must be identical in every release.
     let mut digest: u32 = 0x811c_9dc5;
     for byte in format!("{service} {at}").bytes() {
         digest = (digest ^ u32::from(byte)).wrapping_mul(0x0100_0193);

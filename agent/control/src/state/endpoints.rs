@@ -10,44 +10,44 @@ use weft_model::{
 
 use crate::request::{PublishedPort, Sandbox};
 
-/// The endpoints of this host.
+/// The persistent state of this host's endpoints.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 pub struct Endpoints {
     #[serde(default, rename = "endpoints")]
     pub by_id: BTreeMap<EndpointId, LocalEndpoint>,
-    /// Ports that were in the kernel when this node began without a state: an earlier identity of this
-    /// host has made them, and their containers go on.
+    /// Ports found in the kernel when this node started with an empty state. A previous identity of
+    /// the host created them, and their containers keep running.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub orphans: BTreeMap<EndpointId, Orphan>,
-    /// Endpoints that get no new connections.
+    /// Endpoints that are draining and receive no new service connections.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub draining: BTreeSet<EndpointId>,
-    /// Whether no endpoint of this host gets any, those to come included.
+    /// Whether the whole node is draining, including endpoints attached later.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub drains_all: bool,
-    /// What checks last found: an agent that starts again goes on from there.
+    /// The latest health check results, from which checks resume after an agent restart.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub verdicts: BTreeMap<EndpointId, BTreeMap<Label, Verdict>>,
 }
 
-/// A port of which this node knows what the kernel says.
+/// A container's port without a stored endpoint, described only by what the kernel reports.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Orphan {
     pub network: NetworkId,
-    /// Absent on a macvlan network.
+    /// The container's MAC address. `None` on a macvlan network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<MacAddr>,
     pub ips: Vec<IpAddr>,
-    /// Its sandbox, if that can be seen.
+    /// The id of the container's sandbox, if it could be determined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sandbox: Option<SandboxId>,
-    /// What leads to the sandbox, for people.
+    /// A human-readable description that helps to locate the container.
     pub container: String,
 }
 
 impl Orphan {
-    /// The port as others are told of it, so that they reach the container: under a name that says what
-    /// has become of it. `addresses` are those that this node has on loan for it.
+    /// Builds an endpoint record named `lost-ID`, so that peers can still reach the container.
+    /// `addresses` are the grants that this node holds for the orphan.
     pub(crate) fn endpoint(
         &self,
         id: EndpointId,
@@ -71,22 +71,22 @@ impl Orphan {
     }
 }
 
-/// An endpoint of this host.
+/// An endpoint on this host, with the details that are not published to peers.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub struct LocalEndpoint {
     pub endpoint: Endpoint,
     pub sandbox: Sandbox,
-    /// The interface's name in the sandbox, once it is known.
+    /// The interface name inside the sandbox, once known.
     #[serde(default)]
     pub ifname: Option<String>,
     pub state: EndpointState,
-    /// Whether the sandbox's default route leads through it.
+    /// Whether this endpoint provides the sandbox's default route.
     #[serde(default)]
     pub default_route: bool,
-    /// How much it is to have the default route, if it may.
+    /// The endpoint's priority for the default route. `None` if the endpoint is not eligible.
     #[serde(default)]
     pub gateway_priority: Option<i32>,
-    /// Ports of this host that lead to it.
+    /// Host ports that forward to this endpoint.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<PublishedPort>,
 }
@@ -94,11 +94,12 @@ pub struct LocalEndpoint {
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EndpointState {
-    /// The kernel's part is under way; nobody else knows it yet.
+    /// The endpoint's port is being created. The endpoint is not published yet.
     Attaching,
-    /// It is there for everybody, and connected again if its port is lost, until its sandbox ends.
+    /// The endpoint is published. If its port disappears, it is reconnected for as long as its
+    /// sandbox exists.
     Attached,
-    /// Withdrawn from the others; the kernel's part is being taken away.
+    /// The endpoint has been withdrawn from peers, and its port is being removed.
     Detaching,
 }
 
@@ -107,33 +108,33 @@ impl Endpoints {
         self.by_id.get(&id)
     }
 
-    /// The endpoints of one network, in whatever state.
+    /// Returns the local endpoints of `network`, in any state.
     pub fn of(&self, network: NetworkId) -> impl Iterator<Item = &LocalEndpoint> {
         self.by_id.values().filter(move |local| local.endpoint.network == network)
     }
 
-    /// The networks in which this host has endpoints, orphaned ports among them.
+    /// Returns the networks in which this host has endpoints or orphaned ports.
     pub fn networks(&self) -> BTreeSet<NetworkId> {
         let orphans = self.orphans.values().map(|orphan| orphan.network);
         self.by_id.values().map(|local| local.endpoint.network).chain(orphans).collect()
     }
 
-    /// Whether the node knows of an endpoint or an orphaned port.
+    /// Returns whether `id` is a local endpoint or an orphaned port.
     pub(crate) fn knows(&self, id: EndpointId) -> bool {
         self.by_id.contains_key(&id) || self.orphans.contains_key(&id)
     }
 
-    /// Whether an endpoint gets no new connections.
+    /// Returns whether `endpoint` is draining, individually or with the whole node.
     pub fn is_draining(&self, endpoint: EndpointId) -> bool {
         self.drains_all || self.draining.contains(&endpoint)
     }
 
-    /// Drains endpoints, or no longer.
+    /// Starts or cancels draining for `endpoints`.
     pub(crate) fn drain(&mut self, endpoints: &BTreeSet<EndpointId>, draining: bool) {
         if draining {
             self.draining.extend(endpoints);
         } else if self.drains_all {
-            // The rest of the host goes on draining, one by one.
+            // Convert the node-wide drain into individual drains of the remaining endpoints.
             self.drains_all = false;
             self.draining =
                 self.by_id.keys().copied().filter(|id| !endpoints.contains(id)).collect();
@@ -142,23 +143,23 @@ impl Endpoints {
         }
     }
 
-    /// Drains every endpoint of this host, those to come included, or none.
+    /// Starts or cancels draining for the whole node, including endpoints attached later.
     pub(crate) fn drain_all(&mut self, draining: bool) {
         self.drains_all = draining;
         self.draining.clear();
     }
 
-    /// The endpoint through which the default route of `sandbox` leads.
+    /// Returns the endpoint that provides the default route of `sandbox`.
     pub(crate) fn default_route(&self, sandbox: &SandboxId) -> Option<&LocalEndpoint> {
         let mut endpoints = self.by_id.values();
         endpoints.find(|local| local.default_route && local.endpoint.sandbox == *sandbox)
     }
 
-    /// Whether an endpoint of `priority` gets the default route of `sandbox`.
+    /// Returns whether a new endpoint with `priority` would get the default route of `sandbox`.
     pub(crate) fn gets_default_route(&self, sandbox: &SandboxId, priority: Option<i32>) -> bool {
         let Some(priority) = priority else { return false };
         self.default_route(sandbox).is_none_or(|holder| match holder.sandbox {
-            // An engine sets its routes by itself, and once.
+            // A container engine sets the default route itself, once, so weft does not move it.
             Sandbox::Engine(_) => false,
             Sandbox::Pid(_) | Sandbox::Path(_) | Sandbox::Host => {
                 priority > holder.gateway_priority.unwrap_or(0)
@@ -166,7 +167,8 @@ impl Endpoints {
         })
     }
 
-    /// The endpoint that the default route of `sandbox` goes to if no other has it.
+    /// Returns the endpoint that should take over the default route of `sandbox`. Returns `None` if
+    /// the route already has a holder or no endpoint is eligible.
     pub(crate) fn next_default_route(
         &self,
         sandbox: &SandboxId,
@@ -195,8 +197,8 @@ mod tests {
     use super::*;
     use crate::fixture::{network, state_with};
 
-    /// A sandbox with endpoints on networks `a`, `b` … of these priorities; one of them has the
-    /// default route, or none.
+    /// Builds a sandbox with one endpoint per priority, on networks `a`, `b` and `c`. `holder` is
+    /// the index of the endpoint with the default route.
     fn sandbox(
         priorities: &[Option<i32>],
         holder: Option<usize>,

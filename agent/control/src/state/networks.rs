@@ -3,43 +3,46 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Deserializer, Serialize};
 use weft_model::{Network, NetworkId, NodeId};
 
-/// The networks that this node knows of by itself.
+/// The networks, network tombstones and uplinks stored on this node.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 pub struct Networks {
-    /// Those that this node carries: it made them, lends of their addresses, or has endpoints in
-    /// them.
+    /// The definitions that this node replicates: networks that it created, owns address blocks of,
+    /// or has endpoints in.
     #[serde(default, rename = "networks")]
     pub by_id: BTreeMap<NetworkId, Network>,
-    /// Networks whose removal this node tells the others, and when it heard of that, in seconds since
-    /// the Unix epoch.
+    /// The network tombstones that this node publishes, each with the Unix time in seconds at which
+    /// the node learned of the removal.
     #[serde(default, deserialize_with = "removals")]
     pub removed: BTreeMap<NetworkId, u64>,
-    /// Those among them that are removed as long as nobody has endpoints in them.
+    /// The subset of `removed` whose removal is undone if any node has an endpoint in the network.
     #[serde(default, rename = "removed_unused", skip_serializing_if = "BTreeSet::is_empty")]
     pub unused: BTreeSet<NetworkId>,
-    /// Networks of this host alone that were removed, until all that is theirs has gone.
+    /// Removed host-local networks, kept until all of their state is cleaned up.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub ended: BTreeSet<NetworkId>,
-    /// Which pair of uplink addresses a network has here, counted from the pool's start.
+    /// Each network's uplink slot: the index of its address pair in the uplink pool.
     #[serde(default)]
     pub uplinks: BTreeMap<NetworkId, u16>,
 }
 
 impl Networks {
-    /// The networks whose removal this node knows of by itself, whatever others say.
+    /// Returns the networks that this node has recorded as permanently removed, regardless of
+    /// peers' records.
     pub fn gone(&self) -> BTreeSet<NetworkId> {
         let removed = self.removed.keys().filter(|id| !self.unused.contains(id));
         removed.chain(&self.ended).copied().collect()
     }
 
-    /// Tells no longer of a network's removal.
+    /// Deletes a network's tombstone, so that it is no longer published.
     pub(crate) fn forget_removal(&mut self, id: NetworkId) {
         self.removed.remove(&id);
         self.unused.remove(&id);
     }
 
-    /// Drops the definitions of removed networks. Those who carried one tell of its removal: a node
-    /// that was away for long may still know the definition.
+    /// Drops the definitions of removed networks.
+    ///
+    /// The creator and the block owners of an overlay network also store a tombstone, because a
+    /// node that was offline may still have the definition.
     pub(crate) fn record_removals(
         &mut self,
         me: NodeId,
@@ -57,9 +60,8 @@ impl Networks {
         });
     }
 
-    /// Gives a network a pair of uplink addresses, the first that no other has, unless it has one;
-    /// returns whether it has one then. There are `capacity` pairs; those from `first` on are taken before
-    /// the others.
+    /// Assigns a free uplink slot to `network`, unless it has one. Returns `false` if all
+    /// `capacity` slots are taken. The search starts at slot `first` and wraps around.
     pub(crate) fn take_uplink(&mut self, network: NetworkId, capacity: u16, first: u16) -> bool {
         if self.uplinks.contains_key(&network) {
             return true;
@@ -71,8 +73,8 @@ impl Networks {
     }
 }
 
-/// Reads removals with or without their times, as earlier versions wrote them: these count from the
-/// epoch's start, and end when no member carries the network any more.
+/// Deserialises network tombstones, also in the older format without timestamps. Entries in that
+/// format get the time 0, which `LocalState::resume` replaces with the current time.
 fn removals<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<BTreeMap<NetworkId, u64>, D::Error> {

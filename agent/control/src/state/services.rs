@@ -4,29 +4,31 @@ use serde::{Deserialize, Serialize};
 use weft_desired::HostPort;
 use weft_model::{Endpoint, EndpointId, Label, NetworkId, ServiceRecord};
 
-/// What this node says about services.
+/// The persistent state of services on this node.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 pub struct Services {
-    /// Those it wrote, those whose addresses it holds, and those of networks in which it has
-    /// endpoints; removed ones among them.
+    /// The service records that this node replicates, including tombstones: services that it wrote,
+    /// whose VIPs it holds, or in whose network it has endpoints.
     #[serde(default, rename = "services", skip_serializing_if = "BTreeMap::is_empty")]
     pub records: BTreeMap<NetworkId, BTreeMap<Label, ServiceRecord>>,
-    /// What stands for services in this node's address space, until their addresses have left the
-    /// kernel.
+    /// The VIP leases held by this node, by lease id. An entry is kept until the kernel stops
+    /// serving its addresses.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub vips: BTreeMap<EndpointId, VipReservation>,
-    /// The draining endpoints, of any node, that this host's kernel sends no new connection to. On
-    /// disk before anybody is told: an agent that starts again sends them none either, although what
-    /// it remembers of the others may be older.
+    /// Drain acks: draining endpoints on any node that this host no longer sends new connections
+    /// to.
+    ///
+    /// Acks are persisted before they are published, so that a restarted agent honours them even if
+    /// its peer cache is older.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub drained: BTreeMap<NetworkId, BTreeSet<EndpointId>>,
-    /// Ports that are to be published and that programs of this host have: an agent that starts with
-    /// the host leaves them to those.
+    /// Published ports that other processes on this host have bound. After a reboot the agent
+    /// leaves these ports to those processes, even if it starts first.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub claimed: BTreeSet<HostPort>,
 }
 
-/// Virtual addresses of a service in this node's address space.
+/// The service that a VIP lease on this node belongs to.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct VipReservation {
     pub network: NetworkId,
@@ -34,7 +36,7 @@ pub struct VipReservation {
 }
 
 impl Services {
-    /// Whether this host has acknowledged that it sends an endpoint no new connection.
+    /// Returns whether this host has acknowledged the drain of `endpoint`.
     pub fn has_drained(&self, endpoint: &Endpoint) -> bool {
         self.drained.get(&endpoint.network).is_some_and(|gone| gone.contains(&endpoint.id))
     }

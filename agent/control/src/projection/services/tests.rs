@@ -26,7 +26,7 @@ fn web(network: &Network) -> Service {
     Service::bare("web".parse().unwrap(), network.id)
 }
 
-/// Node 1 has `web` at 10.1.0.8 and so has its state; node 2 has `web` at 10.1.0.9.
+/// Builds a cluster with an endpoint `web` at 10.1.0.8 on node 1 and at 10.1.0.9 on node 2.
 fn two(network: &Network) -> Builder {
     Builder::default()
         .node(1)
@@ -155,7 +155,7 @@ fn a_port_of_every_host_leads_through_the_uplink_to_all_backends() {
     let frontend = Frontend { ip: to.ip(), protocol: Protocol::Tcp, port: Some(to.port()) };
     assert_eq!(backends(&balance.frontends[&frontend]), ["10.1.0.8:80 here", "10.1.0.9:80"]);
 
-    // A host without an endpoint carries the network all the same.
+    // A host without endpoints still participates in an ingress network.
     let mut bare = LocalState::default();
     bare.networks.uplinks.insert(app.id, 0);
     assert_eq!(carried(&cluster, &bare), BTreeSet::from([app.id]));
@@ -265,7 +265,7 @@ fn what_was_acknowledged_is_not_undone_by_an_older_memory_of_its_node() {
     let mut state = state_with(&app, "web", "10.1.0.8");
     let far = endpoint(&app, "web", "10.1.0.9").id;
     let mut service = web(&app);
-    // As it was remembered before it drained: fit.
+    // The cached records predate the drain, so the backend appears ready.
     let cluster = two(&app).vip(1, &app, &mut service, "10.1.0.100").service(1, 1, &service);
     let heard = cluster.change(2, |member| member.liveness = Liveness::Suspect).build();
     let count = |state: &LocalState| {

@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn more_ports_than_the_limit_are_refused_with_both_numbers() {
+    fn port_limit_error_states_count_and_limit() {
         let request = |count: usize| {
             let port = |n: usize| serde_json::json!({"container_port": n, "host_port": n});
             attach(serde_json::json!({"ports": (1..=count).map(port).collect::<Vec<_>>()})).check()
@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_fill_a_record_is_refused() {
+    fn oversized_aliases_and_labels_are_rejected() {
         attach(serde_json::json!({"labels": {"a": "x".repeat(1000)}})).check().unwrap();
         let aliases: Vec<_> = (0..1000).map(|n| format!("alias-{n}")).collect();
         for (field, value) in [
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn the_label_says_of_which_service_it_is_unless_the_request_does() {
+    fn service_field_overrides_label() {
         let service = |changes| attach(changes).service().map(|name| name.map(|n| n.to_string()));
         let labelled = |name: &str| serde_json::json!({"labels": {"weft.service": name}});
         assert_eq!(service(labelled("web")), Ok(Some("web".into())));
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interface_name_is_one_that_the_kernel_takes() {
+    fn interface_name_follows_kernel_rules() {
         for (name, fine) in [
             ("eth0", true),
             ("", false),

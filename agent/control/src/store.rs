@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changes_during_a_write_is_written_by_the_next() {
+    fn changes_during_write_go_into_next_write() {
         let mut store = Store::new(Arc::default());
         let first = change(&mut store, 1);
         assert_eq!(begun(store.write(NOW, false)), Some(1));
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_was_taken_back_needs_no_write() {
+    fn reverted_change_needs_no_write() {
         let mut store = Store::new(Arc::default());
         let epoch = change(&mut store, 1);
         store.state_mut().networks.removed.clear();
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_write_undoes_everything_since_and_is_tried_again_later_or_when_somebody_waits() {
+    fn failed_write_rolls_back_and_retries() {
         let mut store = Store::new(Arc::default());
         change(&mut store, 1);
         assert_eq!(begun(store.write(NOW, false)), Some(1));

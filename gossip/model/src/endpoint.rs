@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endpoint_that_nobody_could_reach_is_not_read_from_the_wire() {
+    fn deserialise_rejects_invalid_addresses() {
         let grant = |ip: &str| AddressGrant {
             ip: ip.parse().unwrap(),
             unit: Unit::Address(ip.parse().unwrap()),

@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_reads_what_it_prints_and_nothing_else() {
+    fn id_round_trips_and_rejects_malformed_text() {
         let id = NodeId::from([0xab; 16]);
         assert_eq!(id.to_string().parse::<NodeId>().unwrap(), id);
         for bad in ["", "ab", &"AB".repeat(16), &"zz".repeat(16), &"ab".repeat(17)] {

@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn the_highest_priority_has_the_default_route_and_of_equals_the_one_that_has_it() {
+    fn default_route_moves_only_to_higher_priority() {
         let id = "sandbox-web".to_owned();
         let (endpoints, _) = sandbox(&[Some(0), Some(5)], Some(1));
         for (priority, goes) in [(None, false), (Some(4), false), (Some(5), false), (Some(6), true)]
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn when_the_default_route_is_free_the_next_takes_over() {
+    fn free_default_route_goes_to_next_endpoint() {
         assert_eq!(next_of(sandbox(&[Some(0), Some(5), None], None)).as_deref(), Some("b"));
         assert_eq!(next_of(sandbox(&[Some(1), Some(1)], None)).as_deref(), Some("a"));
         assert_eq!(next_of(sandbox(&[Some(1), Some(5)], Some(0))), None);
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_keeps_the_route_that_it_has_set() {
+    fn engine_default_route_is_never_moved() {
         let (mut endpoints, _) = sandbox(&[Some(0)], Some(0));
         let id = *endpoints.by_id.keys().next().unwrap();
         endpoints.by_id.get_mut(&id).unwrap().sandbox = Sandbox::Engine("/run/x".into());
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_host_that_drains_one_endpoint_can_be_taken_out() {
+    fn endpoint_can_leave_node_wide_drain() {
         let (mut endpoints, _) = sandbox(&[None, None], None);
         let ids: Vec<_> = endpoints.by_id.keys().copied().collect();
         endpoints.drain_all(true);

@@ -96,7 +96,7 @@ mod tests {
     use crate::fixture::{network, network_id, node_id};
 
     #[test]
-    fn who_carried_a_network_tells_of_its_removal() {
+    fn creator_and_block_owners_store_tombstone() {
         let (gone, kept) = (network(1, "gone"), network(2, "kept"));
         let by_id = BTreeMap::from([(gone.id, gone.clone()), (kept.id, kept.clone())]);
         for (me, tells) in [(node_id(1), true), (node_id(2), false)] {
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_keeps_its_uplink_and_another_gets_the_first_free_one() {
+    fn uplink_slots_are_stable_and_reused() {
         let mut networks = Networks::default();
         for (n, slot) in [(1, 0), (2, 1), (1, 0)] {
             assert!(networks.take_uplink(network_id(n), 2, 0));

@@ -51,7 +51,7 @@ fn backends(pool: &Pool) -> Vec<String> {
 }
 
 #[test]
-fn a_virtual_address_leads_to_ready_backends_by_every_port_or_by_some() {
+fn vip_forwards_ports_to_ready_backends() {
     let app = network(1, "app");
     let state = state_with(&app, "web", "10.1.0.8");
     let mut service = web(&app);
@@ -78,7 +78,7 @@ fn a_virtual_address_leads_to_ready_backends_by_every_port_or_by_some() {
 }
 
 #[test]
-fn a_host_that_just_started_takes_out_no_backend_that_it_has_not_heard_of_yet() {
+fn warm_up_keeps_backends_of_unseen_peers() {
     let app = network(1, "app");
     let state = state_with(&app, "web", "10.1.0.8");
     let mut service = web(&app);
@@ -92,7 +92,7 @@ fn a_host_that_just_started_takes_out_no_backend_that_it_has_not_heard_of_yet() 
 }
 
 #[test]
-fn connections_to_backends_of_silent_hosts_wait_as_long_as_the_service_says() {
+fn unreachable_backend_uses_service_reset_timeout() {
     let app = network(1, "app");
     let state = state_with(&app, "web", "10.1.0.8");
     let silent = |reset_after, warming_up| {
@@ -109,7 +109,7 @@ fn connections_to_backends_of_silent_hosts_wait_as_long_as_the_service_says() {
 }
 
 #[test]
-fn a_backend_that_starts_slowly_gets_a_part_of_its_share() {
+fn slow_start_reduces_backend_weight() {
     let app = network(1, "app");
     let state = state_with(&app, "web", "10.1.0.8");
     let weights = |verdict| {
@@ -142,7 +142,7 @@ fn a_backend_that_starts_slowly_gets_a_part_of_its_share() {
 }
 
 #[test]
-fn a_port_of_every_host_leads_through_the_uplink_to_all_backends() {
+fn ingress_port_reaches_all_backends_via_uplink() {
     let app = network(1, "app");
     let state = state_with(&app, "web", "10.1.0.8");
     let service = Service { published: vec![publication(8080, PublishMode::Ingress)], ..web(&app) };
@@ -162,7 +162,7 @@ fn a_port_of_every_host_leads_through_the_uplink_to_all_backends() {
 }
 
 #[test]
-fn a_port_of_hosts_with_a_backend_is_on_those_alone_and_for_theirs() {
+fn local_only_port_needs_local_backend() {
     let app = network(1, "app");
     let state = state_with(&app, "web", "10.1.0.8");
     let source = Source::Local;
@@ -184,7 +184,7 @@ fn a_port_of_hosts_with_a_backend_is_on_those_alone_and_for_theirs() {
 }
 
 #[test]
-fn a_backend_that_answers_by_another_gateway_makes_clients_wear_ours() {
+fn foreign_default_route_forces_snat() {
     let app = network(1, "app");
     let service = Service { published: vec![publication(8080, PublishMode::Ingress)], ..web(&app) };
     let source = |routed| {
@@ -202,7 +202,7 @@ fn a_backend_that_answers_by_another_gateway_makes_clients_wear_ours() {
 }
 
 #[test]
-fn a_port_of_one_container_goes_before_a_services() {
+fn container_port_overrides_service_port() {
     let app = network(1, "app");
     let mut state = state_with(&app, "web", "10.1.0.8");
     let own = PublishedPort {
@@ -221,7 +221,7 @@ fn a_port_of_one_container_goes_before_a_services() {
 }
 
 #[test]
-fn what_did_not_change_is_the_same_allocation() {
+fn unchanged_state_reuses_allocation() {
     let app = network(1, "app");
     let state = state_with(&app, "web", "10.1.0.8");
     let mut service = web(&app);
@@ -234,7 +234,7 @@ fn what_did_not_change_is_the_same_allocation() {
 }
 
 #[test]
-fn a_drain_is_acknowledged_once_what_was_asked_for_last_is_in_force() {
+fn drain_is_acked_once_latest_state_applies() {
     let app = network(1, "app");
     let state = state_with(&app, "web", "10.1.0.8");
     let id = endpoint(&app, "web", "10.1.0.9").id;
@@ -260,7 +260,7 @@ fn a_drain_is_acknowledged_once_what_was_asked_for_last_is_in_force() {
 }
 
 #[test]
-fn what_was_acknowledged_is_not_undone_by_an_older_memory_of_its_node() {
+fn drain_ack_overrides_stale_peer_cache() {
     let app = network(1, "app");
     let mut state = state_with(&app, "web", "10.1.0.8");
     let far = endpoint(&app, "web", "10.1.0.9").id;
@@ -287,7 +287,7 @@ fn what_was_acknowledged_is_not_undone_by_an_older_memory_of_its_node() {
 }
 
 #[test]
-fn internal_ports_stay_when_others_come_and_go() {
+fn internal_port_is_hashed_with_linear_probing() {
     let at = |port| host_ports(None, Protocol::Tcp, port).next().unwrap();
     let service: Label = "web".parse().unwrap();
     let first = internal_port(&service, &at(80), |_| true).unwrap();
@@ -297,7 +297,7 @@ fn internal_ports_stay_when_others_come_and_go() {
 }
 
 #[test]
-fn ports_meet_if_a_connection_could_come_to_both() {
+fn wildcard_port_overlaps_same_family() {
     let at = |ip: Option<&str>, port| {
         let ip = ip.map(|ip| ip.parse().unwrap());
         host_ports(ip, Protocol::Tcp, port).next().unwrap()

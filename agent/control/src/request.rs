@@ -388,7 +388,7 @@ impl Attach {
             return Ok(self.service.clone());
         };
         text.parse().map(Some).map_err(|error| {
-            Refusal::field("labels", format!("label {SERVICE_LABEL}={text}: {error}"))
+            Refusal::field("labels", format!("invalid label {SERVICE_LABEL}={text}: {error}"))
         })
     }
 
@@ -403,7 +403,10 @@ impl Attach {
         if let Some(ip) = self.addresses.iter().find(|ip| !families.insert(Family::of(**ip))) {
             return refuse(
                 "addresses",
-                format!("{ip} is the second {} address: give one a family", Family::of(*ip)),
+                format!(
+                    "address {ip} is a second {} address; specify at most one address per IP family",
+                    Family::of(*ip)
+                ),
             );
         }
         if self.ports.len() > MOST_PORTS {
@@ -416,7 +419,8 @@ impl Attach {
             Some(name) if !is_interface_name(name) => refuse(
                 "ifname",
                 format!(
-                    "{name:?} is no interface name: give 1 to 15 characters without blanks, slashes and colons"
+                    "invalid interface name {name:?}: expected 1 to 15 characters without \
+                     whitespace, slashes or colons, other than `lo`, `.` and `..`"
                 ),
             ),
             _ => Ok(()),

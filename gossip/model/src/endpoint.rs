@@ -52,8 +52,10 @@ impl Endpoint {
     pub fn checked(self) -> Result<Self, InvalidEndpoint> {
         let families: BTreeSet<_> = self.ips().map(Family::of).collect();
         let why = match () {
-            () if self.addresses.is_empty() => "it has no address",
-            () if families.len() < self.addresses.len() => "it has two addresses of one family",
+            () if self.addresses.is_empty() => "it has no IP address",
+            () if families.len() < self.addresses.len() => {
+                "it has two addresses of the same IP family"
+            }
             () => return Ok(self),
         };
         Err(InvalidEndpoint { name: self.name, why })
@@ -99,7 +101,7 @@ pub struct AddressGrant {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("endpoint {name} cannot be reached: {why}")]
+#[error("invalid endpoint {name}: {why}")]
 pub struct InvalidEndpoint {
     name: Label,
     why: &'static str,

@@ -6,7 +6,7 @@ use sha2::{Digest, Sha256};
 
 /// The error for a string that is not a valid 128-bit id.
 #[derive(Debug, thiserror::Error)]
-#[error("{text:?} is not {what}: give 32 lower-case hexadecimal digits")]
+#[error("{text:?} is not {what}: expected 32 lower-case hexadecimal digits")]
 pub struct InvalidId {
     what: &'static str,
     text: String,

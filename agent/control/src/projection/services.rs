@@ -381,13 +381,16 @@ pub fn source_in_force(service: &ServiceView<'_>, publication: &Publication) -> 
     };
     let why = match (publication.source, stray) {
         _ if publication.proxy_protocol => {
-            "a proxy makes the connection, and tells the client's address in front of it".into()
+            "proxied; the client address is sent in a PROXY protocol header".into()
         }
         (Source::Preserve | Source::Local, Some(backend)) => {
-            format!("the default gateway of backend {} is not ours", backend.endpoint.name)
+            format!(
+                "backend {} does not use this network as its default route",
+                backend.endpoint.name
+            )
         }
-        (Source::Snat | Source::Local, _) => "as declared".into(),
-        (Source::Preserve, None) => "every backend's default gateway is ours".into(),
+        (Source::Snat | Source::Local, _) => "as configured".into(),
+        (Source::Preserve, None) => "all backends use this network as their default route".into(),
     };
     (source, why)
 }
@@ -440,7 +443,7 @@ fn internal_port(service: &Label, at: &HostPort, is_free: impl Fn(u16) -> bool) 
     let first = digest % u32::from(u16::MAX);
     (0..u32::from(u16::MAX))
         .map(|step| (first + step) % u32::from(u16::MAX) + 1)
-        .map(|port| u16::try_from(port).expect("it is at most 65,535"))
+        .map(|port| u16::try_from(port).expect("the port is at most 65535"))
         .find(|port| is_free(*port))
 }
 

@@ -56,7 +56,9 @@ impl Orphan {
         let endpoint = Endpoint {
             id,
             network: self.network,
-            name: format!("lost-{}", id.short()).parse().expect("letters and digits are a label"),
+            name: format!("lost-{}", id.short())
+                .parse()
+                .expect("`lost-` and hex digits form a valid label"),
             aliases: Vec::new(),
             mac: self.mac?,
             addresses,

@@ -2,34 +2,37 @@ use std::{fmt, str::FromStr};
 
 use crate::{EndpointId, Label, NetworkId};
 
-/// Names one record of its writer. A key is printed and read as ASCII text: chitchat panics, at
-/// every node of the cluster, over a key whose first character takes more than one byte.
+/// The key of one gossip record, unique per writing node.
+///
+/// Keys are encoded as ASCII, because a key that starts with a multi-byte character makes chitchat
+/// panic on every node in the cluster.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Key {
-    /// The writer itself.
+    /// The writer's node record.
     Node,
-    /// A network as the writer knows it.
+    /// A network definition or tombstone.
     Network(NetworkId),
-    /// The writer's endpoints in a network whose ids fall in one bucket.
+    /// One bucket of the writer's endpoints in a network.
     Endpoints(NetworkId, Bucket),
-    /// What the writer lends of a network's address space.
+    /// The writer's allocation table for a network: the blocks and addresses that it has delegated.
     Loan(NetworkId),
-    /// What the writer has on loan.
+    /// The blocks and addresses that the writer holds in a network.
     Hold(NetworkId),
-    /// What the writer asks of the lenders.
+    /// The writer's address requests to a network's block owners.
     Want(NetworkId),
-    /// The services of a network, as the writer knows them, whose names fall in one bucket.
+    /// One bucket of the service records that the writer replicates for a network.
     Services(NetworkId, Bucket),
-    /// The state of the writer's endpoints in a network whose ids fall in one bucket.
+    /// One bucket of the drain and health state of the writer's endpoints in a network.
     Conditions(NetworkId, Bucket),
-    /// The draining endpoints, of all nodes, that the writer's kernel sends no new flow to.
+    /// The writer's drain acks: draining endpoints on any node that its kernel no longer sends new
+    /// connections to.
     Drained(NetworkId),
-    /// Which endpoints of a network may connect to which, as the writer knows it.
+    /// The policy records that the writer replicates for a network.
     Policies(NetworkId),
 }
 
 impl Key {
-    /// The network that the record belongs to.
+    /// Returns the network that the record belongs to, or `None` for the node record.
     pub fn network(self) -> Option<NetworkId> {
         match self {
             Self::Node => None,
@@ -86,28 +89,30 @@ impl FromStr for Key {
     }
 }
 
-/// One of the parts into which a host's endpoints of a network are split, and what else there is many
-/// of, so that a change rewrites few of them. Buckets are set empty, never deleted, while the network exists: endpoint churn
-/// leaves no tombstones.
+/// A shard of a node's endpoints, services or endpoint conditions in one network.
+///
+/// Sharding limits the data that a single change gossips. While the network exists, buckets are
+/// emptied rather than deleted, so that endpoint churn creates no tombstones.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Bucket(u8);
 
 impl Bucket {
-    /// How many buckets there are. Part of the wire format.
+    /// The number of buckets. Part of the wire format.
     pub const COUNT: u8 = 64;
 
-    /// The bucket of `endpoint`.
+    /// Returns the bucket of `endpoint`.
     pub fn of(endpoint: EndpointId) -> Self {
         let [.., last] = endpoint.as_bytes();
         Self(last % Self::COUNT)
     }
 
-    /// The bucket of what is called `name`. The sum of its bytes: part of the wire format.
+    /// Returns the bucket of the service `name`: the sum of its bytes modulo
+    /// [`COUNT`](Self::COUNT). Part of the wire format.
     pub fn named(name: &Label) -> Self {
         Self(name.as_str().bytes().fold(0u8, u8::wrapping_add) % Self::COUNT)
     }
 
-    /// Every bucket, in order.
+    /// Returns all buckets in ascending order.
     pub fn all() -> impl Iterator<Item = Self> {
         (0..Self::COUNT).map(Self)
     }
@@ -134,7 +139,8 @@ impl FromStr for Bucket {
     }
 }
 
-/// A key that this version does not know: a newer peer's. It is kept and counted.
+/// The error for an unrecognised record key, typically written by a newer peer. Gossip keeps and
+/// counts such records.
 #[derive(Debug, thiserror::Error)]
 #[error("{0:?} is no key of this version")]
 pub struct UnknownKey(String);

@@ -1,7 +1,11 @@
-//! The vocabulary of weft: identifiers, addresses, names and the records that nodes replicate.
+//! The data model of weft: ids, addresses, names and the records that nodes replicate.
 //!
-//! No async, no IO. A value of one of these types is valid by construction: constructors and
-//! deserialisation go through the same checks, so neither the wire nor a file can bypass them.
+//! Each node publishes [`Record`]s under [`Key`]s. Gossip collects the records of all nodes into a
+//! [`ClusterView`], from which the controller derives the desired kernel state.
+//!
+//! This crate has no async code or I/O. Constructors and deserialisation share the same validation,
+//! so data from the network or from disk cannot bypass it. The serde representations are wire and
+//! storage formats and must stay compatible between releases.
 
 mod endpoint;
 mod id;
@@ -44,5 +48,5 @@ pub use view::{ClusterView, Liveness, Member};
 pub use vni::{InvalidVni, Vni};
 pub use vtep::VtepAddr;
 
-/// Labels that a user puts on an object: free-form keys and values, as in Docker.
+/// Free-form key-value metadata that users attach to objects, as in Docker.
 pub type Labels = std::collections::BTreeMap<String, String>;

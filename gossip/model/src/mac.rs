@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{NetworkId, NodeId};
 
-/// An Ethernet address of one endpoint: never multicast, never all zeros.
+/// A unicast, non-zero Ethernet address.
 #[derive(
     Clone, Copy, Debug, Deserialize, Eq, Hash, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
 )]
@@ -13,40 +13,44 @@ use crate::{NetworkId, NodeId};
 pub struct MacAddr([u8; 6]);
 
 impl MacAddr {
-    /// The address of no router, but of the same form as those: it is in the place of any.
+    /// A placeholder that stands for any ingress router's address. It has the router prefix but
+    /// never belongs to a real router.
     pub const PLACE_OF_ROUTERS: Self = Self([0x0e, 0x57, 0, 0, 0, 0]);
 
-    /// The address of an endpoint that was given none: locally administered, a function of network
-    /// and overlay address, so that neighbours' caches stay right when the address moves.
+    /// Derives an endpoint's default MAC address from its network and IP address.
+    ///
+    /// The result is locally administered. It stays the same when the IP address moves to another
+    /// container, so neighbour caches remain valid.
     pub fn for_address(network: NetworkId, ip: IpAddr) -> Self {
         let [a, b, c, d, e, ..] = network.digest(format!("mac/{ip}").as_bytes());
         Self([0x02, a, b, c, d, e])
     }
 
-    /// The anycast gateway's address: the same on all hosts of `network`.
+    /// Derives the MAC address of the anycast gateway, which is the same on all hosts of `network`.
     pub fn for_gateway(network: NetworkId) -> Self {
         let [a, b, c, d, ..] = network.digest(b"gateway");
         Self([0x02, 0x57, a, b, c, d])
     }
 
-    /// The address that `node` forwards by for clients that are not on `network`: the other hosts
-    /// tell by it which of them a connection came through.
+    /// Derives the source MAC address that `node` uses when it forwards ingress traffic into
+    /// `network`. Other hosts use it to identify the node through which a connection entered.
     pub fn for_router(network: NetworkId, node: NodeId) -> Self {
         let [a, b, c, d, ..] = network.digest(format!("router/{node}").as_bytes());
         Self([0x0e, 0x57, 0x40 | (a & 0x1f), b, c, d])
     }
 
-    /// The address that the same router forwards by for clients that containers are to see as the
-    /// gateway.
+    /// Returns the variant of this router address used for SNAT connections, where containers see
+    /// the gateway as the client.
     pub fn masking(self) -> Self {
         let mut octets = self.0;
         octets[2] |= 0x20;
         Self(octets)
     }
 
-    /// What connections of the router with this address are marked with: its last four octets. Of
-    /// the two highest bits of a router's the lower one is set; the third says whether its clients
-    /// are [masked](Self::masking).
+    /// Returns the connection mark for this router address: its last four octets.
+    ///
+    /// The top two bits of the mark are `01`. The third bit is set for the [SNAT
+    /// variant](Self::masking).
     pub fn router_mark(self) -> u32 {
         let [.., a, b, c, d] = self.0;
         u32::from_be_bytes([a, b, c, d])

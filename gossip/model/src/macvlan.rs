@@ -3,17 +3,17 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The name of a network interface, as the kernel allows it: 1 to 15 bytes without slash, colon or
-/// blank, and neither `.` nor `..` (`dev_valid_name()` in net/core/dev.c).
+/// A valid Linux interface name: 1 to 15 bytes without slashes, colons or whitespace, and not `.`
+/// or `..` (`dev_valid_name()` in net/core/dev.c).
 #[derive(Clone, Copy, Deserialize, Eq, Hash, JsonSchema, Ord, PartialEq, PartialOrd, Serialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct InterfaceName {
-    /// Filled up with zeros.
+    /// The UTF-8 name, padded with zero bytes.
     bytes: [u8; Self::MAX],
 }
 
 impl InterfaceName {
-    /// Bytes: `IFNAMSIZ` less the final zero.
+    /// The maximum length in bytes: `IFNAMSIZ` minus the terminating NUL.
     const MAX: usize = 15;
 
     pub fn as_str(&self) -> &str {
@@ -21,8 +21,8 @@ impl InterfaceName {
         std::str::from_utf8(&self.bytes[..end]).expect("it was made of a str")
     }
 
-    /// For a name such as `eth0.50`: the interface below, and the VLAN's number (IEEE 802.1Q: 1 to
-    /// 4094).
+    /// Splits a name such as `eth0.50` into the lower interface and the VLAN id (1 to 4094, IEEE
+    /// 802.1Q). Returns `None` for other names.
     pub fn vlan(&self) -> Option<(Self, u16)> {
         let (lower, id) = self.as_str().rsplit_once('.')?;
         let is_number = id.bytes().all(|byte| byte.is_ascii_digit()) && !id.starts_with('0');
@@ -78,37 +78,38 @@ impl fmt::Debug for InterfaceName {
 )]
 pub struct InvalidInterfaceName(String);
 
-/// What a macvlan network is made of.
+/// The settings of a macvlan network.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 pub struct Macvlan {
-    /// The host's interface that the containers' are parts of. Without one they have a segment of
-    /// their own, which nothing else is on.
+    /// The host interface on which container sub-interfaces are created. If omitted, the containers
+    /// share an isolated segment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<InterfaceName>,
     #[serde(default)]
     pub mode: MacvlanMode,
 }
 
-/// Whom the containers on one parent reach (`-o macvlan_mode`, as in Docker).
+/// The macvlan mode, which controls traffic between containers on one parent interface (`-o
+/// macvlan_mode`, as in Docker).
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MacvlanMode {
-    /// Each other, on this host, and everything else on the parent's link.
+    /// Containers can reach each other directly, as well as the parent's link.
     #[default]
     Bridge,
-    /// Not each other, but everything else on the link.
+    /// Containers can reach the parent's link, but not each other.
     Private,
-    /// Everything by way of the link: each other only if what is at its other end sends frames back
-    /// (IEEE 802.1Qbg).
+    /// All traffic goes to the parent's link. Containers reach each other only if the switch
+    /// reflects their frames (IEEE 802.1Qbg).
     Vepa,
-    /// The parent is one container's alone.
+    /// A single container has exclusive use of the parent interface.
     Passthru,
 }
 
 impl MacvlanMode {
     pub const ALL: [Self; 4] = [Self::Bridge, Self::Private, Self::Vepa, Self::Passthru];
 
-    /// The name in options and records.
+    /// Returns the name of the mode in options and records.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Bridge => "bridge",

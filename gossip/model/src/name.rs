@@ -4,11 +4,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-/// One label of a name: 1 to 63 letters, digits, hyphens and underscores, lower-cased. It begins with a
-/// letter or digit.
+/// A single DNS label: 1 to 63 letters, digits, hyphens and underscores, starting with a letter or
+/// digit. Converted to lower case.
 ///
-/// Wider than RFC 1123 §2.1: engines take names such as `shop_web_1`, `job-` and `web_`, and resolvers
-/// ask for them.
+/// This is more permissive than RFC 1123 §2.1, because container engines allow names such as
+/// `shop_web_1`, `job-` and `web_`, and resolvers send queries for them.
 #[derive(
     Clone, Debug, Deserialize, Eq, Hash, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
 )]
@@ -22,14 +22,16 @@ impl Label {
         &self.0
     }
 
-    /// The label that stands for a name which an engine has taken: the name itself where it is one,
-    /// else [`unique`](Self::unique). `shop.example.com` is `shop-example-com-` and eight digits.
+    /// Converts a name from a container engine into a label.
+    ///
+    /// A valid label is only lower-cased. Other names go through [`unique`](Self::unique), so
+    /// `shop.example.com` becomes `shop-example-com-` followed by eight hex digits.
     pub fn standing_for(text: &str) -> Self {
         text.parse().unwrap_or_else(|_| Self::unique(text))
     }
 
-    /// What a label can hold of `text`, and eight digits of its digest: texts that differ have labels that
-    /// differ, also where they begin alike.
+    /// Builds a label from a sanitised prefix of `text` and eight hex digits of its hash. The hash
+    /// distinguishes inputs that have the same prefix.
     pub fn unique(text: &str) -> Self {
         let text = text.to_lowercase();
         let digest = hex::encode(&Sha256::digest(&text)[..4]);
@@ -56,8 +58,8 @@ impl FromStr for Label {
     }
 }
 
-/// One or more labels joined by dots, at most 253 characters (RFC 1035 §2.3.4), lower-cased,
-/// without a final dot.
+/// A DNS name: one or more labels joined by dots, at most 253 characters long (RFC 1035 §2.3.4).
+/// Converted to lower case, without a trailing dot.
 #[derive(
     Clone, Debug, Deserialize, Eq, Hash, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
 )]
@@ -75,12 +77,12 @@ impl DnsName {
         self.0.split('.')
     }
 
-    /// The name by which a container called `text` can be asked for: `text`, without empty parts, of
-    /// each part the first 63 characters.
+    /// Converts a container name into a name that a DNS query can carry, by dropping empty labels
+    /// and truncating each label to 63 characters.
     ///
     /// # Errors
     ///
-    /// It has characters that no name has.
+    /// Fails if the result is empty, is too long or contains invalid characters.
     pub fn askable(text: &str) -> Result<Self, InvalidName> {
         let parts = text.split('.').filter(|part| !part.is_empty());
         let parts: Vec<&str> =

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Family, Label, Labels, Macvlan, NetworkId, NodeId, Subnet, Vni};
 
-/// The definition of a network. It never changes once the network is created.
+/// The definition of a network. Immutable once the network is created.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 #[serde(try_from = "unchecked::Network")]
 #[schemars(!try_from)]
@@ -19,14 +19,15 @@ pub struct Network {
     pub name: Label,
     #[serde(default, skip_serializing_if = "Driver::is_overlay")]
     pub driver: Driver,
-    /// On the wire of an overlay that is not encrypted only.
+    /// The VXLAN network identifier. Appears on the wire only for unencrypted overlay networks.
     pub vni: Vni,
-    /// One pool a family, IPv4 first; at least one.
+    /// The address pools: at least one, at most one per IP family, IPv4 first.
     pub pools: Vec<Pool>,
-    /// No egress, no upstream DNS.
+    /// Whether the network is internal, with no egress and no upstream DNS.
     #[serde(default)]
     pub internal: bool,
-    /// Traffic between hosts is sealed, or there is none.
+    /// Whether traffic between hosts is encrypted. An encrypted network never falls back to
+    /// cleartext.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypted: bool,
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
@@ -34,20 +35,21 @@ pub struct Network {
     #[serde(default)]
     pub options: NetworkOptions,
     pub creator: NodeId,
-    /// The nodes that lend this network's address space, each its own share of the blocks.
+    /// The block owners: the nodes that each own a share of the network's address blocks and
+    /// delegate them to other nodes.
     pub lenders: Vec<NodeId>,
-    /// When the creator made it, seconds since the Unix epoch. For people; decides nothing.
+    /// The creation time in seconds since the Unix epoch. Informational only.
     #[serde(default)]
     pub created: u64,
 }
 
 impl Network {
-    /// Returns the network if a node can carry it.
+    /// Validates the definition.
     ///
     /// # Errors
     ///
-    /// There is no pool, two pools of one family, or no lender; or others would have a part in what
-    /// is one host's alone.
+    /// Fails if the network has no pool, two pools of one IP family or no block owner, or if its
+    /// block owners, encryption or macvlan settings do not suit its driver.
     pub fn checked(self) -> Result<Self, InvalidNetwork> {
         let families: BTreeSet<_> = self.pools.iter().map(|pool| pool.subnet.family()).collect();
         let why = match () {
@@ -77,23 +79,23 @@ impl Network {
     }
 }
 
-/// What carries a network.
+/// The network driver, which determines how containers are connected.
 #[derive(
     Clone, Copy, Debug, Default, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum Driver {
-    /// All hosts of the cluster.
+    /// A network that spans all hosts in the cluster.
     #[default]
     Overlay,
-    /// The host that made it, alone.
+    /// A bridge network that is local to the host that created it.
     Bridge,
-    /// The link of an interface of the host that made it.
+    /// A network on the link of one interface of the host that created it.
     Macvlan,
 }
 
 impl Driver {
-    /// The name in records, commands and status.
+    /// Returns the name of the driver in records, commands and status output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Overlay => "overlay",
@@ -102,7 +104,7 @@ impl Driver {
         }
     }
 
-    /// Whether its networks are of no concern to other hosts.
+    /// Returns whether this driver's networks exist on a single host and are never gossiped.
     pub fn is_local(self) -> bool {
         match self {
             Self::Overlay => false,
@@ -110,8 +112,8 @@ impl Driver {
         }
     }
 
-    /// Whether the gateway of its networks is weft's. If not it is a machine that weft knows nothing
-    /// of.
+    /// Returns whether weft provides the gateway of this driver's networks. Otherwise the gateway
+    /// is an external router.
     pub fn has_gateway(self) -> bool {
         match self {
             Self::Overlay | Self::Bridge => true,
@@ -119,7 +121,7 @@ impl Driver {
         }
     }
 
-    /// Docker's word for where its networks are known.
+    /// Returns the Docker scope of this driver's networks: `local` or `global`.
     pub fn scope(self) -> &'static str {
         if self.is_local() { "local" } else { "global" }
     }
@@ -135,29 +137,31 @@ impl fmt::Display for Driver {
     }
 }
 
-/// One subnet of a network and how it is used. Gateway, range and auxiliary addresses lie in it.
+/// A subnet of a network, with its gateway, allocation range and auxiliary addresses, all of which
+/// must be inside the subnet.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 #[serde(try_from = "unchecked::Pool")]
 #[schemars(!try_from)]
 pub struct Pool {
     pub subnet: Subnet,
     pub gateway: IpAddr,
-    /// Where addresses that nobody asked for by number come from; the whole subnet when absent.
+    /// The range for automatically assigned addresses. Defaults to the whole subnet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<String>")]
     pub range: Option<IpNet>,
-    /// Addresses in use by machines outside weft, by name (`--aux-address`).
+    /// Named addresses that weft never allocates, such as those of external machines
+    /// (`--aux-address`).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub aux: BTreeMap<String, IpAddr>,
 }
 
 impl Pool {
-    /// Returns the pool if its parts fit each other.
+    /// Validates the pool.
     ///
     /// # Errors
     ///
-    /// The gateway or an auxiliary address is no host address of the subnet, or the range is not
-    /// inside it.
+    /// Fails if the gateway or an auxiliary address is not a host address in the subnet, or if the
+    /// range is outside the subnet.
     pub fn checked(self) -> Result<Self, InvalidPool> {
         let invalid =
             |part: String, value: String| InvalidPool { part, value, subnet: self.subnet };
@@ -173,41 +177,44 @@ impl Pool {
         Ok(self)
     }
 
-    /// Whether weft gives `ip` to nobody because it is somebody's already.
+    /// Returns whether `ip` is an auxiliary address, which IPAM never allocates.
     pub fn is_auxiliary(&self, ip: IpAddr) -> bool {
         self.aux.values().any(|aux| *aux == ip)
     }
 }
 
-/// Knobs of one network (`--opt KEY=VALUE`).
+/// The options of a network (`--opt KEY=VALUE`).
 #[derive(Clone, Debug, Default, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 pub struct NetworkOptions {
-    /// Bytes; derived from the underlay when absent.
+    /// The MTU in bytes. If omitted, it is derived from the underlay MTU.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
-    /// Replicate broadcast and multicast to the hosts that have endpoints in the network.
+    /// Whether broadcast and multicast frames are replicated to all hosts with endpoints in the
+    /// network.
     #[serde(default)]
     pub multicast: bool,
-    /// Its containers cannot reach each other, only what is outside; `icc=false` in Docker.
+    /// Whether traffic between the network's containers is denied by default, like Docker's
+    /// `icc=false`. External traffic is unaffected.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub isolated: bool,
-    /// An engine has made it: it ends when engines have removed it and nothing uses it.
+    /// Whether a container engine created the network. A transient network is deleted once engines
+    /// have removed it and it is unused.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub transient: bool,
-    /// With [`Driver::Macvlan`], and with no other.
+    /// The macvlan settings. Present only if the driver is `macvlan`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub macvlan: Option<Macvlan>,
 }
 
-/// What a node says about a network that it carries.
+/// The gossip record of a network: its definition or a tombstone.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NetworkRecord {
     Defined(Network),
-    /// It was removed. Wins over every definition, for good.
+    /// The network was removed. This tombstone permanently overrides all definitions.
     Removed,
-    /// It was removed because nothing used it. Wins over every definition as long as nobody has
-    /// endpoints in it.
+    /// The network was removed because it was unused. This tombstone overrides definitions only
+    /// while no node has an endpoint in the network.
     Unused,
 }
 
@@ -226,7 +233,7 @@ pub struct InvalidPool {
     subnet: Subnet,
 }
 
-/// The same fields before their check; what serde reads.
+/// Unvalidated mirrors of [`Network`] and [`Pool`], which serde reads before validation.
 mod unchecked {
     use super::*;
 

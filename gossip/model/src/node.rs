@@ -6,57 +6,61 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Label, VtepAddr};
 
-/// What a node says about itself.
+/// The record that a node publishes about itself.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Node {
     pub name: Label,
     pub vtep: VtepAddr,
-    /// Where other agents reach this one.
+    /// The address on which this agent accepts connections from peers.
     pub address: SocketAddr,
-    /// At most 64 printable ASCII characters, whatever was sent.
+    /// The agent's version. Deserialisation keeps at most 64 printable ASCII characters.
     #[serde(deserialize_with = "printable")]
     pub version: String,
     pub state: NodeState,
-    /// Bytes that one packet may have on this node's underlay interface.
+    /// The MTU of this node's underlay interface in bytes.
     pub underlay_mtu: u16,
-    /// Prefixes that this node's host routes elsewhere: a network may not overlap them.
+    /// The prefixes in the host's routing table. New networks must not overlap them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<IpNet>,
-    /// The host's DNS resolvers: a network may not contain them.
+    /// The host's DNS resolvers. New networks must not contain their addresses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub resolvers: Vec<IpAddr>,
-    /// How this node takes part in encrypted networks; absent if it cannot.
+    /// The node's parameters for encrypted networks. `None` if the node does not support them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sealing: Option<Sealing>,
-    /// Bytes that a packet may have as it leaves for other nodes, whatever the paths to them take.
-    /// Absent with versions that do not answer probes of VXLAN paths.
+    /// The MTU in bytes of the interface towards other nodes, regardless of path MTUs. `None` for
+    /// agent versions that do not answer VXLAN path probes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interface_mtu: Option<u16>,
-    /// Where others find this agent's metrics; absent if nobody but its own host does.
+    /// The address at which other hosts can scrape this agent's metrics. `None` if metrics are not
+    /// reachable from other hosts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<SocketAddr>,
-    /// Whether its containers get no new connections, those to come included.
+    /// Whether the whole node is draining, so that its current and future containers receive no new
+    /// service connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub draining: bool,
 }
 
-/// What a node offers to those who share an encrypted network with it.
+/// The parameters that a node advertises to its peers for encrypted networks.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 pub struct Sealing {
-    /// The UDP port of lane 0, at the node's VTEP address; lane N is at this port plus N.
+    /// The first UDP port for encrypted traffic on the node's VTEP address. Lane N uses this port
+    /// plus N.
     pub port: u16,
-    /// How many sockets, with as many consecutive ports, the node receives sealed packets at; at
-    /// least one.
+    /// The number of lanes (receive sockets on consecutive ports) for encrypted traffic. At least
+    /// 1.
     pub lanes: u8,
-    /// What the node can open, the one it likes best first.
+    /// The cipher suites that the node accepts, in order of preference.
     #[serde(deserialize_with = "known_suites")]
     pub suites: Vec<Suite>,
-    /// Whether it passes on sealed packets between nodes that do not reach each other.
+    /// Whether the node relays encrypted packets between peers that cannot reach each other
+    /// directly.
     #[serde(default)]
     pub relay: bool,
 }
 
-/// An AEAD for sealed packets (RFC 5116).
+/// An AEAD cipher suite (RFC 5116) for encrypted networks.
 #[derive(
     Clone, Copy, Debug, Deserialize, Eq, Hash, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
 )]
@@ -64,14 +68,14 @@ pub struct Sealing {
 pub enum Suite {
     Aes128Gcm,
     Aes256Gcm,
-    /// RFC 8439; for CPUs without AES instructions.
+    /// ChaCha20-Poly1305 (RFC 8439), for CPUs without AES instructions.
     Chacha20Poly1305,
 }
 
 impl Suite {
     pub const ALL: [Self; 3] = [Self::Aes128Gcm, Self::Aes256Gcm, Self::Chacha20Poly1305];
 
-    /// The name in records, configuration and status.
+    /// Returns the name of the suite in records, configuration and status output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Aes128Gcm => "aes128-gcm",
@@ -80,7 +84,7 @@ impl Suite {
         }
     }
 
-    /// The suite that [`as_str`](Self::as_str) names so.
+    /// Parses a suite name as returned by [`as_str`](Self::as_str).
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|suite| suite.as_str() == name)
     }
@@ -104,13 +108,14 @@ impl TryFrom<String> for Suite {
 #[error("{0:?} is no cipher suite of weft: choose aes128-gcm, aes256-gcm or chacha20-poly1305")]
 pub struct UnknownSuite(String);
 
-/// What another node says of itself reaches logs and terminals.
+/// Deserialises a string, keeping at most 64 printable ASCII characters, because peer-supplied text
+/// ends up in logs and terminals.
 fn printable<'de, D: serde::Deserializer<'de>>(text: D) -> Result<String, D::Error> {
     let text = String::deserialize(text)?;
     Ok(text.chars().filter(|c| (' '..='~').contains(c)).take(64).collect())
 }
 
-/// A newer node may know suites that this one does not: they are passed over.
+/// Deserialises a list of cipher suites, skipping unknown names that a newer peer may advertise.
 fn known_suites<'de, D: serde::Deserializer<'de>>(names: D) -> Result<Vec<Suite>, D::Error> {
     let names = Vec::<String>::deserialize(names)?;
     Ok(names.iter().filter_map(|name| Suite::named(name)).collect())
@@ -120,6 +125,6 @@ fn known_suites<'de, D: serde::Deserializer<'de>>(names: D) -> Result<Vec<Suite>
 #[serde(rename_all = "lowercase")]
 pub enum NodeState {
     Up,
-    /// Announced before a graceful stop: peers hide the node at once.
+    /// The node is about to stop gracefully. Peers hide its endpoints immediately.
     Leaving,
 }

@@ -5,19 +5,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Endpoint, Label, Labels, Protocol, Revised};
 
-/// Whether endpoints of a network may connect to others of it.
+/// A rule that allows or denies connections between endpoints of one network.
 ///
-/// What is denied does not pass, unless it is allowed as well; what no policy is about passes.
+/// Allow policies override deny policies. Connections that match no policy are allowed.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 pub struct Policy {
     pub action: PolicyAction,
-    /// Who connects.
+    /// The source endpoints. Defaults to all endpoints.
     #[serde(default, skip_serializing_if = "Selector::is_any")]
     pub from: Selector,
-    /// To whom.
+    /// The destination endpoints. Defaults to all endpoints.
     #[serde(default, skip_serializing_if = "Selector::is_any")]
     pub to: Selector,
-    /// Every protocol and port where there is none.
+    /// The destination ports. If empty, the policy matches all protocols and ports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<PolicyPort>,
 }
@@ -31,7 +31,7 @@ pub enum PolicyAction {
     Deny,
 }
 
-/// A port of the endpoint that is connected to.
+/// A destination port in a policy.
 #[derive(
     Clone, Copy, Debug, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
 )]
@@ -40,21 +40,22 @@ pub struct PolicyPort {
     pub port: NonZeroU16,
 }
 
-/// A group of endpoints: those to which all that is given here applies, or all.
+/// Selects the endpoints that match all of the given conditions. An empty selector matches every
+/// endpoint.
 #[derive(Clone, Debug, Default, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 pub struct Selector {
-    /// The name of an endpoint, or of the service that it serves.
+    /// Matches an endpoint's name or the name of its service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<Label>,
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
 }
 
-/// What a node says about a policy.
+/// The gossip record of a policy: a revision or a tombstone.
 pub type PolicyRecord = Revised<Policy>;
 
 impl Selector {
-    /// Whether it is all endpoints.
+    /// Returns whether the selector is empty and so matches every endpoint.
     pub fn is_any(&self) -> bool {
         self.name.is_none() && self.labels.is_empty()
     }
@@ -68,7 +69,7 @@ impl Selector {
 }
 
 impl PolicyAction {
-    /// The word in commands and in names of policies.
+    /// Returns the name of the action in commands and policy names.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Allow => "allow",

@@ -6,26 +6,28 @@ use crate::{
 };
 use serde::{Serialize, Serializer, de::DeserializeOwned};
 
-/// What a node says under one of its keys. What there is much of, views share with the record.
+/// The value that a node publishes under a [`Key`]. Large values are reference-counted so that
+/// cluster views can share them.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Record {
     Node(Node),
     Network(NetworkRecord),
-    /// All endpoints of one bucket; none once the last has gone.
+    /// All endpoints in one bucket. May be empty.
     Endpoints(Vec<Arc<Endpoint>>),
     Loan(Arc<LoanRecord>),
     Hold(Arc<HoldRecord>),
     Want(Arc<WantRecord>),
-    /// All services of one bucket.
+    /// All service records in one bucket.
     Services(Vec<ServiceRecord>),
-    /// Those of the endpoints of one bucket that there is something to say about.
+    /// The conditions of the endpoints in one bucket that are draining or have health check
+    /// results.
     Conditions(Vec<Condition>),
     Drained(BTreeSet<EndpointId>),
     Policies(Vec<PolicyRecord>),
 }
 
 impl Record {
-    /// Whether the record is of the kind that `key` names, and belongs to its network.
+    /// Returns whether the record's type and network match `key`.
     pub fn fits(&self, key: Key) -> bool {
         match (self, key) {
             (Self::Network(NetworkRecord::Defined(network)), Key::Network(id)) => network.id == id,
@@ -64,7 +66,8 @@ impl Record {
         }
     }
 
-    /// Reads the record of `key` with `read`, which is called for the one type that fits it.
+    /// Deserialises the record stored under `key`, calling `read` with the type that the key
+    /// implies.
     pub fn read<E>(key: Key, read: impl ReadRecord<Error = E>) -> Result<Option<Self>, E> {
         Ok(match key {
             Key::Node => read.read()?.map(Self::Node),
@@ -81,7 +84,7 @@ impl Record {
     }
 }
 
-/// Reads a record whose type the key decides.
+/// A deserialiser for a record whose type depends on its key.
 pub trait ReadRecord {
     type Error;
 

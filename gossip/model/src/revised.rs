@@ -2,19 +2,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Label, NodeId};
 
-/// What a node says about something that any member may change, by its name: of all that is said, the
-/// highest revision holds, and of two alike the higher writer's.
+/// A last-writer-wins record for a named object that any member may change. The highest revision
+/// wins, and the higher writer id breaks ties.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Revised<T> {
     pub name: Label,
-    /// When it was written, in seconds since the Unix epoch; more where one before was as late.
+    /// The write time in Unix seconds, raised if needed to exceed the previous revision.
     pub revision: u64,
-    /// Who wrote this revision; others repeat it.
+    /// The node that wrote this revision. Other nodes replicate the record unchanged.
     pub writer: NodeId,
     pub state: Revision<T>,
 }
 
-/// What a revision says of a name.
+/// The content of a revision: a definition or a tombstone.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Revision<T> {
@@ -23,7 +23,7 @@ pub enum Revision<T> {
 }
 
 impl<T> Revised<T> {
-    /// What the name stands for; nothing if it was removed.
+    /// Returns the definition, or `None` for a tombstone.
     pub fn defined(&self) -> Option<&T> {
         match &self.state {
             Revision::Defined(defined) => Some(defined),
@@ -31,7 +31,7 @@ impl<T> Revised<T> {
         }
     }
 
-    /// Whether this holds where `other` is said, too.
+    /// Returns whether this revision wins over `other`.
     pub fn supersedes(&self, other: &Self) -> bool {
         (self.revision, self.writer) > (other.revision, other.writer)
     }

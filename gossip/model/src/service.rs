@@ -5,53 +5,57 @@ use serde::{Deserialize, Serialize};
 
 use crate::{AddressGrant, EndpointId, Label, Labels, NetworkId, NodeId, Revised, Revision};
 
-/// One name for many endpoints of a network, and how connections reach them.
+/// The definition of a service: a name and load-balancing settings for a group of endpoints in one
+/// network.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Service {
     pub name: Label,
     pub network: NetworkId,
-    /// The virtual addresses, one a family at most; none if the name resolves to the backends.
+    /// The VIPs, at most one per IP family. If empty, the service name resolves to the backend
+    /// addresses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vips: Vec<AddressGrant>,
-    /// In whose address space the virtual addresses are in use.
+    /// The IPAM lease that holds the VIPs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<VipLease>,
-    /// What of the virtual addresses is translated. Every TCP and UDP port, unchanged, if there is
-    /// none.
+    /// The VIP ports to forward to backends. If empty, all TCP and UDP ports are forwarded
+    /// unchanged.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<ServicePort>,
     #[serde(default)]
     pub spread: Spread,
-    /// Seconds for which a client address keeps its backend after its last connection.
+    /// Session affinity: the number of seconds after its last connection for which a client address
+    /// keeps its backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub affinity: Option<u32>,
-    /// What decides whether a backend gets connections; being attached is enough where it is absent.
+    /// The health check that backends must pass. Without a check, every attached backend counts as
+    /// healthy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check: Option<Check>,
-    /// Seconds for which a connection may go without an answer while the backend's host is silent,
-    /// before it is reset; never where it is 0, [`RESET_AFTER`] where it is absent.
+    /// Seconds after which an unanswered connection to a backend on an unreachable host is reset. 0
+    /// disables the reset, and `None` means [`RESET_AFTER`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reset_after: Option<u32>,
-    /// Where it is reached from outside.
+    /// The host ports on which external clients reach the service.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub published: Vec<Publication>,
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
 }
 
-/// How long connections wait for a silent host where their service does not say.
+/// The default timeout for resetting connections to a backend on an unreachable host.
 pub const RESET_AFTER: Duration = Duration::from_secs(5);
 
-/// Who holds the virtual addresses of a service: the node that reserved them, also when others
-/// have changed the service since.
+/// The IPAM lease for a service's VIPs. It stays with the node that allocated the VIPs, even when
+/// other nodes update the service.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct VipLease {
     pub node: NodeId,
-    /// What stands for the service in that node's address space.
+    /// The id under which that node's IPAM holds the addresses.
     pub id: EndpointId,
 }
 
-/// A port of a virtual address, and the backends' port that it stands for.
+/// A mapping from a VIP port to a backend port.
 #[derive(
     Clone, Copy, Debug, Deserialize, Eq, Hash, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
 )]
@@ -61,29 +65,29 @@ pub struct ServicePort {
     pub target: NonZeroU16,
 }
 
-/// A port of hosts that leads to a service.
+/// A host port that forwards to a service.
 #[derive(
     Clone, Copy, Debug, Deserialize, Eq, Hash, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
 )]
 pub struct Publication {
     pub protocol: Protocol,
     pub port: NonZeroU16,
-    /// The port of the backends.
+    /// The backend port that receives the connections.
     pub target: NonZeroU16,
     #[serde(default)]
     pub mode: PublishMode,
-    /// The one address of the host at which it is; every address where absent.
+    /// The host address to listen on. Defaults to all addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_ip: Option<IpAddr>,
     #[serde(default)]
     pub source: Source,
-    /// Whether a proxy tells the backend the client's address in front of what the client says
-    /// (PROXY protocol, version 2).
+    /// Whether connections are proxied, with the client address sent to the backend in a PROXY
+    /// protocol v2 header.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub proxy_protocol: bool,
 }
 
-/// A transport protocol that can be spread over backends.
+/// A transport protocol supported by services, published ports and policies.
 #[derive(
     Clone,
     Copy,
@@ -105,7 +109,7 @@ pub enum Protocol {
     Udp,
 }
 
-/// How connections are spread over backends.
+/// The load-balancing algorithm of a service.
 #[derive(
     Clone,
     Copy,
@@ -122,13 +126,13 @@ pub enum Protocol {
 )]
 #[serde(rename_all = "lowercase")]
 pub enum Spread {
-    /// By the client's address and port: every host chooses alike.
+    /// Hash the client's address and port, so that every host selects the same backend.
     #[default]
     Hash,
     Random,
 }
 
-/// Which hosts accept connections to a published port.
+/// The set of hosts that accept connections on a published port.
 #[derive(
     Clone,
     Copy,
@@ -145,14 +149,14 @@ pub enum Spread {
 )]
 #[serde(rename_all = "lowercase")]
 pub enum PublishMode {
-    /// Every host, for backends on any host.
+    /// Every host accepts connections and forwards them to backends on any host.
     #[default]
     Ingress,
-    /// Those that have a backend, for their own.
+    /// Only hosts with a backend accept connections, and forward them to their local backends.
     Host,
 }
 
-/// What source address a backend sees of a client from outside.
+/// The source address that a backend sees for external clients.
 #[derive(
     Clone,
     Copy,
@@ -169,28 +173,28 @@ pub enum PublishMode {
 )]
 #[serde(rename_all = "lowercase")]
 pub enum Source {
-    /// The client's. Needs a backend whose default route is by the network's gateway.
+    /// The client's address. Requires the backend's default route to use the network's gateway.
     #[default]
     Preserve,
-    /// The network's gateway.
+    /// The address of the network's gateway (source NAT).
     Snat,
-    /// The client's; and only a host that has a backend accepts the connection.
+    /// The client's address. Only hosts with a backend accept connections.
     Local,
 }
 
-/// How a backend's host finds out whether it can serve.
+/// A health check, which each host runs against its local backends.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 pub struct Check {
     pub probe: Probe,
-    /// Milliseconds from one probe to the next.
+    /// The time between probes in milliseconds.
     pub interval: u32,
-    /// Milliseconds after which a probe has failed.
+    /// The time in milliseconds after which a probe fails.
     pub timeout: u32,
-    /// Successes in a row that make a backend healthy; at least one.
+    /// The number of consecutive successes that mark a backend healthy. At least 1.
     pub rise: u16,
-    /// Failures in a row that make it unhealthy; at least one.
+    /// The number of consecutive failures that mark a backend unhealthy. At least 1.
     pub fall: u16,
-    /// Milliseconds in which the share of a backend grows to its whole, once it is healthy.
+    /// The time in milliseconds over which a newly healthy backend ramps up to its full weight.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub slow_start: u32,
 }
@@ -199,71 +203,74 @@ fn is_zero(number: &u32) -> bool {
     *number == 0
 }
 
-/// One attempt to find out.
+/// The test that a health check runs.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Probe {
-    /// A connection can be made.
+    /// Succeeds if a TCP connection can be established.
     Tcp { port: NonZeroU16 },
-    /// `GET` is answered as expected.
+    /// Succeeds if an HTTP `GET` request returns the expected response.
     Http(HttpProbe),
-    /// A program of the host's, run in the backend's network namespace, ends with status 0.
+    /// Runs a host command in the backend's network namespace. Succeeds if the command exits with
+    /// status 0.
     Exec { command: Vec<String> },
-    /// The container engine's own health check.
+    /// Uses the result of the container engine's own health check.
     Engine,
 }
 
-/// One `GET`, and which answer to it is a success.
+/// An HTTP `GET` probe and the response that it expects.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 pub struct HttpProbe {
     pub port: NonZeroU16,
-    /// With its query.
+    /// The request path, including any query string.
     pub path: String,
-    /// Whether it is asked over TLS. Any certificate will do: it is of the service's name, and a
-    /// backend is asked by its address.
+    /// Whether to use HTTPS. The certificate is not verified, because the probe connects by IP
+    /// address rather than by service name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub tls: bool,
-    /// Sent along, by their names in lower case; `host` in the place of the backend's address.
+    /// Extra request headers, keyed by lower-case name. A `host` header replaces the default, which
+    /// is the backend's address.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub headers: BTreeMap<String, String>,
-    /// From 200 to 399 where absent.
+    /// The expected status code. By default, any status from 200 to 399 succeeds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<u16>,
-    /// What the body must contain.
+    /// Text that the response body must contain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub body: Option<String>,
 }
 
-/// What a node says about a service.
+/// The gossip record of a service: a revision or a tombstone.
 pub type ServiceRecord = Revised<Box<Service>>;
-/// Whether there is a service of a name.
+/// A service definition or a tombstone.
 pub type ServiceState = Revision<Box<Service>>;
 
-/// What a node says about the state of one of its endpoints.
+/// The drain and health state that a node publishes for one of its endpoints.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Condition {
     pub endpoint: EndpointId,
-    /// It gets no new connections and will go.
+    /// Whether the endpoint is draining and receives no new service connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub draining: bool,
-    /// What the checks of services have found, by service.
+    /// The endpoint's health check results, by service name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub verdicts: BTreeMap<Label, Verdict>,
 }
 
-/// What a check has found.
+/// The result of a health check.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
     Healthy,
-    /// Healthy since a moment ago: it gets so many percent of its share, from 1 to 99.
+    /// The backend is healthy but in slow start. Holds the percentage of its full weight, from 1 to
+    /// 99.
     Warming(u8),
-    /// With the reason, for people.
+    /// The backend is unhealthy. Holds a human-readable reason.
     Unhealthy(String),
 }
 
 impl Verdict {
-    /// What part of its share a backend of this verdict gets, in percent.
+    /// Returns the percentage of its full weight that a backend with this result gets.
     pub fn share(&self) -> u8 {
         match self {
             Self::Healthy => 100,
@@ -272,7 +279,7 @@ impl Verdict {
         }
     }
 
-    /// The same without what passes by itself.
+    /// Returns the result with the temporary `Warming` state replaced by `Healthy`.
     pub fn settled(self) -> Self {
         match self {
             Self::Warming(_) => Self::Healthy,
@@ -282,21 +289,21 @@ impl Verdict {
 }
 
 impl HttpProbe {
-    /// A plain `GET` of `path` that any usual answer satisfies.
+    /// Creates a plain HTTP probe for `path` that accepts any status from 200 to 399.
     pub fn new(port: NonZeroU16, path: String) -> Self {
         Self { port, path, tls: false, headers: BTreeMap::new(), status: None, body: None }
     }
 }
 
 impl Service {
-    /// How long a connection may go without an answer while the backend's host is silent; for ever
-    /// where absent.
+    /// Returns the timeout for resetting unanswered connections to a backend on an unreachable
+    /// host, or `None` if resets are disabled.
     pub fn patience(&self) -> Option<Duration> {
         let said = self.reset_after.map(|seconds| Duration::from_secs(seconds.into()));
         Some(said.unwrap_or(RESET_AFTER)).filter(|time| !time.is_zero())
     }
 
-    /// A service without a virtual address, a check or a published port.
+    /// Creates a service with no VIP, health check or published port.
     pub fn bare(name: Label, network: NetworkId) -> Self {
         Self {
             name,
@@ -315,7 +322,7 @@ impl Service {
 }
 
 impl Protocol {
-    /// The name in records, commands and nftables.
+    /// Returns the name of the protocol in records, commands and nftables rules.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",

@@ -6,9 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::Family;
 
-/// The address range of one network, one family: a prefix without host bits.
+/// A subnet in CIDR notation, with no host bits set.
 ///
-/// IPv4 from /8 to /29, IPv6 from /32 to /120: large enough for a gateway and some endpoints.
+/// The prefix length is 8 to 29 for IPv4 and 32 to 120 for IPv6, which leaves room for a gateway
+/// and several endpoints.
 #[derive(
     Clone, Copy, Debug, Deserialize, Eq, Hash, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
 )]
@@ -36,7 +37,8 @@ impl Subnet {
         self.0.contains(&other.network()) || other.contains(&self.0.network())
     }
 
-    /// The address `offset` places above the network address.
+    /// Returns the address at `offset` from the network address, or `None` if that is outside the
+    /// subnet.
     pub fn nth(self, offset: u128) -> Option<IpAddr> {
         let ip = match self.0.network() {
             IpAddr::V4(base) => {
@@ -48,7 +50,8 @@ impl Subnet {
         self.contains(ip).then_some(ip)
     }
 
-    /// How far `ip` lies above the network address.
+    /// Returns the offset of `ip` from the network address, or `None` if `ip` is outside the
+    /// subnet.
     pub fn offset_of(self, ip: IpAddr) -> Option<u128> {
         match (self.0.network(), ip) {
             _ if !self.contains(ip) => None,
@@ -58,14 +61,15 @@ impl Subnet {
         }
     }
 
-    /// Whether an endpoint may have `ip`: inside, and neither the network address (in IPv6 the
-    /// subnet-router anycast address, RFC 4291 §2.6.1) nor the IPv4 broadcast address.
+    /// Returns whether `ip` is a usable host address in the subnet. Excludes the IPv4 broadcast
+    /// address and the network address, which in IPv6 is the subnet-router anycast address (RFC
+    /// 4291 §2.6.1).
     pub fn is_host(self, ip: IpAddr) -> bool {
         let broadcast = ip.is_ipv4() && ip == self.0.broadcast();
         self.contains(ip) && ip != self.0.network() && !broadcast
     }
 
-    /// The first host address: the gateway where none is asked for.
+    /// Returns the first host address, which is the default gateway address.
     pub fn first_host(self) -> IpAddr {
         self.nth(1).expect("a subnet has at least eight addresses")
     }

@@ -8,26 +8,27 @@ use crate::{
     Node, NodeId, NodeState, PolicyRecord, Record, ServiceRecord, WantRecord,
 };
 
-/// All nodes and their records, as this node knows them; its own are among them. Never changes:
-/// a change makes a new view that shares the members which did not change.
+/// An immutable snapshot of all members and their records, including this node's. Each update
+/// creates a new view that shares the unchanged members.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct ClusterView {
     pub members: BTreeMap<NodeId, Arc<Member>>,
-    /// Nodes that were removed for good: none of them is a member, and what was lent to them is free.
+    /// Nodes that were permanently removed from the cluster. They are not members, and the
+    /// addresses delegated to them are free.
     pub removed: Arc<BTreeSet<NodeId>>,
-    /// Who lends the addresses that a removed node has lent.
+    /// Maps each removed node to the node that inherits its address blocks.
     pub successors: Arc<BTreeMap<NodeId, NodeId>>,
 }
 
-/// One node and the newest known of its records.
+/// A cluster member and its latest known records.
 ///
-/// A suspect member keeps its records: whoever reads them decides what to hide (names, backends)
-/// and what to keep (forwarding entries), and all is back at once when the node returns.
+/// A suspect member keeps its records, so it recovers immediately when it becomes reachable again.
+/// Each consumer decides what to hide (DNS names, backends) and what to keep (forwarding entries).
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Member {
     pub id: NodeId,
     pub liveness: Liveness,
-    /// Absent until the node's own record has arrived.
+    /// The node record. `None` until it has been received.
     pub node: Option<Node>,
     pub networks: BTreeMap<NetworkId, NetworkRecord>,
     pub endpoints: BTreeMap<NetworkId, BTreeMap<EndpointId, Arc<Endpoint>>>,
@@ -36,27 +37,28 @@ pub struct Member {
     pub wants: BTreeMap<NetworkId, Arc<WantRecord>>,
     pub services: BTreeMap<NetworkId, BTreeMap<Label, ServiceRecord>>,
     pub conditions: BTreeMap<NetworkId, BTreeMap<EndpointId, Condition>>,
-    /// The draining endpoints that the node sends no new flow to.
+    /// The member's drain acks: draining endpoints that it no longer sends new connections to.
     pub drained: BTreeMap<NetworkId, BTreeSet<EndpointId>>,
     pub policies: BTreeMap<NetworkId, BTreeMap<Label, PolicyRecord>>,
-    /// Keys of a newer version than this one.
+    /// The number of records with unrecognised keys, typically written by a newer version.
     pub unknown_keys: usize,
-    /// Values that this version cannot read.
+    /// The number of records whose values failed to decode.
     pub undecodable: usize,
 }
 
-/// Whether a member can be reckoned with.
+/// The reachability of a member, as seen by this node.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Liveness {
     Alive,
-    /// It has not been heard for too long, or not yet.
+    /// The member has not been seen recently, or not since this agent started.
     Suspect,
-    /// It has announced that it stops.
+    /// The member has announced a graceful shutdown.
     Left,
 }
 
 impl Member {
-    /// A member with these records of its own; not `heard` means suspect.
+    /// Builds a member from its records. The member is `Left` if its node record announces a
+    /// shutdown, otherwise `Alive` if `heard` is true and `Suspect` if not.
     pub fn with_records<'a>(
         id: NodeId,
         heard: bool,
@@ -87,17 +89,17 @@ impl Member {
         member
     }
 
-    /// Whether the node takes part in `network`: it carries its definition or has endpoints in it.
+    /// Returns whether the member publishes a definition, a tombstone or endpoints for `network`.
     pub fn is_in(&self, network: NetworkId) -> bool {
         self.networks.contains_key(&network) || self.endpoints.contains_key(&network)
     }
 
-    /// Whether it has announced that it stops.
+    /// Returns whether the member has announced a graceful shutdown.
     pub fn has_left(&self) -> bool {
         self.liveness == Liveness::Left
     }
 
-    /// Takes in one record of this member's.
+    /// Merges one record into the member.
     pub fn add(&mut self, key: Key, record: &Record) {
         match record {
             Record::Node(node) => self.node = Some(node.clone()),

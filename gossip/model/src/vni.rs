@@ -5,9 +5,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::NetworkId;
 
-/// A VXLAN network identifier, 24 bits on the wire (RFC 7348 §5).
+/// A 24-bit VXLAN network identifier (RFC 7348 §5).
 ///
-/// Zero is never assigned, so an uninitialised field cannot name a network.
+/// Zero is invalid, so an uninitialised field cannot identify a network.
 #[derive(
     Clone, Copy, Debug, Deserialize, Eq, Hash, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
 )]
@@ -17,10 +17,10 @@ pub struct Vni(u32);
 impl Vni {
     pub const MAX: u32 = (1 << 24) - 1;
 
-    /// The first VNI that weft assigns; lower ones are left to other users of VXLAN on the host.
+    /// The lowest VNI that weft assigns. Lower VNIs are left to other VXLAN users on the host.
     const FIRST_ASSIGNED: u32 = 4096;
 
-    /// The VNI that `network` takes at its `attempt`-th try; further tries resolve collisions.
+    /// Derives a VNI from the network id. Callers increment `attempt` to resolve collisions.
     pub fn derive(network: NetworkId, attempt: u32) -> Self {
         let [a, b, c, d, ..] = network.digest(format!("vni/{attempt}").as_bytes());
         let span = Self::MAX - Self::FIRST_ASSIGNED + 1;

@@ -3,7 +3,8 @@ use std::{fmt, net::IpAddr, str::FromStr};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The underlay address of a node's tunnel endpoint (VTEP, RFC 7348 §2). Never an overlay address.
+/// The underlay address of a node's VXLAN tunnel endpoint (VTEP, RFC 7348 §2). Never an overlay
+/// address.
 #[derive(
     Clone, Copy, Debug, Deserialize, Eq, Hash, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
 )]

@@ -171,21 +171,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_key_is_ascii_and_reads_as_it_prints(key in key()) {
+        fn key_round_trips_as_ascii(key in key()) {
             let text = key.to_string();
             prop_assert!(text.is_ascii() && !text.is_empty());
             prop_assert_eq!(text.parse::<Key>().unwrap(), key);
         }
 
         #[test]
-        fn text_that_reads_as_a_key_is_what_the_key_prints(text in "(node|net|ep|loan|hold|want|svc|cond|drained|policy|é|)(/[0-9a-fA-F]{0,33}){0,3}") {
+        fn parsed_key_is_canonical(text in "(node|net|ep|loan|hold|want|svc|cond|drained|policy|é|)(/[0-9a-fA-F]{0,33}){0,3}") {
             if let Ok(key) = text.parse::<Key>() {
                 prop_assert_eq!(key.to_string(), text);
             }
         }
 
         #[test]
-        fn no_text_breaks_the_key_parser(text in ".*") {
+        fn key_parser_never_panics(text in ".*") {
             if let Ok(key) = text.parse::<Key>() {
                 prop_assert_eq!(key.to_string(), text);
             }
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_beyond_the_last_is_no_key() {
+    fn malformed_or_out_of_range_bucket_is_rejected() {
         assert!("3f".parse::<Bucket>().is_ok());
         for bad in ["40", "3F", "3", "03f", "", "+1"] {
             assert!(bad.parse::<Bucket>().is_err(), "{bad}");

@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn multicast_zero_and_malformed_addresses_are_refused() {
+    fn multicast_zero_and_malformed_macs_are_rejected() {
         for bad in [
             "",
             "01:00:5e:00:00:01",
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn each_node_has_a_router_of_its_own_on_each_network() {
+    fn router_mac_differs_per_node_and_network() {
         let (network, other) = (NetworkId::from([1; 16]), NetworkId::from([2; 16]));
         let routers = [(network, 1), (network, 2), (other, 1)]
             .map(|(network, node)| MacAddr::for_router(network, NodeId::from([node; 16])));
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_keeps_its_mac_wherever_it_is() {
+    fn endpoint_mac_depends_on_network_and_ip() {
         let network = NetworkId::from([1; 16]);
         let ip: IpAddr = "10.0.0.9".parse().unwrap();
         assert_eq!(MacAddr::for_address(network, ip), MacAddr::for_address(network, ip));

@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_the_kernel_refuses_are_no_interface_names() {
+    fn interface_name_follows_kernel_rules() {
         for name in ["eth0", "eth0.50", "e", "abcdefghijklmno", "wlän0"] {
             let parsed: InterfaceName = name.parse().unwrap();
             assert_eq!((parsed.as_str(), format!("{parsed:?}")), (name, format!("{name:?}")));
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vlan_is_read_off_the_name() {
+    fn vlan_id_is_parsed_from_name() {
         let vlan = |name: &str| {
             let (lower, id) = name.parse::<InterfaceName>().unwrap().vlan()?;
             Some((lower.as_str().to_owned(), id))

@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_are_what_engines_call_containers_lower_cased() {
+    fn label_accepts_engine_names_lower_cased() {
         for (text, label) in [("Web-1", "web-1"), ("shop_web_1", "shop_web_1"), ("web_", "web_")] {
             assert_eq!(text.parse::<Label>().unwrap().as_str(), label);
         }
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn every_text_has_a_label_that_stands_for_it_and_for_no_other() {
+    fn any_text_maps_to_distinct_label() {
         let long = "a".repeat(70);
         let texts =
             ["shop.example.com", "shop-example-com", "a b", "é", "..", "", &long, &long[1..]];
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_is_asked_for_by_what_a_query_can_hold_of_its_name() {
+    fn askable_drops_empty_and_truncates_labels() {
         let askable = |text: &str| DnsName::askable(text).map(|name| name.to_string());
         assert_eq!(askable("Web.1").unwrap(), "web.1");
         assert_eq!(askable("a..b.").unwrap(), "a.b");
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dns_name_is_labels_joined_by_dots() {
+    fn dns_name_is_normalised_and_validated() {
         assert_eq!("DB.internal.".parse::<DnsName>().unwrap().as_str(), "db.internal");
         for bad in ["", ".", "a..b", ".a", &vec!["a"; 128].join(".")] {
             assert!(bad.parse::<DnsName>().is_err(), "{bad}");

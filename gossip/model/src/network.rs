@@ -308,7 +308,7 @@ mod tests {
     use crate::MacvlanMode;
 
     #[test]
-    fn a_network_that_no_node_could_carry_is_not_read_from_the_wire() {
+    fn deserialise_rejects_invalid_network() {
         let pool = serde_json::json!({"subnet": "10.32.0.0/24", "gateway": "10.32.0.1"});
         let good = serde_json::json!({
             "id": "00".repeat(16), "name": "app", "vni": 5000, "pools": [pool],
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_macvlan_network_is_made_of_goes_with_its_driver() {
+    fn macvlan_options_must_match_driver() {
         let read = |driver: &str, options: serde_json::Value| {
             let network = serde_json::json!({
                 "id": "00".repeat(16), "name": "lan", "vni": 5000, "driver": driver,
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_of_one_host_has_no_other_lender_and_nothing_to_encrypt() {
+    fn local_network_rejects_remote_owner_and_encryption() {
         let read = |lender: u8, encrypted: bool| {
             let network = serde_json::json!({
                 "id": "00".repeat(16), "name": "app", "vni": 5000, "driver": "bridge",
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_of_an_overlay_is_what_was_always_said() {
+    fn overlay_record_omits_default_fields() {
         let network = serde_json::json!({
             "id": "00".repeat(16), "name": "app", "vni": 5000,
             "pools": [{"subnet": "10.32.0.0/24", "gateway": "10.32.0.1"}],

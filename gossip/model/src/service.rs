@@ -358,7 +358,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_service_does_not_say_is_not_in_its_record() {
+    fn service_record_omits_unset_fields() {
         let bare = serde_json::json!({"name": "web", "network": "02".repeat(16)});
         let service: Service = serde_json::from_value(bare).unwrap();
         assert_eq!(service.spread, Spread::Hash);
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn every_probe_reads_as_it_is_written() {
+    fn probes_round_trip_through_json() {
         let port = NonZeroU16::new(80).unwrap();
         let plain = HttpProbe::new(port, "/health".into());
         let headers = [("host".to_owned(), "web.example".to_owned())].into();

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subnets_that_cannot_carry_a_network_are_refused() {
+    fn unusable_subnets_are_rejected() {
         for bad in [
             "10.0.0.1/24",
             "10.0.0.0/30",

@@ -60,14 +60,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zero_and_25_bit_numbers_are_no_vni_even_from_the_wire() {
+    fn out_of_range_vni_is_rejected() {
         assert!(Vni::try_from(0).is_err());
         assert!(serde_json::from_str::<Vni>("16777216").is_err());
         assert_eq!(u32::from(serde_json::from_str::<Vni>("16777215").unwrap()), Vni::MAX);
     }
 
     #[test]
-    fn another_attempt_gives_another_vni_in_range() {
+    fn derived_vni_varies_by_attempt() {
         let network = NetworkId::from([7; 16]);
         let first = Vni::derive(network, 0);
         assert_eq!(first, Vni::derive(network, 0));

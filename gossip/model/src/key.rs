@@ -142,7 +142,7 @@ impl FromStr for Bucket {
 /// The error for an unrecognised record key, typically written by a newer peer. Gossip keeps and
 /// counts such records.
 #[derive(Debug, thiserror::Error)]
-#[error("{0:?} is no key of this version")]
+#[error("unknown record key {0:?}")]
 pub struct UnknownKey(String);
 
 #[cfg(test)]

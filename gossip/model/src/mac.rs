@@ -112,9 +112,7 @@ impl fmt::Display for MacAddr {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "{0:?} is not a endpoint's MAC address: give six octets such as 02:42:0a:00:00:05, not multicast, not zero"
-)]
+#[error("invalid MAC address {0:?}: expected a non-zero unicast address such as 02:42:0a:00:00:05")]
 pub struct InvalidMac(String);
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ impl InterfaceName {
 
     pub fn as_str(&self) -> &str {
         let end = self.bytes.iter().position(|byte| *byte == 0).unwrap_or(Self::MAX);
-        std::str::from_utf8(&self.bytes[..end]).expect("it was made of a str")
+        std::str::from_utf8(&self.bytes[..end]).expect("the bytes were copied from a str")
     }
 
     /// Splits a name such as `eth0.50` into the lower interface and the VLAN id (1 to 4094, IEEE
@@ -74,7 +74,8 @@ impl fmt::Debug for InterfaceName {
 
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error(
-    "{0:?} is no interface name: give 1 to 15 characters without slash, colon or space, such as eth0"
+    "invalid interface name {0:?}: expected 1 to 15 characters without whitespace, slashes \
+     or colons, such as eth0"
 )]
 pub struct InvalidInterfaceName(String);
 

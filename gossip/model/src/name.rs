@@ -137,7 +137,10 @@ text!(Label);
 text!(DnsName);
 
 #[derive(Debug, thiserror::Error)]
-#[error("{0:?} is not a name: use letters, digits and hyphens, at most 63 characters between dots")]
+#[error(
+    "invalid name {0:?}: each DNS label must have 1 to 63 letters, digits, hyphens or \
+ underscores, and start with a letter or digit"
+)]
 pub struct InvalidName(String);
 
 #[cfg(test)]

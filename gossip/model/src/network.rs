@@ -54,16 +54,16 @@ impl Network {
         let families: BTreeSet<_> = self.pools.iter().map(|pool| pool.subnet.family()).collect();
         let why = match () {
             () if self.pools.is_empty() => "it has no subnet",
-            () if families.len() < self.pools.len() => "it has two subnets of one family",
-            () if self.lenders.is_empty() => "no node lends its addresses",
+            () if families.len() < self.pools.len() => "it has two subnets of the same IP family",
+            () if self.lenders.is_empty() => "it has no address block owner",
             () if self.driver.is_local() && self.lenders != [self.creator] => {
-                "its driver is for one host, but another one lends its addresses"
+                "a host-local network must have its creator as the only address block owner"
             }
             () if self.driver.is_local() && self.encrypted => {
-                "nothing of it goes between hosts, so nothing can be encrypted"
+                "a host-local network cannot be encrypted"
             }
             () if (self.driver == Driver::Macvlan) != self.options.macvlan.is_some() => {
-                "its driver and its options do not fit each other"
+                "the macvlan driver and macvlan options must be used together"
             }
             () => return Ok(self),
         };
@@ -219,14 +219,16 @@ pub enum NetworkRecord {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("network {name} cannot be carried: {why}")]
+#[error("invalid network {name}: {why}")]
 pub struct InvalidNetwork {
     name: Label,
     why: &'static str,
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("{part} {value} is not usable in subnet {subnet}: give one inside it")]
+#[error(
+    "{part} {value} is not usable in subnet {subnet}; choose a value within the subnet's host range"
+)]
 pub struct InvalidPool {
     part: String,
     value: String,

@@ -105,7 +105,7 @@ impl TryFrom<String> for Suite {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("{0:?} is no cipher suite of weft: choose aes128-gcm, aes256-gcm or chacha20-poly1305")]
+#[error("unknown cipher suite {0:?}: expected aes128-gcm, aes256-gcm or chacha20-poly1305")]
 pub struct UnknownSuite(String);
 
 /// Deserialises a string, keeping at most 64 printable ASCII characters, because peer-supplied text

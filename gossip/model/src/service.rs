@@ -350,7 +350,7 @@ impl FromStr for Protocol {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("{0:?} cannot be spread over backends: choose tcp or udp")]
+#[error("unsupported protocol {0:?}: expected tcp or udp")]
 pub struct UnknownProtocol(String);
 
 #[cfg(test)]

@@ -92,7 +92,7 @@ impl TryFrom<IpNet> for Subnet {
         }
         let ip = net.network();
         if ip.is_multicast() || ip.is_loopback() || ip.is_unspecified() {
-            return Err(invalid("the range is not for unicast addresses"));
+            return Err(invalid("multicast, loopback and unspecified addresses are not allowed"));
         }
         Ok(Self(net))
     }
@@ -104,7 +104,7 @@ impl FromStr for Subnet {
     fn from_str(text: &str) -> Result<Self, InvalidSubnet> {
         let net: IpNet = text.parse().map_err(|_| InvalidSubnet {
             text: text.to_owned(),
-            why: "it is not ADDRESS/PREFIX",
+            why: "expected CIDR notation (ADDRESS/PREFIX)",
         })?;
         Self::try_from(net)
     }
@@ -131,7 +131,7 @@ impl fmt::Display for Subnet {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("{text:?} is not a usable subnet: {why}; give one such as 10.32.0.0/24 or fd00:32::/64")]
+#[error("invalid subnet {text:?}: {why}; use a subnet such as 10.32.0.0/24 or fd00:32::/64")]
 pub struct InvalidSubnet {
     text: String,
     why: &'static str,

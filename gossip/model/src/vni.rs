@@ -52,7 +52,7 @@ impl fmt::Display for Vni {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("{0} is not a VNI: give a number from 1 to 16777215")]
+#[error("invalid VNI {0}: expected a number from 1 to 16777215")]
 pub struct InvalidVni(u32);
 
 #[cfg(test)]

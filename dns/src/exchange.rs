@@ -16,8 +16,9 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpStream, UdpSocket},
 };
+use weft_zone::Transport;
 
-use crate::{Transport, counters::UpstreamCounters, fallback::Fallback};
+use crate::{counters::UpstreamCounters, fallback::Fallback, message::frame};
 
 /// An upstream server to query.
 #[derive(Clone, Debug)]
@@ -73,7 +74,7 @@ impl<'a> Exchange<'a> {
     }
 
     async fn over_tcp(&self, mut stream: TcpStream) -> io::Result<Vec<u8>> {
-        stream.write_all(&crate::tcp::frame(&self.sent)).await?;
+        stream.write_all(&frame(&self.sent)).await?;
 
         let mut reply = vec![0; stream.read_u16().await?.into()];
         stream.read_exact(&mut reply).await?;

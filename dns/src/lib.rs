@@ -7,11 +7,13 @@
 //! outcomes for the agent's metrics.
 
 mod batch;
+mod config;
 mod counters;
 mod exchange;
 mod fallback;
 mod gate;
 mod inflight;
+mod message;
 mod question;
 mod race;
 pub mod resolv_conf;
@@ -23,12 +25,13 @@ mod udp;
 mod upstream;
 mod withheld;
 
+pub use config::{Config, TcpLimits};
 pub use counters::{Counters, QueryCounts, Snapshot, UpstreamCounts};
 pub use fallback::{Fallback, Open};
 pub use gate::Share;
 pub use question::{Said, ask_server, would_answer};
 pub use resolvers::Resolvers;
-pub use server::{Config, ListenError, Server, TcpLimits};
+pub use server::{ListenError, Server};
 pub use upstream::UpstreamLimits;
 pub use weft_zone::{
     Asker, Attachment, Backend, BackendPort, Client, Directory, Ended, Entry, FormerNames, Forward,

@@ -9,7 +9,7 @@ use std::{
 use tokio::time::Instant;
 use weft_zone::is_denial;
 
-use crate::upstream::is_failure;
+use crate::message::is_failure;
 
 /// The state of one query to a list of upstream servers. A rank is an index into that list.
 #[derive(Debug)]

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 
-use crate::Resolvers;
+use crate::resolvers::Resolvers;
 
 /// The parsed contents of a `resolv.conf` file.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]

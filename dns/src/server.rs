@@ -5,7 +5,6 @@ use std::{
     io,
     net::{IpAddr, SocketAddr},
     sync::Arc,
-    time::Duration,
 };
 
 use tokio::{net::TcpListener, sync::watch, time::Instant};
@@ -14,56 +13,17 @@ use weft_model::NetworkId;
 use weft_zone::Directory;
 
 use crate::{
-    Resolvers,
+    config::Config,
     counters::Counters,
     fallback::Fallback,
-    gate::{Gate, Share},
+    gate::Gate,
+    resolvers::Resolvers,
     service::{Service, Shared},
     tcp,
     udp::{self, UdpThread},
-    upstream::{Upstream, UpstreamLimits},
+    upstream::Upstream,
     withheld::Withheld,
 };
-
-/// DNS server configuration.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Config {
-    /// TTL of local answers, rounded down to whole seconds.
-    pub ttl: Duration,
-    pub upstream: UpstreamLimits,
-    pub tcp: TcpLimits,
-}
-
-impl Default for Config {
-    fn default() -> Self {
-        Self {
-            ttl: Duration::from_secs(5),
-            upstream: UpstreamLimits::default(),
-            tcp: TcpLimits::default(),
-        }
-    }
-}
-
-/// Resource limits for TCP clients.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct TcpLimits {
-    pub connections: Share,
-    /// Maximum number of pending queries per connection. At the limit, reading pauses until a query
-    /// completes.
-    pub pipelined: usize,
-    /// Timeout for receiving a complete query on an idle connection, and for writing an answer.
-    pub idle: Duration,
-}
-
-impl Default for TcpLimits {
-    fn default() -> Self {
-        Self {
-            connections: Share { per_port: 32, waiting: 480, total: 1024 },
-            pipelined: 16,
-            idle: Duration::from_secs(10),
-        }
-    }
-}
 
 /// A DNS server for any number of networks. The caller creates the sockets in each network's
 /// namespace.

@@ -15,11 +15,12 @@ use weft_zone::{
 };
 
 use crate::{
-    Config, TcpLimits,
+    config::{Config, TcpLimits},
     counters::{Counters, QueryCounters},
     fallback::Fallback,
     gate::{Gate, Place, Port},
-    upstream::{Resolved, Upstream, is_failure, name_of},
+    message::{is_failure, name_of},
+    upstream::{Resolved, Upstream},
     withheld::Withheld,
 };
 

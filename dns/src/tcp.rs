@@ -9,10 +9,11 @@ use tokio::{
     sync::mpsc,
     time::{self, Instant},
 };
+use weft_zone::Transport;
 
 use crate::{
-    Transport,
     gate::Place,
+    message::frame,
     service::{Service, Step},
 };
 
@@ -48,12 +49,6 @@ async fn in_turn(stream: TcpStream, from: IpAddr, service: Service, mut place: P
         Some(false) => {}
     }
     Connection::new(stream, from, service, place).run().await;
-}
-
-/// Prefixes a DNS message with its two-byte length (RFC 1035 §4.2.2).
-pub(crate) fn frame(message: &[u8]) -> Vec<u8> {
-    let len = u16::try_from(message.len()).expect("DNS messages are shorter than 64 KiB");
-    [len.to_be_bytes().as_slice(), message].concat()
 }
 
 /// A client's TCP connection. One task reads and writes, and each pending query runs in its own

@@ -23,9 +23,9 @@ use nix::{
     },
 };
 use tokio::runtime::Handle;
+use weft_zone::Transport;
 
 use crate::{
-    Transport,
     batch::Batch,
     service::{Pending, Service, Step},
 };

@@ -8,21 +8,21 @@ use std::{
     time::Duration,
 };
 
-use domain::base::{Message, iana::Rcode};
 use tokio::{
     sync::watch,
     time::{self, Instant},
 };
-use weft_zone::{Scope, truncated};
+use weft_zone::{Forward, Scope, Transport, truncated};
 
 use crate::{
-    Forward, Resolvers, Transport,
     counters::UpstreamCounters,
     exchange::{Exchange, Target, addressed},
     fallback::Fallback,
     gate::Share,
     inflight::Inflight,
+    message::name_of,
     race::Race,
+    resolvers::Resolvers,
 };
 
 /// Concurrency limits and timeouts for forwarded queries.
@@ -225,20 +225,6 @@ impl Upstream {
             false => drop(suspects.remove(&server)),
         }
     }
-}
-
-/// Returns whether `reply` is SERVFAIL, REFUSED or NOTIMP.
-pub(crate) fn is_failure(reply: &[u8]) -> bool {
-    Message::from_slice(reply).is_ok_and(|message| {
-        matches!(message.header().rcode(), Rcode::SERVFAIL | Rcode::REFUSED | Rcode::NOTIMP)
-    })
-}
-
-/// Returns the queried name in lower case, without a trailing dot.
-pub(crate) fn name_of(query: &[u8]) -> String {
-    let question = Message::from_slice(query).ok().and_then(|query| query.sole_question().ok());
-    let name = question.map(|question| question.qname().to_string().to_ascii_lowercase());
-    name.unwrap_or_default().trim_end_matches('.').to_owned()
 }
 
 /// Time for which a server counts as unresponsive after a timeout.

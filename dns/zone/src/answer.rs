@@ -114,7 +114,7 @@ pub fn answer(
             };
         }
     };
-    let view = directory.view(asker.network, &asker.address);
+    let view = View::new(directory, asker.network, &asker.address);
     let forwards = asker.falls_through || view.as_ref().is_some_and(View::forwards);
     let draft = Draft { query: &query, forwards, limit: query.limit(asker.transport), ttl };
 

@@ -8,10 +8,9 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 use weft_model::{DnsName, Endpoint, Label, NetworkId};
 
 use crate::{
-    history::FormerNames,
+    former::FormerNames,
     key::Key,
     network::{NetworkNames, PROJECT_LABEL},
-    view::{Attached, View},
 };
 
 /// The endpoint label that holds link aliases as comma-separated `ALIAS=NAME` pairs. Only the
@@ -72,25 +71,6 @@ impl Directory {
     /// Returns the local sandbox that has `address` in `network`.
     pub fn client(&self, network: NetworkId, address: IpAddr) -> Option<&Arc<Client>> {
         self.clients.get(&(network, address.to_canonical()))
-    }
-
-    /// Returns the names visible to `asker` on the listener of `network`, or `None` if the network
-    /// is not in the directory yet.
-    pub(crate) fn view<'a>(&'a self, network: NetworkId, asker: &'a IpAddr) -> Option<View<'a>> {
-        let asked = self.networks.get(&network)?;
-        let client = self.client(network, *asker).map(AsRef::as_ref);
-        let attached = client.into_iter().flat_map(|client| &client.attachments);
-        let mut networks: Vec<_> = attached
-            .filter_map(|own| {
-                let names = self.networks.get(&own.network)?;
-                Some(Attached { id: own.network, names, own: &own.addresses })
-            })
-            .collect();
-        if networks.is_empty() {
-            let own = std::slice::from_ref(asker);
-            networks.push(Attached { id: network, names: asked, own });
-        }
-        Some(View::new(self, networks, client))
     }
 }
 

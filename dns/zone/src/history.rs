@@ -7,52 +7,11 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use weft_model::NetworkId;
 
-use crate::{directory::Directory, network::NetworkNames};
-
-/// Former names by network, each with the expiry of its reservation as a Unix time in seconds.
-pub type Ended = BTreeMap<NetworkId, Arc<BTreeMap<String, u64>>>;
-
-/// The names that containers in each network had within the last day.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct FormerNames(Ended);
-
-impl FormerNames {
-    /// Returns whether `key` is a former name in `network`.
-    pub(crate) fn has(&self, network: NetworkId, key: &str) -> bool {
-        self.0.get(&network).is_some_and(|names| names.contains_key(key))
-    }
-
-    pub fn into_inner(self) -> Ended {
-        self.0
-    }
-
-    fn add<'a>(&mut self, network: NetworkId, keys: impl Iterator<Item = &'a str>, until: u64) {
-        let keys: Vec<&str> = keys.filter(|key| !is_short_id(key)).collect();
-        if keys.is_empty() {
-            return;
-        }
-        let names = Arc::make_mut(self.0.entry(network).or_default());
-        names.extend(keys.into_iter().map(|key| (key.to_owned(), until)));
-        if names.len() > MOST {
-            // Evict down to 90% of the limit, so that the sort runs rarely.
-            let excess = names.len() - MOST * 9 / 10;
-            let mut ends: Vec<_> = names.iter().map(|(key, end)| (*end, key.clone())).collect();
-            ends.sort_unstable();
-            for (_, key) in ends.drain(..excess) {
-                names.remove(&key);
-            }
-        }
-    }
-
-    fn expire(&mut self, now: u64) {
-        for names in self.0.values_mut() {
-            if names.values().any(|end| *end <= now) {
-                Arc::make_mut(names).retain(|_, end| *end > now);
-            }
-        }
-        self.0.retain(|_, names| !names.is_empty());
-    }
-}
+use crate::{
+    directory::Directory,
+    former::{Ended, FormerNames},
+    network::NetworkNames,
+};
 
 /// Tracks the names that disappear between successive directories.
 ///
@@ -66,7 +25,7 @@ pub struct NameHistory {
 impl NameHistory {
     /// Restores a history from the result of [`Self::remembered`].
     pub fn new(remembered: Ended, now: u64) -> Self {
-        let mut former = FormerNames(remembered);
+        let mut former = FormerNames::new(remembered);
         former.expire(now);
         Self { current: BTreeMap::new(), former }
     }
@@ -107,16 +66,8 @@ impl NameHistory {
     }
 }
 
-/// Returns whether `key` looks like a short id. Short ids are numerous and never reused, so they
-/// are not reserved.
-fn is_short_id(key: &str) -> bool {
-    key.len() == 12 && key.bytes().all(|byte| byte.is_ascii_hexdigit())
-}
-
 /// Reservation time of a former name, in seconds.
 const DAY: u64 = 24 * 60 * 60;
-/// Maximum number of former names per network. The oldest are evicted first.
-const MOST: usize = 10_000;
 
 #[cfg(test)]
 mod tests {
@@ -152,17 +103,5 @@ mod tests {
         assert!(later.has(network, "db") && later.has(network, "web"));
         let mut late = NameHistory::new(stored, 200 + DAY);
         assert_eq!(at(&[], 200 + DAY, &mut late), FormerNames::default());
-    }
-
-    #[test]
-    fn oldest_former_names_are_evicted() {
-        let network = NetworkId::from([1; 16]);
-        let mut former = FormerNames::default();
-        for until in 0..12 {
-            let names: Vec<String> = (0..1000).map(|n| format!("n{until}-{n}")).collect();
-            former.add(network, names.iter().map(String::as_str), until);
-        }
-        assert!((MOST / 2..=MOST).contains(&former.0[&network].len()));
-        assert!(former.has(network, "n11-0") && !former.has(network, "n0-0"));
     }
 }

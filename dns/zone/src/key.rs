@@ -66,8 +66,15 @@ impl Key {
 
     /// Returns the part of this key below `ancestor`.
     pub(crate) fn below(&self, ancestor: &Self) -> Option<&str> {
-        crate::view::below(&self.0, &ancestor.0)
+        below(&self.0, &ancestor.0)
     }
+}
+
+/// Returns the part of `key` below `ancestor`. The result is empty if both are equal, and `None` if
+/// `key` is not under `ancestor`.
+pub(crate) fn below<'a>(key: &'a str, ancestor: &str) -> Option<&'a str> {
+    let rest = key.strip_prefix(ancestor)?;
+    if rest.is_empty() { Some(rest) } else { rest.strip_prefix('.') }
 }
 
 /// Maximum length of a name in wire format, including each label's length byte (RFC 1035 §3.1).

@@ -6,6 +6,7 @@
 
 mod answer;
 mod directory;
+mod former;
 mod history;
 mod key;
 mod lookup;
@@ -22,7 +23,8 @@ pub use answer::{
     refused, servfail, truncated,
 };
 pub use directory::{Attachment, Client, Directory, LINKS_LABEL};
-pub use history::{Ended, FormerNames, NameHistory};
+pub use former::{Ended, FormerNames};
+pub use history::NameHistory;
 pub use lookup::why_never_asked;
 pub use negative::{is_denial, shorten_denial};
 pub use network::{Entry, NetworkNames};

@@ -6,7 +6,11 @@ use std::{collections::BTreeMap, hash::BuildHasher as _, net::IpAddr, sync::Arc}
 use hashbrown::{DefaultHashBuilder, HashTable};
 use weft_model::{DnsName, Endpoint, Label, Subnet};
 
-use crate::{key::Key, service::Service, top_level::is_top_level_domain, view::below};
+use crate::{
+    key::{Key, below},
+    service::Service,
+    top_level::is_top_level_domain,
+};
 
 /// An index of the DNS names in one network.
 ///

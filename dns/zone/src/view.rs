@@ -11,8 +11,8 @@ use rand::{Rng, seq::SliceRandom};
 use weft_model::{DnsName, Label, NetworkId};
 
 use crate::{
-    directory::{Client, Directory},
-    key::Key,
+    directory::Directory,
+    key::{Key, below},
     network::{Entry, NetworkNames},
     reverse::Reverse,
     service::{Backend, BackendPort, Wanted},
@@ -28,11 +28,11 @@ pub(crate) struct View<'a> {
 }
 
 /// A network that the client is attached to.
-pub(crate) struct Attached<'a> {
-    pub(crate) id: NetworkId,
-    pub(crate) names: &'a NetworkNames,
+struct Attached<'a> {
+    id: NetworkId,
+    names: &'a NetworkNames,
     /// The client's addresses in this network.
-    pub(crate) own: &'a [IpAddr],
+    own: &'a [IpAddr],
 }
 
 /// The result of looking up a name in the directory.
@@ -98,13 +98,28 @@ pub(crate) struct Target {
 }
 
 impl<'a> View<'a> {
+    /// Returns the names visible to `asker` on the listener of `network`, or `None` if the network
+    /// is not in the directory yet.
     pub(crate) fn new(
         directory: &'a Directory,
-        networks: Vec<Attached<'a>>,
-        client: Option<&'a Client>,
-    ) -> Self {
+        network: NetworkId,
+        asker: &'a IpAddr,
+    ) -> Option<Self> {
+        let asked = directory.networks.get(&network)?;
+        let client = directory.client(network, *asker).map(AsRef::as_ref);
+        let attached = client.into_iter().flat_map(|client| &client.attachments);
+        let mut networks: Vec<_> = attached
+            .filter_map(|own| {
+                let names = directory.networks.get(&own.network)?;
+                Some(Attached { id: own.network, names, own: &own.addresses })
+            })
+            .collect();
+        if networks.is_empty() {
+            let own = std::slice::from_ref(asker);
+            networks.push(Attached { id: network, names: asked, own });
+        }
         let project = client.and_then(|client| client.project.as_deref());
-        Self { directory, networks, project, links: client.map(|client| &client.links) }
+        Some(Self { directory, networks, project, links: client.map(|client| &client.links) })
     }
 
     /// Returns whether external names may be forwarded, which requires at least one non-internal
@@ -344,14 +359,4 @@ fn ported(key: &str) -> Option<(&str, &str, &str)> {
     let (rest, port) = key.rsplit_once('.')?;
     let (owner, protocol) = rest.rsplit_once('.')?;
     Some((owner, port.strip_prefix('_')?, protocol.strip_prefix('_')?))
-}
-
-/// Returns the part of `key` below `ancestor`. The result is empty if both are equal, and `None` if
-/// `key` is not under `ancestor`.
-pub(crate) fn below<'a>(key: &'a str, ancestor: &str) -> Option<&'a str> {
-    let rest = key.strip_prefix(ancestor)?;
-    match rest.is_empty() {
-        true => Some(rest),
-        false => rest.strip_prefix('.'),
-    }
 }

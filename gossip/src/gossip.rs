@@ -21,7 +21,7 @@ use crate::{
     Replicator, Statement, Statements, host,
 };
 
-/// A running member of the cluster. Clones are the same member.
+/// Handle to the gossip task of the local node. Clones share the same task.
 #[derive(Clone, Debug)]
 pub struct Gossip {
     commands: mpsc::Sender<Command>,
@@ -32,8 +32,8 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    /// Starts gossip on `tracker`; it runs until `cancel`. The view holds this node's own records
-    /// at once, but for those that cannot be encoded: they are left out, which is logged.
+    /// Spawns the gossip task on `tracker`, where it runs until `cancel` fires. The local records
+    /// are in the view on return. Records that fail to encode are logged and skipped.
     pub fn start<C: Carrier>(
         config: GossipConfig,
         carrier: C,
@@ -63,94 +63,95 @@ impl Gossip {
         Self { commands, view: watcher, counters: counted, over_budget, statements }
     }
 
-    /// Sets records of this node, or withdraws those given as `None`. When it returns, the view
-    /// holds the change and it is on its way to the members. All of it is one batch: peers get it
-    /// in one message where it fits.
+    /// Sets local records, or deletes those given as `None`. On return, the local view contains the
+    /// change and the push to peers is queued. Peers receive the batch in one message if it fits.
     ///
     /// # Errors
     ///
-    /// Some records cannot be encoded: then the rest of the batch is published, and under the keys
-    /// of those stays what was there before. Or gossip has stopped.
+    /// Fails if the gossip task has stopped, or if some records cannot be encoded. Such records
+    /// keep their previous values, and the rest of the batch is still published.
     pub async fn publish(&self, records: Vec<(Key, Option<Record>)>) -> Result<(), PublishError> {
         let refused = self.ask(|reply| Command::Publish { records, reply }).await?;
         if refused.is_empty() { Ok(()) } else { Err(PublishError::Refused(Refused(refused))) }
     }
 
-    /// Announces that this node stops, and waits until all live members have confirmed it, or the
-    /// timeout. Returns how many have not. Gossip itself goes on until it is cancelled.
+    /// Announces that this node is stopping and waits for acks from all live members, up to the
+    /// leave timeout. Returns the number of missing acks. The gossip task keeps running until it is
+    /// cancelled.
     ///
     /// # Errors
     ///
-    /// Gossip has stopped.
+    /// Fails if the gossip task has stopped.
     pub async fn leave(&self) -> Result<usize, Stopped> {
         self.ask(|reply| Command::Leave { reply }).await
     }
 
-    /// Drops a member that is not alive, and its records, from the view. It comes back whole if it
-    /// is ever heard again.
+    /// Drops a suspect or departed member and its records from the view. The member returns with
+    /// all its records if it contacts this node again.
     ///
     /// # Errors
     ///
-    /// The node is alive, or gossip has stopped.
+    /// Fails if the member is alive or the gossip task has stopped.
     pub async fn forget(&self, node: NodeId) -> Result<(), ForgetError> {
         Ok(self.ask(|reply| Command::Forget { node, reply }).await??)
     }
 
-    /// Has all members follow a decision of the cluster's authority. Returns false if that has not
-    /// signed it.
+    /// Applies a signed statement and distributes it to all members. Returns `false` if the
+    /// statement is not signed by the cluster CA or an authorised issuer.
     ///
     /// # Errors
     ///
-    /// Gossip has stopped.
+    /// Fails if the gossip task has stopped.
     pub async fn decide(&self, statement: Statement) -> Result<bool, Stopped> {
         self.ask(|reply| Command::Decide { statement, reply }).await
     }
 
-    /// Tells the members that `mark`, a number that grows, is on this node's disk.
+    /// Publishes `mark`, an increasing state marker that the caller has persisted. The marker lets
+    /// a later start detect a stale state directory.
     ///
     /// # Errors
     ///
-    /// Gossip has stopped.
+    /// Fails if the gossip task has stopped.
     pub async fn set_mark(&self, mark: u64) -> Result<(), Stopped> {
         self.ask(|reply| Command::Mark { mark, reply }).await
     }
 
-    /// Tells the members that this node's certificate was renewed.
+    /// Publishes this node's renewed certificate.
     ///
     /// # Errors
     ///
-    /// Gossip has stopped.
+    /// Fails if the gossip task has stopped.
     pub async fn renew_certificate(&self) -> Result<(), Stopped> {
         self.ask(|reply| Command::Renewed { reply }).await
     }
 
-    /// The certificates that members have published: read them with
+    /// Returns the certificate chain that each member has published. Parse the chains with
     /// [`Certificate::from_chain`](crate::identity::Certificate::from_chain).
     ///
     /// # Errors
     ///
-    /// Gossip has stopped.
+    /// Fails if the gossip task has stopped.
     pub async fn certificates(&self) -> Result<BTreeMap<NodeId, Vec<u8>>, Stopped> {
         self.ask(|reply| Command::Certificates { reply }).await
     }
 
-    /// What the issuers have decided, now and as it changes. Keep it on disk, and give it to
+    /// Subscribes to the set of signed statements. The caller must persist the set and pass it to
     /// [`GossipConfig`] at the next start.
     pub fn statements(&self) -> watch::Receiver<Arc<Statements>> {
         self.statements.clone()
     }
 
-    /// The view, now and as it changes.
+    /// Subscribes to the cluster view.
     pub fn view(&self) -> watch::Receiver<Arc<ClusterView>> {
         self.view.clone()
     }
 
-    /// What has happened so far.
+    /// Returns a snapshot of the gossip counters and gauges.
     pub fn counters(&self) -> Counters {
         *self.counters.borrow()
     }
 
-    /// Members that publish more than one may: each is worth a finding.
+    /// Subscribes to the list of members that have exceeded their record quota.
     pub fn over_budget(&self) -> watch::Receiver<Vec<OverBudget>> {
         self.over_budget.clone()
     }
@@ -165,22 +166,22 @@ impl Gossip {
     }
 }
 
-/// Gossip was asked after it had stopped.
+/// The error returned when a request is made after the gossip task has stopped.
 #[derive(Debug, thiserror::Error)]
 #[error("gossip has stopped")]
 pub struct Stopped;
 
-/// Records were not published.
+/// An error publishing records.
 #[derive(Debug, thiserror::Error)]
 pub enum PublishError {
-    /// Those that are named; the others were published.
+    /// The listed records could not be encoded. The rest of the batch was published.
     #[error("{0}")]
     Refused(Refused),
     #[error(transparent)]
     Stopped(#[from] Stopped),
 }
 
-/// Records that cannot be published, and why.
+/// The encoding errors of the records rejected from a batch.
 #[derive(Debug)]
 pub struct Refused(pub Vec<EncodeError>);
 
@@ -194,7 +195,7 @@ impl fmt::Display for Refused {
     }
 }
 
-/// A member was not forgotten.
+/// An error dropping a member from the view.
 #[derive(Debug, thiserror::Error)]
 pub enum ForgetError {
     #[error(transparent)]
@@ -203,7 +204,7 @@ pub enum ForgetError {
     Stopped(#[from] Stopped),
 }
 
-/// What the task is asked to do.
+/// A request from a [`Gossip`] handle to the gossip task.
 #[derive(Debug)]
 enum Command {
     Publish { records: Vec<(Key, Option<Record>)>, reply: oneshot::Sender<Vec<EncodeError>> },
@@ -215,12 +216,12 @@ enum Command {
     Certificates { reply: oneshot::Sender<BTreeMap<NodeId, Vec<u8>>> },
 }
 
-/// Brings messages and the time to the replicator, and carries out what it decides.
+/// The gossip task. Feeds messages and timer ticks to the replicator and performs its effects.
 struct Task<C> {
     replicator: Replicator,
     carrier: C,
     commands: mpsc::Receiver<Command>,
-    /// Who waits for the members to confirm that this node leaves.
+    /// Callers of [`Gossip::leave`] that are waiting for the members' acks.
     leavers: Vec<oneshot::Sender<usize>>,
     packets: Packets,
     probes: Probes,
@@ -230,13 +231,13 @@ struct Task<C> {
     statements: watch::Sender<Arc<Statements>>,
 }
 
-/// What the carrier had counted when it was last asked.
+/// Per-peer packet counters from the last poll of the transport.
 struct Packets {
     counts: BTreeMap<NodeId, u64>,
     read: std::time::Instant,
 }
 
-/// The hosts that are being asked whether they are up.
+/// In-flight host liveness probes.
 #[derive(Default)]
 struct Probes {
     asked: BTreeSet<NodeId>,
@@ -293,7 +294,7 @@ impl<C: Carrier> Task<C> {
                 }
             }
             if let Some(unconfirmed) = self.replicator.left(now) {
-                // A caller that has gone away needs no answer; so below.
+                // Ignore send errors, because a caller that dropped its receiver needs no reply.
                 self.leavers.drain(..).for_each(|reply| {
                     let _ = reply.send(unconfirmed);
                 });
@@ -301,7 +302,7 @@ impl<C: Carrier> Task<C> {
         }
     }
 
-    /// Takes packets on live connections for signs of life, also those without a message.
+    /// Polls the transport's packet counters and reports each increase as a sign of life.
     fn read_packets(&mut self, now: std::time::Instant) {
         if now < self.packets.read + PACKETS_EVERY {
             return;
@@ -316,7 +317,7 @@ impl<C: Carrier> Task<C> {
         self.packets.counts = counts;
     }
 
-    /// Publishes all that is asked for at the same time as one batch.
+    /// Executes the queued commands, merging all publish requests into one batch.
     fn obey(&mut self, commands: &mut Vec<Command>, now: std::time::Instant) {
         let (mut changes, mut publishers) = (Vec::new(), Vec::new());
         for command in commands.drain(..) {
@@ -374,7 +375,8 @@ impl<C: Carrier> Task<C> {
             }
         }
         show(&self.view, self.replicator.view());
-        // After the messages about it: whoever is removed is told before its connections end.
+        // Publish statements after queueing the messages, so that a removed node is notified before
+        // its connections close.
         show(&self.statements, self.replicator.statements());
         self.counters.send_replace(self.replicator.counters());
         let over = self.replicator.over_budget();
@@ -398,7 +400,7 @@ fn show<T>(shown: &watch::Sender<Arc<T>>, newest: &Arc<T>) {
     });
 }
 
-/// Commands that wait; whoever publishes faster waits for room.
+/// Capacity of the command channel. Callers wait when the channel is full.
 const COMMANDS: usize = 256;
 const PACKETS_EVERY: Duration = Duration::from_millis(500);
 const MAX_PROBES: usize = 64;

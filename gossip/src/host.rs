@@ -1,8 +1,9 @@
-//! Finds out whether a host is up whose agent says nothing.
+//! Probes whether a host is up while its agent is unresponsive.
 //!
-//! Where nobody listens, the kernel says so: by an ICMP error for a UDP port, by a reset for a TCP
-//! port. The first also comes through a firewall that lets agents speak with each other. That needs
-//! no privilege and no cooperation.
+//! A running kernel rejects traffic to a closed port, with an ICMP port unreachable error for UDP
+//! and a reset for TCP. The UDP probe also works through a firewall that allows only the gossip
+//! port. Neither probe needs privileges or a running agent. The result feeds the failure detector,
+//! so that an agent restart does not mark its node as suspect.
 
 use std::{
     io::{self, ErrorKind},
@@ -15,8 +16,8 @@ use tokio::{
     time,
 };
 
-/// Whether the kernel answers of the host whose agent is usually reached at `address`. Takes a
-/// second at most.
+/// Returns whether the host at the agent address `address` responds to a UDP or TCP probe within
+/// one second.
 pub(crate) async fn answers(address: SocketAddr) -> bool {
     let answered = async {
         tokio::select! {

@@ -14,23 +14,23 @@ use super::{
     key::{PrivateKey, PublicKey},
 };
 
-/// What issues certificates: the cluster's authority, or an issuer that it has appointed.
+/// A certificate authority: the cluster CA, or the intermediate CA of an appointed issuer.
 #[derive(Debug)]
 pub struct Authority {
     cluster: ClusterId,
     key: Arc<PrivateKey>,
-    /// With which it issues: the root, or the issuer's own.
+    /// The signing certificate, which is the root or the issuer's intermediate certificate.
     own: Certificate,
     root: Certificate,
 }
 
 impl Authority {
-    /// Makes the authority of a new cluster.
+    /// Generates the CA of a new cluster.
     pub fn generate(cluster: ClusterId, now: OffsetDateTime) -> Self {
         Self::with_name(cluster, format!("weft cluster {cluster}"), now)
     }
 
-    /// Makes the authority that is to take this one's place: [`Decision::Replace`] says so to all.
+    /// Generates the next CA for a rotation. Announce the rotation with [`Decision::Replace`].
     pub fn successor(&self, now: OffsetDateTime) -> Self {
         let (cluster, since) = (self.cluster, instant(now));
         Self::with_name(cluster, format!("weft cluster {cluster}{LATER_AUTHORITY}{since}"), now)
@@ -47,12 +47,13 @@ impl Authority {
         Self::new(cluster, key, certificate)
     }
 
-    /// Puts together what is on disk; the key must be that of the certificate.
+    /// Builds the cluster CA from stored parts. `key` must match the certificate `root`.
     pub(super) fn new(cluster: ClusterId, key: PrivateKey, root: Certificate) -> Self {
         Self { cluster, key: Arc::new(key), own: root.clone(), root }
     }
 
-    /// An issuer, by the certificate that [`Self::appoint`] made for `key`.
+    /// Builds an issuer's intermediate CA from the certificate that [`Self::appoint`] created for
+    /// `key`.
     pub(super) fn appointed(
         cluster: ClusterId,
         key: Arc<PrivateKey>,
@@ -62,15 +63,15 @@ impl Authority {
         Self { cluster, key, own, root }
     }
 
-    /// Whether this is the cluster's authority itself.
+    /// Returns `true` for the cluster CA and `false` for an issuer's intermediate CA.
     pub fn is_root(&self) -> bool {
         self.own == self.root
     }
 
-    /// Certifies that the holder of `key` is the node called `name`.
+    /// Issues a node certificate that binds `key` to `name`.
     ///
-    /// The caller has made sure that whoever asks holds the key: in TLS 1.3 the handshake's
-    /// CertificateVerify proves it (RFC 8446 §4.4.3).
+    /// The caller must have verified that the requester holds the private key. In TLS 1.3, the
+    /// CertificateVerify message provides that proof (RFC 8446 §4.4.3).
     pub fn issue(&self, key: &PublicKey, name: &Label, validity: Validity) -> Certificate {
         let mut params = parameters(name.to_string(), validity);
         let uri = format!("spiffe://{}/node/{}", self.cluster, key.node_id());
@@ -81,8 +82,8 @@ impl Authority {
         self.sign(params, key).issued_by((!self.is_root()).then(|| self.own.clone()))
     }
 
-    /// Certifies that the node with `key` may issue certificates to nodes. Of use only if this is the
-    /// cluster's authority itself.
+    /// Issues an intermediate CA certificate that lets the node with `key` issue node certificates.
+    /// The result is valid only if `self` is the cluster CA.
     pub fn appoint(&self, key: &PublicKey, now: OffsetDateTime) -> Certificate {
         let node = key.node_id();
         let validity = Validity::starting(now, AUTHORITY_VALIDITY);
@@ -102,7 +103,7 @@ impl Authority {
         Certificate::from_der(made.der()).expect("a certificate of ours is of our form")
     }
 
-    /// Signs a decision that holds for all members and for good.
+    /// Signs a permanent, cluster-wide decision.
     pub fn decide(&self, decision: &Decision) -> Statement {
         let text = serde_json::to_string(decision).expect("plain fields become JSON");
         let sig = BASE64.encode(self.key.sign(&statement_message(self.cluster, &text)));
@@ -117,12 +118,12 @@ impl Authority {
         self.cluster
     }
 
-    /// With which it issues others'.
+    /// Returns the signing certificate, which is the root or the issuer's intermediate certificate.
     pub fn certificate(&self) -> &Certificate {
         &self.own
     }
 
-    /// That of the cluster's authority, which tokens name.
+    /// Returns the certificate of the cluster CA. Join tokens pin the fingerprint of its key.
     pub fn root(&self) -> &Certificate {
         &self.root
     }
@@ -132,18 +133,19 @@ impl Authority {
     }
 }
 
-/// Whether the holder of `key` has signed `statement` for `cluster`.
+/// Returns whether `statement` has a valid signature under `key` for `cluster`.
 pub(crate) fn is_decided(statement: &Statement, cluster: ClusterId, key: &PublicKey) -> bool {
     let message = statement_message(cluster, &statement.text);
     BASE64.decode(&statement.sig).is_ok_and(|signature| key.verify(&message, &signature))
 }
 
-/// No certificate begins like this, so a signature of one is none of the other.
+/// Builds the signed message of a statement. No certificate starts with this prefix, so a statement
+/// signature can never pass as a certificate signature.
 fn statement_message(cluster: ClusterId, text: &str) -> Vec<u8> {
     [b"weft statement 1\n", &cluster.as_bytes()[..], text.as_bytes()].concat()
 }
 
-/// How long a node's certificate is valid unless the operator says otherwise.
+/// Default lifetime of a node certificate.
 pub const NODE_VALIDITY: Duration = Duration::from_secs(30 * 86_400);
 
 const AUTHORITY_VALIDITY: Duration = Duration::from_secs(10 * 365 * 86_400);

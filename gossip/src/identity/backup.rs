@@ -10,28 +10,28 @@ use super::{
     PrivateKey, Validity, write_atomic,
 };
 
-/// What it takes to go on with a cluster whose authority's host is lost: not a copy of that host, whose
-/// identity and addresses must not come back.
+/// A backup of the cluster CA, used to recover when the host with the CA key is lost.
 ///
-/// Whoever has it can admit nodes and remove them.
+/// The backup omits that host's node identity and addresses, which must not be reused. It contains
+/// the CA key, so its holder can admit and remove nodes.
 #[derive(Deserialize, Serialize)]
 pub struct Backup {
     version: u32,
     cluster: ClusterId,
-    /// The authority's certificate and key, in PEM.
+    /// The CA certificate in PEM. `key` holds the matching private key.
     authority: String,
     key: String,
-    /// Where members were.
+    /// Member addresses at the time of the backup.
     seeds: Vec<SocketAddr>,
-    /// What the issuers had decided.
+    /// The signed statements at the time of the backup.
     statements: Vec<Statement>,
 }
 
 impl Backup {
-    /// Reads what is needed out of the state of the host that holds the authority's key.
+    /// Creates a backup from the identity of the node that holds the CA key.
     ///
     /// # Errors
-    /// If this host does not hold it.
+    /// Fails if this node does not hold the CA key.
     pub fn of(
         identity: &Identity,
         seeds: Vec<SocketAddr>,
@@ -49,10 +49,11 @@ impl Backup {
         })
     }
 
-    /// Makes a new node of the cluster, called `name`, which holds the authority's key.
+    /// Creates a new node named `name` in `state_dir` that holds the restored CA key.
     ///
     /// # Errors
-    /// If there is an identity in `state_dir`, or the backup cannot be used.
+    /// Fails if `state_dir` already holds an identity, or the backup is corrupt or has an
+    /// unsupported format.
     pub fn restore(
         &self,
         state_dir: &Path,
@@ -89,7 +90,7 @@ impl Backup {
     }
 }
 
-/// A backup that cannot be made or used.
+/// An error creating or restoring a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error(

@@ -13,7 +13,7 @@ use super::{
     token::{Secret, TokenId},
 };
 
-/// A certificate that was read, but not yet verified against any authority.
+/// A parsed X.509 certificate. Parsing does not verify the signature.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Certificate {
     der: CertificateDer<'static>,
@@ -21,16 +21,16 @@ pub struct Certificate {
     name: Option<String>,
     public_key: PublicKey,
     validity: Validity,
-    /// That of the issuer which has signed it, if the cluster's authority itself has not.
+    /// The issuer's intermediate certificate, or `None` if the cluster CA signed directly.
     issuer: Option<Box<Self>>,
 }
 
 impl Certificate {
-    /// Reads a DER certificate.
+    /// Parses a DER certificate.
     ///
     /// # Errors
-    /// Unless it has an Ed25519 key and is either an authority or has exactly one subject
-    /// alternative name, of a form that weft gives out.
+    /// Fails unless the certificate has an Ed25519 key and either is a root CA or has exactly one
+    /// subject alternative name in one of the [`Subject`] formats.
     pub fn from_der(der: &[u8]) -> Result<Self, InvalidCertificate> {
         match Self::split(der)? {
             (certificate, []) => Ok(certificate),
@@ -38,14 +38,15 @@ impl Certificate {
         }
     }
 
-    /// Reads what [`Self::chain`] wrote: a certificate, and that of its issuer behind it if there is one.
+    /// Parses the output of [`Self::chain`]: a DER certificate, optionally followed by its issuer's
+    /// intermediate certificate.
     pub fn from_chain(der: &[u8]) -> Result<Self, InvalidCertificate> {
         let (certificate, rest) = Self::split(der)?;
         let issuer = (!rest.is_empty()).then(|| Self::from_der(rest)).transpose()?;
         Ok(certificate.issued_by(issuer))
     }
 
-    /// The same, as TLS gives them.
+    /// Parses a TLS certificate chain, taking the issuer's intermediate certificate from `others`.
     pub(crate) fn from_tls(
         leaf: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
@@ -75,7 +76,8 @@ impl Certificate {
         Ok((certificate, rest))
     }
 
-    /// Reads the first certificate in `pem`, and that of its issuer if it follows.
+    /// Parses the first certificate in `pem`, together with its issuer's intermediate certificate
+    /// if present.
     pub fn from_pem(pem: &[u8]) -> Result<Self, InvalidCertificate> {
         let all = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
         let all = all.map_err(|_| InvalidCertificate::Encoding)?;
@@ -83,7 +85,7 @@ impl Certificate {
         Self::from_tls(leaf, others)
     }
 
-    /// Reads all certificates in `pem`, one after the other; at least one.
+    /// Parses every certificate in `pem`. Fails if there is none.
     pub(crate) fn all_from_pem(pem: &[u8]) -> Result<Vec<Self>, InvalidCertificate> {
         let all = CertificateDer::pem_slice_iter(pem).map(|der| {
             let der = der.map_err(|_| InvalidCertificate::Encoding)?;
@@ -93,7 +95,8 @@ impl Certificate {
         if all.is_empty() { Err(InvalidCertificate::Encoding) } else { Ok(all) }
     }
 
-    /// What statements call the authority with this certificate; the cluster's first has no name there.
+    /// Returns the key ID by which statements refer to this CA, or `None` for the cluster's
+    /// original CA.
     pub fn authority(&self) -> Option<NodeId> {
         let is_later = self.name().is_some_and(|name| name.contains(LATER_AUTHORITY));
         is_later.then(|| self.public_key.node_id())
@@ -104,19 +107,19 @@ impl Certificate {
         Self { issuer: issuer.map(Box::new), ..self }
     }
 
-    /// That of the issuer, if the cluster's authority itself has not signed this one.
+    /// Returns the issuer's intermediate certificate, or `None` if the cluster CA signed directly.
     pub fn issuer(&self) -> Option<&Self> {
         self.issuer.as_deref()
     }
 
-    /// This certificate and that of its issuer, in DER.
+    /// Returns this certificate followed by its issuer's intermediate certificate, if any, in DER.
     pub fn chain(&self) -> Vec<u8> {
         let issuer = self.issuer.iter().flat_map(|issuer| issuer.der.iter());
         self.der.iter().chain(issuer).copied().collect()
     }
 
-    /// Makes the certificate that a node without one presents when it asks to join: signed by
-    /// itself, with the proof that it knows the secret of `token` and means this key.
+    /// Creates the self-signed certificate that a node presents when joining. Its subject
+    /// alternative name proves knowledge of the token's secret and binds that proof to `key`.
     pub(crate) fn for_joining(key: &PrivateKey, token: TokenId, secret: &Secret) -> Self {
         let proof = secret.key().prove(&key.public_key());
         let uri = format!("weft-join://{token}/{}", hex::encode(proof));
@@ -131,7 +134,8 @@ impl Certificate {
         &self.der
     }
 
-    /// This certificate in PEM (RFC 7468 §5), followed by that of its issuer.
+    /// Encodes this certificate and its issuer's intermediate certificate, if any, as PEM (RFC 7468
+    /// §5).
     pub fn to_pem(&self) -> String {
         use base64::{Engine, engine::general_purpose::STANDARD};
         let body = STANDARD.encode(&self.der);
@@ -149,7 +153,7 @@ impl Certificate {
         &self.subject
     }
 
-    /// The common name: of a node's certificate the node's name.
+    /// Returns the common name. In a node certificate, this is the node name.
     pub fn name(&self) -> Option<&str> {
         self.name.as_deref()
     }
@@ -163,16 +167,16 @@ impl Certificate {
     }
 }
 
-/// What a certificate says that its holder is.
+/// The role and identity that a certificate claims for its holder.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Subject {
-    /// `spiffe://<cluster>/node/<node>`
+    /// A cluster member, named `spiffe://<cluster>/node/<node>`.
     Node { cluster: ClusterId, node: NodeId },
-    /// `weft-join://<token>/<proof>`, signed by its own key.
+    /// A joining node with a self-signed certificate, named `weft-join://<token>/<proof>`.
     Joiner { token: TokenId, proof: [u8; 32] },
-    /// `spiffe://<cluster>/issuer/<node>`: an authority below the cluster's.
+    /// An issuer's intermediate CA, named `spiffe://<cluster>/issuer/<node>`.
     Issuer { cluster: ClusterId, node: NodeId },
-    /// The cluster's authority.
+    /// The cluster CA.
     Authority,
 }
 
@@ -210,7 +214,7 @@ impl Subject {
     }
 }
 
-/// The time in which a certificate is to be accepted.
+/// The validity period of a certificate.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Validity {
     pub from: OffsetDateTime,
@@ -218,17 +222,17 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// `length` from `now` on, and [`BACKDATING`] before it.
+    /// Returns a period that starts [`BACKDATING`] before `now` and ends `length` after `now`.
     pub fn starting(now: OffsetDateTime, length: Duration) -> Self {
         Self { from: now - BACKDATING, until: now + length }
     }
 
-    /// When to ask for a newer certificate: after two thirds of the time.
+    /// Returns the renewal time, which is two thirds of the way through the period.
     pub fn renew_at(&self) -> OffsetDateTime {
         self.from + (self.until - self.from) * 2 / 3
     }
 
-    /// The time that the issuer meant it to be valid, from its issue on.
+    /// Returns the lifetime from the time of issue, excluding the backdating.
     pub fn length(&self) -> Duration {
         let length = self.until - self.from - BACKDATING;
         length.try_into().unwrap_or_default()
@@ -245,7 +249,7 @@ impl fmt::Display for Validity {
     }
 }
 
-/// A certificate that is none of weft's.
+/// A certificate that is malformed or does not follow weft's certificate profile.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidCertificate {
     #[error("not an X.509 certificate")]
@@ -258,13 +262,14 @@ pub enum InvalidCertificate {
     Name(String),
 }
 
-/// Stands in the names of authorities after a cluster's first.
+/// Substring of the common name that distinguishes a rotated-in CA from the cluster's original CA.
 pub(super) const LATER_AUTHORITY: &str = " since ";
 
-/// What a clock may lag behind that of the issuer before a new certificate is refused.
+/// Interval by which new certificates are backdated, to tolerate clocks that lag behind the
+/// issuer's.
 pub const BACKDATING: Duration = Duration::from_secs(3600);
 
-/// A point in time as messages show it, to the second.
+/// Formats `time` for messages as RFC 3339, truncated to seconds.
 pub(crate) fn instant(time: OffsetDateTime) -> String {
     let second = time.replace_nanosecond(0).unwrap_or(time);
     second.format(&Rfc3339).unwrap_or_else(|_| second.unix_timestamp().to_string())

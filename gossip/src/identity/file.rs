@@ -7,7 +7,7 @@ use std::{
 
 use super::random;
 
-/// A file or directory of the agent's state that could not be read or written.
+/// An IO error on a file or directory in the agent's state directory.
 #[derive(Debug, thiserror::Error)]
 #[error("failed to {op} {}", path.display())]
 pub struct FileError {
@@ -23,20 +23,21 @@ impl FileError {
         move |source| Self { op, path, source }
     }
 
-    /// What the system said.
+    /// Returns the kind of the underlying IO error.
     pub fn kind(&self) -> io::ErrorKind {
         self.source.kind()
     }
 }
 
-/// Replaces the content of `path` with `bytes`: after a crash it holds either the old content or
-/// the new one, and it holds the new one once this has returned.
+/// Atomically replaces the content of `path` with `bytes`. The new content is durable on return,
+/// and a crash leaves either the old or the new content.
 ///
-/// The file is readable by its owner alone. A file that was written half by a crash lies beside
-/// it under a name that begins with a dot, and nobody reads it.
+/// The file has mode 0600. A crash can leave a partial temporary dotfile in the same directory,
+/// which is never read.
 ///
 /// # Errors
-/// If the directory of `path` does not exist or the file system refuses; the old content stands.
+/// Fails if the parent directory does not exist or a file system operation fails. The file is never
+/// left partially written.
 pub fn write_atomic(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let temporary = path.with_file_name(format!(".{name}.{}", hex::encode(random::<6>())));
@@ -46,14 +47,14 @@ pub fn write_atomic(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
     match written {
         Ok(()) => sync_directory(parent(path)),
         Err(error) => {
-            // The first error is the one to tell; an orphan is harmless.
+            // Report the original error. A leftover temporary file is harmless.
             let _ = std::fs::remove_file(&temporary);
             Err(error)
         }
     }
 }
 
-/// Creates `path` with `bytes` and brings it to the disk, but not the directory's entry of it.
+/// Creates `path` with `bytes` and fsyncs the file, but not the parent directory.
 pub(super) fn write_new(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
     OpenOptions::new()
         .write(true)
@@ -67,7 +68,7 @@ pub(super) fn write_new(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
         .map_err(FileError::new("write", path))
 }
 
-/// Creates `path` and its parents, open to their owner alone; an existing directory is kept.
+/// Creates `path` and its missing parents with mode 0700. Succeeds if the directory exists.
 pub fn create_directory(path: &Path) -> Result<(), FileError> {
     DirBuilder::new()
         .recursive(true)
@@ -76,17 +77,17 @@ pub fn create_directory(path: &Path) -> Result<(), FileError> {
         .map_err(FileError::new("create", path))
 }
 
-/// Gives the directory `from`, which is on the disk entirely, the name `to`.
+/// Durably renames the directory `from` to `to`. The files in `from` must already be fsynced.
 ///
 /// # Errors
-/// With kind `DirectoryNotEmpty` if there is something at `to`.
+/// Fails with kind `DirectoryNotEmpty` if `to` is a non-empty directory.
 pub(super) fn publish_directory(from: &Path, to: &Path) -> Result<(), FileError> {
     sync_directory(from)?;
     std::fs::rename(from, to).map_err(FileError::new("create", to))?;
     sync_directory(parent(to))
 }
 
-/// The content of `path`; `None` if there is no such file.
+/// Reads the file at `path`. Returns `None` if the file does not exist.
 pub fn read(path: &Path) -> Result<Option<Vec<u8>>, FileError> {
     match std::fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
@@ -95,7 +96,7 @@ pub fn read(path: &Path) -> Result<Option<Vec<u8>>, FileError> {
     }
 }
 
-/// Removes `path`; that it is gone already is success.
+/// Deletes the file at `path`. Succeeds if the file does not exist.
 pub(super) fn remove(path: &Path) -> Result<(), FileError> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {

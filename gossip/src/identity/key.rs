@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256};
 use weft_model::NodeId;
 use zeroize::Zeroizing;
 
-/// An Ed25519 key (RFC 8032) whose secret half is ours.
+/// An Ed25519 private key (RFC 8032).
 pub struct PrivateKey {
     pair: Ed25519KeyPair,
     pkcs8: Zeroizing<Vec<u8>>,
@@ -18,7 +18,7 @@ pub struct PrivateKey {
 }
 
 impl PrivateKey {
-    /// A new key from the system's random source.
+    /// Generates a key from the system's random source.
     pub fn generate() -> Self {
         let pkcs8 = Ed25519KeyPair::generate()
             .and_then(|pair| pair.to_pkcs8v1())
@@ -26,7 +26,7 @@ impl PrivateKey {
         Self::from_pkcs8(pkcs8.as_ref()).expect("a key that was just made is a key")
     }
 
-    /// Reads what [`Self::to_pem`] wrote.
+    /// Parses a PKCS #8 key in PEM, as written by [`Self::to_pem`].
     pub fn from_pem(pem: &[u8]) -> Result<Self, InvalidKey> {
         let der = PrivatePkcs8KeyDer::from_pem_slice(pem).map_err(|_| InvalidKey)?;
         Self::from_pkcs8(der.secret_pkcs8_der())
@@ -38,7 +38,7 @@ impl PrivateKey {
         Ok(Self { pair, pkcs8: Zeroizing::new(der.to_vec()), public: PublicKey(public) })
     }
 
-    /// PKCS #8 in PEM (RFC 7468 §10).
+    /// Encodes the key as PKCS #8 in PEM (RFC 7468 §10).
     pub fn to_pem(&self) -> Zeroizing<String> {
         let body = Zeroizing::new(STANDARD.encode(&*self.pkcs8));
         Zeroizing::new(format!(
@@ -55,7 +55,7 @@ impl PrivateKey {
         self.pair.sign(message).as_ref().try_into().expect("an Ed25519 signature has 64 bytes")
     }
 
-    /// A secret that only this key's holder can compute, and always the same for one `label`.
+    /// Derives an HMAC key from the private key. The same `label` always gives the same result.
     pub(crate) fn derive(&self, label: &str) -> hmac::Key {
         let seed = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.pkcs8), label.as_bytes());
         hmac::Key::new(hmac::HMAC_SHA256, seed.as_ref())
@@ -88,7 +88,7 @@ impl rcgen::SigningKey for PrivateKey {
     }
 }
 
-/// An Ed25519 public key: what a node is known by.
+/// An Ed25519 public key. A node's ID is derived from its public key.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct PublicKey([u8; 32]);
 
@@ -97,13 +97,13 @@ impl PublicKey {
         &self.0
     }
 
-    /// Reads a DER SubjectPublicKeyInfo (RFC 8410 §4).
+    /// Parses a DER SubjectPublicKeyInfo (RFC 8410 §4).
     pub fn from_spki(der: &[u8]) -> Result<Self, InvalidKey> {
         let key = der.strip_prefix(&SPKI_PREFIX).ok_or(InvalidKey)?;
         key.try_into().map(Self).map_err(|_| InvalidKey)
     }
 
-    /// This key as DER SubjectPublicKeyInfo.
+    /// Encodes the key as a DER SubjectPublicKeyInfo.
     pub fn spki(&self) -> [u8; 44] {
         let mut der = [0; 44];
         der[..12].copy_from_slice(&SPKI_PREFIX);
@@ -111,19 +111,19 @@ impl PublicKey {
         der
     }
 
-    /// SHA-256 over [`Self::spki`].
+    /// Returns the SHA-256 of [`Self::spki`].
     pub fn fingerprint(&self) -> [u8; 32] {
         Sha256::digest(self.spki()).into()
     }
 
-    /// The node that holds this key.
+    /// Returns the node ID for this key, which is the first 16 bytes of the fingerprint.
     pub fn node_id(&self) -> NodeId {
         let mut id = [0; 16];
         id.copy_from_slice(&self.fingerprint()[..16]);
         NodeId::from(id)
     }
 
-    /// Whether the holder of this key has signed `message`.
+    /// Returns whether `signature` is a valid signature of `message` under this key.
     pub fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
         UnparsedPublicKey::new(&ED25519, self.0).verify(message, signature).is_ok()
     }
@@ -145,12 +145,13 @@ impl rcgen::PublicKeyData for PublicKey {
     }
 }
 
-/// Bytes that are no Ed25519 key.
+/// The error returned for data that is not a valid Ed25519 key.
 #[derive(Debug, thiserror::Error)]
 #[error("not an Ed25519 key")]
 pub struct InvalidKey;
 
-/// SEQUENCE { SEQUENCE { OID 1.3.101.112 }, BIT STRING of 32 bytes }, without those bytes.
+/// DER prefix of an Ed25519 SubjectPublicKeyInfo: SEQUENCE { SEQUENCE { OID 1.3.101.112 }, BIT
+/// STRING }, up to the 32 key bytes.
 const SPKI_PREFIX: [u8; 12] =
     [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 

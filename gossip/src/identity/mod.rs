@@ -1,21 +1,23 @@
-//! Who a node is: its key, its certificates and the tokens that admit others.
+//! Node identity: the node's key and certificates, the cluster CA and the join tokens.
 //!
-//! All of it lies in the directory `identity` below the agent's state directory:
+//! The QUIC transport authenticates peers with this identity, and replication signs records with
+//! it. All files are in the `identity` subdirectory of the agent's state directory:
 //!
-//! | file | content |
+//! | File | Content |
 //! |---|---|
-//! | `identity.json` | cluster id, node name, addresses of nodes to begin with |
-//! | `node.key`, `node.crt` | this node's key and certificate |
-//! | `ca.crt` | the cluster's authority, and the one before as long as that counts, too |
-//! | `ca.key` | the authority's key: on the node that made the cluster, or kept elsewhere |
-//! | `ca-next.key` | that of the authority that is about to take its place |
-//! | `issuer.crt` | only on an issuer that the authority has appointed |
-//! | `tokens.json` | only where others are admitted |
-//! | `statements.json` | what the issuers have decided: who was removed |
-//! | `generation` | how often the agent has started |
-//! | `mark` | the time when it last ran, to ten minutes |
+//! | `identity.json` | Cluster ID, node name and seed addresses |
+//! | `node.key`, `node.crt` | The node's private key and certificate |
+//! | `ca.crt` | The cluster CA certificate, followed by previous CAs that are still trusted |
+//! | `ca.key` | The CA key, on the node that created the cluster unless moved offline |
+//! | `ca-next.key` | The key of the next CA during a rotation |
+//! | `issuer.crt` | The intermediate CA certificate, on appointed issuers only |
+//! | `tokens.json` | Join tokens, on nodes that admit other nodes |
+//! | `statements.json` | Signed statements, such as node removals |
+//! | `generation` | A number that increases with every agent start |
+//! | `mark` | The time at which the agent last ran, accurate to ten minutes |
 //!
-//! The directory gets its name when it is complete, so a crash leaves either an identity or none.
+//! The directory is written under a temporary name and then renamed, so a crash leaves either a
+//! complete identity or none.
 
 mod authority;
 mod backup;
@@ -48,7 +50,7 @@ pub use token::{InvalidToken, InvalidTokenId, Secret, SecretKey, Token, TokenId}
 pub(crate) use token_store::ConsumeError;
 pub use token_store::{Grant, TokenRecord, TokenRefusal, TokenStore, TokenStoreError, Tokens};
 
-/// A node's membership of one cluster.
+/// A node's key, certificate and trust store for one cluster.
 #[derive(Clone, Debug)]
 pub struct Identity {
     directory: PathBuf,
@@ -56,17 +58,17 @@ pub struct Identity {
     key: Arc<PrivateKey>,
     certificate: Certificate,
     ca: Certificate,
-    /// Authorities before the present one that still count.
+    /// Previous cluster CAs that are still trusted during a rotation.
     former: Vec<Certificate>,
     issuer: Option<Issuer>,
 }
 
 impl Identity {
-    /// Makes a new cluster with this node as its first, whose certificate is valid for
+    /// Creates a new cluster with this node as its first member. The node certificate is valid for
     /// `validity`.
     ///
     /// # Errors
-    /// If there is an identity in `state_dir` already.
+    /// Fails if `state_dir` already holds an identity.
     pub fn init(
         state_dir: &Path,
         name: Label,
@@ -90,10 +92,11 @@ impl Identity {
         membership.store(state_dir, Some(&authority))
     }
 
-    /// Reads the identity in `state_dir`.
+    /// Loads the identity from `state_dir`.
     ///
     /// # Errors
-    /// Names the file that is absent, unreadable or does not fit the others.
+    /// Fails if a file is missing, corrupt or inconsistent with another file. The error names the
+    /// file.
     pub fn load(state_dir: &Path) -> Result<Self, IdentityError> {
         let directory = directory_in(state_dir);
         let about = required(&directory, ABOUT)
@@ -132,7 +135,8 @@ impl Identity {
         Ok(Self { directory, about, key, certificate, ca, former, issuer })
     }
 
-    /// Puts `certificate`, a newer one for the same key, in place of the present one.
+    /// Persists a renewed node certificate and returns the updated identity. The certificate must
+    /// have the same subject and key.
     pub fn renewed(&self, certificate: Certificate) -> Result<Self, IdentityError> {
         let path = self.directory.join(NODE_CERTIFICATE);
         if certificate.subject() != self.certificate.subject()
@@ -147,7 +151,8 @@ impl Identity {
         Ok(Self { certificate, ..self.clone() })
     }
 
-    /// Takes the certificate with which this node issues others', or lays it down.
+    /// Persists this node's intermediate CA certificate, or deletes it if `certificate` is `None`.
+    /// Returns the updated identity.
     pub fn appointed(&self, certificate: Option<&Certificate>) -> Result<Self, IdentityError> {
         let path = self.directory.join(ISSUER_CERTIFICATE);
         match certificate {
@@ -157,10 +162,10 @@ impl Identity {
         self.with_authorities(self.ca.clone(), self.former.clone())
     }
 
-    /// The cluster's authority, by its key in PEM.
+    /// Builds the cluster CA from its private key in PEM.
     ///
     /// # Errors
-    /// If it is another key.
+    /// Fails if the key is malformed or does not match the CA certificate.
     pub fn authority(&self, pem: &[u8]) -> Result<Authority, InvalidKey> {
         let key = PrivateKey::from_pem(pem)?;
         match key.public_key() == self.ca.public_key() {
@@ -169,8 +174,8 @@ impl Identity {
         }
     }
 
-    /// The number of this start of the agent: greater than all before, even if the clock went
-    /// back, and on the disk before it is returned.
+    /// Persists and returns the generation for this agent start. The result is greater than all
+    /// previous generations, even if the clock has gone backwards.
     pub fn next_generation(&self, now: OffsetDateTime) -> Result<u32, IdentityError> {
         let last = self.last_generation()?.unwrap_or(0);
         let clock = u32::try_from(now.unix_timestamp()).unwrap_or(0);
@@ -179,17 +184,18 @@ impl Identity {
         Ok(next)
     }
 
-    /// The number that was kept last; none if the agent has never started.
+    /// Returns the persisted generation, or `None` if the agent has never started.
     pub fn last_generation(&self) -> Result<Option<u32>, IdentityError> {
         self.number(GENERATION)
     }
 
-    /// Keeps the number that this node goes on with.
+    /// Persists `generation` as the node's current generation.
     pub fn keep_generation(&self, generation: u32) -> Result<(), IdentityError> {
         self.keep_number(GENERATION, generation.into())
     }
 
-    /// The last mark, by which an old copy of this directory is known.
+    /// Returns the persisted state marker, or zero if there is none. Comparing the marker with the
+    /// copy that peers hold reveals a stale state directory.
     pub fn last_mark(&self) -> Result<u64, IdentityError> {
         Ok(self.number(MARK)?.unwrap_or(0))
     }
@@ -223,12 +229,12 @@ impl Identity {
         &self.about.name
     }
 
-    /// Where other nodes were when this one joined.
+    /// Returns the member addresses that were known when this node joined.
     pub fn seeds(&self) -> &[SocketAddr] {
         &self.about.seeds
     }
 
-    /// This node's key, with which it signs its records.
+    /// Returns the node's private key, which signs its records and TLS handshakes.
     pub fn key(&self) -> &Arc<PrivateKey> {
         &self.key
     }
@@ -237,23 +243,23 @@ impl Identity {
         &self.certificate
     }
 
-    /// The certificate of the cluster's authority.
+    /// Returns the certificate of the current cluster CA.
     pub fn ca(&self) -> &Certificate {
         &self.ca
     }
 
-    /// All authorities whose certificates count, the present one first.
+    /// Returns the certificates of all trusted CAs, starting with the current CA.
     pub fn authorities(&self) -> impl Iterator<Item = &Certificate> {
         std::iter::once(&self.ca).chain(&self.former)
     }
 
-    /// What it takes to admit others; `None` on a node that may not.
+    /// Returns the CA and token store for admitting nodes, or `None` if this node is not an issuer.
     pub fn issuer(&self) -> Option<&Issuer> {
         self.issuer.as_ref()
     }
 }
 
-/// With what a node admits others: the authority, or an appointment by it, and tokens.
+/// The state needed to admit nodes: the cluster CA or an intermediate CA, and the join tokens.
 #[derive(Clone, Debug)]
 pub struct Issuer {
     pub authority: Arc<Authority>,
@@ -270,7 +276,7 @@ impl Issuer {
         let is_former =
             |key: &PrivateKey| former.iter().any(|former| former.public_key() == key.public_key());
         let key = match read_key(directory, CA_KEY) {
-            // The authority has a successor, whose key may be here.
+            // `ca.key` belongs to a previous CA. This host may hold the new key in `ca-next.key`.
             Ok(key) if is_former(&key) => succession::take_next_key(directory, ca),
             other => other,
         };
@@ -308,19 +314,20 @@ impl Issuer {
     }
 }
 
-/// An identity that is complete in memory and not yet on disk.
+/// A complete identity that has not been persisted yet.
 pub(crate) struct Membership {
     pub(crate) cluster: ClusterId,
     pub(crate) name: Label,
     pub(crate) key: Arc<PrivateKey>,
     pub(crate) certificate: Certificate,
-    /// The present one first.
+    /// Trusted CA certificates, starting with the current CA.
     pub(crate) authorities: Vec<Certificate>,
     pub(crate) seeds: Vec<SocketAddr>,
 }
 
 impl Membership {
-    /// Writes everything beside its final place, then moves it there in one step.
+    /// Writes the identity to a temporary directory and atomically renames that directory into
+    /// place.
     pub(crate) fn store(
         self,
         state_dir: &Path,
@@ -345,7 +352,7 @@ impl Membership {
         let published = file::publish_directory(&temporary, &directory_in(state_dir));
         remove_unfinished(state_dir);
         if let Err(error) = published {
-            // Another `init` or `join` may have been quicker.
+            // A concurrent `init` or `join` may have created the identity first.
             refuse_existing(state_dir)?;
             return Err(error.into());
         }
@@ -353,8 +360,8 @@ impl Membership {
     }
 }
 
-/// The key with which a join is under way: kept so that a joiner that was interrupted after it
-/// had used up its token can fetch the answer again. It is not an identity.
+/// The node key of a join in progress. The key is persisted so that a join that was interrupted
+/// after consuming its token can request the certificate again.
 pub(crate) struct PendingKey {
     path: PathBuf,
     pub(crate) key: Arc<PrivateKey>,
@@ -381,7 +388,7 @@ impl PendingKey {
     }
 }
 
-/// An identity that could not be made or read.
+/// An error creating, loading or updating an identity.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error(
@@ -413,7 +420,7 @@ impl IdentityError {
     }
 }
 
-/// Fails if `state_dir` holds an identity, and says whose.
+/// Fails if `state_dir` already holds an identity. The error names the existing node and cluster.
 pub(crate) fn refuse_existing(state_dir: &Path) -> Result<(), IdentityError> {
     match Identity::load(state_dir) {
         Err(IdentityError::NotInitialised { .. }) => Ok(()),
@@ -427,14 +434,14 @@ pub(crate) fn refuse_existing(state_dir: &Path) -> Result<(), IdentityError> {
     }
 }
 
-/// Bytes from the system's random source.
+/// Returns `N` bytes from the system's random source.
 pub(crate) fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     aws_lc_rs::rand::fill(&mut bytes).expect("the system's random source works");
     bytes
 }
 
-/// `identity.json`
+/// The content of `identity.json`.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 struct About {
     version: u32,
@@ -476,12 +483,13 @@ fn read_certificate(directory: &Path, name: &str) -> Result<Certificate, Identit
     Certificate::from_pem(&pem).map_err(|error| IdentityError::content(path, &error))
 }
 
-/// Removes what interrupted attempts left. Whatever is still being written by another process
-/// can no longer get its name, because the name is taken.
+/// Deletes the temporary directories of interrupted `init` and `join` runs. This is safe even if
+/// another process is still writing one, because the identity now exists and that process's rename
+/// would fail.
 fn remove_unfinished(state_dir: &Path) {
     let entries = std::fs::read_dir(state_dir).into_iter().flatten().flatten();
     for entry in entries.filter(|e| e.file_name().to_string_lossy().starts_with(UNFINISHED)) {
-        // A leftover harms nobody, so a failure is not worth an error.
+        // Ignore errors, because a leftover directory is harmless.
         let _ = std::fs::remove_dir_all(entry.path());
     }
 }

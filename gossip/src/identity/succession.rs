@@ -1,4 +1,4 @@
-//! One authority after another.
+//! Trust store and key handling for cluster CA rotation.
 
 use std::path::Path;
 
@@ -10,21 +10,21 @@ use super::{
 const NEXT_CA_KEY: &str = "ca-next.key";
 
 impl Identity {
-    /// Keeps the key of the authority that is about to take the place of the present one.
+    /// Persists the key of the next CA before a rotation is announced.
     pub fn keep_successor(&self, successor: &Authority) -> Result<(), IdentityError> {
         let path = self.directory.join(NEXT_CA_KEY);
         Ok(write_atomic(&path, successor.key().to_pem().as_bytes())?)
     }
 
-    /// Trusts the authority `ca` from now on, and the present one, too, until [`Self::settled`].
+    /// Makes `ca` the current CA. Previous CAs stay trusted until [`Self::settled`] is called.
     pub fn succeeded(&self, ca: Certificate) -> Result<Self, IdentityError> {
         let former = self.authorities().filter(|known| **known != ca).cloned().collect();
         self.write_authorities(&ca, former)
     }
 
-    /// Trusts no authority but the present one any more.
+    /// Completes a rotation by removing all previous CAs from the trust store.
     pub fn settled(&self) -> Result<Self, IdentityError> {
-        // A key of an authority that has ended is good for nothing.
+        // Delete the key of a retired CA, which can no longer sign anything valid.
         if read_key(&self.directory, CA_KEY)
             .is_ok_and(|key| key.public_key() != self.ca.public_key())
         {
@@ -54,7 +54,7 @@ impl Identity {
     }
 }
 
-/// Puts the key of the present authority in the place of the former one's, if it is on this host.
+/// Promotes `ca-next.key` to `ca.key` if that file holds the key of the current CA.
 pub(super) fn take_next_key(
     directory: &Path,
     ca: &Certificate,

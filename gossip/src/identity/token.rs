@@ -13,22 +13,23 @@ use zeroize::Zeroize;
 
 use super::key::PublicKey;
 
-/// Everything that a node needs in order to join, as one word that an operator can paste.
+/// A join token: everything that a node needs to join a cluster, encoded as one string that an
+/// operator can paste.
 ///
-/// `Display` writes the word, with the secret in it; `Debug` does not.
+/// `Display` prints the full token, including the secret. `Debug` redacts the secret.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Token {
     pub cluster: ClusterId,
-    /// SHA-256 over the SubjectPublicKeyInfo of the cluster's authority.
+    /// SHA-256 fingerprint of the cluster CA's SubjectPublicKeyInfo.
     pub authority: [u8; 32],
     pub id: TokenId,
     pub secret: Secret,
-    /// Where nodes are that may admit.
+    /// Addresses of issuers that can admit the node.
     pub seeds: Vec<SocketAddr>,
 }
 
 impl Token {
-    /// How many seeds a token can carry.
+    /// Maximum number of seed addresses in a token.
     pub const MAX_SEEDS: usize = 16;
 
     fn body(&self) -> Vec<u8> {
@@ -80,7 +81,7 @@ impl fmt::Display for Token {
 impl FromStr for Token {
     type Err = InvalidToken;
 
-    /// Reads a token; white space in it, as a wrapped line leaves it, is ignored.
+    /// Parses a token. Whitespace is ignored, so that a token wrapped by a terminal still works.
     fn from_str(text: &str) -> Result<Self, InvalidToken> {
         let text: String = text.chars().filter(|c| !c.is_whitespace()).collect();
         let Some(word) = text.strip_prefix(PREFIX) else {
@@ -93,7 +94,8 @@ impl FromStr for Token {
         if let Some(bad) = word.chars().find(|&c| !allowed(c)) {
             return Err(InvalidToken::Character(bad));
         }
-        // A lone sixth of a group or stray trailing bits: characters are missing or wrong.
+        // The alphabet was checked above, so a base64 error means an invalid length or trailing
+        // bits. Report that as truncation.
         let Ok(bytes) = URL_SAFE_NO_PAD.decode(word) else {
             return Err(InvalidToken::Truncated { length: text.len() });
         };
@@ -110,7 +112,7 @@ impl FromStr for Token {
     }
 }
 
-/// Text that is no join token.
+/// An error parsing a join token.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum InvalidToken {
     #[error(
@@ -129,7 +131,7 @@ pub enum InvalidToken {
     Checksum,
 }
 
-/// Names a token without giving it away.
+/// The public identifier of a join token. The ID reveals nothing about the secret.
 #[derive(Clone, Copy, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct TokenId([u8; 8]);
@@ -180,12 +182,12 @@ impl fmt::Debug for TokenId {
 #[error("{0:?} is not a token id: give the 16 hexadecimal digits that `weft token ls` shows")]
 pub struct InvalidTokenId(String);
 
-/// The secret half of a token.
+/// The secret part of a join token.
 #[derive(Clone, Eq, PartialEq)]
 pub struct Secret([u8; 32]);
 
 impl Secret {
-    /// What the issuer keeps of this secret.
+    /// Returns the hash of the secret, which the issuer stores in place of the secret.
     pub fn key(&self) -> SecretKey {
         SecretKey(Sha256::digest(self.0).into())
     }
@@ -209,21 +211,22 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// SHA-256 over a token's secret: it checks a joiner's proof, and does not join.
+/// SHA-256 of a token's secret, used as the HMAC key for join proofs. The issuer stores this hash,
+/// from which the token cannot be recovered.
 #[derive(Clone, Copy, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct SecretKey([u8; 32]);
 
 impl SecretKey {
-    /// The proof that whoever presents `joiner` knows the secret: HMAC-SHA-256 over its
-    /// SubjectPublicKeyInfo, so that it is of no use with another key.
+    /// Computes the join proof for the key `joiner`. The proof is an HMAC-SHA-256 of the key's
+    /// SubjectPublicKeyInfo, so it cannot be replayed with another key.
     pub fn prove(&self, joiner: &PublicKey) -> [u8; 32] {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &self.0);
         let tag = hmac::sign(&key, &joiner.spki());
         tag.as_ref().try_into().expect("HMAC-SHA-256 has 32 bytes")
     }
 
-    /// Whether `proof` is that of `joiner`, in time that does not depend on where it differs.
+    /// Verifies the join proof for the key `joiner` in constant time.
     pub fn accepts(&self, joiner: &PublicKey, proof: &[u8; 32]) -> bool {
         constant_time::verify_slices_are_equal(&self.prove(joiner), proof).is_ok()
     }
@@ -260,7 +263,8 @@ fn checksum(body: &[u8]) -> [u8; CHECKSUM_BYTES] {
     digest[..CHECKSUM_BYTES].try_into().expect("SHA-256 has more than 4 bytes")
 }
 
-/// How many bytes a token that begins like `bytes` has; enough of it if the seeds are cut off.
+/// Returns the expected length of a token that starts with `bytes`, or a lower bound if the seed
+/// list is truncated.
 fn expected_bytes(bytes: &[u8]) -> usize {
     let Some(&count) = bytes.get(HEAD_BYTES - 1) else { return HEAD_BYTES + CHECKSUM_BYTES };
     let mut end = HEAD_BYTES;

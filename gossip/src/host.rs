@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_host_answers_with_and_without_an_agent() {
+    async fn probe_succeeds_with_and_without_agent() {
         let agent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = agent.local_addr().unwrap();
         assert!(answers(address).await, "its agent says nothing, but TCP is refused");

@@ -117,7 +117,7 @@ mod tests {
     use crate::identity::NODE_VALIDITY;
 
     #[test]
-    fn a_restored_authority_is_the_same_and_its_node_another() {
+    fn restore_keeps_ca_and_creates_new_node() {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let now = OffsetDateTime::now_utc();
         let name: Label = "alpha".parse().unwrap();

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_replaced_whole_and_is_its_owners_alone() {
+    fn write_atomic_replaces_file_with_mode_0600() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         write_atomic(&path, b"old and long").unwrap();
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_names_the_operation_and_the_path() {
+    fn file_error_names_operation_and_path() {
         let error = write_atomic(Path::new("/nonexistent/state"), b"").unwrap_err();
         assert!(error.to_string().starts_with("failed to write /nonexistent/.state."), "{error}");
     }

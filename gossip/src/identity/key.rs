@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_reads_what_it_writes_and_signs_alike() {
+    fn private_key_round_trips_through_pem() {
         let key = PrivateKey::generate();
         let again = PrivateKey::from_pem(key.to_pem().as_bytes()).unwrap();
 
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_public_key_survives_its_encoding_in_certificates() {
+    fn public_key_round_trips_through_spki() {
         let key = PrivateKey::generate().public_key();
         assert_eq!(key.spki().to_vec(), key.subject_public_key_info());
         assert_eq!(PublicKey::from_spki(&key.spki()).unwrap(), key);

@@ -12,7 +12,7 @@ fn init(state_dir: &Path) -> Result<Identity, IdentityError> {
 }
 
 #[test]
-fn a_new_cluster_is_read_back_as_it_was_made() {
+fn new_identity_round_trips() {
     let dir = tempfile::tempdir().unwrap();
     let state_dir = dir.path().join("state");
     let made = init(&state_dir).unwrap();
@@ -31,7 +31,7 @@ fn a_new_cluster_is_read_back_as_it_was_made() {
 }
 
 #[test]
-fn keys_are_readable_by_their_owner_alone() {
+fn identity_files_are_owner_only() {
     let dir = tempfile::tempdir().unwrap();
     let state_dir = dir.path().join("state");
     init(&state_dir).unwrap();
@@ -47,7 +47,7 @@ fn keys_are_readable_by_their_owner_alone() {
 }
 
 #[test]
-fn a_second_cluster_is_refused_and_the_first_is_named() {
+fn second_init_fails_and_names_existing_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let first = init(dir.path()).unwrap();
     let error = init(dir.path()).unwrap_err().to_string();
@@ -58,7 +58,7 @@ fn a_second_cluster_is_refused_and_the_first_is_named() {
 }
 
 #[test]
-fn what_a_crash_left_is_no_identity_and_in_nobodys_way() {
+fn interrupted_init_is_ignored_and_cleaned_up() {
     let dir = tempfile::tempdir().unwrap();
     let unfinished = dir.path().join(".identity-0123");
     std::fs::create_dir(&unfinished).unwrap();
@@ -71,7 +71,7 @@ fn what_a_crash_left_is_no_identity_and_in_nobodys_way() {
 }
 
 #[test]
-fn each_file_that_is_absent_or_damaged_is_named() {
+fn load_error_names_missing_or_corrupt_file() {
     for name in [ABOUT, NODE_KEY, NODE_CERTIFICATE, CA_CERTIFICATE, CA_KEY] {
         let dir = tempfile::tempdir().unwrap();
         init(dir.path()).unwrap();
@@ -89,7 +89,7 @@ fn each_file_that_is_absent_or_damaged_is_named() {
 }
 
 #[test]
-fn a_key_of_another_node_is_noticed() {
+fn mismatched_key_is_rejected() {
     let (one, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     init(one.path()).unwrap();
     init(other.path()).unwrap();
@@ -105,7 +105,7 @@ fn a_key_of_another_node_is_noticed() {
 }
 
 #[test]
-fn the_generation_grows_even_if_the_clock_goes_back() {
+fn generation_increases_when_clock_goes_back() {
     let dir = tempfile::tempdir().unwrap();
     let identity = init(dir.path()).unwrap();
     let first = identity.next_generation(NOW).unwrap();
@@ -116,7 +116,7 @@ fn the_generation_grows_even_if_the_clock_goes_back() {
 }
 
 #[test]
-fn a_renewed_certificate_replaces_the_old_one_and_no_other_node_s_does() {
+fn renewal_requires_same_key() {
     let dir = tempfile::tempdir().unwrap();
     let identity = init(dir.path()).unwrap();
     let authority = &identity.issuer().unwrap().authority;
@@ -131,7 +131,7 @@ fn a_renewed_certificate_replaces_the_old_one_and_no_other_node_s_does() {
 }
 
 #[test]
-fn an_interrupted_join_finds_its_key_again() {
+fn interrupted_join_reuses_pending_key() {
     let dir = tempfile::tempdir().unwrap();
     let token = TokenId::from([1; 8]);
     let key = PendingKey::obtain(dir.path(), token).unwrap().key.public_key();
@@ -142,7 +142,7 @@ fn an_interrupted_join_finds_its_key_again() {
 }
 
 #[test]
-fn a_certificate_is_renewed_after_two_thirds_of_its_life() {
+fn renewal_is_due_after_two_thirds() {
     let validity = Validity::starting(NOW, 30 * Duration::from_secs(86_400) - BACKDATING);
     assert_eq!(validity.renew_at(), NOW - BACKDATING + Duration::from_secs(20 * 86_400));
     assert_eq!(validity.length() + BACKDATING, Duration::from_secs(30 * 86_400));
@@ -150,7 +150,7 @@ fn a_certificate_is_renewed_after_two_thirds_of_its_life() {
 
 proptest! {
     #[test]
-    fn no_bytes_make_the_reading_of_a_certificate_panic(
+    fn corrupt_certificate_does_not_panic(
         at in 0usize..400, with: u8, garbage in proptest::collection::vec(any::<u8>(), 0..300)
     ) {
         let authority = Authority::generate(ClusterId::from([1; 16]), NOW);

@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_reads_what_it_prints_even_if_a_terminal_has_wrapped_it() {
+    fn token_round_trips_despite_line_wrapping() {
         let text = token().to_string();
         assert_eq!(text.parse::<Token>().unwrap(), token());
         let wrapped = format!("  {}\n{}\n", &text[..70], &text[70..]);
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_off_token_is_called_cut_off() {
+    fn truncation_is_reported_at_every_length() {
         let text = token().to_string();
         for end in 6..text.len() {
             let error = text[..end].parse::<Token>().unwrap_err();
@@ -326,20 +326,20 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_word_is_told_from_a_token_of_another_version() {
+    fn parse_distinguishes_prefix_version_and_character() {
         assert_eq!("SWMTKN-1-abc".parse::<Token>(), Err(InvalidToken::Prefix));
         assert_eq!("weft2-abc".parse::<Token>(), Err(InvalidToken::Version("weft2-ab".into())));
         assert_eq!("weft1-ab$c".parse::<Token>(), Err(InvalidToken::Character('$')));
     }
 
     #[test]
-    fn neither_a_token_nor_its_secret_shows_the_secret_when_debugged() {
+    fn debug_output_redacts_secret() {
         let shown = format!("{:?}", token());
         assert!(!shown.contains("4, 4") && !shown.contains("0404"), "{shown}");
     }
 
     #[test]
-    fn a_proof_is_of_no_use_with_another_key() {
+    fn proof_is_bound_to_joiner_key() {
         let key = Secret([4; 32]).key();
         let proof = key.prove(&PublicKey::from([7; 32]));
         assert!(key.accepts(&PublicKey::from([7; 32]), &proof));
@@ -348,7 +348,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_changed_character_is_always_noticed(at in 6usize..160, with in "[A-Za-z0-9_-]") {
+        fn changed_character_is_detected(at in 6usize..160, with in "[A-Za-z0-9_-]") {
             let text = token().to_string();
             let at = at.min(text.len() - 1);
             let mut changed = text.clone();
@@ -358,7 +358,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_makes_the_parser_panic(text in "(weft1-)?[ -~]{0,200}") {
+        fn arbitrary_text_does_not_panic(text in "(weft1-)?[ -~]{0,200}") {
             let _ = text.parse::<Token>();
         }
     }

@@ -168,7 +168,7 @@ impl Gossip {
 
 /// The error returned when a request is made after the gossip task has stopped.
 #[derive(Debug, thiserror::Error)]
-#[error("gossip has stopped")]
+#[error("the gossip task has stopped")]
 pub struct Stopped;
 
 /// An error publishing records.

@@ -66,7 +66,10 @@ mod tests {
     async fn probe_succeeds_with_and_without_agent() {
         let agent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = agent.local_addr().unwrap();
-        assert!(answers(address).await, "its agent says nothing, but TCP is refused");
+        assert!(
+            answers(address).await,
+            "the TCP reset must count as a response while the UDP port is silent"
+        );
         drop(agent);
         assert!(answers(address).await);
         assert!(refuses_datagrams(address).await);

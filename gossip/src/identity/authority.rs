@@ -41,9 +41,9 @@ impl Authority {
         let mut params = parameters(name, Validity::starting(now, AUTHORITY_VALIDITY));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let made = params.self_signed(&key).expect("a signature by a key in memory succeeds");
+        let made = params.self_signed(&key).expect("signing with an in-memory key cannot fail");
         let certificate =
-            Certificate::from_der(made.der()).expect("a certificate of ours is of our form");
+            Certificate::from_der(made.der()).expect("a generated certificate is well-formed");
         Self::new(cluster, key, certificate)
     }
 
@@ -98,14 +98,15 @@ impl Authority {
     fn sign(&self, mut params: CertificateParams, key: &PublicKey) -> Certificate {
         params.use_authority_key_identifier_extension = true;
         let issuer = Issuer::from_ca_cert_der(self.own.der(), &*self.key)
-            .expect("an authority's certificate is of our form");
-        let made = params.signed_by(key, &issuer).expect("a signature by a key in memory succeeds");
-        Certificate::from_der(made.der()).expect("a certificate of ours is of our form")
+            .expect("the CA certificate was validated when it was loaded");
+        let made =
+            params.signed_by(key, &issuer).expect("signing with an in-memory key cannot fail");
+        Certificate::from_der(made.der()).expect("a generated certificate is well-formed")
     }
 
     /// Signs a permanent, cluster-wide decision.
     pub fn decide(&self, decision: &Decision) -> Statement {
-        let text = serde_json::to_string(decision).expect("plain fields become JSON");
+        let text = serde_json::to_string(decision).expect("a decision serialises to JSON");
         let sig = BASE64.encode(self.key.sign(&statement_message(self.cluster, &text)));
         let by = match self.is_root() {
             true => self.root.authority(),

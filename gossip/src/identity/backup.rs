@@ -83,7 +83,8 @@ impl Backup {
             seeds: self.seeds.clone(),
         };
         let identity = membership.store(state_dir, Some(&authority))?;
-        let statements = serde_json::to_vec(&self.statements).expect("plain fields become JSON");
+        let statements =
+            serde_json::to_vec(&self.statements).expect("statements serialise to JSON");
         write_atomic(&super::directory_in(state_dir).join("statements.json"), &statements)
             .map_err(IdentityError::from)?;
         Ok(identity)
@@ -94,16 +95,18 @@ impl Backup {
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error(
-        "the authority's key is not on this host: run this on the host that ran weft init, or keep a copy of its identity/ca.key"
+        "cannot create a backup: this host does not hold the cluster CA key; run the command \
+         on the host that ran `weft init`, or copy identity/ca.key from that host"
     )]
     NoKey,
     #[error(
-        "the backup has format {0}, this version reads {VERSION}: install the version that made it"
+        "unsupported backup format {0}, expected {VERSION}: restore with the weft version \
+         that created the backup"
     )]
     Version(u32),
-    #[error("the backup is damaged: take another copy")]
+    #[error("the CA certificate in the backup is corrupt: use another copy of the backup")]
     Certificate(#[from] InvalidCertificate),
-    #[error("the backup is damaged: take another copy")]
+    #[error("the CA key in the backup is corrupt: use another copy of the backup")]
     Key(#[from] InvalidKey),
     #[error(transparent)]
     Identity(#[from] IdentityError),

@@ -126,8 +126,8 @@ impl Certificate {
         let mut params = rcgen::CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();
         params.subject_alt_names = vec![uri_name(&uri)];
-        let made = params.self_signed(key).expect("a signature by a key in memory succeeds");
-        Self::from_der(made.der()).expect("a certificate of ours is of our form")
+        let made = params.self_signed(key).expect("signing with an in-memory key cannot fail");
+        Self::from_der(made.der()).expect("a generated certificate is well-formed")
     }
 
     pub fn der(&self) -> &CertificateDer<'static> {
@@ -254,11 +254,11 @@ impl fmt::Display for Validity {
 pub enum InvalidCertificate {
     #[error("not an X.509 certificate")]
     Encoding,
-    #[error("its key is not an Ed25519 key")]
+    #[error("certificate key is not an Ed25519 key")]
     KeyAlgorithm,
-    #[error("it has {0} subject alternative names where one URI is expected")]
+    #[error("certificate has {0} subject alternative names, expected one URI")]
     Names(usize),
-    #[error("its name {0:?} is neither a node's nor a joiner's")]
+    #[error("certificate name {0:?} is not a weft node, issuer or join URI")]
     Name(String),
 }
 

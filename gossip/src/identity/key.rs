@@ -22,8 +22,8 @@ impl PrivateKey {
     pub fn generate() -> Self {
         let pkcs8 = Ed25519KeyPair::generate()
             .and_then(|pair| pair.to_pkcs8v1())
-            .expect("the system's random source works");
-        Self::from_pkcs8(pkcs8.as_ref()).expect("a key that was just made is a key")
+            .expect("the system random source is available");
+        Self::from_pkcs8(pkcs8.as_ref()).expect("a generated key is valid PKCS #8")
     }
 
     /// Parses a PKCS #8 key in PEM, as written by [`Self::to_pem`].

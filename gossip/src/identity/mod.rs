@@ -111,7 +111,7 @@ impl Identity {
                     .map_err(|e| IdentityError::content(path, &e))
             })?;
         if about.version != VERSION {
-            let what = format!("version {} is not {VERSION}", about.version);
+            let what = format!("unsupported format version {}, expected {VERSION}", about.version);
             return Err(IdentityError::content(directory.join(ABOUT), &what));
         }
         let key = read_key(&directory, NODE_KEY)?;
@@ -119,7 +119,7 @@ impl Identity {
         let mut authorities = Certificate::all_from_pem(&pem)
             .map_err(|error| IdentityError::content(path, &error))?
             .into_iter();
-        let ca = authorities.next().expect("there is at least one");
+        let ca = authorities.next().expect("all_from_pem returns at least one certificate");
         let former: Vec<_> = authorities.collect();
         let certificate = read_certificate(&directory, NODE_CERTIFICATE)?;
 
@@ -339,7 +339,8 @@ impl Membership {
 
         let about =
             About { version: VERSION, cluster: self.cluster, name: self.name, seeds: self.seeds };
-        let json = serde_json::to_vec_pretty(&about).expect("plain fields become JSON");
+        let json =
+            serde_json::to_vec_pretty(&about).expect("the identity metadata serialises to JSON");
         let write = |name: &str, bytes: &[u8]| file::write_new(&temporary.join(name), bytes);
         write(ABOUT, &json)?;
         write(NODE_KEY, self.key.to_pem().as_bytes())?;
@@ -392,21 +393,21 @@ impl PendingKey {
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error(
-        "no cluster in {}: make one with `weft init` or join one with `weft join TOKEN`",
+        "no cluster in {}: create a cluster with `weft init`, or join one with `weft join TOKEN`",
         state_dir.display()
     )]
     NotInitialised { state_dir: PathBuf },
     #[error(
-        "{} already holds node {name} ({node}) of cluster {cluster}: to leave that cluster for \
-         good, stop the agent and remove {}",
+        "{} already holds node {name} ({node}) of cluster {cluster}: to leave that cluster \
+         permanently, stop the agent and remove {}",
         state_dir.display(), directory_in(state_dir).display()
     )]
     Exists { state_dir: PathBuf, name: Label, node: NodeId, cluster: ClusterId },
-    #[error("{} is missing: restore it, or remove {} and join again", path.display(), path.parent().unwrap_or(path).display())]
+    #[error("{} is missing: restore the file, or remove {} and run `weft join` again", path.display(), path.parent().unwrap_or(path).display())]
     Absent { path: PathBuf },
-    #[error("{} cannot be used: {what}; restore it, or remove {} and join again", path.display(), path.parent().unwrap_or(path).display())]
+    #[error("{} is invalid: {what}; restore the file, or remove {} and run `weft join` again", path.display(), path.parent().unwrap_or(path).display())]
     Content { path: PathBuf, what: String },
-    #[error("{} does not belong to {}: restore both from one backup, or join again", one.display(), other.display())]
+    #[error("{} does not match {}: restore both files from the same backup, or run `weft join` again", one.display(), other.display())]
     Mismatch { one: PathBuf, other: PathBuf },
     #[error(transparent)]
     Tokens(#[from] TokenStoreError),
@@ -437,7 +438,7 @@ pub(crate) fn refuse_existing(state_dir: &Path) -> Result<(), IdentityError> {
 /// Returns `N` bytes from the system's random source.
 pub(crate) fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    aws_lc_rs::rand::fill(&mut bytes).expect("the system's random source works");
+    aws_lc_rs::rand::fill(&mut bytes).expect("the system random source is available");
     bytes
 }
 

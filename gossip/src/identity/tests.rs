@@ -78,7 +78,7 @@ fn load_error_names_missing_or_corrupt_file() {
         let path = directory_in(dir.path()).join(name);
         std::fs::write(&path, "garbage").unwrap();
         let error = Identity::load(dir.path()).unwrap_err().to_string();
-        assert!(error.contains(name) && error.contains("cannot be used"), "{error}");
+        assert!(error.contains(name) && error.contains("is invalid"), "{error}");
 
         std::fs::remove_file(&path).unwrap();
         match Identity::load(dir.path()) {

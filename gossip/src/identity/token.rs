@@ -116,18 +116,20 @@ impl FromStr for Token {
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum InvalidToken {
     #[error(
-        "not a join token: a token begins with {PREFIX:?}; copy the whole line that `weft token create` prints"
+        "not a join token: expected the prefix {PREFIX:?}; copy the whole line that `weft \
+         token create` prints"
     )]
     Prefix,
     #[error(
-        "the token begins with {0:?}, which this version cannot read: a token of this version begins with {PREFIX:?}"
+        "unsupported join token version: the token starts with {0:?}, but this version of \
+         weft expects {PREFIX:?}"
     )]
     Version(String),
-    #[error("the token contains {0:?}, which no token does: copy it again")]
+    #[error("join token contains the invalid character {0:?}: copy the token again")]
     Character(char),
-    #[error("the token is cut off after {length} characters: copy the whole line")]
+    #[error("join token is truncated after {length} characters: copy the whole line")]
     Truncated { length: usize },
-    #[error("the token's checksum is wrong: a character was changed; copy it again")]
+    #[error("join token has an invalid checksum: copy the token again")]
     Checksum,
 }
 
@@ -179,7 +181,7 @@ impl fmt::Debug for TokenId {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("{0:?} is not a token id: give the 16 hexadecimal digits that `weft token ls` shows")]
+#[error("invalid token ID {0:?}: expected 16 hexadecimal digits, as shown by `weft token ls`")]
 pub struct InvalidTokenId(String);
 
 /// The secret part of a join token.

@@ -1,7 +1,8 @@
-//! Identity of nodes, transport between them, and the task that replicates their records.
+//! Node identity, the QUIC transport between agents, and the gossip task.
 //!
-//! [`Gossip`] runs a [`Replicator`], which decides what is said to whom and holds the
-//! [`ClusterView`], over a [`Carrier`]: QUIC between hosts.
+//! [`Gossip`] drives a sans-IO [`Replicator`] over a [`Carrier`], which is QUIC in production. The
+//! agent publishes its local records through [`Gossip`] and watches the resulting [`ClusterView`],
+//! from which it derives the desired kernel state.
 
 mod carrier;
 mod gossip;

@@ -19,19 +19,20 @@ use super::{
     token::{Secret, SecretKey, Token, TokenId},
 };
 
-/// The join tokens that this node has given out, on disk, without their secrets.
+/// Persistent store of the join tokens that this node has created. Stores hashes instead of
+/// secrets.
 ///
-/// Every change is on the disk before its call returns.
+/// Every change is durable before the call returns.
 #[derive(Debug)]
 pub struct TokenStore {
     path: PathBuf,
-    /// Held while a change is written, so that two joiners cannot take the same use.
+    /// Serialises changes, so that two joining nodes cannot consume the same use of a token.
     writing: Mutex<()>,
     published: watch::Sender<Arc<Tokens>>,
 }
 
 impl TokenStore {
-    /// Opens the store in the agent's `state_dir`; an absent file is an empty store.
+    /// Opens the store at `path`. A missing file is treated as an empty store.
     pub(super) fn open(path: PathBuf) -> Result<Self, TokenStoreError> {
         let tokens = match file::read(&path)? {
             Some(bytes) => serde_json::from_slice(&bytes)
@@ -42,7 +43,7 @@ impl TokenStore {
         Ok(Self { path, writing: Mutex::new(()), published })
     }
 
-    /// Makes a token that admits `uses` nodes until `now + ttl`.
+    /// Creates a token that admits `grant.uses` nodes until `now + grant.ttl`.
     pub fn create(
         &self,
         authority: &Authority,
@@ -73,25 +74,25 @@ impl TokenStore {
         Ok(token)
     }
 
-    /// The tokens with which a node can join at `now`.
+    /// Returns the tokens that are neither expired nor used up at `now`.
     pub fn list(&self, now: OffsetDateTime) -> BTreeMap<TokenId, TokenRecord> {
         let tokens = self.tokens();
         let live = tokens.0.iter().filter(|(_, t)| t.uses_left > 0 && now < t.expires);
         live.map(|(id, record)| (*id, record.clone())).collect()
     }
 
-    /// Makes `id` useless at once; false if there is no such token.
+    /// Revokes the token `id` immediately. Returns `false` if the token does not exist.
     pub fn remove(&self, id: TokenId, now: OffsetDateTime) -> Result<bool, TokenStoreError> {
         self.change(now, |tokens| tokens.0.remove(&id).is_some())
     }
 
-    /// What is known of all tokens at this moment.
+    /// Returns a snapshot of all stored tokens.
     pub fn tokens(&self) -> Arc<Tokens> {
         self.published.borrow().clone()
     }
 
-    /// Takes one use of `id` for `node`. A node that holds a use already needs no other, so an
-    /// answer that was lost on its way does not cost the token.
+    /// Consumes one use of the token `id` for `node`. Idempotent per node, so a retry after a lost
+    /// response does not consume another use.
     pub(crate) fn consume(
         &self,
         id: TokenId,
@@ -134,7 +135,7 @@ impl TokenStore {
     }
 }
 
-/// How much a new token admits.
+/// The lifetime and number of uses of a new join token.
 #[derive(Clone, Copy, Debug)]
 pub struct Grant {
     pub ttl: Duration,
@@ -147,13 +148,14 @@ impl Default for Grant {
     }
 }
 
-/// What the issuer keeps of its tokens: used-up and expired ones for a while too, so that a
-/// refusal can say which of the two a token is.
+/// An issuer's token records. Used-up and expired tokens are retained for at least a day after
+/// expiry, so that a rejection can state the exact reason.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub struct Tokens(BTreeMap<TokenId, TokenRecord>);
 
 impl Tokens {
-    /// Whether the holder of `joiner`, who offers `proof`, may join with token `id` at `now`.
+    /// Validates a join attempt with the token `id`, the joining node's key and its `proof` of the
+    /// secret.
     pub fn judge(
         &self,
         id: TokenId,
@@ -165,7 +167,7 @@ impl Tokens {
             Some(record) if record.key.accepts(joiner, proof) => {
                 self.usable(id, Some(joiner.node_id()), now)
             }
-            // Whoever does not know the secret does not learn whether the token exists.
+            // Report a wrong secret as an unknown token, so that token IDs cannot be probed.
             Some(_) | None => Err(TokenRefusal::Unknown(id)),
         }
     }
@@ -188,18 +190,18 @@ impl Tokens {
     }
 }
 
-/// What the issuer keeps of one token.
+/// The state that an issuer stores for one join token.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct TokenRecord {
     key: SecretKey,
     #[serde(with = "time::serde::rfc3339")]
     pub expires: OffsetDateTime,
     pub uses_left: u32,
-    /// The nodes that have joined with it.
+    /// The nodes that have joined with this token.
     pub admitted: BTreeSet<NodeId>,
 }
 
-/// Why a token does not admit.
+/// The reason for rejecting a join token.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum TokenRefusal {
     Unknown(TokenId),
@@ -223,7 +225,7 @@ pub enum TokenStoreError {
     File(#[from] FileError),
 }
 
-/// Why no use of a token could be taken.
+/// An error consuming a use of a join token.
 #[derive(Debug)]
 pub(crate) enum ConsumeError {
     Refused(TokenRefusal),

@@ -22,7 +22,8 @@ use crate::{
     identity::{Identity, Subject, Validity},
 };
 
-/// What all tasks of one carrier share. Nothing in it is state of theirs.
+/// Configuration and channel handles shared by all tasks of one QUIC transport. Holds no per-task
+/// state.
 #[derive(Clone)]
 pub(super) struct Context {
     pub(super) own: NodeId,
@@ -31,7 +32,7 @@ pub(super) struct Context {
     pub(super) relayed_client: quinn::ClientConfig,
     pub(super) relayed_server: Arc<quinn::ServerConfig>,
     pub(super) has_relay: bool,
-    /// Turns to dial peers that have not answered before.
+    /// Permits that limit concurrent redials of unresponsive peers.
     pub(super) redials: Arc<Semaphore>,
     pub(super) events: mpsc::Sender<Event>,
     pub(super) inbound: mpsc::Sender<Received>,
@@ -46,14 +47,16 @@ pub(super) struct Context {
 }
 
 impl Context {
-    /// Dials `address`; the other side has not accepted us yet on return.
+    /// Dials `address` and completes the handshake. The peer may still reject the client
+    /// certificate afterwards: see [`Link::accepted`].
     pub(super) async fn connect(&self, address: SocketAddr) -> Result<Link, Failure> {
         self.refuse_other_family(address)?;
         let client = match node_behind(address) {
             Some(_) => &self.relayed_client,
             None => &self.client,
         };
-        // Read before it is presented: so a link never seems to last longer than it does.
+        // Read the validity before the handshake. A concurrent renewal then makes the recorded
+        // expiry too early, never too late.
         let own = self.own_validity();
         let connecting = self
             .endpoint
@@ -72,7 +75,8 @@ impl Context {
         }
     }
 
-    /// A socket of IPv4 that has a relay is one of IPv6 to quinn, which so does not refuse.
+    /// Rejects an IPv6 destination on an IPv4 socket. quinn cannot do this check, because the relay
+    /// wrapper presents an IPv4 socket as IPv6.
     fn refuse_other_family(&self, address: SocketAddr) -> Result<(), Failure> {
         let local = self.endpoint.local_addr().map(canonical);
         match local {
@@ -89,7 +93,7 @@ impl Context {
     }
 }
 
-/// Takes in connections until the carrier stops.
+/// Accepts incoming connections until the transport stops.
 pub(super) async fn accept(context: Context) {
     let handshakes = Arc::new(Semaphore::new(HANDSHAKES_AT_ONCE));
     loop {
@@ -98,10 +102,10 @@ pub(super) async fn accept(context: Context) {
             incoming = context.endpoint.accept() => incoming,
         };
         let Some(incoming) = incoming else { return };
-        // RFC 9000 §8.1.2: an address is shown to be the sender's before anything is done for it.
-        // So nobody can use us to flood another, for one round trip more.
+        // Validate the source address with a Retry packet before doing any work (RFC 9000 §8.1.2).
+        // This prevents amplification attacks at the cost of one round trip.
         if !incoming.remote_address_validated() {
-            // A client that cannot be answered dials again.
+            // If the Retry fails, the client dials again.
             let _ = incoming.retry();
             continue;
         }
@@ -116,7 +120,7 @@ pub(super) async fn accept(context: Context) {
 async fn welcome(context: Context, incoming: Incoming, permit: OwnedSemaphorePermit) {
     let address = canonical(incoming.remote_address());
     if let Err(failure) = admit(&context, incoming, address, permit).await {
-        // The router ends only when the carrier does.
+        // Sending fails only when the transport is shutting down.
         let _ = context.events.send(Event::Failed { address, failure, connected: false }).await;
     }
 }
@@ -147,7 +151,7 @@ async fn admit(
             let link = Link::new(connection.clone(), own, context.clock.now())
                 .map_err(|refusal| refuse(&connection, &refusal))?;
             link.greet().await?;
-            // The router ends only when the carrier does.
+            // Sending fails only when the transport is shutting down.
             let met = Event::Met { link, waiting: Vec::new() };
             let _ = context.events.send(met).await;
             Ok(())
@@ -175,12 +179,12 @@ fn protocol(connection: &Connection) -> Option<Vec<u8>> {
     connection.handshake_data()?.downcast::<HandshakeData>().ok()?.protocol
 }
 
-/// The address as operators write it: an IPv4 peer of a dual-stack socket is an IPv4 peer.
+/// Converts an IPv4-mapped IPv6 address, as reported by a dual-stack socket, to plain IPv4.
 pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// Not sent (there is no SNI), but quinn wants one.
+/// Placeholder server name that quinn requires. SNI is disabled, so the name is never sent.
 pub(super) const SERVER_NAME: &str = "weft";
 
 const HANDSHAKES_AT_ONCE: usize = 256;

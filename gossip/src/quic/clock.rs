@@ -2,12 +2,12 @@ use std::{fmt, sync::Arc};
 
 use time::OffsetDateTime;
 
-/// Where the time of day comes from: certificates are judged by it.
+/// The wall clock used to check certificate and token expiry. Replaceable in tests.
 #[derive(Clone)]
 pub struct Clock(Arc<dyn Fn() -> OffsetDateTime + Send + Sync>);
 
 impl Clock {
-    /// The host's clock.
+    /// Returns the system clock.
     pub fn system() -> Self {
         Self::new(OffsetDateTime::now_utc)
     }

@@ -5,14 +5,14 @@ use tokio::time::{self, Instant};
 
 use super::{acceptor::Context, link::Link, refusal::Failure, timing::BackOff};
 
-/// The attempts to reach a peer in one way, one at a time, with growing pauses.
+/// Dials one peer over one path, with one attempt at a time and exponential backoff.
 pub(super) struct Dialer {
     dial: Option<BoxFuture<'static, Attempt>>,
     back_off: BackOff,
     retry_at: Instant,
 }
 
-/// Where was dialled, and what came of it.
+/// The dialled address and the result of the attempt.
 pub(super) type Attempt = (SocketAddr, Result<Link, Failure>);
 
 impl Dialer {
@@ -20,13 +20,13 @@ impl Dialer {
         Self { dial: None, back_off: BackOff::default(), retry_at: now }
     }
 
-    /// When the next attempt may begin, if none is under way.
+    /// Returns the earliest time for the next attempt, or `None` while an attempt is in progress.
     pub(super) fn free_at(&self) -> Option<Instant> {
         self.dial.is_none().then_some(self.retry_at)
     }
 
-    /// Begins an attempt. One at a peer that `was_silent` is put off while [`REDIALS_AT_ONCE`] such are
-    /// under way.
+    /// Starts a dial attempt. If the peer `was_silent` on an earlier attempt and
+    /// [`REDIALS_AT_ONCE`] redials are already in progress, postpones the attempt instead.
     pub(super) fn begin(&mut self, address: SocketAddr, was_silent: bool, context: &Context) {
         let turn = was_silent.then(|| context.redials.clone().try_acquire_owned());
         let Ok(turn) = turn.transpose() else {
@@ -40,7 +40,8 @@ impl Dialer {
         }));
     }
 
-    /// The outcome of the attempt under way; cancel-safe. Pends while there is none.
+    /// Waits for the current attempt to finish. Cancel-safe. Never completes if no attempt is in
+    /// progress.
     pub(super) async fn outcome(&mut self) -> Attempt {
         let Some(dial) = &mut self.dial else { return future::pending().await };
         let attempt = dial.await;
@@ -48,12 +49,12 @@ impl Dialer {
         attempt
     }
 
-    /// Puts the next attempt off, at most by `limit`.
+    /// Delays the next attempt by the next backoff interval, capped at `limit`.
     pub(super) fn put_off(&mut self, limit: Duration) {
         self.retry_at = Instant::now() + self.back_off.next(limit, rand::random());
     }
 
-    /// Lets the next attempt begin at once.
+    /// Resets the backoff so that the next attempt can start immediately.
     pub(super) fn clear(&mut self) {
         self.back_off.reset();
         self.retry_at = Instant::now();
@@ -68,11 +69,12 @@ async fn dial(address: SocketAddr, context: &Context) -> Result<Link, Failure> {
     let limit = context.timing.dial;
     let late = |_| Failure::timeout(limit);
     let link = time::timeout(limit, context.connect(address)).await.map_err(late)??;
-    // The limit is there to find silent peers soon. This one has answered, and may be far away.
+    // Restart the timeout. Its purpose is to detect unresponsive peers quickly, and this peer has
+    // responded but may have a long round-trip time.
     time::timeout(limit, link.accepted()).await.map_err(late)??;
     Ok(link)
 }
 
-/// Of one agent, to all peers together. Hosts that are too busy to answer in time would otherwise keep
-/// each other so by their attempts alone.
+/// Maximum number of concurrent redials across all peers. Without the limit, overloaded hosts would
+/// keep each other overloaded with handshakes alone.
 pub(super) const REDIALS_AT_ONCE: usize = 6;

@@ -8,19 +8,20 @@ use weft_model::NodeId;
 
 use super::relay::node_behind;
 
-/// Who is where, as far as is known.
+/// Maps addresses to node IDs, based on advertised addresses and completed handshakes.
 #[derive(Debug, Default)]
 pub(super) struct Directory {
-    /// Where members say that they are.
+    /// Advertised address of each member.
     introduced: BTreeMap<NodeId, SocketAddr>,
-    /// The same by address: behind two NATs two may say the same.
+    /// Reverse index of the advertised addresses. Nodes behind different NATs can advertise the
+    /// same address.
     claims: BTreeMap<SocketAddr, BTreeSet<NodeId>>,
-    /// Where they have shown by a certificate that they were.
+    /// The node that last authenticated at each address, and the time of that handshake.
     met: BTreeMap<SocketAddr, (NodeId, Instant)>,
 }
 
 impl Directory {
-    /// Takes in all claims, and returns those that are new.
+    /// Replaces all advertised addresses and returns the entries that are new or changed.
     pub(super) fn introduce(
         &mut self,
         introduced: BTreeMap<NodeId, SocketAddr>,
@@ -38,7 +39,7 @@ impl Directory {
         new
     }
 
-    /// Where `node` says that it is.
+    /// Returns the advertised address of `node`.
     pub(super) fn claim(&self, node: NodeId) -> Option<SocketAddr> {
         self.introduced.get(&node).copied()
     }
@@ -48,10 +49,13 @@ impl Directory {
         self.met.insert(address, (node, now));
     }
 
-    /// Who is at `address`.
+    /// Resolves `address` to a node. The first match wins:
     ///
-    /// Whoever was met there, while it is `connected`; then those that say so, first one that is
-    /// not connected, since the address is where to look for it; then whoever was met there before.
+    /// 1. The node encoded in a virtual relay address.
+    /// 2. The node that authenticated at the address, if it is still `connected`.
+    /// 3. A node that advertises the address. A disconnected node is preferred, because dialling
+    ///    the address is the only way to reach it.
+    /// 4. The node that last authenticated at the address.
     pub(super) fn node_at(
         &self,
         address: SocketAddr,
@@ -67,7 +71,7 @@ impl Directory {
     }
 }
 
-/// Makes room for one more in place of the oldest: unknown peers must not be able to fill the memory.
+/// Evicts the oldest entry if `map` is full, so that unknown peers cannot exhaust memory.
 pub(super) fn bound<K: Copy + Ord, V, T: Ord>(map: &mut BTreeMap<K, V>, age: impl Fn(&V) -> T) {
     if map.len() < REMEMBERED {
         return;

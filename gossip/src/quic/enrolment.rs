@@ -20,19 +20,19 @@ use super::{
 };
 use crate::identity::{Certificate, ConsumeError, Identity, Issuer, PublicKey, TokenId, Validity};
 
-/// What an issuer asks its agent, and gives to those that it admits.
+/// The callbacks and settings with which an issuer admits nodes.
 #[derive(Clone)]
 pub struct Admission {
-    /// Whether a node of this id may have this name; the text says why not.
+    /// Callback that checks whether a node may use a name.
     pub admit: Admit,
-    /// Addresses of live members, for a node that has just joined.
+    /// Callback that returns the addresses of live members, which a new node uses as seeds.
     pub seeds: Arc<dyn Fn() -> Vec<SocketAddr> + Send + Sync>,
-    /// How long the certificates that it issues are valid.
+    /// Lifetime of the issued node certificates.
     pub validity: Duration,
 }
 
-/// Judges a name for a node, without waiting; the text says why the node may not have it. The node
-/// that holds a name may have it again.
+/// A non-blocking check of whether a node may use a name. The error text is the reason for the
+/// rejection. The check must accept the node that already holds the name.
 pub type Admit = Arc<dyn Fn(&Label, NodeId) -> Result<(), String> + Send + Sync>;
 
 impl fmt::Debug for Admission {
@@ -41,14 +41,14 @@ impl fmt::Debug for Admission {
     }
 }
 
-/// Issues certificates to joiners and to members whose own runs out.
+/// Issues certificates to joining nodes and renews the certificates of members.
 #[derive(Debug)]
 pub(super) struct Enrolment {
-    /// With the issuer that this node is, if it is one.
+    /// The local identity, which holds the signing CA while this node is an issuer.
     identity: watch::Receiver<Identity>,
     admission: Admission,
     revoked: watch::Receiver<BTreeSet<NodeId>>,
-    /// Names given out moments ago, whose nodes are not seen as members yet.
+    /// Names recently granted to nodes that may not be in the cluster view yet.
     reserved: Mutex<BTreeMap<Label, (NodeId, Instant)>>,
 }
 
@@ -65,8 +65,8 @@ impl Enrolment {
         self.identity.borrow().issuer().cloned().ok_or(Refusal::NotIssuer)
     }
 
-    /// Admits the holder of `key`, which has proved that it knows the secret of `token`. The use
-    /// of the token is on the disk on return.
+    /// Issues a certificate for `key`, whose holder has proved knowledge of the secret of `token`.
+    /// The token use is persisted before this function returns.
     fn admit(
         &self,
         request: &Request,
@@ -91,7 +91,7 @@ impl Enrolment {
         Ok(issuer.authority.issue(key, &request.name, validity))
     }
 
-    /// Issues a newer certificate to the member that asks.
+    /// Issues a renewed certificate for the member with `key`.
     fn renew(
         &self,
         request: &Request,
@@ -104,7 +104,8 @@ impl Enrolment {
         Ok(self.issuer()?.authority.issue(key, &request.name, validity))
     }
 
-    /// The validity of a certificate from `now` on, which the joiner's clock must lie within.
+    /// Returns the validity period for a new certificate. Fails if the requester's clock is outside
+    /// that period.
     fn validity(&self, request: &Request, now: OffsetDateTime) -> Result<Validity, Refusal> {
         let validity = Validity::starting(now, self.admission.validity);
         let theirs = OffsetDateTime::from_unix_timestamp(request.clock)
@@ -118,7 +119,7 @@ impl Enrolment {
     fn reserve_name(&self, name: &Label, node: NodeId) -> Result<(), String> {
         let now = Instant::now();
         let mut reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
-        // The name of a node that was removed is free at once.
+        // Release expired reservations, and the reservations of removed nodes immediately.
         let revoked = self.revoked.borrow();
         reserved.retain(|_, (holder, at)| {
             now.duration_since(*at) < RESERVATION && !revoked.contains(holder)
@@ -152,20 +153,20 @@ impl Enrolment {
     }
 }
 
-/// What a node asks an issuer.
+/// A request to an issuer for a new or renewed certificate.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(super) struct Request {
     pub(super) name: Label,
-    /// Seconds since 1970 on the asker's clock.
+    /// The requester's clock as a Unix timestamp.
     pub(super) clock: i64,
 }
 
-/// What an issuer answers.
+/// The response to a certificate request or a remote read.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Answer {
     Admitted(Box<Admitted>),
-    /// What a member wanted to read.
+    /// The result of a remote read.
     Told(String),
     Refused(String),
 }
@@ -184,7 +185,7 @@ pub(super) struct Admitted {
     pub(super) seeds: Vec<SocketAddr>,
 }
 
-/// Serves a connection that may do nothing but ask to join, once.
+/// Serves a join connection, which is limited to a single certificate request.
 pub(super) async fn serve(
     context: &Context,
     connection: &Connection,
@@ -208,11 +209,12 @@ pub(super) async fn serve(
         Ok(Err(failure)) => Some(failure),
         Err(_) => Some(Failure::timeout(REQUEST_LIMIT)),
     };
-    // The joiner closes when it has the answer; without this wait the close could overtake it.
+    // Wait for the joining node to close first. Closing now could discard the response before it is
+    // delivered.
     let _ = tokio::time::timeout(ANSWER_LIMIT, connection.closed()).await;
     connection.close(VarInt::from_u32(0), b"closed: answered");
     if let Some(failure) = failure {
-        // The router ends only when the carrier does.
+        // Sending fails only when the transport is shutting down.
         let _ = context.events.send(Event::Failed { address, failure, connected: false }).await;
     }
 }
@@ -234,7 +236,7 @@ async fn decide_join(
     Ok((name, certificate))
 }
 
-/// Answers a member that wants a newer certificate.
+/// Serves a member's certificate renewal request.
 pub(super) fn renew(context: &Context, link: &Link, request: &Request) -> Answer {
     let renewed = context.enrolment.as_ref().ok_or(Refusal::NotIssuer).and_then(|enrolment| {
         let certificate = enrolment.renew(request, &link.peer.public_key, context.clock.now())?;
@@ -259,7 +261,7 @@ async fn reply(
     write_json(send, &answer).await
 }
 
-/// Asks `connection`'s other end for a certificate.
+/// Requests a certificate from the issuer at the other end of `connection`.
 pub(super) async fn enrol(connection: &Connection, request: &Request) -> Result<Admitted, Failure> {
     match ask(connection, request, ANSWER_BYTES).await? {
         Answer::Admitted(admitted) => Ok(*admitted),
@@ -268,7 +270,7 @@ pub(super) async fn enrol(connection: &Connection, request: &Request) -> Result<
     }
 }
 
-/// Asks `connection`'s other end something that it answers with at most `limit` bytes.
+/// Sends a request on a new bidirectional stream and reads a response of at most `limit` bytes.
 pub(super) async fn ask(
     connection: &Connection,
     question: &impl Serialize,
@@ -276,7 +278,8 @@ pub(super) async fn ask(
 ) -> Result<Answer, Failure> {
     let (mut send, mut receive) = connection.open_bi().await?;
     write_json(&mut send, question).await?;
-    // A server that refuses the certificate closes after the client's side is done.
+    // The server rejects a client certificate only after the client has finished its handshake, so
+    // prefer the close reason to the read error.
     read_json(&mut receive, limit).await.map_err(|what| match connection.close_reason() {
         Some(error) => error.into(),
         None => Failure::from(&Refusal::Request(what)),

@@ -11,8 +11,8 @@ use super::{
     refusal::{Failure, FailureReason},
 };
 
-/// Decides which failures of connections are worth a line in the log: whoever reaches the port can
-/// cause them, with or without a certificate.
+/// Rate-limits the logging of connection failures, because any host that can reach the port can
+/// cause them without a certificate.
 #[derive(Debug, Default)]
 pub(super) struct FailureLog {
     last: BTreeMap<(IpAddr, FailureReason), Instant>,
@@ -25,17 +25,18 @@ struct Minute {
     lines: u32,
 }
 
-/// How a failure is to be logged.
+/// The log treatment of one connection failure.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Line {
     Full,
-    /// Instead of all further ones for a minute.
+    /// Log a single notice that further failures are suppressed for the rest of the minute.
     Last,
     Debug,
 }
 
 impl FailureLog {
-    /// Logs that the connection with `address` failed; `connected` if there is another one.
+    /// Logs a failed connection with `address`. Logs at debug level if the peer is still
+    /// `connected` through another connection.
     pub(super) fn log(&mut self, address: SocketAddr, failure: &Failure, connected: bool) {
         let line = match connected {
             true => Line::Debug,

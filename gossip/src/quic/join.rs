@@ -24,29 +24,29 @@ use crate::identity::{
     Certificate, Identity, IdentityError, Membership, PendingKey, Token, refuse_existing,
 };
 
-/// What a node needs to join a cluster.
+/// Parameters for joining a cluster with a token.
 #[derive(Clone, Debug)]
 pub struct Join {
     pub token: Token,
     pub state_dir: PathBuf,
     pub name: Label,
-    /// Where to send from; port 0 lets the system choose.
+    /// Local address to bind. Port 0 selects an ephemeral port.
     pub bind: SocketAddr,
     pub now: OffsetDateTime,
-    /// How long all of it may take.
+    /// Timeout for the whole join, shared between the seeds.
     pub limit: Duration,
 }
 
 impl Join {
-    /// Asks the token's seeds, one after another, for a certificate, and writes the identity once
-    /// it has one.
+    /// Requests a certificate from each of the token's seeds in turn, and persists the identity
+    /// after the first success.
     ///
-    /// Dropping the future leaves no identity. If the token was used up by then, the same token
-    /// still works from the same state directory until it expires.
+    /// Dropping the future leaves no partial identity. If the token was already consumed, it still
+    /// works from the same state directory until it expires.
     ///
     /// # Errors
-    /// If the directory holds an identity already, or no seed admits this node: then with what
-    /// each of them said.
+    /// Fails if the state directory already holds an identity, or no seed admits this node. In the
+    /// latter case, the error lists the failure for each seed.
     pub async fn run(self) -> Result<Identity, JoinError> {
         refuse_existing(&self.state_dir)?;
         let pending = PendingKey::obtain(&self.state_dir, self.token.id)?;
@@ -71,7 +71,8 @@ impl Join {
                 }
             }
         }
-        // An answer that was lost may have used up the token; the key can fetch it again.
+        // Keep the key unless every seed gave a definite rejection. A lost response may have
+        // consumed the token, and only the same key can retry.
         if attempts.iter().all(|attempt| is_answer(attempt.failure.reason)) {
             pending.discard()?;
         }
@@ -98,7 +99,7 @@ impl Join {
             Err(_) => Err(Failure::timeout(limit)),
         };
         endpoint.close(VarInt::from_u32(0), b"closed: joined or given up");
-        // The close is one packet; whether it arrives does not matter.
+        // Wait briefly for the close packet to be sent. Its delivery is not required.
         let _ = tokio::time::timeout(CLOSE_LIMIT, endpoint.wait_idle()).await;
         outcome
     }
@@ -126,7 +127,7 @@ impl Join {
         enrolment::enrol(&connection, &request).await
     }
 
-    /// Checks what the issuer gave: nothing is taken on its word.
+    /// Verifies the issuer's response against the token's CA fingerprint and the local key.
     fn accept(&self, admitted: Admitted, pending: &PendingKey) -> Result<Membership, Failure> {
         let checked = || -> Result<Membership, Refusal> {
             let authorities = Certificate::all_from_pem(admitted.authority.as_bytes())?;
@@ -167,7 +168,8 @@ impl Join {
         };
         let config = endpoint_config(&pending.key);
         match bind_socket(config.clone(), None, bind, None) {
-            // Behind a NAT others reach this host by an address that it does not have.
+            // Behind NAT, the advertised address is not assigned to a local interface. Fall back to
+            // the wildcard address.
             Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable => {
                 let unspecified = match seed {
                     SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
@@ -180,14 +182,14 @@ impl Join {
     }
 }
 
-/// What one seed said.
+/// A failed join attempt against one seed.
 #[derive(Clone, Debug)]
 pub struct Attempt {
     pub seed: SocketAddr,
     pub failure: Failure,
 }
 
-/// What each seed said that was asked.
+/// The failed join attempts, one for each seed that was contacted.
 #[derive(Clone, Debug)]
 pub struct Attempts(pub Vec<Attempt>);
 
@@ -216,7 +218,7 @@ pub enum JoinError {
     Identity(#[from] IdentityError),
 }
 
-/// Whether no other seed would say otherwise.
+/// Returns whether the failure is final, so that trying further seeds is pointless.
 fn settles(reason: FailureReason) -> bool {
     match reason {
         FailureReason::TokenExpired
@@ -241,7 +243,8 @@ fn settles(reason: FailureReason) -> bool {
     }
 }
 
-/// Whether the failure is what an issuer, or this node, decided; not a break on the way.
+/// Returns whether the failure is an explicit rejection by the issuer or this node, as opposed to a
+/// transport or transient error.
 fn is_answer(reason: FailureReason) -> bool {
     match reason {
         FailureReason::TokenExpired

@@ -21,20 +21,21 @@ use crate::{
     identity::{Certificate, Validity},
 };
 
-/// One live connection to a member.
+/// An authenticated QUIC connection to a member.
 #[derive(Clone, Debug)]
 pub(super) struct Link {
     pub(super) connection: Connection,
     pub(super) session: SessionId,
-    /// Where the peer was when the connection was made.
+    /// The peer's address when the connection was established.
     pub(super) address: SocketAddr,
     pub(super) peer: Arc<PeerIdentity>,
-    /// Whether this side has dialled.
+    /// Whether the local node dialled the connection.
     pub(super) dialled: bool,
     pub(super) since: Instant,
     pub(super) since_clock: OffsetDateTime,
     pub(super) relayed: bool,
-    /// Of the certificate that this node has presented, or of an older one.
+    /// Validity of the local certificate used in the handshake, or of its predecessor if a renewal
+    /// raced with the handshake.
     own: Validity,
 }
 
@@ -66,21 +67,22 @@ impl Link {
         })
     }
 
-    /// Counts what the peer has sent of its own accord or as an answer.
+    /// Returns the number of ACK and PING frames received from the peer.
     pub(super) fn signs_of_life(&self) -> u64 {
-        // Only frames that were decrypted: nobody else can make them grow.
+        // Frames are counted after decryption, so a third party cannot increase the count.
         let frames = self.connection.stats().frame_rx;
         frames.acks + frames.ping
     }
 
-    /// Why the connection may not go on at the time `now`, if one of the certificates has expired.
+    /// Returns the reason to close the connection if either side's certificate has expired at
+    /// `now`.
     pub(super) fn expired(&self, own: NodeId, now: OffsetDateTime) -> Option<Refusal> {
         let both = [(self.peer.node, self.peer.validity), (own, self.own)];
         let (holder, validity) = both.into_iter().find(|(_, validity)| validity.until <= now)?;
         Some(Refusal::Clock { holder, validity, now })
     }
 
-    /// When the first of both certificates expires.
+    /// Returns the earlier of the two certificates' expiry times.
     pub(super) fn expires(&self) -> OffsetDateTime {
         self.own.until.min(self.peer.validity.until)
     }
@@ -89,8 +91,9 @@ impl Link {
         self.connection.stable_id()
     }
 
-    /// Waits for the peer to say that it has accepted us. In TLS 1.3 a client is done before the
-    /// server has judged its certificate (RFC 8446 §4.4.2), so the handshake does not tell.
+    /// Waits for the server's hello, which confirms that the client certificate was accepted. In
+    /// TLS 1.3, the client finishes its handshake before the server verifies that certificate (RFC
+    /// 8446 §4.4.2).
     pub(super) async fn accepted(&self) -> Result<(), Failure> {
         let mut stream = self.connection.accept_uni().await?;
         match stream.read_to_end(1).await {
@@ -102,13 +105,13 @@ impl Link {
         }
     }
 
-    /// Says that the other side is accepted.
+    /// Sends the hello that confirms to the client that its certificate was accepted.
     pub(super) async fn greet(&self) -> Result<(), Failure> {
         self.write(&[HELLO], Bytes::new()).await.map(drop)
     }
 
-    /// Sends `message` on a stream of its own, and waits until the peer has all of it or does not
-    /// want it. False if the connection was lost before.
+    /// Sends `message` on a new stream and waits until the peer acknowledges or stops the stream.
+    /// Returns `false` if the connection was lost first.
     pub(super) async fn send_on_stream(&self, message: Bytes, meter: &Meter) -> bool {
         let bytes = message.len();
         let Ok(stream) = self.write(&[MESSAGE], message).await else { return false };
@@ -124,13 +127,13 @@ impl Link {
         let mut stream = self.connection.open_uni().await?;
         stream.write_all(head).await.map_err(lost)?;
         stream.write_chunk(body).await.map_err(lost)?;
-        // A stream that is closed already belongs to a lost connection, which is noticed there.
+        // `finish` fails only if the connection was lost, which the peer task handles.
         let _ = stream.finish();
         Ok(stream)
     }
 
-    /// Waits until everything that was sent before has been acknowledged. Returns whether that was
-    /// within `limit`.
+    /// Sends a hello on a new stream and waits for its acknowledgement, which flushes earlier data
+    /// and checks that the peer responds. Returns `false` after `limit`.
     pub(super) async fn flush(&self, limit: Duration) -> bool {
         let flushed = async {
             let mut stream = self.connection.open_uni().await.ok()?;
@@ -138,7 +141,8 @@ impl Link {
             stream.finish().ok()?;
             stream.stopped().await.ok()
         };
-        // Whatever is not acknowledged by then is lost, as any message may be.
+        // Data that is unacknowledged at the timeout may be lost, which the transport contract
+        // allows.
         matches!(tokio::time::timeout(limit, flushed).await, Ok(Some(_)))
     }
 
@@ -146,14 +150,14 @@ impl Link {
         self.connection.close(VarInt::from_u32(0), reason.as_bytes());
     }
 
-    /// Takes in what the peer sends until the connection ends.
+    /// Receives messages and serves requests from the peer until the connection closes.
     pub(super) async fn read(self, context: Context, meter: Arc<Meter>) {
         let reader = Reader { link: self, context, meter };
         reader.run().await;
     }
 }
 
-/// The certificate that the other end of `connection` has presented.
+/// Returns the leaf certificate that the peer presented on `connection`.
 pub(super) fn presented(connection: &Connection) -> Result<Certificate, Refusal> {
     let chain = connection
         .peer_identity()
@@ -194,7 +198,7 @@ impl Reader {
                 Some(()) = requests.next() => Wake::Done,
             };
             match wake {
-                // Whoever has sent it wanted a connection.
+                // An empty datagram only serves to establish a connection.
                 Wake::Datagram(message) if message.is_empty() => {}
                 Wake::Datagram(message) => {
                     self.meter.received(Way::Datagram, message.len());
@@ -218,10 +222,11 @@ impl Reader {
             Ok(Ok(bytes)) if bytes.first() == Some(&MESSAGE) => {
                 let message = Bytes::from(bytes).slice(1..);
                 self.meter.received(Way::Stream, message.len());
-                // Waiting here stops the stream, and by flow control the sender.
+                // Waiting for queue space applies backpressure to the sender through QUIC flow
+                // control.
                 let _ = self.context.inbound.send(self.received(message)).await;
             }
-            // A hello, or a kind that only a newer agent knows.
+            // Ignore hellos, and stream types added by newer agents.
             Ok(Ok(_)) => {}
             Ok(Err(quinn::ReadToEndError::TooLong)) => {
                 self.meter.oversized();
@@ -237,9 +242,9 @@ impl Reader {
     }
 }
 
-/// The first byte of a stream: the server accepts the client, or a flush.
+/// Stream type of a hello, which confirms the client's certificate or requests an acknowledgement.
 const HELLO: u8 = 0;
-/// The first byte of a stream: a message follows.
+/// Stream type of a gossip message.
 const MESSAGE: u8 = 1;
 
 const STREAMS_AT_ONCE: usize = 32;

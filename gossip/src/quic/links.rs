@@ -5,7 +5,7 @@ use weft_model::NodeId;
 
 use super::{link::Link, timing::Timing};
 
-/// The live connections with one member, in the order of their making.
+/// The open connections to one member, oldest first.
 #[derive(Debug)]
 pub(super) struct Links {
     own: NodeId,
@@ -15,14 +15,14 @@ pub(super) struct Links {
 #[derive(Debug)]
 struct Held {
     link: Link,
-    /// When to make another in its place.
+    /// Time at which to dial a replacement connection.
     renew_at: Instant,
-    /// When to close it, since another is used.
+    /// Time at which to close the connection, set once another connection is preferred.
     close_at: Option<Instant>,
 }
 
 impl Links {
-    /// The connections of the node `own`: none.
+    /// Creates an empty connection set for the local node `own`.
     pub(super) fn new(own: NodeId) -> Self {
         Self { own, held: Vec::new() }
     }
@@ -35,7 +35,7 @@ impl Links {
         self.held.iter().map(|held| &held.link)
     }
 
-    /// Takes `link` in. `lasts` is the age at which it is to be replaced.
+    /// Adds `link` and schedules its replacement at the age `lasts`.
     pub(super) fn add(&mut self, link: Link, lasts: Duration, timing: &Timing) {
         let renew_at = link.since + lasts;
         self.held.push(Held { link, renew_at, close_at: None });
@@ -49,23 +49,24 @@ impl Links {
         Some(held.link)
     }
 
-    /// The connection to use.
+    /// Returns the connection to send on.
     ///
-    /// A direct one before a relayed one. Of several the newest, because whoever dials while there
-    /// is one means to replace it, or does not know of it any more; except where both ends have
-    /// dialled at the same time: then both keep that of the smaller node id.
+    /// A direct connection wins over a relayed one. Otherwise the newest connection wins, because a
+    /// node dials again only to replace a connection or after losing it. If both ends dialled
+    /// simultaneously, both keep the connection dialled by the lower node ID.
     pub(super) fn preferred(&self) -> Option<&Link> {
         self.used().map(|held| &held.link)
     }
 
-    /// The connection to use first, then the others.
+    /// Returns all connections, starting with the preferred connection.
     pub(super) fn by_preference(&self) -> Vec<Link> {
         let Some(first) = self.preferred() else { return Vec::new() };
         let others = self.iter().filter(|link| link.id() != first.id());
         [first].into_iter().chain(others).cloned().collect()
     }
 
-    /// When this side is to replace the connection in use.
+    /// Returns the time at which to replace the preferred connection, or `None` if the peer dialled
+    /// that connection.
     pub(super) fn renew_at(&self) -> Option<Instant> {
         self.used().filter(|held| held.link.dialled).map(|held| held.renew_at)
     }
@@ -74,11 +75,12 @@ impl Links {
         self.held.iter().filter_map(|held| held.close_at).min()
     }
 
-    /// Closes those that are of no more use.
+    /// Closes superseded connections whose grace period has ended.
     pub(super) fn close_surplus(&mut self, now: Instant) {
         for held in self.held.iter_mut().filter(|held| held.close_at.is_some_and(|at| at <= now)) {
             held.link.close("closed: another connection is used");
-            // Its end is noticed long before.
+            // Move the deadline so that the timer does not spin. The connection is removed long
+            // before then.
             held.close_at = Some(now + DIALLER_FIRST);
         }
     }
@@ -91,7 +93,7 @@ impl Links {
         })
     }
 
-    /// Gives those that are not used the time in which what is under way on them arrives.
+    /// Schedules superseded connections to close after a grace period for in-flight data.
     fn settle(&mut self, timing: &Timing) {
         let now = Instant::now();
         let used = self.preferred().map(Link::id);
@@ -100,17 +102,18 @@ impl Links {
                 held.close_at = None;
                 continue;
             }
-            // Nothing can have been sealed under the keys of one that is so young.
+            // No data path traffic can have been encrypted with the keys of such a new connection,
+            // so a short grace period is enough.
             let young = now.duration_since(held.link.since) < CROSSING;
             let wait = if young { timing.linger } else { timing.overlap };
-            // The dialler closes: it knows by then that both ends have the other.
+            // The dialling side closes first, because it knows when both ends have the replacement.
             let patience = if held.link.dialled { Duration::ZERO } else { DIALLER_FIRST };
             held.close_at.get_or_insert(now + wait + patience);
         }
     }
 }
 
-/// What decides which of two connections with one peer is used.
+/// The properties that rank two connections to the same peer.
 #[derive(Clone, Copy, Debug)]
 struct Facts {
     dialler: NodeId,
@@ -128,7 +131,7 @@ impl Facts {
         Self { dialler, acceptor, since: link.since, relayed: link.relayed }
     }
 
-    /// Whether to use `newer` rather than this one.
+    /// Returns whether `newer` is preferred over this connection.
     fn yields_to(self, newer: Self) -> bool {
         if self.relayed != newer.relayed {
             return self.relayed;
@@ -139,9 +142,9 @@ impl Facts {
     }
 }
 
-/// Connections that were made within this time of one another were dialled at the same time.
+/// Two connections established from opposite ends within this window count as a simultaneous dial.
 const CROSSING: Duration = Duration::from_secs(2);
-/// How much longer the accepting end of a surplus connection waits before it closes it.
+/// Extra time that the accepting side waits before it closes a superseded connection.
 const DIALLER_FIRST: Duration = Duration::from_secs(5);
 
 #[cfg(test)]

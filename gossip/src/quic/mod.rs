@@ -1,12 +1,15 @@
-//! Mutually authenticated QUIC between agents.
+//! Mutually authenticated QUIC transport between agents.
 //!
-//! One UDP socket per agent serves to dial and to accept. Both ends of a connection present a
-//! certificate of the same cluster's authority (TLS 1.3, ALPN `weft/1`); a node without one can do
-//! nothing but ask to join, with the proof that it holds a live token (ALPN `weft-join/1`).
+//! The transport carries gossip messages, certificate requests and remote reads. Its TLS sessions
+//! also provide the keys for encrypted networks.
 //!
-//! A message goes in a datagram of its own if it fits, else on a stream of its own, so neither
-//! order nor delivery is promised. Who speaks first opens a stream with one byte 0: the acceptor
-//! thereby says that it has judged the dialler's certificate.
+//! Each agent uses one UDP socket to dial and to accept. Both ends of a connection present a
+//! certificate that chains to the cluster CA (TLS 1.3, ALPN `weft/1`). A node without a certificate
+//! can only request to join, by proving that it holds a valid token (ALPN `weft-join/1`).
+//!
+//! A message is sent in a datagram if it fits, otherwise on its own stream. Delivery and ordering
+//! are not guaranteed. After verifying the client certificate, the server opens a stream with the
+//! single byte 0 to confirm the connection.
 
 mod acceptor;
 mod clock;
@@ -71,27 +74,27 @@ use crate::{
     identity::{Certificate, Identity, IdentityError, Validity},
 };
 
-/// How a carrier is set up.
+/// Configuration of a [`QuicCarrier`].
 pub struct QuicConfig {
     pub identity: Identity,
     pub bind: SocketAddr,
-    /// Where peers reach this node, if that is not the address it is bound to.
+    /// Address to advertise to peers, if it differs from the bind address.
     pub advertise: Option<SocketAddr>,
     pub clock: Clock,
-    /// Nodes that have been removed: their connections are closed and none is made.
+    /// Nodes removed from the cluster. Their connections are closed and new ones are rejected.
     pub revoked: watch::Receiver<BTreeSet<NodeId>>,
     pub dismissed: watch::Receiver<Dismissed>,
-    /// Set on a node that is to admit others while it is an issuer.
+    /// Enables admitting nodes and renewing their certificates while this node is an issuer.
     pub admission: Option<Admission>,
-    /// The way to members that are not reached directly, if there is one. It is used only for
-    /// members that were introduced: see [`QuicCarrier::introduce`].
+    /// Fallback path to members that are not directly reachable. Used only for members registered
+    /// with [`QuicCarrier::introduce`].
     pub relay: Option<RelayPath>,
-    /// What members may read of this one; nothing when absent.
+    /// Handler for remote reads from other members. `None` rejects all remote reads.
     pub read: Option<Read>,
     pub timing: Timing,
 }
 
-/// Carries messages over QUIC to whoever has a certificate of the cluster.
+/// A [`Carrier`] that exchanges messages over QUIC with nodes that hold a cluster certificate.
 #[derive(Debug)]
 pub struct QuicCarrier {
     address: SocketAddr,
@@ -111,10 +114,11 @@ pub struct QuicCarrier {
 }
 
 impl QuicCarrier {
-    /// Binds the socket and begins to accept. Must be called within a tokio runtime.
+    /// Binds the UDP socket and starts accepting connections. Must be called within a tokio
+    /// runtime.
     ///
     /// # Errors
-    /// If the address cannot be bound.
+    /// Fails if the address cannot be bound.
     pub fn bind(config: QuicConfig) -> Result<Self, BindError> {
         let QuicConfig {
             identity,
@@ -207,7 +211,7 @@ impl QuicCarrier {
         Ok(carrier)
     }
 
-    /// The members that a connection leads to, in the order of their addresses.
+    /// Returns the connected members, sorted by address.
     pub fn peers(&self) -> Vec<PeerStatus> {
         let view = self.view.borrow().clone();
         let peers = view.peers.values().filter_map(|known| {
@@ -233,38 +237,40 @@ impl QuicCarrier {
         peers
     }
 
-    /// Follows who is connected: wakes whenever a connection comes or goes.
+    /// Subscribes to connection changes.
     pub fn changes(&self) -> Changes {
         Changes(self.view.clone())
     }
 
-    /// Totals since the carrier was bound.
+    /// Returns the traffic totals since the socket was bound.
     pub fn traffic(&self) -> Traffic {
         self.totals.read()
     }
 
-    /// How often connections failed, in both directions.
+    /// Returns the number of failed inbound and outbound connections for each reason.
     pub fn failures(&self) -> BTreeMap<FailureReason, u64> {
         self.view.borrow().failures.clone()
     }
 
-    /// The last failure per address, unless a connection has been made since.
+    /// Returns the last connection failure for each address. A successful direct connection clears
+    /// the entry.
     pub fn last_failures(&self) -> BTreeMap<SocketAddr, LastFailure> {
         self.view.borrow().last.clone()
     }
 
-    /// Tells that `node` says it is reached at `address`. Messages to that address then go over any
-    /// connection with the node, such as one that it has dialled from behind a NAT; and where the
-    /// address does not answer, the [`RelayPath`] is tried. Gossip introduces all members.
+    /// Records that `node` advertises `address`. Gossip calls this for every member.
     ///
-    /// It is no proof of anything: who is at an address is known by its certificate.
+    /// Messages to that address then use any connection to the node, including a connection that
+    /// the node dialled from behind NAT. If the address is unresponsive, the transport tries the
+    /// [`RelayPath`]. The address is only a routing hint, because peers are always authenticated by
+    /// certificate.
     pub fn introduce(&self, node: NodeId, address: SocketAddr) {
         let address = canonical(address);
         self.introduced.send_if_modified(|all| all.insert(node, address) != Some(address));
     }
 
-    /// Sets the members to which a connection is kept, even if there is nothing to say; those
-    /// among them that were not introduced are dialled once they are.
+    /// Sets the members to stay connected to even when there is no traffic. A member with no known
+    /// address is dialled once [`Self::introduce`] provides one.
     pub fn keep(&self, nodes: BTreeSet<NodeId>) {
         self.kept.send_if_modified(|kept| {
             let changed = *kept != nodes;
@@ -273,9 +279,10 @@ impl QuicCarrier {
         });
     }
 
-    /// All live sessions with `node`, the oldest first: more than one for some seconds after one
-    /// was replaced, because it became old, or the peer restarted, or the way to it changed. Keys
-    /// of any of them may be in use by the peer.
+    /// Returns all live TLS sessions with `node`, oldest first.
+    ///
+    /// Sessions overlap briefly after a rekey, a peer restart or a path change. The peer may be
+    /// using keys from any of them.
     pub fn sessions(&self, node: NodeId) -> Vec<Session> {
         if self.revoked.borrow().contains(&node) {
             return Vec::new();
@@ -287,20 +294,20 @@ impl QuicCarrier {
         sessions.filter(|session| session.is_live() && now < session.expires()).collect()
     }
 
-    /// The session with `node` that is in use. Both ends find the same, but for a moment while
-    /// connections change.
+    /// Returns the preferred TLS session with `node`. Both ends select the same session, except
+    /// briefly while connections change.
     pub fn session(&self, node: NodeId) -> Option<Session> {
         let view = self.view.borrow();
         let mut sessions = view.links(node).iter().map(Session::new);
         sessions.find(Session::is_live)
     }
 
-    /// This node as it presents itself.
+    /// Returns a snapshot of the local identity.
     pub fn identity(&self) -> Identity {
         self.identity.borrow().clone()
     }
 
-    /// Writes `certificate` to the disk and presents it from the next connection on.
+    /// Persists a renewed node certificate and uses it for all new connections.
     pub fn present(&self, certificate: Certificate) -> Result<(), IdentityError> {
         let identity = self.identity.borrow().renewed(certificate)?;
         self.presented.send_replace(tls::member_key(&identity));
@@ -308,14 +315,15 @@ impl QuicCarrier {
         Ok(())
     }
 
-    /// Takes the certificate with which this node issues others', or lays it down.
+    /// Persists this node's intermediate CA certificate, or deletes it if `certificate` is `None`.
     pub fn appoint(&self, certificate: Option<&Certificate>) -> Result<(), IdentityError> {
         let identity = self.identity.borrow().appointed(certificate)?;
         self.identity.send_replace(identity);
         Ok(())
     }
 
-    /// Trusts another authority from now on, and the present one, too, until [`Self::settle`].
+    /// Makes `authority` the current cluster CA. Previous CAs stay trusted until [`Self::settle`]
+    /// is called.
     pub fn succeed(&self, authority: Certificate) -> Result<(), IdentityError> {
         let identity = self.identity.borrow().succeeded(authority)?;
         self.presented.send_replace(tls::member_key(&identity));
@@ -323,23 +331,23 @@ impl QuicCarrier {
         Ok(())
     }
 
-    /// Trusts no authority but the present one any more.
+    /// Completes a CA rotation by removing all previous CAs from the trust store.
     pub fn settle(&self) -> Result<(), IdentityError> {
         let identity = self.identity.borrow().settled()?;
         self.identity.send_replace(identity);
         Ok(())
     }
 
-    /// This node's identity, now and as it changes.
+    /// Subscribes to changes of the local identity.
     pub fn identities(&self) -> watch::Receiver<Identity> {
         self.identity.subscribe()
     }
 
-    /// A newer certificate for this node: its own work if it is an issuer, else from the
-    /// node `issuer`, to which there must be a connection.
+    /// Obtains a renewed certificate for this node. An issuer signs its own renewal. Any other node
+    /// sends a request over an existing connection to the node `issuer`.
     ///
     /// # Errors
-    /// If there is no connection, or the issuer refuses.
+    /// Fails if there is no connection to `issuer`, or the request is rejected or times out.
     pub async fn renew(&self, issuer: NodeId) -> Result<Certificate, Failure> {
         let identity = self.identity();
         let now = self.clock.now();
@@ -374,7 +382,7 @@ impl QuicCarrier {
         }
     }
 
-    /// Closes all connections and waits, at most `grace`, until peers have been told.
+    /// Closes all connections and waits up to `grace` for the peers to be notified.
     pub async fn shutdown(&self, grace: Duration) {
         self.stop.cancel();
         self.tracker.close();
@@ -425,7 +433,7 @@ impl Carrier for QuicCarrier {
     }
 
     async fn recv(&self) -> Received {
-        // Two callers at once would each get a part of the messages; one waits for the other.
+        // The lock serialises concurrent callers. Each message goes to only one of them.
         match self.inbound.lock().await.recv().await {
             Some(received) => received,
             None => std::future::pending().await,
@@ -439,29 +447,30 @@ impl Drop for QuicCarrier {
     }
 }
 
-/// One member that a connection leads to.
+/// The connection status of one connected member.
 #[derive(Clone, Debug)]
 pub struct PeerStatus {
     pub node: NodeId,
-    /// The name in its certificate.
+    /// The node name from the peer's certificate.
     pub name: Option<String>,
     pub address: SocketAddr,
-    /// Whether this node has made the connection.
+    /// Whether the local node dialled the connection.
     pub dialled: bool,
     pub rtt: Duration,
-    /// Whether its packets are carried by the [`RelayPath`].
+    /// Whether the connection runs over the [`RelayPath`].
     pub relayed: bool,
     pub since: OffsetDateTime,
     pub certificate_expires: OffsetDateTime,
     pub traffic: Traffic,
 }
 
-/// Wakes when a connection comes, goes or fails.
+/// A subscription that wakes when a connection opens, closes or fails.
 #[derive(Clone, Debug)]
 pub struct Changes(watch::Receiver<Arc<View>>);
 
 impl Changes {
-    /// Waits for the next change; cancel-safe. Pends for ever once the carrier has stopped.
+    /// Waits for the next connection change. Cancel-safe. Never completes once the transport has
+    /// stopped.
     pub async fn next(&mut self) {
         if self.0.changed().await.is_err() {
             std::future::pending().await
@@ -469,7 +478,7 @@ impl Changes {
     }
 }
 
-/// The carrier's socket could not be opened.
+/// An error binding the transport's UDP socket.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "failed to bind UDP {bind}: another process may hold the port, or no interface has the address"

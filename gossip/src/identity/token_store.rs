@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_use_is_on_the_disk_once_it_is_taken() {
+    fn consumed_use_is_persisted() {
         let issuer = Issuer::new();
         let store = issuer.open();
         let token = issuer.token(&store, 2);
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_node_may_ask_again_with_a_used_up_token_until_it_expires() {
+    fn same_node_may_retry_until_expiry() {
         let issuer = Issuer::new();
         let store = issuer.open();
         let token = issuer.token(&store, 1);
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn the_secret_is_not_in_the_file() {
+    fn stored_hash_is_not_token_secret() {
         let issuer = Issuer::new();
         let store = issuer.open();
         let token = issuer.token(&store, 1);
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn expired_and_removed_tokens_are_told_apart_and_forgotten_in_time() {
+    fn expired_token_is_reported_until_purged() {
         let issuer = Issuer::new();
         let store = issuer.open();
         let (expired, removed) = (issuer.token(&store, 1), issuer.token(&store, 1));

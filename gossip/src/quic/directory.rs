@@ -88,7 +88,7 @@ mod tests {
     use crate::quic::relay::virtual_address;
 
     #[test]
-    fn a_claim_yields_to_who_was_met_there_and_is_still_connected() {
+    fn connected_peer_overrides_advertised_address() {
         let mut directory = Directory::default();
         assert_eq!(directory.node_at(address(1), |_| true), None);
         assert_eq!(directory.introduce([(node(1), address(1))].into()), [(node(1), address(1))]);
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_that_say_the_same_the_lost_one_is_sought_there() {
+    fn shared_address_resolves_to_disconnected_node() {
         let mut directory = Directory::default();
         directory.introduce([(node(1), address(1)), (node(2), address(1))].into());
         for lost in [1, 2] {
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_virtual_address_is_its_nodes_whoever_claims_it() {
+    fn virtual_address_cannot_be_claimed() {
         let mut directory = Directory::default();
         let virtually = virtual_address(node(1));
         directory.introduce([(node(2), virtually)].into());
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_peers_cannot_fill_the_memory() {
+    fn address_table_is_bounded() {
         let mut directory = Directory::default();
         let begin = Instant::now();
         for n in 0..5000_u16 {

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_address_gets_a_line_a_minute_and_all_together_some() {
+    fn failure_log_limits_per_address_and_total() {
         let (mut log, start) = (FailureLog::default(), Instant::now());
         let mut judge = |n: u8, reason, after| {
             log.judge([10, 0, 0, n].into(), reason, start + Duration::from_secs(after))

@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_ends_keep_the_smaller_nodes_of_two_that_crossed_in_whatever_order() {
+    fn simultaneous_dial_prefers_lower_node_id() {
         let now = Instant::now();
         let (mine, theirs) = (dialled(1, 2, now), dialled(2, 1, now + CROSSING / 2));
         assert!(!mine.yields_to(theirs));
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_connection_replaces_an_older_one_whoever_dials() {
+    fn newer_connection_replaces_older() {
         let now = Instant::now();
         for (first, second) in [(1, 2), (2, 1)] {
             let old = dialled(1, 2, now);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_direct_connection_is_used_before_a_detoured_one_of_any_age() {
+    fn direct_connection_beats_relayed() {
         let now = Instant::now();
         let direct = dialled(1, 2, now);
         let relayed = Facts { relayed: true, ..dialled(2, 1, now + 2 * CROSSING) };

@@ -102,7 +102,7 @@ impl TokenStore {
         let writing = self.lock();
         let mut tokens = Tokens::clone(&self.tokens());
         tokens.usable(id, Some(node), now)?;
-        let record = tokens.0.get_mut(&id).expect("a usable token exists");
+        let record = tokens.0.get_mut(&id).expect("`usable` has checked that the token exists");
         if record.admitted.insert(node) {
             record.uses_left -= 1;
             self.write(&writing, tokens)?;
@@ -124,7 +124,8 @@ impl TokenStore {
     }
 
     fn write(&self, _writing: &MutexGuard<'_, ()>, tokens: Tokens) -> Result<(), FileError> {
-        let json = serde_json::to_vec_pretty(&tokens).expect("maps with text keys become JSON");
+        let json = serde_json::to_vec_pretty(&tokens)
+            .expect("the token map has string keys and serialises to JSON");
         file::write_atomic(&self.path, &json)?;
         self.published.send_replace(Arc::new(tokens));
         Ok(())
@@ -211,15 +212,15 @@ pub enum TokenRefusal {
 
 #[derive(Debug, thiserror::Error)]
 pub enum TokenStoreError {
-    #[error("the token list in {} cannot be read: move the file away and create new tokens", path.display())]
+    #[error("failed to parse the token store {}: move the file away and run `weft token create`", path.display())]
     Content {
         path: PathBuf,
         #[source]
         source: serde_json::Error,
     },
-    #[error("a token needs the address of a node that admits, and none is known")]
+    #[error("cannot create a join token: no issuer address is known")]
     NoSeed,
-    #[error("a token with no use or no time to live would admit nobody")]
+    #[error("cannot create a join token: the number of uses and the TTL must be greater than zero")]
     Useless,
     #[error(transparent)]
     File(#[from] FileError),
@@ -329,7 +330,7 @@ mod tests {
         assert_eq!(
             store.tokens().judge(token.id, &joiner, &forged, NOW),
             Err(TokenRefusal::Unknown(token.id)),
-            "what is kept must not itself be a secret that joins"
+            "the stored hash must not work as a token secret"
         );
     }
 

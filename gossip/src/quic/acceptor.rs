@@ -81,7 +81,7 @@ impl Context {
         let local = self.endpoint.local_addr().map(canonical);
         match local {
             Ok(local) if local.is_ipv4() && address.is_ipv6() && node_behind(address).is_none() => {
-                let text = format!("{address} is of IPv6, and this node is bound to {local}");
+                let text = format!("cannot reach IPv6 address {address} from IPv4 socket {local}");
                 Err(Failure::new(FailureReason::Unreachable, text))
             }
             Ok(_) | Err(_) => Ok(()),

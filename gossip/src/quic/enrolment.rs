@@ -84,7 +84,7 @@ impl Enrolment {
             match error {
                 ConsumeError::Refused(refusal) => Refusal::Token(refusal),
                 ConsumeError::File(error) => Refusal::Internal(format!(
-                    "the issuer cannot write its state: {error}; look at its log"
+                    "the issuer failed to update its token store: {error}; check the issuer's log"
                 )),
             }
         })?;
@@ -109,7 +109,7 @@ impl Enrolment {
     fn validity(&self, request: &Request, now: OffsetDateTime) -> Result<Validity, Refusal> {
         let validity = Validity::starting(now, self.admission.validity);
         let theirs = OffsetDateTime::from_unix_timestamp(request.clock)
-            .map_err(|_| Refusal::Request(format!("{} is no time", request.clock)))?;
+            .map_err(|_| Refusal::Request(format!("invalid Unix timestamp {}", request.clock)))?;
         match validity.contains(theirs) {
             true => Ok(validity),
             false => Err(Refusal::JoinerClock { theirs, ours: now, validity }),
@@ -126,7 +126,7 @@ impl Enrolment {
         });
         match reserved.get(name) {
             Some((holder, _)) if *holder != node => {
-                Err(format!("node {holder} is joining under this name"))
+                Err(format!("node {holder} is already joining with this name"))
             }
             Some(_) | None => {
                 reserved.insert(name.clone(), (node, now));
@@ -202,7 +202,7 @@ pub(super) async fn serve(
     });
     let failure = match outcome.await {
         Ok(Ok(Ok((name, _)))) => {
-            tracing::info!(node = %key.node_id(), %name, %address, %token, "a node has joined");
+            tracing::info!(node = %key.node_id(), %name, %address, %token, "node joined the cluster");
             None
         }
         Ok(Ok(Err(refusal))) => Some(Failure::from(&refusal)),
@@ -212,7 +212,7 @@ pub(super) async fn serve(
     // Wait for the joining node to close first. Closing now could discard the response before it is
     // delivered.
     let _ = tokio::time::timeout(ANSWER_LIMIT, connection.closed()).await;
-    connection.close(VarInt::from_u32(0), b"closed: answered");
+    connection.close(VarInt::from_u32(0), b"closed: join request completed");
     if let Some(failure) = failure {
         // Sending fails only when the transport is shutting down.
         let _ = context.events.send(Event::Failed { address, failure, connected: false }).await;
@@ -243,7 +243,7 @@ pub(super) fn renew(context: &Context, link: &Link, request: &Request) -> Answer
         Ok(enrolment.answer(&certificate))
     });
     renewed.unwrap_or_else(|refusal| {
-        tracing::warn!(node = %link.peer.node, reason = %refusal, "refused to renew a certificate");
+        tracing::warn!(node = %link.peer.node, reason = %refusal, "rejected a certificate renewal request");
         Answer::refused(&refusal)
     })
 }
@@ -266,7 +266,9 @@ pub(super) async fn enrol(connection: &Connection, request: &Request) -> Result<
     match ask(connection, request, ANSWER_BYTES).await? {
         Answer::Admitted(admitted) => Ok(*admitted),
         Answer::Refused(text) => Err(Failure::by_peer(&text)),
-        Answer::Told(_) => Err(Failure::from(&Refusal::Request("this is no certificate".into()))),
+        Answer::Told(_) => {
+            Err(Failure::from(&Refusal::Request("the response contains no certificate".into())))
+        }
     }
 }
 
@@ -290,7 +292,7 @@ pub(super) async fn write_json(
     send: &mut SendStream,
     value: &impl Serialize,
 ) -> Result<(), Failure> {
-    let json = serde_json::to_vec(value).expect("plain fields become JSON");
+    let json = serde_json::to_vec(value).expect("requests and responses serialise to JSON");
     let lost = |what: String| Failure::from(&Refusal::Request(what));
     if let Err(error) = send.write_all(&json).await {
         return Err(match error {
@@ -306,7 +308,7 @@ pub(super) async fn read_json<T: DeserializeOwned>(
     limit: usize,
 ) -> Result<T, String> {
     let bytes = receive.read_to_end(limit).await.map_err(|error| error.to_string())?;
-    serde_json::from_slice(&bytes).map_err(|error| format!("not understood: {error}"))
+    serde_json::from_slice(&bytes).map_err(|error| format!("invalid JSON: {error}"))
 }
 
 const REQUEST_BYTES: usize = 4096;

@@ -43,13 +43,13 @@ impl FailureLog {
             false => self.judge(address.ip(), failure.reason, Instant::now()),
         };
         match line {
-            Line::Full => tracing::warn!(%address, reason = %failure, "a connection failed"),
+            Line::Full => tracing::warn!(%address, reason = %failure, "peer connection failed"),
             Line::Last => tracing::warn!(
                 lines = LINES_A_MINUTE,
-                "many connections fail: further ones are not logged for a minute; `weft status` \
-                 counts them"
+                "too many connection failures, suppressing further warnings for up to a \
+                 minute: run `weft status` for details"
             ),
-            Line::Debug => tracing::debug!(%address, reason = %failure, "a connection failed"),
+            Line::Debug => tracing::debug!(%address, reason = %failure, "peer connection failed"),
         }
     }
 

@@ -86,7 +86,10 @@ impl Join {
         limit: Duration,
     ) -> Result<Membership, Failure> {
         let endpoint = self.endpoint(seed, pending).map_err(|error| {
-            Failure::new(FailureReason::Unreachable, format!("cannot bind {}: {error}", self.bind))
+            Failure::new(
+                FailureReason::Unreachable,
+                format!("failed to bind {}: {error}", self.bind),
+            )
         })?;
         let begun = Instant::now();
         let asked = tokio::time::timeout(limit, self.converse(&endpoint, seed, pending)).await;
@@ -98,7 +101,7 @@ impl Join {
             Ok(Err(failure)) => Err(failure),
             Err(_) => Err(Failure::timeout(limit)),
         };
-        endpoint.close(VarInt::from_u32(0), b"closed: joined or given up");
+        endpoint.close(VarInt::from_u32(0), b"closed: join attempt finished");
         // Wait briefly for the close packet to be sent. Its delivery is not required.
         let _ = tokio::time::timeout(CLOSE_LIMIT, endpoint.wait_idle()).await;
         outcome
@@ -202,7 +205,8 @@ impl fmt::Display for Attempts {
                 let port = attempt.seed.port();
                 write!(
                     f,
-                    " (is an agent running there, and does its firewall let UDP port {port} in?)"
+                    " (check that an agent is running on that host and that its firewall \
+                     allows UDP port {port})"
                 )?;
             }
         }
@@ -212,7 +216,7 @@ impl fmt::Display for Attempts {
 
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    #[error("could not join cluster {} with token {}: {attempts}", token.cluster, token.id)]
+    #[error("failed to join cluster {} with token {}: {attempts}", token.cluster, token.id)]
     Refused { token: Box<Token>, attempts: Attempts },
     #[error(transparent)]
     Identity(#[from] IdentityError),

@@ -62,7 +62,7 @@ impl Link {
             relayed: node_behind(address).is_some(),
             own,
             session: SessionId::of(&connection)
-                .ok_or_else(|| Refusal::Request("the TLS session has failed".into()))?,
+                .ok_or_else(|| Refusal::Request("failed to derive the TLS session ID".into()))?,
             connection,
         })
     }
@@ -100,7 +100,7 @@ impl Link {
             Ok(head) if head == [HELLO] => Ok(()),
             Ok(_) | Err(_) => Err(match self.connection.close_reason() {
                 Some(error) => error.into(),
-                None => Failure::from(&Refusal::Request("the peer does not say hello".into())),
+                None => Failure::from(&Refusal::Request("the peer did not send a hello".into())),
             }),
         }
     }
@@ -122,7 +122,7 @@ impl Link {
     async fn write(&self, head: &[u8], body: Bytes) -> Result<SendStream, Failure> {
         let lost = |_| match self.connection.close_reason() {
             Some(error) => Failure::from(error),
-            None => Failure::from(&Refusal::Request("the peer stopped a stream".into())),
+            None => Failure::from(&Refusal::Request("the peer stopped the stream".into())),
         };
         let mut stream = self.connection.open_uni().await?;
         stream.write_all(head).await.map_err(lost)?;

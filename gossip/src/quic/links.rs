@@ -78,7 +78,7 @@ impl Links {
     /// Closes superseded connections whose grace period has ended.
     pub(super) fn close_surplus(&mut self, now: Instant) {
         for held in self.held.iter_mut().filter(|held| held.close_at.is_some_and(|at| at <= now)) {
-            held.link.close("closed: another connection is used");
+            held.link.close("closed: superseded by another connection");
             // Move the deadline so that the timer does not spin. The connection is removed long
             // before then.
             held.close_at = Some(now + DIALLER_FIRST);
@@ -167,7 +167,10 @@ mod tests {
             let old = dialled(1, 2, now);
             assert!(old.yields_to(dialled(first, second, now + CROSSING)));
         }
-        assert!(dialled(2, 1, now).yields_to(dialled(2, 1, now)), "made anew by the same");
+        assert!(
+            dialled(2, 1, now).yields_to(dialled(2, 1, now)),
+            "a redial by the same node must win"
+        );
     }
 
     #[test]

@@ -388,16 +388,16 @@ impl QuicCarrier {
         self.tracker.close();
         let stopped = async {
             self.tracker.wait().await;
-            self.endpoint.close(VarInt::from_u32(0), b"closed: the agent stops");
+            self.endpoint.close(VarInt::from_u32(0), b"closed: agent shutting down");
             self.endpoint.wait_idle().await;
         };
         if tokio::time::timeout(grace, stopped).await.is_err() {
             tracing::warn!(
                 tasks = self.tracker.len(),
                 connections = self.endpoint.open_connections(),
-                "the carrier did not stop in time"
+                "timed out shutting down the QUIC transport"
             );
-            self.endpoint.close(VarInt::from_u32(0), b"closed: the agent stops");
+            self.endpoint.close(VarInt::from_u32(0), b"closed: agent shutting down");
         }
     }
 }
@@ -481,7 +481,8 @@ impl Changes {
 /// An error binding the transport's UDP socket.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "failed to bind UDP {bind}: another process may hold the port, or no interface has the address"
+    "failed to bind UDP {bind}: check that the port is free and that the address is assigned \
+     to a local interface"
 )]
 pub struct BindError {
     bind: SocketAddr,

@@ -9,10 +9,10 @@ use crate::{
     quic::{Anchor, Dismissed, refuse_dismissed},
 };
 
-/// The settings of gossip for the node `identity`, whose agent has started `generation` times: its
-/// records are signed with its key, and those of others are checked against the cluster's authorities.
+/// Returns the gossip configuration for the node `identity` in its given `generation`. Local
+/// records are signed with the node key, and remote records are verified against the cluster CA.
 ///
-/// `dismissed` tells which issuers' certificates do not count any more.
+/// `dismissed` lists the issuers whose certificates are no longer accepted.
 pub fn config(
     identity: watch::Receiver<Identity>,
     generation: u32,
@@ -35,7 +35,8 @@ struct RecordSigner {
 }
 
 impl RecordSigner {
-    /// A record of one cluster is none of another.
+    /// Prefixes `message` with the cluster ID, so that a signature cannot be replayed in another
+    /// cluster.
     fn bind(&self, message: &[u8]) -> Vec<u8> {
         [self.cluster.as_bytes(), message].concat()
     }
@@ -73,7 +74,8 @@ impl Signer for RecordSigner {
                 let mut authorities = identity.authorities();
                 authorities.any(|ca| ca.authority() == statement.by && is_by(ca))
             }
-            // An authority has signed that this is the signer's certificate.
+            // The certificate comes from a statement that a CA signed, so it needs no chain
+            // verification.
             Some(certificate) => {
                 let der = BASE64.decode(certificate).ok();
                 let certificate = der.and_then(|der| Certificate::from_der(&der).ok());

@@ -1,4 +1,4 @@
-//! Certificates, keys and tokens that nobody has made.
+//! Fuzzes the parsers for certificates, keys and join tokens.
 
 #![expect(
     clippy::unwrap_used,

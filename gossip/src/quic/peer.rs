@@ -20,59 +20,59 @@ use super::{
     traffic::{Meter, Way},
 };
 
-/// Whom a task serves.
+/// The destination that a peer task serves.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) enum Target {
     Node(NodeId),
-    /// Whoever is there: nobody has told yet, and no connection has shown it.
+    /// An address whose node ID is not yet known from gossip or from a handshake.
     Unknown(SocketAddr),
 }
 
-/// What the router tells the task of one peer.
+/// A command from the router to a peer task.
 #[derive(Debug)]
 pub(super) enum Command {
     Send(Bytes),
-    /// A connection with the peer, which may have been dialled by either.
+    /// Take over a connection to the peer, dialled by either side.
     Adopt(Link),
-    /// The peer says that it is reached there.
+    /// Record the peer's advertised address.
     Introduce(SocketAddr),
-    /// A connection is wanted for the next seconds, even if there is nothing to say.
+    /// Stay connected for the next few seconds, even if there is nothing to send.
     Want,
 }
 
-/// Owns all that concerns one peer: its connections, the attempts to make one, and the messages
-/// that wait.
+/// The task that owns one peer's connections, dial attempts and send queue.
 pub(super) struct Peer {
     target: Target,
     context: Context,
     meter: Arc<Meter>,
-    /// Where to dial, what the peer itself says first.
+    /// Addresses to dial, starting with the peer's advertised address.
     pub(super) addresses: Vec<SocketAddr>,
-    /// Which of the addresses is tried next.
+    /// Round-robin index of the next address to dial.
     turn: usize,
     queue: VecDeque<Bytes>,
     links: Links,
     lost: FuturesUnordered<BoxFuture<'static, (usize, ConnectionError)>>,
-    /// New connections from another address than the present ones, and whether those still answer.
+    /// New connections from a different IP address, held back while the existing connection is
+    /// probed to detect a cloned identity.
     doubted: FuturesUnordered<BoxFuture<'static, (Link, Option<SocketAddr>)>>,
     expected: Option<Expected>,
     writers: FuturesUnordered<BoxFuture<'static, Option<Bytes>>>,
     direct: Dialer,
     relay: Dialer,
-    /// Direct attempts that got no answer since one did.
+    /// Dial attempts that got no response since the last successful direct connection.
     unanswered: u32,
     wanted_until: Instant,
-    /// When something was last sent or received, as far as was noticed.
+    /// Approximate time of the last message sent or received.
     active: Instant,
     counted: u64,
     idle_told: bool,
 }
 
-/// A sign of life that is due on a connection, since something was sent.
+/// An acknowledgement that is outstanding on a connection after a send.
 #[derive(Clone, Copy, Debug)]
 struct Expected {
     link: usize,
-    /// How many there had been before.
+    /// The connection's received-frame count at the time of the send.
     signs: u64,
     since: Instant,
 }
@@ -117,7 +117,7 @@ impl Peer {
         }
     }
 
-    /// Serves until the router has released the peer, or the carrier stops.
+    /// Runs the peer task until the router releases the peer or the transport stops.
     pub(super) async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
         loop {
             self.dial();
@@ -159,7 +159,8 @@ impl Peer {
                 self.queue.push_back(message);
                 self.trim();
             }
-            // An attempt of ours goes on: the peer may be using its connection already.
+            // Do not cancel a dial in progress, because the peer may already be using that
+            // connection.
             Command::Adopt(link) => match self.at_other_host(&link) {
                 Some(other) => self.doubted.push(Box::pin(async move {
                     let answers = other.flush(PROBE).await;
@@ -181,15 +182,16 @@ impl Peer {
         }
     }
 
-    /// A connection with the same member at another host's address. If that one still answers, there are
-    /// two hosts: whoever moved has left its old address.
+    /// Returns an existing direct connection to the same node at a different IP address. If that
+    /// connection still responds, two hosts share one identity, because a host that moved would
+    /// have left its old address.
     fn at_other_host(&self, link: &Link) -> Option<Link> {
         let is_other = |other: &&Link| other.address.ip() != link.address.ip();
         let direct = self.links.iter().filter(|other| !other.relayed && !link.relayed);
         direct.filter(is_other).last().cloned()
     }
 
-    /// Takes `link` in unless the member answers at `other`.
+    /// Adopts `link`, or rejects it as a cloned identity if the node still responded at `other`.
     async fn settle(&mut self, link: Link, other: Option<SocketAddr>) {
         let Some(other) = other else { return self.adopt(link).await };
         let refusal = Refusal::Copied { node: link.peer.node, other };
@@ -198,8 +200,8 @@ impl Peer {
         self.tell(Event::Failed { address, failure, connected: false }).await;
     }
 
-    /// Lets go of the connection in use if nothing has come by it since something was sent long ago.
-    /// QUIC alone would wait for as long as a connection may rest.
+    /// Closes the preferred connection if a send has gone unacknowledged for the `silence` timeout.
+    /// QUIC alone would wait for the much longer idle timeout.
     async fn give_up_silent(&mut self) {
         let Some(link) = self.links.preferred().cloned() else { return };
         let (id, signs) = (link.id(), link.signs_of_life());
@@ -211,7 +213,7 @@ impl Peer {
         }
     }
 
-    /// Notes that what is sent now is to bring an answer, be it an acknowledgement.
+    /// Starts the acknowledgement timer for a send, unless the timer is already running.
     fn expect_answer(&mut self) {
         if let (None, Some(link)) = (self.expected, self.links.preferred()) {
             let (link, signs) = (link.id(), link.signs_of_life());
@@ -224,7 +226,8 @@ impl Peer {
         self.idle_told = false;
     }
 
-    /// Remembers where the peer was met, after where it says that it is.
+    /// Adds an address at which the peer authenticated to the dial list, after the advertised
+    /// address.
     fn remember(&mut self, address: SocketAddr) {
         if !self.addresses.contains(&address) {
             self.addresses.insert(self.addresses.len().min(1), address);
@@ -232,7 +235,7 @@ impl Peer {
         }
     }
 
-    /// Begins the attempts that are due.
+    /// Starts the direct and relayed dial attempts that are due.
     fn dial(&mut self) {
         let now = Instant::now();
         if self.direct_due().is_some_and(|at| at <= now) {
@@ -246,7 +249,7 @@ impl Peer {
         }
     }
 
-    /// When to dial the peer where it says it is.
+    /// Returns the time of the next direct dial attempt, if one is needed.
     fn direct_due(&self) -> Option<Instant> {
         let free = self.direct.free_at().filter(|_| !self.addresses.is_empty())?;
         match self.links.preferred() {
@@ -256,7 +259,7 @@ impl Peer {
         }
     }
 
-    /// When to dial the peer by the relay path.
+    /// Returns the node and time of the next dial attempt over the relay path, if one is needed.
     fn relay_due(&self) -> Option<(NodeId, Instant)> {
         let Target::Node(node) = self.target else { return None };
         let free = self.relay.free_at().filter(|_| self.context.has_relay)?;
@@ -272,7 +275,7 @@ impl Peer {
         !self.queue.is_empty() || Instant::now() < self.wanted_until
     }
 
-    /// Sends what can be sent.
+    /// Sends queued messages on the preferred connection, up to the limit on concurrent streams.
     fn pump(&mut self) {
         let Some(link) = self.links.preferred().cloned() else { return };
         while self.writers.len() < WRITERS_AT_ONCE {
@@ -294,8 +297,8 @@ impl Peer {
         }
     }
 
-    /// Keeps the newest messages: while nothing is connected only a few, since old news is of
-    /// little use to a peer that returns.
+    /// Drops the oldest queued messages beyond the queue limits. The limit is lower while
+    /// disconnected, because stale updates are of little use to a returning peer.
     fn trim(&mut self) {
         let limit = if self.links.is_empty() { WAITING_UNCONNECTED } else { WAITING_CONNECTED };
         let mut room = WAITING_BYTES;
@@ -362,7 +365,8 @@ impl Peer {
     async fn adopt(&mut self, link: Link) {
         for other in self.links.iter() {
             let other = other.clone();
-            // If the peer has restarted, it answers by a reset, and the old connection is gone.
+            // Probe the old connection. A restarted peer responds with a stateless reset, which
+            // closes that connection.
             self.context.tracker.spawn(async move { other.flush(PROBE).await });
         }
         let (id, connection) = (link.id(), link.connection.clone());
@@ -382,7 +386,7 @@ impl Peer {
 
     async fn forget(&mut self, id: usize, error: ConnectionError) {
         let Some(link) = self.links.remove(id, &self.context.timing) else { return };
-        // Whoever fell silent or restarted is wanted back; who has closed has its reasons.
+        // Reconnect after a timeout or a peer restart, but not after a deliberate close.
         if matches!(error, ConnectionError::Reset | ConnectionError::TimedOut) {
             self.wanted_until = Instant::now() + WANTED;
         }
@@ -404,7 +408,7 @@ impl Peer {
         self.publish().await;
     }
 
-    /// When to look again even if nothing happens.
+    /// Returns the time at which the peer task's next timer fires.
     fn deadline(&self) -> Instant {
         let idle = (!self.idle_told).then(|| self.idle_at());
         let relay = self.relay_due().map(|(_, at)| at);
@@ -413,7 +417,7 @@ impl Peer {
         all.into_iter().flatten().min().unwrap_or(far)
     }
 
-    /// Closes what is of no more use, and tells the router once this peer is idle.
+    /// Closes superseded connections, and notifies the router once the peer is idle.
     async fn meet_deadline(&mut self) {
         let now = Instant::now();
         self.links.close_surplus(now);
@@ -451,18 +455,19 @@ impl Peer {
     }
 
     async fn tell(&mut self, event: Event) {
-        // The router ends only when the carrier does.
+        // Sending fails only when the transport is shutting down.
         let _ = self.context.events.send(event).await;
     }
 
-    /// Gives back what came in between the decision to end and the end.
+    /// Returns messages to the router that were queued after this task reported itself idle, and
+    /// closes all connections.
     async fn hand_back(mut self) {
         let waiting: Vec<_> = self.queue.drain(..).collect();
         self.tell(Event::Unsent(self.target, waiting)).await;
         self.close_all("closed: idle");
     }
 
-    /// Sends what waits, if there is a connection for it, and closes.
+    /// Flushes the send queue if the peer is connected, then closes all connections.
     async fn stop(mut self) {
         self.direct.give_up();
         self.relay.give_up();
@@ -471,13 +476,13 @@ impl Peer {
             while connected && !(self.queue.is_empty() && self.writers.is_empty()) {
                 self.pump();
                 if let Some(Some(unsent)) = self.writers.next().await {
-                    // The connection is lost, and nobody is left to make another.
+                    // The connection was lost, and no redial happens during shutdown.
                     drop(unsent);
                     return;
                 }
             }
         };
-        // Whatever is not sent by then is lost, as any message may be.
+        // Messages still unsent at the timeout are dropped, which the transport contract allows.
         let _ = time::timeout(FLUSH_LIMIT, sent).await;
         if let Some(link) = self.links.preferred().cloned() {
             link.flush(FLUSH_LIMIT).await;
@@ -490,13 +495,13 @@ const WAITING_UNCONNECTED: usize = 16;
 const WAITING_CONNECTED: usize = 256;
 const WAITING_BYTES: usize = 8 << 20;
 const WRITERS_AT_ONCE: usize = 16;
-/// How many addresses of one peer are tried in turn.
+/// Maximum number of addresses tried in rotation for one peer.
 const ADDRESSES: usize = 3;
-/// Direct attempts in a row without an answer after which the relay path is taken.
+/// Number of consecutive unanswered direct dials after which the relay path is tried.
 const UNREACHED: u32 = 2;
-/// How long a connection is wanted after somebody has asked for it or it was lost.
+/// Time for which the task keeps dialling after a keep-connected request or a lost connection.
 const WANTED: Duration = Duration::from_secs(3);
-/// A connection that ends sooner counts as an attempt that failed.
+/// A connection that closes sooner than this counts as a failed dial attempt for backoff.
 const SHORT_LIFE: Duration = Duration::from_secs(1);
 const GIVE_UP: Duration = Duration::from_secs(10);
 const PROBE: Duration = Duration::from_secs(1);

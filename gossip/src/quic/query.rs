@@ -1,5 +1,5 @@
-//! What members ask each other on a stream of its own: a newer certificate, or to read what the other
-//! agent tells of its host.
+//! Requests between members, each on its own bidirectional stream: certificate renewals and remote
+//! reads of an agent's status.
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
@@ -16,10 +16,11 @@ use super::{
 };
 use weft_model::NodeId;
 
-/// Reads for another member; the text says why it may not, or cannot.
+/// Handler for a remote read from another member. Takes the name of the requested resource.
 pub type Read = Arc<dyn Fn(String) -> Reading + Send + Sync>;
 
-/// What is read, as text.
+/// The future returned by a [`Read`] handler. Resolves to the response text or the reason for the
+/// failure.
 pub type Reading = Pin<Box<dyn Future<Output = Result<String, String>> + Send>>;
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -29,7 +30,7 @@ pub(super) enum Question {
     Read { read: String },
 }
 
-/// Answers a question of a member.
+/// Serves one request from a member.
 pub(super) async fn serve(
     context: &Context,
     link: &Link,
@@ -43,7 +44,7 @@ pub(super) async fn serve(
         Ok(Err(why)) => Answer::refused(&Refusal::Request(why)),
         Err(_) => Answer::refused(&Refusal::Request("the request does not end".to_owned())),
     };
-    // If the answer is lost, the member asks again.
+    // If the response is lost, the member retries the request.
     let _ = write_json(&mut send, &answer).await;
 }
 
@@ -59,11 +60,12 @@ async fn tell(context: &Context, what: String) -> Answer {
 }
 
 impl QuicCarrier {
-    /// Reads what the agent of `node`, which is said to be at `address`, tells of its host. Makes a
-    /// connection if there is none.
+    /// Reads the resource `what` from the agent on `node`. Dials `address` first if there is no
+    /// connection.
     ///
     /// # Errors
-    /// If the node is not reached, refuses, or is of a version that does not know of it.
+    /// Fails if the node is unreachable, rejects the request or runs a version without remote
+    /// reads.
     pub async fn read(
         &self,
         node: NodeId,
@@ -84,7 +86,7 @@ impl QuicCarrier {
     async fn connected(&self, node: NodeId, address: std::net::SocketAddr) -> Session {
         let mut changes = self.changes();
         if self.session(node).is_none() {
-            // An empty message, which nobody takes up, makes a connection.
+            // Trigger a dial with an empty message, which the receiver discards.
             self.enqueue((Some(node), address), bytes::Bytes::new());
         }
         loop {
@@ -105,7 +107,8 @@ impl QuicCarrier {
 
 const REQUEST_BYTES: usize = 4096;
 const REQUEST_LIMIT: Duration = Duration::from_secs(5);
-/// How long this agent may take to read for another one, and another one for this.
+/// Timeout for the local handler of a remote read. Shorter than the requester's timeout, so that
+/// the requester receives the error.
 const READ_LIMIT: Duration = Duration::from_secs(12);
 const ANSWER_LIMIT: Duration = Duration::from_secs(15);
 const ANSWER_BYTES: usize = 16 << 20;

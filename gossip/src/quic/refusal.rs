@@ -5,10 +5,15 @@ use weft_model::{ClusterId, Label, NodeId};
 
 use crate::identity::{InvalidCertificate, TokenRefusal, Validity, instant};
 
-/// Why one agent does not deal with another.
+/// The reason for rejecting a peer's connection or request.
 ///
-/// Its text goes to the other side as the reason of the close (RFC 9000 §19.19), so that both
-/// operators read the same; it begins with the code of its [`FailureReason`].
+/// The `Display` text is sent to the peer, usually as the QUIC close reason (RFC 9000 §19.19), so
+/// both operators see the same message. Peers of all versions parse parts of the text, which must
+/// therefore stay stable:
+///
+/// - The text starts with the [`FailureReason`] code and a colon.
+/// - `Copied` contains [`OTHER_HOST`], followed by the address and a space.
+/// - `Revoked` contains the full node ID.
 #[derive(Debug)]
 pub(crate) enum Refusal {
     WrongCluster {
@@ -35,10 +40,10 @@ pub(crate) enum Refusal {
     },
     NotOfThisKind,
     Revoked(NodeId),
-    /// The certificate is of an issuer that may not issue any more.
+    /// The certificate was signed by this dismissed issuer.
     Dismissed(NodeId),
     OwnIdentity(NodeId),
-    /// The node is connected from another host, which answers.
+    /// Another host with the same identity is already connected and responding.
     Copied {
         node: NodeId,
         other: SocketAddr,
@@ -170,7 +175,8 @@ impl From<InvalidCertificate> for Refusal {
 
 macro_rules! reasons {
     ($($(#[$doc:meta])* $name:ident = $code:literal,)*) => {
-        /// Why a connection could not be made or kept: a bounded set, fit for a metric's label.
+        /// The category of a connection failure. The set is bounded, so the codes can be used as
+        /// metric label values.
         #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
         pub enum FailureReason {
             $($(#[$doc])* $name,)*
@@ -189,19 +195,19 @@ macro_rules! reasons {
 }
 
 reasons! {
-    /// A certificate of another cluster.
+    /// The certificate belongs to another cluster.
     WrongCluster = "wrong-cluster",
-    /// A certificate that the cluster's authority has not signed.
+    /// The certificate does not chain to the cluster CA, or its issuer was dismissed.
     WrongAuthority = "wrong-authority",
-    /// A certificate outside its time, or a joiner's clock that is far off.
+    /// The certificate is expired or not yet valid, or the joining node's clock is too far off.
     Clock = "clock",
-    /// A certificate of no form that is accepted.
+    /// The certificate is malformed or of the wrong type.
     Certificate = "certificate",
     NoCertificate = "no-certificate",
     Revoked = "revoked",
-    /// The other side presents our own identity.
+    /// The peer presented the local node's identity.
     OwnIdentity = "own-identity",
-    /// Another host with the same identity is connected.
+    /// Another host with the same identity is already connected.
     Copied = "copied-identity",
     TokenUnknown = "token-unknown",
     TokenExpired = "token-expired",
@@ -210,24 +216,25 @@ reasons! {
     NameTaken = "name-taken",
     Busy = "busy",
     Internal = "internal",
-    /// No answer in time.
+    /// The peer did not respond in time.
     Timeout = "timeout",
-    /// The system cannot send there.
+    /// The peer cannot be dialled at this address, or there is no connection to it.
     Unreachable = "unreachable",
-    /// The other side has stopped or restarted.
+    /// The connection was closed normally, or the peer restarted.
     Closed = "closed",
-    /// Anything else that QUIC or TLS object to.
+    /// Any other QUIC, TLS or request error.
     Protocol = "protocol",
 }
 
 impl FailureReason {
-    /// Reads the code at the head of a [`Refusal`]'s text.
+    /// Parses the reason code at the start of a [`Refusal`] message. Unknown codes map to
+    /// `Protocol`.
     fn of_text(text: &str) -> Self {
         let code = text.split(':').next().unwrap_or_default();
         Self::ALL.iter().copied().find(|r| r.code() == code).unwrap_or(Self::Protocol)
     }
 
-    /// Whether trying again soon is of no use.
+    /// Returns whether the failure is persistent, so that an immediate retry would fail too.
     pub(crate) fn is_lasting(self) -> bool {
         match self {
             Self::Timeout | Self::Unreachable | Self::Closed | Self::Busy | Self::Internal => false,
@@ -255,11 +262,11 @@ impl fmt::Display for FailureReason {
     }
 }
 
-/// A connection that could not be made or was lost, and why.
+/// A failed or lost connection, with its cause.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Failure {
     pub reason: FailureReason,
-    /// In words; says which side objects.
+    /// Human-readable description, which states whether the peer caused the failure.
     pub text: String,
 }
 
@@ -277,7 +284,8 @@ impl Failure {
         Self::new(FailureReason::of_text(&text), format!("{BY_PEER}{text}"))
     }
 
-    /// The host that is this node already, as the other side says.
+    /// Returns the address of the host that already uses this node's identity, if the peer rejected
+    /// the connection for that reason.
     pub fn copied_from(&self) -> Option<SocketAddr> {
         let text =
             self.text.strip_prefix(BY_PEER).filter(|_| self.reason == FailureReason::Copied)?;
@@ -333,8 +341,8 @@ impl fmt::Display for Failure {
     }
 }
 
-/// What the other side says, as logs and terminals may have it: printable, and short unless it gives
-/// a reason of ours.
+/// Sanitises peer-supplied text for logs and terminals. Keeps only printable ASCII, and truncates
+/// to 64 characters for protocol errors or 256 for other reason codes.
 fn quoted(text: &str) -> String {
     let limit = match FailureReason::of_text(text) {
         FailureReason::Protocol => 64,
@@ -343,15 +351,16 @@ fn quoted(text: &str) -> String {
     text.chars().filter(|c| (' '..='~').contains(c)).take(limit).collect()
 }
 
-/// What stands before the text of the other side.
+/// Local prefix for text received from the peer. Never sent on the wire.
 const BY_PEER: &str = "the other side refuses: ";
-/// What stands before the address of the host that has the identity already.
+/// Marker before the address in a `Copied` refusal. Peers parse this text, so it is part of the
+/// wire format.
 const OTHER_HOST: &str = "the host at ";
 
-/// What rustls writes before the text of a verifier's own error.
+/// Prefix that rustls adds to errors from a custom certificate verifier.
 const FOREIGN_ERROR: &str = "other error: ";
 
-/// RFC 9001 §4.8: TLS alerts are the codes 0x100 to 0x1ff.
+/// Returns whether `code` is a TLS alert, which QUIC maps to 0x100 to 0x1ff (RFC 9001 §4.8).
 fn is_tls(code: quinn::TransportErrorCode) -> bool {
     (0x100..0x200).contains(&u64::from(code))
 }

@@ -17,25 +17,26 @@ use quinn::{
 use tokio::sync::mpsc;
 use weft_model::NodeId;
 
-/// A way for QUIC to members that no packet reaches directly: something that carries opaque
-/// datagrams of up to [`RELAYED_BYTES`] to and from a member by its node id, such as the sealed
-/// data path by way of a third member.
+/// A fallback path for QUIC packets to members that are not directly reachable. The channels carry
+/// opaque datagrams of up to [`RELAYED_BYTES`], addressed by node ID, for example over the
+/// encrypted data path through a third member.
 ///
-/// Nothing is believed of what comes out of it but what TLS proves. Delivery is not promised: what
-/// a full channel does not take is lost, as a packet may be.
+/// The relay is untrusted, and TLS still authenticates the peer end to end. Delivery is not
+/// guaranteed: datagrams are dropped when a channel is full.
 #[derive(Debug)]
 pub struct RelayPath {
     pub outbound: mpsc::Sender<(NodeId, Bytes)>,
     pub inbound: mpsc::Receiver<(NodeId, Bytes)>,
 }
 
-/// The longest datagram on a relay, in bytes: the least that QUIC needs (RFC 9000 §14).
+/// Maximum size of a relayed datagram, equal to the minimum that QUIC requires (RFC 9000 §14).
 pub const RELAYED_BYTES: u16 = 1200;
 
-/// The address by which this process knows the way to `node` over the relay. No packet has it.
+/// Returns the virtual address that stands for `node` on the relay path. The address never appears
+/// on the wire.
 ///
-/// In 100::/8, which is set aside and never routed (RFC 6666 uses a small part of it, as a sink).
-/// The address has room for all of the node id but its last byte, which the port carries.
+/// The address is in the reserved, unrouted range 100::/8 (RFC 6666 uses a small part of it as a
+/// discard prefix). It holds the first 15 bytes of the node ID, and the port holds the last byte.
 pub(super) fn virtual_address(node: NodeId) -> SocketAddr {
     let id = node.as_bytes();
     let mut octets = [PREFIX; 16];
@@ -43,7 +44,7 @@ pub(super) fn virtual_address(node: NodeId) -> SocketAddr {
     SocketAddr::new(Ipv6Addr::from(octets).into(), PORTS | u16::from(id[15]))
 }
 
-/// The node to which a virtual address leads; `None` for real ones.
+/// Returns the node encoded in a virtual relay address, or `None` for a real address.
 pub(super) fn node_behind(address: SocketAddr) -> Option<NodeId> {
     let IpAddr::V6(ip) = address.ip() else { return None };
     let octets = ip.octets();
@@ -56,16 +57,16 @@ pub(super) fn node_behind(address: SocketAddr) -> Option<NodeId> {
     Some(NodeId::from(id))
 }
 
-/// One socket for quinn: the real one, and the relay under virtual addresses.
+/// A quinn socket that multiplexes the real UDP socket and the relay path.
 ///
-/// To quinn it is an IPv6 socket even where the real one is of IPv4, since virtual addresses are
-/// of IPv6.
+/// Virtual relay addresses are IPv6, so the socket presents itself as IPv6 even if the real socket
+/// is IPv4.
 pub(super) struct RelaySocket {
     real: Arc<dyn AsyncUdpSocket>,
     real_is_v4: bool,
     outbound: mpsc::Sender<(NodeId, Bytes)>,
     inbound: Mutex<mpsc::Receiver<(NodeId, Bytes)>>,
-    /// Whose turn it is: neither may starve the other.
+    /// Alternates the polling order, so that neither the relay nor the real socket starves.
     relay_first: AtomicBool,
 }
 
@@ -80,7 +81,7 @@ impl RelaySocket {
     fn send_detoured(&self, node: NodeId, transmit: &Transmit<'_>) {
         let segment = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
         for datagram in transmit.contents.chunks(segment) {
-            // A relay that is full or gone loses packets.
+            // Drop the packet if the relay channel is full or closed.
             let _ = self.outbound.try_send((node, Bytes::copy_from_slice(datagram)));
         }
     }
@@ -114,7 +115,7 @@ impl RelaySocket {
         let received = self.real.poll_recv(cx, bufs, meta);
         if let Poll::Ready(Ok(count)) = received {
             for meta in &mut meta[..count] {
-                // Nobody outside speaks for the relay.
+                // Discard real packets that spoof a virtual relay address.
                 if node_behind(meta.addr).is_some() {
                     meta.len = 0;
                 }
@@ -129,7 +130,7 @@ impl RelaySocket {
 
 impl AsyncUdpSocket for RelaySocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        // The relay is always writable: what it does not take is lost.
+        // Only the real socket can block. The relay drops packets instead.
         self.real.clone().create_io_poller()
     }
 
@@ -192,7 +193,7 @@ impl fmt::Debug for RelaySocket {
 }
 
 const PREFIX: u8 = 0x01;
-/// The upper byte of a virtual address's port, which is never zero.
+/// High byte of a virtual address's port, which keeps the port non-zero.
 const PORTS: u16 = 0x0100;
 
 #[cfg(test)]

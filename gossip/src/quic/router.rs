@@ -24,16 +24,16 @@ use super::{
     traffic::Meter,
 };
 
-/// What peers' tasks and the acceptor tell the router.
+/// An event sent to the router by a peer task or the acceptor.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// A connection with a member that was not its peer's task's own doing, and messages that
-    /// waited for it.
+    /// A connection that was accepted, or dialled by another peer's task, with the messages queued
+    /// for it.
     Met {
         link: Link,
         waiting: Vec<Bytes>,
     },
-    /// The connections that a peer's task has from now on, the one that it uses first.
+    /// The current connections of a peer task, starting with the preferred connection.
     Linked {
         node: NodeId,
         links: Vec<Link>,
@@ -42,18 +42,18 @@ pub(super) enum Event {
     Failed {
         address: SocketAddr,
         failure: Failure,
-        /// Whether there is another connection with the peer.
+        /// Whether another connection to the peer is still open.
         connected: bool,
     },
     Idle(Target),
-    /// Messages that a peer's task could not send before its end.
+    /// Messages that were still queued when a peer task exited.
     Unsent(Target, Vec<Bytes>),
 }
 
-/// The node that is meant, if it is known, and where it was last known to be.
+/// The destination of a message: the node ID if known, and the last known address.
 pub(super) type Receiver = (Option<NodeId>, SocketAddr);
 
-/// The state of a carrier at one moment.
+/// A snapshot of the transport's peers and connection failures.
 #[derive(Clone, Debug, Default)]
 pub(super) struct View {
     pub(super) peers: BTreeMap<NodeId, Known>,
@@ -63,9 +63,9 @@ pub(super) struct View {
 
 #[derive(Clone, Debug)]
 pub(super) struct Known {
-    /// The one in use first.
+    /// Open connections, starting with the preferred connection.
     pub(super) links: Vec<Link>,
-    /// Where the peer is dialled.
+    /// Addresses at which the peer is dialled.
     pub(super) addresses: Vec<SocketAddr>,
     pub(super) meter: Arc<Meter>,
 }
@@ -76,16 +76,17 @@ impl View {
     }
 }
 
-/// What last went wrong with an address.
+/// The most recent connection failure for an address.
 #[derive(Clone, Debug)]
 pub struct LastFailure {
     pub failure: Failure,
     pub at: OffsetDateTime,
-    /// How often the same has happened since something else did.
+    /// Number of consecutive occurrences of this failure.
     pub count: u64,
 }
 
-/// Finds the task for each peer, starts it when needed, and shows what all of them do.
+/// Routes messages and connections to per-peer tasks, spawns those tasks on demand and publishes
+/// their combined state.
 pub(super) struct Router {
     pub(super) context: Context,
     pub(super) sends: mpsc::Receiver<(Receiver, Bytes)>,
@@ -99,7 +100,7 @@ pub(super) struct Router {
     pub(super) log: FailureLog,
 }
 
-/// The task of one peer.
+/// Handle to a running peer task.
 #[derive(Debug)]
 pub(super) struct Running {
     commands: mpsc::Sender<Command>,
@@ -144,7 +145,7 @@ impl Router {
         }
     }
 
-    /// Hands out what was to be sent. The peers' tasks stop when they have read all of it.
+    /// Forwards the remaining messages to the peer tasks, which exit after draining their channels.
     fn stop(mut self) {
         while let Ok((to, message)) = self.sends.try_recv() {
             self.send(to, message);
@@ -162,7 +163,7 @@ impl Router {
                 }
             }
             Event::Linked { node, links, addresses } => {
-                // A node that was revoked while its handshake was under way.
+                // The node may have been removed while its handshake was in progress.
                 if self.revoked.borrow().contains(&node) {
                     let refusal = Refusal::Revoked(node).to_string();
                     links.iter().for_each(|link| link.close(&refusal));
@@ -183,7 +184,7 @@ impl Router {
                 self.note(address, failure);
             }
             Event::Idle(target) => {
-                // Without its sender the task ends, once it has read what was sent before.
+                // Dropping the sender makes the peer task exit after it drains its channel.
                 self.peers.remove(&target);
                 if let Target::Node(node) = target {
                     self.edit(|view| drop(view.peers.remove(&node)));
@@ -200,8 +201,8 @@ impl Router {
         }
     }
 
-    /// Sends `message` to a node, or to whoever is known to be at the address, by whatever
-    /// connection there is.
+    /// Forwards `message` to the task for `node`. If the node is not given, resolves the node from
+    /// the address.
     fn send(&mut self, (node, address): Receiver, message: Bytes) {
         let connected = |node| !self.published.borrow().links(node).is_empty();
         let Some(node) = node.or_else(|| self.directory.node_at(address, connected)) else {
@@ -240,7 +241,7 @@ impl Router {
         Running { commands, meter }
     }
 
-    /// Takes in who says to be where.
+    /// Applies changes to the advertised addresses.
     fn learn(&mut self) {
         let introduced = self.introductions.borrow_and_update().clone();
         for (node, address) in self.directory.introduce(introduced) {
@@ -252,17 +253,17 @@ impl Router {
         self.look_after();
     }
 
-    /// Ends the attempts to find out who is where `node` says that it is, if there is a connection
-    /// with it: what waits for them goes over that one.
+    /// Stops the task that dials the advertised address of `node` as an unknown peer, if `node` is
+    /// already connected. That task's queued messages then use the existing connection.
     fn end_search(&mut self, node: NodeId) {
         let connected = !self.published.borrow().links(node).is_empty();
         if let Some(address) = self.directory.claim(node).filter(|_| connected) {
-            // Without its sender the task gives back what waits.
+            // Dropping the sender makes the peer task return its queued messages.
             self.peers.remove(&Target::Unknown(address));
         }
     }
 
-    /// Closes what has expired, and keeps up what is to be kept.
+    /// Closes connections with expired certificates and keeps the requested members connected.
     fn look_after(&mut self) {
         let (own, now) = (self.context.own, self.context.clock.now());
         self.close_where(|link, _| link.expired(own, now));
@@ -276,7 +277,7 @@ impl Router {
         }
     }
 
-    /// Closes the connections against which there is an objection.
+    /// Closes every connection for which the callback returns a refusal.
     fn close_where(&mut self, object: impl Fn(&Link, &BTreeSet<NodeId>) -> Option<Refusal>) {
         let revoked = self.revoked.borrow_and_update().clone();
         let view = self.published.borrow().clone();
@@ -309,5 +310,5 @@ impl Router {
 }
 
 const COMMANDS: usize = 256;
-/// How often certificates are looked at, and kept peers.
+/// Interval between checks for expired certificates and for members to keep connected.
 const LOOK: Duration = Duration::from_secs(1);

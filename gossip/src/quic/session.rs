@@ -11,10 +11,10 @@ use super::{
     trust::PeerIdentity,
 };
 
-/// A live, mutually authenticated TLS 1.3 session with a member.
+/// A mutually authenticated TLS 1.3 session with a member.
 ///
-/// Holding it does not keep the connection in use: it may be closed at any time, after which keys
-/// can still be derived from it.
+/// Holding a `Session` does not keep the connection open. Keys can still be exported after the
+/// connection has closed.
 #[derive(Clone, Debug)]
 pub struct Session {
     id: SessionId,
@@ -43,41 +43,43 @@ impl Session {
         &self.peer
     }
 
-    /// Whether this node has dialled: of both ends exactly one has, so it tells them apart.
+    /// Returns whether the local node dialled. This is true at exactly one end, so it can assign
+    /// roles.
     pub fn dialled(&self) -> bool {
         self.dialled
     }
 
-    /// Whether its packets are carried by a [`super::RelayPath`].
+    /// Returns whether the session runs over a [`super::RelayPath`].
     pub fn relayed(&self) -> bool {
         self.relayed
     }
 
-    /// When it was made, by this node's clock.
+    /// Returns the time at which the session was established, by the local clock.
     pub fn established(&self) -> OffsetDateTime {
         self.established
     }
 
-    /// When the first of the two certificates under which it was made expires: it is closed then,
-    /// and keys that were derived from it are of no use any more.
+    /// Returns the earlier of the two certificates' expiry times. The session closes at that time,
+    /// and keys exported from it must no longer be used.
     pub fn expires(&self) -> OffsetDateTime {
         self.expires
     }
 
-    /// The same at both ends, and of no other session.
+    /// Returns the unique session ID, which is the same at both ends.
     pub fn id(&self) -> SessionId {
         self.id
     }
 
-    /// Derives `N` bytes that only the two ends of this session can compute (RFC 8446 §7.5).
+    /// Exports `N` bytes of keying material that only the two ends of this session can compute (RFC
+    /// 8446 §7.5).
     ///
-    /// Both ends get the same for the same `label` and `context`, and unrelated bytes for any
-    /// other. A new connection is a new session with other bytes: both ends may look at different
-    /// ones for a moment while connections change, so tell the peer [`Self::id`] along with
-    /// whatever was sealed.
+    /// Both ends get the same bytes for the same `label` and `context`, and unrelated bytes for any
+    /// other input. Each connection is a separate session, and the two ends can briefly prefer
+    /// different sessions. Send [`Self::id`] with the encrypted data so that the peer selects the
+    /// right key.
     ///
     /// # Errors
-    /// If `N` is more than 255 times 32.
+    /// Fails if `N` exceeds 8160 (255 × 32).
     pub fn export<const N: usize>(
         &self,
         label: &str,
@@ -103,12 +105,12 @@ impl Session {
     }
 }
 
-/// Tells sessions apart.
+/// A unique identifier of a TLS session, shared by both ends.
 #[derive(Clone, Copy, Eq, Ord, PartialEq, PartialOrd)]
 pub struct SessionId([u8; 16]);
 
 impl SessionId {
-    /// None if TLS has failed on the connection.
+    /// Derives the ID with the TLS exporter. Returns `None` if the TLS session has failed.
     pub(super) fn of(connection: &Connection) -> Option<Self> {
         let mut id = [0; 16];
         connection.export_keying_material(&mut id, b"weft session id", b"").ok()?;

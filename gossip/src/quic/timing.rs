@@ -1,36 +1,38 @@
 use std::time::Duration;
 
-/// The periods of a carrier. The defaults suit hosts of one site.
+/// Timeouts and intervals of the QUIC transport. The defaults suit hosts within one site.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
-    /// How long the handshake with a peer may take, which is two round trips; the peer has as long
-    /// again to say that it accepts.
+    /// Timeout for the handshake, which takes two round trips. The same timeout applies again to
+    /// the server's hello.
     pub dial: Duration,
-    /// The longest wait between two attempts, while there is something to send.
+    /// Maximum backoff between dial attempts while messages are queued.
     pub retry: Duration,
-    /// The same where the other side refuses: what it objects to takes a person to change.
+    /// Maximum backoff after a rejection, which usually needs operator action to resolve.
     pub retry_refused: Duration,
-    /// How often an idle connection shows that it lives. NATs forget it after 30 seconds or more
-    /// (RFC 4787 §4.3). That each of many hosts is there, gossip finds out for less.
+    /// QUIC keep-alive interval. Must be below the NAT mapping timeout, which is assumed to be at
+    /// least 30 seconds (see RFC 4787 §4.3). Failure detection relies on gossip instead, which is
+    /// cheaper in a large cluster.
     pub keep_alive: Duration,
-    /// Without an answer to anything for so long a connection is lost.
+    /// Time after which a connection with unacknowledged data is considered lost.
     pub silence: Duration,
-    /// The round trip to assume before one has been measured; retransmissions begin at about
-    /// three times that.
+    /// Round-trip time assumed before the first measurement. The first retransmission follows after
+    /// about three times this value.
     pub initial_rtt: Duration,
-    /// Without a message for so long a connection is closed, and without success a peer that
-    /// nothing more is sent to is given up.
+    /// Time without messages after which a connection is closed. Also limits how long an
+    /// unreachable peer is dialled after the last send.
     pub idle: Duration,
-    /// How long one of two connections that were made at the same moment stays open for what is
-    /// under way.
+    /// Grace period for in-flight data before the losing connection of a simultaneous dial is
+    /// closed.
     pub linger: Duration,
-    /// The age at which whoever has dialled a connection replaces it by a new one, so that the keys
-    /// derived from it are replaced; up to a quarter sooner, so that many do not come at once.
+    /// Age at which the dialling side replaces a connection, which rotates the keys exported from
+    /// it. Jitter shortens the age by up to a quarter to spread out the handshakes.
     pub session_age: Duration,
-    /// How long a connection that was replaced stays open: what was sealed under its keys arrives.
+    /// Time for which a replaced connection stays open, so that in-flight packets encrypted with
+    /// its keys can still be decrypted.
     pub overlap: Duration,
-    /// The longest wait between two attempts to reach a peer directly to which there is a relay,
-    /// and between two attempts to replace a connection that works.
+    /// Maximum backoff between dial attempts while another connection works. Applies to upgrading a
+    /// relayed connection to a direct one, and to replacing an old connection.
     pub retry_direct: Duration,
 }
 
@@ -43,7 +45,7 @@ impl Default for Timing {
             keep_alive: Duration::from_secs(15),
             silence: Duration::from_secs(4),
             initial_rtt: Duration::from_millis(30),
-            // Gossip speaks to each of 500 peers every 40 s on average: connections stay.
+            // With 500 peers, gossip contacts each peer about every 40 s, so connections stay open.
             idle: Duration::from_secs(300),
             linger: Duration::from_secs(1),
             session_age: Duration::from_secs(3600),
@@ -54,14 +56,14 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// Without any packet for so long a connection is lost on which nothing was sent either.
+    /// Returns the QUIC idle timeout, which closes a connection on which no packet arrives.
     pub(super) fn rest(&self) -> Duration {
         4 * self.keep_alive
     }
 
-    /// The age at which to replace a connection whose certificates last for `remaining`; `chance`
-    /// is drawn evenly from 0 to 1. Before the first of them expires there is time for another
-    /// attempt, by when the owner may have a newer one.
+    /// Returns the age at which to replace a connection whose certificates expire in `remaining`.
+    /// `chance` is uniform jitter from 0 to 1. The result leaves time for another attempt before
+    /// expiry, by which point the certificate may have been renewed.
     pub(super) fn lasts(&self, remaining: time::Duration, chance: f64) -> Duration {
         let remaining = Duration::try_from(remaining).unwrap_or_default();
         let longest = self.session_age.min(remaining * 2 / 3).max(SHORTEST_AGE);
@@ -69,15 +71,15 @@ impl Timing {
     }
 }
 
-/// The wait before the next attempt: doubles from [`FIRST`] up to a limit, and is shortened by up
-/// to half so that many peers of one that returns do not come at the same moment.
+/// Exponential backoff that doubles from [`FIRST`] up to a limit. Jitter shortens each delay by up
+/// to half, so that peers do not all redial a returning node at once.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct BackOff {
     attempts: u32,
 }
 
 impl BackOff {
-    /// The next wait; `chance` is drawn evenly from 0 to 1.
+    /// Returns the next delay. `chance` is uniform jitter from 0 to 1.
     pub(super) fn next(&mut self, limit: Duration, chance: f64) -> Duration {
         let full = FIRST.saturating_mul(1 << self.attempts.min(16)).min(limit);
         self.attempts = self.attempts.saturating_add(1);

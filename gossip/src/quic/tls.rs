@@ -18,12 +18,13 @@ use tokio::sync::watch;
 use super::{relay::RELAYED_BYTES, timing::Timing, trust::Trust};
 use crate::identity::{Certificate, Identity, PrivateKey};
 
-/// What members speak.
+/// ALPN protocol for connections between members.
 pub(super) const ALPN_MEMBER: &[u8] = b"weft/1";
-/// What a joiner and an issuer speak.
+/// ALPN protocol for a joining node's connection to an issuer.
 pub(super) const ALPN_JOIN: &[u8] = b"weft-join/1";
 
-/// The certificate that this node presents: a newer one is used from the next connection on.
+/// Resolves the local certificate for each handshake, so that new connections use a renewed
+/// certificate.
 #[derive(Debug)]
 pub(super) struct Presented(pub(super) watch::Receiver<Arc<CertifiedKey>>);
 
@@ -43,7 +44,7 @@ impl ResolvesClientCert for Presented {
     }
 }
 
-/// The chain and the key that a member presents.
+/// Returns the certificate chain and signing key that a member presents in handshakes.
 pub(super) fn member_key(identity: &Identity) -> Arc<CertifiedKey> {
     let certificate = identity.certificate();
     let chain: Vec<_> =
@@ -69,13 +70,14 @@ pub(super) fn server_config(
         .with_client_cert_verifier(Arc::new(trust))
         .with_cert_resolver(Arc::new(presented));
     tls.alpn_protocols = vec![ALPN_MEMBER.to_vec(), ALPN_JOIN.to_vec()];
-    // No resumption: every connection judges the other side's certificate anew.
+    // Disable session resumption, so that every connection verifies the peer's certificate.
     tls.session_storage = Arc::new(NoServerSessionStorage {});
     tls.send_tls13_tickets = 0;
 
     let crypto = QuicServerConfig::try_from(tls).expect("the provider has AES-128-GCM");
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
-    // A peer behind a NAT comes from another port when the NAT has forgotten it (RFC 9000 §9).
+    // Allow migration, because a peer's source port changes when its NAT mapping expires (RFC 9000
+    // §9).
     config.migration(true);
     config.transport_config(Arc::new(transport));
     config
@@ -103,24 +105,26 @@ pub(super) fn client_config(
     config
 }
 
-/// An endpoint whose stateless resets outlive the process (RFC 9000 §10.3): after a restart,
-/// peers learn within one round trip that their connections are gone.
+/// Returns an endpoint configuration whose stateless reset key survives restarts (RFC 9000 §10.3).
+/// After a restart, peers learn within one round trip that their connections are gone.
 pub(super) fn endpoint_config(key: &PrivateKey) -> EndpointConfig {
     let mut config = EndpointConfig::new(Arc::new(key.derive("weft stateless reset 1")));
     let tag = hmac::sign(&key.derive("weft connection id 1"), b"");
     let tag = u64::from_be_bytes(*tag.as_ref().first_chunk().expect("HMAC-SHA-256 has 32 bytes"));
-    // Connection ids are tagged, so that a packet with a made-up one gets no answer.
+    // Tag connection IDs with a keyed hash, so that packets with forged IDs get no response.
     config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(tag)));
-    // After a restart all peers are told at once. A reset is shorter than what it answers, and
-    // only an id that this node has made gets one, so there is nothing to hold back.
+    // Do not rate-limit resets, so that all peers learn of a restart at once. This is safe because
+    // a reset is smaller than the packet that triggers it, and only connection IDs issued by this
+    // node trigger one.
     config.min_reset_interval(Duration::ZERO);
     config
 }
 
-/// How packets go directly from host to host.
+/// Returns the QUIC transport parameters for direct connections.
 pub(super) fn direct(timing: &Timing) -> TransportConfig {
     let idle = IdleTimeout::try_from(timing.rest()).expect("seconds fit a variable-length integer");
-    // Messages come one by one: an acknowledgement that waits for the next only wakes both sides again.
+    // Acknowledge immediately. Messages arrive singly, so a delayed ACK would only cause an extra
+    // wake-up on both sides.
     let mut at_once = AckFrequencyConfig::default();
     at_once.ack_eliciting_threshold(VarInt::from_u32(0));
     let mut config = TransportConfig::default();
@@ -139,7 +143,8 @@ pub(super) fn direct(timing: &Timing) -> TransportConfig {
     config
 }
 
-/// How packets go by a relay: of one length, which fits whatever carries them.
+/// Returns the QUIC transport parameters for relayed connections, with a fixed MTU that fits every
+/// relay path.
 pub(super) fn relayed(timing: &Timing) -> TransportConfig {
     let mut config = direct(timing);
     config

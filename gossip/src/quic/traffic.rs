@@ -5,7 +5,7 @@ use std::sync::{
 
 macro_rules! traffic {
     ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// What has gone over the wire, and what has not.
+        /// Counters of sent, received and dropped messages.
         #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
         pub struct Traffic {
             $($(#[$doc])* pub $name: u64,)*
@@ -33,19 +33,19 @@ macro_rules! traffic {
 }
 
 traffic! {
-    /// Messages that went out in a datagram of their own.
+    /// Messages sent in a QUIC datagram.
     sent_datagrams,
-    /// Messages that went out on a stream.
+    /// Messages sent on a QUIC stream.
     sent_streams,
     sent_bytes,
     received_datagrams,
     received_streams,
     received_bytes,
-    /// Messages that were longer than [`crate::MAX_MESSAGE_BYTES`].
+    /// Messages dropped for exceeding [`crate::MAX_MESSAGE_BYTES`].
     dropped_oversized,
-    /// Messages that no connection came up for in time, or that found a full queue.
+    /// Outgoing messages dropped because a queue was full or no connection was established in time.
     dropped_outgoing,
-    /// Messages that arrived faster than they were taken.
+    /// Incoming messages dropped because the receive queue was full.
     dropped_incoming,
 }
 
@@ -59,7 +59,7 @@ impl Traffic {
     }
 }
 
-/// Counts for one peer and for the whole carrier.
+/// Traffic counters for one peer, which also update the transport's totals.
 #[derive(Debug, Default)]
 pub(super) struct Meter {
     own: Counters,
@@ -109,7 +109,7 @@ impl Meter {
     }
 }
 
-/// How a message travels.
+/// The QUIC mechanism that carries a message.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Way {
     Datagram,

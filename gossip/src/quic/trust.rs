@@ -23,18 +23,18 @@ use weft_model::{ClusterId, NodeId};
 use super::{clock::Clock, refusal::Refusal};
 use crate::identity::{Certificate, Identity, PublicKey, Subject, Token, TokenId, Validity};
 
-/// Who the other end of a connection has proved to be.
+/// The authenticated identity of a connection's peer.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct PeerIdentity {
     pub node: NodeId,
-    /// The name in its certificate.
+    /// The node name from the peer's certificate.
     pub name: Option<String>,
-    /// The key with which it signs.
+    /// The public key from the peer's certificate.
     pub public_key: PublicKey,
     pub validity: Validity,
 }
 
-/// What one member believes of others: decides which certificates it accepts.
+/// The TLS certificate verifier of a cluster member.
 #[derive(Clone, Debug)]
 pub(super) struct Trust {
     cluster: ClusterId,
@@ -42,14 +42,15 @@ pub(super) struct Trust {
     clock: Clock,
     revoked: watch::Receiver<BTreeSet<NodeId>>,
     dismissed: watch::Receiver<Dismissed>,
-    /// With the tokens, on an issuer.
+    /// The local identity, which provides the trusted CAs and, on an issuer, the join tokens.
     identity: watch::Receiver<Identity>,
 }
 
-/// Issuers that may not issue any more, and the nodes whose certificates of theirs stay good.
+/// Dismissed issuers, each with the nodes whose certificates from that issuer stay valid.
 pub type Dismissed = BTreeMap<NodeId, BTreeSet<NodeId>>;
 
-/// Refuses a certificate of `node` if its issuer was dismissed.
+/// Rejects the certificate of `node` if its issuer was dismissed, unless the dismissal exempts that
+/// node.
 pub(crate) fn refuse_dismissed(
     certificate: &Certificate,
     node: NodeId,
@@ -79,7 +80,7 @@ impl Trust {
         Self { cluster, node, clock, revoked, dismissed, identity }
     }
 
-    /// Judges a certificate that claims to be a member's.
+    /// Verifies a member's client certificate and rejects the local node's own identity.
     pub(super) fn judge_member(&self, certificate: &Certificate) -> Result<(), Refusal> {
         match self.judge_node(certificate)? {
             node if node == self.node => Err(Refusal::OwnIdentity(node)),
@@ -87,7 +88,9 @@ impl Trust {
         }
     }
 
-    /// The same, but for this node's own: a host that has it has yet to prove that it has the key, too.
+    /// Verifies a member's certificate and returns its node ID. Accepts the local node's own
+    /// certificate, so that a suspected clone must first prove in the handshake that it holds the
+    /// key.
     fn judge_node(&self, certificate: &Certificate) -> Result<NodeId, Refusal> {
         let anchor = Anchor::new(self.identity.borrow().authorities());
         let node = anchor.judge(self.cluster, certificate, self.clock.now())?;
@@ -131,7 +134,7 @@ impl Trust {
     }
 }
 
-/// What a joiner believes: the token it was given, and nothing else.
+/// The TLS certificate verifier of a joining node. Trusts only the CA that the join token pins.
 #[derive(Debug)]
 pub(super) struct TokenTrust {
     pub(super) token: Token,
@@ -145,7 +148,7 @@ impl TokenTrust {
         others: &[CertificateDer<'_>],
     ) -> Result<(), Refusal> {
         let leaf = Certificate::from_tls(leaf, others)?;
-        // Said before the missing authority: it is the plainer reason of the two.
+        // Check the cluster ID before the CA, because a cluster mismatch is the clearer error.
         if let Subject::Node { cluster, .. } = *leaf.subject()
             && cluster != self.token.cluster
         {
@@ -159,13 +162,14 @@ impl TokenTrust {
         Anchor::new([&authority]).judge(self.token.cluster, &leaf, self.now).map(drop)
     }
 
-    /// Whether `ca` is the authority that the token names.
+    /// Returns whether `ca` is the cluster CA that the token pins.
     pub(super) fn accepts(&self, ca: &Certificate) -> bool {
         *ca.subject() == Subject::Authority && ca.public_key().fingerprint() == self.token.authority
     }
 }
 
-/// The cluster's authorities, as those that sign nodes' certificates.
+/// The trust anchors for node certificates: the current cluster CA and any previous CAs that are
+/// still trusted.
 #[derive(Clone, Debug)]
 pub(crate) struct Anchor {
     roots: Arc<RootCertStore>,
@@ -173,18 +177,19 @@ pub(crate) struct Anchor {
 }
 
 impl Anchor {
-    /// Accepts what one of `authorities` has signed, directly or by an issuer.
+    /// Trusts certificates signed by any of `authorities`, directly or through an issuer.
     pub(crate) fn new<'a>(authorities: impl IntoIterator<Item = &'a Certificate>) -> Self {
         let (mut roots, mut fingerprint) = (RootCertStore::empty(), None);
         for ca in authorities {
-            // A certificate that is no trust anchor is left out: nothing is accepted of it.
+            // Skip a certificate that is not a valid trust anchor. Certificates that it signed are
+            // then rejected.
             let _ = roots.add(ca.der().clone());
             fingerprint.get_or_insert_with(|| ca.public_key().fingerprint());
         }
         Self { roots: Arc::new(roots), fingerprint: fingerprint.unwrap_or_default() }
     }
 
-    /// The node of `cluster` whose certificate this is.
+    /// Verifies a node certificate for `cluster` at the time `now` and returns the node ID.
     pub(crate) fn judge(
         &self,
         cluster: ClusterId,
@@ -212,8 +217,8 @@ impl Anchor {
         }
     }
 
-    /// Checks the signature and the purposes at a time when the certificate was valid: its time
-    /// is judged apart, with a message that shows both clocks.
+    /// Verifies the chain and key usages as of the start of the certificate's validity. Expiry is
+    /// checked separately, to produce an error that shows the validity period and the local time.
     fn verify_signature(&self, certificate: &Certificate) -> Result<(), Refusal> {
         let begin = u64::try_from(certificate.validity().from.unix_timestamp()).unwrap_or(0);
         let refusal = || Refusal::WrongAuthority { ours: self.fingerprint };
@@ -231,7 +236,7 @@ impl Anchor {
     }
 }
 
-/// Whether the cluster's present authority stands for `certificate`, and not one before it.
+/// Returns whether `certificate` chains to the current cluster CA, as opposed to a previous CA.
 pub fn is_by_present_authority(identity: &Identity, certificate: &Certificate) -> bool {
     let begin = certificate.validity().from;
     Anchor::new([identity.ca()]).judge(identity.cluster(), certificate, begin).is_ok()
@@ -275,7 +280,8 @@ impl ClientCertVerifier for Trust {
     }
 }
 
-/// Both sides of the trust in servers differ in nothing but the judgement.
+/// Implements `ServerCertVerifier` around a given certificate check. Shared by the verifiers of
+/// members and joining nodes.
 macro_rules! server_verifier {
     ($name:ident, |$self:ident, $end_entity:ident, $others:ident| $judge:expr) => {
         impl ServerCertVerifier for $name {

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_authority_of_the_cluster_decides() {
+    fn statement_needs_cluster_ca_signature() {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let identities = dirs.each_ref().map(|dir| {
             let now = OffsetDateTime::now_utc();
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_believed_of_its_cluster_node_and_text_only() {
+    fn record_signature_binds_cluster_node_and_text() {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let [own, foreign] = dirs.each_ref().map(|dir| {
             let name = "alpha".parse().unwrap();

@@ -16,7 +16,7 @@ fn identity() -> (tempfile::TempDir, Identity) {
 }
 
 #[test]
-fn fuzz_certificates_are_read_or_refused() {
+fn fuzz_der_certificate_parser() {
     let (_directory, identity) = identity();
     let own = identity.certificate();
     let twice = [own.chain(), identity.ca().chain()].concat();
@@ -29,7 +29,7 @@ fn fuzz_certificates_are_read_or_refused() {
 }
 
 #[test]
-fn fuzz_texts_are_no_keys_certificates_or_tokens() {
+fn fuzz_pem_and_token_parsers() {
     let (_directory, identity) = identity();
     let key = PrivateKey::generate().to_pem().as_bytes().to_vec();
     let token = format!("weft1-{}", "ab".repeat(40)).into_bytes();

@@ -370,7 +370,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reason_is_read_from_the_text_that_carries_it() {
+    fn reason_is_parsed_from_tls_error() {
         let refusal = Refusal::WrongCluster {
             theirs: ClusterId::from([1; 16]),
             ours: ClusterId::from([2; 16]),
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_told_where_the_other_host_is() {
+    fn cloned_node_learns_address_of_original() {
         let other = "192.0.2.7:6790".parse().unwrap();
         let refusal = Refusal::Copied { node: NodeId::from([1; 16]), other };
         assert_eq!(Failure::by_peer(&refusal.to_string()).copied_from(), Some(other));
@@ -390,14 +390,14 @@ mod tests {
     }
 
     #[test]
-    fn what_the_other_side_says_has_no_control_characters_and_an_end() {
+    fn peer_text_is_sanitised_and_truncated() {
         let failure = Failure::by_peer(&format!("\u{1b}[31mred\n{}", "x".repeat(1000)));
         let text = failure.text.strip_prefix("the other side refuses: ").unwrap();
         assert!(text.starts_with("[31mredxxx") && text.len() == 64, "{text:?}");
     }
 
     #[test]
-    fn every_code_is_read_back_and_an_unknown_one_is_a_protocol_error() {
+    fn reason_codes_round_trip() {
         for reason in FailureReason::ALL {
             assert_eq!(FailureReason::of_text(&format!("{reason}: text")), *reason);
         }

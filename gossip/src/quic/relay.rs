@@ -204,13 +204,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_virtual_address_leads_back_to_its_node(id in any::<[u8; 16]>()) {
+        fn virtual_address_round_trips(id in any::<[u8; 16]>()) {
             let node = NodeId::from(id);
             prop_assert_eq!(node_behind(virtual_address(node)), Some(node));
         }
 
         #[test]
-        fn no_unicast_address_in_use_is_virtual(
+        fn real_unicast_address_is_never_virtual(
             ip in any::<u128>(), port in any::<u16>(), v4 in any::<u32>(),
         ) {
             let global = Ipv6Addr::from(ip >> 3 | 1 << 125);

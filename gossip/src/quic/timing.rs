@@ -99,14 +99,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_are_replaced_within_the_last_quarter_of_an_hour() {
+    fn session_is_replaced_after_45_to_60_minutes() {
         let timing = Timing::default();
         let minutes = |chance| timing.lasts(time::Duration::days(9), chance).as_secs() / 60;
         assert_eq!([0.0, 0.5, 1.0].map(minutes), [45, 52, 60]);
     }
 
     #[test]
-    fn there_is_time_to_try_again_before_a_certificate_expires() {
+    fn session_is_replaced_before_certificate_expiry() {
         let timing = Timing::default();
         let mut remaining = time::Duration::minutes(30);
         let mut attempts = 0;
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_double_up_to_the_limit_and_begin_anew_after_success() {
+    fn backoff_doubles_to_limit_and_resets() {
         let mut back_off = BackOff::default();
         let limit = Duration::from_millis(500);
         let waits: Vec<_> = (0..6).map(|_| back_off.next(limit, 1.0).as_millis()).collect();

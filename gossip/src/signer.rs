@@ -90,7 +90,7 @@ impl Signer for RecordSigner {
 }
 
 #[cfg(test)]
-#[expect(clippy::print_stdout, reason = "a measured figure, shown when asked for")]
+#[expect(clippy::print_stdout, reason = "prints measurements for --nocapture")]
 mod tests {
     use std::time::Instant;
 

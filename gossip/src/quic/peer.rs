@@ -208,7 +208,7 @@ impl Peer {
         self.expected = self.expected.filter(|known| (known.link, known.signs) == (id, signs));
         let silence = self.context.timing.silence;
         if self.expected.is_some_and(|known| known.since.elapsed() >= silence) {
-            link.close("closed: no answer");
+            link.close("closed: peer unresponsive");
             self.forget(id, ConnectionError::TimedOut).await;
         }
     }
@@ -323,7 +323,7 @@ impl Peer {
                 return self.tell_idle().await;
             }
             (Ok(link), Target::Node(_)) => {
-                let text = format!("node {} is there now", link.peer.node);
+                let text = format!("the address now belongs to node {}", link.peer.node);
                 self.tell(Event::Met { link, waiting: Vec::new() }).await;
                 Failure::new(FailureReason::Unreachable, text)
             }
@@ -343,11 +343,11 @@ impl Peer {
         match outcome {
             Ok(link) if Target::Node(link.peer.node) == self.target => self.adopt(link).await,
             Ok(link) => {
-                link.close("closed: the relay path led to another node");
+                link.close("closed: relay path reached the wrong node");
                 self.relay.put_off(self.context.timing.retry_refused);
             }
             Err(failure) => {
-                tracing::debug!(peer = ?self.target, reason = %failure, "a relay path failed");
+                tracing::debug!(peer = ?self.target, reason = %failure, "failed to connect to peer over the relay path");
                 self.relay.put_off(self.longest_wait(&failure));
             }
         }
@@ -392,7 +392,7 @@ impl Peer {
         }
         let failure = Failure::from(error);
         tracing::debug!(peer = %link.peer.node, address = %link.address, reason = %failure,
-            "a connection ended");
+            "peer connection closed");
         if failure.reason.is_lasting() {
             let failure = failure.clone();
             let connected = !self.links.is_empty();
@@ -487,7 +487,7 @@ impl Peer {
         if let Some(link) = self.links.preferred().cloned() {
             link.flush(FLUSH_LIMIT).await;
         }
-        self.close_all("closed: the agent stops");
+        self.close_all("closed: agent shutting down");
     }
 }
 

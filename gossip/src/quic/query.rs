@@ -42,7 +42,7 @@ pub(super) async fn serve(
         Ok(Ok(Question::Renewal(request))) => enrolment::renew(context, link, &request),
         Ok(Ok(Question::Read { read })) => tell(context, read).await,
         Ok(Err(why)) => Answer::refused(&Refusal::Request(why)),
-        Err(_) => Answer::refused(&Refusal::Request("the request does not end".to_owned())),
+        Err(_) => Answer::refused(&Refusal::Request("timed out reading the request".to_owned())),
     };
     // If the response is lost, the member retries the request.
     let _ = write_json(&mut send, &answer).await;
@@ -50,7 +50,9 @@ pub(super) async fn serve(
 
 async fn tell(context: &Context, what: String) -> Answer {
     let Some(read) = &context.read else {
-        return Answer::refused(&Refusal::Request("this agent lets nobody read".to_owned()));
+        return Answer::refused(&Refusal::Request(
+            "remote reads are disabled on this agent".to_owned(),
+        ));
     };
     match tokio::time::timeout(READ_LIMIT, read(what)).await {
         Ok(Ok(text)) => Answer::Told(text),
@@ -79,7 +81,9 @@ impl QuicCarrier {
         match asked.unwrap_or_else(|_| Err(Failure::timeout(ANSWER_LIMIT)))? {
             Answer::Told(text) => Ok(text),
             Answer::Refused(text) => Err(Failure::by_peer(&text)),
-            Answer::Admitted(_) => Err(Failure::new(FailureReason::Protocol, "another answer")),
+            Answer::Admitted(_) => {
+                Err(Failure::new(FailureReason::Protocol, "unexpected response to a remote read"))
+            }
         }
     }
 

@@ -88,72 +88,70 @@ impl fmt::Display for Refusal {
         write!(f, "{}: ", self.reason())?;
         match self {
             Self::WrongCluster { theirs, ours } => {
-                write!(f, "certificate is of cluster {theirs}, ours is {ours}")
+                write!(f, "certificate belongs to cluster {theirs}, expected cluster {ours}")
             }
             Self::WrongAuthority { ours } => write!(
                 f,
-                "certificate is not signed by the authority with fingerprint {}",
+                "certificate is not signed by the cluster CA with fingerprint {}",
                 hex::encode(ours)
             ),
             Self::Clock { holder, validity, now } => write!(
                 f,
-                "certificate of node {holder} is valid {validity}, and the clock here says {}; \
-                 set the clocks, or renew the certificate",
+                "certificate of node {holder} is valid {validity}, but the current time is \
+                 {}; synchronise the clocks or renew the certificate",
                 instant(*now)
             ),
             Self::JoinerClock { theirs, ours, validity } => write!(
                 f,
-                "the joiner's clock says {}, ours {}, so that its certificate, valid {validity}, \
-                 would be of no use; set the clocks",
+                "the requesting node's clock is at {} and the issuer's at {}, so a \
+                 certificate valid {validity} would be unusable; synchronise the clocks",
                 instant(*theirs),
                 instant(*ours)
             ),
             Self::Certificate(error) => write!(f, "{error}"),
             Self::ForeignKey { claimed, actual } => {
-                write!(f, "certificate is that of node {claimed}, but its key that of {actual}")
+                write!(f, "certificate names node {claimed}, but its key belongs to node {actual}")
             }
-            Self::NotOfThisKind => {
-                f.write_str("the certificate is not of the kind that this protocol asks for")
-            }
+            Self::NotOfThisKind => f.write_str("certificate type is not allowed for this protocol"),
             Self::Dismissed(issuer) => {
-                write!(f, "certificate was issued by node {issuer}, which may not do that any more")
+                write!(f, "certificate was signed by node {issuer}, which is no longer an issuer")
             }
             Self::Revoked(node) => write!(f, "node {node} has been removed from the cluster"),
             Self::OwnIdentity(node) => write!(
                 f,
-                "both ends are node {node}: a copy of one host's state runs on another; \
-                 remove it there and join again"
+                "both ends identify as node {node}, so one host runs a copy of the other's \
+                 state directory; on the copy, remove the directory and run `weft join`"
             ),
             Self::Copied { node, other } => write!(
                 f,
-                "{OTHER_HOST}{other} is node {node} already: two run with one identity; remove the \
-                 state directory of the copy and join again"
+                "{OTHER_HOST}{other} is already connected as node {node}; on the cloned \
+                 host, remove the state directory and run `weft join`"
             ),
             Self::Token(TokenRefusal::Unknown(token)) => write!(
                 f,
-                "token {token} is not known here or its secret is wrong; \
-                 create one with `weft token create`"
+                "token {token} is unknown to this issuer or has the wrong secret; create a \
+                 new token with `weft token create`"
             ),
             Self::Token(TokenRefusal::Expired { token, expired, now }) => write!(
                 f,
-                "token {token} expired at {}, and it is {}; create one with `weft token create`",
+                "token {token} expired at {} (current time {}); create a new token with \
+                 `weft token create`",
                 instant(*expired),
                 instant(*now)
             ),
             Self::Token(TokenRefusal::UsedUp(token)) => write!(
                 f,
-                "token {token} has been used up by another node; \
-                 create one with `weft token create`"
+                "token {token} has no uses left; create a new token with `weft token create`"
             ),
             Self::NotIssuer => f.write_str(
-                "this node may not admit others; \
-                 use a token with the address of an issuer: `weft issuer ls` lists them",
+                "the contacted node is not an issuer; use a token with an issuer's address \
+                 (`weft issuer ls` lists the issuers)",
             ),
             Self::Name { name, why } => {
-                write!(f, "a node cannot join as {name}: {why}; choose another name")
+                write!(f, "cannot join as {name}: {why}; choose another name")
             }
             Self::Request(what) => f.write_str(what),
-            Self::Busy => f.write_str("too many nodes are joining at once; try again"),
+            Self::Busy => f.write_str("the agent is too busy to serve the request; try again"),
             Self::Internal(what) => f.write_str(what),
         }
     }
@@ -276,7 +274,10 @@ impl Failure {
     }
 
     pub(crate) fn timeout(after: std::time::Duration) -> Self {
-        Self::new(FailureReason::Timeout, format!("no answer within {:.1} s", after.as_secs_f64()))
+        Self::new(
+            FailureReason::Timeout,
+            format!("no response within {:.1} s", after.as_secs_f64()),
+        )
     }
 
     pub(super) fn by_peer(text: &str) -> Self {
@@ -315,11 +316,11 @@ impl From<quinn::ConnectionError> for Failure {
             E::ApplicationClosed(ref close) if !close.reason.is_empty() => {
                 Self::by_peer(&String::from_utf8_lossy(&close.reason))
             }
-            E::TimedOut => Self::new(FailureReason::Timeout, "the other side has fallen silent"),
-            E::Reset => Self::new(FailureReason::Closed, "the other side has restarted"),
-            E::LocallyClosed => Self::new(FailureReason::Closed, "closed here"),
+            E::TimedOut => Self::new(FailureReason::Timeout, "the peer stopped responding"),
+            E::Reset => Self::new(FailureReason::Closed, "the peer has restarted"),
+            E::LocallyClosed => Self::new(FailureReason::Closed, "connection closed locally"),
             E::ApplicationClosed(_) => {
-                Self::new(FailureReason::Closed, "the other side has closed")
+                Self::new(FailureReason::Closed, "the peer closed the connection")
             }
             E::VersionMismatch
             | E::TransportError(_)
@@ -352,7 +353,7 @@ fn quoted(text: &str) -> String {
 }
 
 /// Local prefix for text received from the peer. Never sent on the wire.
-const BY_PEER: &str = "the other side refuses: ";
+const BY_PEER: &str = "rejected by peer: ";
 /// Marker before the address in a `Copied` refusal. Peers parse this text, so it is part of the
 /// wire format.
 const OTHER_HOST: &str = "the host at ";
@@ -386,13 +387,17 @@ mod tests {
         let other = "192.0.2.7:6790".parse().unwrap();
         let refusal = Refusal::Copied { node: NodeId::from([1; 16]), other };
         assert_eq!(Failure::by_peer(&refusal.to_string()).copied_from(), Some(other));
-        assert_eq!(Failure::from(&refusal).copied_from(), None, "that was another's connection");
+        assert_eq!(
+            Failure::from(&refusal).copied_from(),
+            None,
+            "a local rejection must not mark this node as the clone"
+        );
     }
 
     #[test]
     fn peer_text_is_sanitised_and_truncated() {
         let failure = Failure::by_peer(&format!("\u{1b}[31mred\n{}", "x".repeat(1000)));
-        let text = failure.text.strip_prefix("the other side refuses: ").unwrap();
+        let text = failure.text.strip_prefix("rejected by peer: ").unwrap();
         assert!(text.starts_with("[31mredxxx") && text.len() == 64, "{text:?}");
     }
 

@@ -54,7 +54,7 @@ pub(super) fn member_key(identity: &Identity) -> Arc<CertifiedKey> {
 
 pub(super) fn certified(chain: &[&Certificate], key: &PrivateKey) -> Arc<CertifiedKey> {
     let signer = rustls::crypto::aws_lc_rs::sign::any_eddsa_type(&key.pkcs8())
-        .expect("an Ed25519 key signs");
+        .expect("rustls supports Ed25519 keys");
     let chain = chain.iter().map(|certificate| certificate.der().clone()).collect();
     Arc::new(CertifiedKey::new(chain, signer))
 }
@@ -66,7 +66,7 @@ pub(super) fn server_config(
 ) -> quinn::ServerConfig {
     let mut tls = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .expect("the provider has TLS 1.3")
+        .expect("the crypto provider supports TLS 1.3")
         .with_client_cert_verifier(Arc::new(trust))
         .with_cert_resolver(Arc::new(presented));
     tls.alpn_protocols = vec![ALPN_MEMBER.to_vec(), ALPN_JOIN.to_vec()];
@@ -74,7 +74,7 @@ pub(super) fn server_config(
     tls.session_storage = Arc::new(NoServerSessionStorage {});
     tls.send_tls13_tickets = 0;
 
-    let crypto = QuicServerConfig::try_from(tls).expect("the provider has AES-128-GCM");
+    let crypto = QuicServerConfig::try_from(tls).expect("the crypto provider supports AES-128-GCM");
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
     // Allow migration, because a peer's source port changes when its NAT mapping expires (RFC 9000
     // §9).
@@ -91,7 +91,7 @@ pub(super) fn client_config(
 ) -> quinn::ClientConfig {
     let mut tls = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .expect("the provider has TLS 1.3")
+        .expect("the crypto provider supports TLS 1.3")
         .dangerous()
         .with_custom_certificate_verifier(verifier)
         .with_client_cert_resolver(Arc::new(presented));
@@ -99,7 +99,7 @@ pub(super) fn client_config(
     tls.resumption = Resumption::disabled();
     tls.enable_sni = false;
 
-    let crypto = QuicClientConfig::try_from(tls).expect("the provider has AES-128-GCM");
+    let crypto = QuicClientConfig::try_from(tls).expect("the crypto provider supports AES-128-GCM");
     let mut config = quinn::ClientConfig::new(Arc::new(crypto));
     config.transport_config(Arc::new(transport));
     config
@@ -122,7 +122,8 @@ pub(super) fn endpoint_config(key: &PrivateKey) -> EndpointConfig {
 
 /// Returns the QUIC transport parameters for direct connections.
 pub(super) fn direct(timing: &Timing) -> TransportConfig {
-    let idle = IdleTimeout::try_from(timing.rest()).expect("seconds fit a variable-length integer");
+    let idle =
+        IdleTimeout::try_from(timing.rest()).expect("the idle timeout fits in a QUIC varint");
     // Acknowledge immediately. Messages arrive singly, so a delayed ACK would only cause an extra
     // wake-up on both sides.
     let mut at_once = AckFrequencyConfig::default();

@@ -78,7 +78,7 @@ async fn two_that_dial_at_once_settle_on_one_connection_and_lose_nothing() {
     assert_eq!(&beta.recv().await.message[..], b"from gamma");
 
     let id = |a: &Agent, b: &Agent| a.carrier.session(b.node()).map(|s| s.id());
-    // Longer than a surplus connection lingers: then there is no other, and this one has stayed.
+    // Wait longer than the linger period, so that the redundant connection has closed.
     let span = Timing::default().linger + Duration::from_millis(500);
     let agreed = || id(&beta, &gamma).filter(|one| Some(*one) == id(&gamma, &beta));
     let exchange = async {
@@ -207,7 +207,7 @@ async fn an_idle_connection_is_closed_and_made_again_when_needed() {
 async fn sending_to_nobody_neither_blocks_nor_keeps_more_than_the_newest() {
     let cluster = Cluster::start();
     let beta = cluster.member("beta").await;
-    // Bound and never read: packets vanish there.
+    // A socket that is never read acts as a black hole.
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let nobody = silent.local_addr().unwrap();
     let begin = Instant::now();
@@ -224,7 +224,7 @@ async fn sending_to_nobody_neither_blocks_nor_keeps_more_than_the_newest() {
     assert_eq!(failure.reason, FailureReason::Timeout, "{failure}");
     assert!(beta.carrier.failures()[&FailureReason::Timeout] >= 1);
 
-    // Others are served meanwhile.
+    // The unreachable peer must not block other peers.
     beta.send(&cluster.issuer, "hello");
     cluster.issuer.recv().await;
 }
@@ -317,7 +317,7 @@ async fn a_member_reads_what_another_tells_and_hears_why_it_does_not() {
     let beta = cluster.member("beta").await;
     let (alpha, address) = (cluster.issuer.node(), cluster.issuer.address());
     let read = async |what| beta.carrier.read(alpha, address, what).await;
-    // There was no connection before.
+    // The first read has to establish the connection.
     assert_eq!(read("/v1/status").await.unwrap().len(), 3 << 20);
     let refused = read("/v1/tokens").await.unwrap_err();
     assert!(refused.text.contains("/v1/tokens is not for others"), "{refused}");

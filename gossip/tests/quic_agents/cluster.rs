@@ -22,20 +22,20 @@ use weft_model::NodeId;
 
 pub(crate) const LOOPBACK: &str = "127.0.0.1:0";
 
-/// A cluster whose first node admits others.
+/// A test cluster whose first node is the issuer.
 pub(crate) struct Cluster {
     pub(crate) dir: tempfile::TempDir,
     pub(crate) issuer: Agent,
-    /// Names that the issuer's agent says are taken.
+    /// Names that the issuer rejects as already in use.
     pub(crate) taken: Arc<Mutex<BTreeSet<String>>>,
 }
 
-/// One running agent, as far as this crate goes.
+/// A node's identity and running QUIC transport, without gossip.
 pub(crate) struct Agent {
     pub(crate) identity: Identity,
     pub(crate) carrier: Arc<QuicCarrier>,
     pub(crate) revoked: watch::Sender<BTreeSet<NodeId>>,
-    /// Seconds by which the agent's clock is off.
+    /// Offset of the agent's clock in seconds.
     pub(crate) clock_error: Arc<AtomicI64>,
 }
 
@@ -44,7 +44,7 @@ impl Cluster {
         Self::start_with(|_| {})
     }
 
-    /// A cluster whose first node is set up by `edit`.
+    /// Starts a cluster, applying `edit` to the issuer's configuration.
     pub(crate) fn start_with(edit: impl FnOnce(&mut QuicConfig)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let name = "alpha".parse().unwrap();
@@ -106,7 +106,7 @@ impl Cluster {
         Box::pin(self.join(name, token).run()).await
     }
 
-    /// A member that has joined and runs.
+    /// Joins a new node and starts its transport.
     pub(crate) async fn member(&self, name: &str) -> Agent {
         Agent::start(self.admit(name).await)
     }
@@ -152,13 +152,13 @@ impl Agent {
         self.carrier.send(to.address(), message.into());
     }
 
-    /// The next message; panics with what the carrier knows if none comes.
+    /// Receives the next message. Panics with the transport state on timeout.
     pub(crate) async fn recv(&self) -> Received {
         let received = tokio::time::timeout(LIMIT, self.carrier.recv()).await;
         received.unwrap_or_else(|_| panic!("no message within {LIMIT:?}: {}", self.state()))
     }
 
-    /// Waits until `read` gives something.
+    /// Polls `read` until it returns a value. Panics with the transport state on timeout.
     pub(crate) async fn until<T>(
         &self,
         what: &str,
@@ -174,7 +174,7 @@ impl Agent {
         }
     }
 
-    /// The text of the failure that this agent notes with `address`.
+    /// Waits until the agent records a connection failure for `address`, and returns the failure.
     pub(crate) async fn failure_with(&self, address: SocketAddr) -> weft_gossip::quic::Failure {
         self.until("failed", |carrier| {
             carrier.last_failures().get(&address).map(|last| last.failure.clone())
@@ -192,7 +192,7 @@ impl Agent {
     }
 }
 
-/// Checks again and again that something holds, for as long as `span`.
+/// Runs `check` repeatedly for `span`.
 pub(crate) async fn throughout(span: Duration, mut check: impl FnMut()) {
     let end = Instant::now() + span;
     while Instant::now() < end {
@@ -201,8 +201,8 @@ pub(crate) async fn throughout(span: Duration, mut check: impl FnMut()) {
     }
 }
 
-/// Waits until `read` has given the same for as long as `span`. What it gives first may change: an
-/// attempt of either side may still be under way.
+/// Waits until `read` has returned the same value for `span`. Early values can change while a dial
+/// attempt from either side is still in progress.
 pub(crate) async fn settled<T: PartialEq + Debug>(
     span: Duration,
     mut read: impl FnMut() -> Option<T>,
@@ -224,5 +224,5 @@ pub(crate) async fn settled<T: PartialEq + Debug>(
     }
 }
 
-/// How long anything may take before a test fails.
+/// Timeout for every wait in these tests.
 pub(crate) const LIMIT: Duration = Duration::from_secs(15);

@@ -91,7 +91,7 @@ fn a_peer_that_was_killed_is_reached_again_as_soon_as_it_is_back() {
         beta.recv().await;
     });
 
-    // Nothing runs any more that could say goodbye.
+    // Drop the runtime first, so that the agent cannot close its connections.
     dies.shutdown_background();
     drop(beta);
     let took = stays.block_on(async {
@@ -109,7 +109,7 @@ fn a_peer_that_was_killed_is_reached_again_as_soon_as_it_is_back() {
             assert!(begin.elapsed() < Duration::from_secs(5), "{}", cluster.issuer.state());
         }
     });
-    // Before the connection would have timed out.
+    // The reconnect must be faster than the connection timeout.
     assert!(took < Timing::default().silence, "{took:?}");
 }
 
@@ -125,13 +125,13 @@ async fn a_healed_link_is_used_again_at_the_next_attempt() {
     relay.cut.store(true, Ordering::Relaxed);
     let cut = Instant::now();
     let mut noticed = None;
-    // While it is cut off, gossip goes on trying.
+    // Keep sending during the outage, as gossip would.
     while cut.elapsed() < Duration::from_secs(3) {
         beta.carrier.send(relay.address, "into the void".into());
         tokio::time::sleep(Duration::from_millis(100)).await;
         noticed = noticed.or_else(|| beta.carrier.peers().is_empty().then(|| cut.elapsed()));
     }
-    // Long before a connection that rests would end.
+    // The loss is detected after the `silence` timeout, long before the QUIC idle timeout.
     assert!(noticed.is_some_and(|after| after >= quick.silence), "{noticed:?}");
     relay.cut.store(false, Ordering::Relaxed);
     let healed = Instant::now();
@@ -140,7 +140,7 @@ async fn a_healed_link_is_used_again_at_the_next_attempt() {
     assert!(healed.elapsed() < patience, "{:?}", healed.elapsed());
 }
 
-/// Waits for the system to give the port of a killed agent free.
+/// Restarts an agent on `address` once the kernel has released the killed agent's port.
 async fn rebind(identity: Identity, address: SocketAddr) -> Agent {
     let end = Instant::now() + Duration::from_secs(5);
     loop {
@@ -152,7 +152,8 @@ async fn rebind(identity: Identity, address: SocketAddr) -> Agent {
     }
 }
 
-/// A link that can be cut: passes packets between whoever sends to it first and one target.
+/// A UDP proxy between its most recent client and one target, which can be cut to simulate an
+/// outage.
 struct Relay {
     address: SocketAddr,
     cut: Arc<AtomicBool>,
@@ -175,7 +176,7 @@ impl Relay {
             while let Ok((length, source)) = from.recv_from(&mut packet).await {
                 client.send_replace(Some(source));
                 if !blocked.load(Ordering::Relaxed) {
-                    // A packet that cannot be sent is a lost packet.
+                    // Treat a send error as packet loss.
                     let _ = to.send(&packet[..length]).await;
                 }
             }

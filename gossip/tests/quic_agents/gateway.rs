@@ -15,10 +15,10 @@ use weft_gossip::quic::QuicConfig;
 
 use crate::cluster::LOOPBACK;
 
-/// A router before one host that translates the addresses of whoever sends through it: the host
-/// sees each sender at a port of the gateway's, and reaches it there.
+/// A simulated NAT in front of one host. The host sees each sender at a separate gateway port and
+/// replies to that port.
 pub(crate) struct Gateway {
-    /// Where the host is reached by way of the gateway.
+    /// The gateway address at which senders reach the host.
     pub(crate) address: SocketAddr,
     rules: Arc<Mutex<Rules>>,
     host: watch::Sender<SocketAddr>,
@@ -30,12 +30,12 @@ struct Rules {
     blocked: BTreeSet<SocketAddr>,
     all_blocked: bool,
     delay: Duration,
-    /// Counts the times at which all mappings were forgotten.
+    /// Incremented each time all NAT mappings are flushed.
     generation: u64,
 }
 
 impl Gateway {
-    /// A gateway for a host that is not known yet.
+    /// Starts a gateway with no host behind it yet.
     pub(crate) async fn start() -> Self {
         let inner = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
         let address = inner.local_addr().unwrap();
@@ -46,26 +46,27 @@ impl Gateway {
         Self { address, rules, host, _task: task }
     }
 
-    /// Sets an agent up behind the gateway: it tells others to reach it there.
+    /// Configures an agent to run behind the gateway and advertise the gateway's address.
     pub(crate) fn shelter(&self, config: &mut QuicConfig) {
-        // Free at this moment; the system hands it to nobody else so soon.
+        // Pick a port that is free now. The kernel is unlikely to reassign the port before the
+        // agent binds it.
         let free = std::net::UdpSocket::bind(LOOPBACK).and_then(|socket| socket.local_addr());
         config.bind = free.unwrap();
         config.advertise = Some(self.address);
         self.host.send_replace(config.bind);
     }
 
-    /// Where the sheltered agent sends from.
+    /// Returns the bind address of the agent behind the gateway.
     pub(crate) fn host(&self) -> SocketAddr {
         *self.host.borrow()
     }
 
-    /// Lets nothing through between the host and `sender` any more.
+    /// Drops all packets between the host and `sender`.
     pub(crate) fn block(&self, sender: SocketAddr) {
         self.rules.lock().unwrap().blocked.insert(sender);
     }
 
-    /// Lets nothing through any more.
+    /// Drops all packets in both directions.
     pub(crate) fn block_all(&self) {
         self.rules.lock().unwrap().all_blocked = true;
     }
@@ -76,12 +77,12 @@ impl Gateway {
         rules.all_blocked = false;
     }
 
-    /// Makes every round trip longer by `delay`.
+    /// Adds `delay` to every round trip.
     pub(crate) fn delay(&self, delay: Duration) {
         self.rules.lock().unwrap().delay = delay;
     }
 
-    /// Forgets who has which port: from now on the host sees all senders at other ones.
+    /// Flushes the NAT mappings, so that the host sees every sender at a new port.
     pub(crate) fn forget_mappings(&self) {
         self.rules.lock().unwrap().generation += 1;
     }
@@ -110,12 +111,12 @@ async fn translate(
             tasks.spawn(mapping.run(to_send, *host.borrow()));
             packets
         });
-        // A full queue loses packets, as a router does.
+        // Drop the packet if the queue is full, as a router would.
         let _ = mapping.try_send(packet[..length].to_vec());
     }
 }
 
-/// The port that one sender has.
+/// The NAT mapping of one sender.
 struct Mapping {
     sender: SocketAddr,
     inner: Arc<UdpSocket>,
@@ -140,7 +141,7 @@ impl Mapping {
                         let _ = outer.send_to(&out, host).await;
                     }
                 }
-                // An error tells that a packet before was refused.
+                // Ignore receive errors, which report ICMP errors for earlier packets.
                 Ok((length, from)) = outer.recv_from(&mut packet) => {
                     if from == host && self.is_open() {
                         let _ = self.inner.send_to(&packet[..length], self.sender).await;
@@ -157,7 +158,7 @@ impl Mapping {
     }
 }
 
-/// An address where packets vanish, and how many have.
+/// A UDP black hole that counts the packets sent to it.
 pub(crate) struct Sink {
     socket: std::net::UdpSocket,
 }
@@ -173,7 +174,7 @@ impl Sink {
         self.socket.local_addr().unwrap()
     }
 
-    /// How many packets have come since the last call.
+    /// Returns the number of packets received since the last call.
     pub(crate) fn packets(&self) -> usize {
         std::iter::from_fn(|| self.socket.recv_from(&mut [0; 2048]).ok()).count()
     }

@@ -1,4 +1,4 @@
-//! Issuers below the cluster's authority.
+//! Tests intermediate issuers and cluster CA rotation.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -38,7 +38,7 @@ async fn whoever_an_issuer_admits_is_a_member_until_it_is_dismissed() {
     let read = Identity::load(&cluster.state_dir("gamma")).unwrap();
     assert_eq!(read.certificate(), gamma.certificate());
 
-    // Those that the authority and the issuer have admitted accept each other.
+    // Nodes admitted by the cluster CA and by the issuer accept each other.
     let observer = Agent::start_with(cluster.admit("epsilon").await, |config| {
         config.dismissed = dismissed;
     });
@@ -48,7 +48,7 @@ async fn whoever_an_issuer_admits_is_a_member_until_it_is_dismissed() {
     observer.send(&gamma, "hello");
     assert_eq!(gamma.recv().await.from, observer.node());
 
-    // Dismissed, its certificates count for those that had one by then.
+    // After the dismissal, only the certificates of the listed nodes stay valid.
     dismissing.send_replace([(beta.node(), BTreeSet::from([gamma.node()]))].into());
     let delta = Agent::start(delta);
     delta.send(&observer, "hello");
@@ -74,7 +74,7 @@ async fn an_authority_is_replaced_while_members_go_on_to_accept_each_other() {
     let issuing = cluster.issuer.carrier.identity();
     assert_eq!(issuing.issuer().unwrap().authority.root(), next.root());
 
-    // Their certificates are those of the former one.
+    // Both nodes still present certificates from the previous CA.
     beta.send(&cluster.issuer, "hello");
     assert_eq!(cluster.issuer.recv().await.from, beta.node());
     let renewed = beta.carrier.renew(cluster.issuer.node()).await.unwrap();
@@ -83,7 +83,7 @@ async fn an_authority_is_replaced_while_members_go_on_to_accept_each_other() {
     beta.carrier.present(renewed).unwrap();
     beta.send(&gamma, "one of each");
     assert_eq!(gamma.recv().await.from, beta.node());
-    // Who joins meanwhile accepts both.
+    // A node that joins during the rotation trusts both CAs.
     let own = cluster.issuer.carrier.renew(cluster.issuer.node()).await.unwrap();
     cluster.issuer.carrier.present(own).unwrap();
     let (issuer, seeds) = (issuing.issuer().unwrap(), [cluster.issuer.address()]);
@@ -94,7 +94,7 @@ async fn an_authority_is_replaced_while_members_go_on_to_accept_each_other() {
     delta.send(&gamma, "new and old");
     assert_eq!(gamma.recv().await.from, delta.node());
 
-    // After its end nobody is accepted who has nothing else.
+    // Once the previous CA is retired, its certificates are rejected.
     delta.carrier.settle().unwrap();
     let late = Agent::start(late);
     late.send(&delta, "late");

@@ -9,7 +9,7 @@ use weft_gossip::{
 
 use crate::cluster::{Agent, Cluster};
 
-/// The failure with each seed.
+/// Returns the per-seed failures of a rejected join.
 fn attempts(error: JoinError) -> Vec<Attempt> {
     match error {
         JoinError::Refused { attempts, .. } => attempts.0,
@@ -17,7 +17,8 @@ fn attempts(error: JoinError) -> Vec<Attempt> {
     }
 }
 
-/// What both sides say of a join that must fail for `reason`, and that it left nothing behind.
+/// Asserts that a join failed with `reason` on both sides and left no identity behind. Returns the
+/// error texts of the joining node and the issuer.
 async fn refused(
     cluster: &Cluster,
     name: &str,
@@ -141,8 +142,8 @@ async fn a_clock_that_is_far_off_is_named_with_both_times() {
 #[tokio::test]
 async fn an_issuer_checks_the_joiners_clock_against_the_certificate_it_would_issue() {
     let cluster = Cluster::start();
-    // The issuer's own certificate still covers a clock that lags an hour behind it, but one
-    // that it issues two hours from now does not cover the present.
+    // The issuer's clock is two hours ahead. Its existing certificate is still valid for the
+    // joining node, but a new certificate, backdated by only one hour, would not be valid yet.
     cluster.issuer.clock_error.store(2 * 3600, Ordering::Relaxed);
     let token = cluster.token_of(Grant { ttl: Duration::from_secs(86_400), uses: 1 });
     let error = cluster.try_admit("beta", token.clone()).await.unwrap_err();
@@ -231,7 +232,7 @@ async fn a_join_that_is_killed_at_any_moment_leaves_nothing_half_done() {
             }
         }
     }
-    // The token has one use, and the joiner lost the answer to it perhaps many times.
+    // The single-use token must still work, although cancelled attempts may have consumed it.
     let identity = match joined {
         Some(identity) => identity,
         None => cluster.try_admit("beta", token).await.unwrap(),

@@ -1,4 +1,4 @@
-//! Agents on loopback: real sockets, real certificates, ports chosen by the system.
+//! Tests the QUIC transport with real certificates and sockets on ephemeral loopback ports.
 
 #![expect(clippy::print_stdout, reason = "measured figures, shown when asked for")]
 #![expect(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]

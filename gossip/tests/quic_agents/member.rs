@@ -17,11 +17,11 @@ use weft_model::{NetworkId, Node, NodeId, NodeState, WantRecord};
 
 use crate::cluster::{Agent, LIMIT};
 
-/// An agent that gossips.
+/// A test agent that also runs the gossip task.
 pub(crate) struct Member {
     pub(crate) agent: Agent,
     pub(crate) gossip: Gossip,
-    /// How many things it has published.
+    /// Number of records published so far, used to generate unique keys.
     told: AtomicU8,
     _stop: DropGuard,
 }
@@ -70,7 +70,7 @@ impl Member {
         view.members.get(&other.node()).is_some_and(|member| member.liveness == Liveness::Alive)
     }
 
-    /// Publishes something and waits until `other` has it. Returns how long it took.
+    /// Publishes a record and waits until `other` has received it. Returns the elapsed time.
     pub(crate) async fn tell(&self, other: &Self) -> Duration {
         let network = NetworkId::from([self.told.fetch_add(1, Ordering::Relaxed); 16]);
         let begin = Instant::now();
@@ -85,8 +85,8 @@ impl Member {
         begin.elapsed()
     }
 
-    /// Publishes until something has reached `other` while that received nothing of anti-entropy:
-    /// so it was pushed.
+    /// Publishes records until one reaches `other` with no anti-entropy message in between, which
+    /// proves that eager push works.
     pub(crate) async fn push(&self, other: &Self) {
         let exchanges = || other.gossip.counters().gossip.received_messages;
         let end = Instant::now() + LIMIT;
@@ -106,7 +106,7 @@ impl Member {
     }
 }
 
-/// Waits until each of `members` sees all of them alive.
+/// Waits until all `members` see each other as alive.
 pub(crate) async fn all_alive(members: &[&Member]) {
     for member in members {
         let others = members.iter().filter(|other| other.node() != member.node());

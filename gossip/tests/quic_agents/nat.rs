@@ -11,8 +11,8 @@ use crate::{
     member::{Member, all_alive},
 };
 
-/// One member that everybody reaches, and one behind a NAT: what it says of its address is of no
-/// use to others, and the other sees it at a port of the NAT's.
+/// Two members, one publicly reachable and one behind NAT. The NATed member advertises an
+/// unreachable address, and its peer sees it at a NAT port.
 struct Site {
     nat: Gateway,
     nowhere: Sink,
@@ -29,7 +29,7 @@ impl Site {
             config.timing = timing;
         });
         let nowhere = Sink::open();
-        // By the NAT, too: the token names the address that the gateway has.
+        // The join also goes through the NAT, because the token holds the gateway's address.
         let identity = cluster.admit("inside").await;
         let inside = Agent::start_with(identity, |config| {
             config.advertise = Some(nowhere.address());
@@ -121,13 +121,13 @@ async fn a_lost_node_behind_a_nat_is_not_dialled_in_a_tight_loop_and_returns_by_
     site.nowhere.packets();
     let span = Duration::from_secs(6);
     tokio::time::sleep(span).await;
-    // An attempt takes a second and some packets of the same length; between two is a pause.
+    // Each dial attempt lasts one second and sends a few packets, followed by a backoff.
     let packets = site.nowhere.packets();
     assert!((1..60).contains(&packets), "{packets}");
 
     site.nat.unblock_all();
     all_alive(&[&site.inside, &site.outside]).await;
-    // An attempt that was under way may last so long.
+    // Wait for any dial attempt in progress to time out.
     site.watch(Timing::default().dial).await;
     site.nowhere.packets();
     site.watch(Duration::from_secs(2)).await;

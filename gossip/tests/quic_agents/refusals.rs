@@ -110,12 +110,12 @@ async fn a_joiner_may_neither_speak_as_a_member_nor_send_messages() {
     let connection = unknown.connect(cluster.issuer.address()).await.unwrap();
     connection.send_datagram("gossip".into()).unwrap();
     if let Ok(mut stream) = connection.open_uni().await {
-        // The server may have closed or stopped it already: that is a refusal too.
+        // Ignore write errors, because the server may already have stopped the stream.
         let _ = stream.write_all(&[1; 100]).await;
         let _ = stream.finish();
     }
     let (mut send, mut receive) = connection.open_bi().await.unwrap();
-    // Longer than a request may be, so that the server does not read to the end.
+    // Exceed the request size limit, so that the server stops reading.
     let _ = send.write_all(&[b' '; 10_000]).await;
     let _ = send.finish();
     let answer = receive.read_to_end(4096).await.unwrap();
@@ -186,7 +186,8 @@ async fn garbage_is_neither_answered_at_length_nor_does_it_disturb() {
 #[tokio::test]
 async fn a_spoofed_first_packet_is_answered_with_less_than_its_size() {
     let cluster = Cluster::start();
-    // The first packet of an honest handshake, from an address that never says more.
+    // Capture a valid Initial packet, then replay it from an address that never completes the
+    // handshake.
     let catcher = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let unknown = UnknownPeer::new(None, b"weft/1");
     let target = catcher.local_addr().unwrap();
@@ -208,7 +209,8 @@ async fn a_spoofed_first_packet_is_answered_with_less_than_its_size() {
     assert!((1..length).contains(&received), "{received} bytes came back for {length}");
 }
 
-/// Bytes that look like nothing, like a long header, or like a short header, by turns.
+/// Returns a pseudo-random packet. Depending on `seed`, the packet starts with random bytes, a QUIC
+/// long header or a QUIC short header.
 fn garbage(seed: u64) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut next = || {

@@ -23,7 +23,7 @@ use crate::{
 
 type Shore = mpsc::Sender<(NodeId, Bytes)>;
 
-/// Carries datagrams between those that it knows, as a third member would.
+/// An in-memory relay that forwards datagrams between registered nodes, as a third member would.
 #[derive(Default)]
 struct Ferry {
     shores: Arc<Mutex<BTreeMap<NodeId, Shore>>>,
@@ -57,7 +57,7 @@ impl Ferry {
     }
 }
 
-/// Three members, of which the first two cannot send each other anything.
+/// Three members, of which two have no direct path to each other.
 struct Lab {
     gateways: [Gateway; 2],
     ferry: Ferry,
@@ -93,12 +93,13 @@ impl Lab {
         assert!(one.sees_alive(two) && two.sees_alive(one), "{}", one.agent.state());
     }
 
-    /// Watches that both stay alive for each other.
+    /// Asserts throughout `span` that the two separated members see each other as alive.
     async fn watch(&self, span: Duration) {
         throughout(span, || self.assert_alive()).await;
     }
 
-    /// The session on which both agree.
+    /// Waits until the two separated members agree on a direct or `relayed` session, and returns
+    /// both ends.
     async fn agreed(&self, relayed: bool) -> [Session; 2] {
         let [one, two] = &self.cut_off;
         let both = |_: &QuicCarrier| {
@@ -141,7 +142,7 @@ async fn two_that_cannot_reach_each_other_have_a_session_by_the_detour() {
     one.push(two).await;
     two.push(one).await;
 
-    // Longer than one datagram, by far.
+    // Send a message that spans many relay datagrams.
     let large: Vec<u8> = (0..300_000_u32).map(|i| (i % 251) as u8).collect();
     let before = lab.ferry.carried();
     one.agent.carrier.introduce(two.node(), two.agent.address());
@@ -175,7 +176,7 @@ async fn the_direct_way_is_used_as_soon_as_there_is_one_and_what_the_detour_carr
     let failures = one.agent.carrier.last_failures();
     assert!(!failures.contains_key(&two.agent.address()), "{failures:?}");
 
-    // And back again, when the way is lost once more.
+    // The members fall back to the relay when the direct path fails again.
     lab.gateways[0].block_all();
     lab.gateways[1].block_all();
     lab.agreed(true).await;
@@ -257,7 +258,7 @@ async fn a_host_of_ipv4_alone_and_one_of_ipv6_alone_meet_by_the_detour() {
     };
     four.until("agreed", both).await;
     println!("RESULT relay_after_ms={}", begin.elapsed().as_millis());
-    // Each still speaks its own language.
+    // Direct IPv4 connections still work alongside the relay.
     four.send(&cluster.issuer, "hello");
     assert_eq!(cluster.issuer.recv().await.address, four.address());
 }

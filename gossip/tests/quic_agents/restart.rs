@@ -15,7 +15,8 @@ use crate::{
     member::{Member, all_alive},
 };
 
-/// Three members, of which the last runs apart and can be killed without a goodbye.
+/// Three members, of which the last runs on its own runtime so that it can be killed without
+/// closing its connections.
 struct Lab {
     runtime: Runtime,
     _dir: tempfile::TempDir,
@@ -60,9 +61,8 @@ impl Lab {
         &self.dies.as_ref().unwrap().1
     }
 
-    /// Kills the last member, and starts it again after `pause`. Returns how long it took, counted
-    /// from its start, until all pairs agreed on sessions that are new, and on no others.
-    /// It knows the addresses of `seeds` others.
+    /// Kills the last member and restarts it after `pause` with `seeds` seed addresses. Returns the
+    /// time from the restart until every pair agrees on a set of only new sessions.
     fn restart(&mut self, generation: u32, pause: Duration, seeds: usize) -> Duration {
         let before: Vec<_> = self.stay.iter().map(|m| ids(m, self.dies())).collect();
         assert!(before.iter().all(|ids| !ids.is_empty()), "connected before");

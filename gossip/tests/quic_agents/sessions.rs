@@ -33,7 +33,7 @@ async fn an_old_connection_is_replaced_before_it_is_closed_and_nothing_is_lost()
         overlapped += usize::from(here.len() == 2 && ids(&here) == ids(&there));
         seen.extend(ids(&here));
     }
-    // None before three quarters of its age.
+    // No session may be replaced before three quarters of `session_age`.
     let most = begin.elapsed().as_secs_f64() / (0.75 * brisk().session_age.as_secs_f64());
     assert!(seen.len() as f64 <= most + 1.0, "{seen:?} in {:?}", begin.elapsed());
     let (here, there) = (&sessions(&beta, &gamma)[0], &sessions(&gamma, &beta)[0]);

@@ -10,14 +10,14 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime},
 };
 
-/// Someone who speaks QUIC and TLS but follows none of weft's rules.
+/// A raw QUIC client that does not follow weft's protocol.
 pub(crate) struct UnknownPeer {
     endpoint: Endpoint,
     config: ClientConfig,
 }
 
 impl UnknownPeer {
-    /// One that presents a self-signed certificate with this name.
+    /// Creates a client with a self-signed certificate whose subject alternative name is `uri`.
     pub(crate) fn named(uri: &str, key: &rcgen::KeyPair, alpn: &[u8]) -> Self {
         let mut params = rcgen::CertificateParams::default();
         params.subject_alt_names = vec![rcgen::SanType::URI(uri.try_into().unwrap())];
@@ -51,7 +51,7 @@ impl UnknownPeer {
         self.endpoint.connect_with(self.config.clone(), to, "weft").unwrap().await
     }
 
-    /// Why the server ends the connection.
+    /// Connects to the server and returns the error with which the server closes the connection.
     pub(crate) async fn refusal(&self, by: SocketAddr) -> String {
         let error = match self.connect(by).await {
             Ok(connection) => tokio::time::timeout(Duration::from_secs(5), connection.closed())
@@ -67,7 +67,7 @@ impl UnknownPeer {
     }
 }
 
-/// Believes every server.
+/// A TLS verifier that accepts any server certificate.
 #[derive(Debug)]
 struct Credulous;
 

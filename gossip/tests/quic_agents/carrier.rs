@@ -12,7 +12,7 @@ use crate::{
 };
 
 #[tokio::test]
-async fn a_message_arrives_with_the_senders_identity_and_can_be_answered() {
+async fn message_carries_sender_identity_and_address() {
     let cluster = Cluster::start();
     let beta = cluster.member("beta").await;
     beta.send(&cluster.issuer, "ping");
@@ -34,7 +34,7 @@ async fn a_message_arrives_with_the_senders_identity_and_can_be_answered() {
 }
 
 #[tokio::test]
-async fn a_large_message_arrives_whole_and_one_that_is_too_large_is_counted() {
+async fn largest_message_arrives_and_oversized_is_dropped() {
     let cluster = Cluster::start();
     let beta = cluster.member("beta").await;
     let large: Vec<u8> = (0..MAX_MESSAGE_BYTES).map(|i| (i * 7 % 251) as u8).collect();
@@ -48,7 +48,7 @@ async fn a_large_message_arrives_whole_and_one_that_is_too_large_is_counted() {
 }
 
 #[tokio::test]
-async fn many_messages_of_all_sizes_arrive_without_loss() {
+async fn mixed_size_messages_all_arrive() {
     let cluster = Cluster::start();
     let beta = cluster.member("beta").await;
     beta.send(&cluster.issuer, vec![0; 1]);
@@ -69,7 +69,7 @@ async fn many_messages_of_all_sizes_arrive_without_loss() {
 }
 
 #[tokio::test]
-async fn two_that_dial_at_once_settle_on_one_connection_and_lose_nothing() {
+async fn simultaneous_dial_converges_without_loss() {
     let cluster = Cluster::start();
     let (beta, gamma) = (cluster.member("beta").await, cluster.member("gamma").await);
     beta.send(&gamma, "from beta");
@@ -94,7 +94,7 @@ async fn two_that_dial_at_once_settle_on_one_connection_and_lose_nothing() {
 }
 
 #[tokio::test]
-async fn a_cluster_that_speaks_all_at_once_settles_on_one_connection_for_each_pair() {
+async fn full_mesh_traffic_agrees_on_sessions() {
     let cluster = Cluster::start();
     let mut agents = Vec::new();
     for index in 0..8 {
@@ -124,7 +124,7 @@ async fn a_cluster_that_speaks_all_at_once_settles_on_one_connection_for_each_pa
 }
 
 #[tokio::test]
-async fn a_cluster_that_keeps_all_connections_settles_on_one_for_each_pair() {
+async fn kept_mesh_has_one_connection_per_pair() {
     let cluster = Cluster::start();
     let mut agents = Vec::new();
     for index in 0..8 {
@@ -148,7 +148,7 @@ async fn a_cluster_that_keeps_all_connections_settles_on_one_for_each_pair() {
 }
 
 #[tokio::test]
-async fn both_ends_derive_the_same_keys_and_others_for_another_context() {
+async fn exported_keys_match_at_both_ends() {
     let cluster = Cluster::start();
     let beta = cluster.member("beta").await;
     beta.send(&cluster.issuer, "hello");
@@ -168,7 +168,7 @@ async fn both_ends_derive_the_same_keys_and_others_for_another_context() {
 }
 
 #[tokio::test]
-async fn ipv6_carries_as_ipv4_does_and_a_dual_stack_agent_speaks_both() {
+async fn dual_stack_agent_reaches_both_families() {
     let cluster = Cluster::start();
     let bind = |address: &str, identity| {
         let address: SocketAddr = address.parse().unwrap();
@@ -190,7 +190,7 @@ async fn ipv6_carries_as_ipv4_does_and_a_dual_stack_agent_speaks_both() {
 }
 
 #[tokio::test]
-async fn an_idle_connection_is_closed_and_made_again_when_needed() {
+async fn idle_connection_closes_and_reopens() {
     let cluster = Cluster::start();
     let short = Timing { idle: Duration::from_millis(200), ..Timing::default() };
     let beta = Agent::start_with(cluster.admit("beta").await, |config| config.timing = short);
@@ -204,7 +204,7 @@ async fn an_idle_connection_is_closed_and_made_again_when_needed() {
 }
 
 #[tokio::test]
-async fn sending_to_nobody_neither_blocks_nor_keeps_more_than_the_newest() {
+async fn unreachable_peer_queue_is_bounded() {
     let cluster = Cluster::start();
     let beta = cluster.member("beta").await;
     // A socket that is never read acts as a black hole.
@@ -230,7 +230,7 @@ async fn sending_to_nobody_neither_blocks_nor_keeps_more_than_the_newest() {
 }
 
 #[tokio::test]
-async fn a_peer_on_the_other_side_of_the_earth_admits_and_is_reached() {
+async fn join_and_send_work_at_400_ms_rtt() {
     let ocean = Gateway::start().await;
     ocean.delay(Duration::from_millis(400));
     let cluster = Cluster::start_with(|config| ocean.shelter(config));
@@ -240,7 +240,7 @@ async fn a_peer_on_the_other_side_of_the_earth_admits_and_is_reached() {
 }
 
 #[tokio::test]
-async fn many_silent_peers_are_dialled_again_six_at_a_time() {
+async fn redials_are_limited_to_six() {
     let cluster = Cluster::start();
     let dial = Duration::from_millis(300);
     let beta = Agent::start_with(cluster.admit("beta").await, |config| config.timing.dial = dial);
@@ -258,7 +258,7 @@ async fn many_silent_peers_are_dialled_again_six_at_a_time() {
 }
 
 #[tokio::test]
-async fn what_was_sent_before_a_shutdown_arrives_and_the_peer_knows_at_once() {
+async fn shutdown_flushes_messages_and_notifies_peer() {
     let cluster = Cluster::start();
     let beta = cluster.member("beta").await;
     beta.send(&cluster.issuer, "first");
@@ -279,7 +279,7 @@ async fn what_was_sent_before_a_shutdown_arrives_and_the_peer_knows_at_once() {
 }
 
 #[tokio::test]
-async fn a_member_renews_its_certificate_and_presents_the_new_one() {
+async fn renewed_certificate_is_persisted_and_presented() {
     let cluster = Cluster::start();
     let beta = cluster.member("beta").await;
     beta.send(&cluster.issuer, "hello");
@@ -303,7 +303,7 @@ async fn a_member_renews_its_certificate_and_presents_the_new_one() {
 }
 
 #[tokio::test]
-async fn a_member_reads_what_another_tells_and_hears_why_it_does_not() {
+async fn remote_read_returns_data_or_reason() {
     let cluster = Cluster::start_with(|config| {
         config.read = Some(Arc::new(|what: String| -> Reading {
             Box::pin(async move {

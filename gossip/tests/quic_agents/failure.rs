@@ -18,7 +18,7 @@ use weft_gossip::{
 use crate::cluster::{Agent, Cluster};
 
 #[tokio::test]
-async fn a_wrong_cluster_is_named_on_both_sides() {
+async fn wrong_cluster_is_reported_on_both_sides() {
     let (ours, theirs) = (Cluster::start(), Cluster::start());
     ours.issuer.send(&theirs.issuer, "hello");
 
@@ -34,7 +34,7 @@ async fn a_wrong_cluster_is_named_on_both_sides() {
 }
 
 #[tokio::test]
-async fn a_revoked_node_is_disconnected_and_stays_out() {
+async fn revoked_node_is_disconnected_and_rejected() {
     let cluster = Cluster::start();
     let beta = cluster.member("beta").await;
     beta.send(&cluster.issuer, "hello");
@@ -53,7 +53,7 @@ async fn a_revoked_node_is_disconnected_and_stays_out() {
 }
 
 #[tokio::test]
-async fn an_expired_certificate_is_refused_with_both_times() {
+async fn expired_certificate_error_shows_both_times() {
     let cluster = Cluster::start();
     let beta = cluster.member("beta").await;
     beta.clock_error.store(31 * 86_400, Ordering::Relaxed);
@@ -70,7 +70,7 @@ async fn an_expired_certificate_is_refused_with_both_times() {
 }
 
 #[tokio::test]
-async fn a_copied_identity_is_recognised() {
+async fn cloned_identity_is_detected() {
     let cluster = Cluster::start();
     let copy = Agent::start(Identity::load(&cluster.state_dir("alpha")).unwrap());
     copy.send(&cluster.issuer, "hello");
@@ -79,7 +79,7 @@ async fn a_copied_identity_is_recognised() {
 }
 
 #[test]
-fn a_peer_that_was_killed_is_reached_again_as_soon_as_it_is_back() {
+fn killed_peer_reconnects_promptly_after_restart() {
     let stays = tokio::runtime::Runtime::new().unwrap();
     let dies = tokio::runtime::Runtime::new().unwrap();
     let cluster = stays.block_on(async { Cluster::start() });
@@ -114,7 +114,7 @@ fn a_peer_that_was_killed_is_reached_again_as_soon_as_it_is_back() {
 }
 
 #[tokio::test]
-async fn a_healed_link_is_used_again_at_the_next_attempt() {
+async fn healed_path_is_used_at_next_dial() {
     let cluster = Cluster::start();
     let quick = Timing { silence: Duration::from_millis(900), ..Timing::default() };
     let beta = Agent::start_with(cluster.admit("beta").await, |config| config.timing = quick);

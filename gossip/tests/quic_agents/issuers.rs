@@ -12,7 +12,7 @@ use weft_gossip::{
 use crate::cluster::{Agent, Cluster};
 
 #[tokio::test]
-async fn whoever_an_issuer_admits_is_a_member_until_it_is_dismissed() {
+async fn dismissed_issuer_keeps_only_listed_certificates() {
     let cluster = Cluster::start();
     let (dismissing, dismissed) = watch::channel(Dismissed::new());
     let beta = Agent::start_with(cluster.admit("beta").await, |config| {
@@ -60,7 +60,7 @@ async fn whoever_an_issuer_admits_is_a_member_until_it_is_dismissed() {
 }
 
 #[tokio::test]
-async fn an_authority_is_replaced_while_members_go_on_to_accept_each_other() {
+async fn ca_rotation_keeps_members_connected() {
     let cluster = Cluster::start();
     let [beta, gamma, late] =
         [cluster.admit("beta").await, cluster.admit("gamma").await, cluster.admit("late").await];

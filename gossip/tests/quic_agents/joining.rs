@@ -40,7 +40,7 @@ async fn refused(
 }
 
 #[tokio::test]
-async fn a_token_admits_one_node_which_is_then_a_member() {
+async fn single_use_token_admits_one_node() {
     let cluster = Cluster::start();
     let token = cluster.token();
     let identity = cluster.try_admit("beta", token.clone()).await.unwrap();
@@ -65,7 +65,7 @@ async fn a_token_admits_one_node_which_is_then_a_member() {
 }
 
 #[tokio::test]
-async fn a_node_that_has_joined_does_not_join_again() {
+async fn second_join_is_rejected() {
     let cluster = Cluster::start();
     let token = cluster.token_of(Grant { uses: 2, ..Grant::default() });
     cluster.try_admit("beta", token.clone()).await.unwrap();
@@ -76,7 +76,7 @@ async fn a_node_that_has_joined_does_not_join_again() {
 }
 
 #[tokio::test]
-async fn an_expired_token_is_called_expired_with_its_time() {
+async fn expired_token_error_shows_expiry() {
     let cluster = Cluster::start();
     let token = cluster.token();
     cluster.issuer.clock_error.store(2 * 3600, Ordering::Relaxed);
@@ -86,7 +86,7 @@ async fn an_expired_token_is_called_expired_with_its_time() {
 }
 
 #[tokio::test]
-async fn a_removed_token_is_unknown() {
+async fn removed_token_is_unknown() {
     let cluster = Cluster::start();
     let token = cluster.token();
     assert!(cluster.issuing().tokens.remove(token.id, OffsetDateTime::now_utc()).unwrap());
@@ -95,7 +95,7 @@ async fn a_removed_token_is_unknown() {
 }
 
 #[tokio::test]
-async fn a_token_for_another_cluster_names_both() {
+async fn foreign_token_error_names_both_clusters() {
     let (ours, theirs) = (Cluster::start(), Cluster::start());
     let mut token = theirs.token();
     token.seeds = vec![ours.issuer.address()];
@@ -110,7 +110,7 @@ async fn a_token_for_another_cluster_names_both() {
 }
 
 #[tokio::test]
-async fn an_authority_that_is_not_the_tokens_is_not_believed() {
+async fn ca_fingerprint_mismatch_is_rejected() {
     let cluster = Cluster::start();
     let mut token = cluster.token();
     token.authority[0] ^= 1;
@@ -121,7 +121,7 @@ async fn an_authority_that_is_not_the_tokens_is_not_believed() {
 }
 
 #[tokio::test]
-async fn a_clock_that_is_far_off_is_named_with_both_times() {
+async fn clock_skew_error_shows_both_times() {
     let day = time::Duration::days(1);
     for (offset, name) in [(-day, "behind"), (60 * day, "ahead")] {
         let cluster = Cluster::start();
@@ -140,7 +140,7 @@ async fn a_clock_that_is_far_off_is_named_with_both_times() {
 }
 
 #[tokio::test]
-async fn an_issuer_checks_the_joiners_clock_against_the_certificate_it_would_issue() {
+async fn issuer_rejects_clock_outside_new_certificate() {
     let cluster = Cluster::start();
     // The issuer's clock is two hours ahead. Its existing certificate is still valid for the
     // joining node, but a new certificate, backdated by only one hour, would not be valid yet.
@@ -154,7 +154,7 @@ async fn an_issuer_checks_the_joiners_clock_against_the_certificate_it_would_iss
 }
 
 #[tokio::test]
-async fn an_unreachable_seed_is_named_and_the_next_one_is_asked() {
+async fn unreachable_seed_is_reported_and_skipped() {
     let cluster = Cluster::start();
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let mut token = cluster.token();
@@ -175,7 +175,7 @@ async fn an_unreachable_seed_is_named_and_the_next_one_is_asked() {
 }
 
 #[tokio::test]
-async fn a_seed_that_cannot_issue_says_so() {
+async fn non_issuer_seed_rejects_join() {
     let cluster = Cluster::start();
     let beta = cluster.member("beta").await;
     let mut token = cluster.token();
@@ -186,7 +186,7 @@ async fn a_seed_that_cannot_issue_says_so() {
 }
 
 #[tokio::test]
-async fn a_name_belongs_to_one_node() {
+async fn duplicate_name_is_rejected() {
     let cluster = Cluster::start();
     cluster.taken.lock().unwrap().insert("beta".to_owned());
     let token = cluster.token();
@@ -197,7 +197,7 @@ async fn a_name_belongs_to_one_node() {
 }
 
 #[tokio::test]
-async fn two_that_join_at_once_do_not_get_the_same_name() {
+async fn concurrent_joins_cannot_share_name() {
     let cluster = Cluster::start();
     let token = cluster.token_of(Grant { uses: 2, ..Grant::default() });
     let (mut one, mut other) = (cluster.join("beta", token.clone()), cluster.join("beta", token));
@@ -212,7 +212,7 @@ async fn two_that_join_at_once_do_not_get_the_same_name() {
 }
 
 #[tokio::test]
-async fn a_join_that_is_killed_at_any_moment_leaves_nothing_half_done() {
+async fn cancelled_join_leaves_no_partial_identity() {
     let cluster = Cluster::start();
     let token = cluster.token();
     let (mut killed, mut joined) = (0, None);

@@ -58,7 +58,7 @@ impl Site {
 }
 
 #[tokio::test]
-async fn a_node_behind_a_nat_takes_part_over_the_connection_that_it_has_made() {
+async fn node_behind_nat_uses_outbound_connection() {
     let site = Site::start(Timing::default()).await;
     let first = site.session_id();
     site.watch(Duration::from_secs(4)).await;
@@ -76,7 +76,7 @@ async fn a_node_behind_a_nat_takes_part_over_the_connection_that_it_has_made() {
 }
 
 #[tokio::test]
-async fn a_connection_outlives_a_nat_that_forgets_its_ports() {
+async fn connection_survives_nat_rebinding() {
     let site = Site::start(Timing::default()).await;
     for _ in 0..3 {
         let (session, peers) = (site.session_id(), site.outside.agent.carrier.peers());
@@ -95,7 +95,7 @@ async fn a_connection_outlives_a_nat_that_forgets_its_ports() {
 }
 
 #[tokio::test]
-async fn a_connection_through_a_nat_is_replaced_when_old() {
+async fn session_rotates_through_nat() {
     let quick = Duration::from_millis(500);
     let timing =
         Timing { session_age: 2 * quick, linger: quick, overlap: quick, ..Timing::default() };
@@ -113,7 +113,7 @@ async fn a_connection_through_a_nat_is_replaced_when_old() {
 }
 
 #[tokio::test]
-async fn a_lost_node_behind_a_nat_is_not_dialled_in_a_tight_loop_and_returns_by_itself() {
+async fn lost_nat_peer_is_redialled_with_backoff() {
     let site = Site::start(Timing::default()).await;
     site.nat.block_all();
     let suspect = |_: &_| (!site.outside.sees_alive(&site.inside)).then_some(());
@@ -135,7 +135,7 @@ async fn a_lost_node_behind_a_nat_is_not_dialled_in_a_tight_loop_and_returns_by_
 }
 
 #[tokio::test]
-async fn whoever_turns_out_to_be_connected_is_not_sought_where_it_says_it_is() {
+async fn dialling_stops_when_address_owner_is_connected() {
     let cluster = Cluster::start();
     let beta = cluster.member("beta").await;
     let issuer = &cluster.issuer;

@@ -14,7 +14,7 @@ fn public(key: &rcgen::KeyPair) -> PublicKey {
 }
 
 #[tokio::test]
-async fn whoever_has_no_certificate_of_the_cluster_gets_no_connection() {
+async fn foreign_certificates_are_rejected() {
     let cluster = Cluster::start();
     let own = cluster.issuer.identity.cluster();
     let key = key();
@@ -41,7 +41,7 @@ async fn whoever_has_no_certificate_of_the_cluster_gets_no_connection() {
 }
 
 #[tokio::test]
-async fn a_wrong_cluster_is_named_by_the_server_to_a_client_that_does_not_look() {
+async fn server_rejection_names_both_clusters() {
     let (ours, theirs) = (Cluster::start(), Cluster::start());
     let foreign = theirs.issuer.identity.cluster();
     let key = key();
@@ -53,7 +53,7 @@ async fn a_wrong_cluster_is_named_by_the_server_to_a_client_that_does_not_look()
 }
 
 #[tokio::test]
-async fn a_client_without_a_certificate_or_protocol_is_turned_away() {
+async fn missing_certificate_or_wrong_alpn_is_rejected() {
     let cluster = Cluster::start();
     let bare = UnknownPeer::new(None, b"weft/1");
     bare.refusal(cluster.issuer.address()).await;
@@ -67,7 +67,7 @@ async fn a_client_without_a_certificate_or_protocol_is_turned_away() {
 }
 
 #[tokio::test]
-async fn a_joiners_proof_is_refused_with_another_key() {
+async fn join_proof_is_rejected_with_another_key() {
     let cluster = Cluster::start();
     let token = cluster.token();
     let (joiner, thief) = (key(), key());
@@ -82,7 +82,7 @@ async fn a_joiners_proof_is_refused_with_another_key() {
 }
 
 #[tokio::test]
-async fn a_revoked_key_does_not_come_back_with_a_new_token() {
+async fn revoked_key_cannot_rejoin() {
     let cluster = Cluster::start();
     let token = cluster.token();
     let removed = key();
@@ -96,7 +96,7 @@ async fn a_revoked_key_does_not_come_back_with_a_new_token() {
 }
 
 #[tokio::test]
-async fn a_joiner_may_neither_speak_as_a_member_nor_send_messages() {
+async fn joiner_cannot_act_as_member() {
     let cluster = Cluster::start();
     let token = cluster.token();
     let joiner = key();
@@ -126,7 +126,7 @@ async fn a_joiner_may_neither_speak_as_a_member_nor_send_messages() {
 }
 
 #[tokio::test]
-async fn a_member_that_sends_too_much_is_cut_short_and_heard_again() {
+async fn oversized_stream_is_stopped_without_disconnect() {
     let cluster = Cluster::start();
     let identity = cluster.admit("beta").await;
     let key = rcgen::KeyPair::from_pkcs8_pem_and_sign_algo(
@@ -157,7 +157,7 @@ async fn a_member_that_sends_too_much_is_cut_short_and_heard_again() {
 }
 
 #[tokio::test]
-async fn garbage_is_neither_answered_at_length_nor_does_it_disturb() {
+async fn garbage_packets_are_not_amplified() {
     let cluster = Cluster::start();
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.connect(cluster.issuer.address()).await.unwrap();
@@ -184,7 +184,7 @@ async fn garbage_is_neither_answered_at_length_nor_does_it_disturb() {
 }
 
 #[tokio::test]
-async fn a_spoofed_first_packet_is_answered_with_less_than_its_size() {
+async fn spoofed_initial_packet_is_not_amplified() {
     let cluster = Cluster::start();
     // Capture a valid Initial packet, then replay it from an address that never completes the
     // handshake.

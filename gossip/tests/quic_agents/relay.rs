@@ -126,7 +126,7 @@ fn status(at: &Member, of: &Member) -> Option<PeerStatus> {
 }
 
 #[tokio::test]
-async fn two_that_cannot_reach_each_other_have_a_session_by_the_detour() {
+async fn separated_peers_connect_over_relay() {
     let lab = Lab::start(true).await;
     let [one, two] = &lab.cut_off;
     let [here, there] = lab.agreed(true).await;
@@ -156,8 +156,7 @@ async fn two_that_cannot_reach_each_other_have_a_session_by_the_detour() {
 }
 
 #[tokio::test]
-async fn the_direct_way_is_used_as_soon_as_there_is_one_and_what_the_detour_carries_still_arrives()
-{
+async fn direct_path_replaces_relay_without_gap() {
     let lab = Lab::start(true).await;
     let relayed = lab.agreed(true).await;
     lab.gateways.iter().for_each(Gateway::unblock_all);
@@ -183,7 +182,7 @@ async fn the_direct_way_is_used_as_soon_as_there_is_one_and_what_the_detour_carr
 }
 
 #[tokio::test]
-async fn a_detour_that_loses_everything_harms_nothing() {
+async fn failed_relay_does_not_break_gossip() {
     let lab = Lab::start(true).await;
     lab.ferry.sunk.store(true, Ordering::Relaxed);
     let [one, two] = &lab.cut_off;
@@ -198,7 +197,7 @@ async fn a_detour_that_loses_everything_harms_nothing() {
 }
 
 #[tokio::test]
-async fn without_a_detour_two_that_cannot_reach_each_other_hear_by_the_third() {
+async fn separated_peers_gossip_through_third_member() {
     let lab = Lab::start(false).await;
     lab.watch(Duration::from_secs(8)).await;
     let [one, two] = &lab.cut_off;
@@ -208,7 +207,7 @@ async fn without_a_detour_two_that_cannot_reach_each_other_hear_by_the_third() {
 }
 
 #[tokio::test]
-async fn a_forged_datagram_of_the_detour_opens_nothing() {
+async fn forged_relay_datagram_is_ignored() {
     let cluster = Cluster::start();
     let mut ferry = Ferry::default();
     let identity = cluster.admit("beta").await;
@@ -233,7 +232,7 @@ async fn a_forged_datagram_of_the_detour_opens_nothing() {
 }
 
 #[tokio::test]
-async fn a_host_of_ipv4_alone_and_one_of_ipv6_alone_meet_by_the_detour() {
+async fn ipv4_and_ipv6_hosts_connect_over_relay() {
     let cluster = Cluster::start();
     let mut ferry = Ferry::default();
     let mut agents = Vec::new();

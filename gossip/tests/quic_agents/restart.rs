@@ -103,7 +103,7 @@ impl Lab {
 }
 
 #[test]
-fn all_have_new_sessions_after_the_restart_of_a_killed_agent_before_its_silence_is_noticed() {
+fn sessions_recover_promptly_after_kill() {
     let mut lab = Lab::start();
     let mut all: Vec<Duration> = Vec::new();
     let cases = [(0, 2), (30, 1), (400, 2), (1000, 1), (2000, 2), (5000, 1)];

@@ -11,7 +11,7 @@ use weft_gossip::{
 use crate::cluster::{Agent, Cluster, LIMIT, throughout};
 
 #[tokio::test]
-async fn an_old_connection_is_replaced_before_it_is_closed_and_nothing_is_lost() {
+async fn session_rotation_overlaps_without_loss() {
     let cluster = Cluster::start();
     let beta = Agent::start_with(cluster.admit("beta").await, |config| config.timing = brisk());
     let gamma = Agent::start_with(cluster.admit("gamma").await, |config| config.timing = brisk());
@@ -43,7 +43,7 @@ async fn an_old_connection_is_replaced_before_it_is_closed_and_nothing_is_lost()
 }
 
 #[tokio::test]
-async fn an_idle_pair_replaces_its_connection_too() {
+async fn idle_session_is_rotated() {
     let cluster = Cluster::start();
     let beta = Agent::start_with(cluster.admit("beta").await, |config| config.timing = brisk());
     beta.send(&cluster.issuer, "hello");
@@ -57,7 +57,7 @@ async fn an_idle_pair_replaces_its_connection_too() {
 }
 
 #[tokio::test]
-async fn a_connection_is_closed_when_a_certificate_expires_and_both_ends_say_whose() {
+async fn certificate_expiry_closes_connection() {
     for by_clock_of_issuer in [true, false] {
         let cluster = Cluster::start();
         let beta = cluster.member("beta").await;
@@ -84,7 +84,7 @@ async fn a_connection_is_closed_when_a_certificate_expires_and_both_ends_say_who
 }
 
 #[tokio::test]
-async fn a_renewed_certificate_is_on_new_connections_before_the_old_one_expires() {
+async fn renewed_certificate_is_used_before_expiry() {
     for dialled_by_beta in [true, false] {
         let cluster = Cluster::start();
         let identity = cluster.admit("beta").await;
@@ -121,7 +121,7 @@ async fn a_renewed_certificate_is_on_new_connections_before_the_old_one_expires(
 }
 
 #[tokio::test]
-async fn sessions_of_a_revoked_node_are_not_listed_from_that_moment() {
+async fn revocation_hides_sessions_immediately() {
     let cluster = Cluster::start();
     let beta = cluster.member("beta").await;
     beta.send(&cluster.issuer, "hello");
@@ -138,7 +138,7 @@ async fn sessions_of_a_revoked_node_are_not_listed_from_that_moment() {
 }
 
 #[tokio::test]
-async fn a_kept_peer_is_connected_without_a_word_and_again_when_it_is_lost() {
+async fn kept_peer_stays_connected_while_idle() {
     let cluster = Cluster::start();
     let short = Timing { idle: Duration::from_millis(300), ..Timing::default() };
     let beta = Agent::start_with(cluster.admit("beta").await, |config| config.timing = short);

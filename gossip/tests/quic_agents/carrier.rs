@@ -27,7 +27,7 @@ async fn message_carries_sender_identity_and_address() {
     assert_eq!((answer.from, &answer.message[..]), (cluster.issuer.node(), &b"pong"[..]));
 
     let peers = cluster.issuer.carrier.peers();
-    assert_eq!(peers.len(), 1, "one connection serves both directions: {peers:?}");
+    assert_eq!(peers.len(), 1, "both directions must share one connection: {peers:?}");
     assert_eq!(peers[0].name.as_deref(), Some("beta"));
     assert_eq!((peers[0].node, peers[0].dialled), (beta.node(), false));
     assert_eq!((peers[0].traffic.sent_datagrams, peers[0].traffic.received_datagrams), (1, 1));
@@ -219,7 +219,7 @@ async fn unreachable_peer_queue_is_bounded() {
     let dropped = |c: &weft_gossip::quic::QuicCarrier| {
         (c.traffic().dropped_outgoing >= 1000 - 16).then_some(())
     };
-    beta.until("dropped all but the newest", dropped).await;
+    beta.until("old messages dropped", dropped).await;
     let failure = beta.failure_with(nobody).await;
     assert_eq!(failure.reason, FailureReason::Timeout, "{failure}");
     assert!(beta.carrier.failures()[&FailureReason::Timeout] >= 1);
@@ -248,7 +248,7 @@ async fn redials_are_limited_to_six() {
     let begin = Instant::now();
     silent.iter().for_each(|sink| beta.carrier.send(sink.address(), "lost".into()));
 
-    beta.until("each was dialled, and 30 once more", |carrier| {
+    beta.until("40 dials and 30 redials timed out", |carrier| {
         (carrier.failures().get(&FailureReason::Timeout) >= Some(&70)).then_some(())
     })
     .await;
@@ -273,9 +273,13 @@ async fn shutdown_flushes_messages_and_notifies_peer() {
     }
     lengths.sort_unstable();
     assert_eq!(lengths, [10, 300_000]);
-    cluster.issuer.until("rid of it", |c| c.peers().is_empty().then_some(())).await;
+    cluster.issuer.until("disconnected", |c| c.peers().is_empty().then_some(())).await;
     let silence = Timing::default().silence;
-    assert!(begin.elapsed() < silence, "told, not noticed: {:?}", begin.elapsed());
+    assert!(
+        begin.elapsed() < silence,
+        "the peer timed out instead of receiving a close: {:?}",
+        begin.elapsed()
+    );
 }
 
 #[tokio::test]
@@ -309,7 +313,7 @@ async fn remote_read_returns_data_or_reason() {
             Box::pin(async move {
                 match what.as_str() {
                     "/v1/status" => Ok("x".repeat(3 << 20)),
-                    _ => Err(format!("{what} is not for others")),
+                    _ => Err(format!("{what} is not readable")),
                 }
             })
         }));
@@ -320,8 +324,8 @@ async fn remote_read_returns_data_or_reason() {
     // The first read has to establish the connection.
     assert_eq!(read("/v1/status").await.unwrap().len(), 3 << 20);
     let refused = read("/v1/tokens").await.unwrap_err();
-    assert!(refused.text.contains("/v1/tokens is not for others"), "{refused}");
-    assert!(beta.carrier.renew(alpha).await.is_ok(), "certificates are asked for on the same way");
+    assert!(refused.text.contains("/v1/tokens is not readable"), "{refused}");
+    assert!(beta.carrier.renew(alpha).await.is_ok(), "renewal must work on the same connection");
     let silent = cluster.issuer.carrier.read(beta.node(), beta.address(), "/v1/status").await;
-    assert!(silent.unwrap_err().text.contains("lets nobody read"));
+    assert!(silent.unwrap_err().text.contains("remote reads are disabled"));
 }

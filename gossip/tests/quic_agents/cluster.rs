@@ -169,7 +169,11 @@ impl Agent {
             if let Some(value) = read(&self.carrier) {
                 return value;
             }
-            assert!(Instant::now() < end, "not {what} within {LIMIT:?}: {}", self.state());
+            assert!(
+                Instant::now() < end,
+                "timed out after {LIMIT:?} waiting for: {what}\n{}",
+                self.state()
+            );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -219,7 +223,10 @@ pub(crate) async fn settled<T: PartialEq + Debug>(
         {
             return value;
         }
-        assert!(Instant::now() < end, "never the same for {span:?} within {LIMIT:?}: {value:?}");
+        assert!(
+            Instant::now() < end,
+            "value was not stable for {span:?} within {LIMIT:?}: {value:?}"
+        );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

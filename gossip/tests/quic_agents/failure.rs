@@ -29,7 +29,7 @@ async fn wrong_cluster_is_reported_on_both_sides() {
         assert_eq!(failure.reason, FailureReason::WrongCluster, "{failure}");
         assert!(clusters.iter().all(|c| failure.text.contains(c)), "{failure}");
     }
-    assert!(there.text.starts_with("the other side refuses: "), "{there}");
+    assert!(there.text.starts_with("rejected by peer: "), "{there}");
     assert!(theirs.issuer.carrier.peers().is_empty());
 }
 
@@ -65,7 +65,7 @@ async fn expired_certificate_error_shows_both_times() {
     for failure in [here, there] {
         assert_eq!(failure.reason, FailureReason::Clock, "{failure}");
         assert!(failure.text.contains(&until), "{failure}");
-        assert!(failure.text.contains("the clock here says"), "{failure}");
+        assert!(failure.text.contains("the current time is"), "{failure}");
     }
 }
 
@@ -147,7 +147,7 @@ async fn rebind(identity: Identity, address: SocketAddr) -> Agent {
         if std::net::UdpSocket::bind(address).is_ok() {
             return Agent::start_with(identity, |config| config.bind = address);
         }
-        assert!(Instant::now() < end, "{address} is still taken");
+        assert!(Instant::now() < end, "{address} is still in use");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -29,7 +29,7 @@ async fn refused(
     assert_eq!(joiner.reason, reason, "{joiner}");
     let server = cluster
         .issuer
-        .until("noted on the server", |carrier| {
+        .until("failure recorded by the issuer", |carrier| {
             let last = carrier.last_failures();
             last.into_values().map(|l| l.failure).find(|f| f.reason == reason)
         })
@@ -135,7 +135,7 @@ async fn clock_skew_error_shows_both_times() {
             assert!(text.contains(&says) && text.contains("valid from"), "{text}");
         }
         let left = cluster.issuing().tokens.list(OffsetDateTime::now_utc());
-        assert_eq!(left[&token.id].uses_left, 1, "a refusal does not cost the token");
+        assert_eq!(left[&token.id].uses_left, 1, "a rejected join must not consume the token");
     }
 }
 
@@ -148,8 +148,8 @@ async fn issuer_rejects_clock_outside_new_certificate() {
     let token = cluster.token_of(Grant { ttl: Duration::from_secs(86_400), uses: 1 });
     let error = cluster.try_admit("beta", token.clone()).await.unwrap_err();
     let (joiner, server) = refused(&cluster, "beta", error, FailureReason::Clock).await;
-    assert!(joiner.contains("the joiner's clock says"), "{joiner}");
-    assert!(server.contains("the joiner's clock says"), "{server}");
+    assert!(joiner.contains("the requesting node's clock is at"), "{joiner}");
+    assert!(server.contains("the requesting node's clock is at"), "{server}");
     assert_eq!(cluster.issuing().tokens.list(OffsetDateTime::now_utc())[&token.id].uses_left, 1);
 }
 
@@ -165,7 +165,7 @@ async fn unreachable_seed_is_reported_and_skipped() {
     let begin = Instant::now();
     let text = Box::pin(join.run()).await.unwrap_err().to_string();
     assert!(begin.elapsed() < 5 * join_limit, "{:?}", begin.elapsed());
-    let named = format!("{}: no answer within 1.0 s", token.seeds[0]);
+    let named = format!("{}: no response within 1.0 s", token.seeds[0]);
     assert!(text.contains(&named), "{text}");
 
     token.seeds.push(cluster.issuer.address());
@@ -206,7 +206,7 @@ async fn concurrent_joins_cannot_share_name() {
     let outcomes = tokio::join!(Box::pin(one.run()), Box::pin(other.run()));
     let error = match outcomes {
         (Ok(_), Err(error)) | (Err(error), Ok(_)) => error,
-        both => panic!("exactly one gets the name: {both:?}"),
+        both => panic!("exactly one join must succeed: {both:?}"),
     };
     assert_eq!(attempts(error).pop().unwrap().failure.reason, FailureReason::NameTaken);
 }
@@ -223,7 +223,7 @@ async fn cancelled_join_leaves_no_partial_identity() {
                 killed += 1;
                 match Identity::load(&cluster.state_dir("beta")) {
                     Err(IdentityError::NotInitialised { .. }) => {}
-                    other => panic!("half joined after {limit:?}: {other:?}"),
+                    other => panic!("partial identity after cancelling at {limit:?}: {other:?}"),
                 }
             }
             Ok(outcome) => {

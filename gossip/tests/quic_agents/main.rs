@@ -1,7 +1,7 @@
 //! Tests the QUIC transport with real certificates and sockets on ephemeral loopback ports.
 
-#![expect(clippy::print_stdout, reason = "measured figures, shown when asked for")]
-#![expect(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
+#![expect(clippy::print_stdout, reason = "prints measurements for --nocapture")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod carrier;
 mod cluster;

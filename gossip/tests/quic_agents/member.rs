@@ -81,7 +81,7 @@ impl Member {
             view.members.get(&self.node()).is_some_and(|m| m.wants.contains_key(&network))
         };
         let told = tokio::time::timeout(LIMIT, view.wait_for(has)).await.is_ok();
-        assert!(told, "no news: {}", other.agent.state());
+        assert!(told, "the record did not arrive: {}", other.agent.state());
         begin.elapsed()
     }
 
@@ -99,7 +99,7 @@ impl Member {
             let state = || other.agent.state();
             assert!(
                 Instant::now() < end,
-                "nothing was pushed, the last took {took:?}: {}",
+                "no record arrived by push, the last took {took:?}: {}",
                 state()
             );
         }
@@ -112,7 +112,7 @@ pub(crate) async fn all_alive(members: &[&Member]) {
         let others = members.iter().filter(|other| other.node() != member.node());
         for other in others {
             let alive = |_: &_| member.sees_alive(other).then_some(());
-            member.agent.until("alive for each other", alive).await;
+            member.agent.until("all members alive", alive).await;
         }
     }
 }

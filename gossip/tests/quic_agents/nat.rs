@@ -71,7 +71,7 @@ async fn node_behind_nat_uses_outbound_connection() {
     assert_eq!(peers.len(), 1, "{peers:?}");
     assert!(!peers[0].dialled && peers[0].address != site.inside.agent.address(), "{peers:?}");
     assert_eq!(site.session_id(), first);
-    assert_eq!(site.nowhere.packets(), 0, "nobody dials where nobody is");
+    assert_eq!(site.nowhere.packets(), 0, "the unreachable advertised address must not be dialled");
     assert!(site.outside.agent.carrier.failures().is_empty(), "{}", site.outside.agent.state());
 }
 
@@ -85,7 +85,7 @@ async fn connection_survives_nat_rebinding() {
             let now = carrier.peers();
             (now.first()?.address != peers.first()?.address).then_some(())
         };
-        site.outside.agent.until("reached at the new port", moved).await;
+        site.outside.agent.until("peer migrated to the new port", moved).await;
         assert_eq!(site.session_id(), session, "{}", site.outside.agent.state());
         let took = site.outside.tell(&site.inside).await;
         assert!(took < Timing::default().silence, "{took:?}");
@@ -103,7 +103,7 @@ async fn session_rotates_through_nat() {
     let first = site.session_id();
     site.outside
         .agent
-        .until("on another connection", |_| (site.session_id() != first).then_some(()))
+        .until("session replaced", |_| (site.session_id() != first).then_some(()))
         .await;
     site.nat.forget_mappings();
     site.watch(Duration::from_secs(3)).await;

@@ -179,7 +179,7 @@ async fn garbage_packets_are_not_amplified() {
     {
         received += length;
     }
-    assert!(received <= sent, "{received} bytes came back for {sent}");
+    assert!(received <= sent, "received {received} bytes in response to {sent}");
     assert_eq!(cluster.issuer.carrier.peers().len(), 1);
 }
 
@@ -193,7 +193,7 @@ async fn spoofed_initial_packet_is_not_amplified() {
     let target = catcher.local_addr().unwrap();
     let mut first = [0; 2048];
     let length = tokio::select! {
-        _ = unknown.connect(target) => panic!("nobody answers there"),
+        _ = unknown.connect(target) => panic!("the capture socket never responds"),
         caught = catcher.recv(&mut first) => caught.unwrap(),
     };
     let spoofed = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -206,7 +206,7 @@ async fn spoofed_initial_packet_is_not_amplified() {
     {
         received += more;
     }
-    assert!((1..length).contains(&received), "{received} bytes came back for {length}");
+    assert!((1..length).contains(&received), "received {received} bytes in response to {length}");
 }
 
 /// Returns a pseudo-random packet. Depending on `seed`, the packet starts with random bytes, a QUIC

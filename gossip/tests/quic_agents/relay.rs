@@ -162,16 +162,19 @@ async fn direct_path_replaces_relay_without_gap() {
     lab.gateways.iter().for_each(Gateway::unblock_all);
     let direct = lab.agreed(false).await;
     let [one, two] = &lab.cut_off;
-    assert!(relayed.iter().all(Session::is_live), "make before break");
+    assert!(
+        relayed.iter().all(Session::is_live),
+        "the relayed session must stay open during the overlap"
+    );
     let mut all = one.agent.carrier.sessions(two.node()).into_iter();
     assert!(all.any(|session| session.relayed()), "{}", one.agent.state());
-    one.agent.until("rid of the relay", |_| (!relayed[0].is_live()).then_some(())).await;
+    one.agent.until("relayed session closed", |_| (!relayed[0].is_live()).then_some(())).await;
     assert!(direct.iter().all(Session::is_live));
     assert!(status(one, two).is_some_and(|peer| !peer.relayed));
 
     let before = lab.ferry.carried();
     lab.watch(Duration::from_secs(2)).await;
-    assert!(lab.ferry.carried() - before < 10, "nothing goes by the relay path any more");
+    assert!(lab.ferry.carried() - before < 10, "the relay must be idle once the direct path works");
     let failures = one.agent.carrier.last_failures();
     assert!(!failures.contains_key(&two.agent.address()), "{failures:?}");
 
@@ -187,7 +190,7 @@ async fn failed_relay_does_not_break_gossip() {
     lab.ferry.sunk.store(true, Ordering::Relaxed);
     let [one, two] = &lab.cut_off;
     let lost = |_: &QuicCarrier| status(one, two).is_none().then_some(());
-    one.agent.until("without a connection", lost).await;
+    one.agent.until("disconnected", lost).await;
     lab.watch(Duration::from_secs(4)).await;
     one.tell(two).await;
     one.push(&lab.third).await;
@@ -225,7 +228,7 @@ async fn forged_relay_datagram_is_ignored() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(LIMIT, drained).await.expect("all are read");
+    tokio::time::timeout(LIMIT, drained).await.expect("the transport drains the relay channel");
     assert!(beta.carrier.peers().is_empty());
     beta.send(&cluster.issuer, "still here");
     assert_eq!(&cluster.issuer.recv().await.message[..], b"still here");

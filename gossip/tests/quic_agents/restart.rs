@@ -65,7 +65,10 @@ impl Lab {
     /// time from the restart until every pair agrees on a set of only new sessions.
     fn restart(&mut self, generation: u32, pause: Duration, seeds: usize) -> Duration {
         let before: Vec<_> = self.stay.iter().map(|m| ids(m, self.dies())).collect();
-        assert!(before.iter().all(|ids| !ids.is_empty()), "connected before");
+        assert!(
+            before.iter().all(|ids| !ids.is_empty()),
+            "members must be connected before the restart"
+        );
         let (runtime, member) = self.dies.take().unwrap();
         let address = member.agent.address();
         runtime.shutdown_background();
@@ -74,7 +77,7 @@ impl Lab {
 
         let end = Instant::now() + LIMIT;
         while std::net::UdpSocket::bind(address).is_err() {
-            assert!(Instant::now() < end, "{address} is still taken");
+            assert!(Instant::now() < end, "{address} is still in use");
             std::thread::yield_now();
         }
         let begin = Instant::now();

@@ -24,7 +24,10 @@ async fn session_rotation_overlaps_without_loss() {
         if seen.len() >= 5 && overlapped > 10 {
             break;
         }
-        assert!(begin.elapsed() < 2 * LIMIT, "{overlapped} in {seen:?}");
+        assert!(
+            begin.elapsed() < 2 * LIMIT,
+            "timed out with {overlapped} overlaps and sessions {seen:?}"
+        );
         beta.send(&gamma, sent.to_be_bytes().to_vec());
         assert_eq!(gamma.recv().await.message[..], sent.to_be_bytes());
         let (here, there) = (sessions(&beta, &gamma), sessions(&gamma, &beta));
@@ -35,7 +38,11 @@ async fn session_rotation_overlaps_without_loss() {
     }
     // No session may be replaced before three quarters of `session_age`.
     let most = begin.elapsed().as_secs_f64() / (0.75 * brisk().session_age.as_secs_f64());
-    assert!(seen.len() as f64 <= most + 1.0, "{seen:?} in {:?}", begin.elapsed());
+    assert!(
+        seen.len() as f64 <= most + 1.0,
+        "too many sessions: {seen:?} in {:?}",
+        begin.elapsed()
+    );
     let (here, there) = (&sessions(&beta, &gamma)[0], &sessions(&gamma, &beta)[0]);
     let root = |s: &Session| s.export::<32>("weft data root", b"").unwrap();
     assert_eq!(root(here), root(there));
@@ -53,7 +60,7 @@ async fn idle_session_is_rotated() {
         let ids = ids(&sessions(&beta, &cluster.issuer));
         (!ids.is_empty() && !ids.contains(&first)).then_some(())
     };
-    beta.until("on another connection alone", renewed).await;
+    beta.until("first session replaced and closed", renewed).await;
 }
 
 #[tokio::test]
@@ -72,7 +79,7 @@ async fn certificate_expiry_closes_connection() {
             false => (&beta, &cluster.issuer),
         };
         judge.clock_error.store(31 * 86_400, Ordering::Relaxed);
-        assert!(sessions(judge, other).is_empty(), "no key of it may be used any more");
+        assert!(sessions(judge, other).is_empty(), "an expired session must not be listed");
         judge.until("disconnected", |c| c.peers().is_empty().then_some(())).await;
         other.until("disconnected", |c| c.peers().is_empty().then_some(())).await;
         for (at, from) in [(judge, other), (other, judge)] {
@@ -149,9 +156,9 @@ async fn kept_peer_stays_connected_while_idle() {
 
     throughout(5 * short.idle, || assert!(session.is_live(), "{}", beta.state())).await;
     beta.carrier.keep(BTreeSet::new());
-    beta.until("closed for idleness", |c| c.peers().is_empty().then_some(())).await;
+    beta.until("idle connection closed", |c| c.peers().is_empty().then_some(())).await;
     beta.carrier.keep([cluster.issuer.node()].into());
-    beta.until("connected again", connected).await;
+    beta.until("reconnected", connected).await;
 }
 
 fn sessions(here: &Agent, there: &Agent) -> Vec<Session> {

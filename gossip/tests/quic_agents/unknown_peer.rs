@@ -56,7 +56,7 @@ impl UnknownPeer {
         let error = match self.connect(by).await {
             Ok(connection) => tokio::time::timeout(Duration::from_secs(5), connection.closed())
                 .await
-                .expect("the server refuses"),
+                .expect("the server closes the connection"),
             Err(error) => error,
         };
         error.to_string()

@@ -1,3 +1,8 @@
+//! The error type for rejected requests.
+//!
+//! The controller returns a [`Refusal`] as the response to a request. The API maps its kind to an
+//! HTTP status, and the CLI and the container engine plugins show its message to the user.
+
 /// The error for a rejected request. The message is shown to the user and states the cause and,
 /// where possible, the fix.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]

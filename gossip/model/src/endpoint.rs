@@ -1,3 +1,6 @@
+//! The endpoint record, which a host publishes for each container attachment. Peers derive
+//! forwarding entries and DNS names from it.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,

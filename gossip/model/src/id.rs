@@ -1,3 +1,5 @@
+//! The 128-bit ids of clusters, nodes, networks and endpoints, encoded as lower-case hexadecimal.
+
 use std::{fmt, str::FromStr};
 
 use schemars::JsonSchema;

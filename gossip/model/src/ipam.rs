@@ -1,3 +1,9 @@
+//! The gossip records of distributed IP address management (IPAM).
+//!
+//! A node requests addresses in its [`WantRecord`]. A block owner delegates them in its
+//! [`LoanRecord`], and the node accepts and later releases them in its [`HoldRecord`]. The
+//! `weft-ipam` crate implements the protocol.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,

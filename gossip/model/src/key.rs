@@ -1,3 +1,6 @@
+//! The keys under which a node publishes its gossip records. A key's text form is part of the wire
+//! format.
+
 use std::{fmt, str::FromStr};
 
 use crate::{EndpointId, Label, NetworkId};

@@ -1,3 +1,6 @@
+//! MAC addresses, and their derivation for endpoints, gateways and ingress routers. Every node
+//! derives the same addresses without coordination.
+
 use std::{fmt, net::IpAddr, str::FromStr};
 
 use schemars::JsonSchema;

@@ -1,3 +1,5 @@
+//! Linux interface names and the macvlan settings of a network definition.
+
 use std::fmt;
 
 use schemars::JsonSchema;

@@ -1,3 +1,5 @@
+//! Validated DNS labels and names, used to name nodes, networks, endpoints and services.
+
 use std::{fmt, str::FromStr};
 
 use schemars::JsonSchema;

@@ -1,3 +1,6 @@
+//! Network definitions and their gossip records. The controller creates a definition once, and
+//! nodes replicate it unchanged.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,

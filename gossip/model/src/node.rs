@@ -1,3 +1,6 @@
+//! The node record, which gives peers the addresses, MTU and encryption parameters that they need
+//! to reach a node.
+
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;

@@ -1,3 +1,6 @@
+//! Network policy definitions. Gossip replicates them, and each host's controller compiles them
+//! into filter rules.
+
 use std::num::NonZeroU16;
 
 use schemars::JsonSchema;

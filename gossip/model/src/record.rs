@@ -1,3 +1,5 @@
+//! The values that nodes publish through gossip, with one record type for each kind of [`Key`].
+
 use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{

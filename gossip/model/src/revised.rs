@@ -1,3 +1,5 @@
+//! Last-writer-wins revisions, which let any node update a service or policy without coordination.
+
 use serde::{Deserialize, Serialize};
 
 use crate::{Label, NodeId};

@@ -1,3 +1,6 @@
+//! Service definitions, health checks and the conditions of backends. Gossip replicates them, and
+//! each host's controller derives load balancer rules and DNS answers from them.
+
 use std::{collections::BTreeMap, fmt, net::IpAddr, num::NonZeroU16, str::FromStr, time::Duration};
 
 use schemars::JsonSchema;

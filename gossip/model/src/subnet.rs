@@ -1,3 +1,5 @@
+//! Validated subnets for network definitions, with the address arithmetic that IPAM uses.
+
 use std::{fmt, net::IpAddr, str::FromStr};
 
 use ipnet::IpNet;

@@ -1,3 +1,6 @@
+//! The cluster view: the latest records of all members. It is gossip's output and the controller's
+//! input.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,

@@ -1,3 +1,5 @@
+//! VXLAN network identifiers (VNIs) and their derivation from network ids.
+
 use std::fmt;
 
 use schemars::JsonSchema;

@@ -1,3 +1,6 @@
+//! The type for a node's underlay tunnel address, kept distinct so that it cannot be confused with
+//! an overlay address.
+
 use std::{fmt, net::IpAddr, str::FromStr};
 
 use schemars::JsonSchema;

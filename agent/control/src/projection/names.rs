@@ -1,3 +1,5 @@
+//! Computes the DNS directory from the cluster and from the state that the data plane has applied.
+
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},

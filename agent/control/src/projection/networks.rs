@@ -1,3 +1,6 @@
+//! Computes the desired kernel state of each network: transport, MTU, ports, remote endpoints and
+//! uplink.
+
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},

@@ -1,3 +1,5 @@
+//! Compiles network policies into the filter rules that protect local endpoints.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,

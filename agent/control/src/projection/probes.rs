@@ -1,3 +1,6 @@
+//! Computes the internal VXLAN network that probes the paths to peers, and selects the peers to
+//! probe.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,

@@ -1,3 +1,5 @@
+//! Builds this node's gossip records from its persisted state.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,

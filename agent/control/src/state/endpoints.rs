@@ -1,3 +1,5 @@
+//! Persistent state of local endpoints: life cycle, default routes, draining and orphaned ports.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,

@@ -1,3 +1,5 @@
+//! Persistent state of networks: definitions, tombstones and uplink slots.
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Deserializer, Serialize};

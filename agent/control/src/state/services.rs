@@ -1,3 +1,5 @@
+//! Persistent state of services: replicated records, VIP leases and drain acks.
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};

@@ -38,7 +38,8 @@ pub(crate) fn changed(
             Some(_) => Err(Refusal::conflict(
                 "name",
                 format!(
-                    "service {} already exists in network {}; change it with `weft service update`",
+                    "service {0} already exists in network {1}; change it with `weft service \
+                     update {0} --network {1}`",
                     create.name, network.name
                 ),
             )),
@@ -65,9 +66,8 @@ pub(crate) fn changed(
             match service.published.len() < before {
                 true => Ok(Some(kept(service))),
                 false => Err(Refusal::missing(format!(
-                    "service {} has no matching published port for target \
-                     {target}/{protocol}; list its published ports with `weft service \
-                     inspect`",
+                    "service {0} has no matching published port for target {target}/{protocol}; \
+                     list its published ports with `weft service inspect {0}`",
                     name.service
                 ))),
             }
@@ -244,7 +244,8 @@ fn check_publication(
             return Err(Refusal::conflict(
                 "published",
                 format!(
-                    "{at} is already published by service {}; remove it with `weft unpublish` first",
+                    "{at} is already published by service {0}; choose another port, or run `weft \
+                     unpublish {0} TARGET --port {port} --protocol {protocol}` first",
                     service.name
                 ),
             ));

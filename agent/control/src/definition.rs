@@ -135,8 +135,8 @@ fn define_as(
         return Err(Refusal::conflict(
             "name",
             format!(
-                "network {} already exists ({kind}, id {}); choose another name, or remove \
-                 it with `weft network rm`",
+                "network {0} already exists ({kind}, id {1}); choose another name, or remove it \
+                 with `weft network rm {0}`",
                 request.name,
                 network.id.short()
             ),
@@ -370,7 +370,10 @@ pub fn unique_local(id: NetworkId) -> Subnet {
 
 fn free_vni(id: NetworkId, cluster: &Cluster) -> Vni {
     let taken: BTreeSet<Vni> = cluster.networks().map(|network| network.vni).collect();
-    (0..).map(|attempt| Vni::derive(id, attempt)).find(|vni| !taken.contains(vni)).expect("endless")
+    (0..)
+        .map(|attempt| Vni::derive(id, attempt))
+        .find(|vni| !taken.contains(vni))
+        .expect("the candidates are unbounded")
 }
 
 /// Chooses a network's block owners from the live nodes and this node. Hashing with the network id

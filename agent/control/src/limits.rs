@@ -17,7 +17,7 @@ pub fn refuse_bulk(field: &'static str, bytes: usize) -> Result<(), Refusal> {
         true => Ok(()),
         false => refuse(
             field,
-            format!("{field} too large: {bytes} bytes in total (the limit is {MOST})"),
+            format!("field `{field}` is too large: {bytes} bytes in total (the limit is {MOST})"),
         ),
     }
 }

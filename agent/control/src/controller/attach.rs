@@ -54,8 +54,8 @@ impl Controller {
                 reason: Refusal {
                     field: Some("network"),
                     ..Refusal::missing(format!(
-                        "network {} not found; list networks with `weft network ls`, or \
-                         create it with `weft network create`",
+                        "network {0} not found; list networks with `weft network ls`, or create \
+                         it with `weft network create {0}`",
                         request.network
                     ))
                 },
@@ -194,8 +194,8 @@ impl Controller {
             return Err(Refusal::conflict(
                 "name",
                 format!(
-                    "endpoint {} already exists in network {name} on this host; choose \
-                     another name, or remove the endpoint with `weft detach`",
+                    "endpoint {0} already exists in network {name} on this host; choose another \
+                     name, or run `weft detach {0} --network {name}` first",
                     other.name
                 ),
             ));

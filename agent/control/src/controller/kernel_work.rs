@@ -286,7 +286,7 @@ impl Controller {
                 let local = self.local_mut(id);
                 local.ifname = Some(attached.ifname);
                 local.state = EndpointState::Attached;
-                tracing::info!(name = %local.endpoint.name, endpoint = %id, "attached");
+                tracing::info!(name = %local.endpoint.name, endpoint = %id, "endpoint attached");
                 // All requesters have cancelled, so no client would ever detach this endpoint.
                 if self.requests.is_abandoned(id) {
                     return self.begin_detach(id);
@@ -316,7 +316,7 @@ impl Controller {
             && let Some(local) = self.store.end(id)
         {
             let endpoint = &local.endpoint;
-            tracing::info!(name = %endpoint.name, endpoint = %id, "detached");
+            tracing::info!(name = %endpoint.name, endpoint = %id, "endpoint detached");
             self.release(Some(endpoint.network), id);
             self.reassign_default_route(&endpoint.sandbox);
         }

@@ -106,8 +106,8 @@ impl Controller {
             return Err(Refusal::conflict(
                 "name",
                 format!(
-                    "endpoint {} already exists in network {} on this host; choose another \
-                     name, or remove the endpoint with `weft detach`",
+                    "endpoint {0} already exists in network {1} on this host; choose another \
+                     name, or run `weft detach {0} --network {1}` first",
                     description.name,
                     self.network_name(network)
                 ),

@@ -85,8 +85,8 @@ impl Controller {
             return Err(Refusal::new(
                 RefusalKind::Conflict,
                 format!(
-                    "cannot remove network {}: it is in use by {}; detach the endpoints \
-                     first, or use `weft network rm --force`",
+                    "cannot remove network {0}: it is in use by {1}; detach the endpoints first, \
+                     or run `weft network rm --force {0}`",
                     found.name,
                     users.join(", ")
                 ),

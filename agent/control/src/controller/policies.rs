@@ -40,9 +40,9 @@ impl Controller {
             return Err(Refusal::conflict(
                 "network",
                 format!(
-                    "cannot add policy: network {} has reached the limit of {MOST_POLICIES} \
-                     policies; remove some with `weft policy rm`, or combine several ports in \
-                     one policy",
+                    "cannot add policy: network {0} has reached the limit of {MOST_POLICIES} \
+                     policies; remove some with `weft policy rm {0} POLICY`, or combine several \
+                     ports in one policy",
                     network.name
                 ),
             ));
@@ -79,8 +79,8 @@ impl Controller {
         let network = self.known.cluster.find_network(text).cloned().ok_or_else(|| Refusal {
             field: Some("network"),
             ..Refusal::missing(format!(
-                "network {text} not found; list networks with `weft network ls`, or create \
-                 it with `weft network create`"
+                "network {text} not found; list networks with `weft network ls`, or create it \
+                 with `weft network create {text}`"
             ))
         })?;
         match network.driver {

@@ -71,8 +71,8 @@ impl Controller {
             reason: Refusal {
                 field: Some("network"),
                 ..Refusal::missing(format!(
-                    "network {text} not found; list networks with `weft network ls`, or \
-                     create it with `weft network create`"
+                    "network {text} not found; list networks with `weft network ls`, or create \
+                     it with `weft network create {text}`"
                 ))
             },
             patience: NETWORK_DEADLINE,

@@ -63,7 +63,9 @@ pub(crate) fn without_addresses(mut request: CreateNetwork, own: &[IpAddr]) -> C
     let own = own.iter().filter(|ip| inside(ip) && !known.contains(ip) && !gateways.contains(ip));
     for ip in own.copied().collect::<Vec<_>>() {
         let mut names = (1..).map(|n| if n == 1 { "host".into() } else { format!("host-{n}") });
-        let free = names.find(|name| !request.aux_addresses.contains_key(name)).expect("endless");
+        let free = names
+            .find(|name| !request.aux_addresses.contains_key(name))
+            .expect("the candidates are unbounded");
         request.aux_addresses.insert(free, ip);
     }
     request

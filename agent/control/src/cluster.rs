@@ -4,10 +4,10 @@
 //! to compute the desired kernel state and the DNS directory. The derivation is deterministic, so
 //! all nodes with the same records resolve conflicts in the same way without negotiating.
 
-mod addresses;
 mod backend_state;
 mod policies;
 mod services;
+mod vips;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -10,26 +10,26 @@
 
 mod address_space;
 mod attach;
+mod cluster_cache;
 mod default_route;
 mod drain;
+mod endpoint_lifecycle;
 mod exposure;
 mod floating;
+mod future_revisions;
 mod host_ports;
-mod kernel_work;
-mod known;
 mod lookup;
 mod macvlan;
 mod networks;
 mod orphans;
+mod outputs;
 mod pending;
 mod policies;
 mod port_changes;
 mod port_scan;
-mod replicated;
+mod replication;
 mod requests;
-mod revisions;
 mod services;
-mod told;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -46,11 +46,11 @@ use weft_model::{DnsName, EndpointId, Key, NetworkId, Node, Record};
 pub use self::exposure::HOST_SANDBOX;
 use self::{
     address_space::AddressSpaces,
-    kernel_work::Work,
-    known::Known,
+    cluster_cache::Known,
+    endpoint_lifecycle::Work,
+    outputs::Told,
     pending::{PendingRequest, WaitReason},
     requests::Requests,
-    told::Told,
 };
 use crate::{
     event::{Effect, Event, KernelWork, Now, Snapshot, Verdicts},

@@ -16,7 +16,6 @@
 
 pub mod cluster;
 mod controller;
-mod declaration;
 pub mod definition;
 mod event;
 #[cfg(any(test, feature = "fixture"))]
@@ -26,6 +25,7 @@ pub mod peer_cache;
 pub mod projection;
 pub mod refusal;
 pub mod request;
+mod service_definition;
 pub mod state;
 mod store;
 

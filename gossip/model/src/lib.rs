@@ -18,7 +18,7 @@ mod network;
 mod node;
 mod policy;
 mod record;
-mod revised;
+mod revision;
 mod service;
 mod subnet;
 mod view;
@@ -38,7 +38,7 @@ pub use network::{
 pub use node::{Node, NodeState, Sealing, Suite, UnknownSuite};
 pub use policy::{Policy, PolicyAction, PolicyPort, PolicyRecord, Selector};
 pub use record::{ReadRecord, Record};
-pub use revised::{Revised, Revision};
+pub use revision::{Revised, Revision};
 pub use service::{
     Check, Condition, HttpProbe, Probe, Protocol, Publication, PublishMode, RESET_AFTER, Service,
     ServicePort, ServiceRecord, ServiceState, Source, Spread, UnknownProtocol, Verdict, VipLease,

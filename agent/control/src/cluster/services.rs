@@ -13,8 +13,8 @@ use weft_model::{ClusterView, Liveness};
 
 use super::{
     Cluster, Place, Placed,
-    addresses::confirmed,
     backend_state::{BackendState, condition, state, state_when_heard},
+    vips::confirmed,
 };
 
 /// A service with its validated VIPs and its backends on all nodes.

@@ -2,7 +2,7 @@
 
 use weft_desired::Status;
 
-use super::{Controller, replicated::next_revision};
+use super::{Controller, replication::next_revision};
 
 impl Controller {
     /// Records claims for the floating addresses that local endpoints have announced since the

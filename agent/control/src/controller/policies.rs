@@ -6,7 +6,7 @@ use weft_model::{Driver, Label, Network, Policy, PolicyRecord, Revision};
 
 use super::{
     Controller,
-    replicated::{next_revision, replicated_policies},
+    replication::{next_revision, replicated_policies},
 };
 use crate::{
     limits::{label_bytes, refuse_bulk},

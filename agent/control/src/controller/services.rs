@@ -13,14 +13,14 @@ use super::{
     Controller, NETWORK_DEADLINE,
     pending::WaitReason,
     port_scan::{PortScan, PortUse},
-    replicated::{next_revision, replicated},
+    replication::{next_revision, replicated},
 };
 use crate::{
     cluster::{Cluster, ServiceView},
-    declaration::{Change, changed, check, ports_of},
     projection::{carried, host_ports, overlap},
     refusal::{Refusal, RefusalKind},
     request::{ServiceKey, ServiceName, ServiceOrder, Vip},
+    service_definition::{Change, changed, check, ports_of},
     state::VipReservation,
 };
 

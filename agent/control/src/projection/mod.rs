@@ -3,14 +3,14 @@
 //! The outputs are the records to publish to peers, the desired kernel state for the data plane,
 //! and the directory for the DNS server. The controller emits them as effects.
 
-mod names;
+mod dns;
 mod networks;
 mod policies;
 mod probes;
 mod records;
 mod services;
 
-pub use names::{Kernel, NamesProjection, weight};
+pub use dns::{Kernel, NamesProjection, weight};
 pub use networks::{
     HostContext, LEAST_UNDERLAY_MTU, SealedPorts, desired_state, gateway_ips, mtu, uplink_capacity,
 };

@@ -17,7 +17,7 @@ use weft_model::{
 };
 
 use super::{
-    names::weight,
+    dns::weight,
     networks::{HostContext, uplink},
     records::Drained,
 };

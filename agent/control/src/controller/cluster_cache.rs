@@ -10,7 +10,7 @@ use std::{
 
 use weft_model::{ClusterView, Key, Member, Network, NetworkId, NetworkRecord, NodeId, Record};
 
-use super::{Controller, revisions::without_future};
+use super::{Controller, future_revisions::without_future};
 use crate::{
     cluster::Cluster,
     peer_cache::PeerCache,

@@ -42,7 +42,7 @@ pub(super) fn without_future(view: &Arc<ClusterView>, now: u64) -> Option<Arc<Cl
 mod tests {
     use super::*;
     use crate::{
-        controller::replicated::next_revision,
+        controller::replication::next_revision,
         fixture::{Builder, network},
     };
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{gate::Share, upstream::UpstreamLimits};
+use crate::{limiter::Share, upstream::UpstreamLimits};
 
 /// DNS server configuration.
 #[derive(Clone, Debug, Eq, PartialEq)]

@@ -16,13 +16,13 @@ use crate::{
     config::Config,
     counters::Counters,
     fallback::Fallback,
-    gate::Gate,
+    limiter::Gate,
     resolvers::Resolvers,
-    service::{Service, Shared},
+    responder::{Service, Shared},
+    search_guard::Withheld,
     tcp,
     udp::{self, UdpThread},
     upstream::Upstream,
-    withheld::Withheld,
 };
 
 /// A DNS server for any number of networks. The caller creates the sockets in each network's

@@ -12,9 +12,9 @@ use tokio::{
 use weft_zone::Transport;
 
 use crate::{
-    gate::Place,
+    limiter::Place,
     message::frame,
-    service::{Service, Step},
+    responder::{Service, Step},
 };
 
 /// Accepts connections on `listener` until the service is cancelled.

@@ -27,7 +27,7 @@ use weft_zone::Transport;
 
 use crate::{
     batch::Batch,
-    service::{Pending, Service, Step},
+    responder::{Pending, Service, Step},
 };
 
 /// A handle to the UDP thread, which exits when the handle is dropped.

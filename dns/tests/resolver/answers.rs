@@ -6,7 +6,7 @@ use domain::base::{
 };
 use weft_dns::{Directory, Entry, NetworkNames, Reply, Transport, UDP_PAYLOAD};
 
-use crate::lab::*;
+use crate::fixture::*;
 
 /// Sends a query from the sandbox that is attached to both `app` and `back`.
 fn ask_both(name: &str, rtype: Rtype) -> String {

@@ -7,7 +7,7 @@ use std::{
 use domain::base::{Message, Rtype, iana::Rcode};
 use weft_dns::{Config, Share, UpstreamLimits};
 
-use crate::{lab::*, service::*};
+use crate::{fixture::*, harness::*};
 
 /// A closed port: it is unassigned and below the ephemeral range that other tests use.
 const CLOSED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4);

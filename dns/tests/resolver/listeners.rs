@@ -7,7 +7,7 @@ use tokio::{
 };
 use weft_dns::{Config, Fallback, ListenError, Share, TcpLimits, UpstreamLimits};
 
-use crate::{lab::*, service::*};
+use crate::{fixture::*, harness::*};
 
 #[tokio::test]
 async fn udp_and_tcp_queries_are_counted() {

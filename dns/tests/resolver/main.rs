@@ -2,10 +2,10 @@
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod answers;
+mod fixture;
 mod forwarding;
-mod lab;
+mod harness;
 mod listeners;
 mod ownership;
 mod properties;
-mod service;
 mod services;

@@ -6,7 +6,7 @@ use domain::base::Rtype;
 use proptest::{collection::vec, prelude::*, sample::select};
 use weft_dns::{Attachment, Client, Directory, Entry, NameHistory, NetworkNames, Reply};
 
-use crate::lab::*;
+use crate::fixture::*;
 
 const NETWORKS: [&str; 4] = ["app", "back", "dev", "corp"];
 const NAMES: [&str; 5] = ["db", "web", "api", "nas", "tasks.web"];

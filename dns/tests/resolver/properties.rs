@@ -11,7 +11,7 @@ use proptest::{
 };
 use weft_dns::{Asker, Attachment, Client, Directory, Reply, Transport, answer};
 
-use crate::lab::*;
+use crate::fixture::*;
 
 fn shared_directory() -> &'static Directory {
     static DIRECTORY: OnceLock<Directory> = OnceLock::new();

@@ -7,7 +7,7 @@ use domain::{
 use weft_dns::{Asker, Backend, BackendPort, Directory, Entry, Reply, Service, Transport};
 use weft_model::{Endpoint, Label, Protocol};
 
-use crate::lab::*;
+use crate::fixture::*;
 
 fn label(text: &str) -> Label {
     text.parse().unwrap()

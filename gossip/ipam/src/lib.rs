@@ -27,13 +27,13 @@
 //! individually. While that delegation is active, later delegations of the block exclude the
 //! address.
 
-mod borrower;
 mod demand;
+mod holder;
 mod layout;
-mod lender;
 mod local_view;
 mod machine;
 mod observer;
+mod owner;
 mod refusal;
 mod state;
 mod usage;

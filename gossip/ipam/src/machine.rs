@@ -12,11 +12,11 @@ use weft_model::{
 };
 
 use crate::{
-    Ask, Layout, Lease, Refusal, State, Usage, View, borrower,
+    Ask, Layout, Lease, Refusal, State, Usage, View,
     demand::{self, Clock, Requests},
-    lender,
+    holder,
     local_view::LocalView,
-    refusal,
+    owner, refusal,
     state::Transition,
     usage,
 };
@@ -230,14 +230,14 @@ impl Ipam {
 
     fn settle(&mut self, view: &View<'_>, now: u64) {
         self.age(now);
-        self.apply(view, now, |local, own, _, _| borrower::fenced(local, own));
-        self.apply(view, now, |local, own, _, _| borrower::starts(local, own));
-        self.apply(view, now, |local, own, requests, _| borrower::transfers(local, own, requests));
-        self.apply(view, now, borrower::returns);
+        self.apply(view, now, |local, own, _, _| holder::fenced(local, own));
+        self.apply(view, now, |local, own, _, _| holder::starts(local, own));
+        self.apply(view, now, |local, own, requests, _| holder::transfers(local, own, requests));
+        self.apply(view, now, holder::returns);
         self.ask(view, now);
         while self.lend(view, now) {}
         // Accept delegations from this node to itself immediately.
-        self.apply(view, now, |local, own, _, _| borrower::starts(local, own));
+        self.apply(view, now, |local, own, _, _| holder::starts(local, own));
         self.age(now);
         self.ask(view, now);
     }
@@ -259,7 +259,7 @@ impl Ipam {
 
     fn lend(&mut self, view: &View<'_>, now: u64) -> bool {
         let local = local_view(&self.network, view, &self.state);
-        let Some(loan) = lender::next_loan(&local, &self.state) else { return false };
+        let Some(loan) = owner::next_loan(&local, &self.state) else { return false };
         self.state.apply(&self.network, loan, now);
         true
     }

@@ -8,19 +8,19 @@
 //! the same run, and [`explain`] returns its event log. A [`Mutant`] is a deliberate bug that the
 //! checks must detect.
 
-mod accident;
 mod audit;
+mod convergence;
 mod disk;
+mod faults;
 mod host;
 mod kernel;
 mod log;
 mod mutant;
 mod resolver;
 mod schedule;
-mod settled;
 mod simulation;
 mod tampering;
-mod users;
+mod workload;
 mod world;
 
 pub use mutant::Mutant;

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use crate::{
+    convergence,
     host::Host,
     log::note,
     mutant::Mutant,
-    settled,
-    users::{self, Users},
+    workload::{self, Users},
     world::World,
 };
 
@@ -64,7 +64,7 @@ impl Simulation {
             host.start(&mut self.world);
         }
         self.pass(Duration::from_secs(3))?;
-        for name in users::NETWORKS {
+        for name in workload::NETWORKS {
             self.users.create_network(&mut self.hosts, &mut self.world, name);
             self.pass(Duration::from_millis(300))?;
         }
@@ -129,7 +129,7 @@ impl Simulation {
         let mended = self.world.now;
         loop {
             self.pass(Duration::from_millis(500))?;
-            match settled::check(&self.hosts, &mut self.world, &self.users) {
+            match convergence::check(&self.hosts, &mut self.world, &self.users) {
                 Ok(()) => return Ok(()),
                 Err(what) if self.world.now >= mended + REST => {
                     return Err(self.fault(format!(

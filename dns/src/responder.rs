@@ -18,10 +18,10 @@ use crate::{
     config::{Config, TcpLimits},
     counters::{Counters, QueryCounters},
     fallback::Fallback,
-    gate::{Gate, Place, Port},
+    limiter::{Gate, Place, Port},
     message::{is_failure, name_of},
+    search_guard::Withheld,
     upstream::{Resolved, Upstream},
-    withheld::Withheld,
 };
 
 /// State shared by all listeners.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_desired::PROBE_NETWORK;
 use weft_model::{EndpointId, Liveness, Member, NetworkId, NodeId};
 
-use crate::{audit::Running, host::Host, resolver, users::Users, world::World};
+use crate::{audit::Running, host::Host, resolver, workload::Users, world::World};
 
 /// Runs all convergence checks and returns the first failure.
 pub(crate) fn check(hosts: &[Host], world: &mut World, users: &Users) -> Result<(), String> {

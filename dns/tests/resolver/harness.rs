@@ -17,7 +17,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_dns::{Config, Directory, QueryCounts, Resolvers, Server};
 
-use crate::lab::*;
+use crate::fixture::*;
 
 /// A DNS server that serves the network `app` on 127.0.0.1, to clients on 127.0.0.1.
 pub(crate) struct Bench {

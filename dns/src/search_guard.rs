@@ -14,7 +14,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use crate::gate::Port;
+use crate::limiter::Port;
 
 /// Cluster names that recently had no address, per client. Entries expire after one to two times
 /// [`AGE`].

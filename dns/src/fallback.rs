@@ -1,3 +1,5 @@
+//! Access to a sandbox's original resolver, to which its queries for external names are forwarded.
+
 use std::{fmt, io, pin::Pin, sync::Arc};
 
 /// A factory for sockets connected to a sandbox's own resolver. The sockets must be created in the

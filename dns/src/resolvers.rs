@@ -1,3 +1,6 @@
+//! The list of upstream servers. The agent publishes it, and the upstream client selects from it
+//! for each query.
+
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use weft_model::DnsName;

@@ -210,7 +210,7 @@ impl Entry {
     }
 
     /// Creates an entry like [`Self::endpoint`] that also has the names `<service>` and
-    /// `tasks.<service>`. Used for services that have no entries of their own.
+    /// `tasks.<service>`.
     pub fn member(endpoint: &Endpoint) -> Self {
         let mut entry = Self::endpoint(endpoint);
         let tasks = endpoint.service.iter().flat_map(|name| format!("tasks.{name}").parse());

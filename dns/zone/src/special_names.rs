@@ -1,3 +1,6 @@
+//! Detects container names that libc resolves without DNS, so that the agent can reject or report
+//! them.
+
 /// Returns the reason why applications never send a DNS query for `name`, or `None` if they do.
 ///
 /// libc parses a plain number as an IPv4 address (inet_aton(3)) and resolves `localhost` itself.

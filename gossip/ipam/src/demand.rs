@@ -1,3 +1,6 @@
+//! Computes this node's free addresses and pending demand, and from them the request record that
+//! it publishes to the block owners.
+
 use std::{collections::BTreeMap, net::IpAddr};
 
 use weft_model::{AddressGrant, BlockIndex, EndpointId, Family, Hold, NodeId, Unit, WantRecord};

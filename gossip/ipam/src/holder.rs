@@ -1,3 +1,6 @@
+//! The holder's rules. They compare the view with this node's state and yield the transitions that
+//! accept, transfer and return delegated units.
+
 use std::{collections::BTreeSet, net::IpAddr};
 
 use weft_model::{BlockIndex, Family, Unit};

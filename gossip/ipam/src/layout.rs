@@ -1,3 +1,6 @@
+//! Divides a network's pools into blocks and assigns each block to an owner. All other IPAM rules
+//! build on this layout.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,

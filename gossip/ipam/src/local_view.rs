@@ -1,3 +1,6 @@
+//! Queries over the combination of this node's state and its peers' records, shared by the owner,
+//! holder and observer rules.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,

@@ -1,3 +1,6 @@
+//! The IPAM state machine. It applies the owner and holder rules to each new view, allocates
+//! addresses to endpoints, and exposes the state to save and the records to publish.
+
 use std::{
     collections::BTreeMap,
     hash::{Hash, Hasher},

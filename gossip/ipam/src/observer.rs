@@ -1,3 +1,6 @@
+//! Validates the addresses that peers claim for their endpoints, before the controller programs
+//! them into the kernel or DNS.
+
 use std::{collections::BTreeMap, net::IpAddr};
 
 use weft_model::{AddressGrant, Network, NodeId, Unit};

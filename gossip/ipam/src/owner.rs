@@ -1,3 +1,6 @@
+//! The block owner's rule. It matches the requests in the view against free units and yields the
+//! next delegation.
+
 use std::collections::BTreeSet;
 
 use weft_model::{Family, Unit};

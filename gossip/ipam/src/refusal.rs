@@ -1,3 +1,5 @@
+//! Allocation errors, and the checks that determine why an address request failed.
+
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 
 use weft_model::{AddressGrant, EndpointId, Family, Label, Network, NodeId, Subnet, Unit};

@@ -1,3 +1,5 @@
+//! A node's persistent IPAM state, and the transitions that change it.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,

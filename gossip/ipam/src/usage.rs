@@ -1,3 +1,5 @@
+//! Address usage counts, derived from a node's state for status reports and allocation errors.
+
 use weft_model::{Family, Network, Unit};
 
 use crate::{Layout, State, View, demand, demand::Clock, local_view::LocalView};

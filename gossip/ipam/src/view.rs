@@ -1,3 +1,6 @@
+//! The input of the state machine: the peers' IPAM records and the membership, as received by
+//! gossip.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,

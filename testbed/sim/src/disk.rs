@@ -1,3 +1,5 @@
+//! A simulated state directory, with write latency, write errors and crashes during a write.
+
 use std::{sync::Arc, time::Duration};
 
 use rand::Rng;

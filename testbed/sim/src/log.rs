@@ -1,3 +1,5 @@
+//! The event log that is printed when a seed is replayed.
+
 use std::{collections::VecDeque, fmt, time::Duration};
 
 /// A human-readable event log. It is enabled only to replay a seed, because formatting would

@@ -25,6 +25,7 @@ struct Arguments {
     /// Number of seeds to run, starting at `--from`.
     #[arg(long, default_value_t = 100)]
     seeds: u64,
+    /// First seed to run.
     #[arg(long, default_value_t = 0)]
     from: u64,
     /// Run a single seed and print its event log.

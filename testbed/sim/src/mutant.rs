@@ -1,3 +1,5 @@
+//! Deliberate bugs that verify that the simulator's checks can fail.
+
 use std::sync::Arc;
 
 use clap::ValueEnum;

@@ -1,3 +1,5 @@
+//! The queue of timed events that drives virtual time.
+
 use std::{collections::BTreeMap, time::Duration};
 
 /// An event queue ordered by time. Events with equal times keep their insertion order.

@@ -1,3 +1,5 @@
+//! The environment that all simulated hosts share, and the events that can be scheduled in it.
+
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;

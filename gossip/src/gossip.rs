@@ -18,7 +18,7 @@ use weft_replication::{Alive, Effect};
 
 use crate::{
     Carrier, ClusterView, Counters, EncodeError, GossipConfig, Key, OverBudget, Received, Record,
-    Replicator, Statement, Statements, host,
+    Replicator, Statement, Statements, host_probe,
 };
 
 /// Handle to the gossip task of the local node. Clones share the same task.
@@ -247,7 +247,7 @@ struct Probes {
 impl Probes {
     fn ask(&mut self, node: NodeId, address: SocketAddr) {
         if self.asked.len() < MAX_PROBES && self.asked.insert(node) {
-            self.answers.push(Box::pin(async move { (node, host::answers(address).await) }));
+            self.answers.push(Box::pin(async move { (node, host_probe::answers(address).await) }));
         }
     }
 }

@@ -6,7 +6,7 @@
 
 mod carrier;
 mod gossip;
-mod host;
+mod host_probe;
 pub mod identity;
 pub mod quic;
 mod signer;

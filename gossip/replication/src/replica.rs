@@ -12,7 +12,7 @@ use weft_model::NodeId;
 use self::node::NodeRecords;
 use crate::{
     Key, OverBudget, Record, Signer,
-    outline::Groups,
+    digest_hash::Groups,
     sync::{Incarnation, NodeDelta, SUMMARY_BYTES, Summary, Value},
     table::{Content, Signed},
 };

@@ -1,6 +1,6 @@
 mod anti_entropy;
 mod eager_push;
-mod pace;
+mod schedule;
 mod statements;
 
 use std::{
@@ -21,7 +21,7 @@ use crate::{
     leave::{LeaveAnnouncement, RECEIPT},
     message::{Message, MessageError},
     outbox::Outbox,
-    own::{Outcome, OwnRecords},
+    own_records::{Outcome, OwnRecords},
     push::Push,
     replica::Replica,
     statement::Statements,
@@ -167,7 +167,7 @@ impl Replicator {
                 last_round: now,
                 round,
                 expiry: now + EXPIRY_ROUNDS * interval,
-                calm: now + pace::CALM_AFTER * interval,
+                calm: now + schedule::CALM_AFTER * interval,
             },
             view: View::default(),
             effects: VecDeque::new(),
@@ -365,7 +365,7 @@ impl Replicator {
             self.schedule.last_round = now;
             let is_calm = self.is_calm(now);
             self.schedule.round =
-                now + if is_calm { pace::CALM_ROUNDS * interval } else { interval };
+                now + if is_calm { schedule::CALM_ROUNDS * interval } else { interval };
             self.round(is_calm, now);
         }
         if self.schedule.expiry <= now {

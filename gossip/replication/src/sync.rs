@@ -12,7 +12,7 @@ use std::{
 
 use weft_model::NodeId;
 
-use crate::outline::{GROUPS, Group, Groups, Outline};
+use crate::digest_hash::{GROUPS, Group, Groups, Outline};
 
 /// One message of the three-way exchange. A sends its digest (SYN), B responds with its own digest
 /// and the values that A is missing (SYN-ACK), and A sends the values that B is missing (ACK). An

@@ -21,10 +21,10 @@
 
 mod authority;
 mod backup;
+mod ca_rotation;
 mod certificate;
 mod file;
 mod key;
-mod succession;
 mod token;
 mod token_store;
 
@@ -277,7 +277,7 @@ impl Issuer {
             |key: &PrivateKey| former.iter().any(|former| former.public_key() == key.public_key());
         let key = match read_key(directory, CA_KEY) {
             // `ca.key` belongs to a previous CA. This host may hold the new key in `ca-next.key`.
-            Ok(key) if is_former(&key) => succession::take_next_key(directory, ca),
+            Ok(key) if is_former(&key) => ca_rotation::take_next_key(directory, ca),
             other => other,
         };
         let authority = match key {

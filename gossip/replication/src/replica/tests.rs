@@ -5,7 +5,7 @@ use super::*;
 use crate::table::{encode, withdrawal};
 use crate::{
     Unsigned,
-    own::{OwnRecords, Written},
+    own_records::{OwnRecords, Written},
 };
 
 #[test]

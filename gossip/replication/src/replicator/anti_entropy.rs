@@ -7,9 +7,9 @@ use weft_model::NodeId;
 
 use super::{EarlierLife, Effect, Replicator};
 use crate::{
+    digest_hash::{Groups, Outline},
     frame::{self, Kind},
     message::MAX_SYNC_BYTES,
-    outline::{Groups, Outline},
     replica::Taken,
     sync::{NodeDelta, SUMMARY_BYTES, Summary, Sync, Value},
     table::{MARK_KEY, decode_mark, peek},

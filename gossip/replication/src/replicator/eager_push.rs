@@ -9,7 +9,7 @@ use weft_model::{ClusterView, NetworkId, NodeId};
 use super::{Effect, Replicator};
 use crate::{
     frame::{self, Kind},
-    own::Written,
+    own_records::Written,
     push::Push,
     sync::Value,
 };

@@ -4,14 +4,14 @@
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod cluster;
+mod compatibility;
 mod convergence;
-mod evidence;
-mod garbage;
-mod lies;
-mod life;
-mod older;
-mod pairs;
+mod edge_cases;
+mod failure_detection;
+mod faulty_member;
+mod fuzz;
+mod lifecycle;
+mod partial_partition;
 mod removal;
 mod timing;
 mod traffic;
-mod traps;

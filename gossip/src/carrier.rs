@@ -1,3 +1,6 @@
+//! The transport interface between the gossip task and the network. The QUIC transport is the
+//! production implementation.
+
 use std::{net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;

@@ -1,3 +1,6 @@
+//! The gossip task and its handle. The task connects the sans-IO replicator to the transport and
+//! the clock, and publishes the cluster view to the rest of the agent through watch channels.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,

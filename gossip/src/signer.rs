@@ -1,3 +1,6 @@
+//! Connects replication to the node identity: signs local records with the node key, and verifies
+//! remote records and statements against the cluster CA.
+
 use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD as BASE64};
 use tokio::sync::watch;
 use weft_model::{ClusterId, NodeId};

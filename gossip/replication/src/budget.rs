@@ -1,3 +1,6 @@
+//! Per-member quotas on published records. The replica checks each write against the quota, and the
+//! agent reports members that exceed it as findings.
+
 use std::fmt;
 
 use weft_model::{NodeId, Record};

@@ -1,3 +1,5 @@
+//! Settings and initial state that the caller passes to a new replicator.
+
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use weft_model::{ClusterId, NodeId};

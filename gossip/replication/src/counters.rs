@@ -1,3 +1,5 @@
+//! Replication counters and gauges, which the agent exports as metrics.
+
 use crate::frame::Kind;
 
 /// Snapshot of the gossip counters and gauges, used for metrics.

@@ -1,3 +1,6 @@
+//! Failure detection. Turns received packets, relayed heartbeats and host probes into the liveness
+//! of each member in the cluster view.
+
 use std::{
     collections::{BTreeMap, btree_map::Entry},
     time::{Duration, Instant},

@@ -1,3 +1,6 @@
+//! Message framing: a kind byte followed by one zstd frame. Every replication message passes
+//! through this layer on its way to and from the transport.
+
 use bytes::Bytes;
 use zstd::zstd_safe;
 

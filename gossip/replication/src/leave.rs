@@ -1,3 +1,6 @@
+//! Graceful shutdown: tracks the acks for this node's leave announcement and schedules
+//! retransmissions.
+
 use std::{
     collections::BTreeSet,
     time::{Duration, Instant},

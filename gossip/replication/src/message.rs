@@ -1,3 +1,5 @@
+//! Decodes frames received from the transport into typed messages for the replicator.
+
 use bytes::Bytes;
 
 use crate::{

@@ -1,3 +1,5 @@
+//! Paces eager pushes and statements, so that a message for many members leaves in batches.
+
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;

@@ -1,3 +1,6 @@
+//! The local node's records. Numbers, encodes and signs each change before the replicator stores it
+//! and pushes it to peers.
+
 use std::{collections::BTreeMap, sync::Arc};
 
 use weft_model::{NetworkId, Node, NodeState};

@@ -1,3 +1,6 @@
+//! Wire encoding of eager pushes, which carry records directly from their writer to the other
+//! members.
+
 use std::sync::Arc;
 
 /// Records sent directly by their writer. The receiver attributes them to the sender that the
@@ -6,7 +9,7 @@ use std::sync::Arc;
 pub(crate) struct Push {
     /// Number that the receiver echoes in an ack. Zero requests no ack.
     pub(crate) receipt: u64,
-    /// Keys and encoded values.
+    /// The pushed records, as pairs of key and encoded value.
     pub(crate) records: Vec<(String, Arc<str>)>,
 }
 

@@ -1,3 +1,6 @@
+//! The local copy of every node's records. Pushes and anti-entropy deltas are merged here, and the
+//! cluster view and outgoing digests are built from the result.
+
 mod node;
 
 use std::{

@@ -1,3 +1,6 @@
+//! The replication state machine. Takes local changes, received messages and timer ticks, and
+//! produces effects for the transport and an updated cluster view.
+
 mod anti_entropy;
 mod eager_push;
 mod schedule;

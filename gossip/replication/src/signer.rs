@@ -1,3 +1,6 @@
+//! The interface through which replication signs and verifies records and statements. The agent
+//! implements it with the node key, which keeps X.509 out of this crate.
+
 use std::fmt;
 
 use weft_model::NodeId;

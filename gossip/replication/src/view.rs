@@ -1,3 +1,6 @@
+//! Builds the immutable cluster view from the replica and the failure detector. Unchanged members
+//! are shared with the previous view.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,

@@ -213,8 +213,10 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// SHA-256 of a token's secret, used as the HMAC key for join proofs. The issuer stores this hash,
-/// from which the token cannot be recovered.
+/// SHA-256 of a token's secret, used as the HMAC key for join proofs.
+///
+/// The issuer stores this hash instead of the secret. The hash is enough to compute a valid proof,
+/// so the token store must stay confidential.
 #[derive(Clone, Copy, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct SecretKey([u8; 32]);

@@ -38,7 +38,7 @@ type Error = Box<dyn std::error::Error>;
 const NAMES: u16 = 5000;
 const ROUNDS: usize = 5;
 /// Query rate for the latency measurement, per second.
-const STEADY: u32 = 2000;
+const LATENCY_QPS: u32 = 2000;
 
 fn main() -> Result<(), Error> {
     let seconds: u32 = std::env::args().nth(1).map_or(Ok(2), |text| text.parse())?;
@@ -68,11 +68,11 @@ fn main() -> Result<(), Error> {
     let mut full = vec![[(); 3].map(|()| Vec::new()); servers.len()];
     for _ in 0..ROUNDS {
         for ((_, port, pid), [rates, costs, capacities]) in servers.iter().zip(&mut full) {
-            let before = processor_seconds(*pid)?;
-            let said = dnsperf(&dir.0, *port, &["-q", "100", "-l", &seconds.to_string()])?;
-            rates.push(figure(&said, "Queries per second:")?);
-            let used = processor_seconds(*pid)? - before;
-            costs.push(used * 1e6 / figure(&said, "Queries completed:")?);
+            let before = cpu_seconds(*pid)?;
+            let output = dnsperf(&dir.0, *port, &["-q", "100", "-l", &seconds.to_string()])?;
+            rates.push(figure(&output, "Queries per second:")?);
+            let used = cpu_seconds(*pid)? - before;
+            costs.push(used * 1e6 / figure(&output, "Queries completed:")?);
             pin(other)?;
             capacities.push(saturate(*port, &names, seconds)?);
             pin(shared)?;
@@ -88,7 +88,7 @@ fn main() -> Result<(), Error> {
         "            saturated  with dnsperf                alone         beside a busy process"
     );
     println!(
-        "            queries/s  queries/s  µs of processor  median   p99  median   p99  (µs, at {STEADY}/s)"
+        "            queries/s  queries/s  µs of processor  median   p99  median   p99  (µs, at {LATENCY_QPS}/s)"
     );
     let mut figures = Vec::new();
     for (at_server, (server, ..)) in servers.iter().enumerate() {
@@ -113,16 +113,16 @@ fn main() -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns each server's median and 99th percentile latency in µs, at [`STEADY`] queries per
+/// Returns each server's median and 99th percentile latency in µs, at [`LATENCY_QPS`] queries per
 /// second.
 fn latencies(dir: &Path, ports: [u16; 3]) -> Result<[[f64; 2]; 3], Error> {
     let mut found = [(); 3].map(|()| [Vec::new(), Vec::new()]);
     // A single scheduling stall delays 1% of a round's queries, so use extra rounds.
     for _ in 0..3 * ROUNDS {
         for (port, [medians, p99s]) in ports.iter().zip(&mut found) {
-            let pace = STEADY.to_string();
-            let said = dnsperf(dir, *port, &["-v", "-Q", &pace, "-l", "1"])?;
-            let replies = said.lines().filter(|line| line.starts_with("> NOERROR"));
+            let pace = LATENCY_QPS.to_string();
+            let output = dnsperf(dir, *port, &["-v", "-Q", &pace, "-l", "1"])?;
+            let replies = output.lines().filter(|line| line.starts_with("> NOERROR"));
             let times = replies.filter_map(|line| line.split(' ').next_back()?.parse().ok());
             let times: Vec<f64> = times.collect();
             medians.push(at(&times, 50) * 1e6);
@@ -141,7 +141,7 @@ fn at(values: &[f64], percent: usize) -> f64 {
 
 /// Returns the CPU time used by all threads of a process
 /// (`Documentation/scheduler/sched-stats.rst`).
-fn processor_seconds(pid: u32) -> Result<f64, Error> {
+fn cpu_seconds(pid: u32) -> Result<f64, Error> {
     let mut nanoseconds = 0;
     for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
         let text = fs::read_to_string(thread?.path().join("schedstat"))?;
@@ -162,23 +162,23 @@ fn pin(processor: usize) -> Result<(), Error> {
 /// The client is faster than any of the servers because the kernel splits each send into many
 /// queries (`UDP_SEGMENT`).
 fn saturate(port: u16, names: &[(String, Ipv4Addr)], seconds: u32) -> Result<f64, Error> {
-    const AT_ONCE: usize = 25;
+    const BATCH_SIZE: usize = 25;
     let queries: Vec<_> = (0..).zip(names).map(|(id, (name, _))| query(id, name)).collect();
     let socket = UdpSocket::bind("127.0.0.1:0")?;
     socket.connect((Ipv4Addr::LOCALHOST, port))?;
     socket.set_nonblocking(true)?;
     setsockopt(&socket, UdpGsoSegment, &i32::try_from(queries[0].len())?)?;
-    let mut batches = queries.chunks_exact(AT_ONCE).cycle();
-    let (mut asked, mut answered, mut room) = (0, 0, [0; 512]);
+    let mut batches = queries.chunks_exact(BATCH_SIZE).cycle();
+    let (mut asked, mut answered, mut buffer) = (0, 0, [0; 512]);
     let (started, span) = (Instant::now(), Duration::from_secs(seconds.into()));
     while started.elapsed() < span || answered < asked {
-        if started.elapsed() < span && asked - answered <= 3 * AT_ONCE {
+        if started.elapsed() < span && asked - answered <= 3 * BATCH_SIZE {
             socket.send(&batches.next().ok_or("no names to query")?.concat())?;
-            asked += AT_ONCE;
+            asked += BATCH_SIZE;
         }
-        if let Ok(length) = socket.recv(&mut room) {
-            let (name, ip) = &names[usize::from(u16::from_be_bytes([room[0], room[1]]))];
-            if !room[..length].ends_with(&ip.octets()) {
+        if let Ok(length) = socket.recv(&mut buffer) {
+            let (name, ip) = &names[usize::from(u16::from_be_bytes([buffer[0], buffer[1]]))];
+            if !buffer[..length].ends_with(&ip.octets()) {
                 return Err(format!("server on port {port} did not resolve {name} to {ip}").into());
             }
             answered += 1;
@@ -262,22 +262,23 @@ fn dnsperf(dir: &Path, port: u16, options: &[&str]) -> Result<String, Error> {
     let mut command = Command::new("dnsperf");
     command.args(["-s", "127.0.0.1", "-p", &port.to_string(), "-c", "8", "-T", "1"]);
     let ran = command.arg("-d").arg(dir.join("queries")).args(options).output()?;
-    let said = String::from_utf8(ran.stdout)?;
-    let (sent, completed) = (figure(&said, "Queries sent:")?, figure(&said, "Queries completed:")?);
-    if !ran.status.success() || !said.contains("NOERROR") || completed < sent * 0.999 {
+    let output = String::from_utf8(ran.stdout)?;
+    let (sent, completed) =
+        (figure(&output, "Queries sent:")?, figure(&output, "Queries completed:")?);
+    if !ran.status.success() || !output.contains("NOERROR") || completed < sent * 0.999 {
         return Err(format!(
-            "dnsperf run failed with {completed} of {sent} queries completed:\n{said}"
+            "dnsperf run failed with {completed} of {sent} queries completed:\n{output}"
         )
         .into());
     }
-    Ok(said)
+    Ok(output)
 }
 
 /// Parses the number that follows the prefix `what` in dnsperf's output.
-fn figure(said: &str, what: &str) -> Result<f64, Error> {
-    let line = said.lines().find_map(|line| line.trim().strip_prefix(what));
+fn figure(output: &str, what: &str) -> Result<f64, Error> {
+    let line = output.lines().find_map(|line| line.trim().strip_prefix(what));
     let number = line.and_then(|line| line.split_whitespace().next());
-    Ok(number.ok_or_else(|| format!("dnsperf output has no {what:?} line:\n{said}"))?.parse()?)
+    Ok(number.ok_or_else(|| format!("dnsperf output has no {what:?} line:\n{output}"))?.parse()?)
 }
 
 fn wait_for(port: u16) -> Result<(), Error> {

@@ -20,7 +20,7 @@ pub(crate) struct Batch {
     queries: Box<[u8]>,
     received: Box<[libc::mmsghdr; SLOTS]>,
     sent: Box<[libc::mmsghdr; SLOTS]>,
-    pieces: Box<[libc::iovec; SLOTS]>,
+    iovecs: Box<[libc::iovec; SLOTS]>,
     clients: Box<[libc::sockaddr_storage; SLOTS]>,
     /// Queued answers, each with the slot of its query.
     answers: Vec<(usize, Vec<u8>)>,
@@ -35,7 +35,7 @@ impl Batch {
                 queries: vec![0; SLOTS * MAX_QUERY].into(),
                 received: Box::new(zeroed()),
                 sent: Box::new(zeroed()),
-                pieces: Box::new(zeroed()),
+                iovecs: Box::new(zeroed()),
                 clients: Box::new(zeroed()),
                 answers: Vec::with_capacity(SLOTS),
             }
@@ -48,13 +48,13 @@ impl Batch {
     ///
     /// Returns `WouldBlock` if the socket has no pending query.
     pub(crate) fn receive(&mut self, socket: &impl AsFd) -> io::Result<usize> {
-        for (slot, room) in self.queries.chunks_exact_mut(MAX_QUERY).enumerate() {
-            self.pieces[slot] =
-                libc::iovec { iov_base: room.as_mut_ptr().cast(), iov_len: room.len() };
+        for (slot, buffer) in self.queries.chunks_exact_mut(MAX_QUERY).enumerate() {
+            self.iovecs[slot] =
+                libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
             let header = &mut self.received[slot].msg_hdr;
             header.msg_name = (&raw mut self.clients[slot]).cast();
             header.msg_namelen = size_of::<libc::sockaddr_storage>() as libc::socklen_t;
-            header.msg_iov = &raw mut self.pieces[slot];
+            header.msg_iov = &raw mut self.iovecs[slot];
             header.msg_iovlen = 1;
         }
         // SAFETY: each header points to its own buffers, with the correct lengths. The buffers
@@ -95,14 +95,14 @@ impl Batch {
     /// Answers are dropped if the send buffer is full, like any other lost UDP packet.
     pub(crate) fn send(&mut self, socket: &impl AsFd) -> usize {
         for (at, (slot, message)) in self.answers.iter().enumerate() {
-            self.pieces[at] = libc::iovec {
+            self.iovecs[at] = libc::iovec {
                 iov_base: message.as_ptr().cast_mut().cast(),
                 iov_len: message.len(),
             };
             let header = &mut self.sent[at].msg_hdr;
             header.msg_name = (&raw mut self.clients[*slot]).cast();
             header.msg_namelen = self.received[*slot].msg_hdr.msg_namelen;
-            header.msg_iov = &raw mut self.pieces[at];
+            header.msg_iov = &raw mut self.iovecs[at];
             header.msg_iovlen = 1;
         }
         let (mut next, mut lost) = (0, 0);

@@ -31,16 +31,16 @@ pub(crate) enum Target {
 /// One query to one upstream server, over a connected socket.
 pub(crate) struct Exchange<'a> {
     /// The query as the client sent it.
-    asked: &'a [u8],
+    original: &'a [u8],
     /// The query with a new random message id.
     sent: Vec<u8>,
 }
 
 impl<'a> Exchange<'a> {
-    pub(crate) fn new(asked: &'a [u8]) -> Self {
-        let mut sent = asked.to_vec();
+    pub(crate) fn new(original: &'a [u8]) -> Self {
+        let mut sent = original.to_vec();
         sent[..ID_LEN].copy_from_slice(&rand::random::<[u8; ID_LEN]>());
-        Self { asked, sent }
+        Self { original, sent }
     }
 
     /// Sends the query and returns the server's reply, rewritten to match the client's query.
@@ -95,12 +95,12 @@ impl<'a> Exchange<'a> {
             0 if message.header().rcode() != Rcode::NOERROR => {}
             _ => return None,
         }
-        Some(addressed(reply.to_vec(), self.asked))
+        Some(rewrite_for_client(reply.to_vec(), self.original))
     }
 }
 
 /// Rewrites `reply` to carry the message id of `query` and the same letter case in the name.
-pub(crate) fn addressed(mut reply: Vec<u8>, query: &[u8]) -> Vec<u8> {
+pub(crate) fn rewrite_for_client(mut reply: Vec<u8>, query: &[u8]) -> Vec<u8> {
     reply[..ID_LEN].copy_from_slice(&query[..ID_LEN]);
     let has_question = question_bytes(&reply).is_some_and(|question| !question.is_empty());
     if let Some(question) = question_bytes(query).filter(|_| has_question) {

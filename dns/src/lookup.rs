@@ -32,12 +32,12 @@ pub struct Said {
 pub fn ask_server(server: SocketAddr, name: &str, patience: Duration) -> io::Result<Said> {
     let socket = UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
     socket.connect(server)?;
-    let begun = Instant::now();
-    ask_both(name, |query| {
+    let started = Instant::now();
+    query_both_families(name, |query| {
         socket.send(query)?;
         let mut buffer = [0; 4096];
         loop {
-            let left = patience.checked_sub(begun.elapsed()).filter(|left| !left.is_zero());
+            let left = patience.checked_sub(started.elapsed()).filter(|left| !left.is_zero());
             socket.set_read_timeout(Some(left.ok_or(ErrorKind::TimedOut)?))?;
             let length = socket.recv(&mut buffer)?;
             // The first two bytes are the message id.
@@ -56,7 +56,7 @@ pub fn ask_server(server: SocketAddr, name: &str, patience: Duration) -> io::Res
 pub fn would_answer(directory: &Directory, network: NetworkId, name: &str) -> io::Result<Said> {
     let address = IpAddr::from(Ipv4Addr::UNSPECIFIED);
     let asker = Asker { network, address, transport: Transport::Tcp, falls_through: false };
-    ask_both(name, |query| {
+    query_both_families(name, |query| {
         let reply = answer(query, &asker, directory, Duration::ZERO, &mut rand::rng());
         Ok(match reply {
             Reply::Answer { message, .. } => Ok(message),
@@ -68,13 +68,13 @@ pub fn would_answer(directory: &Directory, network: NetworkId, name: &str) -> io
 
 /// Looks up the A and AAAA records of `name`. `ask` returns either the reply or a status word for
 /// [`Said::code`].
-fn ask_both(
+fn query_both_families(
     name: &str,
     mut ask: impl FnMut(&[u8]) -> io::Result<Result<Vec<u8>, &'static str>>,
 ) -> io::Result<Said> {
     let name = Name::<Vec<u8>>::vec_from_str(name)
         .map_err(|error| io::Error::new(ErrorKind::InvalidInput, error.to_string()))?;
-    let mut said = Said { code: Rcode::NOERROR.to_string(), addresses: Vec::new() };
+    let mut result = Said { code: Rcode::NOERROR.to_string(), addresses: Vec::new() };
     for rtype in [Rtype::A, Rtype::AAAA] {
         let mut query = MessageBuilder::new_vec();
         query.header_mut().set_id(rand::random());
@@ -84,21 +84,21 @@ fn ask_both(
         let reply = match ask(&query.finish())? {
             Ok(reply) => reply,
             Err(word) => {
-                said.code = word.to_owned();
+                result.code = word.to_owned();
                 continue;
             }
         };
         let reply = Message::from_slice(&reply).map_err(io::Error::other)?;
         if reply.header().rcode() != Rcode::NOERROR {
-            said.code = reply.header().rcode().to_string();
+            result.code = reply.header().rcode().to_string();
         }
         let answer = reply.answer().map_err(io::Error::other)?;
         let v4 = answer.limit_to_in::<A>().flatten().map(|own| IpAddr::V4(own.data().addr()));
         let v6 = answer.limit_to_in::<Aaaa>().flatten().map(|own| IpAddr::V6(own.data().addr()));
-        said.addresses.extend(v4.chain(v6));
+        result.addresses.extend(v4.chain(v6));
     }
-    said.addresses.sort_unstable();
-    Ok(said)
+    result.addresses.sort_unstable();
+    Ok(result)
 }
 
 #[cfg(test)]
@@ -118,12 +118,12 @@ mod tests {
         let entries = [Entry::new(vec!["web".parse().unwrap()], web.to_vec()), gone];
         let names = NetworkNames::new("app".parse().unwrap(), false, Vec::new(), entries);
         directory.networks.insert(network, Arc::new(names));
-        let said = |name| would_answer(&directory, network, name).unwrap();
-        assert_eq!(said("web").addresses, web);
-        assert_eq!(said("web.app.weft.internal").addresses, web);
-        assert_eq!(said("gone"), Said { code: "NOERROR".into(), addresses: Vec::new() });
-        assert_eq!(said("other.weft.internal").code, "NXDOMAIN");
-        assert_eq!(said("www.example.org").code, "forwarded");
+        let result = |name| would_answer(&directory, network, name).unwrap();
+        assert_eq!(result("web").addresses, web);
+        assert_eq!(result("web.app.weft.internal").addresses, web);
+        assert_eq!(result("gone"), Said { code: "NOERROR".into(), addresses: Vec::new() });
+        assert_eq!(result("other.weft.internal").code, "NXDOMAIN");
+        assert_eq!(result("www.example.org").code, "forwarded");
         assert!(would_answer(&directory, network, "a..b").is_err());
     }
 }

@@ -19,7 +19,7 @@ pub(crate) struct Race {
     /// The time after which a negative answer no longer waits for unresponsive servers.
     grace: Instant,
     /// Whether each server was recently unresponsive, by rank.
-    suspect: Vec<bool>,
+    unresponsive: Vec<bool>,
     /// Ranks still to be queried, in reverse order.
     upcoming: Vec<usize>,
     next_start: Instant,
@@ -39,10 +39,10 @@ impl Race {
         now: Instant,
         deadline: Instant,
         grace: Duration,
-        suspect: Vec<bool>,
+        unresponsive: Vec<bool>,
         rounds: usize,
     ) -> Self {
-        let upcoming = (0..rounds).flat_map(|_| 0..suspect.len()).rev().collect();
+        let upcoming = (0..rounds).flat_map(|_| 0..unresponsive.len()).rev().collect();
         Self {
             started: now,
             deadline,
@@ -51,8 +51,8 @@ impl Race {
             next_start: now,
             open: BTreeMap::new(),
             expected: VecDeque::new(),
-            settled: vec![false; suspect.len()],
-            suspect,
+            settled: vec![false; unresponsive.len()],
+            unresponsive,
             answer: None,
             denial: None,
             failure: None,
@@ -73,7 +73,7 @@ impl Race {
         let is_first_time = !self.open.contains_key(&rank);
         *self.open.entry(rank).or_default() += 1;
         self.expected.push_back((now + interval, rank));
-        let at_once = is_first_time && self.suspect[rank] && self.has_fresh();
+        let at_once = is_first_time && self.unresponsive[rank] && self.has_untried_server();
         self.next_start = if at_once { now } else { now + interval };
         Some(rank)
     }
@@ -111,7 +111,8 @@ impl Race {
             return None;
         }
         let start = more.then_some(self.next_start);
-        let grace = (self.denial.is_some() && self.waits_for_suspects()).then_some(self.grace);
+        let grace =
+            (self.denial.is_some() && self.only_unresponsive_remain()).then_some(self.grace);
         let overdue = self.expected.front().map(|(by, _)| *by);
         [Some(self.deadline), start, grace, overdue].into_iter().flatten().min()
     }
@@ -122,7 +123,7 @@ impl Race {
             || self.answer.is_some()
             || self.denial.as_ref().is_some_and(|(rank, _)| {
                 let mut before = self.open.range(..rank);
-                before.all(|(rank, _)| self.suspect[*rank] && now >= self.grace)
+                before.all(|(rank, _)| self.unresponsive[*rank] && now >= self.grace)
             })
     }
 
@@ -131,12 +132,12 @@ impl Race {
     }
 
     /// Returns whether an upcoming server has no attempt outstanding.
-    fn has_fresh(&self) -> bool {
+    fn has_untried_server(&self) -> bool {
         self.upcoming.iter().any(|rank| !self.open.contains_key(rank))
     }
 
-    fn waits_for_suspects(&self) -> bool {
-        self.open.keys().all(|rank| self.suspect[*rank])
+    fn only_unresponsive_remain(&self) -> bool {
+        self.open.keys().all(|rank| self.unresponsive[*rank])
     }
 }
 
@@ -154,31 +155,31 @@ mod tests {
         Some(MessageBuilder::new_vec().start_answer(&query, rcode).ok()?.finish())
     }
 
-    fn race(suspect: &[bool]) -> (Race, Instant) {
+    fn race(unresponsive: &[bool]) -> (Race, Instant) {
         let now = Instant::now();
         let (deadline, grace) = (now + 3 * INTERVAL, Duration::from_millis(500));
-        (Race::new(now, deadline, grace, suspect.to_vec(), 2), now)
+        (Race::new(now, deadline, grace, unresponsive.to_vec(), 2), now)
     }
 
     #[test]
     fn negative_answer_waits_for_preferred_server() {
-        let (mut race, now) = race_of_a_slow_first(false);
+        let (mut race, now) = race_with_slow_first_server(false);
         assert!(!race.is_over(now + INTERVAL + INTERVAL));
         race.settle(0, reply(Rcode::SERVFAIL));
         assert!(race.is_over(now + INTERVAL));
         assert_eq!(race.into_reply(), reply(Rcode::NXDOMAIN));
 
-        let (race, now) = race_of_a_slow_first(true);
+        let (race, now) = race_with_slow_first_server(true);
         assert!(!race.is_over(now + Duration::from_millis(499)));
         assert!(race.is_over(now + Duration::from_millis(500)));
     }
 
     /// Returns a race in which the first server has not replied and the second has returned
     /// NXDOMAIN.
-    fn race_of_a_slow_first(is_suspect: bool) -> (Race, Instant) {
-        let (mut race, now) = race(&[is_suspect, false]);
+    fn race_with_slow_first_server(is_unresponsive: bool) -> (Race, Instant) {
+        let (mut race, now) = race(&[is_unresponsive, false]);
         assert_eq!(race.next(now, INTERVAL), Some(0));
-        let second = if is_suspect { now } else { now + INTERVAL };
+        let second = if is_unresponsive { now } else { now + INTERVAL };
         assert_eq!(race.wake(), Some(second));
         assert_eq!(race.next(second, INTERVAL), Some(1));
         race.settle(1, reply(Rcode::NXDOMAIN));

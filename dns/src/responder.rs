@@ -18,9 +18,9 @@ use crate::{
     config::{Config, TcpLimits},
     counters::{Counters, QueryCounters},
     fallback::Fallback,
-    limiter::{Gate, Place, Port},
+    limiter::{ClientKey, Limiter, Slot},
     message::{is_failure, name_of},
-    search_guard::Withheld,
+    search_guard::SearchGuard,
     upstream::{Resolved, Upstream},
 };
 
@@ -31,15 +31,15 @@ pub(crate) struct Shared {
     pub(crate) directory: watch::Receiver<Arc<Directory>>,
     pub(crate) upstream: Upstream,
     /// Limiter for queries that cannot be answered immediately.
-    pub(crate) queries: Gate,
-    pub(crate) connections: Gate,
-    pub(crate) withheld: Withheld,
+    pub(crate) queries: Limiter,
+    pub(crate) connections: Limiter,
+    pub(crate) search_guard: SearchGuard,
     pub(crate) counters: Counters,
 }
 
 /// State shared by the tasks of one listener.
 #[derive(Clone, Debug)]
-pub(crate) struct Service {
+pub(crate) struct Responder {
     pub(crate) network: NetworkId,
     /// The client's overlay address if the listener is inside a sandbox. Overrides the source
     /// address.
@@ -56,7 +56,7 @@ pub(crate) struct Service {
 /// The next step for a received packet.
 pub(crate) enum Step {
     Send(Vec<u8>),
-    /// The query must be completed asynchronously by [`Service::finish`].
+    /// The query must be completed asynchronously by [`Responder::finish`].
     Wait(Pending),
     Nothing,
 }
@@ -67,10 +67,10 @@ pub(crate) struct Pending {
     asker: Asker,
     /// The query to send upstream, or `None` if the decision awaits a directory update.
     forward: Option<Forward>,
-    place: Place,
+    slot: Slot,
 }
 
-impl Service {
+impl Responder {
     pub(crate) fn tcp_limits(&self) -> &TcpLimits {
         &self.shared.config.tcp
     }
@@ -80,17 +80,17 @@ impl Service {
     }
 
     /// Reserves a slot for a TCP connection. Returns `None` if the client's queue is full.
-    pub(crate) fn queue_connection(&self, address: IpAddr) -> Option<Place> {
-        let port = self.port(&self.shared.directory.borrow(), self.address(address));
-        let place = self.shared.connections.queue(port);
-        if place.is_none() {
+    pub(crate) fn queue_connection(&self, address: IpAddr) -> Option<Slot> {
+        let key = self.client_key(&self.shared.directory.borrow(), self.address(address));
+        let slot = self.shared.connections.queue(key);
+        if slot.is_none() {
             self.counters.connections_refused.increment();
         }
-        place
+        slot
     }
 
     /// Answers a query immediately or queues it, and updates the counters.
-    pub(crate) fn take(&self, packet: &[u8], address: IpAddr, transport: Transport) -> Step {
+    pub(crate) fn respond(&self, packet: &[u8], address: IpAddr, transport: Transport) -> Step {
         let address = self.address(address);
         let falls_through = !self.resolvers.is_empty();
         let asker = Asker { network: self.network, address, transport, falls_through };
@@ -103,15 +103,15 @@ impl Service {
             Reply::Answer { message, outcome, truncated, withheld } => {
                 self.count(outcome, truncated);
                 if withheld {
-                    self.withhold(packet, &directory, address);
+                    self.block_search_expansions(packet, &directory, address);
                 }
                 return Step::Send(message);
             }
             Reply::Forward(forward) => Some(forward),
             Reply::Wait => None,
         };
-        match self.shared.queries.queue(self.port(&directory, address)) {
-            Some(place) => Step::Wait(Pending { query: packet.to_vec(), asker, forward, place }),
+        match self.shared.queries.queue(self.client_key(&directory, address)) {
+            Some(slot) => Step::Wait(Pending { query: packet.to_vec(), asker, forward, slot }),
             None => {
                 self.counters.over_limit.increment();
                 Step::Send(servfail(packet))
@@ -122,7 +122,7 @@ impl Service {
     /// Completes a pending query. Returns SERVFAIL at the deadline, before the client times out.
     pub(crate) async fn finish(&self, mut pending: Pending) -> Vec<u8> {
         let deadline = Instant::now() + self.shared.config.upstream.deadline;
-        match time::timeout_at(deadline, pending.place.enter()).await {
+        match time::timeout_at(deadline, pending.slot.enter()).await {
             Ok(false) => {}
             Ok(true) => self.counters.delayed.increment(),
             Err(_) => {
@@ -132,12 +132,16 @@ impl Service {
         }
         let forward = match pending.forward {
             Some(forward) => forward,
-            None => match time::timeout_at(deadline, self.decided(&pending)).await {
+            None => match time::timeout_at(deadline, self.wait_for_decision(&pending)).await {
                 Ok(Some(Reply::Answer { message, outcome, truncated, withheld })) => {
                     self.count(outcome, truncated);
                     if withheld {
                         let directory = self.shared.directory.borrow().clone();
-                        self.withhold(&pending.query, &directory, pending.asker.address);
+                        self.block_search_expansions(
+                            &pending.query,
+                            &directory,
+                            pending.asker.address,
+                        );
                     }
                     return message;
                 }
@@ -152,7 +156,7 @@ impl Service {
     }
 
     /// Waits for a directory update that allows a decision on the query.
-    async fn decided(&self, pending: &Pending) -> Option<Reply> {
+    async fn wait_for_decision(&self, pending: &Pending) -> Option<Reply> {
         let mut directory = self.shared.directory.clone();
         loop {
             let current = directory.borrow_and_update().clone();
@@ -177,16 +181,16 @@ impl Service {
         let directory = self.shared.directory.borrow().clone();
         let client = directory.client(asker.network, asker.address);
         let upstream = &self.shared.upstream;
-        if client.is_some_and(|client| client.is_host) && upstream.leads_back(forward) {
+        if client.is_some_and(|client| client.is_host) && upstream.may_loop(forward) {
             self.counters.refused.increment();
             return refused(&forward.query);
         }
-        let (port, name) = (self.port(&directory, asker.address), name_of(&forward.query));
-        if self.shared.withheld.has_below(port, &name, Instant::now()) {
+        let (key, name) = (self.client_key(&directory, asker.address), name_of(&forward.query));
+        if self.shared.search_guard.blocks(key, &name, Instant::now()) {
             self.counters.nxdomain.increment();
             return nxdomain(&forward.query);
         }
-        let ttl = self.shared.config.ttl.min(DENIAL);
+        let ttl = self.shared.config.ttl.min(MAX_NEGATIVE_TTL);
         let is_single = forward.scope == Scope::Single;
         let denied = || {
             self.counters.nxdomain.increment();
@@ -194,7 +198,7 @@ impl Service {
         };
         match upstream.resolve(forward, asker.transport, &self.resolvers).await {
             Resolved::Reply(reply) if is_single && is_failure(&reply) => denied(),
-            Resolved::Silence | Resolved::NoServer if is_single => denied(),
+            Resolved::TimedOut | Resolved::NoServer if is_single => denied(),
             Resolved::Reply(mut reply) => {
                 if forward.scope != Scope::Public && is_denial(&reply) {
                     shorten_denial(&mut reply, ttl);
@@ -209,7 +213,7 @@ impl Service {
                 self.counters.nxdomain.increment();
                 nxdomain(&forward.query)
             }
-            Resolved::Silence => {
+            Resolved::TimedOut => {
                 self.counters.failed.increment();
                 servfail(&forward.query)
             }
@@ -218,11 +222,11 @@ impl Service {
 
     /// Records that a cluster name had no address, so that search-domain expansions of the name get
     /// NXDOMAIN.
-    fn withhold(&self, query: &[u8], directory: &Directory, address: IpAddr) {
+    fn block_search_expansions(&self, query: &[u8], directory: &Directory, address: IpAddr) {
         let name = name_of(query);
         let inside = name.strip_suffix(directory.domain().as_str());
         let bare = inside.and_then(|rest| rest.strip_suffix('.')).unwrap_or(&name);
-        self.shared.withheld.note(self.port(directory, address), bare, Instant::now());
+        self.shared.search_guard.record(self.client_key(directory, address), bare, Instant::now());
     }
 
     fn address(&self, source: IpAddr) -> IpAddr {
@@ -231,7 +235,7 @@ impl Service {
 
     /// Returns the limiter key for a client. All addresses of a sandbox in this network share one
     /// key.
-    fn port(&self, directory: &Directory, address: IpAddr) -> Port {
+    fn client_key(&self, directory: &Directory, address: IpAddr) -> ClientKey {
         let client = directory.client(self.network, address);
         let own = client.and_then(|client| {
             client.attachments.iter().find(|own| own.network == self.network)?.addresses.first()
@@ -254,4 +258,4 @@ impl Service {
 }
 
 /// Maximum TTL of a negative answer for a name that a container could take.
-const DENIAL: Duration = Duration::from_secs(5);
+const MAX_NEGATIVE_TTL: Duration = Duration::from_secs(5);

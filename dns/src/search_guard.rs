@@ -14,47 +14,47 @@ use std::{
 
 use tokio::time::Instant;
 
-use crate::limiter::Port;
+use crate::limiter::ClientKey;
 
 /// Cluster names that recently had no address, per client. Entries expire after one to two times
-/// [`AGE`].
+/// [`MIN_LIFETIME`].
 #[derive(Debug)]
-pub(crate) struct Withheld(Mutex<Names>);
+pub(crate) struct SearchGuard(Mutex<Names>);
 
 #[derive(Debug)]
 struct Names {
     since: Instant,
-    recent: BTreeSet<(Port, String)>,
-    older: BTreeSet<(Port, String)>,
+    recent: BTreeSet<(ClientKey, String)>,
+    older: BTreeSet<(ClientKey, String)>,
 }
 
-impl Withheld {
+impl SearchGuard {
     pub(crate) fn new(now: Instant) -> Self {
         let (recent, older) = Default::default();
         Self(Mutex::new(Names { since: now, recent, older }))
     }
 
     /// Records that a client received a negative answer for `name`.
-    pub(crate) fn note(&self, port: Port, name: &str, now: Instant) {
-        self.at(now, |names| names.recent.insert((port, name.to_owned())));
+    pub(crate) fn record(&self, client: ClientKey, name: &str, now: Instant) {
+        self.with_names(now, |names| names.recent.insert((client, name.to_owned())));
     }
 
     /// Returns whether `name` is a name recorded for this client followed by a search domain.
-    pub(crate) fn has_below(&self, port: Port, name: &str, now: Instant) -> bool {
-        self.at(now, |names| {
+    pub(crate) fn blocks(&self, client: ClientKey, name: &str, now: Instant) -> bool {
+        self.with_names(now, |names| {
             name.match_indices('.').any(|(end, _)| {
-                let key = (port, name[..end].to_owned());
+                let key = (client, name[..end].to_owned());
                 names.recent.contains(&key) || names.older.contains(&key)
             })
         })
     }
 
-    fn at<T>(&self, now: Instant, act: impl FnOnce(&mut Names) -> T) -> T {
+    fn with_names<T>(&self, now: Instant, act: impl FnOnce(&mut Names) -> T) -> T {
         let mut names = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let age = now.saturating_duration_since(names.since);
-        if age >= AGE {
+        if age >= MIN_LIFETIME {
             let recent = mem::take(&mut names.recent);
-            names.older = if age < 2 * AGE { recent } else { BTreeSet::new() };
+            names.older = if age < 2 * MIN_LIFETIME { recent } else { BTreeSet::new() };
             names.since = now;
         }
         act(&mut names)
@@ -62,7 +62,7 @@ impl Withheld {
 }
 
 /// Minimum lifetime of an entry, longer than libc takes to try all its search domains.
-const AGE: Duration = Duration::from_secs(1);
+const MIN_LIFETIME: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
@@ -73,11 +73,11 @@ mod tests {
     #[test]
     fn search_expansions_are_blocked_until_expiry() {
         let start = Instant::now();
-        let port = |n| (NetworkId::from([n; 16]), None);
-        let withheld = Withheld::new(start);
-        withheld.note(port(1), "db", start);
-        withheld.note(port(1), "web.app", start);
-        let has = |n, name, at| withheld.has_below(port(n), name, start + at);
+        let client = |n| (NetworkId::from([n; 16]), None);
+        let guard = SearchGuard::new(start);
+        guard.record(client(1), "db", start);
+        guard.record(client(1), "web.app", start);
+        let has = |n, name, after| guard.blocks(client(n), name, start + after);
         for (n, name, expected) in [
             (1, "db.corp.example", true),
             (1, "web.app.corp.example", true),
@@ -88,7 +88,7 @@ mod tests {
         ] {
             assert_eq!(has(n, name, Duration::ZERO), expected, "{n} {name}");
         }
-        assert!(has(1, "db.corp.example", AGE));
-        assert!(!has(1, "db.corp.example", 2 * AGE));
+        assert!(has(1, "db.corp.example", MIN_LIFETIME));
+        assert!(!has(1, "db.corp.example", 2 * MIN_LIFETIME));
     }
 }

@@ -16,10 +16,10 @@ use crate::{
     config::Config,
     counters::Counters,
     fallback::Fallback,
-    limiter::Gate,
+    limiter::Limiter,
     resolvers::Resolvers,
-    responder::{Service, Shared},
-    search_guard::Withheld,
+    responder::{Responder, Shared},
+    search_guard::SearchGuard,
     tcp,
     udp::{self, UdpThread},
     upstream::Upstream,
@@ -55,9 +55,9 @@ impl Server {
         let counters = Counters::default();
         let shared = Shared {
             upstream: Upstream::new(config.upstream.clone(), upstream, counters.upstream.clone()),
-            queries: Gate::new(config.upstream.queries),
-            connections: Gate::new(config.tcp.connections),
-            withheld: Withheld::new(Instant::now()),
+            queries: Limiter::new(config.upstream.queries),
+            connections: Limiter::new(config.tcp.connections),
+            search_guard: SearchGuard::new(Instant::now()),
             config,
             directory,
             counters,
@@ -126,7 +126,7 @@ impl Server {
             return Err(ListenError::Served { network, address });
         }
         let listener = Listener { cancel: self.cancel.child_token(), tasks: TaskTracker::new() };
-        let service = Service {
+        let responder = Responder {
             network,
             sandbox,
             resolvers: resolvers.into(),
@@ -135,8 +135,8 @@ impl Server {
             tasks: listener.tasks.clone(),
             cancel: listener.cancel.clone(),
         };
-        listener.tasks.spawn(udp::serve(udp, service.clone(), self.udp.sockets()));
-        listener.tasks.spawn(tcp::serve(tcp, service));
+        listener.tasks.spawn(udp::serve(udp, responder.clone(), self.udp.sockets()));
+        listener.tasks.spawn(tcp::serve(tcp, responder));
         self.tracker.spawn(listener.clone().ended());
         listeners.insert(key, listener);
         self.exclude_own();

@@ -12,23 +12,28 @@ use tokio::{
 use weft_zone::Transport;
 
 use crate::{
-    limiter::Place,
+    limiter::Slot,
     message::frame,
-    responder::{Service, Step},
+    responder::{Responder, Step},
 };
 
 /// Accepts connections on `listener` until the service is cancelled.
-pub(crate) async fn serve(listener: TcpListener, service: Service) {
+pub(crate) async fn serve(listener: TcpListener, responder: Responder) {
     loop {
         let accepted = tokio::select! {
-            () = service.cancel.cancelled() => return,
+            () = responder.cancel.cancelled() => return,
             accepted = listener.accept() => accepted,
         };
         match accepted {
             Ok((stream, from)) => {
                 // If the client's queue is full, dropping the stream closes the connection.
-                if let Some(place) = service.queue_connection(from.ip()) {
-                    service.tasks.spawn(in_turn(stream, from.ip(), service.clone(), place));
+                if let Some(slot) = responder.queue_connection(from.ip()) {
+                    responder.tasks.spawn(serve_when_admitted(
+                        stream,
+                        from.ip(),
+                        responder.clone(),
+                        slot,
+                    ));
                 }
             }
             Err(error) => {
@@ -41,14 +46,19 @@ pub(crate) async fn serve(listener: TcpListener, service: Service) {
 
 /// Waits for a connection permit, then serves the connection. Early queries stay in the socket
 /// buffer.
-async fn in_turn(stream: TcpStream, from: IpAddr, service: Service, mut place: Place) {
-    let stop = service.cancel.clone();
-    match stop.run_until_cancelled(place.enter()).await {
+async fn serve_when_admitted(
+    stream: TcpStream,
+    from: IpAddr,
+    responder: Responder,
+    mut slot: Slot,
+) {
+    let stop = responder.cancel.clone();
+    match stop.run_until_cancelled(slot.enter()).await {
         None => return,
-        Some(true) => service.counters().connections_delayed.increment(),
+        Some(true) => responder.counters().connections_delayed.increment(),
         Some(false) => {}
     }
-    Connection::new(stream, from, service, place).run().await;
+    Connection::new(stream, from, responder, slot).run().await;
 }
 
 /// A client's TCP connection. One task reads and writes, and each pending query runs in its own
@@ -56,8 +66,8 @@ async fn in_turn(stream: TcpStream, from: IpAddr, service: Service, mut place: P
 struct Connection {
     stream: TcpStream,
     from: IpAddr,
-    service: Service,
-    _place: Place,
+    responder: Responder,
+    _slot: Slot,
     /// Received bytes that have not been parsed yet.
     input: BytesMut,
     /// Whether the client has closed its sending side.
@@ -77,15 +87,15 @@ enum Wake {
 }
 
 impl Connection {
-    fn new(stream: TcpStream, from: IpAddr, service: Service, place: Place) -> Self {
-        let limits = service.tcp_limits();
+    fn new(stream: TcpStream, from: IpAddr, responder: Responder, slot: Slot) -> Self {
+        let limits = responder.tcp_limits();
         let (reply, replies) = mpsc::channel(limits.pipelined.max(1));
         let deadline = Instant::now() + limits.idle;
         Self {
             stream,
             from,
-            service,
-            _place: place,
+            responder,
+            _slot: slot,
             input: BytesMut::new(),
             ended: false,
             pending: 0,
@@ -113,9 +123,9 @@ impl Connection {
     }
 
     async fn wake(&mut self) -> Wake {
-        let reads = !self.ended && self.pending < self.service.tcp_limits().pipelined;
+        let reads = !self.ended && self.pending < self.responder.tcp_limits().pipelined;
         tokio::select! {
-            () = self.service.cancel.cancelled() => Wake::Stop,
+            () = self.responder.cancel.cancelled() => Wake::Stop,
             // Pending queries have their own deadline, so the idle timeout does not apply.
             () = time::sleep_until(self.deadline), if self.pending == 0 => Wake::Stop,
             Some(reply) = self.replies.recv() => Wake::Reply(reply),
@@ -134,24 +144,24 @@ impl Connection {
     }
 
     async fn take_queries(&mut self) -> bool {
-        while self.pending < self.service.tcp_limits().pipelined {
+        while self.pending < self.responder.tcp_limits().pipelined {
             let Some(query) = next_frame(&mut self.input) else {
                 return true;
             };
-            let sent = match self.service.take(&query, self.from, Transport::Tcp) {
+            let sent = match self.responder.respond(&query, self.from, Transport::Tcp) {
                 Step::Send(message) => self.send(&message).await,
                 // Close the connection if the message is not a DNS query.
                 Step::Nothing => false,
                 Step::Wait(pending) => {
                     self.pending += 1;
-                    let (service, reply) = (self.service.clone(), self.reply.clone());
-                    self.service.tasks.spawn(async move {
-                        let stop = service.cancel.clone();
+                    let (responder, reply) = (self.responder.clone(), self.reply.clone());
+                    self.responder.tasks.spawn(async move {
+                        let stop = responder.cancel.clone();
                         tokio::select! {
                             () = stop.cancelled() => {}
                             // Ignore the send error: the connection may have closed in the
                             // meantime.
-                            message = service.finish(pending) => drop(reply.send(message).await),
+                            message = responder.finish(pending) => drop(reply.send(message).await),
                         }
                     });
                     true
@@ -166,10 +176,10 @@ impl Connection {
 
     /// Sends one answer. Returns whether the write completed within the idle timeout.
     async fn send(&mut self, message: &[u8]) -> bool {
-        let idle = self.service.tcp_limits().idle;
+        let idle = self.responder.tcp_limits().idle;
         let framed = frame(message);
         let sent = tokio::select! {
-            () = self.service.cancel.cancelled() => return false,
+            () = self.responder.cancel.cancelled() => return false,
             sent = time::timeout(idle, self.stream.write_all(&framed)) => sent,
         };
         self.deadline = Instant::now() + idle;

@@ -27,7 +27,7 @@ use weft_zone::Transport;
 
 use crate::{
     batch::Batch,
-    responder::{Pending, Service, Step},
+    responder::{Pending, Responder, Step},
 };
 
 /// A handle to the UDP thread, which exits when the handle is dropped.
@@ -46,7 +46,7 @@ pub(crate) struct Sockets {
 #[derive(Debug)]
 struct Served {
     socket: UdpSocket,
-    service: Service,
+    responder: Responder,
     /// The runtime that completes pending queries.
     runtime: Handle,
 }
@@ -60,8 +60,8 @@ impl UdpThread {
     pub(crate) fn start() -> io::Result<Self> {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
         let end = EventFd::from_flags(EfdFlags::EFD_CLOEXEC)?;
-        epoll.add(&end, EpollEvent::new(EpollFlags::EPOLLIN, END))?;
-        let (served, next) = (Mutex::default(), AtomicU64::new(END + 1));
+        epoll.add(&end, EpollEvent::new(EpollFlags::EPOLLIN, SHUTDOWN_TOKEN))?;
+        let (served, next) = (Mutex::default(), AtomicU64::new(SHUTDOWN_TOKEN + 1));
         let sockets = Arc::new(Sockets { epoll, served, next, end });
         let own = Arc::clone(&sockets);
         thread::Builder::new().name("dns".to_owned()).spawn(move || own.answer_all())?;
@@ -82,9 +82,9 @@ impl Drop for UdpThread {
 }
 
 /// Registers the non-blocking `socket` with the UDP thread until the listener is cancelled.
-pub(crate) async fn serve(socket: UdpSocket, service: Service, sockets: Arc<Sockets>) {
-    let stop = service.cancel.clone();
-    let served = Arc::new(Served { socket, service, runtime: Handle::current() });
+pub(crate) async fn serve(socket: UdpSocket, responder: Responder, sockets: Arc<Sockets>) {
+    let stop = responder.cancel.clone();
+    let served = Arc::new(Served { socket, responder, runtime: Handle::current() });
     let id = sockets.next.fetch_add(1, Relaxed);
     sockets.served().insert(id, Arc::clone(&served));
     let event = EpollEvent::new(EpollFlags::EPOLLIN, id);
@@ -98,7 +98,7 @@ pub(crate) async fn serve(socket: UdpSocket, service: Service, sockets: Arc<Sock
 
 impl Sockets {
     fn answer_all(&self) {
-        go_first();
+        raise_thread_priority();
         let mut batch = Batch::new();
         let mut events = [EpollEvent::empty(); 64];
         loop {
@@ -112,7 +112,7 @@ impl Sockets {
                 }
             };
             for event in ready {
-                if event.data() == END {
+                if event.data() == SHUTDOWN_TOKEN {
                     return;
                 }
                 // Hold the lock while answering, so that this thread never uses a socket after its
@@ -134,7 +134,7 @@ impl Sockets {
 /// Raises the calling thread's scheduling priority to keep DNS latency low on a busy host. Each
 /// query takes only microseconds of CPU time.
 #[expect(unsafe_code, reason = "no available safe wrapper sets a thread's priority")]
-fn go_first() {
+fn raise_thread_priority() {
     // SAFETY: `setpriority` takes no pointers. An id of 0 selects the calling thread
     // (`setpriority(2)`, NOTES).
     if unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, PRIORITY) } != 0 {
@@ -145,14 +145,14 @@ fn go_first() {
 
 /// Answers at most one batch of queries from a socket, so that other sockets are not starved.
 fn answer(served: &Arc<Served>, batch: &mut Batch) -> io::Result<()> {
-    let Served { socket, service, .. } = &**served;
+    let Served { socket, responder, .. } = &**served;
     let received = match batch.receive(socket) {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
         received => received?,
     };
     for slot in 0..received {
         let Some((query, from)) = batch.query(slot) else { continue };
-        match service.take(query, from.ip(), Transport::Udp) {
+        match responder.respond(query, from.ip(), Transport::Udp) {
             Step::Send(message) => batch.answer(slot, message),
             Step::Nothing => {}
             Step::Wait(pending) => answer_later(served, pending, from),
@@ -161,21 +161,21 @@ fn answer(served: &Arc<Served>, batch: &mut Batch) -> io::Result<()> {
     let lost = batch.send(socket);
     if lost > 0 {
         tracing::trace!(lost, "failed to send DNS answers");
-        service.counters().dropped.add(lost as u64);
+        responder.counters().dropped.add(lost as u64);
     }
     Ok(())
 }
 
 fn answer_later(served: &Arc<Served>, pending: Pending, to: SocketAddr) {
-    let (tasks, runtime) = (served.service.tasks.clone(), served.runtime.clone());
+    let (tasks, runtime) = (served.responder.tasks.clone(), served.runtime.clone());
     let served = Arc::clone(served);
     let finish = async move {
-        let Served { socket, service, .. } = &*served;
-        let finished = service.finish(pending);
-        let Some(reply) = service.cancel.run_until_cancelled(finished).await else { return };
+        let Served { socket, responder, .. } = &*served;
+        let finished = responder.finish(pending);
+        let Some(reply) = responder.cancel.run_until_cancelled(finished).await else { return };
         if let Err(error) = socket.send_to(&reply, to) {
             tracing::trace!(%to, %error, "failed to send a DNS answer");
-            service.counters().dropped.increment();
+            responder.counters().dropped.increment();
         }
     };
     tasks.spawn_on(finish, &runtime);
@@ -187,5 +187,5 @@ fn answer_later(served: &Arc<Served>, pending: Pending, to: SocketAddr) {
 /// shortening the time slice would cost 20% of the throughput.
 const PRIORITY: i32 = -10;
 /// The epoll token of the shutdown event.
-const END: u64 = 0;
+const SHUTDOWN_TOKEN: u64 = 0;
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(100);

@@ -16,7 +16,7 @@ use weft_zone::{Forward, Scope, Transport, truncated};
 
 use crate::{
     counters::UpstreamCounters,
-    exchange::{Exchange, Target, addressed},
+    exchange::{Exchange, Target, rewrite_for_client},
     fallback::Fallback,
     inflight::Inflight,
     limiter::Share,
@@ -53,7 +53,7 @@ impl Default for UpstreamLimits {
 pub(crate) enum Resolved {
     Reply(Vec<u8>),
     /// No upstream server replied in time.
-    Silence,
+    TimedOut,
     /// No upstream server is available.
     NoServer,
 }
@@ -66,7 +66,7 @@ pub(crate) struct Upstream {
     /// This agent's own listen addresses.
     own: Mutex<BTreeSet<SocketAddr>>,
     /// The time of the last timeout of each server that has not replied since.
-    suspects: Mutex<BTreeMap<SocketAddr, Instant>>,
+    unresponsive_since: Mutex<BTreeMap<SocketAddr, Instant>>,
     inflight: Inflight<Resolved>,
     counters: Arc<UpstreamCounters>,
 }
@@ -77,8 +77,8 @@ impl Upstream {
         resolvers: watch::Receiver<Resolvers>,
         counters: Arc<UpstreamCounters>,
     ) -> Self {
-        let (own, suspects, inflight) = Default::default();
-        Self { limits, resolvers, own, suspects, inflight, counters }
+        let (own, unresponsive_since, inflight) = Default::default();
+        Self { limits, resolvers, own, unresponsive_since, inflight, counters }
     }
 
     /// Sets this agent's listen addresses. Queries are never forwarded to them, even if they are
@@ -89,7 +89,7 @@ impl Upstream {
 
     /// Returns whether an upstream server for the query runs on this host. Forwarding the host's
     /// own queries to such a server could loop.
-    pub(crate) fn leads_back(&self, forward: &Forward) -> bool {
+    pub(crate) fn may_loop(&self, forward: &Forward) -> bool {
         // Binding succeeds only for a local address.
         self.servers(forward).0.iter().any(|s| std::net::UdpSocket::bind((s.ip(), 0)).is_ok())
     }
@@ -113,8 +113,10 @@ impl Upstream {
             let key = [&[u8::from(transport == Transport::Tcp)], &forward.query[2..]].concat();
             let asked = self.ask(forward, transport, targets);
             match self.inflight.share(key.to_ascii_lowercase(), asked).await {
-                Resolved::Silence if is_implied => Resolved::NoServer,
-                Resolved::Reply(reply) => Resolved::Reply(addressed(reply, &forward.query)),
+                Resolved::TimedOut if is_implied => Resolved::NoServer,
+                Resolved::Reply(reply) => {
+                    Resolved::Reply(rewrite_for_client(reply, &forward.query))
+                }
                 other => other,
             }
         } else {
@@ -137,22 +139,23 @@ impl Upstream {
     /// still expected to reply, because a public fallback server does not know private names.
     async fn ask(&self, forward: &Forward, transport: Transport, targets: Vec<Target>) -> Resolved {
         let started = Instant::now();
-        let suspect: Vec<bool> = targets.iter().map(|target| self.is_suspect(target)).collect();
-        let patience = match forward.scope {
+        let unresponsive: Vec<bool> =
+            targets.iter().map(|target| self.is_unresponsive(target)).collect();
+        let timeout = match forward.scope {
             // A single-label name is usually a misspelt container name, so fail fast.
-            Scope::Single if suspect.iter().all(|suspect| *suspect) => GRACE,
-            Scope::Single => SINGLE_DEADLINE.min(self.limits.deadline),
+            Scope::Single if unresponsive.iter().all(|unresponsive| *unresponsive) => GRACE,
+            Scope::Single => SINGLE_LABEL_TIMEOUT.min(self.limits.deadline),
             Scope::Shared | Scope::Public => self.limits.deadline,
         };
-        let deadline = started + patience;
-        let mut race = Race::new(started, deadline, GRACE, suspect, self.limits.rounds);
+        let deadline = started + timeout;
+        let mut race = Race::new(started, deadline, GRACE, unresponsive, self.limits.rounds);
         let mut attempts = futures::stream::FuturesUnordered::new();
         loop {
             let now = Instant::now();
             while let Some(rank) = race.overdue(now) {
                 tracing::debug!(server = ?targets[rank], "upstream DNS server timed out");
                 self.counters.timeouts.increment();
-                self.suspect(&targets[rank], true);
+                self.set_unresponsive(&targets[rank], true);
             }
             if race.is_over(now) {
                 break;
@@ -171,7 +174,7 @@ impl Upstream {
                 () = time::sleep_until(until) => {}
             }
         }
-        race.into_reply().map_or(Resolved::Silence, Resolved::Reply)
+        race.into_reply().map_or(Resolved::TimedOut, Resolved::Reply)
     }
 
     /// Sends one query to one server. The attempt has no timeout and is cancelled when the race
@@ -186,7 +189,7 @@ impl Upstream {
         let started = Instant::now();
         match Exchange::new(&forward.query).run(target, transport, &self.counters).await {
             Ok(reply) => {
-                self.suspect(target, false);
+                self.set_unresponsive(target, false);
                 self.counters.reply(started.elapsed());
                 (rank, Some(reply))
             }
@@ -211,25 +214,27 @@ impl Upstream {
         (others.copied().collect(), resolvers.is_implied)
     }
 
-    fn is_suspect(&self, target: &Target) -> bool {
+    fn is_unresponsive(&self, target: &Target) -> bool {
         let Target::Host(server) = target else { return false };
-        let suspects = self.suspects.lock().unwrap_or_else(PoisonError::into_inner);
-        suspects.get(server).is_some_and(|since| since.elapsed() < SUSPICION)
+        let unresponsive_since =
+            self.unresponsive_since.lock().unwrap_or_else(PoisonError::into_inner);
+        unresponsive_since.get(server).is_some_and(|since| since.elapsed() < UNRESPONSIVE_PERIOD)
     }
 
-    fn suspect(&self, target: &Target, is_suspect: bool) {
+    fn set_unresponsive(&self, target: &Target, is_unresponsive: bool) {
         let Target::Host(server) = *target else { return };
-        let mut suspects = self.suspects.lock().unwrap_or_else(PoisonError::into_inner);
-        match is_suspect {
-            true => drop(suspects.insert(server, Instant::now())),
-            false => drop(suspects.remove(&server)),
+        let mut unresponsive_since =
+            self.unresponsive_since.lock().unwrap_or_else(PoisonError::into_inner);
+        match is_unresponsive {
+            true => drop(unresponsive_since.insert(server, Instant::now())),
+            false => drop(unresponsive_since.remove(&server)),
         }
     }
 }
 
 /// Time for which a server counts as unresponsive after a timeout.
-const SUSPICION: Duration = Duration::from_secs(30);
+const UNRESPONSIVE_PERIOD: Duration = Duration::from_secs(30);
 /// Time that an unresponsive server gets to override another server's negative answer.
 const GRACE: Duration = Duration::from_millis(500);
 /// Timeout of a query for a single-label name.
-const SINGLE_DEADLINE: Duration = Duration::from_secs(2);
+const SINGLE_LABEL_TIMEOUT: Duration = Duration::from_secs(2);

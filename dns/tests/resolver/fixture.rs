@@ -4,7 +4,7 @@
 //! app   10.32.0.0/24, fd00:32::/64   web1, web2 (service web), db        sandbox 10.32.0.66: app, back
 //! back  10.33.0.0/24                 db, cache                           sandbox 10.33.0.7: back, app
 //! vault 10.34.0.0/24, internal       safe                                sandbox 10.34.0.3: vault, app
-//! dark  10.35.0.0/24                 hidden                              nobody on this host
+//! dark  10.35.0.0/24                 hidden                              no local sandbox
 //! ```
 
 use std::{net::IpAddr, sync::Arc, time::Duration};

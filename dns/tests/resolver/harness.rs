@@ -20,7 +20,7 @@ use weft_dns::{Config, Directory, QueryCounts, Resolvers, Server};
 use crate::fixture::*;
 
 /// A DNS server that serves the network `app` on 127.0.0.1, to clients on 127.0.0.1.
-pub(crate) struct Bench {
+pub(crate) struct Harness {
     pub(crate) server: Server,
     pub(crate) address: SocketAddr,
     pub(crate) directory: watch::Sender<Arc<Directory>>,
@@ -29,7 +29,7 @@ pub(crate) struct Bench {
     pub(crate) cancel: CancellationToken,
 }
 
-impl Bench {
+impl Harness {
     pub(crate) fn start(config: Config, upstream: Vec<SocketAddr>) -> Self {
         let (directory, directory_seen) = watch::channel(Arc::new(directory()));
         let (upstream, upstream_seen) = watch::channel(Resolvers::from(upstream));
@@ -47,7 +47,7 @@ impl Bench {
 
     /// Waits until the counters satisfy `wanted`.
     pub(crate) async fn counted(&self, wanted: impl Fn(&QueryCounts) -> bool) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !wanted(&self.counts()) {
             assert!(
                 Instant::now() < deadline,
@@ -111,7 +111,7 @@ pub(crate) async fn read_frame(stream: &mut TcpStream) -> Option<Vec<u8>> {
 }
 
 pub(crate) async fn within<T>(work: impl Future<Output = T>) -> T {
-    time::timeout(PATIENCE, work).await.expect("the operation should finish before the timeout")
+    time::timeout(TIMEOUT, work).await.expect("the operation should finish before the timeout")
 }
 
 /// A fake upstream server. The test receives each query and chooses the reply.
@@ -180,4 +180,4 @@ pub(crate) fn reply_with(query: &[u8], rcode: Rcode, count: u8) -> Vec<u8> {
 }
 
 /// Timeout for each test step, long enough for a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);

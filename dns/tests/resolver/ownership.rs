@@ -24,9 +24,9 @@ struct Container {
 enum State {
     Up,
     /// The container's host is unreachable.
-    Lost,
+    Unreachable,
     /// The data path to the container is not programmed yet.
-    Coming,
+    Pending,
 }
 
 fn address(container: &Container) -> IpAddr {
@@ -34,7 +34,7 @@ fn address(container: &Container) -> IpAddr {
 }
 
 fn any_container() -> impl Strategy<Value = Container> {
-    let state = select(vec![State::Up, State::Up, State::Lost, State::Coming]);
+    let state = select(vec![State::Up, State::Up, State::Unreachable, State::Pending]);
     (0..NETWORKS.len(), select(NAMES.to_vec()), 2..250_u8, state)
         .prop_map(|(network, name, last, state)| Container { network, name, last, state })
 }
@@ -44,7 +44,7 @@ fn directory(containers: &[Container], attached: &[usize]) -> Directory {
     for (index, name) in NETWORKS.iter().enumerate() {
         let own = containers.iter().filter(|container| container.network == index);
         let entries = own.map(|container| Entry {
-            pending: container.state == State::Coming,
+            pending: container.state == State::Pending,
             ..Entry::new(
                 vec![container.name.parse().unwrap()],
                 [address(container)].into_iter().filter(|_| container.state == State::Up).collect(),
@@ -106,17 +106,17 @@ proptest! {
             Reply::Forward(_) => prop_assert!(!is_ours, "cluster name {asked} was forwarded"),
             Reply::Answer { message, .. } => {
                 let current: Vec<_> = moments[moments.len() - 1].iter().filter(is_meant).collect();
-                let told = records(&message);
+                let answered = records(&message);
                 let known: BTreeSet<String> =
                     current.iter().map(|container| address(container).to_string()).collect();
-                prop_assert!(told.iter().all(|ip| known.contains(ip)), "answer {told:?} is not a subset of {known:?}");
+                prop_assert!(answered.iter().all(|ip| known.contains(ip)), "answer {answered:?} is not a subset of {known:?}");
                 // All addresses must come from the first network that has the name.
                 let first = attached.iter().find(|at| current.iter().any(|c| c.network == **at));
                 let prefix = first.map(|at| format!("10.{}.", 40 + at));
                 let is_first = |ip: &String| prefix.as_ref().is_some_and(|own| ip.starts_with(own));
-                prop_assert!(told.iter().all(is_first), "answer {told:?} is outside {prefix:?}");
+                prop_assert!(answered.iter().all(is_first), "answer {answered:?} is outside {prefix:?}");
                 let is_up = current.iter().any(|c| Some(&c.network) == first && c.state == State::Up);
-                prop_assert_eq!(told.is_empty(), !is_up);
+                prop_assert_eq!(answered.is_empty(), !is_up);
             }
             Reply::Wait => prop_assert!(is_ours),
             Reply::Drop => prop_assert!(false, "the query was dropped"),

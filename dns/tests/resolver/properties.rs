@@ -105,8 +105,8 @@ fn check(packet: &[u8], asker: &Asker, reply: &Reply) -> Result<(), TestCaseErro
     }
     let read = parsed.iter().count();
     let counts = parsed.header_counts();
-    let said = counts.ancount() + counts.nscount() + counts.arcount();
-    prop_assert_eq!(read, usize::from(said));
+    let declared = counts.ancount() + counts.nscount() + counts.arcount();
+    prop_assert_eq!(read, usize::from(declared));
     Ok(())
 }
 
@@ -173,8 +173,8 @@ proptest! {
                 (VAULT, ["10.34.", "safe", ".vault."]),
                 (DARK, ["10.35.", "hidden", ".dark."]),
             ] {
-                let told = marks.iter().any(|mark| data.contains(mark));
-                prop_assert!(!told || seen.contains(&number), "record {} leaks network {}", data, number);
+                let leaked = marks.iter().any(|mark| data.contains(mark));
+                prop_assert!(!leaked || seen.contains(&number), "record {} leaks network {}", data, number);
             }
         }
     }

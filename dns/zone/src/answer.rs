@@ -27,7 +27,7 @@ use weft_model::{DnsName, NetworkId};
 use crate::{
     directory::Directory,
     key::Key,
-    view::{self, Finding, Scope, View},
+    view::{self, Lookup, Scope, View},
 };
 
 /// The transport protocol of a query and its answer.
@@ -116,10 +116,11 @@ pub fn answer(
     };
     let view = View::new(directory, asker.network, &asker.address);
     let forwards = asker.falls_through || view.as_ref().is_some_and(View::forwards);
-    let draft = Draft { query: &query, forwards, limit: query.limit(asker.transport), ttl };
+    let response =
+        ResponseBuilder { query: &query, forwards, limit: query.limit(asker.transport), ttl };
 
     if let Some(rcode) = query.refusal() {
-        return draft.empty(rcode, Outcome::Refused);
+        return response.empty(rcode, Outcome::Refused);
     }
     let Some(view) = view else { return Reply::Wait };
     let name = query.key();
@@ -128,12 +129,12 @@ pub fn answer(
         _ => view.find(&name, rng),
     };
     match found {
-        Finding::Pending => Reply::Wait,
-        Finding::Foreign(scope) if forwards => {
+        Lookup::Pending => Reply::Wait,
+        Lookup::External(scope) if forwards => {
             Reply::Forward(query.forward(asker.transport, scope))
         }
-        Finding::Foreign(_) => draft.empty(OptRcode::NXDOMAIN, Outcome::NxDomain),
-        finding => draft.found(finding, view.domain(), asker.transport),
+        Lookup::External(_) => response.empty(OptRcode::NXDOMAIN, Outcome::NxDomain),
+        lookup => response.found(lookup, view.domain(), asker.transport),
     }
 }
 
@@ -157,9 +158,9 @@ pub fn nxdomain(query: &[u8]) -> Vec<u8> {
 pub fn denial(query: &[u8], domain: &DnsName, ttl: Duration) -> Vec<u8> {
     let Ok(query) = Query::parse(query) else { return nxdomain(query) };
     let limit = usize::from(UDP_PAYLOAD);
-    let draft = Draft { query: &query, forwards: true, limit, ttl };
+    let response = ResponseBuilder { query: &query, forwards: true, limit, ttl };
     let zone = query.question.qname().label_count().saturating_sub(1);
-    draft.negative(zone, OptRcode::NXDOMAIN, domain)
+    response.negative(zone, OptRcode::NXDOMAIN, domain)
 }
 
 /// Builds an empty answer to `query` with the TC bit set, which makes the client retry over TCP.
@@ -177,10 +178,10 @@ fn without_records(packet: &[u8], rcode: OptRcode, truncated: bool) -> Vec<u8> {
         return bare(packet, Rcode::FORMERR);
     };
     let limit = usize::from(UDP_PAYLOAD);
-    let draft = Draft { query: &query, forwards: true, limit, ttl: Duration::ZERO };
-    let mut answer = draft.start(rcode);
+    let response = ResponseBuilder { query: &query, forwards: true, limit, ttl: Duration::ZERO };
+    let mut answer = response.start(rcode);
     answer.header_mut().set_tc(truncated);
-    draft.finish(answer.additional(), rcode)
+    response.finish(answer.additional(), rcode)
 }
 
 /// Builds a header-only answer to a packet that could not be parsed.
@@ -316,26 +317,26 @@ impl<'a> Query<'a> {
 type Target = StaticCompressor<Vec<u8>>;
 
 /// A builder for the answer to one query.
-struct Draft<'a> {
+struct ResponseBuilder<'a> {
     query: &'a Query<'a>,
     forwards: bool,
     limit: usize,
     ttl: Duration,
 }
 
-impl Draft<'_> {
+impl ResponseBuilder<'_> {
     fn empty(&self, rcode: OptRcode, outcome: Outcome) -> Reply {
         let message = self.finish(self.start(rcode).additional(), rcode);
         Reply::Answer { message, outcome, truncated: false, withheld: false }
     }
 
-    fn found(&self, finding: Finding, domain: &DnsName, transport: Transport) -> Reply {
+    fn found(&self, lookup: Lookup, domain: &DnsName, transport: Transport) -> Reply {
         let rtype = self.query.question.qtype();
         let any = rtype == Rtype::ANY;
         let mut answer = self.start(OptRcode::NOERROR);
         answer.header_mut().set_aa(true);
-        let pushed = match &finding {
-            Finding::Addresses { ips, .. } => {
+        let pushed = match &lookup {
+            Lookup::Addresses { ips, .. } => {
                 let family = match rtype {
                     Rtype::A => Some(true),
                     Rtype::AAAA => Some(false),
@@ -346,27 +347,27 @@ impl Draft<'_> {
                 let mut chosen = ips.iter().filter(|ip| Some(ip.is_ipv4()) == family);
                 chosen.try_for_each(|ip| self.push_address(&mut answer, *ip))
             }
-            Finding::Pointers { names, .. } if any || rtype == Rtype::PTR => names
+            Lookup::Pointers { names, .. } if any || rtype == Rtype::PTR => names
                 .iter()
                 .try_for_each(|name| self.push(&mut answer, Ptr::new(wire(name.as_str())))),
-            Finding::Targets { targets, .. } => {
+            Lookup::Targets { targets, .. } => {
                 targets.iter().try_for_each(|target| self.push(&mut answer, srv(target)))
             }
-            Finding::Apex { zone } if any || rtype == Rtype::SOA => {
+            Lookup::Apex { zone } if any || rtype == Rtype::SOA => {
                 answer.push(self.soa(*zone, domain))
             }
             _ => Ok(()),
         };
         if pushed.is_ok() && answer.counts().ancount() == 0 {
-            return self.nothing(&finding, domain);
+            return self.negative_reply(&lookup, domain);
         }
         // Set the TC bit only if a retry would help. TCP answers cannot exceed 64 KiB, and a client
         // that needs just one backend can use the addresses that fit.
-        let is_choice = matches!(finding, Finding::Addresses { all: false, .. });
+        let is_choice = matches!(lookup, Lookup::Addresses { all: false, .. });
         let truncated = pushed.is_err() && transport == Transport::Udp && !is_choice;
         answer.header_mut().set_tc(truncated);
         let mut additional = answer.additional();
-        if let (Finding::Targets { targets, .. }, false) = (&finding, truncated) {
+        if let (Lookup::Targets { targets, .. }, false) = (&lookup, truncated) {
             self.push_addresses(&mut additional, targets);
         }
         let message = self.finish(additional, OptRcode::NOERROR);
@@ -392,18 +393,18 @@ impl Draft<'_> {
         }
     }
 
-    /// Builds the NXDOMAIN or NODATA reply for `finding`.
-    fn nothing(&self, finding: &Finding, domain: &DnsName) -> Reply {
+    /// Builds the NXDOMAIN or NODATA reply for `lookup`.
+    fn negative_reply(&self, lookup: &Lookup, domain: &DnsName) -> Reply {
         let withheld =
-            matches!(finding, Finding::Empty { .. } | Finding::Missing { former: true, .. });
-        let (zone, rcode, outcome) = match finding {
-            Finding::Addresses { zone, .. }
-            | Finding::Pointers { zone, .. }
-            | Finding::Targets { zone, .. }
-            | Finding::Apex { zone }
-            | Finding::Empty { zone } => (*zone, OptRcode::NOERROR, Outcome::NoData),
-            Finding::Missing { zone, .. } => (*zone, OptRcode::NXDOMAIN, Outcome::NxDomain),
-            Finding::Foreign(_) | Finding::Pending => {
+            matches!(lookup, Lookup::Empty { .. } | Lookup::Missing { former: true, .. });
+        let (zone, rcode, outcome) = match lookup {
+            Lookup::Addresses { zone, .. }
+            | Lookup::Pointers { zone, .. }
+            | Lookup::Targets { zone, .. }
+            | Lookup::Apex { zone }
+            | Lookup::Empty { zone } => (*zone, OptRcode::NOERROR, Outcome::NoData),
+            Lookup::Missing { zone, .. } => (*zone, OptRcode::NXDOMAIN, Outcome::NxDomain),
+            Lookup::External(_) | Lookup::Pending => {
                 return self.empty(OptRcode::NXDOMAIN, Outcome::NxDomain);
             }
         };

@@ -38,9 +38,9 @@ impl FormerNames {
         }
         let names = Arc::make_mut(self.0.entry(network).or_default());
         names.extend(keys.into_iter().map(|key| (key.to_owned(), until)));
-        if names.len() > MOST {
+        if names.len() > MAX_FORMER_NAMES {
             // Evict down to 90% of the limit, so that the sort runs rarely.
-            let excess = names.len() - MOST * 9 / 10;
+            let excess = names.len() - MAX_FORMER_NAMES * 9 / 10;
             let mut ends: Vec<_> = names.iter().map(|(key, end)| (*end, key.clone())).collect();
             ends.sort_unstable();
             for (_, key) in ends.drain(..excess) {
@@ -66,7 +66,7 @@ fn is_short_id(key: &str) -> bool {
 }
 
 /// Maximum number of former names per network. The oldest are evicted first.
-const MOST: usize = 10_000;
+const MAX_FORMER_NAMES: usize = 10_000;
 
 #[cfg(test)]
 mod tests {
@@ -80,7 +80,7 @@ mod tests {
             let names: Vec<String> = (0..1000).map(|n| format!("n{until}-{n}")).collect();
             former.add(network, names.iter().map(String::as_str), until);
         }
-        assert!((MOST / 2..=MOST).contains(&former.0[&network].len()));
+        assert!((MAX_FORMER_NAMES / 2..=MAX_FORMER_NAMES).contains(&former.0[&network].len()));
         assert!(former.has(network, "n11-0") && !former.has(network, "n0-0"));
     }
 }

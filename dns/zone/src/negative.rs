@@ -14,22 +14,22 @@ pub fn is_denial(reply: &[u8]) -> bool {
     })
 }
 
-/// Caps the cache lifetime of a negative answer at `most`.
+/// Caps the cache lifetime of a negative answer at `max_ttl`.
 ///
 /// Lowers the TTL of each authority record and the MINIMUM field of the SOA record (RFC 2308 §5).
-pub fn shorten_denial(reply: &mut [u8], most: Duration) {
-    let most = u32::try_from(most.as_secs()).unwrap_or(u32::MAX);
-    for at in lifetimes(reply).unwrap_or_default() {
+pub fn shorten_denial(reply: &mut [u8], max_ttl: Duration) {
+    let max_ttl = u32::try_from(max_ttl.as_secs()).unwrap_or(u32::MAX);
+    for at in ttl_offsets(reply).unwrap_or_default() {
         if let Some(field) = reply.get_mut(at..at + TTL_LEN)
             && let Ok(bytes) = <[u8; 4]>::try_from(&*field)
         {
-            field.copy_from_slice(&u32::from_be_bytes(bytes).min(most).to_be_bytes());
+            field.copy_from_slice(&u32::from_be_bytes(bytes).min(max_ttl).to_be_bytes());
         }
     }
 }
 
 /// Returns the byte offsets of the TTL and SOA MINIMUM fields in the authority section.
-fn lifetimes(reply: &[u8]) -> Option<Vec<usize>> {
+fn ttl_offsets(reply: &[u8]) -> Option<Vec<usize>> {
     let message = Message::from_slice(reply).ok()?;
     let mut authority = message.authority().ok()?;
     let mut found = Vec::new();

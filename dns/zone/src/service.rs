@@ -35,16 +35,16 @@ pub struct BackendPort {
 
 /// The port and protocol in an SRV query name, such as `_http._tcp` or `_8080._udp`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) struct Wanted {
+pub(crate) struct SrvPort {
     protocol: Protocol,
     port: u16,
 }
 
-impl Wanted {
+impl SrvPort {
     /// Parses the port and protocol labels, given without underscores. Returns `None` for an
     /// unknown port name or protocol.
     pub(crate) fn parse(port: &str, protocol: &str) -> Option<Self> {
-        let known = || NAMES.iter().find(|(name, _)| *name == port).map(|(_, number)| *number);
+        let known = || PORT_NAMES.iter().find(|(name, _)| *name == port).map(|(_, number)| *number);
         let digits = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
         let port = if digits { port.parse().ok()? } else { known()? };
         Some(Self { protocol: protocol.parse().ok()?, port })
@@ -52,11 +52,11 @@ impl Wanted {
 
     /// Returns the mappings whose service port matches, or else the mappings whose target port
     /// matches.
-    pub(crate) fn among(self, ports: &[BackendPort]) -> Vec<BackendPort> {
+    pub(crate) fn matching(self, ports: &[BackendPort]) -> Vec<BackendPort> {
         let of = |number: fn(&BackendPort) -> u16| -> Vec<BackendPort> {
-            let meant =
+            let matches =
                 |one: &&BackendPort| one.protocol == self.protocol && number(one) == self.port;
-            ports.iter().filter(meant).copied().collect()
+            ports.iter().filter(matches).copied().collect()
         };
         let asked = of(|one| one.port);
         if asked.is_empty() { of(|one| one.target) } else { asked }
@@ -64,7 +64,7 @@ impl Wanted {
 }
 
 /// Service names from the IANA port registry (RFC 6335) that are common in containers.
-const NAMES: &[(&str, u16)] = &[
+const PORT_NAMES: &[(&str, u16)] = &[
     ("amqp", 5672),
     ("amqps", 5671),
     ("domain", 53),
@@ -105,24 +105,24 @@ mod tests {
 
     #[test]
     fn srv_port_parses_by_number_or_name() {
-        let wanted = |protocol, port| Some(Wanted { protocol, port });
-        assert_eq!(Wanted::parse("http", "tcp"), wanted(Protocol::Tcp, 80));
-        assert_eq!(Wanted::parse("53", "udp"), wanted(Protocol::Udp, 53));
+        let wanted = |protocol, port| Some(SrvPort { protocol, port });
+        assert_eq!(SrvPort::parse("http", "tcp"), wanted(Protocol::Tcp, 80));
+        assert_eq!(SrvPort::parse("53", "udp"), wanted(Protocol::Udp, 53));
         for (port, protocol) in [("nope", "tcp"), ("80", "sctp"), ("65536", "tcp"), ("+80", "tcp")]
         {
-            assert_eq!(Wanted::parse(port, protocol), None, "{port} {protocol}");
+            assert_eq!(SrvPort::parse(port, protocol), None, "{port} {protocol}");
         }
-        assert!(NAMES.is_sorted());
+        assert!(PORT_NAMES.is_sorted());
     }
 
     #[test]
     fn service_port_takes_precedence_over_target() {
         let port = |port, target| BackendPort { protocol: Protocol::Tcp, port, target };
         let ports = [port(80, 8080), port(8080, 9090), port(443, 8443)];
-        let meant = |text| Wanted::parse(text, "tcp").unwrap().among(&ports);
-        assert_eq!(meant("80"), [port(80, 8080)]);
-        assert_eq!(meant("8080"), [port(8080, 9090)]);
-        assert_eq!(meant("8443"), [port(443, 8443)]);
-        assert_eq!(meant("22"), []);
+        let matches = |text| SrvPort::parse(text, "tcp").unwrap().matching(&ports);
+        assert_eq!(matches("80"), [port(80, 8080)]);
+        assert_eq!(matches("8080"), [port(8080, 9090)]);
+        assert_eq!(matches("8443"), [port(443, 8443)]);
+        assert_eq!(matches("22"), []);
     }
 }

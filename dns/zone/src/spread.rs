@@ -19,8 +19,10 @@ pub(crate) fn spread(ips: &mut Vec<IpAddr>, source: &[IpAddr], rng: &mut impl Rn
     ips.shuffle(rng);
     let common = |ip: IpAddr| source.iter().find_map(|own| common_bits(*own, ip)).unwrap_or(0);
     let first = |v4: bool| ips.iter().find(|ip| ip.is_ipv4() == v4).map(|ip| common(*ip));
-    let most = [first(false), first(true)];
-    ips.retain(|ip| most[usize::from(ip.is_ipv4())].is_some_and(|most| common(*ip) <= most));
+    let max_common = [first(false), first(true)];
+    ips.retain(|ip| {
+        max_common[usize::from(ip.is_ipv4())].is_some_and(|max_common| common(*ip) <= max_common)
+    });
 }
 
 /// Returns the length of the common prefix of two addresses, or `None` if their families differ.

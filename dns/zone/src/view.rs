@@ -15,7 +15,7 @@ use crate::{
     key::{Key, below},
     network::{Entry, NetworkNames},
     reverse::Reverse,
-    service::{Backend, BackendPort, Wanted},
+    service::{Backend, BackendPort, SrvPort},
     spread::spread,
 };
 
@@ -40,7 +40,7 @@ struct Attached<'a> {
 /// `zone` is the label count, from the root, of the name that owns the SOA record in a negative
 /// answer (RFC 2308 §3).
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) enum Finding {
+pub(crate) enum Lookup {
     Addresses {
         ips: Vec<IpAddr>,
         zone: usize,
@@ -73,7 +73,7 @@ pub(crate) enum Finding {
     /// The result depends on an upcoming directory update.
     Pending,
     /// The name is outside the cluster.
-    Foreign(Scope),
+    External(Scope),
 }
 
 /// The class of an external name, which determines its upstream timeout and negative TTL.
@@ -132,7 +132,7 @@ impl<'a> View<'a> {
         self.directory.domain()
     }
 
-    pub(crate) fn find(&self, name: &Key, rng: &mut impl Rng) -> Finding {
+    pub(crate) fn find(&self, name: &Key, rng: &mut impl Rng) -> Lookup {
         let linked = self.linked(name);
         let name = linked.as_ref().unwrap_or(name);
         let found = match Reverse::parse(name) {
@@ -145,10 +145,10 @@ impl<'a> View<'a> {
         };
         match found {
             // While the directory is incomplete, a missing name may still arrive from a peer.
-            Finding::Missing { .. } | Finding::Foreign(Scope::Single | Scope::Shared)
+            Lookup::Missing { .. } | Lookup::External(Scope::Single | Scope::Shared)
                 if self.directory.may_learn_names() =>
             {
-                Finding::Pending
+                Lookup::Pending
             }
             found => found,
         }
@@ -163,17 +163,17 @@ impl<'a> View<'a> {
 
     /// Looks up the SRV targets of `<service>` or `tasks.<service>`, optionally prefixed with
     /// `_port._protocol`. Falls back to an ordinary lookup if no backend matches.
-    pub(crate) fn find_backends(&self, name: &Key, rng: &mut impl Rng) -> Finding {
+    pub(crate) fn find_backends(&self, name: &Key, rng: &mut impl Rng) -> Lookup {
         let inside = name.below(&self.directory.domain_key);
         let key = inside.unwrap_or(name.as_str());
-        let (owner, wanted) = match ported(key) {
-            Some((owner, port, protocol)) => (owner, Some(Wanted::parse(port, protocol))),
+        let (owner, wanted) = match split_srv_prefix(key) {
+            Some((owner, port, protocol)) => (owner, Some(SrvPort::parse(port, protocol))),
             None => (key, None),
         };
         let ports = |backend: &Backend| -> Vec<BackendPort> {
             match wanted {
                 None => backend.ports.clone(),
-                Some(wanted) => wanted.map_or_else(Vec::new, |port| port.among(&backend.ports)),
+                Some(wanted) => wanted.map_or_else(Vec::new, |port| port.matching(&backend.ports)),
             }
         };
         let knows = |network: &&NetworkNames| network.services(owner).next().is_some();
@@ -193,29 +193,29 @@ impl<'a> View<'a> {
         targets.shuffle(rng);
         match targets.is_empty() {
             true => self.find(name, rng),
-            false => Finding::Targets { targets, zone: name.label_count() },
+            false => Lookup::Targets { targets, zone: name.label_count() },
         }
     }
 
     /// Returns the host's addresses, or no records if the client has only internal networks.
-    fn find_host(&self, name: &Key) -> Finding {
+    fn find_host(&self, name: &Key) -> Lookup {
         let zone = name.label_count();
         match self.forwards() && !self.directory.host.is_empty() {
-            true => Finding::Addresses { ips: self.directory.host.clone(), zone, all: true },
-            false => Finding::Empty { zone },
+            true => Lookup::Addresses { ips: self.directory.host.clone(), zone, all: true },
+            false => Lookup::Empty { zone },
         }
     }
 
     /// Looks up a name below the cluster domain, for which this server is authoritative.
-    fn find_inside(&self, rest: &str, rng: &mut impl Rng) -> Finding {
+    fn find_inside(&self, rest: &str, rng: &mut impl Rng) -> Lookup {
         let zone = self.directory.domain_key.label_count();
         if rest.is_empty() {
-            return Finding::Apex { zone };
+            return Lookup::Apex { zone };
         }
         match self.look_up(rest, zone, rng) {
             Some(found) => found,
-            None if self.exists(rest) || self.exists_without_port(rest) => Finding::Empty { zone },
-            None => Finding::Missing { zone, former: self.was_ours(rest) },
+            None if self.exists(rest) || self.exists_without_port(rest) => Lookup::Empty { zone },
+            None => Lookup::Missing { zone, former: self.is_former_name(rest) },
         }
     }
 
@@ -223,7 +223,7 @@ impl<'a> View<'a> {
     ///
     /// This server is authoritative for every single label below one of the client's networks. If
     /// the network is named after a TLD, that applies only to current and former container names.
-    fn find_outside(&self, name: &Key, rng: &mut impl Rng) -> Finding {
+    fn find_outside(&self, name: &Key, rng: &mut impl Rng) -> Lookup {
         let text = name.as_str();
         let labels = name.label_count();
         let network = self.names().find(|network| {
@@ -235,13 +235,13 @@ impl<'a> View<'a> {
             return found;
         }
         match network {
-            _ if self.exists_without_port(text) => Finding::Empty { zone },
-            Some(_) if self.exists(text) => Finding::Empty { zone },
-            _ if self.was_ours(text) => Finding::Missing { zone, former: true },
-            Some(network) if network.is_public() => Finding::Foreign(Scope::Shared),
-            Some(_) => Finding::Missing { zone, former: false },
-            None if is_single(text) => Finding::Foreign(Scope::Single),
-            None => Finding::Foreign(Scope::Public),
+            _ if self.exists_without_port(text) => Lookup::Empty { zone },
+            Some(_) if self.exists(text) => Lookup::Empty { zone },
+            _ if self.is_former_name(text) => Lookup::Missing { zone, former: true },
+            Some(network) if network.is_public() => Lookup::External(Scope::Shared),
+            Some(_) => Lookup::Missing { zone, former: false },
+            None if is_single(text) => Lookup::External(Scope::Single),
+            None => Lookup::External(Scope::Public),
         }
     }
 
@@ -249,33 +249,33 @@ impl<'a> View<'a> {
     ///
     /// Queries for overlay addresses are never forwarded. Overlay subnets do not overlap the hosts'
     /// routes, so no upstream server can know them.
-    fn find_reverse(&self, reverse: &Reverse) -> Finding {
+    fn find_reverse(&self, reverse: &Reverse) -> Lookup {
         let ours = self.directory.networks.values().flat_map(|network| network.subnets());
         let Some(subnet) = ours.copied().find(|s| s.net().contains(&reverse.range())) else {
-            return Finding::Foreign(Scope::Public);
+            return Lookup::External(Scope::Public);
         };
         let zone = Reverse::zone_labels(subnet);
         let Some(ip) = reverse.address() else {
             return match reverse.is_exact() {
-                true => Finding::Empty { zone: zone.min(reverse.label_count()) },
-                false => Finding::Missing { zone, former: false },
+                true => Lookup::Empty { zone: zone.min(reverse.label_count()) },
+                false => Lookup::Missing { zone, former: false },
             };
         };
         let full = |network: &NetworkNames| {
             Some(format!("{}.{}.{}", network.canonical(ip)?, network.name(), self.domain()))
         };
         match self.names().find_map(full).map(|name| name.parse()) {
-            Some(Ok(name)) => Finding::Pointers { names: vec![name], zone },
+            Some(Ok(name)) => Lookup::Pointers { names: vec![name], zone },
             // The address is known, but its fully qualified name exceeds the DNS length limit.
-            Some(Err(_)) => Finding::Empty { zone },
-            None if self.directory.may_learn_names() => Finding::Pending,
-            None => Finding::Missing { zone, former: false },
+            Some(Err(_)) => Lookup::Empty { zone },
+            None if self.directory.may_learn_names() => Lookup::Pending,
+            None => Lookup::Missing { zone, former: false },
         }
     }
 
     /// Resolves `<name>` or `<name>.<network>` in the preferred network that has the name. Returns
     /// `None` if no attached network has it.
-    fn look_up(&self, key: &str, zone: usize, rng: &mut impl Rng) -> Option<Finding> {
+    fn look_up(&self, key: &str, zone: usize, rng: &mut impl Rng) -> Option<Lookup> {
         let of_project = self.project.and_then(|_| self.entries(key, self.project));
         let (entries, own) = of_project.or_else(|| self.entries(key, None))?;
         let (mut ips, mut pending) = (Vec::new(), false);
@@ -285,7 +285,7 @@ impl<'a> View<'a> {
         }
         if ips.is_empty() {
             let pending = pending || self.directory.incomplete;
-            return Some(if pending { Finding::Pending } else { Finding::Empty { zone } });
+            return Some(if pending { Lookup::Pending } else { Lookup::Empty { zone } });
         }
         ips.sort_unstable();
         ips.dedup();
@@ -294,7 +294,7 @@ impl<'a> View<'a> {
             true => ips.shuffle(rng),
             false => spread(&mut ips, own, rng),
         }
-        Some(Finding::Addresses { ips, zone, all })
+        Some(Lookup::Addresses { ips, zone, all })
     }
 
     /// Returns the entries for `key` from the first network that has any, together with the
@@ -329,13 +329,13 @@ impl<'a> View<'a> {
     /// Returns whether `key` is `_port._protocol.<name>` for an existing name. Such a query gets
     /// NODATA, because NXDOMAIN would imply that the service does not exist.
     fn exists_without_port(&self, key: &str) -> bool {
-        ported(key).is_some_and(|(owner, ..)| self.has(owner))
+        split_srv_prefix(key).is_some_and(|(owner, ..)| self.has(owner))
     }
 
     /// Returns whether a container in one of the client's networks recently had this name, ignoring
     /// any `_port._protocol` prefix.
-    fn was_ours(&self, key: &str) -> bool {
-        let owner = ported(key).map_or(key, |(owner, ..)| owner);
+    fn is_former_name(&self, key: &str) -> bool {
+        let owner = split_srv_prefix(key).map_or(key, |(owner, ..)| owner);
         let former = &self.directory.former;
         self.networks.iter().any(|network| {
             let qualified = below(owner, network.names.name().as_str());
@@ -348,14 +348,14 @@ impl<'a> View<'a> {
 /// Returns whether `key` has the form of a container name: `<name>` or `tasks.<name>`, optionally
 /// prefixed with `_port._protocol`.
 fn is_single(key: &str) -> bool {
-    let owner = ported(key).map_or(key, |(owner, ..)| owner);
+    let owner = split_srv_prefix(key).map_or(key, |(owner, ..)| owner);
     let bare = owner.strip_suffix(".tasks").unwrap_or(owner);
     !bare.is_empty() && !bare.contains('.')
 }
 
 /// Splits the key of `_port._protocol.<name>` into the name's key, the port and the protocol,
 /// without underscores.
-fn ported(key: &str) -> Option<(&str, &str, &str)> {
+fn split_srv_prefix(key: &str) -> Option<(&str, &str, &str)> {
     let (rest, port) = key.rsplit_once('.')?;
     let (owner, protocol) = rest.rsplit_once('.')?;
     Some((owner, port.strip_prefix('_')?, protocol.strip_prefix('_')?))

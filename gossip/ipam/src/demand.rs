@@ -34,7 +34,7 @@ impl Ask {
 pub(crate) struct Requests(pub(crate) BTreeMap<(EndpointId, Family), (Ask, u64)>);
 
 impl Requests {
-    pub(crate) fn names(&self, ip: IpAddr) -> bool {
+    pub(crate) fn contains_fixed(&self, ip: IpAddr) -> bool {
         self.0.values().any(|(ask, _)| *ask == Ask::Fixed(ip))
     }
 
@@ -56,7 +56,7 @@ pub(crate) struct Clock<'a> {
     pub(crate) quarantine: u64,
     pub(crate) idle: u64,
     /// The time since which each held block has had no lease.
-    pub(crate) quiet_since: &'a BTreeMap<Unit, u64>,
+    pub(crate) idle_since: &'a BTreeMap<Unit, u64>,
 }
 
 impl Clock<'_> {
@@ -65,8 +65,8 @@ impl Clock<'_> {
         self.now < since.saturating_add(self.quarantine)
     }
 
-    pub(crate) fn quiet_for(&self, unit: Unit) -> u64 {
-        self.quiet_since.get(&unit).map_or(0, |&since| self.now.saturating_sub(since))
+    pub(crate) fn idle_for(&self, unit: Unit) -> u64 {
+        self.idle_since.get(&unit).map_or(0, |&since| self.now.saturating_sub(since))
     }
 }
 
@@ -100,7 +100,8 @@ impl Demand {
         };
         let nodes = local.view.live.iter().filter(|&&node| node != own.node).count() + 1;
         let plenty = local.layout.usable_blocks(family) >= nodes;
-        let expected = local.view.nodes <= FEW_NODES || own.was_used() || !requests.0.is_empty();
+        let expected =
+            local.view.nodes <= MAX_SMALL_CLUSTER || own.was_used() || !requests.0.is_empty();
         let reserve = if plenty && expected { (blocks.size() as usize / 4).max(1) } else { 0 };
         let held = own.blocks(family);
         let free = held.map(|(index, hold)| free_in(local, own, clock, (family, index), hold));
@@ -109,7 +110,7 @@ impl Demand {
 }
 
 /// Largest cluster in which every node keeps an address reserve in every network.
-const FEW_NODES: usize = 16;
+const MAX_SMALL_CLUSTER: usize = 16;
 
 /// Returns the addresses in held blocks that are available for dynamic allocation.
 pub(crate) fn free<'a>(
@@ -180,7 +181,7 @@ pub(crate) fn wants(
         let per_block = blocks.size() as usize;
         let missing = |addresses: usize| addresses.saturating_sub(demand.free).div_ceil(per_block);
         let needed = missing(demand.pending);
-        let wished = missing(demand.pending + demand.reserve);
+        let desired = missing(demand.pending + demand.reserve);
         if needed > 0 {
             wants.urgent.insert(family);
         }
@@ -189,7 +190,7 @@ pub(crate) fn wants(
                 *wants.blocks.entry((lender, family)).or_default() += 1;
             }
         }
-        for lender in choose(local, own, family, needed, wished) {
+        for lender in choose(local, own, family, needed, desired) {
             *wants.blocks.entry((lender, family)).or_default() += 1;
         }
     }
@@ -206,48 +207,48 @@ fn choose(
     own: &State,
     family: Family,
     needed: usize,
-    wished: usize,
+    desired: usize,
 ) -> Vec<NodeId> {
-    if wished == 0 {
+    if desired == 0 {
         return Vec::new();
     }
     let order = local.layout.lenders_for(own.node);
     let revoked = |lender: &NodeId| local.view.revoked.contains(lender);
     let order: Vec<NodeId> = order.into_iter().filter(|lender| !revoked(lender)).collect();
-    let mut stock: Vec<Stock> = order
+    let mut supply: Vec<OwnerSupply> = order
         .iter()
-        .filter(|&&lender| local.answers(lender))
+        .filter(|&&lender| local.is_reachable(lender))
         .map(|&lender| {
             let free = local.free_blocks(lender, family);
             let spare = free.saturating_sub(local.unmet(lender, family, Need::Any));
-            Stock { lender, free, spare }
+            OwnerSupply { lender, free, spare }
         })
         .collect();
     // Nodes that one owner cannot serve will try the other owners, so the reserve must leave enough
     // blocks for them.
-    let spare: usize = stock.iter().map(|stock| stock.spare).sum();
-    let wished = wished.min(needed.max(spare.saturating_sub(local.urgent_shortage(family))));
-    let answering = stock.first().map(|stock| stock.lender).or_else(|| order.first().copied());
+    let spare: usize = supply.iter().map(|supply| supply.spare).sum();
+    let desired = desired.min(needed.max(spare.saturating_sub(local.urgent_shortage(family))));
+    let fallback = supply.first().map(|supply| supply.lender).or_else(|| order.first().copied());
 
     let mut chosen = Vec::new();
-    for number in 0..wished {
-        let spare = stock.iter().position(|stock| stock.spare > 0);
-        let any = || stock.iter().position(|stock| stock.free > 0);
+    for number in 0..desired {
+        let spare = supply.iter().position(|supply| supply.spare > 0);
+        let any = || supply.iter().position(|supply| supply.free > 0);
         let place = spare.or_else(|| if number < needed { any() } else { None });
         match place {
             Some(place) => {
-                stock[place].free -= 1;
-                stock[place].spare = stock[place].spare.saturating_sub(1);
-                chosen.push(stock[place].lender);
+                supply[place].free -= 1;
+                supply[place].spare = supply[place].spare.saturating_sub(1);
+                chosen.push(supply[place].lender);
             }
-            None if number < needed => chosen.extend(answering),
+            None if number < needed => chosen.extend(fallback),
             None => break,
         }
     }
     chosen
 }
 
-struct Stock {
+struct OwnerSupply {
     lender: NodeId,
     free: usize,
     spare: usize,
@@ -309,7 +310,7 @@ mod tests {
     /// Checks that [`free_in`] and [`free`] agree for both families, and returns the larger count.
     fn compare(network: &Network, view: &View<'_>, own: &State, now: u64) -> usize {
         let local = LocalView { layout: Layout::of(network), view, own: Some(own) };
-        let clock = Clock { now, quarantine: 60, idle: 600, quiet_since: &BTreeMap::new() };
+        let clock = Clock { now, quarantine: 60, idle: 600, idle_since: &BTreeMap::new() };
         let count = |family| {
             let held = own.blocks(family);
             let counted =

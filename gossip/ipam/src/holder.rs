@@ -52,9 +52,9 @@ pub(crate) fn transfers(
     for ip in wanted_elsewhere(local, own) {
         let Some(block) = local.layout.block_of(ip) else { continue };
         let ours = own.holder_of(local.layout.network(), ip).is_some_and(|(unit, _)| unit == block);
-        let idle = !own.leases.contains_key(&ip) && !requests.names(ip);
+        let idle = !own.leases.contains_key(&ip) && !requests.contains_fixed(ip);
         let lender = local.layout.lender(block);
-        if ours && idle && lender.is_some_and(|lender| local.answers(lender)) {
+        if ours && idle && lender.is_some_and(|lender| local.is_reachable(lender)) {
             transfers.push(Transition::Transfer { block, ip });
         }
     }
@@ -86,7 +86,7 @@ fn single_returns(
     let over = |ip: &IpAddr| {
         let quarantined = own.is_quarantined(*ip, clock);
         !own.leases.contains_key(ip)
-            && !requests.names(*ip)
+            && !requests.contains_fixed(*ip)
             && (!quarantined || wanted.contains(ip))
     };
     let singles = own.holds.held.keys().filter_map(|unit| match unit {
@@ -110,7 +110,7 @@ fn block_returns(
     // A block returned to an unreachable owner would be unusable until that owner is back.
     let can_take = |index: BlockIndex| {
         let lender = local.layout.lender(Unit::Block(family, index));
-        lender.is_some_and(|lender| local.answers(lender))
+        lender.is_some_and(|lender| local.is_reachable(lender))
     };
     let ends = |index| {
         local.layout.ends(family, index).expect("a block with an owner is within the layout")
@@ -132,7 +132,7 @@ fn block_returns(
         let free = demand::free_in(local, own, clock, (family, index), hold);
         let needed_here = demand.pending > demand.free - free;
         let in_reserve = free > 0 && demand.free - free < demand.pending + demand.reserve;
-        let unused = is_quiet && clock.quiet_for(unit) >= clock.idle;
+        let unused = is_quiet && clock.idle_for(unit) >= clock.idle;
         // Cut the quarantine short if an endpoint on any node would otherwise get no address.
         let needed_there = shortage > 0 && !needed_here;
         if needed_there || (unused && !in_reserve) {

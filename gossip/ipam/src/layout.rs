@@ -21,8 +21,8 @@ pub struct Layout<'a> {
 impl<'a> Layout<'a> {
     /// Returns the layout as originally defined, before any node removal.
     pub fn of(network: &'a Network) -> Self {
-        static NOBODY: BTreeMap<NodeId, NodeId> = BTreeMap::new();
-        Self::after(network, &NOBODY)
+        static NO_SUCCESSORS: BTreeMap<NodeId, NodeId> = BTreeMap::new();
+        Self::after(network, &NO_SUCCESSORS)
     }
 
     /// Returns the layout in which `successors` own the units of removed nodes.
@@ -222,12 +222,12 @@ impl<'a> Blocks<'a> {
         let range = pool.range.unwrap_or_else(|| pool.subnet.net());
         let range_log2 = u32::from(range.max_prefix_len() - range.prefix_len());
         let thirty_second = range_log2.saturating_sub(5);
-        let (size_log2, most_log2) = match pool.subnet.family() {
+        let (size_log2, max_count_log2) = match pool.subnet.family() {
             Family::V4 if range_log2 < 8 => (thirty_second, 32),
             Family::V4 => (3 + (range_log2.min(14) - 8) / 2, 32),
             Family::V6 => (thirty_second.min(8), 16),
         };
-        let count = 1 << (range_log2 - size_log2).min(most_log2);
+        let count = 1 << (range_log2 - size_log2).min(max_count_log2);
         Self { pool, base: number(range.network()), size_log2, count }
     }
 

@@ -8,7 +8,7 @@
 //!
 //! [`Layout`] divides the address space into units, which are blocks or single addresses. Each unit
 //! has one owner (`lender` in the API), and only the owner delegates it. Two single-writer records
-//! determine who has a unit: the owner's delegation `{to, seq}` (a `Loan`), and the holder's
+//! determine its holder: the owner's delegation `{to, seq}` (a `Loan`), and the holder's
 //! acceptance or release of that delegation (a `Hold`).
 //!
 //! - An owner delegates a unit again only after the holder has released it or an operator has

@@ -29,17 +29,17 @@ impl<'a> LocalView<'a> {
     /// Returns the active delegation of `unit`. A delegation ends when its holder is known to have
     /// released it or is removed from the cluster.
     pub(crate) fn outstanding(&self, unit: Unit) -> Option<&'a Loan> {
-        self.loan(unit).filter(|loan| self.binds(unit, loan))
+        self.loan(unit).filter(|loan| self.is_active(unit, loan))
     }
 
     /// Returns the node known to be entitled to allocate `ip`. An address may be delegated only if
     /// this is `None`.
     pub(crate) fn borrower_of(&self, ip: IpAddr) -> Option<NodeId> {
-        let unheard = || {
+        let claimant = || {
             let inherited = self.layout.is_inherited(Unit::Address(ip));
             if inherited { self.holders_of(ip).next() } else { None }
         };
-        self.lent_to(ip).or_else(unheard)
+        self.lent_to(ip).or_else(claimant)
     }
 
     /// Returns the holder of `ip` according to the owner's records.
@@ -130,7 +130,7 @@ impl<'a> LocalView<'a> {
         let loans = self.loans(lender).into_iter().flat_map(|record| &record.loans);
         loans.filter_map(move |(&unit, loan)| match unit {
             Unit::Block(of, index) if of == family => {
-                let lends = self.layout.lender(unit) == Some(lender) && self.binds(unit, loan);
+                let lends = self.layout.lender(unit) == Some(lender) && self.is_active(unit, loan);
                 lends.then_some((index, loan.to))
             }
             _ => None,
@@ -226,7 +226,7 @@ impl<'a> LocalView<'a> {
         let loans = lenders.into_iter().filter_map(|lender| self.loans(lender));
         let loans = loans.flat_map(|record| &record.loans);
         let addresses = loans.filter_map(|(&unit, loan)| match unit {
-            Unit::Address(ip) if loan.to == node && self.binds(unit, loan) => Some(ip),
+            Unit::Address(ip) if loan.to == node && self.is_active(unit, loan) => Some(ip),
             _ => None,
         });
         addresses.collect()
@@ -285,7 +285,7 @@ impl<'a> LocalView<'a> {
     }
 
     /// Returns whether `node` is this node or a live peer, and has not been removed.
-    pub(crate) fn answers(&self, node: NodeId) -> bool {
+    pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
         let live = self.me() == Some(node) || self.view.live.contains(&node);
         live && !self.view.revoked.contains(&node)
     }
@@ -294,7 +294,7 @@ impl<'a> LocalView<'a> {
         self.own.map(|own| own.node)
     }
 
-    fn binds(&self, unit: Unit, loan: &Loan) -> bool {
+    fn is_active(&self, unit: Unit, loan: &Loan) -> bool {
         let released = self.holds(loan.to).and_then(|holds| holds.released.get(&unit));
         // The owner knows its latest `seq` and accepts only a release of exactly that delegation. A
         // bogus higher `seq` would otherwise make it delegate the unit in an endless loop.

@@ -46,7 +46,7 @@ pub struct Ipam {
     timing: Timing,
     state: State,
     requests: Requests,
-    quiet_since: BTreeMap<Unit, u64>,
+    idle_since: BTreeMap<Unit, u64>,
     saved: State,
 }
 
@@ -80,7 +80,7 @@ impl Ipam {
             saved: state.clone(),
             state,
             requests: Requests::default(),
-            quiet_since: BTreeMap::new(),
+            idle_since: BTreeMap::new(),
         }
     }
 
@@ -102,7 +102,7 @@ impl Ipam {
             let is_ours =
                 layout.is_inherited(*unit) && layout.lender(*unit) == Some(self.state.node);
             let is_newer = own.get(unit).is_none_or(|known| known.seq < loan.seq);
-            if is_ours && is_newer && loan.seq <= MOST_LOANS {
+            if is_ours && is_newer && loan.seq <= MAX_INHERITED_SEQ {
                 own.insert(*unit, loan.clone());
             }
         }
@@ -145,7 +145,7 @@ impl Ipam {
             grant = self.choose(ask, view, now).or_else(|| self.end_quarantine(ask, view));
         }
         let Some(grant) = grant else {
-            let clock = clock(&self.timing, &self.quiet_since, now);
+            let clock = clock(&self.timing, &self.idle_since, now);
             let local = local_view(&self.network, view, &self.state);
             return Err(refusal::explain(&local, &self.state, &clock, ask));
         };
@@ -223,7 +223,7 @@ impl Ipam {
     }
 
     pub fn usage(&self, family: Family, now: u64) -> Usage {
-        let clock = clock(&self.timing, &self.quiet_since, now);
+        let clock = clock(&self.timing, &self.idle_since, now);
         usage::of(&self.network, &self.state, &clock, family)
     }
 
@@ -246,7 +246,7 @@ impl Ipam {
     }
 
     fn apply(&mut self, view: &View<'_>, now: u64, rule: Rule) {
-        let clock = clock(&self.timing, &self.quiet_since, now);
+        let clock = clock(&self.timing, &self.idle_since, now);
         let local = local_view(&self.network, view, &self.state);
         let moves = rule(&local, &self.state, &self.requests, &clock);
         for step in moves {
@@ -262,14 +262,14 @@ impl Ipam {
 
     fn lend(&mut self, view: &View<'_>, now: u64) -> bool {
         let local = local_view(&self.network, view, &self.state);
-        let Some(loan) = owner::next_loan(&local, &self.state) else { return false };
+        let Some(loan) = owner::next_delegation(&local, &self.state) else { return false };
         self.state.apply(&self.network, loan, now);
         true
     }
 
     /// Selects an address for `ask` from the units that this node holds.
     fn choose(&self, ask: Ask, view: &View<'_>, now: u64) -> Option<AddressGrant> {
-        let clock = clock(&self.timing, &self.quiet_since, now);
+        let clock = clock(&self.timing, &self.idle_since, now);
         let local = local_view(&self.network, view, &self.state);
         match ask {
             Ask::Any(family) => demand::free(&local, &self.state, &clock, family)
@@ -312,9 +312,9 @@ impl Ipam {
             self.state.leases.keys().filter_map(|&ip| layout.block_of(ip)).collect();
         let held = &self.state.holds.held;
         let quiet = |unit: &Unit| held.contains_key(unit) && !busy.contains(unit);
-        self.quiet_since.retain(|unit, _| quiet(unit));
+        self.idle_since.retain(|unit, _| quiet(unit));
         for unit in held.keys().filter(|unit| quiet(unit)) {
-            let since = self.quiet_since.entry(*unit).or_insert(now);
+            let since = self.idle_since.entry(*unit).or_insert(now);
             *since = now.min(*since);
         }
     }
@@ -326,7 +326,7 @@ impl Hash for Ipam {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         self.state.hash(hasher);
         self.requests.hash(hasher);
-        self.quiet_since.hash(hasher);
+        self.idle_since.hash(hasher);
         self.saved.hash(hasher);
     }
 }
@@ -406,7 +406,7 @@ pub enum RestoreError {
 
 /// Highest delegation `seq` accepted from a removed node's records. The limit keeps a forged `seq`
 /// from overflowing on the next delegation.
-const MOST_LOANS: u64 = 1 << 48;
+const MAX_INHERITED_SEQ: u64 = 1 << 48;
 
 type Rule = fn(&LocalView<'_>, &State, &Requests, &Clock<'_>) -> Vec<Transition>;
 
@@ -414,7 +414,7 @@ fn local_view<'a>(network: &'a Network, view: &'a View<'a>, own: &'a State) -> L
     LocalView { layout: Layout::after(network, &view.successors), view, own: Some(own) }
 }
 
-fn clock<'a>(timing: &Timing, quiet_since: &'a BTreeMap<Unit, u64>, now: u64) -> Clock<'a> {
+fn clock<'a>(timing: &Timing, idle_since: &'a BTreeMap<Unit, u64>, now: u64) -> Clock<'a> {
     let (quarantine, idle) = (timing.quarantine.as_secs(), timing.idle.as_secs());
-    Clock { now, quarantine, idle, quiet_since }
+    Clock { now, quarantine, idle, idle_since }
 }

@@ -23,10 +23,12 @@ pub fn accepts(network: &Network, node: NodeId, grant: &AddressGrant, view: &Vie
     let layout = Layout::after(network, &view.successors);
     let local = LocalView { layout, view, own: None };
     let Some(lender) = layout.lender(grant.unit) else { return false };
-    let is_told = view.loans.contains_key(&lender) && !layout.is_inherited(grant.unit);
+    let has_owner_record = view.loans.contains_key(&lender) && !layout.is_inherited(grant.unit);
     layout.covers(grant.unit, grant.ip)
         && (lender_agrees(&local, node, grant)
-            || !is_told && local.lent_to(grant.ip).is_none() && is_only_holder(&local, node, grant))
+            || !has_owner_record
+                && local.lent_to(grant.ip).is_none()
+                && is_only_holder(&local, node, grant))
 }
 
 /// Returns whether `ip` is neither delegated by its owner nor claimed by any holder.
@@ -109,20 +111,20 @@ mod tests {
         let block = Layout::of(&network).block_of(ip).unwrap();
         assert!(matches!(block, Unit::Block(Family::V4, _)));
         let grant = |unit, seq| AddressGrant { ip, unit, seq };
-        let believed = |holds: &BTreeMap<NodeId, HoldRecord>, n, grant: AddressGrant| {
+        let is_accepted = |holds: &BTreeMap<NodeId, HoldRecord>, n, grant: AddressGrant| {
             let holds = holds.iter().map(|(id, record)| (*id, record)).collect();
             accepts(&network, node(n), &grant, &View { holds, ..View::default() })
         };
 
         let alone = BTreeMap::from([(node(2), holding(&[(block, 1)]))]);
-        assert!(believed(&alone, 2, grant(block, 1)));
-        assert!(!believed(&alone, 2, grant(block, 2)));
-        assert!(!believed(&alone, 3, grant(block, 1)));
+        assert!(is_accepted(&alone, 2, grant(block, 1)));
+        assert!(!is_accepted(&alone, 2, grant(block, 2)));
+        assert!(!is_accepted(&alone, 3, grant(block, 1)));
 
         for claim in [(block, 2), (block, u64::MAX), (Unit::Address(ip), 1)] {
             let mut holds = alone.clone();
             holds.insert(node(3), holding(&[claim]));
-            assert!(!believed(&holds, 3, grant(claim.0, claim.1)), "{claim:?}");
+            assert!(!is_accepted(&holds, 3, grant(claim.0, claim.1)), "{claim:?}");
         }
 
         // A holder that has transferred the address back to the owner no longer claims it.
@@ -130,7 +132,7 @@ mod tests {
         let hold = Hold { seq: 1, transferred: BTreeSet::from([ip]) };
         holds.insert(node(2), HoldRecord { held: [(block, hold)].into(), ..Default::default() });
         holds.insert(node(3), holding(&[(Unit::Address(ip), 1)]));
-        assert!(believed(&holds, 3, grant(Unit::Address(ip), 1)));
-        assert!(!believed(&holds, 2, grant(block, 1)));
+        assert!(is_accepted(&holds, 3, grant(Unit::Address(ip), 1)));
+        assert!(!is_accepted(&holds, 2, grant(block, 1)));
     }
 }

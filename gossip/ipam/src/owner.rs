@@ -12,13 +12,13 @@ use crate::{
 
 /// Returns the next delegation of a free unit to a requesting node. Fixed addresses take priority
 /// over blocks.
-pub(crate) fn next_loan(local: &LocalView<'_>, own: &State) -> Option<Transition> {
-    let single = || single_loan(local, own);
-    let block = |family| block_loan(local, own, family);
+pub(crate) fn next_delegation(local: &LocalView<'_>, own: &State) -> Option<Transition> {
+    let single = || address_delegation(local, own);
+    let block = |family| block_delegation(local, own, family);
     single().or_else(|| block(Family::V4)).or_else(|| block(Family::V6))
 }
 
-fn single_loan(local: &LocalView<'_>, own: &State) -> Option<Transition> {
+fn address_delegation(local: &LocalView<'_>, own: &State) -> Option<Transition> {
     let mut lendable = local.wanted_addresses().filter(|&(_, ip)| {
         local.layout.lender(Unit::Address(ip)) == Some(own.node)
             && local.layout.is_usable(ip)
@@ -26,10 +26,10 @@ fn single_loan(local: &LocalView<'_>, own: &State) -> Option<Transition> {
             && !local.view.kept.contains(&ip)
     });
     let (to, ip) = lendable.next()?;
-    Some(Transition::Lend { unit: Unit::Address(ip), to, except: BTreeSet::new() })
+    Some(Transition::Delegate { unit: Unit::Address(ip), to, except: BTreeSet::new() })
 }
 
-fn block_loan(local: &LocalView<'_>, own: &State, family: Family) -> Option<Transition> {
+fn block_delegation(local: &LocalView<'_>, own: &State, family: Family) -> Option<Transition> {
     // Serve urgent requests first, then the node with the fewest blocks.
     let order = |claim: &Claim| (!claim.urgent, claim.has, claim.node);
     let Claim { node: to, urgent, .. } = local.claims(own.node, family).min_by_key(order)?;
@@ -40,5 +40,5 @@ fn block_loan(local: &LocalView<'_>, own: &State, family: Family) -> Option<Tran
     }
     let free = |index| Some((index, local.exceptions(family, index)?));
     let (index, except) = local.layout.share(own.node, family).find_map(free)?;
-    Some(Transition::Lend { unit: Unit::Block(family, index), to, except })
+    Some(Transition::Delegate { unit: Unit::Block(family, index), to, except })
 }

@@ -60,7 +60,8 @@ pub enum Refusal {
     )]
     Kept { network: Label, ip: IpAddr, node: NodeId },
     #[error(
-        "node {} has not delegated addresses in network {network} to this node yet: try again", asked.short()
+        "node {} has not delegated addresses in network {network} to this node yet: try again",
+        asked.short()
     )]
     Waiting { network: Label, asked: NodeId },
 }
@@ -198,7 +199,7 @@ fn explain_any(local: &LocalView<'_>, own: &State, clock: &Clock<'_>, family: Fa
     let usage = usage::of(layout.network(), own, clock, family);
     let lenders = layout.lenders_for(own.node);
     let (reachable, unreachable): (Vec<NodeId>, Vec<NodeId>) =
-        lenders.iter().partition(|&&lender| local.answers(lender));
+        lenders.iter().partition(|&&lender| local.is_reachable(lender));
     if reachable.is_empty() {
         return Refusal::LendersUnreachable { network, family, lenders, usage };
     }
@@ -230,11 +231,11 @@ fn explain_fixed(local: &LocalView<'_>, own: &State, ip: IpAddr) -> Refusal {
     let network = layout.network().name.clone();
     let lender =
         layout.lender(Unit::Address(ip)).expect("check verified that the address is in a pool");
-    if !local.answers(lender) {
+    if !local.is_reachable(lender) {
         return Refusal::LenderUnreachable { network, ip, node: lender };
     }
     match local.borrower_of(ip).filter(|&node| node != own.node) {
-        Some(node) if !local.answers(node) => Refusal::HolderUnreachable { network, ip, node },
+        Some(node) if !local.is_reachable(node) => Refusal::HolderUnreachable { network, ip, node },
         Some(node) => Refusal::Kept { network, ip, node },
         None => Refusal::Waiting { network, asked: lender },
     }

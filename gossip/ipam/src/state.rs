@@ -44,7 +44,7 @@ pub struct Lease {
 /// A change to one of the node's records, produced by an allocation rule.
 #[derive(Clone, Debug)]
 pub(crate) enum Transition {
-    Lend {
+    Delegate {
         unit: Unit,
         to: NodeId,
         except: BTreeSet<IpAddr>,
@@ -119,7 +119,7 @@ impl State {
 
     pub(crate) fn apply(&mut self, network: &Network, step: Transition, now: u64) {
         match step {
-            Transition::Lend { unit, to, except } => {
+            Transition::Delegate { unit, to, except } => {
                 let seq = self.loans.loans.get(&unit).map_or(0, |loan| loan.seq) + 1;
                 self.loans.loans.insert(unit, Loan { to, seq, except });
             }

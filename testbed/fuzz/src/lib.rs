@@ -17,18 +17,18 @@ pub fn fuzz(seeds: &[Vec<u8>], mut target: impl FnMut(&[u8])) {
     let inputs = std::env::var("FUZZ_INPUTS")
         .map_or(INPUTS, |inputs| inputs.parse().expect("FUZZ_INPUTS should be a number"));
     let mut random = Random(0x9e37_79b9_7f4a_7c15);
-    let changed = (0..inputs).map(|_| changed(seeds, &mut random));
-    for input in seeds.iter().cloned().chain(changed) {
-        let shown = Shown(&input);
+    let mutations = (0..inputs).map(|_| mutate(seeds, &mut random));
+    for input in seeds.iter().cloned().chain(mutations) {
+        let guard = PrintOnPanic(&input);
         target(&input);
-        std::mem::forget(shown);
+        std::mem::forget(guard);
     }
 }
 
 /// A guard that prints the input if the target panics.
-struct Shown<'a>(&'a [u8]);
+struct PrintOnPanic<'a>(&'a [u8]);
 
-impl Drop for Shown<'_> {
+impl Drop for PrintOnPanic<'_> {
     #[expect(clippy::print_stderr, reason = "a failing test prints its input")]
     fn drop(&mut self) {
         eprintln!("input: {:?}", String::from_utf8_lossy(self.0));
@@ -38,7 +38,7 @@ impl Drop for Shown<'_> {
 
 /// Returns a random seed with a few mutations: byte changes, bit flips, truncation, duplication or
 /// splicing.
-fn changed(seeds: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
+fn mutate(seeds: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
     let mut bytes = seeds[random.below(seeds.len())].clone();
     for _ in 0..=random.below(6) {
         let at = random.below(bytes.len() + 1);

@@ -22,7 +22,7 @@ pub(crate) struct Audit {
     /// The most recently attached container.
     pub(crate) latest: Option<EndpointId>,
     /// Networks whose removal was requested. Their endpoints may disappear at any time.
-    pub(crate) doomed: BTreeSet<NetworkId>,
+    pub(crate) removed_networks: BTreeSet<NetworkId>,
     /// All container names that each address has ever had.
     pub(crate) names: BTreeMap<(NetworkId, IpAddr), BTreeSet<Label>>,
     /// The host and endpoint whose port currently has each address.
@@ -54,7 +54,7 @@ impl Audit {
         self.fault.as_deref()
     }
 
-    pub(crate) fn port_made(
+    pub(crate) fn port_created(
         &mut self,
         host: usize,
         endpoint: EndpointId,
@@ -100,8 +100,8 @@ impl Audit {
 
     /// Returns the running containers of `host`, except those in networks that are being removed.
     pub(crate) fn kept(&self, host: usize) -> impl Iterator<Item = (&EndpointId, &Running)> {
-        let is_doomed = |own: &Running| self.doomed.contains(&own.network);
-        self.running.iter().filter(move |(_, own)| own.host == host && !is_doomed(own))
+        let is_removed = |own: &Running| self.removed_networks.contains(&own.network);
+        self.running.iter().filter(move |(_, own)| own.host == host && !is_removed(own))
     }
 
     /// Checks that a host's saved state lists all its running containers as attached.
@@ -124,12 +124,12 @@ impl Audit {
         self.expect(fault.is_none(), || fault.unwrap_or_default());
     }
 
-    /// Checks that `host` attributes each address to at most one node. With `credulous`, claims are
-    /// not validated against the block owners' records.
-    pub(crate) fn observed(&mut self, host: usize, cluster: &Cluster, credulous: bool) {
+    /// Checks that `host` attributes each address to at most one node. With `skips_validation`,
+    /// claims are not validated against the block owners' records.
+    pub(crate) fn observed(&mut self, host: usize, cluster: &Cluster, skips_validation: bool) {
         let mut owners = BTreeMap::new();
         for network in cluster.networks().map(|network| network.id) {
-            let claims: Vec<_> = match credulous {
+            let claims: Vec<_> = match skips_validation {
                 false => cluster
                     .endpoints(network)
                     .flat_map(|placed| placed.endpoint.ips().map(move |ip| (ip, placed.node)))

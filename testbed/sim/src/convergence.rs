@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_desired::PROBE_NETWORK;
 use weft_model::{EndpointId, Liveness, Member, NetworkId, NodeId};
 
-use crate::{audit::Running, host::Host, resolver, workload::Users, world::World};
+use crate::{audit::Running, host::Host, resolver, workload::Workload, world::World};
 
 /// Runs all convergence checks and returns the first failure.
-pub(crate) fn check(hosts: &[Host], world: &mut World, users: &Users) -> Result<(), String> {
+pub(crate) fn check(hosts: &[Host], world: &mut World, users: &Workload) -> Result<(), String> {
     check_views(hosts)?;
-    let removed: BTreeSet<NetworkId> = world.audit.doomed.clone();
+    let removed: BTreeSet<NetworkId> = world.audit.removed_networks.clone();
     for host in hosts {
         check_networks(host, users)?;
         check_state(host, world, &removed)?;
@@ -24,30 +24,31 @@ fn check_views(hosts: &[Host]) -> Result<(), String> {
     let mut first: Option<(usize, Vec<&Member>)> = None;
     for host in hosts {
         let Some(agent) = &host.agent else {
-            return Err(format!("the agent on n{} is not running", host.place));
+            return Err(format!("the agent on n{} is not running", host.index));
         };
         let view = agent.replicator.view();
         let members: Vec<&Member> = view.members.values().map(AsRef::as_ref).collect();
         let alive = members.iter().filter(|member| member.liveness == Liveness::Alive).count();
         if alive != hosts.len() || members.len() != hosts.len() {
-            let silent = |other: &&Host| {
+            let unreachable = |other: &&Host| {
                 let member = view.members.get(&other.id);
                 member.is_none_or(|member| member.liveness != Liveness::Alive)
             };
-            let silent: Vec<_> = hosts.iter().filter(silent).map(|other| other.place).collect();
+            let unreachable: Vec<_> =
+                hosts.iter().filter(unreachable).map(|other| other.index).collect();
             return Err(format!(
-                "n{} knows {} nodes and considers {silent:?} unreachable",
-                host.place,
+                "n{} knows {} nodes and considers {unreachable:?} unreachable",
+                host.index,
                 members.len()
             ));
         }
         match &first {
-            None => first = Some((host.place, members)),
-            Some((place, others)) => {
+            None => first = Some((host.index, members)),
+            Some((index, others)) => {
                 if let Some((one, _)) = others.iter().zip(&members).find(|(a, b)| a != b) {
                     return Err(format!(
-                        "n{place} and n{} have different records for node {}",
-                        host.place, one.id
+                        "n{index} and n{} have different records for node {}",
+                        host.index, one.id
                     ));
                 }
             }
@@ -57,26 +58,34 @@ fn check_views(hosts: &[Host]) -> Result<(), String> {
 }
 
 /// Checks that `host` knows every network whose creation succeeded.
-fn check_networks(host: &Host, users: &Users) -> Result<(), String> {
+fn check_networks(host: &Host, users: &Workload) -> Result<(), String> {
     let Some(agent) = &host.agent else { return Ok(()) };
     match users.created.iter().find(|id| agent.cluster.network(**id).is_none()) {
-        Some(id) => Err(format!("n{} does not know network {}", host.place, id.short())),
+        Some(id) => Err(format!("n{} does not know network {}", host.index, id.short())),
         None => Ok(()),
     }
 }
 
 /// Checks that the saved state lists exactly the endpoints of running containers.
-fn check_state(host: &Host, world: &World, doomed: &BTreeSet<NetworkId>) -> Result<(), String> {
+fn check_state(
+    host: &Host,
+    world: &World,
+    removed_networks: &BTreeSet<NetworkId>,
+) -> Result<(), String> {
     let state = host.disk.state();
-    let of_host = world.audit.kept(host.place).map(|(id, _)| *id);
+    let of_host = world.audit.kept(host.index).map(|(id, _)| *id);
     let expected: BTreeSet<EndpointId> = of_host.collect();
-    let own = state.endpoints.by_id.values().filter(|own| !doomed.contains(&own.endpoint.network));
+    let own = state
+        .endpoints
+        .by_id
+        .values()
+        .filter(|own| !removed_networks.contains(&own.endpoint.network));
     let found: BTreeSet<EndpointId> = own.map(|own| own.endpoint.id).collect();
     if found != expected {
         let differ: Vec<_> = found.symmetric_difference(&expected).map(EndpointId::short).collect();
         return Err(format!(
             "the saved state of n{} has missing or extra endpoints {differ:?}",
-            host.place
+            host.index
         ));
     }
     Ok(())
@@ -85,25 +94,25 @@ fn check_state(host: &Host, world: &World, doomed: &BTreeSet<NetworkId>) -> Resu
 /// Checks that the kernel has exactly the ports of local containers and the routes to remote
 /// containers in their networks.
 fn check_kernel(host: &Host, world: &World) -> Result<(), String> {
-    let expected: BTreeSet<EndpointId> = world.audit.kept(host.place).map(|(id, _)| *id).collect();
+    let expected: BTreeSet<EndpointId> = world.audit.kept(host.index).map(|(id, _)| *id).collect();
     let ports = host.kernel.ports.iter();
-    let ports = ports.filter(|(_, port)| !world.audit.doomed.contains(&port.network));
+    let ports = ports.filter(|(_, port)| !world.audit.removed_networks.contains(&port.network));
     let found: BTreeSet<EndpointId> = ports.map(|(id, _)| *id).collect();
     if found != expected {
         let differ: Vec<_> = found.symmetric_difference(&expected).map(EndpointId::short).collect();
-        return Err(format!("the kernel of n{} has missing or extra ports {differ:?}", host.place));
+        return Err(format!("the kernel of n{} has missing or extra ports {differ:?}", host.index));
     }
     let mut elsewhere: BTreeMap<NetworkId, BTreeSet<(NodeId, std::net::IpAddr)>> = BTreeMap::new();
-    for running in world.audit.running.values().filter(|running| running.host != host.place) {
+    for running in world.audit.running.values().filter(|running| running.host != host.index) {
         let own = elsewhere.entry(running.network).or_default();
         own.extend(running.ips.iter().map(|ip| (crate::host::node_id(running.host), *ip)));
     }
     let users = host.kernel.networks.iter().filter(|(id, _)| **id != PROBE_NETWORK);
-    for (id, network) in users.filter(|(id, _)| !world.audit.doomed.contains(id)) {
+    for (id, network) in users.filter(|(id, _)| !world.audit.removed_networks.contains(id)) {
         if host.kernel.ports_of(*id).next().is_none() {
             return Err(format!(
                 "n{} still has network {} although it has no local ports",
-                host.place, network.name
+                host.index, network.name
             ));
         }
         let remotes = network.remotes.values();
@@ -114,7 +123,7 @@ fn check_kernel(host: &Host, world: &World) -> Result<(), String> {
             let differ: Vec<_> = found.symmetric_difference(&expected).collect();
             return Err(format!(
                 "the kernel of n{} has missing or extra remote addresses {differ:?} in network {}",
-                host.place, network.name
+                host.index, network.name
             ));
         }
     }
@@ -128,7 +137,7 @@ fn check_names(hosts: &[Host], world: &mut World) -> Result<(), String> {
         .audit
         .running
         .values()
-        .filter(|running| !world.audit.doomed.contains(&running.network))
+        .filter(|running| !world.audit.removed_networks.contains(&running.network))
         .cloned()
         .collect();
     let mut asked = BTreeSet::new();

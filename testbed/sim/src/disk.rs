@@ -20,7 +20,7 @@ pub(crate) struct Disk {
     mark: u64,
     peers: PeerCache,
     /// The latest view to be merged into the peer cache, with its Unix time in seconds.
-    heard: Option<(Arc<ClusterView>, u64)>,
+    latest_view: Option<(Arc<ClusterView>, u64)>,
 }
 
 /// The health of a simulated disk.
@@ -43,7 +43,7 @@ impl Disk {
             generation: None,
             mark: 0,
             peers: PeerCache::default(),
-            heard: None,
+            latest_view: None,
         }
     }
 
@@ -87,7 +87,7 @@ impl Disk {
 
     pub(crate) fn keep_peers(&mut self, view: &Arc<ClusterView>, unix: u64) {
         if matches!(self.condition, Condition::Fine | Condition::Slow) {
-            self.heard = Some((Arc::clone(view), unix));
+            self.latest_view = Some((Arc::clone(view), unix));
         }
     }
 
@@ -108,7 +108,7 @@ impl Disk {
         let clock = u32::try_from(unix).expect("the clock is before the year 2106");
         let generation = previous.map_or(clock, |last| clock.max(last + 1));
         self.generation = Some(generation);
-        if let Some((view, unix)) = self.heard.take() {
+        if let Some((view, unix)) = self.latest_view.take() {
             self.peers.learn(&view, me, unix);
         }
         let (state, peers) = (self.state.as_ref(), &self.peers);

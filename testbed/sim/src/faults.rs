@@ -12,63 +12,63 @@ use crate::{
 
 impl Simulation {
     /// Injects one random fault or repairs an earlier one.
-    pub(crate) fn have_accident(&mut self) {
-        let place = self.world.below(self.hosts.len());
+    pub(crate) fn inject_fault(&mut self) {
+        let index = self.world.below(self.hosts.len());
         match self.world.below(100) {
-            0..15 => self.kill(place),
+            0..15 => self.kill(index),
             15..40 => {
                 let left = u32::try_from(self.world.below(12)).unwrap_or(0);
-                if let Some(agent) = &mut self.hosts[place].agent {
+                if let Some(agent) = &mut self.hosts[index].agent {
                     agent.effects_left = Some(left);
                 }
             }
-            40..45 => self.reboot(place),
-            45..46 => (0..self.hosts.len()).for_each(|place| self.reboot(place)),
-            46..62 => self.change_disk(place),
+            40..45 => self.reboot(index),
+            45..46 => (0..self.hosts.len()).for_each(|index| self.reboot(index)),
+            46..62 => self.change_disk(index),
             62..72 => {
                 let other = self.world.below(self.hosts.len());
-                note!(self.world, place, "dropping all messages to n{other}");
-                self.world.network.cut(address(place), address(other));
+                note!(self.world, index, "dropping all messages to n{other}");
+                self.world.network.cut(address(index), address(other));
             }
             72..80 => {
                 let count = 1 + self.world.below(self.hosts.len() / 2);
                 let island: Vec<_> =
-                    (0..count).map(|step| (place + step) % self.hosts.len()).collect();
-                note!(self.world, place, "partitioning nodes {island:?} from the rest");
+                    (0..count).map(|step| (index + step) % self.hosts.len()).collect();
+                note!(self.world, index, "partitioning nodes {island:?} from the rest");
                 self.world.network.isolate(island.into_iter().map(address));
             }
             80..90 => self.heal_network(),
             90..94 => {
                 let days = [0, 1, 40][self.world.below(3)];
-                let clock = &mut self.hosts[place].clock;
-                *clock = START_OF_CLOCKS + days * 86_400;
-                note!(self.world, place, "clock set to day {days}");
+                let clock = &mut self.hosts[index].clock;
+                *clock = INITIAL_UNIX_TIME + days * 86_400;
+                note!(self.world, index, "clock set to day {days}");
                 self.world.audit.forget_releases();
             }
-            94..96 => self.hosts[place].is_slow ^= true,
-            96..98 => self.claim(place),
+            94..96 => self.hosts[index].is_slow ^= true,
+            96..98 => self.claim(index),
             _ => {
                 self.world.duplicates = [0.0, 0.1, 0.5][self.world.below(3)];
                 let loss = [0.0, 0.05, 0.3][self.world.below(3)];
                 self.world.network.set_loss(loss);
                 let slowest = [2, 50, 400][self.world.below(3)];
-                let (least, most) = (Duration::from_micros(200), Duration::from_millis(slowest));
-                self.world.network.set_latency(least..=most);
+                let (min, max) = (Duration::from_micros(200), Duration::from_millis(slowest));
+                self.world.network.set_latency(min..=max);
             }
         }
     }
 
-    fn kill(&mut self, place: usize) {
-        self.hosts[place].kill(&mut self.world);
+    fn kill(&mut self, index: usize) {
+        self.hosts[index].kill(&mut self.world);
     }
 
-    fn reboot(&mut self, place: usize) {
+    fn reboot(&mut self, index: usize) {
         let Self { hosts, world, .. } = self;
-        hosts[place].reboot(world);
-        world.audit.running.retain(|_, running| running.host != place);
+        hosts[index].reboot(world);
+        world.audit.running.retain(|_, running| running.host != index);
     }
 
-    fn change_disk(&mut self, place: usize) {
+    fn change_disk(&mut self, index: usize) {
         let conditions = [
             Condition::Fine,
             Condition::Slow,
@@ -77,19 +77,19 @@ impl Simulation {
             Condition::FailsLate,
         ];
         let condition = conditions[self.world.below(conditions.len())];
-        note!(self.world, place, "disk condition set to {condition:?}");
-        self.hosts[place].disk.condition = condition;
+        note!(self.world, index, "disk condition set to {condition:?}");
+        self.hosts[index].disk.condition = condition;
     }
 
     /// Makes an agent falsely claim the addresses of an endpoint on another host.
-    fn claim(&mut self, place: usize) {
+    fn claim(&mut self, index: usize) {
         let Self { hosts, world, .. } = self;
         let running: Vec<_> = world.audit.running.keys().copied().collect();
         let Some(&id) = world.pick(&running) else { return };
         let owner = world.audit.running[&id].host;
         let claimed = hosts[owner].disk.state().endpoints.get(id).map(|own| own.endpoint.clone());
-        if let Some(claimed) = claimed.filter(|_| owner != place) {
-            hosts[place].claim(world, &claimed);
+        if let Some(claimed) = claimed.filter(|_| owner != index) {
+            hosts[index].claim(world, &claimed);
         }
     }
 
@@ -103,7 +103,7 @@ impl Simulation {
     }
 
     /// Clears all faults and restarts stopped agents. Clocks are not reset.
-    pub(crate) fn mend(&mut self) {
+    pub(crate) fn clear_faults(&mut self) {
         self.lose_requests();
         self.heal_network();
         for host in &mut self.hosts {
@@ -118,4 +118,4 @@ impl Simulation {
 }
 
 /// Initial wall-clock time of every host, in seconds since the Unix epoch.
-pub(crate) const START_OF_CLOCKS: u64 = 1_800_000_000;
+pub(crate) const INITIAL_UNIX_TIME: u64 = 1_800_000_000;

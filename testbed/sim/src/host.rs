@@ -26,12 +26,12 @@ use crate::{
     log::note,
     mutant::Mutant,
     resolver::check_answer,
-    world::{Wake, Why, World},
+    world::{Wake, WakeReason, World},
 };
 
 #[derive(Debug)]
 pub(crate) struct Host {
-    pub(crate) place: usize,
+    pub(crate) index: usize,
     pub(crate) id: NodeId,
     pub(crate) disk: Disk,
     pub(crate) kernel: Kernel,
@@ -57,23 +57,23 @@ pub(crate) struct Agent {
     /// The last cluster view passed to the controller.
     view: Arc<ClusterView>,
     /// Whether a view update is already scheduled.
-    has_news: bool,
+    view_update_scheduled: bool,
     /// The time of the replicator's next tick.
     replicates_at: Duration,
     /// The cluster state from the controller's last snapshot.
     pub(crate) cluster: Arc<Cluster>,
     desired: Option<Arc<Desired>>,
-    is_passing: bool,
+    pass_scheduled: bool,
     pub(crate) directory: Option<Arc<Directory>>,
     /// Number of effects to execute before an injected crash.
     pub(crate) effects_left: Option<u32>,
 }
 
 impl Host {
-    pub(crate) fn new(place: usize) -> Self {
+    pub(crate) fn new(index: usize) -> Self {
         Self {
-            place,
-            id: node_id(place),
+            index,
+            id: node_id(index),
             disk: Disk::new(),
             kernel: Kernel::default(),
             agent: None,
@@ -92,20 +92,20 @@ impl Host {
             return true;
         }
         let Some(mut found) = self.disk.start(self.id, self.unix(world)) else {
-            note!(world, self.place, "agent failed to start: disk is not writable");
+            note!(world, self.index, "agent failed to start: disk is not writable");
             return false;
         };
         if world.is(Mutant::ForgetsReleases) || world.is(Mutant::ForgetsLoans) {
             Mutant::forget(world.mutant, &mut found.state);
         }
         self.starts += 1;
-        note!(world, self.place, "agent started (start {})", self.starts);
+        note!(world, self.index, "agent started (start {})", self.starts);
         let quarantine = if world.is(Mutant::SkipsQuarantine) {
             Duration::ZERO
         } else {
             Duration::from_secs(60)
         };
-        let address = address(self.place);
+        let address = address(self.index);
         let config = Config {
             host: HostContext {
                 me: self.id,
@@ -123,7 +123,7 @@ impl Host {
         let start = Start {
             state: found.state,
             peers: found.peers,
-            node: node_record(self.place),
+            node: node_record(self.index),
             ports: self.kernel.ports.keys().copied().collect(),
             orphans: Default::default(),
             boot: self.kernel.boot.to_string(),
@@ -146,23 +146,23 @@ impl Host {
             started: world.now,
             requests: 0,
             view: Arc::default(),
-            has_news: false,
+            view_update_scheduled: false,
             replicates_at: Duration::MAX,
             desired: None,
-            is_passing: false,
+            pass_scheduled: false,
             directory: None,
             effects_left: None,
         });
         self.after_replication(world);
-        self.wake(world, Duration::ZERO, Why::Tick);
+        self.wake(world, Duration::ZERO, WakeReason::Tick);
         true
     }
 
     /// Kills the agent without a graceful shutdown.
     pub(crate) fn kill(&mut self, world: &mut World) {
         if self.agent.take().is_some() {
-            note!(world, self.place, "agent killed");
-            world.network.crash(address(self.place));
+            note!(world, self.index, "agent killed");
+            world.network.crash(address(self.index));
             self.disk.crash(&mut world.random);
         }
     }
@@ -170,7 +170,7 @@ impl Host {
     /// Simulates a power failure and reboot, which destroys all containers and kernel state.
     pub(crate) fn reboot(&mut self, world: &mut World) {
         self.kill(world);
-        note!(world, self.place, "host rebooted");
+        note!(world, self.index, "host rebooted");
         for (endpoint, port) in std::mem::take(&mut self.kernel.ports) {
             world.audit.port_gone(world.now, endpoint, &port);
         }
@@ -185,23 +185,23 @@ impl Host {
             world.audit.port_gone(world.now, *endpoint, port);
         }
         for endpoint in self.kernel.end_sandbox(sandbox) {
-            self.tell_of_port(world, endpoint);
+            self.report_port_gone(world, endpoint);
         }
     }
 
     /// Deletes the interface of a running container without involving the agent.
     pub(crate) fn delete_port(&mut self, world: &mut World, endpoint: EndpointId) {
         if let Some(port) = self.kernel.ports.remove(&endpoint) {
-            note!(world, self.place, "port of endpoint {} deleted", endpoint.short());
+            note!(world, self.index, "port of endpoint {} deleted", endpoint.short());
             world.audit.port_gone(world.now, endpoint, &port);
-            self.tell_of_port(world, endpoint);
+            self.report_port_gone(world, endpoint);
         }
     }
 
-    fn tell_of_port(&mut self, world: &mut World, endpoint: EndpointId) {
+    fn report_port_gone(&mut self, world: &mut World, endpoint: EndpointId) {
         if !world.is(Mutant::IgnoresPorts) {
             let delay = world.millis(0, 5);
-            self.wake(world, delay, Why::PortGone(endpoint));
+            self.wake(world, delay, WakeReason::PortGone(endpoint));
         }
     }
 
@@ -210,67 +210,67 @@ impl Host {
         let agent = self.agent.as_mut()?;
         agent.requests += 1;
         let id = RequestId(agent.requests);
-        note!(world, self.place, "request {}: {}", id.0, brief(&request));
+        note!(world, self.index, "request {}: {}", id.0, summarise(&request));
         self.step(world, Event::Request(id, request));
         Some(id)
     }
 
     pub(crate) fn cancel(&mut self, world: &mut World, request: RequestId) {
-        note!(world, self.place, "request {} cancelled", request.0);
+        note!(world, self.index, "request {} cancelled", request.0);
         self.step(world, Event::Cancelled(request));
     }
 
     /// Processes an event that was scheduled for this host.
-    pub(crate) fn woken(&mut self, world: &mut World, start: u32, why: Why) {
+    pub(crate) fn on_wake(&mut self, world: &mut World, start: u32, why: WakeReason) {
         let Some(agent) = self.agent.as_mut().filter(|_| start == self.starts) else { return };
         match why {
-            Why::Tick => {
+            WakeReason::Tick => {
                 let view = Arc::clone(agent.replicator.view());
                 self.disk.keep_peers(&view, self.unix(world));
                 self.step(world, Event::Tick);
-                self.wake(world, TICK, Why::Tick);
+                self.wake(world, TICK, WakeReason::Tick);
             }
             // Ignore a stale timer that an earlier tick has superseded.
-            Why::Replicate if world.now < agent.replicates_at => {}
-            Why::Replicate => {
+            WakeReason::Replicate if world.now < agent.replicates_at => {}
+            WakeReason::Replicate => {
                 agent.replicates_at = Duration::MAX;
                 agent.replicator.tick(world.instant());
                 self.after_replication(world);
             }
-            Why::View => {
-                agent.has_news = false;
+            WakeReason::View => {
+                agent.view_update_scheduled = false;
                 let before = Arc::clone(&agent.view);
                 agent.view = Arc::clone(agent.replicator.view());
                 let view = Mutant::distort(world, &before, &agent.view);
                 self.step(world, Event::View(view));
             }
-            Why::Disk => {
+            WakeReason::Disk => {
                 let outcome = self.disk.finish();
                 if let Err(refusal) = &outcome {
-                    note!(world, self.place, "disk write failed: {refusal}");
+                    note!(world, self.index, "disk write failed: {refusal}");
                 }
                 if !self.is_restored {
-                    world.audit.written(self.place, self.disk.state());
+                    world.audit.written(self.index, self.disk.state());
                 }
                 if !world.is(Mutant::AnswersBeforeDisk) {
                     self.step(world, Event::Disk(outcome));
                 }
             }
-            Why::Publish(changes) => self.publish(world, changes),
-            Why::Pass => self.pass(world),
-            Why::Kernel(work) => {
+            WakeReason::Publish(changes) => self.publish(world, changes),
+            WakeReason::Pass => self.pass(world),
+            WakeReason::Kernel(work) => {
                 if let Some(result) = self.work(world, work) {
                     self.step(world, Event::Kernel(result));
                 }
             }
-            Why::PortGone(endpoint) => self.step(world, Event::PortGone(endpoint)),
+            WakeReason::PortGone(endpoint) => self.step(world, Event::PortGone(endpoint)),
         }
     }
 
     /// Delivers a replication message from a peer.
     pub(crate) fn receive(&mut self, world: &mut World, from: SocketAddr, message: &bytes::Bytes) {
         let Some(agent) = &mut self.agent else { return };
-        agent.replicator.receive(world.instant(), node_id(place(from)), from, message);
+        agent.replicator.receive(world.instant(), node_id(index(from)), from, message);
         self.after_replication(world);
     }
 
@@ -283,32 +283,32 @@ impl Host {
             let Some(agent) = &mut self.agent else { return };
             match &mut agent.effects_left {
                 Some(0) => {
-                    note!(world, self.place, "injected crash before effect: {}", name_of(&effect));
+                    note!(world, self.index, "injected crash before effect: {}", name_of(&effect));
                     return self.kill(world);
                 }
                 Some(left) => *left -= 1,
                 None => {}
             }
-            self.carry_out(world, effect);
+            self.execute(world, effect);
         }
     }
 
-    fn carry_out(&mut self, world: &mut World, effect: Effect) {
+    fn execute(&mut self, world: &mut World, effect: Effect) {
         let Some(agent) = &mut self.agent else { return };
         match effect {
             Effect::Persist(state) => {
                 let takes = self.disk.begin(state, &mut world.random);
-                self.wake(world, takes, Why::Disk);
+                self.wake(world, takes, WakeReason::Disk);
                 if world.is(Mutant::AnswersBeforeDisk) {
                     self.step(world, Event::Disk(Ok(())));
                 }
             }
             Effect::Publish(changes) if world.is(Mutant::AnswersBeforePublish) => {
-                self.wake(world, Duration::from_millis(100), Why::Publish(changes));
+                self.wake(world, Duration::from_millis(100), WakeReason::Publish(changes));
             }
             Effect::Publish(changes) => self.publish(world, changes),
             Effect::Program(desired) => {
-                if world.is(Mutant::DropsPrograms) && agent.is_passing {
+                if world.is(Mutant::DropsPrograms) && agent.pass_scheduled {
                     return;
                 }
                 agent.desired = Some(desired);
@@ -323,23 +323,23 @@ impl Host {
             }
             Effect::Show(snapshot) => {
                 if !self.is_restored && !Arc::ptr_eq(&agent.cluster, &snapshot.cluster) {
-                    let credulous = world.is(Mutant::BelievesClaims);
-                    world.audit.observed(self.place, &snapshot.cluster, credulous);
+                    let skips_validation = world.is(Mutant::BelievesClaims);
+                    world.audit.observed(self.index, &snapshot.cluster, skips_validation);
                     agent.cluster = Arc::clone(&snapshot.cluster);
                 }
             }
             Effect::Kernel(work) => {
                 let takes = world.millis(1, 15);
-                self.wake(world, takes, Why::Kernel(work));
+                self.wake(world, takes, WakeReason::Kernel(work));
             }
             Effect::Answer(id, answer) => {
                 match &answer {
-                    Ok(answer) => note!(world, self.place, "request {}: {answer:?}", id.0),
+                    Ok(answer) => note!(world, self.index, "request {}: {answer:?}", id.0),
                     Err(refusal) => {
-                        note!(world, self.place, "request {}: refused: {refusal}", id.0)
+                        note!(world, self.index, "request {}: refused: {refusal}", id.0)
                     }
                 }
-                world.answers.push((self.place, id, answer));
+                world.answers.push((self.index, id, answer));
             }
         }
     }
@@ -351,7 +351,7 @@ impl Host {
         let Some(latest) = world.audit.latest.and_then(|id| running.get(&id)) else { return };
         let (network, name) = (latest.network, latest.name.clone());
         let asker =
-            running.iter().find(|(_, own)| own.host == self.place && own.network == network);
+            running.iter().find(|(_, own)| own.host == self.index && own.network == network);
         if let Some((&asker, _)) = asker {
             check_answer(self, world, asker, &name);
         }
@@ -364,25 +364,25 @@ impl Host {
             changes.retain(|(_, record)| record.as_ref().is_some_and(|own| !is_empty(own)));
         }
         let refused = agent.replicator.publish(world.instant(), changes);
-        let place = self.place;
+        let index = self.index;
         world.audit.expect(refused.is_empty(), || {
-            format!("n{place} failed to publish records: {refused:?}")
+            format!("n{index} failed to publish records: {refused:?}")
         });
         self.after_replication(world);
     }
 
     fn schedule_pass(&mut self, world: &mut World) {
         let Some(agent) = &mut self.agent else { return };
-        if !std::mem::replace(&mut agent.is_passing, true) {
+        if !std::mem::replace(&mut agent.pass_scheduled, true) {
             let slowest = if self.is_slow { 2000 } else { 20 };
             let takes = world.millis(1, slowest);
-            self.wake(world, takes, Why::Pass);
+            self.wake(world, takes, WakeReason::Pass);
         }
     }
 
     fn pass(&mut self, world: &mut World) {
         let Some(agent) = &mut self.agent else { return };
-        agent.is_passing = false;
+        agent.pass_scheduled = false;
         if let Some(desired) = &agent.desired {
             self.kernel.apply(desired);
         }
@@ -409,12 +409,17 @@ impl Host {
                 if let Ok(port) = &outcome {
                     note!(
                         world,
-                        self.place,
+                        self.index,
                         "endpoint {} attached with addresses {:?}",
                         endpoint.short(),
                         port.ips
                     );
-                    world.audit.port_made(self.place, endpoint, port, &work.endpoint.endpoint.name);
+                    world.audit.port_created(
+                        self.index,
+                        endpoint,
+                        port,
+                        &work.endpoint.endpoint.name,
+                    );
                 }
                 let attached = Attached { ifname: "eth0".into(), host_ifname: "veth0".into() };
                 let outcome =
@@ -451,32 +456,33 @@ impl Host {
             if let Sending::Send { address: to, message, .. } = sending {
                 let now = world.instant();
                 if world.duplicates > 0.0 && world.random.random_bool(world.duplicates) {
-                    world.network.send(now, address(self.place), to, message.clone());
+                    world.network.send(now, address(self.index), to, message.clone());
                 }
-                world.network.send(now, address(self.place), to, message);
+                world.network.send(now, address(self.index), to, message);
             }
         }
         if agent.replicator.counters().forgotten_lives > 0 {
-            note!(world, self.place, "agent exited: its state is an old copy");
+            note!(world, self.index, "agent exited: its state is an old copy");
             return self.kill(world);
         }
         let next = world.since_start(agent.replicator.next_deadline()).max(world.now);
         let is_earlier = next < agent.replicates_at;
         agent.replicates_at = next.min(agent.replicates_at);
         // Coalesce view changes that arrive close together.
-        let has_news = !agent.has_news && !Arc::ptr_eq(agent.replicator.view(), &agent.view);
-        agent.has_news |= has_news;
+        let needs_update =
+            !agent.view_update_scheduled && !Arc::ptr_eq(agent.replicator.view(), &agent.view);
+        agent.view_update_scheduled |= needs_update;
         if is_earlier {
-            self.wake(world, next - world.now, Why::Replicate);
+            self.wake(world, next - world.now, WakeReason::Replicate);
         }
-        if has_news {
+        if needs_update {
             let delay = world.millis(0, 5);
-            self.wake(world, delay, Why::View);
+            self.wake(world, delay, WakeReason::View);
         }
     }
 
-    fn wake(&self, world: &mut World, delay: Duration, why: Why) {
-        world.schedule.at(world.now + delay, Wake { host: self.place, start: self.starts, why });
+    fn wake(&self, world: &mut World, delay: Duration, why: WakeReason) {
+        world.schedule.at(world.now + delay, Wake { host: self.index, start: self.starts, why });
     }
 
     pub(crate) fn unix(&self, world: &World) -> u64 {
@@ -501,7 +507,7 @@ fn name_of(effect: &Effect) -> &'static str {
 }
 
 /// Formats a request as one line for the event log.
-fn brief(request: &Request) -> String {
+fn summarise(request: &Request) -> String {
     match request {
         Request::CreateNetwork(create) => {
             let subnets: Vec<_> = create.subnets.iter().map(ToString::to_string).collect();
@@ -520,27 +526,27 @@ fn brief(request: &Request) -> String {
     }
 }
 
-pub(crate) fn node_id(place: usize) -> NodeId {
+pub(crate) fn node_id(index: usize) -> NodeId {
     let mut bytes = [0xa0; 16];
-    bytes[0] = u8::try_from(place).expect("the host index fits in one byte") + 1;
+    bytes[0] = u8::try_from(index).expect("the host index fits in one byte") + 1;
     NodeId::from(bytes)
 }
 
-pub(crate) fn address(place: usize) -> SocketAddr {
-    let last = u8::try_from(place).expect("the host index fits in one byte") + 1;
+pub(crate) fn address(index: usize) -> SocketAddr {
+    let last = u8::try_from(index).expect("the host index fits in one byte") + 1;
     ([192, 0, 2, last], 6790).into()
 }
 
-pub(crate) fn place(address: SocketAddr) -> usize {
+pub(crate) fn index(address: SocketAddr) -> usize {
     let IpAddr::V4(ip) = address.ip() else { panic!("{address} is not a simulated host") };
     usize::from(ip.octets()[3]) - 1
 }
 
-fn node_record(place: usize) -> Node {
+fn node_record(index: usize) -> Node {
     Node {
-        name: format!("n{place}").parse().expect("the node name is a valid label"),
-        vtep: address(place).ip().into(),
-        address: address(place),
+        name: format!("n{index}").parse().expect("the node name is a valid label"),
+        vtep: address(index).ip().into(),
+        address: address(index),
         version: "0.1.0".into(),
         state: NodeState::Up,
         underlay_mtu: 1500,

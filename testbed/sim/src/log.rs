@@ -20,7 +20,7 @@ impl Log {
 
     pub(crate) fn write(&mut self, now: Duration, text: fmt::Arguments<'_>) {
         let Some(lines) = &mut self.lines else { return };
-        if lines.len() == MOST_LINES {
+        if lines.len() == MAX_LINES {
             lines.pop_front();
         }
         lines.push_back(format!("{:>9.3}  {text}", now.as_secs_f64()));
@@ -32,7 +32,7 @@ impl Log {
 }
 
 /// Maximum number of log lines, enough for the last few minutes of a small cluster.
-const MOST_LINES: usize = 20_000;
+const MAX_LINES: usize = 20_000;
 
 /// Logs an event for a host if the log is enabled.
 macro_rules! note {

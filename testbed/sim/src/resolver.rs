@@ -51,14 +51,14 @@ pub(crate) fn check_answer(host: &Host, world: &mut World, asker: EndpointId, na
         let owners = world.audit.names.get(&(own.network, ip));
         let is_right = owners.is_some_and(|names| names.contains(name));
         world.audit.expect(is_right, || {
-            format!("n{}: {name} resolves to {ip}, which never belonged to that name", host.place)
+            format!("n{}: {name} resolves to {ip}, which never belonged to that name", host.index)
         });
         let mut running = world.audit.running.values();
         let is_there = running.any(|other| {
-            other.host != host.place && other.network == own.network && other.ips.contains(&ip)
+            other.host != host.index && other.network == own.network && other.ips.contains(&ip)
         });
         world.audit.expect(route.is_some() || !is_there, || {
-            format!("n{}: {name} resolves to {ip}, but the kernel has no route to it", host.place)
+            format!("n{}: {name} resolves to {ip}, but the kernel has no route to it", host.index)
         });
     }
 }
@@ -84,21 +84,21 @@ pub(crate) fn check_exactly(
     if !is_right {
         return Err(format!(
             "n{}: {name} in network {} resolves to {found:?}, expected {expected:?}",
-            host.place,
+            host.index,
             own.network.short()
         ));
     }
     for other in named {
         for ip in &other.ips {
             let route = host.kernel.route(own.network, *ip);
-            let right = match other.host == host.place {
+            let right = match other.host == host.index {
                 true => Route::Local,
                 false => Route::Remote(address(other.host).ip().into()),
             };
             if route != Some(right) {
                 return Err(format!(
                     "n{}: the route to {name} ({ip}) is {route:?}, expected {right:?}",
-                    host.place
+                    host.index
                 ));
             }
         }

@@ -7,7 +7,7 @@ use crate::{
     host::Host,
     log::note,
     mutant::Mutant,
-    workload::{self, Users},
+    workload::{self, Workload},
     world::World,
 };
 
@@ -30,7 +30,7 @@ pub struct Fault {
 pub(crate) struct Simulation {
     pub(crate) hosts: Vec<Host>,
     pub(crate) world: World,
-    pub(crate) users: Users,
+    pub(crate) users: Workload,
 }
 
 /// Runs one simulation.
@@ -55,7 +55,7 @@ impl Simulation {
         Self {
             hosts: (0..hosts).map(Host::new).collect(),
             world: World::new(seed, mutant, log),
-            users: Users::default(),
+            users: Workload::default(),
         }
     }
 
@@ -69,31 +69,31 @@ impl Simulation {
             self.pass(Duration::from_millis(300))?;
         }
         for _ in 0..PHASES {
-            self.be_busy(Duration::from_secs(12))?;
-            self.mend();
+            self.run_workload(Duration::from_secs(12))?;
+            self.clear_faults();
             self.settle()?;
             self.restore_copies()?;
-            let place = self.world.below(self.hosts.len());
-            self.hosts[place].copy_disk(&mut self.world);
+            let index = self.world.below(self.hosts.len());
+            self.hosts[index].copy_disk(&mut self.world);
         }
         Ok(())
     }
 
     /// Runs the workload with fault injection for `span`.
-    fn be_busy(&mut self, span: Duration) -> Result<(), Fault> {
+    fn run_workload(&mut self, span: Duration) -> Result<(), Fault> {
         let end = self.world.now + span;
-        let mut accident = self.world.now + self.world.millis(0, 3000);
+        let mut next_fault = self.world.now + self.world.millis(0, 3000);
         while self.world.now < end {
             let pause = self.world.millis(0, 400);
             self.pass(pause)?;
             self.users.act(&mut self.hosts, &mut self.world);
-            if accident <= self.world.now {
-                self.have_accident();
-                accident = self.world.now + self.world.millis(0, 2000);
+            if next_fault <= self.world.now {
+                self.inject_fault();
+                next_fault = self.world.now + self.world.millis(0, 2000);
             }
             self.lose_requests();
-            let place = self.world.below(self.hosts.len());
-            self.hosts[place].start(&mut self.world);
+            let index = self.world.below(self.hosts.len());
+            self.hosts[index].start(&mut self.world);
         }
         Ok(())
     }
@@ -107,14 +107,14 @@ impl Simulation {
             host.start(&mut self.world);
         }
         self.pass(Duration::from_secs(2))?;
-        for place in 0..self.hosts.len() {
-            let host = &mut self.hosts[place];
+        for index in 0..self.hosts.len() {
+            let host = &mut self.hosts[index];
             if !host.is_restored {
                 continue;
             }
             if host.agent.is_some() {
                 return Err(
-                    self.fault(format!("n{place} keeps running with an old copy of its state"))
+                    self.fault(format!("n{index} keeps running with an old copy of its state"))
                 );
             }
             host.swap_disk(&mut self.world);
@@ -124,16 +124,16 @@ impl Simulation {
         self.settle()
     }
 
-    /// Advances time until the cluster converges, and fails after [`REST`].
+    /// Advances time until the cluster converges, and fails after [`CONVERGENCE_TIMEOUT`].
     fn settle(&mut self) -> Result<(), Fault> {
-        let mended = self.world.now;
+        let cleared_at = self.world.now;
         loop {
             self.pass(Duration::from_millis(500))?;
             match convergence::check(&self.hosts, &mut self.world, &self.users) {
                 Ok(()) => return Ok(()),
-                Err(what) if self.world.now >= mended + REST => {
+                Err(what) if self.world.now >= cleared_at + CONVERGENCE_TIMEOUT => {
                     return Err(self.fault(format!(
-                        "not converged {REST:?} after the last injected fault: {what}"
+                        "not converged {CONVERGENCE_TIMEOUT:?} after the last fault: {what}"
                     )));
                 }
                 Err(_) => {}
@@ -146,22 +146,22 @@ impl Simulation {
         let end = self.world.now + span;
         while let Some(next) = self.next().filter(|next| *next <= end) {
             self.world.now = next.max(self.world.now);
-            self.go_on();
+            self.process_next_event();
             if let Some(what) = self.world.audit.fault() {
                 return Err(self.fault(what.to_owned()));
             }
         }
         self.world.now = end;
-        self.users.give_up(&mut self.hosts, &mut self.world);
+        self.users.cancel_timed_out(&mut self.hosts, &mut self.world);
         Ok(())
     }
 
     /// Abandons the pending requests to agents that have crashed.
     pub(crate) fn lose_requests(&mut self) {
         let Self { hosts, world, users } = self;
-        for place in 0..hosts.len() {
-            if hosts[place].agent.is_none() {
-                users.agent_died(place, hosts, world);
+        for index in 0..hosts.len() {
+            if hosts[index].agent.is_none() {
+                users.agent_died(index, hosts, world);
             }
         }
     }
@@ -172,14 +172,14 @@ impl Simulation {
     }
 
     /// Delivers the next due message or scheduled event.
-    fn go_on(&mut self) {
+    fn process_next_event(&mut self) {
         let Self { hosts, world, users } = self;
         let host = if let Some(parcel) = world.network.receive(world.instant()) {
-            let host = crate::host::place(parcel.to);
+            let host = crate::host::index(parcel.to);
             hosts[host].receive(world, parcel.from, &parcel.message);
             host
         } else if let Some(wake) = world.schedule.take(world.now) {
-            hosts[wake.host].woken(world, wake.start, wake.why);
+            hosts[wake.host].on_wake(world, wake.start, wake.why);
             wake.host
         } else {
             return;
@@ -198,4 +198,4 @@ impl Simulation {
 
 const PHASES: u32 = 2;
 /// Time allowed for the cluster to converge after the last injected fault.
-const REST: Duration = Duration::from_secs(10);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(10);

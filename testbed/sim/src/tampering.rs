@@ -8,7 +8,7 @@ impl Host {
     /// Copies the disk, then advances the node's mark so that peers can recognise the copy as old.
     pub(crate) fn copy_disk(&mut self, world: &mut World) {
         let Some(agent) = &mut self.agent else { return };
-        note!(world, self.place, "disk copied");
+        note!(world, self.index, "disk copied");
         self.copy = Some(self.disk.clone());
         agent.replicator.set_mark(world.instant(), self.disk.set_mark());
         self.after_replication(world);
@@ -20,7 +20,7 @@ impl Host {
         if let Some(copy) = &mut self.copy {
             std::mem::swap(&mut self.disk, copy);
             self.is_restored ^= true;
-            note!(world, self.place, "disk swapped (old copy in use: {})", self.is_restored);
+            note!(world, self.index, "disk swapped (old copy in use: {})", self.is_restored);
         }
     }
 
@@ -32,7 +32,7 @@ impl Host {
         let key = |id| Key::Endpoints(claimed.network, Bucket::of(id));
         let mut ids = (0..Bucket::COUNT).map(|last| EndpointId::from([last; 16]));
         let Some(id) = ids.find(|id| !agent.core.records().contains_key(&key(*id))) else { return };
-        note!(world, self.place, "falsely claiming the addresses of {}", claimed.name);
+        note!(world, self.index, "falsely claiming the addresses of {}", claimed.name);
         let claim = Endpoint { id, ..claimed.clone() };
         agent
             .replicator

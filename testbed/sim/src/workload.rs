@@ -18,13 +18,13 @@ use crate::{audit::Running, host::Host, log::note, resolver, world::World};
 
 /// A request that awaits its response.
 #[derive(Debug)]
-struct Asked {
+struct PendingRequest {
     since: Duration,
-    what: What,
+    what: RequestKind,
 }
 
 #[derive(Debug)]
-enum What {
+enum RequestKind {
     Create,
     Remove,
     Attach { sandbox: SandboxId, fresh: bool },
@@ -32,14 +32,14 @@ enum What {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Users {
-    asked: BTreeMap<(usize, RequestId), Asked>,
+pub(crate) struct Workload {
+    asked: BTreeMap<(usize, RequestId), PendingRequest>,
     /// Networks that were reported as created and whose removal has not been requested.
     pub(crate) created: BTreeSet<NetworkId>,
     containers: u32,
 }
 
-impl Users {
+impl Workload {
     /// Performs one random user action.
     pub(crate) fn act(&mut self, hosts: &mut [Host], world: &mut World) {
         match world.below(100) {
@@ -63,8 +63,8 @@ impl Users {
             "small" => vec!["10.77.0.0/28".to_owned()],
             _ if hosts.len() <= 16 => Vec::new(),
             _ => {
-                let place = NETWORKS.iter().position(|own| *own == name).unwrap_or_default();
-                vec![format!("10.78.{}.0/20", 16 * place)]
+                let index = NETWORKS.iter().position(|own| *own == name).unwrap_or_default();
+                vec![format!("10.78.{}.0/20", 16 * index)]
             }
         };
         let request = serde_json::json!({"name": name, "subnets": subnets});
@@ -73,28 +73,28 @@ impl Users {
         let first = world.below(hosts.len());
         let count = if world.chance(0.7) { 1 } else { 3 };
         let length = hosts.len();
-        for place in (first..first + count).map(|place| place % length) {
-            let id = hosts[place].ask(world, Request::CreateNetwork(request.clone()));
-            self.wait(place, id, What::Create, world);
+        for index in (first..first + count).map(|index| index % length) {
+            let id = hosts[index].ask(world, Request::CreateNetwork(request.clone()));
+            self.wait(index, id, RequestKind::Create, world);
         }
     }
 
     fn remove_network(&mut self, hosts: &mut [Host], world: &mut World) {
-        let place = world.below(hosts.len());
-        let Some(agent) = &hosts[place].agent else { return };
+        let index = world.below(hosts.len());
+        let Some(agent) = &hosts[index].agent else { return };
         let networks: Vec<NetworkId> = agent.cluster.networks().map(|own| own.id).collect();
         let Some(&id) = world.pick(&networks) else { return };
         let force = world.chance(0.3);
-        world.audit.doomed.insert(id);
+        world.audit.removed_networks.insert(id);
         self.created.remove(&id);
         let request = Request::RemoveNetwork { network: id.to_string(), force };
-        let request = hosts[place].ask(world, request);
-        self.wait(place, request, What::Remove, world);
+        let request = hosts[index].ask(world, request);
+        self.wait(index, request, RequestKind::Remove, world);
     }
 
     pub(crate) fn run(&mut self, hosts: &mut [Host], world: &mut World) {
-        let place = world.below(hosts.len());
-        if hosts[place].agent.is_none() {
+        let index = world.below(hosts.len());
+        if hosts[index].agent.is_none() {
             return;
         }
         self.containers += 1;
@@ -112,11 +112,11 @@ impl Users {
             "addresses": fixed.into_iter().collect::<Vec<_>>(),
         }))
         .expect("the JSON is a valid attach request");
-        hosts[place].kernel.sandboxes.insert(sandbox.clone());
+        hosts[index].kernel.sandboxes.insert(sandbox.clone());
         let fresh = fixed.is_none() && network != "small";
         let request = AttachRequest { attach, sandbox: sandbox.clone(), reserved: Vec::new() };
-        let id = hosts[place].ask(world, Request::Attach(request));
-        self.wait(place, id, What::Attach { sandbox, fresh }, world);
+        let id = hosts[index].ask(world, Request::Attach(request));
+        self.wait(index, id, RequestKind::Attach { sandbox, fresh }, world);
     }
 
     /// Picks a random container and detaches it, lets it exit or deletes its interface.
@@ -136,7 +136,7 @@ impl Users {
                 world.audit.running.remove(&endpoint);
                 let request = Request::Detach { endpoint: endpoint.to_string(), network: None };
                 let id = hosts[host].ask(world, request);
-                self.wait(host, id, What::Detach { endpoint, sandbox }, world);
+                self.wait(host, id, RequestKind::Detach { endpoint, sandbox }, world);
             }
         }
     }
@@ -151,16 +151,16 @@ impl Users {
         resolver::check_answer(&hosts[world.audit.running[&asker].host], world, asker, &name);
     }
 
-    fn wait(&mut self, host: usize, request: Option<RequestId>, what: What, world: &World) {
+    fn wait(&mut self, host: usize, request: Option<RequestId>, what: RequestKind, world: &World) {
         if let Some(request) = request {
-            self.asked.insert((host, request), Asked { since: world.now, what });
+            self.asked.insert((host, request), PendingRequest { since: world.now, what });
         }
     }
 
     /// Cancels requests that have timed out.
-    pub(crate) fn give_up(&mut self, hosts: &mut [Host], world: &mut World) {
-        let patience = Duration::from_secs(20);
-        let late = self.asked.iter().filter(|(_, asked)| asked.since + patience < world.now);
+    pub(crate) fn cancel_timed_out(&mut self, hosts: &mut [Host], world: &mut World) {
+        let timeout = Duration::from_secs(20);
+        let late = self.asked.iter().filter(|(_, asked)| asked.since + timeout < world.now);
         let late: Vec<_> = late.map(|(key, _)| *key).collect();
         for (host, request) in late {
             hosts[host].cancel(world, request);
@@ -178,8 +178,8 @@ impl Users {
 
     /// Abandons a request and removes the container that was waiting for the response.
     fn forget(&mut self, host: usize, id: RequestId, hosts: &mut [Host], world: &mut World) {
-        let Some(Asked { what, .. }) = self.asked.remove(&(host, id)) else { return };
-        if let What::Attach { sandbox, .. } | What::Detach { sandbox, .. } = what {
+        let Some(PendingRequest { what, .. }) = self.asked.remove(&(host, id)) else { return };
+        if let RequestKind::Attach { sandbox, .. } | RequestKind::Detach { sandbox, .. } = what {
             hosts[host].end_sandbox(world, &sandbox);
         }
     }
@@ -187,7 +187,7 @@ impl Users {
     pub(crate) fn take_answers(&mut self, hosts: &mut [Host], world: &mut World) {
         while !world.answers.is_empty() {
             for (host, id, answer) in std::mem::take(&mut world.answers) {
-                if let Some(Asked { since, what }) = self.asked.remove(&(host, id)) {
+                if let Some(PendingRequest { since, what }) = self.asked.remove(&(host, id)) {
                     self.take(&mut hosts[host], world, since, what, answer);
                 }
             }
@@ -199,33 +199,33 @@ impl Users {
         host: &mut Host,
         world: &mut World,
         since: Duration,
-        what: What,
+        what: RequestKind,
         answer: Result<Answer, Refusal>,
     ) {
         match (what, answer) {
-            (What::Create, Ok(Answer::Network(id))) => {
-                if !world.audit.doomed.contains(&id) {
+            (RequestKind::Create, Ok(Answer::Network(id))) => {
+                if !world.audit.removed_networks.contains(&id) {
                     self.created.insert(id);
                 }
             }
-            (What::Attach { sandbox, fresh }, Ok(Answer::Endpoint(id))) => {
+            (RequestKind::Attach { sandbox, fresh }, Ok(Answer::Endpoint(id))) => {
                 attached(host, world, id, &sandbox, fresh.then_some(since));
             }
-            (What::Attach { sandbox, .. }, Err(_)) => host.end_sandbox(world, &sandbox),
-            (What::Detach { endpoint, sandbox }, Ok(_)) => {
+            (RequestKind::Attach { sandbox, .. }, Err(_)) => host.end_sandbox(world, &sandbox),
+            (RequestKind::Detach { endpoint, sandbox }, Ok(_)) => {
                 let stays = host.kernel.ports.contains_key(&endpoint);
                 world.audit.expect(!stays, || {
                     format!(
                         "n{}: endpoint {} still has a port after its detach",
-                        host.place,
+                        host.index,
                         endpoint.short()
                     )
                 });
                 host.end_sandbox(world, &sandbox);
             }
-            (What::Detach { sandbox, .. }, Err(_)) => host.end_sandbox(world, &sandbox),
-            (What::Create | What::Remove, _) => {}
-            (What::Attach { .. }, Ok(answer)) => {
+            (RequestKind::Detach { sandbox, .. }, Err(_)) => host.end_sandbox(world, &sandbox),
+            (RequestKind::Create | RequestKind::Remove, _) => {}
+            (RequestKind::Attach { .. }, Ok(answer)) => {
                 world.audit.expect(false, || {
                     format!("unexpected response to an attach request: {answer:?}")
                 });
@@ -244,31 +244,31 @@ fn attached(
     sandbox: &SandboxId,
     since: Option<Duration>,
 ) {
-    let place = host.place;
+    let index = host.index;
     let Some(local) = host.disk.state().endpoints.get(id).cloned() else {
         return world.audit.expect(false, || {
-            format!("n{place} reported endpoint {} as attached before saving it", id.short())
+            format!("n{index} reported endpoint {} as attached before saving it", id.short())
         });
     };
     world.audit.expect(local.state == EndpointState::Attached, || {
         format!(
-            "n{place} reported endpoint {} as attached, but its saved state is {:?}",
+            "n{index} reported endpoint {} as attached, but its saved state is {:?}",
             id.short(),
             local.state
         )
     });
     let endpoint = local.endpoint;
-    if world.audit.doomed.contains(&endpoint.network) {
+    if world.audit.removed_networks.contains(&endpoint.network) {
         // Removal of the network was requested during the attach.
         return host.end_sandbox(world, sandbox);
     }
     let ips: BTreeSet<IpAddr> = endpoint.ips().collect();
     if let Some(agent) = &host.agent {
-        let told = agent.replicator.view().members.get(&host.id);
-        let told = told.and_then(|own| own.endpoints.get(&endpoint.network)?.get(&id));
-        world.audit.expect(told.is_some(), || {
+        let published = agent.replicator.view().members.get(&host.id);
+        let published = published.and_then(|own| own.endpoints.get(&endpoint.network)?.get(&id));
+        world.audit.expect(published.is_some(), || {
             format!(
-                "n{place} reported container {} as attached before publishing it",
+                "n{index} reported container {} as attached before publishing it",
                 endpoint.name
             )
         });
@@ -280,11 +280,11 @@ fn attached(
         let released = world.audit.released(endpoint.network, *ip);
         let early = released.zip(since).is_some_and(|(at, since)| at + QUARANTINE > since);
         world.audit.expect(!early, || {
-            format!("n{place} allocated quarantined address {ip} although other addresses are free")
+            format!("n{index} allocated quarantined address {ip} although other addresses are free")
         });
     }
     let (network, name, sandbox) = (endpoint.network, endpoint.name, sandbox.clone());
-    let running = Running { host: place, network, name, sandbox, ips };
+    let running = Running { host: index, network, name, sandbox, ips };
     world.audit.running.insert(id, running);
     world.audit.latest = Some(id);
 }

@@ -38,11 +38,11 @@ pub(crate) struct Wake {
     pub(crate) host: usize,
     /// The agent's start count when the event was scheduled.
     pub(crate) start: u32,
-    pub(crate) why: Why,
+    pub(crate) why: WakeReason,
 }
 
 #[derive(Debug)]
-pub(crate) enum Why {
+pub(crate) enum WakeReason {
     Tick,
     /// The replicator's timer has expired.
     Replicate,
@@ -96,9 +96,9 @@ impl World {
         self.random.random_bool(probability)
     }
 
-    /// Returns a random duration between `least` and `most` milliseconds.
-    pub(crate) fn millis(&mut self, least: u64, most: u64) -> Duration {
-        Duration::from_micros(self.random.random_range(least * 1000..=most * 1000))
+    /// Returns a random duration between `min` and `max` milliseconds.
+    pub(crate) fn millis(&mut self, min: u64, max: u64) -> Duration {
+        Duration::from_micros(self.random.random_range(min * 1000..=max * 1000))
     }
 
     pub(crate) fn pick<'a, T>(&mut self, of: &'a [T]) -> Option<&'a T> {

@@ -8,14 +8,14 @@ use weft_sim::{Mutant, Options, explain, run};
 fn clusters_survive_injected_faults() {
     thread::scope(|scope| {
         for first in [0, 1] {
-            scope.spawn(move || (first..SEEDS).step_by(2).for_each(|seed| hold(5, seed)));
+            scope.spawn(move || (first..SEEDS).step_by(2).for_each(|seed| assert_passes(5, seed)));
         }
     });
 }
 
 #[test]
 fn regression_seeds_pass() {
-    FOUND.into_iter().for_each(|(hosts, seed)| hold(hosts, seed));
+    REGRESSION_SEEDS.into_iter().for_each(|(hosts, seed)| assert_passes(hosts, seed));
 }
 
 #[test]
@@ -26,7 +26,7 @@ fn same_seed_reproduces_same_failure() {
     assert_eq!(explain(options).0, outcome);
 }
 
-fn hold(hosts: usize, seed: u64) {
+fn assert_passes(hosts: usize, seed: u64) {
     let options = Options { seed, hosts, mutant: None };
     if let Err(fault) = run(options) {
         let (_, events) = explain(options);
@@ -38,4 +38,4 @@ fn hold(hosts: usize, seed: u64) {
 const SEEDS: u64 = 4;
 
 /// Node count and seed of each run that has exposed a bug.
-const FOUND: [(usize, u64); 5] = [(5, 4), (5, 12), (5, 24), (5, 476), (5, 478)];
+const REGRESSION_SEEDS: [(usize, u64); 5] = [(5, 4), (5, 12), (5, 24), (5, 476), (5, 478)];

@@ -323,13 +323,13 @@ fn removed_live_node_loses_addresses() {
     for from in [0, 1] {
         cluster.send(from, 2);
     }
-    for message in std::mem::take(&mut cluster.flying) {
+    for message in std::mem::take(&mut cluster.in_flight) {
         cluster.deliver(message);
     }
     assert!(cluster.is_accepted(2, 0, &new) && !cluster.is_accepted(2, 1, &old));
 
     cluster.send(0, 1);
-    for message in std::mem::take(&mut cluster.flying) {
+    for message in std::mem::take(&mut cluster.in_flight) {
         cluster.deliver(message);
     }
     cluster.step(1, &BTreeSet::new());
@@ -347,7 +347,7 @@ fn successor_inherits_blocks_without_duplicates() {
     cluster.allocate(2, ANY).ok();
     for (from, to) in [(2, 0), (0, 2), (2, 0)] {
         cluster.send(from, to);
-        for message in std::mem::take(&mut cluster.flying) {
+        for message in std::mem::take(&mut cluster.in_flight) {
             cluster.deliver(message);
         }
         cluster.step(to, &BTreeSet::new());

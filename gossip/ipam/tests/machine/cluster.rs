@@ -56,7 +56,7 @@ pub(crate) enum Body {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Register {
+pub(crate) struct Record {
     pub(crate) version: u64,
     pub(crate) body: Body,
 }
@@ -66,7 +66,7 @@ pub(crate) struct Message {
     pub(crate) to: usize,
     pub(crate) from: usize,
     pub(crate) kind: usize,
-    pub(crate) register: Register,
+    pub(crate) record: Record,
 }
 
 pub(crate) struct Host {
@@ -78,14 +78,14 @@ pub(crate) struct Host {
     pub(crate) revoked: BTreeSet<NodeId>,
     /// Whether the host has stopped and no longer takes part in gossip.
     pub(crate) stopped: bool,
-    published: Vec<Register>,
-    heard: BTreeMap<(usize, usize), Register>,
+    published: Vec<Record>,
+    received: BTreeMap<(usize, usize), Record>,
 }
 
 pub(crate) struct Cluster {
     pub(crate) network: Arc<Network>,
     pub(crate) hosts: Vec<Host>,
-    pub(crate) flying: Vec<Message>,
+    pub(crate) in_flight: Vec<Message>,
     pub(crate) now: u64,
     /// Nodes that an operator has removed, whether or not they are still running.
     pub(crate) removed: BTreeSet<usize>,
@@ -111,19 +111,19 @@ impl Cluster {
                     revoked: BTreeSet::new(),
                     stopped: false,
                     published: vec![
-                        Register { version: 0, body: Body::Loans(LoanRecord::default()) },
-                        Register { version: 0, body: Body::Holds(HoldRecord::default()) },
-                        Register { version: 0, body: Body::Wants(WantRecord::default()) },
-                        Register { version: 0, body: Body::Endpoints(BTreeMap::new()) },
+                        Record { version: 0, body: Body::Loans(LoanRecord::default()) },
+                        Record { version: 0, body: Body::Holds(HoldRecord::default()) },
+                        Record { version: 0, body: Body::Wants(WantRecord::default()) },
+                        Record { version: 0, body: Body::Endpoints(BTreeMap::new()) },
                     ],
-                    heard: BTreeMap::new(),
+                    received: BTreeMap::new(),
                 }
             })
             .collect();
         Self {
             network,
             hosts,
-            flying: Vec::new(),
+            in_flight: Vec::new(),
             now: 1000,
             removed: BTreeSet::new(),
             successors: BTreeMap::new(),
@@ -187,9 +187,9 @@ impl Cluster {
         self.publish(at);
     }
 
-    /// Steps host `at`, which considers the nodes in `unheard` unreachable.
-    pub(crate) fn step(&mut self, at: usize, unheard: &BTreeSet<usize>) {
-        let step = self.with_view(at, unheard, Ipam::step);
+    /// Steps host `at`, which considers the nodes in `unreachable` unreachable.
+    pub(crate) fn step(&mut self, at: usize, unreachable: &BTreeSet<usize>) {
+        let step = self.with_view(at, unreachable, Ipam::step);
         self.save(at);
         self.publish(at);
         for Lease { endpoint, .. } in step.fenced {
@@ -207,7 +207,7 @@ impl Cluster {
         let ipam = Ipam::restore(self.network.clone(), node_id(at), TIMING, state).unwrap();
         let host = &mut self.hosts[at];
         host.ipam = ipam;
-        host.heard.clear();
+        host.received.clear();
         host.waiting.clear();
         let orphans: Vec<EndpointId> = host
             .ipam
@@ -221,28 +221,28 @@ impl Cluster {
     }
 
     pub(crate) fn send(&mut self, from: usize, to: usize) {
-        for (kind, register) in self.hosts[from].published.iter().enumerate() {
-            self.flying.push(Message { to, from, kind, register: register.clone() });
+        for (kind, record) in self.hosts[from].published.iter().enumerate() {
+            self.in_flight.push(Message { to, from, kind, record: record.clone() });
         }
     }
 
     pub(crate) fn deliver(&mut self, message: Message) {
-        let heard = &mut self.hosts[message.to].heard;
-        let old = heard.get(&(message.from, message.kind)).map(|register| register.version);
-        if old.is_none_or(|old| old < message.register.version) {
-            heard.insert((message.from, message.kind), message.register);
+        let received = &mut self.hosts[message.to].received;
+        let old = received.get(&(message.from, message.kind)).map(|record| record.version);
+        if old.is_none_or(|old| old < message.record.version) {
+            received.insert((message.from, message.kind), message.record);
         }
     }
 
     /// Delivers all records and removals to all hosts, then steps each host.
     pub(crate) fn round(&mut self) {
-        self.flying.clear();
+        self.in_flight.clear();
         for from in self.present() {
             for to in self.present().into_iter().filter(|&to| to != from) {
                 self.send(from, to);
             }
         }
-        for message in std::mem::take(&mut self.flying) {
+        for message in std::mem::take(&mut self.in_flight) {
             self.deliver(message);
         }
         let removed: BTreeSet<NodeId> = self.removed.iter().map(|&place| node_id(place)).collect();
@@ -262,13 +262,13 @@ impl Cluster {
         for host in self.present() {
             self.hosts[host].revoked.insert(node_id(at));
         }
-        if let Some(Register { body: Body::Loans(loans), .. }) =
-            self.hosts[successor].heard.get(&(at, 0)).cloned()
+        if let Some(Record { body: Body::Loans(loans), .. }) =
+            self.hosts[successor].received.get(&(at, 0)).cloned()
         {
             self.with_view(successor, &BTreeSet::new(), |ipam, view, _| ipam.inherit(&loans, view));
         }
         for host in &mut self.hosts {
-            host.heard.retain(|(from, _), _| *from != at);
+            host.received.retain(|(from, _), _| *from != at);
         }
     }
 
@@ -297,7 +297,7 @@ impl Cluster {
         let view = self.view(at, true, &BTreeSet::new());
         let mut owners: BTreeMap<IpAddr, usize> = BTreeMap::new();
         for from in 0..self.hosts.len() {
-            for grant in self.endpoints_heard(at, from).into_iter().flat_map(BTreeMap::values) {
+            for grant in self.received_endpoints(at, from).into_iter().flat_map(BTreeMap::values) {
                 if accepts(&self.network, node_id(from), grant, &view) {
                     let before = owners.insert(grant.ip, from).filter(|&before| before != from);
                     if let Some(before) = before {
@@ -337,25 +337,25 @@ impl Cluster {
     fn with_view<T>(
         &mut self,
         at: usize,
-        unheard: &BTreeSet<usize>,
+        unreachable: &BTreeSet<usize>,
         act: impl FnOnce(&mut Ipam, &View<'_>, u64) -> T,
     ) -> T {
         let mut ipam = self.hosts[at].ipam.clone();
-        let outcome = act(&mut ipam, &self.view(at, false, unheard), self.now);
+        let outcome = act(&mut ipam, &self.view(at, false, unreachable), self.now);
         self.hosts[at].ipam = ipam;
         outcome
     }
 
-    fn view(&self, at: usize, with_own: bool, unheard: &BTreeSet<usize>) -> View<'_> {
+    fn view(&self, at: usize, with_own: bool, unreachable: &BTreeSet<usize>) -> View<'_> {
         let host = &self.hosts[at];
         let successors = self.successors.iter().filter(|(node, _)| host.revoked.contains(node));
         let successors = successors.map(|(node, successor)| (*node, *successor)).collect();
         let mut view = View { revoked: host.revoked.clone(), successors, ..View::default() };
-        let own = host.published.iter().enumerate().map(|(kind, register)| ((at, kind), register));
+        let own = host.published.iter().enumerate().map(|(kind, record)| ((at, kind), record));
         let own = own.filter(|_| with_own);
-        for ((from, _), register) in host.heard.iter().map(|(key, value)| (*key, value)).chain(own)
+        for ((from, _), record) in host.received.iter().map(|(key, value)| (*key, value)).chain(own)
         {
-            match &register.body {
+            match &record.body {
                 Body::Loans(loans) => drop(view.loans.insert(node_id(from), loans)),
                 Body::Holds(holds) => drop(view.holds.insert(node_id(from), holds)),
                 Body::Wants(wants) => drop(view.wants.insert(node_id(from), wants)),
@@ -366,22 +366,22 @@ impl Cluster {
                 }
             }
         }
-        let live = self.present().into_iter().filter(|place| !unheard.contains(place));
+        let live = self.present().into_iter().filter(|place| !unreachable.contains(place));
         view.live = live.map(node_id).collect();
         view.nodes = self.hosts.len() + self.others;
         view
     }
 
-    fn endpoints_heard(
+    fn received_endpoints(
         &self,
         at: usize,
         from: usize,
     ) -> Option<&BTreeMap<EndpointId, AddressGrant>> {
-        let register = match at == from {
+        let record = match at == from {
             true => self.hosts[at].published.get(3),
-            false => self.hosts[at].heard.get(&(from, 3)),
+            false => self.hosts[at].received.get(&(from, 3)),
         };
-        match &register?.body {
+        match &record?.body {
             Body::Endpoints(endpoints) => Some(endpoints),
             _ => None,
         }
@@ -404,8 +404,8 @@ impl Cluster {
             Body::Wants(records.wants.clone()),
             Body::Endpoints(host.running.clone()),
         ];
-        for (register, body) in host.published.iter_mut().zip(bodies) {
-            *register = Register { version: register.version + 1, body };
+        for (record, body) in host.published.iter_mut().zip(bodies) {
+            *record = Record { version: record.version + 1, body };
         }
     }
 }

@@ -19,9 +19,9 @@ use weft_model::{
 #[test]
 fn no_reachable_state_duplicates_address() {
     for asks in [[ANY, FIXED], [FIXED, ANY], [FIXED, FIXED]] {
-        let checker = check(Lending { asks: asks.map(Some).to_vec(), ..Lending::new() });
+        let checker = check(IpamModel { asks: asks.map(Some).to_vec(), ..IpamModel::new() });
         assert!(
-            checker.state_count() < MOST_STATES,
+            checker.state_count() < MAX_STATES,
             "the search hit the state limit before finishing"
         );
         checker.assert_properties();
@@ -31,7 +31,7 @@ fn no_reachable_state_duplicates_address() {
 #[test]
 fn crashes_never_duplicate_address() {
     for crashes in [[1, 0, 0], [0, 1, 0]] {
-        let checker = check(Lending { crashes, ..Lending::new() });
+        let checker = check(IpamModel { crashes, ..IpamModel::new() });
         checker.assert_properties();
     }
 }
@@ -41,10 +41,10 @@ fn crashes_never_duplicate_address() {
 fn transfer_from_block_never_duplicates_address() {
     for asks in [[ANY, FIRST], [FIRST, ANY]] {
         let asks = asks.map(Some).to_vec();
-        let lending = Lending { asks, idle: LONG, versions: 5, ..Lending::with_two() };
-        let checker = check(lending);
+        let model = IpamModel { asks, idle: LONG, versions: 5, ..IpamModel::with_two() };
+        let checker = check(model);
         assert!(
-            checker.state_count() < MOST_STATES,
+            checker.state_count() < MAX_STATES,
             "the search hit the state limit before finishing"
         );
         checker.assert_no_discovery(DUPLICATE);
@@ -55,8 +55,12 @@ fn transfer_from_block_never_duplicates_address() {
 
 #[test]
 fn transfer_to_third_node_never_duplicates_address() {
-    let checker = check(Lending { past: node_1_is_done(), versions: 5, ..Lending::to_a_third() });
-    assert!(checker.state_count() < MOST_STATES, "the search hit the state limit before finishing");
+    let checker = check(IpamModel {
+        initial_actions: node_1_is_done(),
+        versions: 5,
+        ..IpamModel::to_a_third()
+    });
+    assert!(checker.state_count() < MAX_STATES, "the search hit the state limit before finishing");
     checker.assert_no_discovery(DUPLICATE);
     checker.assert_no_discovery(TWO_OWNERS);
     checker.assert_any_discovery(TRANSFERRED);
@@ -64,21 +68,26 @@ fn transfer_to_third_node_never_duplicates_address() {
 
 #[test]
 fn checker_detects_lost_transfers() {
-    let mut past = node_1_is_done();
-    past.push(Act::Ask(2));
+    let mut initial_actions = node_1_is_done();
+    initial_actions.push(Action::Ask(2));
     for (from, to) in [(2, 1), (2, 0), (1, 0), (0, 2)] {
-        past.extend([Act::Send { from, to }, Act::Hear { from, to }]);
+        initial_actions.extend([Action::Send { from, to }, Action::Receive { from, to }]);
     }
-    past.push(Act::Ask(2));
-    let forgets = Some(Forgets::Transferred);
-    let checker = check(Lending { crashes: [0, 1, 0], forgets, past, ..Lending::to_a_third() });
+    initial_actions.push(Action::Ask(2));
+    let lost_state = Some(LostState::Transferred);
+    let checker = check(IpamModel {
+        crashes: [0, 1, 0],
+        lost_state,
+        initial_actions,
+        ..IpamModel::to_a_third()
+    });
     checker.assert_any_discovery(DUPLICATE);
 }
 
 #[test]
 fn checker_detects_lost_delegations() {
-    let forgets = Some(Forgets::Loans);
-    let checker = check(Lending { crashes: [1, 0, 0], forgets, ..Lending::new() });
+    let lost_state = Some(LostState::Loans);
+    let checker = check(IpamModel { crashes: [1, 0, 0], lost_state, ..IpamModel::new() });
     checker.assert_any_discovery(DUPLICATE);
 }
 
@@ -86,78 +95,88 @@ fn checker_detects_lost_delegations() {
 /// flight.
 #[test]
 fn checker_detects_lost_releases() {
-    let past = vec![
-        Act::Ask(1),
-        Act::Send { from: 1, to: 0 },
-        Act::Hear { from: 1, to: 0 },
-        Act::Send { from: 0, to: 1 },
-        Act::Hear { from: 0, to: 1 },
-        Act::Ask(1),
-        Act::Ask(0),
-        Act::Send { from: 0, to: 1 },
+    let initial_actions = vec![
+        Action::Ask(1),
+        Action::Send { from: 1, to: 0 },
+        Action::Receive { from: 1, to: 0 },
+        Action::Send { from: 0, to: 1 },
+        Action::Receive { from: 0, to: 1 },
+        Action::Ask(1),
+        Action::Ask(0),
+        Action::Send { from: 0, to: 1 },
     ];
-    let forgets = Some(Forgets::Released);
-    let checker =
-        check(Lending { crashes: [0, 1, 0], versions: 9, forgets, past, ..Lending::new() });
+    let lost_state = Some(LostState::Released);
+    let checker = check(IpamModel {
+        crashes: [0, 1, 0],
+        versions: 9,
+        lost_state,
+        initial_actions,
+        ..IpamModel::new()
+    });
     checker.assert_any_discovery(DUPLICATE);
 }
 
 #[test]
 fn removing_live_node_keeps_observers_consistent() {
-    let checker = check(Lending {
+    let checker = check(IpamModel {
         removal: true,
-        turns: 2,
+        max_delegations: 2,
         versions: 5,
-        past: node_1_runs(),
-        ..Lending::new()
+        initial_actions: node_1_runs(),
+        ..IpamModel::new()
     });
-    assert!(checker.state_count() < MOST_STATES, "the search hit the state limit before finishing");
+    assert!(checker.state_count() < MAX_STATES, "the search hit the state limit before finishing");
     checker.assert_no_discovery(TWO_OWNERS);
     checker.assert_any_discovery(REUSED);
 }
 
 #[test]
 fn checker_detects_unvalidated_claims() {
-    let past = node_1_runs();
-    let checker = check(Lending { removal: true, credulous: true, past, ..Lending::new() });
+    let initial_actions = node_1_runs();
+    let checker = check(IpamModel {
+        removal: true,
+        skips_validation: true,
+        initial_actions,
+        ..IpamModel::new()
+    });
     checker.assert_any_discovery(TWO_OWNERS);
 }
 
 /// Returns the actions after which node 1 has an address and both nodes know about it.
-fn node_1_runs() -> Vec<Act> {
+fn node_1_runs() -> Vec<Action> {
     vec![
-        Act::Ask(1),
-        Act::Send { from: 1, to: 0 },
-        Act::Hear { from: 1, to: 0 },
-        Act::Send { from: 0, to: 1 },
-        Act::Hear { from: 0, to: 1 },
-        Act::Ask(1),
-        Act::Send { from: 1, to: 0 },
-        Act::Hear { from: 1, to: 0 },
+        Action::Ask(1),
+        Action::Send { from: 1, to: 0 },
+        Action::Receive { from: 1, to: 0 },
+        Action::Send { from: 0, to: 1 },
+        Action::Receive { from: 0, to: 1 },
+        Action::Ask(1),
+        Action::Send { from: 1, to: 0 },
+        Action::Receive { from: 1, to: 0 },
     ]
 }
 
 /// Returns the actions after which node 1 has released the only address but still holds its block,
 /// and all nodes know about it.
-fn node_1_is_done() -> Vec<Act> {
-    let mut past = node_1_runs();
-    past.push(Act::Stop(1));
+fn node_1_is_done() -> Vec<Action> {
+    let mut initial_actions = node_1_runs();
+    initial_actions.push(Action::Stop(1));
     for (from, to) in [(1, 0), (1, 2), (0, 2)] {
-        past.extend([Act::Send { from, to }, Act::Hear { from, to }]);
+        initial_actions.extend([Action::Send { from, to }, Action::Receive { from, to }]);
     }
-    past
+    initial_actions
 }
 
-fn check(lending: Lending) -> impl Checker<Lending> {
-    lending
+fn check(model: IpamModel) -> impl Checker<IpamModel> {
+    model
         .checker()
-        .target_state_count(MOST_STATES)
+        .target_state_count(MAX_STATES)
         .finish_when(HasDiscoveries::AnyFailures)
         .spawn_bfs()
         .join()
 }
 
-const MOST_STATES: usize = 45_000;
+const MAX_STATES: usize = 45_000;
 const ANY: Ask = Ask::Any(Family::V4);
 const FIXED: Ask = Ask::Fixed(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 6)));
 const FIRST: Ask = Ask::Fixed(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2)));
@@ -169,31 +188,31 @@ const DUPLICATE: &str = "an address is in use on at most one node";
 
 /// The part of its state that a faulty node loses on restart.
 #[derive(Clone, Copy)]
-enum Forgets {
+enum LostState {
     Released,
     Loans,
     Transferred,
 }
 
-struct Lending {
+struct IpamModel {
     network: Arc<Network>,
     /// Each node's address request, or `None` for a node that only delegates.
     asks: Vec<Option<Ask>>,
     /// Maximum number of crashes per node.
     crashes: [u8; 3],
     /// Maximum number of delegations per unit.
-    turns: u64,
+    max_delegations: u64,
     /// Maximum number of record versions that a node publishes.
     versions: u64,
-    forgets: Option<Forgets>,
+    lost_state: Option<LostState>,
     /// Whether an operator may remove node 1 while it is still running.
     removal: bool,
     /// Whether observers accept every claim without validation.
-    credulous: bool,
+    skips_validation: bool,
     /// Idle timeout of an empty block. The clock never advances, so only zero expires.
     idle: Duration,
     /// Actions applied before the search starts.
-    past: Vec<Act>,
+    initial_actions: Vec<Action>,
 }
 
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
@@ -210,8 +229,8 @@ struct Host {
     crashes: u8,
     published: Arc<Published>,
     /// The latest records received from each peer.
-    heard: BTreeMap<usize, Arc<Published>>,
-    coming: BTreeMap<usize, Arc<Published>>,
+    received: BTreeMap<usize, Arc<Published>>,
+    in_flight: BTreeMap<usize, Arc<Published>>,
 }
 
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
@@ -224,7 +243,7 @@ struct Published {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-enum Act {
+enum Action {
     Ask(usize),
     Stop(usize),
     Step(usize),
@@ -234,16 +253,16 @@ enum Act {
         from: usize,
         to: usize,
     },
-    Hear {
+    Receive {
         from: usize,
         to: usize,
     },
     Remove,
 }
 
-impl Model for Lending {
+impl Model for IpamModel {
     type State = Cluster;
-    type Action = Act;
+    type Action = Action;
 
     fn init_states(&self) -> Vec<Cluster> {
         let host = |place| Host {
@@ -251,44 +270,44 @@ impl Model for Lending {
             running: None,
             crashes: 0,
             published: Arc::default(),
-            heard: BTreeMap::new(),
-            coming: BTreeMap::new(),
+            received: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
         };
         let start = Cluster { hosts: (0..self.asks.len()).map(host).collect(), removed: false };
-        let act = |cluster, act: &Act| self.next_state(&cluster, act.clone()).unwrap();
-        vec![self.past.iter().fold(start, act)]
+        let act = |cluster, act: &Action| self.next_state(&cluster, act.clone()).unwrap();
+        vec![self.initial_actions.iter().fold(start, act)]
     }
 
-    fn actions(&self, cluster: &Cluster, acts: &mut Vec<Act>) {
+    fn actions(&self, cluster: &Cluster, acts: &mut Vec<Action>) {
         if self.removal && !cluster.removed {
-            acts.push(Act::Remove);
+            acts.push(Action::Remove);
         }
         for (at, host) in cluster.hosts.iter().enumerate() {
             match host.running {
-                None => acts.extend(self.asks[at].map(|_| Act::Ask(at))),
-                Some(_) => acts.push(Act::Stop(at)),
+                None => acts.extend(self.asks[at].map(|_| Action::Ask(at))),
+                Some(_) => acts.push(Action::Stop(at)),
             }
-            acts.push(Act::Step(at));
+            acts.push(Action::Step(at));
             if host.crashes < self.crashes[at] {
-                acts.push(Act::Crash(at));
+                acts.push(Action::Crash(at));
             }
             for (from, other) in cluster.hosts.iter().enumerate().filter(|&(from, _)| from != at) {
-                let heard = host.heard.get(&from).map_or(0, |heard| heard.version);
-                let coming = host.coming.get(&from);
-                if coming.is_none() && other.published.version > heard {
-                    acts.push(Act::Send { from, to: at });
+                let received = host.received.get(&from).map_or(0, |received| received.version);
+                let in_flight = host.in_flight.get(&from);
+                if in_flight.is_none() && other.published.version > received {
+                    acts.push(Action::Send { from, to: at });
                 }
-                if coming.is_some() {
-                    acts.push(Act::Hear { from, to: at });
+                if in_flight.is_some() {
+                    acts.push(Action::Receive { from, to: at });
                 }
             }
         }
     }
 
-    fn next_state(&self, before: &Cluster, act: Act) -> Option<Cluster> {
+    fn next_state(&self, before: &Cluster, act: Action) -> Option<Cluster> {
         let mut cluster = before.clone();
         match act {
-            Act::Ask(at) => {
+            Action::Ask(at) => {
                 let endpoint = endpoint_id(at);
                 let ask = self.asks[at]?;
                 let grant =
@@ -296,32 +315,32 @@ impl Model for Lending {
                 cluster.hosts[at].running = grant.ok();
                 cluster.publish(at);
             }
-            Act::Stop(at) => {
+            Action::Stop(at) => {
                 cluster.hosts[at].running = None;
                 cluster.hosts[at].ipam.release(endpoint_id(at), 0);
                 cluster.publish(at);
             }
-            Act::Step(at) => cluster.step(at),
-            Act::Remove => cluster.removed = true,
-            Act::Crash(at) => {
+            Action::Step(at) => cluster.step(at),
+            Action::Remove => cluster.removed = true,
+            Action::Crash(at) => {
                 let state = self.damaged(cluster.hosts[at].ipam.saved_state());
                 let host = &mut cluster.hosts[at];
                 host.crashes += 1;
-                host.heard.clear();
+                host.received.clear();
                 host.ipam =
                     Ipam::restore(self.network.clone(), node_id(at), self.timing(), state).unwrap();
                 cluster.publish(at);
             }
-            Act::Send { from, to } => {
-                let register = cluster.hosts[from].published.clone();
-                cluster.hosts[to].coming.insert(from, register);
+            Action::Send { from, to } => {
+                let record = cluster.hosts[from].published.clone();
+                cluster.hosts[to].in_flight.insert(from, record);
             }
-            Act::Hear { from, to } => {
+            Action::Receive { from, to } => {
                 let host = &mut cluster.hosts[to];
-                let register = host.coming.remove(&from)?;
-                let heard = host.heard.get(&from).map_or(0, |heard| heard.version);
-                if register.version > heard {
-                    host.heard.insert(from, register);
+                let record = host.in_flight.remove(&from)?;
+                let received = host.received.get(&from).map_or(0, |received| received.version);
+                if record.version > received {
+                    host.received.insert(from, record);
                     cluster.step(to);
                 }
             }
@@ -331,7 +350,7 @@ impl Model for Lending {
 
     fn within_boundary(&self, cluster: &Cluster) -> bool {
         let lent = cluster.hosts[0].published.loans.loans.values();
-        let few_turns = lent.map(|loan| loan.seq).all(|seq| seq <= self.turns);
+        let few_turns = lent.map(|loan| loan.seq).all(|seq| seq <= self.max_delegations);
         few_turns && cluster.hosts.iter().all(|host| host.published.version <= self.versions)
     }
 
@@ -347,32 +366,32 @@ impl Model for Lending {
                 in_use.sort();
                 in_use.windows(2).all(|pair| pair[0] != pair[1])
             }),
-            Property::<Self>::always(TWO_OWNERS, |lending, cluster| {
-                let differ = |at| cluster.accepted(lending, at).windows(2).all(|p| p[0] != p[1]);
+            Property::<Self>::always(TWO_OWNERS, |model, cluster| {
+                let differ = |at| cluster.accepted(model, at).windows(2).all(|p| p[0] != p[1]);
                 (0..cluster.hosts.len()).all(differ)
             }),
-            Property::<Self>::sometimes(REUSED, |lending, cluster| {
+            Property::<Self>::sometimes(REUSED, |model, cluster| {
                 let running = |host: &Host| host.running.is_some();
-                !lending.removal || cluster.hosts.iter().all(running)
+                !model.removal || cluster.hosts.iter().all(running)
             }),
             Property::<Self>::sometimes("an address moves to another node", |_, cluster| {
                 let [first, second, ..] = &cluster.hosts[..] else { return false };
                 let had = !first.published.holds.released.is_empty();
                 had && first.running.is_none() && second.running.is_some()
             }),
-            Property::<Self>::sometimes(TRANSFERRED, |lending, cluster| {
+            Property::<Self>::sometimes(TRANSFERRED, |model, cluster| {
                 let transferred_by = |host: &Host, ip| {
                     host.published.holds.held.values().any(|hold| hold.transferred.contains(&ip))
                 };
                 let mut in_use = cluster.hosts.iter().filter_map(|host| Some(host.running?.ip));
-                lending.idle.is_zero()
+                model.idle.is_zero()
                     || in_use.any(|ip| cluster.hosts.iter().any(|host| transferred_by(host, ip)))
             }),
         ]
     }
 }
 
-impl Lending {
+impl IpamModel {
     /// Creates a model in which only the address .6 is assignable.
     fn new() -> Self {
         Self::within("10.0.0.0/29", 2..6)
@@ -402,13 +421,13 @@ impl Lending {
             network: Arc::new(serde_json::from_value(network).unwrap()),
             asks: vec![Some(ANY); 2],
             crashes: [0; 3],
-            turns: 3,
+            max_delegations: 3,
             versions: 7,
-            forgets: None,
+            lost_state: None,
             removal: false,
-            credulous: false,
+            skips_validation: false,
             idle: Duration::ZERO,
-            past: Vec::new(),
+            initial_actions: Vec::new(),
         }
     }
 
@@ -422,10 +441,10 @@ impl Lending {
 
     fn damaged(&self, state: &State) -> State {
         let mut file = serde_json::to_value(state).unwrap();
-        match self.forgets {
-            Some(Forgets::Released) => file["holds"]["released"] = serde_json::json!([]),
-            Some(Forgets::Loans) => file["loans"]["loans"] = serde_json::json!([]),
-            Some(Forgets::Transferred) => {
+        match self.lost_state {
+            Some(LostState::Released) => file["holds"]["released"] = serde_json::json!([]),
+            Some(LostState::Loans) => file["loans"]["loans"] = serde_json::json!([]),
+            Some(LostState::Transferred) => {
                 for pair in file["holds"]["held"].as_array_mut().unwrap() {
                     pair[1]["ceded"] = serde_json::json!([]);
                 }
@@ -440,7 +459,7 @@ impl Cluster {
     fn with_view<T>(&mut self, at: usize, act: impl FnOnce(&mut Ipam, &View<'_>) -> T) -> T {
         let removed = self.removed && at == 0;
         let host = &mut self.hosts[at];
-        act(&mut host.ipam, &view(&host.heard, removed))
+        act(&mut host.ipam, &view(&host.received, removed))
     }
 
     fn step(&mut self, at: usize) {
@@ -475,15 +494,15 @@ impl Cluster {
     }
 
     /// Returns the addresses that host `at` accepts for any node, sorted.
-    fn accepted(&self, lending: &Lending, at: usize) -> Vec<IpAddr> {
-        let mut known = self.hosts[at].heard.clone();
+    fn accepted(&self, model: &IpamModel, at: usize) -> Vec<IpAddr> {
+        let mut known = self.hosts[at].received.clone();
         known.insert(at, self.hosts[at].published.clone());
         let view = view(&known, self.removed && at == 0);
         let mut accepted: Vec<IpAddr> = known
             .iter()
-            .filter_map(|(&from, register)| Some((from, register.running?)))
+            .filter_map(|(&from, record)| Some((from, record.running?)))
             .filter(|(from, grant)| {
-                lending.credulous || accepts(&lending.network, node_id(*from), grant, &view)
+                model.skips_validation || accepts(&model.network, node_id(*from), grant, &view)
             })
             .map(|(_, grant)| grant.ip)
             .collect();
@@ -493,11 +512,11 @@ impl Cluster {
 }
 
 fn view(known: &BTreeMap<usize, Arc<Published>>, removed: bool) -> View<'_> {
-    let by_node = || known.iter().map(|(&from, register)| (node_id(from), register));
+    let by_node = || known.iter().map(|(&from, record)| (node_id(from), record));
     View {
-        loans: by_node().map(|(node, register)| (node, &register.loans)).collect(),
-        holds: by_node().map(|(node, register)| (node, &register.holds)).collect(),
-        wants: by_node().map(|(node, register)| (node, &register.wants)).collect(),
+        loans: by_node().map(|(node, record)| (node, &record.loans)).collect(),
+        holds: by_node().map(|(node, record)| (node, &record.holds)).collect(),
+        wants: by_node().map(|(node, record)| (node, &record.wants)).collect(),
         live: (0..3).map(node_id).collect(),
         revoked: removed.then(|| node_id(1)).into_iter().collect(),
         ..View::default()

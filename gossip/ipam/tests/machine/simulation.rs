@@ -60,7 +60,7 @@ fn finds_a_fault(forgotten: &'static str) -> bool {
 
 const RNG: RngAlgorithm = RngAlgorithm::ChaCha;
 
-fn play_all(cluster: &mut Cluster, acts: &[Act]) -> Result<(), String> {
+fn play_all(cluster: &mut Cluster, acts: &[Action]) -> Result<(), String> {
     for (turn, act) in acts.iter().enumerate() {
         let at = play(cluster, act);
         let checked = cluster.check().and_then(|()| match at {
@@ -73,7 +73,7 @@ fn play_all(cluster: &mut Cluster, acts: &[Act]) -> Result<(), String> {
 }
 
 #[derive(Clone, Debug)]
-enum Act {
+enum Action {
     Allocate(Index, Family),
     AllocateFixed(Index, u128, Family),
     AllocateAndCrash(Index, Family),
@@ -81,7 +81,7 @@ enum Act {
     Release(Index, Index),
     Step(Index, BTreeSet<usize>),
     /// Delivers one node's current records to another and leaves copies in flight.
-    Talk(Index, Index),
+    Sync(Index, Index),
     Send(Index, Index),
     /// Delivers a message in flight. If the flag is set, a copy stays in flight.
     Deliver(Index, bool),
@@ -93,31 +93,31 @@ enum Act {
     Remove(Index),
     /// An operator removes a node that is still running.
     RemoveWrongly(Index),
-    HearOfRemovals(Index),
+    LearnRemovals(Index),
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn act() -> impl Strategy<Value = Action> {
     let family = prop_oneof![3 => Just(Family::V4), 1 => Just(Family::V6)];
     let any = any::<Index>;
     prop_oneof![
-        6 => (any(), family.clone()).prop_map(|(at, family)| Act::Allocate(at, family)),
+        6 => (any(), family.clone()).prop_map(|(at, family)| Action::Allocate(at, family)),
         6 => (any(), 2_u128..9, family.clone())
-            .prop_map(|(at, offset, family)| Act::AllocateFixed(at, offset, family)),
-        1 => (any(), family).prop_map(|(at, family)| Act::AllocateAndCrash(at, family)),
-        6 => (any(), any()).prop_map(|(at, which)| Act::Retry(at, which)),
-        6 => (any(), any()).prop_map(|(at, which)| Act::Release(at, which)),
+            .prop_map(|(at, offset, family)| Action::AllocateFixed(at, offset, family)),
+        1 => (any(), family).prop_map(|(at, family)| Action::AllocateAndCrash(at, family)),
+        6 => (any(), any()).prop_map(|(at, which)| Action::Retry(at, which)),
+        6 => (any(), any()).prop_map(|(at, which)| Action::Release(at, which)),
         12 => (any(), proptest::collection::btree_set(0_usize..5, 0..2))
-            .prop_map(|(at, unheard)| Act::Step(at, unheard)),
-        16 => (any(), any()).prop_map(|(from, to)| Act::Talk(from, to)),
-        4 => (any(), any()).prop_map(|(from, to)| Act::Send(from, to)),
-        16 => (any(), proptest::bool::weighted(0.2)).prop_map(|(m, keep)| Act::Deliver(m, keep)),
-        3 => any().prop_map(Act::Lose),
-        3 => any().prop_map(Act::Crash),
-        4 => (1_u64..700).prop_map(Act::Pass),
-        1 => (1_u64..500).prop_map(Act::SetClockBack),
-        1 => any().prop_map(Act::Remove),
-        1 => any().prop_map(Act::RemoveWrongly),
-        3 => any().prop_map(Act::HearOfRemovals),
+            .prop_map(|(at, unreachable)| Action::Step(at, unreachable)),
+        16 => (any(), any()).prop_map(|(from, to)| Action::Sync(from, to)),
+        4 => (any(), any()).prop_map(|(from, to)| Action::Send(from, to)),
+        16 => (any(), proptest::bool::weighted(0.2)).prop_map(|(m, keep)| Action::Deliver(m, keep)),
+        3 => any().prop_map(Action::Lose),
+        3 => any().prop_map(Action::Crash),
+        4 => (1_u64..700).prop_map(Action::Pass),
+        1 => (1_u64..500).prop_map(Action::SetClockBack),
+        1 => any().prop_map(Action::Remove),
+        1 => any().prop_map(Action::RemoveWrongly),
+        3 => any().prop_map(Action::LearnRemovals),
     ]
 }
 
@@ -133,46 +133,46 @@ fn networks() -> impl Strategy<Value = Arc<Network>> {
 }
 
 /// Applies `act` and returns the affected host, if any.
-fn play(cluster: &mut Cluster, act: &Act) -> Option<usize> {
+fn play(cluster: &mut Cluster, act: &Action) -> Option<usize> {
     let present = cluster.present();
     let place = |index: &Index| present[index.index(present.len())];
     match act {
-        Act::Allocate(at, family) => {
+        Action::Allocate(at, family) => {
             let _ = cluster.allocate(place(at), Ask::Any(*family));
             Some(place(at))
         }
-        Act::AllocateFixed(at, offset, family) => {
+        Action::AllocateFixed(at, offset, family) => {
             let ip = cluster.network.pool(*family)?.subnet.nth(*offset)?;
             let _ = cluster.allocate(place(at), Ask::Fixed(ip));
             Some(place(at))
         }
-        Act::AllocateAndCrash(at, family) => {
+        Action::AllocateAndCrash(at, family) => {
             cluster.allocate_and_crash(place(at), Ask::Any(*family));
             Some(place(at))
         }
-        Act::Retry(at, which) => {
+        Action::Retry(at, which) => {
             let endpoint = pick(cluster.hosts[place(at)].waiting.keys(), which)?;
             let _ = cluster.retry(place(at), endpoint);
             Some(place(at))
         }
-        Act::Release(at, which) => {
+        Action::Release(at, which) => {
             let endpoint = pick(cluster.hosts[place(at)].running.keys(), which)?;
             cluster.release(place(at), endpoint);
             Some(place(at))
         }
-        Act::Step(at, unheard) => {
-            cluster.step(place(at), unheard);
+        Action::Step(at, unreachable) => {
+            cluster.step(place(at), unreachable);
             Some(place(at))
         }
-        Act::Crash(at) => {
+        Action::Crash(at) => {
             cluster.crash(place(at));
             Some(place(at))
         }
-        Act::Talk(from, to) => {
+        Action::Sync(from, to) => {
             if place(from) != place(to) {
-                let before = cluster.flying.len();
+                let before = cluster.in_flight.len();
                 cluster.send(place(from), place(to));
-                let fresh = cluster.flying[before..].to_vec();
+                let fresh = cluster.in_flight[before..].to_vec();
                 for message in fresh {
                     cluster.deliver(message);
                 }
@@ -180,46 +180,46 @@ fn play(cluster: &mut Cluster, act: &Act) -> Option<usize> {
             }
             Some(place(to))
         }
-        Act::Send(from, to) => {
+        Action::Send(from, to) => {
             if place(from) != place(to) {
                 cluster.send(place(from), place(to));
             }
             None
         }
-        Act::Deliver(which, keep) if !cluster.flying.is_empty() => {
-            let which = which.index(cluster.flying.len());
+        Action::Deliver(which, keep) if !cluster.in_flight.is_empty() => {
+            let which = which.index(cluster.in_flight.len());
             let message = match keep {
-                true => cluster.flying[which].clone(),
-                false => cluster.flying.swap_remove(which),
+                true => cluster.in_flight[which].clone(),
+                false => cluster.in_flight.swap_remove(which),
             };
             cluster.deliver(message);
             None
         }
-        Act::Lose(which) if !cluster.flying.is_empty() => {
-            cluster.flying.swap_remove(which.index(cluster.flying.len()));
+        Action::Lose(which) if !cluster.in_flight.is_empty() => {
+            cluster.in_flight.swap_remove(which.index(cluster.in_flight.len()));
             None
         }
-        Act::Deliver(..) | Act::Lose(_) => None,
-        Act::Pass(seconds) => {
+        Action::Deliver(..) | Action::Lose(_) => None,
+        Action::Pass(seconds) => {
             cluster.now += seconds;
             None
         }
-        Act::SetClockBack(seconds) => {
+        Action::SetClockBack(seconds) => {
             cluster.now = cluster.now.saturating_sub(*seconds);
             None
         }
-        Act::Remove(at) => {
+        Action::Remove(at) => {
             if present.len() > 2 && cluster.removed.insert(place(at)) {
                 cluster.hosts[place(at)].stopped = true;
                 cluster.hosts[place(at)].running.clear();
             }
             None
         }
-        Act::RemoveWrongly(at) => {
+        Action::RemoveWrongly(at) => {
             cluster.removed.insert(place(at));
             None
         }
-        Act::HearOfRemovals(at) => {
+        Action::LearnRemovals(at) => {
             let removed: Vec<_> = cluster.removed.iter().copied().map(node_id).collect();
             cluster.hosts[place(at)].revoked.extend(removed);
             None

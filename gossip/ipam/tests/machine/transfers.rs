@@ -53,7 +53,7 @@ fn used_address_transfers_after_release() {
         assert_eq!((refusal.may_pass(), &refusal), (true, &kept(used.ip, holder)));
         let endpoint = *cluster.hosts[holder].running.keys().next().unwrap();
         cluster.send(asker, holder);
-        for message in std::mem::take(&mut cluster.flying) {
+        for message in std::mem::take(&mut cluster.in_flight) {
             cluster.deliver(message);
         }
         cluster.step(holder, &BTreeSet::new());
@@ -90,7 +90,7 @@ fn stale_transfer_record_is_ignored() {
     cluster.allocate(2, Ask::Fixed(first.ip)).unwrap_err();
     until_served(&mut cluster, 2);
     cluster.send(1, 0);
-    let old = std::mem::take(&mut cluster.flying);
+    let old = std::mem::take(&mut cluster.in_flight);
 
     // All units return to the owner, which then delegates the block to the same node again.
     let endpoint = *cluster.hosts[2].running.keys().next().unwrap();
@@ -124,7 +124,7 @@ fn stale_transfer_record_is_ignored() {
     }
     let _ = cluster.allocate(2, Ask::Fixed(first.ip));
     cluster.send(2, 0);
-    for message in std::mem::take(&mut cluster.flying) {
+    for message in std::mem::take(&mut cluster.in_flight) {
         cluster.deliver(message);
     }
     cluster.step(0, &BTreeSet::new());
@@ -241,10 +241,10 @@ fn greedy_member_cannot_exhaust_network() {
     );
     let units = lent(&mut ipam, &view);
     assert_eq!(units.len(), 8 + 32, "{units:?}");
-    let told = View { loans: [(lender, ipam.records().loans)].into(), ..view.clone() };
+    let published = View { loans: [(lender, ipam.records().loans)].into(), ..view.clone() };
     // The 62 assignable addresses in the 8 delegated blocks count as granted.
     let (blocks, addresses) = (u64::from(u32::MAX) - 8, 253 - 32 - 62);
-    assert_eq!(refused(ipam.network(), &told), [(greedy, blocks + addresses)].into());
+    assert_eq!(refused(ipam.network(), &published), [(greedy, blocks + addresses)].into());
 
     // Using one address and its block raises each allowance by at most one.
     let address = units.iter().find_map(|unit| match unit {

@@ -38,7 +38,7 @@ pub struct Cluster {
     names: BTreeMap<Label, NetworkId>,
     /// Maps each disabled network to the network that won the conflict over its name, VNI or tag.
     conflicts: BTreeMap<NetworkId, NetworkId>,
-    parts: BTreeMap<NetworkId, Arc<Part>>,
+    parts: BTreeMap<NetworkId, Arc<NetworkState>>,
 }
 
 /// The derived state of one network.
@@ -46,8 +46,8 @@ pub struct Cluster {
 /// Successive [`Cluster`] snapshots share this value until a record of the network or of a node
 /// changes, so pointer equality detects changes.
 #[derive(Debug, Default)]
-pub(crate) struct Part {
-    places: Vec<Place>,
+pub(crate) struct NetworkState {
+    places: Vec<EndpointKey>,
     services: services::Services,
     policies: BTreeMap<Label, PolicyRecord>,
     has_draining: bool,
@@ -56,7 +56,7 @@ pub(crate) struct Part {
 
 /// The key of an endpoint in the [`ClusterView`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-struct Place {
+struct EndpointKey {
     node: NodeId,
     endpoint: EndpointId,
 }
@@ -104,11 +104,12 @@ impl Cluster {
         let (mut removed, unused) = removed(&view);
         removed.extend(ended);
         let networks = networks(&view, known, &removed);
-        let (names, conflicts) = settle(&networks);
+        let (names, conflicts) = resolve_conflicts(&networks);
         let changes = changes(&self.view, &view);
         let part = |network: &Arc<Network>| {
             let before = self.parts.get(&network.id).filter(|_| {
-                let is_same = |(old, new): &(&Member, &Member)| says_same(old, new, network.id);
+                let is_same =
+                    |(old, new): &(&Member, &Member)| is_member_unchanged(old, new, network.id);
                 self.network(network.id) == Some(network)
                     && self.conflict(network.id)
                         == conflicts.get(&network.id).map(|id| &networks[id])
@@ -121,7 +122,7 @@ impl Cluster {
     }
 
     /// Returns the derived state of `network`. The pointer changes whenever the state does.
-    pub(crate) fn part(&self, network: NetworkId) -> Option<&Arc<Part>> {
+    pub(crate) fn part(&self, network: NetworkId) -> Option<&Arc<NetworkState>> {
         self.parts.get(&network)
     }
 
@@ -205,7 +206,7 @@ impl Cluster {
         places.map(move |place| self.placed(network, *place))
     }
 
-    fn placed(&self, network: NetworkId, place: Place) -> Placed<'_> {
+    fn placed(&self, network: NetworkId, place: EndpointKey) -> Placed<'_> {
         let member = &self.view.members[&place.node];
         Placed {
             node: place.node,
@@ -216,7 +217,7 @@ impl Cluster {
 
     /// Returns the input for the IPAM state machine of `network`.
     pub fn space_view(&self, network: NetworkId) -> weft_ipam::View<'_> {
-        let mut view = registers(&self.view, network);
+        let mut view = ipam_records(&self.view, network);
         for placed in self.endpoints(network) {
             let owner = (placed.node, placed.endpoint.id);
             view.endpoints.extend(placed.endpoint.ips().map(|ip| (ip, owner)));
@@ -264,14 +265,14 @@ impl Cluster {
     }
 }
 
-fn part(view: &ClusterView, network: &Network) -> Part {
-    let registers = registers(view, network.id);
-    let places = places(view, network, &registers);
-    let services = services::services(view, network, &registers, &places);
+fn part(view: &ClusterView, network: &Network) -> NetworkState {
+    let ipam_records = ipam_records(view, network.id);
+    let places = places(view, network, &ipam_records);
+    let services = services::services(view, network, &ipam_records, &places);
     let policies = policies::policies(view, network.id);
     let conditions = view.members.values().filter_map(|member| member.conditions.get(&network.id));
     let has_draining = conditions.flat_map(BTreeMap::values).any(|condition| condition.draining);
-    Part { places, services, policies, has_draining, refused: OnceLock::new() }
+    NetworkState { places, services, policies, has_draining, refused: OnceLock::new() }
 }
 
 /// Returns the old and new records of each member that changed.
@@ -294,7 +295,7 @@ fn changes<'a>(
 
 /// Returns whether a member's liveness, node record and records for `network` are unchanged,
 /// ignoring drain acks.
-fn says_same(old: &Member, new: &Member, network: NetworkId) -> bool {
+fn is_member_unchanged(old: &Member, new: &Member, network: NetworkId) -> bool {
     old.liveness == new.liveness
         && old.node == new.node
         && old.endpoints.get(&network) == new.endpoints.get(&network)
@@ -331,15 +332,16 @@ fn networks(
     known: &BTreeMap<NetworkId, Network>,
     removed: &BTreeSet<NetworkId>,
 ) -> BTreeMap<NetworkId, Arc<Network>> {
-    let heard = view.members.values().flat_map(|member| member.networks.values());
-    let heard = heard.filter_map(|record| match record {
+    let published = view.members.values().flat_map(|member| member.networks.values());
+    let published = published.filter_map(|record| match record {
         NetworkRecord::Defined(network) => Some(network),
         NetworkRecord::Removed | NetworkRecord::Unused => None,
     });
     let mut networks: BTreeMap<NetworkId, Arc<Network>> = BTreeMap::new();
     // Host-local networks are never gossiped, so ignore any that appear in a member's records.
-    let heard = heard.filter(|network| !network.driver.is_local());
-    for network in known.values().chain(heard).filter(|network| !removed.contains(&network.id)) {
+    let published = published.filter(|network| !network.driver.is_local());
+    for network in known.values().chain(published).filter(|network| !removed.contains(&network.id))
+    {
         let first = networks.entry(network.id).or_insert_with(|| Arc::new(network.clone()));
         // Two hosts created the same network concurrently. The lower creator id wins.
         if network.creator < first.creator {
@@ -360,7 +362,7 @@ fn networks(
 /// Conflicts arise from concurrent creation or from a partition. An encrypted network wins, so that
 /// its name never resolves to an unencrypted network; then the lower id wins. Host-local networks
 /// rank last, because all hosts must agree on the winner among overlay networks.
-fn settle(
+fn resolve_conflicts(
     networks: &BTreeMap<NetworkId, Arc<Network>>,
 ) -> (BTreeMap<Label, NetworkId>, BTreeMap<NetworkId, NetworkId>) {
     let mut names = BTreeMap::new();
@@ -407,7 +409,11 @@ pub fn is_mistakable(one: &Network, other: &Network) -> bool {
 ///
 /// Endpoint ids are random, so a duplicate on another node is forged. Both endpoints are kept, so
 /// that a forgery cannot hide the original.
-fn places(view: &ClusterView, network: &Network, registers: &weft_ipam::View<'_>) -> Vec<Place> {
+fn places(
+    view: &ClusterView,
+    network: &Network,
+    ipam_records: &weft_ipam::View<'_>,
+) -> Vec<EndpointKey> {
     let members = view.members.values().filter(|member| member.liveness != Liveness::Left);
     let endpoints = members.flat_map(|member| {
         let endpoints = member.endpoints.get(&network.id).into_iter().flat_map(|all| all.values());
@@ -415,16 +421,16 @@ fn places(view: &ClusterView, network: &Network, registers: &weft_ipam::View<'_>
     });
     let granted = endpoints.filter(|(node, endpoint)| {
         let mut grants = endpoint.addresses.iter();
-        grants.all(|grant| weft_ipam::accepts(network, *node, grant, registers))
+        grants.all(|grant| weft_ipam::accepts(network, *node, grant, ipam_records))
     });
     let mut places: Vec<_> =
-        granted.map(|(node, endpoint)| Place { node, endpoint: endpoint.id }).collect();
+        granted.map(|(node, endpoint)| EndpointKey { node, endpoint: endpoint.id }).collect();
     places.sort_unstable_by_key(|place| (place.endpoint, place.node));
     places
 }
 
 /// Collects the IPAM records that all members have published for `network`.
-fn registers(view: &ClusterView, network: NetworkId) -> weft_ipam::View<'_> {
+fn ipam_records(view: &ClusterView, network: NetworkId) -> weft_ipam::View<'_> {
     let members = || view.members.values();
     let live = members().filter(|member| member.liveness == Liveness::Alive);
     weft_ipam::View {

@@ -46,9 +46,9 @@ use weft_model::{DnsName, EndpointId, Key, NetworkId, Node, Record};
 pub use self::exposure::HOST_SANDBOX;
 use self::{
     address_space::AddressSpaces,
-    cluster_cache::Known,
-    endpoint_lifecycle::Work,
-    outputs::Told,
+    cluster_cache::ClusterCache,
+    endpoint_lifecycle::KernelOps,
+    outputs::Outputs,
     pending::{PendingRequest, WaitReason},
     requests::Requests,
 };
@@ -65,10 +65,10 @@ use crate::{
 pub const GRANT_DEADLINE: Duration = Duration::from_secs(5);
 /// The maximum time a request waits for an unknown network, which another node may have just
 /// created.
-const NETWORK_DEADLINE: Duration = Duration::from_secs(1);
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum interval between reconcile passes on an idle node. Periodic passes expire address
 /// quarantines and retry failed operations.
-const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of reconcile rounds per event, chosen to exceed any chain of follow-up
 /// changes. Remaining work waits for the next event.
 const MAX_ROUNDS: usize = 8;
@@ -114,11 +114,11 @@ pub struct Controller {
     random: StdRng,
     store: Store,
     spaces: AddressSpaces,
-    known: Known,
+    cache: ClusterCache,
     host: Host,
     requests: Requests,
-    work: Work,
-    told: Told,
+    kernel_ops: KernelOps,
+    outputs: Outputs,
     effects: Vec<Effect>,
 }
 
@@ -152,19 +152,19 @@ impl Controller {
         let me = config.host.me;
         state.resume(&ports, boot, now.unix);
         let spaces = AddressSpaces::restore(&state, me, config.timing, now.unix)?;
-        let told = Told::new(config.domain.clone());
-        let known = Known::new(me, peers, &state);
-        let work = Work::resume(&state, &ports);
+        let outputs = Outputs::new(config.domain.clone());
+        let cache = ClusterCache::new(me, peers, &state);
+        let kernel_ops = KernelOps::resume(&state, &ports);
         let mut node = Self {
             now,
             random: StdRng::from_seed(config.seed),
             store: Store::new(Arc::new(state)),
             spaces,
-            known,
+            cache,
             host: Host { node, data_plane: Arc::default(), verdicts: Arc::default() },
             requests: Requests::default(),
-            work,
-            told,
+            kernel_ops,
+            outputs,
             effects: Vec::new(),
             config,
         };
@@ -172,27 +172,27 @@ impl Controller {
         node.publish();
         node.effects.clear();
         // The first snapshot must already include this node.
-        node.understand();
+        node.refresh_cluster();
         Ok(node)
     }
 
     /// Returns this node's public records, which seed gossip at start-up.
     pub fn records(&self) -> &BTreeMap<Key, Record> {
-        &self.known.own().public
+        &self.cache.own().public
     }
 
     /// Applies `event` and returns the resulting effects, which the caller must execute in order.
     pub fn step(&mut self, now: Now, event: Event) -> Vec<Effect> {
         self.now = now;
-        match self.take_in(event) {
+        match self.apply_event(event) {
             Scope::Nothing => {}
-            Scope::Names => self.tell_names(),
-            Scope::Everything => self.settle(),
+            Scope::Names => self.emit_dns(),
+            Scope::Everything => self.reconcile(),
         }
         mem::take(&mut self.effects)
     }
 
-    fn take_in(&mut self, event: Event) -> Scope {
+    fn apply_event(&mut self, event: Event) -> Scope {
         match event {
             Event::Request(id, request) => self.request(id, request),
             Event::Cancelled(id) => self.cancel(id),
@@ -200,24 +200,24 @@ impl Controller {
                 self.store.written();
                 self.spaces.written();
             }
-            Event::Disk(Err(reason)) => self.undo(reason),
+            Event::Disk(Err(reason)) => self.roll_back(reason),
             Event::View(view) => {
-                let before = Arc::clone(&self.known.cluster);
-                if !self.known.hear(self.config.host.me, view) {
+                let before = Arc::clone(&self.cache.cluster);
+                if !self.cache.set_view(self.config.host.me, view) {
                     return Scope::Nothing;
                 }
-                self.succeed_removed(&before);
+                self.inherit_from_removed(&before);
             }
             Event::Node(node) => self.host.node = node,
             Event::Verdicts(verdicts) => self.host.verdicts = verdicts,
             Event::DataPlane(status) => {
                 let before = mem::replace(&mut self.host.data_plane, status);
-                self.list_ports_once();
-                let taken = self.note_floating(&before);
+                self.resync_ports();
+                let taken = self.record_floating_claims(&before);
                 if !taken && before.services == self.host.data_plane.services {
                     return Scope::Names;
                 }
-                let news = [taken, self.acknowledge(), self.note_claims()];
+                let news = [taken, self.acknowledge(), self.record_port_claims()];
                 if news == [false; 3] && !self.requests.has_port_changes() {
                     return Scope::Names;
                 }
@@ -229,7 +229,7 @@ impl Controller {
                 if !self.is_due() {
                     return Scope::Nothing;
                 }
-                self.known.let_time_pass();
+                self.cache.recheck_future_revisions();
             }
         }
         Scope::Everything
@@ -246,9 +246,9 @@ impl Controller {
                 self.end_network(network);
                 self.answer(id, Ok(Answer::Done));
             }
-            Request::Attach(request) => self.pend(id, PendingRequest::Attach(Box::new(request))),
+            Request::Attach(request) => self.enqueue(id, PendingRequest::Attach(Box::new(request))),
             Request::Reserve { network, ask } => {
-                self.pend(id, PendingRequest::Reserve { network, ask });
+                self.enqueue(id, PendingRequest::Reserve { network, ask });
             }
             Request::Release(reservation) => {
                 if !self.state().endpoints.by_id.contains_key(&reservation) {
@@ -271,7 +271,7 @@ impl Controller {
                 self.answer(id, drained.map(Answer::Endpoints));
             }
             Request::Ports(endpoint, requests) => self.change_ports(id, endpoint, requests),
-            Request::Service(order) => self.pend(id, PendingRequest::Service(Box::new(order))),
+            Request::Service(order) => self.enqueue(id, PendingRequest::Service(Box::new(order))),
             Request::Expose { network, addresses } => self.expose(id, network, addresses),
             Request::Hide { network } => self.hide(id, &network),
             Request::AddPolicy { network, policy } => {
@@ -292,43 +292,43 @@ impl Controller {
     /// Returns whether a tick needs a full reconcile pass. Walking every endpoint on every tick
     /// (twice a second) would be too expensive.
     fn is_due(&self) -> bool {
-        let (at, in_warm_up) = self.told.settled();
+        let (at, in_warm_up) = self.outputs.settled();
         in_warm_up
             || self.store.failure().is_some()
             || self.requests.is_waiting()
             || self.has_unused_vips()
             || self.spaces.has_released()
-            || self.told.keeps_too_long(self.now.uptime, self.config.keep_unused)
-            || self.now.uptime.saturating_sub(at) >= LONGEST_PAUSE
+            || self.outputs.has_expired_idle_network(self.now.uptime, self.config.keep_unused)
+            || self.now.uptime.saturating_sub(at) >= MAX_IDLE_INTERVAL
     }
 
     /// Recomputes all outputs from the local state and the cluster's records.
-    fn settle(&mut self) {
-        self.told.begin(self.now.uptime, self.is_warming_up());
+    fn reconcile(&mut self) {
+        self.outputs.begin(self.now.uptime, self.is_warming_up());
         // One round can create work for the next: the node may delegate a block to itself, or
         // release an address that a pending request needs.
         for _ in 0..MAX_ROUNDS {
-            self.understand();
-            self.note_verdicts();
+            self.refresh_cluster();
+            self.record_verdicts();
             self.drop_removed_networks();
             self.step_spaces();
             self.reserve_for_orphans();
             self.grant_pending();
-            self.return_unused_vips();
+            self.release_unused_vips();
             self.acknowledge();
             self.write();
-            self.tell();
-            let given_up = self.answer_port_changes();
+            self.emit_outputs();
+            let ports_cleared = self.answer_port_changes();
             if !self.acknowledge()
-                && !self.known.is_stale()
+                && !self.cache.is_stale()
                 && !self.spaces.has_released()
-                && !given_up
+                && !ports_cleared
             {
                 break;
             }
         }
-        self.tell_names();
-        self.list_ports_once();
+        self.emit_dns();
+        self.resync_ports();
         self.start_kernel_work();
         // A response is held until all earlier changes are on disk. The last round may have queued
         // a response after its own write, and no other event would trigger that write.
@@ -358,16 +358,16 @@ impl Controller {
     /// Rolls back to the durable state after a failed write and fails the requests that were
     /// waiting for it. Later passes rediscover the cluster and kernel changes that the rollback
     /// discards.
-    fn undo(&mut self, reason: String) {
+    fn roll_back(&mut self, reason: String) {
         tracing::warn!(
             reason,
             "failed to write the agent state; rejecting changes until a write succeeds"
         );
         self.store.refused(self.now.uptime, reason);
         self.spaces.revert();
-        self.known.forget_understanding();
-        self.refuse_unwritten();
-        self.work.look_again();
+        self.cache.invalidate();
+        self.fail_unwritten();
+        self.kernel_ops.schedule_resync();
     }
 
     fn state(&self) -> &LocalState {
@@ -378,11 +378,11 @@ impl Controller {
     pub fn snapshot(&self) -> Snapshot {
         Snapshot {
             me: self.config.host.me,
-            cluster: Arc::clone(&self.known.cluster),
+            cluster: Arc::clone(&self.cache.cluster),
             state: self.store.durable().share(),
             warming_up: self.is_warming_up(),
             disk_failure: self.store.failure().map(str::to_owned),
-            disconnected: self.work.disconnected(),
+            disconnected: self.kernel_ops.disconnected(),
         }
     }
 

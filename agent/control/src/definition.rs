@@ -4,7 +4,7 @@
 //! stores the result and publishes it through gossip.
 
 mod macvlan;
-pub(crate) use macvlan::without_addresses;
+pub(crate) use macvlan::reserve_host_addresses;
 mod options;
 
 use std::{
@@ -21,7 +21,7 @@ use crate::{
     refusal::{Refusal, refuse},
     request::CreateNetwork,
 };
-use options::{options, refuse_narrow};
+use options::{check_ipv6_mtu, options};
 
 /// The range from which overlay networks get an automatic IPv4 /24. Host-local networks use the
 /// separate `LOCAL_POOL`, because other hosts cannot see which subnets they occupy.
@@ -29,7 +29,7 @@ const DEFAULT_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 32, 0, 0), 1
 const LOCAL_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 48, 0, 0), 12);
 const DEFAULT_PREFIX: u8 = 24;
 /// The maximum number of block owners among which a network's address space is divided.
-const LENDERS: usize = 5;
+const MAX_BLOCK_OWNERS: usize = 5;
 
 /// Builds the definition of the network that `request` describes.
 ///
@@ -146,9 +146,9 @@ fn define_as(
     refuse_bulk("labels", label_bytes(&request.labels))?;
     refuse_bulk("aux_addresses", request.aux_addresses.keys().map(String::len).sum())?;
     let pools = pools(request, id, me, cluster)?;
-    refuse_narrow(&chosen.options, &pools)?;
+    check_ipv6_mtu(&chosen.options, &pools)?;
     if let Some(macvlan) = &chosen.options.macvlan {
-        macvlan::refuse_neighbours(request, macvlan, &pools, cluster)?;
+        macvlan::check_shared_parent(request, macvlan, &pools, cluster)?;
     }
     // As in Docker, a macvlan network without a parent interface is internal.
     let alone = chosen.options.macvlan.is_some_and(|macvlan| macvlan.parent.is_none());
@@ -196,7 +196,7 @@ fn pools(
         // Skip the overlap check for macvlan networks, which normally share the subnet of a host
         // link.
         if request.driver.has_gateway() {
-            refuse_overlap(*subnet, carriers, cluster)?;
+            check_host_overlap(*subnet, carriers, cluster)?;
         }
     }
     if subnets.is_empty() {
@@ -209,10 +209,11 @@ fn pools(
     let mut pools = Vec::new();
     for (&family, &subnet) in &subnets {
         let inside = |ip: &IpAddr| subnet.contains(*ip);
-        let gateway = one("gateways", family, request.gateways.iter().copied().filter(inside))?;
+        let gateway =
+            at_most_one("gateways", family, request.gateways.iter().copied().filter(inside))?;
         let ranges = request.ip_ranges.iter().copied();
         let ranges = ranges.filter(|range| subnet.net().contains(range));
-        let range = one("ip_ranges", family, ranges)?;
+        let range = at_most_one("ip_ranges", family, ranges)?;
         let pool = Pool {
             subnet,
             gateway: gateway.unwrap_or_else(|| subnet.first_host()),
@@ -226,13 +227,13 @@ fn pools(
         };
         pools.push(pool.checked().map_err(|error| Refusal::field("subnets", error.to_string()))?);
     }
-    refuse_strays(request, &pools)?;
+    check_inside_subnets(request, &pools)?;
     Ok(pools)
 }
 
 /// Rejects gateways, ranges and auxiliary addresses outside every subnet, which would otherwise be
 /// silently ignored. Also rejects an auxiliary address that equals a gateway.
-fn refuse_strays(request: &CreateNetwork, pools: &[Pool]) -> Result<(), Refusal> {
+fn check_inside_subnets(request: &CreateNetwork, pools: &[Pool]) -> Result<(), Refusal> {
     let subnets = pools.iter().map(|pool| pool.subnet.to_string()).collect::<Vec<_>>().join(", ");
     let stray = |net: IpNet| !pools.iter().any(|pool| pool.subnet.net().contains(&net));
     let outside = |value: String| {
@@ -263,7 +264,7 @@ fn refuse_strays(request: &CreateNetwork, pools: &[Pool]) -> Result<(), Refusal>
     Ok(())
 }
 
-fn one<T: ToString>(
+fn at_most_one<T: ToString>(
     field: &'static str,
     family: Family,
     values: impl Iterator<Item = T>,
@@ -290,11 +291,15 @@ pub enum Carriers {
 }
 
 /// The shortest prefix length at which a host route blocks overlapping subnets.
-const WIDEST_ROUTE: u8 = 8;
+const MIN_ROUTE_PREFIX_LEN: u8 = 8;
 
 /// Rejects a subnet that overlaps a route or contains a DNS resolver of a participating host,
 /// because that host's containers could no longer reach those addresses.
-fn refuse_overlap(subnet: Subnet, carriers: Carriers, cluster: &Cluster) -> Result<(), Refusal> {
+fn check_host_overlap(
+    subnet: Subnet,
+    carriers: Carriers,
+    cluster: &Cluster,
+) -> Result<(), Refusal> {
     let carries = |node| match carriers {
         Carriers::All => true,
         Carriers::Only(only) => node == only,
@@ -302,7 +307,8 @@ fn refuse_overlap(subnet: Subnet, carriers: Carriers, cluster: &Cluster) -> Resu
     for member in cluster.members().filter(|member| carries(member.id)) {
         let Some(node) = &member.node else { continue };
         // Wider routes act as default routes (such as 0.0.0.0/1) and would block every subnet.
-        let mut routes = node.routes.iter().filter(|route| route.prefix_len() >= WIDEST_ROUTE);
+        let mut routes =
+            node.routes.iter().filter(|route| route.prefix_len() >= MIN_ROUTE_PREFIX_LEN);
         if let Some(route) = routes.find(|route| subnet.overlaps(**route)) {
             return refuse(
                 "subnets",
@@ -347,7 +353,7 @@ pub fn free_subnet(
         .find_map(|net| {
             let subnet = Subnet::try_from(IpNet::V4(net)).expect("a private /24 is a valid subnet");
             let free = !taken.iter().any(|other| subnet.overlaps(*other));
-            (free && refuse_overlap(subnet, carriers, cluster).is_ok()).then_some(subnet)
+            (free && check_host_overlap(subnet, carriers, cluster).is_ok()).then_some(subnet)
         })
         .ok_or_else(|| {
             Refusal::conflict(
@@ -382,7 +388,7 @@ fn lenders(id: NetworkId, me: NodeId, cluster: &Cluster) -> Vec<NodeId> {
     let mut nodes: Vec<NodeId> = cluster.alive().into_iter().chain([me]).collect();
     nodes.sort_by_cached_key(|node| id.digest(node.as_bytes()));
     nodes.dedup();
-    nodes.truncate(LENDERS);
+    nodes.truncate(MAX_BLOCK_OWNERS);
     nodes
 }
 

@@ -16,11 +16,11 @@ use weft_model::{
 
 /// The time in seconds for which an unreachable peer stays cached. Generous, because the peer's
 /// forwarding entries and address blocks expire with it.
-const KEPT_SECONDS: u64 = 7 * 86_400;
+const PEER_TTL_SECONDS: u64 = 7 * 86_400;
 
 /// The resolution in seconds of a peer's last-seen time. Coarse, so that the timestamp alone rarely
 /// causes a disk write.
-const HEARD_STEP_SECONDS: u64 = 3600;
+const LAST_SEEN_STEP_SECONDS: u64 = 3600;
 
 /// The last known records of each peer.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
@@ -65,13 +65,13 @@ impl PeerCache {
     /// Returns `view` extended with every cached peer that gossip has not reported yet, marked as
     /// suspect.
     pub fn complete(&self, view: &Arc<ClusterView>) -> Arc<ClusterView> {
-        let missing: Vec<_> = self.nodes.iter().filter(|(id, _)| !is_heard(view, **id)).collect();
+        let missing: Vec<_> = self.nodes.iter().filter(|(id, _)| !is_seen(view, **id)).collect();
         if missing.is_empty() {
             return Arc::clone(view);
         }
         let mut whole = ClusterView::clone(view);
         for (id, peer) in missing {
-            whole.members.insert(*id, peer.silent());
+            whole.members.insert(*id, peer.as_suspect());
         }
         Arc::new(whole)
     }
@@ -79,7 +79,7 @@ impl PeerCache {
     /// Drops peers that appear in `view` or were removed from the cluster. From then on gossip is
     /// authoritative for them, including when it expires them.
     pub fn forget_heard(&mut self, view: &ClusterView) {
-        self.nodes.retain(|id, _| !is_heard(view, *id));
+        self.nodes.retain(|id, _| !is_seen(view, *id));
         self.forget_removed(&view.removed);
     }
 
@@ -90,7 +90,7 @@ impl PeerCache {
 
     /// Returns whether `view` has a node record for every cached peer.
     pub fn are_all_in(&self, view: &ClusterView) -> bool {
-        self.nodes.keys().all(|id| is_heard(view, *id))
+        self.nodes.keys().all(|id| is_seen(view, *id))
     }
 
     /// Returns whether the cache has records of `node`.
@@ -116,25 +116,26 @@ impl PeerCache {
             if member.node.is_none() {
                 continue;
             }
-            let silent = member.liveness != Liveness::Alive;
+            let is_unreachable = member.liveness != Liveness::Alive;
             let before = self.nodes.get(&member.id).map(|peer| peer.heard);
-            let stands = |heard: &u64| silent || heard.abs_diff(now) < HEARD_STEP_SECONDS;
-            let heard = before.filter(stands).unwrap_or(now);
+            let is_current =
+                |heard: &u64| is_unreachable || heard.abs_diff(now) < LAST_SEEN_STEP_SECONDS;
+            let heard = before.filter(is_current).unwrap_or(now);
             self.nodes.insert(member.id, CachedPeer { heard, member: Arc::clone(member) });
         }
-        self.nodes.retain(|_, peer| peer.heard.saturating_add(KEPT_SECONDS) > now);
+        self.nodes.retain(|_, peer| peer.heard.saturating_add(PEER_TTL_SECONDS) > now);
         self.forget_removed(&view.removed);
     }
 }
 
 /// Returns whether the node record of `id` has arrived since the agent started.
-fn is_heard(view: &ClusterView, id: NodeId) -> bool {
+fn is_seen(view: &ClusterView, id: NodeId) -> bool {
     view.members.get(&id).is_some_and(|member| member.node.is_some())
 }
 
 impl CachedPeer {
     /// Returns the cached member, marked as suspect.
-    fn silent(&self) -> Arc<Member> {
+    fn as_suspect(&self) -> Arc<Member> {
         if self.member.liveness == Liveness::Suspect {
             return Arc::clone(&self.member);
         }
@@ -208,7 +209,7 @@ mod tests {
     use super::*;
     use crate::fixture::{Builder, network, node_id};
 
-    fn heard() -> Arc<ClusterView> {
+    fn full_view() -> Arc<ClusterView> {
         let app = network(1, "app");
         let cluster = Builder::default().node(1).node(2).network(1, &app);
         cluster.endpoint(2, &app, "web", "10.1.0.8").view()
@@ -217,7 +218,7 @@ mod tests {
     #[test]
     fn cached_peer_is_restored_as_suspect() {
         let mut cache = PeerCache::default();
-        cache.learn(&heard(), node_id(1), 100);
+        cache.learn(&full_view(), node_id(1), 100);
         let text = serde_json::to_vec(&cache).unwrap();
         let cache: PeerCache = serde_json::from_slice(&text).unwrap();
 
@@ -225,18 +226,18 @@ mod tests {
         let whole = cache.complete(&alone);
         let member = &whole.members[&node_id(2)];
         assert_eq!(member.liveness, Liveness::Suspect);
-        assert_eq!(member.endpoints, heard().members[&node_id(2)].endpoints);
-        assert_eq!(cache.complete(&heard()), heard());
+        assert_eq!(member.endpoints, full_view().members[&node_id(2)].endpoints);
+        assert_eq!(cache.complete(&full_view()), full_view());
     }
 
     #[test]
     fn seen_peer_is_dropped_from_cache() {
         let mut cache = PeerCache::default();
-        cache.learn(&heard(), node_id(1), 100);
+        cache.learn(&full_view(), node_id(1), 100);
         let alone = Builder::default().node(1).view();
         cache.forget_heard(&alone);
         assert!(cache.complete(&alone).members.contains_key(&node_id(2)));
-        cache.forget_heard(&heard());
+        cache.forget_heard(&full_view());
         assert_eq!(cache.complete(&alone), alone);
         assert!(cache.are_all_in(&alone));
     }
@@ -258,7 +259,7 @@ mod tests {
     #[test]
     fn removed_node_is_dropped_from_cache() {
         let mut cache = PeerCache::default();
-        cache.learn(&heard(), node_id(1), 100);
+        cache.learn(&full_view(), node_id(1), 100);
         let mut alone = Builder::default().node(1).view();
         Arc::make_mut(&mut alone).removed = Arc::new([node_id(2)].into());
         cache.clone().learn(&alone, node_id(1), 100);
@@ -269,12 +270,12 @@ mod tests {
     #[test]
     fn cache_expires_peers_and_excludes_self() {
         let mut cache = PeerCache::default();
-        cache.learn(&heard(), node_id(1), 100);
+        cache.learn(&full_view(), node_id(1), 100);
         assert_eq!(cache.nodes.keys().copied().collect::<Vec<_>>(), [node_id(2)]);
         let alone = Builder::default().node(1).view();
-        cache.learn(&alone, node_id(1), 99 + KEPT_SECONDS);
+        cache.learn(&alone, node_id(1), 99 + PEER_TTL_SECONDS);
         assert_eq!(cache.nodes.len(), 1);
-        cache.learn(&alone, node_id(1), 100 + KEPT_SECONDS);
+        cache.learn(&alone, node_id(1), 100 + PEER_TTL_SECONDS);
         assert!(cache.nodes.is_empty());
     }
 }

@@ -324,10 +324,18 @@ pub struct UpdateService {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spread: Option<Spread>,
     /// Session affinity in seconds. `null` disables affinity.
-    #[serde(default, deserialize_with = "given", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        deserialize_with = "deserialize_some",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub affinity: Option<Option<u32>>,
     /// The health check. `null` removes the check.
-    #[serde(default, deserialize_with = "given", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        deserialize_with = "deserialize_some",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub check: Option<Option<Check>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reset_after: Option<u32>,
@@ -338,7 +346,7 @@ pub struct UpdateService {
 }
 
 /// Deserialises a field into `Some`, so that an explicit `null` differs from an omitted field.
-fn given<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+fn deserialize_some<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
     T::deserialize(deserializer).map(Some)

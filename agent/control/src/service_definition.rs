@@ -28,12 +28,12 @@ pub(crate) struct Change {
 /// Applies `order` to the service's current definition, if any. Returns `None` if the request
 /// removes the service.
 pub(crate) fn changed(
-    standing: Option<&Service>,
+    current: Option<&Service>,
     order: &ServiceOrder,
     network: &Network,
 ) -> Result<Option<Change>, Refusal> {
     match order {
-        ServiceOrder::Create(create) => match standing {
+        ServiceOrder::Create(create) => match current {
             None => Ok(Some(created(create, network))),
             Some(_) => Err(Refusal::conflict(
                 "name",
@@ -45,23 +45,23 @@ pub(crate) fn changed(
             )),
         },
         ServiceOrder::Update { name, update } => {
-            let standing = standing.ok_or_else(|| missing(&name.service, network))?;
-            Ok(Some(updated(standing, update)))
+            let current = current.ok_or_else(|| missing(&name.service, network))?;
+            Ok(Some(updated(current, update)))
         }
         ServiceOrder::Publish { name, publication } => {
             let bare = || Service::bare(name.service.clone(), network.id);
-            let mut service = standing.cloned().unwrap_or_else(bare);
+            let mut service = current.cloned().unwrap_or_else(bare);
             publish(&mut service, *publication)?;
             Ok(Some(kept(service)))
         }
         ServiceOrder::Unpublish { name, port, target, protocol } => {
-            let mut service = standing.cloned().ok_or_else(|| missing(&name.service, network))?;
+            let mut service = current.cloned().ok_or_else(|| missing(&name.service, network))?;
             let before = service.published.len();
-            service.published.retain(|its| {
-                let is_meant = port.is_none_or(|port| its.port.get() == port)
-                    && its.target.get() == *target
-                    && its.protocol == *protocol;
-                !is_meant
+            service.published.retain(|entry| {
+                let is_match = port.is_none_or(|port| entry.port.get() == port)
+                    && entry.target.get() == *target
+                    && entry.protocol == *protocol;
+                !is_match
             });
             match service.published.len() < before {
                 true => Ok(Some(kept(service))),
@@ -72,7 +72,7 @@ pub(crate) fn changed(
                 ))),
             }
         }
-        ServiceOrder::Remove(name) => match standing {
+        ServiceOrder::Remove(name) => match current {
             Some(_) => Ok(None),
             None => Err(missing(&name.service, network)),
         },
@@ -112,8 +112,8 @@ fn created(create: &CreateService, network: &Network) -> Change {
     Change { service, vip }
 }
 
-fn updated(standing: &Service, update: &UpdateService) -> Change {
-    let mut service = standing.clone();
+fn updated(current: &Service, update: &UpdateService) -> Change {
+    let mut service = current.clone();
     let UpdateService { vip, ports, spread, affinity, check, reset_after, published, labels } =
         update.clone();
     service.reset_after = reset_after.or(service.reset_after);
@@ -150,7 +150,10 @@ fn publish(service: &mut Service, publication: Publication) -> Result<(), Refusa
 
 /// Returns the host ports on which `service` is published.
 pub(crate) fn ports_of(service: &Service) -> impl Iterator<Item = HostPort> {
-    service.published.iter().flat_map(|its| host_ports(its.host_ip, its.protocol, its.port.get()))
+    service
+        .published
+        .iter()
+        .flat_map(|entry| host_ports(entry.host_ip, entry.protocol, entry.port.get()))
 }
 
 /// Validates a service definition against its network and the record size limits.
@@ -178,7 +181,7 @@ pub(crate) fn check(service: &Service, vip: &Vip, network: &Network) -> Result<(
         }
     }
     if let Some(check) = &service.check {
-        check_check(check)?;
+        check_health_check(check)?;
     }
     for publication in &service.published {
         check_publication(service, publication, network)?;
@@ -254,10 +257,10 @@ fn check_publication(
     Ok(())
 }
 
-fn check_check(check: &Check) -> Result<(), Refusal> {
+fn check_health_check(check: &Check) -> Result<(), Refusal> {
     let Check { probe, interval, timeout, rise, fall, .. } = check;
     let wrong = match probe {
-        _ if *interval < LEAST_INTERVAL => Some("the interval must be at least 100 ms"),
+        _ if *interval < MIN_INTERVAL_MS => Some("the interval must be at least 100 ms"),
         _ if *timeout == 0 => Some("the timeout must be greater than 0"),
         _ if *rise == 0 || *fall == 0 => Some("rise and fall must be at least 1"),
         Probe::Http(probe) => check_http(probe),
@@ -290,7 +293,7 @@ fn check_http(HttpProbe { path, headers, .. }: &HttpProbe) -> Option<&'static st
 }
 
 /// The minimum health check interval in milliseconds.
-const LEAST_INTERVAL: u32 = 100;
+const MIN_INTERVAL_MS: u32 = 100;
 
 #[cfg(test)]
 mod tests {
@@ -321,7 +324,7 @@ mod tests {
         ServiceName { service: "web".parse().unwrap(), network: None }
     }
 
-    fn standing(network: &Network) -> Service {
+    fn current(network: &Network) -> Service {
         let ip = [10, 1, 0, 100].into();
         let mut service = Service::bare(name().service, network.id);
         service.vips.push(AddressGrant { ip, unit: Unit::Address(ip), seq: 1 });
@@ -347,7 +350,7 @@ mod tests {
         let app = network(1, "app");
         let service = Service {
             published: vec![publication(8080, 80), publication(8080, 81)],
-            ..standing(&app)
+            ..current(&app)
         };
         let refusal = check(&service, &Vip::None, &app).unwrap_err();
         assert!(refusal.message.contains("8080"), "{refusal}");
@@ -363,7 +366,7 @@ mod tests {
         let update = |json: serde_json::Value| {
             let update: UpdateService = serde_json::from_value(json).unwrap();
             let order = ServiceOrder::Update { name: name(), update };
-            changed(Some(&standing(&app)), &order, &app).unwrap().unwrap()
+            changed(Some(&current(&app)), &order, &app).unwrap().unwrap()
         };
         let kept = update(serde_json::json!({"labels": {"a": "b"}}));
         assert_eq!(kept.service.affinity, Some(60));
@@ -377,7 +380,7 @@ mod tests {
         let app = network(1, "app");
         let before = Service {
             published: vec![publication(8080, 80), publication(8081, 80)],
-            ..standing(&app)
+            ..current(&app)
         };
         let left = |port, target| {
             let order =
@@ -395,7 +398,7 @@ mod tests {
         let app = network(1, "app");
         let checked = |probe: Probe, interval: u32| {
             let probe = Check { probe, interval, timeout: 1, rise: 1, fall: 1, slow_start: 0 };
-            check(&Service { check: Some(probe), ..standing(&app) }, &Vip::None, &app)
+            check(&Service { check: Some(probe), ..current(&app) }, &Vip::None, &app)
         };
         let http = |path: &str| Probe::Http(HttpProbe::new(port(80), path.into()));
         for (name, value, fine) in

@@ -60,8 +60,8 @@ impl LocalState {
         let rebooted = self.boot.as_ref().is_some_and(|before| *before != boot);
         self.boot = Some(boot);
         for (id, local) in &mut self.endpoints.by_id {
-            let has_ended = rebooted && local.sandbox != Sandbox::Host && !ports.contains(id);
-            if local.state == EndpointState::Attaching || has_ended {
+            let sandbox_is_gone = rebooted && local.sandbox != Sandbox::Host && !ports.contains(id);
+            if local.state == EndpointState::Attaching || sandbox_is_gone {
                 local.state = EndpointState::Detaching;
             }
         }

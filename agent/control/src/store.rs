@@ -11,7 +11,7 @@ use weft_model::EndpointId;
 use crate::state::{LocalEndpoint, LocalState};
 
 /// The delay before retrying a failed write, unless a request is waiting for it.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A node state that a crash cannot undo.
 ///
@@ -53,7 +53,7 @@ pub(crate) struct Store {
     done: u64,
     /// Whether the state on disk still lists endpoints that have finished detaching, which forces a
     /// write.
-    has_ended: bool,
+    has_detached: bool,
     failure: Option<Failure>,
 }
 
@@ -82,7 +82,7 @@ impl Store {
             writing: None,
             epoch: 1,
             done: 0,
-            has_ended: false,
+            has_detached: false,
             failure: None,
         }
     }
@@ -119,7 +119,7 @@ impl Store {
     /// This is safe because the endpoint is stored as `Detaching`, so crash recovery would detach
     /// it again.
     pub(crate) fn end(&mut self, id: EndpointId) -> Option<LocalEndpoint> {
-        self.has_ended = true;
+        self.has_detached = true;
         let states = [&mut self.durable.0].into_iter().chain(&mut self.writing);
         for state in states.filter(|state| state.endpoints.by_id.contains_key(&id)) {
             Arc::make_mut(state).endpoints.by_id.remove(&id);
@@ -145,18 +145,19 @@ impl Store {
         let is_same = Arc::ptr_eq(&self.working, &self.durable.0) || self.working == self.durable.0;
         // A failed write may still have reached the disk, so write again after a failure even if
         // nothing changed.
-        if is_same && self.failure.is_none() && !self.has_ended {
+        if is_same && self.failure.is_none() && !self.has_detached {
             self.working = Arc::clone(&self.durable.0);
             self.done = self.epoch;
             self.epoch += 1;
             return Write::Done;
         }
-        let is_resting = self.failure.as_ref().is_some_and(|failure| now < failure.at + RETRY);
-        if is_resting && !urgent {
+        let is_backing_off =
+            self.failure.as_ref().is_some_and(|failure| now < failure.at + RETRY_DELAY);
+        if is_backing_off && !urgent {
             return Write::Later;
         }
         self.writing = Some(Arc::clone(&self.working));
-        self.has_ended = false;
+        self.has_detached = false;
         self.epoch += 1;
         Write::Begin(Arc::clone(&self.working))
     }
@@ -231,14 +232,14 @@ mod tests {
         change(&mut store, 2);
         store.refused(NOW, "no space left on device".into());
         assert!(store.state().networks.removed.is_empty() && store.failure().is_some());
-        assert_eq!(begun(store.write(NOW + RETRY, false)), Some(0));
+        assert_eq!(begun(store.write(NOW + RETRY_DELAY, false)), Some(0));
         store.refused(NOW, "no space left on device".into());
         let epoch = change(&mut store, 1);
         assert_eq!(store.write(NOW, false), Write::Later);
-        assert_eq!(begun(store.write(NOW + RETRY, false)), Some(1));
-        store.refused(NOW + RETRY, "no space left on device".into());
+        assert_eq!(begun(store.write(NOW + RETRY_DELAY, false)), Some(1));
+        store.refused(NOW + RETRY_DELAY, "no space left on device".into());
         change(&mut store, 1);
-        assert_eq!(begun(store.write(NOW + RETRY, true)), Some(1));
+        assert_eq!(begun(store.write(NOW + RETRY_DELAY, true)), Some(1));
         assert!(!store.has(epoch));
         store.written();
         assert!(store.failure().is_none());

@@ -376,7 +376,7 @@ mod tests {
             "creator": "01".repeat(16), "lenders": ["01".repeat(16)],
         });
         let network: Network = serde_json::from_value(network).unwrap();
-        let said = serde_json::to_string(&network).unwrap();
-        assert!(!said.contains("driver") && !said.contains("isolated"), "{said}");
+        let json = serde_json::to_string(&network).unwrap();
+        assert!(!json.contains("driver") && !json.contains("isolated"), "{json}");
     }
 }

@@ -302,8 +302,8 @@ impl Service {
     /// Returns the timeout for resetting unanswered connections to a backend on an unreachable
     /// host, or `None` if resets are disabled.
     pub fn patience(&self) -> Option<Duration> {
-        let said = self.reset_after.map(|seconds| Duration::from_secs(seconds.into()));
-        Some(said.unwrap_or(RESET_AFTER)).filter(|time| !time.is_zero())
+        let configured = self.reset_after.map(|seconds| Duration::from_secs(seconds.into()));
+        Some(configured.unwrap_or(RESET_AFTER)).filter(|time| !time.is_zero())
     }
 
     /// Creates a service with no VIP, health check or published port.
@@ -365,9 +365,9 @@ mod tests {
         let bare = serde_json::json!({"name": "web", "network": "02".repeat(16)});
         let service: Service = serde_json::from_value(bare).unwrap();
         assert_eq!(service.spread, Spread::Hash);
-        let said = serde_json::to_string(&service).unwrap();
-        assert!(!said.contains("vips") && !said.contains("check"), "{said}");
-        assert_eq!(serde_json::from_str::<Service>(&said).unwrap(), service);
+        let json = serde_json::to_string(&service).unwrap();
+        assert!(!json.contains("vips") && !json.contains("check"), "{json}");
+        assert_eq!(serde_json::from_str::<Service>(&json).unwrap(), service);
     }
 
     #[test]

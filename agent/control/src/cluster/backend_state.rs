@@ -42,12 +42,12 @@ pub(super) fn state(
     service: Option<&Service>,
 ) -> BackendState {
     match member.liveness {
-        Liveness::Alive => state_when_heard(condition(member, endpoint), name, service),
+        Liveness::Alive => state_if_reachable(condition(member, endpoint), name, service),
         Liveness::Suspect | Liveness::Left => BackendState::Unreachable,
     }
 }
 
-pub(super) fn state_when_heard(
+pub(super) fn state_if_reachable(
     condition: Option<&Condition>,
     name: &Label,
     service: Option<&Service>,

@@ -22,8 +22,8 @@ impl Cluster {
 /// Selects the latest revision of each policy from the records of all members.
 pub(super) fn policies(view: &ClusterView, network: NetworkId) -> BTreeMap<Label, PolicyRecord> {
     let mut latest: BTreeMap<Label, PolicyRecord> = BTreeMap::new();
-    let said = view.members.values().filter_map(|member| member.policies.get(&network));
-    for record in said.flat_map(BTreeMap::values) {
+    let published = view.members.values().filter_map(|member| member.policies.get(&network));
+    for record in published.flat_map(BTreeMap::values) {
         match latest.entry(record.name.clone()) {
             Entry::Vacant(entry) => drop(entry.insert(record.clone())),
             Entry::Occupied(mut entry) if record.supersedes(entry.get()) => {

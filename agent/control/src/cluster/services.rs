@@ -12,8 +12,8 @@ use weft_model::{
 use weft_model::{ClusterView, Liveness};
 
 use super::{
-    Cluster, Place, Placed,
-    backend_state::{BackendState, condition, state, state_when_heard},
+    Cluster, EndpointKey, Placed,
+    backend_state::{BackendState, condition, state, state_if_reachable},
     vips::confirmed,
 };
 
@@ -28,7 +28,7 @@ pub struct ServiceView<'a> {
     /// The VIPs that the allocation tables confirm.
     pub vips: &'a [IpAddr],
     cluster: &'a Cluster,
-    backends: &'a [(Place, BackendState)],
+    backends: &'a [(EndpointKey, BackendState)],
 }
 
 impl<'a> ServiceView<'a> {
@@ -53,7 +53,7 @@ impl<'a> ServiceView<'a> {
     pub fn gets_connections(&self, backend: &Backend<'_>, as_remembered: bool) -> bool {
         match backend.state {
             BackendState::Ready => true,
-            BackendState::Unreachable => as_remembered && self.is_fit(backend),
+            BackendState::Unreachable => as_remembered && self.is_ready_if_reachable(backend),
             BackendState::Starting | BackendState::Unhealthy(_) | BackendState::Draining => false,
         }
     }
@@ -64,15 +64,17 @@ impl<'a> ServiceView<'a> {
         let member = self.cluster.member(backend.node);
         let condition = member.and_then(|member| condition(member, backend.endpoint));
         let is_checked = self.definition().is_some_and(|service| service.check.is_some());
-        let verdict = condition.filter(|_| is_checked).and_then(|its| its.verdicts.get(self.name));
+        let verdict = condition
+            .filter(|_| is_checked)
+            .and_then(|condition| condition.verdicts.get(self.name));
         verdict.map_or(100, |verdict| verdict.share().max(1))
     }
 
     /// Returns whether `backend` would be ready if its node were reachable.
-    fn is_fit(&self, backend: &Backend<'_>) -> bool {
+    fn is_ready_if_reachable(&self, backend: &Backend<'_>) -> bool {
         let Some(member) = self.cluster.member(backend.node) else { return false };
         let condition = condition(member, backend.endpoint);
-        state_when_heard(condition, self.name, self.definition()).is_ready()
+        state_if_reachable(condition, self.name, self.definition()).is_ready()
     }
 
     /// Returns whether the service publishes a port in ingress mode, which requires its network on
@@ -93,18 +95,18 @@ pub struct Backend<'a> {
 
 /// The derived state of one service.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Derived {
+pub(super) struct DerivedService {
     /// A member that publishes the latest revision of the service record. `None` for an implied
     /// service.
-    teller: Option<NodeId>,
+    publisher: Option<NodeId>,
     vips: Vec<IpAddr>,
-    backends: Vec<(Place, BackendState)>,
+    backends: Vec<(EndpointKey, BackendState)>,
 }
 
 /// The services of one network, with tombstones kept separately.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Services {
-    standing: BTreeMap<Label, Derived>,
+    current: BTreeMap<Label, DerivedService>,
     removed: BTreeMap<Label, NodeId>,
 }
 
@@ -113,12 +115,12 @@ impl Cluster {
     pub fn services(&self, network: NetworkId) -> impl Iterator<Item = ServiceView<'_>> {
         let parts = self.parts.get(&network).into_iter();
         parts
-            .flat_map(|part| &part.services.standing)
+            .flat_map(|part| &part.services.current)
             .map(move |(name, derived)| self.service_view(network, name, derived))
     }
 
     pub fn service(&self, network: NetworkId, name: &Label) -> Option<ServiceView<'_>> {
-        let (name, derived) = self.parts.get(&network)?.services.standing.get_key_value(name)?;
+        let (name, derived) = self.parts.get(&network)?.services.current.get_key_value(name)?;
         Some(self.service_view(network, name, derived))
     }
 
@@ -126,12 +128,12 @@ impl Cluster {
         &'a self,
         network: NetworkId,
         name: &'a Label,
-        derived: &'a Derived,
+        derived: &'a DerivedService,
     ) -> ServiceView<'a> {
         ServiceView {
             name,
             network,
-            record: derived.teller.and_then(|node| self.said(network, name, node)),
+            record: derived.publisher.and_then(|node| self.record_from(network, name, node)),
             vips: &derived.vips,
             cluster: self,
             backends: &derived.backends,
@@ -142,24 +144,29 @@ impl Cluster {
     pub fn service_records(&self, network: NetworkId) -> impl Iterator<Item = &ServiceRecord> {
         let parts = self.parts.get(&network).into_iter();
         parts.map(|part| &part.services).flat_map(move |services| {
-            let standing = services.standing.iter();
-            let standing = standing.filter_map(|(name, derived)| Some((name, derived.teller?)));
-            let removed = services.removed.iter().map(|(name, teller)| (name, *teller));
-            standing
+            let current = services.current.iter();
+            let current = current.filter_map(|(name, derived)| Some((name, derived.publisher?)));
+            let removed = services.removed.iter().map(|(name, publisher)| (name, *publisher));
+            current
                 .chain(removed)
-                .filter_map(move |(name, teller)| self.said(network, name, teller))
+                .filter_map(move |(name, publisher)| self.record_from(network, name, publisher))
         })
     }
 
     /// Returns the latest revision of the service `name`, which may be a tombstone.
     pub fn service_record(&self, network: NetworkId, name: &Label) -> Option<&ServiceRecord> {
         let services = &self.parts.get(&network)?.services;
-        let standing = services.standing.get(name).and_then(|derived| derived.teller);
-        let teller = standing.or_else(|| services.removed.get(name).copied())?;
-        self.said(network, name, teller)
+        let current = services.current.get(name).and_then(|derived| derived.publisher);
+        let publisher = current.or_else(|| services.removed.get(name).copied())?;
+        self.record_from(network, name, publisher)
     }
 
-    fn said(&self, network: NetworkId, name: &Label, node: NodeId) -> Option<&ServiceRecord> {
+    fn record_from(
+        &self,
+        network: NetworkId,
+        name: &Label,
+        node: NodeId,
+    ) -> Option<&ServiceRecord> {
         self.member(node)?.services.get(&network)?.get(name)
     }
 
@@ -199,22 +206,23 @@ impl Cluster {
 pub(super) fn services(
     view: &ClusterView,
     network: &Network,
-    registers: &weft_ipam::View<'_>,
-    places: &[Place],
+    ipam_records: &weft_ipam::View<'_>,
+    places: &[EndpointKey],
 ) -> Services {
     let mut services = Services::default();
-    for (name, (record, teller)) in latest(view, network.id) {
+    for (name, (record, publisher)) in latest(view, network.id) {
         match defined(record) {
-            None => drop(services.removed.insert(name.clone(), teller)),
+            None => drop(services.removed.insert(name.clone(), publisher)),
             Some(_) => {
-                let derived = Derived { teller: Some(teller), ..Derived::default() };
-                services.standing.insert(name.clone(), derived);
+                let derived =
+                    DerivedService { publisher: Some(publisher), ..DerivedService::default() };
+                services.current.insert(name.clone(), derived);
             }
         }
     }
-    add_backends(view, network.id, places, &mut services.standing);
-    if !services.standing.is_empty() {
-        confirm_vips(view, network, registers, places, &mut services.standing);
+    add_backends(view, network.id, places, &mut services.current);
+    if !services.current.is_empty() {
+        confirm_vips(view, network, ipam_records, places, &mut services.current);
     }
     services
 }
@@ -254,11 +262,11 @@ fn is_of(record: &ServiceRecord, network: NetworkId) -> bool {
 fn add_backends(
     view: &ClusterView,
     network: NetworkId,
-    places: &[Place],
-    standing: &mut BTreeMap<Label, Derived>,
+    places: &[EndpointKey],
+    current: &mut BTreeMap<Label, DerivedService>,
 ) {
     let declared: BTreeMap<String, Label> =
-        standing.keys().map(|name| (name.to_string(), name.clone())).collect();
+        current.keys().map(|name| (name.to_string(), name.clone())).collect();
     for place in places {
         let member = &view.members[&place.node];
         let endpoint = &member.endpoints[&network][&place.endpoint];
@@ -271,12 +279,12 @@ fn add_backends(
             }
         };
         for name in served {
-            let teller = standing.get(name).and_then(|derived| derived.teller);
-            let service = teller.and_then(|teller| {
-                defined(view.members.get(&teller)?.services.get(&network)?.get(name)?)
+            let publisher = current.get(name).and_then(|derived| derived.publisher);
+            let service = publisher.and_then(|publisher| {
+                defined(view.members.get(&publisher)?.services.get(&network)?.get(name)?)
             });
             let state = state(member, endpoint, name, service);
-            let derived = standing.entry(name.clone()).or_default();
+            let derived = current.entry(name.clone()).or_default();
             derived.backends.push((*place, state));
         }
     }
@@ -287,24 +295,23 @@ fn add_backends(
 fn confirm_vips(
     view: &ClusterView,
     network: &Network,
-    registers: &weft_ipam::View<'_>,
-    places: &[Place],
-    standing: &mut BTreeMap<Label, Derived>,
+    ipam_records: &weft_ipam::View<'_>,
+    places: &[EndpointKey],
+    current: &mut BTreeMap<Label, DerivedService>,
 ) {
     let mut taken: BTreeSet<IpAddr> = places
         .iter()
         .flat_map(|place| view.members[&place.node].endpoints[&network.id][&place.endpoint].ips())
         .collect();
-    for (name, derived) in standing {
-        let Some(record) = derived
-            .teller
-            .and_then(|teller| view.members.get(&teller)?.services.get(&network.id)?.get(name))
-        else {
+    for (name, derived) in current {
+        let Some(record) = derived.publisher.and_then(|publisher| {
+            view.members.get(&publisher)?.services.get(&network.id)?.get(name)
+        }) else {
             continue;
         };
         let Some(service) = defined(record) else { continue };
         let holder = service.lease.map_or(record.writer, |lease| lease.node);
-        let counts = |grant: &&AddressGrant| confirmed(view, network, holder, grant, registers);
+        let counts = |grant: &&AddressGrant| confirmed(view, network, holder, grant, ipam_records);
         let ips = service.vips.iter().filter(counts).map(|grant| grant.ip);
         derived.vips = ips.filter(|ip| taken.insert(*ip)).collect();
     }

@@ -117,16 +117,16 @@ fn network_tombstone_overrides_definitions() {
 #[test]
 fn endpoint_revives_network_removed_as_unused() {
     let app = network(1, "app");
-    let told = |record: NetworkRecord| {
+    let with_record = |record: NetworkRecord| {
         let builder = Builder::default().node(1).node(2).node(3).network(1, &app);
         builder.change(2, |member| drop(member.networks.insert(app.id, record)))
     };
-    let unused = told(NetworkRecord::Unused).build();
+    let unused = with_record(NetworkRecord::Unused).build();
     assert!(unused.is_removed(app.id) && unused.is_unused(app.id));
-    let used = told(NetworkRecord::Unused).endpoint(3, &app, "web", "10.1.0.8").build();
+    let used = with_record(NetworkRecord::Unused).endpoint(3, &app, "web", "10.1.0.8").build();
     assert!(!used.is_removed(app.id) && !used.is_unused(app.id));
     assert_eq!(names(&used, app.id), [("web".into(), node_id(3), true)]);
-    let removed = told(NetworkRecord::Removed).endpoint(3, &app, "web", "10.1.0.8").build();
+    let removed = with_record(NetworkRecord::Removed).endpoint(3, &app, "web", "10.1.0.8").build();
     assert!(removed.is_removed(app.id) && !removed.is_unused(app.id));
 }
 

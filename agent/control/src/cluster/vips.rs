@@ -15,16 +15,16 @@ pub(super) fn confirmed(
     network: &Network,
     holder: NodeId,
     grant: &AddressGrant,
-    registers: &weft_ipam::View<'_>,
+    ipam_records: &weft_ipam::View<'_>,
 ) -> bool {
-    if weft_ipam::accepts(network, holder, grant, registers) {
+    if weft_ipam::accepts(network, holder, grant, ipam_records) {
         return true;
     }
-    let layout = Layout::after(network, &registers.successors);
+    let layout = Layout::after(network, &ipam_records.successors);
     let is_known = |node: NodeId| view.members.contains_key(&node);
     let is_lender_known = || layout.lender(grant.unit).is_some_and(is_known);
     !is_known(holder)
         && layout.covers(grant.unit, grant.ip)
         && (view.removed.contains(&holder) || !is_lender_known())
-        && weft_ipam::is_free(network, grant.ip, registers)
+        && weft_ipam::is_free(network, grant.ip, ipam_records)
 }

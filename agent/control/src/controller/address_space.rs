@@ -10,14 +10,14 @@ use weft_model::{AddressGrant, EndpointId, LoanRecord, Network, NetworkId, NodeI
 
 use super::{Controller, GRANT_DEADLINE, WaitReason};
 use crate::{
-    cluster::{Cluster, Part, ServiceView},
+    cluster::{Cluster, NetworkState, ServiceView},
     refusal::{Refusal, RefusalKind},
     request::SpaceStatus,
     state::LocalState,
 };
 
 /// The minimum interval in seconds between IPAM steps for a network whose records have not changed.
-const REST_SECONDS: u64 = super::LONGEST_PAUSE.as_secs() / 2;
+const IDLE_STEP_SECONDS: u64 = super::MAX_IDLE_INTERVAL.as_secs() / 2;
 
 /// The IPAM state machines of this node, one per network.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub(crate) struct AddressSpaces {
     released: bool,
     /// The network state and the Unix time of each machine's last step. An entry is removed when
     /// its machine changes outside a step.
-    advanced: BTreeMap<NetworkId, (Arc<Part>, u64)>,
+    advanced: BTreeMap<NetworkId, (Arc<NetworkState>, u64)>,
 }
 
 impl AddressSpaces {
@@ -75,8 +75,8 @@ impl AddressSpaces {
         let mut fenced = Vec::new();
         for network in cluster.networks() {
             let part = cluster.part(network.id).expect("every network has derived state");
-            let is_same = |(known, at): &(Arc<Part>, u64)| {
-                Arc::ptr_eq(known, part) && at.abs_diff(now) < REST_SECONDS
+            let is_same = |(known, at): &(Arc<NetworkState>, u64)| {
+                Arc::ptr_eq(known, part) && at.abs_diff(now) < IDLE_STEP_SECONDS
             };
             if self.advanced.get(&network.id).is_some_and(is_same) {
                 continue;
@@ -112,7 +112,7 @@ impl AddressSpaces {
     }
 
     /// Returns this node's persisted IPAM records for each network.
-    pub(crate) fn registers(&self) -> impl Iterator<Item = (NetworkId, weft_ipam::Records<'_>)> {
+    pub(crate) fn ipam_records(&self) -> impl Iterator<Item = (NetworkId, weft_ipam::Records<'_>)> {
         self.machines.iter().map(|(id, machine)| (*id, machine.records()))
     }
 
@@ -190,8 +190,8 @@ impl AddressSpaces {
 
 impl Controller {
     /// Inherits the delegations of nodes that were members in `before` and have since been removed.
-    pub(super) fn succeed_removed(&mut self, before: &Cluster) {
-        let successors = self.known.successors();
+    pub(super) fn inherit_from_removed(&mut self, before: &Cluster) {
+        let successors = self.cache.successors();
         for lender in successors.keys().filter_map(|node| before.member(*node)) {
             let view = View { successors: successors.clone(), ..View::default() };
             for (network, loans) in &lender.loans {
@@ -202,7 +202,7 @@ impl Controller {
 
     /// Steps the IPAM machines and detaches endpoints whose addresses were fenced.
     pub(super) fn step_spaces(&mut self) {
-        for lease in self.spaces.step(&self.known.cluster, self.store.state(), self.now.unix) {
+        for lease in self.spaces.step(&self.cache.cluster, self.store.state(), self.now.unix) {
             tracing::warn!(
                 endpoint = %lease.endpoint, address = %lease.grant.ip,
                 "detaching endpoint: its address was reassigned because this node was \
@@ -222,7 +222,7 @@ impl Controller {
         endpoint: EndpointId,
         ask: Ask,
     ) -> Result<AddressGrant, WaitReason> {
-        let cluster = &self.known.cluster;
+        let cluster = &self.cache.cluster;
         let view = cluster.space_view(network.id);
         self.spaces.advanced.remove(&network.id);
         let machine = self.spaces.machines.get_mut(&network.id);
@@ -232,7 +232,7 @@ impl Controller {
             let reason = Refusal::new(RefusalKind::Unavailable, message);
             let field = Some("addresses");
             match why {
-                why if why.may_pass() => WaitReason::Waits { reason, patience: GRANT_DEADLINE },
+                why if why.may_pass() => WaitReason::Waits { reason, timeout: GRANT_DEADLINE },
                 weft_ipam::Refusal::InUse { .. } => {
                     WaitReason::Refused(Refusal { kind: RefusalKind::Conflict, field, ..reason })
                 }

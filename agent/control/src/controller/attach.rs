@@ -8,7 +8,7 @@ use weft_model::{
 };
 
 use super::{
-    Controller, GRANT_DEADLINE, NETWORK_DEADLINE, macvlan, pending::WaitReason, port_scan::PortScan,
+    Controller, GRANT_DEADLINE, NETWORK_TIMEOUT, macvlan, pending::WaitReason, port_scan::PortScan,
 };
 use crate::{
     definition::DEFAULT_BRIDGE,
@@ -32,7 +32,7 @@ impl Controller {
                 network.short()
             ))
         };
-        let network = self.known.cluster.network(network).cloned().ok_or_else(gone)?;
+        let network = self.cache.cluster.network(network).cloned().ok_or_else(gone)?;
         self.check_network(&network)?;
         self.allocate(&network, id, ask).map(|grant| grant.ip)
     }
@@ -46,7 +46,7 @@ impl Controller {
         scan: &PortScan,
     ) -> Result<(), WaitReason> {
         let AttachRequest { attach: request, sandbox, reserved } = request;
-        let Some(network) = self.known.cluster.find_network(&request.network).cloned() else {
+        let Some(network) = self.cache.cluster.find_network(&request.network).cloned() else {
             if request.network == DEFAULT_BRIDGE && !self.has_default_bridge() {
                 self.create_default_bridge()?;
             }
@@ -59,11 +59,11 @@ impl Controller {
                         request.network
                     ))
                 },
-                patience: NETWORK_DEADLINE,
+                timeout: NETWORK_TIMEOUT,
             });
         };
         self.check_network(&network)?;
-        self.check_fit(&network, request, sandbox)?;
+        self.check_conflicts(&network, request, sandbox)?;
         for reservation in reserved {
             self.release(None, *reservation);
         }
@@ -71,14 +71,14 @@ impl Controller {
         let mac = request.mac.unwrap_or_else(|| MacAddr::for_address(network.id, addresses[0].ip));
         self.check_mac(&network, id, mac)?;
         let ports = self.host_ports_for(&network, &request.ports, scan)?;
-        self.take_uplink(&network)?;
+        self.allocate_uplink(&network)?;
 
         let may_have_route = request.default_route && !network.internal;
         let gateway_priority = may_have_route.then_some(request.gateway_priority);
         let endpoints = &self.state().endpoints;
         let default_route = endpoints.gets_default_route(sandbox, gateway_priority);
         if default_route {
-            self.take_default_route(sandbox);
+            self.clear_default_route(sandbox);
         }
         let endpoint = Endpoint {
             id,
@@ -123,7 +123,7 @@ impl Controller {
                 )
             });
         }
-        match self.known.cluster.conflict(network.id) {
+        match self.cache.cluster.conflict(network.id) {
             None => Ok(()),
             Some(other) => Err(Refusal::conflict(
                 "network",
@@ -141,7 +141,7 @@ impl Controller {
 
     /// Validates an attach request against the network's subnets and this host's existing
     /// endpoints.
-    fn check_fit(
+    fn check_conflicts(
         &self,
         network: &Network,
         request: &Attach,
@@ -161,11 +161,11 @@ impl Controller {
             }
         }
         for local in self.state().endpoints.by_id.values() {
-            match self.check_beside(local, network, request, sandbox) {
+            match self.check_against(local, network, request, sandbox) {
                 Ok(()) => {}
                 // The conflicting endpoint is being detached, so wait for it to disappear.
                 Err(reason) if local.state == EndpointState::Detaching => {
-                    return Err(WaitReason::Waits { reason, patience: GRANT_DEADLINE });
+                    return Err(WaitReason::Waits { reason, timeout: GRANT_DEADLINE });
                 }
                 // The container that has the name may have just exited, so check its sandbox before
                 // failing.
@@ -179,7 +179,7 @@ impl Controller {
     }
 
     /// Checks an attach request for conflicts with the existing endpoint `local`.
-    fn check_beside(
+    fn check_against(
         &self,
         local: &LocalEndpoint,
         network: &Network,
@@ -200,7 +200,7 @@ impl Controller {
                 ),
             ));
         }
-        macvlan::check_beside(network, other)?;
+        macvlan::check_against(network, other)?;
         let others = self.state().networks.by_id.get(&other.network);
         macvlan::check_mac(network, request, other, others)?;
         if other.sandbox != *sandbox {
@@ -231,7 +231,7 @@ impl Controller {
     /// Rejects attaching one sandbox to two networks with overlapping subnets, which would make its
     /// routes ambiguous.
     fn check_overlap(&self, network: &Network, other: NetworkId) -> Result<(), Refusal> {
-        let Some(other) = self.known.cluster.network(other) else { return Ok(()) };
+        let Some(other) = self.cache.cluster.network(other) else { return Ok(()) };
         for pool in &network.pools {
             if let Some(same) = other.pools.iter().find(|o| pool.subnet.overlaps(o.subnet.net())) {
                 return Err(Refusal::conflict(
@@ -256,7 +256,7 @@ impl Controller {
     ) -> Result<(), Refusal> {
         let here =
             self.state().endpoints.of(network.id).map(|l| (&l.endpoint, self.config.host.me));
-        let there = self.known.cluster.endpoints(network.id).map(|p| (p.endpoint, p.node));
+        let there = self.cache.cluster.endpoints(network.id).map(|p| (p.endpoint, p.node));
         let gateway = MacAddr::for_gateway(network.id);
         if mac == gateway {
             return Err(Refusal::conflict(
@@ -275,7 +275,7 @@ impl Controller {
                     "MAC address {mac} is in use by endpoint {} on node {}; choose another \
                      MAC address",
                     endpoint.name,
-                    self.known.cluster.node_name(node)
+                    self.cache.cluster.node_name(node)
                 ),
             )),
         }
@@ -302,7 +302,7 @@ impl Controller {
         Ok(grants)
     }
 
-    pub(super) fn take_uplink(&mut self, network: &Network) -> Result<(), Refusal> {
+    pub(super) fn allocate_uplink(&mut self, network: &Network) -> Result<(), Refusal> {
         if network.internal || !network.driver.has_gateway() {
             return Ok(());
         }
@@ -314,7 +314,7 @@ impl Controller {
         // Networks left in the kernel by a previous identity of this host may still use the lowest
         // uplink slots.
         let first = if self.state().endpoints.orphans.is_empty() { 0 } else { capacity / 2 };
-        if self.store.state_mut().networks.take_uplink(network.id, capacity, first) {
+        if self.store.state_mut().networks.allocate_uplink(network.id, capacity, first) {
             return Ok(());
         }
         Err(Refusal::new(

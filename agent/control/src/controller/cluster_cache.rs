@@ -20,12 +20,12 @@ use crate::{
 
 /// The minimum warm-up: the time after start-up during which the agent collects gossip and removes
 /// no kernel entries. Warm-up lasts up to `MAX_WARM_UP` while cached peers have not been seen.
-const WARM_UP: Duration = Duration::from_secs(2);
-const LONGEST_WARM_UP: Duration = Duration::from_secs(10);
+const MIN_WARM_UP: Duration = Duration::from_secs(2);
+const MAX_WARM_UP: Duration = Duration::from_secs(10);
 
 /// The records of all nodes and the [`Cluster`] derived from them.
 #[derive(Debug)]
-pub(crate) struct Known {
+pub(crate) struct ClusterCache {
     /// The latest view received from gossip.
     view: Arc<ClusterView>,
     /// Cached records of peers that have not been seen since the agent started.
@@ -37,18 +37,18 @@ pub(crate) struct Known {
     /// Whether the records or this node's networks have changed since `cluster` was derived.
     stale: bool,
     /// Whether some revisions were ignored because their timestamps are too far in the future.
-    early: bool,
+    has_future: bool,
 }
 
-impl Known {
+impl ClusterCache {
     pub(crate) fn new(me: NodeId, peers: PeerCache, state: &LocalState) -> Self {
         let (view, own) = (Arc::default(), OwnRecords::default());
-        let cluster = understand(&Cluster::default(), me, &view, &peers, &own, state);
-        Self { view, peers, own, cluster: Arc::new(cluster), stale: true, early: false }
+        let cluster = derive_cluster(&Cluster::default(), me, &view, &peers, &own, state);
+        Self { view, peers, own, cluster: Arc::new(cluster), stale: true, has_future: false }
     }
 
     /// Stores a new gossip view. Returns whether any peer's records or the membership changed.
-    pub(crate) fn hear(&mut self, me: NodeId, view: Arc<ClusterView>) -> bool {
+    pub(crate) fn set_view(&mut self, me: NodeId, view: Arc<ClusterView>) -> bool {
         let before = mem::replace(&mut self.view, view);
         let others = |view: &Arc<ClusterView>| {
             view.members.len() - usize::from(view.members.contains_key(&me))
@@ -76,7 +76,7 @@ impl Known {
         &self.own
     }
 
-    pub(crate) fn say(&mut self, own: OwnRecords) {
+    pub(crate) fn set_own(&mut self, own: OwnRecords) {
         if self.own != own {
             self.own = own;
             self.stale = true;
@@ -84,14 +84,14 @@ impl Known {
     }
 
     /// Marks the derived cluster as stale, after a change to this node's own networks.
-    pub(crate) fn forget_understanding(&mut self) {
+    pub(crate) fn invalidate(&mut self) {
         self.stale = true;
     }
 
     /// Marks the derived cluster as stale if it ignored future revisions, which may be acceptable
     /// by now.
-    pub(crate) fn let_time_pass(&mut self) {
-        self.stale |= self.early;
+    pub(crate) fn recheck_future_revisions(&mut self) {
+        self.stale |= self.has_future;
     }
 
     pub(crate) fn is_stale(&self) -> bool {
@@ -102,7 +102,10 @@ impl Known {
 /// Returns `view` without the `Unused` tombstones of the networks in `used`.
 ///
 /// `used` holds the networks with local endpoints, including endpoints that are not published yet.
-fn still_used(mut view: Arc<ClusterView>, used: &BTreeSet<NetworkId>) -> Arc<ClusterView> {
+fn without_unused_tombstones(
+    mut view: Arc<ClusterView>,
+    used: &BTreeSet<NetworkId>,
+) -> Arc<ClusterView> {
     let is_wrong = |(id, record): (&NetworkId, &NetworkRecord)| {
         *record == NetworkRecord::Unused && used.contains(id)
     };
@@ -116,7 +119,7 @@ fn still_used(mut view: Arc<ClusterView>, used: &BTreeSet<NetworkId>) -> Arc<Clu
     view
 }
 
-fn understand(
+fn derive_cluster(
     before: &Cluster,
     me: NodeId,
     view: &Arc<ClusterView>,
@@ -130,23 +133,26 @@ fn understand(
         let record = Record::Network(NetworkRecord::Unused);
         own.to_mut().public.insert(Key::Network(*id), record);
     }
-    let view = still_used(with_own(&peers.complete(view), me, &own), &state.endpoints.networks());
+    let view = without_unused_tombstones(
+        with_own(&peers.complete(view), me, &own),
+        &state.endpoints.networks(),
+    );
     before.renew(view, &state.networks.by_id, &state.networks.gone())
 }
 
 impl Controller {
     /// Derives the cluster again if it is stale, and updates the networks, services and policies
     /// that this node replicates.
-    pub(super) fn understand(&mut self) {
-        if !mem::take(&mut self.known.stale) {
+    pub(super) fn refresh_cluster(&mut self) {
+        if !mem::take(&mut self.cache.stale) {
             return;
         }
         let me = self.config.host.me;
-        let Known { view, peers, own, cluster, .. } = &self.known;
-        let believed = without_future(view, self.now.unix);
-        let view = believed.as_ref().unwrap_or(view);
-        let cluster = Arc::new(understand(cluster, me, view, peers, own, self.store.state()));
-        self.known.early = believed.is_some();
+        let ClusterCache { view, peers, own, cluster, .. } = &self.cache;
+        let accepted = without_future(view, self.now.unix);
+        let view = accepted.as_ref().unwrap_or(view);
+        let cluster = Arc::new(derive_cluster(cluster, me, view, peers, own, self.store.state()));
+        self.cache.has_future = accepted.is_some();
         let state = self.store.state();
         if state.networks.by_id.keys().any(|id| cluster.is_removed(*id)) {
             let networks = &mut self.store.state_mut().networks;
@@ -168,17 +174,17 @@ impl Controller {
         if state.networks.by_id != by_id {
             self.store.state_mut().networks.by_id = by_id;
         }
-        self.known.cluster = cluster;
-        self.follow_services();
-        self.follow_policies();
-        self.take_uplinks();
+        self.cache.cluster = cluster;
+        self.replicate_services();
+        self.replicate_policies();
+        self.allocate_uplinks();
     }
 
     /// Returns whether the agent has started so recently that it may still be missing peers'
     /// records.
     pub(super) fn is_warming_up(&self) -> bool {
         let age = self.now.uptime;
-        let Known { view, peers, .. } = &self.known;
-        age < WARM_UP || (age < LONGEST_WARM_UP && !peers.are_all_in(view))
+        let ClusterCache { view, peers, .. } = &self.cache;
+        age < MIN_WARM_UP || (age < MAX_WARM_UP && !peers.are_all_in(view))
     }
 }

@@ -19,7 +19,7 @@ use crate::{
 impl Controller {
     /// Clears the default-route flag of the endpoint that has it in `sandbox`. Does not touch the
     /// kernel.
-    pub(super) fn take_default_route(&mut self, sandbox: &SandboxId) {
+    pub(super) fn clear_default_route(&mut self, sandbox: &SandboxId) {
         let holder = self.state().endpoints.default_route(sandbox);
         if let Some(holder) = holder.map(|local| local.endpoint.id) {
             self.local_mut(holder).default_route = false;

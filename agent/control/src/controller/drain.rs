@@ -35,8 +35,8 @@ impl Controller {
 
     /// Stores the latest health check results and deletes the drain and health state of removed
     /// endpoints.
-    pub(super) fn note_verdicts(&mut self) {
-        let verdicts = noted(self.state(), &self.known.cluster, &self.host.verdicts);
+    pub(super) fn record_verdicts(&mut self) {
+        let verdicts = merged_verdicts(self.state(), &self.cache.cluster, &self.host.verdicts);
         if self.state().endpoints.verdicts != verdicts {
             self.store.state_mut().endpoints.verdicts = verdicts;
         }
@@ -50,14 +50,14 @@ impl Controller {
 
 /// Merges new health check results over the stored ones, which may come from the previous agent
 /// run. Drops results for services that no longer have a check.
-fn noted(
+fn merged_verdicts(
     state: &LocalState,
     cluster: &Cluster,
     found: &Verdicts,
 ) -> BTreeMap<EndpointId, BTreeMap<Label, Verdict>> {
     let found: BTreeMap<EndpointId, &Condition> =
         found.values().flatten().map(|condition| (condition.endpoint, condition)).collect();
-    let mut noted = BTreeMap::new();
+    let mut merged_verdicts = BTreeMap::new();
     for (id, local) in &state.endpoints.by_id {
         let network = local.endpoint.network;
         let is_checked = |service: &Label| {
@@ -70,8 +70,8 @@ fn noted(
         let verdicts: BTreeMap<Label, Verdict> =
             both.map(|(service, verdict)| (service.clone(), verdict.clone())).collect();
         if !verdicts.is_empty() {
-            noted.insert(*id, verdicts);
+            merged_verdicts.insert(*id, verdicts);
         }
     }
-    noted
+    merged_verdicts
 }

@@ -22,21 +22,21 @@ use crate::{
 };
 
 /// The delay before retrying to reconnect an endpoint that lost its port.
-const RETRY: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The queued, running and failed kernel operations of this host.
 #[derive(Debug, Default)]
-pub(crate) struct Work {
+pub(crate) struct KernelOps {
     /// Operations that start once the endpoint's state change is on disk.
-    due: BTreeMap<EndpointId, Due>,
+    due: BTreeMap<EndpointId, QueuedOp>,
     in_flight: BTreeSet<EndpointId>,
     /// Attached endpoints whose port has disappeared, with the uptime of the next reconnect
     /// attempt.
     lost: BTreeMap<EndpointId, Duration>,
     /// The last reconnect error of each endpoint in `lost` that has one.
-    refused: BTreeMap<EndpointId, String>,
+    reconnect_errors: BTreeMap<EndpointId, String>,
     /// Whether a port resync is needed because removal events may have been missed.
-    unlisted: bool,
+    needs_resync: bool,
     /// Network create requests that are waiting for a check of their macvlan parent interface.
     pub(super) parents_checked: BTreeMap<RequestId, (InterfaceName, CreateNetwork)>,
     /// The macvlan parent interfaces in use at the last reconcile pass. `None` before the first
@@ -45,12 +45,12 @@ pub(crate) struct Work {
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Due {
+enum QueuedOp {
     Attach,
     Detach,
 }
 
-impl Due {
+impl QueuedOp {
     /// Returns whether this operation applies to an endpoint in `state`. Attaching an `Attached`
     /// endpoint reconnects it.
     fn fits(self, state: EndpointState) -> bool {
@@ -61,15 +61,15 @@ impl Due {
     }
 }
 
-impl Work {
+impl KernelOps {
     /// Rebuilds the queue at start-up: detaches endpoints whose operation was interrupted, and
     /// marks attached endpoints without a port as lost.
     pub(super) fn resume(state: &LocalState, ports: &BTreeSet<EndpointId>) -> Self {
-        let mut work = Self { unlisted: true, ..Self::default() };
+        let mut work = Self { needs_resync: true, ..Self::default() };
         for (id, local) in &state.endpoints.by_id {
             match local.state {
                 EndpointState::Attaching | EndpointState::Detaching => {
-                    work.due.insert(*id, Due::Detach);
+                    work.due.insert(*id, QueuedOp::Detach);
                 }
                 EndpointState::Attached if ports.contains(id) => {}
                 EndpointState::Attached => drop(work.lost.insert(*id, Duration::ZERO)),
@@ -79,7 +79,7 @@ impl Work {
     }
 
     pub(super) fn attach(&mut self, endpoint: EndpointId) {
-        self.due.insert(endpoint, Due::Attach);
+        self.due.insert(endpoint, QueuedOp::Attach);
     }
 
     /// Returns whether the port of an attached endpoint is currently missing from the kernel.
@@ -88,7 +88,7 @@ impl Work {
     }
 
     pub(super) fn disconnected(&self) -> BTreeMap<EndpointId, String> {
-        let lost = self.refused.iter().filter(|(id, _)| self.is_lost(**id));
+        let lost = self.reconnect_errors.iter().filter(|(id, _)| self.is_lost(**id));
         lost.map(|(id, why)| (*id, why.clone())).collect()
     }
 
@@ -97,8 +97,8 @@ impl Work {
     }
 
     /// Schedules a port resync, because port removal events may have been lost.
-    pub(super) fn look_again(&mut self) {
-        self.unlisted = true;
+    pub(super) fn schedule_resync(&mut self) {
+        self.needs_resync = true;
     }
 }
 
@@ -107,12 +107,12 @@ impl Controller {
     ///
     /// Waits until the data plane has reported on every network with local endpoints, because only
     /// then does it report later port removals itself.
-    pub(super) fn list_ports_once(&mut self) {
+    pub(super) fn resync_ports(&mut self) {
         let plane = &self.host.data_plane.networks;
         let mut endpoints = self.state().endpoints.by_id.values();
         let is_seen = |local: &LocalEndpoint| plane.contains_key(&local.endpoint.network);
-        if self.work.unlisted && endpoints.all(is_seen) {
-            self.work.unlisted = false;
+        if self.kernel_ops.needs_resync && endpoints.all(is_seen) {
+            self.kernel_ops.needs_resync = false;
             self.kernel(KernelWork::ListPorts);
         }
     }
@@ -121,13 +121,13 @@ impl Controller {
         self.drop_orphan(id);
         let local = self.state().endpoints.get(id);
         let is_attached = local.is_some_and(|local| local.state == EndpointState::Attached);
-        if is_attached && !self.work.in_flight.contains(&id) && !self.work.is_lost(id) {
-            self.look_for_lost(id);
+        if is_attached && !self.kernel_ops.in_flight.contains(&id) && !self.kernel_ops.is_lost(id) {
+            self.mark_lost(id);
         }
     }
 
     /// Starts a check of whether the endpoint's sandbox still exists.
-    pub(super) fn look_for_sandbox(&mut self, id: EndpointId) {
+    pub(super) fn check_sandbox(&mut self, id: EndpointId) {
         let Some(local) = self.state().endpoints.get(id) else { return };
         let (sandbox, sandbox_id) = (local.sandbox.clone(), local.endpoint.sandbox.clone());
         self.kernel(KernelWork::CheckSandbox { endpoint: id, sandbox, id: sandbox_id });
@@ -135,20 +135,21 @@ impl Controller {
 
     /// Marks an endpoint as lost and checks its sandbox, to decide between reconnecting and
     /// detaching it.
-    fn look_for_lost(&mut self, id: EndpointId) {
-        self.work.lost.insert(id, self.now.uptime + RETRY);
-        self.look_for_sandbox(id);
+    fn mark_lost(&mut self, id: EndpointId) {
+        self.kernel_ops.lost.insert(id, self.now.uptime + RETRY_DELAY);
+        self.check_sandbox(id);
     }
 
     fn finish_sandbox(&mut self, id: EndpointId, exists: bool) {
-        self.note_sandbox(id, exists);
-        let Some(local) = self.state().endpoints.get(id).filter(|_| self.work.is_lost(id)) else {
+        self.record_sandbox_check(id, exists);
+        let Some(local) = self.state().endpoints.get(id).filter(|_| self.kernel_ops.is_lost(id))
+        else {
             return;
         };
         let name = &local.endpoint.name;
         if exists {
             tracing::warn!(%name, endpoint = %id, "endpoint lost its port but its sandbox still exists; reconnecting");
-            self.work.attach(id);
+            self.kernel_ops.attach(id);
         } else {
             tracing::info!(%name, endpoint = %id, "sandbox no longer exists; detaching endpoint");
             self.begin_detach(id);
@@ -184,9 +185,9 @@ impl Controller {
             return;
         }
         self.local_mut(id).state = EndpointState::Detaching;
-        self.work.lost.remove(&id);
-        self.work.refused.remove(&id);
-        self.work.due.insert(id, Due::Detach);
+        self.kernel_ops.lost.remove(&id);
+        self.kernel_ops.reconnect_errors.remove(&id);
+        self.kernel_ops.due.insert(id, QueuedOp::Detach);
         self.refuse_attach(
             id,
             &Refusal::new(
@@ -199,8 +200,8 @@ impl Controller {
     /// Fails all attach requests for an endpoint, including those whose success response is still
     /// queued.
     fn refuse_attach(&mut self, id: EndpointId, refusal: &Refusal) {
-        let told = self.requests.take_attached(id);
-        for request in self.requests.take_waiters(id, true).into_iter().chain(told) {
+        let queued = self.requests.take_attached(id);
+        for request in self.requests.take_waiters(id, true).into_iter().chain(queued) {
             self.answer(request, Err(refusal.clone()));
         }
     }
@@ -209,36 +210,38 @@ impl Controller {
     pub(super) fn retry_kernel_work(&mut self) {
         let now = self.now.uptime;
         let is_due = |(_, at): &(&EndpointId, &Duration)| **at <= now;
-        let lost: Vec<_> = self.work.lost.iter().filter(is_due).map(|(id, _)| *id).collect();
+        let lost: Vec<_> = self.kernel_ops.lost.iter().filter(is_due).map(|(id, _)| *id).collect();
         for id in lost {
-            if !self.work.in_flight.contains(&id) {
-                self.look_for_lost(id);
+            if !self.kernel_ops.in_flight.contains(&id) {
+                self.mark_lost(id);
             }
         }
         let detaching = self.state().endpoints.by_id.values();
         let detaching = detaching.filter(|local| local.state == EndpointState::Detaching);
         let stuck: Vec<_> = detaching.map(|local| local.endpoint.id).collect();
-        self.work.due.extend(stuck.into_iter().map(|id| (id, Due::Detach)));
+        self.kernel_ops.due.extend(stuck.into_iter().map(|id| (id, QueuedOp::Detach)));
         self.start_kernel_work();
     }
 
     /// Starts each queued kernel operation whose endpoint state is on disk.
     pub(super) fn start_kernel_work(&mut self) {
-        for (id, due) in mem::take(&mut self.work.due) {
+        for (id, due) in mem::take(&mut self.kernel_ops.due) {
             let state = |state: &LocalState| state.endpoints.get(id).map(|local| local.state);
             if !state(self.state()).is_some_and(|state| due.fits(state)) {
                 continue;
             }
             let is_written = state(self.store.durable()).is_some_and(|state| due.fits(state));
-            if !is_written || self.work.in_flight.contains(&id) {
-                self.work.due.insert(id, due);
+            if !is_written || self.kernel_ops.in_flight.contains(&id) {
+                self.kernel_ops.due.insert(id, due);
                 continue;
             }
-            self.work.in_flight.insert(id);
+            self.kernel_ops.in_flight.insert(id);
             let local = &self.state().endpoints.by_id[&id];
             let work = match due {
-                Due::Attach => KernelWork::Attach(Box::new(self.attach_work(local))),
-                Due::Detach => KernelWork::Detach { network: local.endpoint.network, endpoint: id },
+                QueuedOp::Attach => KernelWork::Attach(Box::new(self.attach_work(local))),
+                QueuedOp::Detach => {
+                    KernelWork::Detach { network: local.endpoint.network, endpoint: id }
+                }
             };
             self.kernel(work);
         }
@@ -253,16 +256,16 @@ impl Controller {
             KernelResult::PortsScanned { request, ports, taken } => {
                 self.finish_port_scan(request, ports, &taken);
             }
-            KernelResult::MacChanged { endpoint, mac } => self.follow_mac(endpoint, mac),
+            KernelResult::MacChanged { endpoint, mac } => self.adopt_mac(endpoint, mac),
             KernelResult::Parent { request, outcome } => self.finish_parent(request, outcome),
         }
     }
 
     /// Adopts and publishes a MAC address that was changed outside weft, unless it conflicts with
     /// another endpoint or the gateway.
-    fn follow_mac(&mut self, id: EndpointId, mac: MacAddr) {
+    fn adopt_mac(&mut self, id: EndpointId, mac: MacAddr) {
         let Some(local) = self.state().endpoints.get(id) else { return };
-        let network = self.known.cluster.network(local.endpoint.network).cloned();
+        let network = self.cache.cluster.network(local.endpoint.network).cloned();
         let Some(network) = network.filter(|_| local.state == EndpointState::Attached) else {
             return;
         };
@@ -275,14 +278,14 @@ impl Controller {
     }
 
     fn finish_attach(&mut self, id: EndpointId, outcome: Result<Attached, Refusal>) {
-        self.work.in_flight.remove(&id);
+        self.kernel_ops.in_flight.remove(&id);
         // If a detach began while the attach was running, the detach is already queued.
         let state = self.state().endpoints.get(id).map(|local| local.state);
         let Some(state) = state.filter(|state| *state != EndpointState::Detaching) else { return };
         match outcome {
             Ok(attached) => {
-                self.work.lost.remove(&id);
-                self.work.refused.remove(&id);
+                self.kernel_ops.lost.remove(&id);
+                self.kernel_ops.reconnect_errors.remove(&id);
                 let local = self.local_mut(id);
                 local.ifname = Some(attached.ifname);
                 local.state = EndpointState::Attached;
@@ -299,9 +302,10 @@ impl Controller {
                 tracing::warn!(endpoint = %id, error = %refusal, "failed to reconnect endpoint; will retry");
                 // Retry sooner after the first failure, which often means that the sandbox has just
                 // exited.
-                let is_first = self.work.refused.insert(id, refusal.message).is_none();
-                let pause = if is_first { RETRY / 10 } else { RETRY };
-                self.work.lost.insert(id, self.now.uptime + pause);
+                let is_first =
+                    self.kernel_ops.reconnect_errors.insert(id, refusal.message).is_none();
+                let pause = if is_first { RETRY_DELAY / 10 } else { RETRY_DELAY };
+                self.kernel_ops.lost.insert(id, self.now.uptime + pause);
             }
             Err(refusal) => {
                 self.refuse_attach(id, &refusal);
@@ -311,7 +315,7 @@ impl Controller {
     }
 
     fn finish_detach(&mut self, id: EndpointId, outcome: Result<(), Refusal>) {
-        self.work.in_flight.remove(&id);
+        self.kernel_ops.in_flight.remove(&id);
         if outcome.is_ok()
             && let Some(local) = self.store.end(id)
         {
@@ -333,7 +337,7 @@ impl Controller {
 
     fn attach_work(&self, local: &LocalEndpoint) -> AttachWork {
         let endpoint = &local.endpoint;
-        let network = self.known.cluster.network(endpoint.network).map(AsRef::as_ref);
+        let network = self.cache.cluster.network(endpoint.network).map(AsRef::as_ref);
         let network = network.or_else(|| self.state().networks.by_id.get(&endpoint.network));
         let gateways = network.map_or_else(Vec::new, gateway_ips);
         let prefix = |ip| {

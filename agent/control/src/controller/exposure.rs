@@ -18,7 +18,7 @@ impl Controller {
     /// Attaches the host to `network`. Succeeds without changes if the host is already attached
     /// with the requested addresses.
     pub(super) fn expose(&mut self, request: RequestId, network: String, ips: Vec<IpAddr>) {
-        let found = self.known.cluster.find_network(&network);
+        let found = self.cache.cluster.find_network(&network);
         let present = found.and_then(|found| self.exposure(found.id));
         let present = present.filter(|local| local.state != EndpointState::Detaching);
         let Some(local) = present else {
@@ -38,7 +38,7 @@ impl Controller {
             };
             let attach =
                 AttachRequest { attach, sandbox: HOST_SANDBOX.to_owned(), reserved: Vec::new() };
-            return self.pend(request, PendingRequest::Attach(Box::new(attach)));
+            return self.enqueue(request, PendingRequest::Attach(Box::new(attach)));
         };
         let (id, state) = (local.endpoint.id, local.state);
         let own: Vec<_> = local.endpoint.ips().collect();

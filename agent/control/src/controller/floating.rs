@@ -7,19 +7,19 @@ use super::{Controller, replication::next_revision};
 impl Controller {
     /// Records claims for the floating addresses that local endpoints have announced since the
     /// status `before`. Returns whether any claim was recorded.
-    pub(super) fn note_floating(&mut self, before: &Status) -> bool {
+    pub(super) fn record_floating_claims(&mut self, before: &Status) -> bool {
         let mut taken = Vec::new();
         for (id, status) in &self.host.data_plane.networks {
-            let Some(network) = self.known.cluster.network(*id) else { continue };
+            let Some(network) = self.cache.cluster.network(*id) else { continue };
             let old = before.networks.get(id).map(|status| &status.seen.floating);
-            let is_news = |ip, mac| old.is_none_or(|old| old.get(ip) != Some(mac));
-            for (ip, mac) in status.seen.floating.iter().filter(|(ip, mac)| is_news(*ip, *mac)) {
+            let is_new = |ip, mac| old.is_none_or(|old| old.get(ip) != Some(mac));
+            for (ip, mac) in status.seen.floating.iter().filter(|(ip, mac)| is_new(*ip, *mac)) {
                 let mut own = self.state().endpoints.of(*id).map(|local| &local.endpoint);
                 let by = own.find(|endpoint| {
                     endpoint.mac == *mac && endpoint.may_take(network).any(|own| own == *ip)
                 });
                 let Some(endpoint) = by else { continue };
-                let holder = self.known.cluster.floating(network).remove(ip).flatten();
+                let holder = self.cache.cluster.floating(network).remove(ip).flatten();
                 // An announcement in the first status after start-up may predate another endpoint's
                 // claim, so it never displaces a holder.
                 if holder.is_some_and(|holder| old.is_none() || holder.endpoint == endpoint.id) {

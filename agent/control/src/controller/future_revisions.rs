@@ -10,13 +10,13 @@ use weft_model::{ClusterView, Member};
 /// Revisions are timestamps and the highest wins, so without a moving limit a forged `u64::MAX`
 /// could never be superseded. The limit is generous so that a wrong clock does not hide valid
 /// records.
-const AHEAD_SECONDS: u64 = 366 * 86_400;
+const MAX_AHEAD_SECONDS: u64 = 366 * 86_400;
 
 /// Returns `view` without the revisions that are too far ahead of `now`, or `None` if there are no
 /// such revisions.
 pub(super) fn without_future(view: &Arc<ClusterView>, now: u64) -> Option<Arc<ClusterView>> {
-    let last = now.saturating_add(AHEAD_SECONDS);
-    let is_early = |member: &Member| {
+    let last = now.saturating_add(MAX_AHEAD_SECONDS);
+    let has_future_revisions = |member: &Member| {
         let services = member.services.values().flat_map(BTreeMap::values);
         let policies = member.policies.values().flat_map(BTreeMap::values);
         let endpoints = member.endpoints.values().flat_map(BTreeMap::values);
@@ -24,18 +24,18 @@ pub(super) fn without_future(view: &Arc<ClusterView>, now: u64) -> Option<Arc<Cl
         let revisions = services.map(|one| one.revision).chain(policies.map(|one| one.revision));
         revisions.chain(taken).any(|revision| revision > last)
     };
-    let mut believed = None;
-    for (id, member) in view.members.iter().filter(|(_, member)| is_early(member)) {
+    let mut accepted = None;
+    for (id, member) in view.members.iter().filter(|(_, member)| has_future_revisions(member)) {
         let mut member = Member::clone(member);
         member.services.values_mut().for_each(|all| all.retain(|_, one| one.revision <= last));
         member.policies.values_mut().for_each(|all| all.retain(|_, one| one.revision <= last));
         for endpoint in member.endpoints.values_mut().flat_map(BTreeMap::values_mut) {
             Arc::make_mut(endpoint).floating.retain(|_, taken| *taken <= last);
         }
-        let view = believed.get_or_insert_with(|| ClusterView::clone(view));
+        let view = accepted.get_or_insert_with(|| ClusterView::clone(view));
         view.members.insert(*id, Arc::new(member));
     }
-    believed.map(Arc::new)
+    accepted.map(Arc::new)
 }
 
 #[cfg(test)]
@@ -51,12 +51,12 @@ mod tests {
         let (app, now) = (network(1, "app"), 1_800_000_000);
         let name = "web".parse().unwrap();
         let removed = weft_model::ServiceState::Removed;
-        let heard = |revision| {
+        let view_with = |revision| {
             let view = Builder::default().node(1).node(2).network(1, &app);
             view.service_record(2, app.id, &name, revision, removed.clone()).view()
         };
-        for forged in [u64::MAX, 1 << 48, now + AHEAD_SECONDS + 1] {
-            let view = without_future(&heard(forged), now).unwrap();
+        for forged in [u64::MAX, 1 << 48, now + MAX_AHEAD_SECONDS + 1] {
+            let view = without_future(&view_with(forged), now).unwrap();
             assert!(
                 view.members
                     .values()
@@ -64,8 +64,8 @@ mod tests {
             );
         }
         // The successor of the highest acceptable revision becomes acceptable one second later.
-        let highest = now + AHEAD_SECONDS;
-        assert!(without_future(&heard(highest), now).is_none());
-        assert!(without_future(&heard(next_revision(Some(highest), now)), now + 1).is_none());
+        let highest = now + MAX_AHEAD_SECONDS;
+        assert!(without_future(&view_with(highest), now).is_none());
+        assert!(without_future(&view_with(next_revision(Some(highest), now)), now + 1).is_none());
     }
 }

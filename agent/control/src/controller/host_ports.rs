@@ -25,7 +25,7 @@ use crate::{
 const EPHEMERAL: RangeInclusive<u16> = 32_768..=60_999;
 
 /// The number of candidate ports to scan at once when any port in a range is acceptable.
-const AHEAD: usize = 64;
+const SCAN_BATCH: usize = 64;
 
 impl Controller {
     /// Allocates a host port for each request. Fails unless all requests can be satisfied.
@@ -63,7 +63,7 @@ fn choose(
             let places: Vec<_> = host_ports(host_ip, protocol, host_port).collect();
             let others = own.get(&(protocol, host_port)).into_iter().flatten();
             let meets = |place: &HostPort| others.clone().any(|other| overlap(other, place));
-            let in_the_way = places.iter().find_map(|place| {
+            let conflict = places.iter().find_map(|place| {
                 let owner = match meets(place) {
                     true => Some("another port mapping of this container".to_owned()),
                     false => owner(place),
@@ -74,7 +74,7 @@ fn choose(
                     (None, PortUse::Free | PortUse::Unknown) => None,
                 }
             });
-            match in_the_way {
+            match conflict {
                 None => {
                     found = Some((host_port, places));
                     break;
@@ -86,7 +86,7 @@ fn choose(
             return Err(none_free(&candidates, reason).into());
         };
         if places.iter().any(|place| scan.of(place) == PortUse::Unknown) {
-            let ahead = (host_port..=*candidates.end()).take(AHEAD);
+            let ahead = (host_port..=*candidates.end()).take(SCAN_BATCH);
             unseen.extend(ahead.flat_map(|port| host_ports(host_ip, protocol, port)));
         }
         own.entry((protocol, host_port)).or_default().extend(places);

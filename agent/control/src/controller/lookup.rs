@@ -34,13 +34,13 @@ impl Controller {
             .map(|local| local.endpoint.id)
             .collect();
         match found.is_empty() {
-            true => Err(self.not_here(text, wanted)),
+            true => Err(self.not_found_locally(text, wanted)),
             false => Ok(found),
         }
     }
 
     pub(super) fn find_network(&self, name: &str) -> Result<NetworkId, Refusal> {
-        self.known.cluster.find_network(name).map(|network| network.id).ok_or_else(|| {
+        self.cache.cluster.find_network(name).map(|network| network.id).ok_or_else(|| {
             Refusal::missing(format!(
                 "network {name} not found; list networks with `weft network ls`"
             ))
@@ -72,8 +72,8 @@ impl Controller {
 
     /// Builds the error for an endpoint that is not on this host, naming the endpoint's node if
     /// known.
-    fn not_here(&self, text: &str, wanted: Option<NetworkId>) -> Refusal {
-        let cluster = &self.known.cluster;
+    fn not_found_locally(&self, text: &str, wanted: Option<NetworkId>) -> Refusal {
+        let cluster = &self.cache.cluster;
         let elsewhere = cluster
             .networks()
             .filter(|network| wanted.is_none_or(|id| id == network.id))
@@ -123,7 +123,7 @@ impl Controller {
     }
 
     pub(super) fn network_name(&self, id: NetworkId) -> String {
-        let network = self.known.cluster.network(id);
+        let network = self.cache.cluster.network(id);
         network.map_or_else(|| id.short(), |network| network.name.to_string())
     }
 

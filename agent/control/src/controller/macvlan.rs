@@ -52,7 +52,7 @@ pub(super) fn check_mac(
 
 /// Rejects a second endpoint on a `passthru` network, where one container has exclusive use of the
 /// parent interface.
-pub(super) fn check_beside(network: &Network, other: &Endpoint) -> Result<(), Refusal> {
+pub(super) fn check_against(network: &Network, other: &Endpoint) -> Result<(), Refusal> {
     let Some(macvlan) = network.options.macvlan else { return Ok(()) };
     if macvlan.mode != MacvlanMode::Passthru || other.network != network.id {
         return Ok(());

@@ -15,10 +15,10 @@ use crate::{
 
 /// The minimum time in seconds for which a network tombstone is published. Gossip converges much
 /// sooner.
-const REMOVAL_TOLD_SECONDS: u64 = 60;
+const MIN_TOMBSTONE_SECONDS: u64 = 60;
 /// The time in seconds for which IPAM state is kept after a network is removed as unused, in case a
 /// concurrent attach revives the network.
-const UNUSED_KEPT_SECONDS: u64 = 10;
+const UNUSED_GRACE_SECONDS: u64 = 10;
 
 impl Controller {
     /// Creates a network. For a macvlan network with a parent interface, starts a check of that
@@ -33,28 +33,28 @@ impl Controller {
             return self.answer(id, Ok(Answer::Network(created)));
         };
         let mtu = network.options.mtu;
-        self.work.parents_checked.insert(id, (parent, request));
+        self.kernel_ops.parents_checked.insert(id, (parent, request));
         self.kernel(KernelWork::CheckParent { request: id, parent, mode, mtu });
     }
 
     pub(super) fn finish_parent(&mut self, id: RequestId, outcome: Result<Vec<IpAddr>, Refusal>) {
-        let Some((_, request)) = self.work.parents_checked.remove(&id) else { return };
+        let Some((_, request)) = self.kernel_ops.parents_checked.remove(&id) else { return };
         let defined =
-            outcome.and_then(|own| self.define(&definition::without_addresses(request, &own)));
+            outcome.and_then(|own| self.define(&definition::reserve_host_addresses(request, &own)));
         let created = defined.map(|network| Answer::Network(self.add_network(network)));
         self.answer(id, created);
     }
 
     fn define(&mut self, request: &CreateNetwork) -> Result<Network, Refusal> {
         let fresh = self.fresh_network_id();
-        let (me, cluster) = (self.config.host.me, &self.known.cluster);
+        let (me, cluster) = (self.config.host.me, &self.cache.cluster);
         definition::define(request, fresh, me, cluster, self.now.unix)
     }
 
     /// Creates the predefined host-local `bridge` network.
     pub(super) fn create_default_bridge(&mut self) -> Result<(), Refusal> {
         let fresh = self.fresh_network_id();
-        let (me, cluster) = (self.config.host.me, &self.known.cluster);
+        let (me, cluster) = (self.config.host.me, &self.cache.cluster);
         let network = define_default_bridge(fresh, me, cluster, self.now.unix)?;
         self.add_network(network);
         Ok(())
@@ -72,14 +72,14 @@ impl Controller {
         let Network { id, driver, .. } = network;
         tracing::info!(network = %network.name, %id, %driver, vni = %network.vni, "network created");
         self.store.state_mut().networks.by_id.insert(id, network);
-        self.known.forget_understanding();
+        self.cache.invalidate();
         id
     }
 
     pub(super) fn remove_network(&mut self, network: &str, force: bool) -> Result<(), Refusal> {
         let id = self.find_network(network)?;
         let found =
-            self.known.cluster.network(id).cloned().expect("the network was just looked up");
+            self.cache.cluster.network(id).cloned().expect("the network was just looked up");
         let users = self.users(id);
         if !force && !users.is_empty() {
             return Err(Refusal::new(
@@ -99,7 +99,7 @@ impl Controller {
             true => drop(networks.ended.insert(id)),
             false => drop(networks.removed.insert(id, now)),
         }
-        self.known.forget_understanding();
+        self.cache.invalidate();
         Ok(())
     }
 
@@ -107,7 +107,7 @@ impl Controller {
     /// policy in it or this host has reserved an address. A concurrent attach on another host
     /// revives the network.
     pub(super) fn end_network(&mut self, id: NetworkId) {
-        let cluster = &self.known.cluster;
+        let cluster = &self.cache.cluster;
         let Some(network) = cluster.network(id).filter(|network| network.options.transient) else {
             return;
         };
@@ -122,16 +122,16 @@ impl Controller {
         let networks = &mut self.store.state_mut().networks;
         networks.removed.insert(id, now);
         networks.unused.insert(id);
-        self.known.forget_understanding();
+        self.cache.invalidate();
     }
 
     /// Lists the endpoints of `network` as `NAME on HOST`, including local endpoints that are not
     /// published yet.
     fn users(&self, network: NetworkId) -> Vec<String> {
         let me = self.config.host.me;
-        let here = self.known.cluster.node_name(me);
-        let others = self.known.cluster.endpoints(network).filter(|placed| placed.node != me).map(
-            |placed| (placed.endpoint.name.clone(), self.known.cluster.node_name(placed.node)),
+        let here = self.cache.cluster.node_name(me);
+        let others = self.cache.cluster.endpoints(network).filter(|placed| placed.node != me).map(
+            |placed| (placed.endpoint.name.clone(), self.cache.cluster.node_name(placed.node)),
         );
         self.state()
             .endpoints
@@ -150,10 +150,10 @@ impl Controller {
         let present = present.chain(state.endpoints.networks());
         let is_kept = |id: &NetworkId| {
             let Networks { removed, unused, .. } = &state.networks;
-            let is_new = |at: &u64| at.saturating_add(UNUSED_KEPT_SECONDS) > self.now.unix;
+            let is_new = |at: &u64| at.saturating_add(UNUSED_GRACE_SECONDS) > self.now.unix;
             unused.contains(id) && removed.get(id).is_some_and(is_new)
         };
-        let is_removed = |id: &NetworkId| self.known.cluster.is_removed(*id) && !is_kept(id);
+        let is_removed = |id: &NetworkId| self.cache.cluster.is_removed(*id) && !is_kept(id);
         let removed: BTreeSet<NetworkId> = present.filter(is_removed).collect();
         for id in removed {
             let endpoints: Vec<_> =
@@ -180,7 +180,7 @@ impl Controller {
     /// Tombstones are kept while any member is unreachable, because that member may still have the
     /// definition. Gossip drops a member after a day without contact.
     fn forget_removals(&mut self) {
-        let (now, me, cluster) = (self.now.unix, self.config.host.me, &self.known.cluster);
+        let (now, me, cluster) = (self.now.unix, self.config.host.me, &self.cache.cluster);
         let others = || cluster.members().filter(|member| member.id != me);
         if self.state().networks.removed.is_empty()
             || self.is_warming_up()
@@ -194,7 +194,7 @@ impl Controller {
             };
             others().any(defined)
         };
-        let is_old = |at: u64| at.saturating_add(REMOVAL_TOLD_SECONDS) < now;
+        let is_old = |at: u64| at.saturating_add(MIN_TOMBSTONE_SECONDS) < now;
         let removed = self.state().networks.removed.iter();
         let old = removed.filter(|(id, at)| is_old(**at) && !is_carried(id));
         let old: Vec<NetworkId> = old.map(|(id, _)| *id).collect();
@@ -208,9 +208,9 @@ impl Controller {
     fn release_parents(&mut self) {
         let networks = self.state().networks.by_id.values();
         let of_networks = networks.filter_map(|network| network.options.macvlan?.parent);
-        let checked = self.work.parents_checked.values().map(|(parent, _)| *parent);
+        let checked = self.kernel_ops.parents_checked.values().map(|(parent, _)| *parent);
         let wanted: BTreeSet<_> = of_networks.chain(checked).collect();
-        let before = self.work.parents.replace(wanted.clone());
+        let before = self.kernel_ops.parents.replace(wanted.clone());
         if before.is_none_or(|before| !before.is_subset(&wanted)) {
             self.kernel(KernelWork::ReleaseParents(wanted));
         }

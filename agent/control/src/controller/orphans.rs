@@ -22,7 +22,7 @@ impl Controller {
             missing.extend(ips.map(|ip| (*id, orphan.network, ip)));
         }
         for (id, network, ip) in missing {
-            if let Some(network) = self.known.cluster.network(network).cloned() {
+            if let Some(network) = self.cache.cluster.network(network).cloned() {
                 // Allocation fails until the previous identity is removed, because the address is
                 // still delegated to that identity.
                 let _ = self.allocate(&network, id, Ask::Fixed(ip));
@@ -33,12 +33,12 @@ impl Controller {
     /// Returns the orphaned port that already connects the request's sandbox to the network. An
     /// endpoint that reuses this id adopts the port without disrupting the container.
     pub(super) fn orphan_of(&self, request: &AttachRequest) -> Option<EndpointId> {
-        let network = self.known.cluster.find_network(&request.attach.network)?.id;
+        let network = self.cache.cluster.find_network(&request.attach.network)?.id;
         let mut orphans = self.state().endpoints.orphans.iter();
-        let is_its = |orphan: &Orphan| {
+        let is_match = |orphan: &Orphan| {
             orphan.network == network && orphan.sandbox.as_ref() == Some(&request.sandbox)
         };
-        orphans.find(|(_, orphan)| is_its(orphan)).map(|(id, _)| *id)
+        orphans.find(|(_, orphan)| is_match(orphan)).map(|(id, _)| *id)
     }
 
     /// Deletes an orphan whose port has disappeared, and releases its addresses.
@@ -49,7 +49,7 @@ impl Controller {
         if let Some(orphan) = self.store.state_mut().endpoints.orphans.remove(&id) {
             tracing::info!(endpoint = %id, container = orphan.container, "orphaned port disappeared; releasing its addresses");
             self.release(Some(orphan.network), id);
-            self.known.forget_understanding();
+            self.cache.invalidate();
         }
     }
 }

@@ -18,13 +18,13 @@ use crate::{
     event::Effect,
     projection::{
         Acknowledged, Kernel, NamesProjection, carried, desired_network, desired_services,
-        desired_state_keeping, drained, own_records,
+        desired_state_reusing, drained, own_records,
     },
     state::LocalState,
 };
 
 #[derive(Debug)]
-pub(crate) struct Told {
+pub(crate) struct Outputs {
     /// The last desired state sent to the data plane.
     desired: Option<Arc<Desired>>,
     sources: Option<Sources>,
@@ -44,7 +44,7 @@ struct Sources {
     provisional: bool,
 }
 
-impl Told {
+impl Outputs {
     pub(crate) fn new(domain: DnsName) -> Self {
         let (names, settled) = (NamesProjection::new(domain), (Duration::ZERO, true));
         Self { desired: None, sources: None, names, settled, unused: BTreeMap::new() }
@@ -72,14 +72,14 @@ impl Told {
     /// Returns the previous desired state of `network` if none of its inputs changed.
     fn unchanged(&self, network: NetworkId, now: &Sources) -> Option<Arc<OverlayNetwork>> {
         let before = self.sources.as_ref()?;
-        let stands = Arc::ptr_eq(&before.state, &now.state)
+        let is_current = Arc::ptr_eq(&before.state, &now.state)
             && before.provisional == now.provisional
             && before.cluster.shares(&now.cluster, network);
-        self.desired.as_ref()?.networks.get(&network).filter(|_| stands).cloned()
+        self.desired.as_ref()?.networks.get(&network).filter(|_| is_current).cloned()
     }
 
     /// Returns whether any network has been idle for at least `keep`.
-    pub(crate) fn keeps_too_long(&self, now: Duration, keep: Duration) -> bool {
+    pub(crate) fn has_expired_idle_network(&self, now: Duration, keep: Duration) -> bool {
         self.unused.values().any(|since| *since + keep <= now)
     }
 
@@ -90,26 +90,27 @@ impl Told {
 
 impl Controller {
     /// Sends the desired state to the data plane and this node's records to peers, if they changed.
-    pub(super) fn tell(&mut self) {
+    pub(super) fn emit_outputs(&mut self) {
         let provisional = self.is_warming_up();
         let (host, cluster, durable) =
-            (self.config.host, &self.known.cluster, self.store.durable());
-        let services = desired_services(host, cluster, durable, self.told.services(), provisional);
+            (self.config.host, &self.cache.cluster, self.store.durable());
+        let services =
+            desired_services(host, cluster, durable, self.outputs.services(), provisional);
         let sources = Sources { cluster: Arc::clone(cluster), state: durable.share(), provisional };
-        let kept = |network| self.told.unchanged(network, &sources);
-        let networks = desired_state_keeping(host, cluster, durable, provisional, kept);
+        let kept = |network| self.outputs.unchanged(network, &sources);
+        let networks = desired_state_reusing(host, cluster, durable, provisional, kept);
         let mut desired = Desired { services, ..networks };
-        self.told.sources = Some(sources);
+        self.outputs.sources = Some(sources);
         let (now, keep) = (self.now.uptime, self.config.keep_unused);
-        for id in self.told.unused(&desired, now, keep) {
+        for id in self.outputs.unused(&desired, now, keep) {
             if let Some(network) = cluster.network(id) {
                 let unused = desired_network(host, cluster, durable, network, provisional);
                 desired.networks.insert(id, unused);
             }
         }
-        if self.told.desired.as_deref() != Some(&desired) {
+        if self.outputs.desired.as_deref() != Some(&desired) {
             let desired = Arc::new(desired);
-            self.told.desired = Some(Arc::clone(&desired));
+            self.outputs.desired = Some(Arc::clone(&desired));
             self.effects.push(Effect::Program(desired));
         }
         self.publish();
@@ -117,10 +118,10 @@ impl Controller {
 
     /// Emits the DNS directory, based on the state that the data plane has applied rather than the
     /// desired state.
-    pub(super) fn tell_names(&mut self) {
+    pub(super) fn emit_dns(&mut self) {
         let kernel = Kernel { data_plane: &self.host.data_plane, warming_up: self.is_warming_up() };
         let (me, durable) = (self.config.host.me, self.store.durable());
-        let directory = self.told.names.directory(me, &self.known.cluster, durable, kernel);
+        let directory = self.outputs.names.directory(me, &self.cache.cluster, durable, kernel);
         self.effects.push(Effect::Resolve(Arc::new(directory)));
     }
 
@@ -128,31 +129,31 @@ impl Controller {
     /// only locally.
     pub(super) fn publish(&mut self) {
         let durable = self.store.durable();
-        let is_connected = |id| !self.work.is_lost(id);
+        let is_connected = |id| !self.kernel_ops.is_lost(id);
         let me = self.config.host.me;
         let mut own =
-            own_records(me, &self.host.node, durable, self.spaces.registers(), is_connected);
-        let told = &self.known.own().public;
-        keep_empty_buckets(&mut own.public, told, durable);
+            own_records(me, &self.host.node, durable, self.spaces.ipam_records(), is_connected);
+        let published = &self.cache.own().public;
+        keep_empty_buckets(&mut own.public, published, durable);
         let set = own
             .public
             .iter()
-            .filter(|(key, record)| told.get(key) != Some(record))
+            .filter(|(key, record)| published.get(key) != Some(record))
             .map(|(key, record)| (*key, Some(record.clone())));
         let withdrawn =
-            told.keys().filter(|key| !own.public.contains_key(key)).map(|key| (*key, None));
+            published.keys().filter(|key| !own.public.contains_key(key)).map(|key| (*key, None));
         let changes: Vec<_> = set.chain(withdrawn).collect();
         if !changes.is_empty() {
             self.effects.push(Effect::Publish(changes));
         }
-        self.known.say(own);
+        self.cache.set_own(own);
     }
 
     /// Stores drain acks for the endpoints that the local data plane no longer sends new
     /// connections to. Returns whether the acks changed. They are published once they are on disk.
     pub(super) fn acknowledge(&mut self) -> bool {
-        let Some(desired) = self.told.services() else { return false };
-        let (cluster, state) = (&self.known.cluster, self.store.state());
+        let Some(desired) = self.outputs.services() else { return false };
+        let (cluster, state) = (&self.cache.cluster, self.store.state());
         let held = self.is_warming_up();
         let before = Acknowledged { drained: &state.services.drained, held };
         let carried = carried(cluster, state);
@@ -169,10 +170,10 @@ impl Controller {
 /// churn creates no gossip tombstones.
 fn keep_empty_buckets(
     records: &mut BTreeMap<Key, Record>,
-    told: &BTreeMap<Key, Record>,
+    published: &BTreeMap<Key, Record>,
     state: &LocalState,
 ) {
-    for key in told.keys() {
+    for key in published.keys() {
         let empty = match key {
             Key::Endpoints(..) => Record::Endpoints(Vec::new()),
             Key::Services(..) => Record::Services(Vec::new()),

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// The time allowed for the kernel to destroy a network namespace after its last process exits.
-const SANDBOX_DEADLINE: Duration = Duration::from_secs(2);
+const SANDBOX_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request that has not been granted yet.
 #[derive(Debug)]
@@ -66,7 +66,7 @@ pub(crate) enum WaitReason {
     /// The request is retried until `timeout` after its arrival, and then fails with `reason`.
     Waits {
         reason: Refusal,
-        patience: Duration,
+        timeout: Duration,
     },
 }
 
@@ -77,7 +77,7 @@ impl From<Refusal> for WaitReason {
 }
 
 impl Controller {
-    pub(super) fn pend(&mut self, request: RequestId, what: PendingRequest) {
+    pub(super) fn enqueue(&mut self, request: RequestId, what: PendingRequest) {
         let (id, since) = (self.fresh_endpoint_id(), self.now.uptime);
         let scan = PortScan::default();
         self.requests.pending.push(Pending { id, request, what, scan, holder: None, since });
@@ -89,8 +89,8 @@ impl Controller {
             let Err(reason) = self.grant(&pending) else { continue };
             match reason {
                 WaitReason::Refused(refusal) => self.refuse(&pending, refusal),
-                WaitReason::Waits { reason, patience } => {
-                    self.keep_pending(pending, reason, patience);
+                WaitReason::Waits { reason, timeout } => {
+                    self.keep_pending(pending, reason, timeout);
                 }
                 WaitReason::NameTaken { endpoint, reason } => match pending.holder {
                     Some((holder, Some(true))) if holder == endpoint => {
@@ -99,12 +99,12 @@ impl Controller {
                     // The kernel reports that a namespace is gone some time after its last process
                     // exits.
                     Some((holder, _)) if holder == endpoint => {
-                        self.keep_pending(pending, reason, SANDBOX_DEADLINE);
+                        self.keep_pending(pending, reason, SANDBOX_TIMEOUT);
                     }
                     _ => {
                         pending.holder = Some((endpoint, None));
-                        self.look_for_sandbox(endpoint);
-                        self.keep_pending(pending, reason, SANDBOX_DEADLINE);
+                        self.check_sandbox(endpoint);
+                        self.keep_pending(pending, reason, SANDBOX_TIMEOUT);
                     }
                 },
                 WaitReason::PortsUnknown(ports) => {
@@ -121,8 +121,8 @@ impl Controller {
         }
     }
 
-    fn keep_pending(&mut self, pending: Pending, reason: Refusal, patience: Duration) {
-        match pending.since + patience <= self.now.uptime {
+    fn keep_pending(&mut self, pending: Pending, reason: Refusal, timeout: Duration) {
+        match pending.since + timeout <= self.now.uptime {
             true => self.refuse(&pending, reason),
             false => self.requests.pending.push(pending),
         }
@@ -147,7 +147,7 @@ impl Controller {
 
     /// Passes the result of a sandbox check to the requests that are waiting for the name of
     /// `endpoint`.
-    pub(super) fn note_sandbox(&mut self, endpoint: EndpointId, exists: bool) {
+    pub(super) fn record_sandbox_check(&mut self, endpoint: EndpointId, exists: bool) {
         for pending in &mut self.requests.pending {
             if let Some((holder, known)) = &mut pending.holder
                 && *holder == endpoint
@@ -165,7 +165,7 @@ impl Controller {
                 let id = self.orphan_of(attach).unwrap_or(*id);
                 self.grant_endpoint(id, attach, scan)?;
                 self.requests.wait(id, Waiter::Attach(*request));
-                self.work.attach(id);
+                self.kernel_ops.attach(id);
             }
             PendingRequest::Reserve { network, ask } => {
                 let ip = self.grant_address(*id, *network, *ask)?;

@@ -14,33 +14,33 @@ use crate::{
 };
 
 /// The maximum number of policies per network. All of them must fit in one gossip record.
-const MOST_POLICIES: usize = 128;
+const MAX_POLICIES: usize = 128;
 /// The maximum number of ports per policy.
-const MOST_PORTS: usize = 64;
+const MAX_POLICY_PORTS: usize = 64;
 
 impl Controller {
     /// Adds a policy and returns its name. The name is a hash of the content, so adding the same
     /// policy again creates no duplicate.
     pub(super) fn add_policy(&mut self, network: &str, policy: Policy) -> Result<Label, Refusal> {
-        let network = self.policed(network)?;
+        let network = self.policy_network(network)?;
         for (field, selector) in [("from", &policy.from), ("to", &policy.to)] {
             refuse_bulk(field, label_bytes(&selector.labels))?;
         }
-        if policy.ports.len() > MOST_PORTS {
+        if policy.ports.len() > MAX_POLICY_PORTS {
             let message = format!(
-                "policy has too many ports: {} (the limit is {MOST_PORTS}); split it into \
+                "policy has too many ports: {} (the limit is {MAX_POLICY_PORTS}); split it into \
              several policies",
                 policy.ports.len()
             );
             return Err(Refusal::field("ports", message));
         }
         let name = name_of(&network, &policy);
-        let others = self.known.cluster.policies(network.id).filter(|(other, _)| **other != name);
-        if others.count() >= MOST_POLICIES {
+        let others = self.cache.cluster.policies(network.id).filter(|(other, _)| **other != name);
+        if others.count() >= MAX_POLICIES {
             return Err(Refusal::conflict(
                 "network",
                 format!(
-                    "cannot add policy: network {0} has reached the limit of {MOST_POLICIES} \
+                    "cannot add policy: network {0} has reached the limit of {MAX_POLICIES} \
                      policies; remove some with `weft policy rm {0} POLICY`, or combine several \
                      ports in one policy",
                     network.name
@@ -53,7 +53,7 @@ impl Controller {
     }
 
     pub(super) fn remove_policy(&mut self, network: &str, name: &Label) -> Result<(), Refusal> {
-        let network = self.policed(network)?;
+        let network = self.policy_network(network)?;
         if self.policy_record(&network, name).is_none_or(|record| record.defined().is_none()) {
             return Err(Refusal::missing(format!(
                 "policy {name} not found in network {0}; list policies with `weft policy ls {0}`",
@@ -66,17 +66,17 @@ impl Controller {
     }
 
     /// Updates the stored policy records to the latest revisions that this node replicates.
-    pub(super) fn follow_policies(&mut self) {
+    pub(super) fn replicate_policies(&mut self) {
         let (me, now) = (self.config.host.me, self.now.unix);
-        let policies = replicated_policies(self.state(), &self.known.cluster, me, now);
+        let policies = replicated_policies(self.state(), &self.cache.cluster, me, now);
         if self.state().policies != policies {
             self.store.state_mut().policies = policies;
         }
     }
 
     /// Looks up a network, and fails if its driver does not support policies.
-    fn policed(&self, text: &str) -> Result<Arc<Network>, Refusal> {
-        let network = self.known.cluster.find_network(text).cloned().ok_or_else(|| Refusal {
+    fn policy_network(&self, text: &str) -> Result<Arc<Network>, Refusal> {
+        let network = self.cache.cluster.find_network(text).cloned().ok_or_else(|| Refusal {
             field: Some("network"),
             ..Refusal::missing(format!(
                 "network {text} not found; list networks with `weft network ls`, or create it \
@@ -98,12 +98,12 @@ impl Controller {
 
     /// Returns the latest revision of a policy, including a local write that is not published yet.
     fn policy_record(&self, network: &Network, name: &Label) -> Option<&PolicyRecord> {
-        let heard = self.known.cluster.policy_records(network.id).find(|one| one.name == *name);
+        let received = self.cache.cluster.policy_records(network.id).find(|one| one.name == *name);
         let written = self.state().policies.get(&network.id).and_then(|all| all.get(name));
-        match (heard, written) {
-            (Some(heard), Some(written)) if written.supersedes(heard) => Some(written),
+        match (received, written) {
+            (Some(received), Some(written)) if written.supersedes(received) => Some(written),
             (None, written) => written,
-            (heard, _) => heard,
+            (received, _) => received,
         }
     }
 

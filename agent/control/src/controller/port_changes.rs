@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The time allowed for the data plane to apply a change to published ports.
-const KERNEL_DEADLINE: Duration = Duration::from_secs(5);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A change to an endpoint's published ports that the data plane has not applied yet.
 #[derive(Debug)]
@@ -59,14 +59,14 @@ impl Controller {
     ) {
         match requests {
             None => {
-                let network = self.take_ports(endpoint);
+                let network = self.clear_ports(endpoint);
                 self.await_ports(request, endpoint, network);
             }
             Some(requests) if requests.len() > MOST_PORTS => {
                 let refusal = Refusal::field("ports", too_many_ports(requests.len()));
                 self.answer(request, Err(refusal));
             }
-            Some(requests) => self.pend(request, PendingRequest::Ports { endpoint, requests }),
+            Some(requests) => self.enqueue(request, PendingRequest::Ports { endpoint, requests }),
         }
     }
 
@@ -81,7 +81,7 @@ impl Controller {
         let Some(network) = network else {
             return self.answer(request, Ok(Answer::Ports(Vec::new())));
         };
-        let (epoch, deadline) = (self.store.epoch(), self.now.uptime + KERNEL_DEADLINE);
+        let (epoch, deadline) = (self.store.epoch(), self.now.uptime + APPLY_TIMEOUT);
         let change = PortChange { request, endpoint, network, epoch, deadline };
         self.requests.port_changes.push(change);
     }
@@ -99,14 +99,14 @@ impl Controller {
         let local = local.ok_or_else(|| unknown(id))?.clone();
         let LocalEndpoint { endpoint, ports: before, .. } = local;
         let network = endpoint.network;
-        let known = self.known.cluster.network(network).cloned().ok_or_else(|| unknown(id))?;
+        let known = self.cache.cluster.network(network).cloned().ok_or_else(|| unknown(id))?;
         // Clear the endpoint's current ports so that they do not conflict with the new ones.
         if !before.is_empty() {
             self.local_mut(id).ports.clear();
         }
         match self.host_ports_for(&known, requests, scan) {
             Ok(ports) => {
-                self.take_default_route(&endpoint.sandbox);
+                self.clear_default_route(&endpoint.sandbox);
                 let without = before.is_empty() && ports.is_empty();
                 let local = self.local_mut(id);
                 (local.default_route, local.ports) = (true, ports);
@@ -121,7 +121,7 @@ impl Controller {
         }
     }
 
-    fn take_ports(&mut self, id: EndpointId) -> Option<NetworkId> {
+    fn clear_ports(&mut self, id: EndpointId) -> Option<NetworkId> {
         let local = self.state().endpoints.get(id)?;
         if !local.default_route && local.ports.is_empty() {
             return None;
@@ -135,11 +135,11 @@ impl Controller {
     /// Responds to port changes that have completed, failed or timed out. Clears the ports of
     /// failed changes, and returns whether any were cleared.
     pub(super) fn answer_port_changes(&mut self) -> bool {
-        let mut given_up = false;
+        let mut ports_cleared = false;
         for change in mem::take(&mut self.requests.port_changes) {
             let local = self.state().endpoints.get(change.endpoint);
             let ports = local.map_or_else(Vec::new, |local| local.ports.clone());
-            let progress = match self.told.services() {
+            let progress = match self.outputs.services() {
                 Some(desired) if self.store.has(change.epoch) => {
                     progress(change.network, &ports, desired, &self.host.data_plane.services)
                 }
@@ -169,11 +169,11 @@ impl Controller {
             };
             if !ports.is_empty() {
                 self.local_mut(change.endpoint).ports.clear();
-                given_up = true;
+                ports_cleared = true;
             }
             self.answer(change.request, Err(refusal));
         }
-        given_up
+        ports_cleared
     }
 }
 

@@ -11,9 +11,9 @@ use crate::{cluster::Cluster, state::LocalState};
 
 /// The lifetime of a tombstone in seconds. Within this time each peer has either received the
 /// tombstone or, after a day without contact, been dropped from gossip.
-const TOLD_SECONDS: u64 = 2 * 86_400;
+const TOMBSTONE_TTL_SECONDS: u64 = 2 * 86_400;
 /// The maximum number of service or policy tombstones per network. The oldest expire first.
-const MOST_REMOVALS: usize = 1024;
+const MAX_TOMBSTONES: usize = 1024;
 
 /// Returns the revision that follows `before`: the current Unix time in seconds, or `before + 1` if
 /// that is greater.
@@ -48,9 +48,10 @@ pub(super) fn replicated(
         let written = state.services.records.get(&network).cloned().unwrap_or_default();
         let mut known = latest(written, cluster.service_records(network));
         let others = cluster.members().filter(|member| member.id != me);
-        let said: Vec<_> = others.filter_map(|member| member.services.get(&network)).collect();
-        let spent = spent(&known, &said, now);
-        known.retain(|name, record| is_mine(network, record) && !spent.contains(name));
+        let peer_records: Vec<_> =
+            others.filter_map(|member| member.services.get(&network)).collect();
+        let expired = expired(&known, &peer_records, now);
+        known.retain(|name, record| is_mine(network, record) && !expired.contains(name));
         if !known.is_empty() {
             services.insert(network, known);
         }
@@ -72,10 +73,11 @@ pub(super) fn replicated_policies(
         let written = state.policies.get(&network).cloned().unwrap_or_default();
         let mut known = latest(written, cluster.policy_records(network));
         let others = cluster.members().filter(|member| member.id != me);
-        let said: Vec<_> = others.filter_map(|member| member.policies.get(&network)).collect();
-        let spent = spent(&known, &said, now);
+        let peer_records: Vec<_> =
+            others.filter_map(|member| member.policies.get(&network)).collect();
+        let expired = expired(&known, &peer_records, now);
         let is_carried = state.networks.by_id.contains_key(&network);
-        known.retain(|name, record| (is_carried || record.writer == me) && !spent.contains(name));
+        known.retain(|name, record| (is_carried || record.writer == me) && !expired.contains(name));
         if !known.is_empty() {
             policies.insert(network, known);
         }
@@ -87,12 +89,12 @@ pub(super) fn replicated_policies(
 /// revision of each name.
 fn latest<'a, T: Clone + 'a>(
     mut written: BTreeMap<Label, Revised<T>>,
-    heard: impl Iterator<Item = &'a Revised<T>>,
+    received: impl Iterator<Item = &'a Revised<T>>,
 ) -> BTreeMap<Label, Revised<T>> {
-    for heard in heard {
-        match written.get(&heard.name) {
-            Some(written) if !heard.supersedes(written) => {}
-            _ => drop(written.insert(heard.name.clone(), heard.clone())),
+    for received in received {
+        match written.get(&received.name) {
+            Some(written) if !received.supersedes(written) => {}
+            _ => drop(written.insert(received.name.clone(), received.clone())),
         }
     }
     written
@@ -100,22 +102,22 @@ fn latest<'a, T: Clone + 'a>(
 
 /// Returns the names of the tombstones in `known` that can be dropped, given the records that peers
 /// publish.
-fn spent<T>(
+fn expired<T>(
     known: &BTreeMap<Label, Revised<T>>,
-    said: &[&BTreeMap<Label, Revised<T>>],
+    peer_records: &[&BTreeMap<Label, Revised<T>>],
     now: u64,
 ) -> BTreeSet<Label> {
     let mut removals: Vec<_> = known.values().filter(|record| record.defined().is_none()).collect();
     removals.sort_by_key(|record| Reverse((record.revision, &record.name)));
-    let is_spent = |(place, record): &(usize, &Revised<T>)| {
-        let is_old = record.revision.saturating_add(TOLD_SECONDS) < now;
-        let defines = |said: &&BTreeMap<Label, Revised<T>>| {
-            said.get(&record.name).is_some_and(|record| record.defined().is_some())
+    let is_expired = |(place, record): &(usize, &Revised<T>)| {
+        let is_old = record.revision.saturating_add(TOMBSTONE_TTL_SECONDS) < now;
+        let defines = |peer_records: &&BTreeMap<Label, Revised<T>>| {
+            peer_records.get(&record.name).is_some_and(|record| record.defined().is_some())
         };
-        (is_old || *place >= MOST_REMOVALS) && !said.iter().any(defines)
+        (is_old || *place >= MAX_TOMBSTONES) && !peer_records.iter().any(defines)
     };
-    let spent = removals.into_iter().enumerate().filter(is_spent);
-    spent.map(|(_, record)| record.name.clone()).collect()
+    let expired = removals.into_iter().enumerate().filter(is_expired);
+    expired.map(|(_, record)| record.name.clone()).collect()
 }
 
 #[cfg(test)]
@@ -137,35 +139,39 @@ mod tests {
 
     /// Returns the service names that node 1 replicates after node 2 has published the tombstones
     /// in `removed`.
-    fn told(builder: Builder, removed: &[(&str, u64)]) -> Vec<String> {
+    fn replicated_names(builder: Builder, removed: &[(&str, u64)]) -> Vec<String> {
         let app = network(1, "app");
         let remove = |builder: Builder, (name, at): &(&str, u64)| {
             builder.service_record(2, app.id, &label(name), *at, ServiceState::Removed)
         };
         let cluster = removed.iter().fold(builder, remove).build();
         let state = state_with(&app, "box", "10.1.0.8");
-        let told = replicated(&state, &cluster, node_id(1), NOW);
-        told.into_values().flat_map(BTreeMap::into_keys).map(|name| name.to_string()).collect()
+        let replicated_names = replicated(&state, &cluster, node_id(1), NOW);
+        replicated_names
+            .into_values()
+            .flat_map(BTreeMap::into_keys)
+            .map(|name| name.to_string())
+            .collect()
     }
 
     #[test]
     fn tombstone_expires_unless_peer_has_definition() {
-        let young = NOW - TOLD_SECONDS;
+        let young = NOW - TOMBSTONE_TTL_SECONDS;
         let removed = [("young", young), ("old", young - 1), ("missed", young - 1)];
-        assert_eq!(told(nodes(), &removed), ["young"]);
+        assert_eq!(replicated_names(nodes(), &removed), ["young"]);
         let missed = Service::bare(label("missed"), network(1, "app").id);
         let missed = nodes().node(3).service(3, young - 9, &missed);
-        assert_eq!(told(missed, &removed), ["missed", "young"]);
+        assert_eq!(replicated_names(missed, &removed), ["missed", "young"]);
     }
 
     #[test]
     fn tombstone_limit_keeps_newest() {
-        let names: Vec<String> = (0..MOST_REMOVALS + 50).map(|n| format!("s{n:05}")).collect();
+        let names: Vec<String> = (0..MAX_TOMBSTONES + 50).map(|n| format!("s{n:05}")).collect();
         let removed: Vec<(&str, u64)> =
             names.iter().zip(NOW - 5000..).map(|(name, at)| (name.as_str(), at)).collect();
-        let told = told(nodes(), &removed);
-        assert_eq!(told.len(), MOST_REMOVALS);
-        assert_eq!(told[0], names[50]);
+        let replicated_names = replicated_names(nodes(), &removed);
+        assert_eq!(replicated_names.len(), MAX_TOMBSTONES);
+        assert_eq!(replicated_names[0], names[50]);
     }
 
     #[test]

@@ -73,8 +73,9 @@ impl Requests {
 
     /// Removes the queued attach responses for `endpoint` and returns their request ids.
     pub(super) fn take_attached(&mut self, endpoint: EndpointId) -> Vec<RequestId> {
-        let tells = |answer: &Answer| matches!(answer, Answer::Endpoint(id) if *id == endpoint);
-        let taken = self.answers.extract_if(.., |(_, _, answer)| tells(answer));
+        let is_attach_response =
+            |answer: &Answer| matches!(answer, Answer::Endpoint(id) if *id == endpoint);
+        let taken = self.answers.extract_if(.., |(_, _, answer)| is_attach_response(answer));
         taken.map(|(_, request, _)| request).collect()
     }
 }
@@ -120,7 +121,7 @@ impl Controller {
 
     /// Fails all requests that depended on a failed disk write, and rolls back attaches in
     /// progress.
-    pub(super) fn refuse_unwritten(&mut self) {
+    pub(super) fn fail_unwritten(&mut self) {
         let reason = self.store.failure().unwrap_or_default().to_owned();
         let refusal = Refusal::new(
             RefusalKind::Unavailable,
@@ -145,7 +146,7 @@ impl Controller {
         let endpoints = self.store.state().endpoints.by_id.values();
         let attaching = endpoints.filter(|local| local.state == EndpointState::Attaching);
         for id in attaching.map(|local| local.endpoint.id).collect::<Vec<_>>() {
-            if self.work.is_in_flight(id) {
+            if self.kernel_ops.is_in_flight(id) {
                 // An empty wait list makes `finish_attach` detach the endpoint when the kernel
                 // operation completes.
                 self.requests.waiters.insert(id, Vec::new());

@@ -10,7 +10,7 @@ use weft_model::{
 };
 
 use super::{
-    Controller, NETWORK_DEADLINE,
+    Controller, NETWORK_TIMEOUT,
     pending::WaitReason,
     port_scan::{PortScan, PortUse},
     replication::{next_revision, replicated},
@@ -37,15 +37,15 @@ impl Controller {
         let network = self.network_of(&name, order)?;
         self.check_network(&network)?;
         let key = ServiceKey { network: network.id, name: name.service };
-        let standing = self.standing(&key).cloned();
-        let Some(Change { mut service, vip }) = changed(standing.as_ref(), order, &network)? else {
+        let current = self.current(&key).cloned();
+        let Some(Change { mut service, vip }) = changed(current.as_ref(), order, &network)? else {
             self.remove_service(&key);
             return Ok(key);
         };
         check(&service, &vip, &network)?;
-        let before = standing.as_ref().map_or(&[][..], |standing| &standing.published);
+        let before = current.as_ref().map_or(&[][..], |current| &current.published);
         self.check_ports_of(&service, before, scan)?;
-        self.take_vips(id, &vip, &network, &mut service)?;
+        self.allocate_vips(id, &vip, &network, &mut service)?;
         if service.lease.is_some_and(|lease| lease.id == id) {
             let reservation = VipReservation { network: network.id, service: service.name.clone() };
             self.store.state_mut().services.vips.insert(id, reservation);
@@ -64,10 +64,10 @@ impl Controller {
     ) -> Result<Arc<Network>, WaitReason> {
         let Some(text) = &name.network else {
             let is_known = matches!(order, ServiceOrder::Publish { .. });
-            let found = find_service(&self.known.cluster, &name.service, is_known)?;
+            let found = find_service(&self.cache.cluster, &name.service, is_known)?;
             return Ok(Arc::clone(found));
         };
-        self.known.cluster.find_network(text).cloned().ok_or_else(|| WaitReason::Waits {
+        self.cache.cluster.find_network(text).cloned().ok_or_else(|| WaitReason::Waits {
             reason: Refusal {
                 field: Some("network"),
                 ..Refusal::missing(format!(
@@ -75,23 +75,23 @@ impl Controller {
                      it with `weft network create {text}`"
                 ))
             },
-            patience: NETWORK_DEADLINE,
+            timeout: NETWORK_TIMEOUT,
         })
     }
 
     /// Returns the latest revision of a service, including a local write that is not published yet.
     fn record(&self, key: &ServiceKey) -> Option<&ServiceRecord> {
-        let heard = self.known.cluster.service_record(key.network, &key.name);
+        let received = self.cache.cluster.service_record(key.network, &key.name);
         let written =
             self.state().services.records.get(&key.network).and_then(|all| all.get(&key.name));
-        match (heard, written) {
-            (Some(heard), Some(written)) if written.supersedes(heard) => Some(written),
+        match (received, written) {
+            (Some(received), Some(written)) if written.supersedes(received) => Some(written),
             (None, written) => written,
-            (heard, _) => heard,
+            (received, _) => received,
         }
     }
 
-    fn standing(&self, key: &ServiceKey) -> Option<&Service> {
+    fn current(&self, key: &ServiceKey) -> Option<&Service> {
         self.record(key)?.defined().map(AsRef::as_ref)
     }
 
@@ -113,7 +113,7 @@ impl Controller {
     }
 
     /// Allocates, keeps or clears the VIPs of `service` according to `vip`.
-    fn take_vips(
+    fn allocate_vips(
         &mut self,
         id: EndpointId,
         vip: &Vip,
@@ -178,7 +178,7 @@ impl Controller {
         // Scan only ingress ports. A host-mode port opens only on hosts with a backend, which may
         // exclude this host.
         let everywhere = |publication: &&Publication| publication.mode == PublishMode::Ingress;
-        let fresh = service.published.iter().filter(|its| !before.contains(its));
+        let fresh = service.published.iter().filter(|entry| !before.contains(entry));
         let mut unseen = BTreeSet::new();
         for publication in fresh.filter(everywhere) {
             let Publication { host_ip, protocol, port, .. } = *publication;
@@ -203,20 +203,20 @@ impl Controller {
         port: &HostPort,
         except: Option<(NetworkId, &Label)>,
     ) -> Option<String> {
-        for network in self.known.cluster.networks() {
-            let services = self.known.cluster.services(network.id);
+        for network in self.cache.cluster.networks() {
+            let services = self.cache.cluster.services(network.id);
             let others = services.filter(|view| except != Some((network.id, view.name)));
             for other in others.filter_map(|view| view.definition()) {
-                if ports_of(other).any(|its| overlap(&its, port)) {
+                if ports_of(other).any(|entry| overlap(&entry, port)) {
                     return Some(format!("service {} in network {}", other.name, network.name));
                 }
             }
         }
         self.state().endpoints.by_id.values().find_map(|local| {
-            let its = local.ports.iter().flat_map(|published| {
+            let entry = local.ports.iter().flat_map(|published| {
                 host_ports(published.host_ip, published.protocol, published.host_port)
             });
-            its.into_iter().any(|its| overlap(&its, port)).then(|| {
+            entry.into_iter().any(|entry| overlap(&entry, port)).then(|| {
                 format!(
                     "container {} in network {} on this host",
                     local.endpoint.name,
@@ -227,9 +227,9 @@ impl Controller {
     }
 
     /// Updates the stored service records to the latest revisions that this node replicates.
-    pub(super) fn follow_services(&mut self) {
+    pub(super) fn replicate_services(&mut self) {
         let (me, now) = (self.config.host.me, self.now.unix);
-        let services = replicated(self.state(), &self.known.cluster, me, now);
+        let services = replicated(self.state(), &self.cache.cluster, me, now);
         if self.state().services.records != services {
             self.store.state_mut().services.records = services;
         }
@@ -237,7 +237,7 @@ impl Controller {
 
     /// Stores the set of published ports that other processes on this host have bound. Returns
     /// whether the set changed.
-    pub(super) fn note_claims(&mut self) -> bool {
+    pub(super) fn record_port_claims(&mut self) -> bool {
         let host = &self.host.data_plane.services.host;
         // The set is unknown until the data plane has completed its first pass.
         if host.applied.is_none() || host.taken.keys().eq(&self.state().services.claimed) {
@@ -249,11 +249,11 @@ impl Controller {
     }
 
     /// Allocates uplink addresses for every network that this host participates in.
-    pub(super) fn take_uplinks(&mut self) {
-        let cluster = Arc::clone(&self.known.cluster);
+    pub(super) fn allocate_uplinks(&mut self) {
+        let cluster = Arc::clone(&self.cache.cluster);
         for id in carried(&cluster, self.state()) {
             if let Some(network) = cluster.network(id)
-                && let Err(refusal) = self.take_uplink(network)
+                && let Err(refusal) = self.allocate_uplink(network)
             {
                 tracing::warn!(network = %network.name, error = %refusal, "failed to allocate an uplink; ingress is unavailable for the network");
             }
@@ -272,13 +272,13 @@ impl Controller {
     fn is_vip_used(&self, id: EndpointId, reservation: &VipReservation) -> bool {
         let VipReservation { network, service } = reservation;
         let key = ServiceKey { network: *network, name: service.clone() };
-        let lease = self.standing(&key).and_then(|service| service.lease);
+        let lease = self.current(&key).and_then(|service| service.lease);
         lease == Some(VipLease { node: self.config.host.me, id })
     }
 
     /// Releases unused VIPs once the local data plane has stopped serving them. Released VIPs are
     /// quarantined like endpoint addresses.
-    pub(super) fn return_unused_vips(&mut self) {
+    pub(super) fn release_unused_vips(&mut self) {
         if self.is_warming_up() {
             return;
         }

@@ -276,12 +276,15 @@ fn orphans_keep_running_with_their_addresses() {
     assert_eq!(adopted.by_id[&id].endpoint.ips().collect::<Vec<_>>(), ips);
     assert!(adopted.orphans.is_empty() && !adopting.keeps_unknown);
 
-    let told = lab.records.values().filter_map(|record| match record {
+    let published = lab.records.values().filter_map(|record| match record {
         Record::Endpoints(endpoints) => Some(endpoints.iter().map(|own| own.name.to_string())),
         _ => None,
     });
-    let told: BTreeSet<_> = told.flatten().collect();
-    assert!(told.len() == 2 && told.contains(&format!("lost-{}", id.short())), "{told:?}");
+    let published: BTreeSet<_> = published.flatten().collect();
+    assert!(
+        published.len() == 2 && published.contains(&format!("lost-{}", id.short())),
+        "{published:?}"
+    );
     // The orphan survives another agent restart.
     let mut again = Lab::start(
         lab.disk.clone(),

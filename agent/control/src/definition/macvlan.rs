@@ -11,7 +11,7 @@ use crate::{cluster::Cluster, refusal::Refusal, request::CreateNetwork};
 /// # Errors
 ///
 /// Fails if either network uses `passthru` mode or if their subnets overlap.
-pub(super) fn refuse_neighbours(
+pub(super) fn check_shared_parent(
     request: &CreateNetwork,
     macvlan: &Macvlan,
     pools: &[Pool],
@@ -33,7 +33,8 @@ pub(super) fn refuse_neighbours(
             ));
         }
         for pool in pools {
-            let same = other.pools.iter().find(|its| pool.subnet.overlaps(its.subnet.net()));
+            let same =
+                other.pools.iter().find(|existing| pool.subnet.overlaps(existing.subnet.net()));
             if let Some(same) = same {
                 return Err(Refusal::conflict(
                     "subnets",
@@ -51,7 +52,7 @@ pub(super) fn refuse_neighbours(
 
 /// Reserves the host's own addresses on the parent interface as auxiliary addresses (`host`,
 /// `host-2` and so on), so that IPAM never assigns them to a container.
-pub(crate) fn without_addresses(mut request: CreateNetwork, own: &[IpAddr]) -> CreateNetwork {
+pub(crate) fn reserve_host_addresses(mut request: CreateNetwork, own: &[IpAddr]) -> CreateNetwork {
     let inside = |ip: &IpAddr| request.subnets.iter().any(|subnet| subnet.contains(*ip));
     let known: BTreeSet<IpAddr> =
         request.aux_addresses.values().chain(&request.gateways).copied().collect();
@@ -119,7 +120,7 @@ mod tests {
         let aux = |json: serde_json::Value, own: &[&str]| {
             let own: Vec<_> = own.iter().map(|ip| ip.parse().unwrap()).collect();
             let request = serde_json::from_value(json).unwrap();
-            let aux = without_addresses(request, &own).aux_addresses;
+            let aux = reserve_host_addresses(request, &own).aux_addresses;
             aux.iter().map(|(name, ip)| format!("{name}={ip}")).collect::<Vec<_>>()
         };
         let lan = serde_json::json!({"name": "lan", "subnets": ["10.9.0.0/24", "fd00:9::/64"],

@@ -8,7 +8,7 @@ use crate::{
 };
 
 /// The settings parsed from a request's `options` and the equivalent top-level fields.
-pub(super) struct Chosen {
+pub(super) struct ParsedOptions {
     pub(super) encrypted: bool,
     pub(super) options: NetworkOptions,
 }
@@ -18,7 +18,7 @@ pub(super) struct Chosen {
 /// # Errors
 ///
 /// Fails if an option is unknown, has an invalid value or is not supported by the driver.
-pub(super) fn options(request: &CreateNetwork) -> Result<Chosen, Refusal> {
+pub(super) fn options(request: &CreateNetwork) -> Result<ParsedOptions, Refusal> {
     let mut encrypted = request.encrypted;
     let mut options = NetworkOptions {
         macvlan: (request.driver == Driver::Macvlan).then(Macvlan::default),
@@ -41,7 +41,7 @@ pub(super) fn options(request: &CreateNetwork) -> Result<Chosen, Refusal> {
                 options.mtu = Some(mtu);
             }
             "multicast" => {
-                options.multicast = switch(key, value)?;
+                options.multicast = parse_bool(key, value)?;
                 if request.driver.is_local() && options.multicast {
                     return refuse(
                         "options",
@@ -53,9 +53,9 @@ pub(super) fn options(request: &CreateNetwork) -> Result<Chosen, Refusal> {
                     );
                 }
             }
-            "transient" => options.transient = switch(key, value)?,
+            "transient" => options.transient = parse_bool(key, value)?,
             "icc" | DOCKER_ICC => {
-                options.isolated = !switch(key, value)?;
+                options.isolated = !parse_bool(key, value)?;
                 if request.driver == Driver::Macvlan && options.isolated {
                     return refuse(
                         "options",
@@ -84,7 +84,7 @@ pub(super) fn options(request: &CreateNetwork) -> Result<Chosen, Refusal> {
                 }
             }
             "encrypted" => {
-                encrypted = switch(key, value)?;
+                encrypted = parse_bool(key, value)?;
                 if request.encrypted && !encrypted {
                     return refuse(
                         "options",
@@ -117,18 +117,18 @@ pub(super) fn options(request: &CreateNetwork) -> Result<Chosen, Refusal> {
             ),
         );
     }
-    Ok(Chosen { encrypted, options })
+    Ok(ParsedOptions { encrypted, options })
 }
 
 /// Rejects an MTU below the IPv6 minimum (RFC 8200 §5) on a network with an IPv6 subnet.
-pub(super) fn refuse_narrow(options: &NetworkOptions, pools: &[Pool]) -> Result<(), Refusal> {
+pub(super) fn check_ipv6_mtu(options: &NetworkOptions, pools: &[Pool]) -> Result<(), Refusal> {
     let has_v6 = pools.iter().any(|pool| pool.subnet.family() == Family::V6);
-    match options.mtu.filter(|mtu| has_v6 && *mtu < LEAST_V6) {
+    match options.mtu.filter(|mtu| has_v6 && *mtu < MIN_MTU_V6) {
         None => Ok(()),
         Some(mtu) => refuse(
             "options",
             format!(
-                "option mtu={mtu} is too small for IPv6; set an MTU of at least {LEAST_V6}, \
+                "option mtu={mtu} is too small for IPv6; set an MTU of at least {MIN_MTU_V6}, \
                  or create the network without IPv6"
             ),
         ),
@@ -156,7 +156,7 @@ fn mode(name: &str) -> Result<MacvlanMode, Refusal> {
 const DOCKER_ICC: &str = "com.docker.network.bridge.enable_icc";
 
 /// Parses a boolean option. An empty value means true, as in Docker.
-fn switch(key: &str, value: &str) -> Result<bool, Refusal> {
+fn parse_bool(key: &str, value: &str) -> Result<bool, Refusal> {
     match value {
         "" | "true" => Ok(true),
         "false" => Ok(false),
@@ -167,4 +167,4 @@ fn switch(key: &str, value: &str) -> Result<bool, Refusal> {
 /// Valid MTUs in bytes, from the datagram size that every IPv4 host must accept (RFC 791) to the
 /// largest VXLAN payload.
 const MTU_RANGE: std::ops::RangeInclusive<u16> = 576..=65_450;
-const LEAST_V6: u16 = 1280;
+const MIN_MTU_V6: u16 = 1280;

@@ -109,7 +109,7 @@ fn invalid_request_error_names_field_and_value() {
         (
             serde_json::json!({"encrypted": true, "options": {"encrypted": "false"}}),
             "options",
-            &["encrypted=false", "contradicts"],
+            &["encrypted=false", "conflicts"],
         ),
         (
             serde_json::json!({"options": {"multicast": "maybe"}}),

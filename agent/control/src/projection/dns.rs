@@ -16,7 +16,7 @@ use weft_zone::{
 };
 
 use crate::{
-    cluster::{self, Cluster, Part, ServiceView},
+    cluster::{self, Cluster, NetworkState, ServiceView},
     request::Sandbox,
     state::{LocalEndpoint, LocalState, Orphan},
 };
@@ -31,15 +31,15 @@ const WEIGHT_LABEL: &str = "weft.weight";
 #[derive(Debug)]
 pub struct NamesProjection {
     domain: DnsName,
-    built: BTreeMap<NetworkId, Built>,
+    built: BTreeMap<NetworkId, CachedNames>,
 }
 
 /// The cached DNS names of one network, with the inputs they were built from.
 #[derive(Debug)]
-struct Built {
+struct CachedNames {
     /// `None` during warm-up, when names also depend on the local state and are always rebuilt.
-    part: Option<Arc<Part>>,
-    carried: Option<Carried>,
+    part: Option<Arc<NetworkState>>,
+    carried: Option<AppliedNetwork>,
     contents: Contents,
     names: Arc<NetworkNames>,
 }
@@ -89,13 +89,13 @@ impl NamesProjection {
             let carried = active.contains(&network.id).then(|| kernel.carried(network.id));
             let warming_up = kernel.warming_up;
             let part = cluster.part(network.id).filter(|_| !warming_up).cloned();
-            let stands = |before: &Built| {
+            let is_current = |before: &CachedNames| {
                 before.part.as_ref().zip(part.as_ref()).is_some_and(|(a, b)| Arc::ptr_eq(a, b))
                     && before.carried == carried
             };
-            let reach = Reach { me, cluster, state, carried: carried.as_ref(), warming_up };
+            let reach = DnsBuilder { me, cluster, state, carried: carried.as_ref(), warming_up };
             let (contents, names) = match earlier.remove(&network.id) {
-                Some(before) if stands(&before) => (before.contents, Some(before.names)),
+                Some(before) if is_current(&before) => (before.contents, Some(before.names)),
                 before => {
                     let contents = reach.contents(network.id);
                     let same = before.filter(|before| before.contents == contents);
@@ -104,7 +104,7 @@ impl NamesProjection {
             };
             let names = names.unwrap_or_else(|| Arc::new(index(network, &contents)));
             directory.networks.insert(network.id, Arc::clone(&names));
-            self.built.insert(network.id, Built { part, carried, contents, names });
+            self.built.insert(network.id, CachedNames { part, carried, contents, names });
         }
         directory.clients = clients(cluster, state);
         directory
@@ -112,11 +112,11 @@ impl NamesProjection {
 }
 
 impl Kernel<'_> {
-    fn carried(self, network: NetworkId) -> Carried {
+    fn carried(self, network: NetworkId) -> AppliedNetwork {
         let Self { data_plane, .. } = self;
         let overlay = data_plane.networks.get(&network);
         let services = data_plane.services.networks.get(&network);
-        Carried {
+        AppliedNetwork {
             overlay: overlay.and_then(|status| status.in_force.forwarding.clone()),
             services: services.and_then(|status| status.applied.clone()),
         }
@@ -126,7 +126,7 @@ impl Kernel<'_> {
 /// The state of a network that the data plane has applied. Each field is `None` until its
 /// reconciler completes a pass.
 #[derive(Debug, Eq, PartialEq)]
-struct Carried {
+struct AppliedNetwork {
     overlay: Option<Arc<OverlayNetwork>>,
     services: Option<Arc<NetworkBalance>>,
 }
@@ -134,15 +134,15 @@ struct Carried {
 /// Selects the addresses that DNS may return for one network. An endpoint's node must be alive (or
 /// assumed alive during warm-up). If the network has local endpoints, the kernel must also have a
 /// path to the address.
-struct Reach<'a> {
+struct DnsBuilder<'a> {
     me: NodeId,
     cluster: &'a Cluster,
     state: &'a LocalState,
-    carried: Option<&'a Carried>,
+    carried: Option<&'a AppliedNetwork>,
     warming_up: bool,
 }
 
-impl Reach<'_> {
+impl DnsBuilder<'_> {
     /// Builds the DNS entries of `network`. A declared service's name shadows endpoints with the
     /// same name. Backends that are not ready are left out of their service's answers.
     fn contents(&self, network: NetworkId) -> Contents {
@@ -166,10 +166,10 @@ impl Reach<'_> {
                 !declared.contains(name)
                     && !unready.contains(&(placed.node, placed.endpoint.id, name))
             });
-            let is_heard = placed.alive || self.warming_up;
-            if !is_heard || !self.has_endpoint(placed.node, placed.endpoint) {
+            let is_seen = placed.alive || self.warming_up;
+            if !is_seen || !self.has_endpoint(placed.node, placed.endpoint) {
                 entry.addresses.clear();
-                entry.pending = is_heard;
+                entry.pending = is_seen;
             }
             entry
         });
@@ -182,7 +182,7 @@ impl Reach<'_> {
             match service.definition() {
                 None => entries.extend(self.implied(service)),
                 Some(definition) => {
-                    let vips = service.vips.iter().copied().filter(|ip| self.translates(*ip));
+                    let vips = service.vips.iter().copied().filter(|ip| self.is_vip_applied(*ip));
                     let own = match definition.vips.is_empty() {
                         true => ips.clone(),
                         false => vips.collect(),
@@ -253,13 +253,13 @@ impl Reach<'_> {
         }
     }
 
-    fn translates(&self, vip: IpAddr) -> bool {
+    fn is_vip_applied(&self, vip: IpAddr) -> bool {
         self.carried.is_none_or(|carried| {
             // The VIP needs both an address on the gateway and a load balancer frontend.
-            let taken_on =
+            let on_gateway =
                 carried.overlay.as_deref().is_some_and(|overlay| overlay.vips.contains(&vip));
             let is_in = |own: &NetworkBalance| own.frontends.keys().any(|at| at.ip == vip);
-            taken_on && carried.services.as_deref().is_some_and(is_in)
+            on_gateway && carried.services.as_deref().is_some_and(is_in)
         })
     }
 }

@@ -14,7 +14,7 @@ pub use dns::{Kernel, NamesProjection, weight};
 pub use networks::{
     HostContext, LEAST_UNDERLAY_MTU, SealedPorts, desired_state, gateway_ips, mtu, uplink_capacity,
 };
-pub(crate) use networks::{desired_network, desired_state_keeping};
+pub(crate) use networks::{desired_network, desired_state_reusing};
 pub use policies::{ISOLATION, policies_of, refusing};
 pub(crate) use records::carries;
 pub use records::{Drained, OwnRecords, own_records, with_own};

@@ -59,10 +59,10 @@ const UPLINK_POOL_V6: Ipv6Net =
 const IP_V4: u16 = 20;
 const IP_V6: u16 = 40;
 /// VXLAN overhead in bytes, excluding the outer IP header: UDP 8, VXLAN 8, inner Ethernet 14.
-const PLAIN: u16 = 8 + 8 + 14;
+const VXLAN_OVERHEAD: u16 = 8 + 8 + 14;
 /// Encryption overhead in bytes, excluding the outer IP header: UDP 8, header 16, metadata 8, inner
 /// Ethernet 14, AEAD tag 16.
-const SEALED: u16 = 8 + 16 + 8 + 14 + 16;
+const ENCRYPTED_OVERHEAD: u16 = 8 + 16 + 8 + 14 + 16;
 
 /// Computes this host's desired kernel state, excluding services.
 ///
@@ -74,11 +74,11 @@ pub fn desired_state(
     state: &LocalState,
     provisional: bool,
 ) -> Desired {
-    desired_state_keeping(context, cluster, state, provisional, |_| None)
+    desired_state_reusing(context, cluster, state, provisional, |_| None)
 }
 
 /// Computes the same state as [`desired_state`], but reuses the networks that `kept` returns.
-pub(crate) fn desired_state_keeping(
+pub(crate) fn desired_state_reusing(
     context: HostContext,
     cluster: &Cluster,
     state: &LocalState,
@@ -173,7 +173,7 @@ fn overlay_network(
         // derived from.
         match remotes.entry(placed.endpoint.mac) {
             Entry::Vacant(entry) => drop(entry.insert(endpoint)),
-            Entry::Occupied(mut entry) if is_made_of(placed.endpoint, network.id) => {
+            Entry::Occupied(mut entry) if has_derived_mac(placed.endpoint, network.id) => {
                 entry.insert(endpoint);
             }
             Entry::Occupied(_) => {}
@@ -256,7 +256,7 @@ fn ingress_routes(
 
 /// Returns whether the endpoint's MAC address is derived from one of its IP addresses, which IPAM
 /// keeps unique.
-fn is_made_of(endpoint: &Endpoint, network: NetworkId) -> bool {
+fn has_derived_mac(endpoint: &Endpoint, network: NetworkId) -> bool {
     endpoint.ips().any(|ip| MacAddr::for_address(network, ip) == endpoint.mac)
 }
 
@@ -268,8 +268,8 @@ fn gateways(network: &Network) -> Vec<Prefix> {
 
 /// The minimum MTU of an IPv4 network. IPv4 links need only 68 bytes, but hosts may send 576 (RFC
 /// 791). IPv6 requires 1280 (RFC 8200 §5).
-const LEAST_MTU_V4: u16 = 576;
-const LEAST_MTU_V6: u16 = 1280;
+const MIN_MTU_V4: u16 = 576;
+const MIN_MTU_V6: u16 = 1280;
 
 /// The floor applied to each node's underlay MTU (RFC 8200 §5), so that one misconfigured host
 /// cannot shrink packets for the whole cluster. `weft status` reports hosts below it.
@@ -282,8 +282,8 @@ pub const LEAST_UNDERLAY_MTU: u16 = 1280;
 pub fn mtu(network: &Network, cluster: &Cluster) -> u16 {
     let around = |outer| match (network.driver, network.encrypted) {
         (Driver::Bridge | Driver::Macvlan, _) => 0,
-        (Driver::Overlay, true) => outer + SEALED,
-        (Driver::Overlay, false) => outer + PLAIN,
+        (Driver::Overlay, true) => outer + ENCRYPTED_OVERHEAD,
+        (Driver::Overlay, false) => outer + VXLAN_OVERHEAD,
     };
     let fits = |node: &weft_model::Node| {
         let outer = if node.vtep.ip().is_ipv6() { IP_V6 } else { IP_V4 };
@@ -293,7 +293,7 @@ pub fn mtu(network: &Network, cluster: &Cluster) -> u16 {
         .members()
         .filter(|member| !network.driver.is_local() || member.id == network.creator)
         .filter_map(|member| member.node.as_ref());
-    let floor = network.pool(Family::V6).map_or(LEAST_MTU_V4, |_| LEAST_MTU_V6);
+    let floor = network.pool(Family::V6).map_or(MIN_MTU_V4, |_| MIN_MTU_V6);
     let least = carriers.map(fits).min();
     network.options.mtu.or(least).unwrap_or_else(|| 1500 - around(IP_V4)).max(floor)
 }

@@ -41,8 +41,8 @@ pub fn refusing(
     port: Option<PolicyPort>,
 ) -> Option<Label> {
     let policies = policies_of(cluster, network);
-    let is_about = |policy: &Policy| policy.from.selects(from) && policy.to.selects(to);
-    let verdict = Verdict::of(policies.iter().filter(|(_, policy)| is_about(policy)));
+    let applies = |policy: &Policy| policy.from.selects(from) && policy.to.selects(to);
+    let verdict = Verdict::of(policies.iter().filter(|(_, policy)| applies(policy)));
     if port.is_some_and(|port| verdict.allowed.contains(&port)) {
         return None;
     }
@@ -87,9 +87,9 @@ pub(super) fn network_policy(
 
     let mut result = NetworkPolicy { groups: members, ..NetworkPolicy::default() };
     for endpoint in local.values() {
-        for (group, about) in &groups.0 {
-            let about = about.iter().map(|name| (*name, &policies[*name]));
-            let verdict = Verdict::of(about.filter(|(_, policy)| policy.to.selects(endpoint)));
+        for (group, matching) in &groups.0 {
+            let matching = matching.iter().map(|name| (*name, &policies[*name]));
+            let verdict = Verdict::of(matching.filter(|(_, policy)| policy.to.selects(endpoint)));
             for to in endpoint.ips() {
                 let connection = |port| Connection { group: *group, to, port };
                 result.denied.extend(
@@ -108,8 +108,8 @@ struct Groups<'a>(BTreeMap<u32, BTreeSet<&'a Label>>, &'a BTreeMap<Label, Policy
 
 impl<'a> Groups<'a> {
     fn new(policies: &'a BTreeMap<Label, Policy>) -> Self {
-        let may_be = |policy: &Policy| policy.action == PolicyAction::Deny || policy.from.is_any();
-        let of_unknown = policies.iter().filter(|(_, policy)| may_be(policy));
+        let applies = |policy: &Policy| policy.action == PolicyAction::Deny || policy.from.is_any();
+        let of_unknown = policies.iter().filter(|(_, policy)| applies(policy));
         let of_unknown = of_unknown.map(|(name, _)| name).collect();
         Self([(NetworkPolicy::UNKNOWN, of_unknown)].into(), policies)
     }
@@ -117,16 +117,16 @@ impl<'a> Groups<'a> {
     /// Returns the group id of `endpoint`. The id is a hash of the matching policy names, so it
     /// stays the same when other groups are added.
     fn of(&mut self, endpoint: &Endpoint) -> u32 {
-        let about = self.1.iter().filter(|(_, policy)| policy.from.selects(endpoint));
-        let about: BTreeSet<&Label> = about.map(|(name, _)| name).collect();
+        let matching = self.1.iter().filter(|(_, policy)| policy.from.selects(endpoint));
+        let matching: BTreeSet<&Label> = matching.map(|(name, _)| name).collect();
         // 32-bit FNV-1a.
         let hash = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
-        let text = about.iter().flat_map(|name| name.as_str().bytes().chain([0]));
+        let text = matching.iter().flat_map(|name| name.as_str().bytes().chain([0]));
         let mut group = text.fold(0x811c_9dc5, hash).max(NetworkPolicy::GATEWAY + 1);
-        while self.0.get(&group).is_some_and(|others| *others != about) {
+        while self.0.get(&group).is_some_and(|others| *others != matching) {
             group = group.wrapping_add(1).max(NetworkPolicy::GATEWAY + 1);
         }
-        self.0.entry(group).or_insert(about);
+        self.0.entry(group).or_insert(matching);
         group
     }
 }
@@ -225,7 +225,7 @@ mod tests {
         // `refusing` must agree with the rules compiled for the kernel.
         let db = &state.endpoints.by_id.values().next().unwrap().endpoint;
         let mut endpoints = cluster.endpoints(app.id);
-        if let Some(from) = endpoints.find(|its| its.endpoint.ips().any(|ip| ip == from)) {
+        if let Some(from) = endpoints.find(|placed| placed.endpoint.ips().any(|ip| ip == from)) {
             for number in [9, 80, 81] {
                 let refused = refusing(&cluster, &app, (from.endpoint, db), Some(port(number)));
                 assert_eq!(refused.is_none(), passes(number), "{policies:?} {number}");

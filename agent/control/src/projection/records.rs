@@ -29,14 +29,14 @@ pub fn own_records<'a>(
     me: NodeId,
     node: &Node,
     state: &LocalState,
-    registers: impl Iterator<Item = (NetworkId, weft_ipam::Records<'a>)>,
+    ipam_records: impl Iterator<Item = (NetworkId, weft_ipam::Records<'a>)>,
     is_connected: impl Fn(EndpointId) -> bool,
 ) -> OwnRecords {
     let is_private = |key: &Key| {
         let network = key.network().and_then(|id| state.networks.by_id.get(&id));
         network.is_some_and(|network| network.driver.is_local())
     };
-    let mut all = all_records(me, node, state, registers, is_connected);
+    let mut all = all_records(me, node, state, ipam_records, is_connected);
     all.extend(service_records(state));
     let is_known = |id: &NetworkId| state.networks.by_id.contains_key(id);
     let drained = state.services.drained.iter().filter(|(id, _)| is_known(id));
@@ -61,7 +61,7 @@ fn all_records<'a>(
     me: NodeId,
     node: &Node,
     state: &LocalState,
-    registers: impl Iterator<Item = (NetworkId, weft_ipam::Records<'a>)>,
+    ipam_records: impl Iterator<Item = (NetworkId, weft_ipam::Records<'a>)>,
     is_connected: impl Fn(EndpointId) -> bool,
 ) -> BTreeMap<Key, Record> {
     let node = Node { draining: state.endpoints.drains_all, ..node.clone() };
@@ -79,7 +79,7 @@ fn all_records<'a>(
         };
         records.insert(Key::Network(*network), Record::Network(record));
     }
-    for (network, own) in registers {
+    for (network, own) in ipam_records {
         // A block owner publishes even an empty table, to state that nothing is delegated. Other
         // nodes omit an empty table.
         let defined = state.networks.by_id.get(&network);
@@ -167,11 +167,11 @@ mod tests {
         state.networks.by_id.insert(app.id, app.clone());
         for (me, expected) in [(lender, vec![Key::Loan(app.id)]), (other, vec![])] {
             let space = weft_ipam::Ipam::new(Arc::new(app.clone()), me, Default::default());
-            let registers = [(app.id, space.records())].into_iter();
-            let own = own_records(me, &node, &state, registers, |_| true);
-            let told = own.public.into_keys();
-            let told = told.filter(|key| !matches!(key, Key::Node | Key::Network(_)));
-            assert_eq!(told.collect::<Vec<_>>(), expected);
+            let ipam_records = [(app.id, space.records())].into_iter();
+            let own = own_records(me, &node, &state, ipam_records, |_| true);
+            let published = own.public.into_keys();
+            let published = published.filter(|key| !matches!(key, Key::Node | Key::Network(_)));
+            assert_eq!(published.collect::<Vec<_>>(), expected);
         }
     }
 
@@ -185,20 +185,20 @@ mod tests {
         let view = Builder::default().node(1).node(2).endpoint(1, &local, "web", "10.1.0.8").view();
         let space = weft_ipam::Ipam::new(Arc::new(local.clone()), node_id(1), Default::default());
         let node = view.members[&node_id(1)].node.clone().unwrap();
-        let registers = [(local.id, space.records())].into_iter();
-        let own = own_records(node_id(1), &node, &state, registers, |_| true);
+        let ipam_records = [(local.id, space.records())].into_iter();
+        let own = own_records(node_id(1), &node, &state, ipam_records, |_| true);
         assert!(own.public.keys().all(|key| key.network() != Some(local.id)), "{own:?}");
         assert!(own.public.contains_key(&Key::Node));
         assert!(own.private.keys().all(|key| key.network() == Some(local.id)), "{own:?}");
 
-        let told = Builder::default().node(1).node(2).view();
-        let whole = with_own(&told, node_id(1), &own);
+        let published = Builder::default().node(1).node(2).view();
+        let whole = with_own(&published, node_id(1), &own);
         let (known, ended) = (BTreeMap::new(), BTreeSet::new());
         let cluster = Cluster::resolve(whole, &state.networks.by_id, &ended);
         assert_eq!(cluster.find_network("local").unwrap().id, local.id);
         let member = cluster.member(node_id(1)).unwrap();
         assert_eq!(member.endpoints[&local.id].len(), 1);
         // Peers cannot see the host-local network.
-        assert!(Cluster::resolve(told, &known, &ended).find_network("local").is_none());
+        assert!(Cluster::resolve(published, &known, &ended).find_network("local").is_none());
     }
 }

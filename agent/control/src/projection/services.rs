@@ -198,25 +198,25 @@ impl View<'_> {
             gateway_mac: MacAddr::for_gateway(network.id),
             gateways: network.pools.iter().map(|pool| pool.gateway).collect(),
             frontends,
-            silent: self.silent(network),
+            silent: self.reset_timeouts(network),
         };
         (balance, ports)
     }
 
     /// Returns the reset timeout for each backend address on an unreachable node. Empty during
     /// warm-up, when peers only appear unreachable because this agent has just started.
-    fn silent(&self, network: &Network) -> BTreeMap<IpAddr, Duration> {
+    fn reset_timeouts(&self, network: &Network) -> BTreeMap<IpAddr, Duration> {
         let mut silent = BTreeMap::new();
         if self.warming_up {
             return silent;
         }
         for service in self.cluster.services(network.id) {
-            let Some(patience) = service.definition().and_then(Service::patience) else { continue };
+            let Some(timeout) = service.definition().and_then(Service::patience) else { continue };
             let unreachable =
-                service.backends().filter(|its| *its.state == BackendState::Unreachable);
+                service.backends().filter(|backend| *backend.state == BackendState::Unreachable);
             for ip in unreachable.flat_map(|backend| backend.endpoint.ips()) {
-                let least = silent.entry(ip).or_insert(patience);
-                *least = patience.min(*least);
+                let least = silent.entry(ip).or_insert(timeout);
+                *least = timeout.min(*least);
             }
         }
         silent
@@ -340,13 +340,13 @@ impl View<'_> {
         });
         let ready = ready.filter(|backend| !local_only || backend.node == me);
         let ready: Vec<_> = ready.map(|backend| (backend, service.share(&backend))).collect();
-        let is_whole = ready.iter().all(|(_, share)| *share == 100);
+        let is_full_weight = ready.iter().all(|(_, share)| *share == 100);
         let found = ready.into_iter().filter_map(|(backend, share)| {
             let ip = backend.endpoint.ips().find(|ip| Family::of(*ip) == family)?;
             let node = backend.node;
             // While any backend is in slow start, scale all weights by ten so that partial weights
             // are integers.
-            let tenths = if is_whole { 1 } else { u16::from(share / 10).max(1) };
+            let tenths = if is_full_weight { 1 } else { u16::from(share / 10).max(1) };
             let weight = weight(backend.endpoint).saturating_mul(tenths);
             let backend_of = Backend { ip, port, weight, node, local: node == me };
             Some((backend.endpoint.id, backend_of))

@@ -54,8 +54,8 @@ impl Networks {
         let removed = &mut self.removed;
         self.by_id.retain(|id, network| {
             let ended = is_removed(*id);
-            let told = !network.driver.is_local();
-            if ended && told && (network.creator == me || network.lenders.contains(&me)) {
+            let is_gossiped = !network.driver.is_local();
+            if ended && is_gossiped && (network.creator == me || network.lenders.contains(&me)) {
                 removed.entry(*id).or_insert(now);
             }
             !ended
@@ -64,7 +64,12 @@ impl Networks {
 
     /// Assigns a free uplink slot to `network`, unless it has one. Returns `false` if all
     /// `capacity` slots are taken. The search starts at slot `first` and wraps around.
-    pub(crate) fn take_uplink(&mut self, network: NetworkId, capacity: u16, first: u16) -> bool {
+    pub(crate) fn allocate_uplink(
+        &mut self,
+        network: NetworkId,
+        capacity: u16,
+        first: u16,
+    ) -> bool {
         if self.uplinks.contains_key(&network) {
             return true;
         }
@@ -101,11 +106,11 @@ mod tests {
     fn creator_and_block_owners_store_tombstone() {
         let (gone, kept) = (network(1, "gone"), network(2, "kept"));
         let by_id = BTreeMap::from([(gone.id, gone.clone()), (kept.id, kept.clone())]);
-        for (me, tells) in [(node_id(1), true), (node_id(2), false)] {
+        for (me, has_tombstone) in [(node_id(1), true), (node_id(2), false)] {
             let mut networks = Networks { by_id: by_id.clone(), ..Networks::default() };
             networks.record_removals(me, 9, |id| id == gone.id);
             assert_eq!(networks.by_id.keys().copied().collect::<Vec<_>>(), [kept.id]);
-            assert_eq!(networks.removed.contains_key(&gone.id), tells);
+            assert_eq!(networks.removed.contains_key(&gone.id), has_tombstone);
         }
     }
 
@@ -113,12 +118,12 @@ mod tests {
     fn uplink_slots_are_stable_and_reused() {
         let mut networks = Networks::default();
         for (n, slot) in [(1, 0), (2, 1), (1, 0)] {
-            assert!(networks.take_uplink(network_id(n), 2, 0));
+            assert!(networks.allocate_uplink(network_id(n), 2, 0));
             assert_eq!(networks.uplinks[&network_id(n)], slot);
         }
-        assert!(!networks.take_uplink(network_id(3), 2, 1));
+        assert!(!networks.allocate_uplink(network_id(3), 2, 1));
         networks.uplinks.remove(&network_id(1));
-        assert!(networks.take_uplink(network_id(3), 2, 1));
+        assert!(networks.allocate_uplink(network_id(3), 2, 1));
         assert_eq!(networks.uplinks[&network_id(3)], 0);
     }
 }

@@ -30,14 +30,14 @@ fn states(cluster: &Cluster, network: &Network) -> Vec<(String, BackendState)> {
 #[test]
 fn highest_revision_then_highest_writer_wins() {
     let app = network(1, "app");
-    let said = |first: u64, second: u64| {
+    let winner = |first: u64, second: u64| {
         let of = |affinity| Service { affinity: Some(affinity), ..web(&app) };
         let cluster = nodes(3).network(1, &app);
         let cluster = cluster.service(2, first, &of(2)).service(3, second, &of(3)).build();
         let view = cluster.service(app.id, &label("web")).unwrap();
         view.definition().unwrap().affinity.unwrap()
     };
-    assert_eq!((said(1, 2), said(2, 1), said(1, 1)), (3, 2, 3));
+    assert_eq!((winner(1, 2), winner(2, 1), winner(1, 1)), (3, 2, 3));
 }
 
 #[test]
@@ -132,12 +132,12 @@ fn condition_from_another_node_is_ignored() {
 #[test]
 fn vip_needs_valid_grant_and_unused_address() {
     let app = network(1, "app");
-    let vips = |holder: u8, said: u8, taken: bool| {
+    let vips = |holder: u8, claimed: u8, taken: bool| {
         let mut service = web(&app);
         let mut cluster = nodes(3).network(1, &app);
         cluster = cluster.vip(holder, &app, &mut service, "10.1.0.8");
         service.lease =
-            service.lease.map(|lease| weft_model::VipLease { node: node_id(said), ..lease });
+            service.lease.map(|lease| weft_model::VipLease { node: node_id(claimed), ..lease });
         if taken {
             cluster = cluster.endpoint(holder, &app, "box", "10.1.0.8");
         }

@@ -79,9 +79,9 @@ fn cluster(app: &Network) -> Builder {
         .change(2, member)
 }
 
-fn contents(cluster: &Cluster, app: &Network, carried: Option<&Carried>) -> Contents {
+fn contents(cluster: &Cluster, app: &Network, carried: Option<&AppliedNetwork>) -> Contents {
     let state = &LocalState::default();
-    Reach { me: node_id(1), cluster, state, carried, warming_up: false }.contents(app.id)
+    DnsBuilder { me: node_id(1), cluster, state, carried, warming_up: false }.contents(app.id)
 }
 
 #[test]
@@ -156,8 +156,8 @@ fn node_without_peers_is_marked_alone() {
     };
     let alone = || Builder::default().node(1).network(1, &app).endpoint(1, &app, "web", "10.1.0.8");
     assert!(is_alone(alone()));
-    let silent = |member: &mut weft_model::Member| member.liveness = Liveness::Suspect;
-    assert!(!is_alone(alone().node(2).change(2, silent)));
+    let suspect = |member: &mut weft_model::Member| member.liveness = Liveness::Suspect;
+    assert!(!is_alone(alone().node(2).change(2, suspect)));
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn unready_backend_is_omitted_but_name_remains() {
             member.conditions.entry(app.id).or_default().insert(id, condition);
         })
     };
-    let silent = |b: Builder| b.change(2, |member| member.liveness = Liveness::Suspect);
+    let suspect = |b: Builder| b.change(2, |member| member.liveness = Liveness::Suspect);
     let service = || definition(&app, "web", None);
     for is_declared in [false, true] {
         let start = || match is_declared {
@@ -202,8 +202,8 @@ fn unready_backend_is_omitted_but_name_remains() {
         let names: Vec<_> = found.services[0].backends.iter().map(|b| &b.target).collect();
         assert_eq!(names.len(), answers(&found)["tasks.web"].len());
 
-        let nobody = answers(&contents(&silent(drained(start())).build(), &app, None));
-        assert_eq!((&nobody["web"], &nobody["tasks.web"]), (&set(&[]), &set(&[])));
+        let none_ready = answers(&contents(&suspect(drained(start())).build(), &app, None));
+        assert_eq!((&none_ready["web"], &none_ready["tasks.web"]), (&set(&[]), &set(&[])));
     }
 }
 
@@ -214,7 +214,7 @@ fn vip_resolves_once_kernel_translates_it() {
     let state = state_with(&app, "one", "10.1.0.8");
     let desired = desired_state(host_context(), &built, &state, false);
     let named = |services: Option<&NetworkBalance>| {
-        let carried = &Carried {
+        let carried = &AppliedNetwork {
             overlay: desired.networks.get(&app.id).cloned(),
             services: services.cloned().map(Arc::new),
         };

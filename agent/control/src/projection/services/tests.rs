@@ -267,20 +267,20 @@ fn drain_ack_overrides_stale_peer_cache() {
     let mut service = web(&app);
     // The cached records predate the drain, so the backend appears ready.
     let cluster = two(&app).vip(1, &app, &mut service, "10.1.0.100").service(1, 1, &service);
-    let heard = cluster.change(2, |member| member.liveness = Liveness::Suspect).build();
+    let cached = cluster.change(2, |member| member.liveness = Liveness::Suspect).build();
     let count = |state: &LocalState| {
-        let desired = desired_services(host_context(), &heard, state, None, true);
+        let desired = desired_services(host_context(), &cached, state, None, true);
         desired.networks[&app.id].frontends.values().next().unwrap().backends.len()
     };
     assert_eq!(count(&state), 2);
     state.services.drained = Drained::from([(app.id, BTreeSet::from([far]))]);
     assert_eq!(count(&state), 1);
 
-    let desired = desired_services(host_context(), &heard, &state, None, true);
+    let desired = desired_services(host_context(), &cached, &state, None, true);
     let acknowledged = |held| {
         let before = Acknowledged { drained: &state.services.drained, held };
         let status = ServicesStatus::default();
-        drained(&heard, &BTreeSet::from([app.id]), &desired, &status, before)
+        drained(&cached, &BTreeSet::from([app.id]), &desired, &status, before)
     };
     assert_eq!(acknowledged(true), state.services.drained);
     assert!(acknowledged(false).is_empty());

@@ -188,7 +188,8 @@ fn pools(
             return refuse(
                 "subnets",
                 format!(
-                    "subnets {other} and {subnet} are both {}; specify at most one subnet per IP family",
+                    "subnets {other} and {subnet} are both {}; specify at most one subnet per IP \
+                     family",
                     subnet.family()
                 ),
             );

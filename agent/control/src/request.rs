@@ -412,7 +412,8 @@ impl Attach {
             return refuse(
                 "addresses",
                 format!(
-                    "address {ip} is a second {} address; specify at most one address per IP family",
+                    "address {ip} is a second {} address; specify at most one address per IP \
+                     family",
                     Family::of(*ip)
                 ),
             );

@@ -203,7 +203,8 @@ fn check_publication(
         return refuse(
             "published",
             format!(
-                "cannot publish ports: network {} is internal; use a network created without --internal",
+                "cannot publish ports: network {} is internal; use a network created without \
+                 --internal",
                 network.name
             ),
         );
@@ -221,8 +222,8 @@ fn check_publication(
         return refuse(
             "published",
             format!(
-                "cannot publish {at} with the PROXY protocol: `--mode host` already uses only local \
-         backends; omit `--source local`"
+                "cannot publish {at} with the PROXY protocol: `--mode host` already uses only \
+                 local backends; omit `--source local`"
             ),
         );
     }

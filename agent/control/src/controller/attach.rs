@@ -262,7 +262,8 @@ impl Controller {
             return Err(Refusal::conflict(
                 "mac",
                 format!(
-                    "MAC address {mac} is reserved for the network's gateway; choose another MAC address"
+                    "MAC address {mac} is reserved for the network's gateway; choose another MAC \
+                     address"
                 ),
             ));
         }

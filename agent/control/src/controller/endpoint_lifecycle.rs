@@ -148,7 +148,11 @@ impl Controller {
         };
         let name = &local.endpoint.name;
         if exists {
-            tracing::warn!(%name, endpoint = %id, "endpoint lost its port but its sandbox still exists; reconnecting");
+            tracing::warn!(
+                %name,
+                endpoint = %id,
+                "endpoint lost its port but its sandbox still exists; reconnecting"
+            );
             self.kernel_ops.attach(id);
         } else {
             tracing::info!(%name, endpoint = %id, "sandbox no longer exists; detaching endpoint");
@@ -272,7 +276,11 @@ impl Controller {
         match self.check_mac(&network, id, mac) {
             Ok(()) => self.local_mut(id).endpoint.mac = mac,
             Err(refusal) => {
-                tracing::warn!(endpoint = %id, %refusal, "endpoint is unreachable: its MAC address was changed to one that is already in use");
+                tracing::warn!(
+                    endpoint = %id,
+                    %refusal,
+                    "endpoint is unreachable: its MAC address was changed to one that is already in use"
+                );
             }
         }
     }
@@ -299,7 +307,11 @@ impl Controller {
                 }
             }
             Err(refusal) if state == EndpointState::Attached => {
-                tracing::warn!(endpoint = %id, error = %refusal, "failed to reconnect endpoint; will retry");
+                tracing::warn!(
+                    endpoint = %id,
+                    error = %refusal,
+                    "failed to reconnect endpoint; will retry"
+                );
                 // Retry sooner after the first failure, which often means that the sandbox has just
                 // exited.
                 let is_first =
@@ -325,7 +337,11 @@ impl Controller {
             self.reassign_default_route(&endpoint.sandbox);
         }
         if let Err(refusal) = &outcome {
-            tracing::warn!(endpoint = %id, error = %refusal, "failed to detach endpoint; will retry");
+            tracing::warn!(
+                endpoint = %id,
+                error = %refusal,
+                "failed to detach endpoint; will retry"
+            );
         }
         for request in self.requests.take_waiters(id, false) {
             match &outcome {

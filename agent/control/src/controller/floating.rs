@@ -31,7 +31,12 @@ impl Controller {
         }
         for (id, ip, at) in &taken {
             let endpoint = &mut self.local_mut(*id).endpoint;
-            tracing::info!(name = %endpoint.name, endpoint = %id, %ip, "endpoint claimed a floating address");
+            tracing::info!(
+                name = %endpoint.name,
+                endpoint = %id,
+                %ip,
+                "endpoint claimed a floating address"
+            );
             endpoint.floating.insert(*ip, *at);
         }
         !taken.is_empty()

@@ -70,7 +70,13 @@ impl Controller {
 
     fn add_network(&mut self, network: Network) -> NetworkId {
         let Network { id, driver, .. } = network;
-        tracing::info!(network = %network.name, %id, %driver, vni = %network.vni, "network created");
+        tracing::info!(
+            network = %network.name,
+            %id,
+            %driver,
+            vni = %network.vni,
+            "network created"
+        );
         self.store.state_mut().networks.by_id.insert(id, network);
         self.cache.invalidate();
         id

@@ -47,7 +47,11 @@ impl Controller {
             return;
         }
         if let Some(orphan) = self.store.state_mut().endpoints.orphans.remove(&id) {
-            tracing::info!(endpoint = %id, container = orphan.container, "orphaned port disappeared; releasing its addresses");
+            tracing::info!(
+                endpoint = %id,
+                container = orphan.container,
+                "orphaned port disappeared; releasing its addresses"
+            );
             self.release(Some(orphan.network), id);
             self.cache.invalidate();
         }

@@ -213,10 +213,10 @@ impl Controller {
             }
         }
         self.state().endpoints.by_id.values().find_map(|local| {
-            let entry = local.ports.iter().flat_map(|published| {
+            let mut ports = local.ports.iter().flat_map(|published| {
                 host_ports(published.host_ip, published.protocol, published.host_port)
             });
-            entry.into_iter().any(|entry| overlap(&entry, port)).then(|| {
+            ports.any(|other| overlap(&other, port)).then(|| {
                 format!(
                     "container {} in network {} on this host",
                     local.endpoint.name,
@@ -255,7 +255,11 @@ impl Controller {
             if let Some(network) = cluster.network(id)
                 && let Err(refusal) = self.allocate_uplink(network)
             {
-                tracing::warn!(network = %network.name, error = %refusal, "failed to allocate an uplink; ingress is unavailable for the network");
+                tracing::warn!(
+                    network = %network.name,
+                    error = %refusal,
+                    "failed to allocate an uplink; ingress is unavailable for the network"
+                );
             }
         }
     }

@@ -9,69 +9,37 @@
 //! Plain networks are carried by the kernel. Encrypted ones are carried by the tunnel of weft-seal,
 //! which gets of each a TAP and a snapshot of what it forwards; all else is the same for both.
 
-mod address;
-mod announce;
-mod attach;
-mod bridge;
-mod carrier;
-mod cookie;
-mod default_route;
-mod events;
-mod fdb;
-mod firewall;
 mod flow_cache;
-mod forwarding;
-mod guard;
 mod host;
-mod ingress;
-mod link;
-mod links;
-mod macvlan;
-mod mtu;
-mod namespace;
-mod neighbours;
-mod netlink;
-mod network;
-mod nft;
-mod nsid;
-mod paths;
-mod plane;
-mod ports;
-mod probe;
-mod process;
-mod published;
-mod receive_buffer;
-mod redirect;
-mod route;
+mod reconciler;
 mod rules;
-mod seen;
+mod sandbox;
 mod services;
-mod shaping;
-mod status;
-mod sysctl;
-mod table;
-mod task;
-mod tunnel_port;
-mod underlay;
-mod uplink;
-mod work;
+mod sys;
+mod tables;
 
-pub use attach::AttachError;
-pub use default_route::set_default_routes;
-pub use macvlan::{ParentError, Parents};
-pub use namespace::{Namespace, NamespaceError, namespace_name};
-pub use netlink::NetlinkError;
-pub use nft::{NetfilterError, load as load_rules};
-pub use plane::{Config, DataPlane, DetachError, QueryError, StartError};
-pub use probe::{Missing, probe};
-pub use process::Process;
-pub use published::HostPorts;
-pub use redirect::{DnsRedirect, hold_dns, redirect_dns, refuse_dns};
-pub use route::add_route;
+pub use host::{
+    preflight::{Missing, probe},
+    published::HostPorts,
+    underlay::{Underlay, UnderlayChanges, UnderlayError, advertise_address, successor},
+};
+pub use reconciler::supervisor::{Config, DataPlane, DetachError, QueryError, StartError};
+pub use sandbox::{
+    attach::AttachError,
+    default_route::set_default_routes,
+    dns_redirect::{DnsRedirect, hold_dns, redirect_dns, refuse_dns},
+    macvlan::{ParentError, Parents},
+    shaping::{TokenBucket, limit_port},
+};
 pub use services::maglev;
-pub use shaping::{TokenBucket, limit_port};
-pub use table::{Chain, KernelError};
-pub use underlay::{Underlay, UnderlayChanges, UnderlayError, advertise_address, successor};
+pub use sys::{
+    namespace::{Namespace, NamespaceError, namespace_name},
+    netlink::NetlinkError,
+    nft::{NetfilterError, load as load_rules},
+    process::Process,
+    reconcile::{Chain, KernelError},
+    route::add_route,
+};
 use weft_desired::EXPOSED_PREFIX;
 pub use weft_desired::{
     AddressPair, AttachSpec, Attached, Carriage, Connection, Desired, FoundPort, HostRules,

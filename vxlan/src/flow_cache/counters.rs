@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, io, net::IpAddr};
 use weft_desired::{Counters, Frontend, Traffic};
 
 use super::bpf::Map;
-use crate::nft::protocol_number;
+use crate::sys::nft::protocol_number;
 
 /// The map `frontends` of `program.c`.
 #[derive(Debug)]

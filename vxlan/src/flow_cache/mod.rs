@@ -29,10 +29,10 @@ use self::{
     counters::FrontendCounters,
     tc::Block,
 };
-use crate::{
+use crate::sys::{
     netlink::{Netlink, NetlinkError},
     nft::{NetfilterError, Nft},
-    table::Chain,
+    reconcile::Chain,
 };
 
 /// The flow cache of one network's namespace.

@@ -11,7 +11,7 @@ use netlink_packet_route::{
 use nix::errno::Errno;
 
 use super::bpf::Program;
-use crate::netlink::{Netlink, NetlinkError};
+use crate::sys::netlink::{Netlink, NetlinkError};
 
 /// A block of filters, with its index.
 #[derive(Clone, Copy, Debug)]

@@ -7,9 +7,9 @@ use weft_model::Vni;
 use super::{INET, ip, rules};
 use crate::{
     EXPOSED_PREFIX, HostRules,
-    nft::{Chain, Declaration, Elements, Field, Ruleset, Table},
-    underlay::UnderlayLinks,
-    uplink::HOST_PREFIX,
+    host::underlay::UnderlayLinks,
+    sys::nft::{Chain, Declaration, Elements, Field, Ruleset, Table},
+    tables::uplink::HOST_PREFIX,
 };
 
 /// The rules of the host's namespace, and what is in their sets.

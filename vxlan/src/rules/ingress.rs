@@ -13,7 +13,7 @@
 //! ```
 //!
 //! So a host that is new, or gone, changes two elements of two maps, and an endpoint none at all.
-//! What leads marked packets to the routers is in [`crate::ingress`].
+//! What leads marked packets to the routers is in [`crate::tables::ingress`].
 //!
 //! A client may use one port for connections by A and by another host: on the way to B they are alike.
 //! So B's gateway tracks each together with its router, in a *zone* for what goes to the endpoint. Of
@@ -32,11 +32,13 @@ use weft_model::MacAddr;
 use super::{BRIDGE_TABLE, INET, ip};
 use crate::{
     OverlayNetwork,
-    bridge::BRIDGE,
-    carrier::device,
-    ingress::{ANY_ROUTER, FROM_OUTSIDE, MASKED, MASKED_BITS, ROUTER_BIT},
-    nft::{Chain, Declaration, Elements, Field, SetId},
-    uplink::UPLINK,
+    sys::nft::{Chain, Declaration, Elements, Field, SetId},
+    tables::{
+        bridge::BRIDGE,
+        ingress::{ANY_ROUTER, FROM_OUTSIDE, MASKED, MASKED_BITS, ROUTER_BIT},
+        uplink::UPLINK,
+        vtep::device,
+    },
 };
 
 /// What is handed to other hosts, and by whom.
@@ -215,7 +217,7 @@ mod tests {
     use weft_model::NodeId;
 
     use super::*;
-    use crate::{IngressRoutes, nft::Ruleset, rules::tests::network};
+    use crate::{IngressRoutes, rules::tests::network, sys::nft::Ruleset};
 
     fn ingress(nodes: &[u8]) -> Ingress {
         let routes = IngressRoutes {

@@ -11,7 +11,7 @@ pub(crate) use host::{host_tables, of_host};
 pub(crate) use network::{FOREIGN, NetworkRules, network_tables};
 pub(crate) use policy::{COUNTED, denied_set, key};
 
-use crate::nft::Table;
+use crate::sys::nft::Table;
 
 /// The tables of this name: of the host in its namespace, of a network in that one's.
 const INET: Table = Table::inet("weft");

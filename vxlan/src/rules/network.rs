@@ -7,10 +7,8 @@ use ipnet::IpNet;
 use super::{BRIDGE_TABLE, INET, ingress, ip, policy, rules};
 use crate::{
     OverlayNetwork, Port, Prefix,
-    bridge::BRIDGE,
-    carrier::device,
-    nft::{Chain, Declaration, Elements, Field, Ruleset, SetId, Table},
-    uplink::UPLINK,
+    sys::nft::{Chain, Declaration, Elements, Field, Ruleset, SetId, Table},
+    tables::{bridge::BRIDGE, uplink::UPLINK, vtep::device},
 };
 
 /// The rules of a network's namespace: what may pass the uplink, what each port may send from, and

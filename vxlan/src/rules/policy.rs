@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use super::{BRIDGE_TABLE, rules};
 use crate::{
     Connection, NetworkPolicy, OverlayNetwork, Port,
-    nft::{Chain, Declaration, Elements, Field, SetId},
+    sys::nft::{Chain, Declaration, Elements, Field, SetId},
 };
 
 /// How packets of one family are written in rules.

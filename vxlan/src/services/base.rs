@@ -10,8 +10,8 @@ use super::{
     slots::Class,
 };
 use crate::{
-    ingress::{MASKED, MASKED_BITS, RESET, ROUTER_BIT},
-    nft::{Chain, Declaration, Ruleset},
+    sys::nft::{Chain, Declaration, Ruleset},
+    tables::ingress::{MASKED, MASKED_BITS, RESET, ROUTER_BIT},
 };
 
 /// The rules of services, which are the same whatever services there are.

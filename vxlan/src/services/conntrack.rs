@@ -12,8 +12,8 @@ use weft_model::{Family, Protocol};
 
 use super::set::{Element, Kind};
 use crate::{
-    ingress::RESET,
-    nft::{self, Netfilter, NetfilterError, Request, Writer, attribute, nested},
+    sys::nft::{self, Netfilter, NetfilterError, Request, Writer, attribute, nested},
+    tables::ingress::RESET,
 };
 
 /// A tracked connection.

@@ -3,7 +3,7 @@
 
 use weft_model::{Family, Protocol};
 
-use crate::nft::{DATA_VALUE, LIST_ELEMENT, Writer, goto, protocol_number};
+use crate::sys::nft::{DATA_VALUE, LIST_ELEMENT, Writer, goto, protocol_number};
 
 /// A register of 16 bytes, or one of 4 inside it.
 #[derive(Clone, Copy, Debug)]

@@ -14,7 +14,7 @@ use super::{
     set::{Element, Kind, octets},
     slots::{Target, memory, own, target, targets},
 };
-use crate::nft::Writer;
+use crate::sys::nft::Writer;
 
 /// All that one frontend has in the kernel but its table.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]

@@ -16,7 +16,7 @@ use super::{
     set::{Element, Kind, Set},
     slots::{SlotDiff, Slots, slots},
 };
-use crate::nft::{Ruleset, Table};
+use crate::sys::nft::{Ruleset, Table};
 
 /// The parts of each frontend, and how many of them have what they share. Their tables are made
 /// when they are wanted: of 10,000 services they would take more than all the rest.

@@ -14,13 +14,13 @@ use super::{
     set::{Element, Lasting, Set},
     slots::{self, SlotDiff, Slots},
 };
-use crate::{
+use crate::sys::{
     nft::{
         self, ChainLabels, DATA_VALUE, DELETE_ELEMENT, ELEMENT_DATA, ELEMENT_EXPRESSION,
         ELEMENT_EXPRESSIONS, ELEMENT_KEY, Item, LIST_ELEMENT, NEW_ELEMENT, Nft, Request, Ruleset,
         Table, Value, attribute, change_elements, elements, elements_of, nested,
     },
-    table::KernelError,
+    reconcile::KernelError,
 };
 
 /// What of our tables is in a namespace.

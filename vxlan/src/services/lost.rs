@@ -12,7 +12,7 @@ use weft_model::Protocol;
 use super::conntrack::{Connection, Identity};
 use crate::{
     OverlayNetwork,
-    ingress::{RESET, ROUTER_BIT},
+    tables::ingress::{RESET, ROUTER_BIT},
 };
 
 /// Who is on a network.

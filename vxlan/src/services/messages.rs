@@ -10,7 +10,7 @@ use super::{
     kernel::rule_label,
     slots::tail,
 };
-use crate::nft::*;
+use crate::sys::nft::*;
 
 pub(crate) fn make_chain(chain: &Chain) -> Request {
     let mut body = Writer::default();

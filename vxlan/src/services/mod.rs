@@ -36,9 +36,9 @@ use self::{
     lost::Waiting,
     set::{Element, Kind, Set},
 };
-use crate::{
+use crate::sys::{
     nft::{Nft, Table},
-    table::KernelError,
+    reconcile::KernelError,
 };
 
 /// The name of the tables of services.

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, net::IpAddr};
 use weft_model::{Family, MacAddr, Protocol};
 
 use super::{BRIDGE, INET};
-use crate::nft::{Table, protocol_number};
+use crate::sys::nft::{Table, protocol_number};
 
 /// A set or map of one of the tables.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]

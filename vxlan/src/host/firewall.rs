@@ -1,0 +1,258 @@
+//! Others' firewalls on the host: an `accept` of ours does not overrule a drop of somebody else's. So
+//! each of their forward chains that drops what it does not know gets exceptions for our uplinks, with
+//! our mark. Docker offers the chain `DOCKER-USER` for that.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+
+use crate::{
+    Table,
+    sys::{
+        nft::{self, Answer, Nft, Request, attribute, attributes, nested, number, text},
+        reconcile::{KernelError, KernelTable},
+    },
+    tables::uplink::HOST_PREFIX,
+};
+
+/// A chain of somebody else's.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) struct ForeignChain {
+    /// `NFPROTO_*`.
+    family: u8,
+    table: String,
+    name: String,
+}
+
+/// The chains that would drop what our uplinks forward, or have exceptions of ours: whether they would,
+/// and the handles of these.
+pub(crate) type Firewall = BTreeMap<ForeignChain, Exceptions>;
+
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub(crate) struct Exceptions {
+    needed: bool,
+    handles: BTreeSet<u64>,
+}
+
+/// One change; prints as `nft` commands.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) enum FirewallOp {
+    Except(ForeignChain),
+    Remove(ForeignChain, u64),
+}
+
+/// Lists what lets our uplinks pass if there are any (`wanted`), and what removes exceptions that
+/// nothing needs.
+pub(crate) fn plan(wanted: bool, actual: &Firewall) -> Vec<FirewallOp> {
+    let mut ops = Vec::new();
+    for (chain, Exceptions { needed, handles }) in actual {
+        match wanted && *needed {
+            true if handles.len() < SIDES.len() => ops.push(FirewallOp::Except(chain.clone())),
+            true => {}
+            false => {
+                ops.extend(handles.iter().map(|handle| FirewallOp::Remove(chain.clone(), *handle)))
+            }
+        }
+    }
+    ops
+}
+
+/// The firewall of the host's namespace.
+pub(crate) struct KernelFirewall<'a>(pub(crate) &'a mut Nft);
+
+impl KernelTable for KernelFirewall<'_> {
+    const TABLE: Table = Table::Firewall;
+    type State = Firewall;
+    type Op = FirewallOp;
+
+    fn read(&mut self) -> Result<Firewall, KernelError> {
+        let everything = nft::request(nft::GET_CHAIN, None, nft::Writer::default());
+        let chains: Vec<_> =
+            self.0.socket.dump(&everything)?.iter().filter_map(FoundChain::read).collect();
+        let mut firewall = Firewall::new();
+        let tables: BTreeSet<_> = chains.iter().map(|chain| chain.table()).collect();
+        for (family, table) in tables {
+            let of_table = || chains.iter().filter(|chain| chain.table() == (family, table));
+            let docker = of_table().find(|chain| chain.chain.name == DOCKER);
+            let forward: Vec<_> = match docker {
+                Some(docker) => vec![docker],
+                None => of_table().filter(|chain| chain.forwards).collect(),
+            };
+            if forward.is_empty() {
+                continue;
+            }
+            let rules = self.rules(family, table)?;
+            for found in forward {
+                let own = || rules.iter().filter(|rule| rule.chain == found.chain.name);
+                let exceptions = Exceptions {
+                    needed: docker.is_some()
+                        || found.drops
+                        || own().next_back().is_some_and(|rule| rule.drops_all),
+                    handles: own().filter(|rule| rule.marked).map(|rule| rule.handle).collect(),
+                };
+                if exceptions != Exceptions::default() {
+                    firewall.insert(found.chain.clone(), exceptions);
+                }
+            }
+        }
+        Ok(firewall)
+    }
+
+    fn apply(&mut self, ops: &[FirewallOp]) -> Vec<Result<(), KernelError>> {
+        ops.iter().map(|op| self.0.load(&format!("{op}\n"))).collect()
+    }
+}
+
+impl KernelFirewall<'_> {
+    fn rules(&mut self, family: u8, table: &str) -> Result<Vec<FoundRule>, KernelError> {
+        let mut body = nft::Writer::default();
+        body.text(nft::TABLE, table);
+        let all = Request { family, ..nft::request(nft::GET_RULE, None, body) };
+        Ok(self.0.socket.dump(&all)?.iter().filter_map(FoundRule::read).collect())
+    }
+}
+
+struct FoundChain {
+    chain: ForeignChain,
+    /// Whether it sees what the host forwards.
+    forwards: bool,
+    /// Whether it drops what none of its rules accepts.
+    drops: bool,
+}
+
+impl FoundChain {
+    fn read(answer: &Answer) -> Option<Self> {
+        let name = |kind| attribute(&answer.body, kind).map(text);
+        let chain = ForeignChain {
+            family: answer.family,
+            table: name(nft::TABLE)?,
+            name: name(nft::CHAIN_NAME)?,
+        };
+        let own = chain.table.starts_with(MARK);
+        let hook = nested(&answer.body, &[CHAIN_HOOK, HOOK_NUMBER]).and_then(number);
+        let is_ip = [INET, IPV4, IPV6].contains(&chain.family);
+        let policy = attribute(&answer.body, nft::CHAIN_POLICY).and_then(number);
+        let forwards = is_ip && hook == Some(HOOK_FORWARD);
+        (!own).then_some(Self { chain, forwards, drops: policy == Some(DROP) })
+    }
+
+    fn table(&self) -> (u8, &str) {
+        (self.chain.family, &self.chain.table)
+    }
+}
+
+struct FoundRule {
+    chain: String,
+    handle: u64,
+    /// Whether it is ours.
+    marked: bool,
+    /// Whether it drops or rejects whatever comes to it.
+    drops_all: bool,
+}
+
+impl FoundRule {
+    fn read(answer: &Answer) -> Option<Self> {
+        let body = &answer.body;
+        let expressions = attribute(body, nft::RULE_EXPRESSIONS).unwrap_or_default();
+        let mut drops_all = false;
+        for (_, expression) in attributes(expressions) {
+            match attribute(expression, EXPRESSION_NAME).map(text).as_deref() {
+                Some("counter" | "log") => {}
+                Some("reject") => drops_all = true,
+                Some("immediate") => {
+                    let verdict = nested(expression, &VERDICT).and_then(number);
+                    drops_all = verdict == Some(DROP);
+                }
+                // It has a condition.
+                _ => {
+                    drops_all = false;
+                    break;
+                }
+            }
+        }
+        Some(Self {
+            chain: attribute(body, nft::RULE_CHAIN).map(text)?,
+            handle: attribute(body, RULE_HANDLE).and_then(nft::long)?,
+            marked: attribute(body, nft::RULE_USERDATA).and_then(nft::comment).as_deref()
+                == Some(MARK),
+            drops_all,
+        })
+    }
+}
+
+impl fmt::Display for FirewallOp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            // iptables lists only rules that count. What may not pass, our own table drops before.
+            Self::Except(chain) => {
+                let rules = SIDES.map(|side| {
+                    format!("insert rule {chain} {side} \"{HOST_PREFIX}*\" counter accept comment \"{MARK}\"")
+                });
+                f.write_str(&rules.join("; "))
+            }
+            Self::Remove(chain, handle) => write!(f, "delete rule {chain} handle {handle}"),
+        }
+    }
+}
+
+impl fmt::Display for ForeignChain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let family = match self.family {
+            IPV4 => "ip",
+            IPV6 => "ip6",
+            _ => "inet",
+        };
+        write!(f, "{family} {} {}", self.table, self.name)
+    }
+}
+
+const DOCKER: &str = "DOCKER-USER";
+const MARK: &str = "weft";
+const SIDES: [&str; 2] = ["iifname", "oifname"];
+/// `include/uapi/linux/netfilter.h`, `include/uapi/linux/netfilter/nf_tables.h`.
+const INET: u8 = 1;
+const IPV4: u8 = 2;
+const IPV6: u8 = 10;
+const DROP: u32 = 0;
+const HOOK_FORWARD: u32 = 2;
+const CHAIN_HOOK: u16 = 4;
+const HOOK_NUMBER: u16 = 1;
+const RULE_HANDLE: u16 = 3;
+const EXPRESSION_NAME: u16 = 1;
+/// From an expression to the code of its verdict.
+const VERDICT: [u16; 4] = [2, 2, 2, 1];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn uplinks_pass_chains_that_drop_and_leave_nothing_in_them_when_they_go() {
+        let chain =
+            |name: &str| ForeignChain { family: IPV4, table: "filter".into(), name: name.into() };
+        let exceptions = |needed, handles: &[u64]| Exceptions {
+            needed,
+            handles: handles.iter().copied().collect(),
+        };
+        let firewall = [
+            (chain("FORWARD"), exceptions(true, &[])),
+            (chain("done"), exceptions(true, &[7, 8])),
+            (chain("open"), exceptions(false, &[9])),
+        ]
+        .into();
+        let print = |wanted| {
+            let ops = plan(wanted, &firewall);
+            ops.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
+        };
+        insta::assert_snapshot!(print(true), @r#"
+        insert rule ip filter FORWARD iifname "wfu*" counter accept comment "weft"; insert rule ip filter FORWARD oifname "wfu*" counter accept comment "weft"
+        delete rule ip filter open handle 9
+        "#);
+        insta::assert_snapshot!(print(false), @"
+        delete rule ip filter done handle 7
+        delete rule ip filter done handle 8
+        delete rule ip filter open handle 9
+        ");
+    }
+}

@@ -1,0 +1,10 @@
+//! Features of the host's own network namespace.
+//!
+//! [`firewall`] and [`published`] are applied by the host's reconciler task. [`underlay`],
+//! [`preflight`] and [`path_probe`] inspect the host and report to the agent.
+
+pub(crate) mod firewall;
+pub(crate) mod path_probe;
+pub(crate) mod preflight;
+pub(crate) mod published;
+pub(crate) mod underlay;

@@ -1,0 +1,175 @@
+//! Proves how VXLAN passes between this host and those that it shares plain networks with.
+//!
+//! The probes are pings in a network of their own, which is carried as all plain ones are: by a VXLAN
+//! device of the kernel, from and to the same port. The other host's kernel answers, so its agent may
+//! be busy or gone. An operator can do the same by hand:
+//! `ip netns exec weft-776566742d70 ping fd77:6566:7402::…`.
+
+mod prober;
+mod socket;
+
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+
+use tokio::{
+    sync::watch,
+    task::spawn_blocking,
+    time::{self, Instant},
+};
+use tokio_util::sync::CancellationToken;
+use weft_desired::{Desired, PROBE_NETWORK, ProbedHost, VxlanPaths};
+use weft_model::NodeId;
+
+use self::{
+    prober::{Prober, Target},
+    socket::{Ping, PingSocket},
+};
+use crate::{
+    Chain, NamespaceError,
+    host::underlay::{UnderlayChanges, link_mtus},
+    sys::namespace::{Directory, Namespace, namespace_name},
+};
+
+/// Probes the hosts of the probe network as long as it is desired.
+pub(crate) struct ProbeTask {
+    pub(crate) directory: Directory,
+    pub(crate) host: Namespace,
+    pub(crate) desired: watch::Receiver<Option<Arc<Desired>>>,
+    pub(crate) paths: watch::Sender<Arc<VxlanPaths>>,
+}
+
+/// The probe network's namespace, and a socket in it.
+struct Opened {
+    namespace: Namespace,
+    socket: PingSocket,
+}
+
+impl ProbeTask {
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
+        let mut prober = Prober::default();
+        let (mut opened, mut hosts) = (None, BTreeMap::new());
+        let (mut look, mut told) = (Instant::now(), Instant::now());
+        let underlay = UnderlayChanges::follow(&self.host).ok();
+        let (mut targets, mut stale) = (BTreeMap::new(), Instant::now());
+        loop {
+            let desired = self.desired.borrow_and_update().clone();
+            let changed = desired.filter(|desired| desired.probed != hosts);
+            if look <= Instant::now() || changed.is_some() {
+                let news =
+                    underlay.as_ref().is_none_or(UnderlayChanges::have_come) || changed.is_some();
+                hosts = changed.map_or(hosts, |desired| desired.probed.clone());
+                look = Instant::now() + LOOK;
+                if news || stale <= Instant::now() {
+                    (targets, stale) = (self.targets(&hosts).await, Instant::now() + THOROUGH);
+                }
+                opened = match targets.is_empty() {
+                    true => None,
+                    false => self.opened(opened).await,
+                };
+                if opened.is_none() {
+                    // It is being made.
+                    look = Instant::now() + if targets.is_empty() { LOOK } else { RETRY };
+                }
+                let targets = if opened.is_some() { &targets } else { &BTreeMap::new() };
+                prober.set_targets(Instant::now().into_std(), targets);
+            }
+            if let Some(Opened { socket, .. }) = &mut opened {
+                // What has arrived is taken first: a busy host must not find others silent.
+                let now = Instant::now().into_std();
+                while let Some(ping) = socket.receive() {
+                    match ping {
+                        Ping::Request { from } => prober.heard(now, from),
+                        Ping::Reply { from, sequence } => prober.replied(now, from, sequence),
+                    }
+                }
+                prober.due(now).into_iter().for_each(|probe| socket.send(probe));
+                socket.hear_requests(prober.is_in_doubt());
+            }
+            if told + TELL <= Instant::now() || !prober.is_waiting() {
+                told = Instant::now();
+                self.tell(prober.paths());
+            }
+
+            let due = prober.deadline().map_or(look, |due| look.min(due.into()));
+            let readable = async {
+                match &opened {
+                    Some(Opened { socket, .. }) => socket.readable().await,
+                    None => std::future::pending().await,
+                }
+            };
+            // Every arm is cancel-safe and none awaits in its body.
+            tokio::select! {
+                () = stop.cancelled() => return,
+                changed = self.desired.changed() => match changed {
+                    Ok(()) => {}
+                    Err(_) => return,
+                },
+                () = readable => {}
+                () = time::sleep_until(due) => {}
+            }
+        }
+    }
+
+    fn tell(&self, paths: VxlanPaths) {
+        self.paths.send_if_modified(|known| {
+            let changed = **known != paths;
+            if changed {
+                *known = Arc::new(paths);
+            }
+            changed
+        });
+    }
+
+    /// The hosts to probe, with what the interfaces on both sides take.
+    async fn targets(&self, hosts: &BTreeMap<NodeId, ProbedHost>) -> BTreeMap<NodeId, Target> {
+        let vteps: Vec<_> = hosts.values().map(|host| host.vtep).collect();
+        let host = self.host.clone();
+        let mtus = match spawn_blocking(move || link_mtus(&host, &vteps)).await {
+            Ok(Ok(mtus)) => mtus,
+            Ok(Err(error)) => {
+                tracing::warn!(error = %Chain(&error), "the interfaces that lead to other hosts are not known");
+                BTreeMap::new()
+            }
+            Err(_) => BTreeMap::new(),
+        };
+        let target =
+            |(&node, &ProbedHost { vtep, port, interface_mtu }): (&NodeId, &ProbedHost)| {
+                let link_mtu = mtus.get(&vtep).copied().unwrap_or(USUAL_MTU).min(interface_mtu);
+                (node, Target { vtep, port, link_mtu })
+            };
+        hosts.iter().map(target).collect()
+    }
+
+    /// The namespace and a socket in it: those that are open, or new ones if somebody has removed them.
+    async fn opened(&self, opened: Option<Opened>) -> Option<Opened> {
+        let now = self.directory.open(&namespace_name(PROBE_NETWORK)).ok()?;
+        if let Some(opened) = opened.filter(|opened| opened.namespace.is(&now)) {
+            return Some(opened);
+        }
+        let made = now.run_async(|| PingSocket::open().map_err(OpenError::from)).await;
+        match made.and_then(|socket| Ok(PingSocket::new(socket)?)) {
+            Ok(socket) => Some(Opened { namespace: now, socket }),
+            Err(error) => {
+                tracing::warn!(error = %Chain(&error), "paths of plain networks are not probed");
+                None
+            }
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum OpenError {
+    #[error(transparent)]
+    Namespace(#[from] NamespaceError),
+    #[error("failed to make a raw ICMPv6 socket")]
+    Socket(#[from] io::Error),
+}
+
+/// How often the interfaces that lead to the hosts are looked at if the kernel has told of a change,
+/// and if it has not.
+const LOOK: Duration = Duration::from_secs(5);
+const THOROUGH: Duration = Duration::from_secs(60);
+const RETRY: Duration = Duration::from_millis(200);
+/// How often at most the findings are told while answers come in: every answer brings a new round-trip time.
+const TELL: Duration = Duration::from_millis(200);
+/// Bytes, where no route is known.
+const USUAL_MTU: u16 = 1500;

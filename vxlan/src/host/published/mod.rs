@@ -1,0 +1,154 @@
+//! The published ports of the host: held, so that nobody else takes them, and led to the services'
+//! networks.
+
+mod claims;
+mod holder;
+mod owner;
+mod proxy;
+mod table;
+
+use std::{collections::BTreeSet, io, mem, net::IpAddr};
+
+use nix::ifaddrs::getifaddrs;
+use weft_desired::{HostPort, HostPublish};
+use weft_model::Protocol;
+
+pub use self::holder::HostPorts;
+pub(crate) use self::{claims::Claims, holder::Held, proxy::Proxies, table::Ranges};
+use self::{holder::Holder, table::Ports};
+use crate::{
+    Namespace,
+    services::conntrack::{self, Connection},
+    sys::{
+        nft::{self, Elements, KernelRules, Known, NetfilterError, Nft, Ruleset},
+        reconcile::{Chain, Pass, reconcile},
+    },
+};
+
+/// What is known of the published ports in the host's namespace.
+#[derive(Debug)]
+pub(crate) struct PublishedPorts {
+    namespace: Namespace,
+    holder: Holder,
+    ranges: Ranges,
+    rules: Ruleset,
+    known: Known,
+    /// Where ports led whose connections have not been looked at since.
+    gone: Ports,
+    /// Whether connections have to be looked at.
+    owed: bool,
+}
+
+/// What a pass came to.
+pub(crate) struct Outcome {
+    pub(crate) held: Held,
+    /// The ports that lead where they shall.
+    pub(crate) open: BTreeSet<HostPort>,
+    /// Changes of the table.
+    pub(crate) applied: u64,
+    pub(crate) error: Option<String>,
+    /// Whether something is left to do that may work soon.
+    pub(crate) pending: bool,
+}
+
+impl PublishedPorts {
+    pub(crate) fn new(namespace: Namespace, claims: Claims) -> Self {
+        Self {
+            namespace,
+            holder: Holder::new(claims),
+            ranges: Ranges::new(),
+            rules: table::rules(&Ranges::new()),
+            known: Known::default(),
+            gone: Ports::new(),
+            owed: false,
+        }
+    }
+
+    /// Has `desired` in force, whose ports lead to networks of these `ranges`.
+    pub(crate) fn reconcile(
+        &mut self,
+        nft: &mut Nft,
+        desired: &HostPublish,
+        ranges: Ranges,
+    ) -> Outcome {
+        if self.ranges != ranges {
+            self.rules = table::rules(&ranges);
+            self.ranges = ranges;
+        }
+        let held = match self.holder.follow(&self.namespace, desired) {
+            Ok(held) => held,
+            Err(error) => {
+                let error = Some(Chain(&error).to_string());
+                let (held, open) = (Held::default(), BTreeSet::new());
+                return Outcome { held, open, applied: 0, error, pending: true };
+            }
+        };
+        let free = desired.ports.iter().filter(|(port, _)| !held.taken.contains_key(port));
+        let open: Ports = free.map(|(port, to)| (*port, *to)).collect();
+        let Pass { applied, errors } = self.reconcile_table(nft, &open);
+        self.owed |= applied > 0;
+        if self.owed && errors.is_empty() {
+            match self.forget_misdirected(nft, &open) {
+                Ok(()) => (self.owed, self.gone) = (false, Ports::new()),
+                Err(error) => {
+                    tracing::warn!(error = %Chain(&error), "cannot look at the host's connections");
+                }
+            }
+        }
+        let error = errors.first().map(|error| Chain(error).to_string());
+        let pending = self.owed || held.is_incomplete() || error.is_some();
+        Outcome { held, open: open.into_keys().collect(), applied, error, pending }
+    }
+
+    fn reconcile_table(&mut self, nft: &mut Nft, open: &Ports) -> Pass {
+        let elements: Elements = table::elements(open);
+        let wanted = Some((&self.rules, &elements));
+        let mut kernel = KernelRules {
+            nft,
+            known: &mut self.known,
+            tables: [table::TABLE].into(),
+            desired: wanted,
+        };
+        let mut before = Ports::new();
+        let pass = reconcile(&mut kernel, |held| {
+            before = table::ports(held);
+            match held.is_absent() && open.is_empty() {
+                // A host that publishes nothing, and never did, needs no table.
+                true => Vec::new(),
+                false => nft::plan(wanted, held, &[]),
+            }
+        });
+        if pass.applied > 0 {
+            self.gone.extend(mem::take(&mut before));
+        }
+        pass
+    }
+
+    /// Has the kernel forget the UDP connections that keep their clients from where `ports` lead
+    /// now: it translates by what it knows of a connection, as long as its client goes on sending.
+    fn forget_misdirected(&self, nft: &mut Nft, ports: &Ports) -> Result<(), NetfilterError> {
+        let udp = |port: &HostPort| port.protocol == Protocol::Udp;
+        if !ports.keys().chain(self.gone.keys()).any(udp) {
+            return Ok(());
+        }
+        let own = self.namespace.run(own_addresses)?;
+        let is_local = |ip: IpAddr| ip.is_loopback() || own.contains(&ip);
+        let connections = conntrack::read(&mut nft.socket)?;
+        let misdirected = |connection: &&Connection| {
+            conntrack::is_misdirected(connection, ports, &self.gone, is_local)
+        };
+        let misdirected: Vec<&Connection> = connections.iter().filter(misdirected).collect();
+        conntrack::forget(&mut nft.socket, &misdirected).map(drop)
+    }
+}
+
+/// The addresses of the calling thread's namespace.
+fn own_addresses() -> Result<BTreeSet<IpAddr>, NetfilterError> {
+    let all = getifaddrs().map_err(io::Error::from)?;
+    let addresses = all.filter_map(|interface| {
+        let address = interface.address?;
+        let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
+        v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
+    });
+    Ok(addresses.collect())
+}

@@ -1,0 +1,167 @@
+//! The table `inet weft-publish` of the host's namespace: where published ports lead to.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+};
+
+use ipnet::IpNet;
+use weft_desired::HostPort;
+use weft_model::{Family, Protocol};
+
+use crate::{
+    services::USER,
+    sys::nft::{Chain, Declaration, Elements, Field, Held, Ruleset, SetId, Table, protocol_number},
+    tables::uplink::HOST_PREFIX,
+};
+
+/// Ports of the host, and where each leads to.
+pub(crate) type Ports = BTreeMap<HostPort, SocketAddr>;
+
+/// The subnets of the networks that ports lead to, by the names of their uplinks.
+pub(crate) type Ranges = BTreeMap<String, Vec<IpNet>>;
+
+pub(crate) const TABLE: Table = Table::inet("weft-publish");
+
+/// All but the elements.
+///
+/// A port is published at addresses of this host alone: what another host's address is named for
+/// would otherwise be taken from that host, or from anybody outside. Loopback addresses are no
+/// destination of what comes from outside, whatever it says; the kernel would notice only after the
+/// translation. What the host itself sends, and what comes by one uplink and leaves by another or the
+/// same, gets an address that its answers find back to. So do clients outside whose addresses the
+/// network behind an uplink uses itself: in there, answers to them would be somebody else's.
+pub(super) fn rules(ranges: &Ranges) -> Ruleset {
+    let key = |family: Family| match family {
+        Family::V4 => "ipv4_addr",
+        Family::V6 => "ipv6_addr",
+    };
+    let sets = SETS.map(|(set, family, bound)| {
+        let ip = key(family);
+        let bound = if bound { format!("{ip} . ") } else { String::new() };
+        Declaration::map(
+            set,
+            &format!("type {bound}inet_proto . inet_service : {ip} . inet_service"),
+        )
+    });
+    let published = SETS.map(|((_, map), family, bound)| {
+        let (ip, nfproto) = match family {
+            Family::V4 => ("ip", "ipv4"),
+            Family::V6 => ("ip6", "ipv6"),
+        };
+        let bound = if bound { format!("{ip} daddr . ") } else { String::new() };
+        format!(
+            "fib daddr type local meta nfproto {nfproto} dnat {ip} to {bound}meta l4proto . th dport \
+             map @{map}"
+        )
+    });
+    let jump = "jump published".to_owned();
+    let prerouting =
+        vec!["ip daddr 127.0.0.0/8 accept".into(), "ip6 daddr ::1 accept".into(), jump.clone()];
+    let mut postrouting = vec![
+        format!("oifname \"{HOST_PREFIX}*\" ct status dnat fib saddr type local masquerade"),
+        format!("iifname \"{HOST_PREFIX}*\" oifname \"{HOST_PREFIX}*\" ct status dnat masquerade"),
+    ];
+    postrouting.extend(ranges.iter().flat_map(|(uplink, subnets)| {
+        subnets.iter().map(move |subnet| {
+            let ip = if subnet.addr().is_ipv4() { "ip" } else { "ip6" };
+            format!("oifname \"{uplink}\" ct status dnat {ip} saddr {subnet} masquerade")
+        })
+    }));
+    let chains = vec![
+        Chain::new(TABLE, "published", published.into()),
+        Chain::hooked(TABLE, "prerouting", ["nat", "prerouting", "dstnat - 5"], prerouting),
+        Chain::hooked(TABLE, "output", ["nat", "output", "-105"], vec![jump]),
+        Chain::hooked(TABLE, "postrouting", ["nat", "postrouting", "srcnat - 5"], postrouting),
+    ];
+    Ruleset::new(sets.into(), chains).along_with(USER)
+}
+
+/// The elements by which `ports` lead where they shall.
+pub(super) fn elements(ports: &Ports) -> Elements {
+    let mut elements: Elements = SETS.iter().map(|(set, ..)| (*set, BTreeMap::new())).collect();
+    for (port, to) in ports {
+        let HostPort { ip, family, protocol, port } = *port;
+        let key = ip.map(Field::Ip).into_iter();
+        let key = key.chain([Field::Protocol(protocol), Field::Port(port)]).collect();
+        let value = vec![Field::Ip(to.ip()), Field::Port(to.port())];
+        elements.entry(set(family, ip.is_some())).or_default().insert(key, value);
+    }
+    elements
+}
+
+/// The ports that `held` leads somewhere.
+pub(super) fn ports(held: &Held) -> Ports {
+    let mut ports = Ports::new();
+    for (set, family, bound) in SETS {
+        for (key, value) in held.contents(set) {
+            ports.extend(decode(family, bound, key, value));
+        }
+    }
+    ports
+}
+
+fn decode(family: Family, bound: bool, key: &[u8], value: &[u8]) -> Option<(HostPort, SocketAddr)> {
+    let (ip, rest) = match bound {
+        true => address(family, key).map(|(ip, rest)| (Some(ip), rest))?,
+        false => (None, key),
+    };
+    let (&[number, ..], rest) = rest.split_first_chunk::<4>()?;
+    let protocol =
+        [Protocol::Tcp, Protocol::Udp].into_iter().find(|p| protocol_number(*p) == number)?;
+    let port = HostPort { ip, family, protocol, port: u16::from_be_bytes(*rest.first_chunk()?) };
+    let (to, rest) = address(family, value)?;
+    Some((port, SocketAddr::new(to, u16::from_be_bytes(*rest.first_chunk()?))))
+}
+
+fn address(family: Family, bytes: &[u8]) -> Option<(IpAddr, &[u8])> {
+    match family {
+        Family::V4 => bytes.split_first_chunk::<4>().map(|(ip, rest)| ((*ip).into(), rest)),
+        Family::V6 => bytes.split_first_chunk::<16>().map(|(ip, rest)| ((*ip).into(), rest)),
+    }
+}
+
+fn set(family: Family, bound: bool) -> SetId {
+    let found = SETS.iter().find(|(_, of, to)| (*of, *to) == (family, bound));
+    found.map(|(set, ..)| *set).expect("there is one of each family and kind")
+}
+
+/// The maps: of which family, and whether a port is at one address alone. Those go first.
+const SETS: [(SetId, Family, bool); 4] = [
+    ((TABLE, "bound4"), Family::V4, true),
+    ((TABLE, "bound6"), Family::V6, true),
+    ((TABLE, "any4"), Family::V4, false),
+    ((TABLE, "any6"), Family::V6, false),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sys::nft::bytes;
+
+    #[test]
+    fn what_is_written_is_read_again() {
+        let port = |ip: Option<&str>, family| HostPort {
+            ip: ip.map(|ip| ip.parse().unwrap()),
+            family,
+            protocol: Protocol::Udp,
+            port: 80,
+        };
+        let ports: Ports = [
+            (port(None, Family::V4), "169.254.192.1:4711".parse().unwrap()),
+            (port(None, Family::V6), "[fd77::1]:4711".parse().unwrap()),
+            (port(Some("127.0.0.1"), Family::V4), "169.254.192.1:4712".parse().unwrap()),
+            (port(Some("2001:db8::1"), Family::V6), "[fd77::1]:4712".parse().unwrap()),
+        ]
+        .into();
+        let elements = elements(&ports);
+        assert!(elements.values().all(|set| set.len() == 1), "{elements:?}");
+        let mut found = Ports::new();
+        for (id, family, bound) in SETS {
+            for (key, value) in &elements[&id] {
+                found.extend(decode(family, bound, &bytes(key), &bytes(value)));
+            }
+        }
+        assert_eq!(found, ports);
+    }
+}

@@ -1,0 +1,353 @@
+//! The task of the host's namespace: its rules, its forwarding switches and its published ports.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
+
+use ipnet::IpNet;
+use tokio::{
+    sync::watch,
+    task,
+    time::{self, Instant},
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use weft_desired::{HostPublish, HostServicesStatus};
+use weft_model::Vni;
+
+use crate::{
+    Desired, HostRules, OverlayNetwork, Table, Uplink,
+    host::{
+        firewall::{self, KernelFirewall},
+        published::{self, Claims, Proxies, PublishedPorts, Ranges},
+        underlay::{self, UnderlayLinks},
+    },
+    reconciler::{
+        events::{Change, Events},
+        network::{self, Passes},
+        status::{Occasion, StatusWriter, Wake},
+        vni_guard::Guard,
+    },
+    rules,
+    sys::{
+        namespace::{Directory, Namespace},
+        netlink::Netlink,
+        nft::{self, KernelRules, Nft},
+        reconcile::{Chain, KernelError, Pass, TableError, reconcile},
+        sysctl::{self, KernelSettings},
+    },
+    tables::uplink::{self, HOST_PREFIX},
+};
+
+pub(crate) struct HostTask {
+    pub(crate) kernel: HostKernel,
+    pub(crate) desired: watch::Receiver<Option<Arc<Desired>>>,
+    pub(crate) status: StatusWriter,
+    pub(crate) resync: time::Duration,
+    /// Of the proxies' connections.
+    pub(crate) tracker: TaskTracker,
+    pub(crate) claims: Claims,
+}
+
+/// What ends a wait.
+enum Event {
+    Stopped,
+    Pass(Wake),
+    Noticed,
+}
+
+impl HostTask {
+    pub(crate) async fn run(self, mut events: Events, stop: CancellationToken) {
+        let Self { mut kernel, mut desired, status, resync, tracker, claims } = self;
+        let namespace = kernel.namespace.clone();
+        let mut proxies = Proxies::new(namespace, claims, tracker, stop.child_token());
+        let (mut wake, mut settled) = (Wake::Start, false);
+        let mut changed = Some(Instant::now());
+        let mut noticed = None;
+        let mut failures = 0u32;
+        loop {
+            // As for a network: what the newest state asks for is no repair.
+            if desired.has_changed().unwrap_or(false) {
+                changed = Some(Instant::now());
+                if matches!(wake, Wake::KernelChanged | Wake::Resync) {
+                    wake = Wake::DesiredChanged;
+                }
+            }
+            let wanted = desired.borrow_and_update().clone();
+            let mut pending = false;
+            if let Some(desired) = wanted {
+                let publish = Arc::clone(&desired.services.host);
+                let thorough = matches!(wake, Wake::Start | Wake::Resync);
+                let pass = task::spawn_blocking(move || {
+                    let made = kernel.reconcile(&desired, thorough);
+                    let published = kernel.reconcile_published(&desired);
+                    (kernel, made, published)
+                });
+                let Ok((returned, (passes, sysctls), mut published)) = pass.await else {
+                    tracing::error!("a pass over the host's tables panicked");
+                    return;
+                };
+                kernel = returned;
+                let since = changed.map(|changed| changed.elapsed());
+                let repaired = published.applied > 0 && settled && wake == Wake::KernelChanged;
+                status.host(&passes, sysctls, Occasion { wake, settled, since });
+                settled = passes.values().all(|pass| pass.errors.is_empty());
+
+                match proxies.follow(&publish).await {
+                    Ok(held) => published.held.join(held),
+                    Err(error) => published.error = Some(Chain(&error).to_string()),
+                }
+                pending = published.pending
+                    || published.error.is_some()
+                    || published.held.is_incomplete();
+                published.open.extend(proxies.open());
+                write_published(&status, &publish, published, repaired);
+            }
+            match settled {
+                true => (changed, failures) = (None, 0),
+                false => failures += 1,
+            }
+
+            let pause = match failures {
+                0 if pending => RETRY,
+                0 => resync,
+                failures => resync.min(RETRY * 2u32.pow(failures.min(8) - 1)),
+            };
+            let resync_at = Instant::now() + pause;
+            wake = loop {
+                let due = noticed.unwrap_or(resync_at).min(resync_at);
+                // Every arm is cancel-safe and none awaits in its body.
+                let event = tokio::select! {
+                    () = stop.cancelled() => Event::Stopped,
+                    more = desired.changed() => match more {
+                        Ok(()) => Event::Pass(Wake::DesiredChanged),
+                        Err(_) => Event::Stopped,
+                    },
+                    change = events.changed() => match change {
+                        // Other people's links are their own affair.
+                        Change::Links => continue,
+                        Change::Rules | Change::Services => Event::Noticed,
+                    },
+                    () = time::sleep_until(due) => match noticed.take_if(|at| *at <= due) {
+                        Some(_) => Event::Pass(Wake::KernelChanged),
+                        None => Event::Pass(Wake::Resync),
+                    },
+                };
+                match event {
+                    Event::Stopped => return,
+                    Event::Pass(wake) => break wake,
+                    // A change seldom comes alone.
+                    Event::Noticed => {
+                        noticed.get_or_insert_with(|| Instant::now() + DEBOUNCE);
+                    }
+                }
+            };
+            if wake == Wake::DesiredChanged {
+                changed.get_or_insert_with(Instant::now);
+            }
+        }
+    }
+}
+
+fn write_published(
+    status: &StatusWriter,
+    desired: &Arc<HostPublish>,
+    outcome: published::Outcome,
+    repaired: bool,
+) {
+    if repaired {
+        tracing::warn!("put back the rules of published ports that somebody had changed");
+    }
+    if let Some(error) = &outcome.error {
+        tracing::warn!(%error, "failed to bring the published ports into force");
+    }
+    let published::Outcome { held, open, error, .. } = outcome;
+    let taken = held.taken.iter().map(|(port, taken)| (*port, taken.holder())).collect();
+    let now = HostServicesStatus { open, taken, error, ..HostServicesStatus::default() };
+    status.published(desired, now, repaired);
+}
+
+/// The host's namespace, and what is remembered of it between passes.
+pub(crate) struct HostKernel {
+    pub(crate) namespace: Namespace,
+    /// Of the networks' namespaces.
+    directory: Directory,
+    netlink: Netlink,
+    pub(crate) nft: Nft,
+    guard: watch::Sender<Guard>,
+    rules: nft::Known,
+    published: PublishedPorts,
+    /// Those that the rules guard.
+    vnis: BTreeSet<Vni>,
+    links: UnderlayLinks,
+    /// How many transactions others had made when their chains were last in good order, and whether
+    /// there were uplinks.
+    firewall: Option<(u32, bool)>,
+    /// The uplinks that the host's settings were last found to forward.
+    forwarded: Option<Vec<Uplink>>,
+}
+
+impl HostKernel {
+    pub(crate) fn open(
+        namespace: Namespace,
+        directory: Directory,
+        guard: watch::Sender<Guard>,
+        claims: Claims,
+    ) -> Result<Self, KernelError> {
+        Ok(Self {
+            netlink: Netlink::open(&namespace)?,
+            nft: Nft::open(&namespace)?,
+            published: PublishedPorts::new(namespace.clone(), claims),
+            namespace,
+            directory,
+            guard,
+            rules: nft::Known::default(),
+            vnis: BTreeSet::new(),
+            links: UnderlayLinks::default(),
+            firewall: None,
+            forwarded: None,
+        })
+    }
+
+    fn reconcile(&mut self, desired: &Desired, thorough: bool) -> (Passes, Vec<String>) {
+        let mut passes = Passes::new();
+        // Before forwarding is switched on.
+        passes.insert(Table::Rules, self.reconcile_rules(desired, thorough));
+        let uplinks = desired.networks.values().filter(|network| !network.internal);
+        let uplinks: Vec<_> = uplinks.filter_map(|network| network.uplink.as_ref()).collect();
+        let v4 = uplinks.iter().any(|uplink| uplink.v4.is_some());
+        let v6 = uplinks.iter().any(|uplink| uplink.v6.is_some());
+        let mut sysctls = Vec::new();
+        let wanted = (v4 || v6).then(|| uplinks.into_iter().cloned().collect::<Vec<_>>());
+        if wanted.is_some() && (thorough || self.forwarded != wanted) {
+            let ways_out = self.ways_out();
+            let mut kernel = KernelSettings::of_host(&self.namespace, &ways_out);
+            let pass = reconcile(&mut kernel, |found| {
+                let ops = sysctl::plan_forwarding(v4, v6, found);
+                sysctls = ops.iter().map(ToString::to_string).collect();
+                ops
+            });
+            if !sysctls.is_empty() {
+                tracing::info!(settings = ?sysctls, "changed kernel settings, so that networks reach outside");
+            }
+            self.forwarded = wanted.filter(|_| pass.errors.is_empty());
+            passes.insert(Table::Sysctls, pass);
+        }
+        self.reconcile_firewall(v4 || v6, thorough, &mut passes);
+        (passes, sysctls)
+    }
+
+    /// The interfaces by which the host reaches what is outside, and its ends of uplinks.
+    fn ways_out(&mut self) -> BTreeSet<String> {
+        let (Ok(routes), Ok(links)) = (self.netlink.default_routes(), self.netlink.links()) else {
+            // What is wrong, the next reading says.
+            return BTreeSet::new();
+        };
+        let links = links.into_values().filter(|link| {
+            link.name.starts_with(HOST_PREFIX) || routes.iter().any(|(_, by)| *by == link.index)
+        });
+        links.map(|link| link.name).collect()
+    }
+
+    /// Lets uplinks pass others' firewalls, if there are any uplinks. Looks only if somebody has changed
+    /// a rule.
+    fn reconcile_firewall(&mut self, uplinks: bool, thorough: bool, passes: &mut Passes) {
+        let changes = self.nft.foreign_transactions().ok().map(|count| (count, uplinks));
+        if !thorough && changes.is_some() && self.firewall == changes {
+            return;
+        }
+        let mut kernel = KernelFirewall(&mut self.nft);
+        let pass = reconcile(&mut kernel, |found| firewall::plan(uplinks, found));
+        self.firewall = changes.filter(|_| pass.errors.is_empty());
+        passes.insert(Table::Firewall, pass);
+    }
+
+    /// Brings the published ports into force.
+    fn reconcile_published(&mut self, desired: &Desired) -> published::Outcome {
+        let publish = &desired.services.host;
+        self.published.reconcile(&mut self.nft, publish, ranges(desired))
+    }
+
+    /// Brings the rules up to date, and tells the networks' tasks how that went.
+    fn reconcile_rules(&mut self, desired: &Desired, thorough: bool) -> Pass {
+        let wanted = desired.networks.values().filter_map(|network| network.transport.vni());
+        let mut unread = None;
+        if thorough {
+            // A network that is no longer desired is guarded as long as it is there.
+            match network::present_vnis(&self.directory) {
+                Ok(present) => self.vnis = present,
+                Err(source) => {
+                    unread = Some(TableError::Read { table: Table::Rules.as_str(), source });
+                }
+            }
+        }
+        self.vnis.extend(wanted);
+        self.look_for_links(&desired.host, thorough);
+        let (ruleset, elements) = rules::of_host(&desired.host, &self.vnis, &self.links);
+        let wanted = Some((&ruleset, &elements));
+        let mut kernel = KernelRules {
+            nft: &mut self.nft,
+            known: &mut self.rules,
+            tables: rules::host_tables(),
+            desired: wanted,
+        };
+        let mut pass = reconcile(&mut kernel, |held| nft::plan(wanted, held, &[]));
+        self.tell(pass.errors.first().map(|error| Chain(error).to_string()));
+        pass.errors.extend(unread);
+        pass
+    }
+
+    /// Asks by which interfaces peers are reached: of new ones, or of all. What is not known, or not
+    /// so any more, costs their packets a few more rules.
+    fn look_for_links(&mut self, host: &HostRules, all: bool) {
+        if all || self.links.all.is_empty() {
+            match underlay::links(&mut self.netlink) {
+                Ok(found) => self.links.all = found,
+                Err(error) => {
+                    tracing::warn!(error = %Chain(&error), "failed to tell the interfaces that lead to other hosts");
+                }
+            }
+        }
+        let towards = &mut self.links.towards;
+        towards.retain(|vtep, _| !all && host.vteps.contains(vtep));
+        for &vtep in &host.vteps {
+            if !towards.contains_key(&vtep)
+                && let Ok(Some(link)) = self.netlink.link_towards(vtep.ip())
+            {
+                towards.insert(vtep, link);
+            }
+        }
+    }
+
+    fn tell(&self, error: Option<String>) {
+        let now = Guard { vnis: self.vnis.clone(), tried: true, error };
+        self.guard.send_if_modified(|guard| {
+            let changed = *guard != now;
+            *guard = now;
+            changed
+        });
+    }
+}
+
+/// The subnets of the networks that published ports lead to.
+fn ranges(desired: &Desired) -> Ranges {
+    let ports = &desired.services.host.ports;
+    let ends: BTreeSet<IpAddr> = ports.values().map(SocketAddr::ip).collect();
+    let is_open = |network: &OverlayNetwork| {
+        let own = |uplink: &Uplink| {
+            let v4 = uplink.v4.map(|pair| IpAddr::V4(pair.network));
+            v4.into_iter().chain(uplink.v6.map(|pair| IpAddr::V6(pair.network)))
+        };
+        network.uplink.iter().flat_map(own).any(|ip| ends.contains(&ip))
+    };
+    let open = desired.networks.values().filter(|network| is_open(network));
+    let of_network = |network: &Arc<OverlayNetwork>| {
+        let subnets = network.gateways.iter().filter_map(|it| IpNet::new(it.ip, it.len).ok());
+        (uplink::host_name(network.id), subnets.map(|subnet| subnet.trunc()).collect())
+    };
+    open.map(of_network).collect()
+}
+
+const RETRY: time::Duration = time::Duration::from_secs(1);
+const DEBOUNCE: time::Duration = time::Duration::from_millis(20);

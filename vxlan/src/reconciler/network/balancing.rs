@@ -1,0 +1,90 @@
+//! The services of a network, as a part of its pass.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::Duration,
+};
+
+use weft_desired::{Counters, Frontend};
+use weft_model::MacAddr;
+
+use super::NetworkKernel;
+use crate::{
+    reconciler::{
+        pass::{Look, Target},
+        status::ServicesPass,
+        supervisor::QueryError,
+    },
+    services::Members,
+    sys::reconcile::Chain,
+};
+
+impl NetworkKernel {
+    /// Brings the tables of services to what `target` says of them. Tells what that came to, if there
+    /// was anything to do, and when connections have to be looked at again, if before long.
+    pub(crate) fn reconcile_services(
+        &mut self,
+        target: &Target,
+        look: Look,
+    ) -> (Option<ServicesPass>, Option<Duration>) {
+        let Some(desired) = &target.services else {
+            if !self.has_services {
+                return (None, None);
+            }
+            let cleared = self.services.clear(&mut self.nft);
+            self.has_services = cleared.is_err();
+            let error = cleared.err().map(|error| Chain(&error).to_string());
+            return (Some(ServicesPass { error, ..ServicesPass::default() }), None);
+        };
+        self.has_services = true;
+        let repaired = (look.services || look.all) && !self.services.is_untouched(&mut self.nft);
+        let mut pass = ServicesPass { repaired, ..ServicesPass::default() };
+        let (mut again, mut idle) = (None, true);
+        if repaired || !self.services.has(desired) {
+            let macs: BTreeSet<MacAddr> =
+                self.known.ports.iter().flatten().map(|(_, port)| port.identity.mac).collect();
+            match self.services.reconcile(&mut self.nft, desired, &macs, repaired) {
+                Ok(outcome) => {
+                    pass.applied = outcome.applied;
+                    if outcome.counts_anew {
+                        self.flow_cache.reset_counters();
+                    }
+                }
+                Err(error) => {
+                    pass.error = Some(Chain(&error).to_string());
+                    return (Some(pass), None);
+                }
+            }
+            idle = false;
+        }
+        if look.connections {
+            let members = target.network.as_deref().and_then(Members::of);
+            match self.services.sweep(&mut self.nft, members.as_ref()) {
+                Ok(outcome) => {
+                    if outcome.reset > 0 {
+                        tracing::info!(network = %self.id, connections = outcome.reset, "reset connections to backends that do not answer any more");
+                    }
+                    (pass.forgotten, again) = (outcome.forgotten, outcome.again);
+                }
+                Err(error) => pass.error = Some(Chain(&error).to_string()),
+            }
+            idle = false;
+        }
+        ((!idle).then_some(pass), again)
+    }
+
+    /// What the traffic of the network's frontends has come to.
+    pub(crate) fn counters(&mut self) -> Result<BTreeMap<Frontend, Counters>, QueryError> {
+        let mut counters = self.services.counters(&mut self.nft)?;
+        self.flow_cache.add_to(&mut counters);
+        Ok(counters)
+    }
+
+    /// The connections that clients of this host have now, by frontend and backend.
+    pub(crate) fn connections(
+        &mut self,
+    ) -> Result<BTreeMap<Frontend, BTreeMap<SocketAddr, u64>>, QueryError> {
+        Ok(self.services.connections(&mut self.nft)?)
+    }
+}

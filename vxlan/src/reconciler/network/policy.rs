@@ -1,0 +1,46 @@
+//! What policies have refused.
+
+use std::collections::BTreeMap;
+
+use weft_model::Label;
+
+use super::NetworkKernel;
+use crate::{
+    NetworkPolicy,
+    reconciler::supervisor::QueryError,
+    rules::{COUNTED, denied_set, key},
+    services::tally,
+    sys::{
+        nft::{DATA_VALUE, ELEMENT_KEY, bytes, elements, elements_of, nested},
+        reconcile::KernelError,
+    },
+};
+
+impl NetworkKernel {
+    /// The packets of refused connections, by policy, since the rules were last loaded.
+    pub(crate) fn denied(
+        &mut self,
+        policy: &NetworkPolicy,
+    ) -> Result<BTreeMap<Label, u64>, QueryError> {
+        let mut denied = BTreeMap::new();
+        if policy.denied.is_empty() {
+            return Ok(denied);
+        }
+        let mut packets: BTreeMap<_, BTreeMap<Vec<u8>, u64>> = BTreeMap::new();
+        for (table, name) in COUNTED {
+            let gather = |found: &mut BTreeMap<_, _>, body: &[u8]| {
+                found.extend(elements(body).filter_map(|element| {
+                    let key = nested(element, &[ELEMENT_KEY, DATA_VALUE])?.to_vec();
+                    Some((key, tally(element).packets))
+                }));
+            };
+            let found = self.nft.socket.gather(&elements_of(table, name), gather);
+            packets.insert((table, name), found.map_err(KernelError::from)?);
+        }
+        for (connection, policy) in &policy.denied {
+            let counted = packets[&denied_set(connection)].get(&bytes(&key(connection)));
+            *denied.entry(policy.clone()).or_default() += counted.copied().unwrap_or_default();
+        }
+        Ok(denied)
+    }
+}

@@ -1,0 +1,137 @@
+//! What a network's namespace says of itself, whoever made it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_desired::FoundPort;
+use weft_model::{EndpointId, NetworkId, Vni};
+
+use crate::{
+    sandbox::macvlan,
+    sys::{
+        namespace::{Directory, Namespace, NamespaceError},
+        netlink::{Netlink, NetlinkError},
+        reconcile::KernelError,
+    },
+    tables::{
+        bridge::{self, BRIDGE},
+        ports,
+        vtep::{self, VXLAN},
+    },
+};
+
+/// The network that a namespace belongs to, as its bridge says.
+pub(crate) fn marked_network(inside: &mut Netlink) -> Result<Option<NetworkId>, NetlinkError> {
+    Ok(bridge_mark(inside)?.as_deref().and_then(bridge::marked_network))
+}
+
+/// The endpoints whose ports are in a namespace or, on a macvlan network, in the sandboxes that it
+/// has numbered.
+pub(crate) fn present_endpoints(inside: &mut Netlink) -> Result<BTreeSet<EndpointId>, KernelError> {
+    match is_macvlan(inside)? {
+        true => Ok(macvlan::endpoints(inside)?.into_keys().collect()),
+        false => Ok(ports::read(inside)?.into_keys().collect()),
+    }
+}
+
+/// The networks that have a namespace in `directory`, by the marks on their bridges.
+pub(crate) fn present_networks(
+    directory: &Directory,
+) -> Result<Vec<(NetworkId, Netlink)>, KernelError> {
+    let mut found = Vec::new();
+    for name in directory.names()? {
+        let namespace = match directory.open(&name) {
+            Ok(namespace) => namespace,
+            // A file whose mount has gone; making the network again mends it.
+            Err(NamespaceError::NotANamespace { .. } | NamespaceError::Missing { .. }) => continue,
+            Err(error) => return Err(error.into()),
+        };
+        let mut inside = Netlink::open(&namespace)?;
+        if let Some(id) = marked_network(&mut inside)? {
+            found.push((id, inside));
+        }
+    }
+    Ok(found)
+}
+
+/// The networks whose namespaces are in `directory` and not among those that are `known`. Removes what
+/// belongs to none.
+pub(crate) fn leftovers(
+    directory: &Directory,
+    known: &BTreeSet<String>,
+) -> Result<Vec<NetworkId>, KernelError> {
+    let mut found = Vec::new();
+    for name in directory.names()?.into_iter().filter(|name| !known.contains(name)) {
+        let marked = match directory.open(&name) {
+            Ok(namespace) => marked_network(&mut Netlink::open(&namespace)?)?,
+            // A file whose mount has gone.
+            Err(NamespaceError::NotANamespace { .. }) => None,
+            Err(NamespaceError::Missing { .. }) => continue,
+            Err(error) => return Err(error.into()),
+        };
+        match marked {
+            Some(id) => found.push(id),
+            None => {
+                directory.remove(&name)?;
+                tracing::warn!(%name, "removed a namespace that belonged to no network");
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// The ports of the network `id` with what they lead to; `visible` are the namespaces that the host shows.
+pub(crate) fn found_ports(
+    id: NetworkId,
+    inside: &mut Netlink,
+    visible: &[Namespace],
+) -> Result<Vec<FoundPort>, KernelError> {
+    let found: Vec<_> = match is_macvlan(inside)? {
+        true => {
+            let numbers = macvlan::endpoints(inside)?.into_iter();
+            numbers.map(|(endpoint, nsid)| (endpoint, None, Vec::new(), Some(nsid))).collect()
+        }
+        false => {
+            let ports = ports::read(inside)?.into_iter();
+            let ips = |port: &ports::PortLink| port.identity.ips.iter().copied().collect();
+            ports
+                .map(|(endpoint, port)| (endpoint, Some(port.identity.mac), ips(&port), port.nsid))
+                .collect()
+        }
+    };
+    let mut numbered = BTreeMap::new();
+    for namespace in visible {
+        if let Some(nsid) = inside.nsid(namespace)? {
+            numbered.entry(nsid).or_insert_with(|| namespace.path().to_owned());
+        }
+    }
+    let port = |(endpoint, mac, ips, nsid): (_, _, _, Option<i32>)| {
+        let sandbox = nsid.and_then(|nsid| numbered.get(&nsid).cloned());
+        FoundPort { network: id, endpoint, mac, ips, sandbox }
+    };
+    Ok(found.into_iter().map(port).collect())
+}
+
+pub(super) fn is_macvlan(inside: &mut Netlink) -> Result<bool, NetlinkError> {
+    Ok(bridge_mark(inside)?.as_deref().is_some_and(bridge::is_macvlan))
+}
+
+/// The alias of a namespace's bridge, if it has both.
+fn bridge_mark(inside: &mut Netlink) -> Result<Option<String>, NetlinkError> {
+    Ok(inside.find_link(BRIDGE)?.and_then(|link| link.alias))
+}
+
+/// The VNIs that the namespaces in `directory` carry, whether or not their networks are desired.
+pub(crate) fn present_vnis(directory: &Directory) -> Result<BTreeSet<Vni>, KernelError> {
+    let mut found = BTreeSet::new();
+    for name in directory.names()? {
+        let namespace = match directory.open(&name) {
+            Ok(namespace) => namespace,
+            // On its way out.
+            Err(NamespaceError::NotANamespace { .. } | NamespaceError::Missing { .. }) => continue,
+            Err(error) => return Err(error.into()),
+        };
+        let device = Netlink::open(&namespace)?.find_link(VXLAN)?;
+        found.extend(device.and_then(|link| vtep::carried_vni(&link)));
+    }
+    Ok(found)
+}

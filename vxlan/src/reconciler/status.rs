@@ -1,0 +1,271 @@
+//! The one writer of the data plane's status.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::sync::watch;
+use weft_desired::{HostPublish, HostServicesStatus, NetworkBalance, NetworkServicesStatus};
+use weft_model::{EndpointId, NetworkId};
+
+use crate::{
+    Carriage, InForce, NetworkStatus, OverlayNetwork, Seen, Status, Table, TableStatus,
+    reconciler::network::Passes,
+    sys::{namespace::namespace_name, reconcile::Chain},
+};
+
+/// Every task writes its own part of the status by a clone of this.
+#[derive(Clone, Debug)]
+pub(crate) struct StatusWriter(Arc<watch::Sender<Arc<Status>>>);
+
+/// Why a pass was made.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Wake {
+    /// The first since the agent's start.
+    Start,
+    DesiredChanged,
+    /// Somebody asked for a port to be connected or removed, or for what is there.
+    Command,
+    /// The kernel told of a change.
+    KernelChanged,
+    Resync,
+}
+
+/// What a pass has to be told about, besides its operations.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Occasion {
+    pub(crate) wake: Wake,
+    /// Whether the pass before left nothing to do: only then is a further change somebody else's.
+    pub(crate) settled: bool,
+    /// Since the desired state changed, if it has not been reached since.
+    pub(crate) since: Option<Duration>,
+}
+
+/// What a network's namespace has after a pass.
+#[derive(Debug, Default)]
+pub(crate) struct Found {
+    pub(crate) carriage: Option<Carriage>,
+    pub(crate) ports: BTreeSet<EndpointId>,
+    pub(crate) seen: Seen,
+    pub(crate) flow_cache_off: Option<String>,
+}
+
+/// What a pass over a network's tables of services came to.
+#[derive(Debug, Default)]
+pub(crate) struct ServicesPass {
+    /// Transactions.
+    pub(crate) applied: u64,
+    /// Whether they put back what somebody else had changed.
+    pub(crate) repaired: bool,
+    /// Connections that the kernel was told to forget.
+    pub(crate) forgotten: u64,
+    pub(crate) error: Option<String>,
+}
+
+impl StatusWriter {
+    pub(crate) fn new() -> Self {
+        Self(Arc::new(watch::Sender::new(Arc::new(Status::default()))))
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<Status>> {
+        self.0.subscribe()
+    }
+
+    /// How many networks have a namespace here.
+    pub(crate) fn networks(&self) -> usize {
+        self.0.borrow().networks.len()
+    }
+
+    /// Writes a pass over a network's tables that aimed at `target`, if the network is desired.
+    pub(crate) fn network(
+        &self,
+        id: NetworkId,
+        target: Option<Arc<OverlayNetwork>>,
+        found: Found,
+        passes: &Passes,
+        occasion: Occasion,
+    ) {
+        self.0.send_modify(|status| {
+            let networks = &mut Arc::make_mut(status).networks;
+            let entry = networks.entry(id).or_insert_with(|| NetworkStatus {
+                namespace: namespace_name(id),
+                ..NetworkStatus::default()
+            });
+            entry.desired = target.is_some();
+            let Found { carriage, ports, seen, flow_cache_off } = found;
+            entry.flow_cache_off = flow_cache_off;
+            (entry.carriage, entry.ports, entry.seen) = (carriage, ports, seen);
+            count(&mut entry.tables, passes, occasion);
+            take_into_force(&mut entry.in_force, &entry.tables, target.as_ref());
+        });
+    }
+
+    /// Writes a pass over a network's services that aimed at `target`.
+    pub(crate) fn services(
+        &self,
+        id: NetworkId,
+        target: Option<&Arc<NetworkBalance>>,
+        pass: ServicesPass,
+        since: Option<Duration>,
+    ) {
+        self.0.send_modify(|status| {
+            let networks = &mut Arc::make_mut(status).services.networks;
+            let Some(target) = target.filter(|_| pass.error.is_none()) else {
+                match pass.error {
+                    None => drop(networks.remove(&id)),
+                    error => {
+                        let entry = networks.entry(id).or_default();
+                        entry.failures += 1;
+                        entry.error = error;
+                    }
+                }
+                return;
+            };
+            let entry: &mut NetworkServicesStatus = networks.entry(id).or_default();
+            if entry.applied.as_ref() != Some(target) {
+                entry.applied = Some(Arc::clone(target));
+                entry.lag = since.or(entry.lag);
+            }
+            match (pass.repaired, since) {
+                (true, None) => entry.repairs += pass.applied.min(1),
+                _ => entry.changes += pass.applied,
+            }
+            entry.forgotten += pass.forgotten;
+            entry.error = None;
+        });
+    }
+
+    pub(crate) fn host(&self, passes: &Passes, sysctls: Vec<String>, occasion: Occasion) {
+        self.0.send_modify(|status| {
+            let status = Arc::make_mut(status);
+            status.sysctls_changed.extend(sysctls);
+            count(&mut status.host, passes, occasion);
+        });
+    }
+
+    /// Writes what became of the published ports. `now` has of them what is as it is now; counts and
+    /// the state in force are kept here.
+    pub(crate) fn published(
+        &self,
+        desired: &Arc<HostPublish>,
+        now: HostServicesStatus,
+        repaired: bool,
+    ) {
+        self.0.send_modify(|status| {
+            let entry = &mut Arc::make_mut(status).services.host;
+            for (port, owner) in
+                now.taken.iter().filter(|(port, _)| !entry.taken.contains_key(port))
+            {
+                tracing::warn!(%port, %owner, "a published port is in use on this host");
+            }
+            let failed = now.error.is_some();
+            *entry = HostServicesStatus {
+                applied: if failed { entry.applied.take() } else { Some(Arc::clone(desired)) },
+                open: if failed { std::mem::take(&mut entry.open) } else { now.open },
+                repairs: entry.repairs + u64::from(repaired),
+                failures: entry.failures + u64::from(failed),
+                ..now
+            };
+        });
+    }
+
+    pub(crate) fn remove(&self, id: NetworkId) {
+        self.0.send_modify(|status| {
+            let status = Arc::make_mut(status);
+            status.networks.remove(&id);
+            status.services.networks.remove(&id);
+        });
+    }
+}
+
+/// Takes note of what `target` has reached: each purpose depends on its own tables, whatever is wrong
+/// with the others.
+fn take_into_force(
+    in_force: &mut InForce,
+    tables: &BTreeMap<Table, TableStatus>,
+    target: Option<&Arc<OverlayNetwork>>,
+) {
+    let hold = |needed: &[Table]| {
+        needed.iter().all(|table| tables.get(table).is_none_or(|table| table.error.is_none()))
+    };
+    let purposes = [
+        (&mut in_force.forwarding, FORWARDING),
+        (&mut in_force.egress, EGRESS),
+        (&mut in_force.protection, PROTECTION),
+    ];
+    for (purpose, needed) in purposes {
+        if hold(needed) {
+            *purpose = target.cloned();
+        }
+    }
+}
+
+const FORWARDING: &[Table] = &[Table::Links, Table::Fdb, Table::Neighbours];
+const EGRESS: &[Table] = &[Table::Links, Table::Rules, Table::Sysctls, Table::Uplink];
+const PROTECTION: &[Table] = &[Table::Ports, Table::Rules];
+
+fn count(
+    tables: &mut BTreeMap<Table, TableStatus>,
+    passes: &Passes,
+    Occasion { wake, settled, since }: Occasion,
+) {
+    let converged = passes.values().all(|pass| pass.errors.is_empty());
+    let unasked = settled && matches!(wake, Wake::KernelChanged | Wake::Resync);
+    for (&table, pass) in passes {
+        let entry = tables.entry(table).or_default();
+        entry.applied += pass.applied;
+        entry.failed += pass.errors.len() as u64;
+        if unasked {
+            entry.drift += pass.applied;
+        }
+        for error in &pass.errors {
+            tracing::warn!(?wake, table = table.as_str(), error = %Chain(error), "a table is not as desired");
+        }
+        entry.error = pass.errors.first().map(|error| Chain(error).to_string());
+        if converged && since.is_some() {
+            entry.lag = since;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        rules::tests::network,
+        sys::reconcile::{KernelError, Pass, TableError},
+    };
+
+    #[test]
+    fn a_setting_that_cannot_be_written_withholds_no_remote_endpoint() {
+        let id = NetworkId::from([1; 16]);
+        let target = Arc::new(network(false));
+        let fails = |table: Table| Pass {
+            applied: 0,
+            errors: vec![TableError::Read {
+                table: table.as_str(),
+                source: KernelError::HiddenSandbox,
+            }],
+        };
+        let passes = |broken: Option<Table>| -> Passes {
+            let tables = [Table::Links, Table::Fdb, Table::Rules, Table::Sysctls, Table::Uplink];
+            let pass = |table| if broken == Some(table) { fails(table) } else { Pass::default() };
+            tables.into_iter().map(|table| (table, pass(table))).collect()
+        };
+        let occasion = Occasion { wake: Wake::Start, settled: false, since: None };
+        let writer = StatusWriter::new();
+        let after = |broken| {
+            let target = Some(Arc::clone(&target));
+            writer.remove(id);
+            writer.network(id, target, Found::default(), &passes(broken), occasion);
+            let status = writer.subscribe().borrow().networks[&id].in_force.clone();
+            [status.forwarding, status.egress, status.protection].map(|state| state.is_some())
+        };
+        assert_eq!(after(None), [true, true, true]);
+        assert_eq!(after(Some(Table::Sysctls)), [true, false, true]);
+        assert_eq!(after(Some(Table::Rules)), [true, false, false]);
+        assert_eq!(after(Some(Table::Fdb)), [false, true, true]);
+    }
+}

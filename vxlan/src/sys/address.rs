@@ -1,0 +1,120 @@
+//! The addresses of links.
+
+use std::net::IpAddr;
+
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_route::{
+    RouteNetlinkMessage,
+    address::{
+        AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope, CacheInfo,
+    },
+};
+
+use crate::{
+    Prefix,
+    sys::{
+        link::family,
+        netlink::{Netlink, NetlinkError, ignore_existing, ignore_missing},
+    },
+};
+
+impl Netlink {
+    /// The addresses of the link with `index`.
+    pub(crate) fn addresses(&mut self, index: u32) -> Result<Vec<Prefix>, NetlinkError> {
+        Ok(self.addresses_of(index)?.into_iter().map(|(_, prefix)| prefix).collect())
+    }
+
+    /// The addresses of all links, by their indexes.
+    pub(crate) fn all_addresses(&mut self) -> Result<Vec<(u32, Prefix)>, NetlinkError> {
+        self.addresses_of(EVERY_LINK)
+    }
+
+    fn addresses_of(&mut self, index: u32) -> Result<Vec<(u32, Prefix)>, NetlinkError> {
+        let mut wanted = AddressMessage::default();
+        wanted.header.index = index;
+        let found = self.dump_matching(&RouteNetlinkMessage::GetAddress(wanted))?;
+        let addresses = found.into_iter().filter_map(|message| match message {
+            RouteNetlinkMessage::NewAddress(message) => {
+                Some((message.header.index, prefix(&message)?))
+            }
+            _ => None,
+        });
+        Ok(addresses.collect())
+    }
+
+    /// Adds an address without duplicate detection: uniqueness is settled before, and the
+    /// detection would keep the address unusable for a second. Succeeds if it is there already.
+    pub(crate) fn add_address(&mut self, index: u32, prefix: Prefix) -> Result<(), NetlinkError> {
+        let message = RouteNetlinkMessage::NewAddress(address(index, prefix));
+        ignore_existing(self.request(message, NLM_F_CREATE | NLM_F_EXCL))
+    }
+
+    /// As [`add_address`](Self::add_address), but an address that nothing of ours sends from: its
+    /// preferred lifetime is over (RFC 6724 §5, rule 3).
+    pub(crate) fn add_virtual_address(
+        &mut self,
+        index: u32,
+        prefix: Prefix,
+    ) -> Result<(), NetlinkError> {
+        let mut message = address(index, prefix);
+        let mut lifetime = CacheInfo::default();
+        lifetime.ifa_valid = FOREVER;
+        message.attributes.push(AddressAttribute::CacheInfo(lifetime));
+        let message = RouteNetlinkMessage::NewAddress(message);
+        ignore_existing(self.request(message, NLM_F_CREATE | NLM_F_EXCL))
+    }
+
+    /// Removes an address. Succeeds if it has gone already.
+    pub(crate) fn delete_address(
+        &mut self,
+        index: u32,
+        prefix: Prefix,
+    ) -> Result<(), NetlinkError> {
+        let message = RouteNetlinkMessage::DelAddress(address(index, prefix));
+        ignore_missing(self.request(message, 0))
+    }
+}
+
+fn prefix(message: &AddressMessage) -> Option<Prefix> {
+    let len = message.header.prefix_len;
+    let find = |wanted: fn(&AddressAttribute) -> Option<IpAddr>| {
+        message.attributes.iter().find_map(wanted).map(|ip| Prefix { ip, len })
+    };
+    // On IPv4 `Local` is the address and `Address` may be a peer's; on IPv6 there is no `Local`.
+    find(|attribute| match attribute {
+        AddressAttribute::Local(ip) => Some(*ip),
+        _ => None,
+    })
+    .or_else(|| {
+        find(|attribute| match attribute {
+            AddressAttribute::Address(ip) => Some(*ip),
+            _ => None,
+        })
+    })
+}
+
+fn address(index: u32, Prefix { ip, len }: Prefix) -> AddressMessage {
+    let mut message = AddressMessage::default();
+    message.header.family = family(ip);
+    message.header.index = index;
+    message.header.prefix_len = len;
+    message.header.scope = AddressScope::Universe;
+    message.attributes = vec![AddressAttribute::Local(ip), AddressAttribute::Address(ip)];
+    match ip {
+        IpAddr::V4(v4) if len < 31 => {
+            let broadcast = u32::from(v4) | u32::MAX.checked_shr(len.into()).unwrap_or(0);
+            message.attributes.push(AddressAttribute::Broadcast(broadcast.into()));
+        }
+        IpAddr::V4(_) => {}
+        IpAddr::V6(_) => {
+            message.header.flags = AddressHeaderFlags::Nodad;
+            message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
+        }
+    }
+    message
+}
+
+/// In the place of an index.
+const EVERY_LINK: u32 = 0;
+/// `INFINITY_LIFE_TIME` of `include/net/addrconf.h`.
+const FOREVER: u32 = u32::MAX;

@@ -1,0 +1,402 @@
+//! Links as the reconcilers see them, and the messages that change them.
+
+use std::{
+    collections::BTreeMap, net::IpAddr, os::fd::AsRawFd, sync::mpsc, thread, time::Duration,
+};
+
+use netlink_packet_core::{
+    DecodeError, Emitable as _, NLM_F_CREATE, NLM_F_EXCL, NetlinkDeserializable, NetlinkHeader,
+    NlasIterator, ParseableParametrized as _,
+};
+use netlink_packet_route::{
+    AddressFamily, RouteNetlinkMessage,
+    link::{
+        AfSpecInet6, AfSpecUnspec, BridgePortState, In6AddrGenMode, InfoBridge, InfoBridgePort,
+        InfoData, InfoKind, InfoMacVlan, InfoPortData, InfoPortKind, InfoTun, InfoVeth, InfoVlan,
+        InfoVxlan, LinkAttribute, LinkExtentMask, LinkFlags, LinkHeader, LinkInfo, LinkMessage,
+        MacVlanMode,
+    },
+};
+use nix::errno::Errno;
+use weft_desired::{PortTraffic, Traffic};
+use weft_model::MacvlanMode;
+
+use crate::sys::{
+    namespace::Namespace,
+    netlink::{Netlink, NetlinkError, ignore_missing},
+};
+
+/// What we look at of a link.
+#[derive(Clone, Debug)]
+pub(crate) struct Link {
+    pub(crate) index: u32,
+    pub(crate) name: String,
+    pub(crate) up: bool,
+    pub(crate) mtu: u32,
+    /// Packets.
+    pub(crate) queue_length: u32,
+    pub(crate) mac: Vec<u8>,
+    pub(crate) alias: Option<String>,
+    /// The bridge that it is a port of.
+    pub(crate) controller: Option<u32>,
+    /// The other end of a veth, by its index in its own namespace.
+    pub(crate) peer: Option<u32>,
+    /// That namespace's number in this one, if it is another.
+    pub(crate) peer_nsid: Option<i32>,
+    pub(crate) kind: Option<InfoKind>,
+    pub(crate) vxlan: Vec<InfoVxlan>,
+    pub(crate) tun: Vec<InfoTun>,
+    pub(crate) bridge: Vec<InfoBridge>,
+    pub(crate) port: Vec<InfoBridgePort>,
+    pub(crate) address_generation: Option<In6AddrGenMode>,
+    /// Of a veth: what the other end has received and sent.
+    pub(crate) peer_traffic: PortTraffic,
+}
+
+impl NetlinkDeserializable for Link {
+    type Error = DecodeError;
+
+    fn deserialize(_: &NetlinkHeader, payload: &[u8]) -> Result<Self, DecodeError> {
+        let header = LinkHeader::parse(payload)?;
+        let mut link = Self {
+            index: header.index,
+            name: String::new(),
+            up: header.flags.contains(LinkFlags::Up),
+            mtu: 0,
+            queue_length: 0,
+            mac: Vec::new(),
+            alias: None,
+            controller: None,
+            peer: None,
+            peer_nsid: None,
+            kind: None,
+            vxlan: Vec::new(),
+            tun: Vec::new(),
+            bridge: Vec::new(),
+            port: Vec::new(),
+            address_generation: None,
+            peer_traffic: PortTraffic::default(),
+        };
+        for attribute in NlasIterator::new(&payload[header.buffer_len()..]) {
+            let attribute = attribute?;
+            if !DECODED.contains(&attribute.kind()) {
+                continue;
+            }
+            match LinkAttribute::parse_with_param(&attribute, header.interface_family)? {
+                LinkAttribute::IfName(name) => link.name = name,
+                LinkAttribute::Mtu(mtu) => link.mtu = mtu,
+                LinkAttribute::TxQueueLen(length) => link.queue_length = length,
+                LinkAttribute::Address(mac) => link.mac = mac,
+                LinkAttribute::IfAlias(alias) => link.alias = Some(alias),
+                LinkAttribute::Controller(index) => link.controller = Some(index),
+                LinkAttribute::Link(index) => link.peer = Some(index),
+                LinkAttribute::LinkNetNsId(nsid) => link.peer_nsid = Some(nsid),
+                LinkAttribute::Stats64(all) => {
+                    link.peer_traffic = PortTraffic {
+                        received: Traffic { packets: all.tx_packets, bytes: all.tx_bytes },
+                        sent: Traffic { packets: all.rx_packets, bytes: all.rx_bytes },
+                    };
+                }
+                LinkAttribute::LinkInfo(infos) => infos.into_iter().for_each(|i| link.learn(i)),
+                LinkAttribute::AfSpecUnspec(families) => {
+                    link.address_generation = families.iter().find_map(address_generation);
+                }
+                _ => {}
+            }
+        }
+        Ok(link)
+    }
+}
+
+/// The attributes that a [`Link`] is made of, of some forty.
+const DECODED: [u16; 11] = [
+    libc::IFLA_IFNAME,
+    libc::IFLA_MTU,
+    libc::IFLA_TXQLEN,
+    libc::IFLA_ADDRESS,
+    libc::IFLA_IFALIAS,
+    libc::IFLA_MASTER,
+    libc::IFLA_LINK,
+    libc::IFLA_LINK_NETNSID,
+    libc::IFLA_STATS64,
+    libc::IFLA_LINKINFO,
+    libc::IFLA_AF_SPEC,
+];
+
+/// A link of which nothing but the index is decoded.
+struct Index(u32);
+
+impl NetlinkDeserializable for Index {
+    type Error = DecodeError;
+
+    fn deserialize(_: &NetlinkHeader, payload: &[u8]) -> Result<Self, DecodeError> {
+        Ok(Self(LinkHeader::parse(payload)?.index))
+    }
+}
+
+impl Link {
+    /// Whether its bridge forwards what it sends.
+    pub(crate) fn forwards(&self) -> bool {
+        let forwarding = InfoBridgePort::State(BridgePortState::Forwarding);
+        self.controller.is_some() && self.port.contains(&forwarding)
+    }
+
+    /// Whether the kernel gives it a link-local address.
+    pub(crate) fn generates_addresses(&self) -> bool {
+        // Absent where IPv6 is off.
+        self.address_generation.is_some_and(|mode| mode != In6AddrGenMode::None)
+    }
+
+    fn learn(&mut self, info: LinkInfo) {
+        match info {
+            LinkInfo::Kind(kind) => self.kind = Some(kind),
+            LinkInfo::Data(InfoData::Vxlan(data)) => self.vxlan = data,
+            LinkInfo::Data(InfoData::Tun(data)) => self.tun = data,
+            LinkInfo::Data(InfoData::Bridge(data)) => self.bridge = data,
+            LinkInfo::PortData(InfoPortData::BridgePort(data)) => self.port = data,
+            _ => {}
+        }
+    }
+}
+
+/// A link named by a message: the kernel looks it up by name when the index is zero.
+pub(crate) fn named(name: &str) -> LinkMessage {
+    let mut message = LinkMessage::default();
+    message.attributes.push(LinkAttribute::IfName(name.to_owned()));
+    message
+}
+
+/// A link that is to be taken up.
+pub(crate) fn up(name: &str) -> LinkMessage {
+    let mut message = named(name);
+    message.header.flags = LinkFlags::Up;
+    message.header.change_mask = LinkFlags::Up;
+    message
+}
+
+/// A new bridge.
+pub(crate) fn bridge(name: &str, data: Vec<InfoBridge>) -> LinkMessage {
+    of_kind(name, InfoKind::Bridge, InfoData::Bridge(data))
+}
+
+/// A new VXLAN device, born in `namespace` while its socket stays where the message is sent.
+pub(crate) fn vxlan(name: &str, namespace: &Namespace, data: Vec<InfoVxlan>) -> LinkMessage {
+    let mut message = of_kind(name, InfoKind::Vxlan, InfoData::Vxlan(data));
+    message.attributes.push(LinkAttribute::NetNsFd(namespace.file().as_raw_fd()));
+    message
+}
+
+/// A new veth whose other end is `peer`.
+pub(crate) fn veth(name: &str, peer: LinkMessage) -> LinkMessage {
+    of_kind(name, InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(peer)))
+}
+
+/// A new macvlan interface of the link with index `parent`, born in `namespace` while its parent is
+/// where the message is sent.
+pub(crate) fn macvlan(
+    name: &str,
+    parent: u32,
+    mode: MacvlanMode,
+    namespace: &Namespace,
+) -> LinkMessage {
+    let mode = match mode {
+        MacvlanMode::Bridge => MacVlanMode::Bridge,
+        MacvlanMode::Private => MacVlanMode::Private,
+        MacvlanMode::Vepa => MacVlanMode::Vepa,
+        MacvlanMode::Passthru => MacVlanMode::Passthrough,
+    };
+    let data = InfoData::MacVlan(vec![InfoMacVlan::Mode(mode)]);
+    let mut message = of_kind(name, InfoKind::MacVlan, data);
+    message.attributes.push(LinkAttribute::Link(parent));
+    message.attributes.push(LinkAttribute::NetNsFd(namespace.file().as_raw_fd()));
+    message
+}
+
+/// A new VLAN of the link with index `lower`, as iproute2 makes it (`ip link add link eth0 name
+/// eth0.50 type vlan id 50`): of 802.1Q, by the kernel's default (`vlan_newlink()`).
+pub(crate) fn vlan(name: &str, lower: u32, id: u16) -> LinkMessage {
+    let mut message = of_kind(name, InfoKind::Vlan, InfoData::Vlan(vec![InfoVlan::Id(id)]));
+    message.attributes.push(LinkAttribute::Link(lower));
+    message
+}
+
+fn of_kind(name: &str, kind: InfoKind, data: InfoData) -> LinkMessage {
+    let mut message = named(name);
+    let info = vec![LinkInfo::Kind(kind), LinkInfo::Data(data)];
+    message.attributes.push(LinkAttribute::LinkInfo(info));
+    message
+}
+
+/// No link-local address of the kernel's making.
+pub(crate) fn no_address_generation() -> LinkAttribute {
+    let mode = AfSpecInet6::AddrGenMode(In6AddrGenMode::None);
+    LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(vec![mode])])
+}
+
+/// Bytes (RFC 8200 §5): the kernel takes IPv6 off a link that has less.
+pub(crate) const LEAST_MTU_V6: u16 = 1280;
+
+/// Settings of a bridge's port.
+pub(crate) fn port_settings(data: Vec<InfoBridgePort>) -> LinkAttribute {
+    LinkAttribute::LinkInfo(vec![
+        LinkInfo::PortKind(InfoPortKind::Bridge),
+        LinkInfo::PortData(InfoPortData::BridgePort(data)),
+    ])
+}
+
+impl Namespace {
+    /// Takes the loopback interface up, which in a new namespace is down.
+    ///
+    /// # Errors
+    ///
+    /// The namespace cannot be entered (`CAP_NET_ADMIN` is missing).
+    pub fn take_up_loopback(&self) -> Result<(), NetlinkError> {
+        Netlink::open(self)?.set_up("lo")
+    }
+}
+
+impl Netlink {
+    /// All links of the namespace by name: without their traffic, which would be half of each answer,
+    /// and without how they make addresses, which the kernel then leaves out, too.
+    pub(crate) fn links(&mut self) -> Result<BTreeMap<String, Link>, NetlinkError> {
+        let mut all = LinkMessage::default();
+        all.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
+        self.links_of(all)
+    }
+
+    /// The same with their traffic.
+    pub(crate) fn links_with_traffic(&mut self) -> Result<BTreeMap<String, Link>, NetlinkError> {
+        self.links_of(LinkMessage::default())
+    }
+
+    pub(crate) fn links_of(
+        &mut self,
+        all: LinkMessage,
+    ) -> Result<BTreeMap<String, Link>, NetlinkError> {
+        let links: Vec<Link> = self.dump(&RouteNetlinkMessage::GetLink(all))?;
+        Ok(links.into_iter().map(|link| (link.name.clone(), link)).collect())
+    }
+
+    /// One link.
+    pub(crate) fn link(&mut self, name: &str) -> Result<Link, NetlinkError> {
+        self.link_as(name)
+    }
+
+    fn link_as<T: NetlinkDeserializable>(&mut self, name: &str) -> Result<T, NetlinkError> {
+        self.get(RouteNetlinkMessage::GetLink(named(name))).map_err(|error| match error.errno() {
+            Some(Errno::ENODEV) => NetlinkError::NoInterface { name: name.to_owned() },
+            _ => error,
+        })
+    }
+
+    /// One link, if it is there.
+    pub(crate) fn find_link(&mut self, name: &str) -> Result<Option<Link>, NetlinkError> {
+        match self.link(name) {
+            Ok(link) => Ok(Some(link)),
+            Err(NetlinkError::NoInterface { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(crate) fn index(&mut self, name: &str) -> Result<u32, NetlinkError> {
+        self.link_as(name).map(|Index(index)| index)
+    }
+
+    /// Creates a link. One of that name already there is an error: the caller planned without it.
+    pub(crate) fn create_link(&mut self, message: LinkMessage) -> Result<(), NetlinkError> {
+        self.request(RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL)
+    }
+
+    /// Changes the link called `name`.
+    pub(crate) fn change_link(
+        &mut self,
+        name: &str,
+        attributes: Vec<LinkAttribute>,
+    ) -> Result<(), NetlinkError> {
+        let mut message = named(name);
+        message.attributes.extend(attributes);
+        self.request(RouteNetlinkMessage::NewLink(message), 0)
+    }
+
+    /// Changes the link with `index`.
+    pub(crate) fn change_link_at(
+        &mut self,
+        index: u32,
+        attributes: Vec<LinkAttribute>,
+    ) -> Result<(), NetlinkError> {
+        let mut message = LinkMessage::default();
+        message.header.index = index;
+        message.attributes = attributes;
+        self.request(RouteNetlinkMessage::NewLink(message), 0)
+    }
+
+    /// Sets the MTU of the link called `name`, in bytes, and keeps the kernel from giving it a link-local
+    /// address.
+    pub(crate) fn set_mtu(&mut self, name: &str, mtu: u32) -> Result<(), NetlinkError> {
+        self.change_link(name, vec![LinkAttribute::Mtu(mtu)])?;
+        // One by one: a link that was narrower has IPv6 settings only now.
+        match mtu >= LEAST_MTU_V6.into() {
+            true => self.change_link(name, vec![no_address_generation()]),
+            false => Ok(()),
+        }
+    }
+
+    pub(crate) fn set_up(&mut self, name: &str) -> Result<(), NetlinkError> {
+        self.request(RouteNetlinkMessage::NewLink(up(name)), 0)
+    }
+
+    /// Deletes the link called `name`. Succeeds if it has gone already.
+    pub(crate) fn delete_link(&mut self, name: &str) -> Result<(), NetlinkError> {
+        ignore_missing(self.request(RouteNetlinkMessage::DelLink(named(name)), 0))
+    }
+
+    /// Deletes the link called `name`, and returns when nobody can see it any more. Succeeds if it
+    /// has gone already.
+    ///
+    /// The kernel answers the request 10 to 25 ms later: when no processor can be at work on the link
+    /// any longer. A thread waits for that.
+    pub(crate) fn delete_link_quickly(
+        &mut self,
+        namespace: &Namespace,
+        name: &str,
+    ) -> Result<(), NetlinkError> {
+        let (namespace, doomed) = (namespace.clone(), name.to_owned());
+        let (result, answer) = mpsc::channel();
+        thread::spawn(move || {
+            let enter = || Ok(namespace.enter()?);
+            let deleted = enter().and_then(|()| Self::here()?.delete_link(&doomed));
+            // Nobody listens any more if the link was seen to have gone.
+            let _ = result.send(deleted);
+        });
+        loop {
+            match self.index(name) {
+                Err(NetlinkError::NoInterface { .. }) => return Ok(()),
+                Err(error) => return Err(error),
+                Ok(_) => {}
+            }
+            match answer.recv_timeout(LOOK_AGAIN) {
+                Ok(deleted) => return deleted,
+                Err(mpsc::RecvTimeoutError::Timeout) => {}
+                Err(mpsc::RecvTimeoutError::Disconnected) => return self.delete_link(name),
+            }
+        }
+    }
+}
+
+pub(crate) fn family(ip: IpAddr) -> AddressFamily {
+    match ip {
+        IpAddr::V4(_) => AddressFamily::Inet,
+        IpAddr::V6(_) => AddressFamily::Inet6,
+    }
+}
+
+fn address_generation(family: &AfSpecUnspec) -> Option<In6AddrGenMode> {
+    let AfSpecUnspec::Inet6(settings) = family else { return None };
+    settings.iter().find_map(|setting| match setting {
+        AfSpecInet6::AddrGenMode(mode) => Some(*mode),
+        _ => None,
+    })
+}
+
+/// How often a link that is being deleted is looked for.
+const LOOK_AGAIN: Duration = Duration::from_micros(100);

@@ -1,0 +1,17 @@
+//! Thin wrappers around Linux interfaces: netlink, nftables, namespaces and sysctls.
+//!
+//! This is the bottom layer of the data plane. It encodes and sends requests, and the layers above
+//! decide which requests to send.
+
+pub(crate) mod address;
+pub(crate) mod cookie;
+pub(crate) mod link;
+pub(crate) mod namespace;
+pub(crate) mod netlink;
+pub(crate) mod nft;
+pub(crate) mod nsid;
+pub(crate) mod process;
+pub(crate) mod receive_buffer;
+pub(crate) mod reconcile;
+pub(crate) mod route;
+pub(crate) mod sysctl;

@@ -1,0 +1,227 @@
+//! The reconciler of tables whose rules are text and whose sets are filled over netlink.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+
+use super::{
+    ChainLabels, DELETE_ELEMENT, ELEMENT_DATA, ELEMENT_KEY, Elements, NEW_ELEMENT, Nft, Ruleset,
+    SetId, Table, Value, change_elements, elements_of, nested,
+    ruleset::{bytes, removal},
+};
+use crate::{
+    Table as Reconciled,
+    sys::reconcile::{KernelError, KernelTable},
+};
+
+/// What was in our tables after the last pass, and how many transactions others had made then.
+#[derive(Debug, Default)]
+pub(crate) struct Known(Option<(u32, Held)>);
+
+/// What is in our tables.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub(crate) struct Held {
+    tables: BTreeSet<Table>,
+    chains: ChainLabels,
+    sets: BTreeSet<(Table, String)>,
+    elements: BTreeMap<SetId, Contents>,
+}
+
+/// What a set holds, as the kernel keeps it: key and value.
+type Contents = BTreeMap<Vec<u8>, Vec<u8>>;
+
+impl Held {
+    /// Whether there is none of the tables.
+    pub(crate) fn is_absent(&self) -> bool {
+        self.tables.is_empty()
+    }
+
+    /// The keys and values of a set or map.
+    pub(crate) fn contents(&self, set: SetId) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let contents = self.elements.get(&set).into_iter().flatten();
+        contents.map(|(key, value)| (key.as_slice(), value.as_slice()))
+    }
+}
+
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) enum RulesOp {
+    /// Load the rules and all elements in place of what the tables hold.
+    Load { digest: String },
+    /// Add and remove elements, in one transaction.
+    Change(Vec<SetChange>),
+    /// Delete the tables.
+    Delete,
+}
+
+/// What differs of one set.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) struct SetChange {
+    set: SetId,
+    gone: Contents,
+    new: Contents,
+}
+
+/// Lists what turns `held` into `desired`; no ruleset: no tables. Nothing is taken out of the sets
+/// that are in `keep`.
+pub(crate) fn plan(
+    desired: Option<(&Ruleset, &Elements)>,
+    held: &Held,
+    keep: &[SetId],
+) -> Vec<RulesOp> {
+    let Some((ruleset, elements)) = desired else {
+        return if held.tables.is_empty() { Vec::new() } else { vec![RulesOp::Delete] };
+    };
+    let sets = held.sets.iter().map(|(table, name)| (*table, name.as_str()));
+    if held.chains != ruleset.labels() || !sets.eq(ruleset.set_names()) {
+        return vec![RulesOp::Load { digest: ruleset.digest().to_owned() }];
+    }
+    let none = Contents::new();
+    let differences = elements.iter().filter_map(|(set, wanted)| {
+        let wanted = encode(wanted);
+        let found = held.elements.get(set).unwrap_or(&none);
+        let missing = |(key, value): &(&Vec<u8>, &Vec<u8>)| found.get(*key) != Some(value);
+        let new: Contents = wanted
+            .iter()
+            .filter(missing)
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect();
+        // Also those that have another value now: an element of a map cannot be changed.
+        let gone: Contents = found
+            .iter()
+            .filter(|(key, _)| {
+                new.contains_key(*key) || (!wanted.contains_key(*key) && !keep.contains(set))
+            })
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect();
+        (!new.is_empty() || !gone.is_empty()).then_some(SetChange { set: *set, gone, new })
+    });
+    let changes: Vec<_> = differences.collect();
+    if changes.is_empty() { Vec::new() } else { vec![RulesOp::Change(changes)] }
+}
+
+/// Tables of one namespace, as their reconciler sees them.
+pub(crate) struct KernelRules<'a> {
+    pub(crate) nft: &'a mut Nft,
+    pub(crate) known: &'a mut Known,
+    /// Every table that may be there.
+    pub(crate) tables: BTreeSet<Table>,
+    pub(crate) desired: Option<(&'a Ruleset, &'a Elements)>,
+}
+
+impl KernelTable for KernelRules<'_> {
+    const TABLE: Reconciled = Reconciled::Rules;
+    type State = Held;
+    type Op = RulesOp;
+
+    fn read(&mut self) -> Result<Held, KernelError> {
+        // Asked first: what others do from now on shows at the next pass.
+        let foreign = self.nft.foreign_transactions()?;
+        if let Some((since, held)) = &self.known.0
+            && *since == foreign
+        {
+            return Ok(held.clone());
+        }
+        let mut held = Held { tables: self.nft.present(&self.tables)?, ..Held::default() };
+        for &table in &held.tables {
+            held.chains.extend(self.nft.chains(table)?);
+            held.sets.extend(self.nft.sets(table)?.into_keys().map(|name| (table, name)));
+        }
+        let sets = self.desired.iter().flat_map(|(_, elements)| elements.keys());
+        for set in sets.filter(|(table, name)| held.sets.contains(&(*table, (*name).to_owned()))) {
+            held.elements.insert(*set, contents(self.nft, *set)?);
+        }
+        self.known.0 = Some((foreign, held.clone()));
+        Ok(held)
+    }
+
+    fn apply(&mut self, ops: &[RulesOp]) -> Vec<Result<(), KernelError>> {
+        ops.iter().map(|op| self.apply_one(op)).collect()
+    }
+}
+
+impl KernelRules<'_> {
+    fn apply_one(&mut self, op: &RulesOp) -> Result<(), KernelError> {
+        // If it fails, the next pass reads.
+        let Some((foreign, mut held)) = self.known.0.take() else { return Ok(()) };
+        match (op, self.desired) {
+            (RulesOp::Load { .. }, Some((ruleset, elements))) => {
+                self.nft.load(&(removal(&self.tables) + &ruleset.replacement(elements)))?;
+                let sets = ruleset.set_names().into_iter();
+                held = Held {
+                    tables: ruleset.tables(),
+                    chains: ruleset.labels(),
+                    sets: sets.map(|(table, name)| (table, name.to_owned())).collect(),
+                    elements: elements.iter().map(|(set, all)| (*set, encode(all))).collect(),
+                };
+            }
+            (RulesOp::Change(changes), _) => {
+                let requests = |kind, of: fn(&SetChange) -> &Contents| {
+                    changes.iter().flat_map(move |change| {
+                        let items = of(change).iter().map(|(key, value)| {
+                            let value = match value.is_empty() || kind == DELETE_ELEMENT {
+                                true => Value::None,
+                                false => Value::Data(value.clone()),
+                            };
+                            (key.clone(), value)
+                        });
+                        let (table, name) = change.set;
+                        change_elements(kind, table, name, &items.collect::<Vec<_>>())
+                    })
+                };
+                let gone = requests(DELETE_ELEMENT, |change| &change.gone);
+                let new = requests(NEW_ELEMENT, |change| &change.new);
+                self.nft.commit(&gone.chain(new).collect::<Vec<_>>())?;
+                for SetChange { set, gone, new } in changes {
+                    let contents = held.elements.entry(*set).or_default();
+                    contents.retain(|key, _| !gone.contains_key(key));
+                    contents.extend(new.clone());
+                }
+            }
+            (RulesOp::Delete | RulesOp::Load { .. }, _) => {
+                self.nft.load(&removal(&held.tables))?;
+                held = Held::default();
+            }
+        }
+        self.known.0 = Some((foreign, held));
+        Ok(())
+    }
+}
+
+/// The keys of a set that rules fill.
+pub(crate) fn keys(nft: &mut Nft, set: SetId) -> Result<Vec<Vec<u8>>, KernelError> {
+    Ok(contents(nft, set)?.into_keys().collect())
+}
+
+fn contents(nft: &mut Nft, (table, name): SetId) -> Result<Contents, KernelError> {
+    let gather = |found: &mut Contents, body: &[u8]| {
+        found.extend(super::elements(body).filter_map(|element| {
+            let part = |kind| nested(element, &[kind, super::DATA_VALUE]).map(<[u8]>::to_vec);
+            Some((part(ELEMENT_KEY)?, part(ELEMENT_DATA).unwrap_or_default()))
+        }));
+    };
+    Ok(nft.socket.gather(&elements_of(table, name), gather)?)
+}
+
+fn encode(elements: &BTreeMap<Vec<super::Field>, Vec<super::Field>>) -> Contents {
+    elements.iter().map(|(key, value)| (bytes(key), bytes(value))).collect()
+}
+
+impl fmt::Display for RulesOp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Load { digest } => write!(f, "load all rules ({digest})"),
+            Self::Delete => f.write_str("delete the tables"),
+            Self::Change(changes) => {
+                for (index, SetChange { set: (table, name), gone, new }) in
+                    changes.iter().enumerate()
+                {
+                    let separator = if index == 0 { "" } else { ", " };
+                    let (gone, new) = (gone.len(), new.len());
+                    write!(f, "{separator}set {table} {name}: -{gone} +{new}")?;
+                }
+                Ok(())
+            }
+        }
+    }
+}

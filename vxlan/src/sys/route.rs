@@ -1,0 +1,213 @@
+//! Routes as the reconcilers see them, and the messages that change them.
+
+use std::net::{IpAddr, Ipv6Addr};
+
+use ipnet::IpNet;
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_route::{
+    AddressFamily, RouteNetlinkMessage,
+    route::{
+        RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope,
+        RouteType,
+    },
+};
+
+use crate::{
+    Namespace,
+    sys::{
+        link::family,
+        netlink::{Netlink, NetlinkError, ignore_existing, ignore_missing},
+    },
+};
+
+/// Leads what `sandbox` sends to `destination` through `gateway`, a neighbour of its interface
+/// `ifname`. Of several routes the one of the lowest metric counts. Succeeds if it is there already.
+///
+/// # Errors
+///
+/// The sandbox or the interface has gone, or the gateway is not on its subnet.
+pub fn add_route(
+    sandbox: &Namespace,
+    ifname: &str,
+    destination: IpNet,
+    gateway: IpAddr,
+    metric: Option<u32>,
+) -> Result<(), NetlinkError> {
+    let mut netlink = Netlink::open(sandbox)?;
+    let mut message = default_route(netlink.index(ifname)?, gateway);
+    message.header.destination_prefix_length = destination.prefix_len();
+    message.attributes.push(RouteAttribute::Destination(route_address(destination.network())));
+    message.attributes.extend(metric.map(RouteAttribute::Priority));
+    let message = RouteNetlinkMessage::NewRoute(message);
+    ignore_existing(netlink.request(message, NLM_F_CREATE | NLM_F_EXCL))
+}
+
+impl Netlink {
+    /// The index of the link by which packets to `ip` leave; none if there is no route.
+    pub(crate) fn link_towards(&mut self, ip: IpAddr) -> Result<Option<u32>, NetlinkError> {
+        let mut message = RouteMessage::default();
+        message.header.address_family = family(ip);
+        message.header.destination_prefix_length = if ip.is_ipv4() { 32 } else { 128 };
+        message.attributes.push(RouteAttribute::Destination(route_address(ip)));
+        match self.get(RouteNetlinkMessage::GetRoute(message)) {
+            Ok(RouteNetlinkMessage::NewRoute(route)) => Ok(out_interface(&route)),
+            Ok(_) | Err(NetlinkError::Refused { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The gateways of the main table's default routes and the links they leave by.
+    pub(crate) fn default_routes(&mut self) -> Result<Vec<(IpAddr, u32)>, NetlinkError> {
+        let routes = self.routes()?.into_iter().filter_map(|route| {
+            (route.header.destination_prefix_length == 0)
+                .then(|| Some((gateway(&route)?, out_interface(&route)?)))
+                .flatten()
+        });
+        Ok(routes.collect())
+    }
+
+    /// Whether packets to `ip` are taken in.
+    pub(crate) fn takes_in(&mut self, ip: IpAddr) -> Result<bool, NetlinkError> {
+        let mut all = RouteMessage::default();
+        all.header.address_family = family(ip);
+        let routes = self.dump(&RouteNetlinkMessage::GetRoute(all))?;
+        Ok(routes.iter().any(|message| match message {
+            RouteNetlinkMessage::NewRoute(route) => {
+                route.header.kind == RouteType::Local && destination(route) == Some(ip)
+            }
+            _ => false,
+        }))
+    }
+
+    /// The main table's unicast routes of both families.
+    pub(crate) fn routes(&mut self) -> Result<Vec<RouteMessage>, NetlinkError> {
+        let mut found = Vec::new();
+        for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+            let mut all = RouteMessage::default();
+            all.header.address_family = family;
+            let routes = self.dump(&RouteNetlinkMessage::GetRoute(all))?;
+            found.extend(routes.into_iter().filter_map(|message| match message {
+                RouteNetlinkMessage::NewRoute(route)
+                    if route.header.table == RouteHeader::RT_TABLE_MAIN
+                        && route.header.kind == RouteType::Unicast =>
+                {
+                    Some(route)
+                }
+                _ => None,
+            }));
+        }
+        Ok(found)
+    }
+
+    /// Whether `::1` may be the destination of what comes in by the link with `index`.
+    pub(crate) fn has_loopback_route(&mut self, index: u32) -> Result<bool, NetlinkError> {
+        let mut all = RouteMessage::default();
+        all.header.address_family = AddressFamily::Inet6;
+        all.attributes.push(RouteAttribute::Oif(index));
+        let routes = self.dump_matching(&RouteNetlinkMessage::GetRoute(all))?;
+        let wanted = IpAddr::V6(Ipv6Addr::LOCALHOST);
+        Ok(routes.iter().any(|message| match message {
+            RouteNetlinkMessage::NewRoute(route) => {
+                route.header.kind == RouteType::Local
+                    && destination(route) == Some(wanted)
+                    && out_interface(route) == Some(index)
+            }
+            _ => false,
+        }))
+    }
+
+    /// Lets `::1` be the destination of what comes in by the link with `index`: for IPv6 it is bound
+    /// to the link that a route names. The kernel drops packets that come with it; only what is
+    /// translated to it afterwards gets so far. Succeeds if it is there already.
+    pub(crate) fn add_loopback_route(&mut self, index: u32) -> Result<(), NetlinkError> {
+        let mut message = RouteMessage::default();
+        message.header.address_family = AddressFamily::Inet6;
+        message.header.destination_prefix_length = 128;
+        message.header.table = RT_TABLE_LOCAL;
+        message.header.protocol = RouteProtocol::Static;
+        message.header.kind = RouteType::Local;
+        message.attributes = vec![
+            RouteAttribute::Destination(RouteAddress::Inet6(Ipv6Addr::LOCALHOST)),
+            RouteAttribute::Oif(index),
+            // The loopback interface's own comes first, for everything else.
+            RouteAttribute::Priority(LOOPBACK_METRIC),
+        ];
+        // Not exclusive: other uplinks have the same.
+        ignore_existing(self.request(RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE))
+    }
+
+    /// Makes `gateway` the default route by the link with `index`, in place of another one if
+    /// `replace` is set.
+    pub(crate) fn add_default_route(
+        &mut self,
+        index: u32,
+        gateway: IpAddr,
+        replace: bool,
+    ) -> Result<(), NetlinkError> {
+        let mode = if replace { NLM_F_REPLACE } else { NLM_F_EXCL };
+        let message = RouteNetlinkMessage::NewRoute(default_route(index, gateway));
+        self.request(message, NLM_F_CREATE | mode)
+    }
+
+    /// Removes a default route. Succeeds if it has gone already.
+    pub(crate) fn delete_default_route(
+        &mut self,
+        index: u32,
+        gateway: IpAddr,
+    ) -> Result<(), NetlinkError> {
+        let message = RouteNetlinkMessage::DelRoute(default_route(index, gateway));
+        ignore_missing(self.request(message, 0))
+    }
+}
+
+pub(crate) fn gateway(route: &RouteMessage) -> Option<IpAddr> {
+    route.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Gateway(address) => ip(address),
+        _ => None,
+    })
+}
+
+pub(crate) fn destination(route: &RouteMessage) -> Option<IpAddr> {
+    route.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Destination(address) => ip(address),
+        _ => None,
+    })
+}
+
+pub(crate) fn out_interface(route: &RouteMessage) -> Option<u32> {
+    route.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Oif(index) => Some(*index),
+        _ => None,
+    })
+}
+
+pub(crate) fn ip(address: &RouteAddress) -> Option<IpAddr> {
+    match address {
+        RouteAddress::Inet(ip) => Some(IpAddr::V4(*ip)),
+        RouteAddress::Inet6(ip) => Some(IpAddr::V6(*ip)),
+        _ => None,
+    }
+}
+
+fn default_route(index: u32, gateway: IpAddr) -> RouteMessage {
+    let mut message = RouteMessage::default();
+    message.header.address_family = family(gateway);
+    message.header.table = RouteHeader::RT_TABLE_MAIN;
+    message.header.protocol = RouteProtocol::Static;
+    message.header.scope = RouteScope::Universe;
+    message.header.kind = RouteType::Unicast;
+    let gateway = RouteAttribute::Gateway(route_address(gateway));
+    message.attributes = vec![gateway, RouteAttribute::Oif(index)];
+    message
+}
+
+fn route_address(ip: IpAddr) -> RouteAddress {
+    match ip {
+        IpAddr::V4(ip) => RouteAddress::Inet(ip),
+        IpAddr::V6(ip) => RouteAddress::Inet6(ip),
+    }
+}
+
+/// `include/uapi/linux/rtnetlink.h`.
+const RT_TABLE_LOCAL: u8 = 255;
+const LOOPBACK_METRIC: u32 = 4096;

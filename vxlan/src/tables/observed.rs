@@ -1,0 +1,64 @@
+//! What the containers of a network show by what they send: who has a floating address, and who sends
+//! from addresses that are not its own.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use netlink_packet_route::{
+    RouteNetlinkMessage,
+    neighbour::{NeighbourMessage, NeighbourState},
+};
+use weft_model::{EndpointId, MacAddr};
+
+use crate::{
+    OverlayNetwork,
+    rules::FOREIGN,
+    sys::{
+        netlink::Netlink,
+        nft::{Nft, keys},
+        reconcile::KernelError,
+    },
+    tables::{bridge::BRIDGE, neighbours, ports::Ports},
+};
+
+/// Who has announced the floating addresses of `network` last, as its gateway remembers.
+pub(crate) fn floating(
+    network: &OverlayNetwork,
+    inside: &mut Netlink,
+) -> Result<BTreeMap<IpAddr, MacAddr>, KernelError> {
+    if network.floating.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    let bridge = inside.index(BRIDGE)?;
+    let all = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
+    let entries = inside.dump(&all)?.into_iter().filter_map(|message| match message {
+        RouteNetlinkMessage::NewNeighbour(entry)
+            if entry.header.ifindex == bridge && entry.header.state != NeighbourState::Failed =>
+        {
+            neighbours::pair(&entry)
+        }
+        _ => None,
+    });
+    Ok(entries.filter(|(ip, _)| network.floating.contains_key(ip)).collect())
+}
+
+/// The ports whose packets were dropped in the last minutes because their source is not the port's, with
+/// one such source.
+pub(crate) fn foreign(
+    ports: &Ports,
+    nft: &mut Nft,
+) -> Result<BTreeMap<EndpointId, IpAddr>, KernelError> {
+    let mut found = BTreeMap::new();
+    for (set, _) in FOREIGN {
+        for key in keys(nft, set)? {
+            let Some((index, ip)) = key.split_first_chunk() else { continue };
+            let ip = match ip.len() {
+                4 => <[u8; 4]>::try_from(ip).map(IpAddr::from),
+                _ => <[u8; 16]>::try_from(ip).map(IpAddr::from),
+            };
+            let index = u32::from_ne_bytes(*index);
+            let port = ports.iter().find(|(_, port)| port.index == index);
+            found.extend(port.map(|(endpoint, _)| *endpoint).zip(ip.ok()));
+        }
+    }
+    Ok(found)
+}

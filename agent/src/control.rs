@@ -32,7 +32,7 @@ pub use self::{
 };
 use weft_vxlan::Chain;
 
-use crate::sandbox::Locate;
+use crate::host::sandbox::Locate;
 
 const REQUESTS: usize = 256;
 

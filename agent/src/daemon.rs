@@ -22,27 +22,35 @@ use weft_model::VtepAddr;
 use weft_vxlan::{Chain, DataPlane, Namespace, Parents, probe};
 
 use crate::{
-    advertise::Advertise,
-    api::{self, Api},
-    carrier, clock,
     config::{AGENT_PORT, Config},
     control::{self, Control, Inputs, Outputs, StateFile},
-    decisions::{self, Decisions, Follower},
-    diagnosis::Diagnosis,
+    dns::{Listeners, history::NameHistoryTask, sandboxes::SandboxListeners},
     encryption::Encryption,
     engines::{
         docker::{Docker, Places, peer_findings},
-        ending,
+        network_cleanup,
     },
-    events::{self, Events},
     health::{self, drain::Drains},
-    listeners::{Listeners, history::NameHistoryTask, sandboxes::SandboxListeners},
-    logging, metrics, orphans, peer_cache, renewal, restart, roster, scrape, stale,
-    state_dir::StateLock,
-    status::Report,
-    tokens::Tokens,
-    underlay::{self, Watcher},
-    underlay_address,
+    host::{
+        advertise::Advertise,
+        clock, logging, orphans, restart,
+        state_dir::StateLock,
+        underlay::{self, Watcher},
+        underlay_address,
+    },
+    membership::{
+        decisions::{self, Decisions, Follower},
+        peer_cache, renewal, seeds, stale_state,
+        tokens::Tokens,
+        transport,
+    },
+    observe::{
+        diagnosis::Diagnosis,
+        events::{self, Events},
+        metrics, scrape,
+        status::Report,
+    },
+    server::{self, Api},
 };
 
 /// Names the time since the host was booted.
@@ -85,7 +93,7 @@ async fn serve(config: Config) -> anyhow::Result<End> {
     let identity = Identity::load(&config.state_dir)?;
     // Both are taken before anything is touched: a second agent changes nothing.
     let _lock = StateLock::take(&config.state_dir)?;
-    let socket = api::bind(&config.socket, config.socket_group.as_deref()).await?;
+    let socket = server::bind(&config.socket, config.socket_group.as_deref()).await?;
     let host = Namespace::current()?;
     let missing: Vec<_> = probe().iter().map(ToString::to_string).collect();
     anyhow::ensure!(
@@ -161,7 +169,7 @@ impl Agent {
         let me = identity.node();
         let watcher =
             Watcher::new(host.clone(), identity.name().clone(), advertise, config.resolvers());
-        let seeds = roster::seeds(&identity, &config.state_dir, advertise);
+        let seeds = seeds::seeds(&identity, &config.state_dir, advertise);
         let others: Vec<_> = seeds.iter().map(|seed| VtepAddr::from(seed.ip())).collect();
         let mtu = watcher.look(&others)?.node.underlay_mtu;
         let encryption = Encryption::start(config, me, advertise.ip(), mtu, tracker);
@@ -223,16 +231,16 @@ impl Agent {
         let core = Controller::restore(core_config, start, now)?;
         tracing::info!(endpoints = core.snapshot().state.endpoints.by_id.len(), "read the state");
 
-        let view: carrier::ViewCell = Arc::default();
+        let view: transport::ViewCell = Arc::default();
         let (revoking, revoked) = watch::channel(removed);
         let (dismissing, dismissed) = watch::channel(dismissed);
-        let options = carrier::CarrierOptions {
+        let options = transport::CarrierOptions {
             advertise,
             revoked: revoked.clone(),
             dismissed: dismissed.clone(),
             relay: encryption.relay_path(),
         };
-        let carrier = Arc::new(carrier::bind(config, &identity, options, &view)?);
+        let carrier = Arc::new(transport::bind(config, &identity, options, &view)?);
         let previous_generation = identity.last_generation()?;
         let generation = identity.next_generation(OffsetDateTime::now_utc())?;
         let mut gossip_config = weft_gossip::config(carrier.identities(), generation, dismissed);
@@ -245,7 +253,11 @@ impl Agent {
             Gossip::start(gossip_config, Arc::clone(&carrier), tracker, stop.child_token());
         let _ = view.set(gossip.view());
 
-        tracker.spawn(stale::keep_marks(identity.clone(), gossip.clone(), stop.child_token()));
+        tracker.spawn(stale_state::keep_marks(
+            identity.clone(),
+            gossip.clone(),
+            stop.child_token(),
+        ));
         let (keeping, decisions_kept) = watch::channel(Arc::default());
         let follower = Follower {
             state_dir: config.state_dir.clone(),
@@ -261,7 +273,7 @@ impl Agent {
         let (addresses, known_addresses) = watch::channel(vec![advertise]);
         let state_dir = config.state_dir.clone();
         let followed =
-            roster::follow(me, state_dir.clone(), gossip.view(), addresses, stop.child_token());
+            seeds::follow(me, state_dir.clone(), gossip.view(), addresses, stop.child_token());
         tracker.spawn(followed);
         let kept = peer_cache::keep(peers, me, state_dir, gossip.view(), stop.child_token());
         tracker.spawn(kept);
@@ -328,7 +340,7 @@ impl Agent {
             }
             false => None,
         };
-        let ending = ending::follow(
+        let ending = network_cleanup::follow(
             control.clone(),
             snapshots.clone(),
             docker.as_ref().map(Docker::handle),
@@ -407,7 +419,7 @@ impl Agent {
             diagnosis: self.diagnosis.clone(),
             events: self.events.clone(),
         };
-        let router = api::router(api).merge(metrics::router(self.metrics()));
+        let router = server::router(api).merge(metrics::router(self.metrics()));
         let stop = stop.clone();
         tracker.spawn(async move {
             let served = axum::serve(socket, router.into_make_service());
@@ -454,7 +466,7 @@ impl Agent {
         tokio::select! {
             outcome = self.wait_for_signal() => outcome.map(|()| End::Stopped),
             () = self.moved.cancelled() => Ok(End::Moved),
-            stale = stale::found(&self.carrier, &self.gossip) => Err(stale.into()),
+            stale = stale_state::found(&self.carrier, &self.gossip) => Err(stale.into()),
         }
     }
 

@@ -18,7 +18,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::net::UnixStream;
 
 use super::types::Problem;
-use crate::{config::DEFAULT_STATE_DIR, progress};
+use crate::{api::progress, config::DEFAULT_STATE_DIR};
 
 /// The agent behind one socket. Each call opens a connection of its own.
 pub(crate) struct Client {

@@ -1,13 +1,11 @@
-//! The agent's API: JSON over HTTP on a unix socket.
+//! The types of the agent's JSON API, and the client that the CLI and engine plugins use.
+//!
+//! This is the agent's bottom layer. The [`server`](crate::server) serves these types over a Unix
+//! socket.
 
 pub(crate) mod client;
-pub(crate) mod extract;
-#[cfg(test)]
-pub(crate) mod openapi;
-pub(crate) mod routes;
-mod server;
-mod socket;
+pub(crate) mod findings;
+pub(crate) mod progress;
 pub mod types;
 
-pub use server::{Api, router};
-pub use socket::{SocketError, bind};
+pub use crate::compat::api::*;

@@ -3,7 +3,10 @@ use std::{io::Write, path::PathBuf};
 use clap::Args;
 use weft_gossip::identity::{self, Identity};
 
-use crate::{config, decisions, roster};
+use crate::{
+    config,
+    membership::{decisions, seeds},
+};
 
 /// Print what it takes to go on with the cluster if this host is lost
 ///
@@ -21,7 +24,7 @@ pub(super) struct Backup {
 impl Backup {
     pub(super) fn run(self, out: &mut impl Write) -> anyhow::Result<()> {
         let identity = Identity::load(&self.state_dir)?;
-        let mut seeds = roster::load(&self.state_dir);
+        let mut seeds = seeds::load(&self.state_dir);
         seeds.extend(identity.seeds());
         let statements = decisions::load(&self.state_dir);
         let backup = identity::Backup::of(&identity, seeds, statements)?;

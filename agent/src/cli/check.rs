@@ -6,7 +6,7 @@ use super::{Client, client::ClientError, join::host_label, output::Output, steps
 use crate::{
     api::types::{Outcome, Step},
     config::Config,
-    diagnosis::{Steps, host},
+    observe::diagnosis::{Steps, host},
 };
 
 /// Look at this host: kernel, ports, firewall, resolvers, underlay, peers, containers

@@ -7,8 +7,10 @@ use weft_model::Label;
 use weft_vxlan::Namespace;
 
 use super::{Client, client::encode};
-use crate::api::types::{Attached, EndpointStatus, Sandbox};
-use crate::sandbox::Locate;
+use crate::{
+    api::types::{Attached, EndpointStatus, Sandbox},
+    host::sandbox::Locate,
+};
 
 /// What goes before a container's name where a network or a namespace could stand.
 const PREFIX: &str = "container:";

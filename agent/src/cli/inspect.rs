@@ -8,7 +8,7 @@ use weft_model::{Family, Network, Pool};
 
 use crate::{
     api::types::{EndpointStatus, NetworkState, NetworkStatus, NodeStatus},
-    tokens::rfc3339,
+    membership::tokens::rfc3339,
 };
 
 /// Describes a network. `nodes` are those of the cluster, among them this one.

@@ -10,7 +10,7 @@ use weft_gossip::identity::{InvalidToken, Token};
 use weft_model::Label;
 
 use super::read_input;
-use crate::{advertise::Advertise, config, joining, progress};
+use crate::{api::progress, config, host::advertise::Advertise, membership::join};
 
 /// Join this host to a cluster
 ///
@@ -71,7 +71,7 @@ impl Join {
         let token = self.token()?;
         let NodeOptions { name, advertise, state_dir } = self.node;
         let name: Label = name.map_or_else(host_label, Ok)?;
-        let joining = joining::join(&token, &state_dir, name, advertise);
+        let joining = join::join(&token, &state_dir, name, advertise);
         let identity = progress::show("asking the cluster", joining).await?;
         if let Some(advertise) = advertise {
             advertise.save(&state_dir)?;

@@ -61,7 +61,7 @@ use crate::{
     VERSION,
     api::client::{self, Client, ClientError},
     config,
-    stale::StaleState,
+    membership::stale_state::StaleState,
 };
 
 /// A container overlay network for hosts that do not run Kubernetes.

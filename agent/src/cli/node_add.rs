@@ -12,8 +12,8 @@ use weft_model::Label;
 
 use super::Client;
 use crate::{
-    advertise::Advertise,
     api::types::{CreateToken, CreatedToken, NodeLiveness, NodeStatus},
+    host::advertise::Advertise,
 };
 
 /// Bring other hosts into the cluster, over SSH

@@ -12,8 +12,8 @@ use weft_model::{DnsName, Label};
 
 use crate::{
     api::types::Attached,
-    listeners::sandboxes::{DNS_LABEL, server_address},
-    sandbox,
+    dns::sandboxes::{DNS_LABEL, server_address},
+    host::sandbox,
 };
 
 /// How a command finds names, as with `docker run`.

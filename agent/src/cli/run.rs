@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     api::types::{Attached, Sandbox},
-    sandbox,
+    host::sandbox,
 };
 
 /// Run a command in a namespace of its own, attached to networks

@@ -10,9 +10,9 @@ use super::{
     Client, duration, nodes,
     output::{self, Output},
 };
-use crate::{
-    api::types::{self, EncryptionStatus, Finding, SealedNetwork, SealedPeer, Severity},
+use crate::api::{
     progress,
+    types::{self, EncryptionStatus, Finding, SealedNetwork, SealedPeer, Severity},
 };
 
 /// Show whether all is well, and what to do where it is not

@@ -17,13 +17,12 @@ use weft_vxlan::{
 };
 
 use crate::{
-    bandwidth::Bandwidth,
-    engines::{self, netns_state::NetnsState},
-    listeners::{
+    dns::{
         Listeners,
         sandboxes::{Resident, SandboxListeners, note},
     },
-    sandbox::Locate,
+    engines::{self, netns_state::NetnsState},
+    host::{bandwidth::Bandwidth, sandbox::Locate},
 };
 
 /// What kernel work takes.

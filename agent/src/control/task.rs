@@ -19,8 +19,8 @@ use weft_vxlan::{Chain, DataPlane, HostPorts, Parents, Status};
 
 use super::{Control, Reply, Snapshots, StateFile, kernel::Kernel};
 use crate::{
-    clock,
-    listeners::{Listeners, sandboxes::SandboxListeners},
+    dns::{Listeners, sandboxes::SandboxListeners},
+    host::clock,
 };
 
 /// How often the core is told that time has passed: quarantines that ended, work to retry.

@@ -5,7 +5,7 @@ use weft_seal::{Counters, Traffic};
 
 use crate::{
     api::types::{EncryptionStatus, OffloadReport, SealedPeer},
-    metrics::{NO_LABELS, Writer},
+    observe::metrics::{NO_LABELS, Writer},
 };
 
 /// What the sealed data path showed at one moment.

@@ -6,9 +6,9 @@ use weft_model::{Label, Network, NodeId, Sealing};
 use weft_seal::{Counters, OffloadStatus, PathStatus, PeerStatus, TunnelStatus};
 use weft_vxlan::{Carriage, Missing, Status};
 
-use crate::{
-    api::types::{EncryptionStatus, FindingId, OffloadReport, SealedNetwork, SealedPeer},
+use crate::api::{
     findings::{Found, found},
+    types::{EncryptionStatus, FindingId, OffloadReport, SealedNetwork, SealedPeer},
 };
 use weft_control::{
     Snapshot,

@@ -2,19 +2,21 @@
 
 pub(crate) mod attachment;
 pub mod cni;
-mod desired;
 pub mod docker;
-pub mod ending;
-mod input;
-mod mapping;
 mod naming;
 pub(crate) mod netns_state;
-mod patience;
+pub mod network_cleanup;
+mod network_config;
 pub mod podman;
+mod port_mapping;
+mod retry;
+mod stdin;
 
 use std::{ffi::OsStr, path::Path};
 
 use weft_model::Labels;
+
+pub use crate::compat::engines::*;
 
 /// What the one binary is, by the name that it is called by.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

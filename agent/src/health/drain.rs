@@ -14,12 +14,11 @@ use weft_model::{EndpointId, NetworkId, NodeId};
 use weft_vxlan::Chain;
 
 use super::{EngineContainers, connections};
-use crate::sandbox::Locate;
 use crate::{
     api::types::{Drain, DrainStatus, Sandbox, WaitedFor},
-    control::Control,
-    control::Snapshots,
+    control::{Control, Snapshots},
     engines::{attachment, docker},
+    host::sandbox::Locate,
 };
 use weft_control::{
     Snapshot,

@@ -16,7 +16,7 @@ use weft_model::Family;
 use weft_vxlan::Namespace;
 
 use super::{failure::Failure, targets::ProgramContext};
-use crate::sandbox::Locate;
+use crate::host::sandbox::Locate;
 
 /// Which programs services may run on this host: those in one directory. What a service says comes
 /// from any member of the cluster; what may be run here is for the owner of this host to say.

@@ -22,15 +22,15 @@ use crate::{
         client::Client,
         types::{Attach, Attached, NetworkState, NetworkStatus, PortRequest, Sandbox, Status},
     },
-    bandwidth::BANDWIDTH_LABEL,
+    dns::sandboxes::DNS_LABEL,
     engines::{
         attachment::{AttachmentKey, attach, attachments_of, detach},
-        desired::DesiredNetworkError,
-        mapping::without_those_of,
         naming::Names,
         netns_state::NetnsState,
+        network_config::DesiredNetworkError,
+        port_mapping::without_those_of,
     },
-    listeners::sandboxes::DNS_LABEL,
+    host::bandwidth::BANDWIDTH_LABEL,
 };
 
 const REMEDY: &str = "\"create\": true in the network configuration";

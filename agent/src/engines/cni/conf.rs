@@ -15,13 +15,13 @@ use super::{
 };
 use crate::{
     api::types::PortRequest,
-    bandwidth::{Bandwidth, Rate},
     config,
+    dns::sandboxes::server_address,
     engines::{
-        desired::DesiredNetwork,
-        mapping::{MappingError, PortMapping},
+        network_config::DesiredNetwork,
+        port_mapping::{MappingError, PortMapping},
     },
-    listeners::sandboxes::server_address,
+    host::bandwidth::{Bandwidth, Rate},
 };
 
 /// What one network wants of this plugin.

@@ -5,7 +5,7 @@ use weft_vxlan::Chain;
 
 use crate::{
     api::client::ClientError,
-    engines::{desired::DesiredNetworkError, netns_state::NetnsStateError, patience::MayPass},
+    engines::{netns_state::NetnsStateError, network_config::DesiredNetworkError, retry::MayPass},
 };
 
 /// What a call did not do, and why.

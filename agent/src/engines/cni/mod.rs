@@ -25,8 +25,8 @@ use self::{
     version::SpecVersion,
 };
 use super::{
-    input::{self, InputError},
-    patience::{DEADLINE, insist},
+    retry::{DEADLINE, insist},
+    stdin::{self, InputError},
 };
 
 /// What attachments of this plugin are marked with.
@@ -35,7 +35,7 @@ pub(super) const ENGINE: &str = "cni";
 /// Answers one call of a runtime. Exit codes: 0 done, 1 not; then standard output says why.
 pub fn run() -> ExitCode {
     let lookup = |name: &str| std::env::var(name).ok();
-    let (version, answer) = match input::read(&mut std::io::stdin()) {
+    let (version, answer) = match stdin::read(&mut std::io::stdin()) {
         Ok(input) => {
             let version = conf::version_in(&input);
             (version, answer(lookup, &input))

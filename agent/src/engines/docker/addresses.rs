@@ -12,7 +12,7 @@ use super::{
     protocol::{AddressGiven, PoolGiven, ReleaseAddress, ReleasePool, RequestAddress, RequestPool},
     registry::Pool,
 };
-use crate::{clock, engines::patience::insist};
+use crate::{engines::retry::insist, host::clock};
 use weft_control::refusal::{Refusal, RefusalKind};
 
 impl Driver {

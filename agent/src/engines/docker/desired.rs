@@ -13,7 +13,7 @@ use weft_model::{Driver, Family, Label, Network, Subnet};
 
 use crate::{
     api::types,
-    bandwidth::{BANDWIDTH_LABEL, Bandwidth},
+    host::bandwidth::{BANDWIDTH_LABEL, Bandwidth},
 };
 use weft_control::refusal::{Refusal, RefusalKind, refuse};
 

@@ -17,15 +17,17 @@ use weft_vxlan::{Chain, DataPlane};
 use super::{
     client::Client,
     desired::DesiredNetwork,
-    namesakes::Listed,
+    name_conflicts::Listed,
     pools,
     protocol::EngineId,
     registry::{DockerNetwork, Registry, RegistryError},
 };
 use crate::{
-    api::types::{Finding, FindingId},
+    api::{
+        findings::{Found, found},
+        types::{Finding, FindingId},
+    },
     control::{Control, Snapshots},
-    findings::{Found, found},
     health::EngineContainers,
 };
 use weft_control::{

@@ -18,8 +18,8 @@ use super::{
 };
 use crate::{
     api::types::{Attach, PublishedPort, Sandbox},
-    clock,
-    engines::{naming::use_id, patience::insist},
+    engines::{naming::use_id, retry::insist},
+    host::clock,
 };
 use weft_control::refusal::{Refusal, RefusalKind, refuse};
 

@@ -9,10 +9,9 @@ mod client;
 mod desired;
 mod driver;
 mod endpoints;
-mod follow;
 mod gateway_bridge;
+mod name_conflicts;
 mod names;
-mod namesakes;
 mod network_sync;
 mod networks;
 pub(crate) mod peer_findings;
@@ -23,6 +22,7 @@ mod protocol;
 mod registry;
 mod resolver;
 mod stopping;
+mod watcher;
 
 use std::{
     collections::BTreeSet,
@@ -42,14 +42,15 @@ use weft_vxlan::Chain;
 use self::{client::Client, driver::Driver, plugin::Scope, registry::Registry};
 use crate::{
     api::{
-        self, SocketError,
+        self,
+        findings::Found,
         types::{CreateNetwork, Finding},
     },
     config::Config,
     control::{Control, Snapshots},
-    findings::Found,
+    dns::Listeners,
     health::EngineContainers,
-    listeners::Listeners,
+    server::SocketError,
 };
 use weft_control::refusal::{Refusal, RefusalKind};
 
@@ -191,7 +192,7 @@ impl Docker {
         let sockets = [local, places.swarm_socket.clone()];
         let docker = Self { handle, sockets, stop: stop_calls, calls };
         tracker.spawn(resolver::serve(Arc::clone(&driver), listeners, stop.child_token()));
-        tracker.spawn(follow::follow(driver, tracker.clone(), stop.child_token()));
+        tracker.spawn(watcher::follow(driver, tracker.clone(), stop.child_token()));
         Ok(docker)
     }
 

@@ -13,9 +13,9 @@ use weft_model::{Family, Network, NetworkId};
 use weft_vxlan::Chain;
 
 use super::{DOCKER_LABEL, PLUGIN, client::ClientError, driver::Driver, protocol::EngineId};
-use crate::{
-    api::types::{CreateNetwork, FindingId},
+use crate::api::{
     findings::{Found, found},
+    types::{CreateNetwork, FindingId},
 };
 use weft_control::{
     cluster::Cluster,

@@ -12,7 +12,7 @@ use super::{
     protocol::{AllocateNetwork, CreateNetwork, DeleteNetwork, EngineId, IpamData},
     registry::{DockerNetwork, Known},
 };
-use crate::clock;
+use crate::host::clock;
 use weft_control::refusal::{Refusal, RefusalKind, refuse};
 
 impl Driver {

@@ -11,7 +11,7 @@ use weft_model::{Label, Liveness, NodeId};
 use super::Handle;
 use crate::{
     api::types::{Finding, FindingId, Status},
-    diagnosis::Diagnosis,
+    observe::diagnosis::Diagnosis,
 };
 
 /// How often other hosts are asked.

@@ -18,8 +18,8 @@ use weft_vxlan::{Chain, DnsRedirect, KernelError, Namespace, NamespaceError, red
 
 use super::driver::Driver;
 use crate::{
-    clock,
-    listeners::{ListenError, Listeners, sandboxes::asked_from},
+    dns::{ListenError, Listeners, sandboxes::asked_from},
+    host::clock,
 };
 
 /// Where Docker's resolver is in every sandbox.

@@ -10,10 +10,12 @@ use weft_model::{Family, Labels, MacAddr, Subnet};
 use super::{ENGINE, Failure};
 use crate::{
     api::types::{Attached, PortRequest},
-    bandwidth::{BANDWIDTH_LABEL, Bandwidth},
     config,
-    engines::{attachment::AttachmentKey, desired::DesiredNetwork, mapping::PortMapping},
-    listeners::sandboxes::DNS_LABEL,
+    dns::sandboxes::DNS_LABEL,
+    engines::{
+        attachment::AttachmentKey, network_config::DesiredNetwork, port_mapping::PortMapping,
+    },
+    host::bandwidth::{BANDWIDTH_LABEL, Bandwidth},
 };
 
 /// A network as podman keeps it; what is not read here is left as it is.

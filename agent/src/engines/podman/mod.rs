@@ -15,11 +15,11 @@ pub(super) use self::messages::network_option;
 use self::messages::{Network, NetworkSetup, NetworkTeardown, Options, Route};
 use super::{
     attachment::attach,
-    desired::DesiredNetworkError,
-    input,
-    mapping::without_those_of,
     naming::Names,
-    patience::{DEADLINE, insist},
+    network_config::DesiredNetworkError,
+    port_mapping::without_those_of,
+    retry::{DEADLINE, insist},
+    stdin,
 };
 use crate::api::{
     client::{Client, ClientError},
@@ -193,7 +193,7 @@ fn explain(error: ClientError, setup: &NetworkSetup, request: &Attach) -> Failur
 }
 
 fn read() -> Result<Vec<u8>, Failure> {
-    input::read(&mut std::io::stdin()).map_err(|error| Failure(Chain(&error).to_string()))
+    stdin::read(&mut std::io::stdin()).map_err(|error| Failure(Chain(&error).to_string()))
 }
 
 fn parse(input: &[u8]) -> Result<Value, Failure> {

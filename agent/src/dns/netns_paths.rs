@@ -1,0 +1,53 @@
+//! What leads into a namespace: processes and mounts.
+
+use std::{
+    fs,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
+
+use crate::{api::types::Sandbox, host::sandbox::Locate as _};
+
+/// A namespace while somebody holds it; given out again afterwards.
+pub(super) type Inode = (u64, u64);
+
+/// Which namespace `path` leads to now.
+pub(super) fn inode(path: &Path) -> Option<Inode> {
+    let metadata = fs::metadata(path).ok()?;
+    Some((metadata.dev(), metadata.ino()))
+}
+
+/// A process or a mount that leads into the namespace.
+pub(super) fn another_way(wanted: Inode) -> Option<PathBuf> {
+    let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let mounts: Vec<_> = table.lines().filter_map(namespace_mount).collect();
+    let processes = fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| {
+        let pid: u32 = entry.file_name().to_str()?.parse().ok()?;
+        Some(Sandbox::Pid(pid).path())
+    });
+    mounts.into_iter().chain(processes).find(|path| inode(path) == Some(wanted))
+}
+
+/// Where a line of a mount table says that a network namespace is mounted (`proc_pid_mountinfo(5)`).
+fn namespace_mount(line: &str) -> Option<PathBuf> {
+    let mut fields = line.split(' ').skip(3);
+    let (root, path) = (fields.next()?, fields.next()?);
+    // Blanks in it are written in octal.
+    root.starts_with("net:[").then(|| path.replace("\\040", " ").into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sandbox_is_found_again_by_whatever_leads_into_it() {
+        let own = inode(Path::new("/proc/self/ns/net")).unwrap();
+        let way = another_way(own).unwrap();
+        assert_eq!(inode(&way), Some(own));
+        assert_eq!(another_way((own.0, 1)), None);
+        let line = "36 35 0:4 net:[4026532281] /run/netns/a\\040b rw shared:9 - nsfs nsfs rw";
+        assert_eq!(namespace_mount(line), Some("/run/netns/a b".into()));
+        assert_eq!(namespace_mount("36 35 0:4 / /proc rw - proc proc rw"), None);
+    }
+}

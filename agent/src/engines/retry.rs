@@ -1,0 +1,102 @@
+//! How long a container engine's call waits for the agent. The engine asks once: a container that is
+//! refused while the agent is away for a moment, or busy, stays down.
+
+use std::time::Duration;
+
+use tokio::time::{self, Instant};
+
+use weft_control::refusal::{Refusal, RefusalKind};
+
+use super::network_config::DesiredNetworkError;
+use crate::api::client::ClientError;
+
+/// How long the agent may be away: over a restart, an upgrade, a boot.
+const AWAY: Duration = Duration::from_secs(30);
+/// How long a call may take in all.
+pub(super) const DEADLINE: Duration = Duration::from_secs(120);
+const RETRY: Duration = Duration::from_millis(100);
+
+/// An error that may be none a moment later.
+pub(super) trait MayPass {
+    fn may_pass(&self) -> bool;
+}
+
+impl MayPass for ClientError {
+    fn may_pass(&self) -> bool {
+        match self {
+            Self::Unreachable { .. } | Self::Broken(_) => true,
+            Self::Refused { status, problem } => status.as_u16() == 503 && problem.field.is_none(),
+            // Nobody is to come back, or not for this user.
+            Self::NotJoined | Self::Denied { .. } | Self::Answer(_) => false,
+        }
+    }
+}
+
+impl MayPass for Refusal {
+    /// Where a field of the request is to blame, waiting does not help.
+    fn may_pass(&self) -> bool {
+        self.kind == RefusalKind::Unavailable && self.field.is_none()
+    }
+}
+
+impl MayPass for DesiredNetworkError {
+    fn may_pass(&self) -> bool {
+        match self {
+            Self::Agent(error) => error.may_pass(),
+            Self::Missing { .. } | Self::Differs { .. } => false,
+        }
+    }
+}
+
+/// Makes a call that can be repeated, again and again while the agent is away or busy.
+///
+/// # Errors
+///
+/// It is refused, or the agent does not come back.
+pub(super) async fn insist<T, E: MayPass, F: Future<Output = Result<T, E>>>(
+    call: impl Fn() -> F,
+) -> Result<T, E> {
+    let start = Instant::now();
+    loop {
+        match call().await {
+            Err(error) if error.may_pass() && start.elapsed() < AWAY => {
+                time::sleep(RETRY).await;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[derive(Debug, PartialEq)]
+    struct Trouble(bool);
+
+    impl MayPass for Trouble {
+        fn may_pass(&self) -> bool {
+            self.0
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_is_made_again_until_the_agent_is_back_but_not_for_ever() {
+        let calls = &Cell::new(0);
+        let until = |back: u32, may_pass: bool| {
+            calls.set(0);
+            insist(move || {
+                calls.set(calls.get() + 1);
+                let answer = if calls.get() < back { Err(Trouble(may_pass)) } else { Ok(()) };
+                async move { answer }
+            })
+        };
+        assert_eq!(until(50, true).await, Ok(()));
+        assert_eq!(until(u32::MAX, true).await, Err(Trouble(true)));
+        assert!(calls.get() > 200, "{calls:?}");
+        assert_eq!(until(50, false).await, Err(Trouble(false)));
+        assert_eq!(calls.get(), 1);
+    }
+}

@@ -1,0 +1,15 @@
+//! The local host: its underlay address, state directory, clock, log and sandboxes.
+//!
+//! The [`daemon`](crate::daemon) reads these at startup. Later changes to the underlay reach the
+//! [`control`](crate::control) task as events.
+
+pub mod advertise;
+pub mod bandwidth;
+pub mod clock;
+pub mod logging;
+pub mod orphans;
+pub mod restart;
+pub mod sandbox;
+pub mod state_dir;
+pub mod underlay;
+pub mod underlay_address;

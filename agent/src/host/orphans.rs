@@ -1,0 +1,59 @@
+//! What containers run here that an earlier identity of this host has attached.
+
+use std::{collections::BTreeMap, fs, path::Path};
+
+use weft_control::{request::Sandbox, state::Orphan};
+use weft_model::EndpointId;
+use weft_vxlan::{DataPlane, FoundPort, KernelError};
+
+use crate::host::sandbox::Locate;
+
+/// The ports in the kernel, for a node that has no state: none of them is its own.
+///
+/// # Errors
+///
+/// The kernel cannot be read.
+pub async fn found(plane: &DataPlane) -> Result<BTreeMap<EndpointId, Orphan>, KernelError> {
+    let ports = plane.found_ports().await?;
+    if !ports.is_empty() {
+        tracing::warn!(
+            ports = ports.len(),
+            "containers run here that this node knows nothing of: was its state directory removed? \
+             They go on; see weft status"
+        );
+    }
+    let orphan = |port: FoundPort| {
+        let container = port.sandbox.as_deref().map_or_else(|| "unknown".to_owned(), describe);
+        // One that has ended meanwhile takes its port along.
+        let sandbox = port.sandbox.and_then(|path| Sandbox::Path(path).identify().ok());
+        (
+            port.endpoint,
+            Orphan { network: port.network, mac: port.mac, ips: port.ips, sandbox, container },
+        )
+    };
+    Ok(ports.into_iter().map(orphan).collect())
+}
+
+/// Names the process whose namespace `path` is, or the path itself: `process 4711 (nginx)`.
+fn describe(path: &Path) -> String {
+    let process = path.strip_prefix("/proc").ok().and_then(|rest| rest.iter().next()?.to_str());
+    let Some(process) = process else { return path.display().to_string() };
+    let command = fs::read_to_string(format!("/proc/{process}/comm")).unwrap_or_default();
+    format!("process {process} ({})", command.trim().escape_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sandbox_is_described_by_its_process_or_its_mount() {
+        let own = std::process::id();
+        let text = describe(Path::new(&format!("/proc/{own}/ns/net")));
+        assert!(text.starts_with(&format!("process {own} (")) && !text.ends_with("()"), "{text}");
+        assert_eq!(
+            describe(Path::new("/run/docker/netns/8940ce25c163")),
+            "/run/docker/netns/8940ce25c163"
+        );
+    }
+}

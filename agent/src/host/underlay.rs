@@ -1,0 +1,202 @@
+//! Watches what of this host the others must know: address, routes, resolvers, the underlay's MTU.
+
+use std::{fs, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+
+use tokio::{sync::watch, time};
+use tokio_util::sync::CancellationToken;
+use weft_dns::{Resolvers, resolv_conf};
+use weft_gossip::ClusterView;
+use weft_model::{Label, Node, NodeState, Sealing, VtepAddr};
+use weft_vxlan::{Chain, Namespace, Underlay, UnderlayChanges, UnderlayError, VxlanPaths};
+
+use crate::host::{clock, underlay_address::LastAddress};
+
+/// How often the host is looked at again, if something may have changed.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// How often it is if nothing tells of a change.
+const THOROUGH: Duration = Duration::from_secs(30);
+const RESOLV_CONF: &str = "/etc/resolv.conf";
+
+/// Keeps this host's record and its list of resolvers up to date.
+pub struct Watcher {
+    host: Namespace,
+    name: Label,
+    address: SocketAddr,
+    /// Resolvers that the configuration names; instead of none, the host's own.
+    configured: Resolvers,
+    /// How this host takes part in encrypted networks.
+    sealing: Option<Sealing>,
+    /// Where others find this agent's metrics.
+    metrics: Option<SocketAddr>,
+}
+
+/// What the watcher sees.
+#[derive(Clone, Debug)]
+pub struct Host {
+    pub node: Node,
+    pub resolvers: Resolvers,
+    /// Where the underlay address is.
+    pub address: LastAddress,
+}
+
+/// What the watcher follows besides the host itself.
+pub struct Sources {
+    /// The other hosts: the MTU is that of the way to them.
+    pub view: watch::Receiver<Arc<ClusterView>>,
+    /// What plain networks' paths have been measured to take.
+    pub paths: watch::Receiver<Arc<VxlanPaths>>,
+}
+
+/// Whom the watcher tells.
+pub struct Updates {
+    pub node: watch::Sender<Node>,
+    pub resolvers: watch::Sender<Resolvers>,
+    /// Cancelled when another address has taken the place of the underlay's.
+    pub moved: CancellationToken,
+    /// Keeps where the underlay address is.
+    pub state_dir: PathBuf,
+}
+
+impl Watcher {
+    pub fn new(host: Namespace, name: Label, address: SocketAddr, configured: Resolvers) -> Self {
+        Self { host, name, address, configured, sealing: None, metrics: None }
+    }
+
+    /// Tells from now on how this host takes part in encrypted networks.
+    pub fn offering(self, sealing: Option<Sealing>) -> Self {
+        Self { sealing, ..self }
+    }
+
+    /// Tells from now on where this agent's metrics are, which it serves at `listen`: at loopback
+    /// nobody else could find them.
+    pub fn measured(self, listen: Option<SocketAddr>) -> Self {
+        let reachable = listen.filter(|listen| !listen.ip().is_loopback());
+        let metrics = reachable.map(|listen| match listen.ip().is_unspecified() {
+            true => SocketAddr::new(self.address.ip(), listen.port()),
+            false => listen,
+        });
+        Self { metrics, ..self }
+    }
+
+    /// Looks at the host, from which packets go to `peers`.
+    ///
+    /// # Errors
+    ///
+    /// No interface has the advertised address.
+    pub fn look(&self, peers: &[VtepAddr]) -> Result<Host, UnderlayError> {
+        let vtep = VtepAddr::from(self.address.ip());
+        let found = Underlay::of(vtep, peers, &self.host)?;
+        let mtu = u16::try_from(found.mtu).unwrap_or(u16::MAX);
+        let resolvers = self.resolvers();
+        Ok(Host {
+            address: LastAddress::new(vtep.ip(), &found),
+            node: Node {
+                name: self.name.clone(),
+                vtep,
+                address: self.address,
+                version: crate::VERSION.into(),
+                state: NodeState::Up,
+                underlay_mtu: mtu,
+                interface_mtu: Some(mtu),
+                routes: found.routes,
+                resolvers: resolvers
+                    .servers
+                    .iter()
+                    .map(SocketAddr::ip)
+                    .filter(|ip| !ip.is_loopback())
+                    .collect(),
+                sealing: self.sealing.clone(),
+                metrics: self.metrics,
+                // The core knows.
+                draining: false,
+            },
+            resolvers,
+        })
+    }
+
+    /// Publishes what changes until `stop`.
+    pub async fn run(self, mut sources: Sources, updates: Updates, stop: CancellationToken) {
+        let Updates { node, resolvers, moved, state_dir } = updates;
+        let mut last = LastAddress::load(&state_dir).ok().flatten();
+        let mut successor = None;
+        let changes = UnderlayChanges::follow(&self.host);
+        if let Err(error) = &changes {
+            tracing::warn!(error = %Chain(error), "the kernel does not tell of changes of the underlay: looking again and again");
+        }
+        let (mut settled, mut path_mtu) = (None::<time::Instant>, u16::MAX);
+        let mut interval = clock::every(INTERVAL);
+        while stop.run_until_cancelled(interval.tick()).await.is_some() {
+            let news = changes.as_ref().map_or(true, UnderlayChanges::have_come)
+                // Whoever has ended tells nothing new.
+                | sources.view.has_changed().unwrap_or(false)
+                | (narrowest(&sources.paths.borrow()) != path_mtu)
+                | (self.resolvers() != *resolvers.borrow());
+            if !news && settled.is_some_and(|at| at.elapsed() < THOROUGH) {
+                continue;
+            }
+            settled = None;
+            match self.look(&peers(&sources.view.borrow_and_update())) {
+                Ok(Host { node: mut seen, resolvers: found, address }) => {
+                    (successor, settled) = (None, Some(time::Instant::now()));
+                    path_mtu = narrowest(&sources.paths.borrow());
+                    seen.underlay_mtu = seen.underlay_mtu.min(path_mtu);
+                    replace(&node, seen);
+                    replace(&resolvers, found);
+                    if last.as_ref() != Some(&address) {
+                        if let Err(error) = address.save(&state_dir) {
+                            tracing::warn!(error = %Chain(&error), "cannot keep where the underlay address is");
+                        }
+                        last = Some(address);
+                    }
+                }
+                Err(UnderlayError::NoSuchAddress { .. }) => {
+                    let found = last.as_ref().and_then(|last| last.successor(&self.host).ok()?);
+                    // It may be on its way from one interface to another: twice the same is settled.
+                    if let Some(found) = found.filter(|found| successor == Some(*found)) {
+                        let gone = self.address.ip();
+                        tracing::warn!(%gone, %found, "this host has another underlay address: starting anew with it");
+                        moved.cancel();
+                        return;
+                    }
+                    tracing::warn!(address = %self.address.ip(), successor = ?found, "this host has lost its underlay address");
+                    successor = found;
+                }
+                Err(error) => {
+                    tracing::warn!(error = %Chain(&error), "cannot look at the underlay");
+                }
+            }
+        }
+    }
+
+    fn resolvers(&self) -> Resolvers {
+        if !self.configured.servers.is_empty() {
+            return self.configured.clone();
+        }
+        let text = fs::read_to_string(RESOLV_CONF).unwrap_or_default();
+        let index_of = |name: &str| nix::net::if_::if_nametoindex(name).ok();
+        let found = resolv_conf::parse(&text, index_of).into_resolvers();
+        Resolvers { domains: self.configured.domains.clone(), ..found }
+    }
+}
+
+/// Where the other hosts are.
+fn peers(view: &ClusterView) -> Vec<VtepAddr> {
+    let nodes = view.members.values().filter_map(|member| member.node.as_ref());
+    nodes.map(|node| node.vtep).collect()
+}
+
+/// What packets to all hosts may have where a path takes less than the interface.
+fn narrowest(paths: &VxlanPaths) -> u16 {
+    let narrow = paths.values().filter(|path| path.narrow).map(|path| path.path_mtu);
+    narrow.min().unwrap_or(u16::MAX)
+}
+
+fn replace<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|current| {
+        let changed = *current != value;
+        if changed {
+            *current = value;
+        }
+        changed
+    });
+}

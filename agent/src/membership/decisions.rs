@@ -1,0 +1,483 @@
+//! What issuers decide for good: who is removed, and who else is an issuer. Every member keeps it on disk
+//! and follows it.
+
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use ::time::OffsetDateTime;
+use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD as BASE64};
+use tokio::{sync::watch, time};
+use tokio_util::sync::CancellationToken;
+use weft_control::refusal::{Refusal, RefusalKind};
+use weft_gossip::{
+    Appointment, Decision, Gossip, Statement, Statements,
+    identity::{Authority, Certificate, IdentityError, read, write_atomic},
+    quic::{Dismissed, QuicCarrier, is_by_present_authority},
+};
+use weft_model::{Label, NodeId};
+use weft_vxlan::Chain;
+
+use crate::{
+    api::types::{AuthorityStatus, IssuerRequest, IssuerStatus},
+    control::Snapshots,
+    host::clock,
+    membership::tokens::rfc3339,
+};
+
+/// How long the disk may take before the command says so.
+const WRITE_LIMIT: Duration = Duration::from_secs(5);
+/// The wait after a write that failed.
+const RETRY: Duration = Duration::from_secs(5);
+
+/// What was decided when the agent last ran.
+pub fn load(state_dir: &Path) -> Vec<Statement> {
+    let path = path_in(state_dir);
+    let read = read(&path).map_err(|error| Chain(&error).to_string());
+    let statements = read.and_then(|bytes| match bytes {
+        Some(bytes) => serde_json::from_slice(&bytes).map_err(|error| error.to_string()),
+        None => Ok(Vec::new()),
+    });
+    statements.unwrap_or_else(|error| {
+        let path = path.display();
+        tracing::warn!(%path, error, "cannot read who was removed: other members will tell it");
+        Vec::new()
+    })
+}
+
+/// The nodes that `statements` remove.
+pub fn removed(statements: &[Statement]) -> BTreeSet<NodeId> {
+    let decisions = statements.iter().filter_map(Statement::decision);
+    let removed = decisions.filter_map(|decision| match decision {
+        Decision::Remove { node, .. } => Some(node),
+        Decision::Appoint { .. }
+        | Decision::Dismiss { .. }
+        | Decision::Replace { .. }
+        | Decision::Retire { .. } => None,
+    });
+    removed.collect()
+}
+
+/// The issuers that `statements` dismiss.
+pub fn dismissed(statements: &[Statement]) -> Dismissed {
+    let decisions = statements.iter().filter_map(Statement::decision);
+    let dismissed = decisions.filter_map(|decision| match decision {
+        Decision::Dismiss { node, certified } => Some((node, certified)),
+        Decision::Appoint { .. }
+        | Decision::Remove { .. }
+        | Decision::Replace { .. }
+        | Decision::Retire { .. } => None,
+    });
+    dismissed.collect()
+}
+
+/// Who follows the decisions.
+pub struct Follower {
+    pub state_dir: PathBuf,
+    pub me: NodeId,
+    pub carrier: Arc<QuicCarrier>,
+    pub statements: watch::Receiver<Arc<Statements>>,
+    pub revoked: watch::Sender<BTreeSet<NodeId>>,
+    pub dismissed: watch::Sender<Dismissed>,
+    /// Says what is on the disk.
+    pub kept: watch::Sender<Arc<Statements>>,
+}
+
+impl Follower {
+    /// Closes the connections of who is removed, makes this node an issuer or no issuer any more, and
+    /// keeps the decisions on disk, until `stop`.
+    pub async fn run(mut self, stop: CancellationToken) {
+        let path = path_in(&self.state_dir);
+        self.statements.mark_changed();
+        while let Some(Ok(())) = stop.run_until_cancelled(self.statements.changed()).await {
+            let known = Arc::clone(&self.statements.borrow_and_update());
+            self.revoked.send_replace(known.removed().keys().copied().collect());
+            self.dismissed.send_replace(known.dismissed().clone());
+            if let Err(error) = self.follow_authority(&known) {
+                tracing::warn!(error = %Chain(&error), "cannot keep the authority's certificate");
+            }
+            if let Err(error) = self.take_office(&known) {
+                tracing::warn!(error = %Chain(&error), "cannot keep the issuer's certificate");
+            }
+            let all: Vec<&Statement> = known.iter().collect();
+            let bytes = serde_json::to_vec(&all).expect("plain fields become JSON");
+            let target = path.clone();
+            match tokio::task::spawn_blocking(move || write_atomic(&target, &bytes)).await {
+                Ok(Ok(())) => drop(self.kept.send_replace(known)),
+                Ok(Err(error)) => {
+                    tracing::warn!(error = %Chain(&error), "cannot keep who was removed");
+                    self.statements.mark_changed();
+                    let _ = stop.run_until_cancelled(time::sleep(RETRY)).await;
+                }
+                Err(_) => return,
+            }
+        }
+    }
+
+    /// Trusts the authority that has taken the place of another, and no longer that one when it has ended.
+    fn follow_authority(&self, known: &Statements) -> Result<(), IdentityError> {
+        loop {
+            let present = self.carrier.identity().ca().authority();
+            let Some((key, certificate)) = known.successor_of(present) else { break };
+            let der = BASE64.decode(certificate).unwrap_or_default();
+            match Certificate::from_der(&der) {
+                Ok(certificate) if certificate.authority() == Some(key) => {
+                    self.carrier.succeed(certificate)?;
+                }
+                Ok(_) | Err(_) => {
+                    tracing::error!("the cluster's next authority has a certificate that is none");
+                    break;
+                }
+            }
+        }
+        let identity = self.carrier.identity();
+        let mut former = identity.authorities().skip(1).peekable();
+        if former.peek().is_some() && former.all(|ca| known.is_retired(ca.authority())) {
+            self.carrier.settle()?;
+        }
+        Ok(())
+    }
+
+    fn take_office(&self, known: &Statements) -> Result<(), IdentityError> {
+        let identity = self.carrier.identity();
+        let appointment = known.issuers().get(&self.me);
+        match (appointment, identity.issuer()) {
+            (Some(_), Some(issuer)) if issuer.authority.is_root() => Ok(()),
+            (Some(appointment), issuer) => {
+                let der = BASE64.decode(&appointment.certificate).unwrap_or_default();
+                let own = issuer.map(|issuer| issuer.authority.certificate());
+                match Certificate::from_der(&der) {
+                    Ok(certificate) if own == Some(&certificate) => Ok(()),
+                    Ok(certificate) => self.carrier.appoint(Some(&certificate)),
+                    Err(error) => {
+                        tracing::error!(%error, "this node was made an issuer by a certificate that is none");
+                        Ok(())
+                    }
+                }
+            }
+            (None, Some(issuer)) if !issuer.authority.is_root() => self.carrier.appoint(None),
+            (None, _) => Ok(()),
+        }
+    }
+}
+
+/// Makes decisions, where this node may.
+pub struct Decisions {
+    pub me: NodeId,
+    pub carrier: Arc<QuicCarrier>,
+    pub gossip: Gossip,
+    pub snapshots: Snapshots,
+    pub kept: watch::Receiver<Arc<Statements>>,
+}
+
+impl Decisions {
+    /// Removes the node that `text` names, by its name, its id or the start of that. One that was
+    /// removed before is none the less a success.
+    pub async fn remove(&self, text: &str) -> Result<(), Refusal> {
+        let Some((node, name)) = self.find(text)? else { return Ok(()) };
+        if node == self.me {
+            return Err(conflict(format!(
+                "{name} is this host: stop its agent to have it leave, or remove it from another \
+                 issuer"
+            )));
+        }
+        let issuer = self.carrier.identity().issuer().cloned().ok_or_else(|| {
+            conflict(
+                "this node may not remove others: run weft node rm where the authority's key is, or on \
+                 an issuer (weft issuer ls)",
+            )
+        })?;
+        if self.known().issuers().contains_key(&node) {
+            if !issuer.authority.is_root() {
+                return Err(conflict(format!(
+                    "{name} is an issuer: only the authority removes those, run weft issuer rm {name} \
+                     where its key is"
+                )));
+            }
+            self.dismiss(node, &issuer.authority).await?;
+        }
+        // This host has heard the node as well as any, and is there now.
+        let successor = Some(self.me);
+        self.decide(&issuer.authority, &Decision::Remove { node, name, successor }).await
+    }
+
+    /// Lets a node admit and remove others.
+    pub async fn appoint(&self, request: &IssuerRequest) -> Result<(), Refusal> {
+        let (node, name) = self.member(&request.node)?;
+        let authority = self.authority(request)?;
+        let known = self.known();
+        if known.issuers().contains_key(&node) {
+            return Ok(());
+        }
+        if known.dismissed().contains_key(&node) {
+            return Err(conflict(format!(
+                "{name} was an issuer and was dismissed, which is for good: choose another node"
+            )));
+        }
+        let certificates = self.gossip.certificates().await.map_err(|error| failed(&error))?;
+        let certificate = certificates.get(&node).and_then(|der| Certificate::from_chain(der).ok());
+        let certificate = certificate.ok_or_else(|| {
+            conflict(format!("{name} has not published its certificate: upgrade its agent first"))
+        })?;
+        let made = authority.appoint(&certificate.public_key(), OffsetDateTime::now_utc());
+        let certificate = BASE64.encode(made.der());
+        self.decide(&authority, &Decision::Appoint { node, name, certificate }).await
+    }
+
+    /// Has a node admit and remove nobody any more.
+    pub async fn dismiss_issuer(&self, request: &IssuerRequest) -> Result<(), Refusal> {
+        let known = self.known();
+        let meant = |(node, issuer): &(&NodeId, &Appointment)| {
+            issuer.name.as_str() == request.node || is_start_of(&request.node, **node)
+        };
+        let Some((&node, _)) = known.issuers().iter().find(meant) else {
+            let text = &request.node;
+            return Err(Refusal::missing(format!(
+                "{text} is no issuer: weft issuer ls lists them"
+            )));
+        };
+        let authority = self.authority(request)?;
+        self.dismiss(node, &authority).await
+    }
+
+    /// Has another authority take the place of the present one. Both count until every node has a
+    /// certificate of the new one.
+    pub async fn replace_authority(&self) -> Result<(), Refusal> {
+        let present =
+            self.authority(&IssuerRequest { node: String::new(), authority_key: None })?;
+        let identity = self.carrier.identity();
+        if identity.authorities().count() > 1 {
+            return Err(conflict(
+                "the authority was replaced a while ago, and some nodes have certificates of the former \
+                 one still: weft authority ls names them",
+            ));
+        }
+        let next = present.successor(OffsetDateTime::now_utc());
+        identity
+            .keep_successor(&next)
+            .map_err(|error| Refusal::new(RefusalKind::Failed, Chain(&error).to_string()))?;
+        let authority = next.root().public_key().node_id();
+        let certificate = BASE64.encode(next.root().der());
+        self.decide(&present, &Decision::Replace { authority, certificate }).await?;
+        self.repeat(present.root().authority(), &next).await
+    }
+
+    /// Has the authority `present` decide again what `former` has decided, as far as it has not yet: the
+    /// rest ends with the former one.
+    async fn repeat(&self, former: Option<NodeId>, present: &Authority) -> Result<(), Refusal> {
+        let known = self.known();
+        let of = |authority| {
+            let signed = known.iter().filter(move |statement| statement.by == authority);
+            signed.filter_map(Statement::decision)
+        };
+        let repeated: Vec<_> = of(present.root().authority()).collect();
+        let is_appointed = |issuer: NodeId| {
+            repeated
+                .iter()
+                .any(|one| matches!(one, Decision::Appoint { node, .. } if *node == issuer))
+        };
+        for decision in of(former).filter(|decision| !repeated.contains(decision)) {
+            let again = match decision {
+                Decision::Replace { .. } => continue,
+                Decision::Appoint { node, .. } if is_appointed(node) => continue,
+                Decision::Appoint { node, name, certificate } => {
+                    let der = BASE64.decode(&certificate).unwrap_or_default();
+                    let Ok(certificate) = Certificate::from_der(&der) else { continue };
+                    let made =
+                        present.appoint(&certificate.public_key(), OffsetDateTime::now_utc());
+                    Decision::Appoint { node, name, certificate: BASE64.encode(made.der()) }
+                }
+                other => other,
+            };
+            self.decide(present, &again).await?;
+        }
+        Ok(())
+    }
+
+    /// The authorities that count, the present one first.
+    pub async fn authorities(&self) -> Result<Vec<AuthorityStatus>, Refusal> {
+        let identity = self.carrier.identity();
+        let needed_by = self.nodes_of_former_authorities().await?;
+        let status = |(place, ca): (usize, &Certificate)| AuthorityStatus {
+            fingerprint: ca.public_key().node_id(),
+            since: rfc3339(ca.validity().from),
+            present: place == 0,
+            needed_by: if place == 0 { Vec::new() } else { needed_by.clone() },
+        };
+        Ok(identity.authorities().enumerate().map(status).collect())
+    }
+
+    /// Ends former authorities once no member needs them, where the present one's key is. Until `stop`.
+    pub async fn retire_authorities(self: Arc<Self>, stop: CancellationToken) {
+        let mut interval = clock::every(RETRY);
+        while stop.run_until_cancelled(interval.tick()).await.is_some() {
+            let identity = self.carrier.identity();
+            let former: Vec<_> =
+                identity.authorities().skip(1).map(Certificate::authority).collect();
+            let issuer = identity.issuer().filter(|issuer| issuer.authority.is_root());
+            let Some(issuer) = issuer.filter(|_| !former.is_empty()) else { continue };
+            if !matches!(self.nodes_of_former_authorities().await.as_deref(), Ok([])) {
+                continue;
+            }
+            for authority in former {
+                let decision = Decision::Retire { authority };
+                let ended = match self.repeat(authority, &issuer.authority).await {
+                    Ok(()) => self.decide(&issuer.authority, &decision).await,
+                    refused => refused,
+                };
+                if let Err(refusal) = ended {
+                    tracing::warn!(error = %refusal, "cannot end the former authority; will try again");
+                }
+            }
+        }
+    }
+
+    /// The members whose certificates the present authority does not stand for, or that have not
+    /// published one.
+    async fn nodes_of_former_authorities(&self) -> Result<Vec<Label>, Refusal> {
+        let identity = self.carrier.identity();
+        let certificates = self.gossip.certificates().await.map_err(|error| failed(&error))?;
+        let is_current = |node: &NodeId| {
+            let certificate = certificates.get(node);
+            let certificate = certificate.and_then(|der| Certificate::from_chain(der).ok());
+            certificate.is_some_and(|one| is_by_present_authority(&identity, &one))
+        };
+        let cluster = Arc::clone(&self.snapshots.borrow().cluster);
+        let members = cluster.members().filter(|member| !is_current(&member.id));
+        let name = |id| cluster.node_name(id).parse().expect("names and short ids are labels");
+        Ok(members.map(|member| name(member.id)).collect())
+    }
+
+    /// The appointed issuers.
+    pub fn issuers(&self) -> Vec<IssuerStatus> {
+        let known = self.known();
+        let issuers = known.issuers().iter();
+        let status = |(id, issuer): (&NodeId, &Appointment)| IssuerStatus {
+            id: *id,
+            name: issuer.name.clone(),
+            authority: false,
+        };
+        let mut all: Vec<_> = issuers.map(status).collect();
+        let identity = self.carrier.identity();
+        if identity.issuer().is_some_and(|issuer| issuer.authority.is_root()) {
+            all.retain(|issuer| issuer.id != self.me);
+            all.insert(
+                0,
+                IssuerStatus { id: self.me, name: identity.name().clone(), authority: true },
+            );
+        }
+        all
+    }
+
+    /// Dismisses an issuer: what it has decided and certified so far stays good.
+    async fn dismiss(&self, node: NodeId, authority: &Authority) -> Result<(), Refusal> {
+        let known = self.known();
+        for statement in known.iter().filter(|statement| statement.by == Some(node)) {
+            if let Some(decision) = statement.decision() {
+                self.decide(authority, &decision).await?;
+            }
+        }
+        let certificates = self.gossip.certificates().await.map_err(|error| failed(&error))?;
+        let is_by = |der: &[u8]| {
+            let certificate = Certificate::from_chain(der).ok()?;
+            Some(certificate.issuer()?.public_key().node_id() == node)
+        };
+        let certified = certificates.iter().filter(|(_, der)| is_by(der) == Some(true));
+        let certified = certified.map(|(holder, _)| *holder).collect();
+        self.decide(authority, &Decision::Dismiss { node, certified }).await
+    }
+
+    /// Has all members follow a decision, and waits until it is on this host's disk.
+    async fn decide(&self, authority: &Authority, decision: &Decision) -> Result<(), Refusal> {
+        let statement = authority.decide(decision);
+        let taken = self.gossip.decide(statement.clone()).await.map_err(|error| failed(&error))?;
+        if !taken {
+            return Err(conflict("this node may not decide that any more: see weft issuer ls"));
+        }
+        let mut kept = self.kept.clone();
+        let written = kept.wait_for(|kept| kept.iter().any(|one| *one == statement));
+        match time::timeout(WRITE_LIMIT, written).await {
+            Ok(_) => Ok(()),
+            Err(_) => Err(Refusal::new(
+                RefusalKind::Failed,
+                "all members are told, but it is not on this host's disk yet: see weft status",
+            )),
+        }
+    }
+
+    fn known(&self) -> Arc<Statements> {
+        Arc::clone(&self.gossip.statements().borrow())
+    }
+
+    /// The cluster's authority: by the key in the request, or that on this host.
+    fn authority(&self, request: &IssuerRequest) -> Result<Arc<Authority>, Refusal> {
+        let identity = self.carrier.identity();
+        if let Some(key) = &request.authority_key {
+            let authority = identity.authority(key.as_bytes());
+            return authority.map(Arc::new).map_err(|_| {
+                Refusal::field("authority_key", "it is not the key of this cluster's authority")
+            });
+        }
+        let issuer = identity.issuer().filter(|issuer| issuer.authority.is_root());
+        issuer.map(|issuer| Arc::clone(&issuer.authority)).ok_or_else(|| {
+            conflict(
+                "the authority's key is not on this host: run this on the host that ran weft init, or \
+                 give the key with --authority-key",
+            )
+        })
+    }
+
+    fn member(&self, text: &str) -> Result<(NodeId, Label), Refusal> {
+        self.find(text)?.ok_or_else(|| conflict(format!("{text} was removed from the cluster")))
+    }
+
+    /// The node that is meant; none if it has been removed already.
+    fn find(&self, text: &str) -> Result<Option<(NodeId, Label)>, Refusal> {
+        let cluster = Arc::clone(&self.snapshots.borrow().cluster);
+        let members = cluster.members().filter_map(|member| {
+            let name = &member.node.as_ref()?.name;
+            let meant = name.as_str() == text || is_start_of(text, member.id);
+            meant.then(|| (member.id, name.clone()))
+        });
+        let found: Vec<_> = members.collect();
+        match &found[..] {
+            [one] => return Ok(Some(one.clone())),
+            [] => {}
+            [(one, _), (other, _), ..] => {
+                let (one, other) = (one.short(), other.short());
+                return Err(conflict(format!("{text} may be node {one} or {other}: give the id")));
+            }
+        }
+        let statements = self.gossip.statements();
+        let gone =
+            |(node, name): (&NodeId, &Label)| name.as_str() == text || is_start_of(text, *node);
+        if statements.borrow().removed().iter().any(gone) {
+            return Ok(None);
+        }
+        // It may have joined and never been heard here.
+        if let Ok(node) = text.parse::<NodeId>() {
+            return Ok(Some((node, node.short().parse().expect("hexadecimal digits are a label"))));
+        }
+        Err(Refusal::missing(format!("there is no node {text}: weft nodes lists them")))
+    }
+}
+
+fn failed(error: &dyn std::error::Error) -> Refusal {
+    Refusal::new(RefusalKind::Failed, error.to_string())
+}
+
+fn conflict(message: impl Into<String>) -> Refusal {
+    Refusal::new(RefusalKind::Conflict, message)
+}
+
+/// Whether `text` is at least the six digits that tell nodes apart.
+fn is_start_of(text: &str, node: NodeId) -> bool {
+    text.len() >= 6 && node.to_string().starts_with(text)
+}
+
+fn path_in(state_dir: &Path) -> PathBuf {
+    state_dir.join("identity").join("statements.json")
+}

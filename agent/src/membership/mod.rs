@@ -1,0 +1,13 @@
+//! This node's membership of the cluster: joining, certificates, peers and removals.
+//!
+//! These modules connect `weft-gossip` to the state directory and the API. The records that arrive
+//! from peers go to the [`control`](crate::control) task as events.
+
+pub mod decisions;
+pub mod join;
+pub mod peer_cache;
+pub mod renewal;
+pub mod seeds;
+pub mod stale_state;
+pub mod tokens;
+pub mod transport;

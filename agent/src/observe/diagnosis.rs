@@ -1,0 +1,133 @@
+//! Looks for where packets get lost: what `weft ping`, `weft trace` and `weft check` tell.
+//!
+//! Each of them goes layer by layer, or hop by hop, and notes a [`Step`] for each: what the state says,
+//! and what a packet finds out. What another host knows best is read there.
+
+mod check;
+mod container;
+mod echo;
+pub mod host;
+mod ping;
+mod remote;
+mod trace;
+
+use std::{sync::Arc, time::Duration};
+
+use weft_control::{Snapshot, cluster::Placed, refusal::Refusal};
+use weft_gossip::quic::QuicCarrier;
+use weft_model::{EndpointId, Label, Network, Protocol};
+use weft_vxlan::Namespace;
+
+pub use self::remote::reader;
+use crate::{
+    api::types::{Outcome, Step},
+    config::Config,
+    observe::status::Report,
+};
+
+/// Looks for faults. Cheap to clone.
+#[derive(Clone)]
+pub struct Diagnosis {
+    pub report: Report,
+    pub carrier: Arc<QuicCarrier>,
+    /// This host's own.
+    pub host: Namespace,
+    pub config: Arc<Config>,
+}
+
+/// A protocol and a port.
+pub type Port = (Protocol, u16);
+
+/// The steps of one look, by one host.
+pub struct Steps {
+    node: Label,
+    steps: Vec<Step>,
+}
+
+impl Steps {
+    pub fn new(node: Label) -> Self {
+        Self { node, steps: Vec::new() }
+    }
+
+    pub fn into_inner(self) -> Vec<Step> {
+        self.steps
+    }
+
+    fn passed(&mut self, part: &str, evidence: impl Into<String>) {
+        self.note(part, Outcome::Passed, evidence.into(), None);
+    }
+
+    fn unknown(&mut self, part: &str, evidence: impl Into<String>) {
+        self.note(part, Outcome::Unknown, evidence.into(), None);
+    }
+
+    fn failed(&mut self, part: &str, evidence: impl Into<String>, remedy: impl Into<String>) {
+        self.note(part, Outcome::Failed, evidence.into(), Some(remedy.into()));
+    }
+
+    fn note(&mut self, part: &str, outcome: Outcome, evidence: String, remedy: Option<String>) {
+        let (part, node) = (part.to_owned(), self.node.clone());
+        self.steps.push(Step { part, node, outcome, evidence, remedy });
+    }
+
+    fn extend(&mut self, steps: Vec<Step>) {
+        self.steps.extend(steps);
+    }
+
+    fn has_failed(&self) -> bool {
+        self.steps.iter().any(|step| step.outcome == Outcome::Failed)
+    }
+}
+
+impl Diagnosis {
+    fn steps(&self, snapshot: &Snapshot) -> Steps {
+        Steps::new(crate::observe::status::label(&snapshot.cluster, snapshot.me))
+    }
+}
+
+/// The endpoints that are called `text`, by name, alias, address or the start of an id, and the networks
+/// that they are in.
+fn find_endpoints<'a>(snapshot: &'a Snapshot, text: &str) -> Vec<(&'a Network, Placed<'a>)> {
+    let (name, network) = match text.split_once('.') {
+        Some((name, network)) if text.parse::<std::net::IpAddr>().is_err() => (name, Some(network)),
+        _ => (text, None),
+    };
+    let is_meant = |placed: &Placed<'_>| {
+        let endpoint = placed.endpoint;
+        let is_id = name.len() >= 8 && endpoint.id.to_string().starts_with(name);
+        let is_alias = endpoint.aliases.iter().any(|alias| alias.as_str() == name);
+        endpoint.name.as_str() == name
+            || is_alias
+            || is_id
+            || endpoint.ips().any(|ip| ip.to_string() == text)
+    };
+    let networks = snapshot.cluster.networks();
+    let networks = networks.filter(|its| network.is_none_or(|name| its.name.as_str() == name));
+    networks
+        .flat_map(|network| {
+            let all = snapshot.cluster.endpoints(network.id).filter(is_meant);
+            all.map(|placed| (network.as_ref(), placed))
+        })
+        .collect()
+}
+
+/// The endpoint of this host that has an id, and its namespace.
+fn sandbox_of(snapshot: &Snapshot, id: EndpointId) -> Result<Namespace, Refusal> {
+    use crate::host::sandbox::Locate as _;
+    let local = snapshot.state.endpoints.get(id);
+    let local = local.ok_or_else(|| Refusal::missing(format!("{} is not here", id.short())))?;
+    let opened = local.sandbox.open_if(&local.endpoint.sandbox);
+    opened.ok().flatten().ok_or_else(|| {
+        Refusal::missing(format!("the container of {} has ended", local.endpoint.name))
+    })
+}
+
+/// A port as parameters of a path.
+fn in_query(port: Option<Port>) -> String {
+    port.map_or_else(String::new, |(protocol, port)| format!("&port={port}&protocol={protocol}"))
+}
+
+/// A time for people.
+fn milliseconds(time: Duration) -> String {
+    format!("{:.2} ms", time.as_secs_f64() * 1e3)
+}

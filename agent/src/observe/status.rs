@@ -1,0 +1,431 @@
+//! What the API tells: pure readings of the core's snapshot and the reconcilers' status.
+
+mod findings;
+mod paths;
+mod policies;
+mod services;
+mod traffic;
+mod why;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use ipnet::IpNet;
+use time::OffsetDateTime;
+use tokio::sync::watch;
+use weft_desired::PROBE_NETWORK;
+use weft_dns::Directory;
+use weft_gossip::{Gossip, Liveness, Member, quic::QuicCarrier};
+use weft_model::{DnsName, Endpoint, EndpointId, Label, Network, NodeId};
+use weft_seal::Tunnel;
+use weft_vxlan::{DataPlane, Parents};
+
+use crate::{
+    api::types::{
+        Attached, EncryptionStatus, EndpointStatus, NetworkState, NetworkStatus, NodeLiveness,
+        NodeStatus, Resolved, ResolvedAddress, Sandbox, Status, TableStatus,
+    },
+    control::{Control, Snapshots, SpaceUsage},
+    dns::{Listeners, sandboxes::RESOLVER},
+    encryption::{Encryption, Readings},
+    engines::docker::Handle,
+    membership::tokens::rfc3339,
+};
+use weft_control::{
+    Snapshot,
+    cluster::{Cluster, Placed},
+    projection,
+    refusal::Refusal,
+    state::EndpointState,
+    state::LocalEndpoint,
+};
+
+/// Answers what is asked about the cluster and this node. Cheap to clone.
+#[derive(Clone)]
+pub struct Report {
+    pub(crate) control: Control,
+    pub(crate) snapshots: Snapshots,
+    pub(crate) gossip: Gossip,
+    pub(crate) plane: DataPlane,
+    pub(crate) carrier: Arc<QuicCarrier>,
+    pub(crate) encryption: Encryption,
+    pub(crate) parents: Parents,
+    pub(crate) listeners: Listeners,
+    /// Absent where Docker is switched off.
+    pub(crate) docker: Option<Handle>,
+    /// What names are answered from.
+    pub(crate) names: watch::Receiver<Arc<Directory>>,
+    pub(crate) domain: DnsName,
+}
+
+impl Report {
+    pub fn snapshot(&self) -> Arc<Snapshot> {
+        Arc::clone(&self.snapshots.borrow())
+    }
+
+    /// What spreads connections over services on this host.
+    pub fn data_plane(&self) -> &DataPlane {
+        &self.plane
+    }
+
+    pub fn nodes(&self) -> Vec<NodeStatus> {
+        let snapshot = self.snapshot();
+        let connected = self.carrier.peers().into_iter();
+        let connected: BTreeMap<NodeId, _> = connected.map(|peer| (peer.node, peer)).collect();
+        let paths = Arc::clone(&self.plane.paths().borrow());
+        let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
+        for network in snapshot.cluster.networks() {
+            for placed in snapshot.cluster.endpoints(network.id) {
+                *counts.entry(placed.node).or_default() += 1;
+            }
+        }
+        let mut nodes: Vec<NodeStatus> = snapshot
+            .cluster
+            .members()
+            .filter_map(|member| {
+                let peer = connected.get(&member.id);
+                Some(NodeStatus {
+                    endpoints: counts.get(&member.id).copied().unwrap_or(0),
+                    rtt_ms: peer.map(|peer| peer.rtt.as_secs_f64() * 1e3),
+                    relayed: peer.is_some_and(|peer| peer.relayed),
+                    vxlan: paths.get(&member.id).map(paths::status),
+                    ..node_status(member, snapshot.me)?
+                })
+            })
+            .collect();
+        nodes.sort_by(|a, b| a.name.cmp(&b.name));
+        nodes
+    }
+
+    pub async fn networks(&self) -> Result<Vec<NetworkStatus>, Refusal> {
+        let usage = self.control.usage().await?;
+        let snapshot = self.snapshot();
+        let mut networks: Vec<_> = snapshot
+            .cluster
+            .networks()
+            .map(|network| self.network_status(&snapshot, network, &usage))
+            .collect();
+        networks.sort_by(|a, b| a.network.name.cmp(&b.network.name));
+        Ok(networks)
+    }
+
+    pub async fn network(&self, text: &str) -> Result<NetworkStatus, Refusal> {
+        let usage = self.control.usage().await?;
+        let snapshot = self.snapshot();
+        let network = find(&snapshot.cluster, text)?;
+        Ok(self.network_status(&snapshot, network, &usage))
+    }
+
+    pub fn endpoints(&self) -> Vec<EndpointStatus> {
+        let snapshot = self.snapshot();
+        let networks = snapshot.cluster.networks();
+        networks.flat_map(|network| endpoints_of(&snapshot, network)).collect()
+    }
+
+    /// The endpoints of this host, in whatever state; `reachable` where they are attached.
+    pub fn endpoints_here(&self) -> Vec<EndpointStatus> {
+        self.endpoints_here_if(|_| true)
+    }
+
+    /// The host's own, in whatever state.
+    pub fn exposures(&self) -> Vec<EndpointStatus> {
+        self.endpoints_here_if(|local| local.sandbox == Sandbox::Host)
+    }
+
+    fn endpoints_here_if(&self, wanted: impl Fn(&LocalEndpoint) -> bool) -> Vec<EndpointStatus> {
+        let snapshot = self.snapshot();
+        let known = snapshot.state.endpoints.by_id.values().filter(|local| wanted(local));
+        let known = known.filter_map(|local| {
+            let id = local.endpoint.network;
+            // A network that was removed a moment ago is still in the state.
+            let network = snapshot.cluster.network(id).map(AsRef::as_ref);
+            let network = network.or_else(|| snapshot.state.networks.by_id.get(&id))?;
+            let attached = local.state == EndpointState::Attached;
+            Some(endpoint_status(&snapshot, network, snapshot.me, &local.endpoint, attached))
+        });
+        known.collect()
+    }
+
+    /// What the sandbox of an endpoint of this host needs to know.
+    pub fn attached(&self, id: EndpointId) -> Result<Attached, Refusal> {
+        let snapshot = self.snapshot();
+        let gone = || Refusal::missing(format!("endpoint {} is gone already", id.short()));
+        let local = snapshot.state.endpoints.by_id.get(&id).ok_or_else(gone)?;
+        let network = snapshot.cluster.network(local.endpoint.network).ok_or_else(gone)?;
+        Ok(Attached {
+            endpoint: endpoint_status(&snapshot, network, snapshot.me, &local.endpoint, true),
+            resolvers: match local.sandbox {
+                Sandbox::Host => projection::gateway_ips(network),
+                Sandbox::Pid(_) | Sandbox::Path(_) | Sandbox::Engine(_) => vec![RESOLVER.into()],
+            },
+            gateways: projection::gateway_ips(network),
+            gateway_resolver: (network.driver.has_gateway())
+                .then(|| projection::gateway_ips(network).first().copied())
+                .flatten(),
+            mtu: self.mtu(network, &snapshot.cluster),
+            domain: self.domain.clone(),
+            default_route: local.default_route,
+            sandbox: local.endpoint.sandbox.clone(),
+            reference: Some(local.sandbox.clone()),
+        })
+    }
+
+    fn network_status(
+        &self,
+        snapshot: &Snapshot,
+        network: &Arc<Network>,
+        usage: &SpaceUsage,
+    ) -> NetworkStatus {
+        let cluster = &snapshot.cluster;
+        let state = match cluster.conflict(network.id) {
+            None => NetworkState::Ready,
+            Some(_) => NetworkState::Conflict,
+        };
+        NetworkStatus {
+            network: network.as_ref().clone(),
+            state,
+            mtu: self.mtu(network, cluster),
+            endpoints: endpoints_of(snapshot, network),
+            addresses: usage.get(&network.id).cloned().unwrap_or_default(),
+        }
+    }
+
+    /// The MTU of a network; where nobody has said it, that of the interface that it is on.
+    pub fn mtu(&self, network: &Network, cluster: &Cluster) -> u16 {
+        let unsaid = network.options.macvlan.filter(|_| network.options.mtu.is_none());
+        let parent = unsaid.and_then(|macvlan| macvlan.parent);
+        let found = parent.and_then(|parent| self.parents.mtu(parent));
+        let found = found.map(|mtu| u16::try_from(mtu).unwrap_or(u16::MAX));
+        found.unwrap_or_else(|| projection::mtu(network, cluster))
+    }
+
+    /// Looks a name up as a container of `network` would; of any network without one.
+    pub fn resolve(&self, name: &str, network: Option<&str>) -> Result<Resolved, Refusal> {
+        let snapshot = self.snapshot();
+        let cluster = &snapshot.cluster;
+        let networks: Vec<&Arc<Network>> = match network {
+            Some(text) => vec![find(cluster, text)?],
+            None => cluster.networks().collect(),
+        };
+        let asked: DnsName =
+            name.parse().map_err(|error| Refusal::field("name", format!("{error}")))?;
+        let mut answers = Vec::new();
+        for network in networks {
+            let name = asked_below(&asked, network, &self.domain);
+            answers.extend(answers_to(cluster, network, name));
+        }
+        match answers.is_empty() {
+            false => Ok(Resolved { name: name.to_owned(), answers }),
+            true => Err(Refusal::missing(match network {
+                Some(network) => format!("{name} has no address in network {network}"),
+                None => format!("{name} has no address in any network"),
+            })),
+        }
+    }
+
+    pub fn certificate_expires(&self) -> OffsetDateTime {
+        self.carrier.identity().certificate().validity().until
+    }
+
+    /// How this node takes part in encrypted networks.
+    pub fn encryption(&self) -> EncryptionStatus {
+        let tunnel = self.encryption.status();
+        let readings = Readings {
+            snapshot: &self.snapshot(),
+            offer: self.encryption.tunnel().map(Tunnel::offer),
+            tunnel: &tunnel,
+            counters: &self.encryption.counters(),
+            plane: &self.plane.status().borrow().clone(),
+        };
+        readings.status()
+    }
+
+    pub fn status(&self) -> Status {
+        let snapshot = self.snapshot();
+        let nodes = self.nodes();
+        let mut states: BTreeMap<NodeLiveness, usize> = BTreeMap::new();
+        for node in &nodes {
+            *states.entry(node.state).or_default() += 1;
+        }
+        let expires = self.certificate_expires();
+        let encryption = self.encryption();
+        let findings = self.findings(&encryption);
+        Status {
+            version: crate::VERSION.into(),
+            clock: rfc3339(OffsetDateTime::now_utc()),
+            cluster: self.carrier.identity().cluster(),
+            node: nodes.iter().find(|node| node.this).cloned().expect("this node is a member"),
+            nodes: states,
+            networks: snapshot.cluster.networks().count(),
+            endpoints: snapshot.cluster.endpoint_count(),
+            local_endpoints: snapshot.state.endpoints.by_id.len(),
+            certificate_expires: rfc3339(expires),
+            tables: self.tables(),
+            flow_cache_off: self.flow_cache_off(),
+            encryption,
+            findings,
+        }
+    }
+
+    /// How the kernel's tables stand.
+    fn tables(&self) -> Vec<TableStatus> {
+        let plane = self.plane.status().borrow().clone();
+        let cluster = &self.snapshot().cluster;
+        let host = plane.host.iter().map(|(table, status)| (None, table, status));
+        let networks = plane.networks.iter().flat_map(|(id, network)| {
+            let is_probed = *id == PROBE_NETWORK;
+            let name = cluster.network(*id).map(|network| network.name.clone());
+            let name = name.or_else(|| is_probed.then(|| "probes".parse().expect("it is a label")));
+            // Nobody made the one that paths are probed in: it is of interest when it fails.
+            let tables =
+                network.tables.iter().filter(move |(_, its)| !is_probed || its.error.is_some());
+            tables.map(move |(table, status)| (name.clone(), table, status))
+        });
+        let tables = host.chain(networks).map(|(network, table, status)| TableStatus {
+            table: table.as_str().into(),
+            network,
+            operations: status.applied,
+            drift_repaired: status.drift,
+            lag_ms: status.lag.map_or(0.0, |lag| lag.as_secs_f64() * 1e3),
+            error: status.error.clone(),
+        });
+        tables.chain(self.service_tables()).collect()
+    }
+
+    fn flow_cache_off(&self) -> BTreeMap<String, String> {
+        let (plane, snapshot) = (self.plane.status().borrow().clone(), self.snapshot());
+        let networks = plane.networks.iter().filter_map(|(id, network)| {
+            let reason = network.flow_cache_off.clone()?;
+            Some((snapshot.cluster.network(*id)?.name.to_string(), reason))
+        });
+        networks.collect()
+    }
+}
+
+fn endpoints_of(snapshot: &Snapshot, network: &Network) -> Vec<EndpointStatus> {
+    let mut endpoints: Vec<_> = snapshot
+        .cluster
+        .endpoints(network.id)
+        .map(|placed| {
+            endpoint_status(snapshot, network, placed.node, placed.endpoint, placed.alive)
+        })
+        .collect();
+    endpoints.sort_by(|a, b| (&a.name, &a.node).cmp(&(&b.name, &b.node)));
+    endpoints
+}
+
+fn find<'a>(cluster: &'a Cluster, text: &str) -> Result<&'a Arc<Network>, Refusal> {
+    cluster.find_network(text).ok_or_else(|| {
+        Refusal::missing(format!("there is no network {text}: weft network ls lists them"))
+    })
+}
+
+/// What a node says of itself.
+fn node_status(member: &Member, me: NodeId) -> Option<NodeStatus> {
+    let node = member.node.as_ref()?;
+    Some(NodeStatus {
+        id: member.id,
+        name: node.name.clone(),
+        state: match member.liveness {
+            Liveness::Alive => NodeLiveness::Alive,
+            Liveness::Suspect => NodeLiveness::Suspect,
+            Liveness::Left => NodeLiveness::Left,
+        },
+        this: member.id == me,
+        draining: node.draining,
+        address: node.address,
+        vtep: node.vtep,
+        version: node.version.clone(),
+        underlay_mtu: node.underlay_mtu,
+        endpoints: 0,
+        rtt_ms: None,
+        relayed: false,
+        sealing: node.sealing.clone(),
+        vxlan: None,
+    })
+}
+
+fn endpoint_status(
+    snapshot: &Snapshot,
+    network: &Network,
+    node: NodeId,
+    endpoint: &Endpoint,
+    alive: bool,
+) -> EndpointStatus {
+    let prefix = |ip| {
+        let length = network.pool_of(ip).map_or(32, |pool| pool.subnet.prefix_len());
+        IpNet::new(ip, length).expect("the length is of the address's own subnet")
+    };
+    let local = snapshot.state.endpoints.by_id.get(&endpoint.id);
+    EndpointStatus {
+        id: endpoint.id,
+        name: endpoint.name.clone(),
+        aliases: endpoint.aliases.clone(),
+        network: network.name.clone(),
+        network_id: network.id,
+        node: label(&snapshot.cluster, node),
+        node_id: node,
+        mac: endpoint.mac,
+        addresses: endpoint.ips().map(prefix).collect(),
+        ifname: local
+            // What an engine calls it inside, the engine does not tell.
+            .filter(|local| node == snapshot.me && !matches!(local.sandbox, Sandbox::Engine(_)))
+            .and_then(|local| local.ifname.clone()),
+        ports: local
+            .filter(|_| node == snapshot.me)
+            .map_or_else(Vec::new, |local| local.ports.clone()),
+        reachable: alive,
+        draining: snapshot
+            .cluster
+            .condition(&Placed { node, endpoint, alive })
+            .is_some_and(|condition| condition.draining),
+        service: endpoint.service.clone(),
+        labels: endpoint.labels.clone(),
+    }
+}
+
+/// A node's name; its short id, which is a label too, where it has not been heard.
+pub(crate) fn label(cluster: &Cluster, node: NodeId) -> Label {
+    cluster.node_name(node).parse().expect("names and short ids are labels")
+}
+
+/// What of `asked` is left once the cluster's domain and the network's name are taken off.
+fn asked_below<'a>(asked: &'a DnsName, network: &Network, domain: &DnsName) -> &'a str {
+    let strip = |text: &'a str, suffix: &str| text.strip_suffix(suffix)?.strip_suffix('.');
+    let text = asked.as_str();
+    let inside = strip(text, domain.as_str()).unwrap_or(text);
+    strip(inside, network.name.as_str()).unwrap_or(inside)
+}
+
+/// What `name` stands for in a network: a declared service, whose name hides endpoints'; else its
+/// endpoints and the ready members of the service that they imply.
+fn answers_to(cluster: &Cluster, network: &Network, name: &str) -> Vec<ResolvedAddress> {
+    let service = |name: &str| cluster.service(network.id, &name.parse().ok()?);
+    let own = service(name);
+    let answer = |address, endpoint: &Label, node: Option<NodeId>| ResolvedAddress {
+        address,
+        network: network.name.clone(),
+        endpoint: endpoint.clone(),
+        node: node.map(|node| label(cluster, node)),
+    };
+    let definition = own.and_then(|own| own.definition());
+    if let Some(own) = own.filter(|_| definition.is_some_and(|own| !own.vips.is_empty())) {
+        return own.vips.iter().map(|ip| answer(*ip, own.name, None)).collect();
+    }
+    let behind = own.or_else(|| service(name.strip_prefix("tasks.")?));
+    let ready = behind.into_iter().flat_map(|service| service.backends());
+    let ready = ready.filter(|backend| backend.state.is_ready());
+    let mut found: BTreeMap<(EndpointId, NodeId), &Endpoint> =
+        ready.map(|backend| ((backend.endpoint.id, backend.node), backend.endpoint)).collect();
+    if definition.is_none() {
+        let named = cluster.endpoints(network.id).filter(|placed| placed.alive);
+        let named = named.filter(|placed| {
+            let names = weft_dns::Entry::endpoint(placed.endpoint).names;
+            names.iter().any(|own| own.as_str() == name)
+        });
+        found.extend(named.map(|placed| ((placed.endpoint.id, placed.node), placed.endpoint)));
+    }
+    let each = found
+        .into_iter()
+        .flat_map(|((_, node), endpoint)| endpoint.ips().map(move |ip| (ip, &endpoint.name, node)));
+    each.map(|(ip, name, node)| answer(ip, name, Some(node))).collect()
+}

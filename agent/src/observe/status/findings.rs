@@ -1,0 +1,515 @@
+//! What an operator should look at.
+
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+
+use time::OffsetDateTime;
+use weft_control::{
+    Snapshot,
+    cluster::Cluster,
+    projection::{LEAST_UNDERLAY_MTU, gateway_ips},
+    state::Orphan,
+};
+use weft_gossip::quic::{FailureReason, LastFailure};
+use weft_model::{Liveness, Network, NodeId};
+
+use super::{Report, label, paths, services::services};
+use crate::{
+    api::{
+        findings::{Found, found},
+        types::{EncryptionStatus, Finding, FindingId, TableStatus},
+    },
+    encryption::findings_of,
+    engines::docker::Handle,
+    membership::tokens::rfc3339,
+};
+
+/// How long a refusal counts after the last one.
+const LATELY: time::Duration = time::Duration::minutes(2);
+
+/// A certificate that is valid for less than this has failed to renew itself several times.
+const RENEWAL_FAILED: time::Duration = time::Duration::days(3);
+
+impl Report {
+    /// Everything that this node has found, the worst first.
+    pub fn findings(&self, encryption: &EncryptionStatus) -> Vec<Finding> {
+        let snapshot = self.snapshot();
+        let Snapshot { me, cluster, .. } = snapshot.as_ref();
+        let (failures, now) = (self.carrier.last_failures(), OffsetDateTime::now_utc());
+        let mut all = Vec::new();
+        all.extend(disk(&snapshot));
+        all.extend(certificate(self.certificate_expires(), now));
+        all.extend(members(cluster, *me));
+        let talks = |node| self.carrier.session(node).is_some();
+        all.extend(agents(cluster, *me, talks, &failures, now));
+        all.extend(self.removal(*me, &failures));
+        all.extend(clock(&failures, now));
+        all.extend(copied(&failures, now));
+        all.extend(self.gossip());
+        all.extend(networks(cluster));
+        all.extend(greedy(cluster));
+        all.extend(services(cluster));
+        all.extend(names(&snapshot));
+        all.extend(orphans(&snapshot));
+        all.extend(disconnected(&snapshot));
+        all.extend(refused_sources(&snapshot, &self.plane.status().borrow()));
+        all.extend(self.unanswered(cluster));
+        all.extend(self.published_ports());
+        all.extend(kernel(&self.tables()));
+        all.extend(self.parents(cluster));
+        all.extend(self.vxlan_paths(&snapshot));
+        all.extend(findings_of(encryption));
+        all.extend(self.docker.iter().flat_map(Handle::findings));
+        if snapshot.state.endpoints.drains_all {
+            all.push(found(
+                FindingId::HostDrained,
+                "this host",
+                "this host is drained: its containers get no new connections",
+                format!("weft drain {} --undo when it shall serve again", cluster.node_name(*me)),
+            ));
+        }
+        let node = label(cluster, *me);
+        let finding = |Found { id, subject, problem, remedy }| Finding {
+            severity: id.severity(),
+            id,
+            node: node.clone(),
+            subject,
+            problem,
+            remedy,
+        };
+        let mut findings: Vec<Finding> = all.into_iter().map(finding).collect();
+        findings.extend(self.docker.iter().flat_map(Handle::peer_findings));
+        findings.sort();
+        findings
+    }
+
+    /// Whether the others have removed this node.
+    fn removal(&self, me: NodeId, failures: &BTreeMap<SocketAddr, LastFailure>) -> Option<Found> {
+        let decided = self.gossip.statements().borrow().removed().contains_key(&me);
+        let refused = failures.values().any(|last| {
+            last.failure.reason == FailureReason::Revoked
+                && last.failure.text.contains(&me.to_string())
+        });
+        (decided || refused).then(|| {
+            found(
+                FindingId::NodeRemoved,
+                "this host",
+                "this node has been removed from the cluster",
+                "to join again, stop the agent, remove its state directory and run weft join",
+            )
+        })
+    }
+
+    /// Records that cannot be what they say: this node's that it did not write, and too many of others.
+    fn gossip(&self) -> Vec<Found> {
+        let twice = (self.gossip.counters().conflicts > 0).then(|| {
+            found(
+                FindingId::IdentityCopied,
+                "this host",
+                "another agent runs with this node's identity, or its state directory was restored",
+                "remove the state directory of a copied host and join it anew, then restart this agent",
+            )
+        });
+        let refused = self.gossip.over_budget().borrow().clone();
+        let refused = refused.into_iter().map(|member| {
+            found(
+                FindingId::NodeOverBudget,
+                format!("node {}", member.node),
+                member.to_string(),
+                "see what runs there, or spread it over more hosts",
+            )
+        });
+        twice.into_iter().chain(refused).collect()
+    }
+
+    /// Ports of this host that services and containers are published at, and others have.
+    fn published_ports(&self) -> Vec<Found> {
+        let status = self.plane.status().borrow().services.clone();
+        let taken = status.host.taken.iter().map(|(port, owner)| {
+            found(
+                FindingId::PortTaken,
+                format!("port {port}"),
+                format!("published port {port} is not open on this host: {owner} has it"),
+                "stop that process, or publish another port",
+            )
+        });
+        taken.collect()
+    }
+
+    /// Networks with containers here whose gateway answers no names.
+    fn unanswered(&self, cluster: &Cluster) -> Vec<Found> {
+        let faults = self.listeners.faults().into_iter().filter_map(|(id, fault)| {
+            let network = cluster.network(id)?;
+            // It may have been served since, when a container was attached.
+            let silent = !self.listeners.is_serving(id, &gateway_ips(network));
+            silent.then(|| {
+                found(
+                    FindingId::NamesUnanswered,
+                    format!("network {}", network.name),
+                    format!(
+                        "network {}: names are not answered on this host: {fault}",
+                        network.name
+                    ),
+                    format!(
+                        "it is tried again; if that is of no use, see who has port 53: ip netns exec {} ss -lunp",
+                        weft_vxlan::namespace_name(id)
+                    ),
+                )
+            })
+        });
+        faults.collect()
+    }
+
+    /// Hosts that plain networks do not reach, or not with packets of full size.
+    fn vxlan_paths(&self, snapshot: &Snapshot) -> Vec<Found> {
+        let paths = Arc::clone(&self.plane.paths().borrow());
+        let peers = self.carrier.peers().into_iter().filter(|peer| !peer.relayed);
+        let seen = peers.map(|peer| (peer.node, peer.address.ip())).collect();
+        let readings =
+            paths::Readings { me: snapshot.me, cluster: &snapshot.cluster, paths: &paths, seen };
+        readings.findings().collect()
+    }
+
+    /// Interfaces that macvlan networks are on and that do not work.
+    fn parents(&self, cluster: &Cluster) -> Vec<Found> {
+        let networks = cluster.networks().filter_map(|network| {
+            let parent = network.options.macvlan?.parent?;
+            let fault = self.parents.fault(parent)?;
+            Some(found(
+                FindingId::NetworkParent,
+                format!("network {}", network.name),
+                format!("network {}: {fault}", network.name),
+                format!("see to {parent}, or remove the network"),
+            ))
+        });
+        networks.collect()
+    }
+}
+
+fn disk(snapshot: &Snapshot) -> Option<Found> {
+    let reason = snapshot.disk_failure.as_ref()?;
+    Some(found(
+        FindingId::StateUnwritable,
+        "this host",
+        format!("the agent's state cannot be written: {reason}"),
+        "free space, or make the directory writable; until then changes on this host are refused",
+    ))
+}
+
+fn certificate(expires: OffsetDateTime, now: OffsetDateTime) -> Option<Found> {
+    (expires - now < RENEWAL_FAILED).then(|| {
+        found(
+            FindingId::CertificateNotRenewed,
+            "this host",
+            format!("this node's certificate ends at {} and was not renewed", rfc3339(expires)),
+            "see that a node with the authority's key (the one that ran weft init) can be reached",
+        )
+    })
+}
+
+/// Clocks that differ: certificates are valid here and not there, or the other way round.
+fn clock(failures: &BTreeMap<SocketAddr, LastFailure>, now: OffsetDateTime) -> Option<Found> {
+    let mut refused = failures.iter().filter(|(_, last)| {
+        last.failure.reason == FailureReason::Clock && (now - last.at).abs() < LATELY
+    });
+    let (address, last) = refused.next()?;
+    let more = match refused.count() {
+        0 => String::new(),
+        more => format!(" (and {more} others)"),
+    };
+    Some(found(
+        FindingId::ClockDiffers,
+        "this host",
+        format!("the clocks of this host and {address}{more} differ: {}", last.failure),
+        "set the clock that is wrong: the certificate is renewed by itself",
+    ))
+}
+
+/// Hosts that run with the identity of another, or with this one's.
+fn copied(failures: &BTreeMap<SocketAddr, LastFailure>, now: OffsetDateTime) -> Vec<Found> {
+    let reasons = [FailureReason::Copied, FailureReason::OwnIdentity];
+    let copies = failures.iter().filter(|(_, last)| {
+        reasons.contains(&last.failure.reason) && (now - last.at).abs() < LATELY
+    });
+    let finding = |(address, last): (&SocketAddr, &LastFailure)| {
+        found(
+            FindingId::IdentityCopied,
+            address.to_string(),
+            format!("two hosts run with one identity: {address} was refused ({})", last.failure),
+            "on the copied host, stop the agent, remove its state directory and run weft join",
+        )
+    };
+    copies.map(finding).collect()
+}
+
+fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
+    let mut all = Vec::new();
+    for member in cluster.members().filter(|member| member.id != me) {
+        let Some(node) = &member.node else { continue };
+        let subject = format!("node {}", node.name);
+        if member.liveness == Liveness::Suspect {
+            all.push(found(
+                FindingId::NodeSilent,
+                &subject,
+                format!("node {} ({}) is not heard", node.name, node.address),
+                format!(
+                    "check its agent and the path to it: weft ping {} shows how far it goes",
+                    node.name
+                ),
+            ));
+        }
+        if node.underlay_mtu < LEAST_UNDERLAY_MTU {
+            all.push(found(
+                FindingId::NodeMtu,
+                &subject,
+                format!(
+                    "node {} says that its underlay takes {} bytes: networks assume {LEAST_UNDERLAY_MTU}",
+                    node.name, node.underlay_mtu
+                ),
+                "raise the MTU of its interface; until then large packets to it are lost",
+            ));
+        }
+        let unknown = member.unknown_keys + member.undecodable;
+        if unknown > 0 {
+            all.push(found(
+                FindingId::NodeNewer,
+                &subject,
+                format!(
+                    "node {} says {unknown} things that this version does not understand",
+                    node.name
+                ),
+                "upgrade this agent",
+            ));
+        }
+    }
+    all
+}
+
+/// Hosts that are up, and whose agents this one does not reach, be it by a relay.
+fn agents(
+    cluster: &Cluster,
+    me: NodeId,
+    talks: impl Fn(NodeId) -> bool,
+    failures: &BTreeMap<SocketAddr, LastFailure>,
+    now: OffsetDateTime,
+) -> Vec<Found> {
+    let others = cluster.members().filter(|member| member.id != me);
+    let others = others.filter(|member| member.liveness == Liveness::Alive);
+    let unreached = others.filter_map(|member| {
+        let node = member.node.as_ref()?;
+        // One attempt may fail by chance, and the next one may have no occasion.
+        let lately = |last: &&LastFailure| last.count > 1 && (now - last.at).abs() < LATELY;
+        let last = failures.get(&node.address).filter(lately)?;
+        let silent = [FailureReason::Timeout, FailureReason::Unreachable, FailureReason::Closed];
+        (silent.contains(&last.failure.reason) && !talks(member.id)).then(|| {
+            found(
+                FindingId::AgentUnreachable,
+                format!("node {}", node.name),
+                format!(
+                    "the agent of {} is not reached at {}: {}; its containers go on, and news of them is missing",
+                    node.name, node.address, last.failure
+                ),
+                format!(
+                    "start it, and let UDP port {} in on both hosts",
+                    node.address.port()
+                ),
+            )
+        })
+    });
+    unreached.collect()
+}
+
+fn networks(cluster: &Cluster) -> Vec<Found> {
+    let conflict = |network: &Network| {
+        let other = cluster.conflict(network.id)?;
+        Some(found(
+            FindingId::NetworkDisabled,
+            format!("network {}", network.id.short()),
+            format!(
+                "network {} ({}) is disabled, because {} ({}) has its name or VNI",
+                network.name,
+                network.id.short(),
+                other.name,
+                other.id.short()
+            ),
+            format!("weft network rm {} or {}", network.id.short(), other.id.short()),
+        ))
+    };
+    cluster.networks().filter_map(|network| conflict(network)).collect()
+}
+
+/// Members that ask for more addresses than one host may have unused.
+fn greedy(cluster: &Cluster) -> Vec<Found> {
+    let refused = |network: &Network| {
+        let refused = cluster.refused(network);
+        let network = network.name.clone();
+        refused.into_iter().map(move |(node, count)| {
+            let name = cluster.node_name(node);
+            found(
+                FindingId::NodeOverBudget,
+                format!("node {name}"),
+                format!(
+                    "node {name} leaves unused what it has of network {network}, and asks for {count} more \
+                     blocks and addresses: refused"
+                ),
+                "see what runs there; weft node rm removes it",
+            )
+        })
+    };
+    cluster.networks().flat_map(|network| refused(network)).collect()
+}
+
+/// Containers that an earlier identity of this host has attached.
+fn orphans(snapshot: &Snapshot) -> Vec<Found> {
+    let orphans = snapshot.state.endpoints.orphans.values();
+    let finding = |orphan: &Orphan| {
+        let ips: Vec<_> = orphan.ips.iter().map(ToString::to_string).collect();
+        let network = match snapshot.cluster.network(orphan.network) {
+            Some(network) => network.name.to_string(),
+            None => orphan.network.short(),
+        };
+        found(
+            FindingId::ContainerUnknown,
+            format!("container {}", orphan.container),
+            format!(
+                "a container runs at {} in network {network} ({}) that was attached before this node's \
+                 state was lost: its name is lost, too",
+                ips.join(" and "),
+                orphan.container
+            ),
+            "remove this host's earlier identity (weft node rm), then attach the container again (weft \
+             attach) or restart it; until then it goes on, and its address is kept for it",
+        )
+    };
+    orphans.map(finding).collect()
+}
+
+/// Containers of engines, which take any name, by whose name nobody can ask.
+fn names(snapshot: &Snapshot) -> Vec<Found> {
+    let endpoints = snapshot.state.endpoints.by_id.values().map(|local| &local.endpoint);
+    let unfit = endpoints.filter_map(|endpoint| {
+        let why = weft_dns::why_never_asked(endpoint.name.as_str())?;
+        Some(found(
+            FindingId::NameNeverAsked,
+            format!("container {}", endpoint.name),
+            format!("container {} is not found by its name: {why}", endpoint.name),
+            "give it another name, or an alias in its network",
+        ))
+    });
+    unfit.collect()
+}
+
+/// Running containers that have lost their interface and cannot get it back.
+fn disconnected(snapshot: &Snapshot) -> Vec<Found> {
+    let lost = snapshot.disconnected.iter().filter_map(|(id, why)| {
+        let name = &snapshot.state.endpoints.get(*id)?.endpoint.name;
+        Some(found(
+            FindingId::ContainerDisconnected,
+            format!("container {name}"),
+            format!(
+                "container {name} runs without its interface, which cannot be made again: {why}"
+            ),
+            "it is tried again every 10 s; restart the container if the reason stays",
+        ))
+    });
+    lost.collect()
+}
+
+/// Containers that route for others, or take addresses by themselves, without the label for it.
+fn refused_sources(snapshot: &Snapshot, plane: &weft_vxlan::Status) -> Vec<Found> {
+    let foreign = plane.networks.values().flat_map(|network| &network.seen.foreign);
+    let refused = foreign.filter_map(|(id, ip)| {
+        let endpoint = &snapshot.state.endpoints.get(*id)?.endpoint;
+        let network = snapshot.cluster.network(endpoint.network)?;
+        let label = match network.pool_of(*ip) {
+            Some(pool) if pool.is_auxiliary(*ip) => format!("weft.floating={ip}"),
+            // It had the address a while ago, or has it in another network.
+            _ if snapshot.cluster.networks().any(|any| any.pool_of(*ip).is_some()) => return None,
+            _ => "weft.forward=true".to_owned(),
+        };
+        let name = &endpoint.name;
+        Some(found(
+            FindingId::SourceRefused,
+            format!("container {name}"),
+            format!(
+                "packets of container {name} from {ip} are dropped in network {}: it is not its own",
+                network.name
+            ),
+            format!("if it is to send from there, start it with the label {label}"),
+        ))
+    });
+    refused.collect()
+}
+
+/// Tables of the kernel that are not as they shall be.
+fn kernel(tables: &[TableStatus]) -> Vec<Found> {
+    let failed = tables.iter().filter_map(|table| {
+        let error = table.error.as_ref()?;
+        let place = match &table.network {
+            Some(network) => format!("network {network}"),
+            None => "this host".to_owned(),
+        };
+        Some(found(
+            FindingId::KernelTable,
+            format!("{} of {place}", table.table),
+            format!("{place}: the kernel's {} are not as they shall be: {error}", table.table),
+            "it is tried again; see what else changes them, or what the kernel lacks",
+        ))
+    });
+    failed.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use time::macros::datetime;
+    use weft_control::fixture::{Builder, network, node_id};
+    use weft_gossip::quic::Failure;
+
+    use super::*;
+
+    #[test]
+    fn a_certificate_that_was_not_renewed_is_found_days_before_it_ends() {
+        let now = datetime!(2026-12-17 12:00 UTC);
+        assert!(certificate(now + time::Duration::days(4), now).is_none());
+        let found = certificate(now + time::Duration::days(2), now).unwrap();
+        assert_eq!(found.id, FindingId::CertificateNotRenewed);
+        assert!(found.problem.contains("2026-12-19"), "{found:?}");
+    }
+
+    #[test]
+    fn an_agent_that_does_not_answer_on_a_host_that_is_up_is_found() {
+        let cluster = Builder::default().node(1).node(2).build();
+        let now = datetime!(2026-12-17 12:00 UTC);
+        let failure = Failure { reason: FailureReason::Timeout, text: "no answer".into() };
+        let failures = |count| {
+            let last = LastFailure { failure: failure.clone(), at: now, count };
+            BTreeMap::from([("192.0.2.2:6790".parse().unwrap(), last)])
+        };
+        let found = |talks: bool, count, later| {
+            let now = now + time::Duration::minutes(later);
+            agents(&cluster, node_id(1), |_| talks, &failures(count), now).len()
+        };
+        assert_eq!(found(false, 2, 0), 1);
+        assert_eq!([found(true, 2, 0), found(false, 1, 0), found(false, 2, 3)], [0; 3]);
+    }
+
+    #[test]
+    fn a_silent_member_and_two_networks_of_one_name_are_found_and_a_healthy_cluster_has_nothing() {
+        let app = network(1, "app");
+        let healthy = || Builder::default().node(1).node(2).network(1, &app);
+        let found = |cluster: &Cluster| {
+            let mut all = members(cluster, node_id(1));
+            all.extend(networks(cluster));
+            all.extend(services(cluster));
+            all
+        };
+        assert_eq!(found(&healthy().build()), []);
+        let silent = healthy().change(2, |member| member.liveness = Liveness::Suspect).build();
+        assert!(found(&silent)[0].problem.starts_with("node h2"));
+        let narrow = healthy().change_node(2, |node| node.underlay_mtu = 600).build();
+        assert!(found(&narrow)[0].problem.starts_with("node h2 says"));
+        let mut twin = network(2, "app");
+        twin.vni = 7000.try_into().unwrap();
+        let double = found(&healthy().network(2, &twin).build());
+        assert!(double[0].problem.contains("is disabled"), "{double:?}");
+    }
+}

@@ -1,0 +1,249 @@
+//! What probes have found of the way of plain networks between hosts.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use time::OffsetDateTime;
+use weft_control::cluster::Cluster;
+use weft_model::NodeId;
+use weft_vxlan::{VxlanPath, VxlanPathState, VxlanPaths};
+
+use crate::{
+    api::{
+        findings::{Found, found},
+        types::{self, FindingId},
+    },
+    membership::tokens::rfc3339,
+};
+
+pub(super) fn status(path: &VxlanPath) -> types::VxlanPath {
+    types::VxlanPath {
+        state: path.state.as_str().into(),
+        since: rfc3339(OffsetDateTime::now_utc() - path.since.elapsed()),
+        rtt_ms: path.rtt.map(|rtt| rtt.as_secs_f64() * 1e3),
+        loss_percent: path.loss_percent,
+        path_mtu: path.path_mtu,
+    }
+}
+
+/// What the findings come from.
+pub(super) struct Readings<'a> {
+    pub(super) me: NodeId,
+    pub(super) cluster: &'a Cluster,
+    pub(super) paths: &'a VxlanPaths,
+    /// Where the packets of other agents come from: not from their own addresses behind a NAT.
+    pub(super) seen: BTreeMap<NodeId, IpAddr>,
+}
+
+/// Hosts with the same fault are one finding.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+enum Fault {
+    BehindNat,
+    NotReceived,
+    NotDelivered,
+    Narrow { link_mtu: u16, path_mtu: u16 },
+}
+
+impl Readings<'_> {
+    pub(super) fn findings(&self) -> impl Iterator<Item = Found> {
+        let mut faults: BTreeMap<Fault, Vec<(NodeId, VxlanPath)>> = BTreeMap::new();
+        // A host that is not heard at all is a finding of its own.
+        for (&node, path) in self.paths.iter().filter(|(node, _)| self.cluster.is_alive(**node)) {
+            if let Some(fault) = self.fault(node, path) {
+                faults.entry(fault).or_default().push((node, *path));
+            }
+        }
+        faults.into_iter().map(|(fault, hosts)| self.finding(fault, &hosts))
+    }
+
+    fn fault(&self, node: NodeId, path: &VxlanPath) -> Option<Fault> {
+        let seen = self.seen.get(&node);
+        match path.state {
+            VxlanPathState::Unknown => None,
+            VxlanPathState::Works => path
+                .narrow
+                .then_some(Fault::Narrow { link_mtu: path.link_mtu, path_mtu: path.path_mtu }),
+            VxlanPathState::NotReceived | VxlanPathState::NotDelivered
+                if seen.is_some_and(|seen| *seen != path.vtep.ip()) =>
+            {
+                Some(Fault::BehindNat)
+            }
+            VxlanPathState::NotReceived => Some(Fault::NotReceived),
+            VxlanPathState::NotDelivered => Some(Fault::NotDelivered),
+        }
+    }
+
+    fn finding(&self, fault: Fault, hosts: &[(NodeId, VxlanPath)]) -> Found {
+        let nodes: BTreeSet<_> = hosts.iter().map(|(node, _)| *node).collect();
+        let names = list(nodes.iter().map(|node| self.cluster.node_name(*node)));
+        let addresses = list(hosts.iter().map(|(_, path)| path.vtep.to_string()));
+        let port = hosts.first().map_or(0, |(_, path)| path.port);
+        let own = self.cluster.node(self.me).map(|node| node.vtep.to_string());
+        let own = own.unwrap_or_else(|| "this host".into());
+        let unreached = format!("{} not reach {names}", self.networks(&nodes));
+        let (id, problem, remedy) = match fault {
+            Fault::BehindNat => {
+                let seen = list(hosts.iter().filter_map(|(node, _)| self.seen.get(node)));
+                (
+                    FindingId::VxlanNat,
+                    format!(
+                        "{unreached}: between {own} and {addresses} is a NAT (packets come from {seen})"
+                    ),
+                    "encrypted networks work through a NAT: create the network with --encrypted"
+                        .into(),
+                )
+            }
+            Fault::NotReceived => (
+                FindingId::VxlanUnreachable,
+                format!("{unreached}: no VXLAN packet from {addresses} arrives at this host"),
+                format!(
+                    "let UDP port {port} in from {addresses}, here and at firewalls between the hosts; \
+                     if there is a NAT between them, create the network with --encrypted"
+                ),
+            ),
+            Fault::NotDelivered => (
+                FindingId::VxlanUnreachable,
+                format!(
+                    "{unreached}: VXLAN packets from this host do not arrive at {addresses}, while those from there arrive here"
+                ),
+                format!(
+                    "let UDP port {port} in from {own}, on {names} and at firewalls between the hosts"
+                ),
+            ),
+            Fault::Narrow { link_mtu, path_mtu } => (
+                FindingId::VxlanNarrow,
+                match path_mtu < link_mtu {
+                    true => format!(
+                        "the path to {names} takes packets of {path_mtu} bytes, and the interfaces {link_mtu}: networks follow the path"
+                    ),
+                    false => format!(
+                        "packets of {link_mtu} bytes to {names} are lost on the way: the path is being measured"
+                    ),
+                },
+                format!(
+                    "have every hop between the hosts take {link_mtu} bytes, or set the MTU of the interfaces to what the path takes"
+                ),
+            ),
+        };
+        found(id, format!("node {names}"), problem, remedy)
+    }
+
+    /// The plain networks that this node shares with some of `nodes`, as the subject of "not".
+    fn networks(&self, nodes: &BTreeSet<NodeId>) -> String {
+        let plain = self.cluster.networks().filter(|n| !n.encrypted && !n.driver.is_local());
+        let shared = plain.filter(|network| {
+            let carriers = self.cluster.carriers(network.id);
+            carriers.contains(&self.me) && !carriers.is_disjoint(nodes)
+        });
+        let names: Vec<_> = shared.map(|network| network.name.to_string()).collect();
+        match names.len() {
+            1 => format!("network {} does", names[0]),
+            _ => format!("networks {} do", list(names)),
+        }
+    }
+}
+
+/// The first few of `items`, and how many more there are.
+fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
+    let mut items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
+    let more = items.len().saturating_sub(MOST_NAMED);
+    if more > 0 {
+        items.truncate(MOST_NAMED);
+        items.push(format!("{more} more"));
+    }
+    let last = items.pop().unwrap_or_default();
+    match items.is_empty() {
+        true => last,
+        false => format!("{} and {last}", items.join(", ")),
+    }
+}
+
+/// How many hosts or networks a finding names.
+const MOST_NAMED: usize = 5;
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, Instant};
+
+    use weft_control::fixture::{Builder, network, node_id};
+
+    use super::*;
+
+    fn path(n: u8, state: VxlanPathState) -> (NodeId, VxlanPath) {
+        let path = VxlanPath {
+            vtep: IpAddr::from([192, 0, 2, n]).into(),
+            port: 4789,
+            state,
+            since: Instant::now(),
+            rtt: Some(Duration::from_micros(200)),
+            loss_percent: 0,
+            link_mtu: 1500,
+            path_mtu: 1500,
+            narrow: false,
+        };
+        (node_id(n), path)
+    }
+
+    fn findings(paths: &VxlanPaths, seen: &[(u8, [u8; 4])]) -> Vec<(String, String)> {
+        let app = network(1, "app");
+        let cluster = (1..=9).fold(Builder::default(), Builder::node).network(1, &app);
+        let cluster = (1..=9).fold(cluster, |cluster, n| {
+            cluster.endpoint(n, &app, &format!("c{n}"), &format!("10.1.0.{n}"))
+        });
+        let cluster = cluster.build();
+        let seen = seen.iter().map(|(n, ip)| (node_id(*n), IpAddr::from(*ip))).collect();
+        let readings = Readings { me: node_id(1), cluster: &cluster, paths, seen };
+        readings.findings().map(|found| (found.problem, found.remedy)).collect()
+    }
+
+    #[test]
+    fn a_path_that_works_is_no_finding_and_nor_is_one_that_is_not_known_yet() {
+        let paths = [path(2, VxlanPathState::Works), path(3, VxlanPathState::Unknown)].into();
+        assert_eq!(findings(&paths, &[]), []);
+    }
+
+    #[test]
+    fn a_host_that_is_not_reached_is_named_with_the_direction_and_the_port() {
+        for (state, problem, remedy) in [
+            (
+                VxlanPathState::NotReceived,
+                "network app does not reach h2: no VXLAN packet from 192.0.2.2 arrives",
+                "let UDP port 4789 in from 192.0.2.2",
+            ),
+            (
+                VxlanPathState::NotDelivered,
+                "network app does not reach h2: VXLAN packets from this host do not arrive at 192.0.2.2",
+                "let UDP port 4789 in from 192.0.2.1, on h2",
+            ),
+        ] {
+            let found = findings(&[path(2, state)].into(), &[(2, [192, 0, 2, 2])]);
+            assert!(found[0].0.starts_with(problem) && found[0].1.starts_with(remedy), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn a_host_behind_a_nat_is_told_to_encrypt() {
+        let paths = [path(2, VxlanPathState::NotReceived)].into();
+        let found = findings(&paths, &[(2, [198, 51, 100, 7])]);
+        assert!(found[0].0.contains("is a NAT (packets come from 198.51.100.7)"), "{found:?}");
+        assert!(found[0].1.contains("--encrypted"), "{found:?}");
+    }
+
+    #[test]
+    fn many_hosts_with_one_fault_are_one_finding() {
+        let paths = (2..=9).map(|n| path(n, VxlanPathState::NotReceived)).collect();
+        let found = findings(&paths, &[]);
+        assert_eq!(found.len(), 1);
+        assert!(found[0].0.contains("reach h2, h3, h4, h5, h6 and 3 more:"), "{found:?}");
+    }
+
+    #[test]
+    fn a_narrow_hop_is_told_with_both_sizes() {
+        let (node, wide) = path(2, VxlanPathState::Works);
+        let of = |path_mtu| [(node, VxlanPath { path_mtu, narrow: true, ..wide })].into();
+        assert!(findings(&of(1500), &[])[0].0.contains("is being measured"));
+        assert!(findings(&of(1400), &[])[0].0.contains("takes packets of 1400 bytes"));
+    }
+}

@@ -1,0 +1,340 @@
+//! The API server: JSON over HTTP on the agent's Unix socket.
+//!
+//! This is the agent's top layer. Handlers send changes to the [`control`](crate::control) task
+//! and answer queries from [`observe`](crate::observe).
+
+mod diagnosis;
+pub(crate) mod extract;
+#[cfg(test)]
+pub(crate) mod openapi;
+mod policies;
+pub(crate) mod routes;
+mod services;
+mod socket;
+
+pub use socket::{SocketError, bind};
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use axum::{
+    Json, Router,
+    extract::{Path, State},
+    http::{StatusCode, Uri, header::CONTENT_TYPE},
+    response::{IntoResponse, Response},
+    routing::get,
+};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use weft_model::EndpointId;
+
+use super::{
+    api::types::{
+        Attach, Attached, AuthorityStatus, CreateNetwork, CreateToken, CreatedToken, Drain,
+        DrainStatus, EndpointStatus, Expose, IssuerRequest, IssuerStatus, NetworkStatus,
+        NodeStatus, Problem, Resolved, Sandbox, Status, TokenStatus,
+    },
+    server::{
+        extract::{Body, Created, Params, Refused},
+        routes::routes,
+    },
+};
+use crate::{
+    control::Control,
+    engines::docker::Handle,
+    health::drain::Drains,
+    membership::{decisions::Decisions, tokens::Tokens},
+    observe::{diagnosis::Diagnosis, events::Events, scrape, status::Report},
+};
+use weft_control::refusal::{Refusal, RefusalKind};
+
+/// What the API's handlers work with.
+#[derive(Clone)]
+pub struct Api {
+    pub control: Control,
+    pub tokens: Arc<Tokens>,
+    pub decisions: Arc<Decisions>,
+    pub report: Report,
+    /// Absent where Docker is switched off.
+    pub docker: Option<Handle>,
+    pub drains: Drains,
+    pub diagnosis: Diagnosis,
+    pub events: Events,
+}
+
+type Answer<T> = Result<Json<T>, Refused>;
+
+/// All that the agent's socket answers, but for metrics.
+pub fn router(api: Api) -> Router {
+    let discovery = scrape::routes().with_state(api.report.clone());
+    routes()
+        .merge(services::routes())
+        .merge(diagnosis::routes())
+        .merge(policies::routes())
+        .route("/v1/openapi.json", get(description))
+        .fallback(no_such_path)
+        .method_not_allowed_fallback(no_such_method)
+        .with_state(api)
+        .merge(discovery)
+}
+
+routes! { Api;
+    "/v1/status": get status;
+    "/v1/nodes": get nodes;
+    "/v1/nodes/{node}": delete remove_node;
+    "/v1/issuers": get issuers, post appoint_issuer;
+    "/v1/issuers/dismiss": post dismiss_issuer;
+    "/v1/authorities": get authorities, post replace_authority;
+    "/v1/networks": get networks, post create_network;
+    "/v1/networks/{network}": get network, delete remove_network;
+    "/v1/docker/networks": post create_docker_network;
+    "/v1/endpoints": get endpoints, post attach;
+    "/v1/endpoints/{endpoint}": get endpoint, delete detach;
+    "/v1/drain": get draining, post drain;
+    "/v1/drain/undo": post undo_drain;
+    "/v1/drain/stop": post stop_drained;
+    "/v1/exposures": get exposures, post expose;
+    "/v1/exposures/{network}": delete hide;
+    "/v1/resolve": get resolve;
+    "/v1/tokens": get tokens, post create_token;
+    "/v1/tokens/{token}": delete remove_token;
+}
+
+#[cfg(test)]
+pub(super) fn describe_all(description: &mut openapi::Description) {
+    for describe in [describe, services::describe, diagnosis::describe, policies::describe] {
+        describe(description);
+    }
+}
+
+/// The API in OpenAPI 3.1: a test writes the file, see `openapi.rs`.
+async fn description() -> impl IntoResponse {
+    ([(CONTENT_TYPE, "application/json")], include_str!("../../docs/openapi.json"))
+}
+
+async fn status(State(api): State<Api>) -> Json<Status> {
+    Json(api.report.status())
+}
+
+async fn nodes(State(api): State<Api>) -> Json<Vec<NodeStatus>> {
+    Json(api.report.nodes())
+}
+
+async fn remove_node(State(api): State<Api>, Path(node): Path<String>) -> Answer<()> {
+    Ok(Json(api.decisions.remove(&node).await?))
+}
+
+async fn issuers(State(api): State<Api>) -> Json<Vec<IssuerStatus>> {
+    Json(api.decisions.issuers())
+}
+
+async fn appoint_issuer(State(api): State<Api>, Body(request): Body<IssuerRequest>) -> Answer<()> {
+    Ok(Json(api.decisions.appoint(&request).await?))
+}
+
+async fn dismiss_issuer(State(api): State<Api>, Body(request): Body<IssuerRequest>) -> Answer<()> {
+    Ok(Json(api.decisions.dismiss_issuer(&request).await?))
+}
+
+async fn authorities(State(api): State<Api>) -> Answer<Vec<AuthorityStatus>> {
+    Ok(Json(api.decisions.authorities().await?))
+}
+
+async fn replace_authority(State(api): State<Api>) -> Answer<()> {
+    Ok(Json(api.decisions.replace_authority().await?))
+}
+
+async fn networks(State(api): State<Api>) -> Answer<Vec<NetworkStatus>> {
+    Ok(Json(api.report.networks().await?))
+}
+
+async fn network(State(api): State<Api>, Path(network): Path<String>) -> Answer<NetworkStatus> {
+    Ok(Json(api.report.network(&network).await?))
+}
+
+async fn create_network(
+    State(api): State<Api>,
+    Body(request): Body<CreateNetwork>,
+) -> Result<Created<NetworkStatus>, Refused> {
+    let id = api.control.create_network(request).await?;
+    Ok(Created(api.report.network(&id.to_string()).await?))
+}
+
+async fn create_docker_network(
+    State(api): State<Api>,
+    Body(request): Body<CreateNetwork>,
+) -> Result<Created<NetworkStatus>, Refused> {
+    let docker = api.docker.as_ref().ok_or_else(|| {
+        Refusal::missing(
+            "this agent does not serve Docker: set docker = true, or ask the agent of a host with Docker",
+        )
+    })?;
+    if request.driver.is_local() {
+        let driver = request.driver;
+        let message = format!(
+            "a network with driver {driver} is of one host alone, and this makes one in every host's Docker: docker network create -d {driver} makes one of Docker's own"
+        );
+        return Err(Refusal::field("driver", message).into());
+    }
+    let id = docker.create_everywhere(request).await?;
+    Ok(Created(api.report.network(&id.to_string()).await?))
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Removal {
+    #[serde(default)]
+    force: bool,
+}
+
+async fn remove_network(
+    State(api): State<Api>,
+    Path(network): Path<String>,
+    Params(removal): Params<Removal>,
+) -> Answer<()> {
+    Ok(Json(api.control.remove_network(network, removal.force).await?))
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Selection {
+    /// Those of this host alone, also those that come or go at this moment.
+    #[serde(default)]
+    here: bool,
+    /// `KEY` or `KEY=VALUE`.
+    label: Option<String>,
+}
+
+async fn endpoints(
+    State(api): State<Api>,
+    Params(Selection { here, label }): Params<Selection>,
+) -> Json<Vec<EndpointStatus>> {
+    let mut endpoints = match here {
+        true => api.report.endpoints_here(),
+        false => api.report.endpoints(),
+    };
+    if let Some(label) = label {
+        endpoints.retain(|endpoint| match label.split_once('=') {
+            Some((key, value)) => endpoint.labels.get(key).is_some_and(|own| own == value),
+            None => endpoint.labels.contains_key(&label),
+        });
+    }
+    Json(endpoints)
+}
+
+async fn endpoint(State(api): State<Api>, Path(endpoint): Path<String>) -> Answer<Attached> {
+    Ok(Json(api.report.attached(endpoint_id(&endpoint)?)?))
+}
+
+fn endpoint_id(text: &str) -> Result<EndpointId, Refusal> {
+    text.parse().map_err(|error| {
+        Refusal::new(RefusalKind::Invalid, format!("{error}: weft ps --format json shows ids"))
+    })
+}
+
+async fn attach(
+    State(api): State<Api>,
+    Body(request): Body<Attach>,
+) -> Result<Created<Attached>, Refused> {
+    match &request.sandbox {
+        Sandbox::Pid(_) | Sandbox::Path(_) => {}
+        Sandbox::Engine(path) => {
+            let path = path.display();
+            let why = format!("engine {path} is for container engines alone: give pid or path");
+            return Err(Refusal::field("sandbox", why).into());
+        }
+        Sandbox::Host => {
+            let why = "the host is put on a network by POST /v1/exposures: give pid or path";
+            return Err(Refusal::field("sandbox", why).into());
+        }
+    }
+    let id = api.control.attach(request).await?;
+    Ok(Created(api.report.attached(id)?))
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Detachment {
+    network: Option<String>,
+}
+
+async fn detach(
+    State(api): State<Api>,
+    Path(endpoint): Path<String>,
+    Params(Detachment { network }): Params<Detachment>,
+) -> Answer<()> {
+    Ok(Json(api.control.detach(endpoint, network).await?))
+}
+
+async fn draining(State(api): State<Api>) -> Answer<Vec<DrainStatus>> {
+    Ok(Json(api.drains.list().await?))
+}
+
+async fn drain(State(api): State<Api>, Body(request): Body<Drain>) -> Answer<Vec<DrainStatus>> {
+    Ok(Json(api.drains.begin(&request).await?))
+}
+
+async fn undo_drain(
+    State(api): State<Api>,
+    Body(request): Body<Drain>,
+) -> Answer<BTreeSet<EndpointId>> {
+    Ok(Json(api.drains.undo(&request).await?))
+}
+
+async fn stop_drained(State(api): State<Api>, Body(request): Body<Drain>) -> Answer<()> {
+    Ok(Json(api.drains.stop(&request).await?))
+}
+
+async fn exposures(State(api): State<Api>) -> Json<Vec<EndpointStatus>> {
+    Json(api.report.exposures())
+}
+
+async fn expose(
+    State(api): State<Api>,
+    Body(Expose { network, addresses }): Body<Expose>,
+) -> Answer<Attached> {
+    let id = api.control.expose(network, addresses).await?;
+    Ok(Json(api.report.attached(id)?))
+}
+
+async fn hide(State(api): State<Api>, Path(network): Path<String>) -> Answer<()> {
+    Ok(Json(api.control.hide(network).await?))
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Question {
+    name: String,
+    network: Option<String>,
+}
+
+async fn resolve(
+    State(api): State<Api>,
+    Params(Question { name, network }): Params<Question>,
+) -> Answer<Resolved> {
+    Ok(Json(api.report.resolve(&name, network.as_deref())?))
+}
+
+async fn tokens(State(api): State<Api>) -> Answer<Vec<TokenStatus>> {
+    Ok(Json(api.tokens.list()?))
+}
+
+async fn create_token(
+    State(api): State<Api>,
+    Body(request): Body<CreateToken>,
+) -> Result<Created<CreatedToken>, Refused> {
+    Ok(Created(api.tokens.create(&request)?))
+}
+
+async fn remove_token(State(api): State<Api>, Path(token): Path<String>) -> Answer<()> {
+    Ok(Json(api.tokens.remove(&token)?))
+}
+
+async fn no_such_path(uri: Uri) -> Refused {
+    Refusal::missing(format!("there is nothing at {}: see docs/api.md", uri.path())).into()
+}
+
+async fn no_such_method(uri: Uri) -> Response {
+    let error = format!("{} does not take this method: see docs/api.md", uri.path());
+    let problem = Problem { error, field: None };
+    (StatusCode::METHOD_NOT_ALLOWED, Json(problem)).into_response()
+}

@@ -1,0 +1,146 @@
+//! What finds faults: `weft ping`, `trace`, `why`, `check`, `events`, `bundle`.
+
+use std::time::Duration;
+
+use axum::{
+    Json,
+    extract::{Path, RawQuery, State},
+};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::Value;
+use weft_control::refusal::Refusal;
+use weft_model::{NodeId, Protocol};
+
+use super::{Answer, Api, endpoint_id};
+use crate::{
+    api::types::{ContainerTraffic, Event, Step, Why},
+    observe::diagnosis::Port,
+    server::{extract::Params, routes::routes},
+};
+
+/// How long a request may wait for an event.
+const LONGEST_WAIT: u64 = 60;
+
+routes! { Api;
+    "/v1/ping": get ping;
+    "/v1/trace": get trace;
+    "/v1/why": get why;
+    "/v1/check": get check;
+    "/v1/look": get look;
+    "/v1/underlay": get underlay;
+    "/v1/events": get events;
+    "/v1/traffic": get traffic;
+    "/v1/nodes/{node}/{*path}": get ask_node;
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Ping {
+    target: String,
+    from: Option<String>,
+}
+
+async fn ping(
+    State(api): State<Api>,
+    Params(Ping { target, from }): Params<Ping>,
+) -> Answer<Vec<Step>> {
+    Ok(Json(api.diagnosis.ping(&target, from.as_deref()).await?))
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Trace {
+    from: String,
+    to: String,
+    port: Option<u16>,
+    protocol: Option<Protocol>,
+}
+
+async fn trace(State(api): State<Api>, Params(asked): Params<Trace>) -> Answer<Vec<Step>> {
+    let port = with_protocol(asked.port, asked.protocol);
+    Ok(Json(api.diagnosis.trace(&asked.from, &asked.to, port).await?))
+}
+
+fn with_protocol(port: Option<u16>, protocol: Option<Protocol>) -> Option<Port> {
+    Some((protocol.unwrap_or(Protocol::Tcp), port?))
+}
+
+async fn traffic(State(api): State<Api>) -> Json<Vec<ContainerTraffic>> {
+    Json(api.report.traffic().await)
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Name {
+    name: String,
+}
+
+async fn why(State(api): State<Api>, Params(Name { name }): Params<Name>) -> Answer<Why> {
+    Ok(Json(api.report.why(&name)?))
+}
+
+async fn check(State(api): State<Api>) -> Json<Vec<Step>> {
+    Json(api.diagnosis.check().await)
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Look {
+    endpoint: String,
+    port: Option<u16>,
+    protocol: Option<Protocol>,
+}
+
+async fn look(State(api): State<Api>, Params(asked): Params<Look>) -> Answer<Vec<Step>> {
+    let port = with_protocol(asked.port, asked.protocol);
+    Ok(Json(api.diagnosis.look(endpoint_id(&asked.endpoint)?, port).await?))
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Way {
+    node: NodeId,
+}
+
+async fn underlay(State(api): State<Api>, Params(Way { node }): Params<Way>) -> Answer<Vec<Step>> {
+    Ok(Json(api.diagnosis.underlay(node).await?))
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Since {
+    #[serde(default)]
+    after: u64,
+    /// Seconds.
+    #[serde(default)]
+    wait: u64,
+}
+
+async fn events(
+    State(api): State<Api>,
+    Params(Since { after, wait }): Params<Since>,
+) -> Json<Vec<Event>> {
+    let patience = Duration::from_secs(wait.min(LONGEST_WAIT));
+    Json(api.events.since(after, patience).await)
+}
+
+/// What the API of another node tells at `/v1/PATH`.
+async fn ask_node(
+    State(api): State<Api>,
+    Path((node, path)): Path<(String, String)>,
+    RawQuery(query): RawQuery,
+) -> Answer<Value> {
+    let snapshot = api.report.snapshot();
+    let nodes = api.report.nodes();
+    let named = |name: &str, id: NodeId| name == node || id.to_string() == node;
+    let found = nodes.iter().find(|its| named(its.name.as_str(), its.id));
+    let found = found.ok_or_else(|| {
+        Refusal::missing(format!("there is no node {node}: weft nodes lists them"))
+    })?;
+    if found.this {
+        return Err(Refusal::missing(format!("{node} is this node: ask it at /v1/{path}")).into());
+    }
+    let query = query.map_or_else(String::new, |query| format!("?{query}"));
+    Ok(Json(api.diagnosis.read(&snapshot, found.id, &format!("/v1/{path}{query}")).await?))
+}

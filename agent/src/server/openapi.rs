@@ -1,0 +1,229 @@
+//! Writes `docs/openapi.json`, the API in OpenAPI 3.1: operations from the tables of routes, schemas from the
+//! types that the handlers take and answer, and the words about answers from `docs/api.md`.
+
+use std::{collections::BTreeMap, env, fs};
+
+use axum::{
+    Json,
+    extract::{Path, RawQuery, State},
+    http::HeaderMap,
+};
+use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings};
+use serde_json::{Value, json};
+
+use super::{
+    self,
+    extract::{Body, Created, Params, Refused},
+};
+use crate::{api::types::Problem, observe::scrape};
+
+#[test]
+fn the_document_says_what_the_handlers_take_and_answer() {
+    let mut description = Description::new(include_str!("../../../docs/api.md"));
+    super::describe_all(&mut description);
+    scrape::describe(&mut description);
+    let text = description.finish();
+
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/openapi.json");
+    if env::var_os("WEFT_WRITE_OPENAPI").is_some() {
+        fs::write(path, &text).unwrap();
+    }
+    let written = fs::read_to_string(path).unwrap();
+    let changed = text.lines().zip(written.lines()).find(|(now, then)| now != then);
+    assert!(
+        written == text,
+        "make openapi writes docs/openapi.json anew; it differs in {changed:?}"
+    );
+}
+
+/// The document while it is put together.
+pub(crate) struct Description {
+    schemas: SchemaGenerator,
+    paths: BTreeMap<String, BTreeMap<&'static str, Value>>,
+    /// What `METHOD PATH` answers, in words.
+    answers: BTreeMap<String, String>,
+}
+
+impl Description {
+    /// `page` has a table of which the rows begin with the method and the path, and end with the answer.
+    fn new(page: &str) -> Self {
+        let settings = SchemaSettings::draft2020_12();
+        let settings = settings.with(|its| its.definitions_path = "/components/schemas".into());
+        let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.strip_suffix(" |"));
+        let answers = rows.filter_map(|row| {
+            let (operation, rest) = row.split_once("` | ")?;
+            let (_, answer) = rest.rsplit_once("| ")?;
+            let is_operation = operation.contains(" /v1/") && operation != "GET /v1/openapi.json";
+            is_operation.then(|| (operation.to_owned(), without_links(answer)))
+        });
+        let answers = answers.collect();
+        Self { schemas: settings.into_generator(), paths: BTreeMap::new(), answers }
+    }
+
+    pub(crate) fn add<Arguments, H: Handler<Arguments>>(
+        &mut self,
+        path: &str,
+        method: &'static str,
+        name: &str,
+        _: H,
+    ) {
+        let path = path.replace("{*", "{");
+        let named: Vec<&str> =
+            path.split('{').skip(1).filter_map(|rest| Some(rest.split_once('}')?.0)).collect();
+        let mut row = format!("{} {path}", method.to_uppercase());
+        for name in &named {
+            row = row.replace(&format!("{{{name}}}"), &name.to_uppercase());
+        }
+        let answer = self.answers.remove(&row).unwrap_or_else(|| panic!("docs/api.md lacks {row}"));
+
+        let in_path = |name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}});
+        let mut operation = json!({
+            "operationId": name,
+            "parameters": named.into_iter().map(in_path).collect::<Vec<_>>(),
+            "responses": {
+                H::Answer::STATUS: {
+                    "description": answer,
+                    "content": content(&H::Answer::schema(&mut self.schemas)),
+                },
+                "default": {"$ref": "#/components/responses/Refused"},
+            },
+        });
+        H::describe_arguments(&mut self.schemas, &mut operation);
+        let other = self.paths.entry(path).or_default().insert(method, operation);
+        assert!(other.is_none(), "{row} is there twice");
+    }
+
+    fn finish(mut self) -> String {
+        assert!(self.answers.is_empty(), "docs/api.md has what is not served: {:?}", self.answers);
+        let problem = self.schemas.subschema_for::<Problem>();
+        let document = json!({
+            "openapi": "3.1.0",
+            "info": {
+                "title": "weft",
+                "version": "1",
+                "description": "The API of weft's agent, at the unix socket /run/weft/weft.sock.",
+                "license": {"name": "Apache 2.0", "identifier": "Apache-2.0"},
+            },
+            "servers": [{"url": "http://weft"}],
+            "paths": self.paths,
+            "components": {
+                "responses": {"Refused": {"description": "why not, and what to do", "content": content(&problem)}},
+                "schemas": self.schemas.take_definitions(true),
+            },
+        });
+        format!("{document:#}\n")
+    }
+}
+
+/// Links lead from one page of the documentation to another: what remains is their text.
+fn without_links(text: &str) -> String {
+    match text.split_once("](") {
+        Some((before, rest)) => {
+            let (_, after) = rest.split_once(')').unwrap_or_default();
+            format!("{}{}", before.replacen('[', "", 1), without_links(after))
+        }
+        None => text.to_owned(),
+    }
+}
+
+fn content(schema: &Schema) -> Value {
+    json!({"application/json": {"schema": schema}})
+}
+
+/// A function that answers requests, by the types of its arguments.
+pub(crate) trait Handler<Arguments> {
+    type Answer: Answer;
+
+    fn describe_arguments(schemas: &mut SchemaGenerator, operation: &mut Value);
+}
+
+macro_rules! handler {
+    ($($argument:ident)+) => {
+        impl<F, Answering, $($argument),+> Handler<($($argument,)+)> for F
+        where
+            F: Fn($($argument),+) -> Answering,
+            Answering: Future<Output: Answer>,
+            $($argument: Argument),+
+        {
+            type Answer = Answering::Output;
+
+            fn describe_arguments(schemas: &mut SchemaGenerator, operation: &mut Value) {
+                $($argument::describe(schemas, operation);)+
+            }
+        }
+    };
+}
+
+handler!(A);
+handler!(A B);
+handler!(A B C);
+handler!(A B C D);
+
+/// What a handler takes.
+pub(crate) trait Argument {
+    /// Most say nothing: what is in the path has been said.
+    fn describe(_: &mut SchemaGenerator, _operation: &mut Value) {}
+}
+
+impl<T> Argument for State<T> {}
+impl<T> Argument for Path<T> {}
+impl Argument for RawQuery {}
+
+impl<T: JsonSchema> Argument for Params<T> {
+    fn describe(schemas: &mut SchemaGenerator, operation: &mut Value) {
+        let schema = T::json_schema(schemas).to_value();
+        let is_required = |name: &String| {
+            schema["required"].as_array().is_some_and(|names| names.iter().any(|its| its == name))
+        };
+        let parameters = schema["properties"].as_object().into_iter().flatten().map(|(name, schema)| {
+            json!({"name": name, "in": "query", "required": is_required(name), "schema": schema})
+        });
+        operation["parameters"].as_array_mut().unwrap().extend(parameters);
+    }
+}
+
+impl<T: JsonSchema> Argument for Body<T> {
+    fn describe(schemas: &mut SchemaGenerator, operation: &mut Value) {
+        let content = content(&schemas.subschema_for::<T>());
+        operation["requestBody"] = json!({"required": true, "content": content});
+    }
+}
+
+/// What a handler answers if it does not refuse.
+pub(crate) trait Answer {
+    const STATUS: &str;
+
+    fn schema(schemas: &mut SchemaGenerator) -> Schema;
+}
+
+impl<T: JsonSchema> Answer for Json<T> {
+    const STATUS: &str = "200";
+
+    fn schema(schemas: &mut SchemaGenerator) -> Schema {
+        schemas.subschema_for::<T>()
+    }
+}
+
+impl<T: JsonSchema> Answer for Created<T> {
+    const STATUS: &str = "201";
+
+    fn schema(schemas: &mut SchemaGenerator) -> Schema {
+        schemas.subschema_for::<T>()
+    }
+}
+
+impl<T: Answer> Answer for (HeaderMap, T) {
+    const STATUS: &str = T::STATUS;
+
+    fn schema(schemas: &mut SchemaGenerator) -> Schema {
+        T::schema(schemas)
+    }
+}
+
+impl<T: Answer> Answer for Result<T, Refused> {
+    const STATUS: &str = T::STATUS;
+
+    fn schema(schemas: &mut SchemaGenerator) -> Schema {
+        T::schema(schemas)
+    }
+}

@@ -1,0 +1,48 @@
+use axum::{
+    Json,
+    extract::{Path, State},
+};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use weft_control::refusal::Refusal;
+use weft_model::{Label, Policy};
+
+use super::{
+    super::{api::types::PolicyStatus, server::routes::routes},
+    Answer, Api, Body, Created, Params, Refused,
+};
+
+routes! { Api;
+    "/v1/policies": get policies;
+    "/v1/networks/{network}/policies": post add_policy;
+    "/v1/networks/{network}/policies/{policy}": delete remove_policy;
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Place {
+    network: Option<String>,
+}
+
+async fn policies(
+    State(api): State<Api>,
+    Params(Place { network }): Params<Place>,
+) -> Answer<Vec<PolicyStatus>> {
+    Ok(Json(api.report.policies(network.as_deref()).await?))
+}
+
+async fn add_policy(
+    State(api): State<Api>,
+    Path(network): Path<String>,
+    Body(policy): Body<Policy>,
+) -> Result<Created<Label>, Refused> {
+    Ok(Created(api.control.add_policy(network, policy).await?))
+}
+
+async fn remove_policy(
+    State(api): State<Api>,
+    Path((network, policy)): Path<(String, String)>,
+) -> Answer<()> {
+    let name = policy.parse().map_err(|error| Refusal::field("policy", format!("{error}")))?;
+    Ok(Json(api.control.remove_policy(network, name).await?))
+}

@@ -1,0 +1,18 @@
+/// Makes a table of paths, methods and handlers into a router for state of a type, and into what
+/// `docs/openapi.json` says of them.
+macro_rules! routes {
+    ($state:ty; $($path:literal: $($method:ident $handler:ident),+;)+) => {
+        pub(crate) fn routes() -> axum::Router<$state> {
+            use axum::routing::MethodRouter;
+
+            axum::Router::new()$(.route($path, MethodRouter::new()$(.$method($handler))+))+
+        }
+
+        #[cfg(test)]
+        pub(crate) fn describe(description: &mut crate::server::openapi::Description) {
+            $($(description.add($path, stringify!($method), stringify!($handler), $handler);)+)+
+        }
+    };
+}
+
+pub(crate) use routes;

@@ -1,3 +1,21 @@
+//! Builds labs: hosts and containers as namespaces on a simulated underlay.
+//!
+//! Every end-to-end test and benchmark starts here, then uses [`traffic`](crate::traffic) and
+//! [`inspect`](crate::inspect).
+
+pub(crate) mod agent;
+pub(crate) mod command;
+pub(crate) mod container;
+pub(crate) mod daemon;
+pub(crate) mod holder;
+pub(crate) mod host;
+pub(crate) mod lan;
+pub(crate) mod machine;
+pub(crate) mod nat;
+pub(crate) mod pair;
+pub(crate) mod place;
+pub(crate) mod underlay;
+
 use std::{
     collections::BTreeMap,
     fs,
@@ -14,7 +32,8 @@ use anyhow::Context as _;
 use serde_json::Value;
 
 use crate::{
-    Family, Host, NetworkView, Wire, eventually, holder::pid_of, nat::Nat, underlay::Underlay,
+    Family, Host, NetworkView, Wire, eventually,
+    lab::{holder::pid_of, nat::Nat, underlay::Underlay},
 };
 
 /// Hosts on one underlay. Dropping it takes everything down; logs are printed unless

@@ -24,71 +24,51 @@
 //!
 //! Everything here needs root and says so when it is missing.
 
-mod agent;
-mod api;
 pub mod baseline;
-mod bulk;
-mod capture;
-mod command;
-mod container;
-mod cpu;
-mod daemon;
-mod dns;
-mod echo;
 mod engine;
-mod flow;
-mod forger;
-mod holder;
-mod host;
+mod inspect;
 mod lab;
-mod lan;
-mod load;
-mod machine;
-mod markers;
-mod metrics;
-mod nat;
-mod network;
-mod pages;
-mod pair;
-mod ping;
-mod place;
-mod recording;
+mod markdown;
 pub mod report;
-mod sealing;
-mod sequence;
-mod underlay;
+mod traffic;
 mod wait;
-mod web;
 
-pub use agent::Stop;
-pub use api::{ApiAnswer, api_call, plugin_call};
-pub use bulk::{Bulk, bulk};
-pub use capture::Capture;
-pub use command::Ran;
-pub use container::{Attachment, Container};
-pub use cpu::{CpuSpent, CpuTime};
-pub use daemon::Daemon;
-pub use dns::{DnsReply, Question, query};
-pub use echo::{Answer, By, Echo};
 pub use engine::{Containerd, Docker, Engine, IMAGE, Podman, make_image};
-pub use flow::{Flow, FlowSummary, Throughput, throughput, transfer};
-pub use forger::Forger;
-pub use holder::in_network_namespace;
-pub use host::Host;
-pub use lab::{Builder, Lab, sweep};
-pub use lan::Lan;
-pub use load::{CONGESTION_CONTROL, Carried, Load};
-pub use machine::Machine;
-pub use markers::Marker;
-pub use metrics::Metrics;
-pub use network::NetworkView;
-pub use pages::{Block, Note};
-pub use pair::Pair;
-pub use ping::{PingStream, PingSummary, Pinger};
-pub use place::Place;
-pub use recording::{Datagram, Recording};
-pub use sealing::{PeerView, SealingView};
-pub use sequence::{Arrived, Sequence, SequenceSummary};
-pub use underlay::{Family, Wire};
+pub use inspect::{
+    api::{ApiAnswer, api_call, plugin_call},
+    capture::Capture,
+    cpu::{CpuSpent, CpuTime},
+    encryption::{PeerView, SealingView},
+    markers::Marker,
+    metrics::Metrics,
+    network::NetworkView,
+    recording::{Datagram, Recording},
+};
+pub use lab::{
+    Builder, Lab,
+    agent::Stop,
+    command::Ran,
+    container::{Attachment, Container},
+    daemon::Daemon,
+    holder::in_network_namespace,
+    host::Host,
+    lan::Lan,
+    machine::Machine,
+    pair::Pair,
+    place::Place,
+    sweep,
+    underlay::{Family, Wire},
+};
+pub use markdown::{Block, Note};
+pub use traffic::{
+    bulk::{Bulk, bulk},
+    dns::{DnsReply, Question, query},
+    echo::{Answer, By, Echo},
+    flow::{Flow, FlowSummary, Throughput, throughput, transfer},
+    forger::Forger,
+    load::{CONGESTION_CONTROL, Carried, Load},
+    ping::{PingStream, PingSummary, Pinger},
+    sequence::{Arrived, Sequence, SequenceSummary},
+    web::{Pressure, Requests, Served, WebServer},
+};
 pub use wait::{eventually, holds_for, pace};
-pub use web::{Pressure, Requests, Served, WebServer};

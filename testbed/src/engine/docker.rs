@@ -14,7 +14,7 @@ use std::{
 use anyhow::Context as _;
 
 use super::{Engine, IMAGE, cgroups, image, tree};
-use crate::{Container, Host, Lab, command::Ran, eventually};
+use crate::{Container, Host, Lab, eventually, lab::command::Ran};
 
 /// A daemon with an image, and everything that it starts. Dropping it powers its host off.
 #[derive(Debug)]

@@ -5,7 +5,7 @@ use std::{
     process::Command,
 };
 
-use crate::command::Ran;
+use crate::lab::command::Ran;
 
 /// The image that every engine is given.
 pub const IMAGE: &str = "weft-test";

@@ -11,7 +11,7 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, ensure};
 
-use crate::{Host, command::Ran, eventually};
+use crate::{Host, eventually, lab::command::Ran};
 
 pub(crate) use cgroups::remove as remove_cgroups;
 pub use containerd::Containerd;

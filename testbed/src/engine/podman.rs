@@ -10,7 +10,7 @@ use std::{
 use anyhow::Context as _;
 
 use super::{Engine, IMAGE, cgroups, image, tree};
-use crate::{Host, Lab, command::Ran, eventually};
+use crate::{Host, Lab, eventually, lab::command::Ran};
 
 /// A podman with an image and networks of its own. Dropping it powers its host off.
 #[derive(Debug)]

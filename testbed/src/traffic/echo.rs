@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::Context as _;
 
-use crate::{Container, holder::in_network_namespace, ping::joined};
+use crate::{Container, lab::holder::in_network_namespace, traffic::ping::joined};
 
 /// A server in a container that tells every client the container's name and the address that it
 /// sees of the client, at one port, by TCP and UDP, IPv4 and IPv6.

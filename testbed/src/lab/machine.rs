@@ -4,7 +4,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, ensure};
 
-use crate::{Daemon, Host, command::Ran, engine::remove_cgroups, eventually};
+use crate::{Daemon, Host, engine::remove_cgroups, eventually, lab::command::Ran};
 
 /// It is on its host's network, with the host's address. Ends when it is dropped.
 #[derive(Debug)]

@@ -8,7 +8,10 @@ use std::{
 use anyhow::Context as _;
 use aws_lc_rs::digest::{Context as Hash, SHA256};
 
-use crate::{Container, flow::connect, ping::joined};
+use crate::{
+    Container,
+    traffic::{flow::connect, ping::joined},
+};
 
 /// What became of many bytes over one TCP connection.
 #[derive(Clone, Copy, Debug)]

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::Context as _;
 
-use crate::{
+use crate::lab::{
     command::Ran,
     holder::{HOLD, Holder, network_namespace_of},
 };

@@ -12,10 +12,11 @@ use anyhow::Context as _;
 use serde_json::Value;
 
 use crate::{
-    Host,
-    command::Ran,
-    eventually,
-    holder::{HOLD, Holder, in_network_namespace},
+    Host, eventually,
+    lab::{
+        command::Ran,
+        holder::{HOLD, Holder, in_network_namespace},
+    },
 };
 
 /// A container on a host: its namespaces, and the process in them.

@@ -12,7 +12,7 @@ use std::{
 use anyhow::Context as _;
 use serde_json::Value;
 
-use crate::{Container, eventually, pace, ping::joined};
+use crate::{Container, eventually, pace, traffic::ping::joined};
 
 /// Sends `bytes` over one TCP connection and checks each at the other end; returns the time it
 /// took.

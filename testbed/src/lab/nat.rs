@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use crate::{
+use crate::lab::{
     command::Ran,
     holder::{HOLD, Holder},
 };

@@ -11,11 +11,13 @@ use anyhow::Context as _;
 use serde_json::Value;
 
 use crate::{
-    agent::{Agent, Stop},
-    command::Ran,
-    container::Container,
-    holder::{HOLD, Holder, in_network_namespace, network_namespace_of},
-    metrics::Metrics,
+    inspect::metrics::Metrics,
+    lab::{
+        agent::{Agent, Stop},
+        command::Ran,
+        container::Container,
+        holder::{HOLD, Holder, in_network_namespace, network_namespace_of},
+    },
 };
 
 /// A machine: network, mount, uts and pid namespaces with a private `/run` and `/var/lib`.

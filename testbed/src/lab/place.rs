@@ -1,6 +1,6 @@
 use std::{process::Command, sync::Arc};
 
-use crate::{Container, Host, command::Ran};
+use crate::{Container, Host, lab::command::Ran};
 
 /// Where a command runs: on a host itself, or in a container.
 #[derive(Debug)]

@@ -13,7 +13,7 @@ use anyhow::Context as _;
 
 use crate::{
     Container,
-    ping::{joined, widen},
+    traffic::ping::{joined, widen},
     wait::Rhythm,
 };
 

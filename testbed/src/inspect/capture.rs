@@ -9,7 +9,10 @@ use anyhow::Context as _;
 
 use nix::sys::signal::{Signal, kill};
 
-use crate::{Recording, command::Ran, eventually, holder::pid_of};
+use crate::{
+    Recording, eventually,
+    lab::{command::Ran, holder::pid_of},
+};
 
 /// A running tcpdump that writes to a file.
 #[derive(Debug)]

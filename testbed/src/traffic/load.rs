@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use nix::sys::signal::{Signal, kill};
 use serde_json::Value;
 
-use crate::{CpuTime, Place, holder::pid_of};
+use crate::{CpuTime, Place, lab::holder::pid_of};
 
 /// Of every TCP flow that is measured, whatever the machine's default is.
 pub const CONGESTION_CONTROL: &str = "cubic";

@@ -23,16 +23,15 @@ test: deps engine-deps web-deps check-monitoring ## All tests: pure, simulated, 
 test-engines-next: deps engine-deps build ## The drivers with Docker and podman of Debian 13, fetched once (700 MB)
 	testbed/engines-tree target/engines/trixie
 	WEFT_ENGINES_TREE=$(CURDIR)/target/engines/trixie/tree RUST_BACKTRACE=0 WEFT_PROJECTS=200 \
-	$(CARGO) test -p weft-testbed --test docker --test docker_options --test docker_ports --test docker_health \
-		--test docker_crashes --test docker_swarm --test compose --test compose_night -- --test-threads=1
+	$(CARGO) test -p weft-testbed --test docker -- --test-threads=1 --skip plugin:: --skip networks::
 	WEFT_ENGINES_TREE=$(CURDIR)/target/engines/trixie/tree RUST_BACKTRACE=0 \
-	$(CARGO) test -p weft-testbed --test podman --test podman_health --test quadlet -- --test-threads=1 --ignored
+	$(CARGO) test -p weft-testbed --test podman -- --test-threads=1 --ignored
 
 test-clients: deps build ## Every form of a name by glibc, musl, Go, Java, Node, c-ares and systemd-resolved
 	@deploy/deps.sh clients
 	testbed/resolved-tree target/resolved
 	WEFT_RESOLVED_TREE=$(CURDIR)/target/resolved RUST_BACKTRACE=0 \
-	$(CARGO) test -p weft-testbed --test names -- --ignored --nocapture
+	$(CARGO) test -p weft-testbed --test dns names:: -- --ignored --nocapture
 	RUST_BACKTRACE=0 $(CARGO) test -p weft-testbed --test cni nomad -- --ignored
 
 sim: ## Whole clusters with accidents in one process: 1,000 of 5 nodes, 20 of 50, and planted faults
@@ -115,12 +114,12 @@ install: release ## Install weft on this host: binary, systemd unit, configurati
 
 test-dashboard: deps build ## The dashboard in Chromium
 	@deploy/deps.sh browser
-	RUST_BACKTRACE=0 $(CARGO) test -p weft-testbed --test dashboard -- --ignored
+	RUST_BACKTRACE=0 $(CARGO) test -p weft-testbed --test operator dashboard:: -- --ignored
 
 test-install: dist engine-deps build ## What `make dist` makes, on hosts with systemd and nothing else
 	testbed/systemd-tree target/systemd
 	WEFT_PACKAGES=$(CURDIR)/target/packages WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd RUST_BACKTRACE=0 \
-	$(CARGO) test -p weft-testbed --test install -- --ignored --test-threads=1
+	$(CARGO) test -p weft-testbed --test operator install:: -- --ignored --test-threads=1
 
 dist: deps ## Make what is given out: a static binary, packages, an image, checksums
 	@deploy/deps.sh packages

@@ -3,7 +3,9 @@
 mod attach;
 mod call;
 mod chain;
+mod containerd;
 mod leftovers;
+mod lxc;
 mod networks;
 mod nomad;
 mod ports;

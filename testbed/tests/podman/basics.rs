@@ -6,8 +6,8 @@ use anyhow::{Context as _, ensure};
 use weft_testbed::{Engine as _, Lab, Podman, eventually};
 
 const SOON: Duration = Duration::from_secs(20);
-const PLAIN: &str = include_str!("../../deploy/cni/weft.conflist");
-const PORTS: &str = include_str!("../../deploy/cni/weft-ports.conflist");
+const PLAIN: &str = include_str!("../../../deploy/cni/weft.conflist");
+const PORTS: &str = include_str!("../../../deploy/cni/weft-ports.conflist");
 
 fn podmans(hosts: u8) -> anyhow::Result<(Lab, Vec<Podman>)> {
     let lab = Lab::cluster(hosts)?;

@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use weft_testbed::{Engine as _, Host, Lab, Podman, eventually};
 
-const PLAIN: &str = include_str!("../../deploy/cni/weft.conflist");
+const PLAIN: &str = include_str!("../../../deploy/cni/weft.conflist");
 const SOON: Duration = Duration::from_secs(20);
 /// Without systemd podman has no clock of its own for its checks: weft asks at its own.
 const CHECK: &str = "--health-interval disable --health-cmd";

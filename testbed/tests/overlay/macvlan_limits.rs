@@ -9,7 +9,7 @@ use weft_testbed::{Lab, Lan, Stop, eventually, holds_for, plugin_call};
 const SOON: Duration = Duration::from_secs(20);
 /// The kernel ends namespaces one after the other, those of the whole machine.
 const ENDED: Duration = Duration::from_secs(60);
-const PODMAN_5: &str = include_str!("../../agent/tests/engines/podman-5.4.jsonl");
+const PODMAN_5: &str = include_str!("../../../agent/tests/engines/podman-5.4.jsonl");
 
 #[test]
 fn runtimes_attach_by_cni_and_netavark_and_docker_is_sent_to_its_own_driver() -> anyhow::Result<()>

@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use weft_testbed::{Host, Lab, Stop, eventually, plugin_call};
 
 const SOON: Duration = Duration::from_secs(20);
-const DOCKER_20: &str = include_str!("../../agent/tests/engines/docker-20.10.jsonl");
-const DOCKER_26: &str = include_str!("../../agent/tests/engines/docker-26.1.jsonl");
+const DOCKER_20: &str = include_str!("../../../agent/tests/engines/docker-20.10.jsonl");
+const DOCKER_26: &str = include_str!("../../../agent/tests/engines/docker-26.1.jsonl");
 
 const NETWORK: &str = "4d4a39a0dace29a88d4294102af9bb61688e5d961682d7ae23408191561eab9b";
 const ENDPOINT: &str = "6ba33e5566275fef82b6f9e08c0e0313b551cc33e74a8d4216323d6757c1f609";

@@ -6,7 +6,7 @@ use anyhow::ensure;
 use weft_testbed::{Containerd, Lab, Stop, eventually};
 
 const SOON: Duration = Duration::from_secs(20);
-const CONFLIST: &str = include_str!("../../deploy/cni/weft.conflist");
+const CONFLIST: &str = include_str!("../../../deploy/cni/weft.conflist");
 
 #[test]
 fn containerds_containers_find_and_reach_each_other_across_hosts() -> anyhow::Result<()> {

@@ -5,8 +5,8 @@ use std::{env, fs, path::Path};
 use anyhow::Context as _;
 use weft_testbed::{IMAGE, Lab, Machine, eventually, make_image};
 
-const NETWORK: &str = include_str!("../../deploy/examples/quadlet/app.network");
-const CONTAINER: &str = include_str!("../../deploy/examples/quadlet/web.container");
+const NETWORK: &str = include_str!("../../../deploy/examples/quadlet/app.network");
+const CONTAINER: &str = include_str!("../../../deploy/examples/quadlet/web.container");
 
 /// What podman needs in a system that is a container itself, and has no controllers for limits.
 const PODMAN: &str =

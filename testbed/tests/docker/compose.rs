@@ -10,7 +10,7 @@ use std::{
 use anyhow::ensure;
 use weft_testbed::{Docker, Engine as _, IMAGE, Lab};
 
-const SHOP: &str = include_str!("../../deploy/examples/compose/compose.yaml");
+const SHOP: &str = include_str!("../../../deploy/examples/compose/compose.yaml");
 
 /// The networks of a project's file, for a network that is there already.
 const EXTERNAL: &str = "networks: {default: {name: blog, external: true}}";

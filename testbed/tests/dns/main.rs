@@ -1,0 +1,4 @@
+//! Name resolution and service discovery.
+
+mod discovery;
+mod names;

@@ -1,0 +1,12 @@
+//! Docker and Compose, with real daemons and with recorded plugin calls.
+
+mod basics;
+mod compose;
+mod compose_churn;
+mod crashes;
+mod health;
+mod networks;
+mod options;
+mod plugin;
+mod ports;
+mod swarm;

@@ -1,0 +1,8 @@
+//! Operating weft: installation, CLI, findings, dashboard and documented commands.
+
+mod commands;
+mod dashboard;
+mod documentation;
+mod findings;
+mod install;
+mod troubleshooting;

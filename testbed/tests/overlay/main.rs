@@ -1,0 +1,9 @@
+//! Networks and addressing: overlay, bridge and macvlan drivers, and policies.
+
+mod addresses;
+mod connectivity;
+mod local_networks;
+mod macvlan;
+mod macvlan_lifecycle;
+mod macvlan_limits;
+mod policy;

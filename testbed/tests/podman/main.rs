@@ -1,0 +1,6 @@
+//! Podman, through its CNI and netavark backends.
+
+mod basics;
+mod health;
+mod netavark;
+mod quadlet;

@@ -24,13 +24,12 @@ use weft_control::{
     },
 };
 use weft_ipam::Ask;
-use weft_model::{EndpointId, Label, NetworkId, Policy};
+use weft_model::{Chain, EndpointId, Label, NetworkId, Policy};
 
 pub use self::{
     state_file::{StateFile, StateFileError},
     task::{Inputs, Outputs, Task},
 };
-use weft_vxlan::Chain;
 
 use crate::host::sandbox::Locate;
 

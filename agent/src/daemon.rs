@@ -18,8 +18,8 @@ use weft_control::{
 };
 use weft_dns::{Directory, Server};
 use weft_gossip::{Gossip, identity::Identity, quic::QuicCarrier};
-use weft_model::VtepAddr;
-use weft_vxlan::{Chain, DataPlane, Namespace, Parents, probe};
+use weft_model::{Chain, VtepAddr};
+use weft_vxlan::{DataPlane, Namespace, Parents, probe};
 
 use crate::{
     config::{AGENT_PORT, Config},

@@ -16,8 +16,8 @@ use std::{
 use tokio::sync::Mutex;
 use tokio_util::task::TaskTracker;
 use weft_dns::{Fallback, Server};
-use weft_model::NetworkId;
-use weft_vxlan::{Chain, DataPlane, Namespace};
+use weft_model::{Chain, NetworkId};
+use weft_vxlan::{DataPlane, Namespace};
 
 const DNS_PORT: u16 = 53;
 

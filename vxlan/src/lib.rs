@@ -9,6 +9,7 @@
 //! Plain networks are carried by the kernel. Encrypted ones are carried by the tunnel of weft-seal,
 //! which gets of each a TAP and a snapshot of what it forwards; all else is the same for both.
 
+mod compat;
 mod flow_cache;
 mod host;
 mod reconciler;
@@ -18,6 +19,7 @@ mod services;
 mod sys;
 mod tables;
 
+pub use compat::*;
 pub use host::{
     preflight::{Missing, probe},
     published::HostPorts,
@@ -37,7 +39,7 @@ pub use sys::{
     netlink::NetlinkError,
     nft::{NetfilterError, load as load_rules},
     process::Process,
-    reconcile::{Chain, KernelError},
+    reconcile::KernelError,
     route::add_route,
 };
 use weft_desired::EXPOSED_PREFIX;

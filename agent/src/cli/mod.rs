@@ -54,7 +54,7 @@ use std::{
 };
 
 use clap::{Args, Parser, Subcommand};
-use weft_vxlan::Chain;
+use weft_model::Chain;
 
 use self::output::{Format, Output};
 use crate::{

@@ -10,10 +10,9 @@ use weft_control::{
     request::Sandbox,
     state::LocalEndpoint,
 };
-use weft_model::MacAddr;
+use weft_model::{Chain, MacAddr};
 use weft_vxlan::{
-    AttachError, AttachSpec, Attached, Chain, DataPlane, HostPorts, Namespace, Parents,
-    set_default_routes,
+    AttachError, AttachSpec, Attached, DataPlane, HostPorts, Namespace, Parents, set_default_routes,
 };
 
 use crate::{

@@ -14,8 +14,8 @@ use weft_control::{
 use weft_desired::{Desired, PortLost};
 use weft_dns::Directory;
 use weft_gossip::{ClusterView, Gossip};
-use weft_model::{NetworkId, Node, SandboxId};
-use weft_vxlan::{Chain, DataPlane, HostPorts, Parents, Status};
+use weft_model::{Chain, NetworkId, Node, SandboxId};
+use weft_vxlan::{DataPlane, HostPorts, Parents, Status};
 
 use super::{Control, Reply, Snapshots, StateFile, kernel::Kernel};
 use crate::{

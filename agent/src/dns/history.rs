@@ -15,7 +15,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use weft_dns::{Directory, Ended, NameHistory};
 use weft_gossip::identity::write_atomic;
-use weft_vxlan::Chain;
+use weft_model::Chain;
 
 use crate::host::clock;
 

@@ -8,7 +8,8 @@ use std::{
 };
 
 use tokio::task::{JoinHandle, spawn_blocking};
-use weft_vxlan::{Chain, DnsRedirect, Namespace, load_rules, refuse_dns};
+use weft_model::Chain;
+use weft_vxlan::{DnsRedirect, Namespace, load_rules, refuse_dns};
 
 /// Sees to it that queries to a network's gateways wait for the next agent when this one has ended.
 /// Blocks.

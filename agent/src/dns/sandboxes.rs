@@ -29,9 +29,9 @@ use tokio_util::{
 };
 use weft_control::state::{EndpointState, LocalEndpoint, LocalState};
 use weft_dns::Fallback;
-use weft_model::{Endpoint, NetworkId, SandboxId};
+use weft_model::{Chain, Endpoint, NetworkId, SandboxId};
 use weft_vxlan::{
-    Chain, DnsRedirect, KernelError, Namespace, NamespaceError, NetlinkError, Process, hold_dns,
+    DnsRedirect, KernelError, Namespace, NamespaceError, NetlinkError, Process, hold_dns,
     redirect_dns,
 };
 

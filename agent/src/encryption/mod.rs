@@ -16,12 +16,12 @@ use nix::sched::{CloneFlags, unshare};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_gossip::quic::{self, QuicCarrier};
-use weft_model::{NodeId, Sealing, VtepAddr};
+use weft_model::{Chain, NodeId, Sealing, VtepAddr};
 use weft_seal::{
     Counters, Members, OffloadSwitches, Tap, Tunnel, TunnelConfig, TunnelStatus,
     key::{Limits, offer},
 };
-use weft_vxlan::{Chain, Missing};
+use weft_vxlan::Missing;
 
 use crate::{config::Config, control::Snapshots};
 use weft_control::projection::SealedPorts;

@@ -10,12 +10,11 @@ use time::OffsetDateTime;
 use tokio::{sync::watch, time as clock};
 use tokio_util::sync::CancellationToken;
 use weft_gossip::quic::{ExportError, QuicCarrier, Session};
-use weft_model::{Family, NodeId, VtepAddr};
+use weft_model::{Chain, Family, NodeId, VtepAddr};
 use weft_seal::{
     Members, Peer,
     key::{Role, Root},
 };
-use weft_vxlan::Chain;
 use zeroize::Zeroizing;
 
 use super::{

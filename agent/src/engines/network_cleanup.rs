@@ -8,8 +8,7 @@ use serde_json::Value;
 use tokio::{task::spawn_blocking, time::Instant};
 use tokio_util::sync::CancellationToken;
 use weft_control::Snapshot;
-use weft_model::{Label, NetworkId};
-use weft_vxlan::Chain;
+use weft_model::{Chain, Label, NetworkId};
 
 use super::{docker, podman::network_option};
 use crate::{

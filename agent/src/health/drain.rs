@@ -10,8 +10,7 @@ use nix::{
     unistd::Pid,
 };
 use tokio::sync::watch;
-use weft_model::{EndpointId, NetworkId, NodeId};
-use weft_vxlan::Chain;
+use weft_model::{Chain, EndpointId, NetworkId, NodeId};
 
 use super::{EngineContainers, connections};
 use crate::{

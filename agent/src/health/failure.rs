@@ -1,6 +1,7 @@
 use std::{io, mem, net::SocketAddr, path::PathBuf};
 
-use weft_vxlan::{Chain, NamespaceError};
+use weft_model::Chain;
+use weft_vxlan::NamespaceError;
 
 /// Why a probe did not succeed, in words for people.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]

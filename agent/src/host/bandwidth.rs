@@ -5,8 +5,8 @@ use std::{fmt, str::FromStr};
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 use weft_control::refusal::Refusal;
-use weft_model::{EndpointId, Labels, NetworkId};
-use weft_vxlan::{Chain, DataPlane, Namespace, TokenBucket, limit_port};
+use weft_model::{Chain, EndpointId, Labels, NetworkId};
+use weft_vxlan::{DataPlane, Namespace, TokenBucket, limit_port};
 
 /// The label of an endpoint with a limit: `10mbit`, or `in=10mbit,out=2mbit/64kbit`.
 pub const BANDWIDTH_LABEL: &str = "weft.bandwidth";

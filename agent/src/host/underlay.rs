@@ -6,8 +6,8 @@ use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
 use weft_dns::{Resolvers, resolv_conf};
 use weft_gossip::ClusterView;
-use weft_model::{Label, Node, NodeState, Sealing, VtepAddr};
-use weft_vxlan::{Chain, Namespace, Underlay, UnderlayChanges, UnderlayError, VxlanPaths};
+use weft_model::{Chain, Label, Node, NodeState, Sealing, VtepAddr};
+use weft_vxlan::{Namespace, Underlay, UnderlayChanges, UnderlayError, VxlanPaths};
 
 use crate::host::{clock, underlay_address::LastAddress};
 

@@ -5,8 +5,8 @@ use std::{io, net::IpAddr, path::Path};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use weft_gossip::identity::{FileError, read, write_atomic};
-use weft_model::VtepAddr;
-use weft_vxlan::{Chain, Namespace, Underlay, UnderlayError, advertise_address, successor};
+use weft_model::{Chain, VtepAddr};
+use weft_vxlan::{Namespace, Underlay, UnderlayError, advertise_address, successor};
 
 /// Where the underlay address was when it was last seen: its successor is looked for there.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]

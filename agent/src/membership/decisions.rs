@@ -18,8 +18,7 @@ use weft_gossip::{
     identity::{Authority, Certificate, IdentityError, read, write_atomic},
     quic::{Dismissed, QuicCarrier, is_by_present_authority},
 };
-use weft_model::{Label, NodeId};
-use weft_vxlan::Chain;
+use weft_model::{Chain, Label, NodeId};
 
 use crate::{
     api::types::{AuthorityStatus, IssuerRequest, IssuerStatus},

@@ -14,8 +14,7 @@ use weft_gossip::{
     ClusterView,
     identity::{FileError, create_directory, read, write_atomic},
 };
-use weft_model::NodeId;
-use weft_vxlan::Chain;
+use weft_model::{Chain, NodeId};
 
 use crate::host::clock;
 

@@ -11,8 +11,7 @@ use weft_gossip::{
     identity::{Certificate, Identity, NODE_VALIDITY, Validity},
     quic::{QuicCarrier, is_by_present_authority},
 };
-use weft_model::NodeId;
-use weft_vxlan::Chain;
+use weft_model::{Chain, NodeId};
 
 use crate::host::clock;
 

@@ -14,9 +14,7 @@ use weft_gossip::{
     ClusterView, Liveness,
     identity::{Identity, read, write_atomic},
 };
-use weft_model::NodeId;
-
-use weft_vxlan::Chain;
+use weft_model::{Chain, NodeId};
 
 const FILE: &str = "peers.json";
 

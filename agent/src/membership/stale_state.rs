@@ -11,7 +11,7 @@ use weft_gossip::{
     identity::Identity,
     quic::{FailureReason, QuicCarrier},
 };
-use weft_vxlan::Chain;
+use weft_model::Chain;
 
 use crate::host::clock;
 

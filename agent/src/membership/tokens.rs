@@ -8,7 +8,7 @@ use weft_gossip::{
     identity::{Grant, Issuer, TokenId},
     quic::QuicCarrier,
 };
-use weft_vxlan::Chain;
+use weft_model::Chain;
 
 use crate::api::types::{CreateToken, CreatedToken, TokenStatus};
 use weft_control::refusal::{Refusal, RefusalKind};

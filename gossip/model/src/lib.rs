@@ -8,6 +8,7 @@
 //! storage formats and must stay compatible between releases.
 
 mod endpoint;
+mod error_chain;
 mod id;
 mod ipam;
 mod key;
@@ -26,6 +27,7 @@ mod vni;
 mod vtep;
 
 pub use endpoint::{AddressGrant, Endpoint, InvalidEndpoint, SandboxId, floating_addresses};
+pub use error_chain::Chain;
 pub use id::{ClusterId, EndpointId, InvalidId, NetworkId, NodeId};
 pub use ipam::{BlockIndex, Family, Hold, HoldRecord, Loan, LoanRecord, Unit, WantRecord};
 pub use key::{Bucket, Key, UnknownKey};

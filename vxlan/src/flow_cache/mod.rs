@@ -23,6 +23,7 @@ use std::{
 
 use aya_obj::Object;
 use weft_desired::{Counters, Frontend, NetworkBalance};
+use weft_model::Chain;
 
 use self::{
     bpf::{Map, Program, Shape},
@@ -32,7 +33,6 @@ use self::{
 use crate::sys::{
     netlink::{Netlink, NetlinkError},
     nft::{NetfilterError, Nft},
-    reconcile::Chain,
 };
 
 /// The flow cache of one network's namespace.

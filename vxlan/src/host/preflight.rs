@@ -4,14 +4,9 @@ use std::{fmt, net::Ipv4Addr, thread};
 
 use netlink_packet_route::link::InfoVxlan;
 use nix::sched::{CloneFlags, unshare};
+use weft_model::Chain;
 
-use crate::sys::{
-    link,
-    namespace::Namespace,
-    netlink::Netlink,
-    nft,
-    reconcile::{Chain, KernelError},
-};
+use crate::sys::{link, namespace::Namespace, netlink::Netlink, nft, reconcile::KernelError};
 
 /// Something that the data plane cannot do without, and does not find.
 #[derive(Clone, Debug, Eq, PartialEq)]

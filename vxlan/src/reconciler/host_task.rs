@@ -14,7 +14,7 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_desired::{HostPublish, HostServicesStatus};
-use weft_model::Vni;
+use weft_model::{Chain, Vni};
 
 use crate::{
     Desired, HostRules, OverlayNetwork, Table, Uplink,
@@ -34,7 +34,7 @@ use crate::{
         namespace::{Directory, Namespace},
         netlink::Netlink,
         nft::{self, KernelRules, Nft},
-        reconcile::{Chain, KernelError, Pass, TableError, reconcile},
+        reconcile::{KernelError, Pass, TableError, reconcile},
         sysctl::{self, KernelSettings},
     },
     tables::uplink::{self, HOST_PREFIX},

@@ -9,7 +9,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use weft_desired::{PortLost, SandboxState};
-use weft_model::{EndpointId, NetworkId};
+use weft_model::{Chain, EndpointId, NetworkId};
 use weft_seal::Tunnel;
 
 use crate::{
@@ -23,7 +23,7 @@ use crate::{
     },
     sys::{
         namespace::{Directory, Namespace, NamespaceError},
-        reconcile::{Chain, KernelError},
+        reconcile::KernelError,
     },
 };
 

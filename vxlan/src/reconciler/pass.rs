@@ -10,7 +10,7 @@ use std::{
 use ipnet::IpNet;
 use tokio::sync::oneshot;
 use weft_desired::{Counters, Frontend, NetworkBalance, PortTraffic, SandboxState};
-use weft_model::{EndpointId, Label, NetworkId};
+use weft_model::{Chain, EndpointId, Label, NetworkId};
 
 use crate::{
     AttachSpec, Attached, Carriage, OverlayNetwork, Seen,
@@ -20,7 +20,7 @@ use crate::{
         supervisor::{DetachError, QueryError},
     },
     sandbox::attach::AttachError,
-    sys::reconcile::{Chain, KernelError},
+    sys::reconcile::KernelError,
 };
 
 /// What one network's task is to bring about.

@@ -8,12 +8,11 @@ use std::{
 
 use tokio::sync::watch;
 use weft_desired::{HostPublish, HostServicesStatus, NetworkBalance, NetworkServicesStatus};
-use weft_model::{EndpointId, NetworkId};
+use weft_model::{Chain, EndpointId, NetworkId};
 
 use crate::{
     Carriage, InForce, NetworkStatus, OverlayNetwork, Seen, Status, Table, TableStatus,
-    reconciler::network::Passes,
-    sys::{namespace::namespace_name, reconcile::Chain},
+    reconciler::network::Passes, sys::namespace::namespace_name,
 };
 
 /// Every task writes its own part of the status by a clone of this.

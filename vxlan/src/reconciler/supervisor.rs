@@ -12,7 +12,7 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_desired::{Counters, FoundPort, Frontend, PortLost, PortTraffic};
-use weft_model::{EndpointId, Label, NetworkId};
+use weft_model::{Chain, EndpointId, Label, NetworkId};
 use weft_seal::Tunnel;
 
 use crate::{
@@ -33,7 +33,7 @@ use crate::{
     sandbox::attach::AttachError,
     sys::{
         namespace::{Directory, Namespace, NamespaceError, namespace_name, visible},
-        reconcile::{Chain, KernelError},
+        reconcile::KernelError,
     },
 };
 

@@ -16,7 +16,7 @@ use netlink_packet_route::{
     link::{InfoBridgePort, LinkAttribute},
 };
 use nix::errno::Errno;
-use weft_model::{EndpointId, MacAddr, NetworkId};
+use weft_model::{Chain, EndpointId, MacAddr, NetworkId};
 
 use crate::{
     AttachSpec, NamespaceError, NetlinkError, OverlayNetwork, ParentError, Port, Prefix, Sandbox,
@@ -26,7 +26,7 @@ use crate::{
         link::{self, Link},
         namespace::Namespace,
         netlink::{Netlink, Request},
-        reconcile::{Chain, KernelError},
+        reconcile::KernelError,
     },
     tables::{
         bridge::BRIDGE,

@@ -25,6 +25,7 @@ use nix::{
 };
 
 use tokio::runtime::Handle;
+use weft_model::Chain;
 
 use self::message::{
     Hook, accepted, acknowledged, add_chain, add_owned_table, add_rule, add_table, batch,
@@ -32,12 +33,7 @@ use self::message::{
 };
 use crate::{
     services::conntrack,
-    sys::{
-        namespace::Namespace,
-        netlink::NetlinkError,
-        nft::Netfilter,
-        reconcile::{Chain, KernelError},
-    },
+    sys::{namespace::Namespace, netlink::NetlinkError, nft::Netfilter, reconcile::KernelError},
 };
 
 /// A redirection in a sandbox. It ends soon after this is dropped, or with the process.

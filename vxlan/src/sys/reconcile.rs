@@ -101,18 +101,3 @@ pub enum KernelError {
     #[error("nft refused the rules: {message}")]
     NftRefused { message: String },
 }
-
-/// Prints an error and what caused it on one line: where an error is dropped.
-pub struct Chain<'a>(pub &'a dyn std::error::Error);
-
-impl Display for Chain<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}", self.0)?;
-        let mut cause = self.0.source();
-        while let Some(error) = cause {
-            write!(f, ": {error}")?;
-            cause = error.source();
-        }
-        Ok(())
-    }
-}

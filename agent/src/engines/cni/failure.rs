@@ -1,7 +1,7 @@
 //! Errors as the CNI specification wants them.
 
 use serde_json::{Value, json};
-use weft_vxlan::Chain;
+use weft_model::Chain;
 
 use crate::{
     api::client::ClientError,

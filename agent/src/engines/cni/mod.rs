@@ -15,7 +15,7 @@ mod version;
 use std::{io::Write, process::ExitCode, time::Duration};
 
 use serde_json::{Value, json};
-use weft_vxlan::Chain;
+use weft_model::Chain;
 
 use self::{
     calls::Plugin,

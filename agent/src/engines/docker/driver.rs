@@ -11,8 +11,8 @@ use tokio::{
     sync::watch,
     time::{self, Instant},
 };
-use weft_model::{EndpointId, Label, Network, NetworkId, NodeId};
-use weft_vxlan::{Chain, DataPlane};
+use weft_model::{Chain, EndpointId, Label, Network, NetworkId, NodeId};
+use weft_vxlan::DataPlane;
 
 use super::{
     client::Client,

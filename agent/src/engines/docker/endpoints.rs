@@ -3,8 +3,7 @@
 use std::{net::IpAddr, path::Path};
 
 use tokio::time;
-use weft_model::{EndpointId, Family, Label, MacAddr, Network};
-use weft_vxlan::Chain;
+use weft_model::{Chain, EndpointId, Family, Label, MacAddr, Network};
 
 use super::{
     client::NetworkInspect,

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use ipnet::{IpNet, Ipv4Net};
 use serde_json::{Value, json};
 use tokio::time;
-use weft_vxlan::Chain;
+use weft_model::Chain;
 
 use super::{
     client::ClientError,

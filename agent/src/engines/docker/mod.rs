@@ -34,10 +34,9 @@ use std::{
 
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_model::NetworkId;
+use weft_model::{Chain, NetworkId};
 
 pub use self::registry::RegistryError;
-use weft_vxlan::Chain;
 
 use self::{client::Client, driver::Driver, plugin::Scope, registry::Registry};
 use crate::{

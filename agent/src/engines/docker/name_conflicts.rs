@@ -4,8 +4,7 @@
 use std::{collections::BTreeSet, sync::PoisonError};
 
 use weft_control::cluster::Cluster;
-use weft_model::{Driver as NetworkDriver, Label, NetworkId};
-use weft_vxlan::Chain;
+use weft_model::{Chain, Driver as NetworkDriver, Label, NetworkId};
 
 use super::{client::NetworkInspect, driver::Driver, network_sync::is_marked, watcher::is_ours};
 use crate::api::{

@@ -9,8 +9,7 @@ use std::{
 
 use serde_json::{Value, json};
 use tokio::time;
-use weft_model::{Family, Network, NetworkId};
-use weft_vxlan::Chain;
+use weft_model::{Chain, Family, Network, NetworkId};
 
 use super::{DOCKER_LABEL, PLUGIN, client::ClientError, driver::Driver, protocol::EngineId};
 use crate::api::{

@@ -13,8 +13,8 @@ use std::{
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 use weft_dns::Fallback;
-use weft_model::NetworkId;
-use weft_vxlan::{Chain, DnsRedirect, KernelError, Namespace, NamespaceError, redirect_dns};
+use weft_model::{Chain, NetworkId};
+use weft_vxlan::{DnsRedirect, KernelError, Namespace, NamespaceError, redirect_dns};
 
 use super::driver::Driver;
 use crate::{

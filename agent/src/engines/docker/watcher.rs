@@ -10,8 +10,8 @@ use std::{
 
 use tokio::{sync::Semaphore, time};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_model::{Endpoint, EndpointId, Labels, NetworkId};
-use weft_vxlan::{Chain, Namespace};
+use weft_model::{Chain, Endpoint, EndpointId, Labels, NetworkId};
+use weft_vxlan::Namespace;
 
 use super::{
     PLUGIN, SWARM_PLUGIN,

@@ -9,7 +9,8 @@ use std::{io::Write, path::Path, process::ExitCode};
 
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use weft_vxlan::{Chain, Namespace, add_route};
+use weft_model::Chain;
+use weft_vxlan::{Namespace, add_route};
 
 pub(super) use self::messages::network_option;
 use self::messages::{Network, NetworkSetup, NetworkTeardown, Options, Route};

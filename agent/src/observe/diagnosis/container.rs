@@ -10,8 +10,8 @@ use std::{
 use tokio::task::spawn_blocking;
 use weft_control::{Snapshot, refusal::Refusal, request::Sandbox};
 use weft_dns::{ask_server, resolv_conf, why_never_asked};
-use weft_model::{EndpointId, NodeId};
-use weft_vxlan::{Chain, Namespace, NamespaceError};
+use weft_model::{Chain, EndpointId, NodeId};
+use weft_vxlan::{Namespace, NamespaceError};
 
 use super::{Diagnosis, Port, Steps, echo::echo, in_query, milliseconds, sandbox_of};
 use crate::{

@@ -10,7 +10,8 @@ use std::{
 
 use serde_json::Value;
 use weft_dns::{ask_server, resolv_conf};
-use weft_vxlan::{Chain, Namespace, Underlay, advertise_address, probe};
+use weft_model::Chain;
+use weft_vxlan::{Namespace, Underlay, advertise_address, probe};
 
 use super::Steps;
 use crate::config::{AGENT_PORT, Config};

@@ -8,8 +8,7 @@ use weft_control::{
     refusal::{Refusal, RefusalKind},
     state::{EndpointState, LocalEndpoint},
 };
-use weft_model::{Liveness, Network, NodeId};
-use weft_vxlan::Chain;
+use weft_model::{Chain, Liveness, Network, NodeId};
 
 use super::{Diagnosis, Steps, echo::echo, find_endpoints, milliseconds, sandbox_of};
 use crate::api::{

@@ -7,8 +7,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use weft_control::{Snapshot, refusal::Refusal, refusal::RefusalKind};
 use weft_gossip::quic::{Read, Reading};
-use weft_model::NodeId;
-use weft_vxlan::Chain;
+use weft_model::{Chain, NodeId};
 
 use super::Diagnosis;
 use crate::api::client::Client;

@@ -15,8 +15,8 @@ use weft_control::{
     state::LocalEndpoint,
 };
 use weft_dns::ask_server;
-use weft_model::{Liveness, Network, PolicyPort, Protocol};
-use weft_vxlan::{Chain, Namespace, NamespaceError};
+use weft_model::{Chain, Liveness, Network, PolicyPort, Protocol};
+use weft_vxlan::{Namespace, NamespaceError};
 
 use super::{
     Diagnosis, Port, Steps, echo::echo, find_endpoints, in_query, milliseconds, ping::nobody,

@@ -17,14 +17,14 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use weft_desired::{Desired, PROBE_NETWORK, ProbedHost, VxlanPaths};
-use weft_model::NodeId;
+use weft_model::{Chain, NodeId};
 
 use self::{
     prober::{Prober, Target},
     socket::{Ping, PingSocket},
 };
 use crate::{
-    Chain, NamespaceError,
+    NamespaceError,
     host::underlay::{UnderlayChanges, link_mtus},
     sys::namespace::{Directory, Namespace, namespace_name},
 };

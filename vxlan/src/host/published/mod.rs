@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, io, mem, net::IpAddr};
 
 use nix::ifaddrs::getifaddrs;
 use weft_desired::{HostPort, HostPublish};
-use weft_model::Protocol;
+use weft_model::{Chain, Protocol};
 
 pub use self::holder::HostPorts;
 pub(crate) use self::{claims::Claims, holder::Held, proxy::Proxies, table::Ranges};
@@ -21,7 +21,7 @@ use crate::{
     services::conntrack::{self, Connection},
     sys::{
         nft::{self, Elements, KernelRules, Known, NetfilterError, Nft, Ruleset},
-        reconcile::{Chain, Pass, reconcile},
+        reconcile::{Pass, reconcile},
     },
 };
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use weft_desired::{Counters, Frontend};
-use weft_model::MacAddr;
+use weft_model::{Chain, MacAddr};
 
 use super::NetworkKernel;
 use crate::{
@@ -17,7 +17,6 @@ use crate::{
         supervisor::QueryError,
     },
     services::Members,
-    sys::reconcile::Chain,
 };
 
 impl NetworkKernel {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_desired::{PortTraffic, SandboxState};
-use weft_model::{EndpointId, InterfaceName, MacvlanMode};
+use weft_model::{Chain, EndpointId, InterfaceName, MacvlanMode};
 
 use super::{Goal, NetworkKernel, Passes};
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
     },
     sys::{
         link::Link,
-        reconcile::{Chain, KernelError, KernelTable},
+        reconcile::{KernelError, KernelTable},
     },
     tables::ports::{self, KernelPorts, Ports},
 };

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use weft_desired::NetworkBalance;
-use weft_model::{EndpointId, NetworkId};
+use weft_model::{Chain, EndpointId, NetworkId};
 
 use self::present::is_macvlan;
 pub(crate) use self::present::{
@@ -27,7 +27,7 @@ use crate::{
         namespace::{Directory, Namespace, namespace_name},
         netlink::Netlink,
         nft::{self, KernelRules, Nft},
-        reconcile::{Chain, KernelError, KernelTable, Pass, TableError, reconcile},
+        reconcile::{KernelError, KernelTable, Pass, TableError, reconcile},
         sysctl::{self, KernelSettings},
     },
     tables::{

@@ -8,7 +8,7 @@ use nix::{
     errno::Errno,
     sched::{CloneFlags, unshare},
 };
-use weft_model::{InterfaceName, MacvlanMode};
+use weft_model::{Chain, InterfaceName, MacvlanMode};
 
 use super::port::retry;
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
     sys::{
         link::{self, Link},
         netlink::Netlink,
-        reconcile::{Chain, KernelError},
+        reconcile::KernelError,
     },
 };
 

@@ -2,7 +2,7 @@ use std::{collections::BTreeMap, fs, io, os::fd::AsRawFd};
 
 use netlink_packet_route::link::{InfoKind, LinkAttribute};
 use nix::errno::Errno;
-use weft_model::{EndpointId, MacvlanMode};
+use weft_model::{Chain, EndpointId, MacvlanMode};
 
 use super::ParentLink;
 use crate::{
@@ -12,7 +12,7 @@ use crate::{
         link::{self, Link},
         namespace::Namespace,
         netlink::{Netlink, NetlinkError},
-        reconcile::{Chain, KernelError},
+        reconcile::KernelError,
     },
     tables::ports::{self, Label},
 };

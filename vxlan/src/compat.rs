@@ -1,0 +1,3 @@
+//! Public paths from earlier releases, re-exported from their current locations.
+
+pub use weft_model::Chain;

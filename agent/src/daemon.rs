@@ -47,7 +47,7 @@ use crate::{
     observe::{
         diagnosis::Diagnosis,
         events::{self, Events},
-        metrics, scrape,
+        metrics,
         status::Report,
     },
     server::{self, Api},
@@ -448,7 +448,7 @@ impl Agent {
         tracker: &TaskTracker,
         stop: &CancellationToken,
     ) {
-        let discovery = scrape::routes().with_state(self.report.clone());
+        let discovery = server::discovery::routes().with_state(self.report.clone());
         let router = metrics::router(self.metrics()).merge(discovery);
         let stop = stop.clone();
         tracker.spawn(async move {

@@ -4,11 +4,12 @@
 //! and answer queries from [`observe`](crate::observe).
 
 mod diagnosis;
-pub(crate) mod extract;
+pub(crate) mod discovery;
+mod extract;
 #[cfg(test)]
 pub(crate) mod openapi;
 mod policies;
-pub(crate) mod routes;
+mod routes;
 mod services;
 mod socket;
 
@@ -43,7 +44,7 @@ use crate::{
     engines::docker::Handle,
     health::drain::Drains,
     membership::{decisions::Decisions, tokens::Tokens},
-    observe::{diagnosis::Diagnosis, events::Events, scrape, status::Report},
+    observe::{diagnosis::Diagnosis, events::Events, status::Report},
 };
 use weft_control::refusal::{Refusal, RefusalKind};
 
@@ -65,7 +66,7 @@ type Answer<T> = Result<Json<T>, Refused>;
 
 /// All that the agent's socket answers, but for metrics.
 pub fn router(api: Api) -> Router {
-    let discovery = scrape::routes().with_state(api.report.clone());
+    let discovery = discovery::routes().with_state(api.report.clone());
     routes()
         .merge(services::routes())
         .merge(diagnosis::routes())

@@ -11,17 +11,14 @@ use axum::{
 use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Value, json};
 
-use super::{
-    self,
-    extract::{Body, Created, Params, Refused},
-};
-use crate::{api::types::Problem, observe::scrape};
+use super::extract::{Body, Created, Params, Refused};
+use crate::api::types::Problem;
 
 #[test]
 fn the_document_says_what_the_handlers_take_and_answer() {
     let mut description = Description::new(include_str!("../../../docs/api.md"));
     super::describe_all(&mut description);
-    scrape::describe(&mut description);
+    super::discovery::describe(&mut description);
     let text = description.finish();
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/openapi.json");

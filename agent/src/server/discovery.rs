@@ -1,7 +1,4 @@
-//! What Prometheus is told to scrape, by its HTTP service discovery: every container of the cluster
-//! that asks for it by label, and the agents themselves.
-
-mod targets;
+//! The route for Prometheus HTTP service discovery.
 
 use axum::{
     Json,
@@ -12,9 +9,11 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use weft_model::Liveness;
 
-pub use self::targets::{Role, Selection, TargetGroup, targets};
 use crate::{
-    observe::status::Report,
+    observe::{
+        scrape::{Role, Selection, TargetGroup, targets},
+        status::Report,
+    },
     server::{
         extract::{Params, Refused},
         routes::routes,

@@ -1,3 +1,6 @@
+//! Scrape targets for Prometheus HTTP service discovery: the agents, and every container that opts
+//! in with a label.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},

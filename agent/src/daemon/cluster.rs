@@ -1,0 +1,132 @@
+//! Starts the QUIC transport, gossip, and the tasks that maintain this node's membership.
+
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
+
+use time::OffsetDateTime;
+use tokio::sync::watch;
+use weft_control::{Controller, peer_cache::PeerCache};
+use weft_gossip::{Gossip, Statement, Statements, quic::QuicCarrier};
+use weft_model::NodeId;
+
+use super::Environment;
+use crate::{
+    control::Snapshots,
+    encryption::Encryption,
+    membership::{
+        decisions::{self, Decisions, Follower},
+        peer_cache, renewal, seeds, stale_state,
+        tokens::Tokens,
+        transport,
+    },
+};
+
+/// The issuers' statements that are on disk.
+type PersistedStatements = watch::Receiver<Arc<Statements>>;
+
+/// The cluster as the state directory records it.
+pub(super) struct StoredCluster {
+    pub(super) seeds: Vec<SocketAddr>,
+    /// The peers' last records, without those of removed nodes.
+    pub(super) peers: PeerCache,
+    statements: Vec<Statement>,
+    removed: BTreeSet<NodeId>,
+}
+
+impl StoredCluster {
+    pub(super) fn load(env: &Environment) -> Self {
+        let state_dir = &env.config.state_dir;
+        let seeds = seeds::seeds(&env.identity, state_dir, env.advertise);
+        let statements = decisions::load(state_dir);
+        let removed = decisions::removed(&statements);
+        let mut peers = peer_cache::load(state_dir);
+        peers.forget_removed(&removed);
+        Self { seeds, peers, statements, removed }
+    }
+}
+
+/// Handles to the running membership tasks.
+pub(super) struct Cluster {
+    pub(super) gossip: Gossip,
+    pub(super) carrier: Arc<QuicCarrier>,
+    /// The nodes that an issuer has removed.
+    pub(super) revoked: watch::Receiver<BTreeSet<NodeId>>,
+    pub(super) tokens: Arc<Tokens>,
+    pub(super) decisions_kept: PersistedStatements,
+}
+
+impl Cluster {
+    /// Binds the agent port and starts to publish the records of `core`.
+    pub(super) fn start(
+        env: &Environment,
+        stored: StoredCluster,
+        core: &Controller,
+        encryption: &Encryption,
+    ) -> anyhow::Result<Self> {
+        let Environment { config, identity, advertise, tracker, stop, .. } = env;
+        let view: transport::ViewCell = Arc::default();
+        let (revoked_sender, revoked) = watch::channel(stored.removed);
+        let (dismissed_sender, dismissed) =
+            watch::channel(decisions::dismissed(&stored.statements));
+        let options = transport::CarrierOptions {
+            advertise: *advertise,
+            revoked: revoked.clone(),
+            dismissed: dismissed.clone(),
+            relay: encryption.relay_path(),
+        };
+        let carrier = Arc::new(transport::bind(config, identity, options, &view)?);
+
+        let previous_generation = identity.last_generation()?;
+        let generation = identity.next_generation(OffsetDateTime::now_utc())?;
+        let mut gossip_config = weft_gossip::config(carrier.identities(), generation, dismissed);
+        gossip_config.seeds = stored.seeds;
+        gossip_config.statements = stored.statements;
+        gossip_config.previous_generation = previous_generation;
+        gossip_config.mark = identity.last_mark()?;
+        gossip_config.records = core.records().iter().map(|(k, r)| (*k, r.clone())).collect();
+        let gossip =
+            Gossip::start(gossip_config, Arc::clone(&carrier), tracker, stop.child_token());
+        let _ = view.set(gossip.view());
+
+        let (me, state_dir) = (identity.node(), &config.state_dir);
+        let (kept, decisions_kept) = watch::channel(Arc::default());
+        let follower = Follower {
+            state_dir: state_dir.clone(),
+            me,
+            carrier: Arc::clone(&carrier),
+            statements: gossip.statements(),
+            revoked: revoked_sender,
+            dismissed: dismissed_sender,
+            kept,
+        };
+        let (addresses, known_addresses) = watch::channel(vec![*advertise]);
+        env.spawn(|stop| stale_state::keep_marks(identity.clone(), gossip.clone(), stop));
+        env.spawn(|stop| follower.run(stop));
+        env.spawn(|stop| seeds::follow(me, state_dir.clone(), gossip.view(), addresses, stop));
+        env.spawn(|stop| {
+            peer_cache::keep(stored.peers, me, state_dir.clone(), gossip.view(), stop)
+        });
+        env.spawn(|stop| renewal::keep_valid(Arc::clone(&carrier), gossip.clone(), stop));
+
+        let tokens = Arc::new(Tokens::new(Arc::clone(&carrier), known_addresses));
+        Ok(Self { gossip, carrier, revoked, tokens, decisions_kept })
+    }
+}
+
+/// Returns the handle for issuer operations, and starts the task that retires replaced CAs.
+pub(super) fn start_decisions(
+    env: &Environment,
+    carrier: &Arc<QuicCarrier>,
+    gossip: &Gossip,
+    snapshots: &Snapshots,
+    kept: PersistedStatements,
+) -> Arc<Decisions> {
+    let decisions = Arc::new(Decisions {
+        me: env.identity.node(),
+        carrier: Arc::clone(carrier),
+        gossip: gossip.clone(),
+        snapshots: snapshots.clone(),
+        kept,
+    });
+    env.spawn(|stop| Arc::clone(&decisions).retire_authorities(stop));
+    decisions
+}

@@ -1,0 +1,71 @@
+//! Restores the pure core from the state directory and from the ports found in the kernel.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use anyhow::Context;
+use ipnet::Ipv4Net;
+use weft_control::{Controller, Now, Start, peer_cache::PeerCache, projection::HostContext};
+use weft_model::{Node, VtepAddr};
+use weft_vxlan::DataPlane;
+
+use super::Environment;
+use crate::{
+    control::StateFile,
+    encryption::Encryption,
+    host::{clock, orphans},
+};
+
+/// Holds an id that changes at every boot.
+const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+
+/// Time for which a network stays in the kernel after its last local container has left. It is
+/// longer than a typical container restart.
+const KEEP_UNUSED: Duration = Duration::from_secs(10);
+
+/// Returns the restored core and the file that persists its state.
+pub(super) async fn restore(
+    env: &Environment,
+    plane: &DataPlane,
+    encryption: &Encryption,
+    node: &Node,
+    peers: &PeerCache,
+) -> anyhow::Result<(Controller, StateFile)> {
+    let (file, state) = StateFile::open(&env.config.state_dir)?;
+    let orphans = if state.is_new() { orphans::found(plane).await? } else { BTreeMap::new() };
+    let start = Start {
+        state,
+        peers: peers.clone(),
+        node: node.clone(),
+        ports: plane.present_ports().await?.into_values().flatten().collect(),
+        orphans,
+        boot: std::fs::read_to_string(BOOT_ID)
+            .with_context(|| format!("cannot read {BOOT_ID}: check that /proc is mounted"))?
+            .trim()
+            .to_owned(),
+    };
+    let now = Now { uptime: Duration::ZERO, unix: clock::unix_seconds() };
+    let core = Controller::restore(core_config(env, encryption), start, now)?;
+    tracing::info!(endpoints = core.snapshot().state.endpoints.by_id.len(), "loaded the state");
+    Ok((core, file))
+}
+
+fn core_config(env: &Environment, encryption: &Encryption) -> weft_control::Config {
+    let config = &env.config;
+    weft_control::Config {
+        host: HostContext {
+            me: env.identity.node(),
+            local: VtepAddr::from(env.advertise.ip()),
+            vxlan_port: config.vxlan_port,
+            sealed: encryption.ports(),
+            uplink_pool: Ipv4Net::trunc(&config.uplink_pool),
+        },
+        timing: weft_ipam::Timing {
+            quarantine: config.quarantine(),
+            ..weft_ipam::Timing::default()
+        },
+        keep_unused: KEEP_UNUSED,
+        domain: config.domain.clone(),
+        encryption_missing: encryption.tunnel().err().map(ToString::to_string),
+        seed: rand::random(),
+    }
+}

@@ -21,7 +21,7 @@ use axum::{
 };
 use prometheus_client::{
     collector::Collector,
-    encoding::{DescriptorEncoder, EncodeMetric, text::encode},
+    encoding::{DescriptorEncoder, EncodeMetric},
     metrics::{MetricType, counter::ConstCounter, gauge::ConstGauge, info::Info},
     registry::{Registry, Unit},
 };
@@ -56,7 +56,7 @@ pub fn router(sources: Sources) -> Router {
         let (sources, memory) = (sources.clone(), memory.clone());
         let format = Format::accepted(headers.get(header::ACCEPT));
         async move {
-            let text = format.write(sources.text(memory).await);
+            let text = format.encode(&sources.registry(memory).await);
             ([(header::CONTENT_TYPE, format.content_type())], text)
         }
     };
@@ -71,16 +71,14 @@ struct Memory {
 }
 
 impl Sources {
-    async fn text(&self, memory: Memory) -> String {
+    async fn registry(&self, memory: Memory) -> Registry {
         let reading = self.read(memory).await;
         reading.totals.lock().unwrap_or_else(PoisonError::into_inner).begin();
         let mut registry = Registry::with_prefix("weft");
         let build = Info::new([("version", crate::VERSION)]);
         registry.register("build", "The agent's version", build);
         registry.register_collector(Box::new(reading));
-        let mut text = String::new();
-        encode(&mut text, &registry).expect("a String takes everything");
-        text
+        registry
     }
 
     async fn read(&self, Memory { totals, traffic }: Memory) -> Reading {

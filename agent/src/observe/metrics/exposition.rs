@@ -1,6 +1,10 @@
 //! The two forms of Prometheus' text: who does not say that it reads OpenMetrics gets the older one.
 
 use axum::http::HeaderValue;
+use prometheus_client::{
+    encoding::{prometheus_text, text},
+    registry::Registry,
+};
 
 /// A form of text.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -36,41 +40,16 @@ impl Format {
         }
     }
 
-    /// Writes OpenMetrics text in this form.
-    pub(super) fn write(self, text: String) -> String {
+    /// Encodes `registry` in this format.
+    pub(super) fn encode(self, registry: &Registry) -> String {
+        let mut body = String::new();
         match self {
-            Self::OpenMetrics => text,
-            Self::Classic => classic(&text),
+            Self::OpenMetrics => text::encode(&mut body, registry),
+            Self::Classic => prometheus_text::encode(&mut body, registry),
         }
+        .expect("writing to a String cannot fail");
+        body
     }
-}
-
-/// The samples are the same. What is said of a family names it as its samples are named, and there are
-/// fewer types.
-fn classic(text: &str) -> String {
-    let mut written = String::with_capacity(text.len());
-    let mut help = None;
-    for line in text.lines() {
-        let said = |what: &str| line.strip_prefix(what)?.split_once(' ');
-        if let Some((_, words)) = said("# HELP ") {
-            help = Some(words.replace("\\\"", "\""));
-        } else if let Some((name, kind)) = said("# TYPE ") {
-            let (suffix, kind) = match kind {
-                "counter" => ("_total", "counter"),
-                "info" => ("_info", "gauge"),
-                "unknown" => ("", "untyped"),
-                other => ("", other),
-            };
-            if let Some(words) = help.take() {
-                written += &format!("# HELP {name}{suffix} {words}\n");
-            }
-            written += &format!("# TYPE {name}{suffix} {kind}\n");
-        } else if !line.starts_with('#') {
-            written += line;
-            written.push('\n');
-        }
-    }
-    written
 }
 
 #[cfg(test)]
@@ -89,33 +68,5 @@ mod tests {
             assert_eq!(accepted(other), Format::Classic, "{other}");
         }
         assert_eq!(Format::accepted(None), Format::Classic);
-    }
-
-    #[test]
-    fn the_older_text_names_families_as_their_samples_are_named() {
-        let open = "\
-# HELP weft_build The \\\"agent\\\"'s version.
-# TYPE weft_build info
-weft_build_info{version=\"1\"} 1
-# HELP weft_ops Operations.
-# TYPE weft_ops counter
-weft_ops_total{table=\"#x\"} 3
-# HELP weft_lag_seconds How late.
-# TYPE weft_lag_seconds gauge
-# UNIT weft_lag_seconds seconds
-weft_lag_seconds 0.5
-# EOF
-";
-        insta::assert_snapshot!(classic(open), @r##"
-        # HELP weft_build_info The "agent"'s version.
-        # TYPE weft_build_info gauge
-        weft_build_info{version="1"} 1
-        # HELP weft_ops_total Operations.
-        # TYPE weft_ops_total counter
-        weft_ops_total{table="#x"} 3
-        # HELP weft_lag_seconds How late.
-        # TYPE weft_lag_seconds gauge
-        weft_lag_seconds 0.5
-        "##);
     }
 }

@@ -1,41 +1,85 @@
-//! Times on the command line.
+//! Parsers for durations on the command line, such as `500ms`, `30s` or `1h30m`.
 
 use std::time::Duration;
 
-/// Reads a number and its unit: `0`, `500ms`, `30s`, `2m`.
-///
-/// # Errors
-///
-/// It is none, or longer than an hour.
+use humantime::format_duration;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+const MAX_TOKEN_TTL: Duration = Duration::from_secs(30 * 86_400);
+
+/// Parses a timeout of at most one hour.
 pub(super) fn parse(text: &str) -> Result<Duration, String> {
-    let remedy = || "give 0, or a number and ms, s or m, up to 60m, such as 30s".to_owned();
-    if text == "0" {
-        return Ok(Duration::ZERO);
-    }
-    let units = [("ms", 1), ("s", 1_000), ("m", 60_000)];
-    let read = |(unit, milliseconds): (&str, u64)| {
-        let number = text.strip_suffix(unit)?.parse::<u64>().ok()?;
-        Some(Duration::from_millis(number.saturating_mul(milliseconds)))
-    };
-    let time = units.into_iter().find_map(read).ok_or_else(remedy)?;
-    if time <= LONGEST { Ok(time) } else { Err(remedy()) }
+    up_to(HOUR, text)
 }
 
-const LONGEST: Duration = Duration::from_secs(3_600);
+/// Parses the lifetime of a join token: whole seconds, from one second to 30 days.
+pub(super) fn token_ttl(text: &str) -> Result<Duration, String> {
+    let ttl = up_to(MAX_TOKEN_TTL, text)?;
+    if ttl.is_zero() || ttl.subsec_millis() != 0 {
+        return Err("expected a whole number of seconds, at least 1s".into());
+    }
+    Ok(ttl)
+}
+
+/// Parses a duration into milliseconds.
+pub(super) fn milliseconds(text: &str) -> Result<u32, String> {
+    let duration = up_to(Duration::MAX, text)?;
+    u32::try_from(duration.as_millis()).map_err(|_| "the maximum is 49 days".into())
+}
+
+/// Parses a duration into seconds, rounded up.
+pub(super) fn seconds(text: &str) -> Result<u32, String> {
+    milliseconds(text).map(|milliseconds| milliseconds.div_ceil(1_000))
+}
+
+fn up_to(max: Duration, text: &str) -> Result<Duration, String> {
+    let duration = humantime::parse_duration(text.strip_prefix('+').unwrap_or(text))
+        .map_err(|_| "expected a number and a unit (ms, s, m, h or d), such as 30s")?;
+    if duration.subsec_nanos() % 1_000_000 != 0 {
+        return Err("expected a whole number of milliseconds".into());
+    }
+    if duration > max {
+        return Err(format!("the maximum is {}", format_duration(max)));
+    }
+    Ok(duration)
+}
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn times_have_units() {
-        for (text, milliseconds) in
-            [("0", 0), ("0s", 0), ("500ms", 500), ("30s", 30_000), ("2m", 120_000)]
-        {
-            assert_eq!(parse(text), Ok(Duration::from_millis(milliseconds)), "{text}");
+    fn units_are_converted() {
+        for (text, expected) in [
+            ("0", 0),
+            ("0s", 0),
+            ("500ms", 500),
+            ("+30s", 30_000),
+            ("007s", 7_000),
+            ("2m", 120_000),
+            ("1h30m", 5_400_000),
+            ("49d", 4_233_600_000),
+        ] {
+            assert_eq!(milliseconds(text), Ok(expected), "{text}");
         }
-        for bad in ["", "5", "s", "-1s", "1.5s", "61m", "1h", "99999999999999999999s"] {
-            assert!(parse(bad).is_err(), "{bad}");
+        assert_eq!(seconds("1ms"), Ok(1));
+    }
+
+    #[test]
+    fn malformed_durations_are_rejected() {
+        for bad in ["", "5", "s", "-1s", "1us", "1é", "99999999999999999999s"] {
+            assert!(milliseconds(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn each_parser_enforces_its_range() {
+        assert_eq!(parse("60m"), Ok(HOUR));
+        assert!(parse("61m").is_err());
+        assert!(milliseconds("50d").is_err());
+        assert_eq!(token_ttl("30d"), Ok(MAX_TOKEN_TTL));
+        for bad in ["0s", "1500ms", "31d"] {
+            assert!(token_ttl(bad).is_err(), "{bad}");
         }
     }
 }

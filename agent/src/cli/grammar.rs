@@ -236,31 +236,6 @@ pub(super) fn header(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// Reads a number and `ms`, `s`, `m`, `h` or `d` as milliseconds; none by `0`.
-pub(super) fn milliseconds(text: &str) -> Result<u32, String> {
-    let remedy = "give a number and ms, s, m, h or d, such as 5s";
-    if text == "0" {
-        return Ok(0);
-    }
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let unit: u64 = match unit {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return Err(remedy.into()),
-    };
-    let number: u64 = number.parse().map_err(|_| remedy.to_owned())?;
-    u32::try_from(number.saturating_mul(unit)).map_err(|_| "give at most 49 days".into())
-}
-
-/// The same in seconds, rounded up.
-pub(super) fn seconds(text: &str) -> Result<u32, String> {
-    milliseconds(text).map(|milliseconds| milliseconds.div_ceil(1_000))
-}
-
 pub(super) fn number(text: &str) -> Result<NonZeroU16, String> {
     text.parse().map_err(|_| format!("{text:?} is no port: give one from 1 to 65535"))
 }
@@ -361,18 +336,6 @@ mod tests {
         assert_eq!(probe("exec:up -e  /run/up"), Ok(Probe::Exec { command }));
         for bad in ["", "tcp", "tcp:0", "http:x/", "exec:", "exec: ", "exec:/bin/up", "icmp:1"] {
             assert!(probe(bad).is_err(), "{bad}");
-        }
-    }
-
-    #[test]
-    fn times_have_a_unit() {
-        assert_eq!(milliseconds("250ms"), Ok(250));
-        assert_eq!(milliseconds("10m"), Ok(600_000));
-        assert_eq!(seconds("10m"), Ok(600));
-        assert_eq!(seconds("1ms"), Ok(1));
-        assert_eq!(seconds("0"), Ok(0));
-        for bad in ["", "5", "s", "1.5s", "-1s", "50d", "1é"] {
-            assert!(milliseconds(bad).is_err(), "{bad}");
         }
     }
 

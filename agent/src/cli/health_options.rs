@@ -4,7 +4,7 @@ use anyhow::bail;
 use clap::Args;
 use weft_model::{Check, HttpProbe, Probe};
 
-use super::grammar;
+use super::{duration, grammar};
 
 /// How a backend's host finds out whether it can serve.
 #[derive(Args, Debug)]
@@ -14,10 +14,10 @@ pub(super) struct CheckOptions {
     #[arg(long, value_name = "CHECK", value_parser = grammar::probe)]
     check: Option<Probe>,
     /// From one try to the next
-    #[arg(long, value_name = "TIME", value_parser = grammar::milliseconds)]
+    #[arg(long, value_name = "TIME", value_parser = duration::milliseconds)]
     check_interval: Option<u32>,
     /// After which a try has failed
-    #[arg(long, value_name = "TIME", value_parser = grammar::milliseconds)]
+    #[arg(long, value_name = "TIME", value_parser = duration::milliseconds)]
     check_timeout: Option<u32>,
     /// Successes in a row that make a backend healthy; more, if it has come and gone lately
     #[arg(long, value_name = "N")]
@@ -35,7 +35,7 @@ pub(super) struct CheckOptions {
     #[arg(long, value_name = "TEXT")]
     check_body: Option<String>,
     /// In which the share of a backend grows to its whole, once it is healthy; 0 for at once
-    #[arg(long, value_name = "TIME", value_parser = grammar::milliseconds)]
+    #[arg(long, value_name = "TIME", value_parser = duration::milliseconds)]
     slow_start: Option<u32>,
 }
 

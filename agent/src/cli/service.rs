@@ -6,7 +6,7 @@ use weft_model::{Label, Publication, PublishMode, RESET_AFTER, ServicePort, Spre
 use super::{
     Client,
     client::encode,
-    grammar,
+    duration, grammar,
     health_options::{self, CheckOptions},
     network::{parse_pair, unique},
     output::{self, Output},
@@ -89,13 +89,13 @@ struct Create {
     #[arg(long, value_name = "hash|random", value_parser = grammar::spread)]
     spread: Option<Spread>,
     /// How long a client address keeps its backend after its last connection
-    #[arg(long, value_name = "TIME", value_parser = grammar::seconds)]
+    #[arg(long, value_name = "TIME", value_parser = duration::seconds)]
     affinity: Option<u32>,
     #[command(flatten)]
     check: CheckOptions,
     /// How long a connection may go without an answer while the backend's host is silent, before it is
     /// reset: 5s unless given, 0 for ever
-    #[arg(long, value_name = "TIME", value_parser = grammar::seconds)]
+    #[arg(long, value_name = "TIME", value_parser = duration::seconds)]
     reset_after: Option<u32>,
     /// A port of hosts that leads to it: [PORT:]TARGET[/udp], or published=…,target=…,mode=host,…
     #[arg(long, short, value_name = "PORT", value_parser = grammar::publication)]
@@ -128,12 +128,12 @@ struct Update {
     #[arg(long, value_name = "hash|random", value_parser = grammar::spread)]
     spread: Option<Spread>,
     /// 0 ends it
-    #[arg(long, value_name = "TIME", value_parser = grammar::seconds)]
+    #[arg(long, value_name = "TIME", value_parser = duration::seconds)]
     affinity: Option<u32>,
     #[command(flatten)]
     check: CheckOptions,
     /// How long a connection may go without an answer while the backend's host is silent; 0 for ever
-    #[arg(long, value_name = "TIME", value_parser = grammar::seconds)]
+    #[arg(long, value_name = "TIME", value_parser = duration::seconds)]
     reset_after: Option<u32>,
     /// Let every backend count as healthy
     #[arg(long, conflicts_with = "check")]

@@ -19,7 +19,7 @@ enum Command {
   weft token create --ttl 30m --uses 3")]
     Create {
         /// How long it may be used: a number and s, m, h or d
-        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_ttl)]
+        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = super::duration::token_ttl)]
         ttl: Duration,
         /// How many hosts may join with it
         #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
@@ -60,38 +60,5 @@ impl Token {
             }
         }
         Ok(())
-    }
-}
-
-const MAX_TTL: Duration = Duration::from_secs(30 * 86_400);
-
-/// Reads a number and one unit, from one second to thirty days.
-fn parse_ttl(text: &str) -> Result<Duration, String> {
-    let remedy = "give a number and s, m, h or d, from 1s to 30d, such as 30m";
-    let unit = match text.chars().last() {
-        Some('s') => 1,
-        Some('m') => 60,
-        Some('h') => 3_600,
-        Some('d') => 86_400,
-        _ => return Err(remedy.into()),
-    };
-    let number: u64 = text[..text.len() - 1].parse().map_err(|_| remedy.to_owned())?;
-    let ttl = Duration::from_secs(number.saturating_mul(unit));
-    match ttl.is_zero() || ttl > MAX_TTL {
-        true => Err(remedy.into()),
-        false => Ok(ttl),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_time_is_a_number_and_a_unit_within_bounds() {
-        assert_eq!(parse_ttl("90m"), Ok(Duration::from_secs(5_400)));
-        for bad in ["", "5", "m", "0s", "31d", "-1h", "1.5h", "99999999999999999999d", "1é"] {
-            assert!(parse_ttl(bad).is_err(), "{bad}");
-        }
     }
 }

@@ -6,6 +6,7 @@
 pub mod advertise;
 pub mod bandwidth;
 pub mod clock;
+mod journal;
 pub mod logging;
 pub mod orphans;
 pub mod restart;

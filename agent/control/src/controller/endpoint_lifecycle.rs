@@ -279,7 +279,7 @@ impl Controller {
                 tracing::warn!(
                     endpoint = %id,
                     %refusal,
-                    "endpoint is unreachable: its MAC address was changed to one that is already in use"
+                    "endpoint is unreachable: its MAC address was changed to one already in use"
                 );
             }
         }

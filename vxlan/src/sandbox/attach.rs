@@ -1,4 +1,4 @@
-//! Connects a sandbox to a network: one veth, made whole or not at all.
+//! Attaches a sandbox to a network with a veth pair. A failed attach is rolled back.
 
 use std::{
     collections::BTreeMap,
@@ -35,7 +35,7 @@ use crate::{
     },
 };
 
-/// Why a sandbox could not be connected. Nothing of the attempt is left behind.
+/// An error attaching a sandbox to a network. The failed attach is rolled back.
 #[derive(Debug, thiserror::Error)]
 pub enum AttachError {
     #[error("network {network} is not among those that this host carries")]
@@ -74,30 +74,33 @@ pub enum AttachError {
     Stopped,
 }
 
-/// The two ends of a port.
+/// Both ends of an endpoint's link to its network.
 #[derive(Debug)]
 pub(crate) struct Wire {
-    /// The sandbox, or the host's namespace while the sandbox is the engine's affair.
+    /// The sandbox's namespace, or the host's if the engine moves the interface itself.
     pub(crate) far: Namespace,
     pub(crate) ifname: String,
     pub(crate) host_ifname: String,
-    /// Whether it was made just now.
+    /// Whether this attach created the link.
     pub(crate) new: bool,
     pub(crate) surface: Surface,
 }
 
-/// What a port meets outside.
+/// The kind of segment that a sandbox interface connects to.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Surface {
-    /// A bridge of this host, which answers for everybody.
+    /// A local bridge, which answers ARP and neighbour solicitations for all endpoints.
     Bridge,
-    /// A link with machines that weft knows nothing of.
+    /// A physical LAN shared with machines that weft does not manage.
     Lan,
 }
 
 impl Wire {
-    /// Finds the port, or makes it: the near end on the bridge of the network's `namespace`, labelled
-    /// and up, the far end born in the sandbox. The rules let nothing in from it yet.
+    /// Finds or creates the endpoint's veth pair.
+    ///
+    /// One end is labelled, enslaved to the bridge in `namespace` and brought up. The peer is
+    /// created directly in the sandbox. The anti-spoofing rules still drop all traffic from the new
+    /// port.
     pub(crate) fn ensure(
         spec: &AttachSpec,
         network: &OverlayNetwork,
@@ -117,7 +120,7 @@ impl Wire {
                 let far_end = links.values().find(|link| is_far_end(link, &near_end, spec.mac));
                 let found = match far_end {
                     Some(link) => Some(link.name.clone()),
-                    // The engine has moved it, which is what it waited for.
+                    // The engine has already moved the peer into the container.
                     None if spec.sandbox == Sandbox::Engine => {
                         Some(spec.ifname.clone().unwrap_or_else(|| waiting_name(spec.endpoint)))
                     }
@@ -126,7 +129,7 @@ impl Wire {
                 if let Some(ifname) = found {
                     return Ok(Self { far, ifname, host_ifname, new: false, surface });
                 }
-                // The endpoint has another sandbox now.
+                // The endpoint has moved to another sandbox, so the old veth is stale.
                 let deleted = near.delete_link_quickly(namespace, &host_ifname);
                 deleted.map_err(failed("replace the port"))?;
             }
@@ -142,12 +145,12 @@ impl Wire {
             let ifname = choose_name(spec, &links)?;
             match create(spec, network, near, bridge, &host_ifname, &far, &ifname) {
                 Ok(()) => return Ok(Self { far, ifname, host_ifname, new: true, surface }),
-                // Somebody else took the name since.
+                // Another process took the interface name after the links were listed.
                 Err(error) if error.errno() == Some(Errno::EEXIST) && spec.ifname.is_none() => {
                     links = there.links().map_err(failed("list the sandbox's interfaces"))?;
                 }
                 Err(error) => {
-                    // A later step may have failed after the pair was made.
+                    // The veth pair may exist if a later request in the batch failed.
                     let _ = near.delete_link(&host_ifname);
                     return Err(failed("create the port")(error));
                 }
@@ -155,8 +158,8 @@ impl Wire {
         }
     }
 
-    /// Gives the far end its addresses and routes, and takes it up. Nothing to do if the sandbox
-    /// is the engine's affair.
+    /// Brings the sandbox interface up and adds its addresses and routes. Does nothing if the
+    /// engine configures the sandbox.
     pub(crate) fn configure(
         &self,
         spec: &AttachSpec,
@@ -170,7 +173,7 @@ impl Wire {
         self.far.run(inside).map_err(|source| AttachError::Sandbox { endpoint, source })?
     }
 
-    /// The same, by a thread that is in the sandbox.
+    /// Configures the sandbox interface. The calling thread must be in the sandbox's namespace.
     fn configure_inside(&self, spec: &AttachSpec, near: &mut Netlink) -> Result<(), AttachError> {
         let failed = |step| kernel(spec.endpoint, step);
         let mut netlink = Netlink::open(&self.far).map_err(failed("open the sandbox's netlink"))?;
@@ -185,10 +188,10 @@ impl Wire {
         }
         netlink.set_up(&self.ifname).map_err(failed("take up the interface"))?;
         self.await_carrier(near);
-        // The kernel takes note of the carrier when it is asked for the link (Linux 6.8). An IPv6
-        // address given before would lack its subnet's route until then.
+        // Querying the link makes the kernel process the carrier change (Linux 6.8). An IPv6
+        // address added before that would temporarily lack its subnet route.
         netlink.link(&self.ifname).map_err(failed("look at the interface"))?;
-        // Engines switch IPv6 off in sandboxes that they have no address for.
+        // Container engines disable IPv6 in sandboxes that they assign no IPv6 address to.
         if spec.addresses.iter().any(|prefix| prefix.ip.is_ipv6()) {
             let on = [(format!("ipv6/conf/{}/disable_ipv6", self.ifname), "0")];
             self.far.run(|| write_settings(&on)).map_err(|source| AttachError::Kernel {
@@ -207,7 +210,7 @@ impl Wire {
                 add_default_route(spec, &mut netlink, &routes, index, gateway)?;
             }
         }
-        // The neighbours' caches expire by themselves, only later.
+        // Not fatal: stale entries in the neighbours' ARP caches expire eventually.
         if let Err(error) = self.announce(spec, &mut netlink) {
             let error = Chain(&error);
             tracing::debug!(port = %self.host_ifname, %error, "the port was not announced");
@@ -215,18 +218,20 @@ impl Wire {
         Ok(())
     }
 
-    /// Waits until the bridge forwards what the sandbox sends: it learns of the far end's rise from
-    /// a kernel worker that may take its time. Asking for the link hurries it (Linux 6.8).
+    /// Waits until the bridge port is in the forwarding state.
+    ///
+    /// The bridge learns of the carrier from a kernel worker, which may be delayed. Querying the
+    /// link flushes that work (Linux 6.8).
     fn await_carrier(&self, near: &mut Netlink) {
-        // A port that has gone will be told of by others.
+        // A deleted port ends the wait. Later steps report the error.
         let forwards = || near.link(&self.host_ifname).map_or(true, |link| link.forwards());
         if !holds_in_time(forwards) {
             tracing::warn!(port = %self.host_ifname, "the bridge does not forward the port yet");
         }
     }
 
-    /// Waits until the sandbox takes in what is sent to its addresses: for IPv6, another kernel
-    /// worker sees to it.
+    /// Waits until the sandbox has local routes for its addresses. For IPv6, a kernel worker adds
+    /// them asynchronously.
     fn await_addresses(&self, spec: &AttachSpec, far: &mut Netlink) {
         for prefix in &spec.addresses {
             if !holds_in_time(|| far.takes_in(prefix.ip).unwrap_or(true)) {
@@ -236,17 +241,17 @@ impl Wire {
         }
     }
 
-    /// Sees to it that a host, which has other addresses and routes too, shows the network none of
-    /// them and learns none from it.
+    /// Stops the host from revealing its other addresses to the network by ARP, and from learning
+    /// addresses or routes from router advertisements.
     fn keep_to_itself(&self) -> Result<(), KernelError> {
         self.far.run(|| write_settings(&host_settings(&self.ifname)))
     }
 
-    /// Tells the neighbours on this host who has the addresses now (gratuitous ARP, unsolicited
-    /// neighbour advertisement), so that they forget who had them before.
+    /// Sends gratuitous ARP and unsolicited neighbour advertisements, so that local neighbours
+    /// replace stale cache entries for the endpoint's addresses.
     ///
-    /// The kernel does it when an interface is given a MAC address, if it is told to; the same one
-    /// will do.
+    /// With `arp_notify` and `ndisc_notify` set, the kernel sends them whenever the MAC address is
+    /// set, even to its current value.
     fn announce(&self, spec: &AttachSpec, netlink: &mut Netlink) -> Result<(), KernelError> {
         self.far.run(|| write_settings(&sandbox_settings(&self.ifname, self.surface)))?;
         let mac = LinkAttribute::Address(spec.mac.octets().to_vec());
@@ -254,7 +259,7 @@ impl Wire {
     }
 }
 
-/// Adds a default route beside the `routes` that are there.
+/// Adds a default route via `gateway`, unless `routes` already has one for that address family.
 fn add_default_route(
     spec: &AttachSpec,
     netlink: &mut Netlink,
@@ -278,7 +283,7 @@ fn write_settings(settings: &[(String, &str)]) -> Result<(), KernelError> {
     for (path, value) in settings {
         let path = format!("/proc/sys/net/{path}");
         match fs::write(&path, value) {
-            // A kernel without IPv6.
+            // The kernel has no IPv6 support.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(source) => return Err(KernelError::Sysctl { path, source }),
             Ok(()) => {}
@@ -287,7 +292,7 @@ fn write_settings(settings: &[(String, &str)]) -> Result<(), KernelError> {
     Ok(())
 }
 
-/// What the host's own interface on a network is told, by path under `/proc/sys/net`.
+/// Returns the sysctls for the host's own interface on a network, relative to `/proc/sys/net`.
 fn host_settings(ifname: &str) -> [(String, &'static str); 4] {
     [
         (format!("ipv4/conf/{ifname}/arp_ignore"), "1"),
@@ -297,11 +302,11 @@ fn host_settings(ifname: &str) -> [(String, &'static str); 4] {
     ]
 }
 
-/// What an interface in a sandbox is told, by path under `/proc/sys/net`.
+/// Returns the sysctls for a sandbox interface, relative to `/proc/sys/net`.
 ///
-/// On a bridge, neighbours are asked for every 50 ms rather than every second, for three seconds as
-/// before: the answer is always near, since this host gives it, but an endpoint that was attached
-/// to another host a moment ago may not be known to it yet.
+/// On a bridge, ARP requests and neighbour solicitations are retried every 50 ms instead of every
+/// second, for the default total of three seconds. Retries are cheap because the local host answers
+/// them, and the host may not yet know an endpoint that was just attached elsewhere.
 fn sandbox_settings(ifname: &str, surface: Surface) -> Vec<(String, &'static str)> {
     let asking = [
         (format!("ipv4/neigh/{ifname}/retrans_time_ms"), "50"),
@@ -319,8 +324,8 @@ fn sandbox_settings(ifname: &str, surface: Surface) -> Vec<(String, &'static str
     }
 }
 
-/// Looks again and again; a blocking thread has nothing better to do, and the kernel offers no
-/// event that all versions send.
+/// Polls `condition` until it holds, and returns `false` on timeout. Polling is needed because no
+/// netlink event for these conditions is sent by all kernel versions.
 pub(crate) fn holds_in_time(mut condition: impl FnMut() -> bool) -> bool {
     let start = Instant::now();
     let mut pause = Duration::from_micros(100);
@@ -335,7 +340,7 @@ pub(crate) fn holds_in_time(mut condition: impl FnMut() -> bool) -> bool {
 }
 
 const WORKER_TIMEOUT: Duration = Duration::from_secs(2);
-/// At most.
+/// Maximum interval between polls.
 const WORKER_POLL: Duration = Duration::from_millis(2);
 
 pub(crate) fn open_sandbox(spec: &AttachSpec, host: &Namespace) -> Result<Namespace, AttachError> {
@@ -351,7 +356,7 @@ pub(crate) fn open_sandbox(spec: &AttachSpec, host: &Namespace) -> Result<Namesp
     }
 }
 
-/// Refuses subnets that the host has other routes for: packets would not arrive.
+/// Rejects subnets that overlap an existing host route, which would divert their packets.
 fn refuse_overlap(spec: &AttachSpec, host: &mut Netlink) -> Result<(), AttachError> {
     let failed = |step| kernel(spec.endpoint, step);
     let links = host.links().map_err(failed("list the host's interfaces"))?;
@@ -369,8 +374,8 @@ fn refuse_overlap(spec: &AttachSpec, host: &mut Netlink) -> Result<(), AttachErr
     Ok(())
 }
 
-/// Whether `link` is the other end of `near`. Indexes of another namespace may coincide, so the
-/// MAC has its say.
+/// Returns whether `link` is the veth peer of `near`. Also compares the MAC address, because
+/// interface indexes can coincide across namespaces.
 fn is_far_end(link: &Link, near: &Link, mac: MacAddr) -> bool {
     near.peer == Some(link.index) && link.peer == Some(near.index) && link.mac == mac.octets()
 }
@@ -403,12 +408,12 @@ pub(crate) fn choose_name(
     }
 }
 
-/// The far end's name until an engine renames it.
+/// Returns the temporary name of the veth peer, used until the engine renames it.
 fn waiting_name(endpoint: EndpointId) -> String {
     format!("wfp{}", endpoint.short())
 }
 
-/// Makes the pair, whose near end is a port of `bridge`, in one go.
+/// Creates the veth pair and enslaves one end to `bridge`, in one netlink batch.
 fn create(
     spec: &AttachSpec,
     network: &OverlayNetwork,
@@ -444,7 +449,7 @@ fn create(
         request(settings, 0),
         request(link::up(host_ifname), 0),
     ]);
-    // If the first fails, so do the others.
+    // If creating the pair fails, the later requests fail too, so the first error is the cause.
     results.into_iter().collect()
 }
 

@@ -2,14 +2,15 @@ use std::net::IpAddr;
 
 use crate::{Namespace, NetlinkError, sys::netlink::Netlink};
 
-/// Sets the default routes of `sandbox` by its interface `ifname` and `gateways`, one a family.
+/// Sets the default routes of `sandbox` via `gateways` on `ifname`, one per address family.
 ///
-/// A default route by one of `displaced` is replaced, without a moment in which there is none. One by
-/// any other gateway is somebody else's and stays, and so does that of a family without a gateway.
+/// A default route via an address in `displaced` is replaced atomically. Default routes via other
+/// gateways are kept, as are those of a family that has no entry in `gateways`.
 ///
 /// # Errors
 ///
-/// The sandbox or the interface has gone, or a gateway is not on its subnet.
+/// Fails if the sandbox or interface no longer exists, or if a gateway is outside the interface's
+/// subnet.
 pub fn set_default_routes(
     sandbox: &Namespace,
     ifname: &str,

@@ -1,11 +1,11 @@
-//! Sends the DNS queries of an engine's sandbox to sockets of ours.
+//! Redirects a container's DNS queries to the agent's sockets.
 //!
-//! Docker does the same by NAT rules of its own, in the same namespace. Of all chains of one hook the
-//! first that translates a connection has it, so ours only needs to come before.
+//! Docker installs its own DNAT rules for DNS in the same namespace. The first chain on a hook that
+//! translates a connection wins, so weft's chain only needs an earlier priority.
 //!
-//! That table belongs to the netlink socket that made it (`NFT_TABLE_F_OWNER`, Linux 5.12): the kernel
-//! removes it when that socket is closed, so when this process is killed as well. With `nft`, it would
-//! go with nft's own socket; so the rules, which are few, are written here.
+//! The table is owned by the netlink socket that created it (`NFT_TABLE_F_OWNER`, Linux 5.12). The
+//! kernel deletes the table when the socket closes, even if the agent is killed. A table loaded
+//! with `nft` would disappear when `nft` exits, so this module encodes the rules itself.
 
 mod message;
 
@@ -36,13 +36,14 @@ use crate::{
     sys::{namespace::Namespace, netlink::NetlinkError, nft::Netfilter, reconcile::KernelError},
 };
 
-/// A redirection in a sandbox. It ends soon after this is dropped, or with the process.
+/// An active DNS redirect in a sandbox. The rules are removed shortly after this value is dropped,
+/// or when the process exits.
 pub struct DnsRedirect {
     owner: Option<Socket>,
 }
 
 impl DnsRedirect {
-    /// Ends it now. Blocks for some 15 ms, until no processor uses the rules any more.
+    /// Removes the redirect immediately. Blocks for about 15 ms, until no CPU uses the rules.
     pub fn end(mut self) {
         self.owner = None;
     }
@@ -65,12 +66,13 @@ impl fmt::Debug for DnsRedirect {
     }
 }
 
-/// Redirects what a sandbox asks at `resolver`, port 53, to the ports `udp` and `tcp` of the same
+/// Redirects a sandbox's queries for `resolver`, port 53, to ports `udp` and `tcp` of the same
 /// address.
 ///
 /// # Errors
 ///
-/// The sandbox has gone, or the kernel refuses: where a redirection is held already, too.
+/// Fails if the sandbox no longer exists or the kernel rejects the rules, for example because
+/// another redirect is active.
 pub fn redirect_dns(
     sandbox: &Namespace,
     resolver: Ipv4Addr,
@@ -82,12 +84,14 @@ pub fn redirect_dns(
     Ok(DnsRedirect { owner: Some(owner) })
 }
 
-/// Has queries that nobody redirects dropped rather than refused, until [`refuse_dns`]: the C library
-/// asks again then, and whoever redirects next answers. To be called after [`redirect_dns`].
+/// Drops DNS queries that arrive while no redirect is active, until [`refuse_dns`] is called.
+///
+/// Without this, such queries are refused. The C library retries a dropped query, so the next agent
+/// can answer it. Call this after [`redirect_dns`].
 ///
 /// # Errors
 ///
-/// The sandbox has gone, or the kernel refuses.
+/// Fails if the sandbox no longer exists or the kernel rejects the rules.
 pub fn hold_dns(sandbox: &Namespace, resolver: Ipv4Addr) -> Result<(), KernelError> {
     let (_, was_held) = sandbox.run(|| make(HELD, holding(resolver)))?;
     if was_held && let Err(error) = forget_dropped(sandbox, resolver) {
@@ -97,8 +101,8 @@ pub fn hold_dns(sandbox: &Namespace, resolver: Ipv4Addr) -> Result<(), KernelErr
     Ok(())
 }
 
-/// Sees to it that what was dropped is redirected when it is repeated. Where connections are tracked, the
-/// first packet of one decides about all, and a client asks again from the same port.
+/// Deletes the conntrack entries of dropped queries, so that retries are redirected. NAT is decided
+/// by a connection's first packet, and clients retry from the same source port.
 fn forget_dropped(sandbox: &Namespace, resolver: Ipv4Addr) -> Result<(), KernelError> {
     let mut netfilter = Netfilter::open(sandbox)?;
     let mut connections = conntrack::read(&mut netfilter)?;
@@ -108,24 +112,24 @@ fn forget_dropped(sandbox: &Namespace, resolver: Ipv4Addr) -> Result<(), KernelE
     Ok(())
 }
 
-/// Ends what [`hold_dns`] began.
+/// Removes the rules of [`hold_dns`], so that unredirected queries are refused again.
 ///
 /// # Errors
 ///
-/// The sandbox has gone, or the kernel refuses.
+/// Fails if the sandbox no longer exists or the kernel rejects the change.
 pub fn refuse_dns(sandbox: &Namespace) -> Result<(), KernelError> {
     match sandbox.run(|| transact(vec![delete_table(HELD)])) {
-        // The second: nothing has been held.
+        // `ENOENT` means that the table was never created.
         Ok(_) | Err(NetlinkError::Refused { errno: Errno::ENOENT, .. }) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Makes a table by changes of which the first adds it, in the place of one that is there already; tells
-/// whether there was one.
+/// Creates a table from `changes`, replacing any existing table, and returns whether one existed.
+/// The first change must add the table.
 ///
-/// A new sandbox has none, and nothing is deleted there: closing a socket waits until what was deleted is
-/// out of use on all processors, which takes some 15 ms.
+/// The old table is deleted only after `EEXIST`. After a deletion, closing the socket blocks for
+/// about 15 ms until no CPU uses the old rules, and new sandboxes should not pay that cost.
 fn make(table: &str, changes: Vec<Vec<u8>>) -> Result<(Socket, bool), NetlinkError> {
     match transact(changes.clone()) {
         Err(NetlinkError::Refused { errno: Errno::EEXIST, .. }) => {
@@ -135,13 +139,13 @@ fn make(table: &str, changes: Vec<Vec<u8>>) -> Result<(Socket, bool), NetlinkErr
     }
 }
 
-/// Makes all of the changes or none. What they make for an owner belongs to the socket.
+/// Applies `changes` atomically. The returned socket owns any table created with the owner flag.
 fn transact(mut changes: Vec<Vec<u8>>) -> Result<Socket, NetlinkError> {
     let mut socket = Socket::new(NETLINK_NETFILTER)?;
     socket.bind_auto()?;
     let timeout = TimeVal::new(TIMEOUT_SECONDS, 0);
     setsockopt(&socket.as_fd(), sockopt::ReceiveTimeout, &timeout).map_err(io::Error::from)?;
-    // The answer to the last one is the answer to all.
+    // Acknowledging the last message acknowledges the whole batch.
     let last = changes.pop().map(acknowledged);
     changes.extend(last);
     socket.send_to(&batch(&changes), &netlink_sys::SocketAddr::new(0, 0), 0)?;
@@ -151,7 +155,7 @@ fn transact(mut changes: Vec<Vec<u8>>) -> Result<Socket, NetlinkError> {
     Ok(socket)
 }
 
-/// `ip daddr RESOLVER udp dport 53 dnat to RESOLVER:PORT`, and the same for TCP.
+/// Builds `ip daddr RESOLVER udp dport 53 dnat to RESOLVER:PORT` and the same rule for TCP.
 fn redirecting(resolver: Ipv4Addr, udp: u16, tcp: u16) -> Vec<Vec<u8>> {
     let rule = |protocol, port| {
         add_rule(REDIRECT, "output", &[asks(resolver, protocol), translate(resolver, port)])
@@ -164,7 +168,7 @@ fn redirecting(resolver: Ipv4Addr, udp: u16, tcp: u16) -> Vec<Vec<u8>> {
     ]
 }
 
-/// Drops the queries, and what the kernel says about ports that nobody listens at.
+/// Builds rules that drop DNS queries and the ICMP port-unreachable errors they would cause.
 fn holding(resolver: Ipv4Addr) -> Vec<Vec<u8>> {
     let rule = |protocol| add_rule(HELD, "input", &[asks(resolver, protocol), drop_packet()]);
     let unreachable = [
@@ -183,14 +187,15 @@ fn holding(resolver: Ipv4Addr) -> Vec<Vec<u8>> {
     ]
 }
 
-/// `ip daddr RESOLVER PROTOCOL dport 53`.
+/// Matches `ip daddr RESOLVER PROTOCOL dport 53`.
 fn asks(resolver: Ipv4Addr, protocol: u8) -> Vec<u8> {
     [destination(resolver), of_protocol(protocol), transport(2, &DNS_PORT.to_be_bytes())].concat()
 }
 
 const REDIRECT: &str = "weft_dns";
 const HELD: &str = "weft_dns_pause";
-/// Before Docker's, which has that of iptables (`NF_IP_PRI_NAT_DST`, -100) in all its flavours.
+/// Chain priority. Runs before Docker's DNAT chain, which uses `NF_IP_PRI_NAT_DST` (-100) with
+/// every firewall backend.
 const PRIORITY: i32 = -110;
 const DNS_PORT: u16 = 53;
 const TIMEOUT_SECONDS: i64 = 10;
@@ -210,7 +215,7 @@ mod tests {
 
     const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
-    /// A namespace that nobody else has.
+    /// Creates an empty network namespace.
     fn fresh() -> Namespace {
         let made = std::thread::spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
@@ -239,7 +244,7 @@ mod tests {
             assert!(table.contains(line), "no {line:?} in {table}");
         }
         assert!(!table.contains("stale"), "{table}");
-        // One at a time: a second agent changes nothing.
+        // Only one redirect can be active, so a second agent changes nothing.
         let second = redirect_dns(&namespace, RESOLVER, 1, 2).unwrap_err();
         assert!(matches!(second, KernelError::Netlink(NetlinkError::Refused { .. })), "{second}");
         assert_eq!(listed(&namespace, REDIRECT), Some(table));
@@ -251,7 +256,7 @@ mod tests {
     #[test]
     fn a_query_that_was_dropped_arrives_when_it_is_repeated() {
         let namespace = fresh();
-        // Connections are tracked without us, too.
+        // Another table has already enabled connection tracking.
         let tracking = "table ip own {\nchain out {\ntype filter hook output priority 0\nct state new accept\n}\n}\n";
         nft::load(&namespace, tracking).unwrap();
         namespace.take_up_loopback().unwrap();

@@ -1,5 +1,5 @@
-//! Limits what passes a port: a token bucket (tc-tbf(8)) at each of its ends holds back what leaves it
-//! there.
+//! Bandwidth limits for a port. A token bucket filter (tc-tbf(8)) on each end of the veth shapes
+//! that end's egress.
 
 use netlink_packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::{
@@ -14,20 +14,20 @@ use crate::{
     tables::ports,
 };
 
-/// How much may pass, and how much at once after a pause.
+/// A bandwidth limit: a sustained rate and a burst size.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct TokenBucket {
     pub bytes_per_second: u64,
-    /// Bytes.
+    /// Burst size in bytes.
     pub burst: u32,
 }
 
-/// Limits what the sandbox of `endpoint` receives and sends by its port in `network`, where a limit is
-/// given. Those that are there already are replaced.
+/// Limits the rates at which `endpoint` receives and sends on its port in `network`. Each given
+/// limit replaces the existing limit for that direction.
 ///
 /// # Errors
 ///
-/// The port has gone, or the kernel has no token buckets (`sch_tbf`).
+/// Fails if the port no longer exists or the kernel lacks `sch_tbf`.
 pub fn limit_port(
     network: &Namespace,
     endpoint: EndpointId,
@@ -62,14 +62,15 @@ impl Netlink {
 }
 
 impl TokenBucket {
-    /// `struct tc_tbf_qopt` and what goes beyond its fields (`include/uapi/linux/pkt_sched.h`).
+    /// Encodes `struct tc_tbf_qopt` and the 64-bit rate and burst attributes
+    /// (`include/uapi/linux/pkt_sched.h`).
     fn options(self) -> [DefaultNla; 3] {
         let burst = self.burst.max(LEAST_BURST);
         let waiting = self.bytes_per_second / WAITING_SHARE;
         let limit = u32::try_from(waiting).unwrap_or(u32::MAX).saturating_add(burst);
         let rate = u32::try_from(self.bytes_per_second).unwrap_or(u32::MAX);
         let mut parameters = [0; 36];
-        // Without a link layer the kernel wants a table of how long packets take.
+        // Without a link layer type, the kernel requires a rate table.
         parameters[1] = LINK_LAYER_ETHERNET;
         parameters[8..12].copy_from_slice(&rate.to_ne_bytes());
         parameters[13] = LINK_LAYER_ETHERNET;
@@ -82,9 +83,11 @@ impl TokenBucket {
     }
 }
 
-/// Bytes: what is larger than the bucket never passes, and a packet may have 9000.
+/// Minimum burst in bytes. Packets larger than the bucket never pass, and jumbo frames have 9,000
+/// bytes.
 const LEAST_BURST: u32 = 16 << 10;
-/// What waits is dropped when it is more than passes in this part of a second.
+/// The queue holds 1/20 s of traffic at the configured rate, plus the burst. Excess packets are
+/// dropped.
 const WAITING_SHARE: u64 = 20;
 const LINK_LAYER_ETHERNET: u8 = 1;
 const TCA_TBF_PARMS: u16 = 1;

@@ -1,4 +1,5 @@
-//! The rules that are the same whatever services there are: text, by a pure function.
+//! Generates the static nftables rules of the load balancer. Services only change set elements,
+//! never these rules.
 
 use std::{borrow::Cow, collections::BTreeSet, net::IpAddr};
 
@@ -14,7 +15,7 @@ use crate::{
     tables::ingress::{MASKED, MASKED_BITS, RESET, ROUTER_BIT},
 };
 
-/// The rules of services, which are the same whatever services there are.
+/// Returns the load balancer's ruleset, which does not depend on the configured services.
 pub(crate) fn rules(gateway_mac: MacAddr, gateways: &BTreeSet<IpAddr>, seed: u32) -> Ruleset {
     let mut chains = vec![refuse()];
     chains.extend(choices(seed));
@@ -24,10 +25,10 @@ pub(crate) fn rules(gateway_mac: MacAddr, gateways: &BTreeSet<IpAddr>, seed: u32
     Ruleset::new(Set::all().map(declaration).collect(), chains).along_with(USER)
 }
 
-/// Where users' own rules go: made if it is missing, and never touched again.
+/// The table for users' own rules. weft creates it if it is missing and never modifies it.
 ///
-/// Tables of their own would do as well; this one is there so that nobody has to find out at which
-/// priorities ours are.
+/// Users could create their own tables, but this one already has the right priorities relative to
+/// weft's chains.
 pub(crate) const USER: &str = "\
 table inet weft-user {
 	chain prerouting {
@@ -39,15 +40,16 @@ table inet weft-user {
 }
 ";
 
-/// For frontends without a backend: the client shall know at once.
+/// Builds the chain that rejects connections to a frontend without backends, so that clients fail
+/// fast.
 fn refuse() -> Chain {
     let rules =
         ["meta l4proto tcp reject with tcp reset", "reject with icmpx type port-unreachable"];
     Chain { table: INET, name: "refuse".into(), hook: None, rules: rules.map(String::from).into() }
 }
 
-/// Sends a connection's first packet to where its backend is chosen. One look-up, however many
-/// services.
+/// Builds the chain that sends a connection's first packet to backend selection. The cost is one
+/// set lookup, regardless of the number of services.
 fn dispatch() -> Chain {
     let mut rules = Vec::new();
     for (ip, n) in FAMILIES {
@@ -59,7 +61,7 @@ fn dispatch() -> Chain {
     Chain { table: INET, name: "prerouting".into(), hook: Some(hook.into()), rules }
 }
 
-/// Chooses a backend, by the tables of all frontends.
+/// Builds the backend selection chains, which use slot maps shared by all frontends.
 fn choices(seed: u32) -> impl Iterator<Item = Chain> {
     let kinds = [
         ("ip", "ports4", "port-affinity4", "port-slots4", " . th dport"),
@@ -97,8 +99,8 @@ fn choices(seed: u32) -> impl Iterator<Item = Chain> {
         let rules = vec![
             format!("{frontend} vmap @{affinity}"),
             format!("jump {draw}"),
-            // A transaction may have come between the classes of before and those of after (and,
-            // before Linux 6.17, into the middle of a look-up): who finds nothing looks again.
+            // A lookup can miss if a transaction moves the frontend to another size class between
+            // two rules, or (before Linux 6.17) commits during the lookup. Try once more.
             format!("jump {draw}"),
             "goto refuse".into(),
         ];
@@ -107,11 +109,13 @@ fn choices(seed: u32) -> impl Iterator<Item = Chain> {
     })
 }
 
-/// Ends connections whose backend will not answer any more: [`conntrack::reset`] has marked them.
+/// Builds the chain that resets connections to dead backends, which [`conntrack::reset`] has
+/// marked.
 ///
-/// Keeps a backend's first refusal of a connection from the client, who asks again a second later (RFC
-/// 6298 §2.1) and gets another backend, if that one has ended meanwhile. The second refusal is passed on:
-/// a request that is sent again has the same sequence number, and so have the refusals.
+/// The chain also drops a backend's first RST in response to a SYN. The client retransmits a second
+/// later (RFC 6298 §2.1) and reaches another backend if the first has been removed by then. A
+/// second RST is forwarded. It is recognised by its acknowledgement number, because a retransmitted
+/// SYN has the same sequence number.
 ///
 /// [`conntrack::reset`]: super::conntrack::reset
 fn lost() -> Chain {
@@ -128,10 +132,11 @@ fn lost() -> Chain {
     Chain { table: INET, name: "lost".into(), hook: Some(hook.into()), rules }
 }
 
-/// Lets clients that are their own backend, and those that come by ports which say so, appear as the
-/// gateway. Before the masquerading of what leaves the network.
+/// Builds the chains that SNAT clients to the gateway address: hairpin connections, and connections
+/// through published ports that ask for masquerading. They run before the egress masquerade.
 ///
-/// Of backends on other hosts, those do it: they see it by the router's address.
+/// If the backend is remote, its host does the SNAT. The ingress router's MAC address signals the
+/// request.
 fn translate(gateways: &BTreeSet<IpAddr>) -> Vec<Chain> {
     let (mut rules, mut chains) = (Vec::new(), Vec::new());
     for gateway in gateways {
@@ -147,7 +152,8 @@ fn translate(gateways: &BTreeSet<IpAddr>) -> Vec<Chain> {
         rules.push(format!("iifname \"br0\" {by_router} snat {ip} to {gateway}"));
         let port = format!("ct original {ip} daddr . meta l4proto . ct original proto-dst");
         for protocol in ["tcp", "udp"] {
-            // Only the port says by which publication it came; of one protocol nft knows its type.
+            // Only the original port identifies the publication. nft can infer the port's type only
+            // if the rule matches a single protocol.
             rules.push(format!(
                 "iifname \"up0\" meta l4proto {protocol} {port} @masked{n} goto mask{n}"
             ));
@@ -164,9 +170,9 @@ fn translate(gateways: &BTreeSet<IpAddr>) -> Vec<Chain> {
     chains
 }
 
-/// Counts what clients send, as they sent it.
+/// Builds the chain that counts client requests, before DNAT.
 fn requests() -> Chain {
-    // Looking at the connection costs less than looking into a set.
+    // Checking the conntrack direction is cheaper than a set lookup.
     let mut rules = vec!["ct direction reply return".into()];
     for (ip, n) in FAMILIES {
         let address = format!("{ip} daddr . meta l4proto");
@@ -177,7 +183,7 @@ fn requests() -> Chain {
     Chain { table: INET, name: "requests".into(), hook: Some(hook.into()), rules }
 }
 
-/// Counts what clients get, as they get it.
+/// Builds the chain that counts replies to clients, after reverse NAT.
 fn answers() -> Chain {
     let mut rules = vec!["ct direction original return".into()];
     for (ip, n) in FAMILIES {
@@ -189,12 +195,12 @@ fn answers() -> Chain {
     Chain { table: INET, name: "answers".into(), hook: Some(hook.into()), rules }
 }
 
-/// Gives the gateway what backends send to this host's clients, which the bridge would hand them
-/// as it is: only the gateway knows whom they had asked.
+/// Builds the bridge chains that redirect backend replies for local clients to the gateway. The
+/// bridge would deliver them directly, but only the gateway can reverse the DNAT.
 fn lift(gateway_mac: MacAddr) -> Vec<Chain> {
     let mut rules = vec![
         format!("ether daddr {gateway_mac} goto to-gateway"),
-        // Whoever was sent something by a service has sent something to the gateway before.
+        // Every client of a service has sent a frame to the gateway, so its MAC is in `@clients`.
         "ether daddr != @clients goto requests".into(),
     ];
     for (ip, n) in FAMILIES {
@@ -202,7 +208,7 @@ fn lift(gateway_mac: MacAddr) -> Vec<Chain> {
         rules.push(format!("{address} . th sport @port-replies{n} goto lift"));
         rules.push(format!("{address} @address-replies{n} goto lift"));
     }
-    // What is not the first of a packet's fragments has no port; and all of them must go one way.
+    // Only the first fragment carries ports, and all fragments of a packet must take the same path.
     for (ip, n, fragment) in FRAGMENTS {
         rules.push(format!("{fragment} {ip} saddr . meta l4proto @fragments{n} goto lift"));
     }
@@ -210,7 +216,7 @@ fn lift(gateway_mac: MacAddr) -> Vec<Chain> {
     let hook = "type filter hook prerouting priority -200; policy accept;";
     let table = BRIDGE;
     let up = vec![format!("ether daddr set {gateway_mac} meta pkttype set host")];
-    // What comes from other hosts is for routers.
+    // Frames from other hosts to the gateway are ingress traffic, not local clients.
     let noted = vec![format!("{HERE} update @clients {{ ether saddr }}")];
     let mut chains = vec![Chain::new(table, "lift", up), Chain::new(table, "to-gateway", noted)];
     chains.extend(lift_requests());
@@ -218,9 +224,11 @@ fn lift(gateway_mac: MacAddr) -> Vec<Chain> {
     chains
 }
 
-/// Gives the gateway what this host's endpoints send to a backend itself. Otherwise it would take the
-/// answers for those of a connection from the same port to a virtual address, if there is one; now
-/// it knows both, and the later one gets another port.
+/// Builds the chains that redirect local endpoints' direct connections to a backend through the
+/// gateway.
+///
+/// Otherwise conntrack could mistake their replies for those of a VIP connection from the same
+/// source port. When conntrack sees both connections, it remaps the port of the later one.
 fn lift_requests() -> [Chain; 4] {
     let [v4, v6] = FRAGMENTS.map(|(ip, n, fragment)| {
         let address = format!("{ip} daddr . meta l4proto");
@@ -230,10 +238,10 @@ fn lift_requests() -> [Chain; 4] {
             format!("{fragment} goto lift-request"),
         ]
     });
-    // One look-up for whoever is no backend.
+    // Traffic to non-backends costs only one set lookup.
     let asked = FAMILIES
         .map(|(ip, n)| format!("{HERE} {ip} daddr . meta l4proto @fragments{n} goto requests{n}"));
-    // The answers must go by the gateway as well.
+    // Record the client, so that the replies also pass through the gateway.
     let noted = vec!["update @clients { ether saddr }".into(), "goto lift".into()];
     let chain = |name, rules| Chain { table: BRIDGE, name: Cow::Borrowed(name), hook: None, rules };
     [
@@ -249,7 +257,7 @@ fn declaration(set: Set) -> Declaration {
         Family::V4 => ("ip", "ipv4_addr"),
         Family::V6 => ("ip6", "ipv6_addr"),
     };
-    // A slot is a number like any that is drawn: there is no name for its type.
+    // nft has no type name for a slot number, so `typeof` borrows the type of `numgen`.
     let slot = "numgen random mod 2";
     let key = match set.key() {
         Key::AddressProtocolPort => format!("type {address} . inet_proto . inet_service"),
@@ -286,10 +294,10 @@ fn declaration(set: Set) -> Declaration {
 }
 
 const FAMILIES: [(&str, u8); 2] = [("ip", 4), ("ip6", 6)];
-/// With what matches a fragment, be it the first.
+/// The address families, each with an expression that matches any fragment, including the first.
 const FRAGMENTS: [(&str, u8, &str); 2] =
     [("ip", 4, "ip frag-off & 0x3fff != 0"), ("ip6", 6, "exthdr frag exists")];
-/// What comes from an endpoint of this host.
+/// Matches frames from a local endpoint, as opposed to a tunnel device.
 const HERE: &str = "iifname != { \"vx0\", \"tap0\" }";
 
 #[cfg(test)]

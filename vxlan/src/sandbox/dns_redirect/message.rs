@@ -1,4 +1,4 @@
-//! The few of nftables' netlink messages that a redirection takes, as `nft --debug=netlink` shows them.
+//! Encodes the nftables netlink messages for the DNS redirect, as shown by `nft --debug=netlink`.
 
 use std::net::Ipv4Addr;
 
@@ -6,19 +6,19 @@ use nix::errno::Errno;
 
 use crate::sys::netlink::NetlinkError;
 
-/// Where in a packet's way through a host a chain stands (`enum nf_inet_hooks`).
+/// A netfilter hook (`enum nf_inet_hooks`).
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Hook {
     Input = 1,
     Output = 3,
 }
 
-/// One that is not there yet.
+/// Creates a table. The kernel returns `EEXIST` if the table exists.
 pub(super) fn add_table(table: &str) -> Vec<u8> {
     message(NEW_TABLE, NLM_F_CREATE | NLM_F_EXCL, &[text(1, table)])
 }
 
-/// The same, and it goes with the socket that sends this.
+/// Creates a table that the kernel deletes when the sending socket closes.
 pub(super) fn add_owned_table(table: &str) -> Vec<u8> {
     message(NEW_TABLE, NLM_F_CREATE | NLM_F_EXCL, &[text(1, table), number(2, NFT_TABLE_F_OWNER)])
 }
@@ -32,34 +32,34 @@ pub(super) fn add_chain(table: &str, chain: &str, kind: &str, hook: Hook, order:
     message(NEW_CHAIN, NLM_F_CREATE, &[text(1, table), text(3, chain), hook, text(7, kind)])
 }
 
-/// Behind those that the chain has.
+/// Appends a rule to a chain.
 pub(super) fn add_rule(table: &str, chain: &str, expressions: &[Vec<u8>]) -> Vec<u8> {
     let rule = [text(1, table), text(2, chain), nest(4, expressions)];
     message(NEW_RULE, NLM_F_CREATE | NLM_F_APPEND, &rule)
 }
 
-/// `ip saddr IP`.
+/// Matches `ip saddr IP`.
 pub(super) fn source(ip: Ipv4Addr) -> Vec<u8> {
     header(NETWORK_HEADER, 12, &ip.octets())
 }
 
-/// `ip daddr IP`.
+/// Matches `ip daddr IP`.
 pub(super) fn destination(ip: Ipv4Addr) -> Vec<u8> {
     header(NETWORK_HEADER, 16, &ip.octets())
 }
 
-/// `meta l4proto PROTOCOL`.
+/// Matches `meta l4proto PROTOCOL`.
 pub(super) fn of_protocol(protocol: u8) -> Vec<u8> {
     let load = expression("meta", &[number(2, NFT_META_L4PROTO), number(1, REGISTER)]);
     [load, equals(&[protocol])].concat()
 }
 
-/// Has `value` at `offset`, in bytes, of the header behind IP's.
+/// Matches `value` at byte `offset` of the transport header.
 pub(super) fn transport(offset: u32, value: &[u8]) -> Vec<u8> {
     header(TRANSPORT_HEADER, offset, value)
 }
 
-/// `dnat to IP:PORT`.
+/// Encodes `dnat to IP:PORT`.
 pub(super) fn translate(ip: Ipv4Addr, port: u16) -> Vec<u8> {
     let set = |register, value: &[u8]| {
         let value = nest(2, &[attribute(1, value)]);
@@ -75,7 +75,7 @@ pub(super) fn translate(ip: Ipv4Addr, port: u16) -> Vec<u8> {
     [ip, set(NEXT_REGISTER, &port.to_be_bytes()), expression("nat", &translate)].concat()
 }
 
-/// `drop`.
+/// Encodes the `drop` verdict.
 pub(super) fn drop_packet() -> Vec<u8> {
     let verdict = nest(2, &[nest(2, &[number(1, NF_DROP)])]);
     expression("immediate", &[number(1, NFT_REG_VERDICT), verdict])
@@ -96,13 +96,13 @@ fn expression(name: &str, parts: &[Vec<u8>]) -> Vec<u8> {
     nest(1, &[text(1, name), nest(2, parts)])
 }
 
-/// One transaction.
+/// Wraps `changes` in one nftables transaction.
 pub(super) fn batch(changes: &[Vec<u8>]) -> Vec<u8> {
     let edge = |kind| framed(kind, 0, 0, NFNL_SUBSYS_NFTABLES, &[]);
     [edge(BATCH_BEGIN), changes.concat(), edge(BATCH_END)].concat()
 }
 
-/// Has the kernel answer to `message`.
+/// Sets `NLM_F_ACK` on `message`.
 pub(super) fn acknowledged(mut message: Vec<u8>) -> Vec<u8> {
     let flags = u16::from_ne_bytes([message[6], message[7]]) | NLM_F_ACK;
     message[6..8].copy_from_slice(&flags.to_ne_bytes());
@@ -114,14 +114,14 @@ fn message(kind: u16, flags: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
     framed(kind, flags, NFPROTO_IPV4, 0, attributes)
 }
 
-/// A netlink header, an `nfgenmsg`, and attributes.
+/// Encodes a netlink header, an `nfgenmsg` and `attributes`.
 fn framed(kind: u16, flags: u16, family: u8, resource: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
     let attributes = attributes.concat();
     let length = u32::try_from(HEADER + FAMILY_HEADER + attributes.len()).expect("a few rules");
     let mut bytes = Vec::from(length.to_ne_bytes());
     bytes.extend(kind.to_ne_bytes());
     bytes.extend((NLM_F_REQUEST | flags).to_ne_bytes());
-    // Sequence number and port are of no use with one answer.
+    // The sequence number and port id stay zero, because only one response is expected.
     bytes.extend([0; 8]);
     bytes.extend([family, 0]);
     bytes.extend(resource.to_be_bytes());
@@ -150,7 +150,7 @@ fn text(kind: u16, value: &str) -> Vec<u8> {
     attribute(kind, &[value.as_bytes(), &[0]].concat())
 }
 
-/// Reads the first answer, which is an error wherever one was made.
+/// Parses the kernel's first response, which is an error if any message in the batch failed.
 pub(super) fn accepted(answer: &[u8]) -> Result<(), NetlinkError> {
     let kind = answer.get(4..).and_then(|rest| rest.first_chunk());
     let code = answer.get(HEADER..).and_then(|rest| rest.first_chunk());
@@ -165,7 +165,7 @@ pub(super) fn accepted(answer: &[u8]) -> Result<(), NetlinkError> {
 
 const HEADER: usize = 16;
 const FAMILY_HEADER: usize = 4;
-/// `include/uapi/linux/netlink.h`.
+/// From `include/uapi/linux/netlink.h`.
 const NLM_F_REQUEST: u16 = 0x1;
 const NLM_F_ACK: u16 = 0x4;
 const NLM_F_EXCL: u16 = 0x200;
@@ -173,12 +173,12 @@ const NLM_F_CREATE: u16 = 0x400;
 const NLM_F_APPEND: u16 = 0x800;
 const NLMSG_ERROR: u16 = 2;
 const NLA_F_NESTED: u16 = 0x8000;
-/// `include/uapi/linux/netfilter.h`, `netfilter/nfnetlink.h`.
+/// From `include/uapi/linux/netfilter.h` and `netfilter/nfnetlink.h`.
 const NFPROTO_IPV4: u8 = 2;
 const NFNL_SUBSYS_NFTABLES: u16 = 10;
 const BATCH_BEGIN: u16 = 16;
 const BATCH_END: u16 = 17;
-/// `include/uapi/linux/netfilter/nf_tables.h`.
+/// From `include/uapi/linux/netfilter/nf_tables.h`.
 const NEW_TABLE: u16 = 0;
 const DELETE_TABLE: u16 = 2;
 const NEW_CHAIN: u16 = 3;
@@ -192,5 +192,5 @@ const NFT_CMP_EQ: u32 = 0;
 const NFT_META_L4PROTO: u32 = 16;
 const NFT_NAT_DNAT: u32 = 1;
 const NFT_REG_VERDICT: u32 = 0;
-/// `include/uapi/linux/netfilter.h`.
+/// From `include/uapi/linux/netfilter.h`.
 const NF_DROP: u32 = 0;

@@ -1,9 +1,9 @@
-//! Networks whose ports are parts of an interface of the host: each sandbox has a macvlan interface,
-//! and nothing of it is in the network's namespace or the host's.
+//! Macvlan networks: each sandbox gets a macvlan interface on a parent interface of the host.
 //!
-//! So nothing there tells that a sandbox has ended. What does is the number that the network's
-//! namespace gives to the sandbox: the kernel takes it back, and says so, when the sandbox ends;
-//! and by it what is inside can be looked at, whoever made it and wherever the sandbox is.
+//! Unlike a veth, a macvlan leaves no peer in the network's namespace whose deletion would signal
+//! that the sandbox has exited. Instead, the network's namespace assigns each sandbox a namespace
+//! id (nsid). The kernel sends `RTM_DELNSID` when the sandbox is destroyed, and the id lets any
+//! later agent list the sandbox's links without knowing its path.
 
 mod parent;
 mod port;

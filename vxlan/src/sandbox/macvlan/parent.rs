@@ -1,5 +1,5 @@
-//! The interfaces of the host that macvlan networks are on. What is called like a VLAN of another
-//! interface is made if it is not there, and removed when no network needs it any more.
+//! Parent interfaces of macvlan networks. A missing parent with a VLAN name, such as `eth0.50`, is
+//! created on demand and deleted when no network uses it.
 
 use std::{collections::BTreeSet, net::IpAddr, thread};
 
@@ -20,24 +20,23 @@ use crate::{
     },
 };
 
-/// The interfaces of the host's namespace, as parents of macvlan interfaces. Every call blocks for as
-/// long as the kernel takes.
+/// Access to the host's interfaces as macvlan parents. All methods block on netlink.
 #[derive(Clone, Debug)]
 pub struct Parents {
     host: Namespace,
 }
 
-/// A parent as it is now.
+/// The current state of a macvlan parent interface.
 #[derive(Debug)]
 pub(crate) struct ParentLink {
-    /// In whose namespace it is.
+    /// A netlink socket in the parent's namespace.
     pub(crate) netlink: Netlink,
     pub(crate) index: u32,
-    /// Bytes.
+    /// MTU in bytes.
     pub(crate) mtu: u32,
 }
 
-/// Why an interface cannot be a parent.
+/// An error preparing an interface as a macvlan parent.
 #[derive(Debug, thiserror::Error)]
 pub enum ParentError {
     #[error(
@@ -77,13 +76,12 @@ impl Parents {
         Self { host }
     }
 
-    /// Tries whether `name` can be the parent of a network with `mode` and, if that is given, an
-    /// `mtu` in bytes. A VLAN is made for it if need be. Returns the addresses that the host itself
-    /// has there.
+    /// Checks that `name` can be the parent of a network with `mode` and an optional `mtu` in
+    /// bytes, creating the VLAN if needed. Returns the host's own addresses on the parent.
     ///
     /// # Errors
     ///
-    /// See [`ParentError`]; a VLAN that was made for nothing is removed.
+    /// See [`ParentError`]. A VLAN created by a failed check is deleted again.
     pub fn try_out(
         &self,
         name: InterfaceName,
@@ -101,11 +99,11 @@ impl Parents {
         tried
     }
 
-    /// Removes the VLANs that weft has made and that are not `wanted` any more. Returns which.
+    /// Deletes the VLANs that weft created and that are not in `wanted`. Returns their names.
     ///
     /// # Errors
     ///
-    /// The first that the kernel did not let go.
+    /// Stops at the first VLAN that the kernel fails to delete.
     pub fn release(
         &self,
         wanted: &BTreeSet<InterfaceName>,
@@ -121,13 +119,13 @@ impl Parents {
         Ok(unwanted)
     }
 
-    /// The MTU of `name` in bytes, if it is there.
+    /// Returns the MTU of `name` in bytes, if the interface exists.
     pub fn mtu(&self, name: InterfaceName) -> Option<u32> {
         Some(self.open().ok()?.link(name.as_str()).ok()?.mtu)
     }
 
-    /// What is wrong with `name`, and what to do: it has gone, or is down. A VLAN that has gone is
-    /// made again when it is needed.
+    /// Returns a problem description and remedy if `name` is missing or down. A missing VLAN is not
+    /// a problem, because it is recreated on demand.
     pub fn fault(&self, name: InterfaceName) -> Option<String> {
         match look(&mut self.open().ok()?, name).ok()? {
             Some(link) if link.up => None,
@@ -137,7 +135,8 @@ impl Parents {
         }
     }
 
-    /// Finds the parent, or makes it if it is a VLAN. It has at least `mtu` bytes.
+    /// Finds the parent, creating it if it is a missing VLAN, and checks that its MTU is at least
+    /// `mtu` bytes.
     pub(crate) fn find_fitting(
         &self,
         name: InterfaceName,
@@ -168,7 +167,7 @@ impl Parents {
         Ok(ParentLink { netlink, index: found.index, mtu: found.mtu })
     }
 
-    /// Makes a macvlan interface where it harms nobody, and removes it.
+    /// Creates and deletes a test macvlan in a temporary namespace. Returns the parent's addresses.
     fn divide(
         &self,
         name: InterfaceName,
@@ -182,7 +181,7 @@ impl Parents {
                     .map_err(|errno| failed(NetlinkError::Socket(errno.into()).into()))?;
                 let aside = Namespace::current().map_err(|error| failed(error.into()))?;
                 let message = link::macvlan("probe0", parent.index, mode, &aside);
-                // What is being taken away from a network that was just removed may be there still.
+                // The macvlans of a network that was just removed may still hold the parent.
                 let busy = |error: &NetlinkError| {
                     matches!(error.errno(), Some(Errno::EINVAL | Errno::EBUSY))
                 };
@@ -211,7 +210,7 @@ fn look(netlink: &mut Netlink, name: InterfaceName) -> Result<Option<Link>, Pare
     netlink.find_link(name.as_str()).map_err(kernel("look at", name))
 }
 
-/// Makes the VLAN that `name` speaks of, with our mark, and takes it up.
+/// Creates the VLAN interface `name`, marks it with weft's alias and brings it up.
 fn make_vlan(netlink: &mut Netlink, name: InterfaceName) -> Result<Link, ParentError> {
     let Some((lower, id)) = name.vlan() else { return Err(ParentError::Missing { name }) };
     let below = look(netlink, lower)?.ok_or(ParentError::MissingLower { name, lower })?;
@@ -220,7 +219,7 @@ fn make_vlan(netlink: &mut Netlink, name: InterfaceName) -> Result<Link, ParentE
     }
     match netlink.create_link(link::vlan(name.as_str(), below.index, id)) {
         Ok(()) => {}
-        // Another network's endpoint came at the same moment.
+        // A concurrent attach to another network created the VLAN first.
         Err(error) if error.errno() == Some(Errno::EEXIST) && look(netlink, name)?.is_some() => {}
         Err(source) if source.errno() == Some(Errno::EOPNOTSUPP) => {
             return Err(ParentError::NoVlans { name, reason: source });
@@ -263,7 +262,7 @@ mod tests {
 
     use super::*;
 
-    /// A netlink attribute, filled up to a multiple of four bytes.
+    /// Encodes a netlink attribute, padded to a multiple of four bytes.
     fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
         let length = u16::try_from(4 + value.len()).unwrap();
         let mut bytes = [length.to_ne_bytes(), kind.to_ne_bytes()].concat();

@@ -17,28 +17,28 @@ use crate::{
     tables::ports::{self, Label},
 };
 
-/// A sandbox that shall be connected, and to what.
+/// The inputs for attaching a sandbox to a macvlan network.
 pub(crate) struct Attachment<'a> {
     pub(crate) spec: &'a AttachSpec,
     pub(crate) mode: MacvlanMode,
-    /// Bytes; the parent's when absent.
+    /// MTU in bytes. Defaults to the parent's MTU.
     pub(crate) mtu: Option<u16>,
     pub(crate) parent: ParentLink,
-    /// The network's.
+    /// The network's namespace.
     pub(crate) namespace: &'a Namespace,
     pub(crate) inside: &'a mut Netlink,
     pub(crate) host: &'a Namespace,
 }
 
-/// A port as it is found in its sandbox.
+/// A macvlan interface found in a sandbox.
 struct MacvlanPort {
-    /// The sandbox, as the network's namespace numbers it.
+    /// The sandbox's namespace id, as assigned by the network's namespace.
     nsid: i32,
     index: u32,
     name: String,
 }
 
-/// Connects a sandbox, whole or not at all. Repeating it is harmless.
+/// Attaches a sandbox with a macvlan interface. Idempotent, and rolled back on failure.
 pub(crate) fn ensure(mut attachment: Attachment<'_>) -> Result<Attached, AttachError> {
     let spec = attachment.spec;
     if spec.sandbox == Sandbox::Engine {
@@ -54,7 +54,7 @@ pub(crate) fn ensure(mut attachment: Attachment<'_>) -> Result<Attached, AttachE
             Wire { far, ifname: port.name, host_ifname, new: false, surface: Surface::Lan }
         }
         other => {
-            // The endpoint has another sandbox now.
+            // The endpoint has moved to another sandbox, so the old macvlan is stale.
             if let Some(MacvlanPort { nsid, index, .. }) = other {
                 let deleted = attachment.inside.delete_link_in(nsid, index);
                 deleted.map_err(failed("replace the port"))?;
@@ -74,8 +74,9 @@ pub(crate) fn ensure(mut attachment: Attachment<'_>) -> Result<Attached, AttachE
     configured.map(|()| Attached { ifname: wire.ifname, host_ifname: wire.host_ifname })
 }
 
-/// Makes the port: in the network's namespace, where a later agent would find it, then labelled, then
-/// moved into the sandbox. Returns its name there.
+/// Creates the macvlan, labels it, moves it into the sandbox and returns its name there.
+///
+/// The link starts in the network's namespace, so that the next agent can find it after a crash.
 fn create(attachment: &mut Attachment<'_>, far: &Namespace) -> Result<String, AttachError> {
     let Attachment { spec, mode, mtu, parent, namespace, inside, .. } = attachment;
     let failed = |step| kernel(spec.endpoint, step);
@@ -85,7 +86,7 @@ fn create(attachment: &mut Attachment<'_>, far: &Namespace) -> Result<String, At
     let mut message = link::macvlan(&waiting, parent.index, *mode, namespace);
     message.attributes.push(LinkAttribute::Address(spec.mac.octets().to_vec()));
     message.attributes.push(LinkAttribute::Mtu(mtu));
-    // A predecessor that had the parent for itself may be on its way out still.
+    // In passthru mode, a previous macvlan that is still being deleted may hold the parent.
     let busy = |error: &NetlinkError| {
         *mode == MacvlanMode::Passthru
             && matches!(error.errno(), Some(Errno::EINVAL | Errno::EBUSY))
@@ -99,14 +100,14 @@ fn create(attachment: &mut Attachment<'_>, far: &Namespace) -> Result<String, At
         .map_err(failed("label the port"))
         .and_then(|()| move_to_sandbox(spec, inside, &waiting, far));
     if moved.is_err() {
-        // Under its first name, wherever it got to.
+        // The link still has its temporary name, but may be in either namespace.
         let _ = inside.delete_link(&waiting);
         let _ = Netlink::open(far).and_then(|mut far| far.delete_link(&waiting));
     }
     moved
 }
 
-/// Moves the port into the sandbox, under a name that is free there.
+/// Moves the macvlan into the sandbox and gives it an unused interface name.
 fn move_to_sandbox(
     spec: &AttachSpec,
     inside: &mut Netlink,
@@ -124,12 +125,12 @@ fn move_to_sandbox(
     Ok(ifname)
 }
 
-/// Does what an interface among strangers needs before it may send, and takes it up.
+/// Sets the IPv6 sysctls and MAC address that the macvlan needs on a shared LAN, then brings it up.
 fn prepare(attachment: &Attachment<'_>, wire: &Wire) -> Result<(), AttachError> {
     let Attachment { spec, mode, .. } = attachment;
     let failed = |step| kernel(spec.endpoint, step);
     let with_v6 = spec.addresses.iter().any(|prefix| prefix.ip.is_ipv6());
-    // What has no IPv6 address of the network gets none of the link's routers either.
+    // An endpoint without an IPv6 address must not autoconfigure one from the LAN's routers.
     let disabled = if with_v6 { "0" } else { "1" };
     let settings = [("accept_ra", "0"), ("disable_ipv6", disabled)];
     wire.far
@@ -137,7 +138,7 @@ fn prepare(attachment: &Attachment<'_>, wire: &Wire) -> Result<(), AttachError> 
             for (key, value) in settings {
                 let path = format!("/proc/sys/net/ipv6/conf/{}/{key}", wire.ifname);
                 match fs::write(&path, value) {
-                    // A kernel without IPv6.
+                    // The kernel has no IPv6 support.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                     Err(source) => return Err(KernelError::Sysctl { path, source }),
                     Ok(()) => {}
@@ -152,11 +153,12 @@ fn prepare(attachment: &Attachment<'_>, wire: &Wire) -> Result<(), AttachError> 
         })?;
     let mut netlink = Netlink::open(&wire.far).map_err(failed("open the sandbox's netlink"))?;
     if *mode == MacvlanMode::Passthru {
-        // It was born with its parent's, and the parent takes on what it is given.
+        // A passthru macvlan inherits the parent's MAC address. Setting it also changes the
+        // parent's.
         let mac = LinkAttribute::Address(spec.mac.octets().to_vec());
         netlink.change_link(&wire.ifname, vec![mac]).map_err(failed("set the MAC address"))?;
     }
-    // An endpoint that had the same MAC may be on its way out still.
+    // A previous endpoint with the same MAC address may still be being deleted.
     let busy =
         |error: &NetlinkError| matches!(error.errno(), Some(Errno::EADDRINUSE | Errno::EBUSY));
     retry(busy, || netlink.set_up(&wire.ifname)).map_err(|error| match busy(&error) {
@@ -165,7 +167,7 @@ fn prepare(attachment: &Attachment<'_>, wire: &Wire) -> Result<(), AttachError> 
     })
 }
 
-/// Tries again, for a while, what fails for a reason that passes by itself.
+/// Retries `action` for a limited time while it fails with a transient error.
 pub(super) fn retry(
     passes: impl Fn(&NetlinkError) -> bool,
     mut action: impl FnMut() -> Result<(), NetlinkError>,
@@ -178,12 +180,12 @@ pub(super) fn retry(
     last
 }
 
-/// The endpoints whose ports are there, with the numbers of their sandboxes.
+/// Returns the endpoints that have a macvlan, with the namespace ids of their sandboxes.
 pub(crate) fn endpoints(inside: &mut Netlink) -> Result<BTreeMap<EndpointId, i32>, NetlinkError> {
     Ok(read(inside)?.into_iter().map(|(id, port)| (id, port.nsid)).collect())
 }
 
-/// Removes a port. Succeeds if it has gone already.
+/// Deletes an endpoint's macvlan. Succeeds if the link does not exist.
 pub(crate) fn delete(inside: &mut Netlink, endpoint: EndpointId) -> Result<(), NetlinkError> {
     inside.delete_link(&ports::host_name(endpoint))?;
     match read(inside)?.remove(&endpoint) {
@@ -192,7 +194,7 @@ pub(crate) fn delete(inside: &mut Netlink, endpoint: EndpointId) -> Result<(), N
     }
 }
 
-/// Removes all ports.
+/// Deletes the macvlans of all endpoints on the network.
 pub(crate) fn delete_all(inside: &mut Netlink) -> Result<(), NetlinkError> {
     for MacvlanPort { nsid, index, .. } in read(inside)?.into_values() {
         inside.delete_link_in(nsid, index)?;
@@ -200,13 +202,13 @@ pub(crate) fn delete_all(inside: &mut Netlink) -> Result<(), NetlinkError> {
     Ok(())
 }
 
-/// Looks for ports in all sandboxes that the network's namespace has numbered.
+/// Finds weft's macvlans in every sandbox that has an id in the network's namespace.
 fn read(inside: &mut Netlink) -> Result<BTreeMap<EndpointId, MacvlanPort>, NetlinkError> {
     let mut found = BTreeMap::new();
     for nsid in inside.numbers()? {
         let links = match inside.links_in(nsid) {
             Ok(links) => links,
-            // It has ended since.
+            // The sandbox was destroyed after the ids were listed.
             Err(NetlinkError::Refused { .. }) => continue,
             Err(error) => return Err(error),
         };

@@ -1,7 +1,8 @@
-//! The parent of networks that have none: one end of a veth in the network's namespace, the other
-//! end of which is alone on the network's bridge.
+//! The substitute parent for macvlan networks that are created without a parent interface.
 //!
-//! Docker makes a dummy interface, which not every kernel has.
+//! The parent is one end of a veth pair in the network's namespace. Its peer is the only port on
+//! the network's bridge. Docker uses a dummy interface instead, but not every kernel has that
+//! driver.
 
 use netlink_packet_route::link::LinkAttribute;
 
@@ -15,12 +16,12 @@ use crate::{
     tables::bridge::BRIDGE,
 };
 
-/// The end that the sandboxes' interfaces are parts of.
+/// The veth end that serves as the macvlan parent.
 pub(crate) const PARENT: &str = "mv0";
-/// The end on the bridge, so that there is a carrier.
+/// The veth end on the bridge, which gives the parent a carrier.
 const SWITCH_PORT: &str = "mv1";
 
-/// Finds the segment in a network's namespace, or makes it.
+/// Finds or creates the substitute parent in a network's namespace.
 pub(crate) fn ensure(namespace: &Namespace, mtu: Option<u16>) -> Result<ParentLink, NetlinkError> {
     let mut netlink = Netlink::open(namespace)?;
     ignore_existing(netlink.create_link(link::veth(PARENT, link::named(SWITCH_PORT))))?;

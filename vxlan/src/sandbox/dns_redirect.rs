@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_what_nft_would_make_and_goes_with_its_owner() {
+    fn redirect_table_is_removed_with_owner() {
         let namespace = fresh();
         nft::load(&namespace, "table ip weft_dns {\nchain stale {\n}\n}\n").unwrap();
         let redirect = redirect_dns(&namespace, RESOLVER, 5353, 5354).unwrap();
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_that_was_dropped_arrives_when_it_is_repeated() {
+    fn dropped_query_is_redirected_on_retry() {
         let namespace = fresh();
         // Another table has already enabled connection tracking.
         let tracking = "table ip own {\nchain out {\ntype filter hook output priority 0\nct state new accept\n}\n}\n";
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn queries_are_held_until_they_are_to_be_refused() {
+    fn refuse_dns_removes_hold_rules() {
         let namespace = fresh();
         hold_dns(&namespace, RESOLVER).unwrap();
         let table = listed(&namespace, HELD).unwrap();

@@ -312,12 +312,12 @@ mod tests {
     }
 
     #[test]
-    fn the_rules_are_the_same_whatever_services_there_are() {
+    fn base_ruleset_matches_snapshot() {
         insta::assert_snapshot!(base(&["10.1.0.254", "fd00:1::fe"]).script());
     }
 
     #[test]
-    fn another_gateway_has_other_rules() {
+    fn gateway_change_changes_rule_labels() {
         let labels = |gateways: &[&str]| {
             base(gateways).labels().into_values().flatten().collect::<BTreeSet<_>>()
         };

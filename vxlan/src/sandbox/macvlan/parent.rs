@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vlan_is_asked_for_as_iproute2_does() {
+    fn vlan_request_matches_iproute2() {
         // `ip link add link lan0 name lan0.50 type vlan id 50`, where lan0 has the index 3.
         let message = link::vlan("lan0.50", 3, 50);
         let mut bytes = vec![0; message.buffer_len()];

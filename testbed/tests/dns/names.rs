@@ -212,7 +212,7 @@ const FORMS: [&str; 5] = ["web", "web.app", "web.app.weft.internal", "web.weft.i
 
 /// Builds those that need it in `dir`.
 fn clients(dir: &Path) -> anyhow::Result<Vec<Client>> {
-    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/dns/clients");
+    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients");
     let source = |name: &str| sources.join(name).display().to_string();
     let at = |name: &str| dir.join(name).display().to_string();
     let build = |argv: &[&str]| -> anyhow::Result<()> {

@@ -38,34 +38,42 @@ use crate::{
 /// An error attaching a sandbox to a network. The failed attach is rolled back.
 #[derive(Debug, thiserror::Error)]
 pub enum AttachError {
-    #[error("network {network} is not among those that this host carries")]
+    #[error("network {network} is not configured on this host")]
     UnknownNetwork { network: NetworkId },
     #[error("network {network} is not ready on this host: {reason}")]
     NotReady { network: NetworkId, reason: String },
-    #[error("{ifname:?} is no interface name: give 1 to 15 characters without slash or space")]
+    #[error(
+        "invalid interface name {ifname:?}: use 1 to 15 characters without slashes, colons or spaces"
+    )]
     InvalidIfname { ifname: String },
-    #[error("the sandbox of endpoint {endpoint} cannot be used")]
+    #[error("cannot use the sandbox of endpoint {endpoint}")]
     Sandbox { endpoint: EndpointId, source: NamespaceError },
-    #[error("{sandbox} is the host's own network namespace: run the container with a private one")]
+    #[error(
+        "{sandbox} is the host's network namespace: run the container in its own network namespace"
+    )]
     HostSandbox { sandbox: Sandbox },
-    #[error("the sandbox {sandbox} already has an interface {ifname}: choose another name")]
+    #[error("sandbox {sandbox} already has an interface {ifname}: choose another name")]
     IfnameTaken { sandbox: Sandbox, ifname: String },
     #[error(
-        "the sandbox {sandbox} already has a default route via {existing}: attach without {gateway}"
+        "sandbox {sandbox} already has a default route via {existing}: attach without \
+         gateway {gateway}"
     )]
     DefaultRouteTaken { sandbox: Sandbox, gateway: IpAddr, existing: IpAddr },
     #[error(
-        "{subnet} overlaps the route {route} by {ifname}, which this host has already: use a network with another subnet, or remove the route"
+        "subnet {subnet} overlaps the host's route {route} on {ifname}: use a network with \
+         another subnet, or remove the route"
     )]
     RouteTaken { subnet: IpNet, route: IpNet, ifname: String },
     #[error("failed to {step} for endpoint {endpoint}")]
     Kernel { step: &'static str, endpoint: EndpointId, source: KernelError },
     #[error(
-        "endpoint {endpoint} is on a macvlan network, whose interfaces cannot wait until an engine moves them"
+        "cannot attach endpoint {endpoint}: macvlan networks need the container's network \
+         namespace at attach time, because the engine cannot move the interface later"
     )]
     Unmovable { endpoint: EndpointId },
     #[error(
-        "the MAC address {mac} of endpoint {endpoint} is in use on its network's parent: take another"
+        "MAC address {mac} of endpoint {endpoint} is already in use on the network's parent \
+         interface: choose another MAC address"
     )]
     MacTaken { endpoint: EndpointId, mac: MacAddr },
     #[error(transparent)]
@@ -111,7 +119,8 @@ impl Wire {
         let far = open_sandbox(spec, host)?;
         let host_ifname = ports::host_name(spec.endpoint);
         let failed = |step| kernel(spec.endpoint, step);
-        let mut there = Netlink::open(&far).map_err(failed("open the sandbox's netlink"))?;
+        let mut there =
+            Netlink::open(&far).map_err(failed("open a netlink socket in the sandbox"))?;
         let mut links = there.links().map_err(failed("list the sandbox's interfaces"))?;
         let surface = Surface::Bridge;
 
@@ -134,7 +143,7 @@ impl Wire {
                 deleted.map_err(failed("replace the port"))?;
             }
             Err(NetlinkError::NoInterface { .. }) => {}
-            Err(error) => return Err(failed("look for the port")(error)),
+            Err(error) => return Err(failed("look up the port")(error)),
         }
 
         if spec.sandbox == Sandbox::Host {
@@ -176,26 +185,27 @@ impl Wire {
     /// Configures the sandbox interface. The calling thread must be in the sandbox's namespace.
     fn configure_inside(&self, spec: &AttachSpec, near: &mut Netlink) -> Result<(), AttachError> {
         let failed = |step| kernel(spec.endpoint, step);
-        let mut netlink = Netlink::open(&self.far).map_err(failed("open the sandbox's netlink"))?;
+        let mut netlink =
+            Netlink::open(&self.far).map_err(failed("open a netlink socket in the sandbox"))?;
         let index = netlink.index(&self.ifname).map_err(failed("find the interface"))?;
         match spec.sandbox {
             Sandbox::Host => self.keep_to_itself().map_err(|source| AttachError::Kernel {
-                step: "set up the interface",
+                step: "configure the interface",
                 endpoint: spec.endpoint,
                 source,
             })?,
-            _ => netlink.set_up("lo").map_err(failed("take up the loopback interface"))?,
+            _ => netlink.set_up("lo").map_err(failed("bring up the loopback interface"))?,
         }
-        netlink.set_up(&self.ifname).map_err(failed("take up the interface"))?;
+        netlink.set_up(&self.ifname).map_err(failed("bring up the interface"))?;
         self.await_carrier(near);
         // Querying the link makes the kernel process the carrier change (Linux 6.8). An IPv6
         // address added before that would temporarily lack its subnet route.
-        netlink.link(&self.ifname).map_err(failed("look at the interface"))?;
+        netlink.link(&self.ifname).map_err(failed("query the interface"))?;
         // Container engines disable IPv6 in sandboxes that they assign no IPv6 address to.
         if spec.addresses.iter().any(|prefix| prefix.ip.is_ipv6()) {
             let on = [(format!("ipv6/conf/{}/disable_ipv6", self.ifname), "0")];
             self.far.run(|| write_settings(&on)).map_err(|source| AttachError::Kernel {
-                step: "switch IPv6 on",
+                step: "enable IPv6",
                 endpoint: spec.endpoint,
                 source,
             })?;
@@ -213,7 +223,7 @@ impl Wire {
         // Not fatal: stale entries in the neighbours' ARP caches expire eventually.
         if let Err(error) = self.announce(spec, &mut netlink) {
             let error = Chain(&error);
-            tracing::debug!(port = %self.host_ifname, %error, "the port was not announced");
+            tracing::debug!(port = %self.host_ifname, %error, "failed to send gratuitous ARP or neighbour advertisement");
         }
         Ok(())
     }
@@ -226,7 +236,7 @@ impl Wire {
         // A deleted port ends the wait. Later steps report the error.
         let forwards = || near.link(&self.host_ifname).map_or(true, |link| link.forwards());
         if !holds_in_time(forwards) {
-            tracing::warn!(port = %self.host_ifname, "the bridge does not forward the port yet");
+            tracing::warn!(port = %self.host_ifname, "timed out waiting for the bridge port to start forwarding");
         }
     }
 
@@ -236,7 +246,7 @@ impl Wire {
         for prefix in &spec.addresses {
             if !holds_in_time(|| far.takes_in(prefix.ip).unwrap_or(true)) {
                 let port = &self.host_ifname;
-                tracing::warn!(%port, ip = %prefix.ip, "the sandbox does not take in the address yet");
+                tracing::warn!(%port, ip = %prefix.ip, "timed out waiting for the sandbox address to become usable");
             }
         }
     }
@@ -390,7 +400,7 @@ pub(crate) fn choose_name(
         (None, Sandbox::Engine) => waiting_name(spec.endpoint),
         (None, _) => {
             let free = (0u32..).map(|n| format!("eth{n}")).find(|name| !taken.contains_key(name));
-            return Ok(free.expect("there are fewer interfaces than numbers"));
+            return Ok(free.expect("some ethN name is free"));
         }
     };
     let odd = |c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control();

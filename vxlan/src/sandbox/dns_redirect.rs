@@ -96,7 +96,7 @@ pub fn hold_dns(sandbox: &Namespace, resolver: Ipv4Addr) -> Result<(), KernelErr
     let (_, was_held) = sandbox.run(|| make(HELD, holding(resolver)))?;
     if was_held && let Err(error) = forget_dropped(sandbox, resolver) {
         let error = Chain(&error);
-        tracing::debug!(%error, "queries that were dropped will not be answered when repeated");
+        tracing::debug!(%error, "failed to flush conntrack entries of dropped DNS queries; their retries will time out");
     }
     Ok(())
 }

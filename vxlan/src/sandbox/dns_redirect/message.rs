@@ -82,7 +82,7 @@ pub(super) fn drop_packet() -> Vec<u8> {
 }
 
 fn header(base: u32, offset: u32, value: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(value.len()).expect("an address at most");
+    let length = u32::try_from(value.len()).expect("matched values are no longer than an address");
     let parts = [number(1, REGISTER), number(2, base), number(3, offset), number(4, length)];
     [expression("payload", &parts), equals(value)].concat()
 }
@@ -117,7 +117,8 @@ fn message(kind: u16, flags: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
 /// Encodes a netlink header, an `nfgenmsg` and `attributes`.
 fn framed(kind: u16, flags: u16, family: u8, resource: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
     let attributes = attributes.concat();
-    let length = u32::try_from(HEADER + FAMILY_HEADER + attributes.len()).expect("a few rules");
+    let length = u32::try_from(HEADER + FAMILY_HEADER + attributes.len())
+        .expect("redirect messages fit a netlink length field");
     let mut bytes = Vec::from(length.to_ne_bytes());
     bytes.extend(kind.to_ne_bytes());
     bytes.extend((NLM_F_REQUEST | flags).to_ne_bytes());
@@ -130,7 +131,8 @@ fn framed(kind: u16, flags: u16, family: u8, resource: u16, attributes: &[Vec<u8
 }
 
 fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
-    let length = u16::try_from(4 + value.len()).expect("a few rules");
+    let length =
+        u16::try_from(4 + value.len()).expect("redirect attributes fit a netlink length field");
     let mut bytes = Vec::from(length.to_ne_bytes());
     bytes.extend(kind.to_ne_bytes());
     bytes.extend(value);

@@ -40,32 +40,44 @@ pub(crate) struct ParentLink {
 #[derive(Debug, thiserror::Error)]
 pub enum ParentError {
     #[error(
-        "there is no interface {name} on this host: ip link lists those that are there, and {name}.50 would be VLAN 50 of one"
+        "interface {name} does not exist on this host: list interfaces with `ip link`; to \
+         use a VLAN, append its id, as in {name}.50"
     )]
     Missing { name: InterfaceName },
-    #[error("there is no interface {lower} on this host, of which {name} would be a VLAN")]
+    #[error("cannot create VLAN {name}: interface {lower} does not exist on this host")]
     MissingLower { name: InterfaceName, lower: InterfaceName },
-    #[error("{lower} is down, of which {name} would be a VLAN: ip link set {lower} up")]
+    #[error("cannot create VLAN {name}: interface {lower} is down; run `ip link set {lower} up`")]
     LowerDown { name: InterfaceName, lower: InterfaceName },
     #[error(
-        "cannot make {name}: this kernel has no 802.1q VLANs ({reason}): load the module 8021q, use a kernel with CONFIG_VLAN_8021Q, or name an interface that is there"
+        "cannot create VLAN {name}: the kernel does not support 802.1q ({reason}); run \
+         `modprobe 8021q`, use a kernel with CONFIG_VLAN_8021Q, or choose an existing \
+         interface"
     )]
     NoVlans { name: InterfaceName, reason: NetlinkError },
     #[error(
-        "this kernel has no macvlan interfaces ({reason}): load the module macvlan, or use a kernel with CONFIG_MACVLAN"
+        "the kernel does not support macvlan interfaces ({reason}): run `modprobe macvlan`, \
+         or use a kernel with CONFIG_MACVLAN"
     )]
     NoMacvlans { reason: NetlinkError },
-    #[error("{name} is the loopback interface: name one with a link")]
+    #[error(
+        "{name} is the loopback interface and cannot be a macvlan parent: choose an Ethernet interface"
+    )]
     Loopback { name: InterfaceName },
-    #[error("{name} is a part of {by}: take {by}, or an interface that nothing else has")]
+    #[error(
+        "interface {name} is enslaved to {by}: use {by} as the parent, or choose an interface \
+     that is not in a bridge or bond"
+    )]
     InUse { name: InterfaceName, by: String },
     #[error(
-        "{name} cannot be divided with macvlan_mode={mode}: {reason}; something else may have it for itself, or it is no Ethernet interface"
+        "cannot create a macvlan on {name} with macvlan_mode={mode}: {reason}; the interface \
+         may be in exclusive use, or may not be an Ethernet interface"
     )]
     Unusable { name: InterfaceName, mode: MacvlanMode, reason: NetlinkError },
-    #[error("an MTU of {wanted} bytes is more than the {has} of {name}: ask for {has} at most")]
+    #[error(
+        "MTU {wanted} exceeds the MTU {has} of parent interface {name}: set an MTU of at most {has}"
+    )]
     TooWide { name: InterfaceName, wanted: u16, has: u32 },
-    #[error("failed to look at the interfaces of this host")]
+    #[error("failed to list the host's interfaces")]
     Host(#[source] NetlinkError),
     #[error("failed to {step} {name}")]
     Kernel { step: &'static str, name: InterfaceName, source: KernelError },
@@ -94,7 +106,7 @@ impl Parents {
             && !there
             && let Err(error) = self.open().and_then(|mut netlink| remove(&mut netlink, name))
         {
-            tracing::warn!(%name, error = %Chain(&error), "a VLAN was left behind");
+            tracing::warn!(%name, error = %Chain(&error), "failed to delete unused VLAN interface");
         }
         tried
     }
@@ -129,9 +141,13 @@ impl Parents {
     pub fn fault(&self, name: InterfaceName) -> Option<String> {
         match look(&mut self.open().ok()?, name).ok()? {
             Some(link) if link.up => None,
-            Some(_) => Some(format!("{name} is down: ip link set {name} up")),
+            Some(_) => {
+                Some(format!("parent interface {name} is down: run `ip link set {name} up`"))
+            }
             None if name.vlan().is_some() => None,
-            None => Some(format!("{name} is not there: bring it back, or remove the network")),
+            None => Some(format!(
+                "parent interface {name} does not exist: restore it, or remove the network"
+            )),
         }
     }
 
@@ -176,7 +192,8 @@ impl Parents {
     ) -> Result<Vec<IpAddr>, ParentError> {
         thread::scope(|scope| {
             let tried = scope.spawn(|| {
-                let failed = |source| ParentError::Kernel { step: "try out", name, source };
+                let failed =
+                    |source| ParentError::Kernel { step: "create a test macvlan on", name, source };
                 unshare(CloneFlags::CLONE_NEWNET)
                     .map_err(|errno| failed(NetlinkError::Socket(errno.into()).into()))?;
                 let aside = Namespace::current().map_err(|error| failed(error.into()))?;
@@ -207,7 +224,7 @@ impl Parents {
 }
 
 fn look(netlink: &mut Netlink, name: InterfaceName) -> Result<Option<Link>, ParentError> {
-    netlink.find_link(name.as_str()).map_err(kernel("look at", name))
+    netlink.find_link(name.as_str()).map_err(kernel("query interface", name))
 }
 
 /// Creates the VLAN interface `name`, marks it with weft's alias and brings it up.
@@ -224,24 +241,24 @@ fn make_vlan(netlink: &mut Netlink, name: InterfaceName) -> Result<Link, ParentE
         Err(source) if source.errno() == Some(Errno::EOPNOTSUPP) => {
             return Err(ParentError::NoVlans { name, reason: source });
         }
-        Err(source) => return Err(kernel("make the VLAN", name)(source)),
+        Err(source) => return Err(kernel("create VLAN", name)(source)),
     }
     let mark = LinkAttribute::IfAlias(MARK.to_owned());
     let configured =
         netlink.change_link(name.as_str(), vec![mark]).and_then(|()| netlink.set_up(name.as_str()));
     if let Err(source) = configured {
         remove(netlink, name)?;
-        return Err(kernel("take up the VLAN", name)(source));
+        return Err(kernel("bring up VLAN", name)(source));
     }
-    tracing::info!(%name, %lower, id, "made a VLAN");
+    tracing::info!(%name, %lower, id, "created VLAN interface");
     look(netlink, name)?.ok_or(ParentError::Missing { name })
 }
 
 fn remove(netlink: &mut Netlink, name: InterfaceName) -> Result<(), ParentError> {
     let Some(link) = look(netlink, name)? else { return Ok(()) };
     if is_ours(&link) {
-        netlink.delete_link(name.as_str()).map_err(kernel("remove the VLAN", name))?;
-        tracing::info!(%name, "removed a VLAN");
+        netlink.delete_link(name.as_str()).map_err(kernel("delete VLAN", name))?;
+        tracing::info!(%name, "deleted VLAN interface");
     }
     Ok(())
 }

@@ -46,8 +46,9 @@ pub(crate) fn ensure(mut attachment: Attachment<'_>) -> Result<Attached, AttachE
     }
     let far = attach::open_sandbox(spec, attachment.host)?;
     let failed = |step| kernel(spec.endpoint, step);
-    let nsid = attachment.inside.number(&far).map_err(failed("number the sandbox"))?;
-    let mut found = read(attachment.inside).map_err(failed("look into the sandboxes"))?;
+    let nsid =
+        attachment.inside.number(&far).map_err(failed("assign a namespace id to the sandbox"))?;
+    let mut found = read(attachment.inside).map_err(failed("list existing macvlan ports"))?;
     let host_ifname = ports::host_name(spec.endpoint);
     let wire = match found.remove(&spec.endpoint) {
         Some(port) if port.nsid == nsid => {
@@ -69,7 +70,7 @@ pub(crate) fn ensure(mut attachment: Attachment<'_>) -> Result<Attached, AttachE
         && wire.new
         && let Err(error) = delete(attachment.inside, spec.endpoint)
     {
-        tracing::warn!(port = %wire.ifname, error = %Chain(&error), "a port was left behind");
+        tracing::warn!(port = %wire.ifname, error = %Chain(&error), "failed to delete macvlan port after a failed attach");
     }
     configured.map(|()| Attached { ifname: wire.ifname, host_ifname: wire.host_ifname })
 }
@@ -81,7 +82,7 @@ fn create(attachment: &mut Attachment<'_>, far: &Namespace) -> Result<String, At
     let Attachment { spec, mode, mtu, parent, namespace, inside, .. } = attachment;
     let failed = |step| kernel(spec.endpoint, step);
     let waiting = ports::host_name(spec.endpoint);
-    inside.delete_link(&waiting).map_err(failed("remove what was left of the port"))?;
+    inside.delete_link(&waiting).map_err(failed("delete the stale port"))?;
     let mtu = spec.mtu.or(*mtu).map_or(parent.mtu, u32::from);
     let mut message = link::macvlan(&waiting, parent.index, *mode, namespace);
     message.attributes.push(LinkAttribute::Address(spec.mac.octets().to_vec()));
@@ -116,7 +117,7 @@ fn move_to_sandbox(
 ) -> Result<String, AttachError> {
     let failed = |step| kernel(spec.endpoint, step);
     let index = inside.index(waiting).map_err(failed("find the port"))?;
-    let mut there = Netlink::open(far).map_err(failed("open the sandbox's netlink"))?;
+    let mut there = Netlink::open(far).map_err(failed("open a netlink socket in the sandbox"))?;
     let links = there.links().map_err(failed("list the sandbox's interfaces"))?;
     let ifname = attach::choose_name(spec, &links)?;
     let namespace = LinkAttribute::NetNsFd(far.file().as_raw_fd());
@@ -147,11 +148,12 @@ fn prepare(attachment: &Attachment<'_>, wire: &Wire) -> Result<(), AttachError> 
             Ok(())
         })
         .map_err(|source| AttachError::Kernel {
-            step: "set up the interface",
+            step: "configure the interface",
             endpoint: spec.endpoint,
             source,
         })?;
-    let mut netlink = Netlink::open(&wire.far).map_err(failed("open the sandbox's netlink"))?;
+    let mut netlink =
+        Netlink::open(&wire.far).map_err(failed("open a netlink socket in the sandbox"))?;
     if *mode == MacvlanMode::Passthru {
         // A passthru macvlan inherits the parent's MAC address. Setting it also changes the
         // parent's.
@@ -163,7 +165,7 @@ fn prepare(attachment: &Attachment<'_>, wire: &Wire) -> Result<(), AttachError> 
         |error: &NetlinkError| matches!(error.errno(), Some(Errno::EADDRINUSE | Errno::EBUSY));
     retry(busy, || netlink.set_up(&wire.ifname)).map_err(|error| match busy(&error) {
         true => AttachError::MacTaken { endpoint: spec.endpoint, mac: spec.mac },
-        false => failed("take up the interface")(error),
+        false => failed("bring up the interface")(error),
     })
 }
 

@@ -74,7 +74,7 @@ impl Gossip {
     /// Fails if the gossip task has stopped, or if some records cannot be encoded. Such records
     /// keep their previous values, and the rest of the batch is still published.
     pub async fn publish(&self, records: Vec<(Key, Option<Record>)>) -> Result<(), PublishError> {
-        let refused = self.ask(|reply| Command::Publish { records, reply }).await?;
+        let refused = self.request(|reply| Command::Publish { records, reply }).await?;
         if refused.is_empty() { Ok(()) } else { Err(PublishError::Refused(Refused(refused))) }
     }
 
@@ -86,7 +86,7 @@ impl Gossip {
     ///
     /// Fails if the gossip task has stopped.
     pub async fn leave(&self) -> Result<usize, Stopped> {
-        self.ask(|reply| Command::Leave { reply }).await
+        self.request(|reply| Command::Leave { reply }).await
     }
 
     /// Drops a suspect or departed member and its records from the view. The member returns with
@@ -96,7 +96,7 @@ impl Gossip {
     ///
     /// Fails if the member is alive or the gossip task has stopped.
     pub async fn forget(&self, node: NodeId) -> Result<(), ForgetError> {
-        Ok(self.ask(|reply| Command::Forget { node, reply }).await??)
+        Ok(self.request(|reply| Command::Forget { node, reply }).await??)
     }
 
     /// Applies a signed statement and distributes it to all members. Returns `false` if the
@@ -106,7 +106,7 @@ impl Gossip {
     ///
     /// Fails if the gossip task has stopped.
     pub async fn decide(&self, statement: Statement) -> Result<bool, Stopped> {
-        self.ask(|reply| Command::Decide { statement, reply }).await
+        self.request(|reply| Command::Decide { statement, reply }).await
     }
 
     /// Publishes `mark`, an increasing state marker that the caller has persisted. The marker lets
@@ -116,7 +116,7 @@ impl Gossip {
     ///
     /// Fails if the gossip task has stopped.
     pub async fn set_mark(&self, mark: u64) -> Result<(), Stopped> {
-        self.ask(|reply| Command::Mark { mark, reply }).await
+        self.request(|reply| Command::Mark { mark, reply }).await
     }
 
     /// Publishes this node's renewed certificate.
@@ -125,7 +125,7 @@ impl Gossip {
     ///
     /// Fails if the gossip task has stopped.
     pub async fn renew_certificate(&self) -> Result<(), Stopped> {
-        self.ask(|reply| Command::Renewed { reply }).await
+        self.request(|reply| Command::Renewed { reply }).await
     }
 
     /// Returns the certificate chain that each member has published. Parse the chains with
@@ -135,7 +135,7 @@ impl Gossip {
     ///
     /// Fails if the gossip task has stopped.
     pub async fn certificates(&self) -> Result<BTreeMap<NodeId, Vec<u8>>, Stopped> {
-        self.ask(|reply| Command::Certificates { reply }).await
+        self.request(|reply| Command::Certificates { reply }).await
     }
 
     /// Subscribes to the set of signed statements. The caller must persist the set and pass it to
@@ -159,13 +159,13 @@ impl Gossip {
         self.over_budget.clone()
     }
 
-    async fn ask<T>(
+    async fn request<T>(
         &self,
         command: impl FnOnce(oneshot::Sender<T>) -> Command,
     ) -> Result<T, Stopped> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.commands.send(command(reply)).await.map_err(|_| Stopped)?;
-        answer.await.map_err(|_| Stopped)
+        response.await.map_err(|_| Stopped)
     }
 }
 
@@ -243,21 +243,21 @@ struct Packets {
 /// In-flight host liveness probes.
 #[derive(Default)]
 struct Probes {
-    asked: BTreeSet<NodeId>,
-    answers: FuturesUnordered<BoxFuture<'static, (NodeId, bool)>>,
+    pending: BTreeSet<NodeId>,
+    results: FuturesUnordered<BoxFuture<'static, (NodeId, bool)>>,
 }
 
 impl Probes {
-    fn ask(&mut self, node: NodeId, address: SocketAddr) {
-        if self.asked.len() < MAX_PROBES && self.asked.insert(node) {
-            self.answers.push(Box::pin(async move { (node, host_probe::answers(address).await) }));
+    fn start(&mut self, node: NodeId, address: SocketAddr) {
+        if self.pending.len() < MAX_PROBES && self.pending.insert(node) {
+            self.results.push(Box::pin(async move { (node, host_probe::is_up(address).await) }));
         }
     }
 }
 
 enum Wake {
     Commands,
-    Answered(NodeId, bool),
+    Probed(NodeId, bool),
     Received(Received),
     Deadline,
 }
@@ -267,7 +267,7 @@ impl<C: Carrier> Task<C> {
         let mut commands = Vec::new();
         let mut handles_left = true;
         loop {
-            self.carry_out();
+            self.apply_effects();
             let deadline = Instant::from_std(self.replicator.next_deadline());
             let wake = tokio::select! {
                 () = cancel.cancelled() => return,
@@ -275,18 +275,18 @@ impl<C: Carrier> Task<C> {
                     handles_left = count > 0;
                     Wake::Commands
                 }
-                Some((node, up)) = self.probes.answers.next() => Wake::Answered(node, up),
+                Some((node, up)) = self.probes.results.next() => Wake::Probed(node, up),
                 received = self.carrier.recv() => Wake::Received(received),
                 () = time::sleep_until(deadline) => Wake::Deadline,
             };
             let now = Instant::now().into_std();
             match wake {
-                Wake::Commands => self.obey(&mut commands, now),
+                Wake::Commands => self.execute(&mut commands, now),
                 Wake::Received(Received { from, address, message }) => {
                     self.replicator.receive(now, from, address, &message);
                 }
-                Wake::Answered(node, up) => {
-                    self.probes.asked.remove(&node);
+                Wake::Probed(node, up) => {
+                    self.probes.pending.remove(&node);
                     if up {
                         self.replicator.host_answered(now, node);
                     }
@@ -307,7 +307,7 @@ impl<C: Carrier> Task<C> {
 
     /// Polls the transport's packet counters and reports each increase as a sign of life.
     fn read_packets(&mut self, now: std::time::Instant) {
-        if now < self.packets.read + PACKETS_EVERY {
+        if now < self.packets.read + PACKET_POLL_INTERVAL {
             return;
         }
         self.packets.read = now;
@@ -321,7 +321,7 @@ impl<C: Carrier> Task<C> {
     }
 
     /// Executes the queued commands, merging all publish requests into one batch.
-    fn obey(&mut self, commands: &mut Vec<Command>, now: std::time::Instant) {
+    fn execute(&mut self, commands: &mut Vec<Command>, now: std::time::Instant) {
         let (mut changes, mut publishers) = (Vec::new(), Vec::new());
         for command in commands.drain(..) {
             match command {
@@ -356,7 +356,7 @@ impl<C: Carrier> Task<C> {
             return;
         }
         let mut refused = self.replicator.publish(now, changes);
-        self.carry_out();
+        self.apply_effects();
         for (reply, keys) in publishers {
             let keys: Vec<Key> = keys;
             let own = refused.extract_if(.., |refusal| keys.contains(&refusal.key())).collect();
@@ -364,7 +364,7 @@ impl<C: Carrier> Task<C> {
         }
     }
 
-    fn carry_out(&mut self) {
+    fn apply_effects(&mut self) {
         while let Some(effect) = self.replicator.poll() {
             match effect {
                 Effect::Send { node: Some(node), address, message } => {
@@ -374,30 +374,30 @@ impl<C: Carrier> Task<C> {
                     self.carrier.send(address, message)
                 }
                 Effect::Introduce { node, address } => self.carrier.introduce(node, address),
-                Effect::ProbeHost { node, address } => self.probes.ask(node, address),
+                Effect::ProbeHost { node, address } => self.probes.start(node, address),
             }
         }
-        show(&self.view, self.replicator.view());
+        publish_if_changed(&self.view, self.replicator.view());
         // Publish statements after queueing the messages, so that a removed node is notified before
         // its connections close.
-        show(&self.statements, self.replicator.statements());
+        publish_if_changed(&self.statements, self.replicator.statements());
         self.counters.send_replace(self.replicator.counters());
         let over = self.replicator.over_budget();
-        self.over_budget.send_if_modified(|shown| {
-            let changed = *shown != over;
+        self.over_budget.send_if_modified(|current| {
+            let changed = *current != over;
             if changed {
-                *shown = over;
+                *current = over;
             }
             changed
         });
     }
 }
 
-fn show<T>(shown: &watch::Sender<Arc<T>>, newest: &Arc<T>) {
-    shown.send_if_modified(|shown| {
-        let changed = !Arc::ptr_eq(shown, newest);
+fn publish_if_changed<T>(current: &watch::Sender<Arc<T>>, newest: &Arc<T>) {
+    current.send_if_modified(|current| {
+        let changed = !Arc::ptr_eq(current, newest);
         if changed {
-            *shown = Arc::clone(newest);
+            *current = Arc::clone(newest);
         }
         changed
     });
@@ -405,5 +405,5 @@ fn show<T>(shown: &watch::Sender<Arc<T>>, newest: &Arc<T>) {
 
 /// Capacity of the command channel. Callers wait when the channel is full.
 const COMMANDS: usize = 256;
-const PACKETS_EVERY: Duration = Duration::from_millis(500);
+const PACKET_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_PROBES: usize = 64;

@@ -18,37 +18,37 @@ use tokio::{
 
 /// Returns whether the host at the agent address `address` responds to a UDP or TCP probe within
 /// one second.
-pub(crate) async fn answers(address: SocketAddr) -> bool {
-    let answered = async {
+pub(crate) async fn is_up(address: SocketAddr) -> bool {
+    let responded = async {
         tokio::select! {
-            true = refuses_datagrams(address) => true,
-            true = answers_tcp(address) => true,
+            true = probe_udp(address) => true,
+            true = probe_tcp(address) => true,
             else => false,
         }
     };
-    time::timeout(TRIES * PAUSE, answered).await.unwrap_or(false)
+    time::timeout(TRIES * PAUSE, responded).await.unwrap_or(false)
 }
 
-async fn refuses_datagrams(address: SocketAddr) -> bool {
+async fn probe_udp(address: SocketAddr) -> bool {
     let any = match address {
         SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
         SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
     };
-    let ask = async {
+    let probe = async {
         let socket = UdpSocket::bind(any).await?;
         socket.connect(address).await?;
         for _ in 0..TRIES {
             socket.send(&[0]).await?;
-            if let Ok(answer) = time::timeout(PAUSE, socket.recv(&mut [0])).await {
-                return answer;
+            if let Ok(response) = time::timeout(PAUSE, socket.recv(&mut [0])).await {
+                return response;
             }
         }
         Err(io::Error::from(ErrorKind::TimedOut))
     };
-    ask.await.is_err_and(|error: io::Error| error.kind() == ErrorKind::ConnectionRefused)
+    probe.await.is_err_and(|error: io::Error| error.kind() == ErrorKind::ConnectionRefused)
 }
 
-async fn answers_tcp(address: SocketAddr) -> bool {
+async fn probe_tcp(address: SocketAddr) -> bool {
     match TcpStream::connect(address).await {
         Ok(_) => true,
         Err(error) => error.kind() == ErrorKind::ConnectionRefused,
@@ -67,11 +67,11 @@ mod tests {
         let agent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = agent.local_addr().unwrap();
         assert!(
-            answers(address).await,
+            is_up(address).await,
             "the TCP reset must count as a response while the UDP port is silent"
         );
         drop(agent);
-        assert!(answers(address).await);
-        assert!(refuses_datagrams(address).await);
+        assert!(is_up(address).await);
+        assert!(probe_udp(address).await);
     }
 }

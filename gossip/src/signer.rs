@@ -58,7 +58,7 @@ impl Signer for RecordSigner {
         let certificate = Certificate::from_chain(certificate).ok()?;
         let begin = certificate.validity().from;
         let anchor = Anchor::new(self.identity.borrow().authorities());
-        let holder = anchor.judge(self.cluster, &certificate, begin).ok()?;
+        let holder = anchor.verify(self.cluster, &certificate, begin).ok()?;
         refuse_dismissed(&certificate, holder, &self.dismissed.borrow()).ok()?;
         (holder == node).then(|| *certificate.public_key().as_bytes())
     }

@@ -39,13 +39,13 @@ impl Usage {
     }
 
     /// Returns the first resource whose quota is exceeded, if any.
-    pub(crate) fn beyond(&self) -> Option<Resource> {
+    pub(crate) fn exceeded(&self) -> Option<Resource> {
         let limits = [
             (self.records > BUDGET.records, Resource::Records),
             (self.bytes > BUDGET.bytes, Resource::Bytes),
             (self.endpoints > BUDGET.endpoints, Resource::Endpoints),
         ];
-        limits.into_iter().find_map(|(beyond, resource)| beyond.then_some(resource))
+        limits.into_iter().find_map(|(exceeded, resource)| exceeded.then_some(resource))
     }
 }
 

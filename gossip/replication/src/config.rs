@@ -82,7 +82,7 @@ pub struct Timing {
 
 impl Timing {
     /// Returns the time without a sign of life after which a member is pinged.
-    pub(crate) fn ask_after(&self) -> Duration {
+    pub(crate) fn ping_after(&self) -> Duration {
         3 * self.gossip_interval
     }
 }

@@ -62,7 +62,7 @@ impl Counters {
         match kind {
             Kind::Gossip => &mut self.gossip,
             Kind::Push => &mut self.push,
-            Kind::Receipt => &mut self.receipt,
+            Kind::PushAck => &mut self.receipt,
             Kind::Statements => &mut self.statements,
         }
     }

@@ -11,7 +11,7 @@ use weft_model::NodeId;
 /// Failure detector that classifies each peer as alive or suspect.
 ///
 /// A peer stays alive while there is evidence for it: a packet from its agent, a probe response
-/// from its kernel, or increasing heartbeats reported by several members. With [`MANY_WITNESSES`]
+/// from its kernel, or increasing heartbeats reported by several members. With [`MIN_QUORUM_PEERS`]
 /// or more live peers, a single member can neither keep a dead node alive nor get a live node
 /// marked suspect. Time during which the local agent was stalled does not count against peers.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ pub(crate) struct DetectorTiming {
 
 /// Result of one failure detector tick.
 #[derive(Debug, Default, Eq, PartialEq)]
-pub(crate) struct Verdict {
+pub(crate) struct TickResult {
     pub(crate) suspects: Vec<NodeId>,
     /// Whether the local agent was stalled before this tick.
     pub(crate) stalled: bool,
@@ -49,9 +49,9 @@ pub(crate) type Beat = (u64, u64);
 #[derive(Debug)]
 struct Peer {
     /// Time of the last sign of life, or of the first report of this peer.
-    heard: Instant,
+    last_seen: Instant,
     /// Time of the last packet received directly from this peer.
-    spoke: Instant,
+    last_direct: Instant,
     reports: Reports,
     /// `Some` while the peer is suspect. Holds the first heartbeat reported since then, which is
     /// the baseline for detecting recovery.
@@ -75,19 +75,19 @@ impl Detector {
 
     /// Records a packet received directly from `node`. Returns `true` if the node was suspect or
     /// unknown.
-    pub(crate) fn heard(&mut self, node: NodeId, now: Instant) -> bool {
+    pub(crate) fn record_packet(&mut self, node: NodeId, now: Instant) -> bool {
         match self.peers.entry(node) {
             Entry::Vacant(vacant) => {
                 vacant.insert(Peer {
-                    heard: now,
-                    spoke: now,
+                    last_seen: now,
+                    last_direct: now,
                     reports: Reports::default(),
                     suspect: None,
                 });
                 true
             }
             Entry::Occupied(mut peer) => {
-                (peer.get_mut().heard, peer.get_mut().spoke) = (now, now);
+                (peer.get_mut().last_seen, peer.get_mut().last_direct) = (now, now);
                 peer.get_mut().suspect.take().is_some()
             }
         }
@@ -97,7 +97,7 @@ impl Detector {
     /// does not revive a suspect node, because the host may have rebooted.
     pub(crate) fn host_answered(&mut self, node: NodeId, now: Instant) {
         if let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.suspect.is_none()) {
-            peer.heard = now;
+            peer.last_seen = now;
         }
     }
 
@@ -117,7 +117,7 @@ impl Detector {
             peer.reports = Reports { highest: beat, by: None, confirmed: beat, renewed: Some(now) };
             return false;
         }
-        let several = witnesses >= MANY_WITNESSES;
+        let several = witnesses >= MIN_QUORUM_PEERS;
         let before = peer.reports.newest(several);
         peer.reports.add(by, beat, now);
         let newest = peer.reports.newest(several);
@@ -128,8 +128,8 @@ impl Detector {
             // Reports can arrive late, so estimate when the heartbeat was generated. The factor 3/2
             // allows for a busy agent whose heartbeats are slower than the interval.
             let beats = if newest.0 == before.0 { newest.1 - before.1 } else { u64::MAX };
-            let beats = u32::try_from(beats).unwrap_or(u32::MAX).min(MANY_BEATS);
-            peer.heard = now.min(peer.heard + beats * self.timing.beat * 3 / 2);
+            let beats = u32::try_from(beats).unwrap_or(u32::MAX).min(MAX_CREDITED_BEATS);
+            peer.last_seen = now.min(peer.last_seen + beats * self.timing.beat * 3 / 2);
             return false;
         };
         // Members may hold different final heartbeats for a long-dead node, so require several new
@@ -141,7 +141,7 @@ impl Detector {
         if newest.0 != incarnation || newest.1 < count + REVIVING_BEATS {
             return false;
         }
-        peer.heard = now;
+        peer.last_seen = now;
         peer.suspect = None;
         true
     }
@@ -168,11 +168,11 @@ impl Detector {
 
     /// Adds a node learned through relayed records, initially as suspect. Returns `true` if the
     /// node was unknown.
-    pub(crate) fn told_of(&mut self, node: NodeId, now: Instant) -> bool {
+    pub(crate) fn add_relayed(&mut self, node: NodeId, now: Instant) -> bool {
         let Entry::Vacant(vacant) = self.peers.entry(node) else { return false };
         vacant.insert(Peer {
-            heard: now,
-            spoke: now,
+            last_seen: now,
+            last_direct: now,
             reports: Reports::default(),
             suspect: Some(None),
         });
@@ -188,9 +188,9 @@ impl Detector {
     }
 
     /// Returns whether every live peer has sent a packet directly to this node within `span`.
-    pub(crate) fn all_speak(&self, span: Duration, now: Instant) -> bool {
+    pub(crate) fn all_direct_within(&self, span: Duration, now: Instant) -> bool {
         let mut alive = self.peers.values().filter(|peer| peer.suspect.is_none());
-        alive.all(|peer| now.duration_since(peer.spoke) < span)
+        alive.all(|peer| now.duration_since(peer.last_direct) < span)
     }
 
     /// Returns the number of peers, alive or suspect.
@@ -204,7 +204,7 @@ impl Detector {
 
     /// Returns the live peers that have shown no sign of life for `span`.
     pub(crate) fn silent(&self, span: Duration, now: Instant) -> impl Iterator<Item = NodeId> {
-        let silent = move |peer: &Peer| now.duration_since(peer.heard) >= span;
+        let silent = move |peer: &Peer| now.duration_since(peer.last_seen) >= span;
         let peers =
             self.peers.iter().filter(move |(_, peer)| peer.suspect.is_none() && silent(peer));
         peers.map(|(&node, _)| node)
@@ -213,7 +213,7 @@ impl Detector {
     /// Returns the time since the last sign of life from `node`, or since the node was first
     /// reported.
     pub(crate) fn silence(&self, node: NodeId, now: Instant) -> Option<Duration> {
-        self.peers.get(&node).map(|peer| now.duration_since(peer.heard))
+        self.peers.get(&node).map(|peer| now.duration_since(peer.last_seen))
     }
 
     pub(crate) fn forget(&mut self, node: NodeId) {
@@ -223,7 +223,7 @@ impl Detector {
     /// Returns the earliest time at which a live peer will have shown no sign of life for `span`.
     pub(crate) fn next_silence(&self, span: Duration) -> Option<Instant> {
         let alive = self.peers.values().filter(|peer| peer.suspect.is_none());
-        alive.map(|peer| peer.heard + span).min()
+        alive.map(|peer| peer.last_seen + span).min()
     }
 
     /// Sets the expected time of the next [`tick`](Self::tick). A later tick means that the local
@@ -233,13 +233,13 @@ impl Detector {
     }
 
     /// Marks the peers that have timed out as suspect and returns them.
-    pub(crate) fn tick(&mut self, now: Instant) -> Verdict {
+    pub(crate) fn tick(&mut self, now: Instant) -> TickResult {
         let DetectorTiming { slack, stall, suspect_after, .. } = self.timing;
         let late = now.saturating_duration_since(self.due);
         if late > slack {
             // The local agent received nothing during the stall, so extend every peer's timeout.
             for peer in self.peers.values_mut() {
-                peer.heard = now.min(peer.heard + late);
+                peer.last_seen = now.min(peer.last_seen + late);
             }
         }
         let suspects: Vec<_> = self.silent(suspect_after, now).collect();
@@ -248,7 +248,7 @@ impl Detector {
                 peer.suspect = Some(None);
             }
         }
-        Verdict { suspects, stalled: late > stall }
+        TickResult { suspects, stalled: late > stall }
     }
 }
 
@@ -276,12 +276,12 @@ impl Reports {
 }
 
 /// Number of live peers from which a reported heartbeat needs confirmation by a second member.
-const MANY_WITNESSES: usize = 3;
+const MIN_QUORUM_PEERS: usize = 3;
 const REVIVING_BEATS: u64 = 4;
 /// Number of heartbeat intervals for which a heartbeat counts as recent.
 const RECENT_BEATS: u32 = 40;
 /// Cap on the heartbeats credited for one report. Large enough to be effectively unlimited.
-const MANY_BEATS: u32 = 1000;
+const MAX_CREDITED_BEATS: u32 = 1000;
 
 #[cfg(test)]
 mod tests {
@@ -302,7 +302,7 @@ mod tests {
         let suspects = clock.run(Duration::from_secs(3), |clock, _| clock.hear([2, 3, 4]));
         assert_eq!(suspects, [(Duration::from_secs(3), vec![node(1)])]);
         assert!(!clock.detector.is_alive(node(1)));
-        assert!(clock.detector.heard(node(1), clock.now));
+        assert!(clock.detector.record_packet(node(1), clock.now));
         assert!(clock.detector.is_alive(node(1)));
     }
 
@@ -311,7 +311,7 @@ mod tests {
         let mut clock = Clock::new();
         clock.hear([1, 2]);
         clock.now += Duration::from_secs(60);
-        assert_eq!(clock.detector.tick(clock.now), Verdict { suspects: vec![], stalled: true });
+        assert_eq!(clock.detector.tick(clock.now), TickResult { suspects: vec![], stalled: true });
         assert_eq!(clock.run(Duration::from_secs(2), |_, _| {}), []);
         assert_eq!(clock.run(Duration::from_secs(10), |clock, _| clock.hear([1, 2])), []);
     }
@@ -354,7 +354,7 @@ mod tests {
     #[test]
     fn relayed_node_is_suspect_until_heartbeats_advance() {
         let mut clock = Clock::new();
-        assert!(clock.detector.told_of(node(1), clock.now));
+        assert!(clock.detector.add_relayed(node(1), clock.now));
         for (by, beat) in [(2, 70), (3, 71), (4, 72), (5, 73)] {
             assert!(!clock.report(1, by, beat), "stale heartbeats must not revive a dead node");
         }
@@ -387,7 +387,7 @@ mod tests {
 
         fn hear<const N: usize>(&mut self, nodes: [u8; N]) {
             for n in nodes {
-                self.detector.heard(node(n), self.now);
+                self.detector.record_packet(node(n), self.now);
             }
         }
 

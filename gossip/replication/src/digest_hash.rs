@@ -10,7 +10,7 @@ use crate::sync::{Incarnation, Summary};
 
 /// Compact form of a digest: a hash per member group, plus the heartbeats of live members.
 #[derive(Debug, Eq, PartialEq)]
-pub(crate) struct Outline {
+pub(crate) struct DigestHash {
     /// Random per-message salt for the hashes. Prevents crafted collisions, and keeps an accidental
     /// collision from hiding a difference for more than one round.
     pub(crate) salt: u64,
@@ -31,7 +31,7 @@ pub(crate) struct Group {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Groups(pub(crate) u32);
 
-impl Outline {
+impl DigestHash {
     /// Hashes `digest`. The summaries must be sorted by node ID, and heartbeats that are not recent
     /// must be zero.
     pub(crate) fn of(digest: &[Summary], salt: u64) -> Self {
@@ -66,11 +66,11 @@ impl Outline {
         let same = digest
             .iter()
             .filter(|ours| ours.heartbeat > 0 && !differ.contain(ours.incarnation.node));
-        let told = same.filter_map(|ours| {
+        let summaries = same.filter_map(|ours| {
             let low = *beats[group_of(ours.incarnation.node)].next()?;
             Some(Summary { heartbeat: nearest(ours.heartbeat, low), ..*ours })
         });
-        (told.collect(), differ)
+        (summaries.collect(), differ)
     }
 }
 
@@ -112,10 +112,10 @@ mod tests {
                 summary(n, if *beat == 0 { 0 } else { beat.saturating_add_signed(*ahead).max(1) })
             };
             let theirs: Vec<_> = (0..).zip(&beats).map(theirs).collect();
-            let (told, differ) = Outline::of(&theirs, 7).compare(&ours);
+            let (summaries, differ) = DigestHash::of(&theirs, 7).compare(&ours);
             prop_assert_eq!(differ, Groups::NONE);
             let alive = theirs.into_iter().filter(|summary| summary.heartbeat > 0);
-            prop_assert_eq!(told, alive.collect::<Vec<_>>());
+            prop_assert_eq!(summaries, alive.collect::<Vec<_>>());
         }
     }
 
@@ -135,9 +135,9 @@ mod tests {
             change(|summary| summary.incarnation.number += 1),
             change(|summary| summary.heartbeat = 0),
         ] {
-            let (told, differ) = Outline::of(&theirs, 7).compare(&ours);
+            let (summaries, differ) = DigestHash::of(&theirs, 7).compare(&ours);
             assert_eq!(differ, Groups(1 << 8), "node 40 belongs to group 8");
-            assert_eq!(told.len(), 97, "nodes 8, 40 and 72 are in the differing group");
+            assert_eq!(summaries.len(), 97, "nodes 8, 40 and 72 are in the differing group");
         }
     }
 

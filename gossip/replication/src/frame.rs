@@ -12,26 +12,26 @@ pub(crate) enum Kind {
     /// Compressed records sent directly by their writer.
     Push,
     /// The ack for a push.
-    Receipt,
+    PushAck,
     /// Signed statements of the cluster CA and issuers.
     Statements,
 }
 
 impl Kind {
-    pub(crate) const ALL: [Self; 4] = [Self::Gossip, Self::Push, Self::Receipt, Self::Statements];
+    pub(crate) const ALL: [Self; 4] = [Self::Gossip, Self::Push, Self::PushAck, Self::Statements];
 
     fn code(self) -> u8 {
         match self {
             Self::Gossip => 1,
             Self::Push => 2,
-            Self::Receipt => 3,
+            Self::PushAck => 3,
             Self::Statements => 4,
         }
     }
 }
 
 /// Builds a frame from the kind byte and the compressed `body`.
-pub(crate) fn seal(kind: Kind, body: &[u8]) -> Bytes {
+pub(crate) fn build_frame(kind: Kind, body: &[u8]) -> Bytes {
     let packed = compress(body);
     let mut message = Vec::with_capacity(1 + packed.len());
     message.push(kind.code());
@@ -130,7 +130,7 @@ mod tests {
         #[test]
         fn frame_round_trips(body in prop::collection::vec(any::<u8>(), 0..4096)) {
             for kind in Kind::ALL {
-                let (read, packed) = kind_of(&seal(kind, &body)).unwrap();
+                let (read, packed) = kind_of(&build_frame(kind, &body)).unwrap();
                 prop_assert_eq!(read, kind);
                 prop_assert_eq!(&decompress(&packed, 4096).unwrap(), &body);
             }

@@ -31,7 +31,7 @@ impl LeaveAnnouncement {
     }
 
     pub(crate) fn confirm(&mut self, node: NodeId, number: u64) {
-        if number == RECEIPT {
+        if number == LEAVE_ACK {
             self.waiting.remove(&node);
         }
     }
@@ -53,6 +53,6 @@ impl LeaveAnnouncement {
 
 /// Ack number of the leave announcement. A constant suffices because only one announcement is
 /// pending at a time.
-pub(crate) const RECEIPT: u64 = 1;
+pub(crate) const LEAVE_ACK: u64 = 1;
 
 const REPEAT: Duration = Duration::from_millis(200);

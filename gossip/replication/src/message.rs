@@ -15,7 +15,7 @@ pub(crate) enum Message {
     Sync(Sync),
     Push(Push),
     /// The ack for the push with this number.
-    Receipt(u64),
+    PushAck(u64),
     Statements(Exchange),
 }
 
@@ -30,10 +30,10 @@ impl Message {
         Ok(match kind {
             Kind::Gossip => Self::Sync(Sync::decode(&frame::decompress(&packed, MAX_SYNC_BYTES)?)?),
             Kind::Push => Self::Push(Push::decode(&frame::decompress(&packed, MAX_PUSH_BYTES)?)?),
-            Kind::Receipt => {
+            Kind::PushAck => {
                 let number = frame::decompress(&packed, size_of::<u64>())?;
-                Self::Receipt(u64::from_be_bytes(
-                    number.try_into().map_err(|_| MessageError::Receipt)?,
+                Self::PushAck(u64::from_be_bytes(
+                    number.try_into().map_err(|_| MessageError::PushAck)?,
                 ))
             }
             Kind::Statements => {
@@ -47,7 +47,7 @@ impl Message {
         match self {
             Self::Sync(_) => Kind::Gossip,
             Self::Push(_) => Kind::Push,
-            Self::Receipt(_) => Kind::Receipt,
+            Self::PushAck(_) => Kind::PushAck,
             Self::Statements(_) => Kind::Statements,
         }
     }
@@ -59,7 +59,7 @@ pub(crate) enum MessageError {
     #[error("the sender has the same node ID as this node")]
     Echo,
     #[error("ack body is not an 8-byte number")]
-    Receipt,
+    PushAck,
     #[error("failed to decode statements: {0}")]
     Statements(serde_json::Error),
     #[error(transparent)]

@@ -16,9 +16,9 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 #[derive(Debug)]
 pub struct Network<M> {
     /// In-flight messages, keyed by arrival time and a sequence number that breaks ties.
-    travelling: BTreeMap<(Instant, u64), Parcel<M>>,
+    in_flight: BTreeMap<(Instant, u64), Parcel<M>>,
     /// Partition number of each isolated address. Unlisted addresses form the main partition.
-    islands: BTreeMap<SocketAddr, u32>,
+    partitions: BTreeMap<SocketAddr, u32>,
     /// Blocked one-way paths, as (source, destination).
     cut: BTreeSet<(SocketAddr, SocketAddr)>,
     latency: RangeInclusive<Duration>,
@@ -47,8 +47,8 @@ impl<M> Network<M> {
     /// Creates a lossless network with a latency of 0.5 to 2 ms.
     pub fn new(seed: u64) -> Self {
         Self {
-            travelling: BTreeMap::new(),
-            islands: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
+            partitions: BTreeMap::new(),
             cut: BTreeSet::new(),
             latency: Duration::from_micros(500)..=Duration::from_millis(2),
             loss: 0.0,
@@ -70,8 +70,8 @@ impl<M> Network<M> {
     /// Moves the addresses in `island` into a new partition, where they can reach only each other.
     /// Existing partitions remain.
     pub fn isolate(&mut self, island: impl IntoIterator<Item = SocketAddr>) {
-        let number = self.islands.values().max().map_or(1, |last| last + 1);
-        self.islands.extend(island.into_iter().map(|address| (address, number)));
+        let number = self.partitions.values().max().map_or(1, |last| last + 1);
+        self.partitions.extend(island.into_iter().map(|address| (address, number)));
     }
 
     /// Blocks traffic from `one` to `other`. The reverse direction is unaffected.
@@ -81,36 +81,36 @@ impl<M> Network<M> {
 
     /// Removes all partitions and unblocks all paths.
     pub fn heal(&mut self) {
-        self.islands.clear();
+        self.partitions.clear();
         self.cut.clear();
     }
 
     /// Drops all in-flight messages to `address`, as if its host had lost power.
     pub fn crash(&mut self, address: SocketAddr) {
-        self.travelling.retain(|_, parcel| parcel.to != address);
+        self.in_flight.retain(|_, parcel| parcel.to != address);
     }
 
     pub fn send(&mut self, now: Instant, from: SocketAddr, to: SocketAddr, message: M) {
         self.traffic.messages += 1;
-        let cut =
-            self.islands.get(&to) != self.islands.get(&from) || self.cut.contains(&(from, to));
+        let cut = self.partitions.get(&to) != self.partitions.get(&from)
+            || self.cut.contains(&(from, to));
         let lost = self.rng.random_bool(self.loss);
         let due = now + self.rng.random_range(self.latency.clone());
         if cut || lost {
             self.traffic.dropped += 1;
         } else {
-            self.travelling.insert((due, self.traffic.messages), Parcel { from, to, message });
+            self.in_flight.insert((due, self.traffic.messages), Parcel { from, to, message });
         }
     }
 
     /// Returns the arrival time of the next in-flight message.
     pub fn next_arrival(&self) -> Option<Instant> {
-        self.travelling.first_key_value().map(|((due, _), _)| *due)
+        self.in_flight.first_key_value().map(|((due, _), _)| *due)
     }
 
     /// Removes and returns the next message that has arrived by `now`.
     pub fn receive(&mut self, now: Instant) -> Option<Parcel<M>> {
-        let first = self.travelling.first_entry()?;
+        let first = self.in_flight.first_entry()?;
         (first.key().0 <= now).then(|| first.remove())
     }
 

@@ -9,7 +9,7 @@ use crate::{
     EncodeError, Key, Record, Signer,
     table::{
         CERTIFICATE_KEY, MARK_KEY, Total, WriteClock, encode, encode_certificate, encode_mark,
-        sign, withdrawal,
+        sign, tombstone,
     },
 };
 
@@ -173,7 +173,7 @@ impl OwnRecords {
         let ver = self.clock.next();
         let value = match &record {
             Some(record) => encode(key, record, ver)?,
-            None => withdrawal(ver),
+            None => tombstone(ver),
         };
         self.clock.tick();
         if let Some(old) = self.records.remove(&key) {

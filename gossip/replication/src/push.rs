@@ -8,7 +8,7 @@ use std::sync::Arc;
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Push {
     /// Number that the receiver echoes in an ack. Zero requests no ack.
-    pub(crate) receipt: u64,
+    pub(crate) ack: u64,
     /// The pushed records, as pairs of key and encoded value.
     pub(crate) records: Vec<(String, Arc<str>)>,
 }
@@ -32,7 +32,7 @@ impl Push {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut body = vec![FORMAT];
-        body.extend(self.receipt.to_be_bytes());
+        body.extend(self.ack.to_be_bytes());
         for (key, value) in &self.records {
             body.extend(length_of(key).to_be_bytes());
             body.extend(key.as_bytes());
@@ -53,13 +53,13 @@ impl Push {
             [FORMAT] => {}
             [format] => return Err(PushError::Format(format)),
         }
-        let receipt = u64::from_be_bytes(take(&mut rest)?);
+        let ack = u64::from_be_bytes(take(&mut rest)?);
         let mut records = Vec::new();
         while !rest.is_empty() {
             let key = text(&mut rest)?.to_owned();
             records.push((key, text(&mut rest)?.into()));
         }
-        Ok(Self { receipt, records })
+        Ok(Self { ack, records })
     }
 }
 
@@ -107,11 +107,11 @@ mod tests {
     proptest! {
         #[test]
         fn push_round_trips(
-            receipt in any::<u64>(),
+            ack in any::<u64>(),
             records in prop::collection::vec((".*", ".*"), 0..8),
         ) {
             let records = records.into_iter().map(|(key, value)| (key, value.into())).collect();
-            let push = Push { receipt, records };
+            let push = Push { ack, records };
             prop_assert_eq!(Push::decode(&push.encode()).unwrap(), push);
         }
 
@@ -127,7 +127,7 @@ mod tests {
             at in any::<prop::sample::Index>(), bit in 0u8..8, cut in any::<prop::sample::Index>(),
         ) {
             let records = vec![("node".to_owned(), "{}".into()), ("a".to_owned(), "bc".into())];
-            let mut body = Push { receipt: 3, records }.encode();
+            let mut body = Push { ack: 3, records }.encode();
             let at = at.index(body.len());
             body[at] ^= 1 << bit;
             body.truncate(cut.index(body.len() + 1));

@@ -31,7 +31,7 @@ pub(crate) struct Replica {
 
 /// Result of applying received values to the replica.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub(crate) struct Taken {
+pub(crate) struct ApplyResult {
     /// Whether the node's records changed.
     pub(crate) changed: bool,
     /// Number of values rejected because of a missing or invalid signature.
@@ -45,23 +45,23 @@ impl Replica {
     }
 
     /// Applies a value received directly from its writer, `node`.
-    pub(crate) fn take(&mut self, node: NodeId, value: Value, now: Instant) -> Taken {
+    pub(crate) fn take(&mut self, node: NodeId, value: Value, now: Instant) -> ApplyResult {
         let signer = (node != self.own).then_some(&*self.signer);
         self.nodes.entry(node).or_insert_with(|| NodeRecords::new(node)).push(value, signer, now)
     }
 
     /// Applies an anti-entropy delta received from the member `from`.
-    pub(crate) fn apply(&mut self, delta: NodeDelta, from: NodeId, now: Instant) -> Taken {
+    pub(crate) fn apply(&mut self, delta: NodeDelta, from: NodeId, now: Instant) -> ApplyResult {
         let node = delta.incarnation.node;
         if delta.values.is_empty() && !self.nodes.contains_key(&node) {
-            return Taken::default();
+            return ApplyResult::default();
         }
         let records = self.nodes.entry(node).or_insert_with(|| NodeRecords::new(node));
-        let taken = records.apply(delta, from == node, &*self.signer, now);
+        let applied = records.apply(delta, from == node, &*self.signer, now);
         if records.is_blank() {
             self.nodes.remove(&node);
         }
-        taken
+        applied
     }
 
     /// Returns whether `value` was signed by the local node, in this run or a previous one.
@@ -122,7 +122,7 @@ impl Replica {
 
     /// Postpones the expiry of a forgotten node if `summary` shows that a peer still holds its
     /// records.
-    pub(crate) fn note(&mut self, summary: &Summary, now: Instant) {
+    pub(crate) fn note_summary(&mut self, summary: &Summary, now: Instant) {
         if let Some(records) = self.nodes.get_mut(&summary.incarnation.node)
             && summary.dropped_to < summary.version
         {
@@ -136,7 +136,7 @@ impl Replica {
         for (node, records) in &mut self.nodes {
             records.expire(now, grace);
             if *node != self.own {
-                records.ask_again_if_incomplete();
+                records.refetch_if_incomplete();
             }
         }
         self.nodes.retain(|_, records| !records.is_gone(now, grace));
@@ -172,8 +172,8 @@ impl Replica {
     }
 
     /// Returns whether the agent on `node` supports digest hashes.
-    pub(crate) fn reads_outlines(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(NodeRecords::reads_outlines)
+    pub(crate) fn supports_digest_hash(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(NodeRecords::supports_digest_hash)
     }
 
     pub(crate) fn records(&self, node: NodeId) -> impl Iterator<Item = (Key, &Record)> {

@@ -21,7 +21,7 @@ use crate::{
     ClusterView, Config, Counters, EncodeError, Key, Liveness, OverBudget, Record, Signer, Timing,
     detector::{Detector, DetectorTiming},
     frame::Kind,
-    leave::{LeaveAnnouncement, RECEIPT},
+    leave::{LEAVE_ACK, LeaveAnnouncement},
     message::{Message, MessageError},
     outbox::Outbox,
     own_records::{Outcome, OwnRecords},
@@ -48,12 +48,12 @@ pub struct Replicator {
     addresses: BTreeMap<NodeId, SocketAddr>,
     outbox: Outbox,
     leaving: Option<LeaveAnnouncement>,
-    earlier: Option<EarlierLife>,
+    stale_check: Option<StaleCheck>,
     heartbeat: u64,
     /// Peers that were sent a SYN since the last round because their digest hashes differed.
-    asked: BTreeSet<NodeId>,
+    syn_sent: BTreeSet<NodeId>,
     /// Peers that started an exchange with this node since the last round.
-    met: BTreeSet<NodeId>,
+    inbound_syncs: BTreeSet<NodeId>,
     schedule: Schedule,
     view: View,
     effects: VecDeque<Effect>,
@@ -87,12 +87,12 @@ pub struct Alive(pub NodeId);
 /// disk, or the check times out. Publishing stale records would remove the node's running
 /// containers from the peers' views.
 #[derive(Clone, Copy, Debug)]
-struct EarlierLife {
+struct StaleCheck {
     last: u32,
     /// Deadline for a peer's response.
     until: Instant,
     /// Set once the state directory is known to be stale. The node then never publishes.
-    forgotten: bool,
+    is_stale: bool,
 }
 
 #[derive(Debug)]
@@ -113,7 +113,7 @@ struct Schedule {
     round: Instant,
     expiry: Instant,
     /// Time from which rounds may slow down. Every change postpones it.
-    calm: Instant,
+    idle_from: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -156,21 +156,21 @@ impl Replicator {
             own: OwnRecords::new(generation, mark, Arc::clone(&signer)),
             replica: Replica::new(node, Arc::clone(&signer)),
             config: Settings { node, cluster: cluster.to_string(), seeds, timing, signer },
-            earlier: None,
+            stale_check: None,
             statements: Arc::default(),
             detector: Detector::new(detector_timing, now),
             addresses: BTreeMap::new(),
             outbox: Outbox::new(push_slice),
             leaving: None,
             heartbeat: 1,
-            asked: BTreeSet::new(),
-            met: BTreeSet::new(),
+            syn_sent: BTreeSet::new(),
+            inbound_syncs: BTreeSet::new(),
             schedule: Schedule {
                 tick: now,
                 last_round: now,
                 round,
                 expiry: now + EXPIRY_ROUNDS * interval,
-                calm: now + schedule::CALM_AFTER * interval,
+                idle_from: now + schedule::IDLE_AFTER * interval,
             },
             view: View::default(),
             effects: VecDeque::new(),
@@ -178,7 +178,7 @@ impl Replicator {
             rng,
         };
         for statement in statements {
-            if replicator.learn(statement).is_none() {
+            if replicator.apply_statement(statement).is_none() {
                 tracing::error!("ignoring a stored statement that is not signed by the cluster CA");
             }
         }
@@ -186,7 +186,7 @@ impl Replicator {
         for refusal in replicator.own.write(records).refused {
             tracing::error!(error = %refusal, "failed to publish a record at startup");
         }
-        replicator.keep(&replicator.own.all(), now);
+        replicator.apply_local(&replicator.own.all(), now);
         replicator.refresh_view(now);
         // Contact several seeds at once. Each exchange opens a new connection, which replaces the
         // connection that the peer still holds from before a restart.
@@ -194,10 +194,10 @@ impl Replicator {
         let first: Vec<_> =
             seeds.choose_multiple(&mut replicator.rng, SEEDS_AT_START).copied().collect();
         if !first.is_empty() {
-            replicator.earlier = previous_generation.map(|last| EarlierLife {
+            replicator.stale_check = previous_generation.map(|last| StaleCheck {
                 last,
-                until: now + MEMORY,
-                forgotten: false,
+                until: now + STALE_CHECK_TIMEOUT,
+                is_stale: false,
             });
         }
         first.into_iter().for_each(|seed| replicator.start_sync(None, seed));
@@ -216,7 +216,7 @@ impl Replicator {
     ) -> Vec<EncodeError> {
         let Outcome { written, refused } = self.own.write(changes);
         if !written.is_empty() {
-            self.keep(&written, now);
+            self.apply_local(&written, now);
             let receivers = self.receivers(&written);
             self.push(&written, 0, receivers, now);
             self.refresh_view(now);
@@ -228,7 +228,7 @@ impl Replicator {
     /// later starts with a lower marker, its state directory is detected as stale.
     pub fn set_mark(&mut self, now: Instant, mark: u64) {
         let written = [self.own.set_mark(mark)];
-        self.keep(&written, now);
+        self.apply_local(&written, now);
         let receivers = self.receivers(&written);
         self.push(&written, 0, receivers, now);
         self.refresh_view(now);
@@ -237,7 +237,7 @@ impl Replicator {
     /// Publishes the current certificate of the [`Signer`] after a renewal.
     pub fn renew_certificate(&mut self, now: Instant) {
         let written = [self.own.write_certificate()];
-        self.keep(&written, now);
+        self.apply_local(&written, now);
         let receivers = self.receivers(&written);
         self.push(&written, 0, receivers, now);
         self.refresh_view(now);
@@ -251,10 +251,10 @@ impl Replicator {
             return;
         };
         let written = self.own.write(vec![(Key::Node, Some(Record::Node(node)))]).written;
-        self.keep(&written, now);
+        self.apply_local(&written, now);
         let receivers = self.receivers(&written);
         let waiting = receivers.iter().copied().collect();
-        let pushes = self.push(&written, RECEIPT, receivers, now);
+        let pushes = self.push(&written, LEAVE_ACK, receivers, now);
         let timeout = self.config.timing.leave_timeout;
         self.leaving = Some(LeaveAnnouncement::new(waiting, pushes, now, timeout));
         self.refresh_view(now);
@@ -311,22 +311,22 @@ impl Replicator {
         }
         self.counters.received(read.kind(), message.len());
         self.addresses.insert(from, address);
-        self.hear(from, now);
+        self.mark_alive(from, now);
         match read {
             Message::Sync(sync) => self.exchange(from, sync, now),
             Message::Push(push) => {
                 let before = self.replica.address(from);
                 for (key, text) in push.records {
-                    let value = Value { key: key.into(), text, version: 0, withdrawal: false };
-                    let taken = self.replica.take(from, value, now);
-                    self.count(from, from, taken);
+                    let value = Value { key: key.into(), text, version: 0, tombstone: false };
+                    let applied = self.replica.take(from, value, now);
+                    self.count(from, from, applied);
                 }
                 self.introduce(from, before);
-                if push.receipt != 0 {
-                    self.send(from, Kind::Receipt, &push.receipt.to_be_bytes());
+                if push.ack != 0 {
+                    self.send(from, Kind::PushAck, &push.ack.to_be_bytes());
                 }
             }
-            Message::Receipt(number) => {
+            Message::PushAck(number) => {
                 if let Some(leaving) = &mut self.leaving {
                     leaving.confirm(from, number);
                 }
@@ -346,35 +346,35 @@ impl Replicator {
     pub fn tick(&mut self, now: Instant) {
         if self.outbox.due().is_some_and(|due| due <= now) {
             for (message, slice) in self.outbox.take(now) {
-                slice.into_iter().for_each(|node| self.send_sealed(node, &message));
+                slice.into_iter().for_each(|node| self.send_frame(node, &message));
             }
         }
         if now < self.schedule.tick {
             return;
         }
         let interval = self.config.timing.gossip_interval;
-        self.judge(now);
-        if self.earlier.is_some_and(|earlier| earlier.until <= now) {
-            self.speak_up();
+        self.check_liveness(now);
+        if self.stale_check.is_some_and(|stale_check| stale_check.until <= now) {
+            self.finish_stale_check();
         }
         if let Some((nodes, pushes)) = self.leaving.as_mut().and_then(|leaving| leaving.repeat(now))
         {
             for push in pushes {
-                let message = self.seal(&push);
-                nodes.iter().for_each(|&node| self.send_sealed(node, &message));
+                let message = self.build_frame(&push);
+                nodes.iter().for_each(|&node| self.send_frame(node, &message));
             }
         }
         if self.schedule.round <= now {
             self.schedule.last_round = now;
-            let is_calm = self.is_calm(now);
+            let is_idle = self.is_idle(now);
             self.schedule.round =
-                now + if is_calm { schedule::CALM_ROUNDS * interval } else { interval };
-            self.round(is_calm, now);
+                now + if is_idle { schedule::IDLE_ROUNDS * interval } else { interval };
+            self.round(is_idle, now);
         }
         if self.schedule.expiry <= now {
             self.schedule.expiry = now + EXPIRY_ROUNDS * interval;
             self.replica.expire(now, self.config.timing.grace);
-            self.forget_the_silent(now);
+            self.forget_expired_members(now);
         }
         self.schedule.tick = self.next_tick(now);
         self.detector.expect_tick(self.schedule.tick);
@@ -398,7 +398,7 @@ impl Replicator {
 
     /// Records that the transport received a packet from `node`, with or without a message.
     pub fn heard(&mut self, now: Instant, node: NodeId) {
-        self.hear(node, now);
+        self.mark_alive(node, now);
         self.refresh_view(now);
     }
 
@@ -431,28 +431,28 @@ impl Replicator {
         }
         let dirty = std::mem::take(&mut self.view.dirty);
         let own = self.config.node;
-        let heard = |node| node == own || self.detector.is_alive(node);
-        let members = refreshed(&self.view.current, own, dirty, &self.replica, heard);
+        let is_alive = |node| node == own || self.detector.is_alive(node);
+        let members = refreshed(&self.view.current, own, dirty, &self.replica, is_alive);
         let removed = Arc::clone(&self.view.removed);
         if members.is_some() || !same {
             let members = members.unwrap_or_else(|| self.view.current.members.clone());
             let successors = Arc::clone(&self.view.successors);
             self.view.current = Arc::new(ClusterView { members, removed, successors });
-            self.stir(now);
+            self.note_change(now);
         }
     }
 }
 
 /// Liveness tracking.
 impl Replicator {
-    fn hear(&mut self, node: NodeId, now: Instant) {
-        if !self.is_removed(node) && self.detector.heard(node, now) {
-            self.welcome(node);
+    fn mark_alive(&mut self, node: NodeId, now: Instant) {
+        if !self.is_removed(node) && self.detector.record_packet(node, now) {
+            self.on_peer_alive(node);
         }
     }
 
     /// Sends the statement digest and all local records to a node that has just become alive.
-    fn welcome(&mut self, node: NodeId) {
+    fn on_peer_alive(&mut self, node: NodeId) {
         self.view.dirty.insert(node);
         self.replica.recall(node);
         // Offer statements first, so that a member returning from a partition stops trusting
@@ -461,7 +461,7 @@ impl Replicator {
         self.push_all(node);
     }
 
-    fn judge(&mut self, now: Instant) {
+    fn check_liveness(&mut self, now: Instant) {
         let verdict = self.detector.tick(now);
         self.counters.frozen += u64::from(verdict.stalled);
         self.counters.suspicions += verdict.suspects.len() as u64;
@@ -472,19 +472,20 @@ impl Replicator {
         // Ping unresponsive peers before marking them suspect. After another half interval without
         // a response, send two pings per tick.
         let Timing { gossip_interval, .. } = self.config.timing;
-        let silence = self.config.timing.ask_after();
-        let ping = Push { receipt: PING, records: Vec::new() }.encode();
+        let silence = self.config.timing.ping_after();
+        let ping = Push { ack: PING, records: Vec::new() }.encode();
         for silence in [silence, silence + gossip_interval / 2] {
             let silent: Vec<_> = self.detector.silent(silence, now).collect();
-            let asked: Vec<_> = silent.choose_multiple(&mut self.rng, MAX_PINGS).copied().collect();
-            if !asked.is_empty() {
-                self.hurry();
+            let targets: Vec<_> =
+                silent.choose_multiple(&mut self.rng, MAX_PINGS).copied().collect();
+            if !targets.is_empty() {
+                self.advance_round();
             }
-            asked.into_iter().for_each(|node| self.send(node, Kind::Push, &ping));
+            targets.into_iter().for_each(|node| self.send(node, Kind::Push, &ping));
         }
     }
 
-    fn forget_the_silent(&mut self, now: Instant) {
+    fn forget_expired_members(&mut self, now: Instant) {
         let limit = self.config.timing.forget_after;
         let silent = |node: &NodeId| self.detector.silence(*node, now).is_some_and(|s| s >= limit);
         // Keep dead block owners, because nodes that join later need their delegation records.
@@ -502,7 +503,7 @@ impl Replicator {
 }
 
 /// Maximum time that the startup check for a stale state directory waits for a peer.
-const MEMORY: Duration = Duration::from_secs(3);
+const STALE_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 const TICKS_PER_INTERVAL: u32 = 5;
 const EXPIRY_ROUNDS: u32 = 20;
 const MAX_PINGS: usize = 32;

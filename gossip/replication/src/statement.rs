@@ -233,7 +233,7 @@ impl Statements {
             Exchange::Known(ids) => {
                 let ids: BTreeSet<_> = ids.iter().copied().collect();
                 let missing: Vec<_> = self.iter().filter(|one| !ids.contains(&one.id())).collect();
-                let parts = missing.chunks(STATEMENTS_AT_ONCE);
+                let parts = missing.chunks(MAX_STATEMENTS_PER_MESSAGE);
                 let parts = parts.map(|part| part.iter().map(|one| (*one).clone()).collect());
                 let mut answer: Vec<_> = parts.map(Exchange::Statements).collect();
                 if ids.iter().any(|id| !self.by_id.contains_key(id)) {
@@ -275,12 +275,12 @@ impl Exchange {
 }
 
 /// Returns the removed nodes for the cluster view, excluding the local node `own`.
-pub(crate) fn others(statements: &Statements, own: NodeId) -> Arc<BTreeSet<NodeId>> {
+pub(crate) fn removed_peers(statements: &Statements, own: NodeId) -> Arc<BTreeSet<NodeId>> {
     Arc::new(statements.removed.keys().copied().filter(|node| *node != own).collect())
 }
 
 /// Maximum number of statements per message. A statement is about 400 bytes.
-const STATEMENTS_AT_ONCE: usize = 512;
+const MAX_STATEMENTS_PER_MESSAGE: usize = 512;
 /// Maximum JSON size of a statement message. Fits the IDs of 25,000 statements.
 pub(crate) const MAX_EXCHANGE_BYTES: usize = 512 * 1024;
 
@@ -297,10 +297,10 @@ mod tests {
             let mut sides = [set(ours), set(theirs)];
             let union: BTreeSet<_> =
                 sides.iter().flat_map(|side| side.by_id.keys()).copied().collect();
-            let mut under_way: VecDeque<_> =
+            let mut in_flight: VecDeque<_> =
                 (0..2).filter_map(|from| Some((from, sides[from].summary()?))).collect();
             let mut messages = 0;
-            while let Some((from, message)) = under_way.pop_front() {
+            while let Some((from, message)) = in_flight.pop_front() {
                 messages += 1;
                 assert!(messages < 20, "the exchange did not terminate");
                 let message = serde_json::from_slice(&message.encode()).unwrap();
@@ -308,7 +308,7 @@ mod tests {
                 if let Exchange::Statements(new) = &message {
                     new.iter().for_each(|one| assert!(side.add(one.clone(), &Unsigned).is_some()));
                 }
-                under_way.extend(side.answer(&message).into_iter().map(|next| (1 - from, next)));
+                in_flight.extend(side.answer(&message).into_iter().map(|next| (1 - from, next)));
             }
             assert!(sides.iter().all(|side| side.by_id.keys().eq(&union)));
         }

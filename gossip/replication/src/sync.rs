@@ -12,7 +12,7 @@ use std::{
 
 use weft_model::NodeId;
 
-use crate::digest_hash::{GROUPS, Group, Groups, Outline};
+use crate::digest_hash::{DigestHash, GROUPS, Group, Groups};
 
 /// One message of the three-way exchange. A sends its digest (SYN), B responds with its own digest
 /// and the values that A is missing (SYN-ACK), and A sends the values that B is missing (ACK). An
@@ -21,7 +21,7 @@ use crate::digest_hash::{GROUPS, Group, Groups, Outline};
 pub(crate) enum Sync {
     /// Per-group hashes of the sender's digest. The receiver sends a SYN for the groups that
     /// differ.
-    Outline(Outline),
+    DigestHash(DigestHash),
     Syn {
         groups: Groups,
         cluster: String,
@@ -78,7 +78,7 @@ pub(crate) struct Value {
     pub(crate) text: Arc<str>,
     pub(crate) version: u64,
     /// Whether the value is a tombstone, which is garbage-collected after the grace period.
-    pub(crate) withdrawal: bool,
+    pub(crate) tombstone: bool,
 }
 
 impl Value {
@@ -107,9 +107,9 @@ impl Sync {
         writer.0.extend(MAGIC.to_le_bytes());
         writer.0.push(PROTOCOL);
         match self {
-            Self::Outline(outline) => {
-                writer.0.push(OUTLINE);
-                writer.outline(outline);
+            Self::DigestHash(digest_hash) => {
+                writer.0.push(DIGEST_HASH);
+                writer.digest_hash(digest_hash);
             }
             Self::Syn { groups, cluster, digest } => {
                 writer.step(SYN, *groups);
@@ -146,7 +146,7 @@ impl Sync {
             _ => Groups(u32::from_le_bytes(reader.take()?)),
         };
         let read = match step & !SOME_GROUPS {
-            OUTLINE => Self::Outline(reader.outline()?),
+            DIGEST_HASH => Self::DigestHash(reader.digest_hash()?),
             SYN => {
                 let digest = reader.digest()?;
                 Self::Syn { groups, digest, cluster: reader.utf8()?.to_owned() }
@@ -172,9 +172,9 @@ impl Writer {
         }
     }
 
-    fn outline(&mut self, outline: &Outline) {
-        self.0.extend(outline.salt.to_le_bytes());
-        for group in &outline.groups {
+    fn digest_hash(&mut self, digest_hash: &DigestHash) {
+        self.0.extend(digest_hash.salt.to_le_bytes());
+        for group in &digest_hash.groups {
             self.0.extend(group.sum);
             self.short(group.beats.len());
             self.0.extend(&group.beats);
@@ -203,7 +203,7 @@ impl Writer {
                 operations.text(&value.key);
                 operations.text(&value.text);
                 operations.0.extend(value.version.to_le_bytes());
-                operations.0.push(if value.withdrawal { WITHDRAWAL } else { SET });
+                operations.0.push(if value.tombstone { TOMBSTONE } else { SET });
             }
             operations.0.push(LAST_VERSION);
             operations.0.extend(node.to.to_le_bytes());
@@ -250,11 +250,11 @@ impl Writer {
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
-    fn outline(&mut self) -> Result<Outline, SyncError> {
+    fn digest_hash(&mut self) -> Result<DigestHash, SyncError> {
         let salt = u64::from_le_bytes(self.take()?);
         let groups =
             (0..GROUPS).map(|_| Ok(Group { sum: self.take()?, beats: self.bytes()?.into() }));
-        Ok(Outline { salt, groups: groups.collect::<Result<_, SyncError>>()? })
+        Ok(DigestHash { salt, groups: groups.collect::<Result<_, SyncError>>()? })
     }
 
     fn digest(&mut self) -> Result<Vec<Summary>, SyncError> {
@@ -268,7 +268,7 @@ impl<'a> Reader<'a> {
                 version: self.version()?,
             });
         }
-        digest.retain(|summary| summary.incarnation.node != nobody());
+        digest.retain(|summary| summary.incarnation.node != invalid_node_id());
         Ok(digest)
     }
 
@@ -304,7 +304,7 @@ impl<'a> Reader<'a> {
             }
             node.to = version;
         }
-        delta.retain(|node| node.incarnation.node != nobody());
+        delta.retain(|node| node.incarnation.node != invalid_node_id());
         Ok(delta)
     }
 
@@ -316,12 +316,12 @@ impl<'a> Reader<'a> {
         let key = str::from_utf8(key).map_err(|_| SyncError::Malformed)?.into();
         let text = self.utf8()?.into();
         let version = self.version()?;
-        let withdrawal = match self.byte()? {
+        let tombstone = match self.byte()? {
             SET => false,
-            DELETED | WITHDRAWAL => true,
+            DELETED | TOMBSTONE => true,
             _ => return Err(SyncError::Malformed),
         };
-        Ok(Value { key, text, version, withdrawal })
+        Ok(Value { key, text, version, tombstone })
     }
 
     fn blocks(&mut self) -> Result<Vec<u8>, SyncError> {
@@ -356,7 +356,7 @@ impl<'a> Reader<'a> {
         };
         let address = SocketAddr::new(ip, u16::from_le_bytes(self.take()?));
         let node = str::from_utf8(name).ok().and_then(|name| name.parse().ok());
-        Ok(Incarnation { node: node.unwrap_or_else(nobody), number, address })
+        Ok(Incarnation { node: node.unwrap_or_else(invalid_node_id), number, address })
     }
 
     fn version(&mut self) -> Result<u64, SyncError> {
@@ -394,7 +394,7 @@ impl<'a> Reader<'a> {
 
 /// Returns the placeholder for an unparsable node ID. The decoder drops entries with this ID. Real
 /// IDs are SHA-256 prefixes and are never all zeros in practice.
-fn nobody() -> NodeId {
+fn invalid_node_id() -> NodeId {
     NodeId::from([0; 16])
 }
 
@@ -411,7 +411,7 @@ const SYN: u8 = 0;
 const SYN_ACK: u8 = 1;
 const ACK: u8 = 2;
 const BAD_CLUSTER: u8 = 3;
-const OUTLINE: u8 = 4;
+const DIGEST_HASH: u8 = 4;
 /// Flag in the message type for an exchange that is limited to some groups. The group bit set
 /// follows the type byte.
 const SOME_GROUPS: u8 = 16;
@@ -423,7 +423,7 @@ const VALUE: u8 = 1;
 const LAST_VERSION: u8 = 2;
 const SET: u8 = 0;
 const DELETED: u8 = 1;
-const WITHDRAWAL: u8 = 2;
+const TOMBSTONE: u8 = 2;
 const VALUE_OVERHEAD: usize = 14;
 const BLOCK_BYTES: usize = 16 * 1024;
 const MAX_DELTA_BYTES: usize = 16 << 20;

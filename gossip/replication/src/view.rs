@@ -17,7 +17,7 @@ pub(crate) fn refreshed(
     own: NodeId,
     dirty: BTreeSet<NodeId>,
     replica: &Replica,
-    heard: impl Fn(NodeId) -> bool,
+    is_alive: impl Fn(NodeId) -> bool,
 ) -> Option<BTreeMap<NodeId, Arc<Member>>> {
     let mut members = view.members.clone();
     let mut changed = false;
@@ -26,7 +26,7 @@ pub(crate) fn refreshed(
             changed |= members.remove(&node).is_some();
             continue;
         }
-        let member = assemble(node, heard(node), replica);
+        let member = assemble(node, is_alive(node), replica);
         if members.get(&node).is_none_or(|old| **old != member) {
             members.insert(node, Arc::new(member));
             changed = true;
@@ -35,7 +35,7 @@ pub(crate) fn refreshed(
     changed.then_some(members)
 }
 
-fn assemble(id: NodeId, heard: bool, replica: &Replica) -> Member {
+fn assemble(id: NodeId, is_alive: bool, replica: &Replica) -> Member {
     let (unknown_keys, undecodable) = replica.unreadable(id);
-    Member { unknown_keys, undecodable, ..Member::with_records(id, heard, replica.records(id)) }
+    Member { unknown_keys, undecodable, ..Member::with_records(id, is_alive, replica.records(id)) }
 }

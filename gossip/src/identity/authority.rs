@@ -10,7 +10,7 @@ use weft_model::{ClusterId, Label};
 use weft_replication::{Decision, Statement};
 
 use super::{
-    certificate::{Certificate, LATER_AUTHORITY, Validity, instant, uri_name},
+    certificate::{Certificate, ROTATED_CA_MARKER, Validity, format_time, uri_name},
     key::{PrivateKey, PublicKey},
 };
 
@@ -32,8 +32,8 @@ impl Authority {
 
     /// Generates the next CA for a rotation. Announce the rotation with [`Decision::Replace`].
     pub fn successor(&self, now: OffsetDateTime) -> Self {
-        let (cluster, since) = (self.cluster, instant(now));
-        Self::with_name(cluster, format!("weft cluster {cluster}{LATER_AUTHORITY}{since}"), now)
+        let (cluster, since) = (self.cluster, format_time(now));
+        Self::with_name(cluster, format!("weft cluster {cluster}{ROTATED_CA_MARKER}{since}"), now)
     }
 
     fn with_name(cluster: ClusterId, name: String, now: OffsetDateTime) -> Self {

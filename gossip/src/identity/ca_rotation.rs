@@ -48,14 +48,14 @@ impl Identity {
         ca: Certificate,
         former: Vec<Certificate>,
     ) -> Result<Self, IdentityError> {
-        let cluster = self.about.cluster;
+        let cluster = self.metadata.cluster;
         let issuer = Issuer::load(&self.directory, cluster, (&ca, &former), &self.key)?;
         Ok(Self { ca, former, issuer, ..self.clone() })
     }
 }
 
 /// Promotes `ca-next.key` to `ca.key` if that file holds the key of the current CA.
-pub(super) fn take_next_key(
+pub(super) fn promote_next_key(
     directory: &Path,
     ca: &Certificate,
 ) -> Result<PrivateKey, IdentityError> {

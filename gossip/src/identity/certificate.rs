@@ -98,7 +98,7 @@ impl Certificate {
     /// Returns the key ID by which statements refer to this CA, or `None` for the cluster's
     /// original CA.
     pub fn authority(&self) -> Option<NodeId> {
-        let is_later = self.name().is_some_and(|name| name.contains(LATER_AUTHORITY));
+        let is_later = self.name().is_some_and(|name| name.contains(ROTATED_CA_MARKER));
         is_later.then(|| self.public_key.node_id())
     }
 
@@ -245,7 +245,7 @@ impl Validity {
 
 impl fmt::Display for Validity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "from {} until {}", instant(self.from), instant(self.until))
+        write!(f, "from {} until {}", format_time(self.from), format_time(self.until))
     }
 }
 
@@ -263,14 +263,14 @@ pub enum InvalidCertificate {
 }
 
 /// Substring of the common name that distinguishes a rotated-in CA from the cluster's original CA.
-pub(super) const LATER_AUTHORITY: &str = " since ";
+pub(super) const ROTATED_CA_MARKER: &str = " since ";
 
 /// Interval by which new certificates are backdated, to tolerate clocks that lag behind the
 /// issuer's.
 pub const BACKDATING: Duration = Duration::from_secs(3600);
 
 /// Formats `time` for messages as RFC 3339, truncated to seconds.
-pub(crate) fn instant(time: OffsetDateTime) -> String {
+pub(crate) fn format_time(time: OffsetDateTime) -> String {
     let second = time.replace_nanosecond(0).unwrap_or(time);
     second.format(&Rfc3339).unwrap_or_else(|_| second.unix_timestamp().to_string())
 }

@@ -42,7 +42,7 @@ use weft_model::{ClusterId, Label, NodeId};
 pub(crate) use authority::is_decided;
 pub use authority::{Authority, NODE_VALIDITY};
 pub use backup::{Backup, BackupError};
-pub(crate) use certificate::instant;
+pub(crate) use certificate::format_time;
 pub use certificate::{BACKDATING, Certificate, InvalidCertificate, Subject, Validity};
 pub use file::{FileError, create_directory, read, write_atomic};
 pub use key::{InvalidKey, PrivateKey, PublicKey};
@@ -54,7 +54,7 @@ pub use token_store::{Grant, TokenRecord, TokenRefusal, TokenStore, TokenStoreEr
 #[derive(Clone, Debug)]
 pub struct Identity {
     directory: PathBuf,
-    about: About,
+    metadata: Metadata,
     key: Arc<PrivateKey>,
     certificate: Certificate,
     ca: Certificate,
@@ -99,7 +99,7 @@ impl Identity {
     /// file.
     pub fn load(state_dir: &Path) -> Result<Self, IdentityError> {
         let directory = directory_in(state_dir);
-        let about = required(&directory, ABOUT)
+        let metadata = required(&directory, METADATA)
             .map_err(|error| match error {
                 IdentityError::Absent { .. } if !directory.exists() => {
                     IdentityError::NotInitialised { state_dir: state_dir.to_owned() }
@@ -107,12 +107,13 @@ impl Identity {
                 other => other,
             })
             .and_then(|(path, bytes)| {
-                serde_json::from_slice::<About>(&bytes)
+                serde_json::from_slice::<Metadata>(&bytes)
                     .map_err(|e| IdentityError::content(path, &e))
             })?;
-        if about.version != VERSION {
-            let what = format!("unsupported format version {}, expected {VERSION}", about.version);
-            return Err(IdentityError::content(directory.join(ABOUT), &what));
+        if metadata.version != VERSION {
+            let what =
+                format!("unsupported format version {}, expected {VERSION}", metadata.version);
+            return Err(IdentityError::content(directory.join(METADATA), &what));
         }
         let key = read_key(&directory, NODE_KEY)?;
         let (path, pem) = required(&directory, CA_CERTIFICATE)?;
@@ -123,7 +124,8 @@ impl Identity {
         let former: Vec<_> = authorities.collect();
         let certificate = read_certificate(&directory, NODE_CERTIFICATE)?;
 
-        let expected = Subject::Node { cluster: about.cluster, node: key.public_key().node_id() };
+        let expected =
+            Subject::Node { cluster: metadata.cluster, node: key.public_key().node_id() };
         if *certificate.subject() != expected || certificate.public_key() != key.public_key() {
             return Err(IdentityError::Mismatch {
                 one: directory.join(NODE_CERTIFICATE),
@@ -131,8 +133,8 @@ impl Identity {
             });
         }
         let key = Arc::new(key);
-        let issuer = Issuer::load(&directory, about.cluster, (&ca, &former), &key)?;
-        Ok(Self { directory, about, key, certificate, ca, former, issuer })
+        let issuer = Issuer::load(&directory, metadata.cluster, (&ca, &former), &key)?;
+        Ok(Self { directory, metadata, key, certificate, ca, former, issuer })
     }
 
     /// Persists a renewed node certificate and returns the updated identity. The certificate must
@@ -169,7 +171,7 @@ impl Identity {
     pub fn authority(&self, pem: &[u8]) -> Result<Authority, InvalidKey> {
         let key = PrivateKey::from_pem(pem)?;
         match key.public_key() == self.ca.public_key() {
-            true => Ok(Authority::new(self.about.cluster, key, self.ca.clone())),
+            true => Ok(Authority::new(self.metadata.cluster, key, self.ca.clone())),
             false => Err(InvalidKey),
         }
     }
@@ -218,7 +220,7 @@ impl Identity {
     }
 
     pub fn cluster(&self) -> ClusterId {
-        self.about.cluster
+        self.metadata.cluster
     }
 
     pub fn node(&self) -> NodeId {
@@ -226,12 +228,12 @@ impl Identity {
     }
 
     pub fn name(&self) -> &Label {
-        &self.about.name
+        &self.metadata.name
     }
 
     /// Returns the member addresses that were known when this node joined.
     pub fn seeds(&self) -> &[SocketAddr] {
-        &self.about.seeds
+        &self.metadata.seeds
     }
 
     /// Returns the node's private key, which signs its records and TLS handshakes.
@@ -277,7 +279,7 @@ impl Issuer {
             |key: &PrivateKey| former.iter().any(|former| former.public_key() == key.public_key());
         let key = match read_key(directory, CA_KEY) {
             // `ca.key` belongs to a previous CA. This host may hold the new key in `ca-next.key`.
-            Ok(key) if is_former(&key) => ca_rotation::take_next_key(directory, ca),
+            Ok(key) if is_former(&key) => ca_rotation::promote_next_key(directory, ca),
             other => other,
         };
         let authority = match key {
@@ -337,12 +339,16 @@ impl Membership {
         let temporary = state_dir.join(format!("{UNFINISHED}{}", hex::encode(random::<6>())));
         create_directory(&temporary)?;
 
-        let about =
-            About { version: VERSION, cluster: self.cluster, name: self.name, seeds: self.seeds };
+        let metadata = Metadata {
+            version: VERSION,
+            cluster: self.cluster,
+            name: self.name,
+            seeds: self.seeds,
+        };
         let json =
-            serde_json::to_vec_pretty(&about).expect("the identity metadata serialises to JSON");
+            serde_json::to_vec_pretty(&metadata).expect("the identity metadata serialises to JSON");
         let write = |name: &str, bytes: &[u8]| file::write_new(&temporary.join(name), bytes);
-        write(ABOUT, &json)?;
+        write(METADATA, &json)?;
         write(NODE_KEY, self.key.to_pem().as_bytes())?;
         write(NODE_CERTIFICATE, self.certificate.to_pem().as_bytes())?;
         let authorities: String = self.authorities.iter().map(Certificate::to_pem).collect();
@@ -428,7 +434,7 @@ pub(crate) fn refuse_existing(state_dir: &Path) -> Result<(), IdentityError> {
         Err(error) => Err(error),
         Ok(identity) => Err(IdentityError::Exists {
             state_dir: state_dir.to_owned(),
-            name: identity.about.name.clone(),
+            name: identity.metadata.name.clone(),
             node: identity.node(),
             cluster: identity.cluster(),
         }),
@@ -444,7 +450,7 @@ pub(crate) fn random<const N: usize>() -> [u8; N] {
 
 /// The content of `identity.json`.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-struct About {
+struct Metadata {
     version: u32,
     cluster: ClusterId,
     name: Label,
@@ -452,7 +458,7 @@ struct About {
 }
 
 const VERSION: u32 = 1;
-const ABOUT: &str = "identity.json";
+const METADATA: &str = "identity.json";
 const NODE_KEY: &str = "node.key";
 const NODE_CERTIFICATE: &str = "node.crt";
 const CA_CERTIFICATE: &str = "ca.crt";

@@ -72,7 +72,7 @@ fn interrupted_init_is_ignored_and_cleaned_up() {
 
 #[test]
 fn load_error_names_missing_or_corrupt_file() {
-    for name in [ABOUT, NODE_KEY, NODE_CERTIFICATE, CA_CERTIFICATE, CA_KEY] {
+    for name in [METADATA, NODE_KEY, NODE_CERTIFICATE, CA_CERTIFICATE, CA_KEY] {
         let dir = tempfile::tempdir().unwrap();
         init(dir.path()).unwrap();
         let path = directory_in(dir.path()).join(name);

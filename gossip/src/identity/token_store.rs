@@ -117,7 +117,7 @@ impl TokenStore {
     ) -> Result<T, TokenStoreError> {
         let writing = self.lock();
         let mut tokens = Tokens::clone(&self.tokens());
-        tokens.0.retain(|_, token| now < token.expires + REMEMBERED);
+        tokens.0.retain(|_, token| now < token.expires + EXPIRED_RETENTION);
         let result = edit(&mut tokens);
         self.write(&writing, tokens)?;
         Ok(result)
@@ -245,7 +245,7 @@ impl From<FileError> for ConsumeError {
     }
 }
 
-const REMEMBERED: Duration = Duration::from_secs(86_400);
+const EXPIRED_RETENTION: Duration = Duration::from_secs(86_400);
 
 pub(super) fn path_in(directory: &Path) -> PathBuf {
     directory.join("tokens.json")
@@ -350,7 +350,7 @@ mod tests {
         assert!(matches!(judge(&expired), Err(TokenRefusal::Expired { .. })));
         assert_eq!(judge(&removed), Err(TokenRefusal::Unknown(removed.id)));
 
-        store.remove(removed.id, later + REMEMBERED).unwrap();
+        store.remove(removed.id, later + EXPIRED_RETENTION).unwrap();
         assert_eq!(judge(&expired), Err(TokenRefusal::Unknown(expired.id)));
     }
 }

@@ -95,7 +95,7 @@ impl Context {
 
 /// Accepts incoming connections until the transport stops.
 pub(super) async fn accept(context: Context) {
-    let handshakes = Arc::new(Semaphore::new(HANDSHAKES_AT_ONCE));
+    let handshakes = Arc::new(Semaphore::new(MAX_CONCURRENT_HANDSHAKES));
     loop {
         let incoming = tokio::select! {
             () = context.stop.cancelled() => return,
@@ -113,11 +113,11 @@ pub(super) async fn accept(context: Context) {
             incoming.ignore();
             continue;
         };
-        context.tracker.spawn(welcome(context.clone(), incoming, permit));
+        context.tracker.spawn(serve_incoming(context.clone(), incoming, permit));
     }
 }
 
-async fn welcome(context: Context, incoming: Incoming, permit: OwnedSemaphorePermit) {
+async fn serve_incoming(context: Context, incoming: Incoming, permit: OwnedSemaphorePermit) {
     let address = canonical(incoming.remote_address());
     if let Err(failure) = admit(&context, incoming, address, permit).await {
         // Sending fails only when the transport is shutting down.
@@ -139,9 +139,9 @@ async fn admit(
         };
         connecting.await
     };
-    let connection = tokio::time::timeout(HANDSHAKE_LIMIT, handshake)
+    let connection = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)
         .await
-        .map_err(|_| Failure::timeout(HANDSHAKE_LIMIT))??;
+        .map_err(|_| Failure::timeout(HANDSHAKE_TIMEOUT))??;
     drop(permit);
 
     let certificate = presented(&connection).map_err(|refusal| refuse(&connection, &refusal))?;
@@ -150,9 +150,9 @@ async fn admit(
         (Subject::Node { .. }, false) => {
             let link = Link::new(connection.clone(), own, context.clock.now())
                 .map_err(|refusal| refuse(&connection, &refusal))?;
-            link.greet().await?;
+            link.send_hello().await?;
             // Sending fails only when the transport is shutting down.
-            let met = Event::Met { link, waiting: Vec::new() };
+            let met = Event::Connected { link, waiting: Vec::new() };
             let _ = context.events.send(met).await;
             Ok(())
         }
@@ -187,5 +187,5 @@ pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
 /// Placeholder server name that quinn requires. SNI is disabled, so the name is never sent.
 pub(super) const SERVER_NAME: &str = "weft";
 
-const HANDSHAKES_AT_ONCE: usize = 256;
-const HANDSHAKE_LIMIT: Duration = Duration::from_secs(3);
+const MAX_CONCURRENT_HANDSHAKES: usize = 256;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);

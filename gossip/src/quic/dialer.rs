@@ -26,7 +26,7 @@ impl Dialer {
     }
 
     /// Starts a dial attempt. If the peer `was_silent` on an earlier attempt and
-    /// [`REDIALS_AT_ONCE`] redials are already in progress, postpones the attempt instead.
+    /// [`MAX_CONCURRENT_REDIALS`] redials are already in progress, postpones the attempt instead.
     pub(super) fn begin(&mut self, address: SocketAddr, was_silent: bool, context: &Context) {
         let turn = was_silent.then(|| context.redials.clone().try_acquire_owned());
         let Ok(turn) = turn.transpose() else {
@@ -50,7 +50,7 @@ impl Dialer {
     }
 
     /// Delays the next attempt by the next backoff interval, capped at `limit`.
-    pub(super) fn put_off(&mut self, limit: Duration) {
+    pub(super) fn delay_retry(&mut self, limit: Duration) {
         self.retry_at = Instant::now() + self.back_off.next(limit, rand::random());
     }
 
@@ -60,21 +60,21 @@ impl Dialer {
         self.retry_at = Instant::now();
     }
 
-    pub(super) fn give_up(&mut self) {
+    pub(super) fn cancel(&mut self) {
         self.dial = None;
     }
 }
 
 async fn dial(address: SocketAddr, context: &Context) -> Result<Link, Failure> {
     let limit = context.timing.dial;
-    let late = |_| Failure::timeout(limit);
-    let link = time::timeout(limit, context.connect(address)).await.map_err(late)??;
+    let timed_out = |_| Failure::timeout(limit);
+    let link = time::timeout(limit, context.connect(address)).await.map_err(timed_out)??;
     // Restart the timeout. Its purpose is to detect unresponsive peers quickly, and this peer has
     // responded but may have a long round-trip time.
-    time::timeout(limit, link.accepted()).await.map_err(late)??;
+    time::timeout(limit, link.accepted()).await.map_err(timed_out)??;
     Ok(link)
 }
 
 /// Maximum number of concurrent redials across all peers. Without the limit, overloaded hosts would
 /// keep each other overloaded with handshakes alone.
-pub(super) const REDIALS_AT_ONCE: usize = 6;
+pub(super) const MAX_CONCURRENT_REDIALS: usize = 6;

@@ -17,7 +17,7 @@ pub(super) struct Directory {
     /// same address.
     claims: BTreeMap<SocketAddr, BTreeSet<NodeId>>,
     /// The node that last authenticated at each address, and the time of that handshake.
-    met: BTreeMap<SocketAddr, (NodeId, Instant)>,
+    authenticated: BTreeMap<SocketAddr, (NodeId, Instant)>,
 }
 
 impl Directory {
@@ -44,9 +44,9 @@ impl Directory {
         self.introduced.get(&node).copied()
     }
 
-    pub(super) fn meet(&mut self, address: SocketAddr, node: NodeId, now: Instant) {
-        bound(&mut self.met, |(_, at)| *at);
-        self.met.insert(address, (node, now));
+    pub(super) fn record_handshake(&mut self, address: SocketAddr, node: NodeId, now: Instant) {
+        evict_if_full(&mut self.authenticated, |(_, at)| *at);
+        self.authenticated.insert(address, (node, now));
     }
 
     /// Resolves `address` to a node. The first match wins:
@@ -61,26 +61,29 @@ impl Directory {
         address: SocketAddr,
         connected: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
-        let met = self.met.get(&address).map(|(node, _)| *node);
+        let authenticated = self.authenticated.get(&address).map(|(node, _)| *node);
         let claimants = || self.claims.get(&address).into_iter().flatten().copied();
         node_behind(address)
-            .or_else(|| met.filter(|node| connected(*node)))
+            .or_else(|| authenticated.filter(|node| connected(*node)))
             .or_else(|| claimants().find(|node| !connected(*node)))
             .or_else(|| claimants().next())
-            .or(met)
+            .or(authenticated)
     }
 }
 
 /// Evicts the oldest entry if `map` is full, so that unknown peers cannot exhaust memory.
-pub(super) fn bound<K: Copy + Ord, V, T: Ord>(map: &mut BTreeMap<K, V>, age: impl Fn(&V) -> T) {
-    if map.len() < REMEMBERED {
+pub(super) fn evict_if_full<K: Copy + Ord, V, T: Ord>(
+    map: &mut BTreeMap<K, V>,
+    age: impl Fn(&V) -> T,
+) {
+    if map.len() < MAX_ENTRIES {
         return;
     }
     let oldest = map.iter().min_by_key(|(_, value)| age(value)).map(|(key, _)| *key);
     oldest.and_then(|key| map.remove(&key));
 }
 
-const REMEMBERED: usize = 1024;
+const MAX_ENTRIES: usize = 1024;
 
 #[cfg(test)]
 mod tests {
@@ -95,7 +98,7 @@ mod tests {
         assert_eq!(directory.introduce([(node(1), address(1))].into()), []);
         assert_eq!(directory.node_at(address(1), |_| false), Some(node(1)));
 
-        directory.meet(address(1), node(2), Instant::now());
+        directory.record_handshake(address(1), node(2), Instant::now());
         assert_eq!(directory.node_at(address(1), |_| true), Some(node(2)));
         assert_eq!(directory.node_at(address(1), |_| false), Some(node(1)));
         assert_eq!(directory.claim(node(1)), Some(address(1)));
@@ -117,7 +120,7 @@ mod tests {
         let mut directory = Directory::default();
         let virtually = virtual_address(node(1));
         directory.introduce([(node(2), virtually)].into());
-        directory.meet(virtually, node(3), Instant::now());
+        directory.record_handshake(virtually, node(3), Instant::now());
         assert_eq!(directory.node_at(virtually, |_| true), Some(node(1)));
     }
 
@@ -127,9 +130,9 @@ mod tests {
         let begin = Instant::now();
         for n in 0..5000_u16 {
             let at = begin + std::time::Duration::from_millis(n.into());
-            directory.meet(([10, 0, 0, 1], n).into(), node(1), at);
+            directory.record_handshake(([10, 0, 0, 1], n).into(), node(1), at);
         }
-        assert_eq!(directory.met.len(), REMEMBERED);
+        assert_eq!(directory.authenticated.len(), MAX_ENTRIES);
         assert_eq!(directory.node_at(([10, 0, 0, 1], 4999).into(), |_| true), Some(node(1)));
     }
 

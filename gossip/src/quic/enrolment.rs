@@ -142,9 +142,9 @@ impl Enrolment {
         }
     }
 
-    fn answer(&self, certificate: &Certificate) -> Answer {
+    fn response(&self, certificate: &Certificate) -> Response {
         let identity = self.identity.borrow().clone();
-        Answer::Admitted(Box::new(Admitted {
+        Response::Admitted(Box::new(Admitted {
             cluster: identity.cluster(),
             certificate: certificate.to_pem(),
             authority: identity.authorities().map(Certificate::to_pem).collect(),
@@ -164,14 +164,14 @@ pub(super) struct Request {
 /// The response to a certificate request or a remote read.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Answer {
+pub(super) enum Response {
     Admitted(Box<Admitted>),
     /// The result of a remote read.
     Told(String),
     Refused(String),
 }
 
-impl Answer {
+impl Response {
     pub(super) fn refused(refusal: &Refusal) -> Self {
         Self::Refused(refusal.to_string())
     }
@@ -194,7 +194,7 @@ pub(super) async fn serve(
     address: SocketAddr,
 ) {
     connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
-    let outcome = tokio::time::timeout(REQUEST_LIMIT, async {
+    let outcome = tokio::time::timeout(REQUEST_TIMEOUT, async {
         let (mut send, mut receive) = connection.accept_bi().await?;
         let outcome = decide_join(context, &mut receive, token, key).await;
         reply(&mut send, context, &outcome).await?;
@@ -207,11 +207,11 @@ pub(super) async fn serve(
         }
         Ok(Ok(Err(refusal))) => Some(Failure::from(&refusal)),
         Ok(Err(failure)) => Some(failure),
-        Err(_) => Some(Failure::timeout(REQUEST_LIMIT)),
+        Err(_) => Some(Failure::timeout(REQUEST_TIMEOUT)),
     };
     // Wait for the joining node to close first. Closing now could discard the response before it is
     // delivered.
-    let _ = tokio::time::timeout(ANSWER_LIMIT, connection.closed()).await;
+    let _ = tokio::time::timeout(RESPONSE_TIMEOUT, connection.closed()).await;
     connection.close(VarInt::from_u32(0), b"closed: join request completed");
     if let Some(failure) = failure {
         // Sending fails only when the transport is shutting down.
@@ -225,7 +225,7 @@ async fn decide_join(
     token: TokenId,
     key: PublicKey,
 ) -> Result<(Label, Certificate), Refusal> {
-    let request: Request = read_json(receive, REQUEST_BYTES).await.map_err(Refusal::Request)?;
+    let request: Request = read_json(receive, MAX_REQUEST_BYTES).await.map_err(Refusal::Request)?;
     let enrolment = context.enrolment.clone().ok_or(Refusal::NotIssuer)?;
     let now = context.clock.now();
     let name = request.name.clone();
@@ -237,14 +237,14 @@ async fn decide_join(
 }
 
 /// Serves a member's certificate renewal request.
-pub(super) fn renew(context: &Context, link: &Link, request: &Request) -> Answer {
+pub(super) fn renew(context: &Context, link: &Link, request: &Request) -> Response {
     let renewed = context.enrolment.as_ref().ok_or(Refusal::NotIssuer).and_then(|enrolment| {
         let certificate = enrolment.renew(request, &link.peer.public_key, context.clock.now())?;
-        Ok(enrolment.answer(&certificate))
+        Ok(enrolment.response(&certificate))
     });
     renewed.unwrap_or_else(|refusal| {
         tracing::warn!(node = %link.peer.node, reason = %refusal, "rejected a certificate renewal request");
-        Answer::refused(&refusal)
+        Response::refused(&refusal)
     })
 }
 
@@ -253,33 +253,33 @@ async fn reply(
     context: &Context,
     outcome: &Result<(Label, Certificate), Refusal>,
 ) -> Result<(), Failure> {
-    let answer = match (outcome, &context.enrolment) {
-        (Ok((_, certificate)), Some(enrolment)) => enrolment.answer(certificate),
-        (Ok(_), None) => Answer::refused(&Refusal::NotIssuer),
-        (Err(refusal), _) => Answer::refused(refusal),
+    let response = match (outcome, &context.enrolment) {
+        (Ok((_, certificate)), Some(enrolment)) => enrolment.response(certificate),
+        (Ok(_), None) => Response::refused(&Refusal::NotIssuer),
+        (Err(refusal), _) => Response::refused(refusal),
     };
-    write_json(send, &answer).await
+    write_json(send, &response).await
 }
 
 /// Requests a certificate from the issuer at the other end of `connection`.
 pub(super) async fn enrol(connection: &Connection, request: &Request) -> Result<Admitted, Failure> {
-    match ask(connection, request, ANSWER_BYTES).await? {
-        Answer::Admitted(admitted) => Ok(*admitted),
-        Answer::Refused(text) => Err(Failure::by_peer(&text)),
-        Answer::Told(_) => {
+    match send_request(connection, request, MAX_RESPONSE_BYTES).await? {
+        Response::Admitted(admitted) => Ok(*admitted),
+        Response::Refused(text) => Err(Failure::by_peer(&text)),
+        Response::Told(_) => {
             Err(Failure::from(&Refusal::Request("the response contains no certificate".into())))
         }
     }
 }
 
 /// Sends a request on a new bidirectional stream and reads a response of at most `limit` bytes.
-pub(super) async fn ask(
+pub(super) async fn send_request(
     connection: &Connection,
-    question: &impl Serialize,
+    request: &impl Serialize,
     limit: usize,
-) -> Result<Answer, Failure> {
+) -> Result<Response, Failure> {
     let (mut send, mut receive) = connection.open_bi().await?;
-    write_json(&mut send, question).await?;
+    write_json(&mut send, request).await?;
     // The server rejects a client certificate only after the client has finished its handshake, so
     // prefer the close reason to the read error.
     read_json(&mut receive, limit).await.map_err(|what| match connection.close_reason() {
@@ -311,8 +311,8 @@ pub(super) async fn read_json<T: DeserializeOwned>(
     serde_json::from_slice(&bytes).map_err(|error| format!("invalid JSON: {error}"))
 }
 
-const REQUEST_BYTES: usize = 4096;
-const ANSWER_BYTES: usize = 64 << 10;
-const REQUEST_LIMIT: Duration = Duration::from_secs(5);
-const ANSWER_LIMIT: Duration = Duration::from_secs(1);
+const MAX_REQUEST_BYTES: usize = 4096;
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const RESERVATION: Duration = Duration::from_secs(15);

@@ -7,7 +7,7 @@ use std::{
 use tokio::time::Instant;
 
 use super::{
-    directory::bound,
+    directory::evict_if_full,
     refusal::{Failure, FailureReason},
 };
 
@@ -40,12 +40,12 @@ impl FailureLog {
     pub(super) fn log(&mut self, address: SocketAddr, failure: &Failure, connected: bool) {
         let line = match connected {
             true => Line::Debug,
-            false => self.judge(address.ip(), failure.reason, Instant::now()),
+            false => self.classify(address.ip(), failure.reason, Instant::now()),
         };
         match line {
             Line::Full => tracing::warn!(%address, reason = %failure, "peer connection failed"),
             Line::Last => tracing::warn!(
-                lines = LINES_A_MINUTE,
+                lines = MAX_LINES_PER_MINUTE,
                 "too many connection failures, suppressing further warnings for up to a \
                  minute: run `weft status` for details"
             ),
@@ -53,26 +53,26 @@ impl FailureLog {
         }
     }
 
-    fn judge(&mut self, ip: IpAddr, reason: FailureReason, now: Instant) -> Line {
-        let lately = |at: &Instant| now.duration_since(*at) < MINUTE;
-        if self.last.get(&(ip, reason)).is_some_and(lately) {
+    fn classify(&mut self, ip: IpAddr, reason: FailureReason, now: Instant) -> Line {
+        let is_recent = |at: &Instant| now.duration_since(*at) < MINUTE;
+        if self.last.get(&(ip, reason)).is_some_and(is_recent) {
             return Line::Debug;
         }
-        let minute = self.minute.filter(|minute| lately(&minute.begin));
+        let minute = self.minute.filter(|minute| is_recent(&minute.begin));
         let mut minute = minute.unwrap_or(Minute { begin: now, lines: 0 });
         minute.lines = minute.lines.saturating_add(1);
         self.minute = Some(minute);
-        if minute.lines > LINES_A_MINUTE {
-            return if minute.lines == LINES_A_MINUTE + 1 { Line::Last } else { Line::Debug };
+        if minute.lines > MAX_LINES_PER_MINUTE {
+            return if minute.lines == MAX_LINES_PER_MINUTE + 1 { Line::Last } else { Line::Debug };
         }
-        bound(&mut self.last, |at| *at);
+        evict_if_full(&mut self.last, |at| *at);
         self.last.insert((ip, reason), now);
         Line::Full
     }
 }
 
 const MINUTE: Duration = Duration::from_secs(60);
-const LINES_A_MINUTE: u32 = 20;
+const MAX_LINES_PER_MINUTE: u32 = 20;
 
 #[cfg(test)]
 mod tests {
@@ -81,16 +81,16 @@ mod tests {
     #[test]
     fn failure_log_limits_per_address_and_total() {
         let (mut log, start) = (FailureLog::default(), Instant::now());
-        let mut judge = |n: u8, reason, after| {
-            log.judge([10, 0, 0, n].into(), reason, start + Duration::from_secs(after))
+        let mut classify = |n: u8, reason, after| {
+            log.classify([10, 0, 0, n].into(), reason, start + Duration::from_secs(after))
         };
-        assert_eq!(judge(1, FailureReason::Protocol, 0), Line::Full);
-        assert_eq!(judge(1, FailureReason::Protocol, 59), Line::Debug);
-        assert_eq!(judge(1, FailureReason::Timeout, 59), Line::Full);
-        assert_eq!(judge(1, FailureReason::Protocol, 60), Line::Full);
-        let lines: Vec<_> = (2..100).map(|n| judge(n, FailureReason::Protocol, 61)).collect();
+        assert_eq!(classify(1, FailureReason::Protocol, 0), Line::Full);
+        assert_eq!(classify(1, FailureReason::Protocol, 59), Line::Debug);
+        assert_eq!(classify(1, FailureReason::Timeout, 59), Line::Full);
+        assert_eq!(classify(1, FailureReason::Protocol, 60), Line::Full);
+        let lines: Vec<_> = (2..100).map(|n| classify(n, FailureReason::Protocol, 61)).collect();
         assert_eq!(lines.iter().filter(|line| **line == Line::Full).count(), 19);
         assert_eq!(lines.iter().filter(|line| **line == Line::Last).count(), 1);
-        assert_eq!(judge(200, FailureReason::Protocol, 121), Line::Full);
+        assert_eq!(classify(200, FailureReason::Protocol, 121), Line::Full);
     }
 }

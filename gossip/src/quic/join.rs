@@ -56,14 +56,14 @@ impl Join {
         for (index, &seed) in self.token.seeds.iter().enumerate() {
             let left = end.saturating_duration_since(Instant::now());
             let share = left / (self.token.seeds.len() - index) as u32;
-            match self.ask(seed, &pending, share).await {
+            match self.try_seed(seed, &pending, share).await {
                 Ok(membership) => {
                     let identity = membership.store(&self.state_dir, None)?;
                     pending.discard()?;
                     return Ok(identity);
                 }
                 Err(failure) => {
-                    let settled = settles(failure.reason);
+                    let settled = is_final(failure.reason);
                     attempts.push(Attempt { seed, failure });
                     if settled {
                         break;
@@ -73,13 +73,13 @@ impl Join {
         }
         // Keep the key unless every seed gave a definite rejection. A lost response may have
         // consumed the token, and only the same key can retry.
-        if attempts.iter().all(|attempt| is_answer(attempt.failure.reason)) {
+        if attempts.iter().all(|attempt| is_rejection(attempt.failure.reason)) {
             pending.discard()?;
         }
         Err(JoinError::Refused { token: Box::new(self.token), attempts: Attempts(attempts) })
     }
 
-    async fn ask(
+    async fn try_seed(
         &self,
         seed: SocketAddr,
         pending: &PendingKey,
@@ -92,8 +92,9 @@ impl Join {
             )
         })?;
         let begun = Instant::now();
-        let asked = tokio::time::timeout(limit, self.converse(&endpoint, seed, pending)).await;
-        let outcome = match asked {
+        let response =
+            tokio::time::timeout(limit, self.request_certificate(&endpoint, seed, pending)).await;
+        let outcome = match response {
             Ok(Ok(admitted)) => self.accept(admitted, pending),
             Ok(Err(failure)) if failure.reason == FailureReason::Timeout => {
                 Err(Failure::timeout(begun.elapsed()))
@@ -103,11 +104,11 @@ impl Join {
         };
         endpoint.close(VarInt::from_u32(0), b"closed: join attempt finished");
         // Wait briefly for the close packet to be sent. Its delivery is not required.
-        let _ = tokio::time::timeout(CLOSE_LIMIT, endpoint.wait_idle()).await;
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
         outcome
     }
 
-    async fn converse(
+    async fn request_certificate(
         &self,
         endpoint: &Endpoint,
         seed: SocketAddr,
@@ -140,7 +141,7 @@ impl Join {
             if !trust.accepts(ca) {
                 return Err(Refusal::WrongAuthority { ours: self.token.authority });
             }
-            let node = Anchor::new([ca]).judge(self.token.cluster, &certificate, self.now)?;
+            let node = Anchor::new([ca]).verify(self.token.cluster, &certificate, self.now)?;
             let own = pending.key.public_key().node_id();
             if node != own {
                 return Err(Refusal::ForeignKey { claimed: node, actual: own });
@@ -223,7 +224,7 @@ pub enum JoinError {
 }
 
 /// Returns whether the failure is final, so that trying further seeds is pointless.
-fn settles(reason: FailureReason) -> bool {
+fn is_final(reason: FailureReason) -> bool {
     match reason {
         FailureReason::TokenExpired
         | FailureReason::TokenUsedUp
@@ -249,7 +250,7 @@ fn settles(reason: FailureReason) -> bool {
 
 /// Returns whether the failure is an explicit rejection by the issuer or this node, as opposed to a
 /// transport or transient error.
-fn is_answer(reason: FailureReason) -> bool {
+fn is_rejection(reason: FailureReason) -> bool {
     match reason {
         FailureReason::TokenExpired
         | FailureReason::TokenUsedUp
@@ -273,4 +274,4 @@ fn is_answer(reason: FailureReason) -> bool {
     }
 }
 
-const CLOSE_LIMIT: Duration = Duration::from_millis(500);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);

@@ -13,7 +13,7 @@ use super::{
     refusal::{Failure, Refusal},
     relay::node_behind,
     session::SessionId,
-    traffic::{Meter, Way},
+    traffic::{Delivery, Meter},
     trust::PeerIdentity,
 };
 use crate::{
@@ -68,7 +68,7 @@ impl Link {
     }
 
     /// Returns the number of ACK and PING frames received from the peer.
-    pub(super) fn signs_of_life(&self) -> u64 {
+    pub(super) fn received_frames(&self) -> u64 {
         // Frames are counted after decryption, so a third party cannot increase the count.
         let frames = self.connection.stats().frame_rx;
         frames.acks + frames.ping
@@ -106,7 +106,7 @@ impl Link {
     }
 
     /// Sends the hello that confirms to the client that its certificate was accepted.
-    pub(super) async fn greet(&self) -> Result<(), Failure> {
+    pub(super) async fn send_hello(&self) -> Result<(), Failure> {
         self.write(&[HELLO], Bytes::new()).await.map(drop)
     }
 
@@ -115,7 +115,7 @@ impl Link {
     pub(super) async fn send_on_stream(&self, message: Bytes, meter: &Meter) -> bool {
         let bytes = message.len();
         let Ok(stream) = self.write(&[MESSAGE], message).await else { return false };
-        meter.sent(Way::Stream, bytes);
+        meter.sent(Delivery::Stream, bytes);
         stream.stopped().await.is_ok()
     }
 
@@ -188,7 +188,7 @@ impl Reader {
         loop {
             let wake = tokio::select! {
                 datagram = connection.read_datagram() => datagram.map_or(Wake::Lost, Wake::Datagram),
-                stream = connection.accept_uni(), if streams.len() < STREAMS_AT_ONCE => {
+                stream = connection.accept_uni(), if streams.len() < MAX_CONCURRENT_STREAMS => {
                     stream.map_or(Wake::Lost, Wake::Stream)
                 }
                 request = connection.accept_bi(), if requests.is_empty() => {
@@ -201,9 +201,9 @@ impl Reader {
                 // An empty datagram only serves to establish a connection.
                 Wake::Datagram(message) if message.is_empty() => {}
                 Wake::Datagram(message) => {
-                    self.meter.received(Way::Datagram, message.len());
+                    self.meter.received(Delivery::Datagram, message.len());
                     if self.context.inbound.try_send(self.received(message)).is_err() {
-                        self.meter.not_taken();
+                        self.meter.not_received();
                     }
                 }
                 Wake::Stream(stream) => streams.push(self.read_stream(stream)),
@@ -218,10 +218,10 @@ impl Reader {
 
     async fn read_stream(&self, mut stream: RecvStream) {
         let whole = stream.read_to_end(MAX_MESSAGE_BYTES + 1);
-        match tokio::time::timeout(STREAM_LIMIT, whole).await {
+        match tokio::time::timeout(STREAM_TIMEOUT, whole).await {
             Ok(Ok(bytes)) if bytes.first() == Some(&MESSAGE) => {
                 let message = Bytes::from(bytes).slice(1..);
-                self.meter.received(Way::Stream, message.len());
+                self.meter.received(Delivery::Stream, message.len());
                 // Waiting for queue space applies backpressure to the sender through QUIC flow
                 // control.
                 let _ = self.context.inbound.send(self.received(message)).await;
@@ -247,5 +247,5 @@ const HELLO: u8 = 0;
 /// Stream type of a gossip message.
 const MESSAGE: u8 = 1;
 
-const STREAMS_AT_ONCE: usize = 32;
-const STREAM_LIMIT: Duration = Duration::from_secs(10);
+const MAX_CONCURRENT_STREAMS: usize = 32;
+const STREAM_TIMEOUT: Duration = Duration::from_secs(10);

@@ -9,11 +9,11 @@ use super::{link::Link, timing::Timing};
 #[derive(Debug)]
 pub(super) struct Links {
     own: NodeId,
-    held: Vec<Held>,
+    held: Vec<LinkEntry>,
 }
 
 #[derive(Debug)]
-struct Held {
+struct LinkEntry {
     link: Link,
     /// Time at which to dial a replacement connection.
     renew_at: Instant,
@@ -35,10 +35,10 @@ impl Links {
         self.held.iter().map(|held| &held.link)
     }
 
-    /// Adds `link` and schedules its replacement at the age `lasts`.
-    pub(super) fn add(&mut self, link: Link, lasts: Duration, timing: &Timing) {
-        let renew_at = link.since + lasts;
-        self.held.push(Held { link, renew_at, close_at: None });
+    /// Adds `link` and schedules its replacement at the age `replace_after`.
+    pub(super) fn add(&mut self, link: Link, replace_after: Duration, timing: &Timing) {
+        let renew_at = link.since + replace_after;
+        self.held.push(LinkEntry { link, renew_at, close_at: None });
         self.settle(timing);
     }
 
@@ -81,13 +81,13 @@ impl Links {
             held.link.close("closed: superseded by another connection");
             // Move the deadline so that the timer does not spin. The connection is removed long
             // before then.
-            held.close_at = Some(now + DIALLER_FIRST);
+            held.close_at = Some(now + ACCEPTOR_CLOSE_DELAY);
         }
     }
 
-    fn used(&self) -> Option<&Held> {
-        let facts = |held: &Held| Facts::of(&held.link, self.own);
-        self.held.iter().reduce(|kept, newer| match facts(kept).yields_to(facts(newer)) {
+    fn used(&self) -> Option<&LinkEntry> {
+        let rank = |held: &LinkEntry| LinkRank::of(&held.link, self.own);
+        self.held.iter().reduce(|kept, newer| match rank(kept).yields_to(rank(newer)) {
             true => newer,
             false => kept,
         })
@@ -104,25 +104,25 @@ impl Links {
             }
             // No data path traffic can have been encrypted with the keys of such a new connection,
             // so a short grace period is enough.
-            let young = now.duration_since(held.link.since) < CROSSING;
+            let young = now.duration_since(held.link.since) < SIMULTANEOUS_DIAL_WINDOW;
             let wait = if young { timing.linger } else { timing.overlap };
             // The dialling side closes first, because it knows when both ends have the replacement.
-            let patience = if held.link.dialled { Duration::ZERO } else { DIALLER_FIRST };
-            held.close_at.get_or_insert(now + wait + patience);
+            let extra_delay = if held.link.dialled { Duration::ZERO } else { ACCEPTOR_CLOSE_DELAY };
+            held.close_at.get_or_insert(now + wait + extra_delay);
         }
     }
 }
 
 /// The properties that rank two connections to the same peer.
 #[derive(Clone, Copy, Debug)]
-struct Facts {
+struct LinkRank {
     dialler: NodeId,
     acceptor: NodeId,
     since: Instant,
     relayed: bool,
 }
 
-impl Facts {
+impl LinkRank {
     fn of(link: &Link, own: NodeId) -> Self {
         let (dialler, acceptor) = match link.dialled {
             true => (own, link.peer.node),
@@ -136,16 +136,16 @@ impl Facts {
         if self.relayed != newer.relayed {
             return self.relayed;
         }
-        let crossed =
-            self.dialler != newer.dialler && newer.since.duration_since(self.since) < CROSSING;
+        let crossed = self.dialler != newer.dialler
+            && newer.since.duration_since(self.since) < SIMULTANEOUS_DIAL_WINDOW;
         !crossed || newer.dialler < newer.acceptor
     }
 }
 
 /// Two connections established from opposite ends within this window count as a simultaneous dial.
-const CROSSING: Duration = Duration::from_secs(2);
+const SIMULTANEOUS_DIAL_WINDOW: Duration = Duration::from_secs(2);
 /// Extra time that the accepting side waits before it closes a superseded connection.
-const DIALLER_FIRST: Duration = Duration::from_secs(5);
+const ACCEPTOR_CLOSE_DELAY: Duration = Duration::from_secs(5);
 
 #[cfg(test)]
 mod tests {
@@ -154,9 +154,11 @@ mod tests {
     #[test]
     fn simultaneous_dial_prefers_lower_node_id() {
         let now = Instant::now();
-        let (mine, theirs) = (dialled(1, 2, now), dialled(2, 1, now + CROSSING / 2));
+        let (mine, theirs) =
+            (dialled(1, 2, now), dialled(2, 1, now + SIMULTANEOUS_DIAL_WINDOW / 2));
         assert!(!mine.yields_to(theirs));
-        let (theirs, mine) = (dialled(2, 1, now), dialled(1, 2, now + CROSSING / 2));
+        let (theirs, mine) =
+            (dialled(2, 1, now), dialled(1, 2, now + SIMULTANEOUS_DIAL_WINDOW / 2));
         assert!(theirs.yields_to(mine));
     }
 
@@ -165,7 +167,7 @@ mod tests {
         let now = Instant::now();
         for (first, second) in [(1, 2), (2, 1)] {
             let old = dialled(1, 2, now);
-            assert!(old.yields_to(dialled(first, second, now + CROSSING)));
+            assert!(old.yields_to(dialled(first, second, now + SIMULTANEOUS_DIAL_WINDOW)));
         }
         assert!(
             dialled(2, 1, now).yields_to(dialled(2, 1, now)),
@@ -177,13 +179,14 @@ mod tests {
     fn direct_connection_beats_relayed() {
         let now = Instant::now();
         let direct = dialled(1, 2, now);
-        let relayed = Facts { relayed: true, ..dialled(2, 1, now + 2 * CROSSING) };
+        let relayed =
+            LinkRank { relayed: true, ..dialled(2, 1, now + 2 * SIMULTANEOUS_DIAL_WINDOW) };
         assert!(!direct.yields_to(relayed));
-        assert!(Facts { since: now, ..relayed }.yields_to(direct));
+        assert!(LinkRank { since: now, ..relayed }.yields_to(direct));
     }
 
-    fn dialled(dialler: u8, acceptor: u8, since: Instant) -> Facts {
+    fn dialled(dialler: u8, acceptor: u8, since: Instant) -> LinkRank {
         let [dialler, acceptor] = [dialler, acceptor].map(|n| NodeId::from([n; 16]));
-        Facts { dialler, acceptor, since, relayed: false }
+        LinkRank { dialler, acceptor, since, relayed: false }
     }
 }

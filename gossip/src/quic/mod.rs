@@ -163,7 +163,7 @@ impl QuicCarrier {
             relayed_client: client(tls::relayed(&timing)),
             relayed_server: Arc::new(server(tls::relayed(&timing))),
             has_relay,
-            redials: Arc::new(Semaphore::new(dialer::REDIALS_AT_ONCE)),
+            redials: Arc::new(Semaphore::new(dialer::MAX_CONCURRENT_REDIALS)),
             endpoint: endpoint.clone(),
             events,
             inbound,
@@ -364,12 +364,12 @@ impl QuicCarrier {
             Failure::new(FailureReason::Unreachable, format!("no connection to node {issuer}"))
         })?;
         let request = Request { name: identity.name().clone(), clock: now.unix_timestamp() };
-        let asked = tokio::time::timeout(RENEWAL_LIMIT, session.renew(&request)).await;
-        let admitted = asked.unwrap_or_else(|_| Err(Failure::timeout(RENEWAL_LIMIT)))?;
+        let response = tokio::time::timeout(RENEWAL_TIMEOUT, session.renew(&request)).await;
+        let admitted = response.unwrap_or_else(|_| Err(Failure::timeout(RENEWAL_TIMEOUT)))?;
         let certificate = Certificate::from_pem(admitted.certificate.as_bytes())
             .map_err(|error| Failure::from(&error.into()))?;
         Anchor::new(identity.authorities())
-            .judge(identity.cluster(), &certificate, now)
+            .verify(identity.cluster(), &certificate, now)
             .map_err(|refusal| Failure::from(&refusal))?;
         Ok(certificate)
     }
@@ -428,7 +428,7 @@ impl Carrier for QuicCarrier {
         let view = self.view.borrow();
         let peers = view.peers.iter().filter(|(_, known)| !known.links.is_empty());
         peers
-            .map(|(&node, known)| (node, known.links.iter().map(link::Link::signs_of_life).sum()))
+            .map(|(&node, known)| (node, known.links.iter().map(link::Link::received_frames).sum()))
             .collect()
     }
 
@@ -507,4 +507,4 @@ fn bind_socket(
 const QUEUED_SENDS: usize = 4096;
 const QUEUED_EVENTS: usize = 256;
 const QUEUED_INBOUND: usize = 1024;
-const RENEWAL_LIMIT: Duration = Duration::from_secs(5);
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -17,7 +17,7 @@ use super::{
     refusal::{Failure, FailureReason, Refusal},
     relay::virtual_address,
     router::Event,
-    traffic::{Meter, Way},
+    traffic::{Delivery, Meter},
 };
 
 /// The destination that a peer task serves.
@@ -54,8 +54,8 @@ pub(super) struct Peer {
     lost: FuturesUnordered<BoxFuture<'static, (usize, ConnectionError)>>,
     /// New connections from a different IP address, held back while the existing connection is
     /// probed to detect a cloned identity.
-    doubted: FuturesUnordered<BoxFuture<'static, (Link, Option<SocketAddr>)>>,
-    expected: Option<Expected>,
+    probing: FuturesUnordered<BoxFuture<'static, (Link, Option<SocketAddr>)>>,
+    expected: Option<PendingAck>,
     writers: FuturesUnordered<BoxFuture<'static, Option<Bytes>>>,
     direct: Dialer,
     relay: Dialer,
@@ -65,15 +65,15 @@ pub(super) struct Peer {
     /// Approximate time of the last message sent or received.
     active: Instant,
     counted: u64,
-    idle_told: bool,
+    idle_reported: bool,
 }
 
 /// An acknowledgement that is outstanding on a connection after a send.
 #[derive(Clone, Copy, Debug)]
-struct Expected {
+struct PendingAck {
     link: usize,
     /// The connection's received-frame count at the time of the send.
-    signs: u64,
+    frames: u64,
     since: Instant,
 }
 
@@ -104,7 +104,7 @@ impl Peer {
             turn: 0,
             queue: VecDeque::new(),
             lost: FuturesUnordered::new(),
-            doubted: FuturesUnordered::new(),
+            probing: FuturesUnordered::new(),
             expected: None,
             writers: FuturesUnordered::new(),
             direct: Dialer::new(now),
@@ -113,7 +113,7 @@ impl Peer {
             wanted_until: now,
             active: now,
             counted: 0,
-            idle_told: false,
+            idle_reported: false,
         }
     }
 
@@ -128,12 +128,12 @@ impl Peer {
                 attempt = self.direct.outcome() => Wake::Dialled(attempt),
                 attempt = self.relay.outcome() => Wake::Relayed(attempt),
                 Some((id, error)) = self.lost.next() => Wake::Lost(id, error),
-                Some((link, other)) = self.doubted.next() => Wake::Settled(link, other),
+                Some((link, other)) = self.probing.next() => Wake::Settled(link, other),
                 Some(unsent) = self.writers.next() => Wake::Written(unsent),
                 () = time::sleep_until(deadline) => Wake::Deadline,
             };
             match wake {
-                Wake::Command(command) => self.obey(command).await,
+                Wake::Command(command) => self.execute(command).await,
                 Wake::Dialled((address, outcome)) => self.dialled(address, outcome).await,
                 Wake::Relayed((_, outcome)) => self.relayed(outcome).await,
                 Wake::Lost(id, error) => self.forget(id, error).await,
@@ -143,41 +143,41 @@ impl Peer {
                     self.queue.push_front(unsent);
                     self.trim();
                 }
-                Wake::Deadline => self.meet_deadline().await,
+                Wake::Deadline => self.on_deadline().await,
                 Wake::Released if self.context.stop.is_cancelled() => return self.stop().await,
-                Wake::Released => return self.hand_back().await,
+                Wake::Released => return self.return_unsent().await,
             }
         }
     }
 
-    async fn obey(&mut self, command: Command) {
+    async fn execute(&mut self, command: Command) {
         match command {
             Command::Send(message) => {
-                self.give_up_silent().await;
-                self.expect_answer();
-                self.be_active();
+                self.close_if_unresponsive().await;
+                self.expect_ack();
+                self.mark_active();
                 self.queue.push_back(message);
                 self.trim();
             }
             // Do not cancel a dial in progress, because the peer may already be using that
             // connection.
             Command::Adopt(link) => match self.at_other_host(&link) {
-                Some(other) => self.doubted.push(Box::pin(async move {
-                    let answers = other.flush(PROBE).await;
-                    (link, answers.then_some(other.address))
+                Some(other) => self.probing.push(Box::pin(async move {
+                    let responds = other.flush(PROBE_TIMEOUT).await;
+                    (link, responds.then_some(other.address))
                 })),
                 None => self.adopt(link).await,
             },
             Command::Introduce(address) => {
                 self.addresses.retain(|known| *known != address);
                 self.addresses.insert(0, address);
-                self.addresses.truncate(ADDRESSES);
+                self.addresses.truncate(MAX_ADDRESSES);
                 self.turn = 0;
             }
             Command::Want => {
-                self.give_up_silent().await;
-                self.be_active();
-                self.wanted_until = Instant::now() + WANTED;
+                self.close_if_unresponsive().await;
+                self.mark_active();
+                self.wanted_until = Instant::now() + KEEP_DIALLING;
             }
         }
     }
@@ -197,15 +197,15 @@ impl Peer {
         let refusal = Refusal::Copied { node: link.peer.node, other };
         link.close(&refusal.to_string());
         let (address, failure) = (link.address, Failure::from(&refusal));
-        self.tell(Event::Failed { address, failure, connected: false }).await;
+        self.notify_router(Event::Failed { address, failure, connected: false }).await;
     }
 
     /// Closes the preferred connection if a send has gone unacknowledged for the `silence` timeout.
     /// QUIC alone would wait for the much longer idle timeout.
-    async fn give_up_silent(&mut self) {
+    async fn close_if_unresponsive(&mut self) {
         let Some(link) = self.links.preferred().cloned() else { return };
-        let (id, signs) = (link.id(), link.signs_of_life());
-        self.expected = self.expected.filter(|known| (known.link, known.signs) == (id, signs));
+        let (id, frames) = (link.id(), link.received_frames());
+        self.expected = self.expected.filter(|known| (known.link, known.frames) == (id, frames));
         let silence = self.context.timing.silence;
         if self.expected.is_some_and(|known| known.since.elapsed() >= silence) {
             link.close("closed: peer unresponsive");
@@ -214,16 +214,16 @@ impl Peer {
     }
 
     /// Starts the acknowledgement timer for a send, unless the timer is already running.
-    fn expect_answer(&mut self) {
+    fn expect_ack(&mut self) {
         if let (None, Some(link)) = (self.expected, self.links.preferred()) {
-            let (link, signs) = (link.id(), link.signs_of_life());
-            self.expected = Some(Expected { link, signs, since: Instant::now() });
+            let (link, frames) = (link.id(), link.received_frames());
+            self.expected = Some(PendingAck { link, frames, since: Instant::now() });
         }
     }
 
-    fn be_active(&mut self) {
+    fn mark_active(&mut self) {
         self.active = Instant::now();
-        self.idle_told = false;
+        self.idle_reported = false;
     }
 
     /// Adds an address at which the peer authenticated to the dial list, after the advertised
@@ -231,7 +231,7 @@ impl Peer {
     fn remember(&mut self, address: SocketAddr) {
         if !self.addresses.contains(&address) {
             self.addresses.insert(self.addresses.len().min(1), address);
-            self.addresses.truncate(ADDRESSES);
+            self.addresses.truncate(MAX_ADDRESSES);
         }
     }
 
@@ -264,7 +264,7 @@ impl Peer {
         let Target::Node(node) = self.target else { return None };
         let free = self.relay.free_at().filter(|_| self.context.has_relay)?;
         let due = match self.links.preferred() {
-            None if self.is_wanted() && self.unanswered >= UNREACHED => Some(free),
+            None if self.is_wanted() && self.unanswered >= RELAY_AFTER_FAILURES => Some(free),
             Some(link) if link.relayed => self.links.renew_at().map(|at| at.max(free)),
             None | Some(_) => None,
         };
@@ -278,13 +278,13 @@ impl Peer {
     /// Sends queued messages on the preferred connection, up to the limit on concurrent streams.
     fn pump(&mut self) {
         let Some(link) = self.links.preferred().cloned() else { return };
-        while self.writers.len() < WRITERS_AT_ONCE {
+        while self.writers.len() < MAX_CONCURRENT_WRITERS {
             let Some(message) = self.queue.pop_front() else { return };
             let bytes = message.len();
             let fits = link.connection.max_datagram_size().is_some_and(|max| bytes <= max)
                 && bytes <= link.connection.datagram_send_buffer_space();
             if fits && link.connection.send_datagram(message.clone()).is_ok() {
-                self.meter.sent(Way::Datagram, bytes);
+                self.meter.sent(Delivery::Datagram, bytes);
                 continue;
             }
             let (link, meter) = (link.clone(), self.meter.clone());
@@ -300,8 +300,9 @@ impl Peer {
     /// Drops the oldest queued messages beyond the queue limits. The limit is lower while
     /// disconnected, because stale updates are of little use to a returning peer.
     fn trim(&mut self) {
-        let limit = if self.links.is_empty() { WAITING_UNCONNECTED } else { WAITING_CONNECTED };
-        let mut room = WAITING_BYTES;
+        let limit =
+            if self.links.is_empty() { MAX_QUEUED_DISCONNECTED } else { MAX_QUEUED_CONNECTED };
+        let mut room = MAX_QUEUED_BYTES;
         let fitting = self.queue.iter().rev().take(limit).take_while(|message| {
             let fits = message.len() <= room;
             room = room.saturating_sub(message.len());
@@ -319,12 +320,12 @@ impl Peer {
             }
             (Ok(link), Target::Unknown(_)) => {
                 let waiting = self.queue.drain(..).collect();
-                self.tell(Event::Met { link, waiting }).await;
-                return self.tell_idle().await;
+                self.notify_router(Event::Connected { link, waiting }).await;
+                return self.report_idle().await;
             }
             (Ok(link), Target::Node(_)) => {
                 let text = format!("the address now belongs to node {}", link.peer.node);
-                self.tell(Event::Met { link, waiting: Vec::new() }).await;
+                self.notify_router(Event::Connected { link, waiting: Vec::new() }).await;
                 Failure::new(FailureReason::Unreachable, text)
             }
             (Err(failure), _) => failure,
@@ -333,10 +334,10 @@ impl Peer {
             self.unanswered = self.unanswered.saturating_add(1);
         }
         self.turn = self.turn.wrapping_add(1);
-        let limit = self.longest_wait(&failure);
-        self.direct.put_off(limit);
+        let limit = self.max_backoff(&failure);
+        self.direct.delay_retry(limit);
         let connected = !self.links.is_empty();
-        self.tell(Event::Failed { address, failure, connected }).await;
+        self.notify_router(Event::Failed { address, failure, connected }).await;
     }
 
     async fn relayed(&mut self, outcome: Result<Link, Failure>) {
@@ -344,16 +345,16 @@ impl Peer {
             Ok(link) if Target::Node(link.peer.node) == self.target => self.adopt(link).await,
             Ok(link) => {
                 link.close("closed: relay path reached the wrong node");
-                self.relay.put_off(self.context.timing.retry_refused);
+                self.relay.delay_retry(self.context.timing.retry_refused);
             }
             Err(failure) => {
                 tracing::debug!(peer = ?self.target, reason = %failure, "failed to connect to peer over the relay path");
-                self.relay.put_off(self.longest_wait(&failure));
+                self.relay.delay_retry(self.max_backoff(&failure));
             }
         }
     }
 
-    fn longest_wait(&self, failure: &Failure) -> Duration {
+    fn max_backoff(&self, failure: &Failure) -> Duration {
         let timing = &self.context.timing;
         match (failure.reason.is_lasting(), self.links.is_empty()) {
             (true, _) => timing.retry_refused,
@@ -367,7 +368,7 @@ impl Peer {
             let other = other.clone();
             // Probe the old connection. A restarted peer responds with a stateless reset, which
             // closes that connection.
-            self.context.tracker.spawn(async move { other.flush(PROBE).await });
+            self.context.tracker.spawn(async move { other.flush(PROBE_TIMEOUT).await });
         }
         let (id, connection) = (link.id(), link.connection.clone());
         self.lost.push(Box::pin(async move { (id, connection.closed().await) }));
@@ -378,9 +379,9 @@ impl Peer {
             self.remember(link.address);
         }
         let now = self.context.clock.now();
-        let lasts = self.context.timing.lasts(link.expires() - now, rand::random());
-        self.links.add(link, lasts, &self.context.timing);
-        self.be_active();
+        let replace_after = self.context.timing.replace_after(link.expires() - now, rand::random());
+        self.links.add(link, replace_after, &self.context.timing);
+        self.mark_active();
         self.publish().await;
     }
 
@@ -388,7 +389,7 @@ impl Peer {
         let Some(link) = self.links.remove(id, &self.context.timing) else { return };
         // Reconnect after a timeout or a peer restart, but not after a deliberate close.
         if matches!(error, ConnectionError::Reset | ConnectionError::TimedOut) {
-            self.wanted_until = Instant::now() + WANTED;
+            self.wanted_until = Instant::now() + KEEP_DIALLING;
         }
         let failure = Failure::from(error);
         tracing::debug!(peer = %link.peer.node, address = %link.address, reason = %failure,
@@ -396,12 +397,12 @@ impl Peer {
         if failure.reason.is_lasting() {
             let failure = failure.clone();
             let connected = !self.links.is_empty();
-            self.tell(Event::Failed { address: link.address, failure, connected }).await;
+            self.notify_router(Event::Failed { address: link.address, failure, connected }).await;
         }
-        let limit = self.longest_wait(&failure);
+        let limit = self.max_backoff(&failure);
         let dialer = if link.relayed { &mut self.relay } else { &mut self.direct };
-        match link.since.elapsed() < SHORT_LIFE {
-            true => dialer.put_off(limit),
+        match link.since.elapsed() < MIN_STABLE_AGE {
+            true => dialer.delay_retry(limit),
             false => dialer.clear(),
         }
         self.trim();
@@ -410,7 +411,7 @@ impl Peer {
 
     /// Returns the time at which the peer task's next timer fires.
     fn deadline(&self) -> Instant {
-        let idle = (!self.idle_told).then(|| self.idle_at());
+        let idle = (!self.idle_reported).then(|| self.idle_at());
         let relay = self.relay_due().map(|(_, at)| at);
         let far = Instant::now() + Duration::from_secs(3600);
         let all = [idle, self.links.next_close(), self.direct_due(), relay];
@@ -418,7 +419,7 @@ impl Peer {
     }
 
     /// Closes superseded connections, and notifies the router once the peer is idle.
-    async fn meet_deadline(&mut self) {
+    async fn on_deadline(&mut self) {
         let now = Instant::now();
         self.links.close_surplus(now);
         let traffic = self.meter.read();
@@ -426,17 +427,17 @@ impl Peer {
         if count != self.counted {
             self.counted = count;
             self.active = now;
-        } else if !self.idle_told && self.idle_at() <= now {
+        } else if !self.idle_reported && self.idle_at() <= now {
             self.meter.not_sent(self.queue.drain(..).count());
             self.close_all("closed: idle");
-            self.tell_idle().await;
+            self.report_idle().await;
         }
     }
 
     fn idle_at(&self) -> Instant {
         let idle = self.context.timing.idle;
-        let patience = if self.links.is_empty() { idle.min(GIVE_UP) } else { idle };
-        (self.active + patience).max(self.wanted_until)
+        let timeout = if self.links.is_empty() { idle.min(UNREACHABLE_TIMEOUT) } else { idle };
+        (self.active + timeout).max(self.wanted_until)
     }
 
     fn close_all(&self, reason: &str) {
@@ -446,31 +447,31 @@ impl Peer {
     async fn publish(&mut self) {
         let Target::Node(node) = self.target else { return };
         let (links, addresses) = (self.links.by_preference(), self.addresses.clone());
-        self.tell(Event::Linked { node, links, addresses }).await;
+        self.notify_router(Event::LinksChanged { node, links, addresses }).await;
     }
 
-    async fn tell_idle(&mut self) {
-        self.idle_told = true;
-        self.tell(Event::Idle(self.target)).await;
+    async fn report_idle(&mut self) {
+        self.idle_reported = true;
+        self.notify_router(Event::Idle(self.target)).await;
     }
 
-    async fn tell(&mut self, event: Event) {
+    async fn notify_router(&mut self, event: Event) {
         // Sending fails only when the transport is shutting down.
         let _ = self.context.events.send(event).await;
     }
 
     /// Returns messages to the router that were queued after this task reported itself idle, and
     /// closes all connections.
-    async fn hand_back(mut self) {
+    async fn return_unsent(mut self) {
         let waiting: Vec<_> = self.queue.drain(..).collect();
-        self.tell(Event::Unsent(self.target, waiting)).await;
+        self.notify_router(Event::Unsent(self.target, waiting)).await;
         self.close_all("closed: idle");
     }
 
     /// Flushes the send queue if the peer is connected, then closes all connections.
     async fn stop(mut self) {
-        self.direct.give_up();
-        self.relay.give_up();
+        self.direct.cancel();
+        self.relay.cancel();
         let connected = !self.links.is_empty();
         let sent = async {
             while connected && !(self.queue.is_empty() && self.writers.is_empty()) {
@@ -483,26 +484,26 @@ impl Peer {
             }
         };
         // Messages still unsent at the timeout are dropped, which the transport contract allows.
-        let _ = time::timeout(FLUSH_LIMIT, sent).await;
+        let _ = time::timeout(FLUSH_TIMEOUT, sent).await;
         if let Some(link) = self.links.preferred().cloned() {
-            link.flush(FLUSH_LIMIT).await;
+            link.flush(FLUSH_TIMEOUT).await;
         }
         self.close_all("closed: agent shutting down");
     }
 }
 
-const WAITING_UNCONNECTED: usize = 16;
-const WAITING_CONNECTED: usize = 256;
-const WAITING_BYTES: usize = 8 << 20;
-const WRITERS_AT_ONCE: usize = 16;
+const MAX_QUEUED_DISCONNECTED: usize = 16;
+const MAX_QUEUED_CONNECTED: usize = 256;
+const MAX_QUEUED_BYTES: usize = 8 << 20;
+const MAX_CONCURRENT_WRITERS: usize = 16;
 /// Maximum number of addresses tried in rotation for one peer.
-const ADDRESSES: usize = 3;
+const MAX_ADDRESSES: usize = 3;
 /// Number of consecutive unanswered direct dials after which the relay path is tried.
-const UNREACHED: u32 = 2;
+const RELAY_AFTER_FAILURES: u32 = 2;
 /// Time for which the task keeps dialling after a keep-connected request or a lost connection.
-const WANTED: Duration = Duration::from_secs(3);
+const KEEP_DIALLING: Duration = Duration::from_secs(3);
 /// A connection that closes sooner than this counts as a failed dial attempt for backoff.
-const SHORT_LIFE: Duration = Duration::from_secs(1);
-const GIVE_UP: Duration = Duration::from_secs(10);
-const PROBE: Duration = Duration::from_secs(1);
-const FLUSH_LIMIT: Duration = Duration::from_millis(250);
+const MIN_STABLE_AGE: Duration = Duration::from_secs(1);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(250);

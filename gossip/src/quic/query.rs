@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     QuicCarrier,
     acceptor::Context,
-    enrolment::{self, Answer, Request, read_json, write_json},
+    enrolment::{self, Request, Response, read_json, write_json},
     link::Link,
     refusal::{Failure, FailureReason, Refusal},
     session::Session,
@@ -25,7 +25,7 @@ pub type Reading = Pin<Box<dyn Future<Output = Result<String, String>> + Send>>;
 
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(untagged)]
-pub(super) enum Question {
+pub(super) enum MemberRequest {
     Renewal(Request),
     Read { read: String },
 }
@@ -37,27 +37,27 @@ pub(super) async fn serve(
     mut send: SendStream,
     mut receive: RecvStream,
 ) {
-    let question = read_json(&mut receive, REQUEST_BYTES);
-    let answer = match tokio::time::timeout(REQUEST_LIMIT, question).await {
-        Ok(Ok(Question::Renewal(request))) => enrolment::renew(context, link, &request),
-        Ok(Ok(Question::Read { read })) => tell(context, read).await,
-        Ok(Err(why)) => Answer::refused(&Refusal::Request(why)),
-        Err(_) => Answer::refused(&Refusal::Request("timed out reading the request".to_owned())),
+    let request = read_json(&mut receive, MAX_REQUEST_BYTES);
+    let response = match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
+        Ok(Ok(MemberRequest::Renewal(request))) => enrolment::renew(context, link, &request),
+        Ok(Ok(MemberRequest::Read { read })) => serve_read(context, read).await,
+        Ok(Err(why)) => Response::refused(&Refusal::Request(why)),
+        Err(_) => Response::refused(&Refusal::Request("timed out reading the request".to_owned())),
     };
     // If the response is lost, the member retries the request.
-    let _ = write_json(&mut send, &answer).await;
+    let _ = write_json(&mut send, &response).await;
 }
 
-async fn tell(context: &Context, what: String) -> Answer {
+async fn serve_read(context: &Context, what: String) -> Response {
     let Some(read) = &context.read else {
-        return Answer::refused(&Refusal::Request(
+        return Response::refused(&Refusal::Request(
             "remote reads are disabled on this agent".to_owned(),
         ));
     };
-    match tokio::time::timeout(READ_LIMIT, read(what)).await {
-        Ok(Ok(text)) => Answer::Told(text),
-        Ok(Err(why)) => Answer::refused(&Refusal::Request(why)),
-        Err(_) => Answer::refused(&Refusal::Busy),
+    match tokio::time::timeout(READ_TIMEOUT, read(what)).await {
+        Ok(Ok(text)) => Response::Told(text),
+        Ok(Err(why)) => Response::refused(&Refusal::Request(why)),
+        Err(_) => Response::refused(&Refusal::Busy),
     }
 }
 
@@ -74,14 +74,18 @@ impl QuicCarrier {
         address: std::net::SocketAddr,
         what: &str,
     ) -> Result<String, Failure> {
-        let connecting = tokio::time::timeout(CONNECT_LIMIT, self.connected(node, address));
-        let session = connecting.await.map_err(|_| self.why_unreached(node, address))?;
-        let question = Question::Read { read: what.to_owned() };
-        let asked = tokio::time::timeout(ANSWER_LIMIT, session.ask(&question, ANSWER_BYTES)).await;
-        match asked.unwrap_or_else(|_| Err(Failure::timeout(ANSWER_LIMIT)))? {
-            Answer::Told(text) => Ok(text),
-            Answer::Refused(text) => Err(Failure::by_peer(&text)),
-            Answer::Admitted(_) => {
+        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.connected(node, address));
+        let session = connecting.await.map_err(|_| self.connect_failure(node, address))?;
+        let request = MemberRequest::Read { read: what.to_owned() };
+        let response = tokio::time::timeout(
+            RESPONSE_TIMEOUT,
+            session.send_request(&request, MAX_RESPONSE_BYTES),
+        )
+        .await;
+        match response.unwrap_or_else(|_| Err(Failure::timeout(RESPONSE_TIMEOUT)))? {
+            Response::Told(text) => Ok(text),
+            Response::Refused(text) => Err(Failure::by_peer(&text)),
+            Response::Admitted(_) => {
                 Err(Failure::new(FailureReason::Protocol, "unexpected response to a remote read"))
             }
         }
@@ -101,7 +105,7 @@ impl QuicCarrier {
         }
     }
 
-    fn why_unreached(&self, node: NodeId, address: std::net::SocketAddr) -> Failure {
+    fn connect_failure(&self, node: NodeId, address: std::net::SocketAddr) -> Failure {
         let last = self.last_failures().remove(&address).map(|last| last.failure);
         last.unwrap_or_else(|| {
             Failure::new(FailureReason::Unreachable, format!("no connection to node {node}"))
@@ -109,11 +113,11 @@ impl QuicCarrier {
     }
 }
 
-const REQUEST_BYTES: usize = 4096;
-const REQUEST_LIMIT: Duration = Duration::from_secs(5);
+const MAX_REQUEST_BYTES: usize = 4096;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the local handler of a remote read. Shorter than the requester's timeout, so that
 /// the requester receives the error.
-const READ_LIMIT: Duration = Duration::from_secs(12);
-const ANSWER_LIMIT: Duration = Duration::from_secs(15);
-const ANSWER_BYTES: usize = 16 << 20;
-const CONNECT_LIMIT: Duration = Duration::from_secs(3);
+const READ_TIMEOUT: Duration = Duration::from_secs(12);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -3,7 +3,7 @@ use std::{fmt, net::SocketAddr};
 use time::OffsetDateTime;
 use weft_model::{ClusterId, Label, NodeId};
 
-use crate::identity::{InvalidCertificate, TokenRefusal, Validity, instant};
+use crate::identity::{InvalidCertificate, TokenRefusal, Validity, format_time};
 
 /// The reason for rejecting a peer's connection or request.
 ///
@@ -99,14 +99,14 @@ impl fmt::Display for Refusal {
                 f,
                 "certificate of node {holder} is valid {validity}, but the current time is \
                  {}; synchronise the clocks or renew the certificate",
-                instant(*now)
+                format_time(*now)
             ),
             Self::JoinerClock { theirs, ours, validity } => write!(
                 f,
                 "the requesting node's clock is at {} and the issuer's at {}, so a \
                  certificate valid {validity} would be unusable; synchronise the clocks",
-                instant(*theirs),
-                instant(*ours)
+                format_time(*theirs),
+                format_time(*ours)
             ),
             Self::Certificate(error) => write!(f, "{error}"),
             Self::ForeignKey { claimed, actual } => {
@@ -136,8 +136,8 @@ impl fmt::Display for Refusal {
                 f,
                 "token {token} expired at {} (current time {}); create a new token with \
                  `weft token create`",
-                instant(*expired),
-                instant(*now)
+                format_time(*expired),
+                format_time(*now)
             ),
             Self::Token(TokenRefusal::UsedUp(token)) => write!(
                 f,

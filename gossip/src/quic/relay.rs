@@ -78,7 +78,7 @@ impl RelaySocket {
         Ok(Self { real, real_is_v4, outbound, inbound, relay_first: AtomicBool::new(false) })
     }
 
-    fn send_detoured(&self, node: NodeId, transmit: &Transmit<'_>) {
+    fn send_relayed(&self, node: NodeId, transmit: &Transmit<'_>) {
         let segment = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
         for datagram in transmit.contents.chunks(segment) {
             // Drop the packet if the relay channel is full or closed.
@@ -86,7 +86,7 @@ impl RelaySocket {
         }
     }
 
-    fn poll_detour(
+    fn poll_relay(
         &self,
         cx: &mut Context<'_>,
         bufs: &mut [io::IoSliceMut<'_>],
@@ -136,7 +136,7 @@ impl AsyncUdpSocket for RelaySocket {
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         if let Some(node) = node_behind(transmit.destination) {
-            self.send_detoured(node, transmit);
+            self.send_relayed(node, transmit);
             return Ok(());
         }
         if !self.real_is_v4 {
@@ -155,13 +155,13 @@ impl AsyncUdpSocket for RelaySocket {
     ) -> Poll<io::Result<usize>> {
         let relay_first = self.relay_first.fetch_xor(true, Ordering::Relaxed);
         let first = match relay_first {
-            true => self.poll_detour(cx, bufs, meta),
+            true => self.poll_relay(cx, bufs, meta),
             false => self.poll_real(cx, bufs, meta),
         };
         match (first, relay_first) {
             (Poll::Ready(ready), _) => Poll::Ready(ready),
             (Poll::Pending, true) => self.poll_real(cx, bufs, meta),
-            (Poll::Pending, false) => self.poll_detour(cx, bufs, meta),
+            (Poll::Pending, false) => self.poll_relay(cx, bufs, meta),
         }
     }
 

@@ -15,7 +15,7 @@ use weft_model::NodeId;
 
 use super::{
     acceptor::Context,
-    directory::{Directory, bound},
+    directory::{Directory, evict_if_full},
     failure_log::FailureLog,
     link::Link,
     peer::{Command, Peer, Target},
@@ -29,12 +29,12 @@ use super::{
 pub(super) enum Event {
     /// A connection that was accepted, or dialled by another peer's task, with the messages queued
     /// for it.
-    Met {
+    Connected {
         link: Link,
         waiting: Vec<Bytes>,
     },
     /// The current connections of a peer task, starting with the preferred connection.
-    Linked {
+    LinksChanged {
         node: NodeId,
         links: Vec<Link>,
         addresses: Vec<SocketAddr>,
@@ -56,13 +56,13 @@ pub(super) type Receiver = (Option<NodeId>, SocketAddr);
 /// A snapshot of the transport's peers and connection failures.
 #[derive(Clone, Debug, Default)]
 pub(super) struct View {
-    pub(super) peers: BTreeMap<NodeId, Known>,
+    pub(super) peers: BTreeMap<NodeId, PeerState>,
     pub(super) failures: BTreeMap<FailureReason, u64>,
     pub(super) last: BTreeMap<SocketAddr, LastFailure>,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Known {
+pub(super) struct PeerState {
     /// Open connections, starting with the preferred connection.
     pub(super) links: Vec<Link>,
     /// Addresses at which the peer is dialled.
@@ -118,8 +118,8 @@ enum Wake {
 
 impl Router {
     pub(super) async fn run(mut self) {
-        let mut look = clock::interval(LOOK);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker = clock::interval(MAINTENANCE_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let wake = tokio::select! {
                 biased;
@@ -128,14 +128,14 @@ impl Router {
                 Ok(()) = self.revoked.changed() => Wake::Revoked,
                 Ok(()) = self.introductions.changed() => Wake::Introductions,
                 Ok(()) = self.to_keep.changed() => Wake::Keep,
-                _ = look.tick() => Wake::Keep,
+                _ = ticker.tick() => Wake::Keep,
                 Some((to, message)) = self.sends.recv() => Wake::Send(to, message),
             };
             match wake {
                 Wake::Event(event) => self.take(event),
                 Wake::Send(to, message) => self.send(to, message),
-                Wake::Introductions => self.learn(),
-                Wake::Keep => self.look_after(),
+                Wake::Introductions => self.apply_addresses(),
+                Wake::Keep => self.maintain(),
                 Wake::Revoked => self.close_where(|link, revoked| {
                     let node = link.peer.node;
                     revoked.contains(&node).then_some(Refusal::Revoked(node))
@@ -154,15 +154,15 @@ impl Router {
 
     fn take(&mut self, event: Event) {
         match event {
-            Event::Met { link, waiting } => {
+            Event::Connected { link, waiting } => {
                 let node = link.peer.node;
-                self.directory.meet(link.address, node, Instant::now());
+                self.directory.record_handshake(link.address, node, Instant::now());
                 self.command(Target::Node(node), Command::Adopt(link));
                 for message in waiting {
                     self.command(Target::Node(node), Command::Send(message));
                 }
             }
-            Event::Linked { node, links, addresses } => {
+            Event::LinksChanged { node, links, addresses } => {
                 // The node may have been removed while its handshake was in progress.
                 if self.revoked.borrow().contains(&node) {
                     let refusal = Refusal::Revoked(node).to_string();
@@ -177,11 +177,11 @@ impl Router {
                         known.addresses = addresses;
                     }
                 });
-                self.end_search(node);
+                self.stop_unknown_dial(node);
             }
             Event::Failed { address, failure, connected } => {
                 self.log.log(address, &failure, connected);
-                self.note(address, failure);
+                self.record_failure(address, failure);
             }
             Event::Idle(target) => {
                 // Dropping the sender makes the peer task exit after it drains its channel.
@@ -229,33 +229,33 @@ impl Router {
     }
 
     fn start(&self, target: Target) -> Running {
-        let (commands, to_obey) = mpsc::channel(COMMANDS);
+        let (commands, command_rx) = mpsc::channel(COMMANDS);
         let meter = Arc::new(Meter::new(self.context.totals.clone()));
         let mut peer = Peer::new(target, self.context.clone(), meter.clone());
         if let Target::Node(node) = target {
             peer.addresses.extend(self.directory.claim(node));
-            let known = Known { links: vec![], addresses: vec![], meter: meter.clone() };
+            let known = PeerState { links: vec![], addresses: vec![], meter: meter.clone() };
             self.edit(|view| drop(view.peers.insert(node, known)));
         }
-        self.context.tracker.spawn(peer.run(to_obey));
+        self.context.tracker.spawn(peer.run(command_rx));
         Running { commands, meter }
     }
 
     /// Applies changes to the advertised addresses.
-    fn learn(&mut self) {
+    fn apply_addresses(&mut self) {
         let introduced = self.introductions.borrow_and_update().clone();
         for (node, address) in self.directory.introduce(introduced) {
             if self.peers.contains_key(&Target::Node(node)) {
                 self.command(Target::Node(node), Command::Introduce(address));
             }
-            self.end_search(node);
+            self.stop_unknown_dial(node);
         }
-        self.look_after();
+        self.maintain();
     }
 
     /// Stops the task that dials the advertised address of `node` as an unknown peer, if `node` is
     /// already connected. That task's queued messages then use the existing connection.
-    fn end_search(&mut self, node: NodeId) {
+    fn stop_unknown_dial(&mut self, node: NodeId) {
         let connected = !self.published.borrow().links(node).is_empty();
         if let Some(address) = self.directory.claim(node).filter(|_| connected) {
             // Dropping the sender makes the peer task return its queued messages.
@@ -264,7 +264,7 @@ impl Router {
     }
 
     /// Closes connections with expired certificates and keeps the requested members connected.
-    fn look_after(&mut self) {
+    fn maintain(&mut self) {
         let (own, now) = (self.context.own, self.context.clock.now());
         self.close_where(|link, _| link.expired(own, now));
         let kept = self.to_keep.borrow_and_update().clone();
@@ -278,26 +278,26 @@ impl Router {
     }
 
     /// Closes every connection for which the callback returns a refusal.
-    fn close_where(&mut self, object: impl Fn(&Link, &BTreeSet<NodeId>) -> Option<Refusal>) {
+    fn close_where(&mut self, check: impl Fn(&Link, &BTreeSet<NodeId>) -> Option<Refusal>) {
         let revoked = self.revoked.borrow_and_update().clone();
         let view = self.published.borrow().clone();
         for link in view.peers.values().flat_map(|known| &known.links) {
             if link.connection.close_reason().is_none()
-                && let Some(refusal) = object(link, &revoked)
+                && let Some(refusal) = check(link, &revoked)
             {
                 link.close(&refusal.to_string());
                 let failure = Failure::from(&refusal);
                 self.log.log(link.address, &failure, false);
-                self.note(link.address, failure);
+                self.record_failure(link.address, failure);
             }
         }
     }
 
-    fn note(&self, address: SocketAddr, failure: Failure) {
+    fn record_failure(&self, address: SocketAddr, failure: Failure) {
         let at = self.context.clock.now();
         self.edit(|view| {
             *view.failures.entry(failure.reason).or_default() += 1;
-            bound(&mut view.last, |last| last.at);
+            evict_if_full(&mut view.last, |last| last.at);
             let before = view.last.get(&address).filter(|last| last.failure == failure);
             let count = before.map_or(0, |last| last.count) + 1;
             view.last.insert(address, LastFailure { failure, at, count });
@@ -311,4 +311,4 @@ impl Router {
 
 const COMMANDS: usize = 256;
 /// Interval between checks for expired certificates and for members to keep connected.
-const LOOK: Duration = Duration::from_secs(1);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);

@@ -4,9 +4,9 @@ use quinn::Connection;
 use time::OffsetDateTime;
 
 use super::{
-    enrolment::{self, Admitted, Answer, Request},
+    enrolment::{self, Admitted, Request, Response},
     link::Link,
-    query::Question,
+    query::MemberRequest,
     refusal::Failure,
     trust::PeerIdentity,
 };
@@ -100,8 +100,12 @@ impl Session {
         enrolment::enrol(&self.connection, request).await
     }
 
-    pub(super) async fn ask(&self, question: &Question, limit: usize) -> Result<Answer, Failure> {
-        enrolment::ask(&self.connection, question, limit).await
+    pub(super) async fn send_request(
+        &self,
+        request: &MemberRequest,
+        limit: usize,
+    ) -> Result<Response, Failure> {
+        enrolment::send_request(&self.connection, request, limit).await
     }
 }
 

@@ -57,21 +57,21 @@ impl Default for Timing {
 
 impl Timing {
     /// Returns the QUIC idle timeout, which closes a connection on which no packet arrives.
-    pub(super) fn rest(&self) -> Duration {
+    pub(super) fn idle_timeout(&self) -> Duration {
         4 * self.keep_alive
     }
 
     /// Returns the age at which to replace a connection whose certificates expire in `remaining`.
-    /// `chance` is uniform jitter from 0 to 1. The result leaves time for another attempt before
+    /// `jitter` is uniform jitter from 0 to 1. The result leaves time for another attempt before
     /// expiry, by which point the certificate may have been renewed.
-    pub(super) fn lasts(&self, remaining: time::Duration, chance: f64) -> Duration {
+    pub(super) fn replace_after(&self, remaining: time::Duration, jitter: f64) -> Duration {
         let remaining = Duration::try_from(remaining).unwrap_or_default();
-        let longest = self.session_age.min(remaining * 2 / 3).max(SHORTEST_AGE);
-        longest.mul_f64(0.75 + 0.25 * chance.clamp(0.0, 1.0))
+        let longest = self.session_age.min(remaining * 2 / 3).max(MIN_SESSION_AGE);
+        longest.mul_f64(0.75 + 0.25 * jitter.clamp(0.0, 1.0))
     }
 }
 
-/// Exponential backoff that doubles from [`FIRST`] up to a limit. Jitter shortens each delay by up
+/// Exponential backoff that doubles from [`INITIAL_BACKOFF`] up to a limit. Jitter shortens each delay by up
 /// to half, so that peers do not all redial a returning node at once.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct BackOff {
@@ -79,11 +79,11 @@ pub(super) struct BackOff {
 }
 
 impl BackOff {
-    /// Returns the next delay. `chance` is uniform jitter from 0 to 1.
-    pub(super) fn next(&mut self, limit: Duration, chance: f64) -> Duration {
-        let full = FIRST.saturating_mul(1 << self.attempts.min(16)).min(limit);
+    /// Returns the next delay. `jitter` is uniform jitter from 0 to 1.
+    pub(super) fn next(&mut self, limit: Duration, jitter: f64) -> Duration {
+        let full = INITIAL_BACKOFF.saturating_mul(1 << self.attempts.min(16)).min(limit);
         self.attempts = self.attempts.saturating_add(1);
-        full.mul_f64(0.5 + 0.5 * chance.clamp(0.0, 1.0))
+        full.mul_f64(0.5 + 0.5 * jitter.clamp(0.0, 1.0))
     }
 
     pub(super) fn reset(&mut self) {
@@ -91,8 +91,8 @@ impl BackOff {
     }
 }
 
-const FIRST: Duration = Duration::from_millis(50);
-const SHORTEST_AGE: Duration = Duration::from_millis(100);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MIN_SESSION_AGE: Duration = Duration::from_millis(100);
 
 #[cfg(test)]
 mod tests {
@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn session_is_replaced_after_45_to_60_minutes() {
         let timing = Timing::default();
-        let minutes = |chance| timing.lasts(time::Duration::days(9), chance).as_secs() / 60;
+        let minutes = |jitter| timing.replace_after(time::Duration::days(9), jitter).as_secs() / 60;
         assert_eq!([0.0, 0.5, 1.0].map(minutes), [45, 52, 60]);
     }
 
@@ -111,13 +111,13 @@ mod tests {
         let mut remaining = time::Duration::minutes(30);
         let mut attempts = 0;
         while remaining > time::Duration::SECOND {
-            let lasts = timing.lasts(remaining, 1.0);
-            assert!(lasts < remaining);
-            remaining -= lasts;
+            let replace_after = timing.replace_after(remaining, 1.0);
+            assert!(replace_after < remaining);
+            remaining -= replace_after;
             attempts += 1;
         }
         assert_eq!(attempts, 7);
-        assert_eq!(timing.lasts(time::Duration::MINUTE * -1, 1.0), SHORTEST_AGE);
+        assert_eq!(timing.replace_after(time::Duration::MINUTE * -1, 1.0), MIN_SESSION_AGE);
     }
 
     #[test]

@@ -122,8 +122,8 @@ pub(super) fn endpoint_config(key: &PrivateKey) -> EndpointConfig {
 
 /// Returns the QUIC transport parameters for direct connections.
 pub(super) fn direct(timing: &Timing) -> TransportConfig {
-    let idle =
-        IdleTimeout::try_from(timing.rest()).expect("the idle timeout fits in a QUIC varint");
+    let idle = IdleTimeout::try_from(timing.idle_timeout())
+        .expect("the idle timeout fits in a QUIC varint");
     // Acknowledge immediately. Messages arrive singly, so a delayed ACK would only cause an extra
     // wake-up on both sides.
     let mut at_once = AckFrequencyConfig::default();

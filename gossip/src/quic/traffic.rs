@@ -75,19 +75,19 @@ impl Meter {
         self.own.read()
     }
 
-    pub(super) fn sent(&self, way: Way, bytes: usize) {
+    pub(super) fn sent(&self, delivery: Delivery, bytes: usize) {
         self.add(bytes as u64, |c| &c.sent_bytes);
-        self.add(1, |c| match way {
-            Way::Datagram => &c.sent_datagrams,
-            Way::Stream => &c.sent_streams,
+        self.add(1, |c| match delivery {
+            Delivery::Datagram => &c.sent_datagrams,
+            Delivery::Stream => &c.sent_streams,
         });
     }
 
-    pub(super) fn received(&self, way: Way, bytes: usize) {
+    pub(super) fn received(&self, delivery: Delivery, bytes: usize) {
         self.add(bytes as u64, |c| &c.received_bytes);
-        self.add(1, |c| match way {
-            Way::Datagram => &c.received_datagrams,
-            Way::Stream => &c.received_streams,
+        self.add(1, |c| match delivery {
+            Delivery::Datagram => &c.received_datagrams,
+            Delivery::Stream => &c.received_streams,
         });
     }
 
@@ -99,7 +99,7 @@ impl Meter {
         self.add(messages as u64, |c| &c.dropped_outgoing);
     }
 
-    pub(super) fn not_taken(&self) {
+    pub(super) fn not_received(&self) {
         self.add(1, |c| &c.dropped_incoming);
     }
 
@@ -111,7 +111,7 @@ impl Meter {
 
 /// The QUIC mechanism that carries a message.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Way {
+pub(super) enum Delivery {
     Datagram,
     Stream,
 }

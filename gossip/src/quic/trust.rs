@@ -81,8 +81,8 @@ impl Trust {
     }
 
     /// Verifies a member's client certificate and rejects the local node's own identity.
-    pub(super) fn judge_member(&self, certificate: &Certificate) -> Result<(), Refusal> {
-        match self.judge_node(certificate)? {
+    pub(super) fn verify_member(&self, certificate: &Certificate) -> Result<(), Refusal> {
+        match self.verify_node(certificate)? {
             node if node == self.node => Err(Refusal::OwnIdentity(node)),
             _ => Ok(()),
         }
@@ -91,15 +91,15 @@ impl Trust {
     /// Verifies a member's certificate and returns its node ID. Accepts the local node's own
     /// certificate, so that a suspected clone must first prove in the handshake that it holds the
     /// key.
-    fn judge_node(&self, certificate: &Certificate) -> Result<NodeId, Refusal> {
+    fn verify_node(&self, certificate: &Certificate) -> Result<NodeId, Refusal> {
         let anchor = Anchor::new(self.identity.borrow().authorities());
-        let node = anchor.judge(self.cluster, certificate, self.clock.now())?;
+        let node = anchor.verify(self.cluster, certificate, self.clock.now())?;
         refuse_dismissed(certificate, node, &self.dismissed.borrow())?;
         self.refuse_revoked(node)?;
         Ok(node)
     }
 
-    fn judge_joiner(
+    fn verify_joiner(
         &self,
         token: TokenId,
         proof: &[u8; 32],
@@ -117,7 +117,7 @@ impl Trust {
         }
     }
 
-    fn judge_client(
+    fn verify_client(
         &self,
         end_entity: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
@@ -125,10 +125,10 @@ impl Trust {
         let certificate = Certificate::from_tls(end_entity, others)?;
         match certificate.subject() {
             Subject::Joiner { token, proof } => {
-                self.judge_joiner(*token, proof, &certificate.public_key())
+                self.verify_joiner(*token, proof, &certificate.public_key())
             }
             Subject::Node { .. } | Subject::Issuer { .. } | Subject::Authority => {
-                self.judge_member(&certificate)
+                self.verify_member(&certificate)
             }
         }
     }
@@ -142,7 +142,7 @@ pub(super) struct TokenTrust {
 }
 
 impl TokenTrust {
-    fn judge(
+    fn verify(
         &self,
         leaf: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
@@ -159,7 +159,7 @@ impl TokenTrust {
             .filter_map(|der| Certificate::from_der(der).ok())
             .find(|ca| self.accepts(ca))
             .ok_or(Refusal::WrongAuthority { ours: self.token.authority })?;
-        Anchor::new([&authority]).judge(self.token.cluster, &leaf, self.now).map(drop)
+        Anchor::new([&authority]).verify(self.token.cluster, &leaf, self.now).map(drop)
     }
 
     /// Returns whether `ca` is the cluster CA that the token pins.
@@ -190,7 +190,7 @@ impl Anchor {
     }
 
     /// Verifies a node certificate for `cluster` at the time `now` and returns the node ID.
-    pub(crate) fn judge(
+    pub(crate) fn verify(
         &self,
         cluster: ClusterId,
         certificate: &Certificate,
@@ -239,7 +239,7 @@ impl Anchor {
 /// Returns whether `certificate` chains to the current cluster CA, as opposed to a previous CA.
 pub fn is_by_present_authority(identity: &Identity, certificate: &Certificate) -> bool {
     let begin = certificate.validity().from;
-    Anchor::new([identity.ca()]).judge(identity.cluster(), certificate, begin).is_ok()
+    Anchor::new([identity.ca()]).verify(identity.cluster(), certificate, begin).is_ok()
 }
 
 impl ClientCertVerifier for Trust {
@@ -253,7 +253,7 @@ impl ClientCertVerifier for Trust {
         intermediates: &[CertificateDer<'_>],
         _now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.judge_client(end_entity, intermediates).map_err(tls_error)?;
+        self.verify_client(end_entity, intermediates).map_err(tls_error)?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -325,9 +325,9 @@ macro_rules! server_verifier {
 server_verifier!(Trust, |self, end_entity, others| {
     Certificate::from_tls(end_entity, others)
         .map_err(Refusal::from)
-        .and_then(|certificate| self.judge_node(&certificate))
+        .and_then(|certificate| self.verify_node(&certificate))
 });
-server_verifier!(TokenTrust, |self, end_entity, others| self.judge(end_entity, others));
+server_verifier!(TokenTrust, |self, end_entity, others| self.verify(end_entity, others));
 
 fn tls_error(refusal: Refusal) -> Error {
     Error::Other(OtherError(Arc::new(refusal)))

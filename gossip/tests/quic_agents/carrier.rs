@@ -7,7 +7,7 @@ use weft_gossip::{
 };
 
 use crate::{
-    cluster::{Agent, Cluster, LIMIT, settled},
+    cluster::{Agent, Cluster, TIMEOUT, settled},
     gateway::{Gateway, Sink},
 };
 
@@ -105,9 +105,9 @@ async fn full_mesh_traffic_agrees_on_sessions() {
         a.send(b, "hello");
     }
     for agent in &agents {
-        let mut heard = BTreeSet::new();
-        while heard.len() < agents.len() - 1 {
-            heard.insert(agent.recv().await.from);
+        let mut senders = BTreeSet::new();
+        while senders.len() < agents.len() - 1 {
+            senders.insert(agent.recv().await.from);
         }
     }
 
@@ -209,18 +209,18 @@ async fn unreachable_peer_queue_is_bounded() {
     let beta = cluster.member("beta").await;
     // A socket that is never read acts as a black hole.
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-    let nobody = silent.local_addr().unwrap();
+    let black_hole = silent.local_addr().unwrap();
     let begin = Instant::now();
     for _ in 0..1000 {
-        beta.carrier.send(nobody, "lost".into());
+        beta.carrier.send(black_hole, "lost".into());
     }
-    assert!(begin.elapsed() < LIMIT, "{:?}", begin.elapsed());
+    assert!(begin.elapsed() < TIMEOUT, "{:?}", begin.elapsed());
 
     let dropped = |c: &weft_gossip::quic::QuicCarrier| {
         (c.traffic().dropped_outgoing >= 1000 - 16).then_some(())
     };
     beta.until("old messages dropped", dropped).await;
-    let failure = beta.failure_with(nobody).await;
+    let failure = beta.failure_with(black_hole).await;
     assert_eq!(failure.reason, FailureReason::Timeout, "{failure}");
     assert!(beta.carrier.failures()[&FailureReason::Timeout] >= 1);
 
@@ -231,9 +231,9 @@ async fn unreachable_peer_queue_is_bounded() {
 
 #[tokio::test]
 async fn join_and_send_work_at_400_ms_rtt() {
-    let ocean = Gateway::start().await;
-    ocean.delay(Duration::from_millis(400));
-    let cluster = Cluster::start_with(|config| ocean.shelter(config));
+    let gateway = Gateway::start().await;
+    gateway.delay(Duration::from_millis(400));
+    let cluster = Cluster::start_with(|config| gateway.place_behind(config));
     let far = Agent::start(cluster.admit("far").await);
     far.send(&cluster.issuer, "hello");
     assert_eq!(&cluster.issuer.recv().await.message[..], b"hello");
@@ -266,7 +266,7 @@ async fn shutdown_flushes_messages_and_notifies_peer() {
     beta.send(&cluster.issuer, vec![1; 300_000]);
     beta.send(&cluster.issuer, "last words");
     let begin = Instant::now();
-    beta.carrier.shutdown(LIMIT).await;
+    beta.carrier.shutdown(TIMEOUT).await;
     let mut lengths = [0, 0];
     for length in &mut lengths {
         *length = cluster.issuer.recv().await.message.len();

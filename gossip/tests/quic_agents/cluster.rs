@@ -154,8 +154,8 @@ impl Agent {
 
     /// Receives the next message. Panics with the transport state on timeout.
     pub(crate) async fn recv(&self) -> Received {
-        let received = tokio::time::timeout(LIMIT, self.carrier.recv()).await;
-        received.unwrap_or_else(|_| panic!("no message within {LIMIT:?}: {}", self.state()))
+        let received = tokio::time::timeout(TIMEOUT, self.carrier.recv()).await;
+        received.unwrap_or_else(|_| panic!("no message within {TIMEOUT:?}: {}", self.state()))
     }
 
     /// Polls `read` until it returns a value. Panics with the transport state on timeout.
@@ -164,14 +164,14 @@ impl Agent {
         what: &str,
         mut read: impl FnMut(&QuicCarrier) -> Option<T>,
     ) -> T {
-        let end = Instant::now() + LIMIT;
+        let end = Instant::now() + TIMEOUT;
         loop {
             if let Some(value) = read(&self.carrier) {
                 return value;
             }
             assert!(
                 Instant::now() < end,
-                "timed out after {LIMIT:?} waiting for: {what}\n{}",
+                "timed out after {TIMEOUT:?} waiting for: {what}\n{}",
                 self.state()
             );
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -211,7 +211,7 @@ pub(crate) async fn settled<T: PartialEq + Debug>(
     span: Duration,
     mut read: impl FnMut() -> Option<T>,
 ) -> T {
-    let end = Instant::now() + LIMIT;
+    let end = Instant::now() + TIMEOUT;
     let (mut value, mut since) = (read(), Instant::now());
     loop {
         let now = read();
@@ -225,11 +225,11 @@ pub(crate) async fn settled<T: PartialEq + Debug>(
         }
         assert!(
             Instant::now() < end,
-            "value was not stable for {span:?} within {LIMIT:?}: {value:?}"
+            "value was not stable for {span:?} within {TIMEOUT:?}: {value:?}"
         );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 /// Timeout for every wait in these tests.
-pub(crate) const LIMIT: Duration = Duration::from_secs(15);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);

@@ -136,8 +136,8 @@ async fn healed_path_is_used_at_next_dial() {
     relay.cut.store(false, Ordering::Relaxed);
     let healed = Instant::now();
     cluster.issuer.recv().await;
-    let patience = 2 * (quick.dial + quick.retry);
-    assert!(healed.elapsed() < patience, "{:?}", healed.elapsed());
+    let timeout = 2 * (quick.dial + quick.retry);
+    assert!(healed.elapsed() < timeout, "{:?}", healed.elapsed());
 }
 
 /// Restarts an agent on `address` once the kernel has released the killed agent's port.

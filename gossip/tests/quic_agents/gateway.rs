@@ -47,7 +47,7 @@ impl Gateway {
     }
 
     /// Configures an agent to run behind the gateway and advertise the gateway's address.
-    pub(crate) fn shelter(&self, config: &mut QuicConfig) {
+    pub(crate) fn place_behind(&self, config: &mut QuicConfig) {
         // Pick a port that is free now. The kernel is unlikely to reassign the port before the
         // agent binds it.
         let free = std::net::UdpSocket::bind(LOOPBACK).and_then(|socket| socket.local_addr());

@@ -128,11 +128,11 @@ async fn clock_skew_error_shows_both_times() {
         let token = cluster.token();
         let mut join = cluster.join(name, token.clone());
         join.now += offset;
-        let says = join.now.date().to_string();
+        let joiner_date = join.now.date().to_string();
         let error = Box::pin(join.run()).await.unwrap_err();
         let (joiner, server) = refused(&cluster, name, error, FailureReason::Clock).await;
         for text in [joiner, server] {
-            assert!(text.contains(&says) && text.contains("valid from"), "{text}");
+            assert!(text.contains(&joiner_date) && text.contains("valid from"), "{text}");
         }
         let left = cluster.issuing().tokens.list(OffsetDateTime::now_utc());
         assert_eq!(left[&token.id].uses_left, 1, "a rejected join must not consume the token");

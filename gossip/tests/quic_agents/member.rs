@@ -15,14 +15,14 @@ use tokio_util::{
 use weft_gossip::{ClusterView, Gossip, Key, Liveness, Record};
 use weft_model::{NetworkId, Node, NodeId, NodeState, WantRecord};
 
-use crate::cluster::{Agent, LIMIT};
+use crate::cluster::{Agent, TIMEOUT};
 
 /// A test agent that also runs the gossip task.
 pub(crate) struct Member {
     pub(crate) agent: Agent,
     pub(crate) gossip: Gossip,
     /// Number of records published so far, used to generate unique keys.
-    told: AtomicU8,
+    published: AtomicU8,
     _stop: DropGuard,
 }
 
@@ -54,7 +54,7 @@ impl Member {
         let cancel = CancellationToken::new();
         let carrier = agent.carrier.clone();
         let gossip = Gossip::start(config, carrier, &TaskTracker::new(), cancel.clone());
-        Self { agent, gossip, told: AtomicU8::new(0), _stop: cancel.drop_guard() }
+        Self { agent, gossip, published: AtomicU8::new(0), _stop: cancel.drop_guard() }
     }
 
     pub(crate) fn node(&self) -> NodeId {
@@ -71,8 +71,8 @@ impl Member {
     }
 
     /// Publishes a record and waits until `other` has received it. Returns the elapsed time.
-    pub(crate) async fn tell(&self, other: &Self) -> Duration {
-        let network = NetworkId::from([self.told.fetch_add(1, Ordering::Relaxed); 16]);
+    pub(crate) async fn replicate_to(&self, other: &Self) -> Duration {
+        let network = NetworkId::from([self.published.fetch_add(1, Ordering::Relaxed); 16]);
         let begin = Instant::now();
         let record = Record::Want(WantRecord::default().into());
         self.gossip.publish(vec![(Key::Want(network), Some(record))]).await.unwrap();
@@ -80,8 +80,8 @@ impl Member {
         let has = |view: &Arc<ClusterView>| {
             view.members.get(&self.node()).is_some_and(|m| m.wants.contains_key(&network))
         };
-        let told = tokio::time::timeout(LIMIT, view.wait_for(has)).await.is_ok();
-        assert!(told, "the record did not arrive: {}", other.agent.state());
+        let arrived = tokio::time::timeout(TIMEOUT, view.wait_for(has)).await.is_ok();
+        assert!(arrived, "the record did not arrive: {}", other.agent.state());
         begin.elapsed()
     }
 
@@ -89,10 +89,10 @@ impl Member {
     /// proves that eager push works.
     pub(crate) async fn push(&self, other: &Self) {
         let exchanges = || other.gossip.counters().gossip.received_messages;
-        let end = Instant::now() + LIMIT;
+        let end = Instant::now() + TIMEOUT;
         loop {
             let before = exchanges();
-            let took = self.tell(other).await;
+            let took = self.replicate_to(other).await;
             if exchanges() == before {
                 return;
             }

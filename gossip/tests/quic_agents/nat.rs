@@ -15,7 +15,7 @@ use crate::{
 /// unreachable address, and its peer sees it at a NAT port.
 struct Site {
     nat: Gateway,
-    nowhere: Sink,
+    black_hole: Sink,
     outside: Member,
     inside: Member,
     _dir: tempfile::TempDir,
@@ -25,21 +25,21 @@ impl Site {
     async fn start(timing: Timing) -> Self {
         let nat = Gateway::start().await;
         let cluster = Cluster::start_with(|config| {
-            nat.shelter(config);
+            nat.place_behind(config);
             config.timing = timing;
         });
-        let nowhere = Sink::open();
+        let black_hole = Sink::open();
         // The join also goes through the NAT, because the token holds the gateway's address.
         let identity = cluster.admit("inside").await;
         let inside = Agent::start_with(identity, |config| {
-            config.advertise = Some(nowhere.address());
+            config.advertise = Some(black_hole.address());
             config.timing = timing;
         });
         let seeds = [cluster.issuer.address()];
         let inside = Member::start(inside, 1, &seeds);
         let outside = Member::start(cluster.issuer, 1, &[]);
         all_alive(&[&inside, &outside]).await;
-        Self { nat, nowhere, outside, inside, _dir: cluster.dir }
+        Self { nat, black_hole, outside, inside, _dir: cluster.dir }
     }
 
     fn session_id(&self) -> Option<SessionId> {
@@ -71,7 +71,11 @@ async fn node_behind_nat_uses_outbound_connection() {
     assert_eq!(peers.len(), 1, "{peers:?}");
     assert!(!peers[0].dialled && peers[0].address != site.inside.agent.address(), "{peers:?}");
     assert_eq!(site.session_id(), first);
-    assert_eq!(site.nowhere.packets(), 0, "the unreachable advertised address must not be dialled");
+    assert_eq!(
+        site.black_hole.packets(),
+        0,
+        "the unreachable advertised address must not be dialled"
+    );
     assert!(site.outside.agent.carrier.failures().is_empty(), "{}", site.outside.agent.state());
 }
 
@@ -87,11 +91,11 @@ async fn connection_survives_nat_rebinding() {
         };
         site.outside.agent.until("peer migrated to the new port", moved).await;
         assert_eq!(site.session_id(), session, "{}", site.outside.agent.state());
-        let took = site.outside.tell(&site.inside).await;
+        let took = site.outside.replicate_to(&site.inside).await;
         assert!(took < Timing::default().silence, "{took:?}");
         site.assert_alive();
     }
-    assert_eq!(site.nowhere.packets(), 0);
+    assert_eq!(site.black_hole.packets(), 0);
 }
 
 #[tokio::test]
@@ -107,9 +111,9 @@ async fn session_rotates_through_nat() {
         .await;
     site.nat.forget_mappings();
     site.watch(Duration::from_secs(3)).await;
-    let took = site.outside.tell(&site.inside).await;
+    let took = site.outside.replicate_to(&site.inside).await;
     assert!(took < Timing::default().silence, "{took:?}");
-    assert_eq!(site.nowhere.packets(), 0);
+    assert_eq!(site.black_hole.packets(), 0);
 }
 
 #[tokio::test]
@@ -118,20 +122,20 @@ async fn lost_nat_peer_is_redialled_with_backoff() {
     site.nat.block_all();
     let suspect = |_: &_| (!site.outside.sees_alive(&site.inside)).then_some(());
     site.outside.agent.until("suspect", suspect).await;
-    site.nowhere.packets();
+    site.black_hole.packets();
     let span = Duration::from_secs(6);
     tokio::time::sleep(span).await;
     // Each dial attempt lasts one second and sends a few packets, followed by a backoff.
-    let packets = site.nowhere.packets();
+    let packets = site.black_hole.packets();
     assert!((1..60).contains(&packets), "{packets}");
 
     site.nat.unblock_all();
     all_alive(&[&site.inside, &site.outside]).await;
     // Wait for any dial attempt in progress to time out.
     site.watch(Timing::default().dial).await;
-    site.nowhere.packets();
+    site.black_hole.packets();
     site.watch(Duration::from_secs(2)).await;
-    assert_eq!(site.nowhere.packets(), 0);
+    assert_eq!(site.black_hole.packets(), 0);
 }
 
 #[tokio::test]
@@ -142,11 +146,11 @@ async fn dialling_stops_when_address_owner_is_connected() {
     beta.send(issuer, "hello");
     issuer.recv().await;
 
-    let nowhere = Sink::open();
-    issuer.carrier.send(nowhere.address(), "to whom?".into());
-    issuer.until("seeking", |_| (nowhere.packets() > 0).then_some(())).await;
-    issuer.carrier.introduce(beta.node(), nowhere.address());
+    let black_hole = Sink::open();
+    issuer.carrier.send(black_hole.address(), "to whom?".into());
+    issuer.until("seeking", |_| (black_hole.packets() > 0).then_some(())).await;
+    issuer.carrier.introduce(beta.node(), black_hole.address());
     assert_eq!(&beta.recv().await.message[..], b"to whom?");
-    nowhere.packets();
-    throughout(Duration::from_secs(2), || assert_eq!(nowhere.packets(), 0)).await;
+    black_hole.packets();
+    throughout(Duration::from_secs(2), || assert_eq!(black_hole.packets(), 0)).await;
 }

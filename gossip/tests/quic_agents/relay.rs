@@ -16,36 +16,36 @@ use weft_gossip::{
 use weft_model::NodeId;
 
 use crate::{
-    cluster::{Agent, Cluster, LIMIT, throughout},
+    cluster::{Agent, Cluster, TIMEOUT, throughout},
     gateway::Gateway,
     member::{Member, all_alive},
 };
 
-type Shore = mpsc::Sender<(NodeId, Bytes)>;
+type Inbox = mpsc::Sender<(NodeId, Bytes)>;
 
 /// An in-memory relay that forwards datagrams between registered nodes, as a third member would.
 #[derive(Default)]
-struct Ferry {
-    shores: Arc<Mutex<BTreeMap<NodeId, Shore>>>,
+struct MemoryRelay {
+    inboxes: Arc<Mutex<BTreeMap<NodeId, Inbox>>>,
     carried: Arc<AtomicU64>,
-    sunk: Arc<AtomicBool>,
+    failed: Arc<AtomicBool>,
     tasks: JoinSet<()>,
 }
 
-impl Ferry {
+impl MemoryRelay {
     fn relay(&mut self, node: NodeId) -> RelayPath {
         let (outbound, mut to_carry) = mpsc::channel::<(NodeId, Bytes)>(256);
-        let (landing, inbound) = mpsc::channel(256);
-        self.shores.lock().unwrap().insert(node, landing);
-        let (shores, carried) = (self.shores.clone(), self.carried.clone());
-        let sunk = self.sunk.clone();
+        let (inbox, inbound) = mpsc::channel(256);
+        self.inboxes.lock().unwrap().insert(node, inbox);
+        let (inboxes, carried) = (self.inboxes.clone(), self.carried.clone());
+        let failed = self.failed.clone();
         self.tasks.spawn(async move {
             while let Some((to, datagram)) = to_carry.recv().await {
                 assert!(datagram.len() <= RELAYED_BYTES.into(), "{}", datagram.len());
                 carried.fetch_add(1, Ordering::Relaxed);
-                let shore = shores.lock().unwrap().get(&to).cloned();
-                if let Some(shore) = shore.filter(|_| !sunk.load(Ordering::Relaxed)) {
-                    let _ = shore.try_send((node, datagram));
+                let inbox = inboxes.lock().unwrap().get(&to).cloned();
+                if let Some(inbox) = inbox.filter(|_| !failed.load(Ordering::Relaxed)) {
+                    let _ = inbox.try_send((node, datagram));
                 }
             }
         });
@@ -60,22 +60,22 @@ impl Ferry {
 /// Three members, of which two have no direct path to each other.
 struct Lab {
     gateways: [Gateway; 2],
-    ferry: Ferry,
+    memory_relay: MemoryRelay,
     cut_off: [Member; 2],
     third: Member,
     _dir: tempfile::TempDir,
 }
 
 impl Lab {
-    async fn start(has_ferry: bool) -> Self {
+    async fn start(has_relay: bool) -> Self {
         let cluster = Cluster::start();
-        let mut ferry = Ferry::default();
+        let mut memory_relay = MemoryRelay::default();
         let gateways = [Gateway::start().await, Gateway::start().await];
         let mut agents = Vec::new();
         for (gateway, name) in gateways.iter().zip(["one", "two"]) {
             let identity = cluster.admit(name).await;
-            let relay = has_ferry.then(|| ferry.relay(identity.node()));
-            agents.push(sheltered(identity, gateway, relay));
+            let relay = has_relay.then(|| memory_relay.relay(identity.node()));
+            agents.push(behind_gateway(identity, gateway, relay));
         }
         gateways[0].block(gateways[1].host());
         gateways[1].block(gateways[0].host());
@@ -83,7 +83,7 @@ impl Lab {
         let third = Member::start(cluster.issuer, 1, &[]);
         let cut_off = agents.into_iter().map(|agent| Member::start(agent, 1, &seeds));
         let cut_off = <[Member; 2]>::try_from(cut_off.collect::<Vec<_>>()).ok().unwrap();
-        let lab = Self { gateways, ferry, cut_off, third, _dir: cluster.dir };
+        let lab = Self { gateways, memory_relay, cut_off, third, _dir: cluster.dir };
         all_alive(&[&lab.cut_off[0], &lab.cut_off[1], &lab.third]).await;
         lab
     }
@@ -112,9 +112,9 @@ impl Lab {
     }
 }
 
-fn sheltered(identity: Identity, gateway: &Gateway, relay: Option<RelayPath>) -> Agent {
+fn behind_gateway(identity: Identity, gateway: &Gateway, relay: Option<RelayPath>) -> Agent {
     Agent::start_with(identity, |config| {
-        gateway.shelter(config);
+        gateway.place_behind(config);
         config.relay = relay;
         let retry_direct = Duration::from_secs(2);
         config.timing = Timing { retry_direct, overlap: retry_direct, ..Timing::default() };
@@ -144,14 +144,14 @@ async fn separated_peers_connect_over_relay() {
 
     // Send a message that spans many relay datagrams.
     let large: Vec<u8> = (0..300_000_u32).map(|i| (i % 251) as u8).collect();
-    let before = lab.ferry.carried();
+    let before = lab.memory_relay.carried();
     one.agent.carrier.introduce(two.node(), two.agent.address());
     let rejected = two.gossip.counters().rejected;
     one.agent.send(&two.agent, [&[0xff][..], &large].concat());
     two.agent
         .until("received", |_| (two.gossip.counters().rejected > rejected).then_some(()))
         .await;
-    assert!(lab.ferry.carried() - before > 250);
+    assert!(lab.memory_relay.carried() - before > 250);
     lab.watch(Duration::from_secs(3)).await;
 }
 
@@ -172,9 +172,12 @@ async fn direct_path_replaces_relay_without_gap() {
     assert!(direct.iter().all(Session::is_live));
     assert!(status(one, two).is_some_and(|peer| !peer.relayed));
 
-    let before = lab.ferry.carried();
+    let before = lab.memory_relay.carried();
     lab.watch(Duration::from_secs(2)).await;
-    assert!(lab.ferry.carried() - before < 10, "the relay must be idle once the direct path works");
+    assert!(
+        lab.memory_relay.carried() - before < 10,
+        "the relay must be idle once the direct path works"
+    );
     let failures = one.agent.carrier.last_failures();
     assert!(!failures.contains_key(&two.agent.address()), "{failures:?}");
 
@@ -187,12 +190,12 @@ async fn direct_path_replaces_relay_without_gap() {
 #[tokio::test]
 async fn failed_relay_does_not_break_gossip() {
     let lab = Lab::start(true).await;
-    lab.ferry.sunk.store(true, Ordering::Relaxed);
+    lab.memory_relay.failed.store(true, Ordering::Relaxed);
     let [one, two] = &lab.cut_off;
     let lost = |_: &QuicCarrier| status(one, two).is_none().then_some(());
     one.agent.until("disconnected", lost).await;
     lab.watch(Duration::from_secs(4)).await;
-    one.tell(two).await;
+    one.replicate_to(two).await;
     one.push(&lab.third).await;
 
     lab.gateways.iter().for_each(Gateway::unblock_all);
@@ -204,31 +207,31 @@ async fn separated_peers_gossip_through_third_member() {
     let lab = Lab::start(false).await;
     lab.watch(Duration::from_secs(8)).await;
     let [one, two] = &lab.cut_off;
-    one.tell(two).await;
-    two.tell(one).await;
+    one.replicate_to(two).await;
+    two.replicate_to(one).await;
     assert!(status(one, two).is_none() && status(two, one).is_none());
 }
 
 #[tokio::test]
 async fn forged_relay_datagram_is_ignored() {
     let cluster = Cluster::start();
-    let mut ferry = Ferry::default();
+    let mut memory_relay = MemoryRelay::default();
     let identity = cluster.admit("beta").await;
-    let relay = ferry.relay(identity.node());
+    let relay = memory_relay.relay(identity.node());
     let beta = Agent::start_with(identity, |config| config.relay = Some(relay));
-    let landing = ferry.shores.lock().unwrap()[&beta.node()].clone();
+    let inbox = memory_relay.inboxes.lock().unwrap()[&beta.node()].clone();
     for length in [0, 1, 20, 1200, 1500, 65_000] {
         for fill in [0, 0x40, 0xc0, 0xff] {
             let datagram = Bytes::from(vec![fill; length]);
-            landing.send((NodeId::from([7; 16]), datagram)).await.unwrap();
+            inbox.send((NodeId::from([7; 16]), datagram)).await.unwrap();
         }
     }
     let drained = async {
-        while landing.capacity() < landing.max_capacity() {
+        while inbox.capacity() < inbox.max_capacity() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(LIMIT, drained).await.expect("the transport drains the relay channel");
+    tokio::time::timeout(TIMEOUT, drained).await.expect("the transport drains the relay channel");
     assert!(beta.carrier.peers().is_empty());
     beta.send(&cluster.issuer, "still here");
     assert_eq!(&cluster.issuer.recv().await.message[..], b"still here");
@@ -237,11 +240,11 @@ async fn forged_relay_datagram_is_ignored() {
 #[tokio::test]
 async fn ipv4_and_ipv6_hosts_connect_over_relay() {
     let cluster = Cluster::start();
-    let mut ferry = Ferry::default();
+    let mut memory_relay = MemoryRelay::default();
     let mut agents = Vec::new();
     for (name, bind) in [("four", "127.0.0.1:0"), ("six", "[::1]:0")] {
         let identity = cluster.admit(name).await;
-        let relay = ferry.relay(identity.node());
+        let relay = memory_relay.relay(identity.node());
         agents.push(Agent::start_with(identity, |config| {
             config.bind = bind.parse().unwrap();
             config.relay = Some(relay);

@@ -11,7 +11,7 @@ use weft_gossip::{
 };
 
 use crate::{
-    cluster::{Agent, Cluster, LIMIT},
+    cluster::{Agent, Cluster, TIMEOUT},
     member::{Member, all_alive},
 };
 
@@ -75,7 +75,7 @@ impl Lab {
         drop(member);
         self.runtime.block_on(async { tokio::time::sleep(pause).await });
 
-        let end = Instant::now() + LIMIT;
+        let end = Instant::now() + TIMEOUT;
         while std::net::UdpSocket::bind(address).is_err() {
             assert!(Instant::now() < end, "{address} is still in use");
             std::thread::yield_now();
@@ -96,7 +96,7 @@ impl Lab {
                 break;
             }
             let state = || self.stay.iter().map(|m| m.agent.state()).collect::<Vec<_>>().join("\n");
-            assert!(begin.elapsed() < LIMIT, "{}", state());
+            assert!(begin.elapsed() < TIMEOUT, "{}", state());
             self.runtime.block_on(async { tokio::time::sleep(Duration::from_millis(2)).await });
         }
         let took = begin.elapsed();

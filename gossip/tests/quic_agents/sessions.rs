@@ -8,13 +8,15 @@ use weft_gossip::{
     quic::{FailureReason, Session, SessionId, Timing},
 };
 
-use crate::cluster::{Agent, Cluster, LIMIT, throughout};
+use crate::cluster::{Agent, Cluster, TIMEOUT, throughout};
 
 #[tokio::test]
 async fn session_rotation_overlaps_without_loss() {
     let cluster = Cluster::start();
-    let beta = Agent::start_with(cluster.admit("beta").await, |config| config.timing = brisk());
-    let gamma = Agent::start_with(cluster.admit("gamma").await, |config| config.timing = brisk());
+    let beta =
+        Agent::start_with(cluster.admit("beta").await, |config| config.timing = fast_rotation());
+    let gamma =
+        Agent::start_with(cluster.admit("gamma").await, |config| config.timing = fast_rotation());
     beta.send(&gamma, "hello");
     gamma.recv().await;
 
@@ -25,7 +27,7 @@ async fn session_rotation_overlaps_without_loss() {
             break;
         }
         assert!(
-            begin.elapsed() < 2 * LIMIT,
+            begin.elapsed() < 2 * TIMEOUT,
             "timed out with {overlapped} overlaps and sessions {seen:?}"
         );
         beta.send(&gamma, sent.to_be_bytes().to_vec());
@@ -37,7 +39,7 @@ async fn session_rotation_overlaps_without_loss() {
         seen.extend(ids(&here));
     }
     // No session may be replaced before three quarters of `session_age`.
-    let most = begin.elapsed().as_secs_f64() / (0.75 * brisk().session_age.as_secs_f64());
+    let most = begin.elapsed().as_secs_f64() / (0.75 * fast_rotation().session_age.as_secs_f64());
     assert!(
         seen.len() as f64 <= most + 1.0,
         "too many sessions: {seen:?} in {:?}",
@@ -52,7 +54,8 @@ async fn session_rotation_overlaps_without_loss() {
 #[tokio::test]
 async fn idle_session_is_rotated() {
     let cluster = Cluster::start();
-    let beta = Agent::start_with(cluster.admit("beta").await, |config| config.timing = brisk());
+    let beta =
+        Agent::start_with(cluster.admit("beta").await, |config| config.timing = fast_rotation());
     beta.send(&cluster.issuer, "hello");
     cluster.issuer.recv().await;
     let first = sessions(&beta, &cluster.issuer)[0].id();
@@ -74,15 +77,15 @@ async fn certificate_expiry_closes_connection() {
         let both = [&beta, &cluster.issuer].map(|a| a.identity.certificate().validity().until);
         assert_eq!(Some(expires), both.into_iter().min());
 
-        let (judge, other) = match by_clock_of_issuer {
+        let (skewed, other) = match by_clock_of_issuer {
             true => (&cluster.issuer, &beta),
             false => (&beta, &cluster.issuer),
         };
-        judge.clock_error.store(31 * 86_400, Ordering::Relaxed);
-        assert!(sessions(judge, other).is_empty(), "an expired session must not be listed");
-        judge.until("disconnected", |c| c.peers().is_empty().then_some(())).await;
+        skewed.clock_error.store(31 * 86_400, Ordering::Relaxed);
+        assert!(sessions(skewed, other).is_empty(), "an expired session must not be listed");
+        skewed.until("disconnected", |c| c.peers().is_empty().then_some(())).await;
         other.until("disconnected", |c| c.peers().is_empty().then_some(())).await;
-        for (at, from) in [(judge, other), (other, judge)] {
+        for (at, from) in [(skewed, other), (other, skewed)] {
             let failure = at.failure_with(from.address()).await;
             assert_eq!(failure.reason, FailureReason::Clock, "{failure}");
             assert!(failure.text.contains("certificate of node"), "{failure}");
@@ -139,9 +142,9 @@ async fn revocation_hides_sessions_immediately() {
     cluster.issuer.revoked.send_replace(BTreeSet::from([beta.node()]));
     assert!(sessions(&cluster.issuer, &beta).is_empty());
     cluster.issuer.until("closed", |_| (!session.is_live()).then_some(())).await;
-    beta.until("told", |_| sessions(&beta, &cluster.issuer).is_empty().then_some(())).await;
-    let told = beta.failure_with(cluster.issuer.address()).await;
-    assert_eq!(told.reason, FailureReason::Revoked, "{told}");
+    beta.until("disconnected", |_| sessions(&beta, &cluster.issuer).is_empty().then_some(())).await;
+    let failure = beta.failure_with(cluster.issuer.address()).await;
+    assert_eq!(failure.reason, FailureReason::Revoked, "{failure}");
 }
 
 #[tokio::test]
@@ -169,7 +172,7 @@ fn ids(sessions: &[Session]) -> Vec<SessionId> {
     sessions.iter().map(|session| session.id()).collect()
 }
 
-fn brisk() -> Timing {
+fn fast_rotation() -> Timing {
     let quick = Duration::from_millis(400);
     Timing { session_age: 2 * quick, linger: quick, overlap: quick, ..Timing::default() }
 }

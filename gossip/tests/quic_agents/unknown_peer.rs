@@ -33,7 +33,7 @@ impl UnknownPeer {
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Credulous));
+            .with_custom_certificate_verifier(Arc::new(AcceptAnyServer));
         let mut tls = match identity {
             Some((chain, key)) => {
                 let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
@@ -69,9 +69,9 @@ impl UnknownPeer {
 
 /// A TLS verifier that accepts any server certificate.
 #[derive(Debug)]
-struct Credulous;
+struct AcceptAnyServer;
 
-impl ServerCertVerifier for Credulous {
+impl ServerCertVerifier for AcceptAnyServer {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,

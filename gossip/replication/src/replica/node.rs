@@ -8,14 +8,14 @@ use std::{
 
 use weft_model::NodeId;
 
-use super::Taken;
+use super::ApplyResult;
 use crate::{
     Key, OverBudget, Record, Signer,
     budget::{Resource, Usage},
     sync::{Incarnation, NodeDelta, Summary, Value},
     table::{
         CERTIFICATE_KEY, Content, Header, MARK_KEY, Signed, Total, decode, decode_certificate,
-        incarnation_of, is_signed, peek, reads_outlines, version_of,
+        incarnation_of, is_signed, peek, supports_digest_hash, version_of,
     },
 };
 
@@ -26,7 +26,7 @@ use crate::{
 /// [`Total`] of all live records that reveals omissions.
 ///
 /// Agents up to version 0.1 do not sign. Their records are accepted only over a direct connection
-/// from the writer, and only while [`UNSIGNED_TAKEN`] is set.
+/// from the writer, and only while [`ACCEPT_UNSIGNED`] is set.
 #[derive(Debug)]
 pub(super) struct NodeRecords {
     node: NodeId,
@@ -41,16 +41,16 @@ pub(super) struct NodeRecords {
     key: Option<[u8; 32]>,
     /// Header of the newest write.
     newest: Header,
-    repeats: Repeats,
+    refetch: RefetchState,
     usage: Usage,
     over: Option<(Resource, u64)>,
     forgotten: Option<Forgotten>,
-    unsigned: Unproved,
+    unsigned: UnsignedState,
 }
 
 /// Unauthenticated metadata of a node that does not sign its records.
 #[derive(Debug, Default)]
-struct Unproved {
+struct UnsignedState {
     address: Option<SocketAddr>,
     /// Version up to which tombstones have been garbage-collected.
     dropped_to: u64,
@@ -58,7 +58,7 @@ struct Unproved {
 
 /// Refetch attempts made since the last new record arrived.
 #[derive(Debug, Default)]
-struct Repeats {
+struct RefetchState {
     progress: bool,
     count: u8,
 }
@@ -81,7 +81,7 @@ struct Entry {
     /// new incarnation or a refetch starts.
     version: u64,
     /// Arrival time, if the entry is a tombstone.
-    withdrawn: Option<Instant>,
+    deleted_at: Option<Instant>,
     content: Content,
 }
 
@@ -95,11 +95,11 @@ impl NodeRecords {
             address: None,
             key: None,
             newest: Header::default(),
-            repeats: Repeats::default(),
+            refetch: RefetchState::default(),
             usage: Usage::default(),
             over: None,
             forgotten: None,
-            unsigned: Unproved::default(),
+            unsigned: UnsignedState::default(),
         }
     }
 
@@ -109,21 +109,21 @@ impl NodeRecords {
         value: Value,
         signer: Option<&dyn Signer>,
         now: Instant,
-    ) -> Taken {
+    ) -> ApplyResult {
         if Signed::read(&value.key, &value.text).is_none() {
-            if !UNSIGNED_TAKEN {
-                return Taken { changed: false, forged: 1 };
+            if !ACCEPT_UNSIGNED {
+                return ApplyResult { changed: false, forged: 1 };
             }
             let header = peek(&value.text);
-            return Taken { changed: self.set(value, header, now), forged: 0 };
+            return ApplyResult { changed: self.set(value, header, now), forged: 0 };
         }
-        let Some((ver, changed)) = self.take_signed(value, signer, now) else {
-            return Taken { changed: false, forged: 1 };
+        let Some((ver, changed)) = self.apply_signed(value, signer, now) else {
+            return ApplyResult { changed: false, forged: 1 };
         };
         if incarnation_of(ver) == self.number && version_of(ver) == self.version + 1 {
             self.version += 1;
         }
-        Taken { changed: changed | self.drop_missing(), forged: 0 }
+        ApplyResult { changed: changed | self.drop_missing(), forged: 0 }
     }
 
     /// Applies an anti-entropy delta. `own` is set if the sender is the writer of the records.
@@ -133,23 +133,23 @@ impl NodeRecords {
         own: bool,
         signer: &dyn Signer,
         now: Instant,
-    ) -> Taken {
+    ) -> ApplyResult {
         if !is_signed(delta.incarnation.number) {
-            let believed = own && UNSIGNED_TAKEN;
-            return Taken { changed: believed && self.apply_unsigned(delta, now), forged: 0 };
+            let accepted = own && ACCEPT_UNSIGNED;
+            return ApplyResult { changed: accepted && self.apply_unsigned(delta, now), forged: 0 };
         }
-        let mut taken = Taken::default();
+        let mut applied = ApplyResult::default();
         if delta.from > self.version {
-            return taken;
+            return applied;
         }
         let mut last = 0;
         for value in delta.values {
-            match self.take_signed(value, Some(signer), now) {
+            match self.apply_signed(value, Some(signer), now) {
                 Some((ver, changed)) => {
                     last = ver;
-                    taken.changed |= changed;
+                    applied.changed |= changed;
                 }
-                None => taken.forged += 1,
+                None => applied.forged += 1,
             }
         }
         if incarnation_of(last) == self.number {
@@ -158,13 +158,13 @@ impl NodeRecords {
         if self.unsigned.address.is_none() {
             self.unsigned.address = Some(delta.incarnation.address);
         }
-        taken.changed |= self.drop_missing();
-        taken
+        applied.changed |= self.drop_missing();
+        applied
     }
 
     /// Verifies and stores a signed value. Returns its write number and whether the records
     /// changed, or `None` if the signature is invalid.
-    fn take_signed(
+    fn apply_signed(
         &mut self,
         mut value: Value,
         signer: Option<&dyn Signer>,
@@ -200,7 +200,7 @@ impl NodeRecords {
         if header.ver > self.newest.ver {
             self.newest = header;
         }
-        self.repeats = Repeats { progress: true, count: 0 };
+        self.refetch = RefetchState { progress: true, count: 0 };
         value.version = version_of(header.ver);
         Some((header.ver, self.set(value, header, now)))
     }
@@ -209,10 +209,10 @@ impl NodeRecords {
     /// new set is complete.
     fn begin(&mut self, number: u64) {
         self.number = number;
-        self.start_over();
+        self.reset_versions();
     }
 
-    fn start_over(&mut self) {
+    fn reset_versions(&mut self) {
         self.version = 0;
         self.entries.values_mut().for_each(|entry| entry.version = 0);
     }
@@ -225,7 +225,7 @@ impl NodeRecords {
         if incarnation.number > self.number {
             self.begin(incarnation.number);
             self.key = None;
-            self.unsigned = Unproved { address: Some(incarnation.address), dropped_to: 0 };
+            self.unsigned = UnsignedState { address: Some(incarnation.address), dropped_to: 0 };
         }
         // The sender has garbage-collected tombstones that this replica never received. Resync from
         // version zero, and treat every record that is not resent as deleted.
@@ -234,7 +234,7 @@ impl NodeRecords {
             return false;
         }
         if missed {
-            self.start_over();
+            self.reset_versions();
             self.unsigned.dropped_to = dropped_to;
         }
         if to <= self.version {
@@ -258,7 +258,7 @@ impl NodeRecords {
     }
 
     fn set(&mut self, value: Value, header: Header, now: Instant) -> bool {
-        let Value { key, text, version, withdrawal } = value;
+        let Value { key, text, version, tombstone } = value;
         let ver = header.ver;
         if self.forgotten.as_ref().is_some_and(|forgotten| ver <= forgotten.to) {
             return false;
@@ -274,17 +274,17 @@ impl NodeRecords {
         let known = Key::from_str(&key).ok();
         let content = match known {
             Some(key) => decode(key, &text),
-            None if header.is_withdrawal(&text) => Content::Withdrawn,
+            None if header.is_tombstone(&text) => Content::Tombstone,
             None => Content::Unknown,
         };
-        let withdrawn = (withdrawal || content == Content::Withdrawn).then_some(now);
-        let entry = Entry { key: known, text, ver, version, withdrawn, content };
+        let deleted_at = (tombstone || content == Content::Tombstone).then_some(now);
+        let entry = Entry { key: known, text, ver, version, deleted_at, content };
         let mut usage = self.usage;
         usage.add(entry.usage(&key));
         if let Some(old) = self.entries.get(&key) {
             usage.remove(old.usage(&key));
         }
-        if let Some(resource) = usage.beyond() {
+        if let Some(resource) = usage.exceeded() {
             let refused = self.over.map_or(0, |(_, refused)| refused);
             self.over = Some((resource, refused + 1));
             return false;
@@ -293,7 +293,7 @@ impl NodeRecords {
         let is_own_record = known == Some(Key::Node);
         let changed = match self.entries.entry(key) {
             btree_map::Entry::Vacant(vacant) => {
-                let visible = entry.content != Content::Withdrawn;
+                let visible = entry.content != Content::Tombstone;
                 vacant.insert(entry);
                 visible
             }
@@ -322,18 +322,18 @@ impl NodeRecords {
 
     fn is_complete(&self) -> bool {
         let live =
-            self.entries.values().filter(|entry| entry.version > 0 && entry.withdrawn.is_none());
+            self.entries.values().filter(|entry| entry.version > 0 && entry.deleted_at.is_none());
         Total::of(live.map(|entry| entry.ver)) == self.newest.of
     }
 
     /// Resets the known version to zero, so that peers resend all records, if the set is incomplete
     /// and no record has arrived since the previous call.
-    pub(super) fn ask_again_if_incomplete(&mut self) {
-        let idle = !std::mem::take(&mut self.repeats.progress);
+    pub(super) fn refetch_if_incomplete(&mut self) {
+        let idle = !std::mem::take(&mut self.refetch.progress);
         let wanting = self.key.is_some() && self.over.is_none() && self.forgotten.is_none();
-        if idle && wanting && self.repeats.count < MAX_REPEATS && !self.is_complete() {
-            self.repeats.count += 1;
-            self.start_over();
+        if idle && wanting && self.refetch.count < MAX_REFETCHES && !self.is_complete() {
+            self.refetch.count += 1;
+            self.reset_versions();
         }
     }
 
@@ -393,17 +393,17 @@ impl NodeRecords {
             known < dropped_to && theirs.is_none_or(|theirs| theirs.dropped_to < dropped_to);
         let from = if missed { 0 } else { known };
         let lacking = from + 1..=self.version;
-        let mut news: Vec<_> =
+        let mut missing: Vec<_> =
             self.entries.iter().filter(|(_, entry)| lacking.contains(&entry.version)).collect();
-        news.sort_unstable_by_key(|(_, entry)| entry.version);
-        let mut values: Vec<Value> = Vec::with_capacity(news.len());
+        missing.sort_unstable_by_key(|(_, entry)| entry.version);
+        let mut values: Vec<Value> = Vec::with_capacity(missing.len());
         let mut to = self.version;
-        for (key, entry) in news {
+        for (key, entry) in missing {
             let value = Value {
                 key: Arc::clone(key),
                 text: Arc::clone(&entry.text),
                 version: entry.version,
-                withdrawal: entry.withdrawn.is_some(),
+                tombstone: entry.deleted_at.is_some(),
             };
             let bytes = value.encoded_bytes();
             if bytes > *left {
@@ -421,7 +421,7 @@ impl NodeRecords {
         // Keep the newest write even if it is a tombstone, because it carries the current total.
         let newest = self.newest.ver;
         let is_old = |entry: &Entry| {
-            let old = entry.withdrawn.is_some_and(|withdrawn| now >= withdrawn + grace);
+            let old = entry.deleted_at.is_some_and(|deleted_at| now >= deleted_at + grace);
             old && entry.ver != newest
         };
         if !is_signed(self.number) {
@@ -443,7 +443,7 @@ impl NodeRecords {
     pub(super) fn recall(&mut self) {
         if self.forgotten.take().is_some() {
             self.unsigned.dropped_to = 0;
-            self.start_over();
+            self.reset_versions();
         }
     }
 
@@ -465,15 +465,15 @@ impl NodeRecords {
 
     pub(super) fn has_node_record(&self) -> bool {
         let entry = self.entries.get(NODE_KEY);
-        entry.is_some_and(|entry| entry.content != Content::Withdrawn)
+        entry.is_some_and(|entry| entry.content != Content::Tombstone)
     }
 
     pub(super) fn address(&self) -> Option<SocketAddr> {
         self.address.or_else(|| self.unsigned.address.filter(|_| self.key.is_none()))
     }
 
-    pub(super) fn reads_outlines(&self) -> bool {
-        self.entries.get(CERTIFICATE_KEY).is_some_and(|entry| reads_outlines(&entry.text))
+    pub(super) fn supports_digest_hash(&self) -> bool {
+        self.entries.get(CERTIFICATE_KEY).is_some_and(|entry| supports_digest_hash(&entry.text))
     }
 
     pub(super) fn certificate(&self) -> Option<Vec<u8>> {
@@ -483,7 +483,7 @@ impl NodeRecords {
     pub(super) fn records(&self) -> impl Iterator<Item = (Key, &Record)> {
         self.entries.values().filter_map(|entry| match &entry.content {
             Content::Record(record) => Some((entry.key?, record.as_ref())),
-            Content::Withdrawn | Content::Undecodable | Content::Unknown => None,
+            Content::Tombstone | Content::Undecodable | Content::Unknown => None,
         })
     }
 
@@ -503,17 +503,17 @@ impl Entry {
     fn usage(&self, key: &str) -> Usage {
         let record = match &self.content {
             Content::Record(record) => Some(&**record),
-            Content::Withdrawn | Content::Undecodable | Content::Unknown => None,
+            Content::Tombstone | Content::Undecodable | Content::Unknown => None,
         };
         Usage::of(key, &self.text, record)
     }
 }
 
 /// Whether this build accepts unsigned records. True for versions before 0.3.
-const UNSIGNED_TAKEN: bool = {
+const ACCEPT_UNSIGNED: bool = {
     let (major, minor) = (env!("CARGO_PKG_VERSION_MAJOR"), env!("CARGO_PKG_VERSION_MINOR"));
     matches!((major.as_bytes(), minor.as_bytes()), (b"0", b"1" | b"2"))
 };
 
 const NODE_KEY: &str = "node";
-const MAX_REPEATS: u8 = 3;
+const MAX_REFETCHES: u8 = 3;

@@ -2,7 +2,7 @@ use proptest::prelude::*;
 use weft_model::{HoldRecord, NetworkId, WantRecord};
 
 use super::*;
-use crate::table::{encode, withdrawal};
+use crate::table::{encode, tombstone};
 use crate::{
     Unsigned,
     own_records::{OwnRecords, Written},
@@ -14,10 +14,10 @@ fn older_value_never_replaces_newer() {
     assert!(push(&mut replica, node(1), "wants", "no envelope"));
     let (key, new) = (want(1), value(want(1), 9));
     assert!(push(&mut replica, node(1), &key.to_string(), &new));
-    assert!(!push(&mut replica, node(1), &key.to_string(), &withdrawal(8)));
+    assert!(!push(&mut replica, node(1), &key.to_string(), &tombstone(8)));
     assert!(!push(&mut replica, node(1), &key.to_string(), &new));
     assert_eq!(replica.records(node(1)).count(), 1);
-    assert!(push(&mut replica, node(1), &key.to_string(), &withdrawal(10)));
+    assert!(push(&mut replica, node(1), &key.to_string(), &tombstone(10)));
     assert_eq!(replica.records(node(1)).count(), 0);
     assert!(
         !push(&mut replica, node(1), &key.to_string(), &value(key, 9)),
@@ -45,7 +45,7 @@ fn unsigned_resync_deletes_absent_records() {
         push(&mut replica, node(1), &key.to_string(), &value(key, ver));
     }
     // Version 0.1 agents number versions independently of write numbers.
-    let own = ("node".to_owned(), withdrawal(30));
+    let own = ("node".to_owned(), tombstone(30));
     let (kept, gone) = ((want(2).to_string(), value(want(2), 29)), &want(1).to_string());
     replica.apply(delta(7, 0, &[(1, &kept)]), node(1), Instant::now());
     let is_there = replica.records(node(1)).any(|(key, _)| key.to_string() == *gone);
@@ -118,7 +118,7 @@ proptest! {
             .zip(1u64..)
             .map(|(&(writer, key, gone), ver)| {
                 let key = if key == 0 { hold(1) } else { want(key) };
-                let value = if gone { withdrawal(ver) } else { value(key, ver) };
+                let value = if gone { tombstone(ver) } else { value(key, ver) };
                 (node(writer), key.to_string(), value)
             })
             .collect();
@@ -178,39 +178,39 @@ fn value(key: Key, ver: u64) -> String {
 }
 
 fn push(replica: &mut Replica, node: NodeId, key: &str, text: &str) -> bool {
-    let value = Value { key: key.into(), text: text.into(), version: 0, withdrawal: false };
+    let value = Value { key: key.into(), text: text.into(), version: 0, tombstone: false };
     replica.take(node, value, Instant::now()).changed
 }
 
 #[test]
 fn relayed_record_needs_valid_signature() {
-    let mut own = OwnRecords::new(1, 0, Arc::new(Toy(1)));
+    let mut own = OwnRecords::new(1, 0, Arc::new(ChecksumSigner(1)));
     own.write(vec![(want(1), Some(Record::Want(WantRecord::default().into())))]);
     let all: Vec<_> = own.all().iter().map(|w| (w.key.to_string(), w.value.to_string())).collect();
     let [certificate, record] = &all[..] else { panic!("{all:?}") };
-    let taken = |values: &[(u64, &(String, String))]| {
-        let mut replica = Replica::new(node(0), Arc::new(Toy(0)));
-        let taken = replica.apply(delta(1 << 32, 0, values), node(5), Instant::now());
-        (taken.forged, replica.records(node(1)).count())
+    let applied = |values: &[(u64, &(String, String))]| {
+        let mut replica = Replica::new(node(0), Arc::new(ChecksumSigner(0)));
+        let applied = replica.apply(delta(1 << 32, 0, values), node(5), Instant::now());
+        (applied.forged, replica.records(node(1)).count())
     };
-    assert_eq!(taken(&[(1, certificate), (2, record)]), (0, 1));
+    assert_eq!(applied(&[(1, certificate), (2, record)]), (0, 1));
     assert_eq!(
-        taken(&[(2, record)]),
+        applied(&[(2, record)]),
         (1, 0),
         "a record cannot be verified without the certificate"
     );
     let altered = (record.0.clone(), record.1.replace("[]", "[ ]"));
     assert_ne!(altered, *record);
-    assert_eq!(taken(&[(1, certificate), (2, &altered)]), (1, 0));
+    assert_eq!(applied(&[(1, certificate), (2, &altered)]), (1, 0));
     let moved = (want(2).to_string(), record.1.clone());
-    assert_eq!(taken(&[(1, certificate), (2, &moved)]), (1, 0));
+    assert_eq!(applied(&[(1, certificate), (2, &moved)]), (1, 0));
 }
 
 /// An insecure test signer whose signature is a checksum seeded with the node number.
 #[derive(Debug)]
-struct Toy(u8);
+struct ChecksumSigner(u8);
 
-impl Signer for Toy {
+impl Signer for ChecksumSigner {
     fn certificate(&self) -> Vec<u8> {
         vec![self.0]
     }
@@ -239,7 +239,7 @@ impl Signer for Toy {
 
 fn keep(replica: &mut Replica, written: &Written) {
     let (key, text) = (written.key.clone(), written.value.clone());
-    replica.take(node(1), Value { key, text, version: 0, withdrawal: false }, Instant::now());
+    replica.take(node(1), Value { key, text, version: 0, tombstone: false }, Instant::now());
 }
 
 fn ip(n: u8) -> std::net::IpAddr {
@@ -256,7 +256,7 @@ fn delta(number: u64, from: u64, values: &[(u64, &(String, String))]) -> NodeDel
         key: key.as_str().into(),
         text: text.as_str().into(),
         version,
-        withdrawal: false,
+        tombstone: false,
     });
     let values: Vec<_> = values.collect();
     let to = values.last().unwrap().version;

@@ -5,12 +5,12 @@ use std::{collections::BTreeSet, net::SocketAddr, time::Instant};
 use rand::{Rng, seq::IndexedRandom};
 use weft_model::NodeId;
 
-use super::{EarlierLife, Effect, Replicator};
+use super::{Effect, Replicator, StaleCheck};
 use crate::{
-    digest_hash::{Groups, Outline},
+    digest_hash::{DigestHash, Groups},
     frame::{self, Kind},
     message::MAX_SYNC_BYTES,
-    replica::Taken,
+    replica::ApplyResult,
     sync::{NodeDelta, SUMMARY_BYTES, Summary, Sync, Value},
     table::{MARK_KEY, decode_mark, peek},
 };
@@ -22,19 +22,19 @@ impl Replicator {
                 self.counters.rejected += 1;
                 self.send(from, Kind::Gossip, &Sync::BadCluster.encode());
             }
-            Sync::Outline(outline) => {
-                let (told, differ) = outline.compare(&self.recent_digest(now));
-                self.note(from, &told, now);
-                let is_free = self.asked.len() < EXCHANGES && !self.asked.contains(&from);
+            Sync::DigestHash(digest_hash) => {
+                let (summaries, differ) = digest_hash.compare(&self.recent_digest(now));
+                self.note_digest(from, &summaries, now);
+                let is_free = self.syn_sent.len() < EXCHANGES && !self.syn_sent.contains(&from);
                 if differ != Groups::NONE && is_free {
-                    self.asked.insert(from);
+                    self.syn_sent.insert(from);
                     let syn = self.syn(differ);
                     self.send(from, Kind::Gossip, &syn.encode());
                 }
             }
             Sync::Syn { groups, digest, .. } => {
-                self.met.insert(from);
-                self.note(from, &digest, now);
+                self.inbound_syncs.insert(from);
+                self.note_digest(from, &digest, now);
                 let ours = self.digest(groups);
                 // A sender that omits itself from its digest is running the stale-state check and
                 // is waiting for its own records, so send those first.
@@ -49,13 +49,13 @@ impl Replicator {
                 let own = self.config.node;
                 let is_known = !groups.contain(own)
                     || digest.iter().any(|summary| summary.incarnation.node == own);
-                let is_told = delta.iter().any(|delta| delta.incarnation.node == own);
-                self.note(from, &digest, now);
+                let has_own_records = delta.iter().any(|delta| delta.incarnation.node == own);
+                self.note_digest(from, &digest, now);
                 self.apply(from, delta, now);
                 // End the stale-state check only if the peer sent this node's records or has none.
                 // A response to a SYN from the previous run omits the records and proves nothing.
-                if is_told || !is_known {
-                    self.speak_up();
+                if has_own_records || !is_known {
+                    self.finish_stale_check();
                 }
                 let delta = self.delta(groups, &digest, None, DELTA_BYTES);
                 if !delta.is_empty() {
@@ -71,7 +71,7 @@ impl Replicator {
 
     /// Starts an exchange with `node`, or with any agent at `address` if `node` is `None`.
     pub(super) fn start_sync(&mut self, node: Option<NodeId>, address: SocketAddr) {
-        let message = frame::seal(Kind::Gossip, &self.syn(Groups::ALL).encode());
+        let message = frame::build_frame(Kind::Gossip, &self.syn(Groups::ALL).encode());
         self.counters.sent(Kind::Gossip, message.len());
         self.effects.push_back(Effect::Send { node, address, message });
     }
@@ -81,9 +81,9 @@ impl Replicator {
     }
 
     /// Sends the hashes of the local digest to `node`.
-    fn send_outline(&mut self, node: NodeId, now: Instant) {
-        let outline = Outline::of(&self.recent_digest(now), self.rng.random());
-        self.send(node, Kind::Gossip, &Sync::Outline(outline).encode());
+    fn send_digest_hash(&mut self, node: NodeId, now: Instant) {
+        let digest_hash = DigestHash::of(&self.recent_digest(now), self.rng.random());
+        self.send(node, Kind::Gossip, &Sync::DigestHash(digest_hash).encode());
     }
 
     /// Returns the values in `groups` that are missing from `digest`, up to about `limit` bytes.
@@ -97,7 +97,7 @@ impl Replicator {
     ) -> Vec<NodeDelta> {
         let first = first.unwrap_or_else(|| NodeId::from(self.rng.random::<[u8; 16]>()));
         let mut delta = self.replica.delta(groups, digest, first, limit);
-        if self.earlier.is_some() {
+        if self.stale_check.is_some() {
             delta.retain(|delta| delta.incarnation.node != self.config.node);
         }
         delta
@@ -117,7 +117,7 @@ impl Replicator {
         let mut digest = self.replica.digest(groups, |node, number| {
             if node == self.config.node { self.heartbeat } else { beat(node, number) }
         });
-        if self.earlier.is_some() {
+        if self.stale_check.is_some() {
             // Omit the local node, so that the peer sends back all records from previous runs.
             digest.retain(|summary| summary.incarnation.node != self.config.node);
         }
@@ -125,14 +125,14 @@ impl Replicator {
     }
 
     /// Feeds the heartbeats in the digest of `from` to the failure detector.
-    pub(super) fn note(&mut self, from: NodeId, digest: &[Summary], now: Instant) {
+    pub(super) fn note_digest(&mut self, from: NodeId, digest: &[Summary], now: Instant) {
         let witnesses = self.detector.alive().count();
         for summary in digest {
             let node = summary.incarnation.node;
             let beat = (summary.incarnation.number, summary.heartbeat);
-            self.replica.note(summary, now);
+            self.replica.note_summary(summary, now);
             if self.detector.reported(node, from, beat, witnesses, now) {
-                self.welcome(node);
+                self.on_peer_alive(node);
             }
         }
     }
@@ -141,17 +141,17 @@ impl Replicator {
         for delta in delta {
             let node = delta.incarnation.node;
             if node == self.config.node {
-                self.meet_earlier_life(&delta, now);
+                self.check_previous_run(&delta, now);
                 continue;
             }
             if self.is_removed(node) {
                 continue;
             }
             let before = self.replica.address(node);
-            let taken = self.replica.apply(delta, from, now);
-            self.count(from, node, taken);
+            let applied = self.replica.apply(delta, from, now);
+            self.count(from, node, applied);
             self.introduce(node, before);
-            if self.replica.is_member(node) && self.detector.told_of(node, now) {
+            if self.replica.is_member(node) && self.detector.add_relayed(node, now) {
                 self.view.dirty.insert(node);
                 // Contact the new node instead of waiting for it to pick this node at random. Large
                 // clusters skip this to avoid a burst of connections.
@@ -163,12 +163,12 @@ impl Replicator {
     }
 
     /// Updates the view and the counters after applying records of `node` received from `from`.
-    pub(super) fn count(&mut self, from: NodeId, node: NodeId, taken: Taken) {
-        if taken.changed {
+    pub(super) fn count(&mut self, from: NodeId, node: NodeId, applied: ApplyResult) {
+        if applied.changed {
             self.view.dirty.insert(node);
         }
-        if taken.forged > 0 {
-            self.counters.forged += taken.forged;
+        if applied.forged > 0 {
+            self.counters.forged += applied.forged;
             tracing::debug!(%from, %node, "rejected records with an invalid signature");
         }
     }
@@ -183,8 +183,8 @@ impl Replicator {
 
     /// Checks a delta about the local node for writes from another run, and moves to a higher
     /// generation if their numbers conflict with the current run.
-    pub(super) fn meet_earlier_life(&mut self, delta: &NodeDelta, now: Instant) {
-        if self.is_forgotten_life(delta) {
+    pub(super) fn check_previous_run(&mut self, delta: &NodeDelta, now: Instant) {
+        if self.detect_stale_state(delta) {
             return;
         }
         let newest = delta.values.iter().map(|value| (peek(&value.text).ver, value));
@@ -204,7 +204,7 @@ impl Replicator {
         self.counters.conflicts += 1;
         self.own.restart_after(number);
         let all = self.own.all();
-        self.keep(&all, now);
+        self.apply_local(&all, now);
         let receivers = self.receivers(&all);
         self.push(&all, 0, receivers, now);
     }
@@ -212,27 +212,27 @@ impl Replicator {
     /// Returns whether `delta` holds local records that are newer than the state directory. The
     /// node publishes nothing during the stale-state check, so none of the records can come from
     /// the current run, even if the generation matches.
-    fn is_forgotten_life(&mut self, delta: &NodeDelta) -> bool {
-        let Some(earlier) = self.earlier else { return false };
+    fn detect_stale_state(&mut self, delta: &NodeDelta) -> bool {
+        let Some(stale_check) = self.stale_check else { return false };
         let mark = self.own.mark();
         let is_later = |value: &&Value| {
             let marked = &*value.key == MARK_KEY && decode_mark(&value.text) > mark;
-            marked || (peek(&value.text).ver >> 32) as u32 > earlier.last
+            marked || (peek(&value.text).ver >> 32) as u32 > stale_check.last
         };
         let is_found = delta.values.iter().filter(is_later).any(|value| self.replica.is_own(value));
-        if is_found && !earlier.forgotten {
+        if is_found && !stale_check.is_stale {
             tracing::error!("state directory is stale: peers hold newer records from this node");
             self.counters.forgotten_lives += 1;
-            self.earlier = Some(EarlierLife { forgotten: true, ..earlier });
+            self.stale_check = Some(StaleCheck { is_stale: true, ..stale_check });
         }
         is_found
     }
 
     /// Ends the stale-state check and pushes all local records, unless the state directory is
     /// stale.
-    pub(super) fn speak_up(&mut self) {
-        if self.earlier.is_some_and(|earlier| !earlier.forgotten) {
-            self.earlier = None;
+    pub(super) fn finish_stale_check(&mut self) {
+        if self.stale_check.is_some_and(|stale_check| !stale_check.is_stale) {
+            self.stale_check = None;
             let alive: Vec<_> = self.detector.alive().collect();
             alive.into_iter().for_each(|node| self.push_all(node));
         }
@@ -241,33 +241,33 @@ impl Replicator {
     /// Runs one anti-entropy round: syncs with a few live members, retries suspects and seeds, and
     /// probes unresponsive hosts.
     ///
-    /// If `is_calm` is set, syncs with every member except those that started an exchange since the
+    /// If `is_idle` is set, syncs with every member except those that started an exchange since the
     /// last round, which are already up to date.
-    pub(super) fn round(&mut self, is_calm: bool, now: Instant) {
+    pub(super) fn round(&mut self, is_idle: bool, now: Instant) {
         self.counters.rounds += 1;
-        self.asked.clear();
+        self.syn_sent.clear();
         self.heartbeat += 1;
         let alive: Vec<_> = self.detector.alive().collect();
         // Skip unresponsive peers. They are being pinged, and responsive peers can report their
         // heartbeats.
-        let silence = self.config.timing.ask_after();
+        let silence = self.config.timing.ping_after();
         let silent: BTreeSet<_> = self.detector.silent(silence, now).collect();
-        let mut met = std::mem::take(&mut self.met);
-        met.retain(|_| is_calm);
-        let is_left_out = |node: &NodeId| silent.contains(node) || met.contains(node);
-        let heard: Vec<_> = alive.iter().filter(|node| !is_left_out(node)).collect();
+        let mut inbound_syncs = std::mem::take(&mut self.inbound_syncs);
+        inbound_syncs.retain(|_| is_idle);
+        let is_left_out = |node: &NodeId| silent.contains(node) || inbound_syncs.contains(node);
+        let responsive: Vec<_> = alive.iter().filter(|node| !is_left_out(node)).collect();
         let count = match alive.len() {
-            all if is_calm => all,
-            all if all < MANY_MEMBERS => 2,
+            all if is_idle => all,
+            all if all < MIN_DIGEST_HASH_PEERS => 2,
             _ => EXCHANGES,
         };
-        let in_short = alive.len() >= MANY_MEMBERS && self.earlier.is_none();
+        let use_hashes = alive.len() >= MIN_DIGEST_HASH_PEERS && self.stale_check.is_none();
         let partners: Vec<_> =
-            heard.choose_multiple(&mut self.rng, 2 * count).map(|n| **n).collect();
+            responsive.choose_multiple(&mut self.rng, 2 * count).map(|n| **n).collect();
         for (place, node) in partners.into_iter().enumerate() {
             // A matching digest hash gets no response, so send hashes to twice as many peers.
-            if in_short && self.replica.reads_outlines(node) {
-                self.send_outline(node, now);
+            if use_hashes && self.replica.supports_digest_hash(node) {
+                self.send_digest_hash(node, now);
             } else if place < count
                 && let Some(&address) = self.addresses.get(&node)
             {
@@ -304,8 +304,8 @@ impl Replicator {
         for node in silent {
             // A node behind NAT sends from an address other than its advertised one. A probe to the
             // advertised address could then reach an unrelated host.
-            let heard_at = self.addresses.get(&node).copied();
-            if let Some(address) = self.replica.address(node).filter(|own| heard_at == Some(*own)) {
+            let seen_at = self.addresses.get(&node).copied();
+            if let Some(address) = self.replica.address(node).filter(|own| seen_at == Some(*own)) {
                 self.effects.push_back(Effect::ProbeHost { node, address });
             }
         }
@@ -316,7 +316,7 @@ impl Replicator {
 /// Number of live peers from which a round uses digest hashes, and three exchanges instead of two.
 /// Smaller clusters send full digests, which are short and heal partitions faster because they
 /// include the heartbeats of suspects.
-const MANY_MEMBERS: usize = 16;
+const MIN_DIGEST_HASH_PEERS: usize = 16;
 const EXCHANGES: usize = 3;
 const TRIES_PER_ROUND: f64 = 4.0;
 /// Byte budget for the values in one message.

@@ -16,10 +16,10 @@ use crate::{
 
 impl Replicator {
     /// Applies local writes to the local replica and marks the view for a rebuild.
-    pub(super) fn keep(&mut self, written: &[Written], now: Instant) {
+    pub(super) fn apply_local(&mut self, written: &[Written], now: Instant) {
         for Written { key, value, .. } in written {
             let (key, text) = (Arc::clone(key), Arc::clone(value));
-            let value = Value { key, text, version: 0, withdrawal: false };
+            let value = Value { key, text, version: 0, tombstone: false };
             self.replica.take(self.config.node, value, now);
         }
         self.view.dirty.insert(self.config.node);
@@ -44,21 +44,21 @@ impl Replicator {
     pub(super) fn push(
         &mut self,
         written: &[Written],
-        receipt: u64,
+        ack: u64,
         receivers: Vec<NodeId>,
         now: Instant,
     ) -> Vec<Push> {
-        if self.earlier.is_some() {
+        if self.stale_check.is_some() {
             return Vec::new();
         }
         self.counters.pushes += 1;
         let records = written.iter().map(|w| (w.key.to_string(), Arc::clone(&w.value)));
         let mut pushes = Push::split(records);
         for push in &mut pushes {
-            push.receipt = receipt;
-            let message = self.seal(push);
+            push.ack = ack;
+            let message = self.build_frame(push);
             let first = self.outbox.post(message.clone(), receivers.clone(), now);
-            first.into_iter().for_each(|node| self.send_sealed(node, &message));
+            first.into_iter().for_each(|node| self.send_frame(node, &message));
         }
         pushes
     }
@@ -69,7 +69,7 @@ impl Replicator {
         // flooded.
         let few = self.detector.alive().count() <= self.outbox.slice();
         let near = few || self.outbox.slice() > 0 && self.shares_network(node);
-        if near && self.earlier.is_none() && self.addresses.contains_key(&node) {
+        if near && self.stale_check.is_none() && self.addresses.contains_key(&node) {
             self.counters.full_pushes += 1;
             let records = self.own.all().into_iter().map(|w| (w.key.to_string(), w.value));
             for push in Push::split(records) {
@@ -85,16 +85,16 @@ impl Replicator {
         is_in_any(&self.view.current, node, &networks.copied().collect())
     }
 
-    pub(super) fn seal(&self, push: &Push) -> Bytes {
-        frame::seal(Kind::Push, &push.encode())
+    pub(super) fn build_frame(&self, push: &Push) -> Bytes {
+        frame::build_frame(Kind::Push, &push.encode())
     }
 
     pub(super) fn send(&mut self, node: NodeId, kind: Kind, body: &[u8]) {
-        let message = frame::seal(kind, body);
+        let message = frame::build_frame(kind, body);
         self.post(node, kind, message);
     }
 
-    pub(super) fn send_sealed(&mut self, node: NodeId, push: &Bytes) {
+    pub(super) fn send_frame(&mut self, node: NodeId, push: &Bytes) {
         self.post(node, Kind::Push, push.clone());
     }
 

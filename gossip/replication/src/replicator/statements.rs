@@ -7,7 +7,7 @@ use weft_model::NodeId;
 use super::Replicator;
 use crate::{
     frame::{self, Kind},
-    statement::{Decision, Exchange, Statement, Statements, others},
+    statement::{Decision, Exchange, Statement, Statements, removed_peers},
 };
 
 impl Replicator {
@@ -25,14 +25,14 @@ impl Replicator {
             receivers.sort_by_key(|receiver| *receiver != node);
         }
         let message = Exchange::Statements(vec![statement.clone()]);
-        let message = frame::seal(Kind::Statements, &message.encode());
+        let message = frame::build_frame(Kind::Statements, &message.encode());
         let first = self.outbox.post(message.clone(), receivers, now);
         first.into_iter().for_each(|node| self.post(node, Kind::Statements, message.clone()));
-        if self.learn(statement.clone()) == Some(true) {
+        if self.apply_statement(statement.clone()) == Some(true) {
             self.report(&statement);
         }
         self.refresh_view(now);
-        self.stir(now);
+        self.note_change(now);
         true
     }
 
@@ -63,7 +63,7 @@ impl Replicator {
     pub(super) fn compare_statements(&mut self, from: NodeId, exchange: Exchange) {
         if let Exchange::Statements(statements) = &exchange {
             for statement in statements {
-                match self.learn(statement.clone()) {
+                match self.apply_statement(statement.clone()) {
                     Some(true) => self.report(statement),
                     Some(false) => {}
                     None => {
@@ -80,7 +80,7 @@ impl Replicator {
 
     /// Stores and applies a statement. Returns whether the statement is new, or `None` if it fails
     /// verification.
-    pub(super) fn learn(&mut self, statement: Statement) -> Option<bool> {
+    pub(super) fn apply_statement(&mut self, statement: Statement) -> Option<bool> {
         let decision = statement.decision();
         let signer = Arc::clone(&self.config.signer);
         let new = Arc::make_mut(&mut self.statements).add(statement, &*signer)?;
@@ -90,7 +90,7 @@ impl Replicator {
                 self.detector.forget(node);
                 self.addresses.remove(&node);
                 self.view.dirty.insert(node);
-                self.view.removed = others(&self.statements, self.config.node);
+                self.view.removed = removed_peers(&self.statements, self.config.node);
                 self.view.successors = Arc::new(self.statements.successors().clone());
             }
             Some(

@@ -23,7 +23,7 @@ proptest! {
         let incarnation =
             Incarnation { node: NodeId::from([0xa7; 16]), number: 7, address: SocketAddr::new(ip, 6790) };
         let value = |&version| Value {
-            key: "node".into(), text: text.as_str().into(), version, withdrawal: version % 2 == 0,
+            key: "node".into(), text: text.as_str().into(), version, tombstone: version % 2 == 0,
         };
         let delta = || vec![NodeDelta {
             incarnation, dropped_to: 1, from: 2, to: 1000, values: versions.iter().map(value).collect(),
@@ -32,7 +32,7 @@ proptest! {
         for message in [
             Sync::Syn { groups, cluster: text.clone(), digest: digest() },
             Sync::SynAck { groups, digest: digest(), delta: delta() },
-            Sync::Outline(Outline::of(&digest(), 7)),
+            Sync::DigestHash(DigestHash::of(&digest(), 7)),
             Sync::Ack { delta: delta() },
             Sync::BadCluster,
         ] {

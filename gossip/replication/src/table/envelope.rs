@@ -49,7 +49,7 @@ pub(crate) fn encode(key: Key, record: &Record, ver: u64) -> Result<String, Enco
 }
 
 /// Encodes a tombstone with write number `ver`.
-pub(crate) fn withdrawal(ver: u64) -> String {
+pub(crate) fn tombstone(ver: u64) -> String {
     print(&Envelope { v: FORMAT, ver, z: None })
 }
 
@@ -57,7 +57,7 @@ pub(crate) fn withdrawal(ver: u64) -> String {
 /// (`sig`).
 pub(crate) fn decode(key: Key, value: &str) -> Content {
     match Record::read(key, Value(value)) {
-        Ok(None) => Content::Withdrawn,
+        Ok(None) => Content::Tombstone,
         Ok(Some(record)) if record.fits(key) => Content::Record(Box::new(record)),
         Ok(Some(_)) | Err(Undecodable) => Content::Undecodable,
     }
@@ -67,7 +67,7 @@ pub(crate) fn decode(key: Key, value: &str) -> Content {
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum Content {
     Record(Box<Record>),
-    Withdrawn,
+    Tombstone,
     /// A value that is corrupt or uses a newer format.
     Undecodable,
     /// A value whose key this version does not recognise.

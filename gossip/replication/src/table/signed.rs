@@ -54,7 +54,7 @@ pub(crate) struct Header {
 
 impl Header {
     /// Returns whether `value`, from which this header was parsed, is a tombstone with no payload.
-    pub(crate) fn is_withdrawal(&self, value: &str) -> bool {
+    pub(crate) fn is_tombstone(&self, value: &str) -> bool {
         let Some((_, rest)) = value.split_once(&format!(r#""ver":{}"#, self.ver)) else {
             return false;
         };
@@ -106,7 +106,7 @@ pub(crate) fn encode_certificate(der: &[u8], ver: u64) -> String {
 
 /// Returns whether a certificate value advertises support for digest hashes. Older agents omit the
 /// flag.
-pub(crate) fn reads_outlines(value: &str) -> bool {
+pub(crate) fn supports_digest_hash(value: &str) -> bool {
     #[derive(Default, Deserialize)]
     struct Body {
         #[serde(default)]
@@ -151,18 +151,18 @@ const SIGNATURE: &str = r#","sig":""#;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Unsigned, table::withdrawal};
+    use crate::{Unsigned, table::tombstone};
 
     #[test]
     fn signature_is_bound_to_key() {
         let total = Total::of([7, u64::MAX].into_iter());
-        let value = sign("a", &withdrawal(9), total, &Unsigned);
+        let value = sign("a", &tombstone(9), total, &Unsigned);
         assert_eq!(value, r#"{"v":1,"ver":9,"of":[2,6],"sig":""}"#);
         let header = peek(&value);
         assert_eq!((header.ver, header.of), (9, total));
         let [a, b] = ["a", "b"].map(|key| Signed::read(key, &value).unwrap().message);
         assert_ne!(a, b);
-        assert!(Signed::read("a", &withdrawal(9)).is_none());
+        assert!(Signed::read("a", &tombstone(9)).is_none());
     }
 
     #[test]
@@ -176,9 +176,9 @@ mod tests {
 
     #[test]
     fn certificate_and_marker_round_trip() {
-        assert_eq!((decode_mark(&encode_mark(7, 3)), decode_mark(&withdrawal(3))), (7, 0));
+        assert_eq!((decode_mark(&encode_mark(7, 3)), decode_mark(&tombstone(3))), (7, 0));
         let value = encode_certificate(b"der", 3);
         assert_eq!(decode_certificate(&value).unwrap(), b"der");
-        assert_eq!(decode_certificate(&withdrawal(3)), None);
+        assert_eq!(decode_certificate(&tombstone(3)), None);
     }
 }

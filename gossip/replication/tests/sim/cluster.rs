@@ -34,7 +34,7 @@ pub(crate) struct Cluster {
     trace: DefaultHasher,
     generations: BTreeMap<u16, u32>,
     /// If set, nodes start from a stale disk snapshot taken before their previous run.
-    pub(crate) old_disks: bool,
+    pub(crate) stale_disks: bool,
     /// State marker that starting nodes find on disk.
     pub(crate) mark: u64,
     configure: fn(&mut Config),
@@ -74,7 +74,7 @@ impl Cluster {
             undelivered: Vec::new(),
             trace: DefaultHasher::new(),
             generations: BTreeMap::new(),
-            old_disks: false,
+            stale_disks: false,
             mark: 0,
             configure,
             seed,
@@ -110,7 +110,7 @@ impl Cluster {
         let next = self.generations.entry(n).or_insert(FIRST_GENERATION);
         let generation = *next;
         *next += 1;
-        let last = generation - 1 - u32::from(self.old_disks);
+        let last = generation - 1 - u32::from(self.stale_disks);
         let previous = (last >= FIRST_GENERATION).then_some(last);
         self.launch(n, (generation, previous), records, statements);
     }

@@ -32,52 +32,52 @@ async fn mixed_version_cluster_replicates_all_records() {
 
 async fn share_all_records(size: u16) {
     let mut cluster = Cluster::of(size, 1);
-    let older = Older::join(OLDER).await;
-    older.set("node", NODE).await;
+    let legacy = LegacyAgent::join(LEGACY).await;
+    legacy.set("node", NODE).await;
     let want = r#"{"v":1,"ver":4294967304,"record":{"blocks":[],"hue":3}}"#;
-    older.set(&Key::Want(network(2)).to_string(), want).await;
-    older.set("future/1", r#"{"v":7}"#).await;
+    legacy.set(&Key::Want(network(2)).to_string(), want).await;
+    legacy.set("future/1", r#"{"v":7}"#).await;
     let is_known = |cluster: &Cluster, n| {
-        cluster.view(n).members.get(&node(OLDER)).is_some_and(|member| {
+        cluster.view(n).members.get(&node(LEGACY)).is_some_and(|member| {
             member.wants.contains_key(&network(2))
                 && (member.unknown_keys, member.undecodable) == (1, 0)
         })
     };
-    older.run_until(&mut cluster, |cluster| (1..=size).all(|n| is_known(cluster, n))).await;
+    legacy.run_until(&mut cluster, |cluster| (1..=size).all(|n| is_known(cluster, n))).await;
 
     let (key, record) = endpoint(1, 7, 1);
     cluster.publish(2, vec![(key, Some(record))]);
     let removed = Record::Network(NetworkRecord::Removed);
     cluster.publish(2, vec![(Key::Network(network(1)), Some(removed))]);
     cluster.publish(2, vec![(Key::Network(network(1)), None)]);
-    older.run(&mut cluster, Duration::from_secs(10)).await;
-    let known = older.values_of(2).await;
+    legacy.run(&mut cluster, Duration::from_secs(10)).await;
+    let known = legacy.values_of(2).await;
     let of = |wanted: &str| known.iter().find(|(key, _)| key == wanted).map(|(_, value)| value);
     assert!(of(&key.to_string()).unwrap().contains("web7"), "{known:?}");
     assert!(!of(&Key::Network(network(1)).to_string()).unwrap().contains("record"), "{known:?}");
 
     // The 0.1 agent deletes a record and is then upgraded to the current version.
-    older.set(&Key::Want(network(2)).to_string(), r#"{"v":1,"ver":4294967305}"#).await;
-    let is_changed = |cluster: &Cluster| cluster.view(1).members[&node(OLDER)].wants.is_empty();
-    older.run_until(&mut cluster, is_changed).await;
-    drop(older);
-    cluster.start(OLDER, [(Key::Node, crate::cluster::node_record(OLDER))].into());
+    legacy.set(&Key::Want(network(2)).to_string(), r#"{"v":1,"ver":4294967305}"#).await;
+    let is_changed = |cluster: &Cluster| cluster.view(1).members[&node(LEGACY)].wants.is_empty();
+    legacy.run_until(&mut cluster, is_changed).await;
+    drop(legacy);
+    cluster.start(LEGACY, [(Key::Node, crate::cluster::node_record(LEGACY))].into());
     cluster.converge(Duration::from_secs(10));
 }
 
 /// Node number of the version 0.1 agent.
-const OLDER: u16 = 99;
+const LEGACY: u16 = 99;
 
 const NODE: &str = r#"{"v":1,"ver":4294967300,"record":{"name":"old","vtep":"10.0.0.99","address":"10.0.0.99:4790","version":"0.1.0","state":"up","underlay_mtu":1500}}"#;
 
 /// A minimal version 0.1 agent: chitchat with weft's message framing.
-struct Older {
+struct LegacyAgent {
     handle: ChitchatHandle,
     arrivals: mpsc::UnboundedSender<(SocketAddr, Bytes)>,
     sent: Arc<Mutex<Vec<(SocketAddr, Bytes)>>>,
 }
 
-impl Older {
+impl LegacyAgent {
     async fn join(n: u16) -> Self {
         let config = ChitchatConfig {
             chitchat_id: ChitchatId::new(node(n).to_string(), 1 << 32 | 2, address(n)),
@@ -112,7 +112,7 @@ impl Older {
         while Instant::now() < end {
             time::sleep(Duration::from_millis(1)).await;
             for (to, message) in std::mem::take(&mut *self.sent.lock().unwrap()) {
-                cluster.network.send(cluster.now, address(OLDER), to, Packet::Message(message));
+                cluster.network.send(cluster.now, address(LEGACY), to, Packet::Message(message));
             }
             cluster.run(Duration::from_millis(1));
             for parcel in std::mem::take(&mut cluster.undelivered) {

@@ -9,28 +9,28 @@ use crate::cluster::{Cluster, address, endpoint, endpoint_key, network, node_rec
 #[test]
 fn fifty_nodes_converge_under_faults() {
     for seed in [1, 2, 3] {
-        converges(Story { seed, size: 50, steps: 120, push_slice: None });
+        converges(Scenario { seed, size: 50, steps: 120, push_slice: None });
     }
 }
 
 #[test]
 fn small_clusters_converge_under_faults() {
     for seed in 100..130 {
-        converges(Story { seed, size: 2 + (seed % 9) as u16, steps: 60, push_slice: None });
+        converges(Scenario { seed, size: 2 + (seed % 9) as u16, steps: 60, push_slice: None });
     }
 }
 
 #[test]
 fn clusters_converge_with_limited_or_no_push() {
     for seed in 200..206 {
-        converges(Story { seed, size: 12, steps: 60, push_slice: Some(2) });
+        converges(Scenario { seed, size: 12, steps: 60, push_slice: Some(2) });
     }
     for seed in 300..304 {
-        converges(Story { seed, size: 8, steps: 60, push_slice: Some(0) });
+        converges(Scenario { seed, size: 8, steps: 60, push_slice: Some(0) });
     }
 }
 
-struct Story {
+struct Scenario {
     seed: u64,
     size: u16,
     steps: usize,
@@ -39,8 +39,8 @@ struct Story {
 
 /// Runs a random sequence of joins, leaves, crashes, restarts, partitions and writes at 20% packet
 /// loss, then checks that all running nodes converge.
-fn converges(story: Story) {
-    let Story { seed, size, steps, push_slice } = story;
+fn converges(scenario: Scenario) {
+    let Scenario { seed, size, steps, push_slice } = scenario;
     println!("seed {seed}: {size} nodes, {steps} steps");
     let mut rng = StdRng::seed_from_u64(seed);
     let mut cluster = match push_slice {

@@ -202,10 +202,10 @@ fn stale_disk_is_detected_by_marker() {
 #[test]
 fn stale_disk_is_detected_by_generation() {
     let mut cluster = Cluster::of(4, 6);
-    for (old_disks, found) in [(false, 0), (true, 1)] {
+    for (stale_disks, found) in [(false, 0), (true, 1)] {
         let records = cluster.crash(2);
         cluster.run(Duration::from_secs(1));
-        cluster.old_disks = old_disks;
+        cluster.stale_disks = stale_disks;
         cluster.start(2, records);
         cluster.converge(Duration::from_secs(10));
         assert_eq!(cluster.running[&2].replicator.counters().forgotten_lives, found);

@@ -13,20 +13,20 @@ fn removed_node_never_returns() {
     cluster.publish(5, vec![(key, Some(record))]);
     cluster.converge(Duration::from_secs(5));
     cluster.decide(2, removal(5));
-    cluster.until(Duration::from_secs(1), |cluster| has_gone(cluster, 1..=4, 5));
+    cluster.until(Duration::from_secs(1), |cluster| pending_removal(cluster, 1..=4, 5));
 
     // The removed node keeps publishing, and peers must ignore its records.
     let (key, record) = endpoint(1, 8, 2);
     cluster.publish(5, vec![(key, Some(record))]);
     cluster.run(Duration::from_secs(60));
-    assert_eq!(has_gone(&cluster, 1..=4, 5), None);
+    assert_eq!(pending_removal(&cluster, 1..=4, 5), None);
     for n in 1..=4 {
         let kept: Vec<_> = cluster.statements(n);
         let records = cluster.crash(n);
         cluster.start_with(n, records, kept);
     }
     cluster.run(Duration::from_secs(20));
-    assert_eq!(has_gone(&cluster, 1..=4, 5), None);
+    assert_eq!(pending_removal(&cluster, 1..=4, 5), None);
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn partitioned_node_learns_removal_after_heal() {
     );
     cluster.network.heal();
     cluster.start(4, records);
-    cluster.until(Duration::from_secs(10), |cluster| has_gone(cluster, 1..=5, 6));
+    cluster.until(Duration::from_secs(10), |cluster| pending_removal(cluster, 1..=5, 6));
 }
 
 #[test]
@@ -55,9 +55,9 @@ fn removals_merge_after_partition() {
     cluster.decide(5, removal(8));
     cluster.network.heal();
     cluster.until(Duration::from_secs(15), |cluster| {
-        [1, 2, 3, 5, 6, 7]
-            .into_iter()
-            .find_map(|n| has_gone(cluster, n..=n, 4).or_else(|| has_gone(cluster, n..=n, 8)))
+        [1, 2, 3, 5, 6, 7].into_iter().find_map(|n| {
+            pending_removal(cluster, n..=n, 4).or_else(|| pending_removal(cluster, n..=n, 8))
+        })
     });
 }
 
@@ -75,7 +75,11 @@ fn removed_node_name_is_reusable() {
 }
 
 /// Describes the first node among `readers` that has not applied the removal of node `n`, if any.
-fn has_gone(cluster: &Cluster, readers: std::ops::RangeInclusive<u16>, n: u16) -> Option<String> {
+fn pending_removal(
+    cluster: &Cluster,
+    readers: std::ops::RangeInclusive<u16>,
+    n: u16,
+) -> Option<String> {
     readers.into_iter().find_map(|reader| {
         let view = cluster.view(reader);
         let gone = !view.members.contains_key(&node(n)) && view.removed.contains(&node(n));

@@ -26,8 +26,8 @@ fn idle_small_cluster_slows_down() {
         (cluster.sent().0 - before) as f64 / 10.0
     };
     cluster.run(Duration::from_secs(8));
-    let calm = messages(&mut cluster);
-    assert!((5.5..7.0).contains(&calm), "{calm} messages per second while idle");
+    let idle = messages(&mut cluster);
+    assert!((5.5..7.0).contains(&idle), "{idle} messages per second while idle");
     // A lost member restores the normal round rate.
     cluster.crash(3);
     cluster.run(Duration::from_secs(8));

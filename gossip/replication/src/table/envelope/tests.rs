@@ -11,7 +11,7 @@ fn encoding_matches_golden_values() {
         assert_eq!(encode(key, &record, ver).unwrap(), text);
         assert_eq!(peek(text).ver, ver);
     }
-    assert_eq!(withdrawal(3), r#"{"v":1,"ver":3}"#);
+    assert_eq!(tombstone(3), r#"{"v":1,"ver":3}"#);
 }
 
 /// Returns values as the first release encoded them. Add entries but never change them, because
@@ -83,8 +83,8 @@ fn decode_skips_unknown_fields_but_not_formats() {
     let empty = Content::Record(Box::new(Record::Hold(HoldRecord::default().into())));
     for (text, content) in [
         (r#"{"v":1,"ver":1,"sig":"AAAA","when":5,"record":{"mood":"new"}}"#, empty),
-        (r#"{"v":1,"ver":1,"record":null}"#, Content::Withdrawn),
-        (r#"{"v":1,"ver":1,"sig":{"by":1}}"#, Content::Withdrawn),
+        (r#"{"v":1,"ver":1,"record":null}"#, Content::Tombstone),
+        (r#"{"v":1,"ver":1,"sig":{"by":1}}"#, Content::Tombstone),
         (r#"{"v":2,"ver":1,"record":{}}"#, Content::Undecodable),
         (r#"{"v":1,"ver":1,"record":5}"#, Content::Undecodable),
         (r#"{"v":1,"ver":-1,"record":{}}"#, Content::Undecodable),

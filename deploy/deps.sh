@@ -5,6 +5,7 @@
 #   browser    to try the dashboard
 #   clients    languages that look names up in their own way
 #   engines    container engines that tests run
+#   lint       the linters of make check
 #   names      another resolver, and what measures them
 #   packages   what makes and tries packages
 #   peers      what benchmarks compare with
@@ -58,6 +59,10 @@ for word in "$@"; do
       need lxc-start lxc
       [ -e /usr/lib/cni/portmap ] || missing="$missing containernetworking-plugins"
       ;;
+    lint)
+      need shellcheck shellcheck
+      python3 -c 'import ensurepip' 2>/dev/null || missing="$missing python3-venv"
+      ;;
     peers)
       need wg wireguard-tools
       ;;
@@ -87,7 +92,7 @@ for word in "$@"; do
       need haproxy haproxy
       need prometheus prometheus
       ;;
-    *) echo "deps.sh: $word is none of bpf, browser, clients, engines, names, packages, peers, web" >&2; exit 2 ;;
+    *) echo "deps.sh: $word is none of bpf, browser, clients, engines, lint, names, packages, peers, web" >&2; exit 2 ;;
   esac
 done
 

@@ -1,6 +1,6 @@
-# Brings the hosts of the group `weft` into one cluster. From the directory with what `make dist` made:
-#   ansible-playbook -i HOSTS -e weft_package=$PWD/weft_0.1.0_amd64.deb …/deploy/ansible/site.yml
-# Again it changes nothing; with a newer package it upgrades one host after the other.
+# Joins the hosts of the inventory group `weft` into one cluster. Run it from target/packages:
+#   ansible-playbook -i HOSTS -e weft_package=$PWD/weft_0.2.0_amd64.deb …/deploy/ansible/site.yml
+# The playbook is idempotent. With a newer package, it upgrades one host at a time.
 - hosts: weft
   become: true
   gather_facts: false

@@ -1,5 +1,5 @@
-# Nomad clients: where the plugins and the networks are. Nomad reads the networks when it starts,
-# and upon SIGHUP. deploy/cni/weft-ports.conflist goes to /etc/cni/net.d.
+# CNI paths for Nomad clients. Copy deploy/cni/weft-ports.conflist to /etc/cni/net.d. Nomad reads
+# that directory at startup and on SIGHUP.
 
 client {
   enabled        = true

@@ -1,5 +1,5 @@
-# Two groups on weft's network `app`. Each allocation is found from every container of the network by
-# its group, by GROUP.JOB (web.shop), and by GROUP and the first eight characters of its id.
+# Two groups on weft's network `app`. Containers on the network can resolve an allocation by its group
+# name, by GROUP.JOB (web.shop), or by its group name with the first eight characters of its id.
 
 job "shop" {
   group "web" {
@@ -13,7 +13,7 @@ job "shop" {
         to     = 80
       }
 
-      # Names beside those that Nomad tells by itself.
+      # Additional DNS names.
       cni {
         args = {
           WEFT_ALIASES = "frontend"

@@ -1,4 +1,4 @@
-# The program is built: dist.sh says where it is (program_), and where the sources are (source_).
+# The binary is prebuilt. dist.sh defines its path (program_) and the source directory (source_).
 Name: weft
 Version: %{version_}
 Release: 1
@@ -11,9 +11,9 @@ AutoReqProv: no
 %global _build_id_links none
 
 %description
-One agent runs on each host; there is no manager and no database. The agents tell each other which container
-is where, program the kernel's VXLAN, encrypt what must be encrypted, answer names, and spread the traffic of
-services. It works with Docker, Podman, containerd, Nomad and plain processes, on 3 to 500 hosts.
+One agent runs on each host; there is no manager and no database. The agents exchange container addresses
+by gossip and program VXLAN in the kernel. They also provide DNS, load balancing and optional
+encryption. It works with Docker, Podman, containerd, Nomad and plain processes, on 3 to 500 hosts.
 
 %install
 %{program_} install --prefix /usr --root %{buildroot}
@@ -28,7 +28,7 @@ if [ "$1" -eq 0 ] && [ -d /run/systemd/system ]; then systemctl disable --now we
 %postun
 if [ -d /run/systemd/system ]; then
   systemctl daemon-reload
-  # An upgrade: containers go on meanwhile.
+  # On upgrade, restart the agent. Containers keep running.
   [ "$1" -eq 0 ] || systemctl try-restart weft.service
 fi
 

@@ -1,11 +1,11 @@
-# What is installed: a package for Debian or RPM systems, or the program itself. A path where Ansible runs.
-weft_package: "{{ undef(hint='give the path of a package or program') }}"
+# Path on the control node of the .deb package, .rpm package or binary to install.
+weft_package: "{{ undef(hint='set weft_package to the path of a package or binary') }}"
 
-# The host that makes the cluster, and the token by which each other one joins it.
+# The host that creates the cluster and issues the join tokens.
 weft_first: "{{ groups['weft'] | first }}"
 
 # Options of `weft up`, such as --advertise ADDRESS.
 weft_options: ""
 
-# The text of /etc/weft/weft.toml; the file that comes with weft where it is empty.
+# Contents of /etc/weft/weft.toml. If empty, the packaged file is kept.
 weft_configuration: ""

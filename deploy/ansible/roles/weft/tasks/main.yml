@@ -1,4 +1,4 @@
-- name: Copy what is installed, and its installer
+- name: Copy the package and the installer
   ansible.builtin.copy:
     src: "{{ item }}"
     dest: /var/cache/weft/
@@ -6,7 +6,7 @@
   loop: ["{{ role_path }}/../../../install.sh", "{{ weft_package }}"]
   register: weft_copied
 
-- name: Install weft, unless it is there
+- name: Install weft if the package changed
   ansible.builtin.shell: |
     set -e
     [ "$(cat installed)" != "$SUM" ] || exit 0
@@ -30,18 +30,18 @@
   when: weft_configuration != ""
   notify: Restart weft
 
-- name: Look whether the host is in a cluster
+- name: Check whether the host is in a cluster
   ansible.builtin.stat:
     path: /var/lib/weft/identity
   register: weft_identity
 
-- name: Make the cluster, and start the agents of its members
+- name: Create the cluster and start the agents of existing members
   ansible.builtin.command: weft up {{ weft_options }}
   when: weft_identity.stat.exists or inventory_hostname == weft_first
   register: weft_up
   changed_when: "'in a cluster already' not in weft_up.stdout"
 
-- name: Make a token for each other host
+- name: Create a join token for each new host
   ansible.builtin.command: weft token create
   delegate_to: "{{ weft_first }}"
   when: weft_up is skipped

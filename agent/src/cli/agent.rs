@@ -12,16 +12,16 @@ use crate::{
 #[command(after_help = "Example:
   weft agent --config /etc/weft/weft.toml")]
 pub(super) struct Agent {
-    /// The configuration file; /etc/weft/weft.toml, if it exists, when absent
+    /// Configuration file (default: /etc/weft/weft.toml, if it exists)
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Identity, tokens and the node's own records
+    /// Directory for the node's identity, join tokens and persistent state
     #[arg(long, value_name = "DIR")]
     state_dir: Option<PathBuf>,
-    /// Where the networks' namespaces are named
+    /// Directory in which each network's namespace is mounted
     #[arg(long, value_name = "DIR")]
     runtime_dir: Option<PathBuf>,
-    /// Where Prometheus finds /metrics; `none` switches it off
+    /// Listen address for Prometheus metrics, or `none` to disable them
     #[arg(long, value_name = "ADDR:PORT", value_parser = parse_metrics)]
     metrics: Option<Metrics>,
 }
@@ -30,7 +30,8 @@ pub(super) struct Agent {
 struct Metrics(Option<std::net::SocketAddr>);
 
 impl Agent {
-    /// Runs until the process is told to stop. A socket given as a flag goes before the file's.
+    /// Runs the agent until it receives a termination signal. Flags override the configuration
+    /// file.
     pub(super) fn run(self, socket: PathBuf) -> anyhow::Result<()> {
         let mut config = Config::load(self.config.as_deref())?;
         if socket.as_os_str() != config::DEFAULT_SOCKET {

@@ -11,9 +11,10 @@ use super::{
 use crate::api::types::{self, Attached, PortRequest, Sandbox};
 use weft_control::request::SERVICE_LABEL;
 
-/// Attach a network namespace, or a container, to a network
+/// Attach a container or network namespace to a network
 ///
-/// The namespace gets an interface with an address, and its name is answered on every host.
+/// Adds an interface with an IP address to the namespace. Containers on every host can then resolve
+/// its name.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   ip netns add box
@@ -21,67 +22,68 @@ use weft_control::request::SERVICE_LABEL;
   weft attach 4711 --network app --name worker --ip 10.32.0.77
   weft attach container:worker --network db --name worker")]
 pub(super) struct Attach {
-    /// A process id, the path of a network namespace, or container:NAME, one of this host that is on
-    /// some network already
+    /// Process ID, path of a network namespace, or container:NAME for a local container that is
+    /// already on another network
     #[arg(value_name = "PID|NETNS|container:NAME", value_parser = parse_target)]
     target: Target,
-    /// The network, by name or id
+    /// Network name or ID
     #[arg(long, value_name = "NETWORK")]
     network: String,
     #[command(flatten)]
     endpoint: EndpointOptions,
-    /// The interface's name in the namespace; the first free ethN when absent
+    /// Interface name inside the namespace (default: the first unused ethN)
     #[arg(long, value_name = "NAME")]
     ifname: Option<String>,
-    /// Of several networks, the one with the highest gives the default route; of equals the first
+    /// Gateway priority. The network with the highest priority provides the default route, and the
+    /// first one attached wins a tie
     #[arg(long, value_name = "N", default_value_t, allow_negative_numbers = true)]
     gw_priority: i32,
 }
 
-/// What is attached.
+/// The network namespace to attach.
 #[derive(Clone, Debug)]
 enum Target {
     Sandbox(Sandbox),
     Container(Label),
 }
 
-/// What `attach` and `run` say about an endpoint.
+/// Endpoint options shared by `weft attach` and `weft run`.
 #[derive(Args, Debug)]
 pub(super) struct EndpointOptions {
-    /// The container's name
+    /// Container name
     #[arg(long, value_name = "NAME")]
     pub(super) name: Label,
-    /// Another name for it
+    /// Add a DNS alias for the container
     #[arg(long, value_name = "NAME")]
     pub(super) alias: Vec<DnsName>,
-    /// A fixed IPv4 address of the subnet
+    /// Static IPv4 address in the network's subnet
     #[arg(long, value_name = "IP")]
     pub(super) ip: Option<std::net::Ipv4Addr>,
-    /// A fixed IPv6 address of the subnet
+    /// Static IPv6 address in the network's subnet
     #[arg(long, value_name = "IP")]
     pub(super) ip6: Option<std::net::Ipv6Addr>,
-    /// A fixed MAC address
+    /// Static MAC address
     #[arg(long, value_name = "MAC")]
     pub(super) mac: Option<MacAddr>,
-    /// The service that it is one task of, as the label weft.service says it
+    /// Make the container a backend of this service, as the weft.service label does
     #[arg(long, value_name = "NAME")]
     pub(super) service: Option<Label>,
-    /// A port of this host that leads to it:
+    /// Publish a container port on this host:
     /// [IP:][HOSTPORT[-HOSTPORT]:]CONTAINERPORT[-CONTAINERPORT][/udp]
     #[arg(long, short, value_name = "PORT", value_parser = grammar::port_requests)]
     pub(super) publish: Vec<Vec<PortRequest>>,
-    /// A label of yours
+    /// Set a label on the container
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
     pub(super) label: Vec<(String, String)>,
 }
 
 impl EndpointOptions {
-    /// Whether it is a task of a service.
+    /// Returns whether the container is a service backend.
     pub(super) fn serves(&self) -> bool {
         self.service.is_some() || self.label.iter().any(|(key, _)| key == SERVICE_LABEL)
     }
 
-    /// The first option that only an endpoint on a network can have.
+    /// Returns the first supplied flag that requires a network.
     pub(super) fn first_of_network(&self) -> Option<&'static str> {
         let given = [
             ("--alias", !self.alias.is_empty()),
@@ -132,7 +134,8 @@ impl Attach {
         let sandbox = match self.target {
             Target::Sandbox(sandbox) => sandbox,
             Target::Container(name) => match container::find(agent, &name).await?.reference {
-                // Its engine has moved the interfaces; this one weft moves itself.
+                // The engine moved the container's existing interfaces, but weft must move this new
+                // interface itself.
                 Sandbox::Engine(path) => Sandbox::Path(path),
                 reference => reference,
             },

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::api::types::AuthorityStatus;
 
-/// Manage the authority that stands for all certificates of the cluster
+/// Manage the cluster CA
 #[derive(Args, Debug)]
 pub(super) struct Authority {
     #[command(subcommand)]
@@ -15,16 +15,16 @@ pub(super) struct Authority {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Replace the authority by one with another key, without an outage
+    /// Rotate the cluster CA without downtime
     ///
-    /// Works where the authority's key is. All nodes accept both, renew their certificates within
-    /// seconds, and accept the old one no more when the last has done so. Tokens that were made before are
-    /// of no use; a backup should be made anew.
+    /// Run this command on the host that has the CA key. Nodes trust both CAs and renew their
+    /// certificates within seconds. The old CA is retired once every node has renewed. Existing
+    /// join tokens stop working. Create a new backup afterwards.
     #[command(after_help = "Example:
   weft authority replace
   weft backup > weft-backup.json")]
     Replace,
-    /// List the authorities that count, and the nodes that keep a former one from ending
+    /// List trusted CAs and the nodes that still depend on an old CA
     #[command(after_help = "Example:
   weft authority ls")]
     Ls,

@@ -8,15 +8,18 @@ use crate::{
     membership::{decisions, seeds},
 };
 
-/// Print what it takes to go on with the cluster if this host is lost
+/// Back up the cluster CA
 ///
-/// It holds the authority's key: whoever has it can admit nodes. `weft init --restore` makes a new node of it.
-/// Needs no running agent. Containers, addresses and networks are not in it: other hosts know them.
+/// Writes the backup to standard output. Restore it on a new host with `weft init --restore`. The
+/// agent does not need to be running.
+///
+/// The backup contains the CA private key, which can add nodes to the cluster, so keep it secret.
+/// It does not contain networks, containers or addresses, because the other nodes hold that state.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft backup > /media/usb/cluster.backup")]
 pub(super) struct Backup {
-    /// Where the identity is kept
+    /// Directory that holds the node's identity
     #[arg(long, value_name = "DIR", default_value = config::DEFAULT_STATE_DIR)]
     state_dir: PathBuf,
 }

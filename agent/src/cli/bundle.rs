@@ -10,21 +10,21 @@ use serde_json::Value;
 use super::{Client, client::encode, output::Output};
 use crate::api::types::{NodeLiveness, NodeStatus};
 
-/// Write the state of all hosts into one file, for whoever helps to find a fault
+/// Create a support bundle with the state of all nodes
 ///
-/// A tar archive with what each agent tells: status, nodes, networks, endpoints, services and events. No
-/// keys and no tokens are in it; of labels there are the names alone, as values may be secret.
+/// Writes a tar archive with each agent's status, nodes, networks, endpoints, services and events.
+/// The archive contains no keys or tokens. Label values and health check commands are redacted.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft bundle
   weft bundle - | ssh helper 'cat > weft.tar'")]
 pub(super) struct Bundle {
-    /// Where to write it; - stands for standard output
+    /// Output file, or - for standard output
     #[arg(value_name = "FILE", default_value = "weft-bundle.tar")]
     file: PathBuf,
 }
 
-/// What each agent is asked for.
+/// The API resources that the bundle collects from each agent.
 const PARTS: [&str; 6] = ["status", "nodes", "networks", "endpoints", "services", "events"];
 
 impl Bundle {
@@ -42,7 +42,7 @@ impl Bundle {
                     Err(error) => ("error", error.to_string()),
                 };
                 append(&mut archive, &format!("weft/{}/{part}.{kind}", node.name), &text)?;
-                // It would not answer the rest either.
+                // Skip this node's remaining requests, which would fail too.
                 if kind == "error" {
                     break;
                 }
@@ -68,7 +68,7 @@ fn append(archive: &mut tar::Builder<Vec<u8>>, path: &str, text: &str) -> io::Re
     archive.append_data(&mut header, path, text.as_bytes())
 }
 
-/// Takes the values of labels, and what checks run, out of what an agent tells.
+/// Redacts label values and health check commands in an API response.
 fn without_secrets(value: Value) -> Value {
     match value {
         Value::Object(fields) => {

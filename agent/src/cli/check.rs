@@ -9,15 +9,16 @@ use crate::{
     observe::diagnosis::{Steps, host},
 };
 
-/// Look at this host: kernel, ports, firewall, resolvers, underlay, peers, containers
+/// Check this host for configuration and connectivity problems
 ///
-/// Works before the host is in a cluster, too. The exit code is 5 if something has failed.
+/// Checks the kernel, ports, firewall, DNS servers, underlay, peers and containers. You can run it
+/// before the host joins a cluster. Exits with status 5 if a check fails.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft check
   weft check --format json")]
 pub(super) struct Check {
-    /// The agent's configuration, for a host whose agent does not run
+    /// Configuration file to check when the agent is not running
     #[arg(long, value_name = "PATH")]
     config: Option<PathBuf>,
 }
@@ -32,7 +33,7 @@ impl Check {
         steps::show(&found, out)
     }
 
-    /// What can be seen of a host whose agent does not answer.
+    /// Runs the host checks that do not need a running agent.
     fn without_agent(&self, error: &ClientError) -> anyhow::Result<Vec<Step>> {
         let (node, config) = (host_label()?, Config::load(self.config.as_deref())?);
         let mut steps = Steps::new(node.clone());

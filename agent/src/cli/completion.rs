@@ -3,7 +3,7 @@ use std::io::Write;
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
 
-/// Print a shell's completion script
+/// Generate a shell completion script
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft completion bash > /etc/bash_completion.d/weft")]
@@ -18,7 +18,7 @@ impl Completion {
 }
 
 pub(super) fn script(shell: Shell) -> Vec<u8> {
-    // The generator panics where its output cannot be written, so it writes into memory.
+    // The generator panics on write errors such as a closed pipe, so write to a buffer.
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut super::Cli::command(), "weft", &mut script);
     script

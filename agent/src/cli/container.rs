@@ -1,4 +1,5 @@
-//! Containers of this host that weft knows by name: their network namespaces, for others to share.
+//! Looks up local containers by name, so that a command can share or attach their network
+//! namespace.
 
 use std::collections::BTreeSet;
 
@@ -12,24 +13,24 @@ use crate::{
     host::sandbox::Locate,
 };
 
-/// What goes before a container's name where a network or a namespace could stand.
+/// The prefix that marks an argument as a container name.
 const PREFIX: &str = "container:";
 
-/// A container of this host.
+/// A container on this host.
 pub(super) struct Container {
     pub(super) namespace: Namespace,
     pub(super) reference: Sandbox,
-    /// Its endpoints on all of its networks.
+    /// The container's endpoints, across all networks.
     pub(super) endpoints: Vec<Attached>,
 }
 
-/// Reads `container:NAME`; `None` if it is something else.
+/// Parses `container:NAME`. Returns `None` if `text` lacks the prefix.
 pub(super) fn parse(text: &str) -> Option<Result<Label, String>> {
     let name = text.strip_prefix(PREFIX)?;
     Some(name.parse().map_err(|error| format!("{name:?}: {error}")))
 }
 
-/// Finds the container that has an endpoint called `name`.
+/// Finds the local container that has an endpoint named `name`.
 pub(super) async fn find(agent: &Client, name: &Label) -> anyhow::Result<Container> {
     let here: Vec<EndpointStatus> = agent.get("/v1/endpoints?here=true").await?;
     let mut endpoints: Vec<Attached> = Vec::new();

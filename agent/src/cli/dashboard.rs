@@ -19,23 +19,23 @@ use tokio::{net::TcpListener, signal};
 
 use super::Client;
 
-/// Show the cluster in a browser, until Ctrl-C
+/// Serve a read-only web dashboard
 ///
-/// Serves a page on 127.0.0.1 that shows what the agent's API says, and changes nothing. Its address has a
-/// key for one use, so other users of this host see nothing.
+/// Listens on 127.0.0.1 until you press Ctrl-C. The printed URL contains a single-use key, so other
+/// users of this host cannot open the dashboard.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft dashboard
   ssh -t -L 8480:127.0.0.1:8480 root@h1 weft dashboard --port 8480")]
 pub(super) struct Dashboard {
-    /// The port; one that is free when absent
+    /// Port to listen on, or 0 for any free port
     #[arg(long, value_name = "PORT", default_value_t = 0)]
     port: u16,
 }
 
 impl Dashboard {
     pub(super) async fn run(self, agent: Client, out: &mut impl Write) -> anyhow::Result<()> {
-        // Says why, if there is none.
+        // Fail early, with the client's error, if the agent is unreachable.
         let _: serde_json::Value = agent.get("/v1/status").await?;
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.port));
         let listener = TcpListener::bind(address).await;
@@ -51,12 +51,13 @@ impl Dashboard {
     }
 }
 
-/// Whoever has read it gets in.
+/// The credentials that grant access to the dashboard.
 #[derive(Debug)]
 struct Gate {
-    /// For one use: a browser keeps addresses, and shows them.
+    /// The login key in the URL. It is single-use because URLs remain in the browser history.
     key: Mutex<Option<String>>,
-    /// What the browser is known by afterwards. Cookies are the same for all ports of an address.
+    /// The session cookie, as `name=value`. The name includes the port because browsers share
+    /// cookies between all ports of a host.
     cookie: String,
 }
 
@@ -78,7 +79,7 @@ fn router(agent: Client, port: u16, key: String) -> Router {
         .layer(middleware::from_fn_with_state(gate, admit))
 }
 
-/// Asks the agent the same. Only `GET` comes this far.
+/// Proxies a request to the agent's API. The router passes only `GET` requests.
 async fn ask(State(agent): State<Arc<Client>>, uri: Uri) -> Response {
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     match agent.forward(path).await {
@@ -102,7 +103,7 @@ async fn admit(
     next: Next,
 ) -> Response {
     let mut answer = match gate.is_known(request.headers()) {
-        // The key does not stay in the address.
+        // Redirect to remove the key from the address bar.
         true if key.is_some() => Redirect::to("/").into_response(),
         true => next.run(request).await,
         false if key.is_some_and(|key| gate.open(&key)) => {
@@ -133,12 +134,12 @@ impl Gate {
     }
 }
 
-/// 128 random bits.
+/// Returns 128 random bits in hexadecimal.
 fn secret() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 
-/// Nothing from elsewhere is loaded, and no other page shows or keeps this one.
+/// Response headers that block third-party content, framing, referrers and caching.
 const GUARDS: [(header::HeaderName, &str); 4] = [
     (header::CONTENT_SECURITY_POLICY, "default-src 'self'; style-src-attr 'unsafe-inline'"),
     (header::X_FRAME_OPTIONS, "DENY"),

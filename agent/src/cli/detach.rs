@@ -4,15 +4,15 @@ use clap::Args;
 
 use super::{Client, client::encode};
 
-/// Detach an endpoint of this host
+/// Detach a local container from a network
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft detach box --network app")]
 pub(super) struct Detach {
-    /// The endpoint's name or id
+    /// Endpoint name or ID
     #[arg(value_name = "NAME")]
     endpoint: String,
-    /// Its network; needed where the name is on several
+    /// Network name or ID. Required if the name exists on several networks
     #[arg(long, value_name = "NETWORK")]
     network: Option<String>,
 }

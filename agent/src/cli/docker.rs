@@ -7,7 +7,7 @@ use tokio_util::task::TaskTracker;
 use super::{Client, docker_setup::Setup, network::Create, output::Output};
 use crate::api;
 
-/// Work with Docker on all hosts of the cluster
+/// Manage the Docker integration
 #[derive(Args, Debug)]
 pub(super) struct Docker {
     #[command(subcommand)]
@@ -17,7 +17,7 @@ pub(super) struct Docker {
 #[derive(Debug, Subcommand)]
 enum Command {
     Setup(Setup),
-    /// Create networks in Docker on all hosts
+    /// Manage Docker networks on all hosts
     Network(Network),
     Relay(Relay),
 }
@@ -30,30 +30,34 @@ struct Network {
 
 #[derive(Debug, Subcommand)]
 enum NetworkCommand {
-    /// Create a network on all hosts of the cluster, in their Docker too, and print its id
+    /// Create a network and add it to Docker on every host
     ///
-    /// Hosts that join later get it as well. `weft network rm` removes it from every Docker.
+    /// Prints the network ID. Hosts that join later also get the network. `weft network rm` removes
+    /// it from Docker on every host.
     #[command(after_help = "Example:
   weft docker network create app --subnet 10.40.0.0/24
   docker run --network app --name web nginx")]
     Create(Create),
 }
 
-/// Pass on what Docker asks of a plugin that it runs itself to the agent of its host
+/// Forward requests from the managed Docker plugin to the agent
+///
+/// This is the entry point of the Swarm plugin that `weft docker setup` installs. You do not need
+/// to run it yourself.
 #[derive(Args, Debug)]
 #[command(after_help = "Example, as the plugin's image starts it:
   weft docker relay --listen /run/docker/plugins/weft.sock --to /run/weft/swarm.sock")]
 struct Relay {
-    /// Where Docker connects to
+    /// Socket that Docker connects to
     #[arg(long, value_name = "PATH", default_value = "/run/docker/plugins/weft.sock")]
     listen: PathBuf,
-    /// The agent's socket for swarms
+    /// The agent's Swarm driver socket
     #[arg(long, value_name = "PATH", default_value = "/run/weft/swarm.sock")]
     to: PathBuf,
 }
 
 impl Relay {
-    /// Passes on connections for as long as it lives.
+    /// Forwards connections until the process exits.
     async fn run(self) -> anyhow::Result<()> {
         let listener = api::bind(&self.listen, None).await?;
         let tracker = TaskTracker::new();
@@ -61,7 +65,7 @@ impl Relay {
             let (mut from, _) = listener.accept().await?;
             let to = self.to.clone();
             tracker.spawn(async move {
-                // Docker sees a connection that ends, and tries again.
+                // If the agent is down, Docker sees a closed connection and retries.
                 if let Ok(mut agent) = UnixStream::connect(&to).await {
                     let _ = io::copy_bidirectional(&mut from, &mut agent).await;
                 }

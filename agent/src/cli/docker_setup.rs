@@ -6,25 +6,26 @@ use serde::Serialize;
 
 use super::output::Output;
 
-/// Set this host's Docker up, and say what it has no setting for
+/// Set up Docker on this host to use weft
 ///
-/// Networks of the driver weft need no more than the agent. In a swarm, networks of its scope need a plugin
-/// that Docker itself runs: it is installed, from this program's own file. The command can be repeated.
+/// Checks that the agent serves the weft network driver. On a Swarm node, it also builds the
+/// managed plugin for Swarm-scoped networks from this binary and enables it. It is safe to run this
+/// command again.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft docker setup
   docker network create -d weft --ipam-driver weft app")]
 pub(super) struct Setup {
-    /// Install the plugin for swarms also where this host is in none yet
+    /// Install the Swarm plugin even if this host is not in a swarm yet
     #[arg(long)]
     swarm: bool,
 }
 
-/// Where Docker looks for drivers.
+/// The socket at which Docker discovers the weft driver.
 const SOCKET: &str = "/run/docker/plugins/weft.sock";
 const SWARM_PLUGIN: &str = "weft-swarm";
 
-/// What Docker is to know of the plugin that it runs.
+/// The `config.json` of the managed Swarm plugin.
 const SWARM_PLUGIN_CONFIG: &str = r#"{
   "description": "weft: networks of swarms that reach all hosts",
   "entrypoint": ["/weft", "docker", "relay"],
@@ -36,7 +37,7 @@ const SWARM_PLUGIN_CONFIG: &str = r#"{
   "linux": {"capabilities": []}
 }"#;
 
-/// Docker gives out addresses itself unless each network says otherwise.
+/// The hint printed after setup. Docker uses its own IPAM unless each network selects weft's.
 const ADDRESSES: &str =
     "Docker has no setting for who gives out addresses. Say it with each network:
   docker network create -d weft --ipam-driver weft app
@@ -45,7 +46,7 @@ and in a compose file:
 Or make the network once, for Docker on all hosts:
   weft docker network create app";
 
-/// What this host's Docker has.
+/// The result of `weft docker setup`.
 #[derive(Serialize)]
 struct Done {
     docker: String,
@@ -83,11 +84,11 @@ impl Setup {
     }
 }
 
-/// Makes the plugin and switches it on, unless that is done.
+/// Creates and enables the Swarm plugin. Idempotent.
 fn install_swarm_plugin() -> anyhow::Result<()> {
     let enabled = docker(&["plugin", "inspect", "--format", "{{.Enabled}}", SWARM_PLUGIN]);
     if enabled.is_err() {
-        // Nobody can have made it before: others may write there, too.
+        // Use an unpredictable name, because other users can write to the temporary directory.
         let files = env::temp_dir().join(format!("{SWARM_PLUGIN}-{:032x}", rand::random::<u128>()));
         fs::create_dir(&files).with_context(|| format!("cannot make {}", files.display()))?;
         let made = write_plugin(&files).and_then(|()| {
@@ -102,7 +103,8 @@ fn install_swarm_plugin() -> anyhow::Result<()> {
     docker(&["plugin", "enable", SWARM_PLUGIN]).map(drop)
 }
 
-/// Writes what `docker plugin create` takes: this program, and the libraries that it loads.
+/// Writes the input of `docker plugin create`: the plugin configuration, this binary and its shared
+/// libraries.
 fn write_plugin(dir: &Path) -> anyhow::Result<()> {
     let program = env::current_exe().context("cannot find this program's own file")?;
     let root = dir.join("rootfs");
@@ -110,7 +112,7 @@ fn write_plugin(dir: &Path) -> anyhow::Result<()> {
         fs::create_dir_all(root.join(mount))?;
     }
     copy(&program, &root.join("weft"))?;
-    // A static program has none, and ldd says so by its exit code.
+    // Ignore the exit status: ldd fails on a static binary, which needs no libraries.
     let listed = Command::new("ldd").arg(&program).output();
     let listed = listed.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
     for library in
@@ -129,7 +131,7 @@ fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs Docker's client, and returns what it printed.
+/// Runs the Docker CLI and returns its trimmed standard output.
 fn docker(args: &[&str]) -> anyhow::Result<String> {
     let ran = Command::new("docker").args(args).output();
     let ran = ran.context("cannot run docker: is Docker installed on this host?")?;

@@ -17,11 +17,14 @@ use super::{
 };
 use crate::api::types::{self, DrainStatus};
 
-/// Let an endpoint, a container or this node finish its work
+/// Drain connections from a container or from this node
 ///
-/// No host sends it new connections any more; the command returns when all hosts have said so and
-/// the TCP connections that it has are closed, or when the time is over. It goes on draining, also if
-/// the agent starts anew, until it ends or --undo.
+/// Stops new connections and waits for open ones to close. The command returns when every node has
+/// acknowledged the drain and all TCP connections are closed, or when the timeout expires. The
+/// target keeps draining, even across agent restarts, until it exits or you run the command with
+/// --undo.
+///
+/// Exits with status 4 if connections remain open or a node has not acknowledged the drain.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft drain web-1 --stop
@@ -31,35 +34,35 @@ use crate::api::types::{self, DrainStatus};
 
 Exit status: 0 when nothing is left, 4 when connections were left or a host did not answer.")]
 pub(super) struct Drain {
-    /// An endpoint of this host by name or id, with all networks of its container; a container of
-    /// Docker's by id; or this node by name
+    /// Name or ID of a local endpoint, ID of a Docker container, or name of this node. A container
+    /// is drained on all of its networks
     #[arg(value_name = "ENDPOINT|CONTAINER|NODE")]
     target: String,
-    /// Only on this network
+    /// Drain only on this network
     #[arg(long, value_name = "NETWORK", conflicts_with = "stop")]
     network: Option<String>,
-    /// How long to wait: a number and ms, s or m
+    /// Maximum time to wait, such as 500ms, 30s or 2m
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration::parse)]
     timeout: Duration,
-    /// Let it have new connections again
+    /// Stop draining and accept new connections again
     #[arg(long, conflicts_with_all = ["stop", "timeout"])]
     undo: bool,
-    /// Stop it then: Docker's container by Docker, one that is known by its process by SIGTERM
+    /// Stop the container after draining, through Docker or with SIGTERM
     #[arg(long)]
     stop: bool,
 }
 
-/// What is left at the end of the time.
+/// The error for a drain that timed out, with one message per unfinished endpoint.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", .0.join("; "))]
 pub(super) struct Undrained(Vec<String>);
 
-/// A step of one endpoint's draining, as it is printed.
+/// A progress report for one draining endpoint.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize)]
 pub(super) struct Step<'a> {
     #[serde(flatten)]
     status: &'a DrainStatus,
-    /// Whether nothing is left of its work.
+    /// Whether the endpoint has finished draining.
     drained: bool,
     elapsed_ms: u128,
 }
@@ -78,7 +81,7 @@ impl Drain {
         let left = wait(agent, &ids, timeout, |step| tell(&step, &mut told, out)).await?;
         if stop {
             match agent.post("/v1/drain/stop", &body).await {
-                // It has ended by itself.
+                // The container has already exited.
                 Err(error) if error.is_missing() => {}
                 stopped => stopped?,
             }
@@ -93,8 +96,8 @@ impl Drain {
     }
 }
 
-/// Waits until nothing is left of the endpoints' work, and returns of which something is when the
-/// time is over. Endpoints that are gone have no work.
+/// Waits until `endpoints` are drained or `limit` expires, and returns the unfinished endpoints. A
+/// deleted endpoint counts as drained.
 pub(super) async fn wait(
     agent: &Client,
     endpoints: &BTreeSet<EndpointId>,
@@ -112,7 +115,7 @@ pub(super) async fn wait(
             if !quiet {
                 quiet_since.remove(&status.id);
             }
-            // A first packet may have been on its way when the last host said that it sends no more.
+            // A SYN may still be in flight when the last node acknowledges the drain.
             let since = *quiet_since.entry(status.id).or_insert(now);
             let drained = quiet && now.duration_since(since) >= STRAGGLERS;
             let elapsed_ms = started.elapsed().as_millis();
@@ -128,7 +131,7 @@ pub(super) async fn wait(
     }
 }
 
-/// Prints a step unless it says what the last one did.
+/// Prints a progress report, unless it repeats the endpoint's previous report.
 fn tell(
     step: &Step<'_>,
     told: &mut BTreeMap<EndpointId, (DrainStatus, bool)>,
@@ -166,11 +169,11 @@ fn what_is_left(status: &DrainStatus) -> String {
     }
 }
 
-/// Asks for the endpoints' draining to begin; whether somebody else had it begin already.
+/// Starts draining `endpoints`. Returns `true` if all of them were already draining.
 ///
 /// # Errors
 ///
-/// The agent does not answer.
+/// Fails if the agent is unreachable.
 pub(super) async fn begin(
     agent: &Client,
     endpoints: &BTreeSet<EndpointId>,
@@ -184,10 +187,10 @@ pub(super) async fn begin(
     Ok(endpoints.is_subset(&draining))
 }
 
-/// How often the agent is asked.
+/// The interval between polls of the drain status.
 const INTERVAL: Duration = Duration::from_millis(50);
-/// How long nothing may come any more before an endpoint counts as drained. A connection that was
-/// begun before has its place already; if its first packet is lost, the next one comes after a second
+/// The time for which an endpoint must stay idle to count as drained. A connection opened before
+/// the drain is already assigned to the endpoint, and a lost SYN is retransmitted after one second
 /// (RFC 6298 §2).
 const STRAGGLERS: Duration = Duration::from_millis(1500);
 

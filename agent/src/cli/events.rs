@@ -8,21 +8,22 @@ use super::{
 };
 use crate::api::types::Event;
 
-/// Show what has happened in the cluster, as this host learnt of it
+/// Show cluster events
 ///
-/// Nodes, networks, containers, services and findings that came, changed or went: the last thousand since
-/// the agent started. What it learns in its first seconds was there before, and is none.
+/// Lists changes to nodes, networks, containers, services and findings, as seen by this host. The
+/// agent keeps the last 1,000 events since it started. State that it receives in the first seconds
+/// after starting produces no events.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft events
   weft events --watch --format json | jq .subject")]
 pub(super) struct Events {
-    /// Go on with what happens from now on
+    /// Keep running and print new events as they occur
     #[arg(long, short)]
     watch: bool,
 }
 
-/// Seconds for which one request waits.
+/// The long-poll timeout of each request, in seconds.
 const WAIT: u64 = 30;
 
 impl Events {

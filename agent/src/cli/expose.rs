@@ -8,23 +8,25 @@ use clap::Args;
 use super::{Client, attach, client::encode, output::Output};
 use crate::api::types::{self, Attached};
 
-/// Put this host on networks: its own processes reach the containers there, and they reach it
+/// Connect this host to networks
 ///
-/// The host gets an address and an interface, but no default route, and its resolver stays as it
-/// is. Nothing is forwarded. It lasts until `weft hide`, through restarts and reboots.
+/// Gives the host an interface and an address on each network, so that host processes and
+/// containers can reach each other. The host's default route and DNS settings do not change, and no
+/// traffic is forwarded. The connection persists across restarts and reboots until you run `weft
+/// hide`.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft expose app
   weft expose app --ip 10.32.0.5
   curl http://10.32.0.7/metrics")]
 pub(super) struct Expose {
-    /// Networks, by name or id
+    /// Network names or IDs
     #[arg(value_name = "NETWORK", required = true)]
     networks: Vec<String>,
-    /// A fixed IPv4 address of the subnet; for one network
+    /// Static IPv4 address for the host. Requires a single network
     #[arg(long, value_name = "IP")]
     ip: Option<Ipv4Addr>,
-    /// A fixed IPv6 address of the subnet; for one network
+    /// Static IPv6 address for the host. Requires a single network
     #[arg(long, value_name = "IP")]
     ip6: Option<Ipv6Addr>,
 }
@@ -46,14 +48,14 @@ impl Expose {
     }
 }
 
-/// Take this host off networks
+/// Disconnect this host from networks
 ///
-/// Succeeds if it is not on them.
+/// Reverses `weft expose`. Succeeds even if the host is not connected.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft hide app")]
 pub(super) struct Hide {
-    /// Networks, by name or id
+    /// Network names or IDs
     #[arg(value_name = "NETWORK", required = true)]
     networks: Vec<String>,
 }

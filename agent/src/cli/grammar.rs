@@ -1,4 +1,4 @@
-//! How ports, times and checks are written on the command line.
+//! Parsers for ports, addresses and health checks on the command line.
 
 use std::{net::IpAddr, num::NonZeroU16, ops::RangeInclusive};
 
@@ -9,15 +9,15 @@ use weft_model::{
 use crate::api::types::{PortRequest, Vip};
 use weft_control::limits::{MOST_PORTS, too_many_ports};
 
-/// Reads `PORT[:TARGET][/PROTOCOL]`: a port of a virtual address, and the backends'.
+/// Parses `PORT[:TARGET][/PROTOCOL]`, which maps a VIP port to a backend port.
 pub(super) fn service_port(text: &str) -> Result<ServicePort, String> {
     let (ports, protocol) = with_protocol(text)?;
     let (port, target) = ports.split_once(':').unwrap_or((ports, ports));
     Ok(ServicePort { protocol, port: number(port)?, target: number(target)? })
 }
 
-/// Reads what Docker reads behind `--publish` of a service: `[PORT:]TARGET[/PROTOCOL]`, or
-/// `target=80,published=8080,protocol=tcp,mode=host` and our own `host-ip`, `source` and
+/// Parses the syntax of `docker service create --publish`: `[PORT:]TARGET[/PROTOCOL]` or
+/// `target=80,published=8080,protocol=tcp,mode=host`. weft adds the keys `host-ip`, `source` and
 /// `proxy-protocol`.
 pub(super) fn publication(text: &str) -> Result<Publication, String> {
     if text.contains('=') {
@@ -68,9 +68,9 @@ pub(super) fn publication_of(
     }
 }
 
-/// Reads what Docker reads behind `-p`:
-/// `[IP:][HOSTPORT[-HOSTPORT]]:CONTAINERPORT[-CONTAINERPORT][/PROTOCOL]`. As many requests as there
-/// are container ports.
+/// Parses the syntax of `docker run -p`:
+/// `[IP:][HOSTPORT[-HOSTPORT]]:CONTAINERPORT[-CONTAINERPORT][/PROTOCOL]`. Returns one request per
+/// container port.
 pub(super) fn port_requests(text: &str) -> Result<Vec<PortRequest>, String> {
     let (ports, protocol) = with_protocol(text)?;
     let (before, container) = match ports.rsplit_once(':') {
@@ -96,7 +96,7 @@ pub(super) fn port_requests(text: &str) -> Result<Vec<PortRequest>, String> {
         };
         match &host {
             None => request,
-            // As in Docker: one port of the container takes any of the range.
+            // As in Docker, a single container port gets any free host port in the range.
             Some(host) if count == 1 => PortRequest {
                 host_port: Some(*host.start()),
                 host_port_last: (host.start() < host.end()).then_some(*host.end()),
@@ -113,10 +113,10 @@ pub(super) fn port_requests(text: &str) -> Result<Vec<PortRequest>, String> {
     }
 }
 
-/// What stands before the container's port: an address, ports of the host, or both.
+/// Parses the text before the container port: a host address, host ports, or both.
 fn host_part(text: &str) -> Result<(Option<IpAddr>, Option<RangeInclusive<u16>>), String> {
     let (ip, host) = match text.rsplit_once(':') {
-        // The last colon of a bare IPv6 address is none of ours.
+        // A colon inside a bracketed IPv6 address is not a separator.
         Some((ip, host)) if !text.ends_with(']') => (ip, host),
         _ if text.contains('.') || text.starts_with('[') => (text, ""),
         _ => ("", text),
@@ -179,7 +179,7 @@ pub(super) fn spread(name: &str) -> Result<Spread, String> {
     }
 }
 
-/// Reads `v2`, the only version that is spoken.
+/// Parses a PROXY protocol version. Only version 2 is supported.
 pub(super) fn proxy_protocol(version: &str) -> Result<bool, String> {
     match version {
         "v2" | "2" => Ok(true),
@@ -187,7 +187,7 @@ pub(super) fn proxy_protocol(version: &str) -> Result<bool, String> {
     }
 }
 
-/// Reads `auto`, `none`, or addresses with commas between them.
+/// Parses `auto`, `none`, or a comma-separated list of addresses.
 pub(super) fn vip(text: &str) -> Result<Vip, String> {
     match text {
         "auto" => Ok(Vip::Auto),
@@ -200,8 +200,8 @@ pub(super) fn vip(text: &str) -> Result<Vip, String> {
     }
 }
 
-/// Reads `tcp:80`, `http:80/path`, `https:443/path`, `exec:PROGRAM ARGUMENT…` or `engine`. No shell
-/// reads the arguments: blanks separate them.
+/// Parses `tcp:80`, `http:80/path`, `https:443/path`, `exec:PROGRAM ARGUMENT…` or `engine`.
+/// Arguments are split on whitespace, without shell quoting.
 pub(super) fn probe(text: &str) -> Result<Probe, String> {
     let remedy = "give tcp:PORT, http:PORT/PATH, https:PORT/PATH, exec:PROGRAM or engine";
     match text.split_once(':') {
@@ -226,7 +226,7 @@ pub(super) fn probe(text: &str) -> Result<Probe, String> {
     }
 }
 
-/// Reads `NAME:VALUE`, a header of HTTP. Its name is in lower case from here on.
+/// Parses an HTTP header written as `NAME:VALUE`, and converts the name to lower case.
 pub(super) fn header(text: &str) -> Result<(String, String), String> {
     match text.split_once(':') {
         Some((name, value)) if !name.trim().is_empty() => {
@@ -248,7 +248,7 @@ pub(super) fn address(text: &str) -> Result<IpAddr, String> {
 mod tests {
     use super::*;
 
-    /// What a request asks for, as text: `IP HOST-LAST CONTAINER/PROTOCOL`.
+    /// Parses `text` and formats each request as `IP HOST-LAST CONTAINER/PROTOCOL`.
     fn asked(text: &str) -> Result<Vec<String>, String> {
         let shown = |request: PortRequest| {
             let ip = request.host_ip.map_or_else(|| "*".into(), |ip| ip.to_string());

@@ -1,4 +1,4 @@
-//! How commands say what decides whether a backend can serve, and show it.
+//! Health check flags for the service commands, and the formatting of a health check.
 
 use anyhow::bail;
 use clap::Args;
@@ -6,45 +6,48 @@ use weft_model::{Check, HttpProbe, Probe};
 
 use super::{duration, grammar};
 
-/// How a backend's host finds out whether it can serve.
+/// Flags that configure a service's health check.
 #[derive(Args, Debug)]
 pub(super) struct CheckOptions {
-    /// What is tried: tcp:PORT, http:PORT/PATH, https:PORT/PATH, exec:PROGRAM (one that the host has for
-    /// checks, in the container's network namespace), or engine (the container engine's own check)
+    /// Health check: tcp:PORT, http:PORT/PATH, https:PORT/PATH, exec:PROGRAM or engine. `exec` runs
+    /// a program from the host's health check directory in the container's network namespace.
+    /// `engine` uses the container engine's health status
     #[arg(long, value_name = "CHECK", value_parser = grammar::probe)]
     check: Option<Probe>,
-    /// From one try to the next
+    /// Time between health checks (default: 2s)
     #[arg(long, value_name = "TIME", value_parser = duration::milliseconds)]
     check_interval: Option<u32>,
-    /// After which a try has failed
+    /// Maximum time for one health check (default: 1s)
     #[arg(long, value_name = "TIME", value_parser = duration::milliseconds)]
     check_timeout: Option<u32>,
-    /// Successes in a row that make a backend healthy; more, if it has come and gone lately
+    /// Consecutive successes needed to mark a backend healthy (default: 1). A flapping backend
+    /// needs more
     #[arg(long, value_name = "N")]
     check_rise: Option<u16>,
-    /// Failures in a row that make it unhealthy
+    /// Consecutive failures needed to mark a backend unhealthy (default: 3)
     #[arg(long, value_name = "N")]
     check_fall: Option<u16>,
-    /// A header that http sends along; Host takes the place of the backend's address
+    /// Add a header to HTTP checks. A Host header replaces the default, which is the backend's
+    /// address
     #[arg(long, value_name = "NAME:VALUE", value_parser = grammar::header)]
     check_header: Vec<(String, String)>,
-    /// The one status that http is to answer; any from 200 to 399 if it is not given
+    /// Expected status code of HTTP checks (default: any from 200 to 399)
     #[arg(long, value_name = "STATUS")]
     check_status: Option<u16>,
-    /// What the body that http answers must contain
+    /// Text that the response body of HTTP checks must contain
     #[arg(long, value_name = "TEXT")]
     check_body: Option<String>,
-    /// In which the share of a backend grows to its whole, once it is healthy; 0 for at once
+    /// Ramp-up time for a newly healthy backend, or 0 to disable slow start
     #[arg(long, value_name = "TIME", value_parser = duration::milliseconds)]
     slow_start: Option<u32>,
 }
 
 impl CheckOptions {
-    /// The check that `before` becomes by these options; `None` if they say nothing.
+    /// Applies these flags to the existing check `before`. Returns `None` if no flag was supplied.
     ///
     /// # Errors
     ///
-    /// They change what is not there.
+    /// Fails if there is no check to modify, or if an HTTP flag is used with another type of check.
     pub(super) fn apply(self, before: Option<Check>) -> anyhow::Result<Option<Check>> {
         let says = self.check.is_some()
             || self.check_interval.is_some()
@@ -95,11 +98,11 @@ fn default_check(probe: Probe) -> Check {
     Check { probe, interval: INTERVAL, timeout: TIMEOUT, rise: 1, fall: 3, slow_start: 0 }
 }
 
-/// Milliseconds.
+/// The default check interval, in milliseconds.
 const INTERVAL: u32 = 2_000;
 const TIMEOUT: u32 = 1_000;
 
-/// A check in a line.
+/// Formats a health check on one line.
 pub(super) fn describe(check: &Check) -> String {
     let what = match &check.probe {
         Probe::Tcp { port } => format!("tcp:{port}"),

@@ -11,18 +11,18 @@ use super::{
     read_input,
 };
 
-/// Make a new cluster, with this host as its first node
+/// Create a cluster with this host as its first node
 ///
-/// Needs no running agent: it writes the cluster's authority and this node's identity into the
-/// state directory. Start the agent afterwards.
+/// Writes the cluster CA and this node's identity to the state directory. The agent does not need
+/// to be running. Start it afterwards, or use `weft up` to do both.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft init --advertise 192.0.2.11
   weft init --restore cluster.backup --name h9
   systemctl start weft")]
 pub(super) struct Init {
-    /// Go on with the cluster of this backup, whose authority's host is lost: this host becomes a new
-    /// node of it. - reads it from standard input
+    /// Restore the cluster CA from a `weft backup` file (- for standard input). This host becomes a
+    /// new node of that cluster
     #[arg(long, value_name = "PATH")]
     restore: Option<PathBuf>,
     #[command(flatten)]
@@ -40,7 +40,7 @@ impl Init {
         Ok(())
     }
 
-    /// Makes the cluster and says what it is.
+    /// Creates or restores the cluster, and prints the cluster and node IDs.
     pub(super) fn create(self, out: &mut impl Write) -> anyhow::Result<()> {
         let NodeOptions { name, advertise, state_dir } = self.node;
         let name: Label = name.map_or_else(host_label, Ok)?;

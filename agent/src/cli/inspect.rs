@@ -1,4 +1,4 @@
-//! A network in the shape of `docker network inspect`, as far as Docker has a field for it.
+//! Formats a network as `docker network inspect` does.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +11,11 @@ use crate::{
     membership::tokens::rfc3339,
 };
 
-/// Describes a network. `nodes` are those of the cluster, among them this one.
+/// Describes a network in Docker's format. `nodes` lists all cluster nodes, including this node.
 ///
-/// All that weft says of it stands under `Weft`. If it is `verbose`, there are also the nodes that
-/// have endpoints in it (`Peers`) and the endpoints of all nodes by service (`Services`; those of
-/// none under the empty name).
+/// The `Weft` key holds weft's full network status. `verbose` adds `Peers` (the nodes with
+/// endpoints on the network) and `Services` (all endpoints, grouped by service). Endpoints without
+/// a service are listed under the empty name.
 pub(super) fn describe(status: &NetworkStatus, nodes: &[NodeStatus], verbose: bool) -> Value {
     let network = &status.network;
     let created = i64::try_from(network.created).ok();
@@ -44,9 +44,9 @@ pub(super) fn describe(status: &NetworkStatus, nodes: &[NodeStatus], verbose: bo
     shown
 }
 
-/// Describes what is predefined and is no network of weft's; `None` if it is something else.
+/// Describes a predefined network in Docker's format. Returns `None` for any other name.
 ///
-/// `bridge` is one, but only from its first use on.
+/// `bridge` becomes a real weft network on first use.
 pub(super) fn predefined(name: &str) -> Option<Value> {
     matches!(name, "bridge" | "host" | "none").then(|| {
         json!({
@@ -64,7 +64,7 @@ pub(super) fn predefined(name: &str) -> Option<Value> {
     })
 }
 
-/// What is predefined among networks as the agent describes them: without an id.
+/// Describes a predefined network in the agent's API format, without an ID.
 pub(super) fn predefined_status(name: &str) -> Value {
     json!({
         "name": name,
@@ -89,7 +89,7 @@ fn pool(pool: &Pool) -> Value {
     Value::Object(config)
 }
 
-/// The endpoints of this host, as Docker shows those of its own containers.
+/// Lists the local endpoints, because Docker also lists only local containers.
 fn containers(status: &NetworkStatus, nodes: &[NodeStatus]) -> Value {
     let this = nodes.iter().find(|node| node.this).map(|node| node.id);
     let here = status.endpoints.iter().filter(|endpoint| Some(endpoint.node_id) == this);
@@ -106,7 +106,8 @@ fn containers(status: &NetworkStatus, nodes: &[NodeStatus]) -> Value {
     Value::Object(containers.collect())
 }
 
-/// With its prefix length; empty where there is none, as in Docker.
+/// Returns the endpoint's address in CIDR notation or, as in Docker, an empty string if it has
+/// none.
 fn address(endpoint: &EndpointStatus, family: Family) -> String {
     let mut addresses = endpoint.addresses.iter();
     let found = addresses.find(|net| Family::of(net.addr()) == family);

@@ -12,10 +12,11 @@ use clap_complete::Shell;
 
 use super::completion;
 
-/// Install this program on this host, with its unit, manual and completions
+/// Install weft on this host
 ///
-/// A configuration file that is there already is kept. An agent that runs is restarted: containers go on
-/// meanwhile. Nothing else is started: `weft up` does that.
+/// Installs the binary, systemd unit, man pages and shell completions. An existing configuration
+/// file is kept. A running agent is restarted without interrupting containers. To start the agent
+/// for the first time, run `weft up`.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   ./weft install
@@ -25,32 +26,35 @@ pub(super) struct Install {
     place: Place,
 }
 
-/// Remove what `weft install` has installed
+/// Uninstall weft from this host
 ///
-/// Networks and state stay, and containers go on, unless --purge is given.
+/// Removes the files that `weft install` created. Networks and state are kept and containers keep
+/// running, unless you pass --purge.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft uninstall --purge")]
 pub(super) struct Uninstall {
-    /// Remove this host's networks, identity, tokens and configuration, too. Stop the containers first
+    /// Also delete this host's networks, identity, tokens and configuration. Stop all containers
+    /// first
     #[arg(long, conflicts_with = "root")]
     purge: bool,
     #[command(flatten)]
     place: Place,
 }
 
-/// Where files go.
+/// The installation directories.
 #[derive(Args, Debug)]
 struct Place {
-    /// The directory that gets bin/weft; /usr is for packages
+    /// Installation prefix. Use /usr only when building a package
     #[arg(long, value_name = "DIR", default_value = "/usr/local")]
     prefix: PathBuf,
-    /// Write below this directory instead of /, and touch nothing that runs: to make packages and images
+    /// Use this directory as the filesystem root and leave running services alone, for building
+    /// packages and images
     #[arg(long, value_name = "DIR")]
     root: Option<PathBuf>,
 }
 
-/// Where systemd is the one that starts things (`sd_booted(3)`).
+/// The directory that exists only if systemd is the init system (`sd_booted(3)`).
 pub(super) const SYSTEMD: &str = "/run/systemd/system";
 const CONFIGURATION: &str = "/etc/weft/weft.toml";
 
@@ -63,7 +67,7 @@ impl Install {
             place.refuse_beside_package()?;
             need_programs()?;
         }
-        // By way of a new file: a weft that runs goes on running.
+        // The binary is replaced by a rename, so a running weft process is unaffected.
         let own = env::current_exe().context("cannot find this program's own file")?;
         let program = fs::read(&own).with_context(|| format!("cannot read {}", own.display()))?;
         place.write(&binary, &program, 0o755)?;
@@ -96,7 +100,7 @@ impl Uninstall {
         if place.root.is_none() {
             refuse_without_root()?;
             place.refuse_beside_package()?;
-            // It fails where there is no such unit, and then there is nothing to stop.
+            // Ignore failure: if the unit does not exist, there is nothing to stop.
             let _ = systemctl(&["disable", "--now", "weft.service"]);
         }
         let files = place.files().into_iter().map(|(path, _)| path);
@@ -122,7 +126,8 @@ impl Place {
         self.prefix == Path::new("/usr")
     }
 
-    /// All but the program, the links to it and the configuration.
+    /// Returns the path and content of each installed file, except the binary, its symlinks and the
+    /// configuration file.
     fn files(&self) -> Vec<(PathBuf, Vec<u8>)> {
         let share = |path: &str| self.prefix.join("share").join(path);
         let (unit, networkd, networkmanager) = match self.is_package() {
@@ -152,8 +157,8 @@ impl Place {
         files
     }
 
-    /// Where container runtimes look for CNI plugins, and podman for network drivers: the program is
-    /// each of them, by the name that it is called by.
+    /// Returns the symlinks that install the binary as a CNI plugin and as a netavark plugin. The
+    /// binary selects its role from `argv[0]`.
     fn links(&self) -> [PathBuf; 3] {
         let cni = if self.is_package() { "/usr/lib/cni" } else { "/opt/cni/bin" };
         let netavark = self.prefix.join("lib/netavark");
@@ -207,7 +212,8 @@ fn remove(path: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// The manual pages of a command, which was built, and of all below it, by file name.
+/// Renders the man pages of a built command and all its subcommands, as pairs of file name and
+/// content.
 fn manual(command: &clap::Command) -> Vec<(String, Vec<u8>)> {
     let below = command.get_subcommands().filter(|sub| sub.get_name() != "help");
     let mut pages: Vec<_> = below.flat_map(manual).collect();
@@ -223,7 +229,7 @@ fn refuse_without_root() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The agent runs them.
+/// Checks that `ip` and `nft`, which the agent runs, are on `PATH`.
 fn need_programs() -> anyhow::Result<()> {
     let path = env::var_os("PATH").unwrap_or_default();
     let has = |program: &str| env::split_paths(&path).any(|dir| dir.join(program).exists());
@@ -236,7 +242,7 @@ fn need_programs() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Does nothing where there is no systemd, as in an image that is being made.
+/// Runs `systemctl`. Does nothing if systemd is not running, as during an image build.
 fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
     if !Path::new(SYSTEMD).is_dir() {
         return Ok(());
@@ -255,7 +261,7 @@ fn purge(out: &mut impl Write) -> anyhow::Result<()> {
         let removed = Command::new("ip").args(["netns", "delete", name]).status()?;
         ensure!(removed.success(), "cannot remove the network namespace {name}");
     }
-    // There is none where no agent ever ran.
+    // Ignore failure: the table does not exist if the agent never ran.
     let _ = Command::new("nft").args(["delete", "table", "inet", "weft"]).output();
     for dir in ["/var/lib/weft", "/run/weft", "/etc/weft"] {
         match fs::remove_dir_all(dir) {

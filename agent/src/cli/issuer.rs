@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use super::{Client, output::Output, read_input};
 use crate::api::types::{IssuerRequest, IssuerStatus};
 
-/// Manage the nodes that may admit and remove others
+/// Manage issuers, the nodes that can add and remove nodes
 #[derive(Args, Debug)]
 pub(super) struct Issuer {
     #[command(subcommand)]
@@ -15,19 +15,20 @@ pub(super) struct Issuer {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Let a node make join tokens, renew certificates and remove nodes
+    /// Allow a node to create join tokens, renew certificates and remove nodes
     ///
-    /// Needs the authority's key, which lies in identity/ca.key on the host that ran `weft init`. With an
-    /// issuer or two that file can be moved off line.
+    /// Requires the CA key, which is stored in identity/ca.key in the state directory of the host
+    /// that created the cluster. Once the cluster has one or two issuers, you can move that file
+    /// offline.
     #[command(after_help = "Example:
   weft issuer add h2
   weft issuer add h2 --authority-key /media/usb/ca.key")]
     Add(Choice),
-    /// List the issuers
+    /// List issuers
     #[command(after_help = "Example:
   weft issuer ls")]
     Ls,
-    /// Have a node admit and remove nobody any more, for good; it stays a member
+    /// Permanently revoke a node's issuer role, keeping it in the cluster
     #[command(after_help = "Example:
   weft issuer rm h2")]
     Rm(Choice),
@@ -35,10 +36,10 @@ enum Command {
 
 #[derive(Args, Debug)]
 struct Choice {
-    /// A name or id, as `weft node ls` shows it
+    /// Node name or ID, as shown by `weft node ls`
     #[arg(value_name = "NODE")]
     node: String,
-    /// The authority's key, if it is not on this host; - stands for standard input
+    /// Path of the CA key if it is not in the state directory, or - for standard input
     #[arg(long, value_name = "PATH")]
     authority_key: Option<PathBuf>,
 }

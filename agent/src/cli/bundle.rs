@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_of_labels_and_programs_of_checks_stay_at_home() {
+    fn labels_and_check_commands_are_redacted() {
         let told = serde_json::json!([{
             "name": "web", "labels": {"token": "secret"},
             "check": {"probe": {"exec": {"command": ["up", "--password", "secret"]}}},

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_is_named_by_its_prefix() {
+    fn container_prefix_is_parsed() {
         assert!(parse("app").is_none());
         assert_eq!(parse("container:web").unwrap().unwrap().as_str(), "web");
         assert!(parse("container:").unwrap().is_err());

@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_opens_once_and_the_browser_is_known_afterwards() {
+    fn key_is_single_use_and_cookie_persists() {
         let gate = Gate { key: Mutex::new(Some("k".into())), cookie: "weft-1=secret".into() };
         assert!(!gate.open("x") && gate.open("k") && !gate.open("k"));
         let with = |cookies: &'static str| {

@@ -201,7 +201,7 @@ mod tests {
     use weft_control::fixture::node_id;
 
     #[test]
-    fn each_step_is_told_once() {
+    fn repeated_progress_is_printed_once() {
         let mut out = Vec::new();
         let mut told = BTreeMap::new();
         let waited = WaitedFor { node: "h2".into(), node_id: node_id(2) };

@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_of_a_container_are_written_as_in_docker() {
+    fn container_ports_use_docker_syntax() {
         for (text, expected) in [
             ("80", &["* ? 80/tcp"][..]),
             ("8080:80", &["* 8080 80/tcp"]),
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_published_in_docker_s_short_and_long_form() {
+    fn publication_parses_short_and_long_form() {
         let read = |text: &str| {
             publication(text).map(|its| {
                 let Publication { protocol, port, target, mode, source, .. } = its;
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_a_service_may_lead_to_another_of_its_backends() {
+    fn service_port_maps_to_target_port() {
         let read = |text: &str| {
             service_port(text).map(|p| (p.port.get(), p.target.get(), p.protocol.as_str()))
         };
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_is_a_kind_and_what_it_asks() {
+    fn health_checks_and_headers_parse() {
         let port = NonZeroU16::new(80).unwrap();
         assert_eq!(probe("tcp:80"), Ok(Probe::Tcp { port }));
         let http = |path: &str| Probe::Http(HttpProbe::new(port, path.into()));
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn virtual_addresses_are_given_picked_or_none() {
+    fn vip_parses_auto_none_and_addresses() {
         assert_eq!(vip("auto"), Ok(Vip::Auto));
         assert_eq!(vip("none"), Ok(Vip::None));
         let both = ["10.1.0.100", "fd00::100"].map(|ip| ip.parse().unwrap());

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_named_of_a_check_stays() {
+    fn update_keeps_unspecified_settings() {
         let asked = "--check https:443/up --check-header Host:web.example --check-status 204";
         let first = options(asked).apply(None).unwrap().unwrap();
         assert_eq!(

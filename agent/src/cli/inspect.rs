@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn docker_finds_its_own_fields_and_verbose_shows_all_hosts() {
+    fn output_matches_docker_inspect() {
         let status: NetworkStatus = serde_json::from_value(json!({
             "id": "09".repeat(16), "name": "app", "vni": 5000,
             "pools": [{"subnet": "10.32.0.0/24", "gateway": "10.32.0.254",
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_predefined_is_shown_without_being_made() {
+    fn predefined_networks_are_described() {
         for name in ["bridge", "host", "none"] {
             assert_eq!(predefined(name).unwrap()["Driver"], name);
         }

@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_installed_goes_again_and_the_configuration_stays() {
+    fn uninstall_removes_all_but_configuration() {
         let root = tempfile::tempdir().unwrap();
         for prefix in ["/usr/local", "/usr"] {
             let place = || Place { prefix: prefix.into(), root: Some(root.path().into()) };

@@ -56,6 +56,6 @@ fn parse_metrics(text: &str) -> Result<Metrics, String> {
         _ => text
             .parse()
             .map(|address| Metrics(Some(address)))
-            .map_err(|_| "give ADDRESS:PORT, such as 127.0.0.1:9480, or none".into()),
+            .map_err(|_| "expected ADDRESS:PORT (such as 127.0.0.1:9480) or none".into()),
     }
 }

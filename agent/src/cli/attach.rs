@@ -105,10 +105,7 @@ impl EndpointOptions {
         gateway_priority: i32,
     ) -> anyhow::Result<types::Attach> {
         if let Some(why) = weft_dns::why_never_asked(self.name.as_str()) {
-            anyhow::bail!(
-                "--name {}: nobody would find it, since {why}: choose another",
-                self.name
-            );
+            anyhow::bail!("invalid --name {}: {why}; choose another name", self.name);
         }
         let v4 = self.ip.map(IpAddr::V4);
         let v6 = self.ip6.map(IpAddr::V6);
@@ -170,7 +167,7 @@ fn parse_target(text: &str) -> Result<Target, String> {
     match text.parse() {
         Ok(pid) if pid > 0 => Ok(Target::Sandbox(Sandbox::Pid(pid))),
         _ => {
-            Err("give a process id, an absolute path such as /run/netns/box, or container:NAME"
+            Err("expected a process ID, an absolute path such as /run/netns/box, or container:NAME"
                 .into())
         }
     }

@@ -17,7 +17,7 @@ use crate::api::types::{NodeLiveness, NodeStatus};
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft bundle
-  weft bundle - | ssh helper 'cat > weft.tar'")]
+  weft bundle - | ssh workstation 'cat > weft.tar'")]
 pub(super) struct Bundle {
     /// Output file, or - for standard output
     #[arg(value_name = "FILE", default_value = "weft-bundle.tar")]
@@ -53,9 +53,7 @@ impl Bundle {
             return Ok(out.write_all(&archive)?);
         }
         File::create(&self.file).and_then(|mut file| file.write_all(&archive)).map_err(
-            |error| {
-                anyhow::anyhow!("cannot write {}: {error}: give another file", self.file.display())
-            },
+            |error| anyhow::anyhow!("cannot write support bundle {}: {error}", self.file.display()),
         )?;
         Ok(writeln!(out, "{}", self.file.display())?)
     }

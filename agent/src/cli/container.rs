@@ -27,7 +27,7 @@ pub(super) struct Container {
 /// Parses `container:NAME`. Returns `None` if `text` lacks the prefix.
 pub(super) fn parse(text: &str) -> Option<Result<Label, String>> {
     let name = text.strip_prefix(PREFIX)?;
-    Some(name.parse().map_err(|error| format!("{name:?}: {error}")))
+    Some(name.parse().map_err(|error| format!("invalid container name {name:?}: {error}")))
 }
 
 /// Finds the local container that has an endpoint named `name`.
@@ -43,19 +43,22 @@ pub(super) async fn find(agent: &Client, name: &Label) -> anyhow::Result<Contain
     if sandboxes.len() > 1 {
         let networks: Vec<_> = named().map(|other| other.endpoint.network.to_string()).collect();
         bail!(
-            "{name} is another container on each of {}: name one by process id with weft attach",
+            "container name {name} is ambiguous: it refers to different containers on \
+             networks {}; pass a process ID to `weft attach` instead",
             networks.join(", ")
         );
     }
     let sandbox = sandboxes.into_iter().next().with_context(|| {
-        format!("there is no container {name} on this host: weft ps lists those on networks")
+        format!("container {name} not found on this host; run `weft ps` to list containers")
     })?;
     endpoints.retain(|attached| attached.sandbox == sandbox);
     let reference = endpoints.iter().find_map(|attached| attached.reference.clone());
-    let reference = reference.context("the agent does not say where containers are: upgrade it")?;
+    let reference =
+        reference.context("the agent does not report container namespaces; upgrade the agent")?;
     let namespace = reference.open_if(&sandbox)?;
-    let namespace = namespace
-        .with_context(|| format!("container {name} has ended: what was its process is another"))?;
+    let namespace = namespace.with_context(|| {
+        format!("container {name} has exited: its network namespace no longer exists")
+    })?;
     Ok(Container { namespace, reference, endpoints })
 }
 

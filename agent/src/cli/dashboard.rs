@@ -39,7 +39,7 @@ impl Dashboard {
         let _: serde_json::Value = agent.get("/v1/status").await?;
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.port));
         let listener = TcpListener::bind(address).await;
-        let listener = listener.with_context(|| format!("cannot serve on {address}"))?;
+        let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
         let (address, key) = (listener.local_addr()?, secret());
         writeln!(out, "http://{address}/?key={key}")?;
         out.flush()?;
@@ -110,10 +110,11 @@ async fn admit(
             let cookie = format!("{}; Path=/; HttpOnly; SameSite=Strict", gate.cookie);
             ([(header::SET_COOKIE, cookie)], Redirect::to("/")).into_response()
         }
-        false => {
-            (StatusCode::UNAUTHORIZED, "run weft dashboard: it prints an address with a key\n")
-                .into_response()
-        }
+        false => (
+            StatusCode::UNAUTHORIZED,
+            "unauthorised: run `weft dashboard` and open the URL that it prints\n",
+        )
+            .into_response(),
     };
     for (name, value) in GUARDS {
         answer.headers_mut().insert(name, HeaderValue::from_static(value));

@@ -45,7 +45,7 @@ enum NetworkCommand {
 /// This is the entry point of the Swarm plugin that `weft docker setup` installs. You do not need
 /// to run it yourself.
 #[derive(Args, Debug)]
-#[command(after_help = "Example, as the plugin's image starts it:
+#[command(after_help = "Example:
   weft docker relay --listen /run/docker/plugins/weft.sock --to /run/weft/swarm.sock")]
 struct Relay {
     /// Socket that Docker connects to

@@ -38,13 +38,12 @@ const SWARM_PLUGIN_CONFIG: &str = r#"{
 }"#;
 
 /// The hint printed after setup. Docker uses its own IPAM unless each network selects weft's.
-const ADDRESSES: &str =
-    "Docker has no setting for who gives out addresses. Say it with each network:
-  docker network create -d weft --ipam-driver weft app
-and in a compose file:
+const ADDRESSES: &str = "Docker cannot set a default IPAM driver, so select it for each network:
+  docker network create -d weft --ipam-driver weft appnet
+In a Compose file:
   networks: {default: {driver: weft, ipam: {driver: weft}}}
-Or make the network once, for Docker on all hosts:
-  weft docker network create app";
+Or create the network in Docker on all hosts at once:
+  weft docker network create appnet";
 
 /// The result of `weft docker setup`.
 #[derive(Serialize)]
@@ -59,7 +58,8 @@ impl Setup {
         let version = docker(&["version", "--format", "{{.Server.Version}}"])?;
         UnixStream::connect(SOCKET).with_context(|| {
             format!(
-                "no agent serves Docker at {SOCKET}: start it, without `docker = false` in its configuration"
+                "cannot connect to the weft driver at {SOCKET} (start the agent, and remove \
+                 `docker = false` from its configuration)"
             )
         })?;
         let is_in_swarm = docker(&["info", "--format", "{{.Swarm.LocalNodeState}}"])? == "active";
@@ -72,11 +72,11 @@ impl Setup {
         out.show(&done, |out| {
             writeln!(
                 out,
-                "Docker {} has the driver weft, for containers and compose.",
+                "Docker {} can use the weft driver for containers and Compose.",
                 done.docker
             )?;
             if let Some(plugin) = done.swarm_plugin {
-                writeln!(out, "It has the plugin {plugin}, for services and stacks of its swarm.")?;
+                writeln!(out, "The {plugin} plugin is enabled for Swarm services and stacks.")?;
             }
             writeln!(out, "{ADDRESSES}")
         })?;
@@ -90,7 +90,8 @@ fn install_swarm_plugin() -> anyhow::Result<()> {
     if enabled.is_err() {
         // Use an unpredictable name, because other users can write to the temporary directory.
         let files = env::temp_dir().join(format!("{SWARM_PLUGIN}-{:032x}", rand::random::<u128>()));
-        fs::create_dir(&files).with_context(|| format!("cannot make {}", files.display()))?;
+        fs::create_dir(&files)
+            .with_context(|| format!("cannot create directory {}", files.display()))?;
         let made = write_plugin(&files).and_then(|()| {
             docker(&["plugin", "create", SWARM_PLUGIN, &files.display().to_string()])
         });
@@ -106,7 +107,7 @@ fn install_swarm_plugin() -> anyhow::Result<()> {
 /// Writes the input of `docker plugin create`: the plugin configuration, this binary and its shared
 /// libraries.
 fn write_plugin(dir: &Path) -> anyhow::Result<()> {
-    let program = env::current_exe().context("cannot find this program's own file")?;
+    let program = env::current_exe().context("cannot locate the weft binary")?;
     let root = dir.join("rootfs");
     for mount in ["run/docker/plugins", "run/weft"] {
         fs::create_dir_all(root.join(mount))?;
@@ -125,7 +126,7 @@ fn write_plugin(dir: &Path) -> anyhow::Result<()> {
 }
 
 fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
-    fs::create_dir_all(to.parent().context("a file is in a directory")?)?;
+    fs::create_dir_all(to.parent().context("the destination path has no parent directory")?)?;
     fs::copy(from, to)
         .with_context(|| format!("cannot copy {} to {}", from.display(), to.display()))?;
     Ok(())
@@ -134,8 +135,8 @@ fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
 /// Runs the Docker CLI and returns its trimmed standard output.
 fn docker(args: &[&str]) -> anyhow::Result<String> {
     let ran = Command::new("docker").args(args).output();
-    let ran = ran.context("cannot run docker: is Docker installed on this host?")?;
+    let ran = ran.context("cannot run docker (is Docker installed on this host?)")?;
     let said = String::from_utf8_lossy(&ran.stderr);
-    ensure!(ran.status.success(), "docker {}: {}", args.join(" "), said.trim());
+    ensure!(ran.status.success(), "`docker {}` failed: {}", args.join(" "), said.trim());
     Ok(String::from_utf8_lossy(&ran.stdout).trim().to_owned())
 }

@@ -30,9 +30,7 @@ use crate::api::types::{self, DrainStatus};
   weft drain web-1 --stop
   weft drain web-1 --timeout 2m && docker stop web-1
   weft drain h2
-  weft drain h2 --undo
-
-Exit status: 0 when nothing is left, 4 when connections were left or a host did not answer.")]
+  weft drain h2 --undo")]
 pub(super) struct Drain {
     /// Name or ID of a local endpoint, ID of a Docker container, or name of this node. A container
     /// is drained on all of its networks
@@ -86,7 +84,7 @@ impl Drain {
                 stopped => stopped?,
             }
             if out.format == Format::Table {
-                writeln!(out, "{}: told to stop", body.target)?;
+                writeln!(out, "{}: stop requested", body.target)?;
             }
         }
         match left.is_empty() {
@@ -160,10 +158,10 @@ fn what_is_left(status: &DrainStatus) -> String {
     let DrainStatus { name, network, waits_for, connections, .. } = status;
     let hosts = output::list(waits_for.iter().map(|waited| &waited.node));
     match (waits_for.is_empty(), connections) {
-        (false, 0) => format!("{name} on {network}: waits for {hosts}"),
-        (false, 1) => format!("{name} on {network}: waits for {hosts}; 1 connection is open"),
-        (false, n) => format!("{name} on {network}: waits for {hosts}; {n} connections are open"),
-        (true, 0) => format!("{name} on {network}: no host sends new connections"),
+        (false, 0) => format!("{name} on {network}: waiting for {hosts}"),
+        (false, 1) => format!("{name} on {network}: waiting for {hosts}; 1 connection is open"),
+        (false, n) => format!("{name} on {network}: waiting for {hosts}; {n} connections are open"),
+        (true, 0) => format!("{name} on {network}: all nodes have stopped sending new connections"),
         (true, 1) => format!("{name} on {network}: 1 connection is open"),
         (true, n) => format!("{name} on {network}: {n} connections are open"),
     }
@@ -223,9 +221,9 @@ mod tests {
             tell(&step, &mut told, &mut Output::new(Format::Table, &mut out)).unwrap();
         }
         insta::assert_snapshot!(String::from_utf8(out).unwrap(), @r"
-        web-1 on app: waits for h2; 7 connections are open
+        web-1 on app: waiting for h2; 7 connections are open
         web-1 on app: 1 connection is open
-        web-1 on app: no host sends new connections
+        web-1 on app: all nodes have stopped sending new connections
         web-1 on app: drained after 412 ms
         ");
     }

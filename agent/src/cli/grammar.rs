@@ -32,7 +32,8 @@ fn long_publication(text: &str) -> Result<Publication, String> {
     let (mut port, mut target) = (None, None);
     let mut publication = publication_of(Protocol::Tcp, NonZeroU16::MIN, NonZeroU16::MIN);
     for pair in text.split(',') {
-        let (key, value) = pair.split_once('=').ok_or("give KEY=VALUE,…")?;
+        let (key, value) =
+            pair.split_once('=').ok_or("expected comma-separated KEY=VALUE pairs")?;
         match key {
             "published" => port = Some(number(value)?),
             "target" => target = Some(number(value)?),
@@ -43,12 +44,13 @@ fn long_publication(text: &str) -> Result<Publication, String> {
             "proxy-protocol" => publication.proxy_protocol = proxy_protocol(value)?,
             _ => {
                 return Err(format!(
-                    "{key:?}: there are published, target, protocol, mode, host-ip, source and proxy-protocol"
+                    "unknown key {key:?}: expected published, target, protocol, mode, \
+                     host-ip, source or proxy-protocol"
                 ));
             }
         }
     }
-    let target = target.ok_or("give target=PORT")?;
+    let target = target.ok_or("missing target=PORT")?;
     Ok(Publication { target, port: port.unwrap_or(target), ..publication })
 }
 
@@ -106,9 +108,10 @@ pub(super) fn port_requests(text: &str) -> Result<Vec<PortRequest>, String> {
         }
     });
     match &host {
-        Some(host) if count > 1 && host.len() != count => {
-            Err(format!("{} ports of the host for {count} of the container", host.len()))
-        }
+        Some(host) if count > 1 && host.len() != count => Err(format!(
+            "port ranges differ in size: {} on the host, {count} in the container",
+            host.len()
+        )),
         _ => Ok(requests.collect()),
     }
 }
@@ -124,7 +127,7 @@ fn host_part(text: &str) -> Result<(Option<IpAddr>, Option<RangeInclusive<u16>>)
     let ip = match ip.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')) {
         _ if ip.is_empty() => None,
         Some(v6) => Some(address(v6)?),
-        None if ip.contains(':') => return Err(format!("write [{ip}]:… for an IPv6 address")),
+        None if ip.contains(':') => return Err(format!("an IPv6 address needs brackets: [{ip}]")),
         None => Some(address(ip)?),
     };
     let host = match host {
@@ -139,7 +142,7 @@ fn range(text: &str) -> Result<RangeInclusive<u16>, String> {
     let (first, last) = (number(first)?.get(), number(last)?.get());
     match first <= last {
         true => Ok(first..=last),
-        false => Err(format!("{text}: give the lower port first")),
+        false => Err(format!("invalid port range {text}: the lower port must come first")),
     }
 }
 
@@ -158,7 +161,7 @@ pub(super) fn mode(name: &str) -> Result<PublishMode, String> {
     match name {
         "ingress" => Ok(PublishMode::Ingress),
         "host" => Ok(PublishMode::Host),
-        _ => Err("there are ingress and host".into()),
+        _ => Err("expected ingress or host".into()),
     }
 }
 
@@ -167,7 +170,7 @@ pub(super) fn source(name: &str) -> Result<Source, String> {
         "preserve" => Ok(Source::Preserve),
         "snat" => Ok(Source::Snat),
         "local" => Ok(Source::Local),
-        _ => Err("there are preserve, snat and local".into()),
+        _ => Err("expected preserve, snat or local".into()),
     }
 }
 
@@ -175,7 +178,7 @@ pub(super) fn spread(name: &str) -> Result<Spread, String> {
     match name {
         "hash" => Ok(Spread::Hash),
         "random" => Ok(Spread::Random),
-        _ => Err("there are hash and random".into()),
+        _ => Err("expected hash or random".into()),
     }
 }
 
@@ -183,7 +186,7 @@ pub(super) fn spread(name: &str) -> Result<Spread, String> {
 pub(super) fn proxy_protocol(version: &str) -> Result<bool, String> {
     match version {
         "v2" | "2" => Ok(true),
-        _ => Err("give v2".into()),
+        _ => Err("expected v2, the only supported PROXY protocol version".into()),
     }
 }
 
@@ -195,7 +198,9 @@ pub(super) fn vip(text: &str) -> Result<Vip, String> {
         _ => {
             let addresses = text.split(',').map(address);
             let addresses = addresses.collect::<Result<Vec<_>, _>>();
-            addresses.map(Vip::Addresses).map_err(|why| format!("{why}: or give auto, or none"))
+            addresses
+                .map(Vip::Addresses)
+                .map_err(|why| format!("{why}: expected auto, none or IP addresses"))
         }
     }
 }
@@ -203,7 +208,7 @@ pub(super) fn vip(text: &str) -> Result<Vip, String> {
 /// Parses `tcp:80`, `http:80/path`, `https:443/path`, `exec:PROGRAM ARGUMENT…` or `engine`.
 /// Arguments are split on whitespace, without shell quoting.
 pub(super) fn probe(text: &str) -> Result<Probe, String> {
-    let remedy = "give tcp:PORT, http:PORT/PATH, https:PORT/PATH, exec:PROGRAM or engine";
+    let remedy = "expected tcp:PORT, http:PORT/PATH, https:PORT/PATH, exec:PROGRAM or engine";
     match text.split_once(':') {
         None if text == "engine" => Ok(Probe::Engine),
         Some(("tcp", port)) => Ok(Probe::Tcp { port: number(port)? }),
@@ -218,7 +223,11 @@ pub(super) fn probe(text: &str) -> Result<Probe, String> {
         Some(("exec", command)) if !command.trim().is_empty() => {
             let command: Vec<String> = command.split_whitespace().map(String::from).collect();
             match command.iter().take(1).any(|program| program.contains('/')) {
-                true => Err("give a program by its bare name: each host has a directory of those that checks may run".into()),
+                true => Err(
+                    "expected a program name without a path: each host runs only programs from \
+                 its health check directory"
+                        .into(),
+                ),
                 false => Ok(Probe::Exec { command }),
             }
         }
@@ -232,16 +241,16 @@ pub(super) fn header(text: &str) -> Result<(String, String), String> {
         Some((name, value)) if !name.trim().is_empty() => {
             Ok((name.trim().to_ascii_lowercase(), value.trim().to_owned()))
         }
-        _ => Err(format!("{text:?} is no header: give NAME:VALUE, such as Host:web.example")),
+        _ => Err(format!("invalid header {text:?}: expected NAME:VALUE, such as Host:web.example")),
     }
 }
 
 pub(super) fn number(text: &str) -> Result<NonZeroU16, String> {
-    text.parse().map_err(|_| format!("{text:?} is no port: give one from 1 to 65535"))
+    text.parse().map_err(|_| format!("invalid port {text:?}: expected a number from 1 to 65535"))
 }
 
 pub(super) fn address(text: &str) -> Result<IpAddr, String> {
-    text.parse().map_err(|_| format!("{text:?} is no IP address"))
+    text.parse().map_err(|_| format!("invalid IP address {text:?}"))
 }
 
 #[cfg(test)]

@@ -64,7 +64,9 @@ impl CheckOptions {
             (Some(probe), Some(before)) => Check { probe, ..before },
             (Some(probe), None) => default_check(probe),
             (None, Some(before)) => before,
-            (None, None) => bail!("there is no check to change: give one with --check"),
+            (None, None) => {
+                bail!("the service has no health check to modify; add one with --check")
+            }
         };
         check.interval = self.check_interval.unwrap_or(check.interval);
         check.timeout = self.check_timeout.unwrap_or(check.timeout);
@@ -81,7 +83,7 @@ impl CheckOptions {
             }
             Probe::Tcp { .. } | Probe::Exec { .. } | Probe::Engine if asks_http => {
                 bail!(
-                    "--check-header, --check-status and --check-body are for --check http:… or https:…"
+                    "--check-header, --check-status and --check-body require an http or https check"
                 )
             }
             Probe::Tcp { .. } | Probe::Exec { .. } | Probe::Engine => {}
@@ -119,7 +121,7 @@ pub(super) fn describe(check: &Check) -> String {
         0 => String::new(),
         time => format!(", slow start {time} ms"),
     };
-    format!("{what} every {interval} ms, at most {timeout} ms, rise {rise}, fall {fall}{slow}")
+    format!("{what} every {interval} ms, timeout {timeout} ms, rise {rise}, fall {fall}{slow}")
 }
 
 #[cfg(test)]
@@ -139,7 +141,7 @@ mod tests {
         let first = options(asked).apply(None).unwrap().unwrap();
         assert_eq!(
             describe(&first),
-            "https:443/up host:web.example every 2000 ms, at most 1000 ms, rise 1, fall 3"
+            "https:443/up host:web.example every 2000 ms, timeout 1000 ms, rise 1, fall 3"
         );
         let second = options("--slow-start 30s").apply(Some(first)).unwrap().unwrap();
         assert!(describe(&second).starts_with("https:443/up host:web.example every"));

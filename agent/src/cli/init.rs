@@ -36,7 +36,7 @@ impl Init {
 
     pub(super) fn run(self, out: &mut impl Write) -> anyhow::Result<()> {
         self.create(out)?;
-        writeln!(out, "start the agent, then let others in: weft token create")?;
+        writeln!(out, "Next, start the agent and run `weft token create` to add more hosts.")?;
         Ok(())
     }
 
@@ -48,10 +48,11 @@ impl Init {
         let identity = match self.restore {
             None => Identity::init(&state_dir, name, NODE_VALIDITY, now)?,
             Some(path) => {
-                let text =
-                    read_input(&path).with_context(|| format!("cannot read {}", path.display()))?;
-                let backup: Backup = serde_json::from_str(&text)
-                    .with_context(|| format!("{} is no backup by weft backup", path.display()))?;
+                let text = read_input(&path)
+                    .with_context(|| format!("cannot read backup {}", path.display()))?;
+                let backup: Backup = serde_json::from_str(&text).with_context(|| {
+                    format!("{} is not a valid `weft backup` file", path.display())
+                })?;
                 backup.restore(&state_dir, name, NODE_VALIDITY, now)?
             }
         };

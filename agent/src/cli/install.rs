@@ -68,7 +68,7 @@ impl Install {
             need_programs()?;
         }
         // The binary is replaced by a rename, so a running weft process is unaffected.
-        let own = env::current_exe().context("cannot find this program's own file")?;
+        let own = env::current_exe().context("cannot locate the weft binary")?;
         let program = fs::read(&own).with_context(|| format!("cannot read {}", own.display()))?;
         place.write(&binary, &program, 0o755)?;
         for (path, text) in place.files() {
@@ -84,10 +84,10 @@ impl Install {
         if place.root.is_none() {
             systemctl(&["daemon-reload"])?;
             systemctl(&["try-restart", "weft.service"])?;
-            writeln!(out, "installed weft {} as {}", crate::VERSION, binary.display())?;
+            writeln!(out, "Installed weft {} at {}.", crate::VERSION, binary.display())?;
             writeln!(
                 out,
-                "next: weft up, or with a token from another host weft up --token-file -"
+                "Next, run `weft up` to create a cluster, or `weft up --token-file -` to join one."
             )?;
         }
         Ok(())
@@ -112,7 +112,7 @@ impl Uninstall {
         }
         match purge {
             true => self::purge(out),
-            false => Ok(writeln!(out, "removed; networks and /var/lib/weft stay")?),
+            false => Ok(writeln!(out, "Uninstalled weft. Networks and /var/lib/weft were kept.")?),
         }
     }
 }
@@ -186,14 +186,15 @@ impl Place {
         let path = self.below_root(path);
         remove(&path)?;
         let linked = make_room(&path).and_then(|()| symlink(to, &path));
-        linked.with_context(|| format!("cannot make the link {}", path.display()))
+        linked.with_context(|| format!("cannot create symlink {}", path.display()))
     }
 
     fn refuse_beside_package(&self) -> anyhow::Result<()> {
         let packaged = Path::new("/usr/bin/weft").exists() && !self.is_package();
         ensure!(
             !packaged,
-            "weft is installed as a package here: use the package manager, or remove the package first"
+            "weft was installed from a package on this host; use the package manager, or \
+             remove the package first"
         );
         Ok(())
     }
@@ -219,13 +220,13 @@ fn manual(command: &clap::Command) -> Vec<(String, Vec<u8>)> {
     let mut pages: Vec<_> = below.flat_map(manual).collect();
     let page = clap_mangen::Man::new(command.clone()).manual("weft");
     let mut text = Vec::new();
-    page.render(&mut text).expect("a Vec takes everything");
+    page.render(&mut text).expect("writing to a Vec cannot fail");
     pages.push((page.get_filename(), text));
     pages
 }
 
 fn refuse_without_root() -> anyhow::Result<()> {
-    ensure!(nix::unistd::geteuid().is_root(), "this needs root: use sudo, or --root DIR");
+    ensure!(nix::unistd::geteuid().is_root(), "this command requires root; use sudo or --root DIR");
     Ok(())
 }
 
@@ -236,7 +237,7 @@ fn need_programs() -> anyhow::Result<()> {
     let missing: Vec<_> = ["ip", "nft"].into_iter().filter(|program| !has(program)).collect();
     ensure!(
         missing.is_empty(),
-        "weft needs {}: install the packages iproute2 and nftables",
+        "cannot find {} on PATH; install the iproute2 and nftables packages",
         missing.join(" and ")
     );
     Ok(())
@@ -249,7 +250,7 @@ fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
     }
     let status = Command::new("systemctl").args(arguments).status();
     let status = status.context("cannot run systemctl")?;
-    ensure!(status.success(), "systemctl {} failed", arguments.join(" "));
+    ensure!(status.success(), "`systemctl {}` failed", arguments.join(" "));
     Ok(())
 }
 
@@ -259,7 +260,7 @@ fn purge(out: &mut impl Write) -> anyhow::Result<()> {
     let names = listed.lines().filter_map(|line| line.split_whitespace().next());
     for name in names.filter(|name| name.starts_with("weft-")) {
         let removed = Command::new("ip").args(["netns", "delete", name]).status()?;
-        ensure!(removed.success(), "cannot remove the network namespace {name}");
+        ensure!(removed.success(), "cannot remove network namespace {name}");
     }
     // Ignore failure: the table does not exist if the agent never ran.
     let _ = Command::new("nft").args(["delete", "table", "inet", "weft"]).output();
@@ -271,7 +272,7 @@ fn purge(out: &mut impl Write) -> anyhow::Result<()> {
             _ => {}
         }
     }
-    writeln!(out, "removed, with its networks and state")?;
+    writeln!(out, "Uninstalled weft and deleted its networks and state.")?;
     Ok(())
 }
 

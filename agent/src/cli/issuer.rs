@@ -60,7 +60,7 @@ impl Issuer {
         };
         let authority_key = choice.authority_key.map(|path| {
             read_input(&path)
-                .with_context(|| format!("cannot read the key from {}", path.display()))
+                .with_context(|| format!("cannot read the CA key from {}", path.display()))
         });
         let request =
             IssuerRequest { node: choice.node, authority_key: authority_key.transpose()? };

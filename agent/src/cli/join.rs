@@ -14,43 +14,44 @@ use crate::{api::progress, config, host::advertise::Advertise, membership::join}
 
 /// Join this host to a cluster
 ///
-/// Needs no running agent here: it asks a node that the token names for a certificate and writes
-/// this node's identity into the state directory. Start the agent afterwards.
+/// Requests a certificate from an issuer named in the token, and writes this node's identity to the
+/// state directory. The agent does not need to be running. Start it afterwards, or use `weft up` to
+/// do both.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   ssh h1 weft token create | weft join - --advertise 192.0.2.12
   weft join --token-file /run/secrets/weft-token
   systemctl start weft")]
 pub(super) struct Join {
-    /// What `weft token create` printed on another host; - reads it from standard input. Every user of
-    /// this host can read the arguments of a command while it runs
+    /// Join token from `weft token create`, or - for standard input. Other users of this host can
+    /// see a token passed as an argument
     #[arg(required_unless_present = "token_file")]
     token: Option<TokenArgument>,
-    /// Read the token from a file; - stands for standard input
+    /// Read the join token from a file, or - for standard input
     #[arg(long, value_name = "PATH", conflicts_with = "token")]
     token_file: Option<PathBuf>,
     #[command(flatten)]
     node: NodeOptions,
 }
 
-/// A token, or where to read it.
+/// The token argument of `weft join`.
 #[derive(Clone, Debug)]
 enum TokenArgument {
     Given(Token),
     Stdin,
 }
 
-/// What `init` and `join` say about this host.
+/// Node options shared by `weft init`, `weft join` and `weft up`.
 #[derive(Args, Debug)]
 pub(super) struct NodeOptions {
-    /// This host's name in the cluster; the host name's first label when absent
+    /// Node name (default: the hostname up to the first dot)
     #[arg(long, value_name = "NODE")]
     pub(super) name: Option<Label>,
-    /// The underlay address by which other hosts reach this one; that of the default route when
-    /// absent
+    /// Underlay address at which other nodes reach this host (default: the address of the default
+    /// route)
     #[arg(long, value_name = "ADDR[:PORT]")]
     pub(super) advertise: Option<Advertise>,
-    /// Where the identity is kept
+    /// Directory that holds the node's identity
     #[arg(long, value_name = "DIR", default_value = config::DEFAULT_STATE_DIR)]
     pub(super) state_dir: PathBuf,
 }
@@ -66,7 +67,7 @@ impl Join {
         Ok(())
     }
 
-    /// Joins the cluster and says which it is.
+    /// Joins the cluster, and prints the cluster and node IDs.
     pub(super) async fn join(self, out: &mut impl Write) -> anyhow::Result<()> {
         let token = self.token()?;
         let NodeOptions { name, advertise, state_dir } = self.node;
@@ -105,7 +106,7 @@ impl FromStr for TokenArgument {
     }
 }
 
-/// This host's name, up to the first dot.
+/// Returns the hostname up to the first dot.
 pub(super) fn host_label() -> anyhow::Result<Label> {
     let name = nix::unistd::gethostname().context("cannot read the host's name")?;
     let name = name.to_string_lossy();

@@ -1,4 +1,8 @@
-//! The command line: one file per command.
+//! The `weft` command line, with one module per command.
+//!
+//! Most commands send a request to the agent's API socket and print the response as a table or as
+//! JSON. `weft agent` runs the daemon itself. Setup commands such as `init`, `join` and `install`
+//! work directly on the host's files and need no agent.
 
 mod agent;
 mod attach;
@@ -64,10 +68,10 @@ use crate::{
     membership::stale_state::StaleState,
 };
 
-/// A container overlay network for hosts that do not run Kubernetes.
+/// A container overlay network for hosts that do not run Kubernetes
 ///
-/// One agent per host; no manager, no database. Make a cluster on the first host with `weft init`,
-/// bring others in with `weft join`, then create networks and attach containers to them.
+/// weft runs one agent per host and needs no manager node or database. Run `weft up` on each host
+/// to form a cluster, then create networks and attach containers to them.
 #[derive(Debug, Parser)]
 #[command(name = "weft", version = VERSION, max_term_width = 100)]
 #[command(after_help = "Example, on two hosts:
@@ -84,13 +88,13 @@ pub struct Cli {
     global: Global,
 }
 
-/// Options that every command takes.
+/// Options accepted by every command.
 #[derive(Args, Debug)]
 struct Global {
-    /// The agent's API socket
+    /// Path of the agent's API socket
     #[arg(long, global = true, env = "WEFT_SOCKET", value_name = "PATH", default_value = config::DEFAULT_SOCKET)]
     socket: PathBuf,
-    /// How answers are shown
+    /// Output format
     #[arg(long, global = true, value_enum, value_name = "FORMAT", default_value = "table")]
     format: Format,
 }
@@ -136,7 +140,7 @@ enum Command {
     Completion(completion::Completion),
 }
 
-/// Reads a file; standard input for `-`.
+/// Reads a file, or standard input if `path` is `-`.
 fn read_input(path: &Path) -> io::Result<String> {
     match path.as_os_str() == "-" {
         true => io::read_to_string(io::stdin()),
@@ -145,15 +149,15 @@ fn read_input(path: &Path) -> io::Result<String> {
 }
 
 impl Cli {
-    /// Runs the command; errors go to standard error, as one line with its causes.
+    /// Runs the command. An error is printed to standard error on one line, with its causes.
     ///
-    /// Exit codes: 0 done, 1 refused or failed, 2 wrong usage, 3 no agent answers, 4 not drained, 5 not
-    /// all is well, 6 the state directory is a copy.
+    /// Exit codes: 0 success, 1 failure, 2 usage error, 3 agent unreachable, 4 drain incomplete, 5
+    /// findings or failed checks, 6 stale copy of a state directory.
     pub fn execute(self) -> ExitCode {
         match self.dispatch() {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) if is_broken_pipe(&error) => ExitCode::SUCCESS,
-            // It has been shown already.
+            // The command has already printed the findings.
             Err(error) if error.is::<status::Unwell>() => ExitCode::from(5),
             Err(error) => {
                 #[expect(clippy::print_stderr, reason = "errors of commands belong there")]
@@ -176,7 +180,8 @@ impl Cli {
         let stdout = &mut io::stdout().lock();
         let out = &mut Output::new(format, stdout);
         match self.command {
-            // These start before any thread does: the agent and a sandbox change namespaces.
+            // The agent and `weft run` change namespaces, so they must start before any thread
+            // does.
             Command::Agent(command) => command.run(socket),
             Command::Run(command) => command.run(&client, out),
             Command::Completion(command) => command.run(out),
@@ -218,7 +223,7 @@ impl Cli {
     }
 }
 
-/// Runs one command's future on a runtime of its own.
+/// Runs `future` to completion on a new single-threaded runtime.
 fn wait<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(future)
 }

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::api::types::{CreateNetwork, NetworkState, NetworkStatus, NodeStatus};
 
-/// Create, list, inspect and remove networks
+/// Manage networks
 #[derive(Args, Debug)]
 pub(super) struct Network {
     #[command(subcommand)]
@@ -23,37 +23,38 @@ pub(super) struct Network {
 #[derive(Debug, Subcommand)]
 enum Command {
     Create(Create),
-    /// List the networks of the cluster, those of this host, and what is predefined
+    /// List cluster-wide, host-local and predefined networks
     #[command(after_help = "Example:
   weft network ls")]
     Ls,
-    /// Show networks with their endpoints, as JSON in the shape of Docker's
+    /// Show details of one or more networks
     ///
-    /// Containers are those of this host, as in Docker; what weft says of the network, with the
-    /// endpoints of all hosts, stands under Weft.
+    /// Prints JSON in the format of `docker network inspect`. As in Docker, `Containers` lists only
+    /// the containers on this host. The `Weft` key holds weft's own status, including the endpoints
+    /// on all hosts.
     #[command(after_help = "Example:
   weft network inspect app
   weft network inspect --verbose app")]
     Inspect {
-        /// Show peers and the endpoints of all hosts in Docker's shape, too
+        /// Add Docker's `Peers` and `Services` fields, which cover all hosts
         #[arg(long, short)]
         verbose: bool,
         #[arg(required = true, value_name = "NETWORK")]
         networks: Vec<String>,
     },
-    /// Remove networks from the cluster
+    /// Remove one or more networks
     #[command(after_help = "Example:
   weft network rm --force app")]
     Rm {
         #[arg(required = true, value_name = "NETWORK")]
         networks: Vec<String>,
-        /// Detach every endpoint on every host first
+        /// Detach all endpoints on all hosts first
         #[arg(long, short)]
         force: bool,
     },
 }
 
-/// Create a network, on all hosts of the cluster or on this one alone, and print its id
+/// Create a network and print its ID
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft network create app
@@ -63,43 +64,43 @@ enum Command {
   weft network create -d bridge local --icc=false
   weft network create -d macvlan -o parent=eth0 --subnet 192.168.1.0/24 --gateway 192.168.1.1 lan")]
 pub(super) struct Create {
-    /// Letters, digits, hyphens and underscores; the first is a letter or digit
+    /// Network name: letters, digits, hyphens and underscores, starting with a letter or digit
     name: Label,
-    /// overlay: all hosts of the cluster; bridge: this host alone, unknown to the others; macvlan: the
-    /// link of an interface of this host
+    /// Network driver: overlay (spans all hosts), bridge (this host only) or macvlan (uses a parent
+    /// interface of this host)
     #[arg(long, short, value_name = "DRIVER", value_parser = parse_driver, default_value = "overlay")]
     driver: Driver,
-    /// Address range, one a family; an IPv4 one is picked when there is none
+    /// Subnet in CIDR notation, at most one per address family (default: a free IPv4 subnet)
     #[arg(long, value_name = "CIDR")]
     subnet: Vec<Subnet>,
-    /// Gateway address in a subnet; the first address when absent
+    /// Gateway address of a subnet (default: its first address)
     #[arg(long, value_name = "IP")]
     gateway: Vec<IpAddr>,
-    /// Where addresses that nobody asked for by number come from; a part of a subnet
+    /// Allocate dynamic addresses only from this part of a subnet
     #[arg(long, value_name = "CIDR")]
     ip_range: Vec<IpNet>,
-    /// An address in use by a machine outside weft
+    /// Reserve an address for a device outside weft
     #[arg(long, value_name = "NAME=IP", value_parser = parse_aux)]
     aux_address: Vec<(String, IpAddr)>,
-    /// No way out: no egress, no names from outside
+    /// Block egress and external DNS resolution
     #[arg(long)]
     internal: bool,
-    /// Seal what goes between hosts; a host that cannot do so gets no endpoint in it
+    /// Encrypt traffic between hosts. Hosts without encryption support cannot attach containers
     #[arg(long)]
     encrypted: bool,
-    /// Add an IPv6 subnet where none is given
+    /// Allocate an IPv6 subnet, unless --subnet specifies one
     #[arg(long)]
     ipv6: bool,
-    /// A label of yours
+    /// Set a label on the network
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
     label: Vec<(String, String)>,
-    /// Whether its containers reach each other, not only what is outside; with false, `weft policy
-    /// allow` makes exceptions
+    /// Allow connections between containers (default: true). With --icc=false, add exceptions with
+    /// `weft policy allow`
     #[arg(long, value_name = "BOOL", default_missing_value = "true", num_args = 0..=1, require_equals = true)]
     icc: Option<bool>,
-    /// mtu=BYTES, multicast, encrypted, icc=BOOL, transient=BOOL (it ends when the engines that have it
-    /// have removed it and nothing uses it); of macvlan parent=INTERFACE and
-    /// macvlan_mode=bridge|private|vepa|passthru
+    /// Set a driver option: mtu=BYTES, multicast, encrypted, icc=BOOL or transient=BOOL. A
+    /// transient network is deleted once it is unused and every container engine has removed it.
+    /// macvlan also accepts parent=INTERFACE and macvlan_mode=bridge|private|vepa|passthru
     #[arg(long, short, value_name = "KEY[=VALUE]", value_parser = parse_option)]
     opt: Vec<(String, String)>,
 }
@@ -119,7 +120,7 @@ impl Network {
                 let rows = networks.iter().map(row).chain(predefined().map(row_of_predefined));
                 out.show(&all, |out| out.table(HEADINGS, rows))?;
             }
-            // As in Docker, inspect prints JSON whatever the format.
+            // As in Docker, `inspect` prints JSON regardless of `--format`.
             Command::Inspect { networks, verbose } => {
                 let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
                 let mut found = Vec::new();
@@ -148,7 +149,7 @@ impl Network {
 }
 
 impl Create {
-    /// Asks for the network at `path` of the API.
+    /// Creates the network by posting to the API route `path`.
     pub(super) async fn run(
         self,
         path: &str,
@@ -181,7 +182,8 @@ impl Create {
 const HEADINGS: [&str; 9] =
     ["NETWORK", "NAME", "DRIVER", "SCOPE", "VNI", "SUBNET", "ENCRYPTED", "ENDPOINTS", "STATE"];
 
-/// What there is without being made; `bridge` is made when it is first asked for.
+/// Returns the predefined networks missing from `networks`. The agent creates `bridge` on first
+/// use.
 fn predefined(networks: &[NetworkStatus]) -> impl Iterator<Item = &'static str> {
     let is_made = |name: &str| networks.iter().any(|status| status.network.name.as_str() == name);
     ["bridge", "host", "none"].into_iter().filter(move |name| !is_made(name))
@@ -213,7 +215,7 @@ fn row(status: &NetworkStatus) -> [String; 9] {
     ]
 }
 
-/// Collects pairs; a key that stands twice is a mistake that would lose one value.
+/// Collects key-value pairs into a map. Rejects duplicate keys, which would silently drop a value.
 pub(super) fn unique<V>(
     flag: &str,
     pairs: Vec<(String, V)>,
@@ -246,7 +248,8 @@ fn parse_driver(name: &str) -> Result<Driver, String> {
     }
 }
 
-/// Reads an option; a switch without a value is switched on, as in Docker (`-o encrypted`).
+/// Parses a driver option. As in Docker, a boolean option without a value is enabled (`-o
+/// encrypted`).
 fn parse_option(text: &str) -> Result<(String, String), String> {
     match text {
         "encrypted" | "multicast" => Ok((text.into(), String::new())),
@@ -260,7 +263,8 @@ fn parse_aux(text: &str) -> Result<(String, IpAddr), String> {
     Ok((name, ip))
 }
 
-/// Says what a network hides that has the name of a top-level domain.
+/// Warns if the network name is a top-level domain, because container names can then shadow public
+/// domains.
 fn note_public_domain(name: &Label) {
     if !weft_dns::is_top_level_domain(name.as_str()) {
         return;

@@ -2,29 +2,29 @@ use weft_model::Label;
 
 use super::{attach::EndpointOptions, container};
 
-/// What a command of `weft run` has around it.
+/// The network environment of a command started by `weft run`.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) enum NetworkMode {
-    /// A namespace of its own on networks, the first of which has its fixed addresses.
+    /// A new namespace attached to these networks. Static addresses apply to the first network.
     Networks(Vec<Membership>),
-    /// A namespace of its own, on no network.
+    /// A new namespace without any network.
     Nothing,
-    /// The host's network.
+    /// The host's network namespace.
     Host,
-    /// The network namespace of a container of this host.
+    /// The network namespace of a local container.
     Container(Label),
 }
 
 /// A network to attach to.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) struct Membership {
-    /// Name or id.
+    /// The network name or ID.
     pub(super) network: String,
     pub(super) gateway_priority: i32,
 }
 
 impl Membership {
-    /// Reads `NETWORK` or `NETWORK,gw-priority=N`, with Docker's `name=` before it or not.
+    /// Parses `NETWORK` or `NETWORK,gw-priority=N`, with Docker's optional `name=` prefix.
     fn read(value: &str) -> anyhow::Result<Self> {
         let (network, priority) = match value.split_once(',') {
             None => (value, None),
@@ -44,12 +44,12 @@ impl Membership {
 }
 
 impl NetworkMode {
-    /// Reads the values of `--network`.
+    /// Parses the values of `--network`.
     ///
     /// # Errors
     ///
-    /// What is no network stands beside others, or `options` ask something of it that only a network
-    /// has.
+    /// Fails if `host`, `none` or `container:NAME` is combined with another network, or with an
+    /// endpoint option.
     pub(super) fn read(values: &[String], options: &EndpointOptions) -> anyhow::Result<Self> {
         let other = values.iter().find_map(|value| Some((value, special(value)?)));
         let Some((value, other)) = other else {

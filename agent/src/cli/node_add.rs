@@ -16,34 +16,36 @@ use crate::{
     host::advertise::Advertise,
 };
 
-/// Bring other hosts into the cluster, over SSH
+/// Add hosts to the cluster over SSH
 ///
-/// Copies this program to each and installs it, joins the host, starts its agent, and waits until the agents
-/// hear each other. A host that has weft as a package keeps that; one that is a member already stays one.
+/// Installs this binary on each host, joins the host to the cluster, starts its agent and waits
+/// until it is reachable. A host that has the weft package keeps that version. A host that is
+/// already in a cluster stays in it.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft node add root@192.0.2.12 root@192.0.2.13")]
 pub(super) struct Add {
-    /// Where ssh is to log in; installing needs root there
+    /// SSH destinations. Installation requires root
     #[arg(required = true, value_name = "root@HOST")]
     targets: Vec<String>,
-    /// The name of a single host in the cluster; the first label of its own when absent
+    /// Node name, when adding a single host (default: its hostname up to the first dot)
     #[arg(long, value_name = "NODE")]
     name: Option<Label>,
-    /// The underlay address by which others reach a single host; that of its default route when absent
+    /// Underlay address, when adding a single host (default: the address of its default route)
     #[arg(long, value_name = "ADDR[:PORT]")]
     advertise: Option<Advertise>,
-    /// The program that logs in, with options, separated by blanks
+    /// SSH command, with options separated by spaces
     #[arg(long, value_name = "COMMAND", default_value = "ssh", env = "WEFT_SSH")]
     ssh: String,
 }
 
-/// How long the two agents may take to hear each other.
+/// The maximum time to wait for a new node to become alive.
 const HEARD: Duration = Duration::from_secs(30);
 const LOOK: Duration = Duration::from_millis(200);
 
-/// What runs on the other host. The token comes first, in a line, and then the program, so that neither a
-/// list of processes nor a file shows the token. `read` takes no byte more than the line.
+/// The script that runs on the remote host. Its standard input carries the token on one line,
+/// followed by the binary, so the token never appears in a process list or a file. `read` consumes
+/// only the first line.
 const REMOTE: &str = r#"set -eu
 PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 IFS= read -r token
@@ -103,7 +105,7 @@ impl Add {
         }
     }
 
-    /// Has the other host do its part; returns what it prints.
+    /// Runs the setup script on `target` and returns its standard output.
     fn over_ssh(&self, target: &str, input: &[u8]) -> anyhow::Result<Vec<u8>> {
         let mut words = self.ssh.split_whitespace();
         let ssh = words.next().context("--ssh is empty")?;
@@ -116,7 +118,7 @@ impl Add {
             .spawn()
             .with_context(|| format!("cannot run {ssh}"))?;
         let mut stdin = child.stdin.take().expect("it is piped");
-        // Who ends before it has read all of it has said why.
+        // Ignore write errors: if ssh exits early, it has already printed the reason.
         let _ = stdin.write_all(input);
         drop(stdin);
         let ended = child.wait_with_output().with_context(|| format!("{ssh} is lost"))?;
@@ -124,7 +126,8 @@ impl Add {
         Ok(ended.stdout)
     }
 
-    /// One text, which a shell reads there. Names and addresses have no characters that mean something to it.
+    /// Builds the command line for the remote shell. Node names and addresses contain no shell
+    /// metacharacters, so they need no quoting.
     fn remote_command(&self) -> String {
         let quoted = REMOTE.replace('\'', r"'\''");
         let mut command = format!("sh -c '{quoted}' weft");

@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 use super::{Client, client::encode, node_add, output::Output};
 use crate::api::types::{NodeLiveness, NodeStatus};
 
-/// List the nodes of the cluster
+/// List nodes (same as `weft node ls`)
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft nodes --format json")]
@@ -18,7 +18,7 @@ impl Nodes {
     }
 }
 
-/// List the nodes of the cluster, add some, or remove some for good
+/// Manage nodes
 #[derive(Args, Debug)]
 pub(super) struct Node {
     #[command(subcommand)]
@@ -27,20 +27,21 @@ pub(super) struct Node {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// List the nodes of the cluster
+    /// List nodes
     #[command(after_help = "Example:
   weft node ls")]
     Ls,
     Add(node_add::Add),
-    /// Remove nodes for good
+    /// Permanently remove one or more nodes
     ///
-    /// All others close their connections with them, drop their names and lend their addresses again.
-    /// A removed node cannot return: its host joins anew, as another node. Works where the authority's
-    /// key is, by default on the host that ran `weft init`, and on issuers (`weft issuer ls`).
+    /// The other nodes disconnect from a removed node, delete its DNS names and reclaim its
+    /// addresses. A removed host can only rejoin as a new node. Run this command on an issuer (see
+    /// `weft issuer ls`) or on the host that has the CA key, which by default is the host that
+    /// created the cluster.
     #[command(after_help = "Example:
   weft node rm h3")]
     Rm {
-        /// Names or ids, as `weft node ls` shows them
+        /// Node names or IDs, as shown by `weft node ls`
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
     },

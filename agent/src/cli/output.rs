@@ -1,4 +1,4 @@
-//! How answers are shown: tables for people, JSON for machines.
+//! Formats command output as tables or JSON.
 
 use std::{
     fmt,
@@ -16,7 +16,7 @@ pub(super) enum Format {
     Json,
 }
 
-/// Where the answers of a command go, and how they are shown there.
+/// The destination and format of a command's output.
 pub(super) struct Output<'a> {
     pub(super) format: Format,
     out: &'a mut dyn Write,
@@ -27,7 +27,7 @@ impl<'a> Output<'a> {
         Self { format, out }
     }
 
-    /// Shows `value` as JSON, or to people as `text` writes it.
+    /// Prints `value` as JSON, or calls `text` in table format.
     pub(super) fn show(
         &mut self,
         value: &impl Serialize,
@@ -39,7 +39,7 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Shows `value` as JSON, or to people in one line.
+    /// Prints `value` as JSON, or `line` in table format.
     pub(super) fn show_line(
         &mut self,
         value: &impl Serialize,
@@ -48,7 +48,7 @@ impl<'a> Output<'a> {
         self.show(value, |out| writeln!(out, "{line}"))
     }
 
-    /// Shows `all` as JSON, or as a table with a row for each.
+    /// Prints `all` as JSON, or as a table with one row per item.
     pub(super) fn show_all<T: Serialize, const N: usize>(
         &mut self,
         all: &[T],
@@ -64,7 +64,7 @@ impl<'a> Output<'a> {
         writeln!(self)
     }
 
-    /// Writes rows under upper-case headings, columns aligned, nothing drawn between them.
+    /// Writes a table with aligned columns and no borders.
     pub(super) fn table<const N: usize>(
         &mut self,
         headings: [&str; N],
@@ -95,7 +95,7 @@ impl Write for Output<'_> {
     }
 }
 
-/// Joins values with commas; a dash where there are none.
+/// Joins values with commas. Returns a dash for an empty list.
 pub(super) fn list<T: ToString>(values: impl IntoIterator<Item = T>) -> String {
     let texts: Vec<_> = values.into_iter().map(|value| value.to_string()).collect();
     match texts.is_empty() {

@@ -3,19 +3,19 @@ use clap::Args;
 use super::{Client, client::encode, output::Output, steps};
 use crate::api::types::Step;
 
-/// Show how far packets get to a host or a container
+/// Test connectivity to a node or container
 ///
-/// Looks at the host's agent, the underlay in both directions with packets as large as it takes, the
-/// networks that both hosts share, and the container itself. The exit code is 5 if something has failed.
+/// Checks the node's agent, the underlay in both directions with full-size packets, the networks
+/// that both nodes share, and the container itself. Exits with status 5 if a check fails.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft ping h2
   weft ping web --from db")]
 pub(super) struct Ping {
-    /// A host by name; a container by name, NAME.NETWORK or address
+    /// Node name, or a container's name, NAME.NETWORK or IP address
     #[arg(value_name = "HOST|CONTAINER")]
     target: String,
-    /// The container from which networks are tried, on any host; one of this host when absent
+    /// Source container, on any host (default: a container on this host)
     #[arg(long, value_name = "CONTAINER")]
     from: Option<String>,
 }

@@ -11,10 +11,11 @@ use super::{
 };
 use crate::api::types::PolicyStatus;
 
-/// Allow or deny connections between containers of a network
+/// Manage network policies
 ///
-/// What is denied does not pass, unless it is allowed as well. What no policy is about passes, and so
-/// do clients from outside the network. Connections that exist go on.
+/// Policies allow or deny connections between the containers of a network. An allow policy
+/// overrides a deny policy. Connections that match no policy are allowed, as are clients outside
+/// the network. Established connections are not affected.
 #[derive(Args, Debug)]
 pub(super) struct Policy {
     #[command(subcommand)]
@@ -23,30 +24,30 @@ pub(super) struct Policy {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Let connections through that are denied otherwise
+    /// Allow connections that would otherwise be denied
     #[command(after_help = "Example:
   weft policy deny app --to role=db
   weft policy allow app --from role=api --to role=db --port 5432")]
     Allow(Rule),
-    /// Refuse connections, unless they are allowed as well
+    /// Deny connections, unless an allow policy matches them
     #[command(after_help = "Example:
   weft policy deny app --from web --to db
   weft policy deny app                       # nobody connects to anybody, as with --icc=false")]
     Deny(Rule),
-    /// List the policies, with the packets that each has refused on this host
+    /// List policies and the packets that each has denied on this host
     #[command(after_help = "Example:
   weft policy ls
   weft policy ls app")]
     Ls {
-        /// Those of all networks if none is given
+        /// Network name or ID (default: all networks)
         network: Option<String>,
     },
-    /// Remove policies
+    /// Remove one or more policies
     #[command(after_help = "Example:
   weft policy rm app deny-1b9d2c07")]
     Rm {
         network: String,
-        /// As `weft policy ls` shows them
+        /// Policy names, as shown by `weft policy ls`
         #[arg(required = true, value_name = "POLICY")]
         policies: Vec<Label>,
     },
@@ -54,16 +55,16 @@ enum Command {
 
 #[derive(Args, Debug)]
 struct Rule {
-    /// A network's name or id
+    /// Network name or ID
     network: String,
-    /// Containers that connect: by a label, or by their name or their service's; by all that is given,
-    /// or all containers
+    /// Select source containers by label, container name or service name. All selectors must match
+    /// (default: all containers)
     #[arg(long, value_name = "KEY=VALUE|NAME")]
     from: Vec<String>,
-    /// Containers that they connect to
+    /// Select destination containers, in the same way as --from
     #[arg(long, value_name = "KEY=VALUE|NAME")]
     to: Vec<String>,
-    /// A port of theirs; every port and protocol if none is given
+    /// Destination port (default: all ports and protocols)
     #[arg(long, value_name = "PORT[/udp]", value_parser = port)]
     port: Vec<PolicyPort>,
 }

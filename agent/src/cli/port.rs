@@ -7,16 +7,16 @@ use super::{Client, Format, client::encode, grammar, output::Output};
 use crate::api::types::PublishedPort;
 use weft_control::projection::host_ports;
 
-/// List the ports of this host that lead to a container
+/// List a container's published ports
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft port web
   weft port web 80/tcp")]
 pub(super) struct Port {
-    /// A container of this host, by name or id
+    /// Name or ID of a container on this host
     #[arg(value_name = "CONTAINER")]
     container: String,
-    /// Only what leads to this port of the container
+    /// Show only the mappings of this container port
     #[arg(value_name = "PORT[/udp]", value_parser = grammar::service_port)]
     port: Option<ServicePort>,
 }
@@ -43,7 +43,7 @@ impl Port {
             for at in host_ports(host_ip, protocol, host_port) {
                 let at = SocketAddr::new(at.address(), host_port);
                 match self.port {
-                    // As docker port does: with a port asked for, what it is is known.
+                    // Like `docker port`, omit the container port if it was an argument.
                     Some(_) => writeln!(out, "{at}")?,
                     None => writeln!(out, "{container_port}/{protocol} -> {at}")?,
                 }

@@ -11,15 +11,18 @@ use super::{
 };
 use crate::api::types::{EndpointStatus, NodeStatus};
 
-/// List the endpoints of the cluster, and what `weft run` has put on no network of its own here
+/// List containers on all hosts
+///
+/// Shows one row per endpoint. Also lists local commands started by `weft run` with --network host,
+/// none or container:NAME.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft ps --network app")]
 pub(super) struct Ps {
-    /// Only those of this network
+    /// Filter by network name or ID
     #[arg(long, value_name = "NETWORK")]
     network: Option<String>,
-    /// Only those of this node
+    /// Filter by node name or ID
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
 }
@@ -79,7 +82,7 @@ fn row_of_other((other, node): &(Unattached, NodeStatus)) -> [String; 7] {
     ["-".into(), name, network, "-".into(), "-".into(), node.name.to_string(), "up".into()]
 }
 
-/// As an endpoint, as far as it is one.
+/// Formats an unattached command with the endpoint fields that apply to it.
 fn described((other, node): &(Unattached, NodeStatus)) -> Value {
     json!({
         "name": other.name,

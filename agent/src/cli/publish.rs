@@ -12,43 +12,45 @@ use super::{
 };
 use crate::api::types::ServiceStatus;
 
-/// Open a port of the hosts that leads to a service, or to the containers of a name
+/// Publish a service's port on the hosts
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft publish web 80 --port 8080
   weft publish dns 53 --protocol udp --mode host
   weft publish web 443 --source snat --host-ip 192.0.2.10")]
 pub(super) struct Publish {
-    /// A service; one that nobody has declared is declared, without a virtual address
+    /// Service or container name. If the service does not exist, it is created without a VIP
     #[arg(value_name = "SERVICE")]
     service: Label,
-    /// The port of its containers
+    /// Container port
     #[arg(value_name = "TARGET", value_parser = grammar::number)]
     target: NonZeroU16,
-    /// The port of the hosts; the same if it is not given
+    /// Host port (default: the container port)
     #[arg(long, value_name = "PORT", value_parser = grammar::number)]
     port: Option<NonZeroU16>,
-    /// Where more than one network has such a service
+    /// Network name or ID. Required if the service exists on several networks
     #[arg(long, value_name = "NETWORK")]
     network: Option<String>,
     #[arg(long, value_name = "tcp|udp", default_value = "tcp", value_parser = grammar::protocol)]
     protocol: Protocol,
-    /// ingress: every host, for containers of any host; host: hosts with such a container, for theirs
+    /// Publish mode. `ingress` listens on every host and routes to all backends. `host` listens
+    /// only on hosts with a backend and routes to local backends
     #[arg(long, value_name = "ingress|host", default_value = "ingress", value_parser = grammar::mode)]
     mode: PublishMode,
-    /// The one address of the hosts at which it is; 0.0.0.0 and :: stand for all of a family
+    /// Host address to listen on. 0.0.0.0 and :: select all addresses of one family
     #[arg(long, value_name = "IP", value_parser = grammar::address)]
     host_ip: Option<IpAddr>,
-    /// What source address containers see: preserve (the client's), snat (the gateway's), local (the
-    /// client's, and only hosts with such a container accept)
+    /// Source address that backends see. `preserve` keeps the client's address. `snat` uses the
+    /// gateway's address. `local` keeps the client's address and accepts connections only on hosts
+    /// with a backend
     #[arg(long, value_name = "preserve|snat|local", default_value = "preserve", value_parser = grammar::source)]
     source: Source,
-    /// Tell containers the client's address in front of what it says
+    /// Send the client's address to backends in a PROXY protocol header
     #[arg(long, value_name = "v2", value_parser = grammar::proxy_protocol)]
     proxy_protocol: Option<bool>,
 }
 
-/// Close a published port
+/// Stop publishing a service's port
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft unpublish web 80
@@ -56,13 +58,13 @@ pub(super) struct Publish {
 pub(super) struct Unpublish {
     #[arg(value_name = "SERVICE")]
     service: Label,
-    /// The port of its containers
+    /// Container port
     #[arg(value_name = "TARGET", value_parser = grammar::number)]
     target: NonZeroU16,
-    /// Only this port of the hosts
+    /// Unpublish only this host port
     #[arg(long, value_name = "PORT", value_parser = grammar::number)]
     port: Option<NonZeroU16>,
-    /// Where more than one network has such a service
+    /// Network name or ID. Required if the service exists on several networks
     #[arg(long, value_name = "NETWORK")]
     network: Option<String>,
     #[arg(long, value_name = "tcp|udp", default_value = "tcp", value_parser = grammar::protocol)]

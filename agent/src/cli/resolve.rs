@@ -7,16 +7,16 @@ use super::{
 };
 use crate::api::types::{Resolved, ResolvedAddress};
 
-/// Look a name up as a container would
+/// Resolve a name as a container would
 ///
-/// Fails with exit code 1 where the name has no address.
+/// Exits with status 1 if the name has no address.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft resolve web --network app")]
 pub(super) struct Resolve {
-    /// A container's name, alias, service or short id
+    /// Container name, alias, service name or short ID
     name: String,
-    /// Ask as a container of this network; of every network when absent
+    /// Resolve on this network (default: all networks)
     #[arg(long, value_name = "NETWORK")]
     network: Option<String>,
 }

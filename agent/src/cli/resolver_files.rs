@@ -1,4 +1,4 @@
-//! What a command of `weft run` reads in `/etc/resolv.conf` and `/etc/hosts`.
+//! Generates `/etc/resolv.conf` and `/etc/hosts` for `weft run`.
 
 use std::{
     net::{IpAddr, SocketAddr, ToSocketAddrs},
@@ -16,19 +16,21 @@ use crate::{
     host::sandbox,
 };
 
-/// How a command finds names, as with `docker run`.
+/// The DNS flags of `weft run`, modelled on `docker run`.
 #[derive(Args, Clone, Debug, Default)]
 pub(super) struct ResolverOptions {
-    /// A server for names that are not the cluster's, instead of the host's; it is asked from inside
+    /// DNS server for external names, queried from inside the container (default: the host's
+    /// servers)
     #[arg(long, value_name = "IP[:PORT]", value_parser = server)]
     dns: Vec<SocketAddr>,
-    /// A domain to look for short names in, instead of the host's; "." for none
+    /// DNS search domain, or "." for none (default: the cluster's domain and the host's search
+    /// domains)
     #[arg(long, value_name = "DOMAIN")]
     dns_search: Vec<String>,
-    /// A name for /etc/hosts; host-gateway stands for the address of this host
+    /// Add an entry to /etc/hosts. Use host-gateway as the IP for this host's address
     #[arg(long, value_name = "NAME:IP")]
     add_host: Vec<KnownHost>,
-    /// The host name; that of --name unless given
+    /// Container hostname (default: the value of --name)
     #[arg(long, value_name = "NAME")]
     hostname: Option<DnsName>,
 }
@@ -38,7 +40,7 @@ impl ResolverOptions {
         self.hostname.as_ref().map_or_else(|| name.to_string(), ToString::to_string)
     }
 
-    /// The first option that only a container on a network can have.
+    /// Returns the first supplied flag that requires a network.
     pub(super) fn first_of_network(&self) -> Option<&'static str> {
         let given = [
             ("--dns", !self.dns.is_empty()),
@@ -48,17 +50,17 @@ impl ResolverOptions {
         given.into_iter().find(|(_, is_given)| *is_given).map(|(option, _)| option)
     }
 
-    /// The label by which the agent learns which servers to ask.
+    /// Returns the endpoint label that passes the `--dns` servers to the agent.
     pub(super) fn label(&self) -> Option<(String, String)> {
         let servers: Vec<String> = self.dns.iter().map(ToString::to_string).collect();
         (!servers.is_empty()).then(|| (DNS_LABEL.to_owned(), servers.join(",")))
     }
 
-    /// Puts both files over the host's, for this process and its children.
+    /// Mounts the generated files over the host's, for this process and its children.
     ///
     /// # Errors
     ///
-    /// A file cannot be covered, or there is no address of this host for `host-gateway`.
+    /// Fails if a mount fails or `host-gateway` cannot be resolved.
     pub(super) fn apply(&self, host: &HostFiles, attached: &[Attached]) -> anyhow::Result<()> {
         sandbox::hide_name_services()?;
         sandbox::cover(RESOLV_CONF, &self.resolv_conf(host, attached))?;
@@ -69,9 +71,10 @@ impl ResolverOptions {
         Ok(sandbox::cover(HOSTS, &self.hosts(attached, gateway))?)
     }
 
-    /// Short names are the cluster's first, and only then looked for in other domains: there may be a
-    /// server that answers whatever is asked there. The cluster's domain is among them for resolvers that
-    /// ask for no name of one label, such as systemd-resolved.
+    /// Generates `resolv.conf`. With `ndots:0`, short names are resolved in the cluster before the
+    /// search domains, where a wildcard record could match them. The search list includes the
+    /// cluster's domain for resolvers that never send single-label queries, such as
+    /// systemd-resolved.
     fn resolv_conf(&self, host: &HostFiles, attached: &[Attached]) -> String {
         let mut resolvers: Vec<IpAddr> = Vec::new();
         for resolver in attached.iter().flat_map(|attached| &attached.resolvers) {
@@ -84,7 +87,7 @@ impl ResolverOptions {
             true => own.iter().chain(&host.search).collect(),
             false => self.dns_search.iter().filter(|domain| *domain != ".").collect(),
         };
-        // Of such a file three servers at most are read (resolv.conf(5)).
+        // libc reads at most three name servers (resolv.conf(5)).
         let servers = resolvers.iter().take(3).map(|resolver| format!("nameserver {resolver}\n"));
         let rest = match search.is_empty() {
             true => "options attempts:3\n".to_owned(),
@@ -117,25 +120,25 @@ impl ResolverOptions {
     }
 }
 
-/// What of the host's own files counts for its containers.
+/// The host's resolver settings that containers inherit.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HostFiles {
     search: Vec<String>,
 }
 
 impl HostFiles {
-    /// Reads them, as long as they are still to be seen.
+    /// Reads the host's `resolv.conf`. Must run before the generated file is mounted over it.
     pub(super) fn read() -> Self {
         let text = std::fs::read_to_string(RESOLV_CONF).unwrap_or_default();
         Self { search: resolv_conf::parse(&text, |_| None).search }
     }
 }
 
-/// `NAME:IP`, `NAME=IP` or `NAME:host-gateway`.
+/// A value of `--add-host`: `NAME:IP`, `NAME=IP` or `NAME:host-gateway`.
 #[derive(Clone, Debug, Eq, PartialEq)]
 struct KnownHost {
     name: DnsName,
-    /// That of this host if absent.
+    /// The address, or `None` for `host-gateway`.
     address: Option<IpAddr>,
 }
 
@@ -158,7 +161,8 @@ fn server(text: &str) -> Result<SocketAddr, String> {
     server_address(text).ok_or_else(|| format!("{text:?} is no IP address, with a port or without"))
 }
 
-/// Asks the agent, by the files that are in place already.
+/// Resolves the host's address through the agent's DNS server. The generated `resolv.conf` must
+/// already be mounted.
 fn host_address(attached: &[Attached]) -> anyhow::Result<IpAddr> {
     let domain = attached.first().map(|attached| &attached.domain);
     let name = format!("host.{}", domain.context("host-gateway needs a network")?);

@@ -26,38 +26,38 @@ use crate::{
     host::sandbox,
 };
 
-/// Run a command in a namespace of its own, attached to networks
+/// Run a command in a new network namespace
 ///
-/// The command sees only its networks; names are resolved by weft. It ends as any process does,
-/// and its endpoints with it.
+/// The command sees only the networks that you attach, and uses weft for DNS. Its endpoints are
+/// removed when it exits.
 ///
-/// In the place of a network may stand: host, for the host's own network; none, for a namespace
-/// without any; container:NAME, for the namespace of a container of this host, which it then shares.
+/// --network also accepts `host` for the host's network, `none` for no network, and
+/// `container:NAME` to share the namespace of a local container.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft run --network app --name web -d -- python3 -m http.server 80
   weft run --network app --network db --name worker -- ./worker
   weft run --network container:web --name debug -- tcpdump -i eth0")]
 pub(super) struct Run {
-    /// A network to attach to; the first one has the fixed addresses. The one of the highest
-    /// priority gives the default route (0 unless given; of equals the first)
+    /// Attach to a network. Static addresses apply to the first network. The network with the
+    /// highest gw-priority (default: 0) provides the default route, and the first one wins a tie
     #[arg(long, value_name = "NETWORK[,gw-priority=N]|host|none|container:NAME", required = true)]
     network: Vec<String>,
     #[command(flatten)]
     endpoint: EndpointOptions,
     #[command(flatten)]
     resolver: ResolverOptions,
-    /// Leave it in the background and print its process id
+    /// Run in the background and print the process ID
     #[arg(long, short)]
     detach: bool,
-    /// How long it may finish its work when it is told to end, before it is: a number and ms, s or m;
-    /// 0 for not at all. Unless given, 10s if it is of a service, else 0
+    /// Maximum time to drain connections before passing SIGTERM or SIGINT to the command, or 0 to
+    /// disable draining (default: 10s for a service backend, otherwise 0)
     #[arg(long, value_name = "TIME", value_parser = duration::parse)]
     drain_timeout: Option<Duration>,
-    /// Is the command's half of a run that drains
+    /// Internal: run as the child of the supervisor with this process ID
     #[arg(long, hide = true)]
     supervised_by: Option<u32>,
-    /// Is the background half of `--detach`
+    /// Internal: run as the background process of `--detach`
     #[arg(long, hide = true)]
     background: bool,
     #[arg(required = true, last = true, value_name = "COMMAND")]
@@ -74,7 +74,8 @@ impl Run {
         }
     }
 
-    /// Turns this process into the command. Returns only upon failure.
+    /// Sets up the namespace and executes the command in place of this process. Returns only on
+    /// failure.
     fn become_command(mut self, agent: &Client) -> anyhow::Result<()> {
         let name = self.endpoint.name.clone();
         let hostname = self.resolver.hostname(&name);
@@ -121,7 +122,8 @@ impl Run {
                 let container = super::wait(container::find(agent, &name))?;
                 sandbox::enter_shared(&container.namespace, &hostname)?;
                 self.resolver.apply(&host, &container.endpoints)?;
-                // The endpoints are the container's, and stay.
+                // The endpoints belong to the other container, so they must not be detached on
+                // exit.
                 Vec::new()
             }
         };
@@ -133,7 +135,8 @@ impl Run {
             let endpoints = attached.iter().map(|attached| attached.endpoint.id).collect();
             let command = Supervised { name: &name, command: &self.command };
             let ended = supervisor::supervise(agent, &endpoints, drain_timeout, &command);
-            // If there is no agent now, the next one will notice that the namespace has ended.
+            // If the agent is down, it removes the endpoints at its next start, because the
+            // namespace is gone.
             let _ = super::wait(detach_all(agent, &attached));
             std::process::exit(ended?);
         }
@@ -147,8 +150,8 @@ impl Run {
     }
 }
 
-/// Refuses a command that is not there before anything is made for it: once it is in the background
-/// nobody would hear of that.
+/// Checks that the executable exists before creating any endpoint. With `--detach`, a later `exec`
+/// failure could not be reported.
 fn refuse_missing(command: &[OsString]) -> anyhow::Result<()> {
     let program = Path::new(command.first().expect("clap requires a command"));
     let is_program = |path: &Path| access(path, AccessFlags::X_OK).is_ok() && path.is_file();
@@ -164,14 +167,14 @@ fn refuse_missing(command: &[OsString]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Where notes of commands without an endpoint are, beside the agent's socket.
+/// The directory, next to the agent's socket, that records running commands without an endpoint.
 pub(super) const UNATTACHED: &str = "unattached";
 
-/// What the background half says when its endpoints are attached.
+/// The message that the background process sends to its parent once its endpoints are attached.
 const ATTACHED: &[u8] = b"attached\n";
 
-/// Starts this program again without `--detach`, waits until it says that its endpoints are attached, and
-/// prints its process id. Where it ends without a word, this process ends as it did.
+/// Re-executes weft without `--detach`, waits until the child has attached its endpoints, and
+/// prints the child's process ID. If the child exits first, exits with the child's status.
 fn start_in_background(out: &mut impl Write) -> anyhow::Result<()> {
     let mut arguments: Vec<_> = std::env::args_os().skip(1).collect();
     let end = arguments.iter().position(|a| a == "--").unwrap_or(arguments.len());
@@ -223,8 +226,8 @@ async fn attach_all(
     }
 }
 
-/// Takes back what was attached. The agent would notice the end of the namespace too; this is
-/// quicker.
+/// Detaches the endpoints immediately, without waiting for the agent to detect that the namespace
+/// is gone.
 async fn detach_all(agent: &Client, attached: &[Attached]) -> anyhow::Result<()> {
     for endpoint in attached {
         let id = endpoint.endpoint.id.to_string();
@@ -233,5 +236,5 @@ async fn detach_all(agent: &Client, attached: &[Attached]) -> anyhow::Result<()>
     Ok(())
 }
 
-/// How long the work of a service may take to end.
+/// The default drain timeout for a service backend.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);

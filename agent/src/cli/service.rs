@@ -15,7 +15,10 @@ use crate::api::types::{
     BackendStatus, CreateService, PublicationStatus, ServiceMode, ServiceStatus, UpdateService, Vip,
 };
 
-/// Declare services: one name, and virtual address, for the containers that serve it
+/// Manage services
+///
+/// A service gives a group of containers one DNS name and, optionally, a load-balanced virtual IP
+/// address (VIP).
 #[derive(Args, Debug)]
 pub(super) struct Service {
     #[command(subcommand)]
@@ -25,47 +28,51 @@ pub(super) struct Service {
 #[derive(Debug, Subcommand)]
 enum Command {
     Create(Box<Create>),
-    /// List the services of all networks, those that containers imply among them
+    /// List services, including those implied by container labels
     #[command(after_help = "Example:
   weft service ls --network app")]
     Ls {
-        /// Only those of this network
+        /// Filter by network name or ID
         #[arg(long, value_name = "NETWORK")]
         network: Option<String>,
     },
-    /// Show services with their backends and published ports
+    /// Show details of one or more services
     ///
-    /// For each published port, which source address backends see, and why; for each backend its
-    /// host, its health, its share and its connections.
+    /// For each published port, shows which source address backends see and why. For each backend,
+    /// shows its node, health, weight and connection count.
     #[command(after_help = "Example:
   weft service inspect web
   weft service inspect web --network app --format json")]
     Inspect {
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<Label>,
-        /// Where more than one network has a service of that name
+        /// Network name or ID. Required if the service exists on several networks
         #[arg(long, value_name = "NETWORK")]
         network: Option<String>,
     },
     Update(Box<Update>),
-    /// Remove services; their containers go on, and names resolve to the containers again
+    /// Remove one or more services
+    ///
+    /// The containers keep running, and the service name resolves directly to their addresses
+    /// again.
     #[command(after_help = "Example:
   weft service rm web")]
     Rm {
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<Label>,
-        /// Where more than one network has a service of that name
+        /// Network name or ID. Required if the service exists on several networks
         #[arg(long, value_name = "NETWORK")]
         network: Option<String>,
     },
 }
 
-/// Declare a service of a network
+/// Create a service
 ///
-/// Its backends are the containers that say so (weft run --service, the label weft.service, a
-/// service of compose), and those without such a word that are called like it.
+/// Containers become backends through `weft run --service`, the weft.service label or their Compose
+/// service name. A container with none of these is a backend if it has the same name as the
+/// service.
 ///
-/// Of a service that is declared already, what is named is changed, and the rest stays.
+/// If the service already exists, the command updates only the settings that you specify.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft service create web --network app
@@ -73,39 +80,41 @@ enum Command {
   weft service create db --network app --vip none
   weft service create dns --network app --port 53/udp --port 53 --affinity 10m")]
 struct Create {
-    /// Letters, digits, hyphens and underscores; the first is a letter or digit
+    /// Service name: letters, digits, hyphens and underscores, starting with a letter or digit
     name: Label,
     #[arg(long, value_name = "NETWORK")]
     network: String,
-    /// The virtual address: auto (unless given), none (the name resolves to the backends), or one a
-    /// family
+    /// Virtual IP address: auto, none, or one address per family (default: auto). With none, the
+    /// name resolves directly to the backends
     #[arg(long, value_name = "auto|none|IP[,IP]", value_parser = grammar::vip)]
     vip: Option<Vip>,
-    /// A port of the virtual address, and the backends' if it is another; every TCP and UDP port,
-    /// unchanged, if none is given
+    /// Forward a VIP port to a backend port (default: all TCP and UDP ports, unchanged)
     #[arg(long, value_name = "PORT[:TARGET][/udp]", value_parser = grammar::service_port)]
     port: Vec<ServicePort>,
-    /// How connections are spread: hash (every host chooses alike, unless given) or random
+    /// Load balancing method (default: hash). With hash, every host picks the same backend for a
+    /// connection
     #[arg(long, value_name = "hash|random", value_parser = grammar::spread)]
     spread: Option<Spread>,
-    /// How long a client address keeps its backend after its last connection
+    /// Keep a client address on the same backend for this long after its last connection
     #[arg(long, value_name = "TIME", value_parser = duration::seconds)]
     affinity: Option<u32>,
     #[command(flatten)]
     check: CheckOptions,
-    /// How long a connection may go without an answer while the backend's host is silent, before it is
-    /// reset: 5s unless given, 0 for ever
+    /// Reset a connection that gets no response for this long while its backend's host is
+    /// unreachable, or 0 to never reset (default: 5s)
     #[arg(long, value_name = "TIME", value_parser = duration::seconds)]
     reset_after: Option<u32>,
-    /// A port of hosts that leads to it: [PORT:]TARGET[/udp], or published=…,target=…,mode=host,…
+    /// Publish a port on the hosts: [PORT:]TARGET[/udp] or published=…,target=…,mode=host,…
     #[arg(long, short, value_name = "PORT", value_parser = grammar::publication)]
     publish: Vec<Publication>,
-    /// A label of yours
+    /// Set a label on the service
     #[arg(long, short, value_name = "KEY=VALUE", value_parser = parse_pair)]
     label: Vec<(String, String)>,
 }
 
-/// Change a service; what is not named stays as it is
+/// Update a service
+///
+/// Settings that you do not specify keep their current values.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft service update web --check tcp:8080 --check-interval 2s
@@ -113,34 +122,36 @@ struct Create {
   weft service update web --publish-add 8443:443 --label-rm canary")]
 struct Update {
     name: Label,
-    /// Where more than one network has a service of that name
+    /// Network name or ID. Required if the service exists on several networks
     #[arg(long, value_name = "NETWORK")]
     network: Option<String>,
-    /// auto, none, or one a family
+    /// Virtual IP address: auto, none, or one address per family
     #[arg(long, value_name = "auto|none|IP[,IP]", value_parser = grammar::vip)]
     vip: Option<Vip>,
-    /// The ports that take the place of all
+    /// Replace the list of forwarded VIP ports
     #[arg(long, value_name = "PORT[:TARGET][/udp]", value_parser = grammar::service_port, conflicts_with = "every_port")]
     port: Vec<ServicePort>,
-    /// Translate every port again, instead of some
+    /// Forward all TCP and UDP ports, unchanged
     #[arg(long)]
     every_port: bool,
     #[arg(long, value_name = "hash|random", value_parser = grammar::spread)]
     spread: Option<Spread>,
-    /// 0 ends it
+    /// Keep a client address on the same backend for this long after its last connection, or 0 to
+    /// disable affinity
     #[arg(long, value_name = "TIME", value_parser = duration::seconds)]
     affinity: Option<u32>,
     #[command(flatten)]
     check: CheckOptions,
-    /// How long a connection may go without an answer while the backend's host is silent; 0 for ever
+    /// Reset a connection that gets no response for this long while its backend's host is
+    /// unreachable, or 0 to never reset
     #[arg(long, value_name = "TIME", value_parser = duration::seconds)]
     reset_after: Option<u32>,
-    /// Let every backend count as healthy
+    /// Remove the health check and treat every backend as healthy
     #[arg(long, conflicts_with = "check")]
     no_check: bool,
     #[arg(long, value_name = "PORT", value_parser = grammar::publication)]
     publish_add: Vec<Publication>,
-    /// The containers' port of what is no longer to be published
+    /// Stop publishing this container port
     #[arg(long, value_name = "TARGET[/udp]", value_parser = grammar::service_port)]
     publish_rm: Vec<ServicePort>,
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
@@ -183,10 +194,10 @@ impl Service {
 }
 
 impl Create {
-    /// Declares the service, or changes the one that there is.
+    /// Creates the service, or updates it if it exists.
     async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let before = agent.get::<ServiceStatus>(&path(&self.name, Some(&self.network))).await;
-        // One that containers imply is nobody's.
+        // An implied service has no stored definition to update.
         if let Ok(before) = before
             && before.mode != ServiceMode::Implied
         {
@@ -266,7 +277,7 @@ impl Update {
             );
         }
         let published_changes = !(self.publish_rm.is_empty() && self.publish_add.is_empty());
-        // The very same once more is no change.
+        // Adding a port that is already published with identical settings is a no-op.
         let known = kept.clone();
         kept.extend(self.publish_add.iter().filter(|its| !known.contains(its)));
         let mut labels = before.labels.clone();
@@ -295,13 +306,13 @@ impl Update {
     }
 }
 
-/// Where a service is in the API.
+/// Returns the API path of a service.
 pub(super) fn path(service: &Label, network: Option<&str>) -> String {
     let network = network.map(|network| format!("?network={}", encode(network)));
     format!("/v1/services/{service}{}", network.unwrap_or_default())
 }
 
-/// Prints what there is to say after a change: the name and its virtual addresses.
+/// Prints a service's name, network and VIPs after a change.
 pub(super) fn acknowledge(status: &ServiceStatus, out: &mut Output<'_>) -> anyhow::Result<()> {
     let addresses = status.vips.iter().map(|ip| format!(" {ip}")).collect::<String>();
     Ok(out.show_line(status, format_args!("{} on {}{addresses}", status.name, status.network))?)
@@ -335,7 +346,7 @@ fn port(port: &ServicePort) -> String {
     }
 }
 
-/// In Docker's shape: `*:8080->80/tcp`.
+/// Formats a published port as Docker does: `*:8080->80/tcp`.
 fn published(its: &Publication) -> String {
     let ip = its.host_ip.map_or_else(|| "*".into(), |ip| ip.to_string());
     let mode = match its.mode {

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_comes_from_a_file_so_that_no_other_user_reads_it() {
+    fn token_is_read_from_file() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "no token\n").unwrap();
         let path = file.path().to_str().unwrap();

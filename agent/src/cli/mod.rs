@@ -239,12 +239,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_well_formed() {
+    fn clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn every_command_teaches_with_an_example() {
+    fn every_command_has_an_example() {
         fn check(command: &clap::Command) {
             for sub in command.get_subcommands().filter(|sub| sub.get_name() != "help") {
                 let help = sub.get_after_help().map(ToString::to_string).unwrap_or_default();

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_network_stands_alone_and_has_no_endpoint() {
+    fn special_modes_reject_networks_and_endpoint_options() {
         let network = |name: &str, gateway_priority| Membership {
             network: name.to_owned(),
             gateway_priority,

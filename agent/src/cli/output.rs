@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_is_aligned_columns_without_rules() {
+    fn table_aligns_columns_without_borders() {
         let mut out = Vec::new();
         let rows = [["web".into(), "10.0.0.2".into()], ["database".into(), list::<String>([])]];
         Output::new(Format::Table, &mut out).table(["NAME", "ADDRESS"], rows).unwrap();

@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_is_read_as_it_is_shown() {
+    fn selector_round_trips() {
         let read = |texts: &[&str]| {
             selector("--to", &texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>())
         };

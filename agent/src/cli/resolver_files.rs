@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_knows_its_own_name_and_those_that_it_is_given() {
+    fn hosts_file_lists_own_and_added_names() {
         let known = ["files:10.0.0.9", "six=[fd00::9]", "host:host-gateway"];
         let options = ResolverOptions {
             add_host: known.iter().map(|text| text.parse().unwrap()).collect(),
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn short_names_are_the_clusters_before_they_are_the_hosts_domains() {
+    fn cluster_domain_is_searched_first() {
         let text = |search: &[&str], given: &[&str]| {
             let own = |list: &[&str]| list.iter().map(ToString::to_string).collect();
             let options = ResolverOptions { dns_search: own(given), ..ResolverOptions::default() };

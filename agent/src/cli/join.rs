@@ -63,7 +63,7 @@ impl Join {
 
     pub(super) async fn run(self, out: &mut impl Write) -> anyhow::Result<()> {
         self.join(out).await?;
-        writeln!(out, "start the agent")?;
+        writeln!(out, "Next, start the agent.")?;
         Ok(())
     }
 
@@ -73,7 +73,7 @@ impl Join {
         let NodeOptions { name, advertise, state_dir } = self.node;
         let name: Label = name.map_or_else(host_label, Ok)?;
         let joining = join::join(&token, &state_dir, name, advertise);
-        let identity = progress::show("asking the cluster", joining).await?;
+        let identity = progress::show("joining the cluster", joining).await?;
         if let Some(advertise) = advertise {
             advertise.save(&state_dir)?;
         }
@@ -86,12 +86,13 @@ impl Join {
         let text = match (&self.token, &self.token_file) {
             (Some(TokenArgument::Given(token)), _) => return Ok(token.clone()),
             (None, Some(path)) => read_input(path)
-                .with_context(|| format!("cannot read the token from {}", path.display()))?,
-            (Some(TokenArgument::Stdin), _) | (None, None) => {
-                read_input(Path::new("-")).context("cannot read the token")?
-            }
+                .with_context(|| format!("cannot read the join token from {}", path.display()))?,
+            (Some(TokenArgument::Stdin), _) | (None, None) => read_input(Path::new("-"))
+                .context("cannot read the join token from standard input")?,
         };
-        text.trim().parse().context("this is no join token: give what weft token create printed")
+        text.trim()
+            .parse()
+            .context("invalid join token (expected the output of `weft token create`)")
     }
 }
 
@@ -108,10 +109,10 @@ impl FromStr for TokenArgument {
 
 /// Returns the hostname up to the first dot.
 pub(super) fn host_label() -> anyhow::Result<Label> {
-    let name = nix::unistd::gethostname().context("cannot read the host's name")?;
+    let name = nix::unistd::gethostname().context("cannot read the hostname")?;
     let name = name.to_string_lossy();
     let first = name.split('.').next().unwrap_or_default();
-    first.parse().context("the host's name does not fit: give one with --name")
+    first.parse().context("the hostname is not a valid node name (set one with --name)")
 }
 
 #[cfg(test)]

@@ -74,13 +74,12 @@ use crate::{
 /// to form a cluster, then create networks and attach containers to them.
 #[derive(Debug, Parser)]
 #[command(name = "weft", version = VERSION, max_term_width = 100)]
-#[command(after_help = "Example, on two hosts:
-  h1# weft init && systemctl start weft
-  h1# weft token create
-  h2# weft join weft1-… && systemctl start weft
-  h1# weft network create app
-  h1# weft run --network app --name web -d -- nginx -g 'daemon off;'
-  h2# weft run --network app --name client -- curl http://web/")]
+#[command(after_help = "Examples:
+  h1# weft up
+  h2# ssh h1 weft token create | weft up --token-file -
+  h1# weft network create appnet
+  h1# weft run --network appnet --name web -d -- nginx -g 'daemon off;'
+  h2# weft run --network appnet --name client -- curl http://web/")]
 pub struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -160,7 +159,7 @@ impl Cli {
             // The command has already printed the findings.
             Err(error) if error.is::<status::Unwell>() => ExitCode::from(5),
             Err(error) => {
-                #[expect(clippy::print_stderr, reason = "errors of commands belong there")]
+                #[expect(clippy::print_stderr, reason = "command errors go to standard error")]
                 {
                     eprintln!("weft: {}", Chain(error.as_ref()));
                 }

@@ -222,7 +222,7 @@ pub(super) fn unique<V>(
 ) -> anyhow::Result<BTreeMap<String, V>> {
     let mut map = BTreeMap::new();
     for (key, value) in pairs {
-        anyhow::ensure!(!map.contains_key(&key), "{flag} {key} is given twice; give it once");
+        anyhow::ensure!(!map.contains_key(&key), "{flag} {key} is specified more than once");
         map.insert(key, value);
     }
     Ok(map)
@@ -231,7 +231,7 @@ pub(super) fn unique<V>(
 pub(super) fn parse_pair(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.into(), value.into())),
-        _ => Err("give KEY=VALUE".into()),
+        _ => Err("expected KEY=VALUE".into()),
     }
 }
 
@@ -241,10 +241,12 @@ fn parse_driver(name: &str) -> Result<Driver, String> {
         "bridge" => Ok(Driver::Bridge),
         "macvlan" => Ok(Driver::Macvlan),
         "host" | "none" | "null" => {
-            Err("it is predefined: weft run --network host, or --network none".into())
+            Err("this network is predefined and cannot be created; use `weft run --network host` \
+             or `--network none`"
+                .into())
         }
-        "ipvlan" => Err("weft cannot do it yet: there are overlay, bridge and macvlan".into()),
-        _ => Err("there are overlay, bridge and macvlan".into()),
+        "ipvlan" => Err("ipvlan is not supported: expected overlay, bridge or macvlan".into()),
+        _ => Err("expected overlay, bridge or macvlan".into()),
     }
 }
 
@@ -258,8 +260,8 @@ fn parse_option(text: &str) -> Result<(String, String), String> {
 }
 
 fn parse_aux(text: &str) -> Result<(String, IpAddr), String> {
-    let (name, ip) = parse_pair(text).map_err(|_| "give NAME=IP, such as router=10.0.0.5")?;
-    let ip = ip.parse().map_err(|_| format!("{ip:?} is not an IP address"))?;
+    let (name, ip) = parse_pair(text).map_err(|_| "expected NAME=IP, such as router=10.0.0.5")?;
+    let ip = ip.parse().map_err(|_| format!("invalid IP address {ip:?}"))?;
     Ok((name, ip))
 }
 
@@ -269,11 +271,12 @@ fn note_public_domain(name: &Label) {
     if !weft_dns::is_top_level_domain(name.as_str()) {
         return;
     }
-    #[expect(clippy::print_stderr, reason = "what was made goes to standard output")]
+    #[expect(clippy::print_stderr, reason = "standard output is reserved for the network ID")]
     {
         eprintln!(
-            "weft: {name} is a top-level domain, too: a container on this network that is called \
-             web hides web.{name} from the others; all other domains below {name} are found"
+            "weft: warning: network name {name} is also a top-level domain: on this network, \
+             a container named web shadows the public domain web.{name}; other .{name} \
+             domains resolve normally"
         );
     }
 }

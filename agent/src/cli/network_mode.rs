@@ -33,7 +33,7 @@ impl Membership {
                 let priority = priority.and_then(|number| number.parse().ok());
                 anyhow::ensure!(
                     priority.is_some(),
-                    "--network {value}: give NETWORK or NETWORK,gw-priority=N"
+                    "invalid --network {value}: expected NETWORK or NETWORK,gw-priority=N"
                 );
                 (network, priority)
             }
@@ -56,15 +56,13 @@ impl NetworkMode {
             let networks = values.iter().map(|value| Membership::read(value));
             return Ok(Self::Networks(networks.collect::<Result<_, _>>()?));
         };
-        let other = other.map_err(|why| anyhow::anyhow!("--network {why}"))?;
+        let other = other.map_err(|why| anyhow::anyhow!("--network: {why}"))?;
         anyhow::ensure!(
             values.len() == 1,
-            "--network {value} stands alone: give it without other networks"
+            "--network {value} cannot be combined with other networks"
         );
         if let Some(option) = options.first_of_network() {
-            anyhow::bail!(
-                "{option} is of no use with --network {value}, which is no network: leave it out"
-            );
+            anyhow::bail!("{option} cannot be used with --network {value}");
         }
         Ok(other)
     }

@@ -66,7 +66,7 @@ impl Add {
         let alone = self.name.is_none() && self.advertise.is_none();
         ensure!(
             alone || self.targets.len() == 1,
-            "--name and --advertise are for one host: add the others by commands of their own"
+            "--name and --advertise apply to a single host; run `weft node add` once for each host"
         );
         for target in &self.targets {
             self.add(target, agent, out).await?;
@@ -77,27 +77,31 @@ impl Add {
     async fn add(&self, target: &str, agent: &Client, out: &mut impl Write) -> anyhow::Result<()> {
         let body = CreateToken { ttl_seconds: 600, uses: 1 };
         let token: CreatedToken = agent.post("/v1/tokens", &body).await?;
-        let own = env::current_exe().context("cannot find this program's own file")?;
+        let own = env::current_exe().context("cannot locate the weft binary")?;
         let program = fs::read(&own).with_context(|| format!("cannot read {}", own.display()))?;
         writeln!(out, "{target}: copying weft, {} MB", program.len() / 1_000_000)?;
         let said = self.over_ssh(target, &[token.token.as_bytes(), b"\n", &program].concat())?;
-        let nodes: Vec<NodeStatus> =
-            serde_json::from_slice(&said).context("the host does not say which node it is")?;
-        let node = nodes.iter().find(|node| node.this).context("the host is no node")?;
+        let nodes: Vec<NodeStatus> = serde_json::from_slice(&said)
+            .context("cannot parse the node list from the remote host")?;
+        let node = nodes
+            .iter()
+            .find(|node| node.this)
+            .context("the remote host is missing from its own node list")?;
 
         let deadline = Instant::now() + HEARD;
         loop {
             let known: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
             let heard = known.iter().find(|known| known.id == node.id);
             if let Some(heard) = heard.filter(|heard| heard.state == NodeLiveness::Alive) {
-                let rtt = heard.rtt_ms.map(|ms| format!(", round trip {ms:.1} ms"));
+                let rtt = heard.rtt_ms.map(|ms| format!(", RTT {ms:.1} ms"));
                 let rtt = rtt.unwrap_or_default();
-                writeln!(out, "{}: a node of this cluster at {}{rtt}", heard.name, heard.address)?;
+                writeln!(out, "{}: joined the cluster at {}{rtt}", heard.name, heard.address)?;
                 return Ok(());
             }
             ensure!(
                 Instant::now() < deadline,
-                "{} has joined, but is not heard here: let UDP {} pass between the hosts",
+                "node {} joined but is unreachable from this host; allow UDP port {} between \
+                 the hosts",
                 node.name,
                 node.address.port()
             );
@@ -117,12 +121,13 @@ impl Add {
             .stdout(Stdio::piped())
             .spawn()
             .with_context(|| format!("cannot run {ssh}"))?;
-        let mut stdin = child.stdin.take().expect("it is piped");
+        let mut stdin = child.stdin.take().expect("stdin is piped");
         // Ignore write errors: if ssh exits early, it has already printed the reason.
         let _ = stdin.write_all(input);
         drop(stdin);
-        let ended = child.wait_with_output().with_context(|| format!("{ssh} is lost"))?;
-        ensure!(ended.status.success(), "{target} was not brought in: see above");
+        let ended =
+            child.wait_with_output().with_context(|| format!("cannot wait for {ssh} to exit"))?;
+        ensure!(ended.status.success(), "cannot add {target} to the cluster; see the output above");
         Ok(ended.stdout)
     }
 

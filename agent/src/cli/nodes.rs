@@ -75,7 +75,7 @@ fn row(node: &NodeStatus) -> [String; 9] {
         node.vtep.to_string(),
         node.rtt_ms.map_or_else(
             || "-".into(),
-            |ms| format!("{ms:.2} ms{}", if node.relayed { " by relay" } else { "" }),
+            |ms| format!("{ms:.2} ms{}", if node.relayed { " via relay" } else { "" }),
         ),
         if node.sealing.is_some() { "yes" } else { "no" }.into(),
         node.endpoints.to_string(),

@@ -32,7 +32,7 @@ enum Command {
     /// Deny connections, unless an allow policy matches them
     #[command(after_help = "Example:
   weft policy deny app --from web --to db
-  weft policy deny app                       # nobody connects to anybody, as with --icc=false")]
+  weft policy deny app    # deny all connections, like --icc=false")]
     Deny(Rule),
     /// List policies and the packets that each has denied on this host
     #[command(after_help = "Example:
@@ -110,13 +110,20 @@ fn selector(option: &str, texts: &[String]) -> anyhow::Result<Selector> {
         match text.split_once('=') {
             Some((key, value)) if !key.is_empty() => {
                 let before = selector.labels.insert(key.into(), value.into());
-                anyhow::ensure!(before.is_none(), "{option}: {key} is given twice");
+                anyhow::ensure!(
+                    before.is_none(),
+                    "{option}: label {key} is specified more than once"
+                );
             }
             _ => {
-                anyhow::ensure!(selector.name.is_none(), "{option}: give one name at most");
+                anyhow::ensure!(
+                    selector.name.is_none(),
+                    "{option} accepts at most one container or service name"
+                );
                 let name = text.parse();
-                selector.name =
-                    Some(name.map_err(|error| anyhow::anyhow!("{option} {text}: {error}"))?);
+                selector.name = Some(
+                    name.map_err(|error| anyhow::anyhow!("invalid {option} {text}: {error}"))?,
+                );
             }
         }
     }
@@ -127,7 +134,7 @@ fn port(text: &str) -> Result<PolicyPort, String> {
     let port = grammar::service_port(text)?;
     match port.port == port.target {
         true => Ok(PolicyPort { protocol: port.protocol, port: port.port }),
-        false => Err("give one port".into()),
+        false => Err("expected a single port, such as 80 or 53/udp".into()),
     }
 }
 

@@ -30,7 +30,7 @@ impl Port {
             ports.retain(|port| (port.container_port, port.protocol) == wanted);
             anyhow::ensure!(
                 !ports.is_empty(),
-                "no port of this host leads to {}/{} of {}",
+                "port {}/{} of container {} is not published on this host",
                 wanted.0,
                 wanted.1,
                 self.container

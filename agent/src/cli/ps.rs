@@ -43,8 +43,10 @@ impl Ps {
             true => Vec::new(),
             false => {
                 let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
-                let this =
-                    nodes.into_iter().find(|node| node.this).context("no node is this one")?;
+                let this = nodes
+                    .into_iter()
+                    .find(|node| node.this)
+                    .context("the local node is missing from the agent's node list")?;
                 others.into_iter().map(|other| (other, this.clone())).collect()
             }
         };

@@ -146,29 +146,30 @@ impl FromStr for KnownHost {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (name, address) = text.split_once([':', '=']).ok_or("give NAME:IP")?;
-        let name = name.parse().map_err(|error| format!("{name:?}: {error}"))?;
+        let (name, address) = text.split_once([':', '=']).ok_or("expected NAME:IP")?;
+        let name = name.parse().map_err(|error| format!("invalid hostname {name:?}: {error}"))?;
         let ip = address.trim_start_matches('[').trim_end_matches(']');
         let address = match address {
             "host-gateway" => None,
-            _ => Some(ip.parse().map_err(|_| format!("{address:?} is no IP address"))?),
+            _ => Some(ip.parse().map_err(|_| format!("invalid IP address {address:?}"))?),
         };
         Ok(Self { name, address })
     }
 }
 
 fn server(text: &str) -> Result<SocketAddr, String> {
-    server_address(text).ok_or_else(|| format!("{text:?} is no IP address, with a port or without"))
+    server_address(text)
+        .ok_or_else(|| format!("invalid DNS server {text:?}: expected IP or IP:PORT"))
 }
 
 /// Resolves the host's address through the agent's DNS server. The generated `resolv.conf` must
 /// already be mounted.
 fn host_address(attached: &[Attached]) -> anyhow::Result<IpAddr> {
     let domain = attached.first().map(|attached| &attached.domain);
-    let name = format!("host.{}", domain.context("host-gateway needs a network")?);
+    let name = format!("host.{}", domain.context("host-gateway requires a network")?);
     let mut found = (name.as_str(), 0)
         .to_socket_addrs()
-        .with_context(|| format!("cannot look up {name} for host-gateway"))?;
+        .with_context(|| format!("cannot resolve {name} for host-gateway"))?;
     Ok(found.next().with_context(|| format!("{name} has no address"))?.ip())
 }
 

@@ -85,12 +85,12 @@ impl Run {
         if let (NetworkMode::Nothing | NetworkMode::Host, Some(option)) =
             (&mode, self.resolver.first_of_network())
         {
-            anyhow::bail!("{option} is of no use without a network: leave it out");
+            anyhow::bail!("{option} cannot be used with --network host or --network none");
         }
         self.endpoint.label.extend(self.resolver.label());
         let host = HostFiles::read();
         if self.background {
-            nix::unistd::setsid().context("cannot leave the terminal's session")?;
+            nix::unistd::setsid().context("cannot detach from the terminal session")?;
         }
         let notes = agent.directory().join(UNATTACHED);
         let note = match &mode {
@@ -128,7 +128,9 @@ impl Run {
             }
         };
         if self.background {
-            std::io::stdout().write_all(ATTACHED).context("nobody waits for this process")?;
+            std::io::stdout()
+                .write_all(ATTACHED)
+                .context("cannot notify the parent `weft run` process")?;
             sandbox::silence_output()?;
         }
         if !attached.is_empty() && !drain_timeout.is_zero() {
@@ -163,7 +165,10 @@ fn refuse_missing(command: &[OsString]) -> anyhow::Result<()> {
         _ => is_program(program),
     };
     let name = program.display();
-    anyhow::ensure!(found, "there is no program {name} on this host: install it, or give its path");
+    anyhow::ensure!(
+        found,
+        "executable {name} not found on this host; install it or specify its path"
+    );
     Ok(())
 }
 
@@ -181,7 +186,8 @@ fn start_in_background(out: &mut impl Write) -> anyhow::Result<()> {
     arguments.insert(end, "--background".into());
     let options = arguments[..=end].iter();
     let at = options.clone().position(|a| a == "-d" || a == "--detach");
-    let at = at.context("write -d as an argument of its own")?;
+    let at =
+        at.context("-d cannot be combined with other short flags; pass it as a separate argument")?;
     arguments.remove(at);
 
     let mut child = Command::new(std::env::current_exe()?)
@@ -191,7 +197,7 @@ fn start_in_background(out: &mut impl Write) -> anyhow::Result<()> {
         .spawn()
         .context("cannot start the background process")?;
     let mut said = Vec::new();
-    child.stdout.take().expect("it is piped").read_to_end(&mut said)?;
+    child.stdout.take().expect("stdout is piped").read_to_end(&mut said)?;
     if said != ATTACHED {
         std::process::exit(child.wait()?.code().unwrap_or(1));
     }

@@ -270,7 +270,7 @@ impl Update {
             kept.retain(|its| (its.target, its.protocol) != (gone.target, gone.protocol));
             anyhow::ensure!(
                 kept.len() < count,
-                "port {}/{} of {} is not published",
+                "port {}/{} of service {} is not published",
                 gone.target,
                 gone.protocol,
                 self.name
@@ -282,7 +282,11 @@ impl Update {
         kept.extend(self.publish_add.iter().filter(|its| !known.contains(its)));
         let mut labels = before.labels.clone();
         for key in &self.label_rm {
-            anyhow::ensure!(labels.remove(key).is_some(), "{} has no label {key}", self.name);
+            anyhow::ensure!(
+                labels.remove(key).is_some(),
+                "service {} has no label {key}",
+                self.name
+            );
         }
         let labels_change = !(self.label_rm.is_empty() && self.label_add.is_empty());
         labels.extend(unique("--label-add", self.label_add)?);
@@ -365,7 +369,7 @@ fn describe(status: &ServiceStatus, out: &mut Output<'_>) -> io::Result<()> {
         (
             "Ports",
             match status.ports.is_empty() {
-                true => "every one".into(),
+                true => "all".into(),
                 false => output::list(status.ports.iter().map(port)),
             },
         ),
@@ -376,7 +380,7 @@ fn describe(status: &ServiceStatus, out: &mut Output<'_>) -> io::Result<()> {
             "Reset after",
             match status.reset_after.unwrap_or(RESET_AFTER.as_secs() as u32) {
                 0 => "never".into(),
-                seconds => format!("{seconds}s without an answer from a silent host"),
+                seconds => format!("{seconds}s without a response from an unreachable host"),
             },
         ),
         ("Labels", output::list(status.labels.iter().map(|(key, value)| format!("{key}={value}")))),

@@ -15,29 +15,31 @@ use crate::api::{
     types::{self, EncryptionStatus, Finding, SealedNetwork, SealedPeer, Severity},
 };
 
-/// Show whether all is well, and what to do where it is not
+/// Show cluster health and how to fix any problems
 ///
-/// The exit code is 0 only if all is well, and 5 if there are findings.
+/// Exits with status 0 if there are no findings, and with status 5 if there is any error or
+/// warning.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft status
   weft status --wait 30s && deploy.sh
   weft status --details")]
 pub(super) struct Status {
-    /// Show also the state of the kernel's tables and of the paths to other nodes
+    /// Also show the state of kernel tables, encryption and paths to peers
     #[arg(long, short)]
     details: bool,
-    /// Wait until all is well, but no longer than this: a number and ms, s or m
+    /// Wait up to this long for all findings to clear, such as 30s or 2m
     #[arg(long, value_name = "TIME", value_parser = duration::parse)]
     wait: Option<Duration>,
 }
 
-/// Not all is well.
+/// The error for findings or failed checks that the command has already printed. Maps to exit code
+/// 5.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Unwell(pub(super) String);
 
-/// How often an agent is asked that is waited for.
+/// The interval between status polls with `--wait`.
 const LOOK: Duration = Duration::from_millis(250);
 
 impl Status {
@@ -50,7 +52,7 @@ impl Status {
         }
     }
 
-    /// The status; if that is wanted, the first one with which all is well.
+    /// Fetches the status. With `--wait`, polls until there are no findings or the timeout expires.
     async fn read(&self, agent: &Client) -> anyhow::Result<types::Status> {
         let deadline = self.wait.map(|limit| Instant::now() + limit);
         loop {
@@ -64,7 +66,7 @@ impl Status {
     }
 }
 
-/// How many findings there are, in words.
+/// Summarises findings by severity, as in "1 error, 2 warnings".
 fn summary(findings: &[Finding]) -> String {
     let count = |severity, one: &str| {
         let count = findings.iter().filter(|finding| finding.severity == severity).count();
@@ -153,7 +155,7 @@ fn encryption(encryption: &EncryptionStatus, out: &mut Output<'_>) -> io::Result
     Ok(())
 }
 
-/// What this node offers, in a line.
+/// Formats this node's encryption capabilities on one line.
 fn offer(encryption: &EncryptionStatus) -> String {
     let Some(offer) = &encryption.offer else {
         let reason = encryption.reason.as_deref().unwrap_or("the agent does not say why");

@@ -1,13 +1,13 @@
-//! How the steps of `weft ping`, `trace` and `check` are shown.
+//! Prints the diagnostic steps of `weft ping`, `weft trace` and `weft check`.
 
 use super::{output::Output, status::Unwell};
 use crate::api::types::{Outcome, Step};
 
-/// Shows what was found.
+/// Prints the result of each step.
 ///
 /// # Errors
 ///
-/// Something has failed.
+/// Returns [`Unwell`] if any step failed.
 pub(super) fn show(steps: &[Step], out: &mut Output<'_>) -> anyhow::Result<()> {
     out.show(&steps, |out| {
         out.table(["RESULT", "LOOKED AT", "BY", "FOUND"], steps.iter().flat_map(rows))
@@ -19,7 +19,7 @@ pub(super) fn show(steps: &[Step], out: &mut Output<'_>) -> anyhow::Result<()> {
     }
 }
 
-/// A row for what was found, and one for what to do about it.
+/// Returns a table row for the step, and a second row for its remedy if it has one.
 fn rows(step: &Step) -> impl Iterator<Item = [String; 4]> {
     let found = [
         step.outcome.as_str().to_owned(),

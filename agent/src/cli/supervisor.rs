@@ -1,4 +1,5 @@
-//! Stands by a command of `weft run`, so that it is drained before it is told to end.
+//! Supervises a command started by `weft run`, and drains its endpoints before forwarding a
+//! termination signal.
 
 use std::{
     cell::Cell,
@@ -23,16 +24,16 @@ use weft_model::{EndpointId, Label};
 use super::{Client, drain};
 use crate::api::types;
 
-/// Runs a command until it ends, and returns the exit code for it: its own, or 128 and the signal's
-/// number.
+/// Runs a command to completion. Returns its exit code, or 128 plus the number of the signal that
+/// killed it.
 ///
-/// SIGTERM and SIGINT are passed on to it when its endpoints are drained, but at the latest after
-/// `limit`, and at once if they come again; other signals at once. If this process is killed, so is
-/// the command.
+/// SIGTERM and SIGINT are forwarded once the endpoints are drained or `limit` expires. A second
+/// SIGTERM or SIGINT is forwarded immediately. Other signals are forwarded without draining. If
+/// this process is killed, the command is killed too.
 ///
 /// # Errors
 ///
-/// The command cannot be started.
+/// Fails if the command cannot be started.
 pub(super) fn supervise(
     agent: &Client,
     endpoints: &BTreeSet<EndpointId>,
@@ -40,7 +41,7 @@ pub(super) fn supervise(
     command: &Supervised<'_>,
 ) -> anyhow::Result<i32> {
     super::wait(async {
-        // Before there is a command that they could miss.
+        // Install the signal handlers before spawning the command, so that no signal is missed.
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut others = Others::new()?;
@@ -66,8 +67,9 @@ pub(super) fn supervise(
                 _ = terminate.recv() => pass_on(pid, Signal::SIGTERM),
                 _ = interrupt.recv() => pass_on(pid, Signal::SIGINT),
             }
-            // It may have its own way of ending, and what comes now is between it and who sends it. Or
-            // it means something else by the signal, and goes on: then it shall serve again.
+            // Forward further signals immediately, because the command may have its own shutdown
+            // sequence. If the command survives the signal, undo the drain so that it receives
+            // connections again.
             let patience = tokio::time::sleep(limit.max(LONGEST_END));
             tokio::pin!(patience);
             loop {
@@ -86,15 +88,15 @@ pub(super) fn supervise(
     })
 }
 
-/// What is run.
+/// The command to supervise.
 pub(super) struct Supervised<'a> {
     pub(super) name: &'a Label,
     pub(super) command: &'a [OsString],
 }
 
 impl Supervised<'_> {
-    /// This program again, which then becomes the command: only a process itself can ask to end with
-    /// its parent.
+    /// Builds a weft invocation that executes the command. The extra step is needed because only
+    /// the child itself can set `PR_SET_PDEATHSIG`.
     fn start(&self) -> anyhow::Result<Command> {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["run", "--network", "none", "--name", self.name.as_str()]);
@@ -104,19 +106,20 @@ impl Supervised<'_> {
     }
 }
 
-/// Becomes the command, which ends when `parent` does. Returns only upon failure.
+/// Executes the command in place of this process, arranging for it to be killed when `parent`
+/// exits. Returns only on failure.
 pub(super) fn become_supervised(parent: u32, command: &[OsString]) -> anyhow::Result<()> {
     prctl::set_pdeathsig(Signal::SIGKILL).context("cannot ask to end with the supervisor")?;
-    // It may have ended before it could be said.
+    // The parent may have exited before the parent-death signal was set.
     anyhow::ensure!(parent_id() == parent, "the supervisor has ended");
     let (program, arguments) = command.split_first().expect("clap requires a command");
     let error = Command::new(program).args(arguments).exec();
     Err(error).with_context(|| format!("cannot run {}", program.display()))
 }
 
-/// Waits until nothing is left of the endpoints' work, or `limit` is over. An endpoint that somebody
-/// else is draining already is not waited for: who does that waits. `begun` tells whether this is
-/// what drains them.
+/// Drains the endpoints and waits for at most `limit`. Returns immediately if another client
+/// already started the drain, because that client does the waiting. Sets `begun` if this call
+/// started the drain.
 async fn drained(
     agent: &Client,
     endpoints: &BTreeSet<EndpointId>,
@@ -144,7 +147,7 @@ async fn drained(
     }
 }
 
-/// Lets endpoints have new connections whose command has not ended by the signal that it was sent.
+/// Undoes the drain of a command that survived its termination signal.
 async fn serve_again(agent: &Client, endpoints: &BTreeSet<EndpointId>) {
     for id in endpoints {
         let body = types::Drain { target: id.to_string(), network: None, to_stop: false };
@@ -158,10 +161,11 @@ async fn serve_again(agent: &Client, endpoints: &BTreeSet<EndpointId>) {
     }
 }
 
-/// How long a command may take to end by a signal, as with `docker stop`.
+/// The time that a command gets to exit after a signal before its drain is undone. Matches the
+/// default timeout of `docker stop`.
 const LONGEST_END: Duration = Duration::from_secs(10);
 
-/// Signals that commands give a meaning of their own.
+/// Listeners for the signals that are forwarded to the command without draining.
 struct Others {
     hangup: tokio::signal::unix::Signal,
     quit: tokio::signal::unix::Signal,
@@ -181,7 +185,7 @@ impl Others {
         })
     }
 
-    /// Waits for the next one. Cancel-safe.
+    /// Waits for the next signal. Cancel-safe.
     async fn next(&mut self) -> Signal {
         tokio::select! {
             _ = self.hangup.recv() => Signal::SIGHUP,
@@ -194,7 +198,7 @@ impl Others {
 }
 
 fn pass_on(pid: Pid, signal: Signal) {
-    // It may just have ended; then it is waited for next.
+    // Ignore failure: the command may have just exited, and the caller reaps it next.
     let _ = kill(pid, signal);
 }
 

@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 use super::{Client, client::encode, output::Output};
 use crate::api::types::{CreateToken, CreatedToken, TokenStatus};
 
-/// Make and manage the tokens that let hosts join
+/// Manage join tokens
 #[derive(Args, Debug)]
 pub(super) struct Token {
     #[command(subcommand)]
@@ -14,22 +14,24 @@ pub(super) struct Token {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Make a token and print it; it is not shown again
+    /// Create a join token
+    ///
+    /// The token is printed once and cannot be shown again.
     #[command(after_help = "Example:
   weft token create --ttl 30m --uses 3")]
     Create {
-        /// How long it may be used: a number and s, m, h or d
+        /// Lifetime of the token, such as 30m, 12h or 7d
         #[arg(long, value_name = "TIME", default_value = "1h", value_parser = super::duration::token_ttl)]
         ttl: Duration,
-        /// How many hosts may join with it
+        /// Number of hosts that can join with the token
         #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
         uses: u32,
     },
-    /// List the tokens that can still be used
+    /// List valid join tokens
     #[command(after_help = "Example:
   weft token ls")]
     Ls,
-    /// Take tokens back
+    /// Revoke one or more join tokens
     #[command(after_help = "Example:
   weft token rm 5f2c09aa41d87be3")]
     Rm {

@@ -1,4 +1,4 @@
-//! `weft top`: hosts and the traffic of their containers, as it is now.
+//! `weft top`: a live view of nodes and container traffic.
 
 mod rates;
 mod screen;
@@ -26,30 +26,30 @@ use super::{
 };
 use crate::api::types::{ContainerTraffic, NodeLiveness, NodeStatus, Status};
 
-/// Show the hosts and the traffic of their containers, live
+/// Show live node status and container traffic
 ///
-/// Keys: q ends it; t, n and h sort by traffic, name and host; arrows and page keys scroll. Where the
-/// output is no terminal, it is printed once. Containers on macvlan networks are not listed: their traffic
-/// does not pass weft.
+/// Press q to quit, and t, n or h to sort by traffic, name or host. Scroll with the arrow and page
+/// keys. If the output is not a terminal, the table is printed once. Containers on macvlan networks
+/// are not listed, because their traffic bypasses weft.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft top
   weft top --once --format json")]
 pub(super) struct Top {
-    /// Between two readings: a number and ms, s or m
+    /// Refresh interval, such as 500ms or 5s
     #[arg(long, value_name = "TIME", value_parser = duration::parse, default_value = "2s")]
     interval: Duration,
-    /// Print it once, as it is after one interval
+    /// Measure for one interval, print the table and exit
     #[arg(long)]
     once: bool,
 }
 
-/// The cluster at one moment.
+/// A snapshot of cluster status and traffic counters.
 struct Reading {
     at: Instant,
     status: Status,
     nodes: Vec<NodeStatus>,
-    /// By host.
+    /// The traffic counters of each container, by node name.
     traffic: BTreeMap<Label, Vec<ContainerTraffic>>,
 }
 
@@ -63,7 +63,7 @@ impl Top {
             return Ok(out.show_all(&rates, HEADINGS, row)?);
         }
         let mut terminal = ratatui::try_init()?;
-        // What a watched client says while it waits would be written over the screen.
+        // Use a client without progress messages, which would overwrite the screen.
         let shown = live(&agent.patient(), interval, before, &mut terminal).await;
         ratatui::restore();
         shown
@@ -97,7 +97,7 @@ async fn live(
     }
 }
 
-/// Waits for a key until `due` at the latest.
+/// Waits for a key press. Returns `None` when `due` passes or the terminal is resized.
 fn key_until(due: Instant) -> io::Result<Option<KeyEvent>> {
     loop {
         if !event::poll(due.saturating_duration_since(Instant::now()))? {
@@ -105,7 +105,7 @@ fn key_until(due: Instant) -> io::Result<Option<KeyEvent>> {
         }
         match event::read()? {
             Event::Key(key) if key.is_press() => return Ok(Some(key)),
-            // It has another size now.
+            // Redraw at the new terminal size.
             Event::Resize(..) => return Ok(None),
             _ => {}
         }
@@ -118,8 +118,8 @@ fn ends(key: &KeyEvent) -> bool {
     interrupts || matches!(key.code, KeyCode::Char('q') | KeyCode::Esc)
 }
 
-/// Reads the status of this host, and of each host that is alive what its containers have received and
-/// sent. A host that does not answer is left out.
+/// Fetches the local status and the traffic counters of every live node. Skips nodes that do not
+/// respond.
 async fn read(agent: &Client) -> anyhow::Result<Reading> {
     let status: Status = agent.get("/v1/status").await?;
     let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;

@@ -6,26 +6,26 @@ use weft_model::Protocol;
 use super::{Client, client::encode, grammar, output::Output, steps};
 use crate::api::types::Step;
 
-/// Follow a connection hop by hop, and name the one that fails
+/// Trace a connection hop by hop to find where it fails
 ///
-/// From the name to the virtual address, the backend, the forwarding entry, the host, the interface and
-/// the program that listens; then the connection is tried. The exit code is 5 if something has failed.
+/// Checks the DNS name, VIP, backend, FDB entry, node, interface and listening socket, then
+/// attempts the connection. Exits with status 5 if a check fails.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft trace web db:5432
   weft trace web 10.32.0.9:53/udp")]
 pub(super) struct Trace {
-    /// The container that connects, on any host
+    /// Source container, on any host
     #[arg(value_name = "CONTAINER")]
     from: String,
-    /// The name or address that it connects to
+    /// Destination name or IP address, with an optional port
     #[arg(value_name = "NAME[:PORT[/PROTOCOL]]")]
     to: Target,
 }
 
 #[derive(Clone, Debug, Eq, PartialEq)]
 struct Target {
-    /// A name or an address.
+    /// A DNS name or an IP address.
     host: String,
     port: Option<(u16, Protocol)>,
 }

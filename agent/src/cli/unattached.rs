@@ -1,6 +1,8 @@
-//! Commands of `weft run` that have no endpoint: on the host's network, on none, in the namespace of a
-//! container. The agent does not know of them; each leaves a note beside the agent's socket, which is
-//! worth something as long as its process lives.
+//! Tracks `weft run` commands that have no endpoint, which are those started with `--network host`,
+//! `none` or `container:NAME`.
+//!
+//! The agent is unaware of these commands. Each writes a record file next to the agent's socket,
+//! and the record is valid while its process is running.
 
 use std::{
     fs, io,
@@ -10,18 +12,18 @@ use std::{
 use serde::{Deserialize, Serialize};
 use weft_model::Label;
 
-/// One such command.
+/// The record of a running command without an endpoint.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(super) struct Unattached {
     pub(super) name: Label,
-    /// What stood after `--network`.
+    /// The value of `--network`.
     pub(super) network: String,
     pub(super) pid: u32,
-    /// When the process started, in clock ticks since the host did: pids are given out again.
+    /// The process start time in clock ticks since boot, used to detect PID reuse.
     started: u64,
 }
 
-/// Why a command left no note.
+/// An error from recording an unattached command.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NoteError {
     #[error(
@@ -34,11 +36,11 @@ pub(super) enum NoteError {
 }
 
 impl Unattached {
-    /// Notes that this process is the command called `name`.
+    /// Records this process as the command named `name`.
     ///
     /// # Errors
     ///
-    /// Another one of that name runs, or the note cannot be written.
+    /// Fails if a running command has the same name, or if the record cannot be written.
     pub(super) fn note(dir: &Path, name: Label, network: String) -> Result<Self, NoteError> {
         let pid = std::process::id();
         let unwritable = |source| NoteError::Unwritable { path: dir.into(), source };
@@ -50,7 +52,7 @@ impl Unattached {
         fs::create_dir_all(dir).map_err(unwritable)?;
         fs::write(&draft, written).map_err(unwritable)?;
         let noted = loop {
-            // Fails where there is one.
+            // Linking fails if the record exists, which makes claiming the name atomic.
             match fs::hard_link(&draft, &path) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 other => break other.map_err(unwritable),
@@ -64,13 +66,13 @@ impl Unattached {
         noted.map(|()| own)
     }
 
-    /// Takes the note back.
+    /// Deletes the record file.
     pub(super) fn forget(&self, dir: &Path) -> Result<(), NoteError> {
         let path = self.path(dir);
         remove(&path).map_err(|source| NoteError::Unwritable { path, source })
     }
 
-    /// Those that run, by name. Notes of others are removed where that is allowed.
+    /// Returns the running commands, sorted by name. Deletes stale records if permissions allow.
     pub(super) fn all(dir: &Path) -> Vec<Self> {
         let entries = fs::read_dir(dir).into_iter().flatten().flatten();
         let paths = entries.map(|entry| entry.path()).filter(|path| {
@@ -109,13 +111,13 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// When a process started; `None` if it has ended (proc_pid_stat(5), field 22).
+/// Returns the start time of a process (proc_pid_stat(5), field 22), or `None` if it has exited.
 fn started(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name of the program may hold blanks and parentheses.
+    // The command name may contain spaces and parentheses.
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
     let state = fields.next()?;
-    // Zombies wait for nothing but their parent.
+    // A zombie process counts as exited.
     fields.nth(18)?.parse().ok().filter(|_| !matches!(state, "Z" | "X"))
 }
 
@@ -138,7 +140,7 @@ mod tests {
         let taken = note(&dir, "tool", "none").unwrap_err().to_string();
         assert!(taken.contains("tool") && taken.contains("--network host"), "{taken}");
 
-        // Another process has the pid now.
+        // Simulate PID reuse.
         let ended = Unattached { started: batch.started - 1, ..batch };
         fs::write(ended.path(&dir), serde_json::to_vec(&ended).unwrap()).unwrap();
         assert_eq!(Unattached::all(&dir), std::slice::from_ref(&tool));

@@ -17,24 +17,24 @@ use super::{
 };
 use crate::api::types::Status;
 
-/// Bring this host into a cluster and start its agent
+/// Create or join a cluster and start the agent
 ///
-/// With a token it joins the cluster that the token is of, else it makes one. Where that is done
-/// already, only the agent is started: the command can be repeated.
+/// With --token-file, joins the cluster that issued the token. Otherwise creates a new cluster. If
+/// this host is already in a cluster, only starts the agent, so it is safe to run this command
+/// again.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   h1# weft up
   h2# ssh h1 weft token create | weft up --token-file -")]
 pub(super) struct Up {
-    /// Join with the token in this file, as `weft token create` printed it on another host; - reads it
-    /// from standard input
+    /// Join using the token from `weft token create` in this file, or - for standard input
     #[arg(long, value_name = "PATH")]
     token_file: Option<PathBuf>,
     #[command(flatten)]
     node: NodeOptions,
 }
 
-/// How long an agent may take to start.
+/// The maximum time to wait for the agent to start.
 const START: Duration = Duration::from_secs(30);
 const LOOK: Duration = Duration::from_millis(100);
 

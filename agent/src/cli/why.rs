@@ -9,13 +9,16 @@ use super::{
 };
 use crate::api::types::{self, NameRecord, NetworkAnswer};
 
-/// Show who has a name, what hides it, and what containers get for it
+/// Explain how a name resolves
+///
+/// Lists every record with the name, the reason why any record is excluded from DNS answers, and
+/// the answer that containers on each network receive.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft why web
   weft why db.shop")]
 pub(super) struct Why {
-    /// A name as a container asks for it
+    /// DNS name, as a container would query it
     #[arg(value_name = "NAME")]
     name: String,
 }

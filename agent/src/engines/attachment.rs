@@ -1,5 +1,7 @@
-//! What an engine's plugin, which is called once an operation, leaves with the agent so that later
-//! calls find it again: labels on the endpoint.
+//! Identifies the endpoints that the CNI and netavark plugins create.
+//!
+//! A plugin runs as a new process for each operation and keeps no state. It labels each endpoint so
+//! that later calls can find the endpoint through the agent.
 
 use weft_model::Labels;
 
@@ -16,12 +18,12 @@ const NETWORK: &str = "weft.engine.network";
 const CONTAINER: &str = "weft.engine.container";
 const IFNAME: &str = "weft.engine.ifname";
 
-/// Names one attachment as its engine does.
+/// The identity of an attachment, in the container engine's terms.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct AttachmentKey {
-    /// Which plugin made it: those of another one are not ours to remove.
+    /// The plugin that created the endpoint. A plugin never removes another plugin's endpoints.
     pub(crate) engine: &'static str,
-    /// What the engine calls the network.
+    /// The engine's name for the network.
     pub(crate) network: String,
     pub(crate) container: String,
     pub(crate) ifname: String,
@@ -38,27 +40,27 @@ impl AttachmentKey {
         pairs.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
     }
 
-    /// Whether `labels` are those of this attachment.
+    /// Returns whether `labels` identify this attachment.
     pub(crate) fn is_of(&self, labels: &Labels) -> bool {
         self.labels().iter().all(|(key, value)| labels.get(key) == Some(value))
     }
 
-    /// The endpoints of this host that stand for the attachment: one, or none.
+    /// Returns the local endpoints of this attachment. There is normally at most one.
     ///
     /// # Errors
     ///
-    /// The agent does not answer.
+    /// Fails if the agent is unreachable.
     pub(crate) async fn find(&self, agent: &Client) -> Result<Vec<EndpointStatus>, ClientError> {
         let mut found = here(agent, CONTAINER, &self.container).await?;
         found.retain(|endpoint| self.is_of(&endpoint.labels));
         Ok(found)
     }
 
-    /// The endpoints of this host that stand for the same container's other attachments by its engine.
+    /// Returns the other local endpoints that the same engine created for this container.
     ///
     /// # Errors
     ///
-    /// The agent does not answer.
+    /// Fails if the agent is unreachable.
     pub(crate) async fn beside(&self, agent: &Client) -> Result<Vec<EndpointStatus>, ClientError> {
         let mut found = here(agent, CONTAINER, &self.container).await?;
         found.retain(|endpoint| {
@@ -68,11 +70,11 @@ impl AttachmentKey {
         Ok(found)
     }
 
-    /// Takes the attachment away. Succeeds where there is none.
+    /// Detaches this attachment's endpoint. Succeeds if it does not exist.
     ///
     /// # Errors
     ///
-    /// The agent does not answer, or the kernel did not let go.
+    /// Fails if the agent is unreachable or cannot remove the interface.
     pub(crate) async fn detach(&self, agent: &Client) -> Result<(), ClientError> {
         for endpoint in self.find(agent).await? {
             detach(agent, &endpoint).await?;
@@ -81,12 +83,12 @@ impl AttachmentKey {
     }
 }
 
-/// Attaches the container with the id `container`, under its id if another one of this host has its
-/// name.
+/// Attaches the container with ID `container`. If another local container has the requested name,
+/// retries with the ID as the name.
 ///
 /// # Errors
 ///
-/// The agent does not answer, or refuses.
+/// Fails if the agent is unreachable or rejects the request.
 pub(crate) async fn attach(
     agent: &Client,
     mut request: Attach,
@@ -101,17 +103,17 @@ pub(crate) async fn attach(
     }
 }
 
-/// The engine that labels name, and what it calls the container.
+/// Returns the engine name and container ID recorded in an endpoint's labels.
 pub(crate) fn engine_of(labels: &Labels) -> Option<(&str, &str)> {
     Some((labels.get(ENGINE)?, labels.get(CONTAINER)?))
 }
 
-/// The endpoints that `engine` has on this host in what it calls `network`, each with its container
-/// and interface.
+/// Returns the local endpoints that `engine` created on its network `network`, each with its
+/// container ID and interface name.
 ///
 /// # Errors
 ///
-/// The agent does not answer.
+/// Fails if the agent is unreachable.
 pub(crate) async fn attachments_of(
     agent: &Client,
     engine: &str,
@@ -126,11 +128,11 @@ pub(crate) async fn attachments_of(
     Ok(found.collect())
 }
 
-/// Detaches an endpoint of this host. Succeeds if it has gone already.
+/// Detaches a local endpoint. Succeeds if it no longer exists.
 ///
 /// # Errors
 ///
-/// The agent does not answer, or the kernel did not let go.
+/// Fails if the agent is unreachable or cannot remove the interface.
 pub(crate) async fn detach(agent: &Client, endpoint: &EndpointStatus) -> Result<(), ClientError> {
     match agent.delete(&format!("/v1/endpoints/{}", endpoint.id)).await {
         Err(error) if error.is_missing() => Ok(()),

@@ -1,4 +1,4 @@
-//! What containers receive and send in a second.
+//! Computes per-second traffic rates from container counters.
 
 use std::collections::BTreeMap;
 
@@ -8,34 +8,34 @@ use weft_model::{EndpointId, Label};
 use super::Reading;
 use crate::api::types::ContainerTraffic;
 
-/// The traffic of one container in one network.
+/// The traffic rate of one container on one network.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(super) struct Rate {
     pub(super) name: Label,
     pub(super) network: Label,
     pub(super) host: Label,
-    /// Bytes a second.
+    /// Bytes received per second.
     pub(super) received: f64,
-    /// Bytes a second.
+    /// Bytes sent per second.
     pub(super) sent: f64,
-    /// In both directions, a second.
+    /// Packets per second, in both directions.
     pub(super) packets: f64,
 }
 
-/// What the first row has.
+/// The sort order of the container table.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(super) enum Order {
-    /// The most bytes.
+    /// By bytes per second, highest first.
     #[default]
     Traffic,
-    /// The first name.
+    /// By container name.
     Name,
-    /// The first host.
+    /// By node name.
     Host,
 }
 
-/// What has gone through containers between two readings, a second. One that came meanwhile has begun with
-/// nothing.
+/// Computes each container's traffic rate between two snapshots. A container missing from `before`
+/// is assumed to have started at zero.
 pub(super) fn between(before: &Reading, after: &Reading, order: Order) -> Vec<Rate> {
     let old: BTreeMap<EndpointId, &ContainerTraffic> =
         before.traffic.values().flatten().map(|traffic| (traffic.id, traffic)).collect();

@@ -1,4 +1,4 @@
-//! What is on the terminal.
+//! Renders the `weft top` screen.
 
 use ratatui::{
     Frame,
@@ -19,7 +19,7 @@ use crate::{
     cli::nodes,
 };
 
-/// How the user wants it.
+/// The sort order and scroll position of the screen.
 #[derive(Debug, Default)]
 pub(super) struct Screen {
     pub(super) order: Order,
@@ -107,7 +107,7 @@ fn host(node: &NodeStatus) -> Row<'static> {
     .style(colour)
 }
 
-/// Bytes a second, in the unit of links.
+/// Formats a rate in bytes per second as bit/s, kbit/s, Mbit/s or Gbit/s.
 pub(super) fn rate(bytes: f64) -> String {
     let bits = bytes * 8.0;
     let units = [(1e9, "Gbit/s"), (1e6, "Mbit/s"), (1e3, "kbit/s")];
@@ -118,7 +118,7 @@ pub(super) fn rate(bytes: f64) -> String {
 }
 
 const HEADING: Style = Style::new().add_modifier(Modifier::BOLD);
-/// Rows.
+/// The number of rows that Page Up and Page Down scroll.
 const PAGE: u16 = 10;
 const MOST_FINDINGS: usize = 3;
 const MOST_HOSTS: usize = 12;

@@ -1,4 +1,4 @@
-//! The specification's calls, each carried out by the agent.
+//! Implements the CNI operations as requests to the agent's API.
 
 use std::{
     collections::BTreeSet,
@@ -35,7 +35,7 @@ use crate::{
 
 const REMEDY: &str = "\"create\": true in the network configuration";
 
-/// A configuration, and the agent that follows it.
+/// A CNI network configuration and a client for the agent that it selects.
 pub(super) struct Plugin {
     conf: Conf,
     agent: Client,
@@ -47,8 +47,8 @@ impl Plugin {
         Self { conf, agent }
     }
 
-    /// Attaches a container. An attachment that an earlier call has left is answered again if it is
-    /// just what is asked for, and replaced if its container has another namespace now.
+    /// Handles ADD. An endpoint left by an earlier call is reused if it matches the request, and
+    /// replaced if the container has a new namespace.
     pub(super) async fn add(
         &self,
         container: Container,
@@ -90,7 +90,7 @@ impl Plugin {
         Ok(result.render(self.conf.version))
     }
 
-    /// Takes a container's attachment away. Succeeds where there is none.
+    /// Handles DEL. Succeeds if the container is not attached.
     pub(super) async fn del(
         &self,
         container: Container,
@@ -98,13 +98,13 @@ impl Plugin {
     ) -> Result<(), Failure> {
         match self.key(&container).detach(&self.agent).await {
             Ok(()) => Ok(()),
-            // An agent that starts takes away what has no namespace any more.
+            // When the agent starts, it removes endpoints whose namespace is gone.
             Err(error) if error.is_unreachable() && !is_there(netns.as_deref()) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Compares what ADD answered with what the agent has, and what the kernel has.
+    /// Handles CHECK by comparing the result of ADD with the agent's and the kernel's state.
     pub(super) async fn check(&self, container: Container, netns: PathBuf) -> Result<(), Failure> {
         let Some(prev) = &self.conf.prev_result else {
             let message = "CHECK needs prevResult: what ADD answered";
@@ -134,7 +134,8 @@ impl Plugin {
         }
     }
 
-    /// Detaches what this plugin attached to the network, but for what the runtime still has.
+    /// Handles GC by detaching this plugin's endpoints on the network, except the runtime's valid
+    /// attachments.
     pub(super) async fn gc(&self) -> Result<(), Failure> {
         let Some(valid) = &self.conf.valid else {
             let message = "GC needs cni.dev/valid-attachments: without it nothing is removed";
@@ -154,7 +155,7 @@ impl Plugin {
         outcome
     }
 
-    /// Tells whether an ADD could succeed.
+    /// Handles STATUS, which succeeds if an ADD could succeed.
     pub(super) async fn status(&self) -> Result<(), Failure> {
         let unavailable = |message: String| Failure::new(Code::NotAvailable, message);
         let status: Status = self
@@ -187,7 +188,7 @@ impl Plugin {
         }
     }
 
-    /// What the interface is called in the container.
+    /// Returns the interface name inside the container.
     fn ifname<'a>(&'a self, container: &'a Container) -> &'a str {
         self.conf.ifname.as_deref().unwrap_or(&container.ifname)
     }
@@ -226,7 +227,8 @@ impl Plugin {
         })
     }
 
-    /// The ports that shall lead to a container on this network.
+    /// Returns the requested port mappings that the container's other endpoints do not already
+    /// publish.
     async fn ports(&self, container: &Container) -> Result<Vec<PortRequest>, Failure> {
         if self.conf.ports.is_empty() {
             return Ok(Vec::new());
@@ -235,7 +237,8 @@ impl Plugin {
         Ok(without_those_of(self.conf.ports.clone(), &beside))
     }
 
-    /// Finds what an earlier call for the same container has left, if it is what is asked for.
+    /// Returns the endpoint from an earlier ADD if it matches `request`. Detaches earlier endpoints
+    /// that are unreachable or in another namespace.
     async fn left_behind(
         &self,
         container: &Container,
@@ -281,7 +284,7 @@ impl Plugin {
     }
 }
 
-/// What a container is called: as it was said, as Nomad calls its allocation, or by its id.
+/// Names a container from `CNI_ARGS`, falling back to its Nomad allocation and then to its ID.
 fn names(conf: &Conf, container: &Container, args: &Args) -> Result<Names, Failure> {
     let wrong = |error: weft_model::InvalidName| {
         Failure::new(Code::Configuration, format!("the container's name: {error}"))
@@ -292,7 +295,7 @@ fn names(conf: &Conf, container: &Container, args: &Args) -> Result<Names, Failu
     let service = nomad.group.as_deref().and_then(|group| group.parse().ok());
     let allocation = service.as_ref().zip(short).map(|(group, short)| format!("{group}-{short}"));
     let qualified = nomad.group.iter().zip(&nomad.job).map(|(group, job)| format!("{group}.{job}"));
-    // An alias that a job's name does not allow is not used.
+    // Skip the `group.job` alias if it is not a valid DNS name.
     let qualified: Vec<String> =
         qualified.filter(|name| name.parse::<weft_model::DnsName>().is_ok()).collect();
     let name = args.name.as_deref().or(allocation.as_deref());
@@ -302,7 +305,7 @@ fn names(conf: &Conf, container: &Container, args: &Args) -> Result<Names, Failu
     Ok(Names { service, ..names })
 }
 
-/// Whether an attachment is what a request would make.
+/// Returns whether an existing endpoint satisfies `request`.
 fn is_asked_for(attached: &Attached, request: &Attach, netns_state: &NetnsState) -> bool {
     let endpoint = &attached.endpoint;
     let has = |ip: &IpAddr| endpoint.addresses.iter().any(|net| net.addr() == *ip);
@@ -316,14 +319,14 @@ fn is_asked_for(attached: &Attached, request: &Attach, netns_state: &NetnsState)
         && without_those_of(request.ports.clone(), slice::from_ref(endpoint)).is_empty()
 }
 
-/// The families in which the container's default route leads through the endpoint.
+/// Returns the address families whose default route uses this endpoint.
 fn default_families(attached: &Attached, netns_state: &NetnsState) -> BTreeSet<Family> {
     let ifname = attached.endpoint.ifname.as_deref();
     let own = netns_state.default_routes.iter().filter(|(_, name)| Some(name.as_str()) == ifname);
     own.map(|(family, _)| *family).collect()
 }
 
-/// Says what is not as it was answered.
+/// Describes the first difference between the result of ADD and the current state.
 fn compare(
     prev: &CniResult,
     attached: &Attached,
@@ -367,7 +370,7 @@ fn list(nets: &BTreeSet<ipnet::IpNet>) -> String {
     nets.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Why containers of a network do not reach all that they should.
+/// Returns the reason why containers on `network` have limited connectivity, if any.
 fn limits(network: &NetworkStatus, status: &Status) -> Option<String> {
     let name = &network.network.name;
     if network.state == NetworkState::Conflict {

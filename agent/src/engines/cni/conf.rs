@@ -1,4 +1,4 @@
-//! A plugin's configuration, as the runtime puts it on standard input.
+//! Parses the CNI network configuration that the runtime writes to standard input.
 
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
@@ -24,35 +24,37 @@ use crate::{
     host::bandwidth::{Bandwidth, Rate},
 };
 
-/// What one network wants of this plugin.
+/// A validated CNI network configuration.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Conf {
     pub(super) version: SpecVersion,
-    /// What the runtime calls the network.
+    /// The runtime's name for the network.
     pub(super) name: String,
     pub(super) socket: PathBuf,
     pub(super) network: DesiredNetwork,
-    /// What the interface is called, where that is not the runtime's own choice: after a plugin that
-    /// has made an interface of that name.
+    /// An interface name that overrides `CNI_IFNAME`. Needed when an earlier plugin in the chain
+    /// has already created an interface with that name.
     pub(super) ifname: Option<String>,
-    /// Whether the default route leads through the network; the first one that can has it if
-    /// nothing is said.
+    /// Whether this network provides the default route. If unset, the container's first eligible
+    /// network provides it.
     pub(super) default_gateway: Option<bool>,
-    /// Of a container's networks, the one of the highest has its default route.
+    /// The gateway priority. The container's network with the highest priority provides the default
+    /// route.
     pub(super) gateway_priority: i32,
     pub(super) dns: Dns,
     pub(super) aliases: Vec<String>,
     pub(super) ips: Vec<IpAddr>,
     pub(super) mac: Option<MacAddr>,
     pub(super) bandwidth: Option<Bandwidth>,
-    /// Those of the host that shall lead to the container.
+    /// The host ports to map to the container.
     pub(super) ports: Vec<PortRequest>,
     pub(super) prev_result: Option<Value>,
-    /// Each a container's id and an interface; absent where the runtime gave no list.
+    /// The valid attachments for GC, as pairs of container ID and interface name. `None` if the
+    /// runtime sent no list.
     pub(super) valid: Option<Vec<(String, String)>>,
 }
 
-/// As it is written.
+/// The network configuration as it appears in JSON, before validation.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Raw {
@@ -79,7 +81,7 @@ struct Raw {
     args: ConfArgs,
 }
 
-/// Only what was declared under `capabilities` arrives here.
+/// The `runtimeConfig` object. The runtime sends only the keys declared under `capabilities`.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct RuntimeConfig {
@@ -92,7 +94,7 @@ struct RuntimeConfig {
     dns: Option<RuntimeDns>,
 }
 
-/// Of the capability `dns`.
+/// The arguments of the `dns` capability.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct RuntimeDns {
@@ -101,7 +103,8 @@ struct RuntimeDns {
     options: Option<Vec<String>>,
 }
 
-/// Of the capability `bandwidth`: bits, of a second the rates. The runtime speaks of the container.
+/// The arguments of the `bandwidth` capability. Rates are in bits per second and bursts in bits.
+/// Ingress and egress are from the container's point of view.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 struct Limits {
@@ -142,28 +145,28 @@ struct ValidAttachment {
     ifname: String,
 }
 
-/// The version that an input asks for, for answers to whatever it is.
+/// Returns the `cniVersion` of a possibly invalid configuration, for use in the response.
 pub(super) fn version_in(input: &[u8]) -> Option<String> {
     Some(keys::read(input).ok()?.get("cniVersion")?.as_str()?.to_owned())
 }
 
 impl Conf {
-    /// Reads what stood on standard input.
+    /// Parses a network configuration.
     ///
     /// # Errors
     ///
-    /// It is no JSON (6), of a version that is not spoken (1), says what is not supported (2), or
-    /// something that cannot be (7).
+    /// Fails with CNI error code 6 for malformed JSON, 1 for an unsupported version, 2 for an
+    /// unsupported field, and 7 for an invalid value.
     pub(super) fn parse(input: &[u8]) -> Result<Self, Failure> {
         Self::read(keys::read(input)?)
     }
 
-    /// Reads as much as it takes to remove what is there: that must succeed whatever was refused before,
-    /// or was written since.
+    /// Parses only the keys that DEL and GC need. Removal must succeed even if ADD rejected the
+    /// configuration or the file has changed since.
     ///
     /// # Errors
     ///
-    /// It is no JSON, or does not name the network.
+    /// Fails if the input is not JSON or has no valid network name.
     pub(super) fn parse_for_removal(input: &[u8]) -> Result<Self, Failure> {
         let mut json = keys::read(input)?;
         json.retain(|key, value| match key.as_str() {
@@ -240,7 +243,7 @@ impl Raw {
             },
             ifname,
             default_gateway: self.is_default_gateway,
-            // Who says so goes before who says nothing.
+            // An explicit `isDefaultGateway: true` outranks networks that leave it unset.
             gateway_priority: self
                 .gateway_priority
                 .unwrap_or_else(|| i32::from(self.is_default_gateway == Some(true))),
@@ -257,11 +260,11 @@ impl Raw {
     }
 }
 
-/// Adds what a runtime says of one container.
+/// Merges the runtime's per-container DNS settings into the network's.
 ///
 /// # Errors
 ///
-/// A name server is no address: nobody could ask it.
+/// Fails if a name server is not an IP address.
 fn with_runtime(mut dns: Dns, runtime: RuntimeDns) -> Result<Dns, Failure> {
     dns.nameservers.extend(runtime.servers.unwrap_or_default());
     dns.search.extend(runtime.searches.unwrap_or_default());

@@ -1,4 +1,4 @@
-//! What a runtime says in the environment.
+//! Parses the `CNI_*` environment variables.
 
 use std::{
     net::IpAddr,
@@ -9,29 +9,29 @@ use weft_model::MacAddr;
 
 use super::failure::{Code, Failure};
 
-/// One call, with what its environment says.
+/// A CNI operation with its parameters from the environment.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) enum Call {
     Add(Container, PathBuf, Args),
     Check(Container, PathBuf),
-    /// The namespace may be gone, and with it its name.
+    /// `CNI_NETNS` is optional for DEL, because the namespace may already be gone.
     Del(Container, Option<PathBuf>),
     Gc,
     Status,
     Version,
 }
 
-/// Which interface of which container is meant.
+/// The container and interface that an operation applies to.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) struct Container {
     pub(super) id: String,
     pub(super) ifname: String,
 }
 
-/// `CNI_ARGS`, as far as they are understood.
+/// The supported keys of `CNI_ARGS`.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(super) struct Args {
-    /// What the runtime calls the container: `WEFT_NAME`, or `K8S_POD_NAME`, which podman gives too.
+    /// The container name, from `WEFT_NAME` or else `K8S_POD_NAME`, which Podman also sets.
     pub(super) name: Option<String>,
     pub(super) aliases: Vec<String>,
     pub(super) ips: Vec<IpAddr>,
@@ -39,7 +39,7 @@ pub(super) struct Args {
     pub(super) nomad: Nomad,
 }
 
-/// What Nomad says of an allocation.
+/// The allocation details that Nomad passes in `CNI_ARGS`.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(super) struct Nomad {
     pub(super) alloc: Option<String>,
@@ -48,11 +48,11 @@ pub(super) struct Nomad {
 }
 
 impl Call {
-    /// Reads the environment by `lookup`.
+    /// Parses the operation from the environment variables that `lookup` returns.
     ///
     /// # Errors
     ///
-    /// A variable is missing or wrong; the message names it.
+    /// Fails if a variable is missing or invalid. The message names the variable.
     pub(super) fn read(lookup: impl Fn(&str) -> Option<String>) -> Result<Self, Failure> {
         let value = |name: &str| lookup(name).filter(|value| !value.is_empty());
         let require = |names: &[&str]| {
@@ -98,7 +98,7 @@ impl Call {
 }
 
 impl Args {
-    /// Reads `KEY=VALUE;KEY=VALUE`.
+    /// Parses `KEY=VALUE;KEY=VALUE`.
     fn parse(text: &str) -> Result<Self, Failure> {
         let mut args = Self::default();
         let (mut unknown, mut ignore, mut pod) = (Vec::new(), false, None);
@@ -144,13 +144,13 @@ fn list(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 
-/// Reads an address, with or without the length of its subnet.
+/// Parses an IP address with an optional prefix length.
 pub(super) fn address(of: &str, text: &str) -> Result<IpAddr, Failure> {
     let ip = text.split_once('/').map_or(text, |(ip, _)| ip);
     ip.parse().map_err(|_| failed(format!("{of}: {text:?} is no IP address")))
 }
 
-/// CNI 1.1, section *Parameters*.
+/// Validates a container ID (CNI 1.1, section *Parameters*).
 fn container_id(id: String) -> Result<String, Failure> {
     match is_name(&id) {
         true => Ok(id),
@@ -160,14 +160,15 @@ fn container_id(id: String) -> Result<String, Failure> {
     }
 }
 
-/// Whether `text` may name a container or a network.
+/// Returns whether `text` is a valid CNI container ID or network name.
 pub(super) fn is_name(text: &str) -> bool {
     let mut bytes = text.bytes();
     bytes.next().is_some_and(|b| b.is_ascii_alphanumeric())
         && bytes.all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_'))
 }
 
-/// The kernel's own rule (net/core/dev.c, dev_valid_name).
+/// Validates an interface name as the kernel does (`dev_valid_name` in net/core/dev.c), and also
+/// rejects `lo`.
 pub(super) fn interface_name(of: &str, name: String) -> Result<String, Failure> {
     let odd = |c: char| c == '/' || c == ':' || c.is_whitespace();
     match name.is_empty()
@@ -190,7 +191,7 @@ fn absolute(path: Option<PathBuf>) -> Result<PathBuf, Failure> {
     }
 }
 
-/// Whether the namespace is still there by its name.
+/// Returns whether the namespace path still exists.
 pub(super) fn is_there(netns: Option<&Path>) -> bool {
     netns.is_some_and(Path::exists)
 }

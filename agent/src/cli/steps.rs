@@ -40,7 +40,7 @@ mod tests {
     use crate::cli::output::Format;
 
     #[test]
-    fn what_failed_is_told_with_its_remedy_and_by_the_exit_code() {
+    fn failed_step_prints_remedy_and_fails() {
         let step = |outcome, evidence: &str, remedy: Option<&str>| Step {
             part: "underlay".into(),
             node: "h1".parse().unwrap(),

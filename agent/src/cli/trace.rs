@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_target_is_a_name_or_address_with_or_without_a_port() {
+    fn target_parses_with_optional_port() {
         let read = |text: &str| {
             let Target { host, port } = text.parse().unwrap();
             format!(

@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_listed_under_its_name_while_its_process_lives() {
+    fn command_is_listed_while_running() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().join("run");
         assert_eq!(Unattached::all(&dir), []);
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_has_ended_has_no_start() {
+    fn missing_process_has_no_start_time() {
         assert!(started(std::process::id()).is_some());
         assert_eq!(started(u32::MAX), None);
     }

@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_attachment_is_told_from_its_neighbours_by_every_part_of_its_key() {
+    fn every_key_field_distinguishes_attachments() {
         let key = AttachmentKey {
             engine: "cni",
             network: "app".into(),

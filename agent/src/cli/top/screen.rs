@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_and_the_busiest_containers_fit_a_small_terminal() {
+    fn screen_fits_small_terminal() {
         let node = |name: &str, this: bool| {
             json!({
                 "id": "0a".repeat(16), "name": name, "state": "alive", "this": this,

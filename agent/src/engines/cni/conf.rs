@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn fuzz_configurations_are_taken_or_refused_with_a_code() {
+    fn fuzz_configuration_parsing() {
         let seeds = [
             json!({"cniVersion": "1.0.0", "name": "app", "type": "weft-cni", "subnet": "10.5.0.0/24",
                 "mtu": 1400, "ipam": {}, "args": {"cni": {"ips": ["10.5.0.9"]}}}),
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_needs_no_more_than_its_name() {
+    fn minimal_configuration_uses_defaults() {
         let conf = with(json!({})).unwrap();
         assert_eq!(conf.network.name, "app");
         assert!(conf.network.is_only_named());
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_runtime_adds_is_taken_for_this_network_alone() {
+    fn runtime_config_applies_to_this_network() {
         let conf = with(json!({
             "network": "shop", "agent_socket": "/run/other.sock", "subnet": "10.5.0.0/24",
             "create": true, "isDefaultGateway": false, "ipam": {},
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn what_gos_runtimes_say_of_a_container_is_followed() {
+    fn go_style_capability_keys_are_accepted() {
         let conf = with(json!({
             "capabilities": {"bandwidth": true, "dns": true, "ipRanges": true, "portMappings": true},
             "dns": {"nameservers": ["10.0.0.53"]},
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_there_can_be_removed_whatever_the_configuration_says_by_now() {
+    fn removal_tolerates_invalid_configuration() {
         for more in [
             json!({"colour": "red"}),
             json!({"cniVersion": "9.0.0"}),
@@ -440,14 +440,14 @@ mod tests {
     }
 
     #[test]
-    fn no_list_is_told_from_an_empty_one() {
+    fn missing_valid_attachments_differ_from_empty() {
         assert_eq!(with(json!({VALID: []})).unwrap().valid, Some(vec![]));
         assert_eq!(with(json!({VALID: null})).unwrap().valid, Some(vec![]));
         assert_eq!(with(json!({})).unwrap().valid, None);
     }
 
     #[test]
-    fn what_cannot_be_followed_is_refused_by_name_and_code() {
+    fn errors_carry_code_and_field_name() {
         let mapping = |key: &str, value: Value| {
             let mut mapping = json!({"hostPort": 80, "containerPort": 80, "protocol": "tcp"});
             mapping[key] = value;

@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn what_podman_says_is_understood() {
+    fn podman_args_are_parsed() {
         let args = "IgnoreUnknown=1;K8S_POD_NAME=c1;MAC=02:11:22:33:44:55;IP=10.67.0.77,fd00::5/64";
         let Ok(Call::Add(container, netns, args)) = add(&[("CNI_ARGS", args)]) else { panic!() };
         assert_eq!((container.id.as_str(), container.ifname.as_str()), ("c1", "eth0"));
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_for_weft_goes_before_that_of_a_pod() {
+    fn weft_name_overrides_pod_name() {
         let args = "K8S_POD_NAME=pod;WEFT_NAME=web;WEFT_ALIASES=a, b";
         let Ok(Call::Add(.., args)) = add(&[("CNI_ARGS", args)]) else { panic!() };
         assert_eq!(args.name.as_deref(), Some("web"));
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn every_wrong_variable_is_named_under_code_4() {
+    fn invalid_variables_fail_with_code_4() {
         let cases: &[(&[(&str, &str)], &str)] = &[
             (&[], "CNI_COMMAND"),
             (&[("CNI_COMMAND", "FROB")], "FROB"),
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_del_needs_no_namespace_and_minds_no_arguments() {
+    fn del_ignores_namespace_and_args() {
         let del = [("CNI_COMMAND", "DEL"), ("CNI_CONTAINERID", "c1"), ("CNI_IFNAME", "eth0")];
         assert!(matches!(read(&del), Ok(Call::Del(_, None))));
         let odd = [&del[..], &[("CNI_ARGS", "novalue"), ("CNI_NETNS", "")]].concat();

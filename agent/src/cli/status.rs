@@ -44,7 +44,8 @@ const LOOK: Duration = Duration::from_millis(250);
 
 impl Status {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let status = progress::show("waiting until all is well", self.read(agent)).await?;
+        let status =
+            progress::show("waiting for the cluster to become healthy", self.read(agent)).await?;
         out.show(&status, |out| show(&status, self.details, out))?;
         match status.findings.is_empty() {
             true => Ok(()),
@@ -82,8 +83,8 @@ fn summary(findings: &[Finding]) -> String {
 
 fn show(status: &types::Status, details: bool, out: &mut Output<'_>) -> io::Result<()> {
     match status.findings.is_empty() {
-        true => writeln!(out, "All is well.")?,
-        false => writeln!(out, "Not all is well: {}.", summary(&status.findings))?,
+        true => writeln!(out, "No problems found.")?,
+        false => writeln!(out, "Found {}.", summary(&status.findings))?,
     }
     for Finding { severity, node, problem, remedy, .. } in &status.findings {
         writeln!(out, "\n! {} on {node}: {problem}\n  → {remedy}", severity.as_str())?;
@@ -95,16 +96,16 @@ fn show(status: &types::Status, details: bool, out: &mut Output<'_>) -> io::Resu
     writeln!(out, "cluster      {}", status.cluster)?;
     writeln!(out, "nodes        {}", output::list(nodes))?;
     writeln!(out, "networks     {}", status.networks)?;
-    writeln!(out, "endpoints    {} ({} here)", status.endpoints, status.local_endpoints)?;
+    writeln!(out, "endpoints    {} ({} local)", status.endpoints, status.local_endpoints)?;
     if !details {
         return Ok(());
     }
     writeln!(out, "version      {}", status.version)?;
     writeln!(out, "underlay     {} mtu {}", node.address, node.underlay_mtu)?;
-    writeln!(out, "certificate  until {}", status.certificate_expires)?;
+    writeln!(out, "certificate  expires {}", status.certificate_expires)?;
     writeln!(out, "encryption   {}", offer(&status.encryption))?;
     for (network, reason) in &status.flow_cache_off {
-        writeln!(out, "flow cache   off in {network}: {reason}")?;
+        writeln!(out, "flow cache   disabled on {network}: {reason}")?;
     }
     writeln!(out)?;
     out.table(
@@ -158,10 +159,10 @@ fn encryption(encryption: &EncryptionStatus, out: &mut Output<'_>) -> io::Result
 /// Formats this node's encryption capabilities on one line.
 fn offer(encryption: &EncryptionStatus) -> String {
     let Some(offer) = &encryption.offer else {
-        let reason = encryption.reason.as_deref().unwrap_or("the agent does not say why");
+        let reason = encryption.reason.as_deref().unwrap_or("the agent reported no reason");
         return format!("not available: {reason}");
     };
-    let relay = if offer.relay { "relays for others" } else { "does not relay" };
+    let relay = if offer.relay { "relay enabled" } else { "relay disabled" };
     let suites = offer.suites.iter().map(|suite| suite.as_str());
     format!("{} at {}, {relay}", output::list(suites), output::list(&encryption.sockets))
 }

@@ -10,12 +10,12 @@ use crate::api::types::{Outcome, Step};
 /// Returns [`Unwell`] if any step failed.
 pub(super) fn show(steps: &[Step], out: &mut Output<'_>) -> anyhow::Result<()> {
     out.show(&steps, |out| {
-        out.table(["RESULT", "LOOKED AT", "BY", "FOUND"], steps.iter().flat_map(rows))
+        out.table(["RESULT", "CHECK", "BY", "FOUND"], steps.iter().flat_map(rows))
     })?;
     let failed = steps.iter().filter(|step| step.outcome == Outcome::Failed).count();
     match failed {
         0 => Ok(()),
-        _ => Err(Unwell(format!("{failed} failed")).into()),
+        _ => Err(Unwell(format!("failed checks: {failed}")).into()),
     }
 }
 
@@ -55,12 +55,12 @@ mod tests {
         let failed = show(&steps, &mut Output::new(Format::Table, &mut text)).unwrap_err();
         assert!(failed.is::<Unwell>());
         insta::assert_snapshot!(String::from_utf8(text).unwrap(), @r"
-        RESULT   LOOKED AT   BY   FOUND
-        ok       underlay    h1   1500 bytes
-        RESULT   LOOKED AT   BY   FOUND
-        ok       underlay    h1   1500 bytes
-        FAILED   underlay    h1   no answer
-                                  → plug it in
+        RESULT   CHECK      NODE   DETAILS
+        ok       underlay   h1     1500 bytes
+        RESULT   CHECK      NODE   DETAILS
+        ok       underlay   h1     1500 bytes
+        FAILED   underlay   h1     no answer
+                                   → plug it in
         ");
     }
 }

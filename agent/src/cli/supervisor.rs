@@ -48,7 +48,7 @@ pub(super) fn supervise(
         let mut child = tokio::process::Command::from(command.start()?)
             .spawn()
             .context("cannot start the command")?;
-        let pid = child.id().context("the command has ended before it began")?;
+        let pid = child.id().context("the command exited immediately after starting")?;
         let pid = Pid::from_raw(pid.cast_signed());
         loop {
             let ending = tokio::select! {
@@ -109,9 +109,9 @@ impl Supervised<'_> {
 /// Executes the command in place of this process, arranging for it to be killed when `parent`
 /// exits. Returns only on failure.
 pub(super) fn become_supervised(parent: u32, command: &[OsString]) -> anyhow::Result<()> {
-    prctl::set_pdeathsig(Signal::SIGKILL).context("cannot ask to end with the supervisor")?;
+    prctl::set_pdeathsig(Signal::SIGKILL).context("cannot set the parent-death signal")?;
     // The parent may have exited before the parent-death signal was set.
-    anyhow::ensure!(parent_id() == parent, "the supervisor has ended");
+    anyhow::ensure!(parent_id() == parent, "the supervising `weft run` process has exited");
     let (program, arguments) = command.split_first().expect("clap requires a command");
     let error = Command::new(program).args(arguments).exec();
     Err(error).with_context(|| format!("cannot run {}", program.display()))
@@ -140,9 +140,9 @@ async fn drained(
         Err(_) => return,
     };
     if let Err(error) = outcome {
-        #[expect(clippy::print_stderr, reason = "errors of commands belong there")]
+        #[expect(clippy::print_stderr, reason = "command errors go to standard error")]
         {
-            eprintln!("weft: ends without being drained: {error:#}");
+            eprintln!("weft: cannot drain connections, stopping the command anyway: {error:#}");
         }
     }
 }
@@ -153,9 +153,11 @@ async fn serve_again(agent: &Client, endpoints: &BTreeSet<EndpointId>) {
         let body = types::Drain { target: id.to_string(), network: None, to_stop: false };
         let undone: Result<BTreeSet<EndpointId>, _> = agent.post("/v1/drain/undo", &body).await;
         if let Err(error) = undone {
-            #[expect(clippy::print_stderr, reason = "errors of commands belong there")]
+            #[expect(clippy::print_stderr, reason = "command errors go to standard error")]
             {
-                eprintln!("weft: goes on without new connections: {error:#}");
+                eprintln!(
+                    "weft: cannot undo the drain, so the command gets no new connections: {error:#}"
+                );
             }
         }
     }

@@ -27,11 +27,12 @@ pub(super) struct Unattached {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NoteError {
     #[error(
-        "{} runs on this host already, with --network {} (process {}): take another name",
+        "container name {} is already in use on this host (--network {}, process {}); choose \
+         another name",
         other.name, other.network, other.pid
     )]
     Taken { other: Box<Unattached> },
-    #[error("cannot note the command in {}", path.display())]
+    #[error("cannot record the running command in {}", path.display())]
     Unwritable { path: PathBuf, source: io::Error },
 }
 
@@ -47,7 +48,7 @@ impl Unattached {
         let started = started(pid).ok_or_else(|| unwritable(io::ErrorKind::NotFound.into()))?;
         let own = Self { name, network, pid, started };
         let path = own.path(dir);
-        let written = serde_json::to_vec(&own).expect("a note is plain data");
+        let written = serde_json::to_vec(&own).expect("the record is serialisable");
         let draft = dir.join(format!(".{pid}"));
         fs::create_dir_all(dir).map_err(unwritable)?;
         fs::write(&draft, written).map_err(unwritable)?;

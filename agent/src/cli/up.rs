@@ -43,18 +43,22 @@ impl Up {
         let runs = agent.get::<Status>("/v1/status").await.is_ok();
         anyhow::ensure!(
             runs || Path::new(SYSTEMD).is_dir(),
-            "this host has no systemd to start the agent: use weft init or weft join, and have weft agent run by what starts services here"
+            "cannot start the agent: this host does not run systemd; run `weft init` or \
+             `weft join`, then start `weft agent` from your service manager"
         );
         let is_member = self.node.state_dir.join("identity").is_dir();
         match (is_member, self.token_file) {
-            (true, _) => writeln!(out, "this host is in a cluster already")?,
+            (true, _) => writeln!(out, "This host is already in a cluster.")?,
             (false, Some(file)) => Join::with_token_file(file, self.node).join(out).await?,
             (false, None) => Init::new(self.node).create(out)?,
         }
         if !runs {
             let enabled = Command::new("systemctl").args(["enable", "--now", "weft"]).status();
             let enabled = enabled.context("cannot run systemctl")?;
-            anyhow::ensure!(enabled.success(), "the agent does not start: see journalctl -u weft");
+            anyhow::ensure!(
+                enabled.success(),
+                "cannot start the agent; run `journalctl -u weft` for details"
+            );
         }
         let deadline = Instant::now() + START;
         let status = loop {
@@ -65,15 +69,16 @@ impl Up {
             }
         };
         let nodes: usize = status.nodes.values().sum();
-        writeln!(out, "the agent runs; the cluster has {nodes} hosts")?;
+        writeln!(out, "The agent is running. Nodes in the cluster: {nodes}.")?;
         match nodes {
             1 => writeln!(
                 out,
-                "next: weft token create, and on another host weft up --token-file -"
+                "Next, run `weft token create` here and `weft up --token-file -` on another host."
             )?,
             _ => writeln!(
                 out,
-                "next: weft network create app, weft run --network app --name web -d -- COMMAND"
+                "Next, run `weft network create appnet`, then `weft run --network appnet \
+                 --name web -d -- COMMAND`."
             )?,
         }
         Ok(())

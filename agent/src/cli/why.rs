@@ -16,7 +16,7 @@ use crate::api::types::{self, NameRecord, NetworkAnswer};
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   weft why web
-  weft why db.shop")]
+  weft why db.appnet")]
 pub(super) struct Why {
     /// DNS name, as a container would query it
     #[arg(value_name = "NAME")]
@@ -28,14 +28,14 @@ impl Why {
         let why: types::Why = agent.get(&format!("/v1/why?name={}", encode(&self.name))).await?;
         Ok(out.show(&why, |out| {
             match why.records.is_empty() {
-                true => writeln!(out, "Nothing in the cluster is called {}.", why.name)?,
+                true => writeln!(out, "No container, alias or service is named {}.", why.name)?,
                 false => out.table(
                     ["NETWORK", "KIND", "OWNER", "NODE", "ADDRESS", "ANSWERED"],
                     why.records.iter().map(record),
                 )?,
             }
             writeln!(out)?;
-            out.table(["ASKED IN", "ANSWER OF THIS HOST"], why.answers.iter().map(answer))
+            out.table(["QUERIED FROM", "DNS ANSWER"], why.answers.iter().map(answer))
         })?)
     }
 }

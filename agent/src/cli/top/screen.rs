@@ -57,7 +57,7 @@ impl Screen {
         });
         let mut top: Vec<Line<'_>> = findings.take(MOST_FINDINGS).collect();
         if top.is_empty() {
-            top.push(Line::styled("All is well.", Color::Green));
+            top.push(Line::styled("No problems found.", Color::Green));
         }
         let shown = hosts.len().min(MOST_HOSTS);
         let areas = [

@@ -66,7 +66,8 @@ impl Plugin {
                 return Err(Failure::new(
                     Code::Environment,
                     format!(
-                        "CNI_IFNAME: the container has an interface {ifname} already; name another one with the key ifname"
+                        "CNI_IFNAME: the container already has an interface {ifname}; set \
+                         \"ifname\" in the network configuration to use another name"
                     ),
                 ));
             }
@@ -77,7 +78,9 @@ impl Plugin {
             let failure = Failure::new(
                 Code::Conflict,
                 format!(
-                    "isDefaultGateway is true, but the container has a default route that goes before, or network {} is internal: leave it out, or give a higher gatewayPriority",
+                    "isDefaultGateway is true, but network {} is internal or another default \
+                     route takes precedence; remove isDefaultGateway or raise \
+                     gatewayPriority",
                     attached.endpoint.network
                 ),
             );
@@ -107,19 +110,21 @@ impl Plugin {
     /// Handles CHECK by comparing the result of ADD with the agent's and the kernel's state.
     pub(super) async fn check(&self, container: Container, netns: PathBuf) -> Result<(), Failure> {
         let Some(prev) = &self.conf.prev_result else {
-            let message = "CHECK needs prevResult: what ADD answered";
+            let message = "CHECK requires prevResult, the result of ADD";
             return Err(Failure::new(Code::Configuration, message));
         };
         let prev = CniResult::parse(prev)?;
         let netns_state = NetnsState::read(&netns)?;
         let found = self.key(&container).find(&self.agent).await?;
         let endpoint = found.first().filter(|endpoint| endpoint.reachable).ok_or_else(|| {
-            changed(format!("{} of container {} is not attached", container.ifname, container.id))
+            changed(format!(
+                "interface {} of container {} is not attached",
+                container.ifname, container.id
+            ))
         })?;
-        let attached = self
-            .attached(endpoint.id)
-            .await?
-            .ok_or_else(|| changed(format!("{} was detached a moment ago", container.ifname)))?;
+        let attached = self.attached(endpoint.id).await?.ok_or_else(|| {
+            changed(format!("interface {} was detached during the check", container.ifname))
+        })?;
         compare(&prev, &attached, &netns_state, self.ifname(&container)).map_err(changed)?;
         let wanted = self.ports(&container).await?;
         match without_those_of(wanted, slice::from_ref(endpoint)).first() {
@@ -127,7 +132,8 @@ impl Plugin {
             Some(PortRequest { host_port, container_port, protocol, .. }) => {
                 let host_port = host_port.unwrap_or_default();
                 Err(changed(format!(
-                    "port {host_port}/{protocol} of the host does not lead to port {container_port} of {} any more",
+                    "host port {host_port}/{protocol} is no longer mapped to port \
+                     {container_port} of interface {}",
                     container.ifname
                 )))
             }
@@ -138,7 +144,7 @@ impl Plugin {
     /// attachments.
     pub(super) async fn gc(&self) -> Result<(), Failure> {
         let Some(valid) = &self.conf.valid else {
-            let message = "GC needs cni.dev/valid-attachments: without it nothing is removed";
+            let message = "GC requires cni.dev/valid-attachments; nothing was removed";
             return Err(Failure::new(Code::Configuration, message));
         };
         let valid: BTreeSet<(&str, &str)> =
@@ -287,7 +293,7 @@ impl Plugin {
 /// Names a container from `CNI_ARGS`, falling back to its Nomad allocation and then to its ID.
 fn names(conf: &Conf, container: &Container, args: &Args) -> Result<Names, Failure> {
     let wrong = |error: weft_model::InvalidName| {
-        Failure::new(Code::Configuration, format!("the container's name: {error}"))
+        Failure::new(Code::Configuration, format!("invalid container name: {error}"))
     };
     let id = &container.id;
     let nomad = &args.nomad;
@@ -338,24 +344,33 @@ fn compare(
     };
     let endpoint = &attached.endpoint;
     if attached.sandbox != netns_state.sandbox {
-        return Err(format!("{ifname} is attached to another namespace than CNI_NETNS"));
+        return Err(format!("interface {ifname} is attached to a namespace other than CNI_NETNS"));
     }
     let addresses: BTreeSet<_> = endpoint.addresses.iter().copied().collect();
     if ips != addresses {
-        return Err(format!("{ifname} has {}, not {}", list(&addresses), list(&ips)));
+        return Err(format!(
+            "interface {ifname} has addresses {}, but prevResult lists {}",
+            list(&addresses),
+            list(&ips)
+        ));
     }
     let mac = endpoint.mac.to_string();
     if answered.mac.as_ref().is_some_and(|old| !old.eq_ignore_ascii_case(&mac)) {
-        return Err(format!("{ifname} has the MAC address {mac}, not {:?}", answered.mac));
+        return Err(format!(
+            "interface {ifname} has MAC address {mac}, but prevResult lists {:?}",
+            answered.mac
+        ));
     }
     let Some(inside) = netns_state.interfaces.get(ifname) else {
         return Err(format!("the container has no interface {ifname}"));
     };
     if inside.mac != Some(endpoint.mac.octets()) {
-        return Err(format!("{ifname} in the container does not have the MAC address {mac}"));
+        return Err(format!(
+            "interface {ifname} in the container does not have the MAC address {mac}"
+        ));
     }
     if let Some(lost) = addresses.iter().find(|net| !inside.addresses.contains(net)) {
-        return Err(format!("{ifname} in the container has lost {lost}"));
+        return Err(format!("interface {ifname} in the container has lost its address {lost}"));
     }
     for route in prev.routes.iter().filter(|route| route.dst.prefix_len() == 0) {
         let family = Family::of(route.dst.addr());
@@ -375,14 +390,15 @@ fn limits(network: &NetworkStatus, status: &Status) -> Option<String> {
     let name = &network.network.name;
     if network.state == NetworkState::Conflict {
         return Some(format!(
-            "network {name} is disabled, because another one has its name or VNI: remove one of them"
+            "network {name} is disabled because another network has the same name or VNI; \
+             remove one of them with `weft network rm`"
         ));
     }
     let encryption = &status.encryption;
     if network.network.encrypted && !encryption.available {
-        let reason = encryption.reason.as_deref().unwrap_or("the agent does not say why");
+        let reason = encryption.reason.as_deref().unwrap_or("the agent reported no reason");
         return Some(format!(
-            "network {name} is encrypted, but this host cannot take part: {reason}"
+            "network {name} is encrypted, but encryption is unavailable on this host: {reason}"
         ));
     }
     let mut tables = status
@@ -391,7 +407,7 @@ fn limits(network: &NetworkStatus, status: &Status) -> Option<String> {
         .filter(|table| table.network.is_none() || table.network.as_ref() == Some(name));
     tables.find_map(|table| {
         let error = table.error.as_ref()?;
-        Some(format!("{} of network {name}: {error}", table.table))
+        Some(format!("cannot program the {} table of network {name}: {error}", table.table))
     })
 }
 

@@ -188,14 +188,15 @@ impl Conf {
         let name = text("name").to_owned();
         if !is_name(&name) {
             return Err(wrong(format!(
-                "name is {name:?}: it must begin with a letter or digit and go on with these, dots, hyphens or underscores"
+                "invalid network name {name:?}: it must start with a letter or digit and \
+                 contain only letters, digits, dots, hyphens and underscores"
             )));
         }
         refuse_foreign(&json)?;
         let valid = json.get(VALID).map(valid_attachments).transpose()?;
         let prev_result = json.get("prevResult").filter(|prev| !prev.is_null()).cloned();
         let raw: Raw = serde_path_to_error::deserialize(Value::Object(json))
-            .map_err(|error| wrong(format!("{} does not fit: {}", error.path(), error.inner())))?;
+            .map_err(|error| wrong(format!("invalid {}: {}", error.path(), error.inner())))?;
         raw.into_conf(version, name, prev_result, valid)
     }
 }
@@ -271,7 +272,7 @@ fn with_runtime(mut dns: Dns, runtime: RuntimeDns) -> Result<Dns, Failure> {
     dns.options.extend(runtime.options.unwrap_or_default());
     match dns.nameservers.iter().find(|server| server_address(server).is_none()) {
         None => Ok(dns),
-        Some(server) => Err(wrong(format!("dns: name server {server:?} is no IP address"))),
+        Some(server) => Err(wrong(format!("dns: name server {server:?} is not an IP address"))),
     }
 }
 
@@ -306,9 +307,7 @@ impl PortMapped {
 
 fn valid_attachments(value: &Value) -> Result<Vec<(String, String)>, Failure> {
     let list: Option<Vec<ValidAttachment>> = serde_path_to_error::deserialize(value.clone())
-        .map_err(|error| {
-            wrong(format!("{VALID}{} does not fit: {}", error.path(), error.inner()))
-        })?;
+        .map_err(|error| wrong(format!("invalid {VALID}{}: {}", error.path(), error.inner())))?;
     Ok(list.unwrap_or_default().into_iter().map(|valid| (valid.container, valid.ifname)).collect())
 }
 

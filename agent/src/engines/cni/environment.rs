@@ -89,9 +89,11 @@ impl Call {
             "GC" => Ok(Self::Gc),
             "STATUS" => Ok(Self::Status),
             "VERSION" => Ok(Self::Version),
-            "" => wrong("CNI_COMMAND must be set: this is a plugin that container runtimes call"),
+            "" => wrong(
+                "CNI_COMMAND must be set: this CNI plugin is meant to be run by a container runtime",
+            ),
             other => wrong(format!(
-                "CNI_COMMAND is {other:?}: it must be ADD, CHECK, DEL, GC, STATUS or VERSION"
+                "invalid CNI_COMMAND {other:?}: expected ADD, CHECK, DEL, GC, STATUS or VERSION"
             )),
         }
     }
@@ -104,7 +106,7 @@ impl Args {
         let (mut unknown, mut ignore, mut pod) = (Vec::new(), false, None);
         for pair in text.split(';').filter(|pair| !pair.is_empty()) {
             let Some((key, value)) = pair.split_once('=') else {
-                return wrong(format!("CNI_ARGS: {pair:?} is no KEY=VALUE"));
+                return wrong(format!("CNI_ARGS: invalid argument {pair:?}: expected KEY=VALUE"));
             };
             let some = || Some(value.to_owned()).filter(|value| !value.is_empty());
             match key {
@@ -133,7 +135,7 @@ impl Args {
         match unknown.is_empty() || ignore {
             true => Ok(args),
             false => wrong(format!(
-                "CNI_ARGS: {} are not understood: leave them out, or add IgnoreUnknown=1",
+                "CNI_ARGS: unknown keys {}; remove them or add IgnoreUnknown=1",
                 unknown.join(", ")
             )),
         }
@@ -147,7 +149,7 @@ fn list(text: &str) -> impl Iterator<Item = &str> {
 /// Parses an IP address with an optional prefix length.
 pub(super) fn address(of: &str, text: &str) -> Result<IpAddr, Failure> {
     let ip = text.split_once('/').map_or(text, |(ip, _)| ip);
-    ip.parse().map_err(|_| failed(format!("{of}: {text:?} is no IP address")))
+    ip.parse().map_err(|_| failed(format!("{of}: invalid IP address {text:?}")))
 }
 
 /// Validates a container ID (CNI 1.1, section *Parameters*).
@@ -155,7 +157,8 @@ fn container_id(id: String) -> Result<String, Failure> {
     match is_name(&id) {
         true => Ok(id),
         false => wrong(format!(
-            "CNI_CONTAINERID is {id:?}: it must begin with a letter or digit and go on with these, dots, hyphens or underscores"
+            "invalid CNI_CONTAINERID {id:?}: it must start with a letter or digit and \
+             contain only letters, digits, dots, hyphens and underscores"
         )),
     }
 }
@@ -178,7 +181,8 @@ pub(super) fn interface_name(of: &str, name: String) -> Result<String, Failure> 
     {
         false => Ok(name),
         true => wrong(format!(
-            "{of} is {name:?}: it must be 1 to 15 characters without blanks, slashes and colons, and not lo"
+            "invalid {of} {name:?}: it must have 1 to 15 characters, contain no spaces, \
+             slashes or colons, and not be lo"
         )),
     }
 }
@@ -187,7 +191,7 @@ fn absolute(path: Option<PathBuf>) -> Result<PathBuf, Failure> {
     let path = path.unwrap_or_default();
     match path.is_absolute() {
         true => Ok(path),
-        false => wrong(format!("CNI_NETNS is {path:?}: it must be an absolute path")),
+        false => wrong(format!("invalid CNI_NETNS {path:?}: expected an absolute path")),
     }
 }
 

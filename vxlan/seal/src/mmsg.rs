@@ -84,18 +84,19 @@ impl Sends {
         runs: impl Iterator<Item = (&'a Run, &'a SockAddr)>,
     ) -> Result<usize, Errno> {
         let mut count = 0;
-        for (run, to) in runs.take(SENDS) {
+        let entries = self.headers.iter_mut().zip(&mut *self.pieces).zip(&mut *self.controls);
+        for (((header, piece), control), (run, to)) in entries.zip(runs) {
             let bytes = &buffer[run.bytes.clone()];
-            self.pieces[count] =
+            *piece =
                 libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };
-            let header = &mut self.headers[count].msg_hdr;
+            let header = &mut header.msg_hdr;
             header.msg_name = to.as_ptr().cast_mut().cast();
             header.msg_namelen = to.len();
-            header.msg_iov = &raw mut self.pieces[count];
+            header.msg_iov = ptr::from_mut(piece);
             header.msg_iovlen = 1;
             if bytes.len() > run.size {
-                self.controls[count] = Control::segment(run.size);
-                header.msg_control = (&raw mut self.controls[count]).cast();
+                *control = Control::segment(run.size);
+                header.msg_control = ptr::from_mut(control).cast();
                 header.msg_controllen = size_of::<Control>();
             } else {
                 header.msg_control = ptr::null_mut();
@@ -104,9 +105,9 @@ impl Sends {
             count += 1;
         }
         let fd = socket.as_fd().as_raw_fd();
-        // SAFETY: the first `count` headers were just filled; what they point to (buffer, addresses
-        // and our own arrays) lives through the call, and the kernel writes to none of it but the
-        // headers' `msg_len`.
+        // SAFETY: the first `count` headers were just initialised. The packets, addresses, iovecs
+        // and control messages that they point to outlive the call, and have not been mutably
+        // borrowed since the pointers were taken. The kernel writes only each header's `msg_len`.
         let sent =
             unsafe { libc::sendmmsg(fd, self.headers.as_mut_ptr(), count as libc::c_uint, 0) };
         Errno::result(sent).map(|sent| sent as usize)
@@ -185,22 +186,26 @@ impl Receives {
     /// `EAGAIN` if nothing is there.
     pub(crate) fn receive(&mut self, socket: &impl AsFd) -> Result<usize, Errno> {
         let Rooms { count, bytes } = self.rooms;
-        for slot in 0..count {
-            let room = &mut self.arena[slot * bytes..][..bytes];
-            self.pieces[slot] =
-                libc::iovec { iov_base: room.as_mut_ptr().cast(), iov_len: room.len() };
-            let header = &mut self.headers[slot].msg_hdr;
-            header.msg_name = (&raw mut self.names[slot]).cast();
+        // Borrow each buffer once and split it. Slicing the arena in every iteration would reborrow
+        // the whole arena and invalidate the pointers already stored for earlier slots.
+        let buffers = self.arena.chunks_exact_mut(bytes).zip(&mut *self.pieces);
+        let metadata = self.names.iter_mut().zip(&mut *self.controls);
+        let entries = self.headers.iter_mut().zip(buffers).zip(metadata);
+        for ((header, (room, piece)), (name, control)) in entries {
+            *piece = libc::iovec { iov_base: room.as_mut_ptr().cast(), iov_len: bytes };
+            let header = &mut header.msg_hdr;
+            header.msg_name = ptr::from_mut(name).cast();
             header.msg_namelen = size_of::<libc::sockaddr_storage>() as libc::socklen_t;
-            header.msg_iov = &raw mut self.pieces[slot];
+            header.msg_iov = ptr::from_mut(piece);
             header.msg_iovlen = 1;
-            header.msg_control = (&raw mut self.controls[slot]).cast();
+            header.msg_control = ptr::from_mut(control).cast();
             header.msg_controllen = size_of::<Control>();
             header.msg_flags = 0;
         }
         let fd = socket.as_fd().as_raw_fd();
-        // SAFETY: every header was just filled with rooms of its own, of the lengths that it says,
-        // which live through the call and which nothing else refers to.
+        // SAFETY: the arena has exactly `count` slots and `count <= SLOTS`, so the first `count`
+        // headers were just initialised. Each points to disjoint buffers of the stated lengths,
+        // which outlive the call and have not been borrowed again since the pointers were taken.
         let received = unsafe {
             libc::recvmmsg(
                 fd,

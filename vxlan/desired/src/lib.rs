@@ -1,5 +1,8 @@
-//! What the data plane of a host shall be, and what it is: the types between the node's decisions
-//! and the kernel. No async, no IO, so that decisions can be held in a test.
+//! Desired and observed state of a host's data plane.
+//!
+//! The agent's pure core turns events into a [`Desired`] value. The data plane programs that value
+//! into the kernel and reports the result as a [`Status`]. This crate defines both types without
+//! async code or IO, so the core can be tested without a kernel.
 
 mod network;
 mod path;

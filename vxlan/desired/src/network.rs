@@ -11,115 +11,118 @@ use weft_model::{
 
 use crate::{DesiredServices, NetworkPolicy, Prefix, ProbedHost};
 
-/// What the data plane of this host shall be: the whole of it, every time.
+/// The complete desired state of this host's data plane. Each value replaces the previous state.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Desired {
-    /// The networks that have endpoints on this host or are wanted here for another reason.
+    /// The networks that this host needs, usually because they have local endpoints.
     ///
-    /// Shared pointers, so that publishing a change of one network costs nothing for the others.
+    /// Each network is behind an `Arc`, so publishing a change does not copy unchanged networks.
     pub networks: BTreeMap<NetworkId, Arc<OverlayNetwork>>,
     pub host: HostRules,
-    /// The hosts to which VXLAN paths are probed, in the network that is for that.
+    /// The hosts whose VXLAN paths are probed over the probe network.
     pub probed: BTreeMap<NodeId, ProbedHost>,
-    /// The services of networks, and the published ports.
+    /// The load-balanced services and published ports.
     pub services: DesiredServices,
-    /// Whether ports may lack endpoints that this host has. Then ports that no endpoint has stay in
-    /// the kernel; else they are removed after a while.
+    /// Whether the list of ports may be missing local endpoints. If set, ports without a known
+    /// endpoint stay in the kernel. Otherwise they are removed after a grace period.
     pub keep_unknown: bool,
 }
 
-/// One network as this host carries it, for all hosts or for itself.
+/// The desired state of one network on this host. The network may span hosts or be host-local.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct OverlayNetwork {
     pub id: NetworkId,
-    /// For people; decides nothing.
+    /// The network's display name. It does not affect forwarding.
     pub name: Label,
     pub transport: Transport,
-    /// Bytes: the MTU of bridge, ports, and VXLAN device or TAP.
+    /// The MTU in bytes of the bridge, its ports, and the VXLAN or TAP device.
     pub mtu: u16,
-    /// The anycast gateway's MAC, which is the bridge's on every host.
+    /// The anycast gateway's MAC address, which the bridge has on every host.
     pub gateway_mac: MacAddr,
-    /// The anycast gateway's addresses with the prefix length of their subnet, one a family.
+    /// The anycast gateway's addresses with their subnet prefix lengths, one per address family.
     pub gateways: Vec<Prefix>,
-    /// Virtual addresses of services: the gateway answers for them on every host, and whoever
-    /// translates them finds their packets there.
+    /// Service VIPs. The gateway answers ARP and NDP for them on every host, so their packets reach
+    /// the local load balancer.
     pub vips: BTreeSet<IpAddr>,
-    /// No egress: never gets an uplink, even if `uplink` is set.
+    /// Whether egress is disabled. An internal network never gets an uplink, even if `uplink` is
+    /// set.
     pub internal: bool,
-    /// Replicate broadcast and multicast to `flood`.
+    /// Whether broadcast and multicast frames are replicated to the nodes in `flood`.
     pub multicast: bool,
-    /// Who may connect to whom.
+    /// The policy that restricts connections between endpoints.
     pub policy: NetworkPolicy,
-    /// Whether `remotes` and `flood` may lack some that exist: then none is taken out of the
-    /// kernel. So an agent that has just started cuts off nobody that it has not heard of yet.
+    /// Whether `remotes` and `flood` may be incomplete. If set, no remote entries are removed from
+    /// the kernel, so a newly started agent does not disconnect endpoints whose records have not
+    /// arrived yet.
     pub provisional: bool,
-    /// Endpoints on other hosts. A MAC that is also a local port's is ignored: the port wins.
+    /// Endpoints on other hosts. An entry is ignored if a local port has the same MAC address.
     pub remotes: BTreeMap<MacAddr, RemoteEndpoint>,
-    /// The MACs of endpoints, here and on other hosts, that route for others: they may send from
-    /// addresses that are not the network's.
+    /// The MAC addresses of local and remote endpoints that act as routers. These endpoints may use
+    /// source addresses outside the network's subnets.
     pub forwarders: BTreeSet<MacAddr>,
-    /// Addresses that containers take by themselves, and the MAC of the one that has it now.
+    /// Floating IP addresses, which containers claim themselves, and the MAC address of each
+    /// current owner.
     pub floating: BTreeMap<IpAddr, Option<MacAddr>>,
-    /// The other nodes that have endpoints in the network, and their VTEPs. Used only if
-    /// `multicast` is set.
+    /// The other nodes with endpoints in the network, and their VTEPs. Used only if `multicast` is
+    /// set.
     pub flood: BTreeMap<NodeId, VtepAddr>,
-    /// What the local ports may send from. A port that was attached but is not listed here keeps
-    /// the addresses it was attached with; listing a port does not create it.
+    /// The source addresses allowed on each local port. An attached port that is not listed keeps
+    /// the addresses it was attached with. Listing a port does not create it.
     pub ports: BTreeMap<EndpointId, Port>,
-    /// The way out of the network; absent on internal networks.
+    /// The network's egress link, or `None` for an internal network.
     pub uplink: Option<Uplink>,
-    /// How clients from outside that came in by one host reach an endpoint of another and get its
-    /// answers; absent if none do.
+    /// The routes for external clients that enter through one host and reach an endpoint on
+    /// another, or `None` if the network has no such traffic.
     pub ingress: Option<IngressRoutes>,
 }
 
-/// The routers by which the hosts of a network hand each other what clients from outside say, and
-/// the answers.
+/// The per-host routers that forward external clients' requests and the responses between the hosts
+/// of a network.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct IngressRoutes {
-    /// This node.
+    /// The id of the local node.
     pub own: NodeId,
-    /// The other nodes that have the network, and their VTEPs.
+    /// The other nodes that participate in the network, and their VTEPs.
     pub routers: BTreeMap<NodeId, VtepAddr>,
-    /// This host's own addresses, one a family at most. Its processes and those containers that
-    /// come in by its ports are seen under them in the network: the addresses of uplinks, which
-    /// they would have otherwise, are the same on other hosts.
+    /// This host's addresses in the network, at most one per family. They are the source addresses
+    /// of host processes and local containers that connect through a published port. Uplink
+    /// addresses cannot serve that purpose, because other hosts use the same ones.
     pub addresses: BTreeSet<IpAddr>,
 }
 
-/// How the frames of a network get to other hosts.
+/// The transport that carries a network's frames to other hosts.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Transport {
-    /// In clear, by a VXLAN device of the kernel.
+    /// Unencrypted, through a kernel VXLAN device.
     Vxlan {
         vni: Vni,
-        /// This host's VTEP. Its family is the family of every other VTEP of the network.
+        /// This host's VTEP. All VTEPs of the network have the same address family.
         local: VtepAddr,
-        /// The UDP port of the VXLAN socket, the same on all hosts; usually 4789.
+        /// The VXLAN UDP port, which is the same on all hosts. Usually 4789.
         port: u16,
-        /// Whether no router may cut its packets over IPv4 (DF): so it shows what a path takes.
+        /// Whether to set DF on outer IPv4 packets, so that probes reveal the path MTU.
         dont_fragment: bool,
     },
-    /// Sealed, by the tunnel that [`Config`](crate::Config) has, or not at all: a TAP is in the
-    /// place of the VXLAN device, and nothing in the host's namespace has to do with it.
+    /// Encrypted, through the userspace tunnel. A TAP device replaces the VXLAN device and needs
+    /// nothing in the host's namespace. Without a tunnel, no frames leave the host.
     Sealed,
-    /// Not at all: the network is this host's alone. It has no remote endpoints, whatever is said.
+    /// No transport: the network is host-local, and any remote endpoints are ignored.
     Local,
-    /// Not by weft: each port is a part of an interface of the host, which is on a link with
-    /// machines that weft knows nothing of. There is no bridge port, no rule, no gateway and no
-    /// uplink; the network's namespace only says which sandboxes are on it.
+    /// Macvlan: each port is a sub-interface of a host interface, on a link shared with machines
+    /// outside weft. The network has no bridge ports, rules, gateway or uplink. Its namespace only
+    /// records which sandboxes are attached.
     Macvlan {
-        /// In the host's namespace. Without one the ports have a segment of their own, in the
-        /// network's.
+        /// The parent interface in the host's namespace. If `None`, the ports share an isolated
+        /// segment in the network's namespace.
         parent: Option<InterfaceName>,
         mode: MacvlanMode,
-        /// Bytes; the parent's when absent.
+        /// The MTU in bytes. Defaults to the parent interface's MTU.
         mtu: Option<u16>,
     },
 }
 
 impl Transport {
-    /// The VNI, if there is one on the wire.
+    /// Returns the VNI if the transport is VXLAN.
     pub fn vni(self) -> Option<Vni> {
         match self {
             Self::Vxlan { vni, .. } => Some(vni),
@@ -131,55 +134,57 @@ impl Transport {
 /// An endpoint on another host.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct RemoteEndpoint {
-    /// Whose it is: only under this node's keys may its frames come, and go.
+    /// The node that hosts the endpoint. On an encrypted network, the endpoint's frames are sent
+    /// and accepted only under that node's keys.
     pub node: NodeId,
-    /// Where that node is.
+    /// The VTEP of the node that hosts the endpoint.
     pub vtep: VtepAddr,
     pub ips: BTreeSet<IpAddr>,
 }
 
-/// The identity of a local port: what its sandbox may use as source.
+/// The source MAC and IP addresses that a local port's sandbox may use.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Port {
     pub mac: MacAddr,
     pub ips: BTreeSet<IpAddr>,
 }
 
-/// The addresses of the veth between a network's namespace and the host's.
+/// The addresses of the veth pair between a network's namespace and the host's namespace.
 ///
-/// The caller takes them from [`HostRules::uplink_pools`]; no two networks of a host may share a
-/// pair.
+/// The caller allocates them from [`HostRules::uplink_pools`]. Each network on a host needs a
+/// distinct pair.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Uplink {
-    /// A /31 (RFC 3021).
+    /// The IPv4 addresses, which form a /31 (RFC 3021).
     pub v4: Option<AddressPair<Ipv4Addr>>,
-    /// A /127 (RFC 6164).
+    /// The IPv6 addresses, which form a /127 (RFC 6164).
     pub v6: Option<AddressPair<Ipv6Addr>>,
 }
 
-/// The two ends of an uplink.
+/// The addresses of the two ends of an uplink.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct AddressPair<A> {
-    /// The end in the host's namespace: the network's default gateway.
+    /// The address in the host's namespace, which is the network's default gateway.
     pub host: A,
-    /// The end in the network's namespace: what its egress is translated to.
+    /// The address in the network's namespace, which is the SNAT source for egress traffic.
     pub network: A,
 }
 
-/// What protects the host's namespace.
+/// The inputs to the firewall rules that protect the host's namespace.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct HostRules {
-    /// The UDP port of all VXLAN sockets of this cluster.
+    /// The cluster's VXLAN UDP port.
     pub vxlan_port: u16,
     /// This host's own VTEPs.
     pub local: BTreeSet<VtepAddr>,
-    /// The VTEPs of present peers: nobody else's VXLAN packets are accepted.
+    /// The VTEPs of current peers. VXLAN packets from any other source are dropped.
     pub vteps: BTreeSet<VtepAddr>,
-    /// The UDP ports at which this host's tunnel receives sealed packets; none if it has no tunnel.
+    /// The UDP ports on which the tunnel receives encrypted packets. Empty if the host has no
+    /// tunnel.
     pub sealed_ports: BTreeSet<u16>,
-    /// The UDP port by which this host's agent speaks with others.
+    /// The UDP port for agent-to-agent traffic.
     pub agent_port: Option<u16>,
-    /// The prefixes that all uplink pairs come from.
+    /// The prefixes from which uplink address pairs are allocated.
     pub uplink_pools: Vec<IpNet>,
 }
 

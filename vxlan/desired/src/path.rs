@@ -6,82 +6,82 @@ use std::{
 
 use weft_model::{MacAddr, NetworkId, NodeId, Vni, VtepAddr};
 
-/// The network by which hosts probe how VXLAN passes between them. It has no containers: each host's
-/// kernel answers pings at [`probe_address`]. No record speaks of it.
+/// The id of the internal network over which hosts probe their VXLAN paths. The network has no
+/// containers and no cluster record. Each host's kernel replies to pings at [`probe_address`].
 pub const PROBE_NETWORK: NetworkId = NetworkId::new(*b"weft-path-probes");
 
-/// Its VNI: below those that are assigned to networks.
+/// The probe network's VNI, which is below the range assigned to user networks.
 const PROBE_VNI: u32 = 4095;
 
-/// Bytes: the MTU of the probe network, and so the largest packet that is tried.
+/// The probe network's MTU in bytes, which bounds the size of a probe.
 pub const PROBE_MTU: u16 = 9166;
 
-/// Where `node` answers probes: an address of weft's own unique local prefix (RFC 4193).
+/// Returns the address at which `node` replies to probes, in weft's unique local prefix (RFC 4193).
 pub fn probe_address(node: NodeId) -> Ipv6Addr {
     let mut octets = [0xfd, 0x77, 0x65, 0x66, 0x74, 0x02, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     octets[8..].copy_from_slice(&node.as_bytes()[..8]);
     octets.into()
 }
 
-/// The MAC of `node` in the probe network.
+/// Returns the MAC address of `node` in the probe network.
 pub fn probe_mac(node: NodeId) -> MacAddr {
     MacAddr::for_address(PROBE_NETWORK, probe_address(node).into())
 }
 
-/// The VNI of the probe network.
+/// Returns the VNI of the probe network.
 pub fn probe_vni() -> Vni {
     Vni::try_from(PROBE_VNI).expect("it has 24 bits")
 }
 
-/// A host to probe.
+/// A remote host whose VXLAN path is probed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct ProbedHost {
     pub vtep: VtepAddr,
-    /// The UDP port of VXLAN.
+    /// The VXLAN UDP port.
     pub port: u16,
-    /// Bytes that its own interface takes.
+    /// The MTU in bytes of the remote host's underlay interface.
     pub interface_mtu: u16,
 }
 
-/// How VXLAN packets pass between this host and those that it shares plain networks with.
+/// The VXLAN paths to all hosts that share an unencrypted network with this host.
 pub type VxlanPaths = BTreeMap<NodeId, VxlanPath>;
 
-/// How VXLAN packets pass between this host and another one, as probes have found it.
+/// The probe results for the VXLAN path between this host and one peer.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct VxlanPath {
     pub vtep: VtepAddr,
-    /// The UDP port that packets go to, on both hosts.
+    /// The VXLAN destination UDP port on both hosts.
     pub port: u16,
     pub state: VxlanPathState,
-    /// When the state was last another one.
+    /// The time of the last state change.
     pub since: Instant,
-    /// Of the last probe that was answered.
+    /// The round-trip time of the last successful probe.
     pub rtt: Option<Duration>,
-    /// How many of the last 20 probes were not answered, in percent.
+    /// The percentage of the last 20 probes that got no reply.
     pub loss_percent: u8,
-    /// Bytes: what the interfaces of both hosts take.
+    /// The smaller of the two hosts' underlay interface MTUs, in bytes.
     pub link_mtu: u16,
-    /// Bytes: the largest underlay packet that gets there, at most `link_mtu`.
+    /// The size in bytes of the largest underlay packet that reaches the peer, at most `link_mtu`.
     pub path_mtu: u16,
-    /// Whether packets as large as the interfaces take are lost on the way.
+    /// Whether the path drops packets of `link_mtu` bytes.
     pub narrow: bool,
 }
 
-/// Whether VXLAN packets pass, and where they do not.
+/// The reachability of a peer over VXLAN, including the direction of a failure.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum VxlanPathState {
-    /// No probe has been answered yet, and it is too early to say more.
+    /// No probe has had a reply yet, but the probes have not timed out either.
     Unknown,
-    /// Probes are answered.
+    /// The peer replies to probes.
     Works,
-    /// None of the other host's packets arrives here.
+    /// No VXLAN packets from the peer reach this host.
     NotReceived,
-    /// The other host's packets arrive here, and this one's do not arrive there.
+    /// The peer's VXLAN packets reach this host, but this host's packets do not reach the peer.
     NotDelivered,
 }
 
 impl VxlanPathState {
-    /// The word in status and metrics.
+    /// Returns the label used in status output and metrics.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Unknown => "unknown",

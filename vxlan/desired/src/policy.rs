@@ -5,19 +5,19 @@ use std::{
 
 use weft_model::{Label, PolicyPort};
 
-/// Which connections to endpoints of this host are refused; nothing is in it where none is.
+/// The rules that deny connections to local endpoints. Empty if all connections are allowed.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct NetworkPolicy {
-    /// Those who are treated alike, by address. An address of the network's that is not in it is in
-    /// [`UNKNOWN`](Self::UNKNOWN).
+    /// The policy group of each source address. The same rules apply to all members of a group.
+    /// Unlisted addresses in the network belong to [`UNKNOWN`](Self::UNKNOWN).
     pub groups: BTreeMap<IpAddr, u32>,
-    /// What is refused, and the policy that says so. Without a port it is everything that is not
-    /// `allowed`.
+    /// The denied connections, each with the name of the policy that denies it. An entry without a
+    /// port covers all ports that are not in `allowed`.
     pub denied: BTreeMap<Connection, Label>,
     pub allowed: BTreeSet<Connection>,
 }
 
-/// Connections of a group to an endpoint of this host.
+/// A match on connections from a policy group to a local endpoint.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct Connection {
     pub group: u32,
@@ -26,12 +26,12 @@ pub struct Connection {
 }
 
 impl NetworkPolicy {
-    /// The group of endpoints that this host has not heard of yet.
+    /// The policy group of endpoints whose records have not reached this host yet.
     pub const UNKNOWN: u32 = 0;
-    /// The group of the gateway and of virtual addresses, which no policy is about.
+    /// The policy group of the gateway and the VIPs, which are exempt from policies.
     pub const GATEWAY: u32 = 1;
 
-    /// The endpoints of this host that do not take every connection.
+    /// Returns the addresses of local endpoints that have at least one deny rule.
     pub fn guarded(&self) -> BTreeSet<IpAddr> {
         self.denied.keys().map(|connection| connection.to).collect()
     }

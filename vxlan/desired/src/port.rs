@@ -2,61 +2,65 @@ use std::{fmt, net::IpAddr, path::PathBuf};
 
 use weft_model::{EndpointId, MacAddr, NetworkId};
 
-/// An address and the prefix length of the subnet it lies in. Unlike `IpNet` the host bits matter.
+/// An IP address and the prefix length of its subnet. The host bits are significant.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct Prefix {
     pub ip: IpAddr,
-    /// Bits: up to 32 for IPv4, up to 128 for IPv6.
+    /// The prefix length in bits: up to 32 for IPv4 and 128 for IPv6.
     pub len: u8,
 }
 
 impl Prefix {
-    /// That of one address alone.
+    /// Returns the host prefix (/32 or /128) for `ip`.
     pub fn of_host(ip: IpAddr) -> Self {
         Self { ip, len: if ip.is_ipv4() { 32 } else { 128 } }
     }
 
-    /// Whether it is one address alone.
+    /// Returns whether the prefix is a /32 or /128 host prefix.
     pub fn is_host(self) -> bool {
         self == Self::of_host(self.ip)
     }
 }
 
-/// The network namespace that a port leads into.
+/// The network namespace that a port connects to.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Sandbox {
-    /// That of a process.
+    /// The network namespace of the process with this PID.
     Pid(u32),
-    /// A bind mount of one, such as `/run/netns/web` or `/var/run/docker/netns/8940ce25c163`.
+    /// A bind-mounted network namespace, such as `/run/netns/web` or
+    /// `/var/run/docker/netns/8940ce25c163`.
     Path(PathBuf),
-    /// None yet: the port's inner end waits, down and without addresses, in the host's namespace
-    /// until an engine moves it into a sandbox. So Docker's remote drivers work.
+    /// No namespace yet. The container end of the port stays in the host's namespace, down and
+    /// without addresses, until the container engine moves it. Docker's remote drivers work this
+    /// way.
     Engine,
-    /// The host's own: its processes are on the network then, and nothing is forwarded.
+    /// The host's namespace. Host processes can then reach the network, but no traffic is
+    /// forwarded.
     Host,
 }
 
-/// Asks for a sandbox to be connected to a network.
+/// A request to attach a sandbox to a network.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct AttachSpec {
     pub network: NetworkId,
     pub endpoint: EndpointId,
     pub sandbox: Sandbox,
-    /// The interface's name in the sandbox, at most 15 bytes; the first free `ethN` when absent.
-    /// With [`Sandbox::Engine`], its name while it waits in the host's namespace. With
-    /// [`Sandbox::Host`] it is always [`exposed_name`].
+    /// The interface name in the sandbox, at most 15 bytes. Defaults to the first free `ethN`.
+    ///
+    /// With [`Sandbox::Engine`], this is the temporary name in the host's namespace. With
+    /// [`Sandbox::Host`], the name is always [`exposed_name`].
     pub ifname: Option<String>,
     pub mac: MacAddr,
-    /// The interface's addresses. With [`Sandbox::Engine`] the engine sets them.
+    /// The interface's addresses. With [`Sandbox::Engine`], the container engine configures them.
     pub addresses: Vec<Prefix>,
-    /// Default routes, one a family at most. Empty for a sandbox that has one already, on its
-    /// first network.
+    /// The gateways for default routes, at most one per family. Empty if the sandbox already has a
+    /// default route through its first network.
     pub gateways: Vec<IpAddr>,
-    /// Bytes; the network's when absent.
+    /// The MTU in bytes. Defaults to the network's MTU.
     pub mtu: Option<u16>,
 }
 
-/// A port as it was made, or found.
+/// The interface names of a newly created or adopted port.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Attached {
     /// The interface's name in the sandbox.
@@ -65,15 +69,15 @@ pub struct Attached {
     pub host_ifname: String,
 }
 
-/// A port that the kernel has, whoever made it.
+/// A port found in the kernel, regardless of which process created it.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct FoundPort {
     pub network: NetworkId,
     pub endpoint: EndpointId,
-    /// What the sandbox may send from; nothing on a macvlan network.
+    /// The sandbox's allowed source MAC address, or `None` on a macvlan network.
     pub mac: Option<MacAddr>,
     pub ips: Vec<IpAddr>,
-    /// Where the sandbox's namespace can be opened, if something visible leads to it.
+    /// A path to the sandbox's network namespace, if the agent can find one.
     pub sandbox: Option<PathBuf>,
 }
 
@@ -85,22 +89,22 @@ pub struct PortLost {
     pub sandbox: SandboxState,
 }
 
-/// Whether the sandbox of a lost port is still there.
+/// The state of a lost port's sandbox.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum SandboxState {
-    /// Its network namespace has ended, and the endpoint with it.
+    /// The network namespace no longer exists, so the endpoint is gone too.
     Ended,
-    /// Its network namespace is still there, without the interface: attach the endpoint again. An
-    /// attach that finds no sandbox says that it has ended since.
+    /// The network namespace exists but has lost the interface, so the endpoint should be attached
+    /// again. If that attach finds no sandbox, the namespace has been deleted in the meantime.
     Running,
 }
 
-/// The name of the host's own interface on `network`.
+/// Returns the name of the interface that connects the host itself to `network`.
 pub fn exposed_name(network: NetworkId) -> String {
     format!("{EXPOSED_PREFIX}{}", network.short())
 }
 
-/// What the names of the host's own interfaces on its networks begin with.
+/// The name prefix of the interfaces that connect the host itself to a network.
 pub const EXPOSED_PREFIX: &str = "wfx";
 
 impl fmt::Display for Prefix {

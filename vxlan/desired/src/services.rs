@@ -9,84 +9,87 @@ use std::{
 use serde::{Deserialize, Serialize};
 use weft_model::{EndpointId, Family, Label, MacAddr, NetworkId, NodeId, Protocol, Source, Spread};
 
-/// What services this host shall know: the whole of it, every time.
+/// The complete desired state of services on this host. Each value replaces the previous state.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct DesiredServices {
-    /// The networks that have a namespace on this host and a service.
+    /// The networks that have both a namespace on this host and at least one service.
     ///
-    /// Shared pointers, so that a change of one network costs nothing for the others.
+    /// Each network is behind an `Arc`, so publishing a change does not copy unchanged networks.
     pub networks: BTreeMap<NetworkId, Arc<NetworkBalance>>,
     pub host: Arc<HostPublish>,
 }
 
-/// The services of one network.
+/// The load balancer configuration of one network.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct NetworkBalance {
-    /// The anycast gateway's MAC, which is the bridge's on every host.
+    /// The anycast gateway's MAC address, which the bridge has on every host.
     pub gateway_mac: MacAddr,
-    /// The anycast gateway's addresses, one a family at most.
+    /// The anycast gateway's addresses, at most one per family.
     pub gateways: BTreeSet<IpAddr>,
-    /// By where connections come to.
+    /// The backend pool of each frontend.
     pub frontends: BTreeMap<Frontend, Arc<Pool>>,
-    /// The addresses of backends whose hosts are silent, and how long connections to each may go
-    /// without an answer before they are reset.
+    /// The addresses of backends on unreachable hosts, each with the time after which an
+    /// unresponsive connection to that backend is reset.
     pub silent: BTreeMap<IpAddr, Duration>,
 }
 
-/// Where connections come to: a virtual address of a service, or the network's end of the uplink.
+/// A load-balanced destination: a service VIP, or the network's end of the uplink.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Frontend {
     pub ip: IpAddr,
     pub protocol: Protocol,
-    /// Every port that has no frontend of its own when absent; the backends get it unchanged.
+    /// The destination port. `None` matches every port without a frontend of its own, and leaves
+    /// the port untranslated.
     pub port: Option<u16>,
 }
 
-/// Whom a frontend's connections go to.
+/// The backends that receive a frontend's connections.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Pool {
     pub service: Label,
-    /// Those that may get new connections, all of the frontend's family. The choice does not
-    /// depend on their order.
+    /// The backends eligible for new connections, all in the frontend's address family. Their order
+    /// does not affect backend selection.
     pub backends: BTreeMap<EndpointId, Backend>,
     pub spread: Spread,
-    /// How long a client's address keeps its backend after its last new connection.
+    /// The session affinity timeout, counted from the last new connection of a client address.
     pub affinity: Option<Duration>,
-    /// What source address backends see; [`Source::Preserve`] for virtual addresses.
+    /// The source address mode seen by backends. Always [`Source::Preserve`] for VIPs.
     pub source: Source,
 }
 
-/// One member of a pool.
+/// One backend of a load balancer pool.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Backend {
     pub ip: IpAddr,
-    /// The port that it listens at; the frontend's when absent.
+    /// The port that the backend listens on. Defaults to the frontend's port.
     pub port: Option<u16>,
-    /// Its share: 1 is normal, 0 is none.
+    /// The backend's relative share of new connections. The normal weight is 1, and 0 receives
+    /// none.
     pub weight: u16,
-    /// The host that it is on.
+    /// The node that hosts the backend.
     pub node: NodeId,
-    /// Whether that is this host.
+    /// Whether the backend runs on this host.
     pub local: bool,
 }
 
 /// The published ports of the host.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct HostPublish {
-    /// Where each leads to: the network's end of an uplink, and a frontend's port there.
+    /// The target of each published port: the network's end of an uplink, with a frontend's port.
     pub ports: BTreeMap<HostPort, SocketAddr>,
-    /// TCP ports by which a proxy leads there, that tells the backend who its client is (PROXY
-    /// protocol, version 2). None of them is among `ports`.
+    /// TCP ports served by a proxy that passes the client address to the backend with PROXY
+    /// protocol version 2. Disjoint from `ports`.
     pub proxies: BTreeMap<HostPort, SocketAddr>,
-    /// Those of which programs of the host had the number when that was last looked at: they are
-    /// left to them for a while after a start of the agent, which may be the host's.
+    /// Published ports that other host processes were using at the last check. The agent leaves
+    /// these ports free for a while after it starts, because the host may have rebooted and those
+    /// processes may still be starting.
     pub claimed: BTreeSet<HostPort>,
 }
 
-/// A port of the host.
+/// A TCP or UDP port on the host.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
 pub struct HostPort {
-    /// Every address of the host of that family when absent.
+    /// The host address, or `None` for all addresses of the family.
     pub ip: Option<IpAddr>,
     pub family: Family,
     pub protocol: Protocol,
@@ -104,7 +107,7 @@ impl fmt::Display for Frontend {
 }
 
 impl HostPort {
-    /// The address that it is at; the unspecified one of its family for every one.
+    /// Returns the bind address, which is the family's unspecified address if `ip` is `None`.
     pub fn address(&self) -> IpAddr {
         self.ip.unwrap_or(match self.family {
             Family::V4 => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
@@ -119,19 +122,20 @@ impl fmt::Display for HostPort {
     }
 }
 
-/// A port of the host that somebody else has.
+/// The error for a host port that another process is using.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("port {port} of this host is in use by {}: stop it, or publish another port", holder(owner.as_ref(), *left_for))]
 pub struct Taken {
     pub port: HostPort,
-    /// Absent if nothing in `/proc` tells.
+    /// The process that uses the port, or `None` if it cannot be identified from `/proc`.
     pub owner: Option<Owner>,
-    /// For how long the port is left to its owner, who has ended and may come back.
+    /// The remaining time for which the port is reserved for an owner that has exited and may
+    /// restart.
     pub left_for: Option<Duration>,
 }
 
 impl Taken {
-    /// Who has the port, in words.
+    /// Returns a human-readable description of the port's owner.
     pub fn holder(&self) -> String {
         holder(self.owner.as_ref(), self.left_for)
     }
@@ -140,20 +144,19 @@ impl Taken {
 fn holder(owner: Option<&Owner>, left_for: Option<Duration>) -> String {
     let owner = owner.map_or_else(|| "a process that cannot be told".into(), ToString::to_string);
     match left_for {
-        // The time that is left would make it another text each time.
+        // Omit the remaining time, so that the message stays the same between checks.
         Some(_) => format!("{owner}, which has ended: the port is kept for it for a minute"),
         None => owner,
     }
 }
 
-/// A process that has a port, or had it a moment ago.
+/// A process that uses a host port, or used it recently.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Owner {
-    /// As `/proc/PID/comm` has it.
+    /// The process name from `/proc/PID/comm`.
     pub process: String,
     pub pid: u32,
-    /// The first twelve digits of the id of the container that it runs in, or of the one that it
-    /// forwards the port to.
+    /// The 12-digit short id of the container that the process runs in or forwards the port to.
     pub container: Option<String>,
 }
 

@@ -8,58 +8,59 @@ use weft_model::NetworkId;
 
 use crate::{HostPort, HostPublish, NetworkBalance};
 
-/// What is in force, as last seen by the reconcilers.
+/// The applied state of services and published ports, as last observed by the reconcilers.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct ServicesStatus {
     pub networks: BTreeMap<NetworkId, NetworkServicesStatus>,
     pub host: HostServicesStatus,
 }
 
-/// The services of one network. Counts are since the agent's start.
+/// The status of one network's services. Counters start at zero when the agent starts.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct NetworkServicesStatus {
-    /// The last desired state that the kernel took over whole: no backend that is not in it gets
-    /// new connections.
+    /// The last desired state that was fully applied to the kernel. Only its backends receive new
+    /// connections.
     pub applied: Option<Arc<NetworkBalance>>,
-    /// Transactions that a change of the desired state asked for.
+    /// The number of nftables transactions caused by changes to the desired state.
     pub changes: u64,
-    /// Transactions that put back what somebody else had changed.
+    /// The number of nftables transactions that reverted external changes.
     pub repairs: u64,
-    /// Passes that failed.
+    /// The number of failed reconciliation passes.
     pub failures: u64,
-    /// Connections of UDP clients to backends that are none any more, forgotten.
+    /// The number of UDP conntrack entries deleted because their backend was removed.
     pub forgotten: u64,
-    /// From the last change of the desired state until it was in force.
+    /// The time taken to apply the last change to the desired state.
     pub lag: Option<Duration>,
-    /// Why the last pass failed, if it did.
+    /// The error of the last reconciliation pass, if it failed.
     pub error: Option<String>,
 }
 
-/// The published ports of the host. Counts are since the agent's start.
+/// The status of the host's published ports. Counters start at zero when the agent starts.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct HostServicesStatus {
-    /// The last desired state that the kernel took over whole, ports of others left out.
+    /// The last desired state that was fully applied to the kernel, apart from ports that other
+    /// processes use.
     pub applied: Option<Arc<HostPublish>>,
-    /// The ports that are in force.
+    /// The ports that are currently published.
     pub open: BTreeSet<HostPort>,
-    /// The ports that somebody else has, and who as far as can be told.
+    /// The ports that other processes use, each with a description of its owner.
     pub taken: BTreeMap<HostPort, String>,
-    /// Transactions that put back what somebody else had changed.
+    /// The number of nftables transactions that reverted external changes.
     pub repairs: u64,
-    /// Passes that failed.
+    /// The number of failed reconciliation passes.
     pub failures: u64,
-    /// Why the last pass failed, if it did.
+    /// The error of the last reconciliation pass, if it failed.
     pub error: Option<String>,
 }
 
-/// What the traffic of a frontend has come to since it is there.
+/// The traffic counters of a frontend since its creation.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Counters {
-    /// New connections; of UDP, flows.
+    /// The number of new TCP connections or UDP flows.
     pub connections: u64,
-    /// From clients.
+    /// The traffic from clients to backends.
     pub requests: Traffic,
-    /// To clients.
+    /// The traffic from backends to clients.
     pub answers: Traffic,
 }
 
@@ -69,7 +70,7 @@ pub struct Traffic {
     pub bytes: u64,
 }
 
-/// What has gone through a port since it was made, as its container sees it.
+/// The traffic counters of a port since its creation, from the container's point of view.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct PortTraffic {
     pub received: Traffic,

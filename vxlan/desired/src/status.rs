@@ -9,77 +9,81 @@ use weft_model::{EndpointId, MacAddr, NetworkId};
 
 use crate::{OverlayNetwork, ServicesStatus};
 
-/// What the data plane holds and how it gets on, as last seen by its reconcilers.
+/// The state and health of the data plane, as last observed by its reconcilers.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Status {
-    /// Every network that has a namespace here, desired or left over.
+    /// Every network that has a namespace on this host, including networks that are no longer
+    /// desired.
     pub networks: BTreeMap<NetworkId, NetworkStatus>,
-    /// The tables of the host's namespace.
+    /// The status of each kernel table in the host's namespace.
     pub host: BTreeMap<Table, TableStatus>,
-    /// Host settings that had to be changed, such as `net.ipv4.ip_forward=1`, since this start.
+    /// The host sysctls that the agent has changed since it started, such as
+    /// `net.ipv4.ip_forward=1`.
     pub sysctls_changed: BTreeSet<String>,
-    /// The services of networks, and the published ports.
+    /// The status of services and published ports.
     pub services: ServicesStatus,
 }
 
-/// One network's tables and ports.
+/// The status of one network's kernel tables and ports.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct NetworkStatus {
     /// The namespace's name under the runtime directory.
     pub namespace: String,
-    /// False for a leftover: its namespace goes with its last port.
+    /// Whether the network is in the desired state. If not, its namespace is deleted with its last
+    /// port.
     pub desired: bool,
-    /// What carries it between hosts; absent for a leftover that nothing is known of.
+    /// The network's transport, or `None` for a leftover network whose configuration is unknown.
     pub carriage: Option<Carriage>,
     pub in_force: InForce,
     pub tables: BTreeMap<Table, TableStatus>,
     pub ports: BTreeSet<EndpointId>,
     pub seen: Seen,
-    /// Why all of its packets take the slow path, if they do.
+    /// The reason why the flow cache is disabled, if it is. All packets then take the slow path.
     pub flow_cache_off: Option<String>,
 }
 
-/// What the containers of a network show by what they send.
+/// Facts learned from the traffic of a network's containers.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Seen {
-    /// Who has announced a floating address last, as far as this host's gateway knows.
+    /// The MAC address that last announced each floating IP, as seen by this host's gateway.
     pub floating: BTreeMap<IpAddr, MacAddr>,
-    /// Ports whose packets were dropped in the last minutes, as their source was another address than
-    /// the port's: this one, or one of several.
+    /// The ports that had packets dropped in the last few minutes for a spoofed source address,
+    /// each with one of the offending addresses.
     pub foreign: BTreeMap<EndpointId, IpAddr>,
 }
 
-/// The last desired state that the kernel held, for each purpose on its own.
+/// The last applied desired state, tracked separately for each function of the data plane.
 ///
-/// A consumer asks for its own purpose: what fails for another one is no concern of its.
+/// A consumer reads only the function that it depends on, so unrelated failures do not block it.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct InForce {
-    /// What can be forwarded to: links, FDB and neighbour entries. The names of remote endpoints
-    /// depend on this alone.
+    /// The state applied to links, FDB entries and neighbour entries. DNS records for remote
+    /// endpoints depend only on this state.
     pub forwarding: Option<Arc<OverlayNetwork>>,
-    /// What leaves the network: the uplink, its routes and the translation of sources.
+    /// The state applied to egress: the uplink, its routes and SNAT.
     pub egress: Option<Arc<OverlayNetwork>>,
-    /// What is protected: which addresses each port may send from, and what may pass the gateway.
+    /// The state applied to filtering: each port's allowed source addresses and the gateway's
+    /// firewall rules.
     pub protection: Option<Arc<OverlayNetwork>>,
 }
 
-/// What carries a network between hosts.
+/// The kind of transport that carries a network between hosts.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Carriage {
     Vxlan,
-    /// The tunnel, through a TAP.
+    /// The encrypted tunnel, through a TAP device.
     Sealed {
-        /// Whether the tunnel has the TAP's queues: if not, nothing leaves the host.
+        /// Whether the tunnel has the TAP's queues open. If not, no frames leave the host.
         served: bool,
     },
-    /// Nothing: it is this host's alone.
+    /// No transport, because the network is host-local.
     Local,
-    /// An interface of the host, and whatever is behind it.
+    /// The physical network behind a host interface.
     Macvlan,
 }
 
 impl Carriage {
-    /// The word in status and metrics.
+    /// Returns the label used in status output and metrics.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Vxlan => "vxlan",
@@ -93,45 +97,47 @@ impl Carriage {
 /// A kernel table with a reconciler of its own.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Table {
-    /// Bridge, and VXLAN device or TAP.
+    /// The bridge and the VXLAN or TAP device.
     Links,
     /// The host ends of the ports.
     Ports,
-    /// The MTU of the ports, at both ends.
+    /// The MTU at both ends of each port.
     Mtu,
-    /// MAC → bridge port, and VTEP.
+    /// FDB entries, which map a MAC address to a bridge port and a VTEP.
     Fdb,
-    /// IP → MAC, on networks that the kernel carries.
+    /// Neighbour entries, which map IP to MAC addresses on networks that the kernel forwards.
     Neighbours,
-    /// The veth to the host's namespace, its addresses and routes.
+    /// The veth pair to the host's namespace, with its addresses and routes.
     Uplink,
-    /// The routes between this host's router and others', for clients from outside.
+    /// The routes between the hosts' ingress routers, used by external clients.
     Ingress,
-    /// nftables.
+    /// The nftables rules.
     Rules,
     /// Kernel settings.
     Sysctls,
-    /// The exceptions in others' firewalls, where there are any.
+    /// The exceptions that weft adds to third-party firewalls on the host.
     Firewall,
 }
 
-/// Counts since the agent's start; the label values of its metrics.
+/// The reconciliation status of one kernel table, exported as metrics. Counters start at zero when
+/// the agent starts.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct TableStatus {
-    /// Operations applied.
+    /// The number of operations applied.
     pub applied: u64,
-    /// Of these, the ones that no change of the desired state had asked for: repairs.
+    /// The number of applied operations that repaired drift, as opposed to following a change to
+    /// the desired state.
     pub drift: u64,
-    /// Operations or readings that failed.
+    /// The number of failed operations and reads.
     pub failed: u64,
-    /// From the last change of the desired state to the pass that had nothing left to do.
+    /// The time from the last change to the desired state until the table converged.
     pub lag: Option<Duration>,
-    /// Why the last pass was incomplete, if it was.
+    /// The error of the last reconciliation pass, if it was incomplete.
     pub error: Option<String>,
 }
 
 impl Table {
-    /// The table's name as metrics and logs show it.
+    /// Returns the table name used in metrics and logs.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Links => "links",

@@ -1,4 +1,4 @@
-//! Prints what it costs to seal and to open a packet, by suite and size, on one core.
+//! Measures the single-core cost of sealing and opening a packet, by cipher suite and size.
 //!
 //! `cargo run --release -p weft-seal --example aead`
 
@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use weft_model::Suite;
 use weft_seal::key::{Content, HEADER, Limits, Meta, OVERHEAD, QueueId, Role, Root};
 
-/// Bodies: a small datagram, a full packet at MTU 1500, a full packet at MTU 9000.
+/// Body sizes in bytes: a small datagram, and full packets at MTU 1500 and MTU 9000.
 const BODIES: [usize; 3] = [64, 1414, 8900];
 
-/// As many packets as one batch has before they are opened: they fit the caches.
+/// The number of packets sealed before they are opened. A batch fits in the CPU caches.
 const BATCH: usize = 64;
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -28,7 +28,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// The fastest of many batches, in nanoseconds per packet: the others were disturbed.
+/// Returns the seal and open times in nanoseconds per packet. Uses the fastest batch, to exclude
+/// scheduling noise.
 fn measure(suite: Suite, body: usize) -> Result<(f64, f64), Box<dyn Error>> {
     let expires = Instant::now() + Duration::from_secs(3600);
     let root = |role| Arc::new(Root::new(&[7; 32], role, expires));

@@ -1,5 +1,6 @@
-//! How long a super-frame takes to be split and to be put together again, without crypto:
-//! `cargo run --release -p weft-seal --example frames [ROUNDS]`.
+//! Measures the time to segment a GSO frame and to coalesce it again, without encryption.
+//!
+//! `cargo run --release -p weft-seal --example frames [ROUNDS]`
 #![expect(clippy::print_stdout, reason = "a benchmark's result goes to the terminal")]
 
 use std::{
@@ -35,7 +36,7 @@ fn main() {
     }
 }
 
-/// Cutting destroys the frame, but changes nothing of what it costs to cut it again.
+/// Segments `frame` in place. This overwrites the payload, but repeated runs still cost the same.
 fn split(vnet: VnetHeader, headers: &Headers, frame: &mut [u8]) {
     let splitter = Splitter::new(black_box(frame), headers, vnet).expect("a good frame");
     for index in 0..splitter.segments() {
@@ -99,7 +100,7 @@ fn segments(
     (arena, arrivals)
 }
 
-/// A super-frame of IPv4; only what the code looks at is filled in.
+/// Builds an IPv4 GSO frame with only the fields that the benchmarked code reads.
 fn super_frame(tcp: bool, size: u16, payload: usize) -> (VnetHeader, Vec<u8>) {
     let transport = if tcp { 32 } else { 8 };
     let total = (20 + transport + payload) as u16;

@@ -1,4 +1,4 @@
-//! Writes what each fuzz target begins with to `fuzz/corpus/`; `make fuzz` runs it.
+//! Writes the seed inputs of each fuzz target to `fuzz/corpus/`. Run by `make fuzz`.
 
 use std::{fs, io, path::Path};
 

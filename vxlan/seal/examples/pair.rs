@@ -1,13 +1,13 @@
-//! One end of a sealed tunnel between two namespaces, without an agent: to measure the data path.
+//! Runs one end of an encrypted tunnel without an agent, to benchmark the data path.
 //!
 //! ```text
 //! pair OWN PEER TAP-NAMESPACE [QUEUES [LIMIT-BYTES]]
 //! ```
 //!
-//! OWN and PEER are underlay addresses. The lower one is node 1 with endpoint 10.77.0.1, the higher
-//! one node 2 with endpoint 10.77.0.2, each at MAC 02:00:00:00:00:0N. The TAP `tap0` is made in the
-//! namespace that is mounted at TAP-NAMESPACE; put it into a bridge. Both ends share a fixed
-//! secret: nothing that crosses is secret.
+//! OWN and PEER are underlay addresses. The lower address is node 1 with endpoint 10.77.0.1, and
+//! the higher is node 2 with endpoint 10.77.0.2. Endpoint N has the MAC address 02:00:00:00:00:0N.
+//! The program creates `tap0` in the namespace mounted at TAP-NAMESPACE, and you must add it to a
+//! bridge. Both ends use a hard-coded key, so the traffic is not confidential.
 
 use std::{
     collections::BTreeMap,

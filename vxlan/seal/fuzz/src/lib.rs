@@ -1,5 +1,6 @@
-//! What must hold for any bytes: the fuzz targets of the sealed data path, and the inputs that
-//! they begin with. Each function panics if something does not hold.
+//! Fuzz targets and seed inputs for the encrypted data path.
+//!
+//! Each target accepts arbitrary bytes and panics if an invariant is violated.
 
 mod packets;
 mod seeds;
@@ -20,7 +21,8 @@ pub use packets::packets;
 use seeds::ones;
 pub use seeds::seeds;
 
-/// Any frame may be read, answered, reported, checked for its source and fragmented.
+/// Runs an arbitrary frame through parsing, the ARP/NDP proxy, source validation, ICMP error
+/// generation and fragmentation.
 pub fn frames(data: &[u8]) {
     let Some((&choice, frame)) = data.split_first() else { return };
     let Ok(headers) = Headers::parse(frame) else { return };
@@ -68,8 +70,8 @@ fn fragments(frame: &mut [u8], headers: &Headers, partial: bool, mtu: usize) {
     assert_eq!(payload, ip.end - ip.payload);
 }
 
-/// Whatever the TAP says of whatever frame, it is cut to good frames, which come together again
-/// to what can be cut to the same.
+/// Checks that any accepted vnet header and frame yield valid segments, and that coalescing those
+/// segments preserves them.
 pub fn split(data: &[u8]) {
     let Ok(vnet) = VnetHeader::parse(data) else { return };
     let frame = &data[VNET_LEN..];
@@ -83,7 +85,7 @@ pub fn split(data: &[u8]) {
     wire.check();
 }
 
-/// Whatever a peer sends, what is written to the TAP can be cut to what came.
+/// Checks that segmenting the coalescer's output reproduces its input, for any packets from a peer.
 pub fn coalesce(data: &[u8]) {
     let mut wire = Wire::default();
     let mut rest = data;
@@ -101,7 +103,7 @@ pub fn coalesce(data: &[u8]) {
     wire.check();
 }
 
-/// Packets that were opened, as they lie in an arena.
+/// Decrypted packets stored in a receive arena.
 #[derive(Default)]
 struct Wire {
     arena: Vec<u8>,
@@ -147,8 +149,8 @@ impl Wire {
     }
 }
 
-/// The packet with its checksum completed, and without the identification where it means nothing
-/// (RFC 6864).
+/// Normalises a packet for comparison. Completes a partial checksum, and clears the IPv4
+/// identification if DF makes it meaningless (RFC 6864).
 fn comparable(bytes: &[u8], partial: bool) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     let Some(l4) = Headers::parse(&bytes).expect("it was parsed before").l4() else {
@@ -168,7 +170,7 @@ fn comparable(bytes: &[u8], partial: bool) -> Vec<u8> {
         };
         bytes[l4.offset + field..][..2].copy_from_slice(&checksum.to_be_bytes());
     }
-    // A wrong checksum of the header stays what it is.
+    // Preserve an invalid IPv4 header checksum.
     if !l4.v6 && bytes[20] & 0x40 != 0 && ones(&bytes[14..l4.offset]) == 0xffff {
         bytes[18..20].fill(0);
         bytes[24..26].fill(0);
@@ -187,7 +189,7 @@ fn cut(vnet: VnetHeader, frame: &[u8]) -> Option<Vec<(Vec<u8>, Part)>> {
     Some((0..splitter.segments()).map(segment).collect())
 }
 
-/// A network where all may send as all.
+/// An endpoint table that allows every source address.
 struct Everybody {
     gateway: bool,
 }
@@ -206,5 +208,5 @@ impl RemoteEndpoints for Everybody {
     }
 }
 
-/// The longest frame that anything may become: two tags, and the longest packet of IPv6.
+/// The maximum frame length: Ethernet with two VLAN tags and the largest IPv6 packet.
 const MAX_FRAME: usize = 14 + 8 + 40 + 65_535;

@@ -9,11 +9,11 @@ use weft_seal::{
     path::{Probe, Relayed, Reply},
 };
 
-/// Any bytes at the data port are refused or are what a peer sealed; any body that a peer seals
-/// is read or refused.
+/// Checks that unauthenticated, modified and replayed packets are rejected, and that the control
+/// message decoders never panic.
 ///
-/// The first bytes say where a sealed packet is changed and how; the rest is a packet as it is,
-/// and the body of a sealed one.
+/// The first four bytes select the offset and bit mask of a modification, and the cipher suite. The
+/// remaining bytes serve both as a raw packet and as the body of a sealed packet.
 pub fn packets(data: &[u8]) {
     let Some((&[high, low, mask, suite], body)) = data.split_first_chunk() else { return };
     let suite = Suite::ALL[usize::from(suite) % Suite::ALL.len()];

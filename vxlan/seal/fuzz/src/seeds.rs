@@ -1,6 +1,6 @@
-//! Good inputs, of which fuzzing makes bad ones.
+//! Valid inputs for the fuzzer to mutate.
 
-/// For each target, by its name, what it begins with.
+/// Returns the name and the seed inputs of each fuzz target.
 pub fn seeds() -> Vec<(&'static str, Vec<Vec<u8>>)> {
     let mut frames = vec![arp(), solicitation()];
     let mut supers = Vec::new();
@@ -95,7 +95,7 @@ fn solicitation() -> Vec<u8> {
     frame
 }
 
-/// The one's complement sum of big-endian words.
+/// Returns the one's complement sum of `bytes` as big-endian words.
 pub(crate) fn ones(bytes: &[u8]) -> u16 {
     let mut sum: u64 = bytes
         .chunks(2)

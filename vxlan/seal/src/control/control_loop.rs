@@ -25,24 +25,26 @@ use crate::{
     shared::Shared,
 };
 
-/// The state of the control thread. Events go to the path table, whose actions are executed here.
+/// The state of the control thread, which feeds events to the path table and executes the resulting
+/// actions.
 pub(super) struct ControlLoop {
     shared: Arc<Shared>,
     datagrams: mpsc::Sender<(NodeId, Bytes)>,
     members: Arc<Members>,
     keys: Keyring,
     path_table: PathTable,
-    /// The peers that the path table has.
+    /// The peer records last passed to the path table.
     records: BTreeMap<NodeId, PeerRecord>,
-    /// The roots that the path table probes because no packet came under them yet.
+    /// The session roots that the path table probes because no packet has been received under them
+    /// yet.
     unconfirmed: BTreeMap<NodeId, BTreeSet<RootId>>,
-    /// The peer behind each remote address, for errors that a socket reports.
+    /// The peer for each local socket and remote address, used to attribute socket errors.
     destinations: BTreeMap<(usize, SocketAddr), NodeId>,
-    /// Whether a root may have been added or confirmed.
+    /// Whether a session root may have been added or confirmed.
     roots_changed: bool,
-    /// Whether routes or status may have changed.
+    /// Whether the routes or the status may have changed.
     routes_changed: bool,
-    /// Whether members have changed.
+    /// Whether the member list has changed.
     members_changed: bool,
 }
 
@@ -71,7 +73,7 @@ impl ControlLoop {
         }
     }
 
-    /// When [`run_due`](Self::run_due) has something to do.
+    /// Returns the time at which [`run_due`](Self::run_due) must next be called.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.path_table.deadline()
     }
@@ -85,7 +87,7 @@ impl ControlLoop {
         (self.roots_changed, self.routes_changed, self.members_changed) = (true, true, true);
     }
 
-    /// Takes an event of a worker.
+    /// Applies an event from a worker thread.
     pub(super) fn on_event(&mut self, now: Instant, event: Event) {
         match event {
             Event::Received { socket, from, packet } => {
@@ -116,7 +118,7 @@ impl ControlLoop {
         }
     }
 
-    /// Reads what changes without an event: networks, expired sessions, counters.
+    /// Polls the state that changes without an event: networks, session expiry and counters.
     pub(super) fn refresh(&mut self, now: Instant) {
         self.update_records(now);
         (self.roots_changed, self.routes_changed) = (true, true);
@@ -128,7 +130,7 @@ impl ControlLoop {
             self.update_unconfirmed(now);
         }
         self.path_table.tick(now);
-        // An action can cause others: a socket error, for example.
+        // An action can trigger further actions, for example after a socket error.
         for _ in 0..ROUNDS {
             let actions = self.path_table.actions();
             if actions.is_empty() {
@@ -160,7 +162,8 @@ impl ControlLoop {
         }
     }
 
-    /// The epochs of this node's data queues, for [`Opener::catch_up`](crate::key::Opener::catch_up).
+    /// Returns the key epochs of this node's data queues, which the peer passes to
+    /// [`Opener::catch_up`](crate::key::Opener::catch_up).
     fn epochs(&self, now: Instant, peer: NodeId, root: Option<RootId>) -> Vec<u16> {
         let sessions = self.keys.sessions().by_tag.values().flatten();
         let of_probe = root.and_then(|root| sessions.map(|s| &s.root).find(|r| r.id() == root));
@@ -169,7 +172,7 @@ impl ControlLoop {
         root.map(|root| queues.map(|queue| root.sending_epoch(queue)).collect()).unwrap_or_default()
     }
 
-    /// Opens a control packet that came by `via` and executes it.
+    /// Decrypts and dispatches a control packet that arrived over `via`.
     fn receive(&mut self, now: Instant, via: Via, mut packet: Vec<u8>) {
         let session = match self.keys.open(now, &mut packet) {
             Ok(session) => session,
@@ -212,8 +215,8 @@ impl ControlLoop {
         }
     }
 
-    /// Replies to a probe over the path that it came by, under the same root. False if the body is
-    /// not a probe.
+    /// Replies to a probe over the same path and under the same session root. Returns `false` if
+    /// the body is not a valid probe.
     fn reply_to_probe(
         &mut self,
         now: Instant,
@@ -234,7 +237,7 @@ impl ControlLoop {
         true
     }
 
-    /// Takes the payload out of a relayed packet. False if it is malformed.
+    /// Delivers the payload of a relayed packet. Returns `false` if the packet is malformed.
     fn take_relayed(
         &mut self,
         now: Instant,
@@ -246,7 +249,7 @@ impl ControlLoop {
         let Ok(Relayed { node, kind, payload }) = Relayed::decode(meta, body) else {
             return false;
         };
-        // A packet is relayed once only.
+        // A packet may pass through only one relay.
         if matches!(via, Via::Relay(_)) {
             return false;
         }
@@ -350,7 +353,7 @@ impl ControlLoop {
         mmsg::send_one(socket, packet, &SockAddr::from(path.remote))
     }
 
-    /// Passes all members with an offer to the path table.
+    /// Passes the members that support encrypted networks to the path table.
     fn update_records(&mut self, now: Instant) {
         let networks = self.shared.networks.snapshot().load();
         let mut busy = BTreeSet::new();
@@ -402,7 +405,7 @@ impl ControlLoop {
             .collect();
         self.shared.routes.store(Arc::new(routes));
         if std::mem::take(&mut self.members_changed) {
-            // Idle workers drop revoked keys when they wake.
+            // Wake idle workers so that they drop revoked keys.
             self.shared.stop.wake_all();
         }
 
@@ -423,16 +426,16 @@ impl ControlLoop {
         });
     }
 
-    /// The counters of what the control thread opens.
+    /// Returns the control thread's receive counters.
     fn opened_counters(&self) -> &WorkerTraffic {
         &self.shared.traffic.opening[self.shared.sockets.len()]
     }
 
-    /// The counters of what the control thread seals.
+    /// Returns the control thread's send counters.
     fn sealed_counters(&self) -> &WorkerTraffic {
         &self.shared.traffic.sealing[self.shared.sockets.len()]
     }
 }
 
-/// Rounds of actions that follow from actions before the next event is taken.
+/// The maximum number of rounds of follow-up actions before the next event is read.
 const ROUNDS: usize = 8;

@@ -13,7 +13,7 @@ use crate::{
     worker::reason,
 };
 
-/// The sessions with all peers, and their control queues.
+/// The sessions with all peers, and the keys of their control queues.
 pub(super) struct Keyring {
     suites: Vec<Suite>,
     limits: Limits,
@@ -23,11 +23,11 @@ pub(super) struct Keyring {
     openers: BTreeMap<RootId, Opener>,
 }
 
-/// What is shared with one peer.
+/// The cipher suite and session roots shared with one peer.
 struct Ring {
-    /// None if the two have no suite in common, or the peer offers none.
+    /// The negotiated cipher suite, or `None` if the peer offers no suite that this node supports.
     suite: Option<Suite>,
-    /// Oldest first.
+    /// The session roots, oldest first.
     roots: Vec<Arc<Root>>,
 }
 
@@ -43,7 +43,8 @@ impl Keyring {
         }
     }
 
-    /// Takes the roots of all members, and gives back what belongs to others.
+    /// Loads the session roots of `members`, and releases the sealers and openers of all other
+    /// roots.
     pub(super) fn update(&mut self, members: &Members) {
         let ring = |peer: &Peer| Ring {
             suite: peer.offer.as_ref().and_then(|offer| choose(&self.suites, &offer.suites)),
@@ -59,7 +60,8 @@ impl Keyring {
         for (&peer, ring) in &self.peers {
             for root in &ring.roots {
                 let session = match known.get(&root.id()) {
-                    // Another object of the same secret has another counter: only one may live.
+                    // Two `Root` objects with the same secret have separate counters, so only one
+                    // may stay in use.
                     Some(session) if Arc::ptr_eq(&session.root, root) => Arc::clone(session),
                     _ => Arc::new(Session::new(peer, Arc::clone(root))),
                 };
@@ -82,12 +84,12 @@ impl Keyring {
         self.peers.get(&peer)?.suite
     }
 
-    /// The root that frames to `peer` are sealed under: the newest one that the peer has proved to
-    /// have.
+    /// Returns the session root for frames to `peer`, which is the newest root that the peer has
+    /// confirmed.
     ///
     /// # Errors
     ///
-    /// Why there is none.
+    /// Returns the drop reason if all roots have expired or none is confirmed.
     pub(super) fn sending_root(
         &self,
         now: Instant,
@@ -104,19 +106,19 @@ impl Keyring {
         }
     }
 
-    /// The roots that `peer` has not proved to have.
+    /// Returns the unexpired session roots that `peer` has not confirmed.
     pub(super) fn unconfirmed(&self, now: Instant, peer: NodeId) -> BTreeSet<RootId> {
         let roots = self.peers.get(&peer).map(|ring| ring.roots.as_slice()).unwrap_or_default();
         let open = |root: &&Arc<Root>| !root.is_confirmed() && now < root.expires();
         roots.iter().filter(open).map(|root| root.id()).collect()
     }
 
-    /// Seals a control packet for `peer`: under `root`, or the newest one that is confirmed, or
-    /// the newest one.
+    /// Seals a control packet for `peer` under `root`. Without `root`, uses the newest confirmed
+    /// session root, or else the newest root.
     ///
     /// # Errors
     ///
-    /// Why it must not be sent.
+    /// Returns the drop reason if the packet cannot be sealed.
     pub(super) fn seal(
         &mut self,
         now: Instant,
@@ -151,11 +153,11 @@ impl Keyring {
         })
     }
 
-    /// Opens a packet of a peer's control queue in place, and tells whose it is.
+    /// Decrypts a control packet in place and returns the session that it belongs to.
     ///
     /// # Errors
     ///
-    /// Why it must be dropped.
+    /// Returns the drop reason if the packet is malformed or no session accepts it.
     pub(super) fn open(
         &mut self,
         now: Instant,
@@ -169,7 +171,7 @@ impl Keyring {
         let sealed = packet.to_vec();
         let mut refused = DropReason::UnknownPeer;
         for session in candidates {
-            // A wrong key destroys the packet: each gets it as it came.
+            // Decrypting with the wrong key overwrites the packet, so restore it for each attempt.
             packet.copy_from_slice(&sealed);
             match self.opener(&session.root).map(|opener| opener.open(now, packet)) {
                 Some(Ok(_)) => return Ok(session),

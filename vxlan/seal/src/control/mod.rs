@@ -1,4 +1,7 @@
-//! The control thread: confirms sessions, probes paths, relays packets, publishes routes and status.
+//! The tunnel's control thread, which confirms sessions, probes paths and relays packets.
+//!
+//! The thread feeds membership changes and worker events to the pure path table and sends the
+//! probes that the table requests. It publishes routes to the workers and status to the agent.
 
 mod control_loop;
 mod keyring;
@@ -21,13 +24,13 @@ use crate::{Members, RelayPath, StartError, shared::Shared, worker};
 /// Events from the workers to the control thread.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// A packet of a control queue came to `socket`.
+    /// A control packet arrived on `socket`.
     Received { socket: usize, from: SocketAddr, packet: Vec<u8> },
-    /// An authentic packet of `peer` came to `socket`; told about once a second.
+    /// An authentic packet from `peer` arrived on `socket`. Reported about once per second.
     Heard { peer: NodeId, socket: usize, from: SocketAddr },
-    /// A packet that is sealed for `to` must be relayed.
+    /// A packet sealed for `to` must be sent through a relay.
     Relay { to: NodeId, packet: Vec<u8> },
-    /// A packet of `len` bytes was larger than the underlay's link takes.
+    /// A packet of `len` bytes exceeded the MTU of the underlay link.
     Narrowed { socket: usize, to: SocketAddr, len: usize },
 }
 
@@ -35,7 +38,8 @@ pub(crate) enum Event {
 #[derive(Debug)]
 pub(crate) struct ControlInbox {
     events: mpsc::Receiver<Event>,
-    /// Datagrams of the agent's QUIC endpoint, to be relayed, and those that were relayed to it.
+    /// Datagrams from the agent's QUIC endpoint to be relayed. `inbound` carries the opposite
+    /// direction.
     outbound: mpsc::Receiver<(NodeId, Bytes)>,
     inbound: mpsc::Sender<(NodeId, Bytes)>,
 }
@@ -47,11 +51,11 @@ pub(crate) fn channels() -> (mpsc::Sender<Event>, ControlInbox, RelayPath) {
     (tell, ControlInbox { events, outbound, inbound }, RelayPath::new(send, received))
 }
 
-/// Starts the control thread. It ends, and all other threads with it, when `stop` is cancelled.
+/// Starts the control thread. Cancelling `stop` ends this thread and all workers.
 ///
 /// # Errors
 ///
-/// The system gives no more threads.
+/// Fails if the thread cannot be spawned.
 pub(crate) fn spawn(
     shared: &Arc<Shared>,
     mut inbox: ControlInbox,
@@ -61,7 +65,8 @@ pub(crate) fn spawn(
 ) -> Result<(), StartError> {
     let own = Arc::clone(shared);
     worker::start(shared, "seal-control".into(), token, move || {
-        // Of its own: crypto for relayed packets must not hold up the agent's other tasks.
+        // Use a dedicated runtime, so that encrypting relayed packets cannot delay the agent's
+        // other tasks.
         let runtime = runtime::Builder::new_current_thread().enable_time().build()?;
         runtime.block_on(run(&own, &mut inbox, &mut members, &stop));
         Ok(())
@@ -136,15 +141,15 @@ enum Wake {
     Report,
 }
 
-/// Capacity for events: what a relay receives in a few milliseconds.
+/// The capacity of the event channel, sized for a few milliseconds of relayed traffic.
 const EVENTS: usize = 4096;
 
-/// Capacity for datagrams of the agent's QUIC endpoint, each way.
+/// The capacity of each channel for relayed QUIC datagrams.
 const DATAGRAMS: usize = 256;
 
-/// Events that are taken before routes and status are published.
+/// The maximum number of additional events drained before routes and status are published.
 const BATCH: usize = 64;
 
-/// Intervals at which status is refreshed without an event, with networks and without.
+/// The status refresh interval while the tunnel carries at least one network.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_REPORT_INTERVAL: Duration = Duration::from_secs(10);

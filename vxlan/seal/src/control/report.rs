@@ -11,7 +11,7 @@ use crate::{
     routes::{GROWTH, Hop, NextHop, Route, Routes},
 };
 
-/// The route to every member, or why there is none, for the workers.
+/// Builds the workers' routing table, which has a route or a drop reason for every member.
 pub(super) fn routes(
     now: Instant,
     members: &Members,
@@ -54,7 +54,7 @@ fn hops(route: &path::Route) -> Arc<[Hop]> {
     route.paths.iter().map(hop).collect()
 }
 
-/// The status of every member.
+/// Returns the status of every member.
 pub(super) fn status(
     now: Instant,
     members: &Members,
@@ -96,7 +96,7 @@ fn path_status(route: &path::Route) -> PathStatus {
     }
 }
 
-/// Why nothing can be sent to a peer.
+/// Returns a message that explains why traffic to a peer cannot be sent, or `None` if it can.
 fn fault<'a>(
     now: Instant,
     id: NodeId,

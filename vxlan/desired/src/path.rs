@@ -30,7 +30,7 @@ pub fn probe_mac(node: NodeId) -> MacAddr {
 
 /// Returns the VNI of the probe network.
 pub fn probe_vni() -> Vni {
-    Vni::try_from(PROBE_VNI).expect("it has 24 bits")
+    Vni::try_from(PROBE_VNI).expect("the probe VNI fits in 24 bits")
 }
 
 /// A remote host whose VXLAN path is probed.

@@ -118,8 +118,8 @@ impl fmt::Display for Sandbox {
         match self {
             Self::Pid(pid) => write!(f, "process {pid}"),
             Self::Path(path) => path.display().fmt(f),
-            Self::Engine => f.write_str("the engine's"),
-            Self::Host => f.write_str("the host's own"),
+            Self::Engine => f.write_str("the engine's namespace"),
+            Self::Host => f.write_str("the host's namespace"),
         }
     }
 }

@@ -124,7 +124,7 @@ impl fmt::Display for HostPort {
 
 /// The error for a host port that another process is using.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-#[error("port {port} of this host is in use by {}: stop it, or publish another port", holder(owner.as_ref(), *left_for))]
+#[error("host port {port} is in use by {}: stop that process or publish a different port", holder(owner.as_ref(), *left_for))]
 pub struct Taken {
     pub port: HostPort,
     /// The process that uses the port, or `None` if it cannot be identified from `/proc`.
@@ -142,10 +142,10 @@ impl Taken {
 }
 
 fn holder(owner: Option<&Owner>, left_for: Option<Duration>) -> String {
-    let owner = owner.map_or_else(|| "a process that cannot be told".into(), ToString::to_string);
+    let owner = owner.map_or_else(|| "an unknown process".into(), ToString::to_string);
     match left_for {
         // Omit the remaining time, so that the message stays the same between checks.
-        Some(_) => format!("{owner}, which has ended: the port is kept for it for a minute"),
+        Some(_) => format!("{owner}, which has exited (the port stays reserved for one minute)"),
         None => owner,
     }
 }

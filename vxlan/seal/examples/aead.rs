@@ -41,7 +41,8 @@ fn measure(suite: Suite, body: usize) -> Result<(f64, f64), Box<dyn Error>> {
     for _ in 0..2000 {
         for packet in &mut packets {
             packet.fill(0);
-            let room = packet[HEADER..].first_chunk_mut().expect("a packet has room for its meta");
+            let room =
+                packet[HEADER..].first_chunk_mut().expect("the packet has space for its metadata");
             Meta::control(Content::Probe).encode(room);
         }
         let start = Instant::now();

@@ -1,7 +1,7 @@
 //! Measures the time to segment a GSO frame and to coalesce it again, without encryption.
 //!
 //! `cargo run --release -p weft-seal --example frames [ROUNDS]`
-#![expect(clippy::print_stdout, reason = "a benchmark's result goes to the terminal")]
+#![expect(clippy::print_stdout, reason = "the benchmark prints its results")]
 
 use std::{
     hint::black_box,
@@ -16,7 +16,7 @@ use weft_seal::frame::{
 
 fn main() {
     let rounds =
-        std::env::args().nth(1).map_or(21, |text| text.parse().expect("a number of rounds"));
+        std::env::args().nth(1).map_or(21, |text| text.parse().expect("ROUNDS must be a number"));
     println!("one core, median of {rounds} rounds");
     for (name, tcp, size, payload) in [
         ("TCP, 64 KiB at 1348", true, 1348, 65_200),
@@ -25,7 +25,7 @@ fn main() {
         ("UDP, 64 x 64 bytes", false, 64, 4096),
     ] {
         let (vnet, mut frame) = super_frame(tcp, size, payload);
-        let headers = Headers::parse(&frame).expect("a good frame");
+        let headers = Headers::parse(&frame).expect("the frame is valid");
         let (arena, arrivals) = segments(vnet, &headers, &mut frame.clone());
         let split = median(rounds, || split(vnet, &headers, &mut frame));
         let mut written = vec![0; 70_000];
@@ -38,7 +38,7 @@ fn main() {
 
 /// Segments `frame` in place. This overwrites the payload, but repeated runs still cost the same.
 fn split(vnet: VnetHeader, headers: &Headers, frame: &mut [u8]) {
-    let splitter = Splitter::new(black_box(frame), headers, vnet).expect("a good frame");
+    let splitter = Splitter::new(black_box(frame), headers, vnet).expect("the frame is valid");
     for index in 0..splitter.segments() {
         black_box(splitter.cut(index, frame));
         black_box(splitter.part(index));
@@ -62,10 +62,10 @@ fn coalesce(
         });
     };
     for (counter, (part, frame)) in arrivals.iter().enumerate() {
-        let headers = Headers::parse(&arena[frame.clone()]).expect("a good segment");
+        let headers = Headers::parse(&arena[frame.clone()]).expect("the segment is valid");
         let counter = counter as u64;
         let arrival = Arrival { key: 1, counter, part: *part, frame: frame.clone() };
-        coalescer.push(arena, arrival, &headers, &mut write).expect("a good segment");
+        coalescer.push(arena, arrival, &headers, &mut write).expect("the segment is valid");
     }
     coalescer.flush(arena, &mut write);
 }
@@ -89,7 +89,7 @@ fn segments(
     headers: &Headers,
     frame: &mut [u8],
 ) -> (Vec<u8>, Vec<(Part, Range<usize>)>) {
-    let splitter = Splitter::new(frame, headers, vnet).expect("a good frame");
+    let splitter = Splitter::new(frame, headers, vnet).expect("the frame is valid");
     let mut arena = Vec::new();
     let cut = |index| {
         let (start, segment) = (arena.len(), splitter.cut(index, frame));
@@ -115,7 +115,7 @@ fn super_frame(tcp: bool, size: u16, payload: usize) -> (VnetHeader, Vec<u8>) {
     } else {
         frame[38..40].copy_from_slice(&(total - 20).to_be_bytes());
     }
-    let size = NonZeroU16::new(size).expect("a size");
+    let size = NonZeroU16::new(size).expect("the segment size is not zero");
     let vnet = VnetHeader {
         checksum: Checksum::Partial { start: 34, offset: if tcp { 16 } else { 6 } },
         gso: Some(Gso { kind: if tcp { GsoKind::Tcp4 } else { GsoKind::Udp }, size, ecn: false }),

@@ -2,7 +2,7 @@
 
 use std::{fs, io, path::Path};
 
-#[expect(unreachable_pub, reason = "a file of the library of the fuzz targets")]
+#[expect(unreachable_pub, reason = "the module is shared with the fuzz library")]
 #[path = "../fuzz/src/seeds.rs"]
 mod seeds;
 

@@ -73,7 +73,7 @@ async fn main() -> Result<(), Failure> {
         setns(&namespace, CloneFlags::CLONE_NEWNET)?;
         Ok(Tap::ensure("tap0", usize::from(queues), switches())?)
     });
-    let tap = tap.join().map_err(|_| "the TAP's thread panicked")??;
+    let tap = tap.join().map_err(|_| "the thread that creates the TAP panicked")??;
     tunnel.carry(tap, Arc::new(forwarding(there)?));
 
     let mut status = tunnel.status();
@@ -91,7 +91,7 @@ async fn main() -> Result<(), Failure> {
     Ok(())
 }
 
-#[expect(clippy::print_stdout, reason = "it is what the example is for")]
+#[expect(clippy::print_stdout, reason = "the example prints its results")]
 fn report(tunnel: &Tunnel) {
     let (status, counters) = (tunnel.status().borrow().clone(), tunnel.counters());
     println!("{:#?}\n{:?}\n{:#?}", status.peers, status.offloads, counters.total);

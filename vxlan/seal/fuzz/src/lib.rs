@@ -30,9 +30,9 @@ pub fn frames(data: &[u8]) {
         assert!(l4.offset < l4.payload && l4.payload <= frame.len());
     }
 
-    let mac = unicast_mac([2, 0, 0, 0, 0, choice]).expect("a unicast address");
+    let mac = unicast_mac([2, 0, 0, 0, 0, choice]).expect("the MAC address is unicast");
     if let Answer::Reply(reply) = answer(frame, &headers, |_| Some(mac)) {
-        let reply = Headers::parse(&reply).expect("a reply is a good frame");
+        let reply = Headers::parse(&reply).expect("the reply is a valid frame");
         assert_eq!(reply.source, Some(mac));
     }
 
@@ -46,7 +46,7 @@ pub fn frames(data: &[u8]) {
     let mtu = usize::from(choice) * 8;
     match too_big(frame, &headers, Excess { longest: frame.len(), mtu }, &gateway) {
         Remedy::Report(report) => {
-            let report = Headers::parse(&report).expect("a report is a good frame");
+            let report = Headers::parse(&report).expect("the ICMP error is a valid frame");
             assert_eq!(report.destination, headers.source);
         }
         Remedy::Fragment => fragments(&mut frame.to_vec(), &headers, choice & 1 == 1, mtu),
@@ -61,12 +61,12 @@ fn fragments(frame: &mut [u8], headers: &Headers, partial: bool, mtu: usize) {
         let mut room = vec![0; fragments.len(index)];
         assert_eq!(fragments.write(index, &mut room), room.len());
         let Ok(Headers { network: Network::Ip(ip), .. }) = Headers::parse(&room) else {
-            panic!("a fragment is a good frame");
+            panic!("the fragment is not a valid IP frame");
         };
         assert!(room.len() <= mtu + 14);
         payload += ip.end - ip.payload;
     }
-    let Network::Ip(ip) = headers.network else { panic!("only IP is fragmented") };
+    let Network::Ip(ip) = headers.network else { panic!("a non-IP frame was fragmented") };
     assert_eq!(payload, ip.end - ip.payload);
 }
 
@@ -78,7 +78,7 @@ pub fn split(data: &[u8]) {
     let Some(segments) = cut(vnet, frame) else { return };
     let mut wire = Wire::default();
     for (counter, (bytes, part)) in segments.iter().enumerate() {
-        let headers = Headers::parse(bytes).expect("a segment is a good frame");
+        let headers = Headers::parse(bytes).expect("the segment is a valid frame");
         assert!(headers.l4().is_some() || !(part.partial || part.segment));
         wire.push(bytes, *part, counter as u64);
     }
@@ -139,8 +139,9 @@ impl Wire {
         let mut again = Vec::new();
         for bytes in written {
             assert!(bytes.len() <= VNET_LEN + MAX_FRAME);
-            let vnet = VnetHeader::parse(&bytes).expect("a vnet header");
-            let segments = cut(vnet, &bytes[VNET_LEN..]).expect("what is written can be cut");
+            let vnet = VnetHeader::parse(&bytes).expect("the coalescer writes a valid vnet header");
+            let segments =
+                cut(vnet, &bytes[VNET_LEN..]).expect("the coalesced frame can be segmented");
             again.extend(segments.iter().map(|(bytes, part)| comparable(bytes, part.partial)));
         }
         sent.sort();
@@ -153,7 +154,7 @@ impl Wire {
 /// identification if DF makes it meaningless (RFC 6864).
 fn comparable(bytes: &[u8], partial: bool) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
-    let Some(l4) = Headers::parse(&bytes).expect("it was parsed before").l4() else {
+    let Some(l4) = Headers::parse(&bytes).expect("the frame has already been parsed").l4() else {
         return bytes;
     };
     if partial {

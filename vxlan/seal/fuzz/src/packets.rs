@@ -20,32 +20,44 @@ pub fn packets(data: &[u8]) {
     let now = Instant::now();
     let root = |role| Arc::new(Root::new(&[7; 32], role, now + Duration::from_secs(3600)));
     let queue = QueueId::CONTROL;
-    let mut opener = root(Role::Acceptor).opener(queue, &Suite::ALL).expect("the first opener");
+    let mut opener =
+        root(Role::Acceptor).opener(queue, &Suite::ALL).expect("the opener is not in use");
 
     let _ = Header::decode(body);
-    assert!(opener.open(now, &mut body.to_vec()).is_err(), "nobody sealed this");
+    assert!(
+        opener.open(now, &mut body.to_vec()).is_err(),
+        "an unauthenticated packet was accepted"
+    );
 
-    let mut sealer =
-        root(Role::Dialler).sealer(queue, suite, Limits::default()).expect("the first sealer");
+    let mut sealer = root(Role::Dialler)
+        .sealer(queue, suite, Limits::default())
+        .expect("the sealer is not in use");
     let mut packet = vec![0; OVERHEAD + body.len()];
-    let room = packet[HEADER..].first_chunk_mut::<META>().expect("room for the meta");
+    let room =
+        packet[HEADER..].first_chunk_mut::<META>().expect("the packet has space for its metadata");
     Meta::control(Content::Probe).encode(room);
     let end = packet.len() - TAG;
     packet[HEADER + META..end].copy_from_slice(body);
-    sealer.seal(now, &mut packet).expect("a fresh key");
+    sealer.seal(now, &mut packet).expect("a new key can seal a packet");
 
     if mask != 0 {
         let mut changed = packet.clone();
         let at = usize::from(u16::from_be_bytes([high, low])) % changed.len();
         changed[at] ^= mask;
-        assert!(opener.open(now, &mut changed).is_err(), "byte {at} was changed by {mask:#04x}");
+        assert!(
+            opener.open(now, &mut changed).is_err(),
+            "packet accepted with byte {at} XORed with {mask:#04x}"
+        );
         let mut cut = packet.clone();
         cut.truncate(at);
-        assert!(opener.open(now, &mut cut).is_err(), "cut to {at} bytes");
+        assert!(
+            opener.open(now, &mut cut).is_err(),
+            "packet accepted after truncation to {at} bytes"
+        );
     }
     let mut replayed = packet.clone();
-    assert!(opener.open(now, &mut packet).is_ok(), "what was sealed opens");
-    assert!(opener.open(now, &mut replayed).is_err(), "and opens once");
+    assert!(opener.open(now, &mut packet).is_ok(), "an authentic packet was rejected");
+    assert!(opener.open(now, &mut replayed).is_err(), "a replayed packet was accepted");
 
     let _ = Probe::decode(body);
     let _ = Reply::decode(body);

@@ -154,8 +154,8 @@ impl ControlLoop {
             }
             Action::Route { peer, route } => {
                 match route {
-                    Some(route) => tracing::info!(%peer, %route, "the path to a peer has changed"),
-                    None => tracing::info!(%peer, "no path to a peer answers"),
+                    Some(route) => tracing::info!(%peer, %route, "path to peer changed"),
+                    None => tracing::info!(%peer, "no working path to peer"),
                 }
                 self.routes_changed = true;
             }

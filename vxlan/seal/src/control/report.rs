@@ -108,27 +108,31 @@ fn fault<'a>(
     let name = &peer.name;
     let Some(offer) = &peer.offer else {
         return Some(format!(
-            "{name} takes no part in encrypted networks: it runs an older version, or its own status says why"
+            "{name} does not support encrypted networks: it runs an older version or \
+             encryption is unavailable there; run `weft status` on {name}"
         ));
     };
     if keys.suite(id).is_none() {
         return Some(format!(
-            "{name} and this node have no cipher suite in common: offer one of {name}'s in the configuration"
+            "{name} and this node have no cipher suite in common: enable one of {name}'s \
+             suites in the configuration"
         ));
     }
     match keys.sending_root(now, id) {
         Err(DropReason::Expired) => {
             return Some(format!(
-                "the certificates of the session with {name} have expired: see weft status on both nodes"
+                "the certificates of the session with {name} have expired: run `weft status` \
+                 on both nodes"
             ));
         }
         Err(_) if peer.roots.is_empty() => {
-            let why = peer.fault.clone().unwrap_or_else(|| "none was made yet".into());
-            return Some(format!("there is no session with {name}: {why}"));
+            let why = peer.fault.clone().unwrap_or_else(|| "not established yet".into());
+            return Some(format!("no session with {name}: {why}"));
         }
         Err(_) => {
             return Some(format!(
-                "{name} has not answered under the keys of its session at {}, UDP ports {} to {}: let them through the firewalls between the two",
+                "{name} has not replied to encrypted probes at {}, UDP ports {} to {}: allow \
+                 these ports in the firewalls between the two nodes",
                 peer.address,
                 offer.port,
                 offer.port.saturating_add(u16::from(offer.lanes.max(1)) - 1),
@@ -140,10 +144,10 @@ fn fault<'a>(
         Some(route) if route.up => None,
         Some(path::Route { relay: Some(via), .. }) => {
             let via = names(*via).map_or_else(|| via.short(), Label::to_string);
-            Some(format!("{name} does not answer any more through {via}"))
+            Some(format!("{name} is no longer reachable through relay {via}"))
         }
         Some(_) | None => Some(format!(
-            "no path to {name} answers: neither {}, UDP port {}, nor any node that relays",
+            "{name} is unreachable, both directly at {}, UDP port {}, and through relays",
             peer.address, offer.port
         )),
     }

@@ -7,38 +7,39 @@ use std::{
 
 use weft_model::NetworkId;
 
-/// Why a frame or a packet went no further.
+/// The reason why a frame or packet was dropped.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum DropReason {
-    /// Its counter was seen before, or is too old to tell.
+    /// The packet's counter is a duplicate or is older than the replay window.
     Replay,
-    /// It was not sealed with the key that it names.
+    /// The packet failed authentication.
     Auth,
-    /// It names a session that this node does not have.
+    /// The packet's session tag matches no session on this node.
     UnknownPeer,
     /// There is no confirmed session with the peer.
     NoKey,
-    /// The session's certificates are no longer valid.
+    /// The session's certificates have expired.
     Expired,
-    /// The peer does not take part in encrypted networks.
+    /// The peer does not support encrypted networks.
     NoOffer,
     /// No endpoint has the frame's destination address.
     UnknownDestination,
     /// The frame's source does not belong to the peer that sent it.
     Spoofed,
-    /// Larger than the path to the peer; its sender was told.
+    /// The packet exceeds the path MTU. The sender gets an ICMP error where possible.
     TooBig,
-    /// A queue, of the TAP, of a socket or between threads, was full.
+    /// A TAP queue, socket buffer or inter-thread channel was full.
     Queue,
-    /// No packet or frame that this build understands.
+    /// The packet or frame is invalid or uses an unsupported format.
     Malformed,
-    /// Its key is too far ahead or too far back.
+    /// The packet's key epoch is too old or too far ahead.
     Epoch,
-    /// No path to the peer works.
+    /// There is no working path to the peer.
     NoPath,
-    /// Its network is not carried here.
+    /// This node does not carry the frame's network.
     UnknownNetwork,
-    /// An ARP or neighbour request that nobody can answer, or group traffic in a network without.
+    /// The frame is an ARP or NDP request for an unknown address, or is broadcast or multicast on a
+    /// network with an empty flood list.
     Unanswerable,
 }
 
@@ -61,7 +62,7 @@ impl DropReason {
         Self::Unanswerable,
     ];
 
-    /// The label in metrics and status.
+    /// Returns the label used in metrics and status output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Replay => "replay",
@@ -89,30 +90,31 @@ impl fmt::Display for DropReason {
     }
 }
 
-/// What a tunnel has carried since it started: plain values, for metrics.
+/// A snapshot of a tunnel's counters since it started, for metrics.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Counters {
-    /// By network, also those that are no longer carried: a counter never goes back.
+    /// The traffic of each network. Removed networks stay listed, so that counters never decrease.
     pub networks: BTreeMap<NetworkId, Traffic>,
-    /// What belongs to no network: packets that were dropped before they were opened, relayed and
-    /// control packets.
+    /// The traffic outside any network: control packets, relayed packets and packets dropped before
+    /// decryption.
     pub tunnel: Traffic,
-    /// Sum of all of it.
+    /// The sum of `networks` and `tunnel`.
     pub total: Traffic,
-    /// Steps to a next sending key.
+    /// The number of sending key rotations.
     pub rekeys: u64,
-    /// System calls of the workers, to judge how well they batch.
+    /// The number of system calls made by the workers, which shows how well they batch.
     pub syscalls: u64,
 }
 
-/// Packets are sealed packets on the underlay; bytes are those of the Ethernet frames in them.
+/// Traffic counters. Packet counts refer to encrypted underlay packets, and byte counts to the
+/// Ethernet frames inside them.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Traffic {
     pub sealed_packets: u64,
     pub sealed_bytes: u64,
     pub opened_packets: u64,
     pub opened_bytes: u64,
-    /// Only reasons that occurred.
+    /// The number of drops by reason. Reasons with a count of zero are omitted.
     pub drops: BTreeMap<DropReason, u64>,
 }
 
@@ -121,7 +123,7 @@ impl Traffic {
         self.drops.get(&reason).copied().unwrap_or_default()
     }
 
-    /// All drops, whatever the reason.
+    /// Returns the number of drops for all reasons.
     pub fn dropped_total(&self) -> u64 {
         self.drops.values().sum()
     }
@@ -147,12 +149,13 @@ impl Counters {
     }
 }
 
-/// A counter with one writer and any readers: an add is a load and a store, no locked instruction.
+/// A single-writer, multi-reader counter. An increment is a load and a store, without a locked
+/// instruction.
 #[derive(Debug, Default)]
 pub(crate) struct Counter(AtomicU64);
 
 impl Counter {
-    /// Only the counter's one writer may call this.
+    /// Adds `count`. Only the counter's single writer may call this method.
     #[inline]
     pub(crate) fn add(&self, count: u64) {
         self.0.store(self.0.load(Ordering::Relaxed) + count, Ordering::Relaxed);
@@ -163,7 +166,7 @@ impl Counter {
     }
 }
 
-/// One worker's counters of one network, on cache lines that no other worker writes.
+/// One worker's counters for one network, aligned to avoid false sharing with other workers.
 #[derive(Debug)]
 #[repr(align(128))]
 pub(crate) struct WorkerTraffic {
@@ -195,12 +198,12 @@ impl Default for WorkerTraffic {
     }
 }
 
-/// The counters of one network, or of what belongs to none, kept per worker.
+/// The per-worker counters of one network, or of the traffic outside any network.
 #[derive(Debug)]
 pub(crate) struct TrafficCounters {
-    /// Of the threads that seal: one per queue, then the control thread.
+    /// The send counters: one entry per queue, then one for the control thread.
     pub(crate) sealing: Vec<WorkerTraffic>,
-    /// Of the threads that open: one per queue, then the control thread.
+    /// The receive counters: one entry per queue, then one for the control thread.
     pub(crate) opening: Vec<WorkerTraffic>,
 }
 
@@ -233,9 +236,9 @@ impl TrafficCounters {
 /// One counter per worker, summed by readers.
 #[derive(Debug)]
 pub(crate) struct WorkerCounters {
-    /// Of the threads that seal: one per queue, then the control thread.
+    /// The send counters: one entry per queue, then one for the control thread.
     pub(crate) sealing: Vec<WorkerCounter>,
-    /// Of the threads that open: one per queue, then the control thread.
+    /// The receive counters: one entry per queue, then one for the control thread.
     pub(crate) opening: Vec<WorkerCounter>,
 }
 
@@ -256,7 +259,7 @@ impl WorkerCounters {
 }
 
 impl WorkerCounter {
-    /// Only the worker that owns the counter may call this.
+    /// Adds `count`. Only the worker that owns the counter may call this method.
     #[inline]
     pub(crate) fn add(&self, count: u64) {
         self.0.add(count);

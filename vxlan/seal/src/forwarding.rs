@@ -5,40 +5,43 @@ use std::{
 
 use weft_model::{MacAddr, NetworkId, NodeId};
 
-/// Where the frames of one network go: an immutable snapshot, of the same records that plain
-/// networks program into the kernel's tables.
+/// An immutable snapshot of one network's forwarding tables. It is built from the same records as
+/// the kernel tables of an unencrypted network.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Forwarding {
     pub network: NetworkId,
-    /// Bytes of an IP packet in the network, as its bridge and its ports have it.
+    /// The MTU in bytes of the network's bridge and ports.
     pub mtu: u16,
-    /// The anycast gateway's, the same on all hosts.
+    /// The anycast gateway's MAC address, which is the same on all hosts.
     pub gateway_mac: MacAddr,
-    /// The gateway's addresses: sources of what the tunnel itself says to a container (ICMP).
+    /// The gateway's addresses, used as the source of ICMP errors that the tunnel sends to
+    /// containers.
     pub gateways: Vec<IpAddr>,
-    /// The endpoints that other nodes have.
+    /// The endpoints on other nodes.
     pub remotes: BTreeMap<MacAddr, RemoteEndpoint>,
-    /// The answers to ARP and neighbour solicitations for them.
+    /// The IP-to-MAC table used to answer ARP requests and neighbour solicitations for remote
+    /// endpoints.
     pub neighbours: BTreeMap<IpAddr, MacAddr>,
-    /// Who gets a copy of broadcast and multicast. Empty where the network has none.
+    /// The nodes that receive a copy of broadcast and multicast frames. Empty if flooding is
+    /// disabled.
     pub flood: BTreeSet<NodeId>,
 }
 
 impl Forwarding {
-    /// Whether `ip` is that of a endpoint of another node than `node`, as far as it is known.
+    /// Returns whether `ip` belongs to a known remote endpoint on a node other than `node`.
     pub(crate) fn is_elsewhere(&self, ip: IpAddr, node: NodeId) -> bool {
         let holder = self.neighbours.get(&ip);
         holder.and_then(|mac| self.remotes.get(mac)).is_some_and(|endpoint| endpoint.node != node)
     }
 }
 
-/// One endpoint of another node, or its router.
+/// An endpoint on another node, or that node's router.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct RemoteEndpoint {
     pub node: NodeId,
-    /// What it may send from.
+    /// The endpoint's allowed source addresses.
     pub ips: Vec<IpAddr>,
-    /// Whether it forwards for others: for its node's endpoints and for the world, as the gateway
-    /// does, and gets what is for these.
+    /// Whether the endpoint is a router. Like the gateway, a router may send and receive packets
+    /// for its node's endpoints and for external addresses.
     pub router: bool,
 }

@@ -11,25 +11,25 @@ use weft_model::MacAddr;
 
 use super::headers::{ARP, Headers, ICMPV6, Ip, Network, unicast_mac};
 
-/// What becomes of a frame that may be a question for a neighbour's address.
+/// The ARP/NDP proxy's verdict on a frame.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Answer {
-    /// Write this frame back into the TAP, with an empty vnet header.
+    /// Write this reply to the TAP with an empty vnet header.
     Reply(Vec<u8>),
-    /// A question for an address that nobody has: drop it and count it.
+    /// The frame is a request for an unknown address. Drop and count it.
     Unknown,
-    /// Not to be forwarded, and no fault: announcements, replies, a host that asks for its own
-    /// address, or whether one is free that is. Drop it without counting.
+    /// Drop the frame without counting it. Applies to announcements, replies, requests for the
+    /// sender's own address and duplicate address probes for a free address.
     Quiet,
-    /// Neither ARP nor neighbour discovery: forward it.
+    /// The frame is neither ARP nor neighbour discovery. Forward it.
     Forward,
 }
 
-/// Answers ARP requests (RFC 826, RFC 5227) and neighbour solicitations (RFC 4861 §7.2) for the
-/// endpoints of other nodes, so that none of them ever crosses the underlay.
+/// Answers ARP requests (RFC 826, RFC 5227) and neighbour solicitations (RFC 4861 §7.2) on behalf
+/// of remote endpoints, so that these requests never cross the underlay.
 ///
-/// `lookup` gives the MAC of an endpoint of *another node*; it must not know addresses that are
-/// answered on this side of the TAP, the gateway's above all.
+/// `lookup` returns the MAC address of an endpoint on *another node*. It must return `None` for
+/// addresses that are answered on the local side of the TAP, in particular the gateway's.
 pub fn answer(
     frame: &[u8],
     headers: &Headers,
@@ -61,7 +61,7 @@ fn arp(message: &[u8], headers: &Headers, lookup: impl Fn(IpAddr) -> Option<MacA
     let (Some(source), Some(sender)) = (headers.source, unicast_mac(asked.sender_mac)) else {
         return Answer::Quiet;
     };
-    // An announcement asks for the sender's own address (RFC 5227 §2.3).
+    // An ARP announcement has the sender's own address as its target (RFC 5227 §2.3).
     if asked.operation != ArpOperation::REQUEST || asked.sender_ipv4 == asked.target_ipv4 {
         return Answer::Quiet;
     }
@@ -95,8 +95,8 @@ fn solicitation(
         return Answer::Quiet;
     };
     let Some(target) = valid_target(message, ip, asker) else { return Answer::Quiet };
-    // Duplicate address detection asks from the unspecified address; all nodes are told then, and
-    // it is not a solicited answer (RFC 4861 §7.2.4, RFC 4862 §5.4.4).
+    // Duplicate address detection uses the unspecified source address. The reply is then an
+    // unsolicited advertisement to all nodes (RFC 4861 §7.2.4, RFC 4862 §5.4.4).
     let probe = asker.is_unspecified();
     let Some(owner) = lookup(target.into()) else { return unknown(probe) };
     if owner == source {
@@ -109,8 +109,8 @@ fn solicitation(
     frame.map_or(Answer::Quiet, Answer::Reply)
 }
 
-/// Tells everybody on a link that `mac` has `ip` from now on: whoever knows another MAC for it takes the
-/// new one (RFC 5227 §3, RFC 4861 §7.2.6).
+/// Builds a gratuitous ARP or an unsolicited neighbour advertisement that maps `ip` to `mac`.
+/// Receivers overwrite their cached entry for `ip` (RFC 5227 §3, RFC 4861 §7.2.6).
 pub fn announcement(ip: IpAddr, mac: MacAddr) -> Option<Vec<u8>> {
     match ip {
         IpAddr::V4(ip) => {
@@ -131,7 +131,8 @@ pub fn announcement(ip: IpAddr, mac: MacAddr) -> Option<Vec<u8>> {
     }
 }
 
-/// A neighbour advertisement that `owner` has `target`, for who asked, or for all nodes.
+/// Builds a neighbour advertisement that maps `target` to `owner`, addressed to `asker` or else to
+/// all nodes.
 fn advertisement(
     target: Ipv6Addr,
     owner: MacAddr,
@@ -150,12 +151,13 @@ fn advertisement(
     written.ok().map(|()| frame)
 }
 
-/// Nobody has the address: that is the answer that a `probe` hopes for.
+/// Returns the verdict for an unknown address. A duplicate address `probe` expects no reply, so it
+/// is not counted as a drop.
 fn unknown(probe: bool) -> Answer {
     if probe { Answer::Quiet } else { Answer::Unknown }
 }
 
-/// The address that a solicitation asks for, if it is valid by RFC 4861 §7.1.1.
+/// Returns the target address of a neighbour solicitation that is valid under RFC 4861 §7.1.1.
 fn valid_target(message: &[u8], ip: &Ip, asker: Ipv6Addr) -> Option<Ipv6Addr> {
     let IpAddr::V6(destination) = ip.destination else { return None };
     let message = Icmpv6Slice::from_slice(message).ok()?;
@@ -176,11 +178,12 @@ fn valid_target(message: &[u8], ip: &Ip, asker: Ipv6Addr) -> Option<Ipv6Addr> {
 }
 
 const TARGET_ADDRESS_OPTION: u8 = 2;
-/// What no packet has that came through a router (RFC 4861 §11.2).
+/// The hop limit required in NDP, which proves that no router forwarded the packet (RFC 4861
+/// §11.2).
 const HOP_LIMIT: u8 = 255;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
-/// ff02::1:ff00:0/104 (RFC 4291 §2.7.1).
+/// The solicited-node multicast prefix, ff02::1:ff00:0/104 (RFC 4291 §2.7.1).
 const SOLICITED_NODE: [u8; 13] = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff];
 
 #[cfg(test)]
@@ -227,10 +230,10 @@ mod tests {
         let quiet = [
             arp_message(1, MINE, [10, 0, 0, 9], [10, 0, 0, 9]),
             arp_message(2, MINE, [10, 0, 0, 1], [10, 0, 0, 9]),
-            // The endpoint moved here, and the snapshot is of before or after.
+            // An endpoint that has moved to this host while the snapshot still lists it as remote.
             arp_message(1, OTHER, [0, 0, 0, 0], [10, 0, 0, 9]),
             arp_message(1, [1, 0, 0, 0, 0, 1], [10, 0, 0, 1], [10, 0, 0, 9]),
-            // Asking whether an address is free, which it is.
+            // Duplicate address probes for a free address.
             arp_message(1, MINE, [0, 0, 0, 0], [10, 0, 0, 77]),
             solicit(Ipv6Addr::UNSPECIFIED, ip("ff02::1:ff00:77"), ip("fd00::77"), false),
             neighbour(ADVERTISEMENT, ip("fd00::9"), ip("ff02::1"), ip("fd00::9"), &[]),
@@ -378,7 +381,8 @@ mod tests {
         frame[56..58].copy_from_slice(&checksum.to_be_bytes());
     }
 
-    /// The sum over all that the checksum of ICMPv6 covers: all ones if it is right.
+    /// Returns the sum over the bytes that the ICMPv6 checksum covers, which is 0xffff for a valid
+    /// packet.
     fn checksum_of(frame: &[u8]) -> u16 {
         let len = (frame.len() - 54) as u32;
         ones(&[&frame[22..54], &len.to_be_bytes(), &[0, 0, 0, ICMPV6], &frame[54..]].concat())

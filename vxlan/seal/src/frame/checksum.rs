@@ -1,10 +1,12 @@
-//! The internet checksum (RFC 1071), as sums that can be put together from parts.
+//! The internet checksum (RFC 1071), computed from partial sums.
 
-/// The folded one's complement sum of `bytes` as 16-bit big-endian words; an odd last byte counts
-/// as the high half of a word, so only the last of several parts may have odd length.
+/// Returns the folded one's complement sum of `bytes` as 16-bit big-endian words.
+///
+/// An odd trailing byte is the high half of a word. When sums are combined, only the last part may
+/// therefore have an odd length.
 pub(super) fn sum(bytes: &[u8]) -> u16 {
-    // The sum does not depend on byte order but for a swap at the end (RFC 1071 §2 B), so it runs
-    // over native words; four sums let the compiler use vectors.
+    // Sum native-endian words and swap once at the end (RFC 1071 §2 B). Four accumulators let the
+    // compiler vectorise the loop.
     let mut sums = [0u64; 4];
     let mut blocks = bytes.chunks_exact(16);
     for block in &mut blocks {
@@ -23,7 +25,7 @@ pub(super) fn sum(bytes: &[u8]) -> u16 {
     u16::from_be(fold(total))
 }
 
-/// Folds a sum of words to 16 bits, carries around.
+/// Folds a sum to 16 bits with end-around carry.
 pub(super) fn fold(mut total: u64) -> u16 {
     while total >> 16 != 0 {
         total = (total & 0xffff) + (total >> 16);
@@ -31,21 +33,23 @@ pub(super) fn fold(mut total: u64) -> u16 {
     total as u16
 }
 
-/// The sum without `part`, which it has in it (RFC 1624).
+/// Subtracts `part` from the one's complement sum `total` (RFC 1624).
 pub(super) fn without(total: u16, part: u16) -> u16 {
     fold(u64::from(total) + u64::from(!part))
 }
 
-/// The sum of the pseudo-header of TCP and UDP: `addresses` are source and destination as they lie
-/// in the packet, of IPv4 (RFC 9293 §3.1) or IPv6 (RFC 8200 §8.1); `length` is that of the
+/// Returns the sum of the TCP or UDP pseudo-header for IPv4 (RFC 9293 §3.1) or IPv6 (RFC 8200
+/// §8.1).
+///
+/// `addresses` holds the source and destination addresses in wire order. `length` covers the
 /// transport header and its payload.
 pub(super) fn pseudo_header(addresses: &[u8], protocol: u8, length: usize) -> u16 {
     let length = length as u64;
     fold(u64::from(sum(addresses)) + u64::from(protocol) + (length >> 16) + (length & 0xffff))
 }
 
-/// What a checksum field has to hold for a sum over all that it covers. Zero is written as its
-/// other form, which in UDP does not mean "no checksum" (RFC 768) and elsewhere means the same.
+/// Converts a sum to the value of the checksum field. Zero is written as the equivalent 0xffff,
+/// because zero means "no checksum" in UDP (RFC 768).
 pub(super) fn complete(total: u16) -> u16 {
     match !total {
         0 => 0xffff,

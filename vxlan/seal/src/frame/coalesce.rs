@@ -7,7 +7,7 @@ use super::{
     vnet::{VNET_LEN, VnetHeader},
 };
 
-/// Which super-frames the TAP takes.
+/// The kinds of GSO frame that the TAP accepts.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Accepts {
     pub tcp4: bool,
@@ -15,27 +15,27 @@ pub struct Accepts {
     pub udp: bool,
 }
 
-/// An opened packet.
+/// A decrypted packet.
 #[derive(Clone, Debug)]
 pub struct Arrival<K> {
-    /// Tells apart what must never be put together and where the frame goes to: peer and network.
+    /// The packet's peer and network. Packets with different keys are never coalesced, and the key
+    /// selects the destination TAP.
     pub key: K,
-    /// The counter that it was sealed under.
+    /// The counter from the packet's header.
     pub counter: u64,
     pub part: Part,
-    /// Where its frame lies in the arena.
+    /// The position of the packet's frame in the arena.
     pub frame: Range<usize>,
 }
 
-/// Puts opened packets together to super-frames again, as the kernel's GRO does.
+/// Coalesces decrypted packets into GSO frames, like the kernel's GRO.
 ///
-/// It holds no packet but only where each lies in the *arena*, the one buffer that a batch was
-/// received into and opened in place in; so the arena has to stay as it is from a [`Self::push`] to
-/// the next [`Self::flush`], where it may be written to elsewhere meanwhile. Within a flow the order
-/// of arrival is kept. Nothing that the wire says is believed: two packets come together only if
-/// their headers show that one continues the other.
+/// The coalescer stores only offsets into the *arena*, the buffer in which a batch is received and
+/// decrypted. The bytes of a pushed packet must not change until the next [`Self::flush`], but the
+/// rest of the arena may. Order is preserved within each flow. Metadata from the peer is not
+/// trusted: two packets are merged only if their headers show that they are consecutive.
 ///
-/// The value is made once per receiving thread (it has about 6 KiB) and allocates nothing.
+/// Create one coalescer per receiving thread. It takes about 6 KiB and never allocates.
 ///
 /// ```
 /// use weft_seal::frame::{Accepts, Arrival, Coalescer, Headers, Malformed, Part};
@@ -66,7 +66,7 @@ impl<K: Copy + Eq> Coalescer<K> {
         Self { accepts, slots: [const { Slot::empty() }; SLOTS], clock: 0 }
     }
 
-    /// Changes which super-frames are made from now on: when the TAP refused a kind.
+    /// Sets the kinds of GSO frame to build, for example after the TAP has rejected one kind.
     pub fn accept(&mut self, accepts: Accepts) {
         self.accepts = accepts;
     }
@@ -75,14 +75,14 @@ impl<K: Copy + Eq> Coalescer<K> {
         self.accepts
     }
 
-    /// Takes one packet, whose `headers` were parsed from its frame, and calls `emit` with what
-    /// thereby is complete: none, one or two frames.
+    /// Adds a packet and calls `emit` for each of the up to two frames that it completes. `headers`
+    /// must have been parsed from the packet's frame.
     ///
     /// # Errors
-    /// The packet claims to be what its headers are not; it is not taken.
+    /// Rejects a packet that is too long, or whose metadata contradicts its headers.
     ///
     /// # Panics
-    /// The frame lies outside of the arena, or `headers` are of another frame.
+    /// Panics if the frame is outside the arena, or if `headers` belong to another frame.
     pub fn push(
         &mut self,
         arena: &[u8],
@@ -134,8 +134,8 @@ impl<K: Copy + Eq> Coalescer<K> {
         Ok(())
     }
 
-    /// Calls `emit` with all that is not complete yet: at the end of each batch, before the arena
-    /// is written to again.
+    /// Calls `emit` for every pending frame. Call this at the end of each batch, before the arena
+    /// is reused.
     pub fn flush(&mut self, arena: &[u8], mut emit: impl FnMut(Built<'_, K>)) {
         while let Some(slot) = self.oldest() {
             if let Some(built) = slot.take(arena) {
@@ -144,7 +144,7 @@ impl<K: Copy + Eq> Coalescer<K> {
         }
     }
 
-    /// Whether the packet is one that could be put together with others.
+    /// Returns whether the packet is eligible for coalescing.
     fn wants(&self, candidate: &Candidate<'_, K>) -> bool {
         let accepted = match (candidate.l4.tcp, candidate.l4.v6) {
             (None, _) => self.accepts.udp,
@@ -175,7 +175,7 @@ impl<K: Copy + Eq> Coalescer<K> {
     }
 }
 
-/// Emits a packet as a frame of its own.
+/// Emits a packet as a single frame, without coalescing.
 fn emit_alone<K: Copy>(
     arena: &[u8],
     packet: &Candidate<'_, K>,
@@ -201,7 +201,7 @@ fn emit_alone<K: Copy>(
     });
 }
 
-/// How many flows are put together at a time.
+/// The number of flows that can be coalesced concurrently.
 const SLOTS: usize = 4;
-/// Ethernet with two tags, and the longest packet of IPv6.
+/// The maximum frame length: Ethernet with two VLAN tags and the largest IPv6 packet.
 const MAX_FRAME: usize = 14 + 8 + 40 + 65_535;

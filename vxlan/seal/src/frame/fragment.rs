@@ -7,8 +7,9 @@ use super::{
     split::{put, word},
 };
 
-/// A plain IPv4 frame as fragments (RFC 791 §3.2), where the sender allows it and the path to the
-/// peer takes no more: what a router does, and this is one.
+/// The fragments of a non-GSO IPv4 frame (RFC 791 §3.2).
+///
+/// Like a router, the tunnel fragments a packet that exceeds the path MTU and has DF clear.
 ///
 /// ```
 /// use weft_seal::frame::{Fragments, Headers, Malformed};
@@ -25,22 +26,24 @@ use super::{
 #[derive(Debug)]
 pub struct Fragments<'a> {
     frame: &'a [u8],
-    /// Offset of what is cut.
+    /// The offset of the IP payload.
     payload: usize,
     end: usize,
-    /// Payload of each fragment but the last, a multiple of eight.
+    /// The payload length of every fragment except the last. Always a multiple of eight.
     size: usize,
-    /// The field with flags and offset, as the frame has it.
+    /// The original packet's flags and fragment offset field.
     position: u16,
 }
 
 impl<'a> Fragments<'a> {
-    /// Cuts `frame`, of which `headers` were parsed, to packets of at most `mtu` bytes. If its
-    /// checksum is `partial`, it is completed in `frame` first, because no fragment has all that it
-    /// covers.
+    /// Prepares to split `frame` into IP packets of at most `mtu` bytes. `headers` must have been
+    /// parsed from `frame`.
+    ///
+    /// A `partial` transport checksum is first completed in place, because no single fragment holds
+    /// all the bytes that it covers.
     ///
     /// # Errors
-    /// Not IPv4 without VLAN tags that may be fragmented, or `mtu` has no room for eight bytes.
+    /// Fails unless the frame is untagged IPv4 with DF clear and `mtu` fits eight bytes of payload.
     pub fn new(
         frame: &'a mut [u8],
         headers: &Headers,
@@ -65,30 +68,30 @@ impl<'a> Fragments<'a> {
         Ok(Self { frame, payload: ip.payload, end: ip.end, size, position })
     }
 
-    /// How many fragments there are; at least one.
+    /// Returns the number of fragments, which is at least one.
     pub fn count(&self) -> usize {
         (self.end - self.payload).div_ceil(self.size).max(1)
     }
 
-    /// Length in bytes of the frame that [`Self::write`] makes of fragment `index`.
+    /// Returns the frame length in bytes of fragment `index`.
     ///
     /// # Panics
-    /// There is no such fragment.
+    /// Panics if `index` is out of range.
     pub fn len(&self, index: usize) -> usize {
         assert!(index < self.count(), "fragment {index} of {}", self.count());
         let start = self.payload + index * self.size;
         self.payload + self.size.min(self.end - start)
     }
 
-    /// Never true: there always is a fragment.
+    /// Returns `false`, because there is always at least one fragment.
     pub fn is_empty(&self) -> bool {
         false
     }
 
-    /// Writes fragment `index` to the begin of `room` and gives its length.
+    /// Writes fragment `index` to the start of `room` and returns its length.
     ///
     /// # Panics
-    /// There is no such fragment, or `room` is shorter than [`Self::len`].
+    /// Panics if `index` is out of range or `room` is shorter than [`Self::len`].
     pub fn write(&self, index: usize, room: &mut [u8]) -> usize {
         let len = self.len(index);
         let start = self.payload + index * self.size;
@@ -111,14 +114,14 @@ impl<'a> Fragments<'a> {
     }
 }
 
-/// Overwrites the options that only the first fragment has (RFC 791 §3.1) with "no operation".
+/// Replaces IPv4 options that belong only in the first fragment with NOPs (RFC 791 §3.1).
 fn clear_uncopied_options(mut options: &mut [u8]) {
     while let [kind, rest @ ..] = options {
         let len = match (*kind, rest.first()) {
             (END, _) => return,
             (NO_OPERATION, _) => 1,
             (_, Some(&len)) if len >= 2 && usize::from(len) <= rest.len() + 1 => usize::from(len),
-            // Not to be understood: left for the receiver to refuse.
+            // Leave a malformed option for the receiver to reject.
             _ => return,
         };
         let (option, after) = options.split_at_mut(len);
@@ -205,7 +208,7 @@ mod tests {
         Ok((0..fragments.count()).map(write).collect())
     }
 
-    /// Puts the payload together by offsets, as a receiver does.
+    /// Reassembles the payload and checks each fragment's offset, flags and length.
     fn assemble(fragments: &[Vec<u8>]) -> Vec<u8> {
         let mut whole = Vec::new();
         for (index, fragment) in fragments.iter().enumerate() {

@@ -2,30 +2,30 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use weft_model::MacAddr;
 
-/// What the headers of a frame say. All offsets are from the begin of the frame, in bytes, and lie
-/// within the frame that was parsed.
+/// The parsed headers of an Ethernet frame. All offsets are in bytes from the start of the frame
+/// and lie within it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Headers {
-    /// `None` for a group address (multicast or broadcast) and for all zeros.
+    /// The destination MAC address, or `None` if it is multicast, broadcast or all zeros.
     pub destination: Option<MacAddr>,
-    /// `None` for an address that no endpoint can have.
+    /// The source MAC address, or `None` if it is not a valid unicast address.
     pub source: Option<MacAddr>,
-    /// VLAN tags between the addresses and the EtherType (IEEE 802.1Q, 802.1ad).
+    /// The number of VLAN tags before the EtherType (IEEE 802.1Q, 802.1ad).
     pub tags: u8,
     pub network: Network,
-    /// Length of the frame that was parsed.
+    /// The length of the frame in bytes.
     pub len: usize,
 }
 
-/// What the frame carries.
+/// The network-layer protocol of a frame.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Network {
     Ip(Ip),
-    /// An ARP message of IPv4 over Ethernet (RFC 826), whole, at this offset.
+    /// A complete ARP message for IPv4 over Ethernet (RFC 826) that starts at `offset`.
     Arp {
         offset: usize,
     },
-    /// Some other protocol, by its EtherType, or an ARP message of another kind.
+    /// The EtherType of any other protocol, including other kinds of ARP.
     Other(u16),
 }
 
@@ -35,63 +35,63 @@ pub struct Ip {
     pub source: IpAddr,
     pub destination: IpAddr,
     pub offset: usize,
-    /// Offset of what follows the IP header, its options and its extension headers.
+    /// The offset of the IP payload, after any options and extension headers.
     pub payload: usize,
-    /// Offset of the first byte after the packet; the frame may have padding after it.
+    /// The offset of the first byte after the IP packet. Ethernet padding may follow.
     pub end: usize,
-    /// Number of the protocol at `payload`.
+    /// The IP protocol number of the payload.
     pub protocol: u8,
     pub fragment: Fragment,
-    /// The packet has IPv6 extension headers.
+    /// Whether the packet has IPv6 extension headers.
     pub extended: bool,
     pub transport: Transport,
 }
 
-/// Whether the packet is a fragment.
+/// The fragmentation state of an IP packet.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Fragment {
     Whole,
-    /// The first of several: has the transport header.
+    /// The first fragment, which contains the transport header.
     First,
-    /// One after the first: has none.
+    /// A later fragment, which has no transport header.
     Later,
 }
 
-/// The header after the IP header, if it is one of these and is there in whole.
+/// The transport header of an IP packet.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Transport {
     Tcp(Tcp),
     Udp,
-    /// Another protocol, a later fragment, or a header that is cut off.
+    /// Another protocol, a non-first fragment, or a truncated or inconsistent header.
     Other,
 }
 
-/// What of a TCP header decides about segments (RFC 9293 §3.1).
+/// The TCP header fields needed for segmentation (RFC 9293 §3.1).
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Tcp {
     pub header_len: usize,
     pub sequence: u32,
-    /// CWR, ECE, URG, ACK, PSH, RST, SYN, FIN, from the highest bit.
+    /// The flags, from the most significant bit: CWR, ECE, URG, ACK, PSH, RST, SYN, FIN.
     pub flags: u8,
 }
 
-/// Where TCP or UDP lies in a frame of the usual layout: see [`Headers::l4`].
+/// The position of the TCP or UDP header in a frame with the standard layout. See [`Headers::l4`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct L4 {
     pub v6: bool,
     pub offset: usize,
-    /// Offset of the payload, which reaches to the end of the frame.
+    /// The offset of the transport payload, which extends to the end of the frame.
     pub payload: usize,
-    /// `None` for UDP.
+    /// The TCP header fields, or `None` for UDP.
     pub tcp: Option<Tcp>,
 }
 
 impl Headers {
-    /// Reads the headers of `frame`, an Ethernet frame without a vnet header.
+    /// Parses the headers of `frame`, an Ethernet frame without a vnet header.
     ///
     /// # Errors
-    /// The frame contradicts itself up to the IP header: a receiver would drop it. What comes after
-    /// the IP header is not judged.
+    /// Fails if the Ethernet, VLAN, ARP or IP headers are truncated or inconsistent. An invalid
+    /// transport header is not an error.
     pub fn parse(frame: &[u8]) -> Result<Self, Malformed> {
         let ethernet = frame
             .first_chunk::<ETHERNET_LEN>()
@@ -129,10 +129,10 @@ impl Headers {
         })
     }
 
-    /// Where TCP or UDP lies, if the layout is the usual one: no VLAN tag, no extension header, no
-    /// fragment, no padding, and a length in the UDP header that is that of the packet.
+    /// Returns the position of the TCP or UDP header if the frame has the standard layout: no VLAN
+    /// tag, extension header, fragmentation or padding, and a UDP length that matches the packet.
     ///
-    /// Only such a frame is ever carried with a partial checksum or as a segment.
+    /// Only such frames cross the tunnel as segments or with a partial checksum.
     pub fn l4(&self) -> Option<L4> {
         let Network::Ip(ip) = self.network else { return None };
         let usual =
@@ -214,7 +214,7 @@ impl Ip {
         Ok(ip)
     }
 
-    /// Goes over the extension headers of IPv6 (RFC 8200 §4) to the protocol after them.
+    /// Advances past the IPv6 extension headers (RFC 8200 §4) to the upper-layer protocol.
     fn skip_extensions(&mut self, frame: &[u8]) -> Result<(), Malformed> {
         let packet = &frame[..self.end];
         for _ in 0..MAX_EXTENSIONS {
@@ -279,7 +279,7 @@ impl Ip {
 }
 
 impl L4 {
-    /// Offset of the transport checksum within the transport header.
+    /// Returns the offset of the checksum within the transport header.
     pub(super) fn checksum_offset(&self) -> usize {
         if self.tcp.is_some() { 16 } else { 6 }
     }
@@ -288,7 +288,7 @@ impl L4 {
         if self.tcp.is_some() { TCP } else { UDP }
     }
 
-    /// The addresses of source and destination, as they lie in the frame.
+    /// Returns the byte range of the source and destination IP addresses in the frame.
     pub(super) fn addresses(&self) -> std::ops::Range<usize> {
         if self.v6 {
             ETHERNET_LEN + 8..ETHERNET_LEN + IPV6_LEN
@@ -298,7 +298,8 @@ impl L4 {
     }
 }
 
-/// The address as a endpoint's, or `None` for a group address and all zeros.
+/// Converts `octets` to a unicast MAC address. Returns `None` for multicast, broadcast and all
+/// zeros.
 pub fn unicast_mac(octets: [u8; 6]) -> Option<MacAddr> {
     if octets[0] & 1 == 1 || octets == [0; 6] {
         return None;
@@ -306,7 +307,7 @@ pub fn unicast_mac(octets: [u8; 6]) -> Option<MacAddr> {
     MacAddr::try_from(octets).ok()
 }
 
-/// Why a frame is not fit to be carried.
+/// The reason why a frame is invalid.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Malformed {
     #[error("a frame of {len} bytes ends inside its {header} header")]
@@ -369,7 +370,7 @@ const ROUTING: u8 = 43;
 const FRAGMENT: u8 = 44;
 const AUTHENTICATION: u8 = 51;
 const DESTINATION_OPTIONS: u8 = 60;
-/// As many as RFC 8200 §4.1 lists, and a few to spare.
+/// The limit on the IPv6 extension header chain, based on the list in RFC 8200 §4.1.
 const MAX_EXTENSIONS: usize = 8;
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! What coalescing promises whatever a peer sends: cut again, what is written to the TAP is what
-//! came.
+//! Tests coalescing against malicious input. Segmenting the frames written to the TAP must
+//! reproduce the packets that the peer sent.
 
 use proptest::prelude::*;
 
@@ -172,7 +172,7 @@ fn a_segment_out_of_its_place_ends_a_super_frame() {
     }
 }
 
-/// A packet that continues a flow, or nearly so; all its checksums are right.
+/// A packet with valid checksums that continues a flow, possibly with one header field changed.
 #[derive(Clone, Debug)]
 struct Step {
     len: usize,
@@ -210,7 +210,7 @@ fn step() -> impl Strategy<Value = Step> {
     })
 }
 
-/// One thing that a hostile peer, or a bad network, does to a run of packets.
+/// A change that a malicious peer or a faulty network makes to a packet sequence.
 #[derive(Clone, Debug)]
 enum Mutation {
     Flip { packet: prop::sample::Index, byte: prop::sample::Index, mask: u8 },

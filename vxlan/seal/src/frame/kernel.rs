@@ -1,4 +1,4 @@
-//! The real kernel's opinion of what is cut and put together here.
+//! Tests segmentation and coalescing against the Linux kernel.
 //!
 //! ```text
 //!   namespace left                                   namespace right
@@ -68,7 +68,7 @@ fn the_kernel_cuts_super_frames_to_the_same_segments() {
         }
         for flow in flows {
             for size in [100, 1000, 1448, 7999] {
-                // The kernel does not cut what a datagram may not be cut to.
+                // The kernel limits the number of segments in a UDP GSO frame.
                 let len = if flow.tcp { payload.len() } else { payload.len().min(size * 60) };
                 let (vnet, frame) = flow.super_frame(&payload[..len], size as u16);
                 from.write(&[&vnet.to_bytes()[..], &frame].concat());
@@ -115,7 +115,7 @@ fn streams_and_datagrams_arrive_as_they_were_sent() {
     });
 }
 
-/// Eight megabytes from right to left, and a word back.
+/// Sends 8 MiB from the right namespace to the left, followed by a short response.
 async fn stream(listener: &TcpListener, address: SocketAddr) {
     let sent: Vec<u8> =
         (0..8 << 20u32).map(|at: u32| (at.wrapping_mul(0x9e37_79b9) >> 24) as u8).collect();
@@ -137,7 +137,7 @@ async fn stream(listener: &TcpListener, address: SocketAddr) {
     tokio::join!(client, server);
 }
 
-/// Datagrams that the kernel was given as one, and gives to the TAP as one.
+/// Sends datagrams with `UDP_SEGMENT`, so that they reach the TAP as one GSO frame.
 async fn sent_at_once(receiver: &UdpSocket, sender: &UdpSocket) {
     sender.connect(receiver.local_addr().unwrap()).await.unwrap();
     setsockopt(sender, sockopt::UdpGsoSegment, &1000).unwrap();
@@ -149,7 +149,7 @@ async fn sent_at_once(receiver: &UdpSocket, sender: &UdpSocket) {
     setsockopt(sender, sockopt::UdpGsoSegment, &0).unwrap();
 }
 
-/// Datagrams that are put together here for the first time.
+/// Sends datagrams individually, so that only the coalescer merges them.
 async fn sent_one_by_one(receiver: &UdpSocket, sender: &UdpSocket) {
     let sent: Vec<Vec<u8>> =
         (0..20).map(|index| vec![index; if index < 19 { 300 } else { 8 }]).collect();
@@ -168,14 +168,14 @@ async fn receive(socket: &UdpSocket) -> Vec<u8> {
     room
 }
 
-/// One host: a namespace with a TAP and its addresses.
+/// A simulated host: a namespace with a TAP and its addresses.
 struct Side {
     tap: Queue,
     addresses: [IpAddr; 2],
 }
 
 impl Side {
-    /// Leaves the calling thread in the new namespace.
+    /// Creates the host and leaves the calling thread in the new namespace.
     fn new(number: u8) -> Self {
         new_namespace();
         let tap = tap("tap0", OffloadSwitches::ALL_ON);
@@ -206,8 +206,8 @@ impl Side {
     }
 }
 
-/// Moves frames from one TAP to another as two nodes would, and counts the super-frames by kind:
-/// TCP over IPv4, over IPv6, UDP.
+/// Forwards frames from one TAP to another like a pair of tunnel nodes. Counts GSO frames by type,
+/// in the order TCP over IPv4, TCP over IPv6, UDP.
 #[derive(Debug, Default)]
 struct Pump {
     answered: usize,
@@ -281,7 +281,7 @@ fn kind(vnet: &VnetHeader) -> usize {
     vnet.gso.map_or(0, |gso| gso.kind as usize)
 }
 
-/// A queue of a TAP, which does not block.
+/// A non-blocking TAP queue.
 struct Queue(File);
 
 impl Queue {
@@ -294,8 +294,8 @@ impl Queue {
         }
     }
 
-    /// The next frame whose source is `mac`, without its vnet header: the kernel has things to say
-    /// of its own.
+    /// Returns the vnet header and the next frame from `mac`, skipping frames that the kernel
+    /// originates.
     async fn read_of(&self, mac: &[u8]) -> (VnetHeader, Vec<u8>) {
         loop {
             let mut bytes = self.read().await;
@@ -324,8 +324,8 @@ impl Queue {
     }
 }
 
-/// A packet with its checksum completed; what the sum of the pseudo-header is was checked by the
-/// kernel that made it, or is being compared with it.
+/// Completes a partial checksum. The pseudo-header sum is used as is, because it either comes from
+/// the kernel or is being compared with the kernel's.
 fn complete(mut bytes: Vec<u8>, partial: bool) -> Vec<u8> {
     if partial {
         let l4 = Headers::parse(&bytes).unwrap().l4().unwrap();
@@ -339,7 +339,7 @@ fn complete(mut bytes: Vec<u8>, partial: bool) -> Vec<u8> {
     bytes
 }
 
-/// Runs `test` on a thread of its own, which may go from namespace to namespace, with a deadline.
+/// Runs `test` with a timeout on a dedicated thread, which may switch network namespaces.
 fn in_namespaces<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send) {
     thread::scope(|scope| {
         let running = scope.spawn(|| {

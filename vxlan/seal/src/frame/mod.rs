@@ -1,14 +1,19 @@
-//! What a frame means: headers, super-frames and their segments, answers that need no peer.
+//! Ethernet frame processing: header parsing, GSO segmentation and coalescing, the ARP/NDP proxy
+//! and ICMP errors.
 //!
-//! All of it is pure: no IO, no clock, no allocation for what is forwarded, and no input makes it panic.
+//! The tunnel's workers call this module for every frame. The code is pure: it does no IO, reads no
+//! clock, does not allocate for forwarded frames and does not panic on malformed input.
 //!
-//! From the TAP to a peer: [`VnetHeader::parse`] and [`Headers::parse`], then [`answer`], then the
-//! peer is looked up by [`Headers::destination`], then [`Splitter::new`] gives the segments, each
-//! with the [`Part`] that its meta data has to carry. If [`Splitter::packet_len`] is more than the
-//! peer's path takes, [`too_big`] says what to do.
+//! From the TAP to a peer:
 //!
-//! From a peer to the TAP: [`Headers::parse`], [`check_source`], [`Coalescer::push`]; at the end of
-//! the batch [`Coalescer::flush`].
+//! 1. [`VnetHeader::parse`] and [`Headers::parse`] read the frame.
+//! 2. [`answer`] replies to ARP and NDP locally.
+//! 3. The caller looks up the peer by [`Headers::destination`].
+//! 4. [`Splitter::new`] yields the segments, each with a [`Part`] for its metadata.
+//! 5. If [`Splitter::packet_len`] exceeds the path MTU, [`too_big`] selects a remedy.
+//!
+//! From a peer to the TAP, call [`Headers::parse`], [`check_source`] and [`Coalescer::push`] for
+//! each packet, then [`Coalescer::flush`] at the end of the batch.
 
 mod answer;
 mod checksum;

@@ -1,4 +1,4 @@
-//! Packets made and cut byte by byte, with nothing of the code that they test.
+//! A reference packet builder and segmenter that is independent of the code under test.
 
 use std::num::NonZeroU16;
 
@@ -6,13 +6,13 @@ use proptest::prelude::*;
 
 use super::{Checksum, Gso, GsoKind, VnetHeader};
 
-/// A flow, and all that its headers say.
+/// The header fields of a test flow.
 #[derive(Clone, Debug)]
 pub(super) struct Flow {
     pub(super) v6: bool,
     pub(super) tcp: bool,
     pub(super) tags: Vec<[u8; 4]>,
-    /// IPv4 options, or whole IPv6 extension headers of the kind "destination options".
+    /// IPv4 options, or a complete IPv6 Destination Options header.
     pub(super) options: Vec<u8>,
     pub(super) tcp_options: Vec<u8>,
     pub(super) ports: [u16; 2],
@@ -52,7 +52,7 @@ impl Flow {
         Self { tcp: false, ..Self::tcp4() }
     }
 
-    /// One packet. `partial`: with the sum of the pseudo-header where the checksum goes.
+    /// Builds one packet. If `partial` is set, the checksum field holds only the pseudo-header sum.
     pub(super) fn packet(&self, payload: &[u8], partial: bool) -> Vec<u8> {
         let mut transport = Vec::new();
         transport.extend(self.ports.map(u16::to_be_bytes).concat());
@@ -138,12 +138,12 @@ impl Flow {
         header
     }
 
-    /// Bytes of all headers.
+    /// Returns the total length of all headers in bytes.
     pub(super) fn header_len(&self) -> usize {
         self.packet(&[], true).len()
     }
 
-    /// A frame as the kernel gives it to a TAP that offers segmentation.
+    /// Builds a GSO frame as the kernel delivers it to a TAP with segmentation offload.
     pub(super) fn super_frame(&self, payload: &[u8], size: u16) -> (VnetHeader, Vec<u8>) {
         let kind = match (self.tcp, self.v6) {
             (false, _) => GsoKind::Udp,
@@ -158,7 +158,7 @@ impl Flow {
         (vnet, self.packet(payload, true))
     }
 
-    /// What the kernel says of a single packet with a partial checksum.
+    /// Returns the vnet header for a single packet with a partial checksum.
     pub(super) fn partial_vnet(&self) -> VnetHeader {
         let start = 14 + 4 * self.tags.len() + self.options.len() + if self.v6 { 40 } else { 20 };
         let offset = if self.tcp { 16 } else { 6 };
@@ -168,7 +168,7 @@ impl Flow {
         }
     }
 
-    /// The packets that a network card makes of a super-frame.
+    /// Returns the segments that a NIC would produce from a GSO frame.
     pub(super) fn segments(&self, payload: &[u8], size: u16, partial: bool) -> Vec<Vec<u8>> {
         let pieces: Vec<_> = payload.chunks(usize::from(size)).collect();
         let mut flow = self.clone();
@@ -190,7 +190,7 @@ impl Flow {
     }
 }
 
-/// Any flow of the usual layout.
+/// Generates flows with the standard layout.
 pub(super) fn flow() -> impl Strategy<Value = Flow> {
     let shape = (any::<bool>(), any::<bool>(), 0usize..3, 0usize..4);
     let numbers = (any::<u32>(), any::<u16>(), any::<bool>(), any::<u8>(), any::<[u16; 2]>());
@@ -214,7 +214,7 @@ pub(super) fn flow() -> impl Strategy<Value = Flow> {
     })
 }
 
-/// The same with VLAN tags or an IPv6 extension header.
+/// Generates flows with VLAN tags or an IPv6 extension header.
 pub(super) fn unusual_flow() -> impl Strategy<Value = Flow> {
     (flow(), 0usize..3).prop_map(|(mut flow, tags)| {
         flow.tags = [[0x88, 0xa8, 0, 5], [0x81, 0, 0, 6]][2 - tags..].to_vec();
@@ -227,7 +227,7 @@ pub(super) fn unusual_flow() -> impl Strategy<Value = Flow> {
     })
 }
 
-/// The one's complement sum, a byte pair at a time.
+/// Returns the one's complement sum of `bytes`, computed naively.
 pub(super) fn ones(bytes: &[u8]) -> u16 {
     let mut total = 0u32;
     for (index, &byte) in bytes.iter().enumerate() {

@@ -271,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_reason_has_its_own_place_and_word() {
+    fn drop_reasons_have_unique_indices_and_labels() {
         for (place, reason) in DropReason::ALL.into_iter().enumerate() {
             assert_eq!(reason as usize, place);
             let named = DropReason::ALL.iter().filter(|other| other.as_str() == reason.as_str());
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn the_total_is_the_sum_of_all_workers_and_networks() {
+    fn total_sums_workers_and_networks() {
         let (network, tunnel) = (TrafficCounters::new(2), TrafficCounters::new(2));
         network.sealing[0].carried(2, 2800);
         network.sealing[1].carried(1, 60);

@@ -195,7 +195,7 @@ mod tests {
     use super::{super::reference::ones, *};
 
     #[test]
-    fn an_arp_request_is_answered_with_the_address_of_the_other_node() {
+    fn arp_request_gets_remote_mac() {
         let request = arp_message(1, MINE, [10, 0, 0, 1], [10, 0, 0, 9]);
         let reply = reply_to(&request).unwrap();
         let expected = [
@@ -212,13 +212,13 @@ mod tests {
     }
 
     #[test]
-    fn an_arp_probe_learns_that_the_address_is_taken() {
+    fn arp_probe_detects_used_address() {
         let probe = arp_message(1, MINE, [0, 0, 0, 0], [10, 0, 0, 9]);
         assert_eq!(reply_to(&probe).unwrap()[28..42], [10, 0, 0, 9, 2, 0, 0, 0, 0, 1, 0, 0, 0, 0]);
     }
 
     #[test]
-    fn nobody_answers_for_an_address_that_nobody_has() {
+    fn unknown_address_gets_no_reply() {
         let arp = arp_message(1, MINE, [10, 0, 0, 1], [10, 0, 0, 77]);
         assert_eq!(reply_to(&arp), Err(Answer::Unknown));
         let solicitation = solicit(ip("fd00::1"), ip("ff02::1:ff00:77"), ip("fd00::77"), true);
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn announcements_and_replies_are_dropped_without_a_word() {
+    fn announcements_and_replies_are_dropped_silently() {
         let quiet = [
             arp_message(1, MINE, [10, 0, 0, 9], [10, 0, 0, 9]),
             arp_message(2, MINE, [10, 0, 0, 1], [10, 0, 0, 9]),
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_solicitation_gets_a_solicited_advertisement() {
+    fn solicitation_gets_solicited_advertisement() {
         for destination in ["ff02::1:ff00:9", "fd00::9"] {
             let request = solicit(ip("fd00::1"), ip(destination), ip("fd00::9"), true);
             let reply = reply_to(&request).unwrap();
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_address_detection_is_answered_to_all_nodes() {
+    fn dad_reply_goes_to_all_nodes() {
         let probe = solicit(Ipv6Addr::UNSPECIFIED, ip("ff02::1:ff00:9"), ip("fd00::9"), false);
         let reply = reply_to(&probe).unwrap();
         assert_eq!(reply[..6], ALL_NODES_MAC);
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn an_announcement_is_for_everybody_on_the_link() {
+    fn announcement_addresses_whole_link() {
         let owner = unicast_mac(OTHER).unwrap();
         let frame = announcement([10, 0, 0, 9].into(), owner).unwrap();
         assert_eq!(frame, arp_message(1, OTHER, [10, 0, 0, 9], [10, 0, 0, 9]));
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_solicitation_that_breaks_a_rule_gets_no_answer() {
+    fn invalid_solicitation_gets_no_reply() {
         let good = solicit(ip("fd00::1"), ip("ff02::1:ff00:9"), ip("fd00::9"), true);
         let change = |at: usize, value: u8| {
             let mut frame = good.clone();
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn all_else_is_forwarded() {
+    fn other_frames_are_forwarded() {
         let echo = neighbour(128, ip("fd00::1"), ip("fd00::9"), ip("fd00::9"), &[]);
         let mut tagged = arp_message(1, MINE, [10, 0, 0, 1], [10, 0, 0, 9]);
         tagged.splice(12..12, [0x81, 0, 0, 1]);

@@ -65,12 +65,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_sum_is_that_of_the_words_one_by_one(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+        fn sum_matches_naive_implementation(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
             prop_assert_eq!(sum(&bytes), naive(&bytes));
         }
 
         #[test]
-        fn parts_of_even_length_add_up(bytes in prop::collection::vec(any::<u8>(), 0..300), cut in 0usize..150) {
+        fn even_length_parts_add_up(bytes in prop::collection::vec(any::<u8>(), 0..300), cut in 0usize..150) {
             let cut = (cut * 2).min(bytes.len() & !1);
             let (head, tail) = bytes.split_at(cut);
             prop_assert_eq!(
@@ -80,19 +80,19 @@ mod tests {
         }
 
         #[test]
-        fn a_part_taken_out_leaves_the_rest(rest: u16, part: u16) {
+        fn without_subtracts_part(rest: u16, part: u16) {
             let both = fold(u64::from(rest) + u64::from(part));
             prop_assert_eq!(without(both, part) % 0xffff, rest % 0xffff);
         }
     }
 
     #[test]
-    fn sixty_four_kibibytes_of_ones_do_not_overflow() {
+    fn sum_of_64_kib_does_not_overflow() {
         assert_eq!(sum(&vec![0xff; 65536]), 0xffff);
     }
 
     #[test]
-    fn the_example_of_rfc_1071_holds() {
+    fn sum_matches_rfc_1071_example() {
         assert_eq!(sum(&[0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7]), 0xddf2);
     }
 

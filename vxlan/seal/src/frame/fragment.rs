@@ -147,7 +147,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn fragments_are_the_datagram_again(
+        fn fragments_reassemble_to_original(
             len in 1usize..4000, mtu in 68usize..1500, options in 0usize..3, tcp: bool, partial: bool,
         ) {
             let flow = Flow { tcp, options: vec![1; options * 4], dont_fragment: false, ..Flow::udp4() };
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fragment_is_cut_to_smaller_ones_in_its_place() {
+    fn refragmenting_keeps_offsets() {
         let mut middle = Flow { dont_fragment: false, ..Flow::udp4() }.packet(&[1; 100], false);
         put(&mut middle, 20, MORE_FRAGMENTS | 50);
         let positions: Vec<_> = cut(&mut middle, false, 68)
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_has_options_that_are_not_copied() {
+    fn later_fragments_omit_uncopied_options() {
         let options = vec![7, 3, 4, 0x83, 3, 4, 1, 0];
         let flow = Flow { dont_fragment: false, options: options.clone(), ..Flow::udp4() };
         let fragments = cut(&mut flow.packet(&[1; 100], true), true, 68).unwrap();
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_must_stay_whole_is_refused() {
+    fn unfragmentable_frames_are_rejected() {
         let fixed = Flow::udp4();
         let tagged = Flow { tags: vec![[0x81, 0, 0, 1]], dont_fragment: false, ..Flow::udp4() };
         let v6 = Flow { v6: true, ..Flow::udp4() };

@@ -381,7 +381,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_parsed_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..200), kind in 0usize..6) {
+        fn random_bytes_parse_within_bounds(bytes in prop::collection::vec(any::<u8>(), 0..200), kind in 0usize..6) {
             let mut bytes = bytes;
             let kinds = [IPV4, IPV6, ARP, VLAN, SERVICE_VLAN, 0x88cc];
             if let Some(field) = bytes.get_mut(12..14) {
@@ -394,7 +394,7 @@ mod tests {
         }
 
         #[test]
-        fn any_change_of_a_good_frame_is_parsed_or_refused(
+        fn mutated_frames_parse_within_bounds(
             v6: bool, tcp: bool, at in 0usize..120, value: u8, len in 0usize..130,
         ) {
             let options = if v6 { vec![0, 0, 1, 4, 0, 0, 0, 0] } else { vec![1; 8] };
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_cut_off_anywhere_is_refused_by_the_header_that_ends_too_soon() {
+    fn truncation_error_names_header() {
         let v4 = Flow { options: vec![1; 4], ..Flow::tcp4() }.packet(&[1, 2, 3], true);
         for len in 0..v4.len() {
             let refused = Headers::parse(&v4[..len]).unwrap_err();
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn a_usual_frame_says_where_its_transport_is() {
+    fn standard_frame_has_l4_offsets() {
         for (v6, tcp, options, offset, payload) in [
             (false, true, 0, 34, 66),
             (false, false, 8, 42, 50),
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unusual_frame_is_read_but_not_for_its_transport() {
+    fn nonstandard_frame_has_no_l4() {
         let good = Flow::udp4().packet(&[7; 20], false);
         let change = |at: usize, value: u8| {
             let mut bytes = good.clone();
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn extension_headers_are_passed_over_up_to_a_bound() {
+    fn extension_header_chain_is_bounded() {
         let chain = |count: usize, last: &[u8]| {
             let mut frame = Flow { v6: true, ..Flow::udp4() }.packet(&[1; 4], false);
             let mut extensions =

@@ -11,7 +11,7 @@ use super::{
 
 proptest! {
     #[test]
-    fn hostile_packets_are_never_changed_by_coming_together(
+    fn coalescing_preserves_mutated_packets(
         flow in flow(),
         (payload, size) in cut(),
         mutations in prop::collection::vec(mutation(), 0..12),
@@ -34,7 +34,7 @@ proptest! {
     }
 
     #[test]
-    fn packets_that_nearly_continue_each_other_are_never_changed(
+    fn coalescing_preserves_near_consecutive_packets(
         flow in flow(),
         steps in prop::collection::vec(step(), 1..40),
     ) {
@@ -55,7 +55,7 @@ proptest! {
 }
 
 #[test]
-fn packets_come_together_only_if_all_but_the_place_is_the_same() {
+fn coalescing_requires_matching_headers() {
     let first = Flow { options: vec![1; 4], tcp_options: vec![1; 12], ..Flow::tcp4() };
     let next = Flow { sequence: first.sequence + 1000, identification: 2, ..first.clone() };
     let written = |next: Flow| {
@@ -94,7 +94,7 @@ fn packets_come_together_only_if_all_but_the_place_is_the_same() {
 }
 
 #[test]
-fn a_datagram_that_may_be_fragmented_keeps_its_identification() {
+fn fragmentable_datagram_keeps_identification() {
     let first = Flow { dont_fragment: false, ..Flow::udp4() };
     for (identification, frames) in [(2, 1), (1, 2), (3, 2)] {
         let mut wire = Wire::default();
@@ -106,7 +106,7 @@ fn a_datagram_that_may_be_fragmented_keeps_its_identification() {
 }
 
 #[test]
-fn only_the_last_piece_may_be_shorter() {
+fn only_last_segment_may_be_shorter() {
     for (lens, frames) in [
         (&[100, 100, 99][..], 1),
         (&[100, 101], 2),
@@ -126,7 +126,7 @@ fn only_the_last_piece_may_be_shorter() {
 }
 
 #[test]
-fn no_super_frame_is_longer_than_a_packet_can_be() {
+fn gso_frame_respects_max_packet_size() {
     for v6 in [false, true] {
         for tcp in [false, true] {
             let mut wire = Wire::default();
@@ -145,7 +145,7 @@ fn no_super_frame_is_longer_than_a_packet_can_be() {
 }
 
 #[test]
-fn a_partial_and_a_complete_checksum_do_not_mix() {
+fn partial_and_complete_checksums_stay_separate() {
     let mut wire = Wire::default();
     for (index, partial) in [true, false, true].into_iter().enumerate() {
         let flow = Flow { identification: index as u16, ..Flow::udp4() };
@@ -155,7 +155,7 @@ fn a_partial_and_a_complete_checksum_do_not_mix() {
 }
 
 #[test]
-fn a_segment_out_of_its_place_ends_a_super_frame() {
+fn out_of_sequence_segment_ends_gso_frame() {
     let flow = Flow::udp4();
     let segment = |index| Part { segment: true, index, ..PARTIAL };
     for (what, second, counter, frames) in [

@@ -38,7 +38,7 @@ use super::{
 use crate::{OffloadSwitches, Tap};
 
 #[test]
-fn the_kernel_cuts_super_frames_to_the_same_segments() {
+fn segmentation_matches_kernel() {
     in_namespaces(async || {
         new_namespace();
         let from = tap("tap0", OffloadSwitches::ALL_ON);
@@ -85,7 +85,7 @@ fn the_kernel_cuts_super_frames_to_the_same_segments() {
 }
 
 #[test]
-fn streams_and_datagrams_arrive_as_they_were_sent() {
+fn tcp_and_udp_arrive_intact() {
     in_namespaces(async || {
         let left = Side::new(1);
         let (server, datagrams) = left.listen().await;

@@ -298,17 +298,14 @@ mod tests {
             ("hop limit", change(21, 254)),
             ("code", change(55, 1)),
             ("a multicast target", change(62, 0xff)),
-            ("an option without length", change(79, 0)),
-            ("an option cut off", change(79, 2)),
+            ("zero-length option", change(79, 0)),
+            ("truncated option", change(79, 2)),
             ("checksum", wrong_checksum),
             (
                 "a source option in a probe",
                 solicit(Ipv6Addr::UNSPECIFIED, ip("ff02::1:ff00:9"), ip("fd00::9"), true),
             ),
-            (
-                "a probe to one host",
-                solicit(Ipv6Addr::UNSPECIFIED, ip("fd00::9"), ip("fd00::9"), false),
-            ),
+            ("unicast probe", solicit(Ipv6Addr::UNSPECIFIED, ip("fd00::9"), ip("fd00::9"), false)),
         ] {
             assert_eq!(reply_to(&frame), Err(Answer::Quiet), "{what}");
         }

@@ -11,13 +11,14 @@ pub(super) fn sum(bytes: &[u8]) -> u16 {
     let mut blocks = bytes.chunks_exact(16);
     for block in &mut blocks {
         for (sum, word) in sums.iter_mut().zip(block.chunks_exact(4)) {
-            *sum += u64::from(u32::from_ne_bytes(word.try_into().expect("chunks of four")));
+            *sum +=
+                u64::from(u32::from_ne_bytes(word.try_into().expect("each chunk has four bytes")));
         }
     }
     let mut total = sums.iter().sum::<u64>();
     let mut words = blocks.remainder().chunks_exact(2);
     for word in &mut words {
-        total += u64::from(u16::from_ne_bytes(word.try_into().expect("chunks of two")));
+        total += u64::from(u16::from_ne_bytes(word.try_into().expect("each chunk has two bytes")));
     }
     if let [last] = words.remainder() {
         total += u64::from(u16::from_ne_bytes([*last, 0]));

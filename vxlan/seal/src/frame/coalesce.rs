@@ -93,7 +93,7 @@ impl<K: Copy + Eq> Coalescer<K> {
         let Arrival { key, counter, part, frame } = arrival;
         let start = frame.start;
         let bytes = &arena[frame];
-        assert_eq!(bytes.len(), headers.len, "headers of another frame");
+        assert_eq!(bytes.len(), headers.len, "the headers belong to a different frame");
         if bytes.len() > MAX_FRAME {
             return Err(Malformed::TooLong { len: bytes.len(), most: MAX_FRAME });
         }
@@ -167,7 +167,7 @@ impl<K: Copy + Eq> Coalescer<K> {
         }
         self.clock += 1;
         let free = self.slots.iter_mut().find(|slot| slot.is_free());
-        free.expect("one was freed").begin(first, self.clock);
+        free.expect("a slot was just freed").begin(first, self.clock);
     }
 
     fn oldest(&mut self) -> Option<&mut Slot<K>> {

@@ -50,7 +50,7 @@ impl<'a> Fragments<'a> {
         partial: bool,
         mtu: usize,
     ) -> Result<Self, Malformed> {
-        debug_assert_eq!(frame.len(), headers.len, "headers of another frame");
+        debug_assert_eq!(frame.len(), headers.len, "the headers belong to a different frame");
         let ip = match headers.network {
             Network::Ip(ip) if ip.source.is_ipv4() && headers.tags == 0 => ip,
             _ => return Err(Malformed::Unusual),

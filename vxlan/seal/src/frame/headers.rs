@@ -195,7 +195,8 @@ impl Ip {
         }
 
         let address = |from: usize| {
-            let octets: [u8; 16] = header[from..from + 16].try_into().expect("sixteen octets");
+            let octets: [u8; 16] =
+                header[from..from + 16].try_into().expect("the slice has 16 bytes");
             Ipv6Addr::from(octets).into()
         };
         let mut ip = Self {
@@ -310,25 +311,23 @@ pub fn unicast_mac(octets: [u8; 6]) -> Option<MacAddr> {
 /// The reason why a frame is invalid.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Malformed {
-    #[error("a frame of {len} bytes ends inside its {header} header")]
+    #[error("frame of {len} bytes is truncated in its {header} header")]
     Truncated { header: &'static str, len: usize },
-    #[error("the {header} header says version {found}")]
+    #[error("{header} header has invalid version {found}")]
     Version { header: &'static str, found: u8 },
-    #[error("the {header} header claims {claimed} bytes where {available} are")]
+    #[error("{header} header has invalid length {claimed} with {available} bytes available")]
     Length { header: &'static str, claimed: usize, available: usize },
-    #[error("more than {MAX_TAGS} VLAN tags")]
+    #[error("frame has more than {MAX_TAGS} VLAN tags")]
     Tags,
-    #[error("more than {MAX_EXTENSIONS} IPv6 extension headers")]
+    #[error("packet has more than {MAX_EXTENSIONS} IPv6 extension headers")]
     Extensions,
-    #[error(
-        "a partial checksum at {start}+{offset} lies outside of the payload of a frame of {len} bytes"
-    )]
+    #[error("partial checksum at {start}+{offset} is outside the payload of a {len}-byte frame")]
     ChecksumOutside { start: usize, offset: usize, len: usize },
-    #[error("a partial checksum or a segment, but no TCP or UDP of the usual layout")]
+    #[error("frame layout does not support segmentation, fragmentation or a partial checksum")]
     Unusual,
-    #[error("a super-frame whose kind is not that of its headers")]
+    #[error("GSO type does not match the frame's headers")]
     KindMismatch,
-    #[error("{len} bytes where at most {most} may be")]
+    #[error("frame of {len} bytes exceeds the limit of {most} bytes")]
     TooLong { len: usize, most: usize },
 }
 
@@ -453,7 +452,7 @@ mod tests {
         for (what, frame) in [
             ("the first fragment", change(20, 0x20)),
             ("a later fragment", change(21, 1)),
-            ("another length in UDP", change(39, 8)),
+            ("mismatched UDP length", change(39, 8)),
             ("padding", padded),
             ("a VLAN tag", tagged),
             ("ICMP", change(23, 1)),

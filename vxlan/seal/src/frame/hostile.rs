@@ -66,7 +66,7 @@ fn coalescing_requires_matching_headers() {
     };
     assert_eq!(written(next.clone()), 1);
     let fixed = Flow { identification: 77, ..next.clone() };
-    assert_eq!(written(fixed), 1, "an identification that means nothing");
+    assert_eq!(written(fixed), 1, "the IPv4 identification must be ignored when DF is set");
     for (what, other) in [
         ("sequence", Flow { sequence: next.sequence + 1, ..next.clone() }),
         ("a repeated packet", first.clone()),
@@ -159,10 +159,10 @@ fn out_of_sequence_segment_ends_gso_frame() {
     let flow = Flow::udp4();
     let segment = |index| Part { segment: true, index, ..PARTIAL };
     for (what, second, counter, frames) in [
-        ("the next", segment(1), 1, 1),
-        ("an index left out", segment(2), 1, 2),
-        ("a counter left out", segment(1), 2, 2),
-        ("a frame of its own", PARTIAL, 1, 2),
+        ("next segment", segment(1), 1, 1),
+        ("skipped index", segment(2), 1, 2),
+        ("skipped counter", segment(1), 2, 2),
+        ("unsegmented frame", PARTIAL, 1, 2),
     ] {
         let mut wire = Wire::default();
         let packets = flow.segments(&[4; 200], 100, true);

@@ -105,12 +105,15 @@ fn tcp_and_udp_arrive_intact() {
         };
         tokio::select! {
             () = transfer => {}
-            () = there.run(&right.tap, &left.tap, 1) => unreachable!("it runs for ever"),
-            () = back.run(&left.tap, &right.tap, 2) => unreachable!("it runs for ever"),
+            () = there.run(&right.tap, &left.tap, 1) => unreachable!("the pump never returns"),
+            () = back.run(&left.tap, &right.tap, 2) => unreachable!("the pump never returns"),
         }
         assert!(there.answered >= 2 && back.answered >= 2, "{there:?} {back:?}");
         for seen in [there.split, there.coalesced] {
-            assert!(seen.iter().all(|&count| count > 0), "no super-frame of some kind: {there:?}");
+            assert!(
+                seen.iter().all(|&count| count > 0),
+                "at least one GSO type was never seen: {there:?}"
+            );
         }
     });
 }
@@ -131,7 +134,12 @@ async fn stream(listener: &TcpListener, address: SocketAddr) {
         let (mut stream, _) = listener.accept().await.unwrap();
         let mut received = Vec::new();
         stream.read_to_end(&mut received).await.unwrap();
-        assert!(received == sent, "{} bytes of {} or others", received.len(), sent.len());
+        assert!(
+            received == sent,
+            "received {} bytes that differ from the {} bytes sent",
+            received.len(),
+            sent.len()
+        );
         stream.write_all(b"seen").await.unwrap();
     };
     tokio::join!(client, server);
@@ -346,7 +354,9 @@ fn in_namespaces<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send) {
             let mut runtime = tokio::runtime::Builder::new_current_thread();
             let runtime = runtime.enable_all().build().unwrap();
             runtime.block_on(async {
-                timeout(Duration::from_secs(60), test()).await.expect("done within a minute");
+                timeout(Duration::from_secs(60), test())
+                    .await
+                    .expect("the test timed out after one minute");
             });
         });
         if let Err(panic) = running.join() {
@@ -356,7 +366,8 @@ fn in_namespaces<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send) {
 }
 
 fn new_namespace() {
-    unshare(CloneFlags::CLONE_NEWNET).expect("run the tests as root");
+    unshare(CloneFlags::CLONE_NEWNET)
+        .expect("failed to create a network namespace: run the tests as root");
 }
 
 fn tap(name: &str, switches: OffloadSwitches) -> Queue {

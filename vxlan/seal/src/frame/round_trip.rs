@@ -1,4 +1,4 @@
-//! What splitting and coalescing promise to each other, over any flow and any bytes.
+//! Round-trip tests of segmentation and coalescing over arbitrary flows and payloads.
 
 use proptest::prelude::*;
 
@@ -49,7 +49,7 @@ proptest! {
         for (counter, (bytes, part)) in split(vnet, &frame).into_iter().enumerate() {
             wire.push(&bytes, part, counter as u64);
         }
-        // Runs of more pieces than one super-frame may have become several.
+        // More than `MAX_PIECES` segments produce several GSO frames.
         if wire.arrivals.len() <= super::MAX_PIECES {
             let written = wire.coalesce(ALL);
             prop_assert_eq!(written.len(), 1);

@@ -7,23 +7,23 @@ use super::{
     vnet::{Checksum, Gso, GsoKind, VNET_LEN, VnetHeader},
 };
 
-/// Most pieces of payload that a super-frame is put together from.
+/// The maximum number of packets coalesced into one GSO frame.
 pub const MAX_PIECES: usize = 128;
 
-/// A frame for the TAP, complete with its vnet header, in pieces to be written by one `writev`.
+/// A frame for the TAP, including its vnet header, as slices for a single `writev` call.
 #[derive(Debug)]
 pub struct Built<'a, K> {
-    /// Whose frame it is: as it was given with the packets.
+    /// The key of the packets that the frame was built from.
     pub key: K,
     pub vnet: VnetHeader,
-    /// How many packets it was put together from.
+    /// The number of packets coalesced into the frame.
     pub packets: usize,
     pub(super) head: &'a [u8],
     pub(super) arena: &'a [u8],
     pub(super) pieces: &'a [Piece],
 }
 
-/// Where a piece lies in the arena.
+/// The position of one payload slice in the arena.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Piece {
     start: u32,
@@ -31,17 +31,17 @@ pub(super) struct Piece {
 }
 
 impl<K> Built<'_, K> {
-    /// Length in bytes, with the vnet header.
+    /// Returns the length in bytes, including the vnet header.
     pub fn len(&self) -> usize {
         self.head.len() + self.pieces.iter().map(|piece| piece.len as usize).sum::<usize>()
     }
 
-    /// Never true: there always is a header.
+    /// Returns `false`, because the vnet header is always present.
     pub fn is_empty(&self) -> bool {
         false
     }
 
-    /// Calls `write` with the vnet header and the frame, in order, and gives what it gives.
+    /// Calls `write` with the slices of the vnet header and the frame, and returns its result.
     pub fn with_slices<R>(&self, write: impl FnOnce(&[IoSlice<'_>]) -> R) -> R {
         if let [piece] = self.pieces {
             return write(&[IoSlice::new(self.head), IoSlice::new(&self.arena[piece.range()])]);
@@ -54,7 +54,7 @@ impl<K> Built<'_, K> {
         write(&slices[..=self.pieces.len()])
     }
 
-    /// All in one: for tests and for what is not the fast path.
+    /// Copies the vnet header and the frame into one buffer. Intended for tests and slow paths.
     pub fn to_vec(&self) -> Vec<u8> {
         self.with_slices(|slices| slices.iter().flat_map(|slice| slice.to_vec()).collect())
     }
@@ -73,16 +73,16 @@ impl From<Range<usize>> for Piece {
     }
 }
 
-/// One packet of the usual layout, checked as far as it can be alone.
+/// A parsed TCP or UDP packet with the standard layout that may be coalesced.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Candidate<'a, K> {
     pub(super) key: K,
     pub(super) counter: u64,
     pub(super) part: Part,
     pub(super) l4: L4,
-    /// The frame from the Ethernet header to the end.
+    /// The whole frame, starting at the Ethernet header.
     pub(super) frame: &'a [u8],
-    /// Where the frame begins in the arena.
+    /// The offset of the frame in the arena.
     pub(super) start: usize,
 }
 
@@ -95,15 +95,15 @@ impl<K> Candidate<'_, K> {
         Piece::from(self.start + self.l4.payload..self.start + self.frame.len())
     }
 
-    /// Whether more may follow: the flags are those of the first of several, or of a middle one.
+    /// Returns whether the packet's TCP flags allow it to start a GSO frame. Always true for UDP.
     pub(super) fn may_begin(&self) -> bool {
         let Some(tcp) = self.l4.tcp else { return true };
         let besides = if self.part.segment { ECE | CWR } else { 0 };
         tcp.flags & ACK != 0 && tcp.flags & !(ACK | besides) == 0
     }
 
-    /// Whether all checksums are there and right, but for a partial one, which is made here: one
-    /// that was wrong when the packet was sealed must not become right by being made anew.
+    /// Returns whether the packet's checksums are present and valid, ignoring a partial transport
+    /// checksum. Coalescing recomputes checksums, which must not make a corrupt packet look valid.
     pub(super) fn checksums_hold(&self) -> bool {
         let header = &self.frame[ETHERNET_LEN..self.l4.offset];
         (self.l4.v6 || sum(header) == 0xffff) && (self.part.partial || self.transport_sum_holds())
@@ -118,21 +118,21 @@ impl<K> Candidate<'_, K> {
     }
 }
 
-/// A super-frame that is being put together, or room for one.
+/// A GSO frame under construction, or a free slot for one.
 #[derive(Debug)]
 pub(super) struct Slot<K> {
     key: Option<K>,
-    /// When it was begun, to be flushed in that order.
+    /// The logical time at which the frame was started. Slots are flushed in this order.
     pub(super) begun: u64,
-    /// The vnet header's room, and the headers of the first packet.
+    /// Space for the vnet header, followed by the headers of the first packet.
     head: [u8; HEAD_ROOM],
     l4: L4,
     part: Part,
     counter: u64,
-    /// Payload of the first packet in bytes: that of all but the last.
+    /// The payload length in bytes of the first packet. Only the last packet may be shorter.
     size: usize,
     payload: usize,
-    /// FIN and PSH of the last packet.
+    /// The FIN and PSH flags of the last packet.
     closing: u8,
     pieces: [Piece; MAX_PIECES],
     packets: usize,
@@ -159,7 +159,7 @@ impl<K: Copy + Eq> Slot<K> {
         self.key.is_none()
     }
 
-    /// Begins with `first`.
+    /// Starts a new GSO frame with the packet `first`.
     pub(super) fn begin(&mut self, first: &Candidate<'_, K>, begun: u64) {
         let headers = &first.frame[..first.l4.payload];
         self.head[VNET_LEN..VNET_LEN + headers.len()].copy_from_slice(headers);
@@ -181,7 +181,7 @@ impl<K: Copy + Eq> Slot<K> {
         self.closing = next.l4.tcp.map_or(0, |tcp| tcp.flags & (FIN | PSH));
     }
 
-    /// Whether `frame` is of the flow that this slot has begun with: addresses and ports.
+    /// Returns whether `frame` has the same key, protocol, addresses and ports as the slot's flow.
     pub(super) fn is_flow(&self, key: K, l4: &L4, frame: &[u8]) -> bool {
         let head = &self.head[VNET_LEN..];
         self.key == Some(key)
@@ -191,8 +191,8 @@ impl<K: Copy + Eq> Slot<K> {
             && head[self.l4.offset..self.l4.offset + 4] == frame[l4.offset..l4.offset + 4]
     }
 
-    /// Takes `next` in if it continues what is here, which the slot does not trust but sees from
-    /// the headers. False leaves all as it was.
+    /// Appends `next` if its headers show that it continues the GSO frame. Otherwise returns
+    /// `false` and leaves the slot unchanged.
     pub(super) fn append(&mut self, next: &Candidate<'_, K>) -> bool {
         let fits = self.follows(next) && self.has_room(next) && self.same_headers(next);
         if fits {
@@ -201,7 +201,7 @@ impl<K: Copy + Eq> Slot<K> {
         fits
     }
 
-    /// Whether nothing can come after what is here.
+    /// Returns whether the GSO frame can take no more packets.
     pub(super) fn is_complete(&self) -> bool {
         let short = self.payload < self.size * self.packets;
         short || self.part.last || self.closing != 0 || self.packets == MAX_PIECES
@@ -221,7 +221,8 @@ impl<K: Copy + Eq> Slot<K> {
         !self.is_complete() && next.payload_len() <= self.size && network <= MAX_PACKET
     }
 
-    /// Whether the headers of `next` are those of the first but for what must differ.
+    /// Returns whether the headers of `next` match the first packet's, apart from per-segment
+    /// fields.
     fn same_headers(&self, next: &Candidate<'_, K>) -> bool {
         if self.l4.payload != next.l4.payload || self.l4.offset != next.l4.offset {
             return false;
@@ -239,7 +240,7 @@ impl<K: Copy + Eq> Slot<K> {
             same(0..at(2))
                 && same(at(6)..at(10))
                 && same(at(12)..self.l4.offset)
-                // Where a packet may not be fragmented its identification means nothing (RFC 6864).
+                // The IPv4 identification is meaningless when DF is set (RFC 6864).
                 && (fixed || word(next_headers, at(4)) == nth)
         };
         network && same(self.l4.offset..self.l4.offset + 4) && self.same_transport(next, same)
@@ -259,7 +260,7 @@ impl<K: Copy + Eq> Slot<K> {
             && same(offset + 18..self.l4.payload)
     }
 
-    /// Gives what is here, with headers made to fit, and leaves the slot free.
+    /// Finalises the headers, frees the slot and returns the coalesced frame.
     pub(super) fn take<'a>(&'a mut self, arena: &'a [u8]) -> Option<Built<'a, K>> {
         let key = self.key.take()?;
         let L4 { offset, payload, tcp, .. } = self.l4;
@@ -293,7 +294,7 @@ impl<K: Copy + Eq> Slot<K> {
     }
 }
 
-/// Makes the length fields of `headers` those of a packet with so much payload.
+/// Updates the length fields and the IPv4 checksum in `headers` for a payload of `payload` bytes.
 fn write_lengths(headers: &mut [u8], l4: &L4, payload: usize) {
     let network = l4.payload - ETHERNET_LEN + payload;
     if l4.v6 {
@@ -309,14 +310,14 @@ fn write_lengths(headers: &mut [u8], l4: &L4, payload: usize) {
     }
 }
 
-/// Makes the transport checksum of `headers` partial.
+/// Writes the pseudo-header sum to the transport checksum field, which makes the checksum partial.
 pub(super) fn write_pseudo_header(headers: &mut [u8], l4: &L4, payload: usize) {
     let length = l4.payload - l4.offset + payload;
     let pseudo = pseudo_header(&headers[l4.addresses()], l4.protocol(), length);
     put(headers, l4.offset + l4.checksum_offset(), pseudo);
 }
 
-/// The vnet header of a frame with a partial checksum.
+/// Returns the vnet header for a frame with a partial checksum.
 pub(super) fn partial(l4: &L4, gso: Option<Gso>) -> VnetHeader {
     VnetHeader {
         checksum: Checksum::Partial {
@@ -337,8 +338,8 @@ fn super_frame(l4: &L4, size: NonZeroU16) -> Gso {
     Gso { kind, size, ecn: l4.tcp.is_some_and(|tcp| tcp.flags & CWR != 0) }
 }
 
-/// Ethernet, the longest IPv4 header, the longest TCP header.
+/// The maximum combined length of the Ethernet, IPv4 and TCP headers.
 pub(super) const MAX_HEADERS: usize = ETHERNET_LEN + 60 + 60;
 const HEAD_ROOM: usize = VNET_LEN + MAX_HEADERS;
-/// Longest IP packet that is put together, in bytes.
+/// The maximum length in bytes of a coalesced IP packet.
 const MAX_PACKET: usize = 65_535;

@@ -4,28 +4,27 @@ use weft_model::MacAddr;
 
 use super::headers::{ARP_LEN, Headers, ICMPV6, Ip, Network};
 
-/// Who may send as whom: the endpoints of one network, as seen by one who received from `peer`.
+/// The endpoint table of one network, used to validate the source of frames from one peer.
 pub trait RemoteEndpoints {
-    /// Whether `mac` is a endpoint of the peer, and if an address is given, has it.
+    /// Returns whether `mac` is an endpoint on the peer and, if `ip` is given, owns that address.
     fn holds(&self, mac: MacAddr, ip: Option<IpAddr>) -> bool;
 
-    /// Whether `mac` is the gateway's, which is the same on every node, or the peer's router's.
+    /// Returns whether `mac` belongs to the anycast gateway or to the peer's router.
     fn forwards(&self, mac: MacAddr) -> bool;
 
-    /// Whether `ip` is that of a endpoint of another node than the peer, as far as it is known. The
-    /// peer's gateway and router forward for the peer's endpoints and for the world, but not for
-    /// these.
+    /// Returns whether `ip` belongs to a known endpoint on a node other than the peer. The peer's
+    /// gateway and router may use any source address except these.
     fn is_elsewhere(&self, ip: IpAddr) -> bool;
 }
 
-/// Checks that an opened frame was sent by whom it says: the source MAC, the source address of
-/// IPv4 and IPv6, the sender of ARP and what a neighbour advertisement announces.
+/// Validates the source of a decrypted frame. Checks the source MAC address, the source IP address,
+/// the ARP sender and the target of a neighbour advertisement.
 ///
-/// An unspecified source (DHCP, duplicate address detection) and the link-local address that
-/// belongs to the MAC (RFC 4291 appendix A) need no more than the MAC.
+/// A valid MAC address is sufficient for the unspecified source address (DHCP, duplicate address
+/// detection) and for the link-local address derived from that MAC (RFC 4291 appendix A).
 ///
 /// # Errors
-/// What was claimed without right.
+/// Returns the spoofed address.
 pub fn check_source(
     frame: &[u8],
     headers: &Headers,
@@ -59,7 +58,7 @@ pub fn check_source(
     }
 }
 
-/// A frame that claims to be another's.
+/// The error for a frame with a spoofed source.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Spoofed {
     #[error("the source of the frame is a group address or all zeros")]
@@ -72,7 +71,7 @@ pub enum Spoofed {
     Arp { mac: MacAddr },
 }
 
-/// The address that a neighbour advertisement speaks of (RFC 4861 §4.4).
+/// Returns the target address if the packet is a neighbour advertisement (RFC 4861 §4.4).
 fn announced(frame: &[u8], ip: &Ip) -> Option<IpAddr> {
     if ip.protocol != ICMPV6 || !ip.source.is_ipv6() {
         return None;
@@ -85,7 +84,7 @@ fn announced(frame: &[u8], ip: &Ip) -> Option<IpAddr> {
     }
 }
 
-/// The link-local address that a host makes of its MAC.
+/// Returns the EUI-64 link-local address for `mac`.
 fn link_local(mac: MacAddr) -> Ipv6Addr {
     let [a, b, c, d, e, f] = mac.octets();
     Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f])

@@ -9,25 +9,25 @@ use super::{
     vnet::{Checksum, Gso, GsoKind, VnetHeader},
 };
 
-/// What the receiver is told of a frame besides its bytes.
+/// The segmentation and checksum metadata that is sent with a frame.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Part {
-    /// The frame is a segment of a super-frame, not a frame of its own.
+    /// Whether the frame is a segment of a GSO frame.
     pub segment: bool,
-    /// The transport checksum is the sum of the pseudo-header only.
+    /// Whether the transport checksum field holds only the pseudo-header sum.
     pub partial: bool,
-    /// The last segment of its super-frame.
+    /// Whether the frame is the last segment of its GSO frame.
     pub last: bool,
-    /// Which segment of its super-frame, modulo 256; zero for a frame of its own.
+    /// The segment's index in its GSO frame, modulo 256. Zero for an unsegmented frame.
     pub index: u8,
 }
 
-/// A frame from the TAP as the packets that cross the underlay: a super-frame as its segments, any
-/// other frame as one.
+/// Splits a frame from the TAP into packets for the underlay. A GSO frame yields its segments, and
+/// any other frame yields one packet.
 ///
-/// Each segment is a whole packet with headers of its own, so the loss of one costs no other. The
-/// checksum of a packet stays partial where the receiver will see by itself what it covers
-/// ([`Headers::l4`]); everywhere else it is completed here.
+/// Each segment is a complete packet with its own headers, so losing one does not affect the
+/// others. A checksum stays partial if the receiver can locate it with [`Headers::l4`]. Otherwise
+/// the splitter completes it.
 ///
 /// ```
 /// use weft_seal::frame::{Headers, Splitter, VNET_LEN, VnetHeader};
@@ -46,20 +46,20 @@ pub struct Part {
 /// ```
 #[derive(Clone, Copy, Debug)]
 pub struct Splitter {
-    /// Length of the frame.
+    /// The length of the frame in bytes.
     len: usize,
-    /// Offset of what the path MTU counts: all after Ethernet addresses, tags and EtherType.
+    /// The offset of the network header. The path MTU applies to the bytes from this offset.
     network: usize,
     form: Form,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Form {
-    /// One frame, as it is.
+    /// A single frame that is sent unchanged.
     Whole {
         partial: bool,
     },
-    /// One frame, whose checksum at `field` over all from `start` is still to be completed.
+    /// A single frame whose checksum at `field` must still be computed over the bytes from `start`.
     Incomplete {
         start: usize,
         field: usize,
@@ -67,7 +67,7 @@ enum Form {
     Run(Run),
 }
 
-/// What all segments of a super-frame have in common.
+/// The parameters shared by all segments of a GSO frame.
 #[derive(Clone, Copy, Debug)]
 struct Run {
     network: usize,
@@ -77,13 +77,13 @@ struct Run {
     tcp: Option<Tcp>,
     size: usize,
     segments: usize,
-    /// Sum of the IPv4 header without length, identification and checksum.
+    /// The sum of the IPv4 header, excluding the length, identification and checksum fields.
     header_sum: u16,
     identification: u16,
     sums: Sums,
 }
 
-/// How the transport checksum of a segment is made. `pseudo` is the sum of the pseudo-header
+/// The method for computing each segment's transport checksum. `pseudo` is the pseudo-header sum
 /// without the length.
 #[derive(Clone, Copy, Debug)]
 enum Sums {
@@ -93,15 +93,15 @@ enum Sums {
     Complete {
         pseudo: u16,
     },
-    /// UDP over IPv4 without any (RFC 768).
+    /// UDP over IPv4 without a checksum (RFC 768).
     Absent,
 }
 
 impl Splitter {
-    /// Reads how `frame`, of which `headers` were parsed and the kernel said `vnet`, is to be cut.
+    /// Plans the segmentation of `frame` from its parsed `headers` and its `vnet` header.
     ///
     /// # Errors
-    /// The vnet header does not fit the frame.
+    /// Fails if the vnet header is inconsistent with the frame.
     pub fn new(frame: &[u8], headers: &Headers, vnet: VnetHeader) -> Result<Self, Malformed> {
         debug_assert_eq!(frame.len(), headers.len, "headers of another frame");
         let network = match headers.network {
@@ -115,7 +115,7 @@ impl Splitter {
         Ok(Self { len: frame.len(), network, form })
     }
 
-    /// How many packets there are; at least one.
+    /// Returns the number of packets, which is at least one.
     pub fn segments(&self) -> usize {
         match self.form {
             Form::Run(run) => run.segments,
@@ -123,8 +123,8 @@ impl Splitter {
         }
     }
 
-    /// Length in bytes of the longest packet without its Ethernet header: what the path MTU is to be
-    /// compared with.
+    /// Returns the length in bytes of the longest packet without its Ethernet header, for
+    /// comparison with the path MTU.
     pub fn packet_len(&self) -> usize {
         let longest = match self.form {
             Form::Run(run) => run.payload + run.size,
@@ -133,7 +133,7 @@ impl Splitter {
         longest - self.network
     }
 
-    /// What the receiver has to be told of segment `index`.
+    /// Returns the metadata to send with segment `index`.
     pub fn part(&self, index: usize) -> Part {
         match self.form {
             Form::Whole { partial } => Part { partial, ..Part::default() },
@@ -148,12 +148,14 @@ impl Splitter {
         }
     }
 
-    /// Makes segment `index` within the frame and gives where it lies there. No payload is copied:
-    /// the headers go before it, over the end of the previous segment. So segments are cut in order,
-    /// each once, and each has to be used before the next one is cut.
+    /// Builds segment `index` in place and returns its range within `frame`.
+    ///
+    /// The payload is not copied. Instead, the headers overwrite the end of the previous segment.
+    /// The caller must therefore cut each segment once, in order, and use it before cutting the
+    /// next.
     ///
     /// # Panics
-    /// There is no such segment, or `frame` is another one.
+    /// Panics if `index` is out of range, or if `frame` differs in length from the planned frame.
     pub fn cut(&self, index: usize, frame: &mut [u8]) -> Range<usize> {
         assert_eq!(frame.len(), self.len, "another frame");
         match self.form {
@@ -242,8 +244,8 @@ impl Sums {
             let pseudo = pseudo_header(&frame[l4.addresses()], protocol, 0);
             return Ok(if absent { Self::Absent } else { Self::Partial { pseudo } });
         }
-        // A routing header changes which destination counts (RFC 8200 §8.1), so the kernel's own
-        // sum is taken, but for its length.
+        // A routing header changes the pseudo-header's destination (RFC 8200 §8.1), so reuse the
+        // kernel's sum and subtract the length.
         match checksum {
             Checksum::Partial { start, offset: at }
                 if usize::from(start) == ip.payload && usize::from(at) == offset =>
@@ -316,7 +318,7 @@ impl Run {
     }
 }
 
-/// The sum of an IPv4 header without the fields that differ from segment to segment.
+/// Returns the sum of an IPv4 header, excluding the fields that differ between segments.
 fn header_sum(frame: &[u8], ip: &Ip) -> u16 {
     if ip.source.is_ipv6() {
         return 0;
@@ -368,7 +370,7 @@ mod tests {
             let (written, part) = only(&flow.packet(&[3; 41], true), flow.partial_vnet());
             assert_eq!((written, part), (flow.packet(&[3; 41], false), Part::default()), "{what}");
         }
-        // Some other protocol, with its checksum somewhere.
+        // A non-IP protocol with a checksum at an arbitrary offset.
         let mut frame = vec![2, 0, 0, 0, 0, 2, 2, 0, 0, 0, 0, 1, 0x88, 0xb5, 1, 2, 0, 0, 5];
         let vnet = VnetHeader {
             checksum: Checksum::Partial { start: 14, offset: 2 },

@@ -14,47 +14,49 @@ use super::{
     split::word,
 };
 
-/// Whose name the reports of one network are made in.
+/// The source addresses for a network's ICMP errors.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Gateway {
     pub mac: MacAddr,
-    /// Without one, an IPv4 packet that is too large is dropped without a report.
+    /// The gateway's IPv4 address. If `None`, oversized IPv4 packets are dropped without an ICMP
+    /// error.
     pub v4: Option<Ipv4Addr>,
     pub v6: Option<Ipv6Addr>,
 }
 
-/// What to do with a packet that is too large for the path to its peer.
+/// The action for a packet that exceeds the path MTU.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Remedy {
-    /// Drop it, and write this frame back into the TAP with an empty vnet header, if the rate
-    /// limit of the network has a token.
+    /// Drop the packet. If the rate limit allows, write this ICMP error to the TAP with an empty
+    /// vnet header.
     Report(Vec<u8>),
-    /// IPv4 that may be fragmented: carry [`Fragments`](super::Fragments) of it instead (of a
-    /// super-frame: of each segment).
+    /// The packet is IPv4 with DF clear. Send it, or each of its segments, as
+    /// [`Fragments`](super::Fragments).
     Fragment,
-    /// Drop it: there is nobody to be told.
+    /// Drop the packet without an ICMP error.
     Drop,
-    /// IPv6 of at most 1280 bytes, which every link has to carry (RFC 8200 §5) and no sender makes
-    /// smaller: carry it (of a super-frame: each segment), and let the underlay fragment the sealed
-    /// packet (RFC 2473 §7.1).
+    /// Send the packet or its segments, and let the underlay fragment the encrypted packet (RFC
+    /// 2473 §7.1). Applies to IPv6 packets of at most 1280 bytes, which every link must carry (RFC
+    /// 8200 §5).
     Carry,
 }
 
-/// By how much a frame is too large.
+/// The size of an oversized packet and the MTU that it exceeds.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Excess {
-    /// Longest IP packet of the frame in bytes: [`Splitter::packet_len`](super::Splitter::packet_len).
+    /// The length in bytes of the frame's longest IP packet, from
+    /// [`Splitter::packet_len`](super::Splitter::packet_len).
     pub longest: usize,
-    /// Longest IP packet in bytes that the path takes.
+    /// The length in bytes of the longest inner IP packet that fits the path.
     pub mtu: usize,
 }
 
-/// Decides what becomes of `frame`, which is too large for the path to its peer.
+/// Selects the action for a `frame` that exceeds the path MTU.
 ///
-/// A report is "fragmentation needed" (RFC 792, RFC 1191 §4) with as much of the packet as makes 576
-/// bytes, or "packet too big" (RFC 4443 §3.2) with as much as makes 1280. There is none for an ICMP
-/// error, a group address, a later fragment, or a source that is not one host (RFC 1122 §3.2.2,
-/// RFC 4443 §2.4 e). Of a super-frame, the begin of its first segment is quoted.
+/// The ICMP error is "fragmentation needed" (RFC 792, RFC 1191 §4) of up to 576 bytes, or "packet
+/// too big" (RFC 4443 §3.2) of up to 1280 bytes. It quotes the start of the packet. No error is
+/// generated for an ICMP error, a multicast or broadcast destination, a non-first fragment or a
+/// non-unicast source (RFC 1122 §3.2.2, RFC 4443 §2.4 e).
 pub fn too_big(
     frame: &[u8],
     headers: &Headers,
@@ -103,24 +105,24 @@ pub fn too_big(
     written.map_or(Remedy::Drop, |()| Remedy::Report(report))
 }
 
-/// How many reports may be made: so many at once, and one more after each interval.
+/// A rate limiter for ICMP errors. It allows a burst, then one error per interval.
 #[derive(Clone, Copy, Debug)]
 pub struct TokenBucket {
     burst: u32,
     interval: Duration,
     tokens: u32,
-    /// When the newest token came.
+    /// The time at which the last token was added.
     filled: Instant,
 }
 
 impl TokenBucket {
-    /// A full bucket. `interval` must not be zero.
+    /// Creates a full bucket. Panics if `interval` is zero.
     pub fn new(burst: u32, interval: Duration, now: Instant) -> Self {
         assert!(!interval.is_zero(), "a token needs time to come");
         Self { burst, interval, tokens: burst, filled: now }
     }
 
-    /// Takes a token, if there is one.
+    /// Takes a token and returns `true`, or returns `false` if the bucket is empty.
     pub fn take(&mut self, now: Instant) -> bool {
         let elapsed = now.saturating_duration_since(self.filled);
         let came = (elapsed.as_nanos() / self.interval.as_nanos()).min(u128::from(u32::MAX)) as u32;
@@ -136,17 +138,17 @@ impl TokenBucket {
     }
 }
 
-/// Whether the sender of `packet` is one host that may be told of an error.
+/// Returns whether an ICMP error may be sent in response to `packet`.
 fn may_be_told(ip: &Ip, packet: &[u8], header_len: usize) -> bool {
     let one_host = |ip: IpAddr| match ip {
         IpAddr::V4(ip) => {
-            // 240.0.0.0/4 has the broadcast address in it.
+            // Also excludes 240.0.0.0/4, which contains the broadcast address.
             !(ip.is_unspecified() || ip.is_loopback() || ip.octets()[0] >= 224)
         }
         IpAddr::V6(ip) => !(ip.is_unspecified() || ip.is_loopback() || ip.is_multicast()),
     };
     let error = match (ip.protocol, packet.get(header_len)) {
-        // Only what asks something, or answers, is surely not an error.
+        // Treat every ICMP type except the known queries and replies as an error.
         (ICMP, Some(0 | 8 | 9 | 10 | 13..=18)) => false,
         (ICMP, _) => true,
         (ICMPV6, kind) => kind.is_none_or(|&kind| kind < 128 || kind == REDIRECT),
@@ -157,7 +159,7 @@ fn may_be_told(ip: &Ip, packet: &[u8], header_len: usize) -> bool {
 
 const REDIRECT: u8 = 137;
 const TTL: u8 = 64;
-/// Bytes of the packet in a report of 576 bytes (RFC 1812 §4.3.2.3).
+/// The number of bytes quoted in a 576-byte ICMP error (RFC 1812 §4.3.2.3).
 const MAX_QUOTE_V4: usize = 576 - 20 - 8;
 const MAX_QUOTE_V6: usize = MIN_MTU_V6 - 40 - 8;
 const MIN_MTU_V6: usize = 1280;

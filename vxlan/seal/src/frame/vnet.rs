@@ -1,39 +1,40 @@
 use std::num::NonZeroU16;
 
-/// Length of the header that a TAP with `IFF_VNET_HDR` puts before each frame, in bytes.
+/// The length in bytes of the header before each frame on a TAP with `IFF_VNET_HDR`.
 pub const VNET_LEN: usize = 10;
 
-/// What the kernel says of a frame at a TAP, and wants to be told: `struct virtio_net_hdr` of
-/// linux/virtio_net.h, in the byte order of the machine (the default of `TUNSETVNETLE`).
+/// The offload metadata of a frame on a TAP: `struct virtio_net_hdr` from linux/virtio_net.h, in
+/// native byte order (the default without `TUNSETVNETLE`).
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct VnetHeader {
     pub checksum: Checksum,
-    /// Set if the frame is a super-frame.
+    /// The segmentation parameters, if the frame is a GSO frame.
     pub gso: Option<Gso>,
-    /// Length of all headers of a super-frame in bytes; a hint for the kernel, not to be trusted.
+    /// The total header length of a GSO frame in bytes. This is an untrusted hint for the kernel.
     pub header_len: u16,
 }
 
-/// How far the transport checksum of a frame is done.
+/// The state of a frame's transport checksum.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Checksum {
-    /// The frame has the checksums that its sender gave it; nobody has looked.
+    /// The checksum is complete but has not been verified.
     #[default]
     Unchecked,
-    /// The frame has its checksum, which was found right.
+    /// The checksum is complete and has been verified.
     Valid,
-    /// The field at `start + offset` holds the sum of the pseudo-header only; the checksum covers
-    /// all from `start` to the end. Both in bytes, `start` from the begin of the frame.
+    /// The field at `start + offset` holds only the pseudo-header sum. The checksum covers the
+    /// bytes from `start` to the end of the frame. `start` counts bytes from the start of the
+    /// frame.
     Partial { start: u16, offset: u16 },
 }
 
-/// What kind of super-frame it is.
+/// The segmentation parameters of a GSO frame.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Gso {
     pub kind: GsoKind,
-    /// Payload of each segment but the last, in bytes.
+    /// The payload length in bytes of every segment except the last.
     pub size: NonZeroU16,
-    /// The CWR flag is set and belongs to the first segment alone (RFC 3168 §6.1.2).
+    /// Whether the CWR flag is set. The flag belongs only to the first segment (RFC 3168 §6.1.2).
     pub ecn: bool,
 }
 
@@ -45,10 +46,11 @@ pub enum GsoKind {
 }
 
 impl VnetHeader {
-    /// Reads the header at the begin of what was read from the TAP.
+    /// Parses the vnet header at the start of a buffer read from the TAP.
     ///
     /// # Errors
-    /// Fewer than [`VNET_LEN`] bytes, or a super-frame of a kind that was never asked for.
+    /// Fails if `bytes` is shorter than [`VNET_LEN`], the GSO type is unsupported or the segment
+    /// size is zero.
     pub fn parse(bytes: &[u8]) -> Result<Self, InvalidVnet> {
         let Some(&[flags, kind, h0, h1, s0, s1, c0, c1, o0, o1]) = bytes.first_chunk::<VNET_LEN>()
         else {
@@ -79,7 +81,7 @@ impl VnetHeader {
         Ok(Self { checksum, gso, header_len: word(h0, h1) })
     }
 
-    /// The header as the TAP takes it.
+    /// Encodes the header for writing to the TAP.
     pub fn to_bytes(self) -> [u8; VNET_LEN] {
         let (flags, start, offset) = match self.checksum {
             Checksum::Unchecked => (0, 0, 0),
@@ -102,7 +104,7 @@ impl VnetHeader {
     }
 }
 
-/// A TAP said something that its header cannot say.
+/// The error for an invalid vnet header.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum InvalidVnet {
     #[error("{len} bytes are too few for a vnet header of {VNET_LEN}")]

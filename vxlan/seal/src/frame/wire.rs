@@ -1,4 +1,4 @@
-//! Packets on their way from one splitter to one coalescer.
+//! Test helpers that pass packets from a splitter to a coalescer.
 
 use std::ops::Range;
 
@@ -12,7 +12,7 @@ use super::{
 pub(super) const ALL: Accepts = Accepts { tcp4: true, tcp6: true, udp: true };
 pub(super) const PARTIAL: Part = Part { segment: false, partial: true, last: false, index: 0 };
 
-/// Packets that were opened, as they lie in an arena.
+/// Decrypted packets stored in a receive arena.
 #[derive(Default)]
 pub(super) struct Wire {
     pub(super) arena: Vec<u8>,
@@ -37,7 +37,7 @@ impl Wire {
         coalescer.flush(&self.arena, &mut emit);
     }
 
-    /// What is written to the TAP.
+    /// Returns the frames that the coalescer writes to the TAP.
     pub(super) fn coalesce(&self, accepts: Accepts) -> Vec<Vec<u8>> {
         let mut written = Vec::new();
         self.each(accepts, |built| {
@@ -48,7 +48,7 @@ impl Wire {
         written
     }
 
-    /// What is written to the TAP, cut again.
+    /// Coalesces the packets, segments the result again and returns the normalised segments.
     pub(super) fn again(&self, accepts: Accepts) -> Vec<Vec<u8>> {
         let mut packets = Vec::new();
         for written in self.coalesce(accepts) {
@@ -59,7 +59,7 @@ impl Wire {
         packets
     }
 
-    /// What was sent, but for what a receiver refuses.
+    /// Returns the normalised input packets, excluding those that the receiver rejects.
     pub(super) fn sent(&self) -> Vec<Vec<u8>> {
         let accepted = |arrival: &&Arrival<usize>| {
             Headers::parse(&self.arena[arrival.frame.clone()]).is_ok_and(|headers| {
@@ -76,8 +76,8 @@ impl Wire {
     }
 }
 
-/// The packet with its checksum completed from the addresses and the payload, and without the
-/// identification where it means nothing.
+/// Normalises a packet for comparison. Completes a partial checksum, and clears the IPv4
+/// identification if DF makes it meaningless.
 fn completed(mut bytes: Vec<u8>, partial: bool) -> Vec<u8> {
     let Some(l4) = Headers::parse(&bytes).unwrap().l4() else { return bytes };
     if partial {
@@ -119,7 +119,7 @@ pub(super) fn split_super(flow: &Flow, payload: &[u8], size: u16) -> Vec<(Vec<u8
     segments.map(|(counter, (bytes, part))| (bytes, part, counter as u64)).collect()
 }
 
-/// A payload and the size that it is cut to.
+/// Generates a payload and a segment size.
 pub(super) fn cut() -> impl Strategy<Value = (Vec<u8>, u16)> {
     (1u16..2000, 1usize..40, any::<u8>(), any::<prop::sample::Index>()).prop_map(
         |(size, pieces, seed, last)| {

@@ -1,14 +1,15 @@
-//! Packets and their keys: the wire format, derivation, sealing and opening, replay.
+//! Packet encryption: the wire format, key derivation, sealing, opening and replay protection.
 //!
-//! Two nodes that share a TLS session hold the same [`Root`]. Each of a root's queues has one
-//! [`Sealer`] at the node that sends on it and one [`Opener`] at the node that receives; the root
-//! lends each of them once, so that no two threads can ever count the same nonces.
+//! Two nodes that share a TLS session derive the same [`Root`], called the session root. Each queue
+//! of a root has one [`Sealer`] on the sending node and one [`Opener`] on the receiving node. The
+//! root hands each to only one owner at a time, so two threads can never use the same nonce.
 //!
-//! A sender writes a [`Meta`] and a body behind [`HEADER`] bytes of room, leaves [`TAG`] bytes of
-//! room at the end and calls [`Sealer::seal`]. A receiver reads [`Header::decode`], finds the root
-//! whose [`Root::inbound_tag`] it names, and calls [`Opener::open`] of that root and queue.
+//! A sender reserves [`HEADER`] bytes, writes a [`Meta`] and a body, reserves [`TAG`] bytes and
+//! calls [`Sealer::seal`]. A receiver calls [`Header::decode`], finds the root with the matching
+//! [`Root::inbound_tag`], and calls [`Opener::open`] for that root and queue.
 //!
-//! Nothing here reads a clock: callers pass `now`, taken once per batch.
+//! The tunnel's workers and control thread drive this module. It does no IO and reads no clock:
+//! callers pass `now`, read once per batch.
 
 mod opener;
 mod root;

@@ -10,12 +10,12 @@ use super::schedule::{Chain, Key};
 use super::window::Window;
 use super::wire::{Header, Malformed, QueueId, code};
 
-/// Why a packet was refused. Everything but [`Auth`](Self::Auth) is found out without a key.
+/// The reason why a packet was rejected. Only [`Auth`](Self::Auth) involves a decryption attempt.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Refused {
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    /// The tag or the queue is another one: the packet belongs to another opener.
+    /// The packet's session tag or queue belongs to a different opener.
     #[error("the packet is of another session or queue")]
     Foreign,
     #[error("the packet's cipher suite is not among those that this node offers")]
@@ -26,40 +26,42 @@ pub enum Refused {
     Replay,
     #[error("the packet's epoch is over, or too far ahead")]
     Epoch,
-    /// Not sealed by the peer, or changed on the way. The packet is destroyed.
+    /// The packet was forged or modified in transit. The failed decryption has overwritten its
+    /// contents.
     #[error("the packet is not authentic")]
     Auth,
     #[error("the session has refused too many forged packets: it needs a new one")]
     Exhausted,
 }
 
-/// Opens the packets of one of the peer's queues under one root. Lent by [`Root::opener`], owned by
-/// one thread.
+/// Decrypts the packets of one peer queue under one session root. Obtained from [`Root::opener`]
+/// and owned by a single thread.
 ///
-/// It follows the sender from epoch to epoch without a word between them: it takes an epoch up to
-/// [`AHEAD`](Self::AHEAD) ahead, and a superseded one for [`OVERLAP`](Self::OVERLAP) more. An
-/// authentic packet of a later epoch moves it on; a forged one moves nothing.
+/// The opener follows the sender's key rotations without signalling. It accepts up to
+/// [`AHEAD`](Self::AHEAD) epochs ahead, and keeps a superseded epoch for
+/// [`OVERLAP`](Self::OVERLAP). Only an authentic packet advances the current epoch.
 pub struct Opener {
     root: Arc<Root>,
     queue: QueueId,
     suites: [bool; SUITES],
-    // Always there, until the opener is dropped.
+    // Always `Some` until the opener is dropped.
     state: Option<Box<Receiving>>,
     confirmed: bool,
 }
 
 impl Opener {
-    /// How many epochs beyond the present one a packet may be of.
+    /// The maximum number of epochs by which a packet may be ahead of the current epoch.
     pub const AHEAD: u16 = 16;
 
-    /// How many superseded epochs are kept at most.
+    /// The maximum number of superseded epochs to keep.
     pub const BEHIND: u16 = 16;
 
-    /// How long a superseded epoch is kept at most.
+    /// The maximum time for which a superseded epoch is kept.
     pub const OVERLAP: Duration = Duration::from_secs(30);
 
-    /// RFC 9001 appendix B.1: ChaCha20-Poly1305 bears 2^36 forgeries under one key, AES-GCM more.
-    /// Here they are counted over the whole life of the queue.
+    /// The limit on failed authentications, counted over the lifetime of the queue.
+    /// ChaCha20-Poly1305 tolerates 2^36 forgery attempts per key, and AES-GCM more (RFC 9001
+    /// appendix B.1).
     pub const MAX_FORGERIES: u64 = 1 << 36;
 
     pub(super) fn new(
@@ -76,13 +78,13 @@ impl Opener {
         Self { root, queue, suites: offered, state: Some(state), confirmed }
     }
 
-    /// Opens a packet in place and returns description and body:
-    /// [`Meta::decode`](super::Meta::decode) splits them.
+    /// Decrypts a packet in place and returns its metadata and body, which
+    /// [`Meta::decode`](super::Meta::decode) separates.
     ///
     /// # Errors
     ///
-    /// If the packet must be dropped; [`Refused::reason`] is what to count it under. After
-    /// [`Refused::Auth`] the bytes are destroyed, after the others they are as they were.
+    /// Fails if the packet must be dropped. [`Refused::reason`] gives the metric label. The packet
+    /// is overwritten after [`Refused::Auth`] and unchanged after any other error.
     #[inline]
     pub fn open<'a>(
         &mut self,
@@ -110,10 +112,10 @@ impl Opener {
         Ok(opened)
     }
 
-    /// Makes up for epochs that were lost whole: `epoch` is the one that the peer says, in an
-    /// authentic probe, that this queue of it seals in at present.
+    /// Skips ahead to `epoch` after whole epochs of packets were lost. `epoch` must be the peer's
+    /// current epoch for this queue, taken from an authenticated probe.
     ///
-    /// Does nothing unless `epoch` is further ahead than packets may be.
+    /// Does nothing unless `epoch` is more than [`AHEAD`](Self::AHEAD) epochs ahead.
     pub fn catch_up(&mut self, epoch: u16) {
         if let Some(state) = &mut self.state
             && state.current.saturating_add(Self::AHEAD) < epoch
@@ -122,8 +124,8 @@ impl Opener {
         }
     }
 
-    /// Wipes superseded keys whose time is over. [`open`](Self::open) does so too: this is for
-    /// queues that nothing comes on.
+    /// Wipes superseded keys whose overlap period has ended. Needed only for idle queues, because
+    /// [`open`](Self::open) also wipes them.
     pub fn prune(&mut self, now: Instant) {
         if let Some(state) = &mut self.state {
             state.drop_superseded(now);
@@ -138,12 +140,12 @@ impl Opener {
         self.queue
     }
 
-    /// The latest epoch that an authentic packet was of.
+    /// Returns the latest authenticated epoch.
     pub fn epoch(&self) -> u16 {
         self.state.as_ref().map_or(0, |state| state.current)
     }
 
-    /// Refuses what no key needs to be asked for.
+    /// Runs the checks that need no decryption.
     #[inline]
     fn admit(&self, now: Instant, header: &Header) -> Result<(), Refused> {
         let state = self.state.as_ref().expect("an opener has its state until it is dropped");
@@ -170,7 +172,7 @@ impl Opener {
 }
 
 impl Refused {
-    /// What a dropped packet is counted under.
+    /// Returns the drop reason label for metrics.
     pub fn reason(self) -> &'static str {
         match self {
             Self::Malformed(_) => "malformed",
@@ -202,14 +204,14 @@ impl fmt::Debug for Opener {
     }
 }
 
-/// What a queue's receiver must never forget while the root lives.
+/// The receive state of one queue, which must persist for the lifetime of the session root.
 pub(super) struct Receiving {
     window: Window,
-    /// The latest epoch that an authentic packet was of; always among the generations.
+    /// The latest authenticated epoch. Always present in `generations`.
     current: u16,
-    /// The epoch of the first generation.
+    /// The epoch of the first entry in `generations`.
     first: u16,
-    /// Consecutive; superseded ones, the current one, and those ahead that were asked for.
+    /// The keys of consecutive epochs: superseded, current, and any future epochs derived so far.
     generations: VecDeque<Generation>,
     forgeries: u64,
 }
@@ -225,9 +227,9 @@ impl Receiving {
         }
     }
 
-    /// The key of an epoch that packets may be of at present.
+    /// Returns the key for `epoch`, or `None` if the epoch is outside the accepted range.
     ///
-    /// What is derived is kept, so that forged headers make each key be derived once only.
+    /// Keys are cached, so forged headers can trigger each derivation only once.
     #[inline]
     fn key(&mut self, epoch: u16, suite: Suite) -> Option<&Key> {
         let index = usize::from(epoch.checked_sub(self.first)?);
@@ -250,7 +252,7 @@ impl Receiving {
         Some(())
     }
 
-    /// Makes `epoch`, of which there is a generation, the current one.
+    /// Makes `epoch` the current epoch. Its generation must already exist.
     #[cold]
     fn advance(&mut self, now: Instant, epoch: u16) {
         let superseded = usize::from(epoch - self.first);
@@ -263,7 +265,7 @@ impl Receiving {
         }
     }
 
-    /// Wipes the superseded generations whose time is over: the eldest ones end first.
+    /// Wipes the superseded epochs whose overlap period has ended, oldest first.
     #[inline]
     fn drop_superseded(&mut self, now: Instant) {
         while let Some(until) = self.generations.front().and_then(|eldest| eldest.until)
@@ -278,7 +280,7 @@ impl Receiving {
         self.first += 1;
     }
 
-    /// Makes `epoch`, which is far ahead, the current one and forgets all others.
+    /// Jumps to a far-ahead `epoch` and discards the keys of all other epochs.
     fn jump(&mut self, epoch: u16) {
         let last = self.first + (self.generations.len() - 1) as u16;
         if let Some(Generation { chain, .. }) = self.generations.pop_back() {
@@ -289,11 +291,11 @@ impl Receiving {
     }
 }
 
-/// One epoch: its keys are derived when a packet asks for them.
+/// The keys of one epoch, derived on first use.
 struct Generation {
     chain: Chain,
     keys: [Option<Key>; SUITES],
-    /// When it ends; not known before a later epoch has begun.
+    /// The epoch's expiry time, which is set when a later epoch starts.
     until: Option<Instant>,
 }
 
@@ -305,7 +307,7 @@ impl Generation {
 
 const SUITES: usize = Suite::ALL.len();
 
-/// A suite's place in tables of all suites.
+/// Returns the index of `suite` in per-suite arrays.
 #[inline]
 fn place(suite: Suite) -> usize {
     usize::from(code(suite) - 1)

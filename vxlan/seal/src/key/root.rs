@@ -11,13 +11,13 @@ use super::schedule::{self, Chain, Direction};
 use super::sealer::{Limits, Sealer, Sending};
 use super::wire::{QUEUES, QueueId};
 
-/// The keys of one TLS session between two nodes: what both of them can seal and open with.
+/// The key material of one TLS session between two nodes, from which both derive their packet keys.
 ///
-/// A root keeps no master secret: it derives the first chain of each queue when it is made. Each
-/// queue's sending and receiving state exists once. [`sealer`](Self::sealer) and
-/// [`opener`](Self::opener) lend it out, and dropping what they gave returns it, with its counter
-/// or its replay window: no nonce is used twice and no packet is taken twice, whoever asks how
-/// often. That holds for one `Root` per secret: never make two roots from one secret at one node.
+/// A root derives each queue's first chain key at creation and does not keep the master secret.
+/// Each queue has exactly one send state and one receive state. [`sealer`](Self::sealer) and
+/// [`opener`](Self::opener) check a state out, and dropping the handle returns it with its counter
+/// or replay window. This prevents nonce reuse and replays, provided that a node never creates two
+/// roots from the same secret.
 pub struct Root {
     id: RootId,
     role: Role,
@@ -29,19 +29,20 @@ pub struct Root {
     queues: Mutex<Queues>,
 }
 
-/// Tells roots apart in logs and maps: derived from the secret, tells nothing of it, and is the
-/// same at both nodes.
+/// The identifier of a session root in logs and maps. Both nodes derive the same value, which
+/// reveals nothing about the secret.
 #[derive(Clone, Copy, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct RootId(u64);
 
-/// Which end of the TLS session this node is: each direction has keys of its own.
+/// This node's role in the TLS session. The role selects the keys for each direction.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Role {
     Dialler,
     Acceptor,
 }
 
-/// Somebody else has this queue of this root: ask again once they dropped it.
+/// The error for a queue whose sealer or opener is already in use. Retry after that handle is
+/// dropped.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("queue {queue} of session {root} is in use: drop its user first")]
 pub struct Lent {
@@ -50,11 +51,11 @@ pub struct Lent {
 }
 
 impl Root {
-    /// Derives everything from `secret`: 32 bytes that TLS exported for the session (RFC 8446
-    /// section 7.5) and that nobody but its two ends knows.
+    /// Derives a session root from `secret`, 32 bytes from the TLS exporter (RFC 8446 section 7.5)
+    /// that only the two nodes know.
     ///
-    /// Wipe `secret` afterwards: the root does not need it. Nothing is sealed or opened from
-    /// `expires` on.
+    /// The caller should wipe `secret` afterwards. Sealing and opening fail once `expires` is
+    /// reached.
     pub fn new(secret: &[u8; 32], role: Role, expires: Instant) -> Self {
         let prk = hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, secret);
         let (from_here, from_there) = match role {
@@ -86,40 +87,42 @@ impl Root {
         self.role
     }
 
-    /// From when on nothing is sealed or opened any more.
+    /// Returns the time from which sealing and opening fail.
     pub fn expires(&self) -> Instant {
         self.expires
     }
 
-    /// The tag in packets that the peer sealed under this root. Two roots of one node may have the
-    /// same one: then try each, on a copy, because a wrong key destroys the packet.
+    /// Returns the session tag of packets from the peer.
+    ///
+    /// Two roots on one node may have the same tag. In that case, try each root on a copy of the
+    /// packet, because a failed decryption overwrites it.
     pub fn inbound_tag(&self) -> u32 {
         self.inbound
     }
 
-    /// The tag in packets that this node seals under this root.
+    /// Returns the session tag of packets that this node sends.
     pub fn outbound_tag(&self) -> u32 {
         self.outbound
     }
 
-    /// Whether an authentic packet has come under this root: then the peer has it as well, and
-    /// will open what is sealed under it.
+    /// Returns whether an authentic packet has arrived under this root, which proves that the peer
+    /// has the same keys.
     pub fn is_confirmed(&self) -> bool {
         self.confirmed.load(Ordering::Relaxed)
     }
 
-    /// The epoch that a queue of this node seals in at present. Tell it to the peer in probes: see
+    /// Returns the current sending epoch of `queue`. Probes carry this value to the peer for
     /// [`Opener::catch_up`].
     pub fn sending_epoch(&self, queue: QueueId) -> u16 {
         self.sending[slot(queue)].load(Ordering::Relaxed)
     }
 
-    /// Lends the sending side of `queue`. A queue that was lent before goes on counting where it
-    /// stopped, in the next epoch.
+    /// Checks out the sealer for `queue`. A previously used queue resumes its counter in the next
+    /// epoch.
     ///
     /// # Errors
     ///
-    /// If the queue is lent already.
+    /// Fails if the queue's sealer is already in use.
     pub fn sealer(
         self: &Arc<Self>,
         queue: QueueId,
@@ -131,12 +134,12 @@ impl Root {
         Ok(Sealer::new(Arc::clone(self), queue, suite, limits, state))
     }
 
-    /// Lends the receiving side of the peer's `queue`, which opens packets of the given suites
-    /// only. Its replay window and epochs go on from where they were.
+    /// Checks out the opener for the peer's `queue`, restricted to `suites`. The replay window and
+    /// epochs resume from their previous state.
     ///
     /// # Errors
     ///
-    /// If the queue is lent already.
+    /// Fails if the queue's opener is already in use.
     pub fn opener(self: &Arc<Self>, queue: QueueId, suites: &[Suite]) -> Result<Opener, Lent> {
         let state = self.queues().receivers[slot(queue)].take();
         let state = state.ok_or(Lent { root: self.id, queue })?;
@@ -160,7 +163,8 @@ impl Root {
     }
 
     fn queues(&self) -> MutexGuard<'_, Queues> {
-        // A slot is taken and filled in one step: a panic elsewhere leaves it whole.
+        // Ignore poisoning: each slot is updated in one step, so a panic cannot leave it
+        // inconsistent.
         self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -187,10 +191,10 @@ impl fmt::Debug for RootId {
     }
 }
 
-/// The data queues and the control queue.
+/// The number of data queues plus the control queue.
 const SLOTS: usize = QUEUES as usize + 1;
 
-/// What is not lent at present.
+/// The queue states that are not currently checked out.
 struct Queues {
     senders: [Option<Box<Sending>>; SLOTS],
     receivers: [Option<Box<Receiving>>; SLOTS],

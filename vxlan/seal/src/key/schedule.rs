@@ -1,7 +1,8 @@
-//! From the root secret to keys, by HKDF-Expand with SHA-256 (RFC 5869 section 2.3).
+//! The key schedule, which derives keys from the root secret with HKDF-Expand and SHA-256 (RFC 5869
+//! section 2.3).
 //!
-//! The root secret is an exporter output (RFC 8446 section 7.5) and uniform already, so that
-//! nothing is extracted from it.
+//! HKDF-Extract is skipped, because the root secret is a uniformly random TLS exporter output (RFC
+//! 8446 section 7.5).
 
 use aws_lc_rs::aead::{self, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::hkdf;
@@ -10,9 +11,10 @@ use zeroize::Zeroizing;
 
 use super::wire::{HEADER, QueueId, TAG, code};
 
-/// What all keys of one queue and direction follow from, from one epoch on.
+/// The chain key from which the keys of the current and all later epochs are derived, for one queue
+/// and direction.
 ///
-/// Boxed, so that moving it leaves no copy behind that nobody wipes.
+/// Boxed, so that a move leaves no unwiped copy in memory.
 pub(super) struct Chain(Box<Zeroizing<[u8; 32]>>);
 
 impl Chain {
@@ -22,14 +24,14 @@ impl Chain {
         chain
     }
 
-    /// The chain of the epoch behind this one's: it tells nothing of this one.
+    /// Derives the next epoch's chain key, from which the current key cannot be recovered.
     pub(super) fn next(&self) -> Self {
         let mut chain = Self::blank();
         expand(&self.secret(), &[b"weft next"], chain.0.as_mut_slice());
         chain
     }
 
-    /// The key of this chain's epoch for one suite.
+    /// Derives this epoch's AEAD key for `suite`.
     pub(super) fn key(&self, suite: Suite) -> Key {
         let algorithm = match suite {
             Suite::Aes128Gcm => &aead::AES_128_GCM,
@@ -56,19 +58,20 @@ impl Chain {
     }
 }
 
-/// One epoch's key of one queue.
+/// The AEAD key of one queue for one epoch.
 pub(super) struct Key {
-    // Its memory is wiped when it is freed: `OPENSSL_free` does so.
+    // `OPENSSL_free` wipes the key material on drop.
     aead: LessSafeKey,
     salt: Zeroizing<[u8; 4]>,
 }
 
 impl Key {
-    /// Seals everything between header and tag of `packet` in place and writes the tag.
+    /// Encrypts the bytes between the header and the tag of `packet` in place, and writes the tag.
     ///
     /// # Panics
     ///
-    /// If `packet` is shorter than header and tag, or longer than an AEAD takes (2^36 bytes).
+    /// Panics if `packet` is shorter than a header and a tag, or exceeds the AEAD limit of 2^36
+    /// bytes.
     #[inline]
     pub(super) fn seal(&self, counter: u64, packet: &mut [u8]) {
         let (header, rest) = packet.split_at_mut(HEADER);
@@ -80,11 +83,11 @@ impl Key {
         tag.copy_from_slice(sealed.as_ref());
     }
 
-    /// Seals `text` into `packet` between its header and the room for the tag.
+    /// Encrypts `text` into `packet` after the header, and writes the tag.
     ///
     /// # Panics
     ///
-    /// If `packet` is not as long as header, `text` and tag.
+    /// Panics unless `packet` is exactly as long as the header, `text` and the tag.
     #[inline]
     pub(super) fn seal_from(&self, counter: u64, text: &[u8], packet: &mut [u8]) {
         let (header, rest) = packet.split_at_mut(HEADER);
@@ -95,8 +98,8 @@ impl Key {
             .expect("the packet has the length of its parts");
     }
 
-    /// Opens `packet` in place and returns what is between header and tag. A packet that was not
-    /// sealed under this key is destroyed.
+    /// Decrypts `packet` in place and returns the plaintext. On authentication failure, overwrites
+    /// the packet and returns `None`.
     #[inline]
     pub(super) fn open<'a>(&self, counter: u64, packet: &'a mut [u8]) -> Option<&'a mut [u8]> {
         let (header, text) = packet.split_at_mut_checked(HEADER)?;
@@ -112,7 +115,7 @@ impl Key {
     }
 }
 
-/// Who sends, of the two ends of the TLS session that the root comes from.
+/// The direction of traffic, named for the sender's role in the TLS session.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[repr(u8)]
 pub(super) enum Direction {
@@ -120,14 +123,14 @@ pub(super) enum Direction {
     FromAcceptor = 1,
 }
 
-/// The number that names the root in packets of one direction.
+/// Derives the tag that identifies the session in packets of one direction.
 pub(super) fn tag(root: &hkdf::Prk, direction: Direction) -> u32 {
     let mut tag = [0; 4];
     expand(root, &[b"weft tag", &[direction as u8]], &mut tag);
     u32::from_le_bytes(tag)
 }
 
-/// A number that tells roots apart and tells nothing of their secret.
+/// Derives an identifier for the session root that reveals nothing about the secret.
 pub(super) fn identity(root: &hkdf::Prk) -> u64 {
     let mut id = [0; 8];
     expand(root, &[b"weft id"], &mut id);

@@ -10,7 +10,7 @@ use super::{
 
 proptest! {
     #[test]
-    fn segments_are_those_of_a_network_card(flow in flow(), (payload, size) in cut()) {
+    fn segments_match_reference(flow in flow(), (payload, size) in cut()) {
         let (vnet, frame) = flow.super_frame(&payload, size);
         let segments = split(vnet, &frame);
         let bytes: Vec<_> = segments.iter().map(|(bytes, _)| bytes.clone()).collect();
@@ -18,7 +18,7 @@ proptest! {
     }
 
     #[test]
-    fn a_segment_once_completed_has_the_right_checksum(flow in flow(), (payload, size) in cut()) {
+    fn completed_segment_checksum_is_valid(flow in flow(), (payload, size) in cut()) {
         let (vnet, frame) = flow.super_frame(&payload, size);
         let complete = flow.segments(&payload, size, false);
         for ((mut bytes, part), expected) in split(vnet, &frame).into_iter().zip(complete) {
@@ -32,7 +32,7 @@ proptest! {
     }
 
     #[test]
-    fn an_unusual_super_frame_becomes_complete_packets(flow in unusual_flow(), (payload, size) in cut()) {
+    fn nonstandard_gso_frame_gets_complete_checksums(flow in unusual_flow(), (payload, size) in cut()) {
         let (vnet, frame) = flow.super_frame(&payload, size);
         let segments = split(vnet, &frame);
         for (_, part) in &segments {
@@ -43,7 +43,7 @@ proptest! {
     }
 
     #[test]
-    fn what_was_split_comes_together_again(flow in flow(), (payload, size) in cut()) {
+    fn coalescing_reverses_segmentation(flow in flow(), (payload, size) in cut()) {
         let (vnet, frame) = flow.super_frame(&payload, size);
         let mut wire = Wire::default();
         for (counter, (bytes, part)) in split(vnet, &frame).into_iter().enumerate() {
@@ -60,7 +60,7 @@ proptest! {
     }
 
     #[test]
-    fn plain_packets_of_one_flow_come_together(tcp: bool, v6: bool, partial: bool, (payload, size) in cut()) {
+    fn unsegmented_packets_of_one_flow_coalesce(tcp: bool, v6: bool, partial: bool, (payload, size) in cut()) {
         let flow = Flow { tcp, v6, ..Flow::tcp4() };
         let mut wire = Wire::default();
         for (counter, bytes) in flow.segments(&payload, size, partial).iter().enumerate() {
@@ -74,7 +74,7 @@ proptest! {
 }
 
 #[test]
-fn flows_that_alternate_come_together_each_for_itself() {
+fn interleaved_flows_coalesce_separately() {
     let payload = vec![7; 4000];
     let mut wire = Wire::default();
     for index in 0..4 {
@@ -88,7 +88,7 @@ fn flows_that_alternate_come_together_each_for_itself() {
 }
 
 #[test]
-fn more_flows_than_can_be_held_lose_nothing() {
+fn slot_eviction_loses_no_packets() {
     let mut wire = Wire::default();
     for round in 0..3u8 {
         for port in 0..9 {
@@ -103,7 +103,7 @@ fn more_flows_than_can_be_held_lose_nothing() {
 }
 
 #[test]
-fn two_peers_with_the_same_flow_are_kept_apart() {
+fn different_peers_never_coalesce() {
     let flow = Flow::udp4();
     let mut wire = Wire::default();
     for (index, bytes) in flow.segments(&[1; 3000], 1000, true).iter().enumerate() {
@@ -114,7 +114,7 @@ fn two_peers_with_the_same_flow_are_kept_apart() {
 }
 
 #[test]
-fn a_hole_ends_a_super_frame() {
+fn missing_segment_ends_gso_frame() {
     let (vnet, frame) = Flow::tcp4().super_frame(&[5; 5000], 1000);
     for hole in 1..4 {
         let mut wire = Wire::default();
@@ -129,7 +129,7 @@ fn a_hole_ends_a_super_frame() {
 }
 
 #[test]
-fn an_acknowledgement_goes_after_the_data_that_came_before_it() {
+fn ack_stays_behind_earlier_data() {
     let flow = Flow::tcp4();
     let mut wire = Wire::default();
     for bytes in flow.segments(&[5; 3000], 1000, true) {
@@ -141,7 +141,7 @@ fn an_acknowledgement_goes_after_the_data_that_came_before_it() {
 }
 
 #[test]
-fn a_checksum_that_was_wrong_stays_wrong() {
+fn invalid_checksum_is_preserved() {
     for (field, part) in
         [(24, PARTIAL), (24, Part::default()), (40, Part::default()), (60, Part::default())]
     {
@@ -160,7 +160,7 @@ fn a_checksum_that_was_wrong_stays_wrong() {
 }
 
 #[test]
-fn udp_without_a_checksum_stays_without() {
+fn zero_udp_checksum_is_preserved() {
     let (mut vnet, mut frame) = Flow::udp4().super_frame(&[3; 2500], 1000);
     frame[40..42].fill(0);
     vnet.checksum = super::Checksum::Unchecked;
@@ -175,7 +175,7 @@ fn udp_without_a_checksum_stays_without() {
 }
 
 #[test]
-fn what_claims_to_be_partial_must_be_tcp_or_udp() {
+fn partial_checksum_requires_tcp_or_udp() {
     let arp = [&[2, 0, 0, 0, 0, 2, 2, 0, 0, 0, 0, 1, 8, 6][..], &[0; 28]].concat();
     let headers = Headers::parse(&arp).unwrap();
     for part in [PARTIAL, Part { segment: true, ..Part::default() }] {

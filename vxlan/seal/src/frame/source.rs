@@ -100,14 +100,14 @@ mod tests {
     };
 
     #[test]
-    fn a_station_may_send_as_itself() {
+    fn own_source_is_accepted() {
         for flow in [Flow::tcp4(), Flow { v6: true, ..Flow::udp4() }] {
             assert_eq!(check(&flow.packet(&[1], true)), Ok(()));
         }
     }
 
     #[test]
-    fn another_mac_is_refused() {
+    fn spoofed_mac_is_rejected() {
         let mut frame = Flow::tcp4().packet(&[1], true);
         frame[11] = 2;
         assert_eq!(check(&frame), Err(Spoofed::Mac { mac: mac(2) }));
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn another_address_is_refused_also_behind_tags_and_options() {
+    fn spoofed_ip_is_rejected_behind_tags_and_options() {
         let tags = vec![[0x88, 0xa8, 0, 1], [0x81, 0, 0, 1]];
         for (at, flow) in [
             (29, Flow::tcp4()),
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn without_an_address_the_mac_is_enough() {
+    fn unspecified_and_link_local_sources_are_accepted() {
         let mut discover = Flow::udp4().packet(&[1], true);
         discover[26..30].fill(0);
         assert_eq!(check(&discover), Ok(()));
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn the_gateway_forwards_for_all_but_stations_elsewhere() {
+    fn gateway_cannot_spoof_other_nodes_endpoints() {
         let mut frame = Flow::tcp4().packet(&[1], true);
         frame[11] = 0xfe;
         for (last, verdict) in [(1, true), (77, true), (200, false)] {
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn an_arp_message_may_speak_for_its_sender_only() {
+    fn spoofed_arp_sender_is_rejected() {
         let arp = |mac: u8, ip: u8| {
             let head = [2, 0, 0, 0, 0, 2, 2, 0, 0, 0, 0, 1, 8, 6, 0, 1, 8, 0, 6, 4, 0, 2];
             [&head[..], &[2, 0, 0, 0, 0, mac, 10, 0, 0, ip], &[0; 10]].concat()
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn an_advertisement_may_announce_the_senders_address_only() {
+    fn spoofed_advertisement_target_is_rejected() {
         let mut frame = Flow { v6: true, ..Flow::udp4() }.packet(&[0; 16], true);
         frame[20] = ICMPV6;
         frame[54] = ADVERTISEMENT;

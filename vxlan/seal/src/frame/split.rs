@@ -350,7 +350,7 @@ mod tests {
     use super::{super::reference::Flow, *};
 
     #[test]
-    fn a_usual_frame_stays_partial_and_is_not_touched() {
+    fn standard_frame_keeps_partial_checksum() {
         for flow in [Flow::tcp4(), Flow { v6: true, ..Flow::udp4() }] {
             let frame = flow.packet(&[3; 40], true);
             let (written, part) = only(&frame, flow.partial_vnet());
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partial_checksum_that_nobody_would_recognise_is_completed() {
+    fn nonstandard_partial_checksum_is_completed() {
         for (what, flow) in [
             ("VLAN", Flow { tags: vec![[0x81, 0, 0, 1]], ..Flow::tcp4() }),
             (
@@ -382,14 +382,14 @@ mod tests {
     }
 
     #[test]
-    fn a_super_frame_of_one_segment_is_a_frame() {
+    fn single_segment_gso_frame_is_unsegmented() {
         let (vnet, frame) = Flow::tcp4().super_frame(&[1; 1000], 1000);
         let (written, part) = only(&frame, vnet);
         assert_eq!((written, part.segment, part.partial), (frame, false, true));
     }
 
     #[test]
-    fn a_vnet_header_that_does_not_fit_is_refused() {
+    fn inconsistent_vnet_header_is_rejected() {
         let (vnet, frame) = Flow::tcp4().super_frame(&[1; 3000], 1000);
         let (udp_vnet, udp) = Flow::udp4().super_frame(&[1; 3000], 1000);
         let kind = |kind| VnetHeader {
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn the_path_is_asked_for_the_longest_packet_without_ethernet() {
+    fn packet_len_excludes_ethernet_header() {
         let tags = vec![[0x81, 0, 0, 1]];
         for (flow, expected) in [
             (Flow::tcp4(), 20 + 20 + 1000),

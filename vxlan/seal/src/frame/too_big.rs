@@ -175,7 +175,7 @@ mod tests {
     };
 
     #[test]
-    fn a_large_ipv4_packet_is_reported_with_its_begin() {
+    fn oversized_ipv4_gets_fragmentation_needed() {
         let frame = Flow::udp4().packet(&[7; 1500], true);
         let report = report_of(&frame, 1400).unwrap();
         assert_eq!(report.len(), 14 + 576);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_ipv6_packet_is_reported_with_its_begin() {
+    fn oversized_ipv6_gets_packet_too_big() {
         let frame = Flow { v6: true, ..Flow::tcp4() }.packet(&[7; 1500], true);
         let report = report_of(&frame, 1400).unwrap();
         assert_eq!(report.len(), 14 + 1280);
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn no_ipv6_host_is_asked_for_less_than_every_link_carries() {
+    fn reported_ipv6_mtu_is_at_least_1280() {
         let large = Flow { v6: true, ..Flow::tcp4() }.packet(&[7; 1300], true);
         assert_eq!(report_of(&large, 1178).unwrap()[58..62], 1280u32.to_be_bytes());
         let small = Flow { v6: true, ..Flow::tcp4() }.packet(&[7; 1220], true);
@@ -215,13 +215,13 @@ mod tests {
     }
 
     #[test]
-    fn ipv4_that_allows_it_is_fragmented() {
+    fn ipv4_without_df_is_fragmented() {
         let frame = Flow { dont_fragment: false, ..Flow::udp4() }.packet(&[7; 1500], true);
         assert_eq!(report_of(&frame, 1400), Err(Remedy::Fragment));
     }
 
     #[test]
-    fn nobody_is_told_of_what_has_no_one_sender_or_is_an_error_itself() {
+    fn ineligible_packets_get_no_icmp_error() {
         let good = Flow::udp4().packet(&[7; 1500], false);
         let v6 = Flow { v6: true, ..Flow::udp4() }.packet(&[7; 1500], false);
         let change = |frame: &[u8], changes: &[(usize, u8)]| {
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn without_an_address_of_the_gateway_nothing_is_reported() {
+    fn icmp_error_requires_gateway_address() {
         let nameless = Gateway { v4: None, v6: None, ..gateway() };
         for v6 in [false, true] {
             let frame = Flow { v6, ..Flow::udp4() }.packet(&[7; 1500], true);
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_gives_its_burst_and_then_one_per_interval() {
+    fn token_bucket_refills_after_burst() {
         let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
         let mut bucket = TokenBucket::new(3, Duration::from_millis(10), start);

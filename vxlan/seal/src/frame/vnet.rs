@@ -133,7 +133,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_again(
+        fn vnet_header_round_trips(
             partial in prop::option::of((any::<u16>(), any::<u16>())),
             gso in prop::option::of((0usize..3, 1u16.., any::<bool>())),
             header_len: u16,
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kind_that_was_not_asked_for_is_refused_by_name() {
+    fn invalid_vnet_header_is_rejected() {
         let ufo = [0, 3, 0, 0, 1, 1, 0, 0, 0, 0];
         assert_eq!(VnetHeader::parse(&ufo), Err(InvalidVnet::Kind { kind: 3 }));
         let sizeless = [1, 1, 0, 0, 0, 0, 0, 0, 0, 0];

@@ -319,7 +319,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_queue_that_refused_too_many_forgeries_takes_nothing_more() {
+    fn forgery_limit_disables_queue() {
         let now = Instant::now();
         let expires = now + Duration::from_secs(60);
         let root = |role| Arc::new(Root::new(&[7; 32], role, expires));
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn superseded_keys_are_let_go_of_in_time_also_without_a_packet() {
+    fn prune_wipes_superseded_keys() {
         let now = Instant::now();
         let expires = now + Duration::from_secs(3600);
         let root = |role| Arc::new(Root::new(&[7; 32], role, expires));

@@ -123,7 +123,7 @@ fn missing_segment_ends_gso_frame() {
                 wire.push(&bytes, part, counter as u64);
             }
         }
-        assert_eq!(wire.coalesce(ALL).len(), 2, "without {hole}");
+        assert_eq!(wire.coalesce(ALL).len(), 2, "segment {hole} missing");
         assert_eq!(wire.again(ALL), wire.sent());
     }
 }

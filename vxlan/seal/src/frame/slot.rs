@@ -68,7 +68,7 @@ impl Piece {
 
 impl From<Range<usize>> for Piece {
     fn from(range: Range<usize>) -> Self {
-        debug_assert!(range.end <= u32::MAX as usize, "an arena of less than 4 GiB");
+        debug_assert!(range.end <= u32::MAX as usize, "the arena must be smaller than 4 GiB");
         Self { start: range.start as u32, len: range.len() as u32 }
     }
 }
@@ -278,7 +278,8 @@ impl<K: Copy + Eq> Slot<K> {
             (false, _) => {
                 write_lengths(headers, &self.l4, self.payload);
                 write_pseudo_header(headers, &self.l4, self.payload);
-                let size = NonZeroU16::new(self.size as u16).expect("a payload");
+                let size =
+                    NonZeroU16::new(self.size as u16).expect("a coalesced packet has a payload");
                 partial(&self.l4, Some(super_frame(&self.l4, size)))
             }
         };

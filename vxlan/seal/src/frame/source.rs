@@ -51,7 +51,7 @@ pub fn check_source(
             if message[8..14] != source.octets() {
                 return Err(Spoofed::Arp { mac: source });
             }
-            let sender: [u8; 4] = message[14..18].try_into().expect("four octets");
+            let sender: [u8; 4] = message[14..18].try_into().expect("the slice has four bytes");
             may(sender.into())
         }
         Network::Other(_) => Ok(()),
@@ -61,13 +61,13 @@ pub fn check_source(
 /// The error for a frame with a spoofed source.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Spoofed {
-    #[error("the source of the frame is a group address or all zeros")]
+    #[error("source MAC address is multicast, broadcast or all zeros")]
     NotAStation,
-    #[error("{mac} is no endpoint of the node that sent it")]
+    #[error("source MAC address {mac} is not an endpoint on the sending node")]
     Mac { mac: MacAddr },
-    #[error("{mac} has not the address {ip}")]
+    #[error("endpoint {mac} does not own source address {ip}")]
     Address { mac: MacAddr, ip: IpAddr },
-    #[error("an ARP message from {mac} names another sender")]
+    #[error("ARP message from {mac} has a different sender MAC address")]
     Arp { mac: MacAddr },
 }
 

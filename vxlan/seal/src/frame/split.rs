@@ -103,7 +103,7 @@ impl Splitter {
     /// # Errors
     /// Fails if the vnet header is inconsistent with the frame.
     pub fn new(frame: &[u8], headers: &Headers, vnet: VnetHeader) -> Result<Self, Malformed> {
-        debug_assert_eq!(frame.len(), headers.len, "headers of another frame");
+        debug_assert_eq!(frame.len(), headers.len, "the headers belong to a different frame");
         let network = match headers.network {
             Network::Ip(ip) => ip.offset,
             Network::Arp { .. } | Network::Other(_) => ETHERNET_LEN + 4 * usize::from(headers.tags),
@@ -157,7 +157,7 @@ impl Splitter {
     /// # Panics
     /// Panics if `index` is out of range, or if `frame` differs in length from the planned frame.
     pub fn cut(&self, index: usize, frame: &mut [u8]) -> Range<usize> {
-        assert_eq!(frame.len(), self.len, "another frame");
+        assert_eq!(frame.len(), self.len, "the splitter was created for a different frame");
         match self.form {
             Form::Run(run) => run.cut(index, frame),
             Form::Whole { .. } => 0..self.len,
@@ -325,7 +325,7 @@ fn header_sum(frame: &[u8], ip: &Ip) -> u16 {
     }
     let header = &frame[ip.offset..ip.payload];
     let parts = [&header[..2], &header[6..10], &header[12..]].map(|part| u64::from(sum(part)));
-    debug_assert!(header.len() >= IPV4_LEN, "parsed as IPv4");
+    debug_assert!(header.len() >= IPV4_LEN, "a parsed IPv4 header has at least 20 bytes");
     fold(parts.iter().sum())
 }
 
@@ -363,7 +363,7 @@ mod tests {
         for (what, flow) in [
             ("VLAN", Flow { tags: vec![[0x81, 0, 0, 1]], ..Flow::tcp4() }),
             (
-                "an extension",
+                "IPv6 extension header",
                 Flow { v6: true, options: vec![0, 0, 1, 4, 0, 0, 0, 0], ..Flow::udp4() },
             ),
         ] {

@@ -118,7 +118,7 @@ pub struct TokenBucket {
 impl TokenBucket {
     /// Creates a full bucket. Panics if `interval` is zero.
     pub fn new(burst: u32, interval: Duration, now: Instant) -> Self {
-        assert!(!interval.is_zero(), "a token needs time to come");
+        assert!(!interval.is_zero(), "the refill interval must not be zero");
         Self { burst, interval, tokens: burst, filled: now }
     }
 
@@ -250,7 +250,7 @@ mod tests {
         }
         for echo in [change(&good, &[(23, ICMP), (34, 8)]), change(&v6, &[(20, ICMPV6), (54, 128)])]
         {
-            assert!(report_of(&echo, 1400).is_ok(), "an echo request is told");
+            assert!(report_of(&echo, 1400).is_ok(), "an echo request must get an ICMP error");
         }
     }
 
@@ -274,10 +274,10 @@ mod tests {
         assert_eq!(taken(&mut bucket, start), 3);
         assert_eq!(taken(&mut bucket, at(9)), 0);
         assert_eq!(taken(&mut bucket, at(15)), 1);
-        assert_eq!(taken(&mut bucket, at(19)), 0, "half an interval is not lost and not doubled");
+        assert_eq!(taken(&mut bucket, at(19)), 0, "a partial interval must count exactly once");
         assert_eq!(taken(&mut bucket, at(20)), 1);
         assert_eq!(taken(&mut bucket, at(1_000_000)), 3);
-        assert_eq!(taken(&mut bucket, at(5)), 0, "time that goes back");
+        assert_eq!(taken(&mut bucket, at(5)), 0, "an earlier timestamp must not add tokens");
         assert_eq!(taken(&mut bucket, at(1_000_010)), 1);
     }
 

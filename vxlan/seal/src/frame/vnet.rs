@@ -107,13 +107,11 @@ impl VnetHeader {
 /// The error for an invalid vnet header.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum InvalidVnet {
-    #[error("{len} bytes are too few for a vnet header of {VNET_LEN}")]
+    #[error("vnet header is truncated: got {len} of {VNET_LEN} bytes")]
     Short { len: usize },
-    #[error(
-        "super-frame kind {kind:#04x} was not asked for: only TCP and UDP segmentation is offered to the kernel"
-    )]
+    #[error("unsupported GSO type {kind:#04x}: only TCP and UDP segmentation offloads are enabled")]
     Kind { kind: u8 },
-    #[error("a super-frame of kind {kind:#04x} has a segment size of zero")]
+    #[error("GSO frame of type {kind:#04x} has a segment size of zero")]
     Size { kind: u8 },
 }
 

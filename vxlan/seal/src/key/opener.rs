@@ -16,21 +16,21 @@ pub enum Refused {
     #[error(transparent)]
     Malformed(#[from] Malformed),
     /// The packet's session tag or queue belongs to a different opener.
-    #[error("the packet is of another session or queue")]
+    #[error("packet belongs to a different session or queue")]
     Foreign,
-    #[error("the packet's cipher suite is not among those that this node offers")]
+    #[error("packet uses a cipher suite that this node does not offer")]
     Suite,
-    #[error("a certificate of the session has expired: renew it")]
+    #[error("a session certificate has expired: renew the certificate")]
     Expired,
-    #[error("the packet came before, or is too old to tell")]
+    #[error("packet is a duplicate or is older than the replay window")]
     Replay,
-    #[error("the packet's epoch is over, or too far ahead")]
+    #[error("packet's key epoch has expired or is too far ahead")]
     Epoch,
     /// The packet was forged or modified in transit. The failed decryption has overwritten its
     /// contents.
-    #[error("the packet is not authentic")]
+    #[error("packet failed authentication")]
     Auth,
-    #[error("the session has refused too many forged packets: it needs a new one")]
+    #[error("session reached the limit of forged packets: a new session is required")]
     Exhausted,
 }
 
@@ -93,7 +93,7 @@ impl Opener {
     ) -> Result<&'a mut [u8], Refused> {
         let header = Header::decode(packet)?;
         self.admit(now, &header)?;
-        let state = self.state.as_mut().expect("an opener has its state until it is dropped");
+        let state = self.state.as_mut().expect("the opener owns its state until it is dropped");
         state.drop_superseded(now);
 
         let key = state.key(header.epoch, header.suite).ok_or(Refused::Epoch)?;
@@ -148,7 +148,7 @@ impl Opener {
     /// Runs the checks that need no decryption.
     #[inline]
     fn admit(&self, now: Instant, header: &Header) -> Result<(), Refused> {
-        let state = self.state.as_ref().expect("an opener has its state until it is dropped");
+        let state = self.state.as_ref().expect("the opener owns its state until it is dropped");
         if header.tag != self.root.inbound_tag() || header.queue != self.queue {
             return Err(Refused::Foreign);
         }

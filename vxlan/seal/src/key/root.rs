@@ -44,7 +44,7 @@ pub enum Role {
 /// The error for a queue whose sealer or opener is already in use. Retry after that handle is
 /// dropped.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
-#[error("queue {queue} of session {root} is in use: drop its user first")]
+#[error("queue {queue} of session {root} is already in use: drop its sealer or opener first")]
 pub struct Lent {
     pub root: RootId,
     pub queue: QueueId,

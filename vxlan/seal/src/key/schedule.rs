@@ -45,7 +45,7 @@ impl Chain {
         let mut salt = Zeroizing::new([0; 4]);
         expand(&secret, &[b"weft salt", &[code(suite)]], salt.as_mut());
 
-        let key = UnboundKey::new(algorithm, key).expect("the key has the length of its algorithm");
+        let key = UnboundKey::new(algorithm, key).expect("the key length matches the algorithm");
         Key { aead: LessSafeKey::new(key), salt }
     }
 
@@ -79,7 +79,7 @@ impl Key {
         let sealed = self
             .aead
             .seal_in_place_separate_tag(self.nonce(counter), Aad::from(&*header), text)
-            .expect("a packet is shorter than what an AEAD takes");
+            .expect("the packet is within the AEAD length limit");
         tag.copy_from_slice(sealed.as_ref());
     }
 
@@ -95,7 +95,7 @@ impl Key {
         let (nonce, aad) = (self.nonce(counter), Aad::from(&*header));
         self.aead
             .seal_out_of_place_scatter(nonce, aad, text, sealed, &[], tag)
-            .expect("the packet has the length of its parts");
+            .expect("the packet exactly fits the header, plaintext and tag");
     }
 
     /// Decrypts `packet` in place and returns the plaintext. On authentication failure, overwrites
@@ -141,7 +141,7 @@ fn expand(secret: &hkdf::Prk, info: &[&[u8]], out: &mut [u8]) {
     secret
         .expand(info, Length(out.len()))
         .and_then(|material| material.fill(out))
-        .expect("no more than 255 blocks are asked for");
+        .expect("the HKDF output is at most 255 blocks");
 }
 
 struct Length(usize);

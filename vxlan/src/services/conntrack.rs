@@ -1,4 +1,5 @@
-//! The connections that a namespace tracks (`include/uapi/linux/netfilter/nfnetlink_conntrack.h`).
+//! Reads, marks and deletes a namespace's conntrack entries
+//! (`include/uapi/linux/netfilter/nfnetlink_conntrack.h`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,27 +17,27 @@ use crate::{
     tables::ingress::RESET,
 };
 
-/// A tracked connection.
+/// A conntrack entry.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Connection {
     pub(crate) protocol: Protocol,
     pub(crate) client: SocketAddr,
-    /// Where it was sent to.
+    /// The original destination, before DNAT.
     pub(crate) to: SocketAddr,
-    /// Who answers: the backend, if it was translated.
+    /// The source of replies, which is the backend if the connection was translated.
     pub(crate) from: SocketAddr,
-    /// Whether both ends agree that there is one; of UDP, whether there was an answer.
+    /// Whether the TCP state is `ESTABLISHED`. For UDP, whether a reply was seen.
     pub(crate) established: bool,
-    /// Whether anything came back.
+    /// Whether conntrack has seen a reply packet.
     pub(crate) answered: bool,
     pub(crate) mark: u32,
-    /// Packets of the client, and of who answers it.
+    /// Packet counts in the original and reply directions.
     pub(crate) packets: (u64, u64),
-    /// The attributes by which the kernel finds it again.
+    /// The key for updating or deleting this conntrack entry.
     pub(crate) identity: Identity,
 }
 
-/// What the kernel knows one connection by.
+/// The encoded original tuple, zone and id that identify a conntrack entry.
 pub(crate) type Identity = Vec<u8>;
 
 impl Connection {
@@ -50,17 +51,17 @@ impl Connection {
     }
 }
 
-/// Reads the connections of TCP and UDP, of both families.
+/// Dumps the IPv4 and IPv6 conntrack entries for TCP and UDP.
 pub(crate) fn read(netfilter: &mut Netfilter) -> Result<Vec<Connection>, NetfilterError> {
     let request = Request { kind: GET, flags: 0, family: 0, body: Writer::default() };
     let answers = netfilter.dump(&request)?;
     Ok(answers.iter().filter_map(|answer| parse(&answer.body)).collect())
 }
 
-/// Has the kernel forget `connections`; tells how many were there still.
+/// Deletes the conntrack entries of `connections` and returns how many were deleted.
 ///
-/// Of TCP, those that nobody has answered: the answer may have come since they were read, and then
-/// both ends rely on them.
+/// A TCP entry is deleted only if it is still unreplied. A reply may have arrived since the dump,
+/// and both ends then depend on the entry.
 pub(crate) fn forget(
     netfilter: &mut Netfilter,
     connections: &[&Connection],
@@ -70,8 +71,8 @@ pub(crate) fn forget(
     let requests: Vec<_> = udp.iter().map(|connection| connection.request(DELETE)).collect();
     let mut forgotten = netfilter.each(&requests, Errno::ENOENT)?;
     for connection in tcp {
-        // The kernel has no message that deletes on a condition: between these two there is next to
-        // no time.
+        // Conntrack has no conditional delete, so a very short race remains between the check and
+        // the delete.
         if is_unanswered(netfilter, connection)? {
             forgotten += netfilter.each(&[connection.request(DELETE)], Errno::ENOENT)?;
         }
@@ -79,8 +80,8 @@ pub(crate) fn forget(
     Ok(forgotten)
 }
 
-/// Has both ends of TCP `connections` told, at the next packet of either, that there is no connection
-/// any more. Tells how many there were still.
+/// Marks TCP `connections` so that the next packet from either end is rejected with a RST. Returns
+/// how many entries still existed.
 pub(crate) fn reset(
     netfilter: &mut Netfilter,
     connections: &[&Connection],
@@ -105,12 +106,12 @@ fn is_unanswered(
     }
 }
 
-/// Whether a connection keeps its client from a backend: of UDP any, because the client goes on
-/// sending, so that it would never end by itself; of TCP one that nobody has answered, because its
-/// client, or another one from the same port, tries again in vain for two minutes.
+/// Returns whether a conntrack entry keeps its client from reaching a current backend.
 ///
-/// It goes to somebody who is no backend any more, or it was let through untranslated when the
-/// frontend did not exist.
+/// An entry is stale if it points to a removed backend, or was created untranslated before the
+/// frontend existed. This applies to any UDP entry, because a client that keeps sending prevents
+/// expiry. For TCP it applies only to unreplied entries, which would misdirect SYNs from the same
+/// source port for two minutes.
 pub(crate) fn is_stale(connection: &Connection, balance: &NetworkBalance) -> bool {
     if connection.protocol == Protocol::Tcp && connection.answered {
         return false;
@@ -128,8 +129,8 @@ pub(crate) fn is_stale(connection: &Connection, balance: &NetworkBalance) -> boo
     })
 }
 
-/// Whether a connection of UDP is translated still for one of the frontends that are `gone`, and
-/// for none of those that there are.
+/// Returns whether a UDP entry is still translated for a frontend in `gone` that no current
+/// frontend replaces.
 pub(crate) fn is_left_over(
     connection: &Connection,
     frontends: &BTreeMap<Frontend, Arc<Pool>>,
@@ -143,8 +144,10 @@ pub(crate) fn is_left_over(
         && !keys().any(|frontend| frontends.contains_key(&frontend))
 }
 
-/// Whether a connection of UDP to the host keeps its client from where `ports` lead: it began before
-/// they did, or when they led to another place. Or it goes still where those led that are `gone`.
+/// Returns whether a UDP conntrack entry for a host port disagrees with the published `ports`.
+///
+/// This happens if the flow started before the port was published or retargeted, or if it still
+/// goes to the target of a port in `gone`.
 pub(crate) fn is_misdirected(
     connection: &Connection,
     ports: &BTreeMap<HostPort, SocketAddr>,
@@ -163,7 +166,7 @@ pub(crate) fn is_misdirected(
         }
 }
 
-/// The frontend that connections to `to` come to.
+/// Returns the frontend that serves connections to `to`.
 pub(crate) fn frontend(
     balance: &NetworkBalance,
     protocol: Protocol,
@@ -174,12 +177,12 @@ pub(crate) fn frontend(
         .find_map(|frontend| balance.frontends.get(&frontend).map(|pool| (frontend, &**pool)))
 }
 
-/// What a frontend may be called that connections to `to` come to: its own port goes first.
+/// Returns the frontend keys that can match `to`: the exact port first, then the all-ports key.
 fn keys(protocol: Protocol, to: SocketAddr) -> [Frontend; 2] {
     [Some(to.port()), None].map(|port| Frontend { ip: to.ip(), protocol, port })
 }
 
-/// What the translation of answers takes, by the connections that there are.
+/// Returns the set elements that `connections` need for reverse NAT of their replies.
 pub(crate) fn used(connections: &[Connection]) -> BTreeSet<Element> {
     let translated = connections.iter().filter(|connection| connection.is_translated());
     translated
@@ -191,7 +194,7 @@ pub(crate) fn used(connections: &[Connection]) -> BTreeSet<Element> {
         .collect()
 }
 
-/// How many connections each backend has, by the frontend they came to.
+/// Counts established connections by frontend and backend.
 pub(crate) fn counts(
     connections: &[Connection],
     balance: &NetworkBalance,
@@ -255,8 +258,8 @@ fn end(tuple: &[u8], [v4, v6]: [u16; 2], port: u16) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, u16::from_be_bytes(port.try_into().ok()?)))
 }
 
-/// `IPCTNL_MSG_CT_NEW`, which changes what is there, `IPCTNL_MSG_CT_GET` and `IPCTNL_MSG_CT_DELETE`
-/// of `NFNL_SUBSYS_CTNETLINK`.
+/// `IPCTNL_MSG_CT_NEW` (which also updates entries), `IPCTNL_MSG_CT_GET` and `IPCTNL_MSG_CT_DELETE`
+/// in `NFNL_SUBSYS_CTNETLINK`.
 const UPDATE: u16 = 1 << 8;
 const GET: u16 = 1 << 8 | 1;
 const DELETE: u16 = 1 << 8 | 2;
@@ -286,7 +289,7 @@ const DESTINATION_PORT: u16 = 3;
 const INFO_TCP: u16 = 1;
 const TCP_STATE: u16 = 1;
 const TCP_ESTABLISHED: u8 = 3;
-/// `IPS_SEEN_REPLY` of `nf_conntrack_common.h`.
+/// `IPS_SEEN_REPLY` from `nf_conntrack_common.h`.
 const SEEN_REPLY: u32 = 1 << 1;
 
 #[cfg(test)]
@@ -393,7 +396,7 @@ mod tests {
             assert!(waited.is_err(), "{waited:?}");
             let connections = read(&mut netfilter).unwrap();
             assert_eq!(connections.len(), 2, "{connections:?}");
-            // Both were unanswered when they were looked at.
+            // Simulate a dump taken while both connections were unreplied.
             let earlier: Vec<_> = connections
                 .into_iter()
                 .map(|connection| Connection { answered: false, ..connection })
@@ -431,7 +434,7 @@ mod tests {
                 Err(NetfilterError::Refused { errno: Errno::ENOENT, .. }) => {}
                 other => panic!("{other:?}"),
             }
-            // One that names no connection is about all of them, and succeeds.
+            // A delete without a tuple flushes the whole table, and succeeds.
             let all = netfilter.each(&[delete(Writer::default())], Errno::ENOENT);
             assert_eq!(all.unwrap(), 1);
         };

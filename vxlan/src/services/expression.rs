@@ -1,11 +1,11 @@
-//! Expressions of nftables rules (`include/uapi/linux/netfilter/nf_tables.h`), in the forms that
-//! `nft` writes and can print.
+//! Encodes nftables rule expressions (`include/uapi/linux/netfilter/nf_tables.h`), in forms that
+//! `nft` can list.
 
 use weft_model::{Family, Protocol};
 
 use crate::sys::nft::{DATA_VALUE, LIST_ELEMENT, Writer, goto, protocol_number};
 
-/// A register of 16 bytes, or one of 4 inside it.
+/// An nftables register: either 16 bytes wide, or a 4-byte register that aliases part of one.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Register(u32);
 
@@ -14,18 +14,18 @@ impl Register {
     pub(crate) const ONE: Self = Self(1);
     pub(crate) const TWO: Self = Self(2);
 
-    /// The one that begins `bytes` further.
+    /// Returns the 4-byte register at offset `bytes` from this register.
     pub(crate) fn after(self, bytes: u32) -> Self {
         Self(FIRST_WORD + (self.0 - 1) * 4 + bytes / 4)
     }
 }
 
-/// The expressions of one rule.
+/// The encoded expressions of one nftables rule.
 #[derive(Debug, Default)]
 pub(crate) struct Expressions(pub(crate) Writer);
 
 impl Expressions {
-    /// Goes on for packets of that family and protocol.
+    /// Matches packets of `family` and `protocol`.
     pub(crate) fn only(&mut self, family: Family, protocol: Protocol) -> &mut Self {
         let nfproto = match family {
             Family::V4 => NFPROTO_IPV4,
@@ -44,7 +44,7 @@ impl Expressions {
         self.payload(BASE_NETWORK, offset, length, to)
     }
 
-    /// A number below `modulus` that depends on the `length` bytes in `from`.
+    /// Stores the Jenkins hash of `length` bytes at `from`, scaled to below `modulus`, in `to`.
     pub(crate) fn hash(
         &mut self,
         (from, length): (Register, u32),
@@ -62,7 +62,7 @@ impl Expressions {
         })
     }
 
-    /// Any number below `modulus`.
+    /// Stores a random number below `modulus` in `to`.
     pub(crate) fn random(&mut self, to: Register, modulus: u32) -> &mut Self {
         self.push("numgen", |data| {
             data.number(1, to.0);
@@ -71,7 +71,7 @@ impl Expressions {
         })
     }
 
-    /// Goes on if the key is in the set.
+    /// Matches if `set` contains the value in register `key`.
     pub(crate) fn contained(&mut self, set: &str, key: Register) -> &mut Self {
         self.push("lookup", |data| {
             data.text(1, set);
@@ -79,7 +79,7 @@ impl Expressions {
         })
     }
 
-    /// Adds to a set, or sets what is in it back to the beginning of its time.
+    /// Adds the value in register `key` to `set`, or refreshes its timeout.
     pub(crate) fn remember(&mut self, set: &str, key: Register) -> &mut Self {
         self.push("dynset", |data| {
             data.text(1, set);
@@ -88,7 +88,7 @@ impl Expressions {
         })
     }
 
-    /// Goes on in the chain that the map has for the key, if it has one.
+    /// Looks up register `key` in the verdict map `map` and applies the verdict, if any.
     pub(crate) fn dispatched(&mut self, map: &str, key: Register) -> &mut Self {
         self.push("lookup", |data| {
             data.text(1, map);
@@ -97,7 +97,7 @@ impl Expressions {
         })
     }
 
-    /// Goes on in `chain`, and does not come back.
+    /// Appends a `goto chain` verdict.
     pub(crate) fn goto(&mut self, chain: &str) -> &mut Self {
         self.push("immediate", |data| {
             data.number(1, Register::VERDICT.0);
@@ -112,7 +112,7 @@ impl Expressions {
         })
     }
 
-    /// Translates the destination, and is the rule's verdict.
+    /// Appends a DNAT to the address and port in the given registers. This ends rule evaluation.
     pub(crate) fn destination(
         &mut self,
         family: Family,
@@ -166,7 +166,7 @@ impl Expressions {
     }
 }
 
-/// The protocol of that number.
+/// Returns the protocol for an IP protocol number, if it is TCP or UDP.
 pub(crate) fn protocol_of(number: u8) -> Option<Protocol> {
     [Protocol::Tcp, Protocol::Udp].into_iter().find(|protocol| protocol_number(*protocol) == number)
 }

@@ -1,4 +1,4 @@
-//! What a frontend is in the kernel, by pure functions.
+//! Computes the nftables objects of one frontend, without I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,36 +16,35 @@ use super::{
 };
 use crate::sys::nft::Writer;
 
-/// All that one frontend has in the kernel but its table.
+/// The nftables objects of one frontend, except for its slot table.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Parts {
-    /// Of a frontend that remembers clients.
+    /// The session affinity objects, if the frontend has affinity.
     pub(crate) affinity: Option<Affinity>,
-    /// What may be others', too.
+    /// Set elements, which may be shared with other frontends.
     pub(crate) elements: BTreeSet<Element>,
 }
 
-/// What remembers the clients of a frontend.
+/// The chains and sets that implement session affinity for one frontend.
 ///
-/// Names of chains and of what belongs to one are made of what is in it: what has the name has the
-/// content, and a change is something new beside the old, which goes when nothing leads to it.
+/// Each object's name contains a digest of its content, so equal names mean equal content. A change
+/// creates new objects, and the old objects are deleted once they are unreferenced.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Affinity {
-    /// The key that leads to the last of the chains.
+    /// The verdict map key that points to the last element of `chains`.
     pub(crate) entry: Element,
     pub(crate) chains: Vec<Chain>,
     pub(crate) collections: Vec<Collection>,
 }
 
-/// A chain and its rules.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Chain {
     pub(crate) name: String,
-    /// Each rule's expressions.
+    /// The encoded expressions of each rule.
     pub(crate) rules: Vec<Writer>,
 }
 
-/// A set or a map that the base rules do not declare.
+/// A per-frontend set or map, as opposed to those that the base ruleset declares.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Collection {
     pub(crate) name: String,
@@ -54,27 +53,27 @@ pub(crate) struct Collection {
 
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum Shape {
-    /// Slot to the backend's chain; never changes.
+    /// A constant verdict map from slot number to backend chain.
     Chains { slots: Vec<String> },
-    /// Clients; the kernel writes it, and forgets a client after that time.
+    /// A dynamic set of client addresses. The kernel adds clients and expires them after `timeout`.
     Clients { family: Family, timeout: Duration },
 }
 
 impl Affinity {
-    /// The chain that the frontend leads to.
+    /// Returns the name of the frontend's entry chain.
     pub(crate) fn lead(&self) -> &str {
         self.chains.last().map(|chain| chain.name.as_str()).expect("there is a chain of the whole")
     }
 }
 
 impl Parts {
-    /// Makes the parts of `frontend`. Backends of another family than its own are left out.
+    /// Computes the objects of `frontend`, ignoring backends of another address family.
     ///
-    /// `gateway` tells whether the network has a gateway of that family: only behind one can
-    /// sources be translated.
+    /// `gateway` is whether the network has a gateway in the frontend's family, which SNAT
+    /// requires.
     pub(crate) fn of(frontend: Frontend, pool: &Pool, seed: u32, gateway: bool) -> Self {
         let mut elements: BTreeSet<_> = counters(frontend).into();
-        // Those without weight have their old connections still.
+        // Includes backends with weight zero, which may still have open connections.
         for (_, backend) in own(frontend, pool) {
             let Target { ip, port } = target(frontend, backend);
             let element =
@@ -103,8 +102,8 @@ impl Parts {
     }
 }
 
-/// What counts the traffic of a frontend. The first is also what it is known by: what comes to
-/// it is looked for there.
+/// Returns a frontend's connection, request and reply counters. The connection counter is also the
+/// element that dispatches new connections to the frontend.
 pub(crate) fn counters(frontend: Frontend) -> [Element; 3] {
     let Frontend { ip, protocol, port } = frontend;
     let kinds = match port {
@@ -114,18 +113,20 @@ pub(crate) fn counters(frontend: Frontend) -> [Element; 3] {
     kinds.map(|kind| Element::new(kind, ip, protocol, port.unwrap_or_default()))
 }
 
-/// How a frontend that remembers clients chooses for new ones.
+/// Builder of the backend selection rules for a frontend with session affinity.
 struct Choice<'a> {
     frontend: Frontend,
     pool: &'a Pool,
-    /// At least one.
+    /// The backend of each slot. Never empty.
     slots: Vec<Target>,
     seed: u32,
 }
 
 impl Choice<'_> {
-    /// A set of clients for each backend, and a chain that puts them there. (A map from client to
-    /// backend would be one look-up instead of one a backend; nft 1.0 could not print the rules.)
+    /// Builds one client set per backend, and a chain that adds clients to the set.
+    ///
+    /// A single client-to-backend map would need only one lookup, but nft 1.0 cannot list such
+    /// rules.
     fn remembering(&self, timeout: Duration) -> Affinity {
         let (family, client) = (self.family(), Register::ONE);
         let mut chains: BTreeMap<Target, Chain> = BTreeMap::new();
@@ -141,7 +142,7 @@ impl Choice<'_> {
             noting.source_address(family, client).remember(&clients, client);
             self.put(&mut noting, target);
             self.send(&mut noting);
-            // If there is no room for further clients.
+            // Fallback rule for when the client set is full.
             let mut passing = self.begun();
             self.put(&mut passing, target);
             self.send(&mut passing);
@@ -175,7 +176,7 @@ impl Choice<'_> {
         }
     }
 
-    /// A chain whose name says what is in it.
+    /// Builds a chain whose name contains a digest of its rules.
     fn chain(&self, prefix: &str, rules: Vec<Expressions>) -> Chain {
         let rules: Vec<Writer> = rules.into_iter().map(|rule| rule.0).collect();
         let of = format!("{FORMAT} {}", self.frontend);
@@ -190,7 +191,7 @@ impl Choice<'_> {
         rule
     }
 
-    /// Leaves the number of a slot in the first register.
+    /// Appends expressions that store a slot number in register 1.
     fn draw<'a>(&self, rule: &'a mut Expressions) -> &'a mut Expressions {
         let modulus = self.slots.len() as u32;
         match self.pool.spread {
@@ -204,7 +205,7 @@ impl Choice<'_> {
         }
     }
 
-    /// Leaves `target` where [`send`](Self::send) looks for it.
+    /// Loads `target` into the registers that [`send`](Self::send) reads.
     fn put(&self, rule: &mut Expressions, Target { ip, port }: Target) {
         rule.value(Register::ONE, &octets(ip));
         if let Some(port) = port {
@@ -226,7 +227,7 @@ impl Choice<'_> {
     }
 }
 
-/// Bytes.
+/// Returns the length of an IP address in bytes.
 pub(crate) fn address_length(family: Family) -> u32 {
     match family {
         Family::V4 => 4,
@@ -244,5 +245,5 @@ fn digest<'a>(parts: impl Iterator<Item = &'a [u8]>) -> String {
     format!("{:016x}", u64::from_be_bytes([a, b, c, d, e, f, g, h]))
 }
 
-/// Distinguishes chains of this form from those of another release.
+/// Version of the chain layout. It is hashed into chain names to tell releases apart.
 const FORMAT: u32 = 2;

@@ -1,4 +1,4 @@
-//! What all frontends of a network have in the kernel together, and what differs from what is there.
+//! Tracks the nftables objects of all frontends on a network, and diffs them against the kernel.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,15 +18,17 @@ use super::{
 };
 use crate::sys::nft::{Ruleset, Table};
 
-/// The parts of each frontend, and how many of them have what they share. Their tables are made
-/// when they are wanted: of 10,000 services they would take more than all the rest.
+/// The objects of each frontend, with reference counts for shared objects.
+///
+/// Slot tables are recomputed on demand, because with 10,000 services they would dominate memory
+/// use.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Installed {
     frontends: BTreeMap<Frontend, (Arc<Pool>, Parts)>,
     elements: BTreeMap<Element, u32>,
     collections: BTreeMap<String, u32>,
     chains: BTreeMap<String, u32>,
-    /// Nobody's any more, but connections that were made before may need them.
+    /// Elements that no frontend references, kept because existing connections may need them.
     pub(crate) lingering: BTreeSet<Element>,
     gateways: BTreeSet<IpAddr>,
     seed: u32,
@@ -37,9 +39,9 @@ impl Installed {
         Self { seed, ..Self::default() }
     }
 
-    /// Goes over to `desired`, and tells what changes by it.
+    /// Updates the tracked state to `desired` and returns the kernel changes that this requires.
     pub(crate) fn follow(&mut self, desired: &NetworkBalance) -> Change {
-        // Whether sources are translated depends on them.
+        // SNAT elements depend on the gateways, so a gateway change rebuilds every frontend.
         let anew = self.gateways != desired.gateways;
         self.gateways.clone_from(&desired.gateways);
         let mut counts = Counts::default();
@@ -83,8 +85,10 @@ impl Installed {
         change
     }
 
-    /// The frontends that are none of `desired`, and those that are not as they are there; `anew`:
-    /// all of it. Goes through both at once, because there may be ten thousands.
+    /// Returns the removed frontends and the new or changed frontends. With `anew`, every frontend
+    /// counts as changed.
+    ///
+    /// Merges both sorted maps in one pass, because there may be tens of thousands of frontends.
     fn differing<'a>(
         &self,
         desired: &'a NetworkBalance,
@@ -107,12 +111,12 @@ impl Installed {
         (gone, changed)
     }
 
-    /// Brings the counts of shared things up to date.
+    /// Applies reference count deltas, and records objects to create or delete in `change`.
     fn settle(&mut self, counts: Counts, change: &mut Change) {
         let Counts { elements, chains, rules, collections, shapes } = counts;
         for (element, delta) in elements {
             match recount(&mut self.elements, &element, delta) {
-                // It is in the kernel still if it lingers.
+                // A lingering element is still in the kernel and must not be added again.
                 (0, 1..) if !self.lingering.remove(&element) => {
                     change.new_elements.push((element, None));
                 }
@@ -139,10 +143,10 @@ impl Installed {
         }
     }
 
-    /// Lists what differs in the kernel; `None` if the base rules or their sets do, which have to be
-    /// loaded first.
+    /// Returns the changes that bring `actual` to the tracked state, or `None` if the base ruleset
+    /// differs and must be loaded first.
     ///
-    /// What old connections may need is found among what is there, and stays.
+    /// Unreferenced elements that existing connections may need are kept as lingering.
     pub(crate) fn compare(&mut self, actual: &Actual, base: &Ruleset) -> Option<Change> {
         if !has_base(actual, base) {
             return None;
@@ -188,7 +192,7 @@ impl Installed {
                 (None, false) if element.set.lingers() => {
                     self.lingering.insert(element.clone());
                 }
-                // Endpoints are added by the kernel, and removed with care.
+                // The kernel adds client MACs itself, and they expire by timeout.
                 (None, false) if element.set.kind == Kind::Clients => {}
                 _ => change.gone_elements.push(element.clone()),
             }
@@ -213,7 +217,7 @@ impl Installed {
         Some(change)
     }
 
-    /// Takes what lingers and is not among `used`: nothing needs it any more.
+    /// Returns a change that deletes the lingering elements that are not in `used`.
     pub(crate) fn let_go(&mut self, used: &BTreeSet<Element>) -> Change {
         let gone: Vec<_> = self.lingering.difference(used).cloned().collect();
         self.lingering.retain(|element| used.contains(element));
@@ -221,8 +225,8 @@ impl Installed {
     }
 }
 
-/// The endpoints of this host that the kernel lacks: it shall know them at once, not only when they
-/// send.
+/// Returns the local endpoint MACs that are missing from the `clients` set. Adding them up front
+/// avoids waiting for each endpoint's first packet.
 pub(crate) fn endpoints(
     macs: &BTreeSet<MacAddr>,
     actual: &Actual,
@@ -237,7 +241,7 @@ fn has_base(actual: &Actual, base: &Ruleset) -> bool {
         && Set::all().all(|set| actual.sets.contains(&set))
 }
 
-/// Changes a count; tells what it was and what it is.
+/// Adds `delta` to a reference count and returns the old and new values.
 fn recount<K: Clone + Ord>(counts: &mut BTreeMap<K, u32>, key: &K, delta: i32) -> (u32, u32) {
     let held = counts.get(key).copied().unwrap_or_default();
     let count = held.saturating_add_signed(delta);
@@ -248,7 +252,7 @@ fn recount<K: Clone + Ord>(counts: &mut BTreeMap<K, u32>, key: &K, delta: i32) -
     (held, count)
 }
 
-/// By how much the use of shared things changes.
+/// Reference count deltas for shared objects.
 #[derive(Debug, Default)]
 struct Counts {
     elements: BTreeMap<Element, i32>,
@@ -328,7 +332,7 @@ mod tests {
         })
     }
 
-    /// A kernel that obeys: every change must be one that it can make.
+    /// A fake kernel that panics on any change that the real kernel would reject.
     #[derive(Clone, Debug)]
     struct Fake(Actual);
 
@@ -390,13 +394,13 @@ mod tests {
             for balance in &steps {
                 let change = installed.follow(balance);
                 kernel.apply(&change);
-                // A successor that knows nothing finds nothing to do, whatever lingers.
+                // A restarted agent finds nothing to change, even with lingering elements.
                 let mut successor = Installed::new(1);
                 let whole = successor.follow(balance);
                 let change = successor.compare(&kernel.0, &base).unwrap();
                 prop_assert!(change.is_empty(), "{change:?}");
                 prop_assert_eq!(&successor.lingering, &installed.lingering);
-                // And where there is nothing, all of it is made.
+                // Its initial change creates everything in an empty kernel.
                 let mut empty = Fake::with(&base);
                 empty.apply(&whole);
                 prop_assert!(successor.compare(&empty.0, &base).unwrap().is_empty());

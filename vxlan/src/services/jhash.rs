@@ -1,6 +1,6 @@
-//! The hash by which nftables draws numbers (`include/linux/jhash.h`; Bob Jenkins, lookup3).
+//! The Jenkins hash (lookup3) that nftables uses, as in `include/linux/jhash.h`.
 
-/// What `jhash … mod modulus seed seed` makes of `key`.
+/// Returns the result of the nftables expression `jhash … mod modulus seed seed` for `key`.
 pub(crate) fn jhash(key: &[u8], modulus: u32, seed: u32) -> u32 {
     let scaled = u64::from(hash(key, seed)) * u64::from(modulus);
     (scaled >> 32) as u32
@@ -18,7 +18,7 @@ fn hash(mut key: &[u8], seed: u32) -> u32 {
     if key.is_empty() {
         return c;
     }
-    // Byte by byte in the kernel: the order is the same on all processors.
+    // The kernel reads the tail byte by byte, so it is little-endian on every architecture.
     let mut last = [0; 12];
     last[..key.len()].copy_from_slice(key);
     let word = |at: usize| u32::from_le_bytes(last[at..at + 4].try_into().expect("four"));

@@ -1,4 +1,4 @@
-//! The tables of services in one namespace: what is there, and how it is changed.
+//! Reads and updates the service tables of one namespace over netlink.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,55 +23,56 @@ use crate::sys::{
     reconcile::KernelError,
 };
 
-/// What of our tables is in a namespace.
+/// The contents of the service tables, as read from the kernel.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Actual {
-    /// Every chain's rules, by their labels; a rule that has none is somebody else's.
+    /// The rule labels of each chain. A rule without a label was not added by weft.
     pub(crate) chains: ChainLabels,
-    /// Sets and maps that are not declared by the base rules.
+    /// Sets and maps that the base ruleset does not declare.
     pub(crate) collections: BTreeSet<(Table, String)>,
     pub(crate) sets: BTreeSet<Set>,
-    /// With the chains that they lead to. Of tables, only what is nobody's slot.
+    /// Set elements, with the target chain for verdict maps. Slot maps contribute only elements
+    /// that are not valid slots.
     pub(crate) elements: BTreeMap<Element, Option<String>>,
     pub(crate) slots: BTreeMap<Frontend, Slots>,
 }
 
-/// Changes, in the order in which they are made.
+/// Changes to the service tables, with fields in the order in which they are applied.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Change {
     pub(crate) new_collections: Vec<Collection>,
     pub(crate) new_chains: Vec<Chain>,
-    /// Those whose rules somebody has changed.
+    /// Chains to refill because another program modified their rules.
     pub(crate) mended_chains: Vec<Chain>,
     pub(crate) gone_elements: Vec<Element>,
-    /// With the chains that they lead to.
+    /// Elements to add, with the target chain for verdict maps.
     pub(crate) new_elements: Vec<(Element, Option<String>)>,
     pub(crate) slot_diffs: Vec<SlotDiff>,
     pub(crate) gone_chains: Vec<(Table, String)>,
     pub(crate) gone_collections: Vec<(Table, String)>,
-    /// What all of that does away with.
+    /// The frontends that this change removes.
     pub(crate) gone_frontends: Vec<Frontend>,
 }
 
-/// What a frontend's traffic has come to.
+/// The packet and byte counter of a set element.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Tally {
     pub(crate) packets: u64,
     pub(crate) bytes: u64,
 }
 
-/// An element as the kernel tells of it.
+/// A set element as dumped by the kernel.
 struct Found {
     key: Vec<u8>,
     chain: Option<String>,
     tally: Tally,
 }
 
-/// The tables of services, as long as somebody works on them.
+/// A short-lived handle for reading and updating the service tables.
 #[derive(Debug)]
 pub(crate) struct Kernel<'a> {
     pub(crate) nft: &'a mut Nft,
-    /// By which the slots of frontends are parted.
+    /// The hash seed that assigns each frontend to a slot map shard.
     pub(crate) seed: u32,
 }
 
@@ -82,24 +83,25 @@ impl Change {
 }
 
 impl Kernel<'_> {
-    /// Makes or mends what does not depend on services.
+    /// Creates or repairs the base ruleset.
     pub(crate) fn install(&mut self, base: &Ruleset) -> Result<(), KernelError> {
-        // nft 1.0 cannot make a rule for a map of slots that is there already, so that table may have to
-        // go. The bridge's stays: without its sets answers are not translated, and clients reset them.
+        // nft 1.0 cannot add a rule for an existing slot map, so the inet table may have to be
+        // recreated. The bridge table is kept: without its sets, replies would skip reverse NAT and
+        // clients would reset their connections.
         let attempts = [String::new(), nft::removal(&[INET].into())];
         if attempts.into_iter().any(|first| self.nft.load(&(first + &base.script())).is_ok()) {
             return Ok(());
         }
-        // What is there cannot become ours by additions: a set or a hook of another kind.
+        // An existing set or hook has an incompatible type, so start from scratch.
         self.reinstall(base)
     }
 
-    /// As [`install`](Self::install), but nothing stays of what is there.
+    /// Deletes both service tables and loads the base ruleset.
     pub(crate) fn reinstall(&mut self, base: &Ruleset) -> Result<(), KernelError> {
         self.nft.load(&(nft::removal(&TABLES.into()) + &base.script()))
     }
 
-    /// Removes all of ours that is there.
+    /// Deletes the service tables, if they exist.
     pub(crate) fn clear(&mut self) -> Result<(), KernelError> {
         let present = self.nft.present(&TABLES.into())?;
         match present.is_empty() {
@@ -151,7 +153,8 @@ impl Kernel<'_> {
     }
 
     fn read_slots(&mut self, set: Set, actual: &mut Actual) -> Result<(), KernelError> {
-        // There may be a million: nothing is kept but what is in them.
+        // There may be a million slots, so parse them while dumping instead of keeping the
+        // messages.
         let seed = self.seed;
         type Read = (BTreeMap<Frontend, Slots>, Vec<Vec<u8>>);
         let gather = |(slots, strange): &mut Read, body: &[u8]| {
@@ -175,18 +178,18 @@ impl Kernel<'_> {
         Ok(())
     }
 
-    /// What the elements of a set have counted.
+    /// Reads the counter of each element of `set`.
     pub(crate) fn tallies(&mut self, set: Set) -> Result<BTreeMap<Vec<u8>, Tally>, KernelError> {
         let elements = self.read_elements(set)?;
         Ok(elements.into_iter().map(|found| (found.key, found.tally)).collect())
     }
 
-    /// Makes `change` one transaction, unless it is a very large one: then the tables of some
-    /// frontends come in one, and those of others in the next.
+    /// Applies `change` in one transaction. A very large change is split into several, but never
+    /// within one frontend's slot table.
     pub(crate) fn apply(&mut self, change: &Change) -> Result<(), KernelError> {
         let mut batch = Batch::default();
-        // What leads to chains needs them; what is in constant maps comes before the rules that
-        // use it.
+        // Create chains before the maps that point to them, and fill constant maps before adding
+        // the rules that use them.
         batch.requests.extend(change.new_collections.iter().map(make_collection));
         batch.requests.extend(change.new_chains.iter().map(make_chain));
         batch.requests.extend(change.new_collections.iter().flat_map(fill_collection));
@@ -195,7 +198,8 @@ impl Kernel<'_> {
         let chains = change.new_chains.iter().chain(&change.mended_chains);
         batch.requests.extend(chains.flat_map(fill_chain));
 
-        // A frontend is found as soon as it counts: its table is there by then.
+        // A frontend receives traffic as soon as its connection counter exists, so add its slots
+        // first.
         let (mut heads, other): (BTreeMap<_, _>, BTreeMap<_, _>) =
             edits(change).into_iter().partition(|((set, _), edit)| set.is_head() && !edit.gone);
         self.edit(&mut batch, other)?;
@@ -207,7 +211,7 @@ impl Kernel<'_> {
         }
         self.edit(&mut batch, heads)?;
 
-        // In the opposite order.
+        // Delete in reverse dependency order.
         let gone = || change.gone_chains.iter();
         batch.requests.extend(gone().map(|(table, name)| empty_chain(*table, name)));
         let collections = change.gone_collections.iter();
@@ -216,7 +220,7 @@ impl Kernel<'_> {
         self.commit(&mut batch)
     }
 
-    /// Replaces slots, those of a frontend together.
+    /// Queues slot replacements, keeping each frontend's changes in one transaction.
     fn replace_slots(
         &mut self,
         batch: &mut Batch,
@@ -276,20 +280,20 @@ impl Kernel<'_> {
     }
 }
 
-/// The next transaction.
+/// The pending nftables transaction.
 #[derive(Default)]
 struct Batch {
     requests: Vec<Request>,
-    /// How many are made and deleted in it.
+    /// The number of elements that the transaction adds or deletes.
     elements: usize,
 }
 
 type Items<'a> = BTreeMap<Set, Vec<Item<'a>>>;
 
-/// A key of a set.
+/// A set and a key within it.
 type Place = (Set, Vec<u8>);
 
-/// What is done to one element.
+/// The deletion, addition or replacement of one set element.
 #[derive(Default)]
 struct Edit<'a> {
     gone: bool,
@@ -312,15 +316,15 @@ fn all_of(set: Set) -> Request {
     elements_of(set.table(), &set.to_string())
 }
 
-/// The label of rule number `index` of a chain whose name says what is in it.
+/// Returns the label of rule `index` in a chain whose name ends in its content digest.
 pub(crate) fn rule_label(chain: &str, index: usize) -> String {
     let digest = chain.rsplit('-').next().unwrap_or(chain);
     format!("weft {digest} {index}")
 }
 
-/// The counter of an element.
+/// Parses the counter of a set element.
 pub(crate) fn tally(element: &[u8]) -> Tally {
-    // One expression; or a list of them, from some kernel on.
+    // Older kernels send a single expression, newer kernels a list.
     let counter = nested(element, &[ELEMENT_EXPRESSION, 2])
         .or_else(|| nested(element, &[ELEMENT_EXPRESSIONS, LIST_ELEMENT, 2]));
     let count = |kind| counter.and_then(|data| attribute(data, kind)).and_then(nft::long);
@@ -328,9 +332,9 @@ pub(crate) fn tally(element: &[u8]) -> Tally {
 }
 
 const TABLES: [Table; 2] = [INET, BRIDGE];
-/// How many elements are changed in one transaction. For each of them the kernel keeps a message of
-/// 4 KiB until the transaction is done, for whoever listens.
+/// Maximum number of elements changed per transaction. The kernel holds a 4 KiB notification for
+/// each element until the transaction ends.
 const AT_ONCE: usize = 16_384;
-/// Of how many frontends tables are changed in one transaction at least: the largest has 65,521
-/// slots.
+/// Number of frontends whose slot tables are always changed in the same transaction. The largest
+/// table has 65,521 slots.
 const TABLES_EACH: usize = 16;

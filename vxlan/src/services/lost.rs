@@ -1,4 +1,4 @@
-//! Connections whose backend will not answer any more, by pure functions.
+//! Selects the TCP connections to reset because their backend is dead. Does no I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +15,7 @@ use crate::{
     tables::ingress::{RESET, ROUTER_BIT},
 };
 
-/// Who is on a network.
+/// The subnets of a network and the addresses in use on it.
 #[derive(Debug)]
 pub(crate) struct Members {
     subnets: Vec<IpNet>,
@@ -23,7 +23,7 @@ pub(crate) struct Members {
 }
 
 impl Members {
-    /// Those of `network`; none if there may be others that nobody has told of yet.
+    /// Returns the addresses of `network`, or `None` while its endpoint list may be incomplete.
     pub(crate) fn of(network: &OverlayNetwork) -> Option<Self> {
         let here = network.ports.values().flat_map(|port| &port.ips);
         let there = network.remotes.values().flat_map(|remote| &remote.ips);
@@ -34,40 +34,40 @@ impl Members {
         })
     }
 
-    /// Whether `ip` is an address of the network, and nobody's.
+    /// Returns whether `ip` is in one of the network's subnets but is not in use.
     fn lack(&self, ip: IpAddr) -> bool {
         self.subnets.iter().any(|subnet| subnet.contains(&ip)) && !self.ips.contains(&ip)
     }
 }
 
-/// The connections that wait for somebody who may never answer.
+/// Connections whose backend may be dead, tracked across conntrack polls.
 #[derive(Debug, Default)]
 pub(crate) struct Waiting(BTreeMap<Identity, Wait>);
 
-/// What was seen of one of them.
+/// The packet counts last recorded for a suspect connection.
 #[derive(Clone, Copy, Debug)]
 struct Wait {
     requests: u64,
     answers: u64,
-    /// Since when a request has had no answer.
+    /// When an unanswered client packet was first noticed.
     since: Option<Instant>,
 }
 
-/// What is to be done about connections.
+/// The result of checking connections for dead backends.
 #[derive(Debug, Eq, PartialEq)]
 pub(crate) struct Lost<'a> {
-    /// Those to be reset.
+    /// The connections to reset.
     pub(crate) reset: Vec<&'a Connection>,
-    /// Whether others have to be looked at again, before long.
+    /// Whether other suspect connections need another check soon.
     pub(crate) unsure: bool,
 }
 
 impl Waiting {
-    /// Picks the connections that are to be reset: those to backends that are gone for good, and those
-    /// to backends on `silent` hosts which have not answered for as long as that says.
+    /// Selects connections to removed backends, and connections to backends on unreachable hosts
+    /// that have gone unanswered for the timeout given in `silent`.
     ///
-    /// That nobody hears of a host is no proof: a connection that is answered stays, and so does one
-    /// that nobody uses.
+    /// An unreachable host alone does not prove that a backend is dead, so its idle connections and
+    /// those that still get replies are kept.
     pub(crate) fn pick<'a>(
         &mut self,
         connections: &'a [Connection],
@@ -104,8 +104,9 @@ impl Waiting {
     }
 }
 
-/// Whether it is an established one to a backend, and neither marked already nor another host's to
-/// mark: that one knows whom its client has asked.
+/// Returns whether a connection is established, translated and not yet marked for reset.
+/// Connections from another host's ingress router are excluded: that host did the DNAT and resets
+/// them.
 fn may_be_reset(connection: &Connection) -> bool {
     connection.protocol == Protocol::Tcp
         && connection.established
@@ -113,8 +114,8 @@ fn may_be_reset(connection: &Connection) -> bool {
         && connection.mark & (ROUTER_BIT | RESET) == 0
 }
 
-/// How long the address of a backend must have been nobody's: an endpoint that loses its port is
-/// connected again within less.
+/// How long a backend's address must be unused before its connections are reset. Reattaching an
+/// endpoint that lost its port takes less time.
 const GONE: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
@@ -136,7 +137,7 @@ mod tests {
         }
     }
 
-    /// Looks once a second, and tells after how many seconds the connection is to be reset.
+    /// Polls once per simulated second and returns the second at which the connection is reset.
     fn reset_after(
         silent: &[(&str, u64)],
         members: Option<&Members>,
@@ -170,7 +171,7 @@ mod tests {
     fn who_has_asked_a_silent_host_in_vain_is_reset_after_the_time_that_is_set() {
         let silent = [("10.1.0.7", 5)];
         assert_eq!(reset_after(&silent, None, |s| (10 + s.max(3), 9)), Some(9));
-        // Nobody uses it, or it is answered although nobody hears of the host.
+        // The connection is idle, or gets replies although the host is considered unreachable.
         assert_eq!(reset_after(&silent, None, |_| (10, 9)), None);
         assert_eq!(reset_after(&silent, None, |s| (10 + s, 9 + s)), None);
         assert_eq!(reset_after(&[("10.1.0.8", 5)], None, |s| (10 + s, 9)), None);

@@ -1,7 +1,7 @@
-//! Which backend a client gets: a table that every host fills alike.
+//! Maglev consistent hashing with weights (Eisenbud et al., NSDI 2016, §3.4).
 //!
-//! Maglev hashing (Eisenbud et al., NSDI 2016, §3.4) with weights. What a backend contributes is
-//! its id and its weight alone, so the order in which a host learnt of them does not matter.
+//! The lookup table depends only on the backends' ids and weights, so every host computes the same
+//! table regardless of the order in which it learnt of the backends.
 
 use std::{
     cmp::Reverse,
@@ -10,12 +10,14 @@ use std::{
 
 use weft_model::EndpointId;
 
-/// Fills a table with backends, each as often as its weight says; empty if nobody has a weight.
+/// Builds a lookup table in which each backend appears in proportion to its weight. The table is
+/// empty if all weights are zero.
 ///
-/// A connection whose hash is `h` goes to `table[h % table.len()]`. Shares are exact to about one
-/// slot. When one of several alike backends goes, its slots change hands, and few others: of all
-/// clients 0.50 move if there were 2 backends, 0.35 of 3, 0.29 of 4, 0.15 of 10, 0.07 of 30. Only
-/// at some numbers of backends, from 4 to 5 first, another size of table moves most of them.
+/// A connection with hash `h` goes to `table[h % table.len()]`. Shares are exact to about one slot.
+/// Removing one of several equal backends reassigns its slots and few others. The fraction of
+/// clients that move is 0.50 with 2 backends, 0.35 with 3, 0.29 with 4, 0.15 with 10 and 0.07 with
+/// 30. Most clients move only when the table size changes, which first happens between 4 and 5
+/// backends.
 pub fn maglev(weights: &BTreeMap<EndpointId, u16>, seed: u32) -> Vec<EndpointId> {
     let mut contenders: Vec<Contender> = weights
         .iter()
@@ -23,7 +25,8 @@ pub fn maglev(weights: &BTreeMap<EndpointId, u16>, seed: u32) -> Vec<EndpointId>
         .map(|(&id, &weight)| Contender::new(id, weight, seed))
         .collect();
     let size = table_size(contenders.iter().map(|contender| contender.weight));
-    // Sainte-Laguë: the next slot is for whom it makes the least too much.
+    // Sainte-Laguë apportionment: the next slot goes to the backend with the lowest share relative
+    // to its weight.
     let turn = |contender: &Contender| {
         Reverse(((2 * contender.taken + 1) << 20) / u64::from(contender.weight))
     };
@@ -44,15 +47,16 @@ pub fn maglev(weights: &BTreeMap<EndpointId, u16>, seed: u32) -> Vec<EndpointId>
     table.into_iter().map(|slot| slot.expect("every slot is filled")).collect()
 }
 
-/// The number of slots for backends of these weights, none of them zero: one for a single backend,
-/// otherwise one of few primes, because a table of another size is another table altogether.
+/// Returns the table size for backends with the given non-zero weights.
 ///
-/// The kernel keeps a slot in some 150 bytes. The smallest, 10 KiB, is what 10,000 services can
-/// afford: it is exact to 3 % for two to four backends.
+/// A single backend gets one slot. Otherwise the size is one of only a few primes, because changing
+/// the size remaps most clients. The kernel uses about 150 bytes per slot. The smallest prime gives
+/// a 10 KiB table, which is affordable for 10,000 services and exact to 3% for two to four
+/// backends.
 fn table_size(weights: impl Iterator<Item = u16> + Clone) -> usize {
     let total: u64 = weights.clone().map(u64::from).sum();
     let (count, least) = (weights.clone().count(), weights.min().unwrap_or(1).max(1));
-    // As many as there would be if all had the weight of the lightest.
+    // Size by the equivalent number of backends of the lowest weight.
     let [one, few, some, many, most, all] = SIZES.map(|size| size as usize);
     match (count, total.div_ceil(u64::from(least))) {
         (0, _) => 0,
@@ -65,18 +69,18 @@ fn table_size(weights: impl Iterator<Item = u16> + Clone) -> usize {
     }
 }
 
-/// The sizes that tables have.
+/// The possible lookup table sizes.
 pub(crate) const SIZES: [u32; 6] = [1, 61, 251, 1_021, 8_191, 65_521];
 
-/// A backend that takes slots in an order of its own.
+/// A backend and its position in its Maglev permutation of the slots.
 struct Contender {
     id: EndpointId,
     weight: u16,
-    /// How many slots it has.
+    /// The number of slots assigned to the backend so far.
     taken: u64,
     offset: u64,
     skip: u64,
-    /// How many slots of its order it has looked at.
+    /// The number of permutation entries consumed so far.
     tried: u64,
 }
 
@@ -88,11 +92,11 @@ impl Contender {
         Self { id, weight, taken: 0, offset, skip: mix(offset), tried: 0 }
     }
 
-    /// The next slot of its order that nobody has. There must be one.
+    /// Returns the next free slot in the backend's permutation. The table must not be full.
     fn next_free(&mut self, table: &[Option<EndpointId>]) -> usize {
         let size = table.len() as u64;
         let skip = match size {
-            // One slot has no order.
+            // Avoid a division by zero for a one-slot table.
             1 => 0,
             size => self.skip % (size - 1) + 1,
         };
@@ -106,7 +110,7 @@ impl Contender {
     }
 }
 
-/// The finaliser of splitmix64: every bit of the input moves every bit of the output.
+/// The splitmix64 finaliser: each input bit affects every output bit.
 fn mix(value: u64) -> u64 {
     let value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -183,7 +187,7 @@ mod tests {
                 let ids = ids(count, salt);
                 let before = maglev(&alike(&ids), 1);
                 let after = maglev(&alike(&ids[1..]), 1);
-                // Sizes may differ, as the kernel's remainders do: compare by hash.
+                // The tables may differ in size, so compare by hash, scaled as the kernel does.
                 let hashes = 0..10_000u64;
                 let differ = hashes.clone().filter(|hash| {
                     let scaled = |table: &[EndpointId]| {

@@ -1,4 +1,4 @@
-//! What is asked of nftables for services.
+//! Builds the nftables netlink requests for per-frontend chains, sets and maps.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ pub(crate) fn fill_chain(chain: &Chain) -> impl Iterator<Item = Request> {
         body.text(RULE_CHAIN, &chain.name);
         body.nest(RULE_EXPRESSIONS, |body| body.0.extend(&expressions.0));
         let label = rule_label(&chain.name, index);
-        // The form of comments in nft's user data.
+        // Encode the label as an nft comment in the rule's user data.
         let mut comment = vec![0, label.len() as u8 + 1];
         comment.extend(label.as_bytes());
         comment.push(0);
@@ -46,7 +46,7 @@ pub(crate) fn make_collection(Collection { name, shape }: &Collection) -> Reques
     let mut body = Writer::default();
     body.text(TABLE, INET.name);
     body.text(SET_NAME, name);
-    // The kernel wants one; it is of no use.
+    // The kernel requires a set id, although nothing refers to it.
     body.number(SET_ID, 1);
     let size = match shape {
         Shape::Chains { slots } => {
@@ -68,7 +68,7 @@ pub(crate) fn make_collection(Collection { name, shape }: &Collection) -> Reques
     request(NEW_SET, Some(INET), body).with(NLM_F_CREATE)
 }
 
-/// Fills what never changes.
+/// Returns the requests that fill a constant map. Dynamic sets need none.
 pub(crate) fn fill_collection(Collection { name, shape }: &Collection) -> Vec<Request> {
     let slots: Vec<Item<'_>> = match shape {
         Shape::Chains { slots } => {

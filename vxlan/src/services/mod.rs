@@ -1,8 +1,11 @@
-//! The services of one network: which backend a connection to a virtual address, or to the network's
-//! end of the uplink, gets. All translation is the kernel's.
+//! The service load balancer of one network, implemented as nftables DNAT.
 //!
-//! What is the same whatever services there are is text that `nft` loads ([`base`]); what comes and
-//! goes with them is written over netlink, and costs what it changes.
+//! The reconciler passes in the network's desired frontends and backends. This module computes the
+//! difference from the kernel, applies it, and cleans up conntrack entries. A frontend is a virtual
+//! IP or the network's end of the uplink.
+//!
+//! The static rules are text loaded by `nft` ([`base`]). Per-service elements and chains are
+//! written over netlink, so the cost of an update is proportional to its size.
 
 mod base;
 pub(crate) mod conntrack;
@@ -41,42 +44,42 @@ use crate::sys::{
     reconcile::KernelError,
 };
 
-/// The name of the tables of services.
+/// The name of the inet and bridge tables that implement services.
 pub(crate) const SERVICES_TABLE: &str = "weft-services";
 const INET: Table = Table::inet(SERVICES_TABLE);
 const BRIDGE: Table = Table::bridge(SERVICES_TABLE);
 
-/// What is known of a network's services in the kernel.
+/// The load balancer state of one network.
 #[derive(Debug)]
 pub(crate) struct Services {
-    /// The cluster's, the same on all hosts: they choose alike.
+    /// The cluster-wide hash seed, so that all hosts choose the same backend.
     seed: u32,
     installed: Installed,
-    /// What is in the kernel, unless somebody else has changed it.
+    /// The last applied configuration. Other programs may have changed the kernel since.
     known: Option<Arc<NetworkBalance>>,
-    /// How many transactions others had made in the namespace when it was read.
+    /// The count of other programs' nftables transactions when the tables were last read.
     foreign: Option<u32>,
-    /// Frontends that have gone, whose connections have not been looked at since.
+    /// Removed frontends whose conntrack entries have not been swept yet.
     gone: BTreeSet<Frontend>,
-    /// TCP connections that nobody had answered when they were looked at, and since when. One whose
-    /// answer is on its way must not be forgotten: its client would be led to another backend.
+    /// Stale, unreplied TCP entries and when each was first seen. Deletion is delayed because a
+    /// reply may be in flight, and the client would then be sent to another backend.
     unanswered: BTreeMap<Identity, Instant>,
-    /// TCP connections that may never be answered again.
+    /// Established TCP connections whose backend may be dead.
     waiting: Waiting,
 }
 
-/// What a pass came to.
+/// The result of a reconcile or conntrack sweep.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Outcome {
-    /// Transactions.
+    /// The number of nftables transactions applied.
     pub(crate) applied: u64,
-    /// Whether the counters of all frontends begin at zero.
+    /// Whether all frontend counters restarted from zero.
     pub(crate) counts_anew: bool,
-    /// Connections that the kernel was told to forget.
+    /// The number of conntrack entries deleted.
     pub(crate) forgotten: u64,
-    /// Connections of which both ends are told that there is none any more.
+    /// The number of TCP connections marked for reset.
     pub(crate) reset: u64,
-    /// When connections have to be looked at again, if before long.
+    /// The delay until the next conntrack sweep, if one is needed soon.
     pub(crate) again: Option<Duration>,
 }
 
@@ -93,18 +96,18 @@ impl Services {
         }
     }
 
-    /// Whether `balance` is what the kernel has, as far as is known without asking it.
+    /// Returns whether `balance` is the last applied configuration. Does not read the kernel.
     pub(crate) fn has(&self, balance: &Arc<NetworkBalance>) -> bool {
         self.known.as_ref().is_some_and(|known| Arc::ptr_eq(known, balance) || known == balance)
     }
 
-    /// Whether nobody else has changed anything in the namespace since it was last read.
+    /// Returns whether no other program has changed the namespace's nftables since the last read.
     pub(crate) fn is_untouched(&self, nft: &mut Nft) -> bool {
         self.foreign.is_some() && nft.foreign_transactions().ok() == self.foreign
     }
 
-    /// Brings the kernel from what is known to be in it to `desired`; `thorough`: from whatever is
-    /// in it. `macs` are those of this host's endpoints.
+    /// Applies `desired` incrementally. With `thorough`, reads the kernel first and repairs any
+    /// drift. `macs` are the MAC addresses of the local endpoints.
     pub(crate) fn reconcile(
         &mut self,
         nft: &mut Nft,
@@ -164,7 +167,7 @@ impl Services {
                     return Ok(outcome);
                 }
                 Err(error) if attempt >= ATTEMPTS => return Err(error),
-                // Somebody may have changed the tables in between.
+                // Another program may have changed the tables since they were read.
                 Err(error) => {
                     tracing::debug!(%error, "failed to mend the tables of services");
                     if attempt > 0 {
@@ -176,9 +179,9 @@ impl Services {
         unreachable!("attempts are counted until they fail")
     }
 
-    /// Has the kernel forget connections that keep their clients from a backend, and what only
-    /// connections that have ended had needed; and end those that nobody will answer any more.
-    /// `members` are those of the network, if they are known.
+    /// Deletes stale conntrack entries, resets connections to dead backends, and removes lingering
+    /// set elements that no connection needs. `members` is the network's address list, if it is
+    /// complete.
     pub(crate) fn sweep(
         &mut self,
         nft: &mut Nft,
@@ -197,7 +200,7 @@ impl Services {
         let mut certain = Vec::new();
         for connection in stale {
             let since = known.get(&connection.identity).copied().unwrap_or(now);
-            // Nobody has heard the host of that backend for longer than that.
+            // The backend's host has already been unreachable for longer than the reply timeout.
             let is_silent = balance.silent.contains_key(&connection.from.ip());
             if connection.protocol == Protocol::Udp || is_silent || now - since >= SILENCE {
                 certain.push(connection);
@@ -229,7 +232,7 @@ impl Services {
         Ok(outcome)
     }
 
-    /// What the frontends' traffic has come to since they are there.
+    /// Reads each frontend's traffic counters, which start when the frontend is installed.
     pub(crate) fn counters(
         &self,
         nft: &mut Nft,
@@ -259,7 +262,7 @@ impl Services {
         Ok(balance.frontends.keys().map(|frontend| (*frontend, counters(frontend))).collect())
     }
 
-    /// The established connections, by frontend and backend.
+    /// Counts established connections by frontend and backend.
     pub(crate) fn connections(
         &self,
         nft: &mut Nft,
@@ -269,7 +272,7 @@ impl Services {
         Ok(conntrack::counts(&connections, &balance))
     }
 
-    /// Removes all that is ours.
+    /// Deletes the service tables and the UDP conntrack entries of their frontends.
     pub(crate) fn clear(&mut self, nft: &mut Nft) -> Result<(), KernelError> {
         if let Some(known) = self.known.take() {
             self.gone.extend(known.frontends.keys());
@@ -279,8 +282,7 @@ impl Services {
         self.forget_gone(nft)
     }
 
-    /// Has the kernel forget the connections of UDP to frontends that have gone, where there are no
-    /// others.
+    /// Deletes the UDP conntrack entries of removed frontends. Assumes that no frontends remain.
     fn forget_gone(&mut self, nft: &mut Nft) -> Result<(), KernelError> {
         if self.gone.iter().any(|frontend| frontend.protocol == Protocol::Udp) {
             let connections = conntrack::read(&mut nft.socket)?;
@@ -296,8 +298,8 @@ impl Services {
 }
 
 const ATTEMPTS: u32 = 3;
-/// How long an answer may take before it counts as none; less than the second after which a client
-/// sends again (RFC 6298 §2.1).
+/// How long to wait for a reply before deleting a stale TCP entry. Shorter than the client's
+/// initial SYN retransmission timeout of one second (RFC 6298 §2.1).
 const SILENCE: Duration = Duration::from_millis(400);
-/// How often connections are looked at that wait for a silent host.
+/// Interval between checks of connections to unreachable hosts.
 const LOOK: Duration = Duration::from_secs(1);

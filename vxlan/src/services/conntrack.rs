@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn who_sends_to_a_port_since_before_it_was_published_is_led_anew() {
+    fn udp_flow_predating_publication_is_misdirected() {
         let port = |ip: Option<&str>, port| HostPort {
             ip: ip.map(|ip| ip.parse().unwrap()),
             family: Family::V4,
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_to_a_frontend_that_has_gone_is_left_over_unless_another_takes_its_place() {
+    fn removed_frontend_leaves_orphaned_udp_flows() {
         let frontend =
             |port| Frontend { ip: [10, 1, 0, 200].into(), protocol: Protocol::Udp, port };
         let pool = Arc::new(Pool {
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_been_answered_since_is_not_forgotten() {
+    fn delete_spares_replied_tcp_entries() {
         let test = || {
             unshare(CloneFlags::CLONE_NEWNET).expect("run the tests as root");
             let rules = "ip link set lo up && nft 'add table inet t; \
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_a_refused_request_has_its_own_answers() {
+    fn failed_batch_does_not_affect_next_request() {
         let test = || {
             unshare(CloneFlags::CLONE_NEWNET).expect("run the tests as root");
             let mut netfilter = Netfilter::open(&Namespace::current().unwrap()).unwrap();

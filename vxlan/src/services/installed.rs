@@ -386,7 +386,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn following_step_by_step_ends_where_starting_anew_does(
+        fn incremental_updates_match_fresh_install(
             steps in proptest::collection::vec(any_balance(), 1..5),
         ) {
             let base = rules(steps[0].gateway_mac, &BTreeSet::new(), 1);
@@ -413,7 +413,7 @@ mod tests {
         }
 
         #[test]
-        fn whatever_is_there_one_change_makes_it_right(
+        fn one_change_converges_from_any_state(
             before in any_balance(),
             after in any_balance(),
         ) {
@@ -428,7 +428,7 @@ mod tests {
         }
 
         #[test]
-        fn what_somebody_has_done_to_a_table_is_undone(
+        fn tampered_slot_is_repaired(
             balance in any_balance(),
             number: prop::sample::Index,
             slot in 0..3u32,

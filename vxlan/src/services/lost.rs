@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_asked_a_silent_host_in_vain_is_reset_after_the_time_that_is_set() {
+    fn unanswered_connection_resets_after_timeout() {
         let silent = [("10.1.0.7", 5)];
         assert_eq!(reset_after(&silent, None, |s| (10 + s.max(3), 9)), Some(9));
         // The connection is idle, or gets replies although the host is considered unreachable.
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_to_an_address_that_nobody_has_any_more_are_reset_at_once() {
+    fn removed_backend_resets_connections() {
         let (with, without) = (members(&["10.1.0.7"]), members(&["10.1.0.8"]));
         assert_eq!(reset_after(&[], without.as_ref(), |_| (10, 9)), Some(1));
         assert_eq!(reset_after(&[], with.as_ref(), |_| (10, 9)), None);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_by_another_hosts_router_is_that_hosts_to_reset() {
+    fn remote_ingress_connections_are_not_reset() {
         let members = members(&[]).unwrap();
         for (mark, counts) in [(0, true), (2, true), (0x8000_0000, true), (0x4000_0123, false)] {
             let connections = [Connection { mark, ..to("10.1.0.7", 1, 1) }];

@@ -148,7 +148,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_backend_gets_its_share_to_about_a_slot(
+        fn shares_follow_weights(
             weights in proptest::collection::vec(0..5u16, 1..40),
             salt: u64,
             seed: u32,
@@ -170,7 +170,7 @@ mod tests {
         }
 
         #[test]
-        fn another_seed_is_another_table_and_the_same_seed_the_same(salt: u64, seed: u32) {
+        fn table_is_determined_by_seed(salt: u64, seed: u32) {
             let weights = alike(&ids(7, salt));
             prop_assert_eq!(maglev(&weights, seed), maglev(&weights.clone(), seed));
             prop_assert_ne!(maglev(&weights, seed), maglev(&weights, !seed));
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn one_backend_of_n_takes_little_more_than_its_own_slots_with_it() {
+    fn removing_backend_moves_few_clients() {
         for (count, bound) in
             [(2, 0.51), (3, 0.40), (4, 0.33), (6, 0.22), (10, 0.19), (30, 0.08), (100, 0.035)]
         {
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_backend_needs_no_table_and_none_has_none() {
+    fn trivial_pools_have_trivial_tables() {
         let ids = ids(2, 0);
         assert_eq!(maglev(&alike(&ids[..1]), 1), ids[..1]);
         assert_eq!(maglev(&[(ids[0], 0), (ids[1], 3)].into(), 1), ids[1..]);

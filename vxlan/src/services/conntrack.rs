@@ -341,15 +341,33 @@ mod tests {
 
         assert!(
             misdirected("192.0.2.1:53", "192.0.2.1:53"),
-            "it began before the port was published"
+            "the flow started before the port was published"
         );
-        assert!(misdirected("192.0.2.1:53", "169.254.192.3:7"), "the port led elsewhere then");
-        assert!(!misdirected("192.0.2.1:53", "169.254.192.1:100"), "as it should be");
-        assert!(!misdirected("8.8.8.8:53", "8.8.8.8:53"), "not to this host");
-        assert!(!misdirected("192.0.2.1:514", "192.0.2.1:514"), "not at that address");
-        assert!(misdirected("203.0.113.5:514", "203.0.113.5:514"), "at that address");
-        assert!(misdirected("192.0.2.1:161", "169.254.192.3:300"), "the port has been withdrawn");
-        assert!(!misdirected("192.0.2.1:161", "192.0.2.1:161"), "the host's own");
+        assert!(
+            misdirected("192.0.2.1:53", "169.254.192.3:7"),
+            "the flow goes to the port's previous target"
+        );
+        assert!(
+            !misdirected("192.0.2.1:53", "169.254.192.1:100"),
+            "the flow goes to the current target"
+        );
+        assert!(!misdirected("8.8.8.8:53", "8.8.8.8:53"), "the flow is not addressed to this host");
+        assert!(
+            !misdirected("192.0.2.1:514", "192.0.2.1:514"),
+            "the port is published on another host address"
+        );
+        assert!(
+            misdirected("203.0.113.5:514", "203.0.113.5:514"),
+            "the port is published on this host address"
+        );
+        assert!(
+            misdirected("192.0.2.1:161", "169.254.192.3:300"),
+            "the port is no longer published"
+        );
+        assert!(
+            !misdirected("192.0.2.1:161", "192.0.2.1:161"),
+            "the flow goes to a socket on the host"
+        );
         let tcp = Connection { protocol: Protocol::Tcp, ..udp("192.0.2.1:53", "192.0.2.1:53") };
         assert!(!is_misdirected(&tcp, &ports, &gone, is_local));
     }

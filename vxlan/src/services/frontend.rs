@@ -62,7 +62,10 @@ pub(crate) enum Shape {
 impl Affinity {
     /// Returns the name of the frontend's entry chain.
     pub(crate) fn lead(&self) -> &str {
-        self.chains.last().map(|chain| chain.name.as_str()).expect("there is a chain of the whole")
+        self.chains
+            .last()
+            .map(|chain| chain.name.as_str())
+            .expect("an affinity always has an entry chain")
     }
 }
 

@@ -37,7 +37,7 @@ pub fn maglev(weights: &BTreeMap<EndpointId, u16>, seed: u32) -> Vec<EndpointId>
         .collect();
     let mut table: Vec<Option<EndpointId>> = vec![None; size];
     for _ in 0..size {
-        let (_, index) = turns.pop().expect("a size is for contenders");
+        let (_, index) = turns.pop().expect("a non-empty table has backends");
         let contender = &mut contenders[index.0];
         let slot = contender.next_free(&table);
         table[slot] = Some(contender.id);
@@ -87,7 +87,9 @@ struct Contender {
 impl Contender {
     fn new(id: EndpointId, weight: u16, seed: u32) -> Self {
         let (high, low) = id.as_bytes().split_at(8);
-        let half = |bytes: &[u8]| u64::from_be_bytes(bytes.try_into().expect("eight bytes"));
+        let half = |bytes: &[u8]| {
+            u64::from_be_bytes(bytes.try_into().expect("half an endpoint id is eight bytes"))
+        };
         let offset = mix(half(high) ^ mix(half(low) ^ u64::from(seed)));
         Self { id, weight, taken: 0, offset, skip: mix(offset), tried: 0 }
     }

@@ -127,7 +127,7 @@ impl Services {
                 self.known = Some(Arc::clone(desired));
                 return Ok(Outcome { applied, ..Outcome::default() });
             }
-            tracing::debug!("what is known of the tables of services is not so; reading them");
+            tracing::debug!("incremental update of service tables failed; rereading them");
         }
         let outcome = self.compare(nft, desired, macs)?;
         self.known = Some(Arc::clone(desired));
@@ -169,14 +169,14 @@ impl Services {
                 Err(error) if attempt >= ATTEMPTS => return Err(error),
                 // Another program may have changed the tables since they were read.
                 Err(error) => {
-                    tracing::debug!(%error, "failed to mend the tables of services");
+                    tracing::debug!(%error, "failed to repair service tables");
                     if attempt > 0 {
                         kernel.reinstall(&base)?;
                     }
                 }
             }
         }
-        unreachable!("attempts are counted until they fail")
+        unreachable!("the retry loop only ends by returning")
     }
 
     /// Deletes stale conntrack entries, resets connections to dead backends, and removes lingering

@@ -1,9 +1,18 @@
-//! The sealed data path: Ethernet frames of encrypted networks, from a TAP to the agents of other
-//! hosts and back, each packet under an AEAD key of that pair of nodes.
+//! The userspace data path for encrypted networks.
 //!
-//! [`key`] decides what a packet looks like and which keys it has, [`frame`] what a frame means,
-//! [`path`] where a peer is reached. None of them does IO. A [`Tunnel`] does: its workers move
-//! frames between [`TapQueues`] and sockets, its control thread keeps paths and sessions alive.
+//! The tunnel reads Ethernet frames from each network's TAP, encrypts them with AEAD keys specific
+//! to each pair of nodes, and sends them to other hosts over UDP. It decrypts and delivers frames
+//! in the opposite direction. The agent supplies [`Members`], the data plane supplies a
+//! [`Forwarding`] table for each network, and the tunnel reports a [`TunnelStatus`].
+//!
+//! Three modules are pure and do no IO:
+//!
+//! - [`key`] defines the packet format and the keys.
+//! - [`frame`] parses, segments and coalesces Ethernet frames.
+//! - [`path`] selects the path to each peer.
+//!
+//! A [`Tunnel`] does the IO. Its workers move frames between [`TapQueues`] and sockets, and its
+//! control thread maintains paths and sessions.
 
 mod control;
 mod counters;

@@ -4,23 +4,24 @@ use weft_model::{Label, NodeId, Sealing};
 
 use crate::key::Root;
 
-/// Everybody that this node may share an encrypted network with: an immutable snapshot.
+/// An immutable snapshot of the nodes that may share an encrypted network with this node.
 #[derive(Clone, Debug, Default)]
 pub struct Members {
     pub peers: BTreeMap<NodeId, Peer>,
 }
 
-/// Another node, as the cluster's records and the sessions with it say.
+/// A remote node, as described by its cluster record and its sessions with this node.
 #[derive(Clone, Debug)]
 pub struct Peer {
     pub name: Label,
-    /// Its VTEP's.
+    /// The peer's VTEP address.
     pub address: IpAddr,
-    /// How it takes part in encrypted networks; none if it does not.
+    /// The peer's tunnel parameters, or `None` if it does not support encrypted networks.
     pub offer: Option<Sealing>,
-    /// The secrets shared with it, oldest first; none while there is no session. A root stays the
-    /// same object for as long as it lives: its counters are in it.
+    /// The session roots shared with the peer, oldest first. Empty if there is no session.
+    /// Successive snapshots must reuse the same `Root` object, because it holds the packet
+    /// counters.
     pub roots: Vec<Arc<Root>>,
-    /// Why there is no session, if the gossip's side knows.
+    /// The reason why there is no session, if the gossip layer knows it.
     pub fault: Option<String>,
 }

@@ -1,7 +1,7 @@
-//! Many datagrams by one system call, and many packets by one datagram.
+//! Batched UDP IO for the workers, using `sendmmsg`, `recvmmsg` and UDP GSO and GRO.
 //!
-//! quinn-udp does much the same with one send a call and more control messages. In its place, 5 %
-//! fewer packets of 64 bytes went through, and 11 % less of one TCP flow (docs/sealed.md).
+//! quinn-udp is similar, but makes one send per system call and uses more control messages. In its
+//! place, throughput was 5% lower for 64-byte packets and 11% lower for a single TCP flow.
 
 #![expect(unsafe_code, reason = "sendmmsg and recvmmsg have no wrapper that reuses its arrays")]
 
@@ -17,20 +17,20 @@ use std::{
 use nix::errno::Errno;
 use socket2::{SockAddr, SockAddrStorage};
 
-/// Packets that one send may be cut into (`UDP_MAX_SEGMENTS` of the oldest kernels).
+/// The maximum number of segments per send (`UDP_MAX_SEGMENTS` on the oldest kernels).
 pub(crate) const MAX_SEGMENTS: usize = 64;
 
-/// Bytes that one send may have, over IPv4 or IPv6.
+/// The maximum payload in bytes of one send, valid for both IPv4 and IPv6.
 pub(crate) const MAX_PAYLOAD: usize = 65_535 - 40 - 8;
 
-/// Receives of one system call at most.
+/// The maximum number of messages per `recvmmsg` call.
 const SLOTS: usize = 64;
 
-/// Sends of one system call.
+/// The maximum number of messages per `sendmmsg` call.
 const SENDS: usize = 64;
 
-/// Consecutive packets in a buffer for one destination: all of `size` bytes, but for the last,
-/// which may be shorter.
+/// A run of consecutive packets in a buffer, all with the same destination. Every packet has `size`
+/// bytes except the last, which may be shorter.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Run {
     pub(crate) bytes: Range<usize>,
@@ -42,7 +42,7 @@ impl Run {
         self.bytes.len().div_ceil(self.size)
     }
 
-    /// The packets as runs of one each.
+    /// Splits the run into single-packet runs.
     pub(crate) fn singles(&self) -> impl Iterator<Item = Self> + '_ {
         self.bytes.clone().step_by(self.size).map(|start| {
             let end = self.bytes.end.min(start + self.size);
@@ -51,7 +51,7 @@ impl Run {
     }
 }
 
-/// The arrays of sendmmsg.
+/// The reusable argument arrays for `sendmmsg`.
 pub(crate) struct Sends {
     headers: Box<[libc::mmsghdr; SENDS]>,
     pieces: Box<[libc::iovec; SENDS]>,
@@ -60,7 +60,7 @@ pub(crate) struct Sends {
 
 impl Sends {
     pub(crate) fn new() -> Self {
-        // SAFETY: all three are plain data for which zeros are a value.
+        // SAFETY: all three arrays hold plain C structs, for which all-zero bytes are valid.
         unsafe {
             Self {
                 headers: Box::new(zeroed()),
@@ -70,13 +70,12 @@ impl Sends {
         }
     }
 
-    /// Sends the first of `runs`, as many as one system call takes, from `buffer`; tells how many
-    /// the kernel took, which is at least one. A run of several packets goes out as one send that
-    /// the kernel cuts (`UDP_SEGMENT`).
+    /// Sends as many `runs` from `buffer` as fit in one `sendmmsg` call, and returns the number
+    /// sent. The kernel segments each multi-packet run (`UDP_SEGMENT`).
     ///
     /// # Errors
     ///
-    /// What the kernel said of the first run; it and all others were not sent.
+    /// Returns the kernel's error for the first run, in which case nothing was sent.
     pub(crate) fn send<'a>(
         &mut self,
         socket: &impl AsFd,
@@ -114,24 +113,24 @@ impl Sends {
     }
 }
 
-/// How much one system call receives.
+/// The number and size of the receive buffers for one `recvmmsg` call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rooms {
-    /// At most 64.
+    /// The number of buffers, at most 64.
     pub(crate) count: usize,
     pub(crate) bytes: usize,
 }
 
 impl Rooms {
-    /// Few and large: the largest aggregate that the kernel's GRO makes fits one, and all of them a
-    /// core's second-level cache.
+    /// A few large buffers for use with GRO. Each fits the largest GRO aggregate, and together they
+    /// fit in a core's L2 cache.
     pub(crate) const AGGREGATES: Self = Self { count: 8, bytes: 1 << 16 };
 
-    /// Many, each for one packet of any usual link.
+    /// Many small buffers for use without GRO. Each fits one jumbo-sized packet.
     pub(crate) const PACKETS: Self = Self { count: SLOTS, bytes: 9216 };
 }
 
-/// The arrays of recvmmsg, and the one buffer that it receives into.
+/// The reusable argument arrays for `recvmmsg`, and the arena that holds the received bytes.
 pub(crate) struct Receives {
     rooms: Rooms,
     arena: Box<[u8]>,
@@ -141,19 +140,19 @@ pub(crate) struct Receives {
     controls: Box<[Control; SLOTS]>,
 }
 
-/// What one receive gave.
+/// One received datagram or GRO aggregate.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Received {
-    /// Where the packets lie in the arena.
+    /// The position of the packets in the arena.
     pub(crate) run: Run,
-    /// It was larger than its room: the rest is lost.
+    /// Whether the datagram was truncated because it exceeded its buffer.
     pub(crate) truncated: bool,
 }
 
 impl Receives {
     pub(crate) fn new(rooms: Rooms) -> Self {
         let rooms = Rooms { count: rooms.count.clamp(1, SLOTS), ..rooms };
-        // SAFETY: all of these are plain data for which zeros are a value.
+        // SAFETY: the zeroed arrays hold plain C structs, for which all-zero bytes are valid.
         unsafe {
             Self {
                 rooms,
@@ -166,7 +165,7 @@ impl Receives {
         }
     }
 
-    /// How many datagrams the arena holds.
+    /// Returns the number of datagrams that the arena can hold.
     pub(crate) fn slots(&self) -> usize {
         self.rooms.count
     }
@@ -179,11 +178,12 @@ impl Receives {
         &mut self.arena
     }
 
-    /// Receives what is there, at most [`slots`](Self::slots) datagrams or aggregates of them.
+    /// Receives up to [`slots`](Self::slots) datagrams or GRO aggregates without blocking, and
+    /// returns their number.
     ///
     /// # Errors
     ///
-    /// `EAGAIN` if nothing is there.
+    /// Returns `EAGAIN` if no datagram is queued.
     pub(crate) fn receive(&mut self, socket: &impl AsFd) -> Result<usize, Errno> {
         let Rooms { count, bytes } = self.rooms;
         // Borrow each buffer once and split it. Slicing the arena in every iteration would reborrow
@@ -218,7 +218,7 @@ impl Receives {
         Errno::result(received).map(|received| received as usize)
     }
 
-    /// What the receive into `slot` gave. To be asked for slots below the last count only.
+    /// Returns the datagram in `slot`, which must have been filled in the current batch.
     pub(crate) fn received(&self, slot: usize) -> Received {
         let header = &self.headers[slot];
         let start = slot * self.rooms.bytes;
@@ -233,22 +233,22 @@ impl Receives {
         }
     }
 
-    /// Who sent what was received into `slot`; nobody is known of what was placed there.
+    /// Returns the source address of the datagram in `slot`, or `None` if [`place`](Self::place)
+    /// stored it.
     pub(crate) fn from(&self, slot: usize) -> Option<SocketAddr> {
         let len = self.headers[slot].msg_hdr.msg_namelen;
         if len == 0 {
             return None;
         }
         let mut storage = SockAddrStorage::zeroed();
-        // SAFETY: both are a `sockaddr_storage`, which zeros are a value of.
+        // SAFETY: `storage` wraps a zero-initialised `sockaddr_storage`, the type it is viewed as.
         unsafe { *storage.view_as() = self.names[slot] };
         // SAFETY: the kernel wrote an address of `len` bytes.
         let name = unsafe { SockAddr::new(storage, len) };
         name.as_socket()
     }
 
-    /// Puts a datagram that came another way where one that was received would lie; what it does
-    /// not fit is lost.
+    /// Copies a datagram into `slot` as if the socket had received it, truncating it if necessary.
     pub(crate) fn place(&mut self, slot: usize, datagram: &[u8]) {
         let start = slot * self.rooms.bytes;
         let len = datagram.len().min(self.rooms.bytes);
@@ -261,7 +261,8 @@ impl Receives {
     }
 }
 
-/// Room for one control message: `UDP_SEGMENT` (u16) out, `UDP_GRO` (int) in.
+/// Space for one control message: `UDP_SEGMENT` (u16) when sending, or `UDP_GRO` (int) when
+/// receiving.
 #[derive(Clone, Copy)]
 #[repr(C)]
 struct Control {
@@ -294,7 +295,7 @@ impl Control {
 ///
 /// # Errors
 ///
-/// What the kernel said.
+/// Returns the error from `sendto`.
 pub(crate) fn send_one(socket: &impl AsFd, datagram: &[u8], to: &SockAddr) -> io::Result<()> {
     let socket = socket2::SockRef::from(socket);
     socket.send_to(datagram, to).map(drop)
@@ -318,7 +319,8 @@ mod tests {
         let sent = Sends::new().send(&sender, &buffer, runs.iter().map(|run| (run, &to)));
         assert_eq!(sent, Ok(2));
 
-        // Loopback delivers before sendmmsg returns. Without UDP_GRO each packet is on its own.
+        // Loopback delivers before `sendmmsg` returns. Without `UDP_GRO`, each packet arrives
+        // separately.
         let mut receives = Receives::new(Rooms::AGGREGATES);
         assert_eq!(receives.receive(&receiver), Ok(4));
         let lens: Vec<_> = (0..4).map(|slot| receives.received(slot).run.bytes.len()).collect();

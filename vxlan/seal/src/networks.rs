@@ -10,36 +10,37 @@ use weft_model::NetworkId;
 
 use crate::{CarriedStatus, Forwarding, TapQueues, counters::TrafficCounters, key::Meta};
 
-/// The networks that a tunnel carries: written by its handle, read by its workers as snapshots.
+/// The networks that a tunnel carries. The tunnel handle updates them, and the workers read
+/// snapshots.
 #[derive(Debug, Default)]
 pub(crate) struct Networks {
     carried: Mutex<BTreeMap<NetworkId, Arc<Carried>>>,
     snapshot: ArcSwap<Snapshot>,
-    /// Wakes the control thread when a network comes or goes.
+    /// Wakes the control thread when a network is added or removed.
     pub(crate) changed: Notify,
 }
 
-/// All carried networks at one moment.
+/// An immutable snapshot of the tunnel's networks.
 #[derive(Debug, Default)]
 pub(crate) struct Snapshot {
-    /// Every TAP that is read, also those of networks at fault: what they say is dropped.
+    /// All networks, including faulty networks, whose frames are read from the TAP and dropped.
     pub(crate) all: Vec<Arc<Carried>>,
-    /// By the number that packets have; without the networks at fault.
+    /// The working networks, indexed by their number on the wire.
     pub(crate) by_number: BTreeMap<u32, Arc<Carried>>,
 }
 
-/// One carried network.
+/// The tunnel's state for one network.
 #[derive(Debug)]
 pub(crate) struct Carried {
     pub(crate) number: u32,
     pub(crate) tap: Arc<Port>,
     pub(crate) forwarding: Arc<Forwarding>,
     pub(crate) traffic: Arc<TrafficCounters>,
-    /// Why it carries nothing.
+    /// The reason why the network is disabled, if it is.
     pub(crate) fault: Option<String>,
 }
 
-/// The TAP of one network, as the workers use it.
+/// The name and open queues of a network's TAP.
 #[derive(Debug)]
 pub(crate) struct Port {
     pub(crate) name: String,
@@ -69,7 +70,8 @@ impl Networks {
         self.changed.notify_one();
     }
 
-    /// False if the network is not carried.
+    /// Replaces a network's forwarding table. Returns `false` if the tunnel does not carry the
+    /// network.
     pub(crate) fn forward(&self, forwarding: Arc<Forwarding>) -> bool {
         let mut all = self.lock();
         let Some(carried) = all.get_mut(&forwarding.network) else { return false };
@@ -95,7 +97,7 @@ impl Networks {
         snapshot.all.iter().map(|c| (c.forwarding.network, status(c))).collect()
     }
 
-    /// Settles who is at fault and shows the workers the result.
+    /// Disables networks whose wire numbers collide, and publishes a new snapshot to the workers.
     fn publish(&self, all: &mut BTreeMap<NetworkId, Arc<Carried>>) {
         let mut named = BTreeMap::<u32, Vec<NetworkId>>::new();
         for (&network, carried) in all.iter() {
@@ -121,7 +123,7 @@ impl Networks {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NetworkId, Arc<Carried>>> {
-        // Whoever panicked had not published: the map itself is always whole.
+        // Ignore poisoning: a panic can skip a publication, but leaves the map consistent.
         self.carried.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -7,23 +7,23 @@ use arc_swap::ArcSwap;
 
 use crate::frame::GsoKind;
 
-/// Work that the kernel can take off the data path.
+/// A kernel offload that the data path can use.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Offload {
-    /// TCP super-frames from and to the TAP (`TUN_F_TSO4`, `TUN_F_TSO6`).
+    /// TCP GSO frames to and from the TAP (`TUN_F_TSO4`, `TUN_F_TSO6`).
     TapTso,
-    /// UDP super-frames from and to the TAP (`TUN_F_USO4`, `TUN_F_USO6`; Linux 6.2).
+    /// UDP GSO frames to and from the TAP (`TUN_F_USO4`, `TUN_F_USO6`, Linux 6.2).
     TapUso,
-    /// Runs of sealed packets by one send (`UDP_SEGMENT`; Linux 4.18).
+    /// Several encrypted packets per send (`UDP_SEGMENT`, Linux 4.18).
     UdpSegment,
-    /// Runs of sealed packets by one receive (`UDP_GRO`; Linux 5.0).
+    /// Several encrypted packets per receive (`UDP_GRO`, Linux 5.0).
     UdpGro,
 }
 
 impl Offload {
     pub const ALL: [Self; 4] = [Self::TapTso, Self::TapUso, Self::UdpSegment, Self::UdpGro];
 
-    /// The name in configuration, status and metrics.
+    /// Returns the name used in configuration, status output and metrics.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::TapTso => "tap-tso",
@@ -49,7 +49,7 @@ impl fmt::Display for Offload {
     }
 }
 
-/// Which offloads may be used. All, unless somebody says otherwise.
+/// The offloads that the tunnel may use. All are enabled by default.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct OffloadSwitches {
     pub tap_tso: bool,
@@ -80,17 +80,17 @@ impl Default for OffloadSwitches {
     }
 }
 
-/// Whether an offload is in use and why not.
+/// The state of an offload, including the reason if it is not in use.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum OffloadState {
     On,
-    /// By configuration.
+    /// Disabled in the configuration.
     Off,
-    /// The kernel refused it when it was asked for; the text has its error.
+    /// The kernel rejected the request to enable the offload. Holds the error message.
     Unsupported(String),
-    /// It worked and then failed; the data path goes on without it until the agent restarts.
+    /// The offload failed at run time and stays disabled until the agent restarts.
     FellBack(String),
-    /// Nothing has asked for it yet: there is no TAP.
+    /// The offload has not been requested yet, because no TAP exists.
     Unused,
 }
 
@@ -112,14 +112,14 @@ impl fmt::Display for OffloadState {
     }
 }
 
-/// One offload, as status and metrics show it.
+/// The state and counters of one offload, for status output and metrics.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct OffloadStatus {
     pub offload: Offload,
     pub state: OffloadState,
-    /// How often it was of use: carried several packets at once.
+    /// The number of times that the offload carried several packets at once.
     pub used: u64,
-    /// How often the kernel refused it in use.
+    /// The number of times that the offload failed at run time.
     pub refused: u64,
 }
 
@@ -144,7 +144,8 @@ impl Offloads {
         self.entry(offload).state.load().is_on()
     }
 
-    /// Notes what asking the kernel for `offload` gave. What fell back stays so.
+    /// Records the result of enabling `offload`. An offload that has failed at run time stays
+    /// disabled.
     pub(crate) fn probed(&self, offload: Offload, state: OffloadState) {
         let entry = self.entry(offload);
         if !matches!(**entry.state.load(), OffloadState::FellBack(_)) {
@@ -152,7 +153,8 @@ impl Offloads {
         }
     }
 
-    /// Notes that `offload` failed in use. True the first time: then somebody should say so.
+    /// Disables `offload` after a run-time failure. Returns `true` on the first failure, which the
+    /// caller should log.
     pub(crate) fn fell_back(&self, offload: Offload, why: String) -> bool {
         let entry = self.entry(offload);
         entry.refused.fetch_add(1, Ordering::Relaxed);

@@ -8,28 +8,30 @@ use super::root::Root;
 use super::schedule::{Chain, Key};
 use super::wire::{Header, OVERHEAD, QueueId};
 
-/// How much one key seals before the sender goes to the next epoch. What is set beyond the bounds
-/// counts as the bound.
+/// The usage limits of one key, after which the sender rotates to the next epoch. Out-of-range
+/// values are clamped.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Limits {
-    /// At least one, at most [`MAX_PACKETS`](Self::MAX_PACKETS).
+    /// The number of packets per key, from 1 to [`MAX_PACKETS`](Self::MAX_PACKETS).
     pub packets: u64,
-    /// Whole sealed packets, headers and tags included; at most [`MAX_BYTES`](Self::MAX_BYTES). A
-    /// key seals one packet at least.
+    /// The number of bytes per key, including headers and tags, up to
+    /// [`MAX_BYTES`](Self::MAX_BYTES). A key always seals at least one packet.
     pub bytes: u64,
-    /// The control queue, which seals little and whose receiver has nobody to tell it an epoch,
-    /// keeps a key for an hour at least.
+    /// The lifetime of a key. The control queue keeps each key for at least an hour, because it
+    /// sends little and its receiver has no other way to learn a missed epoch.
     pub age: Duration,
 }
 
 impl Limits {
-    /// RFC 9001 appendix B.1.1 allows 2^28 packets of 2^11 bytes for an advantage of 2^-57.
+    /// The upper bound on packets per key. RFC 9001 appendix B.1.1 allows 2^28 packets of 2^11
+    /// bytes for an attacker advantage of 2^-57.
     pub const MAX_PACKETS: u64 = 1 << 28;
 
-    /// The same bound in bytes is 2^39, for packets of any size; half of it, for the headers.
+    /// The upper bound on bytes per key. The RFC 9001 limit equals 2^39 bytes for any packet size,
+    /// and is halved here to allow for headers.
     pub const MAX_BYTES: u64 = 1 << 38;
 
-    /// How long the control queue keeps a key at least.
+    /// The minimum lifetime of a control queue key.
     pub const CONTROL_AGE: Duration = Duration::from_secs(3600);
 
     fn bounded(self, queue: QueueId) -> Self {
@@ -45,13 +47,13 @@ impl Limits {
 }
 
 impl Default for Limits {
-    /// 2^26 packets, 2^36 bytes, 120 seconds.
+    /// Returns limits of 2^26 packets, 2^36 bytes and 120 seconds.
     fn default() -> Self {
         Self { packets: 1 << 26, bytes: 1 << 36, age: Duration::from_secs(120) }
     }
 }
 
-/// Why a packet was not sealed. It must not be sent.
+/// The reason why a packet could not be sealed. The packet must not be sent.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Unsealed {
     #[error("the session has used up its keys: it needs a new one")]
@@ -62,16 +64,17 @@ pub enum Unsealed {
     Size { len: usize },
 }
 
-/// Seals the packets of one queue of one root. Lent by [`Root::sealer`], owned by one thread.
+/// Encrypts the packets of one queue under one session root. Obtained from [`Root::sealer`] and
+/// owned by a single thread.
 ///
-/// It goes to the next epoch by itself; that, and nothing else, derives keys and allocates.
+/// The sealer rotates its key automatically. It derives keys and allocates only during a rotation.
 pub struct Sealer {
     root: Arc<Root>,
     queue: QueueId,
     limits: Limits,
-    // Always there, until the sealer is dropped.
+    // Always `Some` until the sealer is dropped.
     state: Option<Box<Sending>>,
-    /// `epoch` and `suite` stay, `counter` is the next packet's.
+    /// The header template, whose `counter` is that of the next packet.
     header: Header,
     key: Option<Key>,
     packets: u64,
@@ -109,13 +112,13 @@ impl Sealer {
         }
     }
 
-    /// Seals a packet in place: [`HEADER`](super::HEADER) bytes of room, description and body,
-    /// [`TAG`](super::TAG) bytes of room. All of it is then ready to be sent.
+    /// Encrypts a packet in place, ready to send. `packet` consists of [`HEADER`](super::HEADER)
+    /// reserved bytes, the metadata, the body and [`TAG`](super::TAG) reserved bytes.
     ///
     /// # Errors
     ///
-    /// If the packet has no possible size, or if the session is over: [`Unsealed::Expired`] and
-    /// [`Unsealed::Exhausted`] stay so. The packet is then as it was.
+    /// Fails without changing the packet if its length is invalid or the session has ended.
+    /// [`Unsealed::Expired`] and [`Unsealed::Exhausted`] are permanent.
     #[inline]
     pub fn seal(&mut self, now: Instant, packet: &mut [u8]) -> Result<(), Unsealed> {
         let (key, counter) = self.next(now, packet)?;
@@ -123,16 +126,16 @@ impl Sealer {
         Ok(())
     }
 
-    /// Seals `text`, description and body, into `packet`, which is [`OVERHEAD`] less
-    /// [`META`](super::META) bytes longer.
+    /// Encrypts `text`, the metadata and body, into `packet`. `packet` must be longer than `text`
+    /// by [`OVERHEAD`] minus [`META`](super::META) bytes.
     ///
     /// # Errors
     ///
-    /// As [`Self::seal`].
+    /// See [`Self::seal`].
     ///
     /// # Panics
     ///
-    /// If the two lengths do not match.
+    /// Panics if the two lengths do not match.
     #[inline]
     pub fn seal_from(
         &mut self,
@@ -145,7 +148,7 @@ impl Sealer {
         Ok(())
     }
 
-    /// Writes the header of the next packet; gives the key and the counter to seal it with.
+    /// Writes the next packet's header and returns the key and counter to seal it with.
     #[inline]
     fn next(&mut self, now: Instant, packet: &mut [u8]) -> Result<(&Key, u64), Unsealed> {
         let len = packet.len();
@@ -180,22 +183,22 @@ impl Sealer {
         self.header.suite
     }
 
-    /// The epoch of the packet that was sealed last.
+    /// Returns the epoch of the last sealed packet.
     pub fn epoch(&self) -> u16 {
         self.header.epoch
     }
 
-    /// The counter of the next packet.
+    /// Returns the counter of the next packet.
     pub fn counter(&self) -> u64 {
         self.header.counter
     }
 
-    /// How often this sealer went to a next epoch.
+    /// Returns the number of key rotations by this sealer.
     pub fn rekeys(&self) -> u64 {
         self.rekeys
     }
 
-    /// Takes the next epoch's key into use.
+    /// Rotates to the next epoch's key.
     #[cold]
     fn renew(&mut self, now: Instant, len: u64) -> Result<(), Unsealed> {
         if now >= self.root.expires() {
@@ -242,9 +245,9 @@ impl fmt::Debug for Sealer {
     }
 }
 
-/// What a queue's sender must never forget while the root lives.
+/// The send state of one queue, which must persist for the lifetime of the session root.
 pub(super) struct Sending {
-    /// Of `epoch`, which was not used yet; none once all epochs are.
+    /// The chain key for `epoch`, the next unused epoch, or `None` once all epochs are used.
     chain: Option<Chain>,
     epoch: u16,
     counter: u64,
@@ -255,7 +258,7 @@ impl Sending {
         Self { chain: Some(chain), epoch: 0, counter: 0 }
     }
 
-    /// An epoch that was never used, and its key.
+    /// Returns the next unused epoch and its key.
     fn step(&mut self, suite: Suite) -> Option<(u16, Key)> {
         let chain = self.chain.take()?;
         let epoch = self.epoch;
@@ -267,6 +270,6 @@ impl Sending {
     }
 }
 
-/// No queue comes near: 2^16 epochs of 2^28 packets are 2^44. A key that starts below it ends
-/// below 2^64.
+/// The counter limit for starting a new epoch, which keeps the counter from overflowing. The limit
+/// is unreachable in practice, because 2^16 epochs of 2^28 packets total 2^44.
 const MAX_COUNTER: u64 = 1 << 62;

@@ -1,9 +1,9 @@
 use weft_model::Suite;
 
-/// The suites that a node can open, the one it likes best first.
+/// Returns the cipher suites that a node accepts, in order of preference.
 ///
-/// `aes` says whether the CPU has instructions for AES and carry-less multiplication: without them
-/// ChaCha20 is several times as fast.
+/// `aes` indicates whether the CPU has AES and carry-less multiplication instructions. Without
+/// them, ChaCha20 is several times faster than AES-GCM.
 pub fn offer(aes: bool) -> Vec<Suite> {
     match aes {
         true => vec![Suite::Aes128Gcm, Suite::Aes256Gcm, Suite::Chacha20Poly1305],
@@ -11,10 +11,11 @@ pub fn offer(aes: bool) -> Vec<Suite> {
     }
 }
 
-/// The suite that a node seals with, of what it offers itself and what its peer offers.
+/// Selects the cipher suite for sending to a peer, or returns `None` if the offers have no suite in
+/// common.
 ///
-/// A node that likes ChaCha20 best has no AES instructions: it gets ChaCha20 if the other one
-/// offers it at all. Otherwise the sender's order decides. `None` if they share no suite.
+/// A node that prefers ChaCha20 is assumed to lack AES instructions, so ChaCha20 is selected if
+/// either node prefers it and both offer it. Otherwise the sender's order decides.
 pub fn choose(own: &[Suite], peer: &[Suite]) -> Option<Suite> {
     let chacha = Suite::Chacha20Poly1305;
     let weak = [own, peer].iter().any(|offer| offer.first() == Some(&chacha));

@@ -1,4 +1,4 @@
-//! What a pair of nodes can do with one session, and what nobody else can.
+//! Tests of sealing and opening between two nodes, including forged and replayed packets.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use weft_model::Suite;
 
 use super::*;
 
-/// Both ends of a session, and the moment it began.
+/// Both ends of a session, and its start time.
 struct Pair {
     dialler: Arc<Root>,
     acceptor: Arc<Root>,
@@ -375,12 +375,12 @@ fn no_secret_is_printed() {
     assert!(!shown.contains(&"07".repeat(4)) && !shown.contains("7, 7, 7"), "{shown}");
 }
 
-/// What happens to a stream of packets on its way.
+/// The key limits, timing and reordering of a packet stream.
 #[derive(Clone, Debug)]
 struct Journey {
     limits: Limits,
-    /// Of each packet: how many places it comes late, and how much later than the one before it was
-    /// sealed.
+    /// For each packet, the number of positions by which it is delayed, and the time since the
+    /// previous packet was sealed.
     packets: Vec<(usize, Duration)>,
 }
 
@@ -416,7 +416,7 @@ proptest! {
             prop_assert!(counters.insert(header.counter));
             sent.push((at + late, at, now, packet));
             if at % 50 == 49 {
-                // A worker that restarts takes its queue up again.
+                // Simulate a worker restart, which checks out the sealer again.
                 drop(sealer);
                 sealer = pair.sealer(journey.limits);
             }
@@ -436,7 +436,7 @@ proptest! {
     ) {
         let pair = pair();
         let mut opener = pair.opener();
-        // The more of the header is right, the further a random packet gets.
+        // A longer valid header prefix takes the random packet through more checks.
         let header = [&[0x11, 0, 0, 0][..], &pair.acceptor.inbound_tag().to_le_bytes()].concat();
         let right = [0, 1, 4, 8][shape as usize].min(bytes.len());
         bytes[..right].copy_from_slice(&header[..right]);

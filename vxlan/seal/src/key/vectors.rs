@@ -1,4 +1,4 @@
-//! Packets of a fixed secret, as docs/sealed.md prints them: whoever changes one changes the
+//! The test vectors published in the encryption documentation. Changing a vector changes the wire
 //! format.
 
 use std::sync::Arc;
@@ -8,12 +8,12 @@ use weft_model::Suite;
 
 use super::*;
 
-/// A packet whose every input is fixed.
+/// A test vector: fixed inputs and the expected packet.
 struct Vector {
     sender: Role,
     queue: u8,
     suite: Suite,
-    /// In epochs of two packets each, the packet that this many were sealed before.
+    /// The number of packets sealed before this packet, at two packets per epoch.
     counter: u64,
     epoch: u16,
     packet: &'static str,

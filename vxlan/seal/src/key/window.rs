@@ -1,15 +1,18 @@
-/// How far a packet may lag behind the newest one of its queue and still be taken.
+/// The replay window size: the number of recent counters within which a reordered packet is
+/// accepted.
 pub const WINDOW: u64 = 8192;
 
-/// One more than the window needs: the word that the newest counter is in is partly ahead of it.
+/// The bitmap length. It has one extra word, because the newest counter's word is only partly
+/// inside the window.
 const WORDS: usize = (WINDOW / 64) as usize + 1;
 
-/// The counters that one queue has delivered: a bitmap that slides (RFC 6479).
+/// The anti-replay window of one queue, implemented as a sliding bitmap (RFC 6479).
 ///
-/// Ask [`is_fresh`](Self::is_fresh) before a packet is opened, which is cheap, and
-/// [`commit`](Self::commit) afterwards, so that a forged packet changes nothing.
+/// Call the cheap [`is_fresh`](Self::is_fresh) before decrypting a packet, and
+/// [`commit`](Self::commit) only after authentication, so that a forged packet cannot move the
+/// window.
 pub struct Window {
-    /// One more than the highest counter that was committed.
+    /// The highest committed counter plus one.
     next: u64,
     words: [u64; WORDS],
 }
@@ -19,7 +22,7 @@ impl Window {
         Self { next: 0, words: [0; WORDS] }
     }
 
-    /// Whether `counter` is new: neither committed nor so old that it may have been.
+    /// Returns whether `counter` is neither a duplicate nor older than the window.
     #[inline]
     pub fn is_fresh(&self, counter: u64) -> bool {
         let (word, bit) = place(counter);
@@ -29,11 +32,11 @@ impl Window {
         }
     }
 
-    /// Notes that the packet with `counter` was authentic.
+    /// Records the `counter` of an authenticated packet.
     ///
     /// # Panics
     ///
-    /// In debug builds, if `counter` is not fresh.
+    /// In debug builds, panics if `counter` is not fresh.
     #[inline]
     pub fn commit(&mut self, counter: u64) {
         debug_assert!(self.is_fresh(counter), "counter {counter} is not fresh");
@@ -44,10 +47,10 @@ impl Window {
         self.words[word] |= bit;
     }
 
-    /// Makes `counter` the newest one.
+    /// Advances the window so that `counter` is the newest entry.
     #[inline]
     fn slide(&mut self, counter: u64) {
-        // The first word of which no bit has been in the window yet.
+        // The first word that lies entirely ahead of the current window.
         let first = self.next.div_ceil(64);
         let last = counter / 64;
         if first <= last {
@@ -79,7 +82,7 @@ mod tests {
 
     use super::*;
 
-    /// Remembers every counter.
+    /// A reference model that stores every counter.
     #[derive(Default)]
     struct Model {
         seen: BTreeSet<u64>,

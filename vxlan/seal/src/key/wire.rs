@@ -2,39 +2,39 @@ use std::fmt;
 
 use weft_model::{NetworkId, Suite};
 
-/// Bytes of the header in clear, all of them authenticated.
+/// The length in bytes of the cleartext header, which is fully authenticated.
 pub const HEADER: usize = 16;
 
-/// Bytes of the sealed description in front of the body.
+/// The length in bytes of the encrypted metadata before the body.
 pub const META: usize = 8;
 
-/// Bytes of the AEAD tag behind the body.
+/// The length in bytes of the AEAD tag after the body.
 pub const TAG: usize = 16;
 
-/// Bytes that a sealed packet has beyond its body; also the size of the smallest packet.
+/// The number of bytes that sealing adds to a body, and thus the minimum packet length.
 pub const OVERHEAD: usize = HEADER + META + TAG;
 
-/// The format that this build speaks: the high nibble of the first byte.
+/// The wire format version, stored in the high nibble of the first byte.
 pub const VERSION: u8 = 1;
 
-/// How many data queues a node may have.
+/// The maximum number of data queues per node.
 pub const QUEUES: u8 = 8;
 
-/// One sender of a session: a worker, or the control thread. Each has keys and a counter of its
-/// own.
+/// The identifier of one sending thread in a session: a worker or the control thread. Each queue
+/// has its own keys and counter.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct QueueId(u8);
 
 impl QueueId {
-    /// Probes, their replies and relayed packets.
+    /// The queue for probes, probe replies and relayed packets.
     pub const CONTROL: Self = Self(255);
 
-    /// The byte on the wire.
+    /// Returns the queue number used on the wire.
     pub fn number(self) -> u8 {
         self.0
     }
 
-    /// All queues that a session can have, the control queue last.
+    /// Returns all possible queues of a session, with the control queue last.
     pub fn all() -> impl Iterator<Item = Self> {
         (0..QUEUES).map(Self).chain([Self::CONTROL])
     }
@@ -51,12 +51,13 @@ impl TryFrom<u8> for QueueId {
     }
 }
 
-/// A number that no queue has.
+/// The error for an out-of-range queue number.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("there is no queue {0}: data queues are 0 to 7, the control queue is 255")]
 pub struct InvalidQueueId(u8);
 
-/// What a packet says in clear: how to find its key. Every bit of it is authenticated.
+/// The cleartext packet header, which identifies the decryption key. All its bits are
+/// authenticated.
 ///
 /// | bytes | 0 | 1 | 2-3 | 4-7 | 8-15 |
 /// |---|---|---|---|---|---|
@@ -65,11 +66,11 @@ pub struct InvalidQueueId(u8);
 pub struct Header {
     pub suite: Suite,
     pub queue: QueueId,
-    /// Generation of the queue's key.
+    /// The generation of the queue's key.
     pub epoch: u16,
-    /// Names the session at the receiver: [`Root::inbound_tag`](super::Root::inbound_tag) there.
+    /// The session tag, equal to the receiver's [`Root::inbound_tag`](super::Root::inbound_tag).
     pub tag: u32,
-    /// Counts the packets of the queue over all epochs.
+    /// The packet's sequence number in its queue. It does not reset between epochs.
     pub counter: u64,
 }
 
@@ -84,12 +85,12 @@ impl Header {
         room[8..16].copy_from_slice(&self.counter.to_le_bytes());
     }
 
-    /// Reads the header of a whole received packet. Nothing of it is authenticated yet.
+    /// Parses the header of a received packet. The result is not yet authenticated.
     ///
     /// # Errors
     ///
-    /// If `packet` is too short for an empty body, or of another version, suite or queue than this
-    /// build knows.
+    /// Fails if `packet` is shorter than [`OVERHEAD`], or has an unknown version, cipher suite or
+    /// queue.
     #[inline]
     pub fn decode(packet: &[u8]) -> Result<Self, Malformed> {
         let (Some(header), true) = (packet.first_chunk::<HEADER>(), packet.len() >= OVERHEAD)
@@ -112,7 +113,7 @@ impl Header {
     }
 }
 
-/// What the body of a packet is. Sealed with it.
+/// The metadata that describes a packet's body and is encrypted with it.
 ///
 /// | bytes | 0 | 1 | 2 | 3 | 4-7 |
 /// |---|---|---|---|---|---|
@@ -121,37 +122,36 @@ impl Header {
 pub struct Meta {
     pub content: Content,
     pub flags: Flags,
-    /// Of a segment: its place in its super-frame, from 0. Of a relayed payload: its kind.
+    /// A segment's zero-based index in its GSO frame, or the type of a relayed payload.
     pub index: u8,
-    /// The [`Meta::network_of`] the network that a frame belongs to; 0 for other contents.
+    /// The frame's network number from [`Meta::network_of`], or 0 for control packets.
     pub network: u32,
 }
 
 impl Meta {
-    /// Describes a packet that belongs to no network.
+    /// Returns the metadata for a control packet, which belongs to no network.
     pub fn control(content: Content) -> Self {
         Self { content, flags: Flags::NONE, index: 0, network: 0 }
     }
 
-    /// The number that stands for a network in packets: the first four bytes of its id, LE.
+    /// Returns a network's number on the wire: the first four bytes of its id, little-endian.
     pub fn network_of(id: NetworkId) -> u32 {
         let [a, b, c, d, ..] = *id.as_bytes();
         u32::from_le_bytes([a, b, c, d])
     }
 
-    /// Writes the description in front of the body.
+    /// Writes the metadata to the bytes before the body.
     #[inline]
     pub fn encode(&self, room: &mut [u8; META]) {
         let [n0, n1, n2, n3] = self.network.to_le_bytes();
         *room = [self.content as u8, self.flags.0, self.index, 0, n0, n1, n2, n3];
     }
 
-    /// Splits an opened packet into its description and its body.
+    /// Splits a decrypted packet into its metadata and its body.
     ///
     /// # Errors
     ///
-    /// If `opened` is too short, of an unknown content, or has bits set that must be zero: a peer
-    /// sent what this build does not understand.
+    /// Fails if `opened` is too short, has an unknown content type or has reserved bits set.
     #[inline]
     pub fn decode(opened: &[u8]) -> Result<(Self, &[u8]), Malformed> {
         let Some((meta, body)) = opened.split_first_chunk::<META>() else {
@@ -172,22 +172,22 @@ impl Meta {
     }
 }
 
-/// What a body is.
+/// The content type of a packet's body.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[repr(u8)]
 pub enum Content {
     /// A whole Ethernet frame.
     Frame = 0,
-    /// A whole Ethernet frame that was cut from a super-frame.
+    /// A complete Ethernet frame that is one segment of a GSO frame.
     Segment = 1,
-    /// Asks for a reply, to know a path, its delay and its MTU.
+    /// A request for a reply, used to measure a path's reachability, round-trip time and MTU.
     Probe = 16,
     ProbeReply = 17,
-    /// Asks the receiver to pass a payload on to a third node.
+    /// A request to relay a payload to a third node.
     RelayThis = 18,
-    /// A payload that the sender passes on from a third node.
+    /// A payload that the sender relays from a third node.
     Relayed = 19,
-    /// The sender has no direct path to the node that a payload was meant for.
+    /// A relay's notice that it has no direct path to a payload's destination.
     CannotRelay = 20,
 }
 
@@ -209,17 +209,17 @@ impl TryFrom<u8> for Content {
     }
 }
 
-/// Properties of a frame.
+/// The offload flags of a frame.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Flags(u8);
 
 impl Flags {
     pub const NONE: Self = Self(0);
 
-    /// The frame's L4 checksum field holds the sum of the pseudo-header only.
+    /// The frame's L4 checksum field holds only the pseudo-header sum.
     pub const PARTIAL_CHECKSUM: Self = Self(1);
 
-    /// The last segment of its super-frame.
+    /// The frame is the last segment of its GSO frame.
     pub const LAST: Self = Self(2);
 
     const KNOWN: u8 = Self::PARTIAL_CHECKSUM.0 | Self::LAST.0;
@@ -230,14 +230,14 @@ impl Flags {
         Self(self.0 | other.0)
     }
 
-    /// Whether all of `other` is set.
+    /// Returns whether all flags in `other` are set.
     #[inline]
     pub fn has(self, other: Self) -> bool {
         self.0 & other.0 == other.0
     }
 }
 
-/// Why bytes are no packet of this format.
+/// The reason why a packet does not match the wire format.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Malformed {
     #[error("{len} bytes are too few for a sealed packet")]
@@ -265,7 +265,8 @@ impl fmt::Display for QueueId {
     }
 }
 
-/// The low nibble of the first byte; also part of what a key is derived from.
+/// Returns the cipher suite's code, used in the low nibble of the first header byte and in key
+/// derivation.
 pub(super) fn code(suite: Suite) -> u8 {
     match suite {
         Suite::Aes128Gcm => 1,

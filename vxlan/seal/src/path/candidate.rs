@@ -3,66 +3,68 @@ use std::time::{Duration, Instant};
 
 use super::route::Via;
 
-/// How long the first probe of a silent candidate is waited for; doubled with each one more.
+/// The timeout of the first probe on an unresponsive path. It doubles with each retry.
 pub(super) const FIRST_PROBE_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// Between the probes of a candidate that answers, while the pair shares traffic.
+/// The probe interval on a live path to a peer that shares an encrypted network.
 pub(super) const ACTIVE_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Between the probes of a candidate that does not answer, at most, while the pair shares traffic.
+/// The maximum probe interval on an unresponsive path to a peer that shares an encrypted network.
 pub(super) const MAX_PROBE_BACKOFF: Duration = Duration::from_secs(5);
 
-/// Between the probes of a candidate that answers, otherwise: NATs keep UDP mappings for 30 seconds
-/// and more (RFC 4787 section 4.3 asks for two minutes, not all do).
+/// The probe interval on a live path to an idle peer. It is below the 30 seconds after which some
+/// NATs expire UDP mappings, although RFC 4787 section 4.3 requires two minutes.
 pub(super) const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// How long a reply is waited for on a candidate that used to answer.
+/// The minimum probe timeout on a live path.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// This many probes in a row are lost, and nothing came, before a candidate counts as down.
+/// The number of consecutive lost probes after which a path with no inbound traffic is down.
 const LOST: u32 = 3;
 
-/// As many, if the peer is still heard: on a flooded path, probes are lost with everything else.
+/// The number of consecutive lost probes after which a path is down despite inbound traffic. The
+/// limit is higher because congestion also drops probes.
 const LOST_THOUGH_HEARD: u32 = 10;
 
-/// Longer than the peer's own probes are apart on a busy candidate.
+/// The time without inbound packets after which a path counts as silent. It exceeds the peer's
+/// probe interval on an active path.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
 
-/// Probes that are brought forward are at least this far apart.
+/// The minimum interval between unscheduled probes.
 const MIN_REPROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Replies are taken to this many of the latest probes.
+/// The number of recent probes for which replies are accepted.
 const KEPT_PROBES: usize = 8;
 
-/// The state of one path to a peer that is probed: whether it answers, and its round-trip time.
+/// The liveness and round-trip time of one candidate path to a peer.
 #[derive(Debug)]
 pub(super) struct PathCandidate {
     pub(super) via: Via,
     pub(super) source: Source,
-    /// Whether it answered and has not failed since: it is validated.
+    /// Whether the path has been validated by a probe reply and has not failed since.
     live: bool,
     since: Instant,
     heard: Option<Instant>,
     answered: Option<Instant>,
     probes: VecDeque<Sent>,
-    /// The latest probe is not answered yet.
+    /// Whether the latest probe still awaits a reply.
     waiting: bool,
     lost: u32,
-    /// How many probes it had before it answered for the first time, or since it failed.
+    /// The number of probes sent since the path was created or last failed.
     tries: u32,
     next: Instant,
     reprobed: Option<Instant>,
     rtt: Option<Rtt>,
 }
 
-/// Where a candidate comes from.
+/// The origin of a candidate path.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Source {
-    /// The peer's record says it.
+    /// The address is in the peer's record.
     Record,
-    /// An authentic packet came from there.
+    /// An authentic packet arrived from the address.
     Observed,
-    /// Another node offers to relay.
+    /// The path goes through a node that offers to relay.
     Relay,
 }
 
@@ -91,32 +93,32 @@ impl PathCandidate {
         }
     }
 
-    /// Whether it answers: only then may frames take it, while there is a choice.
+    /// Returns whether the path is validated. Frames use an unvalidated path only as a last resort.
     pub(super) fn is_live(&self) -> bool {
         self.live
     }
 
-    /// When it last became live or stopped being so.
+    /// Returns the time of the last change in liveness.
     pub(super) fn since(&self) -> Instant {
         self.since
     }
 
-    /// How many probes it did not answer, of a candidate that is not live.
+    /// Returns the number of unanswered probes on a path that is not live.
     pub(super) fn tries(&self) -> u32 {
         self.tries
     }
 
-    /// How many of its latest probes in a row were not answered in time.
+    /// Returns the number of consecutive probes that timed out.
     pub(super) fn lost(&self) -> u32 {
         self.lost
     }
 
-    /// When an authentic packet last came over it.
+    /// Returns the time at which the last authentic packet arrived over the path.
     pub(super) fn heard(&self) -> Option<Instant> {
         self.heard
     }
 
-    /// When it last answered a probe.
+    /// Returns the time of the last probe reply.
     pub(super) fn answered(&self) -> Option<Instant> {
         self.answered
     }
@@ -125,14 +127,15 @@ impl PathCandidate {
         self.rtt.as_ref().map(|rtt| rtt.smooth)
     }
 
-    /// When the next probe is due.
+    /// Returns the time at which the next probe is due.
     pub(super) fn next(&self) -> Instant {
         self.next
     }
 
-    /// Whether a probe must be sent now. If the previous one was lost, the candidate may fail here.
+    /// Returns whether a probe is due. Counts an unanswered previous probe as lost, which may mark
+    /// the path as down.
     ///
-    /// Then send a probe and say so by [`sent`](Self::sent).
+    /// If a probe is due, the caller must send it and call [`sent`](Self::sent).
     pub(super) fn is_due(&mut self, now: Instant) -> bool {
         if now < self.next {
             return false;
@@ -147,8 +150,8 @@ impl PathCandidate {
         true
     }
 
-    /// Notes that the probe with `id` was sent. A silent candidate is probed again after a delay that
-    /// doubles up to `slowest`.
+    /// Records that probe `id` was sent. On a path that is not live, the retry delay doubles up to
+    /// `slowest`.
     pub(super) fn sent(&mut self, now: Instant, id: u32, slowest: Duration) {
         self.remember(now, id);
         self.waiting = true;
@@ -163,7 +166,8 @@ impl PathCandidate {
             };
     }
 
-    /// Lets a reply to the probe with `id` count that was sent over this candidate for another reason.
+    /// Records probe `id`, so that its reply also validates this path if the probe had another
+    /// purpose.
     pub(super) fn remember(&mut self, now: Instant, id: u32) {
         if self.probes.len() == KEPT_PROBES {
             self.probes.pop_front();
@@ -171,7 +175,7 @@ impl PathCandidate {
         self.probes.push_back(Sent { id, at: now });
     }
 
-    /// Takes a reply if it is to one of this candidate's latest probes.
+    /// Applies a probe reply. Returns `false` if `id` is not one of this path's recent probes.
     pub(super) fn reply(&mut self, now: Instant, id: u32, cadence: Duration) -> bool {
         let Some(at) = self.probes.iter().position(|sent| sent.id == id) else { return false };
         let sent = self.probes.remove(at).expect("the position is that of a probe").at;
@@ -189,7 +193,7 @@ impl PathCandidate {
         true
     }
 
-    /// Notes that an authentic packet came over it.
+    /// Records that an authentic packet arrived over the path.
     pub(super) fn mark_heard(&mut self, now: Instant) {
         self.heard = Some(now);
         if !self.live {
@@ -197,7 +201,7 @@ impl PathCandidate {
         }
     }
 
-    /// Has it probed at once, and fast if it is silent.
+    /// Schedules an immediate probe and resets the backoff, subject to a rate limit.
     pub(super) fn reprobe(&mut self, now: Instant) {
         let lately = |at: Instant| now.saturating_duration_since(at) < MIN_REPROBE_INTERVAL;
         if self.reprobed.is_some_and(lately) || self.waiting && self.live {
@@ -208,13 +212,12 @@ impl PathCandidate {
         self.tries = 0;
     }
 
-    /// Brings the next probe forward if there are to be more of them from now on.
+    /// Brings the next probe forward to at most `slowest` from now.
     pub(super) fn limit_interval(&mut self, now: Instant, slowest: Duration) {
         self.next = self.next.min(now + slowest);
     }
 
-    /// Notes that the socket could not send over it: the probe is lost, and need not be waited
-    /// for.
+    /// Records a send error. The pending probe is known to be lost, so its timeout is shortened.
     pub(super) fn unreachable(&mut self, now: Instant) {
         if self.waiting {
             self.next = self.next.min(now + FIRST_PROBE_TIMEOUT);
@@ -226,7 +229,7 @@ impl PathCandidate {
     }
 }
 
-/// Round-trip time (RFC 6298 section 2).
+/// A smoothed round-trip time estimate (RFC 6298 section 2).
 #[derive(Debug)]
 struct Rtt {
     smooth: Duration,

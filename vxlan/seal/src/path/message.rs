@@ -4,35 +4,35 @@ use weft_model::NodeId;
 
 use crate::key::{Content, HEADER, META, Meta, OVERHEAD, QUEUES, TAG};
 
-/// Bytes of the smallest probe, sealed: as large as a reply, so that no reply is larger than what
-/// asked for it.
+/// The size in bytes of the smallest sealed probe. It equals the size of a reply, which prevents
+/// traffic amplification.
 pub const SMALL: u16 = (OVERHEAD + REPLY) as u16;
 
-/// Bytes that relaying a sealed packet adds to it.
+/// Returns the number of bytes that relaying adds to a sealed packet.
 pub const fn relay_overhead() -> u16 {
     RELAY_OVERHEAD
 }
 
 pub(super) const RELAY_OVERHEAD: u16 = (OVERHEAD + NODE) as u16;
 
-/// Asks a peer for a [`Reply`].
+/// A path probe, which the peer answers with a [`Reply`].
 ///
 /// | bytes | 0-3 | 4-5 | 6 | 7 | 8 and on | rest |
 /// |---|---|---|---|---|---|---|
 /// | | id, LE | size, LE | queues | 0 | epoch of each queue, LE | 0 |
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Probe {
-    /// Says which probe a reply is for.
+    /// The identifier that matches a reply to its probe.
     pub id: u32,
-    /// Bytes of the whole sealed packet, at least [`SMALL`].
+    /// The size in bytes of the whole sealed packet, at least [`SMALL`].
     pub size: u16,
-    /// Of the prober's data queues, queue 0 first, at most [`QUEUES`]: the epoch each one seals in at
-    /// present. For [`Opener::catch_up`](crate::key::Opener::catch_up).
+    /// The current epoch of each of the sender's data queues, starting at queue 0, for
+    /// [`Opener::catch_up`](crate::key::Opener::catch_up). At most [`QUEUES`] entries.
     pub epochs: Vec<u16>,
 }
 
 impl Probe {
-    /// The packet, ready to be sealed: room for its header, description, body, room for its tag.
+    /// Encodes the probe as a packet ready for sealing, with space for the header and the tag.
     pub fn packet(&self) -> Vec<u8> {
         let body = usize::from(self.size.max(SMALL)) - OVERHEAD;
         let (mut packet, body) = blank(Content::Probe, 0, body);
@@ -47,11 +47,11 @@ impl Probe {
         packet
     }
 
-    /// Reads the body of an opened [`Content::Probe`].
+    /// Parses the body of a decrypted [`Content::Probe`] packet.
     ///
     /// # Errors
     ///
-    /// If the peer sent what this build does not understand.
+    /// Fails if the body is truncated or lists too many queues.
     pub fn decode(body: &[u8]) -> Result<Self, InvalidMessage> {
         let len = body.len();
         let short = InvalidMessage::Short { what: "probe", len };
@@ -70,24 +70,25 @@ impl Probe {
     }
 }
 
-/// Answers a [`Probe`]. It takes the probe's path back: from the same socket to the address
-/// that the probe came from, or through the same relay; sealed under the same root.
+/// The reply to a [`Probe`]. It is sealed under the same session root and returns over the same
+/// path: from the receiving socket to the probe's source address, or through the same relay.
 ///
 /// | bytes | 0-3 | 4-5 | 6-7 | 8-23 |
 /// |---|---|---|---|---|
 /// | | id, LE | size, LE | port, LE | address |
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Reply {
-    /// The probe's.
+    /// The id of the probe being answered.
     pub id: u32,
-    /// Bytes of the sealed probe as it arrived.
+    /// The size in bytes of the sealed probe as received.
     pub size: u16,
-    /// Where the probe came from; none if it was relayed. IPv4 is mapped (RFC 4291 section 2.5.5.2).
+    /// The probe's source address, or `None` if it was relayed. IPv4 is encoded as an IPv4-mapped
+    /// address (RFC 4291 section 2.5.5.2).
     pub observed: Option<SocketAddr>,
 }
 
 impl Reply {
-    /// The packet, ready to be sealed.
+    /// Encodes the reply as a packet ready for sealing.
     pub fn packet(&self) -> Vec<u8> {
         let (mut packet, body) = blank(Content::ProbeReply, 0, REPLY);
         let body = &mut packet[body..];
@@ -102,11 +103,11 @@ impl Reply {
         packet
     }
 
-    /// Reads the body of an opened [`Content::ProbeReply`].
+    /// Parses the body of a decrypted [`Content::ProbeReply`] packet.
     ///
     /// # Errors
     ///
-    /// If the peer sent what this build does not understand.
+    /// Fails if the body is truncated.
     pub fn decode(body: &[u8]) -> Result<Self, InvalidMessage> {
         let len = body.len();
         let ([i0, i1, i2, i3, s0, s1, p0, p1, address @ ..], _) = body
@@ -123,11 +124,11 @@ impl Reply {
     }
 }
 
-/// Something that one node passes on from a second to a third.
+/// A payload that a relay forwards between two other nodes.
 ///
-/// On the way to the relay ([`Content::RelayThis`]) `node` is the one that it is meant for; from
-/// the relay on ([`Content::Relayed`]) it is the one that it comes from. The description's index
-/// is the payload's kind.
+/// `node` is the destination on the way to the relay ([`Content::RelayThis`]), and the source on
+/// the way from the relay ([`Content::Relayed`]). The metadata's index field holds the payload
+/// type.
 ///
 /// | bytes | 0-15 | 16 and on |
 /// |---|---|---|
@@ -139,18 +140,18 @@ pub struct Relayed<'a> {
     pub payload: &'a [u8],
 }
 
-/// What is relayed.
+/// The type of a relayed payload.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[repr(u8)]
 pub enum Payload {
-    /// A packet that the two ends sealed: the relay cannot open it.
+    /// A tunnel packet that is encrypted end to end, so the relay cannot read it.
     Packet = 0,
-    /// A datagram of the agents' own sessions, which have an encryption of their own.
+    /// A QUIC datagram between two agents, which QUIC itself encrypts.
     Datagram = 1,
 }
 
 impl<'a> Relayed<'a> {
-    /// The packet, ready to be sealed for the relay.
+    /// Encodes the payload as a packet ready to be sealed for the relay.
     pub fn packet(&self) -> Vec<u8> {
         let (mut packet, body) =
             blank(Content::RelayThis, self.kind as u8, NODE + self.payload.len());
@@ -160,11 +161,11 @@ impl<'a> Relayed<'a> {
         packet
     }
 
-    /// Reads an opened [`Content::RelayThis`] or [`Content::Relayed`].
+    /// Parses a decrypted [`Content::RelayThis`] or [`Content::Relayed`] packet.
     ///
     /// # Errors
     ///
-    /// If the peer sent what this build does not understand.
+    /// Fails if the body is truncated or the payload type is unknown.
     pub fn decode(meta: &Meta, body: &'a [u8]) -> Result<Self, InvalidMessage> {
         let len = body.len();
         let (node, payload) = body
@@ -178,13 +179,13 @@ impl<'a> Relayed<'a> {
         Ok(Self { node: NodeId::from(*node), kind, payload })
     }
 
-    /// What a relay does to a whole opened packet, so that it can be sealed again in the same
-    /// buffer, for the other end: it says where the payload comes from. `packet` has room for a
-    /// header and a tag around description and body, as it had when it arrived.
+    /// Rewrites a decrypted relay request in place as a relayed packet from `source`, ready to be
+    /// sealed for the destination. `packet` must still include the space for the header and the
+    /// tag.
     ///
     /// # Errors
     ///
-    /// If `packet` is too short to have a payload.
+    /// Fails if `packet` is too short to hold a node id.
     pub fn forward(source: NodeId, packet: &mut [u8]) -> Result<(), InvalidMessage> {
         let len = packet.len();
         let short = InvalidMessage::Short { what: "relayed packet", len };
@@ -198,15 +199,15 @@ impl<'a> Relayed<'a> {
     }
 }
 
-/// The packet, ready to be sealed, by which a relay says that it does not reach `node`. Its body
-/// is read by [`NodeId::from`] of its first 16 bytes, as [`Relayed::decode`] does.
+/// Builds the packet with which a relay reports that it cannot reach `node`, ready for sealing. The
+/// body is the 16-byte node id.
 pub fn unrelayable(node: NodeId) -> Vec<u8> {
     let (mut packet, body) = blank(Content::CannotRelay, 0, NODE);
     packet[body..][..NODE].copy_from_slice(node.as_bytes());
     packet
 }
 
-/// What a peer's control packet does not say.
+/// The reason why a peer's control message is invalid.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum InvalidMessage {
     #[error("{len} bytes are too few for a {what}")]
@@ -218,12 +219,12 @@ pub enum InvalidMessage {
 }
 
 const NODE: usize = 16;
-/// The part of a probe's body in front of the epochs.
+/// The length in bytes of the probe fields that precede the epochs.
 const PROBE: usize = 8;
-/// A reply's body, which a probe's is never shorter than.
+/// The length in bytes of a reply's body, which is also the minimum for a probe's body.
 const REPLY: usize = 24;
 
-/// A packet with its description written and a body of `len` zeros, and where the body begins.
+/// Returns a packet with encoded metadata and a zeroed body of `len` bytes, and the body's offset.
 fn blank(content: Content, index: u8, len: usize) -> (Vec<u8>, usize) {
     let mut packet = vec![0; OVERHEAD + len];
     let meta = packet[HEADER..].first_chunk_mut().expect("a packet has room for its description");

@@ -1,11 +1,11 @@
-//! Where a peer is reached: directly, at an observed address, or through another node.
+//! Path selection: reaching each peer directly, at an observed NAT address, or through a relay.
 //!
-//! A [`PathTable`] holds what is known of every peer. It is told what happened (a record, an authentic
-//! packet, a reply, an error of the socket, the time) and says what to do: which probes to send
-//! and which [`Route`] frames take. It does no IO and reads no clock: after every call take
-//! [`PathTable::actions`], and call [`PathTable::tick`] at [`PathTable::deadline`].
+//! A [`PathTable`] is a pure state machine that the control thread drives. Its inputs are peer
+//! records, authenticated packets, probe replies, socket errors and the time. Its outputs are
+//! probes to send and the [`Route`] for each peer. After every call, drain [`PathTable::actions`],
+//! and call [`PathTable::tick`] at [`PathTable::deadline`].
 //!
-//! [`Probe`], [`Reply`] and [`Relayed`] are what control packets carry.
+//! [`Probe`], [`Reply`] and [`Relayed`] are the messages in control packets.
 
 mod candidate;
 mod message;

@@ -308,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_crosses_as_one_and_arrives_packet_by_packet() {
+    fn gso_run_arrives_as_separate_packets() {
         let receiver = UdpSocket::bind("127.0.0.1:0").unwrap();
         receiver.set_nonblocking(true).unwrap();
         let sender = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_placed_is_found_as_if_it_were_received() {
+    fn placed_datagram_reads_as_received() {
         let mut receives = Receives::new(Rooms { count: 2, bytes: 100 });
         receives.place(0, &[1; 40]);
         receives.place(1, &[2; 101]);
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn an_aggregate_tells_the_size_of_its_packets() {
+    fn gro_aggregate_reports_segment_size() {
         let receiver = socket2::Socket::from(UdpSocket::bind("127.0.0.1:0").unwrap());
         crate::socket::enable_gro(&receiver).unwrap();
         let sender = UdpSocket::bind("127.0.0.1:0").unwrap();

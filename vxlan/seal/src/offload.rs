@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_offload_that_fell_back_says_so_once_and_stays_off() {
+    fn fallback_is_reported_once_and_persists() {
         let offloads = Offloads::new(OffloadSwitches { udp_gro: false, ..Default::default() });
         assert_eq!(offloads.state(Offload::UdpGro), OffloadState::Off);
 

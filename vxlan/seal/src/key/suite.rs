@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sender_chooses_unless_one_of_both_has_no_aes() {
+    fn sender_preference_wins_unless_aes_is_missing() {
         let (strong, weak) = (offer(true), offer(false));
         assert_eq!(choose(&strong, &strong), Some(Aes128Gcm));
         assert_eq!(choose(&[Aes256Gcm, Aes128Gcm], &strong), Some(Aes256Gcm));

@@ -61,7 +61,7 @@ fn body(opened: &[u8]) -> &[u8] {
 }
 
 #[test]
-fn both_directions_open_with_every_suite_on_every_queue() {
+fn all_suites_and_queues_round_trip() {
     let pair = pair();
     for (from, to) in [(&pair.dialler, &pair.acceptor), (&pair.acceptor, &pair.dialler)] {
         for (queue, suite) in QueueId::all().zip(Suite::ALL.into_iter().cycle()) {
@@ -78,7 +78,7 @@ fn both_directions_open_with_every_suite_on_every_queue() {
 }
 
 #[test]
-fn both_ends_name_the_session_alike_and_its_directions_differently() {
+fn ends_agree_on_id_and_directional_tags() {
     let (one, other) = (pair(), pair_of([8; 32]));
     assert_eq!(one.dialler.id(), one.acceptor.id());
     assert_ne!(one.dialler.id(), other.dialler.id());
@@ -88,7 +88,7 @@ fn both_ends_name_the_session_alike_and_its_directions_differently() {
 }
 
 #[test]
-fn a_session_is_confirmed_by_the_first_authentic_packet_and_by_nothing_else() {
+fn only_authentic_packet_confirms_session() {
     let pair = pair();
     let (mut sealer, mut opener) = (pair.sealer(Limits::default()), pair.opener());
     let packet = pair.packet(&mut sealer, b"hello");
@@ -102,7 +102,7 @@ fn a_session_is_confirmed_by_the_first_authentic_packet_and_by_nothing_else() {
 }
 
 #[test]
-fn a_packet_with_any_bit_flipped_is_refused_and_the_packet_itself_is_taken_afterwards() {
+fn bit_flip_is_rejected_without_side_effects() {
     for suite in Suite::ALL {
         let pair = pair();
         let mut sealer = pair.dialler.sealer(queue(0), suite, Limits::default()).unwrap();
@@ -126,7 +126,7 @@ fn a_packet_with_any_bit_flipped_is_refused_and_the_packet_itself_is_taken_after
 }
 
 #[test]
-fn a_packet_cut_or_lengthened_anywhere_is_refused() {
+fn truncated_or_extended_packet_is_rejected() {
     let pair = pair();
     let (mut sealer, mut opener) = (pair.sealer(Limits::default()), pair.opener());
     let packet = pair.packet(&mut sealer, b"some frame");
@@ -143,7 +143,7 @@ fn a_packet_cut_or_lengthened_anywhere_is_refused() {
 }
 
 #[test]
-fn a_packet_is_taken_once_also_after_a_rekey_and_after_the_opener_was_returned() {
+fn replay_window_survives_rekey_and_reopen() {
     let pair = pair();
     let mut sealer = pair.sealer(Limits { packets: 2, ..Limits::default() });
     let packets: Vec<_> = (0..6).map(|n| pair.packet(&mut sealer, &[n])).collect();
@@ -159,7 +159,7 @@ fn a_packet_is_taken_once_also_after_a_rekey_and_after_the_opener_was_returned()
 }
 
 #[test]
-fn a_packet_sent_back_to_its_sender_is_refused() {
+fn reflected_packet_is_rejected() {
     let pair = pair();
     let mut sealer = pair.sealer(Limits::default());
     let mut own = pair.dialler.opener(queue(0), &Suite::ALL).unwrap();
@@ -171,7 +171,7 @@ fn a_packet_sent_back_to_its_sender_is_refused() {
 }
 
 #[test]
-fn a_packet_of_another_pair_is_refused_even_under_the_right_tag() {
+fn other_session_is_rejected_despite_matching_tag() {
     let (pair, other) = (pair(), pair_of([8; 32]));
     let (mut sealer, mut opener) = (other.sealer(Limits::default()), pair.opener());
     let mut packet = other.packet(&mut sealer, b"swapped");
@@ -182,7 +182,7 @@ fn a_packet_of_another_pair_is_refused_even_under_the_right_tag() {
 }
 
 #[test]
-fn a_packet_under_another_suite_or_queue_is_refused() {
+fn wrong_suite_or_queue_is_rejected() {
     let pair = pair();
     let mut sealer = pair.sealer(Limits::default());
     let packet = pair.packet(&mut sealer, b"as it is");
@@ -204,7 +204,7 @@ fn a_packet_under_another_suite_or_queue_is_refused() {
 }
 
 #[test]
-fn sixteen_lost_epochs_are_made_up_for_and_more_need_a_word_of_the_peer() {
+fn gap_over_16_epochs_needs_catch_up() {
     let pair = pair();
     let mut sealer = pair.sealer(Limits { packets: 1, ..Limits::default() });
     let mut opener = pair.opener();
@@ -223,7 +223,7 @@ fn sixteen_lost_epochs_are_made_up_for_and_more_need_a_word_of_the_peer() {
 }
 
 #[test]
-fn catching_up_to_the_last_epoch_of_all_is_possible() {
+fn catch_up_reaches_max_epoch() {
     let pair = pair();
     let mut opener = pair.opener();
     opener.catch_up(u16::MAX);
@@ -235,7 +235,7 @@ fn catching_up_to_the_last_epoch_of_all_is_possible() {
 }
 
 #[test]
-fn forged_epochs_move_nothing() {
+fn forged_epoch_does_not_advance_opener() {
     let pair = pair();
     let (mut sealer, mut opener) = (pair.sealer(Limits::default()), pair.opener());
     let packet = pair.packet(&mut sealer, b"epoch 0");
@@ -251,7 +251,7 @@ fn forged_epochs_move_nothing() {
 }
 
 #[test]
-fn a_superseded_epoch_is_taken_for_half_a_minute() {
+fn superseded_epoch_expires_after_overlap() {
     let pair = pair();
     let mut sealer = pair.sealer(Limits { packets: 2, ..Limits::default() });
     let mut packets: Vec<_> = (0..4).map(|n| pair.packet(&mut sealer, &[n])).collect();
@@ -265,7 +265,7 @@ fn a_superseded_epoch_is_taken_for_half_a_minute() {
 }
 
 #[test]
-fn a_queue_goes_to_the_next_epoch_by_packets_by_bytes_and_by_age() {
+fn sealer_rekeys_by_packets_bytes_and_age() {
     let none = Limits { packets: u64::MAX, bytes: u64::MAX, age: Duration::MAX };
     let second = Duration::from_secs(1);
     let len = (OVERHEAD + 100) as u64;
@@ -291,7 +291,7 @@ fn a_queue_goes_to_the_next_epoch_by_packets_by_bytes_and_by_age() {
 }
 
 #[test]
-fn the_control_queue_keeps_its_key_for_an_hour_at_least() {
+fn control_key_lasts_at_least_one_hour() {
     let pair = pair();
     let limits = Limits { age: Duration::from_secs(1), ..Limits::default() };
     let mut sealer = pair.dialler.sealer(QueueId::CONTROL, Suite::Aes128Gcm, limits).unwrap();
@@ -303,7 +303,7 @@ fn the_control_queue_keeps_its_key_for_an_hour_at_least() {
 }
 
 #[test]
-fn a_queue_is_lent_once_and_goes_on_counting_where_it_stopped() {
+fn sealer_is_exclusive_and_resumes_counter() {
     let pair = pair();
     let mut sealer = pair.sealer(Limits::default());
     let id = pair.dialler.id();
@@ -325,7 +325,7 @@ fn a_queue_is_lent_once_and_goes_on_counting_where_it_stopped() {
 }
 
 #[test]
-fn a_sealer_without_epochs_refuses_for_good_and_leaves_the_packet_alone() {
+fn exhausted_sealer_fails_permanently() {
     let pair = pair();
     let mut sealer = pair.sealer(Limits { packets: 1, ..Limits::default() });
     let mut packet = unsealed(b"one of many");
@@ -344,7 +344,7 @@ fn a_sealer_without_epochs_refuses_for_good_and_leaves_the_packet_alone() {
 }
 
 #[test]
-fn an_expired_session_seals_and_opens_nothing() {
+fn expired_session_rejects_seal_and_open() {
     let pair = pair();
     let (mut sealer, mut opener) = (pair.sealer(Limits::default()), pair.opener());
     let mut packet = pair.packet(&mut sealer, b"in time");
@@ -355,7 +355,7 @@ fn an_expired_session_seals_and_opens_nothing() {
 }
 
 #[test]
-fn what_has_no_size_of_a_packet_is_not_sealed() {
+fn invalid_length_is_not_sealed() {
     let pair = pair();
     let mut sealer = pair.sealer(Limits::default());
     for len in [0, OVERHEAD - 1, 65536] {
@@ -366,7 +366,7 @@ fn what_has_no_size_of_a_packet_is_not_sealed() {
 }
 
 #[test]
-fn no_secret_is_printed() {
+fn debug_output_hides_secret() {
     let pair = pair();
     let (sealer, opener) = (pair.sealer(Limits::default()), pair.opener());
     let shown = format!("{:?} {sealer:?} {opener:?}", pair.dialler);
@@ -402,7 +402,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
-    fn no_rekey_loses_a_packet_and_no_counter_is_used_twice(journey in journey()) {
+    fn rekey_loses_no_packets_and_reuses_no_counters(journey in journey()) {
         let pair = pair();
         let (mut sealer, mut opener) = (pair.sealer(journey.limits), pair.opener());
         let mut now = pair.start;
@@ -430,7 +430,7 @@ proptest! {
     }
 
     #[test]
-    fn random_bytes_are_refused(
+    fn random_bytes_are_rejected(
         mut bytes in prop::collection::vec(any::<u8>(), 0..200),
         shape in 0..4,
     ) {

@@ -53,7 +53,7 @@ const VECTORS: [Vector; 3] = [
 ];
 
 #[test]
-fn packets_of_a_fixed_secret_are_those_of_the_document() {
+fn sealed_packets_match_vectors() {
     for vector in VECTORS {
         let start = Instant::now();
         let (root, queue) = (root(vector.sender, start), QueueId::try_from(vector.queue).unwrap());
@@ -72,7 +72,7 @@ fn packets_of_a_fixed_secret_are_those_of_the_document() {
 }
 
 #[test]
-fn the_document_prints_these_packets() {
+fn docs_contain_vectors() {
     let document = include_str!("../../../../docs/sealed.md").replace('\n', "");
     for vector in VECTORS {
         assert!(document.contains(vector.packet), "{:?}", vector.suite);
@@ -80,7 +80,7 @@ fn the_document_prints_these_packets() {
 }
 
 #[test]
-fn the_documents_packets_open_at_the_other_end() {
+fn vectors_open_at_receiver() {
     for vector in VECTORS {
         let start = Instant::now();
         let receiver = match vector.sender {

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_counter_within_reach_is_taken_and_the_one_before_is_not() {
+    fn window_boundary_is_exact() {
         for top in WINDOW..WINDOW + 200 {
             let mut window = Window::new();
             window.commit(top);
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_counter_of_all_is_never_fresh() {
+    fn max_counter_is_never_fresh() {
         let mut window = Window::new();
         assert!(!window.is_fresh(u64::MAX));
         window.commit(u64::MAX - 1);
@@ -121,7 +121,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(200))]
         #[test]
-        fn a_window_agrees_with_one_that_remembers_everything(
+        fn window_matches_model(
             steps in prop::collection::vec(
                 prop_oneof![
                     8 => -70i64..70,

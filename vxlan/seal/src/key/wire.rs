@@ -286,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_has_its_fields_where_the_document_says() {
+    fn header_layout_matches_spec() {
         let header = Header {
             suite: Suite::Chacha20Poly1305,
             queue: QueueId::CONTROL,
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_meta_has_its_fields_where_the_document_says() {
+    fn meta_layout_matches_spec() {
         let network = NetworkId::from(*b"\x01\x02\x03\x04............");
         let meta = Meta {
             content: Content::Segment,
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_refused_by_its_name() {
+    fn unknown_field_values_are_rejected() {
         let mut packet = [0; OVERHEAD];
         packet[0] = 0x11;
         assert_eq!(Header::decode(&packet[..39]), Err(Malformed::Short { len: 39 }));
@@ -347,7 +347,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_decodes_encodes_to_the_same_bytes(mut packet in prop::collection::vec(any::<u8>(), 0..64), known in any::<bool>()) {
+        fn decode_then_encode_round_trips(mut packet in prop::collection::vec(any::<u8>(), 0..64), known in any::<bool>()) {
             if let (Some(first), true) = (packet.first_mut(), known) {
                 *first = 0x11;
             }

@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn round_trips_are_smoothed() {
+    fn rtt_is_smoothed() {
         let mut rtt = Rtt { smooth: Duration::from_millis(80), deviation: Duration::ZERO };
         rtt.add(Duration::from_millis(160));
         assert_eq!(rtt.smooth, Duration::from_millis(90));

@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_has_the_size_that_it_says_and_is_never_smaller_than_its_reply() {
+    fn probe_is_never_smaller_than_reply() {
         let observed = Some("192.0.2.1:6791".parse().unwrap());
         let reply = Reply { id: 7, size: 1400, observed };
         for size in [0, SMALL, 1400, u16::MAX] {
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_says_what_was_observed() {
+    fn reply_round_trips_observed_address() {
         for observed in [None, Some("192.0.2.1:6791"), Some("[2001:db8::1]:1")] {
             let observed = observed.map(|address| address.parse().unwrap());
             let reply = Reply { id: 0x0102_0304, size: 0x0506, observed };
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_relay_changes_the_name_and_leaves_the_payload() {
+    fn relay_rewrites_node_and_keeps_payload() {
         let (from, to) = (NodeId::from([1; 16]), NodeId::from([2; 16]));
         for kind in [Payload::Packet, Payload::Datagram] {
             let mut packet = Relayed { node: to, kind, payload: b"sealed" }.packet();
@@ -298,7 +298,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_body_makes_a_reader_panic(mut body in prop::collection::vec(any::<u8>(), 0..80), index in 0u8..3) {
+        fn decoders_never_panic(mut body in prop::collection::vec(any::<u8>(), 0..80), index in 0u8..3) {
             let meta = Meta { index, ..Meta::control(Content::Relayed) };
             let _ = (Probe::decode(&body), Reply::decode(&body), Relayed::decode(&meta, &body));
             let _ = Relayed::forward(NodeId::from([1; 16]), &mut body);

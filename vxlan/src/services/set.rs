@@ -1,4 +1,4 @@
-//! The sets and maps that the base rules declare, and what is in them.
+//! The sets and maps of the base service ruleset, and the encoding of their keys.
 
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 
@@ -7,59 +7,60 @@ use weft_model::{Family, MacAddr, Protocol};
 use super::{BRIDGE, INET};
 use crate::sys::nft::{Table, protocol_number};
 
-/// A set or map of one of the tables.
+/// A set or map in one of the service tables.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct Set {
     pub(crate) kind: Kind,
     pub(crate) family: Family,
 }
 
-/// What a set or map is for.
+/// The purpose of a service set or map.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum Kind {
-    /// Address, protocol and port of a frontend that remembers its clients, to its chain.
+    /// Maps the address, protocol and port of a frontend with session affinity to its chain.
     PortAffinity,
-    /// Address and protocol, for a frontend of all ports.
+    /// Maps the address and protocol of an all-ports frontend with session affinity to its chain.
     AddressAffinity,
-    /// A frontend and a slot of its table to the backend, of all frontends that remember nobody: a
-    /// part of them, by a hash of the frontend. Who reads a set begins at its beginning again for
-    /// each 32 KiB, so that one of a million would take more than a minute.
+    /// One shard of the map from frontend and slot to backend, for frontends without affinity.
+    ///
+    /// The map is sharded by a hash of the frontend because the kernel rescans a set from the start
+    /// for every 32 KiB it dumps. Dumping a million elements from one map would take over a minute.
     PortSlots(u8),
     AddressSlots(u8),
-    /// Counts new connections, by frontend; packets from clients; packets to clients.
+    /// Counts new connections per frontend. The `Requests` and `Answers` sets count packets from
+    /// and to clients.
     PortConnections,
     AddressConnections,
     PortRequests,
     AddressRequests,
     PortAnswers,
     AddressAnswers,
-    /// A backend's address twice: it is its own client.
+    /// Pairs of a backend's address with itself, which match hairpin connections.
     Hairpins,
-    /// Frontends whose backends see the gateway instead of clients from outside.
+    /// Frontends that SNAT external clients to the gateway address.
     Masked,
-    /// The backends of those that are on this host.
+    /// The local backends of frontends that use SNAT.
     Near,
-    /// What replies have to be translated, by source address, protocol and port.
+    /// Backend address, protocol and port of replies that need reverse NAT.
     Replies,
-    /// By source address and protocol, for services of all ports.
+    /// Backend address and protocol of replies that need reverse NAT, for all-ports services.
     AddressReplies,
-    /// By source address and protocol, for what has no port: all fragments of a packet but the
-    /// first.
+    /// Backend address and protocol, for IP fragments. Only a packet's first fragment has ports.
     Fragments,
-    /// The MACs of this host's endpoints that have sent anything to the gateway in the last days.
+    /// The MAC addresses of local endpoints that sent a frame to the gateway in the last six days.
     Clients,
-    /// Requests for a connection of which a refusal was kept from the client.
+    /// Connection attempts whose first RST was dropped, so that the client retries.
     Refused,
 }
 
-/// Something in a set, or a key of a map.
+/// A set element or map key.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct Element {
     pub(crate) set: Set,
     pub(crate) key: Vec<u8>,
 }
 
-/// How a set's key is made.
+/// The layout of a set's key.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Key {
     AddressProtocolPort,
@@ -72,14 +73,14 @@ pub(crate) enum Key {
     Request,
 }
 
-/// What the keys of a map lead to.
+/// The type of a map's values.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Data {
     Chain,
     Slot,
 }
 
-/// How long a rule remembers what it writes.
+/// The timeout of elements that rules add to a dynamic set.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Lasting {
     Seconds(u32),
@@ -87,7 +88,7 @@ pub(crate) enum Lasting {
 }
 
 impl Set {
-    /// All of them.
+    /// Returns every set and map in the base ruleset.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         let both = |kind| [Family::V4, Family::V6].map(|family| Self { kind, family });
         let one = |kind: &Kind| Self { kind: *kind, family: Family::V4 };
@@ -95,7 +96,7 @@ impl Set {
         KINDS.iter().copied().chain(slots).flat_map(both).chain(SINGLE.iter().map(one))
     }
 
-    /// Those of a table, by their names.
+    /// Returns the sets and maps of `table`, by name.
     pub(crate) fn named(table: Table) -> BTreeMap<String, Self> {
         let sets = Self::all().filter(|set| set.table() == table);
         sets.map(|set| (set.to_string(), set)).collect()
@@ -110,7 +111,7 @@ impl Set {
         }
     }
 
-    /// What its keys lead to, if it is a map.
+    /// Returns the value type, or `None` for a plain set.
     pub(crate) fn data(self) -> Option<Data> {
         match self.kind {
             Kind::PortAffinity | Kind::AddressAffinity => Some(Data::Chain),
@@ -119,23 +120,23 @@ impl Set {
         }
     }
 
-    /// How long what rules write to it stays, if they do.
+    /// Returns the element timeout, if this is a dynamic set that rules add to.
     pub(crate) fn learnt(self) -> Option<Lasting> {
         match self.kind {
-            // Longer than the kernel tracks a connection in which nothing happens (five days).
+            // Longer than conntrack's five-day timeout for idle established connections.
             Kind::Clients => Some(Lasting::Days(6)),
-            // Until the client has asked again.
+            // Long enough for the client's first SYN retransmission.
             Kind::Refused => Some(Lasting::Seconds(2)),
             _ => None,
         }
     }
 
-    /// Whether it has the tables of frontends.
+    /// Returns whether this is a slot map.
     pub(crate) fn has_slots(self) -> bool {
         self.data() == Some(Data::Slot)
     }
 
-    /// Whether new connections to frontends are looked for in it first.
+    /// Returns whether this set dispatches new connections to frontends.
     pub(crate) fn is_head(self) -> bool {
         matches!(self.kind, Kind::PortConnections | Kind::AddressConnections)
     }
@@ -152,7 +153,8 @@ impl Set {
         )
     }
 
-    /// Whether connections that were made before may need what is in it still.
+    /// Returns whether existing connections may need this set's elements after their backend is
+    /// removed.
     pub(crate) fn lingers(self) -> bool {
         matches!(self.kind, Kind::Replies | Kind::AddressReplies | Kind::Fragments)
     }
@@ -216,8 +218,8 @@ impl fmt::Display for Set {
 }
 
 impl Element {
-    /// An element that is made of an address, a protocol, and a port if the kind has one; of a table,
-    /// what all its slots' keys begin with.
+    /// Encodes a key from an address, a protocol and, if `kind` has one, a port. For a slot map,
+    /// the result is the key prefix shared by all of the frontend's slots.
     pub(crate) fn new(kind: Kind, ip: IpAddr, protocol: Protocol, port: u16) -> Self {
         let set = Set { kind, family: Family::of(ip) };
         let mut key = octets(ip);
@@ -249,9 +251,9 @@ pub(crate) fn octets(ip: IpAddr) -> Vec<u8> {
     }
 }
 
-/// How many parts the tables of frontends are in.
+/// The number of shards of each slot map.
 pub(crate) const PARTS: u8 = 8;
-/// Those that are there for each family, but the tables.
+/// The set kinds that exist once per address family, excluding the slot maps.
 const KINDS: &[Kind] = &[
     Kind::PortAffinity,
     Kind::AddressAffinity,
@@ -269,5 +271,5 @@ const KINDS: &[Kind] = &[
     Kind::Fragments,
 ];
 
-/// Those that are there once.
+/// The set kinds that are shared by both address families.
 const SINGLE: &[Kind] = &[Kind::Clients, Kind::Refused];

@@ -1,4 +1,4 @@
-//! Frontends' tables in the kernel: which of their slots leads to which backend.
+//! Slot tables: the mapping from a frontend's hash slots to its backends, as stored in nftables.
 
 use std::{cmp::Ordering, collections::BTreeMap, net::IpAddr, time::Duration};
 
@@ -12,41 +12,41 @@ use super::{
     set::{Element, Key, Kind, PARTS, Set, octets},
 };
 
-/// Tables of one size whose slots are drawn in one way.
+/// A combination of slot table size and selection method, with its own range of slot numbers.
 ///
-/// The tables of all frontends are in one map, by frontend and slot. Nothing says of which class a
-/// frontend's table is but the numbers of its slots: a connection draws one of each class in turn,
-/// and finds the one that there is.
+/// Frontends share the slot maps, keyed by frontend and slot number. A frontend's class is not
+/// stored anywhere. A new connection computes one slot number per class in turn, and only the
+/// number from the frontend's own class is in the map.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Class {
     pub(crate) spread: Spread,
     pub(crate) size: u32,
-    /// The number of its first slot.
+    /// The first slot number of the class.
     pub(crate) first: u32,
 }
 
-/// Where a connection is sent; the port that it has if there is none.
+/// A DNAT target. Without a port, the connection keeps its destination port.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct Target {
     pub(crate) ip: IpAddr,
     pub(crate) port: Option<u16>,
 }
 
-/// A table by the numbers of its slots, in their order.
+/// A frontend's slot table, sorted by slot number.
 pub(crate) type Slots = Vec<(u32, Target)>;
 
-/// What differs between two tables of one frontend.
+/// The difference between two slot tables of one frontend.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct SlotDiff {
     pub(crate) frontend: Frontend,
-    /// A slot that leads to another backend from now on is among both.
+    /// Slots to delete. A slot whose backend changes is in both `gone` and `new`.
     pub(crate) gone: Vec<u32>,
     pub(crate) new: Slots,
 }
 
 impl Class {
     pub(crate) fn all() -> impl Iterator<Item = Self> {
-        // Of one slot there is nothing to draw.
+        // A one-slot table needs no random class.
         let random = SIZES.into_iter().filter(|size| *size > 1);
         let hash = SIZES.into_iter().map(|size| (Spread::Hash, size));
         let classes = hash.chain(random.map(|size| (Spread::Random, size)));
@@ -62,7 +62,7 @@ impl Class {
 }
 
 impl Target {
-    /// Its bytes as data of a map.
+    /// Encodes the target as a map value.
     pub(crate) fn bytes(self) -> Vec<u8> {
         let mut bytes = octets(self.ip);
         if let Some(port) = self.port {
@@ -98,12 +98,13 @@ impl SlotDiff {
     }
 }
 
-/// How long a pool remembers clients, if it does.
+/// Returns the pool's session affinity timeout, if affinity is enabled.
 pub(crate) fn memory(pool: &Pool) -> Option<Duration> {
     pool.affinity.filter(|timeout| !timeout.is_zero())
 }
 
-/// The table of a frontend; none if it remembers clients, which takes chains of its own.
+/// Returns the slot table of a frontend. It is empty with session affinity, which uses per-frontend
+/// chains instead.
 pub(crate) fn slots(frontend: Frontend, pool: &Pool, seed: u32) -> Slots {
     if memory(pool).is_some() {
         return Slots::new();
@@ -115,8 +116,7 @@ pub(crate) fn slots(frontend: Frontend, pool: &Pool, seed: u32) -> Slots {
     }
 }
 
-/// Whom each slot of a frontend's table leads to. Backends of another family than its own are left
-/// out.
+/// Returns the backend of each slot of a frontend, ignoring backends of another address family.
 pub(crate) fn targets(frontend: Frontend, pool: &Pool, seed: u32) -> Vec<Target> {
     let weights: BTreeMap<EndpointId, u16> =
         own(frontend, pool).map(|(id, backend)| (id, backend.weight)).collect();
@@ -124,7 +124,7 @@ pub(crate) fn targets(frontend: Frontend, pool: &Pool, seed: u32) -> Vec<Target>
     table.iter().map(|id| target(frontend, &pool.backends[id])).collect()
 }
 
-/// The backends that are of the frontend's family.
+/// Returns the backends in the frontend's address family.
 pub(crate) fn own(frontend: Frontend, pool: &Pool) -> impl Iterator<Item = (EndpointId, &Backend)> {
     let family = Family::of(frontend.ip);
     let backends = pool.backends.iter().map(|(id, backend)| (*id, backend));
@@ -132,12 +132,12 @@ pub(crate) fn own(frontend: Frontend, pool: &Pool) -> impl Iterator<Item = (Endp
 }
 
 pub(crate) fn target(frontend: Frontend, backend: &Backend) -> Target {
-    // Where every port is translated, every port is kept.
+    // An all-ports frontend keeps the destination port.
     let port = frontend.port.map(|port| backend.port.unwrap_or(port));
     Target { ip: backend.ip, port }
 }
 
-/// The map that a frontend's table is in, and what the keys of its slots begin with.
+/// Returns the map shard that holds a frontend's slots, and the prefix of their keys.
 pub(crate) fn base(frontend: Frontend, seed: u32) -> Element {
     let Frontend { ip, protocol, port } = frontend;
     let kind = if port.is_some() { Kind::PortSlots } else { Kind::AddressSlots };
@@ -147,12 +147,13 @@ pub(crate) fn base(frontend: Frontend, seed: u32) -> Element {
     Element { set, ..element }
 }
 
-/// What a slot's key ends with. Numbers that the kernel computes are in its own byte order.
+/// Encodes the slot number that ends a key. The kernel computes it in host byte order.
 pub(crate) fn tail(slot: u32) -> [u8; 4] {
     slot.to_ne_bytes()
 }
 
-/// Whose slot an element of a map is, and where it leads; none if it is nothing of ours.
+/// Parses a slot map element into frontend, slot number and target. Returns `None` for a malformed
+/// element.
 pub(crate) fn parse(set: Set, key: &[u8], value: &[u8]) -> Option<(Frontend, u32, Target)> {
     let (ip, rest) = address(set.family, key)?;
     let (&[number, ..], rest) = rest.split_first_chunk::<4>()?;
@@ -177,7 +178,7 @@ fn address(family: Family, bytes: &[u8]) -> Option<(IpAddr, &[u8])> {
     }
 }
 
-/// Enough for the slots of the largest table.
+/// Bits of the slot number reserved for each class, enough for the largest table.
 const BITS: u32 = 17;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The addresses of links.
+//! Lists, adds and deletes interface addresses.
 
 use std::net::IpAddr;
 
@@ -19,12 +19,12 @@ use crate::{
 };
 
 impl Netlink {
-    /// The addresses of the link with `index`.
+    /// Returns the addresses of the link with `index`.
     pub(crate) fn addresses(&mut self, index: u32) -> Result<Vec<Prefix>, NetlinkError> {
         Ok(self.addresses_of(index)?.into_iter().map(|(_, prefix)| prefix).collect())
     }
 
-    /// The addresses of all links, by their indexes.
+    /// Returns the addresses of all links, each with its interface index.
     pub(crate) fn all_addresses(&mut self) -> Result<Vec<(u32, Prefix)>, NetlinkError> {
         self.addresses_of(EVERY_LINK)
     }
@@ -42,15 +42,17 @@ impl Netlink {
         Ok(addresses.collect())
     }
 
-    /// Adds an address without duplicate detection: uniqueness is settled before, and the
-    /// detection would keep the address unusable for a second. Succeeds if it is there already.
+    /// Adds an address, and succeeds if it already exists.
+    ///
+    /// Duplicate address detection is disabled: IPAM already guarantees uniqueness, and DAD would
+    /// make the address unusable for a second.
     pub(crate) fn add_address(&mut self, index: u32, prefix: Prefix) -> Result<(), NetlinkError> {
         let message = RouteNetlinkMessage::NewAddress(address(index, prefix));
         ignore_existing(self.request(message, NLM_F_CREATE | NLM_F_EXCL))
     }
 
-    /// As [`add_address`](Self::add_address), but an address that nothing of ours sends from: its
-    /// preferred lifetime is over (RFC 6724 §5, rule 3).
+    /// Like [`add_address`](Self::add_address), but marks the address as deprecated so that it is
+    /// not chosen as a source address (RFC 6724 §5, rule 3).
     pub(crate) fn add_virtual_address(
         &mut self,
         index: u32,
@@ -64,7 +66,7 @@ impl Netlink {
         ignore_existing(self.request(message, NLM_F_CREATE | NLM_F_EXCL))
     }
 
-    /// Removes an address. Succeeds if it has gone already.
+    /// Deletes an address. Succeeds if the address does not exist.
     pub(crate) fn delete_address(
         &mut self,
         index: u32,
@@ -80,7 +82,7 @@ fn prefix(message: &AddressMessage) -> Option<Prefix> {
     let find = |wanted: fn(&AddressAttribute) -> Option<IpAddr>| {
         message.attributes.iter().find_map(wanted).map(|ip| Prefix { ip, len })
     };
-    // On IPv4 `Local` is the address and `Address` may be a peer's; on IPv6 there is no `Local`.
+    // For IPv4, `Local` is the address and `Address` may be the peer's. IPv6 has no `Local`.
     find(|attribute| match attribute {
         AddressAttribute::Local(ip) => Some(*ip),
         _ => None,
@@ -114,7 +116,7 @@ fn address(index: u32, Prefix { ip, len }: Prefix) -> AddressMessage {
     message
 }
 
-/// In the place of an index.
+/// The interface index that matches all links in a dump.
 const EVERY_LINK: u32 = 0;
-/// `INFINITY_LIFE_TIME` of `include/net/addrconf.h`.
+/// `INFINITY_LIFE_TIME` from `include/net/addrconf.h`.
 const FOREVER: u32 = u32::MAX;

@@ -4,7 +4,7 @@ use std::{io, mem::size_of, os::fd::AsRawFd};
 
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 
-/// The cookie of the calling thread's network namespace.
+/// Returns the cookie of the calling thread's network namespace.
 pub(crate) fn of_current() -> io::Result<u64> {
     let socket = socket(AddressFamily::Unix, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
     let mut cookie = 0_u64;
@@ -25,6 +25,5 @@ pub(crate) fn of_current() -> io::Result<u64> {
     }
 }
 
-/// `include/uapi/asm-generic/socket.h`; the same on all architectures that Rust has but SPARC and
-/// PA-RISC.
+/// From `include/uapi/asm-generic/socket.h`. Only SPARC and PA-RISC use another value.
 const SO_NETNS_COOKIE: libc::c_int = 71;

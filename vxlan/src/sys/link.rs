@@ -1,4 +1,4 @@
-//! Links as the reconcilers see them, and the messages that change them.
+//! Reads, creates, changes and deletes network interfaces over rtnetlink.
 
 use std::{
     collections::BTreeMap, net::IpAddr, os::fd::AsRawFd, sync::mpsc, thread, time::Duration,
@@ -26,22 +26,22 @@ use crate::sys::{
     netlink::{Netlink, NetlinkError, ignore_missing},
 };
 
-/// What we look at of a link.
+/// The attributes of a network interface that the reconcilers use.
 #[derive(Clone, Debug)]
 pub(crate) struct Link {
     pub(crate) index: u32,
     pub(crate) name: String,
     pub(crate) up: bool,
     pub(crate) mtu: u32,
-    /// Packets.
+    /// Transmit queue length in packets.
     pub(crate) queue_length: u32,
     pub(crate) mac: Vec<u8>,
     pub(crate) alias: Option<String>,
-    /// The bridge that it is a port of.
+    /// The index of the bridge or bond that the link is enslaved to.
     pub(crate) controller: Option<u32>,
-    /// The other end of a veth, by its index in its own namespace.
+    /// The index of the veth peer, in the peer's namespace.
     pub(crate) peer: Option<u32>,
-    /// That namespace's number in this one, if it is another.
+    /// The id of the peer's namespace, if the peer is in another namespace.
     pub(crate) peer_nsid: Option<i32>,
     pub(crate) kind: Option<InfoKind>,
     pub(crate) vxlan: Vec<InfoVxlan>,
@@ -49,7 +49,7 @@ pub(crate) struct Link {
     pub(crate) bridge: Vec<InfoBridge>,
     pub(crate) port: Vec<InfoBridgePort>,
     pub(crate) address_generation: Option<In6AddrGenMode>,
-    /// Of a veth: what the other end has received and sent.
+    /// The traffic counters of a veth, from the peer's point of view.
     pub(crate) peer_traffic: PortTraffic,
 }
 
@@ -108,7 +108,7 @@ impl NetlinkDeserializable for Link {
     }
 }
 
-/// The attributes that a [`Link`] is made of, of some forty.
+/// The attributes decoded into a [`Link`]. The kernel sends about forty.
 const DECODED: [u16; 11] = [
     libc::IFLA_IFNAME,
     libc::IFLA_MTU,
@@ -123,7 +123,7 @@ const DECODED: [u16; 11] = [
     libc::IFLA_AF_SPEC,
 ];
 
-/// A link of which nothing but the index is decoded.
+/// A link message decoded only as far as its interface index.
 struct Index(u32);
 
 impl NetlinkDeserializable for Index {
@@ -135,15 +135,15 @@ impl NetlinkDeserializable for Index {
 }
 
 impl Link {
-    /// Whether its bridge forwards what it sends.
+    /// Returns whether the link is a bridge port in the forwarding state.
     pub(crate) fn forwards(&self) -> bool {
         let forwarding = InfoBridgePort::State(BridgePortState::Forwarding);
         self.controller.is_some() && self.port.contains(&forwarding)
     }
 
-    /// Whether the kernel gives it a link-local address.
+    /// Returns whether the kernel generates an IPv6 link-local address for the link.
     pub(crate) fn generates_addresses(&self) -> bool {
-        // Absent where IPv6 is off.
+        // The mode is absent if the link has no IPv6.
         self.address_generation.is_some_and(|mode| mode != In6AddrGenMode::None)
     }
 
@@ -159,14 +159,14 @@ impl Link {
     }
 }
 
-/// A link named by a message: the kernel looks it up by name when the index is zero.
+/// Builds a link message that selects the link by name. The index stays zero.
 pub(crate) fn named(name: &str) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.attributes.push(LinkAttribute::IfName(name.to_owned()));
     message
 }
 
-/// A link that is to be taken up.
+/// Builds a message that brings a link up.
 pub(crate) fn up(name: &str) -> LinkMessage {
     let mut message = named(name);
     message.header.flags = LinkFlags::Up;
@@ -174,25 +174,26 @@ pub(crate) fn up(name: &str) -> LinkMessage {
     message
 }
 
-/// A new bridge.
+/// Builds a message that creates a bridge.
 pub(crate) fn bridge(name: &str, data: Vec<InfoBridge>) -> LinkMessage {
     of_kind(name, InfoKind::Bridge, InfoData::Bridge(data))
 }
 
-/// A new VXLAN device, born in `namespace` while its socket stays where the message is sent.
+/// Builds a message that creates a VXLAN device in `namespace`. The device's UDP socket stays in
+/// the namespace where the message is sent.
 pub(crate) fn vxlan(name: &str, namespace: &Namespace, data: Vec<InfoVxlan>) -> LinkMessage {
     let mut message = of_kind(name, InfoKind::Vxlan, InfoData::Vxlan(data));
     message.attributes.push(LinkAttribute::NetNsFd(namespace.file().as_raw_fd()));
     message
 }
 
-/// A new veth whose other end is `peer`.
+/// Builds a message that creates a veth pair with the given `peer`.
 pub(crate) fn veth(name: &str, peer: LinkMessage) -> LinkMessage {
     of_kind(name, InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(peer)))
 }
 
-/// A new macvlan interface of the link with index `parent`, born in `namespace` while its parent is
-/// where the message is sent.
+/// Builds a message that creates a macvlan in `namespace`. `parent` is an interface index in the
+/// namespace where the message is sent.
 pub(crate) fn macvlan(
     name: &str,
     parent: u32,
@@ -212,8 +213,8 @@ pub(crate) fn macvlan(
     message
 }
 
-/// A new VLAN of the link with index `lower`, as iproute2 makes it (`ip link add link eth0 name
-/// eth0.50 type vlan id 50`): of 802.1Q, by the kernel's default (`vlan_newlink()`).
+/// Builds a message that creates a VLAN on the link with index `lower`, like `ip link add link eth0
+/// name eth0.50 type vlan id 50`. The kernel defaults to 802.1Q (`vlan_newlink()`).
 pub(crate) fn vlan(name: &str, lower: u32, id: u16) -> LinkMessage {
     let mut message = of_kind(name, InfoKind::Vlan, InfoData::Vlan(vec![InfoVlan::Id(id)]));
     message.attributes.push(LinkAttribute::Link(lower));
@@ -227,16 +228,17 @@ fn of_kind(name: &str, kind: InfoKind, data: InfoData) -> LinkMessage {
     message
 }
 
-/// No link-local address of the kernel's making.
+/// Returns the attribute that disables automatic IPv6 link-local addresses.
 pub(crate) fn no_address_generation() -> LinkAttribute {
     let mode = AfSpecInet6::AddrGenMode(In6AddrGenMode::None);
     LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(vec![mode])])
 }
 
-/// Bytes (RFC 8200 §5): the kernel takes IPv6 off a link that has less.
+/// The minimum IPv6 MTU in bytes (RFC 8200 §5). The kernel disables IPv6 on links with a smaller
+/// MTU.
 pub(crate) const LEAST_MTU_V6: u16 = 1280;
 
-/// Settings of a bridge's port.
+/// Wraps bridge port settings in a link attribute.
 pub(crate) fn port_settings(data: Vec<InfoBridgePort>) -> LinkAttribute {
     LinkAttribute::LinkInfo(vec![
         LinkInfo::PortKind(InfoPortKind::Bridge),
@@ -245,26 +247,26 @@ pub(crate) fn port_settings(data: Vec<InfoBridgePort>) -> LinkAttribute {
 }
 
 impl Namespace {
-    /// Takes the loopback interface up, which in a new namespace is down.
+    /// Brings up the loopback interface, which is down in a new namespace.
     ///
     /// # Errors
     ///
-    /// The namespace cannot be entered (`CAP_NET_ADMIN` is missing).
+    /// Fails if the namespace cannot be entered or the caller lacks `CAP_NET_ADMIN`.
     pub fn take_up_loopback(&self) -> Result<(), NetlinkError> {
         Netlink::open(self)?.set_up("lo")
     }
 }
 
 impl Netlink {
-    /// All links of the namespace by name: without their traffic, which would be half of each answer,
-    /// and without how they make addresses, which the kernel then leaves out, too.
+    /// Returns all links by name, without statistics, which would double the size of the dump. The
+    /// kernel then also omits the IPv6 address generation mode.
     pub(crate) fn links(&mut self) -> Result<BTreeMap<String, Link>, NetlinkError> {
         let mut all = LinkMessage::default();
         all.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
         self.links_of(all)
     }
 
-    /// The same with their traffic.
+    /// Returns all links by name, including their traffic counters.
     pub(crate) fn links_with_traffic(&mut self) -> Result<BTreeMap<String, Link>, NetlinkError> {
         self.links_of(LinkMessage::default())
     }
@@ -277,7 +279,7 @@ impl Netlink {
         Ok(links.into_iter().map(|link| (link.name.clone(), link)).collect())
     }
 
-    /// One link.
+    /// Returns the link called `name`.
     pub(crate) fn link(&mut self, name: &str) -> Result<Link, NetlinkError> {
         self.link_as(name)
     }
@@ -289,7 +291,7 @@ impl Netlink {
         })
     }
 
-    /// One link, if it is there.
+    /// Returns the link called `name`, or `None` if it does not exist.
     pub(crate) fn find_link(&mut self, name: &str) -> Result<Option<Link>, NetlinkError> {
         match self.link(name) {
             Ok(link) => Ok(Some(link)),
@@ -302,12 +304,13 @@ impl Netlink {
         self.link_as(name).map(|Index(index)| index)
     }
 
-    /// Creates a link. One of that name already there is an error: the caller planned without it.
+    /// Creates a link. Fails if the name is taken, because the caller's plan assumed that it was
+    /// free.
     pub(crate) fn create_link(&mut self, message: LinkMessage) -> Result<(), NetlinkError> {
         self.request(RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL)
     }
 
-    /// Changes the link called `name`.
+    /// Sets attributes of the link called `name`.
     pub(crate) fn change_link(
         &mut self,
         name: &str,
@@ -318,7 +321,7 @@ impl Netlink {
         self.request(RouteNetlinkMessage::NewLink(message), 0)
     }
 
-    /// Changes the link with `index`.
+    /// Sets attributes of the link with `index`.
     pub(crate) fn change_link_at(
         &mut self,
         index: u32,
@@ -330,11 +333,10 @@ impl Netlink {
         self.request(RouteNetlinkMessage::NewLink(message), 0)
     }
 
-    /// Sets the MTU of the link called `name`, in bytes, and keeps the kernel from giving it a link-local
-    /// address.
+    /// Sets a link's MTU in bytes and disables its automatic IPv6 link-local address.
     pub(crate) fn set_mtu(&mut self, name: &str, mtu: u32) -> Result<(), NetlinkError> {
         self.change_link(name, vec![LinkAttribute::Mtu(mtu)])?;
-        // One by one: a link that was narrower has IPv6 settings only now.
+        // Use two requests, because a link whose MTU was below 1280 only now has IPv6 settings.
         match mtu >= LEAST_MTU_V6.into() {
             true => self.change_link(name, vec![no_address_generation()]),
             false => Ok(()),
@@ -345,16 +347,16 @@ impl Netlink {
         self.request(RouteNetlinkMessage::NewLink(up(name)), 0)
     }
 
-    /// Deletes the link called `name`. Succeeds if it has gone already.
+    /// Deletes the link called `name`. Succeeds if the link does not exist.
     pub(crate) fn delete_link(&mut self, name: &str) -> Result<(), NetlinkError> {
         ignore_missing(self.request(RouteNetlinkMessage::DelLink(named(name)), 0))
     }
 
-    /// Deletes the link called `name`, and returns when nobody can see it any more. Succeeds if it
-    /// has gone already.
+    /// Deletes the link called `name` and returns as soon as it is no longer visible. Succeeds if
+    /// the link does not exist.
     ///
-    /// The kernel answers the request 10 to 25 ms later: when no processor can be at work on the link
-    /// any longer. A thread waits for that.
+    /// The kernel acknowledges a deletion only after 10 to 25 ms, when no CPU can still be using
+    /// the link. A background thread waits for that acknowledgement.
     pub(crate) fn delete_link_quickly(
         &mut self,
         namespace: &Namespace,
@@ -365,7 +367,7 @@ impl Netlink {
         thread::spawn(move || {
             let enter = || Ok(namespace.enter()?);
             let deleted = enter().and_then(|()| Self::here()?.delete_link(&doomed));
-            // Nobody listens any more if the link was seen to have gone.
+            // The receiver is gone if the caller has already seen the link disappear.
             let _ = result.send(deleted);
         });
         loop {
@@ -398,5 +400,5 @@ fn address_generation(family: &AfSpecUnspec) -> Option<In6AddrGenMode> {
     })
 }
 
-/// How often a link that is being deleted is looked for.
+/// Interval between checks for a link that is being deleted.
 const LOOK_AGAIN: Duration = Duration::from_micros(100);

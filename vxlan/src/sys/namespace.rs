@@ -21,7 +21,7 @@ use weft_model::NetworkId;
 
 use crate::sys::cookie;
 
-/// An open network namespace. Keeps it alive.
+/// An open handle to a network namespace, which keeps the namespace alive.
 #[derive(Clone, Debug)]
 pub struct Namespace {
     file: Arc<File>,
@@ -29,29 +29,30 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// The calling thread's own.
+    /// Opens the calling thread's network namespace.
     ///
     /// # Errors
     ///
-    /// `/proc` is not mounted.
+    /// Fails if `/proc` is not mounted.
     pub fn current() -> Result<Self, NamespaceError> {
         Self::open(CURRENT)
     }
 
-    /// That of a process.
+    /// Opens the network namespace of process `pid`.
     ///
     /// # Errors
     ///
-    /// There is no such process, or it has exited.
+    /// Fails if the process does not exist or has exited.
     pub fn of_process(pid: u32) -> Result<Self, NamespaceError> {
         Self::open(format!("/proc/{pid}/ns/net"))
     }
 
-    /// The one that is mounted at `path`.
+    /// Opens the network namespace mounted at `path`.
     ///
     /// # Errors
     ///
-    /// Nothing is there, or what is there is no namespace: the mount has gone and left its file.
+    /// Fails if `path` does not exist or is not a namespace, such as the file left behind after an
+    /// unmount.
     pub fn open(path: impl Into<PathBuf>) -> Result<Self, NamespaceError> {
         let path = path.into();
         let file = match File::open(&path) {
@@ -69,15 +70,15 @@ impl Namespace {
         }
     }
 
-    /// Runs `f` inside the namespace and waits for it: on a thread of its own, which costs about 80 µs,
-    /// unless the calling thread is there already. `f` must not leave the namespace.
+    /// Runs `f` inside the namespace and waits for the result. `f` must not leave the namespace.
     ///
-    /// Sockets that `f` makes stay in the namespace wherever they are used later; so do processes
-    /// that it starts.
+    /// Unless the calling thread is already in the namespace, this spawns a thread, which costs
+    /// about 80 µs. Sockets and processes that `f` creates stay in the namespace.
     ///
     /// # Errors
     ///
-    /// The namespace cannot be entered (`CAP_SYS_ADMIN` is missing), or what `f` returns.
+    /// Returns the error of `f`, or fails if the caller lacks `CAP_SYS_ADMIN` to enter the
+    /// namespace.
     pub fn run<T, E>(&self, f: impl FnOnce() -> Result<T, E> + Send) -> Result<T, E>
     where
         T: Send,
@@ -86,7 +87,7 @@ impl Namespace {
         if self.is_current() {
             return f();
         }
-        // A thread that has changed its namespace must end: a pool would hand it to others.
+        // Use a dedicated thread. A pooled thread would run unrelated work in this namespace.
         thread::scope(|scope| {
             scope
                 .spawn(|| {
@@ -98,11 +99,11 @@ impl Namespace {
         })
     }
 
-    /// As [`run`](Self::run), without blocking the caller's runtime.
+    /// Like [`run`](Self::run), but does not block the async runtime.
     ///
     /// # Errors
     ///
-    /// As [`run`](Self::run).
+    /// See [`run`](Self::run).
     pub async fn run_async<T, E>(
         &self,
         f: impl FnOnce() -> Result<T, E> + Send + 'static,
@@ -122,12 +123,12 @@ impl Namespace {
         }
     }
 
-    /// A number that no other namespace has had since the host started, as inode numbers have not:
-    /// they are given out again at once (`SO_NETNS_COOKIE`, Linux 5.14).
+    /// Returns the namespace's cookie (`SO_NETNS_COOKIE`, Linux 5.14). Cookies are unique until the
+    /// host reboots, whereas inode numbers are reused immediately.
     ///
     /// # Errors
     ///
-    /// The namespace cannot be entered, or the kernel is too old.
+    /// Fails if the namespace cannot be entered or the kernel is too old.
     pub fn cookie(&self) -> Result<u64, NamespaceError> {
         self.run(|| {
             cookie::of_current()
@@ -135,17 +136,17 @@ impl Namespace {
         })
     }
 
-    /// Looks for the one with `cookie` among those that mounts and processes lead to.
+    /// Finds the namespace with `cookie` among those reachable through mounts and processes.
     pub fn find(cookie: u64) -> Option<Self> {
         visible().find(|namespace| namespace.cookie().ok() == Some(cookie))
     }
 
-    /// Where it was opened.
+    /// Returns the path from which the namespace was opened.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Whether both are the same namespace, by whatever path they were opened.
+    /// Returns whether both handles refer to the same namespace, regardless of their paths.
     pub fn is(&self, other: &Self) -> bool {
         self.identity().is_some_and(|this| Some(this) == other.identity())
     }
@@ -163,11 +164,11 @@ impl Namespace {
         &self.file
     }
 
-    /// Moves the calling thread into it, for good.
+    /// Moves the calling thread into the namespace permanently.
     ///
     /// # Errors
     ///
-    /// `CAP_SYS_ADMIN` is missing.
+    /// Fails if the caller lacks `CAP_SYS_ADMIN`.
     pub fn enter(&self) -> Result<(), NamespaceError> {
         setns(self.file.as_fd(), CloneFlags::CLONE_NEWNET).map_err(|errno| NamespaceError::Enter {
             path: self.path.clone(),
@@ -180,11 +181,11 @@ fn identity(metadata: &Metadata) -> (u64, u64) {
     (metadata.dev(), metadata.ino())
 }
 
-/// The calling thread's; `/proc/self` would name the leader's.
+/// The calling thread's namespace. `/proc/self` would refer to the main thread's.
 const CURRENT: &str = "/proc/thread-self/ns/net";
 
-/// Where networks' namespaces are mounted, `/run/netns` unless told otherwise, so that
-/// `ip netns exec weft-… ` works.
+/// The directory where network namespaces are mounted. The default is `/run/netns`, so that `ip
+/// netns exec weft-…` works.
 #[derive(Clone, Debug)]
 pub(crate) struct Directory(PathBuf);
 
@@ -193,7 +194,7 @@ impl Directory {
         Self(path)
     }
 
-    /// Opens the namespace called `name`, or makes it. Tells whether it was made.
+    /// Opens or creates the namespace called `name`, and returns whether it was created.
     pub(crate) fn ensure(&self, name: &str) -> Result<(Namespace, bool), NamespaceError> {
         match self.open(name) {
             Ok(namespace) => return Ok((namespace, false)),
@@ -205,7 +206,8 @@ impl Directory {
         let failed = |source| NamespaceError::Create { path: path.clone(), source };
         OpenOptions::new().create(true).append(true).open(&path).map_err(failed)?;
 
-        // The thread dies with the namespace as its own; the mount keeps it.
+        // Unshare on a temporary thread. The bind mount keeps the namespace alive after the thread
+        // exits.
         thread::scope(|scope| {
             let made = scope.spawn(|| {
                 unshare(CloneFlags::CLONE_NEWNET)?;
@@ -221,7 +223,7 @@ impl Directory {
         Namespace::open(self.0.join(name))
     }
 
-    /// Mounts a namespace that is open, and was unmounted.
+    /// Remounts an open namespace whose mount was removed.
     pub(crate) fn mount(&self, name: &str, namespace: &Namespace) -> Result<(), NamespaceError> {
         self.share()?;
         let path = self.0.join(name);
@@ -232,10 +234,10 @@ impl Directory {
             .map_err(|errno| failed(errno.into()))
     }
 
-    /// Removes the mount and its file. Succeeds if they have gone already.
+    /// Unmounts a namespace and deletes its file. Succeeds if neither exists.
     pub(crate) fn remove(&self, name: &str) -> Result<(), NamespaceError> {
         let path = self.0.join(name);
-        // Fails if nothing is mounted there, which is what we want; the unlink tells the rest.
+        // The unmount fails if nothing is mounted. Any real problem also makes the unlink fail.
         let _ = umount2(&path, MntFlags::MNT_DETACH);
         match fs::remove_file(&path) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => {
@@ -245,7 +247,7 @@ impl Directory {
         }
     }
 
-    /// The names that carry our mark.
+    /// Lists the namespace names that start with weft's prefix.
     pub(crate) fn names(&self) -> Result<BTreeSet<String>, NamespaceError> {
         let failed = |source| NamespaceError::List { path: self.0.clone(), source };
         let entries = match fs::read_dir(&self.0) {
@@ -263,8 +265,8 @@ impl Directory {
         Ok(names)
     }
 
-    /// Makes the directory a shared mount, as `ip netns add` does, so that other mount namespaces
-    /// see the networks come and, above all, do not keep them from going.
+    /// Makes the directory a shared mount, as `ip netns add` does. Mounts and unmounts then
+    /// propagate to other mount namespaces, which would otherwise keep deleted networks alive.
     fn share(&self) -> Result<(), NamespaceError> {
         let failed = |source| NamespaceError::Create { path: self.0.clone(), source };
         fs::create_dir_all(&self.0).map_err(failed)?;
@@ -282,10 +284,9 @@ impl Directory {
     }
 }
 
-/// The network namespaces that mounts and processes lead to, as far as we may see them. Each at
-/// least once; opened one by one.
+/// Lazily opens each network namespace that is reachable through a visible mount or process.
 pub(crate) fn visible() -> impl Iterator<Item = Namespace> {
-    // Read from the table of this thread's mounts; `proc_pid_mountinfo(5)`.
+    // See `proc_pid_mountinfo(5)` for the format.
     let table = fs::read_to_string("/proc/thread-self/mountinfo").unwrap_or_default();
     let mounts: Vec<_> = table.lines().filter_map(namespace_mount).collect();
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| {
@@ -300,16 +301,16 @@ pub(crate) fn visible() -> impl Iterator<Item = Namespace> {
     })
 }
 
-/// Where a line of a mount table says that a network namespace is mounted.
+/// Returns the mount point in a `mountinfo` line, if the line describes a network namespace.
 fn namespace_mount(line: &str) -> Option<PathBuf> {
     let mut fields = line.split(' ').skip(3);
     let (root, path) = (fields.next()?, fields.next()?);
-    // Blanks in it are written in octal.
+    // `mountinfo` escapes spaces in octal.
     let path = path.replace("\\040", " ");
     root.starts_with("net:[").then(|| path.into())
 }
 
-/// The name of `network`'s namespace.
+/// Returns the name of `network`'s namespace.
 pub fn namespace_name(network: NetworkId) -> String {
     format!("{PREFIX}{}", network.short())
 }

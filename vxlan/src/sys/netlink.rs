@@ -1,7 +1,7 @@
-//! A netlink client for requests and dumps.
+//! A blocking rtnetlink client for requests and dumps.
 //!
-//! It blocks, and loses nothing by it: the kernel carries a request out within `send`, so the
-//! answer is in the receive buffer when `send` returns. Events have their own socket.
+//! Async I/O would gain nothing: the kernel executes a request inside `send`, so the response is
+//! already queued when `send` returns. Notifications use a separate socket.
 
 use std::{
     io,
@@ -28,15 +28,15 @@ use crate::sys::{
     receive_buffer::ReceiveBuffer,
 };
 
-/// A request that the kernel answers with an acknowledgement.
+/// A netlink request that the kernel acknowledges.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
     pub(crate) message: RouteNetlinkMessage,
-    /// `NLM_F_CREATE` and its kin; `NLM_F_REQUEST` and `NLM_F_ACK` are added.
+    /// Flags such as `NLM_F_CREATE`. `NLM_F_REQUEST` and `NLM_F_ACK` are added automatically.
     pub(crate) flags: u16,
 }
 
-/// A `NETLINK_ROUTE` socket of one network namespace.
+/// A `NETLINK_ROUTE` socket bound to one network namespace.
 #[derive(Debug)]
 pub(crate) struct Netlink {
     socket: Socket,
@@ -48,7 +48,7 @@ impl Netlink {
         namespace.run(Self::here)
     }
 
-    /// One of the calling thread's namespace.
+    /// Opens a socket in the calling thread's namespace.
     pub(crate) fn here() -> Result<Self, NetlinkError> {
         let mut socket = Socket::new(NETLINK_ROUTE)?;
         socket.bind_auto()?;
@@ -60,7 +60,7 @@ impl Netlink {
         Ok(Self { socket, sequence: 0 })
     }
 
-    /// Carries out one request.
+    /// Sends one request and waits for its acknowledgement.
     pub(crate) fn request(
         &mut self,
         message: RouteNetlinkMessage,
@@ -69,22 +69,23 @@ impl Netlink {
         self.batch(&[Request { message, flags }]).pop().expect("one result a request")
     }
 
-    /// Carries out `requests` in order, each whether or not the others fail: one result each.
+    /// Executes `requests` in order and returns one result for each. A failure does not stop later
+    /// requests.
     pub(crate) fn batch(&mut self, requests: &[Request]) -> Vec<Result<(), NetlinkError>> {
         requests.chunks(BATCH).flat_map(|chunk| self.chunk(chunk)).collect()
     }
 
-    /// Reads a whole table.
+    /// Dumps a kernel table.
     ///
-    /// Messages that this crate's netlink library cannot decode are left out: they describe
-    /// objects that are not ours.
+    /// Messages that the netlink library cannot decode are skipped, because they describe objects
+    /// that weft did not create.
     pub(crate) fn dump<T: NetlinkDeserializable>(
         &mut self,
         message: &RouteNetlinkMessage,
     ) -> Result<Vec<T>, NetlinkError> {
         for _ in 0..DUMP_ATTEMPTS {
             match self.dump_once(message.clone()) {
-                // The table changed while it was read, and entries may be missing.
+                // The table changed during the dump, so entries may be missing.
                 Err(NetlinkError::Interrupted) => {}
                 other => return other,
             }
@@ -92,7 +93,7 @@ impl Netlink {
         Err(NetlinkError::Interrupted)
     }
 
-    /// Reads the part of a table that `message` describes: the kernel leaves out the rest
+    /// Dumps only the entries that match `message`, filtered by the kernel
     /// (`NETLINK_GET_STRICT_CHK`, Linux 4.20).
     pub(crate) fn dump_matching(
         &mut self,
@@ -104,7 +105,7 @@ impl Netlink {
         found
     }
 
-    /// Asks for one object.
+    /// Requests a single object.
     pub(crate) fn get<T: NetlinkDeserializable>(
         &mut self,
         message: RouteNetlinkMessage,
@@ -153,7 +154,7 @@ impl Netlink {
             };
             for NetlinkMessage { header, payload, .. } in answers {
                 let NetlinkPayload::Error(error) = payload else { continue };
-                // Answers to a request that was given up earlier fall outside the range.
+                // Late responses to an earlier, abandoned request fall outside the range.
                 let index = header.sequence_number.wrapping_sub(first) as usize;
                 if let Some(slot) = results.get_mut(index) {
                     *slot = refusal(&header, &error);
@@ -202,7 +203,7 @@ impl Netlink {
         let mut message = NetlinkMessage::new(header, NetlinkPayload::from(message));
         message.finalize();
         let start = bytes.len();
-        // Every message begins at a multiple of NLMSG_ALIGNTO.
+        // Each message starts at a multiple of `NLMSG_ALIGNTO`.
         bytes.resize(start + message.buffer_len().next_multiple_of(4), 0);
         message.serialize(&mut bytes[start..]);
     }
@@ -229,7 +230,7 @@ impl Netlink {
     }
 }
 
-/// Splits a datagram into its messages, each with its type (`RTM_NEWLINK` and its kin).
+/// Splits a datagram into netlink messages, each with its type, such as `RTM_NEWLINK`.
 pub(crate) fn split(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let message = NetlinkBuffer::new_checked(bytes).ok()?;
@@ -240,15 +241,15 @@ pub(crate) fn split(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     })
 }
 
-/// Reads one message.
+/// Decodes one netlink message, or logs the error and returns `None`.
 pub(crate) fn decode<T: NetlinkDeserializable>(message: &[u8]) -> Option<NetlinkMessage<T>> {
     NetlinkMessage::deserialize(message)
         .inspect_err(|error| tracing::debug!(%error, "left out a netlink message of unknown form"))
         .ok()
 }
 
-/// Gives `socket` room for a burst; without it the kernel drops answers and the caller waits in
-/// vain. Beyond the system's limit only if privileged.
+/// Enlarges the receive buffer so that the kernel does not drop responses during a burst. Exceeding
+/// `net.core.rmem_max` requires privileges.
 pub(crate) fn enlarge(socket: &Socket) {
     if setsockopt(&socket.as_fd(), sockopt::RcvBufForce, &RECEIVE_BUFFER).is_err() {
         let _ = setsockopt(&socket.as_fd(), sockopt::RcvBuf, &RECEIVE_BUFFER);
@@ -256,7 +257,7 @@ pub(crate) fn enlarge(socket: &Socket) {
     debug_assert!(socket.as_raw_fd() >= 0);
 }
 
-/// What an `NLMSG_ERROR` says, with the kernel's own words if it gave any.
+/// Converts an `NLMSG_ERROR` message to a result, including any extended error text.
 fn refusal(header: &NetlinkHeader, error: &ErrorMessage) -> Result<(), NetlinkError> {
     match error.code {
         None => Ok(()),
@@ -267,8 +268,8 @@ fn refusal(header: &NetlinkHeader, error: &ErrorMessage) -> Result<(), NetlinkEr
     }
 }
 
-/// The text attribute of an extended acknowledgement (`NLMSGERR_ATTR_MSG`), which follows the
-/// header of the refused request.
+/// Extracts the text of an extended acknowledgement (`NLMSGERR_ATTR_MSG`), which follows the header
+/// of the failed request.
 fn explanation(flags: u16, payload: &[u8]) -> Option<String> {
     if flags & NLM_F_ACK_TLVS == 0 {
         return None;
@@ -286,7 +287,7 @@ fn explanation(flags: u16, payload: &[u8]) -> Option<String> {
     None
 }
 
-/// Why a netlink request failed.
+/// An error from an rtnetlink request.
 #[derive(Debug, thiserror::Error)]
 pub enum NetlinkError {
     #[error("the kernel says {errno}{}", text.as_ref().map(|t| format!(" ({t})")).unwrap_or_default())]
@@ -314,7 +315,7 @@ impl NetlinkError {
     }
 }
 
-/// "Gone already" is success.
+/// Treats "not found" errors as success.
 pub(crate) fn ignore_missing(result: Result<(), NetlinkError>) -> Result<(), NetlinkError> {
     let missing = [Errno::ENOENT, Errno::ENODEV, Errno::ESRCH, Errno::EADDRNOTAVAIL].map(Some);
     match result {
@@ -324,7 +325,7 @@ pub(crate) fn ignore_missing(result: Result<(), NetlinkError>) -> Result<(), Net
     }
 }
 
-/// "There already" is success.
+/// Treats `EEXIST` as success.
 pub(crate) fn ignore_existing(result: Result<(), NetlinkError>) -> Result<(), NetlinkError> {
     match result {
         Err(error) if error.errno() == Some(Errno::EEXIST) => Ok(()),
@@ -332,13 +333,13 @@ pub(crate) fn ignore_existing(result: Result<(), NetlinkError>) -> Result<(), Ne
     }
 }
 
-/// Requests a `send`. Measured best between 64 and 128: larger batches outgrow the caches.
+/// Requests per `send`. Measured fastest between 64 and 128; larger batches outgrow the CPU caches.
 const BATCH: usize = 64;
 const TIMEOUT: Duration = Duration::from_secs(10);
 const DUMP_ATTEMPTS: usize = 5;
 const RECEIVE_BUFFER: usize = 8 << 20;
 const HEADER_SIZE: usize = 16;
-/// `include/uapi/linux/netlink.h`.
+/// From `include/uapi/linux/netlink.h`.
 const NLM_F_DUMP_INTR: u16 = 0x10;
 const NLM_F_ACK_TLVS: u16 = 0x200;
 const NLMSGERR_ATTR_MSG: u16 = 1;

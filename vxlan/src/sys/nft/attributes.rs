@@ -1,6 +1,6 @@
-//! Attributes of netfilter's netlink messages (`include/uapi/linux/netfilter/nfnetlink.h`).
+//! Encodes and parses nfnetlink attributes (`include/uapi/linux/netfilter/nfnetlink.h`).
 
-/// A message, or a part of one, that is being written.
+/// A buffer of encoded netlink attributes.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Writer(pub(crate) Vec<u8>);
 
@@ -13,7 +13,7 @@ impl Writer {
         self.0.resize(self.0.len().next_multiple_of(4), 0);
     }
 
-    /// A number, in network byte order as all of netfilter's.
+    /// Appends a `u32` in network byte order, which netfilter uses for all integers.
     pub(crate) fn number(&mut self, kind: u16, value: u32) {
         self.bytes(kind, &value.to_be_bytes());
     }
@@ -35,7 +35,7 @@ impl Writer {
     }
 }
 
-/// The attributes in `bytes`, as far as they are whole.
+/// Iterates over the attributes in `bytes`, stopping at a truncated attribute.
 pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let [a, b, c, d] = *bytes.first_chunk()?;
@@ -46,12 +46,12 @@ pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])>
     })
 }
 
-/// The first attribute of a kind.
+/// Returns the first attribute of type `kind`.
 pub(crate) fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
     attributes(bytes).find(|(found, _)| *found == kind).map(|(_, value)| value)
 }
 
-/// The attribute that is at the end of a path of nests.
+/// Returns the attribute reached by following `path` through nested attributes.
 pub(crate) fn nested<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
     path.iter().try_fold(bytes, |bytes, kind| attribute(bytes, *kind))
 }
@@ -69,7 +69,7 @@ pub(crate) fn long(value: &[u8]) -> Option<u64> {
 }
 
 const HEADER: usize = 4;
-/// `NLA_F_NESTED`, `NLA_TYPE_MASK` of `include/uapi/linux/netlink.h`.
+/// `NLA_F_NESTED` and `NLA_TYPE_MASK` from `include/uapi/linux/netlink.h`.
 const NESTED: u16 = 0x8000;
 const KIND: u16 = 0x3fff;
 

@@ -1,4 +1,4 @@
-//! Notices of what others do to nftables.
+//! Notifications of nftables changes made by other programs.
 
 #![expect(
     unsafe_code,
@@ -27,34 +27,35 @@ use crate::{
     sys::{namespace::Namespace, receive_buffer::ReceiveBuffer},
 };
 
-/// The notifications of nftables in one namespace.
+/// A subscription to the nftables notifications of one namespace.
 #[derive(Debug)]
 pub(crate) struct RuleEvents {
     socket: AsyncFd<OwnedFd>,
 }
 
-/// Whose rules somebody has changed.
+/// The tables affected by an external nftables change.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum RuleChange {
-    /// Any but those of services.
+    /// Any table other than the service tables.
     Rules,
-    /// Those of services, or some that are not known.
+    /// The service tables, or unknown tables because notifications were lost.
     Services,
 }
 
 impl RuleEvents {
-    /// Must be called inside a tokio runtime. What `own` changes is not told.
+    /// Subscribes to notifications, except for changes made through `own`. Must be called inside a
+    /// tokio runtime.
     pub(crate) fn open(namespace: &Namespace, own: &Netfilter) -> Result<Self, NetfilterError> {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let socket = socket::open(namespace, flags, 1 << (NFNLGRP_NFTABLES - 1))?;
         ignore(&socket, own.port()?)?;
-        // SAFETY: the descriptor is the `AsyncFd`'s own and stays open as long as it lives.
+        // SAFETY: the `AsyncFd` owns the descriptor, so the descriptor stays open for its lifetime.
         let socket = unsafe { AsyncFd::register(socket) }.map_err(io::Error::from)?;
         Ok(Self { socket })
     }
 
-    /// Waits until somebody changes a table, and reads all that has been told. Cancel-safe: what was
-    /// read and not reported is nothing of interest.
+    /// Waits for a table change and drains all pending notifications. Cancel-safe: only irrelevant
+    /// notifications are ever consumed without being reported.
     pub(crate) async fn changed(&mut self) -> RuleChange {
         loop {
             let Ok(mut ready) = self.socket.readable().await else { return RuleChange::Services };
@@ -65,7 +66,7 @@ impl RuleEvents {
                     Ok(length) => found = found.max(change(&buffer[..length])),
                     Err(Errno::EAGAIN) => break,
                     Err(Errno::EINTR) => {}
-                    // Some were lost, and may have been of interest.
+                    // Notifications were lost, so assume that anything may have changed.
                     Err(_) => found = Some(RuleChange::Services),
                 }
             }
@@ -77,22 +78,22 @@ impl RuleEvents {
     }
 }
 
-/// Has the kernel keep to itself what the socket with that `port` has caused: a large change would
-/// overrun the queue, and be read for nothing.
+/// Attaches a socket filter that drops notifications caused by netlink port `port`. weft's own
+/// large transactions would otherwise overflow the queue.
 ///
-/// One datagram is of one transaction, so its first message tells whose it is.
+/// Each datagram belongs to one transaction, so checking its first message is enough.
 fn ignore(socket: &OwnedFd, port: u32) -> io::Result<()> {
     let operation = |code: u32, jt, jf, k| libc::sock_filter { code: code as u16, jt, jf, k };
     let mut program = [
-        // `nlmsg_pid`, which the filter takes for big-endian.
+        // Load `nlmsg_pid`. Classic BPF reads it as big-endian.
         operation(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0, 12),
         operation(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0, 1, port.to_be()),
         operation(libc::BPF_RET | libc::BPF_K, 0, 0, 0),
         operation(libc::BPF_RET | libc::BPF_K, 0, 0, u32::MAX),
     ];
     let filter = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
-    // SAFETY: the kernel copies the program, which lives until the call returns, by the length
-    // given.
+    // SAFETY: `program` outlives the call and has `filter.len` instructions, which the kernel
+    // copies.
     let returned = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -105,7 +106,7 @@ fn ignore(socket: &OwnedFd, port: u32) -> io::Result<()> {
     if returned == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// What a datagram tells of; nothing if it is of no interest.
+/// Classifies a notification datagram. Returns `None` if it changes no table.
 fn change(datagram: &[u8]) -> Option<RuleChange> {
     let changes = messages(datagram).filter_map(|(header, body)| {
         if header.kind == NEW_GENERATION {
@@ -121,7 +122,7 @@ fn change(datagram: &[u8]) -> Option<RuleChange> {
 }
 
 const NFNLGRP_NFTABLES: u32 = 7;
-/// `NFT_MSG_NEWGEN` of `NFNL_SUBSYS_NFTABLES`.
+/// `NFT_MSG_NEWGEN` in `NFNL_SUBSYS_NFTABLES`.
 const NEW_GENERATION: u16 = 10 << 8 | 15;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What is asked of nftables (`include/uapi/linux/netfilter/nf_tables.h`).
+//! nftables netlink requests and constants (`include/uapi/linux/netfilter/nf_tables.h`).
 
 use super::{
     Table,
@@ -6,18 +6,18 @@ use super::{
     socket::{NFTABLES, NLM_F_CREATE, Request},
 };
 
-/// What an element of a map has beside its key.
+/// The value of a map element, or `None` for a set element.
 #[derive(Clone, Debug)]
 pub(crate) enum Value<'a> {
     None,
     Data(Vec<u8>),
-    /// The chain that it leads to.
+    /// A `goto` verdict to the named chain.
     Chain(&'a str),
 }
 
 pub(crate) type Item<'a> = (Vec<u8>, Value<'a>);
 
-/// Requests to add elements to one set, or to delete them.
+/// Builds the requests that add elements to one set or delete them, depending on `kind`.
 pub(crate) fn change_elements(
     kind: u16,
     table: Table,
@@ -50,7 +50,7 @@ pub(crate) fn change_elements(
     items.chunks(ELEMENTS_EACH).map(chunk).collect()
 }
 
-/// Writes the verdict to go on in `chain` and not come back.
+/// Encodes a `goto chain` verdict.
 pub(crate) fn goto(data: &mut Writer, chain: &str) {
     data.nest(DATA_VERDICT, |verdict| {
         verdict.number(1, VERDICT_GOTO);
@@ -58,7 +58,7 @@ pub(crate) fn goto(data: &mut Writer, chain: &str) {
     });
 }
 
-/// Asks for all elements of a set.
+/// Builds a request that dumps all elements of a set.
 pub(crate) fn elements_of(table: Table, set: &str) -> Request {
     let mut body = Writer::default();
     body.text(TABLE, table.name);
@@ -66,7 +66,7 @@ pub(crate) fn elements_of(table: Table, set: &str) -> Request {
     request(GET_ELEMENT, Some(table), body)
 }
 
-/// The elements in one answer of the kernel.
+/// Iterates over the set elements in one dump response.
 pub(crate) fn elements(body: &[u8]) -> impl Iterator<Item = &[u8]> {
     let list = attribute(body, ELEMENTS_LIST).unwrap_or_default();
     attributes(list).map(|(_, element)| element)
@@ -83,7 +83,7 @@ impl Request {
     }
 }
 
-/// As many as fit into one attribute, whatever they are.
+/// Elements per request, chosen so that the largest elements still fit in one attribute.
 pub(crate) const ELEMENTS_EACH: usize = 256;
 
 pub(crate) const GET_TABLE: u16 = 1;
@@ -100,9 +100,9 @@ pub(crate) const NEW_ELEMENT: u16 = 12;
 pub(crate) const GET_ELEMENT: u16 = 13;
 pub(crate) const DELETE_ELEMENT: u16 = 14;
 pub(crate) const GET_GENERATION: u16 = 16;
-/// How many transactions there have been.
+/// The ruleset generation, which increases with every transaction.
 pub(crate) const GENERATION: u16 = 1;
-/// The table's name, in every message.
+/// The table name attribute, which has the same number in every message type.
 pub(crate) const TABLE: u16 = 1;
 pub(crate) const CHAIN_NAME: u16 = 3;
 pub(crate) const CHAIN_POLICY: u16 = 5;
@@ -137,7 +137,7 @@ const DATA_VERDICT: u16 = 2;
 const VERDICT_GOTO: u32 = 0xffff_fffc;
 /// `NFT_DATA_VERDICT`.
 pub(crate) const TYPE_VERDICT: u32 = 0xffff_ff00;
-/// nft's own numbers for types, by which it prints keys and values.
+/// The data type ids that `nft` uses to print keys and values.
 pub(crate) const TYPE_INTEGER: u32 = 4;
 pub(crate) const TYPE_IPV4: u32 = 7;
 pub(crate) const TYPE_IPV6: u32 = 8;

@@ -1,8 +1,8 @@
-//! nftables of one namespace.
+//! Access to the nftables of one namespace.
 //!
-//! Rules are text that the program `nft` loads, once. What comes and goes (ports, peers, backends)
-//! is in sets and maps, whose elements are changed over netlink: that starts no process, and costs
-//! what it changes.
+//! Rules are loaded once as text by the `nft` binary. Data that changes (ports, peers, backends)
+//! lives in sets and maps, which are updated over netlink. Such updates spawn no process, and their
+//! cost is proportional to their size.
 
 mod attributes;
 mod events;
@@ -31,19 +31,19 @@ use crate::{
     sys::{namespace::Namespace, reconcile::KernelError},
 };
 
-/// A table of nftables.
+/// An nftables table, identified by family and name.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct Table {
     pub(crate) family: Family,
     pub(crate) name: &'static str,
 }
 
-/// Which packets a table sees.
+/// An nftables address family.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum Family {
-    /// IPv4 and IPv6.
+    /// IPv4 and IPv6 packets.
     Inet,
-    /// Frames that bridges forward.
+    /// Ethernet frames on a bridge.
     Bridge,
 }
 
@@ -56,7 +56,7 @@ impl Table {
         Self { family: Family::Bridge, name }
     }
 
-    /// `NFPROTO_INET`, `NFPROTO_BRIDGE`.
+    /// Returns `NFPROTO_INET` or `NFPROTO_BRIDGE`.
     pub(crate) fn number(self) -> u8 {
         match self.family {
             Family::Inet => 1,
@@ -75,10 +75,11 @@ impl std::fmt::Display for Table {
     }
 }
 
-/// The labels of each chain's rules, by table and chain. A rule without one is somebody else's.
+/// The rule labels of each chain, by table and chain name. A rule without a label was not added by
+/// weft.
 pub(crate) type ChainLabels = BTreeMap<(Table, String), Vec<Option<String>>>;
 
-/// The nftables of one namespace, and how many transactions were ours.
+/// A connection to one namespace's nftables, with a count of the transactions made through it.
 #[derive(Debug)]
 pub(crate) struct Nft {
     namespace: Namespace,
@@ -92,17 +93,17 @@ impl Nft {
         Ok(Self { namespace: namespace.clone(), socket, commits: 0 })
     }
 
-    /// Has the program `nft` load `script` as one transaction: all of it, or nothing.
+    /// Loads `script` with the `nft` binary as one atomic transaction.
     pub(crate) fn load(&mut self, script: &str) -> Result<(), KernelError> {
         let before = self.generation()?;
         load(&self.namespace, script)?;
-        // A script that changes nothing is no transaction.
+        // A script that changes nothing does not advance the generation.
         let changed = self.generation()? != before;
         self.commits = self.commits.wrapping_add(u32::from(changed));
         Ok(())
     }
 
-    /// Carries out `requests` as one transaction: all of them, or none.
+    /// Applies `requests` as one atomic transaction.
     pub(crate) fn commit(&mut self, requests: &[Request]) -> Result<(), NetfilterError> {
         if !requests.is_empty() {
             self.socket.commit(requests)?;
@@ -111,20 +112,20 @@ impl Nft {
         Ok(())
     }
 
-    /// How many transactions others have made in the namespace since some time. As long as the
-    /// number stays, nobody else has changed any rule.
+    /// Returns a wrapping count of other programs' transactions in the namespace. While the count
+    /// is unchanged, no other program has modified any rule.
     pub(crate) fn foreign_transactions(&mut self) -> Result<u32, NetfilterError> {
         Ok(self.generation()?.wrapping_sub(self.commits))
     }
 
-    /// The number of the last transaction in the namespace, whoever made it.
+    /// Returns the namespace's ruleset generation, which every transaction advances.
     fn generation(&mut self) -> Result<u32, NetfilterError> {
         let answer = self.socket.ask(&request(GET_GENERATION, None, Writer::default()))?;
-        // Zero is the number of none.
+        // The kernel never uses generation zero.
         Ok(attribute(&answer.body, GENERATION).and_then(number).unwrap_or_default())
     }
 
-    /// Which of `tables` are there.
+    /// Returns the subset of `tables` that exists in the kernel.
     pub(crate) fn present(
         &mut self,
         tables: &BTreeSet<Table>,
@@ -138,7 +139,7 @@ impl Nft {
         Ok(tables.iter().filter(is_there).copied().collect())
     }
 
-    /// The chains of `table` and the labels of their rules.
+    /// Reads the chains of `table` and the labels of their rules.
     pub(crate) fn chains(&mut self, table: Table) -> Result<ChainLabels, NetfilterError> {
         let mut chains = ChainLabels::new();
         let answers = self.socket.dump(&request(GET_CHAIN, Some(table), Writer::default()))?;
@@ -148,7 +149,8 @@ impl Nft {
                 continue;
             }
             let policy = attribute(&answer.body, CHAIN_POLICY).and_then(number);
-            // All of ours accept: another policy counts as a rule of somebody else's.
+            // weft's chains all have policy `accept`. Report any other policy as an unlabelled
+            // rule.
             let foreign = policy.filter(|policy| *policy != ACCEPT).map(|_| None);
             let name = name(CHAIN_NAME).unwrap_or_default();
             chains.insert((table, name), foreign.into_iter().collect());
@@ -159,7 +161,7 @@ impl Nft {
         Ok(chains)
     }
 
-    /// The chain of each rule in a table, and the rule's comment.
+    /// Reads the chain name and comment of each rule in a table.
     fn rules(
         &mut self,
         family: u8,
@@ -175,7 +177,7 @@ impl Nft {
         Ok(rules.collect())
     }
 
-    /// The name of a table of a network's namespace in which somebody else has rules, if there is one.
+    /// Returns the name of a table that has rules and is not managed by weft, if there is one.
     pub(crate) fn table_with_foreign_rules(&mut self) -> Result<Option<String>, NetfilterError> {
         let answers = self.socket.dump(&request(GET_RULE, None, Writer::default()))?;
         let mut tables = answers.iter().filter_map(|rule| attribute(&rule.body, TABLE).map(text));
@@ -183,7 +185,7 @@ impl Nft {
             .find(|table| !["weft", "weft_dns_pause", SERVICES_TABLE].contains(&table.as_str())))
     }
 
-    /// The sets and maps of `table` that have a name, and their flags.
+    /// Reads the named sets and maps of `table`, with their flags.
     pub(crate) fn sets(&mut self, table: Table) -> Result<BTreeMap<String, u32>, NetfilterError> {
         let mut body = Writer::default();
         body.text(TABLE, table.name);
@@ -191,14 +193,14 @@ impl Nft {
         let sets = answers.iter().filter_map(|answer| {
             let flags = attribute(&answer.body, SET_FLAGS).and_then(number).unwrap_or(0);
             let name = attribute(&answer.body, SET_NAME).map(text)?;
-            // Those that a rule brings along go with the rule.
+            // Anonymous sets belong to a rule and are deleted with it.
             (flags & SET_ANONYMOUS == 0).then_some((name, flags))
         });
         Ok(sets.collect())
     }
 }
 
-/// The comment in a rule's user data, in the form of `nft`.
+/// Extracts the `nft` comment from a rule's user data.
 pub(crate) fn comment(mut data: &[u8]) -> Option<String> {
     while let [kind, length, rest @ ..] = data {
         let value = rest.get(..usize::from(*length))?;

@@ -1,4 +1,4 @@
-//! Runs `nft` inside a namespace.
+//! Runs the `nft` binary inside a namespace.
 
 use std::{
     io::{self, Write},
@@ -7,11 +7,11 @@ use std::{
 
 use crate::sys::{namespace::Namespace, reconcile::KernelError};
 
-/// Has `nft` load `script` in `namespace` as one transaction: all of it, or nothing.
+/// Loads `script` in `namespace` with `nft`, as one atomic transaction.
 ///
 /// # Errors
 ///
-/// `nft` is not installed, or refuses.
+/// Fails if `nft` is not installed or rejects the script.
 pub fn load(namespace: &Namespace, script: &str) -> Result<(), KernelError> {
     let output = namespace.run(|| run(&["-f", "-"], script))?;
     match output.status.success() {
@@ -20,7 +20,7 @@ pub fn load(namespace: &Namespace, script: &str) -> Result<(), KernelError> {
     }
 }
 
-/// The version that `nft` gives of itself.
+/// Returns the output of `nft --version`.
 pub(crate) fn version() -> Result<String, KernelError> {
     let output = run(&["--version"], "")?;
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
@@ -30,7 +30,7 @@ fn run(arguments: &[&str], input: &str) -> Result<Output, KernelError> {
     let missing = |source| KernelError::NftMissing { source };
     let mut child = Command::new("nft")
         .args(arguments)
-        // The messages that we look at.
+        // Keep error messages independent of the locale.
         .env("LC_ALL", "C")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -39,7 +39,7 @@ fn run(arguments: &[&str], input: &str) -> Result<Output, KernelError> {
         .map_err(missing)?;
     let mut stdin = child.stdin.take().expect("stdin was asked for");
     match stdin.write_all(input.as_bytes()) {
-        // It gave up early; its message says why.
+        // A broken pipe means that `nft` exited early. Its stderr has the reason.
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => return Err(missing(error)),
         _ => drop(stdin),
     }

@@ -1,4 +1,4 @@
-//! The text of our tables, and what is in their sets.
+//! Rulesets as `nft` scripts, and the encoding of their set elements.
 
 use std::{
     borrow::Cow,
@@ -12,48 +12,48 @@ use weft_model::{MacAddr, Protocol, Vni};
 
 use super::Table;
 
-/// The rules of one or more tables. Their sets and maps are declared with them, and filled from
+/// The chains and set declarations of one or more tables. Set contents are kept separately in
 /// [`Elements`].
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Ruleset {
     sets: Vec<Declaration>,
     chains: Vec<Chain>,
-    /// Tells rulesets apart; every rule is labelled with it.
+    /// A hash of the ruleset, included in every rule's label to detect outdated rules.
     digest: String,
-    /// What is loaded along with it, and never compared.
+    /// An extra script that is loaded with the ruleset but never compared with the kernel.
     companion: &'static str,
 }
 
-/// A chain and its rules.
+/// An nftables chain with its rules in `nft` syntax.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Chain {
     pub(crate) table: Table,
     pub(crate) name: Cow<'static, str>,
-    /// What makes the kernel call it, as `nft` reads it.
+    /// The hook declaration of a base chain, in `nft` syntax.
     pub(crate) hook: Option<Cow<'static, str>>,
     pub(crate) rules: Vec<String>,
 }
 
-/// A set or a map.
+/// The declaration of a set or map.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Declaration {
     pub(crate) table: Table,
     pub(crate) name: Cow<'static, str>,
     pub(crate) is_map: bool,
-    /// Lines of its definition.
+    /// The body of the declaration, in `nft` syntax.
     pub(crate) definition: String,
 }
 
-/// A set or map by table and name.
+/// A set or map, identified by table and name.
 pub(crate) type SetId = (Table, &'static str);
 
-/// What sets and maps hold: keys, and the values that maps have for them.
+/// The contents of sets and maps. Set elements have an empty value.
 pub(crate) type Elements = BTreeMap<SetId, BTreeMap<Vec<Field>, Vec<Field>>>;
 
-/// A part of an element's key or value; prints as `nft` reads it.
+/// One component of a concatenated key or value. Displays in `nft` syntax.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum Field {
-    /// An interface by its index.
+    /// An interface index.
     Link(u32),
     Mac(MacAddr),
     Ip(IpAddr),
@@ -61,7 +61,7 @@ pub(crate) enum Field {
     Port(u16),
     Mark(u32),
     Vni(Vni),
-    /// The target of a neighbour advertisement, for which `nft` 1.0 has no type.
+    /// The target address of a neighbour advertisement, for which `nft` 1.0 has no type.
     Target(Ipv6Addr),
 }
 
@@ -87,13 +87,13 @@ impl Ruleset {
         }
     }
 
-    /// Has `script` loaded whenever the rules are.
+    /// Adds a `script` that is loaded whenever the ruleset is.
     pub(crate) fn along_with(self, script: &'static str) -> Self {
         Self { companion: script, ..self }
     }
 
-    /// What `nft -f` loads: what is missing is made, sets keep what is in them, and the chains'
-    /// rules are replaced.
+    /// Returns an `nft -f` script that creates missing objects and replaces the rules of each
+    /// chain. Existing set elements are kept.
     pub(crate) fn script(&self) -> String {
         self.tables().into_iter().fold(self.companion.to_owned(), |mut script, table| {
             let _ = writeln!(script, "table {table} {{");
@@ -121,7 +121,7 @@ impl Ruleset {
         })
     }
 
-    /// What `nft -f` loads to have this and nothing else in the tables, with `elements`.
+    /// Returns an `nft -f` script that recreates the tables with only this ruleset and `elements`.
     pub(crate) fn replacement(&self, elements: &Elements) -> String {
         let mut script = removal(&self.tables()) + &self.script();
         for ((table, name), elements) in elements.iter().filter(|(_, all)| !all.is_empty()) {
@@ -135,12 +135,12 @@ impl Ruleset {
         self.chains.iter().map(|chain| chain.table).collect()
     }
 
-    /// The names of its sets and maps.
+    /// Returns the names of the declared sets and maps.
     pub(crate) fn set_names(&self) -> BTreeSet<(Table, &str)> {
         self.sets.iter().map(|set| (set.table, set.name.as_ref())).collect()
     }
 
-    /// The label of each rule, by table and chain.
+    /// Returns the label of each rule, by table and chain.
     pub(crate) fn labels(&self) -> BTreeMap<(Table, String), Vec<Option<String>>> {
         let labels = |chain: &Chain| {
             let labels = self.labels_of(chain).map(Some).collect();
@@ -162,10 +162,10 @@ impl Ruleset {
     }
 }
 
-/// What removes `tables` and all that is in them.
+/// Returns an `nft -f` script that deletes `tables`.
 pub(crate) fn removal(tables: &BTreeSet<Table>) -> String {
     tables.iter().fold(String::new(), |mut script, table| {
-        // Declared first, because only a table that is there can be deleted.
+        // Declare the table first, because deleting a missing table is an error.
         let _ = writeln!(script, "table {table}\ndelete table {table}");
         script
     })
@@ -176,7 +176,7 @@ impl Chain {
         Self { table, name: name.into(), hook: None, rules }
     }
 
-    /// One that the kernel calls. It lets pass what none of its rules is about.
+    /// Creates a base chain with policy `accept`.
     pub(crate) fn hooked(
         table: Table,
         name: &'static str,
@@ -189,12 +189,12 @@ impl Chain {
 }
 
 impl Declaration {
-    /// A set with keys of a type, as `nft` reads it.
+    /// Declares a set. `key` is its type in `nft` syntax.
     pub(crate) fn set((table, name): SetId, key: &str) -> Self {
         Self { table, name: name.into(), is_map: false, definition: format!("\t\t{key}\n") }
     }
 
-    /// A map with keys and values of types.
+    /// Declares a map. `key_and_value` is its type in `nft` syntax.
     pub(crate) fn map(id: SetId, key_and_value: &str) -> Self {
         Self { is_map: true, ..Self::set(id, key_and_value) }
     }
@@ -205,8 +205,8 @@ impl Declaration {
 }
 
 impl Field {
-    /// As the kernel keeps it: numbers of its own in its own byte order, those of packets in
-    /// theirs.
+    /// Encodes the field as the kernel stores it: metadata in host byte order, and packet fields in
+    /// network byte order.
     fn bytes(self) -> Vec<u8> {
         match self {
             Self::Link(number) | Self::Mark(number) => number.to_ne_bytes().into(),
@@ -220,7 +220,7 @@ impl Field {
     }
 }
 
-/// The bytes of a key or value: parts of a longer one each begin at a multiple of four.
+/// Encodes a key or value. Each field of a concatenation is padded to four bytes.
 pub(crate) fn bytes(fields: &[Field]) -> Vec<u8> {
     if let [only] = fields {
         return only.bytes();
@@ -233,7 +233,7 @@ pub(crate) fn bytes(fields: &[Field]) -> Vec<u8> {
     all
 }
 
-/// The protocol's number in IP headers.
+/// Returns the IP protocol number.
 pub(crate) fn protocol_number(protocol: Protocol) -> u8 {
     match protocol {
         Protocol::Tcp => 6,

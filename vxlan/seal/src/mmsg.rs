@@ -3,7 +3,7 @@
 //! quinn-udp is similar, but makes one send per system call and uses more control messages. In its
 //! place, throughput was 5% lower for 64-byte packets and 11% lower for a single TCP flow.
 
-#![expect(unsafe_code, reason = "sendmmsg and recvmmsg have no wrapper that reuses its arrays")]
+#![expect(unsafe_code, reason = "no safe wrapper for sendmmsg and recvmmsg reuses its arrays")]
 
 use std::{
     io,

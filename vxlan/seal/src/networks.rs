@@ -107,7 +107,9 @@ impl Networks {
             let rival = named[&carried.number].iter().find(|other| **other != network);
             let fault = rival.map(|other| {
                 format!(
-                    "network {other} has the same first four bytes, so that packets cannot tell the two apart: create one of them anew"
+                    "the id of network {other} starts with the same four bytes, so their \
+                     packets cannot be distinguished: remove and recreate one of the two \
+                     networks"
                 )
             });
             if fault != carried.fault {

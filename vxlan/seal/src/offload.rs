@@ -104,9 +104,9 @@ impl fmt::Display for OffloadState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::On => f.write_str("on"),
-            Self::Off => f.write_str("off by configuration"),
-            Self::Unsupported(why) => write!(f, "not in this kernel: {why}"),
-            Self::FellBack(why) => write!(f, "fell back: {why}"),
+            Self::Off => f.write_str("disabled in the configuration"),
+            Self::Unsupported(why) => write!(f, "not supported by the kernel: {why}"),
+            Self::FellBack(why) => write!(f, "disabled after an error: {why}"),
             Self::Unused => f.write_str("unused"),
         }
     }

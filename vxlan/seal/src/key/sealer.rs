@@ -56,11 +56,11 @@ impl Default for Limits {
 /// The reason why a packet could not be sealed. The packet must not be sent.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Unsealed {
-    #[error("the session has used up its keys: it needs a new one")]
+    #[error("session has exhausted its keys: a new session is required")]
     Exhausted,
-    #[error("a certificate of the session has expired: renew it")]
+    #[error("a session certificate has expired: renew the certificate")]
     Expired,
-    #[error("{len} bytes are no packet: it has {OVERHEAD} to 65535")]
+    #[error("invalid packet length {len}: must be {OVERHEAD} to 65535 bytes")]
     Size { len: usize },
 }
 
@@ -164,7 +164,7 @@ impl Sealer {
         let Some(key) = &self.key else { return Err(Unsealed::Exhausted) };
 
         let counter = self.header.counter;
-        self.header.encode(packet.first_chunk_mut().expect("the size was checked"));
+        self.header.encode(packet.first_chunk_mut().expect("the packet length was checked"));
         self.header.counter += 1;
         self.packets -= 1;
         self.bytes = self.bytes.saturating_sub(len as u64);

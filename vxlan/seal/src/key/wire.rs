@@ -53,7 +53,7 @@ impl TryFrom<u8> for QueueId {
 
 /// The error for an out-of-range queue number.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
-#[error("there is no queue {0}: data queues are 0 to 7, the control queue is 255")]
+#[error("invalid queue {0}: data queues are 0 to 7 and the control queue is 255")]
 pub struct InvalidQueueId(u8);
 
 /// The cleartext packet header, which identifies the decryption key. All its bits are
@@ -240,19 +240,19 @@ impl Flags {
 /// The reason why a packet does not match the wire format.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Malformed {
-    #[error("{len} bytes are too few for a sealed packet")]
+    #[error("encrypted packet of {len} bytes is too short")]
     Short { len: usize },
-    #[error("format version {0} is not known here: update this node")]
+    #[error("unsupported packet format version {0}: upgrade this node")]
     Version(u8),
-    #[error("cipher suite {0} is not known here")]
+    #[error("unknown cipher suite {0}")]
     Suite(u8),
-    #[error("there is no queue {0}")]
+    #[error("invalid queue {0}")]
     Queue(u8),
-    #[error("content {0} is not known here: update this node")]
+    #[error("unknown content type {0}: upgrade this node")]
     Content(u8),
-    #[error("flags {flags:#04x} and reserved byte {reserved:#04x} are not known here")]
+    #[error("packet has reserved bits set (flags {flags:#04x}, reserved byte {reserved:#04x})")]
     Reserved { flags: u8, reserved: u8 },
-    #[error("the counter is beyond what any sender may reach")]
+    #[error("packet counter is out of range")]
     Counter,
 }
 

@@ -178,7 +178,7 @@ impl PathCandidate {
     /// Applies a probe reply. Returns `false` if `id` is not one of this path's recent probes.
     pub(super) fn reply(&mut self, now: Instant, id: u32, cadence: Duration) -> bool {
         let Some(at) = self.probes.iter().position(|sent| sent.id == id) else { return false };
-        let sent = self.probes.remove(at).expect("the position is that of a probe").at;
+        let sent = self.probes.remove(at).expect("the index was just found in the probe list").at;
         let sample = now.saturating_duration_since(sent);
         match &mut self.rtt {
             Some(rtt) => rtt.add(sample),

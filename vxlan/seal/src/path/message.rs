@@ -210,11 +210,11 @@ pub fn unrelayable(node: NodeId) -> Vec<u8> {
 /// The reason why a peer's control message is invalid.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum InvalidMessage {
-    #[error("{len} bytes are too few for a {what}")]
+    #[error("{what} of {len} bytes is too short")]
     Short { what: &'static str, len: usize },
-    #[error("a node has at most {QUEUES} queues, not {0}")]
+    #[error("probe lists {0} queues, but the maximum is {QUEUES}")]
     Queues(u8),
-    #[error("a relayed payload of kind {0} is not known here: update this node")]
+    #[error("unknown relayed payload type {0}: upgrade this node")]
     Payload(u8),
 }
 
@@ -227,7 +227,7 @@ const REPLY: usize = 24;
 /// Returns a packet with encoded metadata and a zeroed body of `len` bytes, and the body's offset.
 fn blank(content: Content, index: u8, len: usize) -> (Vec<u8>, usize) {
     let mut packet = vec![0; OVERHEAD + len];
-    let meta = packet[HEADER..].first_chunk_mut().expect("a packet has room for its description");
+    let meta = packet[HEADER..].first_chunk_mut().expect("the packet has space for its metadata");
     Meta { index, ..Meta::control(content) }.encode(meta);
     debug_assert_eq!(packet.len() - TAG, HEADER + META + len);
     (packet, HEADER + META)

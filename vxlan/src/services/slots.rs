@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn classes_have_no_slot_in_common() {
+    fn class_ranges_do_not_overlap() {
         let classes: Vec<_> = Class::all().collect();
         assert_eq!(classes.len(), 2 * SIZES.len() - 1);
         for pair in classes.windows(2) {
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_again() {
+    fn slot_element_round_trips() {
         for (frontend, to) in [
             (frontend("10.1.0.200", Some(53)), "10.1.0.7"),
             (frontend("10.1.0.200", None), "10.1.0.7"),
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_diff_is_what_differs() {
+    fn slot_diff_lists_changed_slots() {
         let to = |n: u8| Target { ip: [10, 1, 0, n].into(), port: None };
         let slot_diff = |before: &[(u32, u8)], after: &[(u32, u8)]| {
             let table = |slots: &[(u32, u8)]| slots.iter().map(|(s, n)| (*s, to(*n))).collect();

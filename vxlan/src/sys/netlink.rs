@@ -349,7 +349,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_explanation_is_found_behind_the_refused_header() {
+    fn extended_ack_text_is_parsed() {
         let mut payload = vec![0; HEADER_SIZE];
         payload.extend([8, 0, 2, 0, 1, 2, 3, 4]);
         payload.extend([9, 0, 1, 0]);

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_written_is_read_and_what_is_cut_off_is_not() {
+    fn attributes_round_trip_and_reject_truncation() {
         let mut writer = Writer::default();
         writer.text(1, "weft");
         writer.nest(2, |writer| {

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn the_greatest_change_is_told() {
+    fn service_change_outranks_rule_change() {
         let (new_rule, counted) = (10 << 8 | 6, notification(NEW_GENERATION, b"weft\0"));
         let [services, ours, user] = ["weft-services\0", "weft\0", "weft-user\0"]
             .map(|table| notification(new_rule, table.as_bytes()));

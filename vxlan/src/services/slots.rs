@@ -57,7 +57,7 @@ impl Class {
         let fits = |class: &Self| {
             class.size as usize == size && (class.spread == spread || class.size == 1)
         };
-        Self::all().find(fits).expect("every table has one of the sizes")
+        Self::all().find(fits).expect("every slot table has a size from SIZES")
     }
 }
 

@@ -317,17 +317,17 @@ pub fn namespace_name(network: NetworkId) -> String {
 
 #[derive(Debug, thiserror::Error)]
 pub enum NamespaceError {
-    #[error("there is no network namespace at {path}: what it belonged to has gone")]
+    #[error("network namespace {path} no longer exists")]
     Missing { path: PathBuf },
-    #[error("{path} is no network namespace: its mount has gone")]
+    #[error("{path} is not a network namespace: it may have been unmounted")]
     NotANamespace { path: PathBuf },
     #[error("failed to open the network namespace {path}")]
     Open { path: PathBuf, source: io::Error },
-    #[error("failed to tell the network namespace {path} from others (this needs Linux 5.14)")]
+    #[error("failed to read the cookie of network namespace {path} (requires Linux 5.14)")]
     Cookie { path: PathBuf, source: io::Error },
-    #[error("failed to enter the network namespace {path} (this needs CAP_SYS_ADMIN)")]
+    #[error("failed to enter the network namespace {path} (requires CAP_SYS_ADMIN)")]
     Enter { path: PathBuf, source: io::Error },
-    #[error("failed to create the network namespace {path} (this needs CAP_SYS_ADMIN)")]
+    #[error("failed to create the network namespace {path} (requires CAP_SYS_ADMIN)")]
     Create { path: PathBuf, source: io::Error },
     #[error("failed to remove the network namespace {path}")]
     Remove { path: PathBuf, source: io::Error },

@@ -66,7 +66,9 @@ impl Netlink {
         message: RouteNetlinkMessage,
         flags: u16,
     ) -> Result<(), NetlinkError> {
-        self.batch(&[Request { message, flags }]).pop().expect("one result a request")
+        self.batch(&[Request { message, flags }])
+            .pop()
+            .expect("a batch returns one result per request")
     }
 
     /// Executes `requests` in order and returns one result for each. A failure does not stop later
@@ -244,7 +246,7 @@ pub(crate) fn split(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
 /// Decodes one netlink message, or logs the error and returns `None`.
 pub(crate) fn decode<T: NetlinkDeserializable>(message: &[u8]) -> Option<NetlinkMessage<T>> {
     NetlinkMessage::deserialize(message)
-        .inspect_err(|error| tracing::debug!(%error, "left out a netlink message of unknown form"))
+        .inspect_err(|error| tracing::debug!(%error, "skipped undecodable netlink message"))
         .ok()
 }
 
@@ -290,19 +292,19 @@ fn explanation(flags: u16, payload: &[u8]) -> Option<String> {
 /// An error from an rtnetlink request.
 #[derive(Debug, thiserror::Error)]
 pub enum NetlinkError {
-    #[error("the kernel says {errno}{}", text.as_ref().map(|t| format!(" ({t})")).unwrap_or_default())]
+    #[error("the kernel returned {errno}{}", text.as_ref().map(|t| format!(" ({t})")).unwrap_or_default())]
     Refused { errno: Errno, text: Option<String> },
-    #[error("the kernel did not answer within {} s", TIMEOUT.as_secs())]
+    #[error("netlink request timed out after {} s", TIMEOUT.as_secs())]
     Unanswered,
-    #[error("the kernel's answers overran the receive buffer")]
+    #[error("netlink responses overflowed the receive buffer")]
     Overrun,
-    #[error("the table kept changing while it was read")]
+    #[error("netlink dump was repeatedly interrupted by concurrent changes")]
     Interrupted,
-    #[error("the netlink socket failed")]
+    #[error("netlink socket I/O failed")]
     Socket(#[from] io::Error),
     #[error(transparent)]
     Namespace(#[from] NamespaceError),
-    #[error("there is no interface {name}")]
+    #[error("interface {name} does not exist")]
     NoInterface { name: String },
 }
 

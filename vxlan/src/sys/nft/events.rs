@@ -2,8 +2,8 @@
 
 #![expect(
     unsafe_code,
-    reason = "AsyncFd leaves it to its caller that the descriptor stays open, and no library that \
-              we have attaches a filter"
+    reason = "registering an AsyncFd requires the descriptor to stay open, and no dependency wraps \
+     SO_ATTACH_FILTER"
 )]
 
 use std::{

@@ -37,7 +37,7 @@ fn run(arguments: &[&str], input: &str) -> Result<Output, KernelError> {
         .stderr(Stdio::piped())
         .spawn()
         .map_err(missing)?;
-    let mut stdin = child.stdin.take().expect("stdin was asked for");
+    let mut stdin = child.stdin.take().expect("stdin is piped");
     match stdin.write_all(input.as_bytes()) {
         // A broken pipe means that `nft` exited early. Its stderr has the reason.
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => return Err(missing(error)),

@@ -2,10 +2,10 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use weft_model::NodeId;
 
-/// Opaque datagrams to and from peers, relayed by a third node.
+/// A channel for opaque datagrams to and from peers, relayed by a third node.
 ///
-/// It is how two nodes that do not reach each other make the session that their keys come from.
-/// Whoever carries something here has to authenticate it: a relay can send whatever it likes.
+/// Two nodes without direct connectivity use it to establish the session that provides their keys.
+/// The caller must authenticate the datagrams, because a relay can forge them.
 #[derive(Debug)]
 pub struct RelayPath {
     sender: RelaySender,
@@ -28,37 +28,41 @@ impl RelayPath {
         self.sender.clone()
     }
 
+    /// Sends `datagram` to the node `to` through a relay.
+    ///
     /// # Errors
     ///
-    /// As [`RelaySender::send`].
+    /// See [`RelaySender::send`].
     pub fn send(&self, to: NodeId, datagram: Bytes) -> Result<(), RelayError> {
         self.sender.send(to, datagram)
     }
 
-    /// The next datagram and who sent it, as the relay says. `None` once the tunnel has stopped.
+    /// Receives the next datagram and its source node as claimed by the relay. Returns `None` once
+    /// the tunnel has stopped.
     ///
-    /// Cancel-safe.
+    /// This method is cancel-safe.
     pub async fn recv(&mut self) -> Option<(NodeId, Bytes)> {
         self.received.recv().await
     }
 
-    /// Both halves, for a user that sends and receives in different tasks.
+    /// Splits the channel into its sending and receiving halves, for use in separate tasks.
     pub fn split(self) -> (RelaySender, mpsc::Receiver<(NodeId, Bytes)>) {
         (self.sender, self.received)
     }
 }
 
 impl RelaySender {
-    /// The most that one datagram may have, in bytes: the least that QUIC needs (RFC 9000 section
-    /// 14). Relayed, it fits an underlay MTU of 1284 bytes, or 1304 over IPv6.
+    /// The maximum datagram size in bytes, which is the minimum that QUIC requires (RFC 9000
+    /// section 14). A relayed datagram of this size fits an underlay MTU of 1284 bytes over IPv4,
+    /// or 1304 over IPv6.
     pub const MAX_LEN: usize = 1200;
 
-    /// Sends `datagram` to `to` by whichever relay there is. Whether it arrives is as uncertain as
-    /// with UDP; without a relay it is dropped.
+    /// Sends `datagram` to the node `to` through the best available relay. Delivery is unreliable,
+    /// as with UDP, and the datagram is dropped if there is no relay.
     ///
     /// # Errors
     ///
-    /// The datagram is too large, the tunnel is behind with sending, or it has stopped.
+    /// Fails if the datagram is too large, the send queue is full or the tunnel has stopped.
     pub fn send(&self, to: NodeId, datagram: Bytes) -> Result<(), RelayError> {
         if datagram.len() > Self::MAX_LEN {
             return Err(RelayError::Size { len: datagram.len() });

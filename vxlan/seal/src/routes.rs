@@ -14,44 +14,44 @@ use crate::{
     key::{OVERHEAD, QUEUES, QueueId, Root},
 };
 
-/// How every peer is reached at one moment: what the control thread tells those that seal.
+/// A snapshot of the routes to all peers, which the control thread publishes to the sealing
+/// workers.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
     pub(crate) peers: BTreeMap<NodeId, Result<Route, DropReason>>,
 }
 
-/// How one peer is reached.
+/// The keys, next hop and MTU for sending to one peer.
 #[derive(Clone, Debug)]
 pub(crate) struct Route {
     pub(crate) root: Arc<Root>,
     pub(crate) suite: Suite,
     pub(crate) next_hop: NextHop,
-    /// Bytes of the longest inner IP packet that crosses whole.
+    /// The length in bytes of the longest inner IP packet that fits without fragmentation.
     pub(crate) inner_mtu: usize,
 }
 
-/// Where sealed packets go next.
+/// The next hop for sealed packets.
 #[derive(Clone, Debug)]
 pub(crate) enum NextHop {
-    /// To the peer itself; queue L uses hop L modulo their number. Never empty.
+    /// Directly to the peer. Queue N uses hop N modulo the number of hops, which is never zero.
     Direct(Arc<[Hop]>),
-    /// To the control thread, which has a relay pass them on.
+    /// To the control thread, which forwards the packets through a relay.
     Relay,
 }
 
-/// A socket of ours and where it sends to.
+/// A local socket and a destination address.
 #[derive(Clone, Debug)]
 pub(crate) struct Hop {
     pub(crate) socket: usize,
     pub(crate) to: SockAddr,
 }
 
-/// Bytes that an inner IP packet grows by until it is a sealed packet: Ethernet and what sealing
-/// adds.
+/// The number of bytes added to an inner IP packet by the Ethernet header and by sealing.
 pub(crate) const GROWTH: usize = 14 + OVERHEAD;
 
 impl Routes {
-    /// The route to `node`, or why there is none.
+    /// Returns the route to `node`, or the drop reason if there is none.
     pub(crate) fn to(&self, node: NodeId) -> Result<&Route, DropReason> {
         match self.peers.get(&node) {
             Some(Ok(route)) => Ok(route),
@@ -61,14 +61,15 @@ impl Routes {
     }
 }
 
-/// What those that open need to know: who may have sealed a packet with which tag.
+/// A snapshot of all sessions, in which the opening workers look up a packet's session tag.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
-    /// Two roots may have the same tag: the right one is found by trying.
+    /// The sessions for each inbound tag. Tags can collide, so the receiver tries each session in
+    /// turn.
     pub(crate) by_tag: BTreeMap<u32, Vec<Arc<Session>>>,
 }
 
-/// One root that a peer may seal with.
+/// A session root under which a peer may send.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) peer: NodeId,
@@ -81,13 +82,13 @@ impl Session {
         Self { peer, root, epochs: Default::default() }
     }
 
-    /// The epoch that the peer's `queue` seals in, as its latest probe said.
+    /// Returns the sending epoch of the peer's `queue`, as reported in its latest probe.
     pub(crate) fn epoch(&self, queue: QueueId) -> u16 {
         let epoch = self.epochs.get(usize::from(queue.number()));
         epoch.map_or(0, |epoch| epoch.load(Ordering::Relaxed))
     }
 
-    /// Notes what a probe of the peer says of its data queues, queue 0 first.
+    /// Stores the epochs of the peer's data queues from a probe, starting at queue 0.
     pub(crate) fn note_epochs(&self, epochs: &[u16]) {
         for (known, said) in self.epochs.iter().zip(epochs) {
             known.store(*said, Ordering::Relaxed);

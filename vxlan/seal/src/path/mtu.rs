@@ -1,61 +1,60 @@
 use std::time::{Duration, Instant};
 
-/// How long a reply to a large probe is waited for at least; the small one beside it has answered
-/// by then.
+/// The minimum timeout of an MTU probe. The small probe sent with it should have a reply by then.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A size counts as too large when this many probes of it were lost in a row.
+/// The number of consecutive lost probes after which a search treats a size as too large.
 const TRIES: u32 = 3;
 
-/// The settled size counts as too large when this many were: a flood loses some by chance.
+/// The number of consecutive lost probes at the current MTU that indicates a black hole. The limit
+/// is higher than during a search, because congestion also drops probes.
 const HOLE: u32 = 5;
 
-/// A search ends when it knows the size to so many bytes.
+/// The precision in bytes at which an MTU search ends.
 const GRAIN: u16 = 8;
 
-/// When larger sizes are tried again after the path has become narrower, which may not last; then after
-/// twice the pause each time, up to [`UPWARDS`].
+/// The delay before larger sizes are probed after an MTU decrease, which may be temporary. The
+/// delay doubles after each search, up to [`UPWARDS`].
 const FIRST_UPWARDS: Duration = Duration::from_secs(10);
 const UPWARDS: Duration = Duration::from_secs(300);
 
-/// MTUs that links and tunnels have: likely answers come first.
+/// Common link and tunnel MTUs, which a search tries first.
 const COMMON: [u16; 10] = [9000, 1500, 1492, 1480, 1460, 1450, 1420, 1400, 1380, 1280];
 
-/// The largest packet that a path carries: a search, and a watch over what was found.
+/// Path MTU discovery for one path: searches for the largest packet size, then monitors it.
 ///
-/// Sizes are those of sealed packets; `overhead` more is what a link's MTU counts. While a search
-/// goes on, the size in use stays: a size given out too low would be remembered by every
-/// container's kernel for minutes.
+/// Sizes refer to sealed packets. Adding `overhead` gives the link MTU. The current size stays in
+/// use during a search, because each container's kernel would cache an underestimate for minutes.
 #[derive(Debug)]
 pub struct Mtu {
     floor: u16,
-    /// What could get through at best, as far as is known.
+    /// The current upper bound on the packet size.
     ceiling: u16,
-    /// The ceiling before this host itself refused anything.
+    /// The initial upper bound, before any local `EMSGSIZE` error lowered it.
     widest: u16,
     overhead: u16,
     packet: u16,
     search: Option<Search>,
-    /// Whether the search goes on because the size in use is lost.
+    /// Whether the current search started because packets of the current size are being lost.
     hole: bool,
     probe: Option<Flight>,
     lost: u32,
     next: Instant,
     upwards: Instant,
-    /// From the end of a search to the next one.
+    /// The delay between the end of one search and the start of the next.
     pause: Duration,
 }
 
-/// What is known in a search: `low` goes through, what is beyond `high` does not.
+/// The bounds of an MTU search. Size `low` fits the path, and sizes above `high` do not.
 #[derive(Debug)]
 struct Search {
     low: u16,
     high: u16,
-    /// Whether `high` itself is to be tried, before all others.
+    /// Whether to probe `high` before any other size.
     top: bool,
 }
 
-/// A probe that was not answered yet.
+/// An MTU probe that awaits a reply.
 #[derive(Debug)]
 struct Flight {
     id: u32,
@@ -65,8 +64,8 @@ struct Flight {
 }
 
 impl Mtu {
-    /// Searches from `ceiling` down; `floor` is taken to go through. `ceiling` is in use until
-    /// more is known.
+    /// Starts a search downwards from `ceiling`, assuming that `floor` fits the path. The packet
+    /// size is `ceiling` until the search ends.
     pub fn new(now: Instant, floor: u16, ceiling: u16, overhead: u16) -> Self {
         let floor = floor.min(ceiling);
         Self {
@@ -85,23 +84,25 @@ impl Mtu {
         }
     }
 
-    /// The size in use.
+    /// Returns the current maximum packet size.
     pub fn packet(&self) -> u16 {
         self.packet
     }
 
-    /// Whether the path takes less than this host itself could send.
+    /// Returns whether the path MTU is below the initial upper bound, or a black hole is suspected.
     pub fn is_narrow(&self) -> bool {
         self.hole || self.packet < self.widest
     }
 
-    /// When something is to be decided or sent.
+    /// Returns the time at which the next probe is due or the pending probe times out.
     pub fn deadline(&self) -> Instant {
         self.probe.as_ref().map_or(self.next, |probe| probe.until)
     }
 
-    /// Judges a probe that was not answered in time. It counts only if the path `answered` another
-    /// one meanwhile: otherwise it is the path that fails, not the size.
+    /// Expires the pending probe if it has timed out.
+    ///
+    /// `answered` is the time of the last reply on the path. The loss counts against the probed
+    /// size only if a reply arrived after the probe was sent. Otherwise the whole path may be down.
     pub fn expire(&mut self, now: Instant, answered: Option<Instant>) {
         let Some(probe) = self.probe.take_if(|probe| now >= probe.until) else { return };
         if answered.is_none_or(|at| at < probe.sent) {
@@ -120,14 +121,15 @@ impl Mtu {
         }
     }
 
-    /// The size of the probe that is due now, if one is. `cadence` is the pace of the watch.
+    /// Returns the size of the probe to send now, if one is due. `cadence` is the monitoring
+    /// interval.
     pub fn due(&mut self, now: Instant, cadence: Duration) -> Option<u16> {
         if self.probe.is_some() || now < self.next {
             return None;
         }
         if self.search.is_none() && now >= self.upwards {
             self.upwards = now + UPWARDS;
-            // What this host's own link did not take it may take by now; if not, it says so at once.
+            // The local link's MTU may have grown. If it has not, the next send fails immediately.
             self.ceiling = self.widest;
             if self.packet < self.ceiling {
                 self.begin(now, self.packet, self.ceiling);
@@ -137,18 +139,18 @@ impl Mtu {
         Some(self.wanted())
     }
 
-    /// Has the next probe come within `interval`: the path is watched at a faster pace from now on.
+    /// Brings the next probe forward to at most `interval` from now.
     pub fn limit_interval(&mut self, now: Instant, interval: Duration) {
         self.next = self.next.min(now + interval);
     }
 
-    /// Notes the probe that [`due`](Self::due) asked for, on a path with this round-trip time.
+    /// Records that the probe requested by [`due`](Self::due) was sent. `rtt` scales its timeout.
     pub fn sent(&mut self, now: Instant, id: u32, size: u16, rtt: Option<Duration>) {
         let patience = rtt.map_or(TIMEOUT, |rtt| TIMEOUT.max(rtt * 2));
         self.probe = Some(Flight { id, size, sent: now, until: now + patience });
     }
 
-    /// Takes a reply if it is to the probe of a size.
+    /// Applies a probe reply. Returns `false` if `id` is not the pending MTU probe.
     pub fn reply(&mut self, now: Instant, id: u32) -> bool {
         let Some(probe) = self.probe.take_if(|probe| probe.id == id) else { return false };
         self.lost = 0;
@@ -161,7 +163,7 @@ impl Mtu {
         true
     }
 
-    /// Notes that this host itself cannot send `size` bytes (EMSGSIZE).
+    /// Records that a local send of `size` bytes failed with `EMSGSIZE`.
     pub fn too_big(&mut self, now: Instant, size: u16) {
         if size > self.ceiling {
             return;
@@ -193,7 +195,7 @@ impl Mtu {
         self.settle(now);
     }
 
-    /// Ends the search if there is nothing more to know.
+    /// Ends the search once its bounds have converged.
     fn settle(&mut self, now: Instant) {
         if let Some(Search { low, high, top: false }) = self.search
             && high - low < GRAIN
@@ -208,7 +210,7 @@ impl Mtu {
         }
     }
 
-    /// The size to try next.
+    /// Returns the next size to probe.
     fn wanted(&self) -> u16 {
         match self.search {
             None => self.packet,
@@ -219,7 +221,8 @@ impl Mtu {
                 let likely = common()
                     .filter(|size| (low + 1..=high).contains(size))
                     .min_by_key(|size| size.abs_diff(middle));
-                // Between two common sizes, the truth is most likely the lower one.
+                // If a common MTU fits and the next does not, the lower value is probably exact, so
+                // probe just above it.
                 let beyond = common().any(|size| size == low).then_some(low + GRAIN);
                 likely.or(beyond).map_or(middle, |size| size.min(high))
             }
@@ -233,7 +236,8 @@ mod tests {
 
     use super::*;
 
-    /// Answers all probes that fit `carried`, until the search is over; counts the sizes tried.
+    /// Runs a search on a path that carries up to `carried` bytes, and returns the number of sizes
+    /// tried.
     fn search(mtu: &mut Mtu, now: &mut Instant, carried: u16) -> usize {
         let mut sizes = Vec::new();
         for id in 0..200 {

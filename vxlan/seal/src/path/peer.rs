@@ -15,55 +15,57 @@ use super::route::{Kind, Route, UdpPath, Via, datagram_overhead};
 use super::table::{Action, Config};
 use crate::key::RootId;
 
-/// How long direct paths are probed before a relay is tried.
+/// The time without a working direct path after which a relay is tried.
 const RELAY_AFTER: Duration = Duration::from_secs(1);
 
-/// How long a relay may take to prove that it reaches the peer.
+/// The time that a relay has to deliver a probe reply from the peer.
 const RELAY_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// How long a route is used that answers no longer, while there is no other.
+/// The time for which an unresponsive route stays in use when there is no alternative.
 const STALE_ROUTE_LIFETIME: Duration = Duration::from_secs(30);
 
-/// How long an address that a packet came from is used unvalidated, while nothing else works.
+/// The time for which an observed address is used without validation when no other path works.
 const UNVALIDATED_LIFETIME: Duration = Duration::from_secs(3);
 
-/// Interval between the probes of paths that do not answer while another one does.
+/// The maximum probe interval on unresponsive paths while a direct path works.
 const BACKUP_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Between the probes of the path MTU of a peer with which no encrypted network is shared.
+/// The interval between MTU probes to a peer that shares no encrypted network with this node.
 const IDLE_MTU_INTERVAL: Duration = Duration::from_secs(300);
 
-/// An observed address that does not answer so many probes, in 2.5 seconds, is forgotten.
+/// The number of unanswered probes, about 2.5 seconds' worth, after which an observed address is
+/// discarded.
 const OBSERVED_TRIES: u32 = 7;
 
-/// How many observed addresses are kept per socket.
+/// The maximum number of observed addresses per socket.
 const MAX_OBSERVED: usize = 4;
 
-/// The smallest MTU that a path may have: IPv6's (RFC 8200 section 5).
+/// The minimum path MTU, which is the IPv6 minimum (RFC 8200 section 5).
 const FLOOR: u16 = 1280;
 
-/// What is known of a peer without asking it.
+/// The facts about a peer that come from the cluster state instead of from probes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct PeerRecord {
-    /// Its queue 0's; the others are at the ports behind it.
+    /// The address of the peer's queue 0. Its other queues use consecutive ports.
     pub address: SocketAddr,
-    /// At least one.
+    /// The peer's number of queues, at least one.
     pub queues: u8,
-    /// Whether it offers to relay.
+    /// Whether the peer offers to relay.
     pub relay: bool,
-    /// Whether both nodes share an encrypted network: it is probed more often.
+    /// Whether the peer shares an encrypted network with this node. Such peers are probed more
+    /// often.
     pub busy: bool,
 }
 
-/// What a peer's decisions depend on beyond the peer itself.
+/// The table-wide inputs to one peer's path selection.
 pub(super) struct Context<'a> {
     pub(super) now: Instant,
     pub(super) config: &'a Config,
-    /// Relays of all peers.
+    /// The peers that are available as relays.
     pub(super) offers: &'a BTreeMap<NodeId, Offer>,
 }
 
-/// The probes that a step asks for, each with an id.
+/// A collector that assigns ids to the probes requested during one step.
 pub(super) struct ProbeRequests<'a> {
     pub(super) peer: NodeId,
     pub(super) ids: &'a mut u32,
@@ -78,32 +80,32 @@ impl ProbeRequests<'_> {
     }
 }
 
-/// One peer: its candidates, and the route that they make.
+/// The candidate paths to one peer, and the route selected from them.
 #[derive(Debug)]
 pub(super) struct Peer {
     record: PeerRecord,
     candidates: Vec<PathCandidate>,
-    /// The path in use, by local socket.
+    /// The selected path for each local socket.
     chosen: BTreeMap<u8, Via>,
-    /// Since when no direct path answers.
+    /// The time since which no direct path has been live.
     no_direct_since: Option<Instant>,
     relays: Choice,
     mtu: Option<(MtuScope, Mtu)>,
     confirming: BTreeMap<RootId, Backoff>,
     route: Option<Route>,
-    /// The latest route that answered, and until when it did.
+    /// The last working route, and the last time it was known to work.
     proven: Option<(Route, Instant)>,
     wake: Instant,
 }
 
-/// What the path MTU was found for.
+/// The path to which an MTU measurement applies.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum MtuScope {
     Direct,
     Relay(NodeId, Ceiling),
 }
 
-/// The largest packet that could get through.
+/// An upper bound on the packet size in bytes.
 type Ceiling = u16;
 
 #[derive(Clone, Copy, Debug)]
@@ -138,19 +140,20 @@ impl Peer {
         &self.relays
     }
 
-    /// When it must be stepped again at the latest.
+    /// Returns the deadline for the next call to [`step`](Self::step).
     pub(super) fn wake(&self) -> Instant {
         self.wake
     }
 
-    /// What it is for others: a relay, if it offers that and is reached directly.
+    /// Returns the peer's relay offer, if the peer relays and is directly reachable.
     pub(super) fn offer(&self) -> Option<Offer> {
         let route = self.route.as_ref()?;
         let offers = self.record.relay && route.up && route.relay.is_none();
         offers.then_some(Offer { packet: route.packet, rtt: route.rtt })
     }
 
-    /// Takes a newer record. Ways that it no longer names stay in use for as long as they answer.
+    /// Applies a new peer record. Paths missing from the new record stay in use while they are
+    /// live.
     pub(super) fn update(&mut self, now: Instant, record: PeerRecord, sockets: u8) {
         if record == self.record {
             return;
@@ -176,14 +179,14 @@ impl Peer {
         }
     }
 
-    /// Has the roots probed that were not confirmed yet.
+    /// Sets the unconfirmed session roots, each of which gets its own probes.
     pub(super) fn unconfirmed(&mut self, now: Instant, roots: &BTreeSet<RootId>) {
         self.confirming.retain(|root, _| roots.contains(root));
         let kept = self.confirming.len();
         for &root in roots {
             self.confirming.entry(root).or_insert(Backoff { next: now, wait: FIRST_PROBE_TIMEOUT });
         }
-        // A new session: what was silent for the lack of keys may answer now.
+        // A new session may revive paths that failed only for lack of keys.
         if self.confirming.len() > kept {
             self.relays.clear_penalties();
             self.candidates
@@ -193,7 +196,7 @@ impl Peer {
         }
     }
 
-    /// Notes that an authentic packet came from the peer by `via`.
+    /// Records that an authentic packet from the peer arrived over `via`.
     pub(super) fn heard(&mut self, now: Instant, via: Via) {
         if let Via::Relay(relay) = via {
             self.relays.heard(now, relay);
@@ -207,7 +210,7 @@ impl Peer {
         }
     }
 
-    /// Notes a reply; says whether it was to one of this peer's probes.
+    /// Applies a probe reply. Returns whether `id` matches a recent probe to this peer.
     pub(super) fn replied(&mut self, now: Instant, id: u32) -> bool {
         let cadence = self.cadence();
         let mut known = false;
@@ -235,14 +238,14 @@ impl Peer {
         }
     }
 
-    /// Notes that `relay` says that it does not reach the peer.
+    /// Records that `relay` reported the peer as unreachable.
     pub(super) fn refused(&mut self, now: Instant, relay: NodeId) {
         self.relays.penalise(now, relay);
         self.candidates.retain(|candidate| candidate.via != Via::Relay(relay));
     }
 
-    /// Does what is due and decides on the route. Says whether the route changed; a new
-    /// round-trip time no_direct_since is no change.
+    /// Sends due probes and selects the route. Returns whether the route changed, ignoring its
+    /// round-trip time.
     pub(super) fn step(&mut self, context: &Context<'_>, out: &mut ProbeRequests<'_>) -> bool {
         self.forget(context.now);
         self.probe(context.now, out);
@@ -272,8 +275,9 @@ impl Peer {
         }
     }
 
-    /// Takes up an address that the peer's packets come from, unless the socket has a path
-    /// from the record: then it is another of the peer's sockets.
+    /// Adds the source address of a peer's packet as a candidate path. Skips this if the socket has
+    /// a live path from the peer's record, because the source is then just another of the peer's
+    /// sockets.
     fn observe(&mut self, now: Instant, path: UdpPath) {
         let same_socket = |candidate: &PathCandidate| match candidate.via {
             Via::Udp(known) => known.socket == path.socket,
@@ -283,7 +287,7 @@ impl Peer {
         if here.iter().any(|candidate| candidate.source == Source::Record && candidate.is_live()) {
             return;
         }
-        // Whatever is in use must prove that it still answers.
+        // The peer's address may have changed, so revalidate the socket's live paths.
         here.iter_mut()
             .filter(|candidate| candidate.is_live())
             .for_each(|candidate| candidate.reprobe(now));
@@ -314,7 +318,7 @@ impl Peer {
         self.candidates.iter().any(|candidate| Self::is_direct(candidate) && candidate.is_live())
     }
 
-    /// Sends the probes of all candidates that are due.
+    /// Sends a probe on each candidate path that is due for one.
     fn probe(&mut self, now: Instant, out: &mut ProbeRequests<'_>) {
         let slowest = match self.has_direct() {
             true => BACKUP_PROBE_INTERVAL,
@@ -328,7 +332,7 @@ impl Peer {
         }
     }
 
-    /// Drops observed addresses that do not answer.
+    /// Discards observed addresses that do not reply to probes.
     fn forget(&mut self, now: Instant) {
         self.candidates.retain(|candidate| {
             let patience = match candidate.answered() {
@@ -339,7 +343,7 @@ impl Peer {
         });
     }
 
-    /// Tries relays one after the other while no direct path answers.
+    /// Tries one relay at a time while no direct path is live.
     fn try_relay(&mut self, context: &Context<'_>, out: &mut ProbeRequests<'_>) {
         let now = context.now;
         self.no_direct_since = match self.has_direct() {
@@ -370,7 +374,7 @@ impl Peer {
         }
     }
 
-    /// The best route that there is, its packet size aside.
+    /// Selects the best available route. The caller fills in its packet size.
     fn choose(&mut self, context: &Context<'_>) -> Option<Route> {
         let chosen: BTreeMap<u8, Via> = (0..context.config.sockets)
             .filter_map(|socket| Some((socket, self.choose_path(socket)?.via)))
@@ -393,8 +397,8 @@ impl Peer {
             .or_else(|| self.stale_route(context))
     }
 
-    /// The path that a socket uses: the record's first, otherwise the one in use as long as it
-    /// answers.
+    /// Selects a live path for `socket`. Prefers the address in the peer's record, then a path
+    /// without recent loss, then the path already in use.
     fn choose_path(&self, socket: u8) -> Option<&PathCandidate> {
         let live = self.candidates.iter().filter(|candidate| match candidate.via {
             Via::Udp(path) => path.socket == socket && candidate.is_live(),
@@ -436,8 +440,8 @@ impl Peer {
         Some(Route { paths, relay, kind, up, packet: 0, rtt: first.rtt() })
     }
 
-    /// The route that answered last, for a while: a peer that restarts, or a wire that is
-    /// plugged in again, is there at once.
+    /// Returns the last working route for a limited time, so that traffic resumes immediately after
+    /// a peer restart or a link flap.
     fn stale_route(&self, context: &Context<'_>) -> Option<Route> {
         let (route, until) = self.proven.as_ref()?;
         let gone = route.relay.is_some_and(|relay| !context.offers.contains_key(&relay));
@@ -445,7 +449,7 @@ impl Peer {
         (!gone && !over).then(|| Route { up: false, ..route.clone() })
     }
 
-    /// Says how large packets may be on a route, and measures it.
+    /// Drives path MTU discovery for `route`, and returns the route with its packet size set.
     fn size(
         &mut self,
         context: &Context<'_>,
@@ -477,7 +481,8 @@ impl Peer {
             mtu.expire(now, candidate.answered());
             let cadence = if self.record.busy { ACTIVE_PROBE_INTERVAL } else { IDLE_MTU_INTERVAL };
             if let Some(size) = mtu.due(now, cadence) {
-                // Only if the small one is answered does the loss of the large one mean anything.
+                // Pair the large probe with a small probe, to distinguish an MTU limit from a dead
+                // path.
                 let small = out.probe(candidate.via, SMALL, None);
                 candidate.remember(now, small);
                 let large = out.probe(candidate.via, size, None);
@@ -487,8 +492,8 @@ impl Peer {
         Some(Route { packet: mtu.packet(), ..route })
     }
 
-    /// Probes roots that nothing came under yet: the peer confirms them by these, and this node
-    /// by the replies.
+    /// Sends probes under each unconfirmed session root. A probe confirms the root at the peer, and
+    /// the reply confirms it at this node.
     fn confirm(&mut self, now: Instant, route: Option<&Route>, out: &mut ProbeRequests<'_>) {
         let via = route.and_then(Route::via);
         for (&root, backoff) in &mut self.confirming {
@@ -496,7 +501,7 @@ impl Peer {
                 continue;
             }
             let Some(via) = via else {
-                // The candidates' own probes go under the newest root.
+                // Without a route, rely on the path probes, which fall back to the newest root.
                 backoff.next = now + RELAY_AFTER;
                 continue;
             };
@@ -516,11 +521,11 @@ impl Peer {
         let candidates = self.candidates.iter().map(PathCandidate::next);
         let roots = self.confirming.values().map(|backoff| backoff.next);
         let mtu = self.mtu.as_ref().filter(|_| up).map(|(_, mtu)| mtu.deadline());
-        // What is not up waits for relays, penalties and patience to end: looking often is
-        // cheaper than to work out when.
+        // While the route is down, poll instead of computing when each relay, penalty and timeout
+        // expires.
         let recheck = (!up).then_some(now + RELAY_AFTER / 4);
         let first = candidates.chain(roots).chain(mtu).chain(recheck).min();
-        // Never at once: a step has done what was due.
+        // Always wait at least 1 ms, because the current step has done all work that was due.
         first.unwrap_or(now + IDLE_PROBE_INTERVAL).max(now + Duration::from_millis(1))
     }
 }

@@ -3,23 +3,24 @@ use std::time::{Duration, Instant};
 
 use weft_model::NodeId;
 
-/// How long a relay that failed for a peer is passed over at first; doubled each time.
+/// The initial backoff for a relay that failed to reach a peer. It doubles with each failure.
 const PENALTY: Duration = Duration::from_secs(2);
 
 const LONGEST_PENALTY: Duration = Duration::from_secs(60);
 
-/// How long a node counts as the one that the peer itself uses, since it was heard through it.
+/// The time for which a relay is preferred after it delivered a packet from the peer.
 const HINT: Duration = Duration::from_secs(60);
 
-/// A member that offers to relay and is reached directly.
+/// A directly reachable member that offers to relay.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Offer {
-    /// The largest sealed packet that reaches it.
+    /// The size in bytes of the largest sealed packet that reaches the relay.
     pub(super) packet: u16,
     pub(super) rtt: Option<Duration>,
 }
 
-/// Which relays were no good for one peer, and which one it uses itself.
+/// The relay selection state for one peer: relays that have failed, and the relay that the peer
+/// uses.
 #[derive(Debug, Default)]
 pub(super) struct Choice {
     penalties: BTreeMap<NodeId, Penalty>,
@@ -33,7 +34,7 @@ struct Penalty {
 }
 
 impl Choice {
-    /// Notes that `relay` does not reach the peer.
+    /// Records that `relay` cannot reach the peer, and backs off from it.
     pub(super) fn penalise(&mut self, now: Instant, relay: NodeId) {
         let before = self.penalties.get(&relay);
         let length = before.map_or(PENALTY, |before| (before.length * 2).min(LONGEST_PENALTY));
@@ -41,28 +42,29 @@ impl Choice {
         self.hint = self.hint.filter(|&(hint, _)| hint != relay);
     }
 
-    /// Notes that `relay` passes packets on, in the direction to the peer.
+    /// Records that `relay` delivers packets to the peer, and clears its backoff.
     pub(super) fn works(&mut self, relay: NodeId) {
         self.penalties.remove(&relay);
     }
 
-    /// Lets all relays be tried again at once.
+    /// Clears the backoff of all relays.
     pub(super) fn clear_penalties(&mut self) {
         self.penalties.clear();
     }
 
-    /// Notes that packets of the peer come through `relay`: they will in the other direction, too.
+    /// Records that the peer's packets arrive through `relay`, which probably works in both
+    /// directions.
     pub(super) fn heard(&mut self, now: Instant, relay: NodeId) {
         self.hint = Some((relay, now));
     }
 
-    /// The relay to try.
+    /// Returns the best relay that is not in backoff.
     pub(super) fn best(&self, now: Instant, offers: &BTreeMap<NodeId, Offer>) -> Option<NodeId> {
         self.order(now, offers).into_iter().find(|relay| !self.is_penalised(now, *relay))
     }
 
-    /// All relays, the likeliest to work first: the one that the peer uses, then the nearest. Those
-    /// that failed lately come last.
+    /// Returns all relays in order of preference: the relay that the peer uses, then by round-trip
+    /// time. Relays in backoff come last.
     pub(super) fn order(&self, now: Instant, offers: &BTreeMap<NodeId, Offer>) -> Vec<NodeId> {
         let hint = self
             .hint
@@ -84,8 +86,9 @@ impl Choice {
     }
 }
 
-/// Why a packet is not passed on. Only [`Off`](Self::Off), [`UnknownPeer`](Self::UnknownPeer) and
-/// [`NoDirectPath`](Self::NoDirectPath) are worth an [`unrelayable`](super::unrelayable) answer.
+/// The reason why a packet was not relayed. Only [`Off`](Self::Off),
+/// [`UnknownPeer`](Self::UnknownPeer) and [`NoDirectPath`](Self::NoDirectPath) warrant an
+/// [`unrelayable`](super::unrelayable) response.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Unrelayed {
     #[error("this node does not relay")]
@@ -103,7 +106,7 @@ pub enum Unrelayed {
 }
 
 impl Unrelayed {
-    /// Whether the asker should be told, so that it tries another relay.
+    /// Returns whether to notify the sender, so that it can try another relay.
     pub fn is_answered(self) -> bool {
         match self {
             Self::Off | Self::UnknownPeer(_) | Self::NoDirectPath(_) => true,

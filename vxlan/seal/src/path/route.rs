@@ -6,53 +6,55 @@ use weft_model::NodeId;
 
 use super::message::RELAY_OVERHEAD;
 
-/// One of this node's sockets and where to send from it.
+/// A local socket and a remote address.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct UdpPath {
-    /// Index of the local socket: the queue it was opened for.
+    /// The index of the local socket, which equals its queue number.
     pub socket: u8,
     pub remote: SocketAddr,
 }
 
-/// How one packet gets to a peer.
+/// The path that one packet takes to a peer.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Via {
-    /// Straight from a socket to an address.
+    /// Directly from a local socket to a remote address.
     Udp(UdpPath),
-    /// Sealed for the peer, then handed to this node in a [`Relayed`]. The route to that node is
-    /// always a direct one.
+    /// Sealed for the peer, then wrapped in a [`Relayed`] message to the given node. The route to a
+    /// relay is always direct.
     Relay(NodeId),
 }
 
-/// How frames get to a peer at present.
+/// The current route for frames to a peer.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Route {
-    /// Queue N takes entry N modulo the length. Empty if and only if a relay is used.
+    /// The direct paths. Queue N uses entry N modulo the length. Empty if and only if the route
+    /// uses a relay.
     pub paths: Vec<UdpPath>,
-    /// The node that passes packets on.
+    /// The relay node, if the route is not direct.
     pub relay: Option<NodeId>,
     pub kind: Kind,
-    /// Whether it answers. A route that does not is used only because there is no better one.
+    /// Whether probes over the route get replies. A route that is down is used only as a last
+    /// resort.
     pub up: bool,
-    /// Bytes of the largest sealed packet (the payload of the UDP datagram, or of the
-    /// [`Relayed`]) that gets through.
+    /// The size in bytes of the largest sealed packet that fits the route, as the payload of a UDP
+    /// datagram or of a [`Relayed`] message.
     pub packet: u16,
-    /// Round-trip time, smoothed (RFC 6298); none before the first reply.
+    /// The smoothed round-trip time (RFC 6298), or `None` before the first reply.
     pub rtt: Option<Duration>,
 }
 
-/// Where a route's addresses come from.
+/// The origin of a route's addresses.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Kind {
-    /// All from the peer's record.
+    /// All addresses come from the peer's record.
     Direct,
-    /// At least one is where the peer's packets come from: it is behind a NAT.
+    /// At least one address was learned from the peer's packets, as happens behind a NAT.
     Observed,
     Relay,
 }
 
 impl Route {
-    /// The path that a queue's packets take; none if they are relayed.
+    /// Returns the direct path for `queue`, or `None` if the route uses a relay.
     #[inline]
     pub fn path(&self, queue: u8) -> Option<UdpPath> {
         match self.paths.len() {
@@ -61,21 +63,21 @@ impl Route {
         }
     }
 
-    /// How any packet gets to the peer.
+    /// Returns the route's relay or its first direct path.
     pub fn via(&self) -> Option<Via> {
         let path = self.paths.first().copied().map(Via::Udp);
         self.relay.map(Via::Relay).or(path)
     }
 
-    /// Bytes of the largest IP packet that the underlay carries to the peer. Of a relayed route:
-    /// as if the relay were not there.
+    /// Returns the underlay path MTU in bytes. For a relayed route, the value includes the relay
+    /// overhead.
     pub fn path_mtu(&self, underlay: IpAddr) -> u16 {
         let relayed = if self.relay.is_some() { RELAY_OVERHEAD } else { 0 };
         self.packet.saturating_add(relayed).saturating_add(datagram_overhead(underlay))
     }
 }
 
-/// For people: where packets go, and whether they are known to arrive.
+/// Shows the route's next hop and whether it is down.
 impl fmt::Display for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.relay, self.paths.first()) {
@@ -90,7 +92,7 @@ impl fmt::Display for Route {
     }
 }
 
-/// Bytes of the IP and UDP headers around a sealed packet.
+/// Returns the length in bytes of the IP and UDP headers around a sealed packet.
 pub(super) fn datagram_overhead(underlay: IpAddr) -> u16 {
     match underlay {
         IpAddr::V4(_) => 20 + 8,

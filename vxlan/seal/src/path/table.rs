@@ -9,21 +9,21 @@ use super::relay::{Offer, Unrelayed};
 use super::route::{Route, Via};
 use crate::key::RootId;
 
-/// What the path table must know of this node.
+/// The local node's settings for the path table.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub own: NodeId,
     /// The address that the sockets are bound to.
     pub underlay: IpAddr,
-    /// Of the underlay's interface, in bytes.
+    /// The MTU in bytes of the underlay interface.
     pub underlay_mtu: u16,
-    /// How many sockets this node has: its queues.
+    /// The number of local sockets, one per queue.
     pub sockets: u8,
-    /// Whether it passes on packets between others.
+    /// Whether this node relays packets between other nodes.
     pub relay: bool,
 }
 
-/// What is to be done.
+/// An action that the path table's caller must execute.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Action {
     /// Send a [`Probe`](super::Probe) of `size` bytes with this id, on the control queue.
@@ -31,24 +31,24 @@ pub enum Action {
         peer: NodeId,
         via: Via,
         id: u32,
-        /// Bytes of the whole sealed packet. Not to be fragmented.
+        /// The size in bytes of the whole sealed packet, which must not be fragmented.
         size: u16,
-        /// The root to seal it under; none for the newest one that is confirmed or, failing that,
-        /// the newest one.
+        /// The session root to seal the probe under. `None` selects the newest confirmed root, or
+        /// else the newest root.
         root: Option<RootId>,
     },
-    /// From now on the peer's frames take this route; none is known if it is none.
+    /// Use this route for frames to the peer. `None` means that the peer has no route.
     Route { peer: NodeId, route: Option<Route> },
 }
 
-/// How every peer is reached. See the [module](super).
+/// The paths and routes to all peers. See the [module documentation](super).
 ///
-/// All calls take the time, which must not go backwards.
+/// The `now` argument must never decrease between calls.
 #[derive(Debug)]
 pub struct PathTable {
     config: Config,
     peers: BTreeMap<NodeId, Peer>,
-    /// Peers that others can be reached by.
+    /// The peers that are available as relays.
     offers: BTreeMap<NodeId, Offer>,
     due: BTreeSet<(Instant, NodeId)>,
     ids: u32,
@@ -67,8 +67,7 @@ impl PathTable {
         }
     }
 
-    /// Takes all peers there are, as their records say. Those that are missing are forgotten, and
-    /// their routes with them.
+    /// Replaces the set of peers. Peers missing from `records` are removed with their routes.
     pub fn set_peers(&mut self, now: Instant, records: &BTreeMap<NodeId, PeerRecord>) {
         let gone: Vec<_> =
             self.peers.keys().filter(|peer| !records.contains_key(peer)).copied().collect();
@@ -94,47 +93,46 @@ impl PathTable {
         self.tick(now);
     }
 
-    /// Takes the roots of a peer that are not confirmed yet, all of them: they get probes of their
-    /// own, 20 ms apart at first, until a call without them.
+    /// Sets the complete list of a peer's unconfirmed session roots. Each root gets its own probes,
+    /// initially 20 ms apart, until a later call omits it.
     pub fn unconfirmed(&mut self, now: Instant, peer: NodeId, roots: &BTreeSet<RootId>) {
         self.tell(now, peer, |peer| peer.unconfirmed(now, roots));
     }
 
-    /// Notes that an authentic packet of the peer came by `via`: for a [`Via::Udp`], at that
-    /// socket from that address. Only what was opened under the peer's own root is authentic, a relayed
-    /// datagram is not.
+    /// Records that an authentic packet from the peer arrived over `via`. Only packets decrypted
+    /// under the peer's session root count, which excludes relayed QUIC datagrams.
     ///
-    /// To be called for every probe and reply; for other packets, when they come from elsewhere
-    /// than the route's paths, and otherwise about once a second. Too often does no harm but costs.
+    /// Call this for every probe and reply, and for packets that arrive outside the route's paths.
+    /// For other packets, once per second is enough. Extra calls only cost CPU time.
     pub fn heard(&mut self, now: Instant, peer: NodeId, via: Via) {
         self.tell(now, peer, |peer| peer.heard(now, via));
     }
 
-    /// Notes that an authentic [`Reply`](super::Reply) with this id came from the peer, by any
-    /// path. Says whether it was to a probe of late.
+    /// Records an authentic [`Reply`](super::Reply) from the peer, received over any path. Returns
+    /// whether `id` matches a recent probe.
     pub fn replied(&mut self, now: Instant, peer: NodeId, id: u32) -> bool {
         let mut known = false;
         self.tell(now, peer, |peer| known = peer.replied(now, id));
         known
     }
 
-    /// Notes that the socket could not send over this path: unreachable, refused, not permitted.
+    /// Records that a send over `via` failed as unreachable, refused or not permitted.
     pub fn unreachable(&mut self, now: Instant, peer: NodeId, via: Via) {
         self.tell(now, peer, |peer| peer.unreachable(now, via));
     }
 
-    /// Notes that the socket could not send a datagram of `size` bytes to the peer because it was
-    /// too large (EMSGSIZE). Of a relayed packet, `peer` is the relay.
+    /// Records that sending `size` bytes to the peer failed with `EMSGSIZE`. For a relayed packet,
+    /// `peer` is the relay.
     pub fn too_big(&mut self, now: Instant, peer: NodeId, size: u16) {
         self.tell(now, peer, |peer| peer.too_big(now, size));
     }
 
-    /// Notes that `relay` said that it cannot relay to the peer.
+    /// Records that `relay` reported the peer as unreachable.
     pub fn cannot_relay(&mut self, now: Instant, peer: NodeId, relay: NodeId) {
         self.tell(now, peer, |peer| peer.refused(now, relay));
     }
 
-    /// Does what is due.
+    /// Runs all timers that are due at `now`.
     pub fn tick(&mut self, now: Instant) {
         while let Some(&(at, id)) = self.due.first()
             && at <= now
@@ -144,24 +142,24 @@ impl PathTable {
         }
     }
 
-    /// When to call [`tick`](Self::tick) at the latest.
+    /// Returns the deadline for the next call to [`tick`](Self::tick).
     pub fn deadline(&self) -> Option<Instant> {
         self.due.first().map(|&(at, _)| at)
     }
 
-    /// What is to be done, in order. Each action is given once.
+    /// Removes and returns the pending actions, in execution order.
     pub fn actions(&mut self) -> Vec<Action> {
         std::mem::take(&mut self.actions)
     }
 
-    /// How frames get to the peer at present, with the latest round-trip time.
+    /// Returns the current route to the peer, with the latest round-trip time.
     pub fn route(&self, peer: NodeId) -> Option<&Route> {
         self.peers.get(&peer)?.route()
     }
 
-    /// The nodes that may reach the peer for this one, the likeliest first: for datagrams to a peer
-    /// that there is no session with. After a [`cannot_relay`](Self::cannot_relay) that one comes
-    /// last for a while.
+    /// Returns the relays that may reach `peer`, best first, for datagrams to a peer without a
+    /// session. A relay reported through [`cannot_relay`](Self::cannot_relay) temporarily ranks
+    /// last.
     pub fn relays(&self, now: Instant, peer: NodeId) -> Vec<NodeId> {
         let Some(known) = self.peers.get(&peer) else { return Vec::new() };
         let mut relays = known.relays().order(now, &self.offers);
@@ -169,12 +167,12 @@ impl PathTable {
         relays
     }
 
-    /// The route by which this node passes on to `to` what `from` asked it to: a sealed packet of
-    /// `len` bytes, as it came and as it goes on. `via` is how it came.
+    /// Checks a request by `from` to relay a sealed packet of `len` bytes to `to`, and returns the
+    /// onward route. `via` is the path over which the request arrived.
     ///
     /// # Errors
     ///
-    /// If it must not be, or cannot.
+    /// Fails if relaying is not allowed, or if no direct path to `to` fits the packet.
     pub fn admit(
         &self,
         from: NodeId,
@@ -222,7 +220,8 @@ impl PathTable {
         self.set_offer(now, id, offer);
     }
 
-    /// Whoever is reached by a relay must know when it changes.
+    /// Updates a relay's offer. If its availability or packet size changed, reschedules the peers
+    /// routed through it.
     fn set_offer(&mut self, now: Instant, relay: NodeId, offer: Option<Offer>) {
         let before = match offer {
             Some(offer) => self.offers.insert(relay, offer),
@@ -249,7 +248,7 @@ impl PathTable {
         }
     }
 
-    /// Has a peer stepped by the next tick, whatever it waits for.
+    /// Schedules a peer for the next tick, regardless of its deadline.
     fn wake(&mut self, now: Instant, id: NodeId) {
         if let Some(peer) = self.peers.get(&id) {
             self.due.remove(&(peer.wake(), id));

@@ -180,7 +180,7 @@ fn a_new_root_has_silent_ways_probed_at_once() {
     world.wait(2 * DELAY, |world| world.route(1, 2).is_some_and(|route| route.up));
 }
 
-/// What can befall a network.
+/// An event injected into the simulated network.
 #[derive(Clone, Debug)]
 enum Fate {
     Pass { seconds: u8 },
@@ -243,7 +243,7 @@ proptest! {
     }
 }
 
-/// Anything that a table can be told.
+/// An arbitrary input to a path table.
 #[derive(Clone, Debug)]
 enum News {
     Pass(u16),

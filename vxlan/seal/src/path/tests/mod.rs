@@ -1,4 +1,4 @@
-//! Books of several nodes on a network in virtual time.
+//! Tests of several nodes' path tables on a simulated network with virtual time.
 
 mod behaviour;
 mod mtu;

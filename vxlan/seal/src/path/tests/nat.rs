@@ -5,7 +5,7 @@ use super::world::{DELAY, World, node};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Node 1 is reached by everybody, node 2 is behind a NAT.
+/// Creates a network in which node 1 is public and node 2 is behind a NAT.
 fn world(queues: (u8, u8)) -> World {
     let mut world = World::new();
     world.add(1, queues.0, 1500, false);

@@ -7,7 +7,7 @@ use crate::key::{Role, Root};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Nodes 1 and 2, and as many relays from 3 on.
+/// Creates nodes 1 and 2, and `relays` relay nodes numbered from 3.
 fn world(relays: u8) -> World {
     let mut world = World::new();
     world.add(1, 2, 1500, false);

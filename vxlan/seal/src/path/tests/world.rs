@@ -7,10 +7,10 @@ use weft_model::NodeId;
 use super::super::route::datagram_overhead;
 use super::super::{Action, Config, PathTable, PeerRecord, Route, UdpPath, Via, relay_overhead};
 
-/// Every link takes this long.
+/// The one-way delay of every link.
 pub(super) const DELAY: Duration = Duration::from_millis(5);
 
-/// How long a NAT keeps a mapping that nothing leaves by.
+/// The idle timeout of a NAT mapping. Only outbound packets refresh a mapping.
 const MAPPING: Duration = Duration::from_secs(30);
 
 const PORT: u16 = 6791;
@@ -19,22 +19,22 @@ pub(super) fn node(number: u8) -> NodeId {
     NodeId::from([number; 16])
 }
 
-/// Nodes, their path tables, and what is between them.
+/// A simulated network of nodes, each with its own path table.
 pub(super) struct World {
     pub(super) now: Instant,
     hosts: BTreeMap<NodeId, Host>,
     in_flight: BTreeMap<(Instant, u64), Packet>,
     sequence: u64,
-    /// Pairs that do not reach each other directly.
+    /// The pairs of nodes without direct connectivity.
     pub(super) cut: BTreeSet<(NodeId, NodeId)>,
-    /// Bytes of the largest IP packet between all nodes.
+    /// The path MTU in bytes between all nodes.
     pub(super) mtu: u16,
-    /// Of 100 packets, how many are lost.
+    /// The packet loss in percent.
     pub(super) loss: u64,
     dice: u64,
-    /// All probes that left, with the node that sent them.
+    /// Every probe sent, with its sender.
     pub(super) sent: Vec<(NodeId, Action)>,
-    /// When each route of a node to another one came to be.
+    /// Every route change, as time, source node, destination node and new route.
     pub(super) routes: Vec<(Instant, NodeId, NodeId, Option<Route>)>,
 }
 
@@ -44,7 +44,8 @@ struct Host {
     nat: Option<Nat>,
 }
 
-/// Maps each socket to a port of its own, lets in only whom that socket sent to.
+/// A NAT that maps each socket to its own port and admits only addresses that the socket has sent
+/// to.
 struct Nat {
     public: Ipv4Addr,
     generation: u16,
@@ -70,7 +71,7 @@ enum Body {
     CannotRelay {
         to: NodeId,
     },
-    /// A frame: no news but where it comes from.
+    /// A data frame, which gives the path table only its source address.
     Frame,
 }
 
@@ -90,7 +91,8 @@ impl World {
         }
     }
 
-    /// Adds a node with so many queues, which knows nobody before [`meet`](Self::meet).
+    /// Adds a node with `sockets` queues. The node has no peers until [`meet`](Self::meet) is
+    /// called.
     pub(super) fn add(&mut self, number: u8, sockets: u8, underlay_mtu: u16, relay: bool) {
         let (own, underlay) = (node(number), IpAddr::from([10, 0, 0, number]));
         let config = Config { own, underlay, underlay_mtu, sockets, relay };
@@ -103,14 +105,14 @@ impl World {
         self.host(number).nat = Some(Nat { public, generation: 0, open: BTreeMap::new() });
     }
 
-    /// The NAT forgets all mappings and makes other ones from now on.
+    /// Drops all mappings of a node's NAT and switches it to new public ports.
     pub(super) fn rebind(&mut self, number: u8) {
         let nat = self.host(number).nat.as_mut().unwrap();
         nat.generation += 1;
         nat.open.clear();
     }
 
-    /// Tells all nodes of each other.
+    /// Gives every node the records of all other nodes.
     pub(super) fn meet(&mut self, busy: bool) {
         let records: BTreeMap<_, _> =
             self.hosts.iter().map(|(&id, host)| (id, host.record(busy))).collect();
@@ -125,7 +127,7 @@ impl World {
         self.hosts[&node(number)].record(true)
     }
 
-    /// Does something to one node's table, and what follows from it.
+    /// Calls a closure on one node's path table, then executes the resulting actions.
     pub(super) fn tell<T>(
         &mut self,
         number: u8,
@@ -137,7 +139,7 @@ impl World {
         result
     }
 
-    /// Sends a frame by the present route.
+    /// Sends a frame over the current route.
     pub(super) fn send_frame(&mut self, from: u8, to: u8, queue: u8) {
         let route = self.route(from, to).unwrap();
         let via = route.path(queue).map(Via::Udp).or_else(|| route.via()).unwrap();
@@ -161,19 +163,19 @@ impl World {
         &self.hosts[&node(number)].table
     }
 
-    /// The addresses that a route has, as `socket>address`.
+    /// Returns a route's paths, formatted as `socket>address`.
     pub(super) fn paths(&self, from: u8, to: u8) -> Vec<String> {
         let paths = self.route(from, to).map_or(Vec::new(), |route| route.paths);
         paths.iter().map(|path| format!("{}>{}", path.socket, path.remote)).collect()
     }
 
-    /// Lets time pass.
+    /// Advances virtual time by `time`.
     pub(super) fn run(&mut self, time: Duration) {
         let end = self.now + time;
         self.run_until(end, |_| false);
     }
 
-    /// Lets time pass until something is so; says how long that took.
+    /// Advances virtual time until `done` holds, and returns the elapsed time. Panics on timeout.
     pub(super) fn wait(&mut self, most: Duration, done: impl Fn(&Self) -> bool) -> Duration {
         let start = self.now;
         self.run_until(start + most, &done);
@@ -268,7 +270,8 @@ impl World {
         }
     }
 
-    /// Who gets a datagram, at which socket, and from where it seems to come.
+    /// Routes a datagram. Returns the receiving node, its socket and the source address after NAT,
+    /// or `None` if the datagram is lost.
     fn carry(&mut self, from: NodeId, path: UdpPath, size: u16) -> Option<(NodeId, UdpPath)> {
         let now = self.now;
         let sender = self.hosts.get_mut(&from).unwrap();

@@ -1,6 +1,7 @@
-//! Links of other namespaces, by the numbers that a namespace gives to others
-//! (`net/core/net_namespace.c`). By such a number the kernel lets a link be read and deleted,
-//! whatever leads into its namespace, but not be changed.
+//! Access to links in other namespaces by namespace id, or nsid (`net/core/net_namespace.c`).
+//!
+//! With an nsid, the kernel lets a caller read and delete links without a path to their namespace,
+//! but not modify them.
 
 use std::{collections::BTreeMap, os::fd::AsRawFd};
 
@@ -17,15 +18,15 @@ use crate::sys::{
 };
 
 impl Netlink {
-    /// All links of the namespace that this one numbers `nsid`.
+    /// Returns all links in the namespace with id `nsid`.
     pub(crate) fn links_in(&mut self, nsid: i32) -> Result<BTreeMap<String, Link>, NetlinkError> {
         let mut all = LinkMessage::default();
         all.attributes.push(LinkAttribute::IfNetnsId(nsid));
         self.links_of(all)
     }
 
-    /// The link with `index` in the namespace that this one numbers `nsid`; in this one itself if
-    /// there is no number.
+    /// Returns the link with `index` in the namespace with id `nsid`, or in the socket's own
+    /// namespace if `nsid` is `None`.
     pub(crate) fn link_in(&mut self, nsid: Option<i32>, index: u32) -> Result<Link, NetlinkError> {
         let mut message = LinkMessage::default();
         message.header.index = index;
@@ -33,7 +34,7 @@ impl Netlink {
         self.get(RouteNetlinkMessage::GetLink(message))
     }
 
-    /// The number that this namespace has given to `other`, if it has.
+    /// Returns the id that the socket's namespace has assigned to `other`, if any.
     pub(crate) fn nsid(&mut self, other: &Namespace) -> Result<Option<i32>, NetlinkError> {
         let mut message = NsidMessage::default();
         message.attributes.push(NsidAttribute::Fd(other.file().as_raw_fd().cast_unsigned()));
@@ -45,10 +46,11 @@ impl Netlink {
         }))
     }
 
-    /// The number that this namespace gives to `other` for as long as both are there.
+    /// Returns the id of `other`, assigning one if needed. The id is stable while both namespaces
+    /// exist.
     pub(crate) fn number(&mut self, other: &Namespace) -> Result<i32, NetlinkError> {
         let mut message = NsidMessage::default();
-        // Any that is free (`alloc_netid()`).
+        // -1 requests any free id (`alloc_netid()`).
         message.attributes.push(NsidAttribute::Id(-1));
         message.attributes.push(NsidAttribute::Fd(other.file().as_raw_fd().cast_unsigned()));
         ignore_existing(self.request(RouteNetlinkMessage::NewNsId(message), 0))?;
@@ -56,7 +58,7 @@ impl Netlink {
         number.ok_or_else(|| NetlinkError::NoInterface { name: other.path().display().to_string() })
     }
 
-    /// The numbers that this namespace has given to others.
+    /// Lists the ids that the socket's namespace has assigned to other namespaces.
     pub(crate) fn numbers(&mut self) -> Result<Vec<i32>, NetlinkError> {
         let all = RouteNetlinkMessage::GetNsId(NsidMessage::default());
         let found = self.dump(&all)?.into_iter().filter_map(|message| match message {
@@ -71,8 +73,8 @@ impl Netlink {
         Ok(found.collect())
     }
 
-    /// Deletes the link with `index` in the namespace that this one numbers `nsid`. Succeeds if it
-    /// has gone already.
+    /// Deletes the link with `index` in the namespace with id `nsid`. Succeeds if the link does not
+    /// exist.
     pub(crate) fn delete_link_in(&mut self, nsid: i32, index: u32) -> Result<(), NetlinkError> {
         let mut message = LinkMessage::default();
         message.header.index = index;

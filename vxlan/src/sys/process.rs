@@ -7,33 +7,33 @@ use std::{
 
 use tokio::io::unix::AsyncFd;
 
-/// A process, whose end can be waited for (`pidfd_open(2)`, Linux 5.3). Its number may be given to
-/// another one meanwhile.
+/// A handle for awaiting the exit of a process (`pidfd_open(2)`, Linux 5.3). It is not affected by
+/// PID reuse.
 #[derive(Debug)]
 pub struct Process(AsyncFd<OwnedFd>);
 
 impl Process {
-    /// Must be called inside a tokio runtime.
+    /// Opens a handle to process `pid`. Must be called inside a tokio runtime.
     ///
     /// # Errors
     ///
-    /// There is no such process, or the kernel is too old.
+    /// Fails if the process does not exist or the kernel is too old.
     pub fn open(pid: u32) -> io::Result<Self> {
-        // SAFETY: it takes two numbers and returns a descriptor or -1.
+        // SAFETY: `pidfd_open` takes two integers and returns a descriptor or -1.
         let returned = unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) };
         if returned < 0 {
             return Err(io::Error::last_os_error());
         }
         let fd = RawFd::try_from(returned).map_err(io::Error::other)?;
-        // SAFETY: the kernel has just made it, and nobody else has it.
+        // SAFETY: the descriptor was just created and has no other owner.
         let fd = unsafe { OwnedFd::from_raw_fd(fd) };
-        // SAFETY: an `OwnedFd` names the same open descriptor until it is dropped.
+        // SAFETY: an `OwnedFd` refers to the same open descriptor until it is dropped.
         Ok(Self(unsafe { AsyncFd::register(fd) }?))
     }
 
-    /// Waits until it has ended. Cancel-safe.
+    /// Waits until the process exits. Cancel-safe.
     pub async fn ended(&self) {
-        // Without a runtime there is nothing to wait for either.
+        // An error means that the runtime is shutting down, which also ends the wait.
         let _ = self.0.readable().await;
     }
 }

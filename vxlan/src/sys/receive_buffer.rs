@@ -1,15 +1,15 @@
-//! Room for what the kernel tells by netlink.
+//! A reusable netlink receive buffer.
 
 use std::{
     cell::Cell,
     ops::{Deref, DerefMut},
 };
 
-/// Room for one datagram. Each thread keeps one: a host with many networks has hundreds of netlink
-/// sockets, and reads few at a time.
+/// A buffer for one netlink datagram. Buffers are cached per thread, because a host with many
+/// networks has hundreds of netlink sockets but reads few at a time.
 pub(crate) struct ReceiveBuffer(Vec<u8>);
 
-/// In bytes. The kernel fills at most 32 KiB of a datagram when it dumps.
+/// Buffer size in bytes. The kernel puts at most 32 KiB in a dump datagram.
 const SIZE: usize = 64 << 10;
 
 thread_local! {
@@ -17,7 +17,8 @@ thread_local! {
 }
 
 impl ReceiveBuffer {
-    /// The thread's, or another one while that is in use. What is in it is of no meaning.
+    /// Takes the thread's cached buffer, or allocates one if it is in use. The contents are
+    /// unspecified.
     pub(crate) fn take() -> Self {
         let mut room = FREE.take();
         room.resize(SIZE, 0);

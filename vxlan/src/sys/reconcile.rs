@@ -4,24 +4,24 @@ use weft_seal::TapError;
 
 use crate::{Missing, NamespaceError, NetlinkError, Table, sys::nft::NetfilterError};
 
-/// A kernel table of one namespace, as its reconciler needs it.
+/// A kernel table in one namespace that a reconciler can read and update.
 ///
-/// Synchronous: the kernel answers within the system call, and a whole pass runs on a blocking
-/// thread. The fakes of the property tests implement it too.
+/// The methods block: the kernel responds within the system call, and each pass runs on a blocking
+/// thread. The property tests implement this trait with fakes.
 pub(crate) trait KernelTable {
     const TABLE: Table;
     type State;
-    /// Prints as the command an operator would type.
+    /// One change to the table. Displays as the equivalent shell command.
     type Op: Display;
 
     fn read(&mut self) -> Result<Self::State, KernelError>;
 
-    /// Carries out `ops` in order, one result each. An operation succeeds if it had already been
-    /// applied; one that fails does not stop the rest.
+    /// Applies `ops` in order and returns one result for each. Operations are idempotent, and a
+    /// failure does not stop the remaining operations.
     fn apply(&mut self, ops: &[Self::Op]) -> Vec<Result<(), KernelError>>;
 }
 
-/// What one pass over a table did.
+/// The result of one reconcile pass over a table.
 #[derive(Debug, Default)]
 pub(crate) struct Pass {
     pub(crate) applied: u64,
@@ -29,15 +29,15 @@ pub(crate) struct Pass {
 }
 
 impl Pass {
-    /// Adds what a further pass over the same table did.
+    /// Adds the result of another pass over the same table.
     pub(crate) fn join(&mut self, other: Self) {
         self.applied += other.applied;
         self.errors.extend(other.errors);
     }
 }
 
-/// Reads `table`, lets `plan` say what differs, and applies it. A failed operation does not stop
-/// the rest: the next pass starts from what the kernel then holds.
+/// Reads `table`, computes the changes with `plan`, and applies them. A failed operation does not
+/// stop the others. The next pass rereads the kernel and retries.
 pub(crate) fn reconcile<T: KernelTable>(
     table: &mut T,
     plan: impl FnOnce(&T::State) -> Vec<T::Op>,
@@ -66,7 +66,7 @@ pub(crate) fn reconcile<T: KernelTable>(
     pass
 }
 
-/// A pass that could not do all it had to.
+/// A failure during a reconcile pass.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TableError {
     #[error("failed to read the table {table}")]
@@ -75,7 +75,7 @@ pub(crate) enum TableError {
     Apply { table: &'static str, op: String, source: KernelError },
 }
 
-/// Why the kernel could not be read or changed.
+/// An error reading or changing the kernel's network configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum KernelError {
     #[error(transparent)]

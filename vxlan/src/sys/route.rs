@@ -1,4 +1,4 @@
-//! Routes as the reconcilers see them, and the messages that change them.
+//! Reads, adds and deletes routes over rtnetlink.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -20,12 +20,13 @@ use crate::{
     },
 };
 
-/// Leads what `sandbox` sends to `destination` through `gateway`, a neighbour of its interface
-/// `ifname`. Of several routes the one of the lowest metric counts. Succeeds if it is there already.
+/// Adds a route in `sandbox` to `destination` via `gateway` on `ifname`. Among routes to the same
+/// destination, the lowest metric wins. Succeeds if the route already exists.
 ///
 /// # Errors
 ///
-/// The sandbox or the interface has gone, or the gateway is not on its subnet.
+/// Fails if the sandbox or interface no longer exists, or if the gateway is outside the interface's
+/// subnet.
 pub fn add_route(
     sandbox: &Namespace,
     ifname: &str,
@@ -43,7 +44,7 @@ pub fn add_route(
 }
 
 impl Netlink {
-    /// The index of the link by which packets to `ip` leave; none if there is no route.
+    /// Returns the index of the egress interface for `ip`, or `None` if there is no route.
     pub(crate) fn link_towards(&mut self, ip: IpAddr) -> Result<Option<u32>, NetlinkError> {
         let mut message = RouteMessage::default();
         message.header.address_family = family(ip);
@@ -56,7 +57,7 @@ impl Netlink {
         }
     }
 
-    /// The gateways of the main table's default routes and the links they leave by.
+    /// Returns the gateway and interface index of each default route in the main table.
     pub(crate) fn default_routes(&mut self) -> Result<Vec<(IpAddr, u32)>, NetlinkError> {
         let routes = self.routes()?.into_iter().filter_map(|route| {
             (route.header.destination_prefix_length == 0)
@@ -66,7 +67,7 @@ impl Netlink {
         Ok(routes.collect())
     }
 
-    /// Whether packets to `ip` are taken in.
+    /// Returns whether `ip` has a local route, so that packets to it are delivered locally.
     pub(crate) fn takes_in(&mut self, ip: IpAddr) -> Result<bool, NetlinkError> {
         let mut all = RouteMessage::default();
         all.header.address_family = family(ip);
@@ -79,7 +80,7 @@ impl Netlink {
         }))
     }
 
-    /// The main table's unicast routes of both families.
+    /// Returns the IPv4 and IPv6 unicast routes of the main table.
     pub(crate) fn routes(&mut self) -> Result<Vec<RouteMessage>, NetlinkError> {
         let mut found = Vec::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
@@ -99,7 +100,7 @@ impl Netlink {
         Ok(found)
     }
 
-    /// Whether `::1` may be the destination of what comes in by the link with `index`.
+    /// Returns whether the link with `index` has a local route for `::1`.
     pub(crate) fn has_loopback_route(&mut self, index: u32) -> Result<bool, NetlinkError> {
         let mut all = RouteMessage::default();
         all.header.address_family = AddressFamily::Inet6;
@@ -116,9 +117,10 @@ impl Netlink {
         }))
     }
 
-    /// Lets `::1` be the destination of what comes in by the link with `index`: for IPv6 it is bound
-    /// to the link that a route names. The kernel drops packets that come with it; only what is
-    /// translated to it afterwards gets so far. Succeeds if it is there already.
+    /// Adds a local route for `::1` on the link with `index`. Succeeds if the route already exists.
+    ///
+    /// IPv6 delivers to `::1` only on a link that has such a route. The kernel still drops packets
+    /// that arrive with that destination, so only packets translated by DNAT use the route.
     pub(crate) fn add_loopback_route(&mut self, index: u32) -> Result<(), NetlinkError> {
         let mut message = RouteMessage::default();
         message.header.address_family = AddressFamily::Inet6;
@@ -129,15 +131,15 @@ impl Netlink {
         message.attributes = vec![
             RouteAttribute::Destination(RouteAddress::Inet6(Ipv6Addr::LOCALHOST)),
             RouteAttribute::Oif(index),
-            // The loopback interface's own comes first, for everything else.
+            // A high metric keeps the loopback interface's own route preferred for other traffic.
             RouteAttribute::Priority(LOOPBACK_METRIC),
         ];
-        // Not exclusive: other uplinks have the same.
+        // No `NLM_F_EXCL`, because other uplinks have the same route.
         ignore_existing(self.request(RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE))
     }
 
-    /// Makes `gateway` the default route by the link with `index`, in place of another one if
-    /// `replace` is set.
+    /// Adds a default route via `gateway` on the link with `index`. With `replace`, an existing
+    /// default route is replaced.
     pub(crate) fn add_default_route(
         &mut self,
         index: u32,
@@ -149,7 +151,7 @@ impl Netlink {
         self.request(message, NLM_F_CREATE | mode)
     }
 
-    /// Removes a default route. Succeeds if it has gone already.
+    /// Deletes a default route. Succeeds if the route does not exist.
     pub(crate) fn delete_default_route(
         &mut self,
         index: u32,
@@ -208,6 +210,6 @@ fn route_address(ip: IpAddr) -> RouteAddress {
     }
 }
 
-/// `include/uapi/linux/rtnetlink.h`.
+/// From `include/uapi/linux/rtnetlink.h`.
 const RT_TABLE_LOCAL: u8 = 255;
 const LOOPBACK_METRIC: u32 = 4096;

@@ -11,38 +11,39 @@ use crate::{
     },
 };
 
-/// Kernel settings of one namespace: path under `/proc/sys` → value.
+/// The sysctl values of one namespace, by path under `/proc/sys`.
 pub(crate) type Settings = BTreeMap<String, String>;
 
-/// One change; prints as a `sysctl` assignment.
+/// One sysctl change. Displays as a `sysctl` assignment.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Assign {
     pub(crate) path: String,
     pub(crate) value: String,
 }
 
-/// What a network's namespace needs: it routes between its bridge and its uplink, and its bridge
-/// does not pass frames to the IP firewall.
+/// Returns the sysctls for a network's namespace, which routes between its bridge and uplink and
+/// keeps bridged frames out of the IP firewall.
 pub(crate) fn network() -> Settings {
     [
         ("net/ipv4/ip_forward", "1"),
         ("net/ipv6/conf/all/forwarding", "1"),
-        // Next to nothing is for itself: not worth a look for a socket with each packet.
+        // Almost all traffic is forwarded, so the early socket lookup per packet would be wasted.
         ("net/ipv4/ip_early_demux", "0"),
         ("net/ipv4/conf/all/send_redirects", "0"),
         ("net/ipv4/conf/br0/send_redirects", "0"),
-        // What a client from outside says may come in by another host, and so by the bridge. What
-        // the ports send is checked there.
+        // Packets from external clients can arrive on the bridge through another host's ingress.
+        // The bridge rules check the source addresses of local ports instead.
         ("net/ipv4/conf/all/rp_filter", "0"),
         ("net/ipv4/conf/br0/rp_filter", "0"),
-        // Who announces an address is known by it, though nobody has asked: so floating ones are found.
+        // Learn from gratuitous ARP and unsolicited advertisements, which is how floating IPs are
+        // found.
         ("net/ipv4/conf/br0/arp_accept", "1"),
         ("net/ipv6/conf/br0/accept_untracked_na", "1"),
-        // Counts of packets show which connections nobody answers.
+        // Packet counters reveal connections that get no replies.
         ("net/netfilter/nf_conntrack_acct", "1"),
-        // The flow cache keeps most packets of a busy connection from the connection table: that must
-        // take what it sees for good, and keep connections of which it saw a packet and not its
-        // acknowledgement, or the same probe again and again, as long as others.
+        // The flow cache hides most packets of a busy connection from conntrack. Conntrack must
+        // therefore accept out-of-window packets, and must not shorten the timeout of connections
+        // that appear unacknowledged or retransmitting.
         ("net/netfilter/nf_conntrack_tcp_be_liberal", "1"),
         ("net/netfilter/nf_conntrack_tcp_ignore_invalid_rst", "1"),
         ("net/netfilter/nf_conntrack_tcp_timeout_max_retrans", "432000"),
@@ -55,8 +56,8 @@ pub(crate) fn network() -> Settings {
     .into()
 }
 
-/// Lists the assignments that turn `actual` into `desired`. A setting that the kernel does not
-/// have is not assigned: the feature that it steers is not there either.
+/// Returns the assignments that turn `actual` into `desired`. A sysctl that the kernel lacks is
+/// skipped, because the feature it controls is absent too.
 pub(crate) fn plan(desired: &Settings, actual: &Settings) -> Vec<Assign> {
     desired
         .iter()
@@ -65,11 +66,11 @@ pub(crate) fn plan(desired: &Settings, actual: &Settings) -> Vec<Assign> {
         .collect()
 }
 
-/// Lists the assignments that make the host forward what its networks send out, on all interfaces of
-/// `actual`: those by which it leaves and the answers come.
+/// Returns the assignments that enable forwarding for egress traffic, globally and on every
+/// interface in `actual`.
 ///
-/// A host that forwards IPv6 stops listening to router advertisements unless `accept_ra` is 2, and
-/// would lose its own default route; so that comes first.
+/// A host that forwards IPv6 ignores router advertisements unless `accept_ra` is 2, and would lose
+/// its default route. `accept_ra` is therefore set first.
 pub(crate) fn plan_forwarding(v4: bool, v6: bool, actual: &Settings) -> Vec<Assign> {
     const V4: &str = "net/ipv4/ip_forward";
     const V6: &str = "net/ipv6/conf/all/forwarding";
@@ -84,7 +85,7 @@ pub(crate) fn plan_forwarding(v4: bool, v6: bool, actual: &Settings) -> Vec<Assi
         ops.extend(listening.map(|(path, _)| Assign { path: path.clone(), value: "2".into() }));
         ops.push(Assign { path: V6.into(), value: "1".into() });
     }
-    // Each interface has a switch of its own, and the one of all does not show it.
+    // Forwarding can be disabled per interface even while the global setting is on.
     for (family, general, wanted) in [("net/ipv4/conf/", V4, v4), ("net/ipv6/conf/", V6, v6)] {
         let own = actual.iter().filter(|(path, value)| {
             path.starts_with(family) && path.ends_with("/forwarding") && *value == "0"
@@ -95,7 +96,7 @@ pub(crate) fn plan_forwarding(v4: bool, v6: bool, actual: &Settings) -> Vec<Assi
     ops
 }
 
-/// The kernel settings of `namespace`; which of them is chosen by the two constructors.
+/// The [`KernelTable`] for the sysctls of a network's namespace or of the host.
 pub(crate) struct KernelSettings<'a> {
     namespace: &'a Namespace,
     paths: Vec<String>,
@@ -107,8 +108,8 @@ impl<'a> KernelSettings<'a> {
         Self { namespace, paths: network().into_keys().collect(), interfaces: false }
     }
 
-    /// The forwarding switches, of all interfaces and of those by which packets leave the host, and
-    /// each interface's `accept_ra`.
+    /// Selects the global forwarding sysctls, those of the egress interfaces, and every interface's
+    /// `accept_ra`.
     pub(crate) fn of_host(namespace: &'a Namespace, ways_out: &BTreeSet<String>) -> Self {
         let own = ["ipv4", "ipv6"].into_iter().flat_map(|family| {
             ways_out.iter().map(move |link| format!("net/{family}/conf/{link}/forwarding"))
@@ -160,14 +161,15 @@ fn accept_ra_paths() -> Vec<String> {
         .collect()
 }
 
-/// `/proc/sys/net` shows the namespace of the thread that opens it.
+/// Returns the full path of a sysctl. `/proc/sys/net` reflects the namespace of the thread that
+/// opens it.
 fn absolute(path: &str) -> String {
     format!("/proc/sys/{path}")
 }
 
 impl fmt::Display for Assign {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // An interface's name may contain dots, so the path keeps its slashes.
+        // Interface names may contain dots, so the path keeps its slashes.
         write!(f, "{}={}", self.path, self.value)
     }
 }
@@ -211,7 +213,7 @@ mod tests {
         let [v4, v6] = ["ipv4", "ipv6"].map(|ip| format!("net/{ip}/conf/eth0.5/forwarding=1"));
         assert_eq!(ops(true, "1"), [v4.clone(), v6]);
         assert_eq!(ops(false, "1"), [v4]);
-        // The switch of all sets those of each.
+        // Setting the global sysctl also sets the per-interface values.
         assert_eq!(ops(false, "0"), ["net/ipv4/ip_forward=1"]);
     }
 

@@ -1,7 +1,7 @@
-//! A socket to the netfilter of one namespace.
+//! A blocking nfnetlink socket for one namespace.
 //!
-//! Rules that change often are written by it instead of by `nft`, which reads all of a table before
-//! it adds to it, and which waits at its end until the kernel is rid of what was deleted.
+//! Frequent updates use this socket instead of the `nft` binary, which reads a whole table before
+//! adding to it, and waits on exit until the kernel has freed deleted objects.
 
 use std::{
     io,
@@ -26,18 +26,18 @@ use crate::sys::{
     receive_buffer::ReceiveBuffer,
 };
 
-/// One request: the kind of message, its flags and its attributes.
+/// An nfnetlink request.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Request {
-    /// Subsystem and message.
+    /// The subsystem in the high byte and the message type in the low byte.
     pub(crate) kind: u16,
     pub(crate) flags: u16,
-    /// `NFPROTO_*`, or what a table is of.
+    /// The address family (`NFPROTO_*`).
     pub(crate) family: u8,
     pub(crate) body: Writer,
 }
 
-/// A message of the kernel's.
+/// An nfnetlink response.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) family: u8,
@@ -68,13 +68,13 @@ impl Netfilter {
         Ok(Self { socket, sequence: 0, room: 0 })
     }
 
-    /// What the kernel calls this socket in notifications of what it has changed.
+    /// Returns the socket's netlink port id, which appears in notifications of its changes.
     pub(crate) fn port(&self) -> Result<u32, NetfilterError> {
         let address: NetlinkAddr = getsockname(self.socket.as_raw_fd()).map_err(io::Error::from)?;
         Ok(address.pid())
     }
 
-    /// Carries out `requests` to nftables as one transaction: all of them, or none.
+    /// Applies `requests` as one atomic nftables transaction.
     pub(crate) fn commit(&mut self, requests: &[Request]) -> Result<(), NetfilterError> {
         let mut bytes = Vec::new();
         self.append(&mut bytes, NFNL_MSG_BATCH_BEGIN, NLM_F_REQUEST, 0, NFTABLES, &[]);
@@ -85,7 +85,7 @@ impl Netfilter {
         self.append(&mut bytes, NFNL_MSG_BATCH_END, NLM_F_REQUEST, 0, NFTABLES, &[]);
         self.make_room(bytes.len());
         self.send(&bytes)?;
-        // The kernel has done it before it returns, and says nothing but what went wrong.
+        // The kernel executes the batch during `send` and responds only with errors.
         let (mut refused, mut buffer) = (None, ReceiveBuffer::take());
         while let Some(length) = self.receive_now(&mut buffer)? {
             for (header, body) in messages(&buffer[..length]) {
@@ -100,8 +100,8 @@ impl Netfilter {
         refused.map_or(Ok(()), Err)
     }
 
-    /// Carries out `requests` one by one. The results of those that fail are passed over if
-    /// `ignore` says so.
+    /// Executes `requests` independently and returns how many succeeded. Failures with errno
+    /// `ignore` are skipped.
     pub(crate) fn each(
         &mut self,
         requests: &[Request],
@@ -119,7 +119,7 @@ impl Netfilter {
             while pending > 0 {
                 let length = self.receive(&mut buffer)?;
                 for (header, body) in messages(&buffer[..length]) {
-                    // What is left of requests that were given up is not counted.
+                    // Skip late responses to earlier, abandoned requests.
                     let age = self.sequence.wrapping_sub(header.sequence) as usize;
                     if header.kind != NLMSG_ERROR || age >= chunk.len() {
                         continue;
@@ -139,7 +139,7 @@ impl Netfilter {
         Ok(done)
     }
 
-    /// Reads the one object that `request` asks for.
+    /// Requests a single object.
     pub(crate) fn ask(&mut self, request: &Request) -> Result<Answer, NetfilterError> {
         let Request { kind, flags, family, body } = request;
         let mut bytes = Vec::new();
@@ -161,12 +161,12 @@ impl Netfilter {
         }
     }
 
-    /// Reads all objects that `request` asks for.
+    /// Dumps all objects that match `request`.
     pub(crate) fn dump(&mut self, request: &Request) -> Result<Vec<Answer>, NetfilterError> {
         self.attempt(request, |answers: &mut Vec<_>, body| answers.push(Answer::of(body)))
     }
 
-    /// As [`dump`](Self::dump), keeping what `keep` does of each.
+    /// Like [`dump`](Self::dump), but folds each response into an accumulator with `keep`.
     pub(crate) fn gather<T: Default>(
         &mut self,
         request: &Request,
@@ -214,7 +214,8 @@ impl Netfilter {
                     NLMSG_DONE => return Ok(()),
                     NLMSG_ERROR => {
                         return match errno(body) {
-                            // What is asked for is in something that is not there.
+                            // `ENOENT` means that the table or set does not exist, so the dump is
+                            // empty.
                             None | Some(Errno::ENOENT) => Ok(()),
                             Some(Errno::EINTR) => Err(NetfilterError::Interrupted),
                             Some(errno) => {
@@ -250,7 +251,7 @@ impl Netfilter {
         bytes.resize(bytes.len().next_multiple_of(4), 0);
     }
 
-    /// A transaction is one datagram, however long.
+    /// Grows the send buffer to fit `length` bytes, because a transaction must be one datagram.
     fn make_room(&mut self, length: usize) {
         if self.room < length {
             self.room = length + SEND_MARGIN;
@@ -283,7 +284,7 @@ impl Netfilter {
     }
 }
 
-/// Calls again what a signal has interrupted.
+/// Retries `call` on `EINTR`.
 fn uninterrupted<T>(mut call: impl FnMut() -> nix::Result<T>) -> nix::Result<T> {
     loop {
         match call() {
@@ -293,9 +294,9 @@ fn uninterrupted<T>(mut call: impl FnMut() -> nix::Result<T>) -> nix::Result<T> 
     }
 }
 
-/// A socket in `namespace`, with room for a burst of answers.
+/// Opens an nfnetlink socket in `namespace`, with a receive buffer large enough for bursts.
 ///
-/// It is told of what happens to the notification `groups`, one bit each.
+/// `groups` is a bit mask of the notification groups to subscribe to.
 pub(crate) fn open(
     namespace: &Namespace,
     flags: SockFlag,
@@ -313,7 +314,7 @@ pub(crate) fn open(
     })
 }
 
-/// A message's header.
+/// A netlink message header.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Header {
     pub(crate) kind: u16,
@@ -321,7 +322,7 @@ pub(crate) struct Header {
     pub(crate) sequence: u32,
 }
 
-/// The messages of a datagram, each with what follows its header.
+/// Splits a datagram into the header and payload of each message.
 pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = (Header, &[u8])> {
     std::iter::from_fn(move || {
         let header: &[u8; HEADER] = bytes.first_chunk()?;
@@ -337,7 +338,7 @@ pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = (Header, &[u8])
     })
 }
 
-/// What an error message says; nothing if it is an acknowledgement.
+/// Parses the errno of an `NLMSG_ERROR` payload. Returns `None` for an acknowledgement.
 fn errno(body: &[u8]) -> Option<Errno> {
     match i32::from_ne_bytes(*body.first_chunk()?) {
         0 => None,
@@ -345,7 +346,7 @@ fn errno(body: &[u8]) -> Option<Errno> {
     }
 }
 
-/// Why netfilter could not be read or changed.
+/// An error reading or updating nftables or conntrack over netlink.
 #[derive(Debug, thiserror::Error)]
 pub enum NetfilterError {
     #[error("the kernel refused a change of its rules (message {kind}): {errno}")]
@@ -367,7 +368,7 @@ const RECEIVE_BUFFER: usize = 16 << 20;
 const SEND_MARGIN: usize = 1 << 20;
 const HEADER: usize = 16;
 pub(crate) const FAMILY_HEADER: usize = 4;
-/// `include/uapi/linux/netlink.h`, `include/uapi/linux/netfilter/nfnetlink.h`.
+/// From `include/uapi/linux/netlink.h` and `include/uapi/linux/netfilter/nfnetlink.h`.
 const NLM_F_REQUEST: u16 = 1;
 const NLM_F_ACK: u16 = 4;
 const NLM_F_DUMP_INTR: u16 = 0x10;

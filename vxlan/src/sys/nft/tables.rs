@@ -1,4 +1,5 @@
-//! The reconciler of tables whose rules are text and whose sets are filled over netlink.
+//! Reconciles nftables tables whose rules are loaded as text and whose sets are updated over
+//! netlink.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,11 +16,12 @@ use crate::{
     sys::reconcile::{KernelError, KernelTable},
 };
 
-/// What was in our tables after the last pass, and how many transactions others had made then.
+/// The table contents after the last pass. Valid while the stored count of other programs'
+/// transactions is unchanged.
 #[derive(Debug, Default)]
 pub(crate) struct Known(Option<(u32, Held)>);
 
-/// What is in our tables.
+/// The contents of weft's nftables tables in the kernel.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Held {
     tables: BTreeSet<Table>,
@@ -28,16 +30,16 @@ pub(crate) struct Held {
     elements: BTreeMap<SetId, Contents>,
 }
 
-/// What a set holds, as the kernel keeps it: key and value.
+/// The keys and values of a set, in the kernel's encoding.
 type Contents = BTreeMap<Vec<u8>, Vec<u8>>;
 
 impl Held {
-    /// Whether there is none of the tables.
+    /// Returns whether none of the tables exists.
     pub(crate) fn is_absent(&self) -> bool {
         self.tables.is_empty()
     }
 
-    /// The keys and values of a set or map.
+    /// Iterates over the keys and values of a set or map.
     pub(crate) fn contents(&self, set: SetId) -> impl Iterator<Item = (&[u8], &[u8])> {
         let contents = self.elements.get(&set).into_iter().flatten();
         contents.map(|(key, value)| (key.as_slice(), value.as_slice()))
@@ -46,15 +48,15 @@ impl Held {
 
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum RulesOp {
-    /// Load the rules and all elements in place of what the tables hold.
+    /// Replace the tables with the desired rules and elements.
     Load { digest: String },
-    /// Add and remove elements, in one transaction.
+    /// Add and delete set elements in one transaction.
     Change(Vec<SetChange>),
     /// Delete the tables.
     Delete,
 }
 
-/// What differs of one set.
+/// The elements to delete from and add to one set.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct SetChange {
     set: SetId,
@@ -62,8 +64,8 @@ pub(crate) struct SetChange {
     new: Contents,
 }
 
-/// Lists what turns `held` into `desired`; no ruleset: no tables. Nothing is taken out of the sets
-/// that are in `keep`.
+/// Returns the operations that turn `held` into `desired`. `None` deletes the tables. Surplus
+/// elements of the sets in `keep` are left in place.
 pub(crate) fn plan(
     desired: Option<(&Ruleset, &Elements)>,
     held: &Held,
@@ -86,7 +88,7 @@ pub(crate) fn plan(
             .filter(missing)
             .map(|(key, value)| (key.clone(), value.clone()))
             .collect();
-        // Also those that have another value now: an element of a map cannot be changed.
+        // A map element cannot be updated in place, so a changed value is deleted and added again.
         let gone: Contents = found
             .iter()
             .filter(|(key, _)| {
@@ -100,11 +102,11 @@ pub(crate) fn plan(
     if changes.is_empty() { Vec::new() } else { vec![RulesOp::Change(changes)] }
 }
 
-/// Tables of one namespace, as their reconciler sees them.
+/// The [`KernelTable`] for the nftables rules of one namespace.
 pub(crate) struct KernelRules<'a> {
     pub(crate) nft: &'a mut Nft,
     pub(crate) known: &'a mut Known,
-    /// Every table that may be there.
+    /// Every table that weft may have created in the namespace.
     pub(crate) tables: BTreeSet<Table>,
     pub(crate) desired: Option<(&'a Ruleset, &'a Elements)>,
 }
@@ -115,7 +117,7 @@ impl KernelTable for KernelRules<'_> {
     type Op = RulesOp;
 
     fn read(&mut self) -> Result<Held, KernelError> {
-        // Asked first: what others do from now on shows at the next pass.
+        // Read the count first, so that the next pass detects changes made during this read.
         let foreign = self.nft.foreign_transactions()?;
         if let Some((since, held)) = &self.known.0
             && *since == foreign
@@ -142,7 +144,7 @@ impl KernelTable for KernelRules<'_> {
 
 impl KernelRules<'_> {
     fn apply_one(&mut self, op: &RulesOp) -> Result<(), KernelError> {
-        // If it fails, the next pass reads.
+        // Taking the cache forces the next pass to reread the kernel if this operation fails.
         let Some((foreign, mut held)) = self.known.0.take() else { return Ok(()) };
         match (op, self.desired) {
             (RulesOp::Load { .. }, Some((ruleset, elements))) => {
@@ -188,7 +190,7 @@ impl KernelRules<'_> {
     }
 }
 
-/// The keys of a set that rules fill.
+/// Reads the keys of a dynamic set.
 pub(crate) fn keys(nft: &mut Nft, set: SetId) -> Result<Vec<Vec<u8>>, KernelError> {
     Ok(contents(nft, set)?.into_keys().collect())
 }

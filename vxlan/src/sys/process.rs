@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_process_is_there_until_it_ends() {
+    async fn ended_resolves_on_process_exit() {
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let process = Process::open(child.id()).unwrap();
         let early = tokio::time::timeout(std::time::Duration::from_millis(50), process.ended());

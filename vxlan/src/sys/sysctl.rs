@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_starts_to_forward_ipv6_keeps_listening_to_routers() {
+    fn ipv6_forwarding_preserves_router_advertisements() {
         let actual = settings(&[
             ("net/ipv4/ip_forward", "1"),
             ("net/ipv6/conf/all/forwarding", "0"),
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interface_that_does_not_forward_is_told_to_though_the_host_does() {
+    fn forwarding_is_enabled_per_interface() {
         let actual = |forward| {
             settings(&[
                 ("net/ipv4/ip_forward", forward),
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_setting_that_the_kernel_lacks_is_left_alone() {
+    fn missing_sysctl_is_skipped() {
         let desired = settings(&[("net/bridge/x", "0"), ("net/ipv4/ip_forward", "1")]);
         let actual = settings(&[("net/ipv4/ip_forward", "0")]);
         let ops: Vec<_> = plan(&desired, &actual).iter().map(ToString::to_string).collect();

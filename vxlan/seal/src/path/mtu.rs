@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_carries_everything_is_known_by_one_probe() {
+    fn full_size_path_needs_one_probe() {
         let mut now = Instant::now();
         let mut mtu = Mtu::new(now, 1252, 1472, 28);
         assert_eq!(mtu.packet(), 1472);
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn common_mtus_are_found_exactly_and_in_few_probes() {
+    fn common_mtus_are_found_quickly() {
         for (carried, most) in [(9000, 1), (1500, 3), (1492, 7), (1450, 7), (1420, 7), (1280, 5)] {
             let mut now = Instant::now();
             let start = now;
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_in_use_stays_while_a_search_goes_on() {
+    fn size_is_stable_during_search() {
         let now = Instant::now();
         let mut mtu = Mtu::new(now, 1252, 8972, 28);
         let size = mtu.due(now, TIMEOUT).unwrap();
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_host_itself_cannot_send_is_lowered_at_once() {
+    fn emsgsize_lowers_size_immediately() {
         let mut now = Instant::now();
         let mut mtu = Mtu::new(now, 1252, 8972, 28);
         search(&mut mtu, &mut now, 8972);
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_host_could_not_send_for_a_while_is_found_again() {
+    fn size_recovers_after_emsgsize() {
         let mut now = Instant::now();
         let mut mtu = Mtu::new(now, 1252, 1472, 28);
         search(&mut mtu, &mut now, 1472);
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn losses_of_a_dead_path_say_nothing_of_sizes() {
+    fn dead_path_does_not_lower_size() {
         let mut now = Instant::now();
         let mut mtu = Mtu::new(now, 1252, 1472, 28);
         search(&mut mtu, &mut now, 1472);
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_black_hole_is_noticed_and_a_wider_path_is_found_again() {
+    fn black_hole_is_detected_and_recovers() {
         let mut now = Instant::now();
         let mut mtu = Mtu::new(now, 1252, 1472, 28);
         search(&mut mtu, &mut now, 1472);
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_is_narrow_for_a_moment_is_soon_used_in_full() {
+    fn brief_mtu_drop_recovers_quickly() {
         for seconds in 1..40 {
             let start = Instant::now();
             let mut now = start;
@@ -391,7 +391,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_search_ends_within_a_grain_below_what_is_carried(
+        fn search_converges_within_precision(
             carried in 1252u16..=8972, ceiling in 1252u16..=8972, overhead in 28u16..100,
         ) {
             let mut now = Instant::now();

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_peers_own_relay_comes_first_then_the_nearest_and_failed_ones_wait() {
+    fn relays_rank_by_backoff_hint_and_rtt() {
         let now = Instant::now();
         let node = |byte| NodeId::from([byte; 16]);
         let offer = |ms: Option<u64>| Offer { packet: 1472, rtt: ms.map(Duration::from_millis) };
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_relay_that_failed_is_not_tried_before_its_time_is_over_unless_it_is_forgiven() {
+    fn failed_relay_backs_off_until_cleared() {
         let now = Instant::now();
         let relay = NodeId::from([1; 16]);
         let offers = BTreeMap::from([(relay, Offer { packet: 1472, rtt: None })]);

@@ -18,7 +18,7 @@ fn pair(queues: (u8, u8)) -> World {
 }
 
 #[test]
-fn two_nodes_reach_each_other_as_soon_as_a_reply_is_there() {
+fn route_is_up_after_first_reply() {
     let mut world = pair((2, 2));
     assert_eq!(world.route(1, 2), None);
     let whole = |route: Option<Route>| route.is_some_and(|r| r.up && r.paths.len() == 2);
@@ -30,7 +30,7 @@ fn two_nodes_reach_each_other_as_soon_as_a_reply_is_there() {
 }
 
 #[test]
-fn each_queue_sends_from_its_own_socket_however_many_the_peer_has() {
+fn each_queue_uses_own_socket() {
     for (queues, paths) in [
         ((4, 1), ["0>10.0.0.2:6791", "1>10.0.0.2:6791", "2>10.0.0.2:6791", "3>10.0.0.2:6791"]),
         ((4, 2), ["0>10.0.0.2:6791", "1>10.0.0.2:6792", "2>10.0.0.2:6791", "3>10.0.0.2:6792"]),
@@ -44,7 +44,7 @@ fn each_queue_sends_from_its_own_socket_however_many_the_peer_has() {
 }
 
 #[test]
-fn a_path_that_answers_is_probed_at_its_pace() {
+fn live_path_follows_probe_interval() {
     for (busy, expected) in [(true, 60..=75), (false, 3..=6)] {
         let mut world = World::new();
         world.add(1, 1, 1500, false);
@@ -59,7 +59,7 @@ fn a_path_that_answers_is_probed_at_its_pace() {
 }
 
 #[test]
-fn a_silent_peer_is_probed_ever_more_seldom() {
+fn unreachable_peer_backs_off_probes() {
     let mut world = pair((1, 1));
     world.cut(1, 2);
     world.run(SECOND);
@@ -70,7 +70,7 @@ fn a_silent_peer_is_probed_ever_more_seldom() {
 }
 
 #[test]
-fn a_path_that_dies_is_known_within_six_seconds_and_given_up_later() {
+fn dead_path_is_detected_then_expires() {
     let mut world = pair((2, 2));
     world.run(10 * SECOND);
     world.cut(1, 2);
@@ -86,7 +86,7 @@ fn a_path_that_dies_is_known_within_six_seconds_and_given_up_later() {
 }
 
 #[test]
-fn a_peer_that_restarts_in_two_seconds_never_loses_its_route() {
+fn route_survives_quick_peer_restart() {
     let mut world = pair((2, 2));
     world.run(10 * SECOND);
     world.routes.clear();
@@ -103,7 +103,7 @@ fn a_peer_that_restarts_in_two_seconds_never_loses_its_route() {
 }
 
 #[test]
-fn a_flood_that_loses_half_of_everything_takes_no_path_down() {
+fn route_survives_50_percent_loss() {
     let mut world = pair((1, 1));
     world.run(10 * SECOND);
     world.loss = 50;
@@ -119,7 +119,7 @@ fn a_flood_that_loses_half_of_everything_takes_no_path_down() {
 }
 
 #[test]
-fn a_new_record_is_taken_into_use_when_it_answers_and_not_before() {
+fn new_address_is_unused_until_validated() {
     let mut world = pair((1, 1));
     world.run(10 * SECOND);
     let moved = PeerRecord { address: "10.0.0.9:6791".parse().unwrap(), ..world.record(2) };
@@ -136,7 +136,7 @@ fn a_new_record_is_taken_into_use_when_it_answers_and_not_before() {
 }
 
 #[test]
-fn a_peer_that_left_has_no_route() {
+fn removed_peer_has_no_route() {
     let mut world = pair((1, 1));
     world.run(SECOND);
     world.routes.clear();
@@ -148,7 +148,7 @@ fn a_peer_that_left_has_no_route() {
 }
 
 #[test]
-fn a_root_gets_probes_of_its_own_until_it_is_confirmed() {
+fn root_is_probed_until_confirmed() {
     let mut world = pair((1, 1));
     world.run(10 * SECOND);
     let root = Root::new(&[1; 32], Role::Dialler, world.now + SECOND).id();
@@ -170,7 +170,7 @@ fn a_root_gets_probes_of_its_own_until_it_is_confirmed() {
 }
 
 #[test]
-fn a_new_root_has_silent_ways_probed_at_once() {
+fn new_root_reprobes_dead_paths() {
     let mut world = pair((1, 1));
     world.cut(1, 2);
     world.run(60 * SECOND);
@@ -208,7 +208,7 @@ fn fate() -> impl Strategy<Value = Fate> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
-    fn whatever_befell_a_network_its_nodes_reach_each_other_directly_once_it_is_whole(
+    fn direct_routes_recover_after_faults(
         fates in prop::collection::vec(fate(), 1..40),
     ) {
         let mut world = World::new();
@@ -286,7 +286,7 @@ fn news() -> impl Strategy<Value = News> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
     #[test]
-    fn whatever_a_book_is_told_its_routes_make_sense(
+    fn random_inputs_yield_consistent_routes(
         script in prop::collection::vec(news(), 1..200),
         underlay_mtu in prop_oneof![Just(1500u16), any::<u16>()],
     ) {

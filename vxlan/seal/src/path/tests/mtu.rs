@@ -15,7 +15,7 @@ fn pair(underlay: u16, carried: u16) -> World {
 }
 
 #[test]
-fn the_mtu_of_a_path_is_found_while_its_routes_are_in_use() {
+fn path_mtu_is_discovered_on_live_route() {
     for (underlay, carried) in [(1500, 1500), (9000, 9000), (9000, 1500), (1500, 1420)] {
         let mut world = pair(underlay, carried);
         world
@@ -27,7 +27,7 @@ fn the_mtu_of_a_path_is_found_while_its_routes_are_in_use() {
 }
 
 #[test]
-fn a_path_that_narrows_is_noticed_and_one_that_widens_is_used_again() {
+fn path_mtu_follows_decrease_and_increase() {
     let mut world = pair(1500, 1500);
     world.run(10 * SECOND);
     world.routes.clear();
@@ -40,7 +40,7 @@ fn a_path_that_narrows_is_noticed_and_one_that_widens_is_used_again() {
 }
 
 #[test]
-fn a_path_that_comes_into_use_is_measured_at_once_however_seldom_it_was_before() {
+fn newly_busy_path_is_measured_promptly() {
     let mut world = pair(1500, 1500);
     world.meet(false);
     world.run(60 * SECOND);
@@ -51,7 +51,7 @@ fn a_path_that_comes_into_use_is_measured_at_once_however_seldom_it_was_before()
 }
 
 #[test]
-fn a_packet_that_this_host_cannot_send_lowers_the_size_at_once() {
+fn emsgsize_lowers_route_size_immediately() {
     let mut world = pair(9000, 9000);
     world.run(10 * SECOND);
     world.mtu = 1500;
@@ -61,7 +61,7 @@ fn a_packet_that_this_host_cannot_send_lowers_the_size_at_once() {
 }
 
 #[test]
-fn a_relayed_path_is_measured_end_to_end() {
+fn relayed_mtu_is_measured_end_to_end() {
     let mut world = World::new();
     world.add(1, 1, 9000, false);
     world.add(2, 1, 1500, false);

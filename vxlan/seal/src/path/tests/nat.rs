@@ -15,7 +15,7 @@ fn world(queues: (u8, u8)) -> World {
 }
 
 #[test]
-fn a_peer_behind_a_nat_is_reached_where_its_packets_come_from() {
+fn nat_peer_uses_observed_address() {
     for (queues, paths) in [
         ((1, 1), vec!["0>198.51.100.2:40000"]),
         ((2, 2), vec!["0>198.51.100.2:40000", "1>198.51.100.2:40001"]),
@@ -32,7 +32,7 @@ fn a_peer_behind_a_nat_is_reached_where_its_packets_come_from() {
 }
 
 #[test]
-fn replies_of_a_peer_with_more_queues_come_from_the_sockets_that_its_nat_let_out() {
+fn nat_peer_with_more_queues_is_reachable() {
     let mut world = world((1, 4));
     world.meet(true);
     world.run(SECOND);
@@ -43,7 +43,7 @@ fn replies_of_a_peer_with_more_queues_come_from_the_sockets_that_its_nat_let_out
 }
 
 #[test]
-fn the_mapping_of_an_idle_pair_is_kept_alive() {
+fn idle_nat_mapping_is_kept_alive() {
     let mut world = world((2, 2));
     world.meet(false);
     world.run(10 * SECOND);
@@ -54,7 +54,7 @@ fn the_mapping_of_an_idle_pair_is_kept_alive() {
 }
 
 #[test]
-fn a_nat_that_rebinds_costs_less_than_two_seconds_once_the_peer_sends() {
+fn nat_rebind_recovers_within_two_seconds() {
     let mut world = world((1, 1));
     world.meet(true);
     world.run(10 * SECOND);
@@ -67,7 +67,7 @@ fn a_nat_that_rebinds_costs_less_than_two_seconds_once_the_peer_sends() {
 }
 
 #[test]
-fn a_packet_replayed_from_another_address_first_steals_no_path() {
+fn replayed_packet_cannot_hijack_path() {
     let mut world = world((1, 1));
     world.meet(true);
     world.run(10 * SECOND);
@@ -85,7 +85,7 @@ fn a_packet_replayed_from_another_address_first_steals_no_path() {
 }
 
 #[test]
-fn many_replayed_packets_from_many_addresses_steal_no_path_either() {
+fn replay_flood_cannot_hijack_path() {
     let mut world = world((1, 1));
     world.meet(true);
     world.run(10 * SECOND);
@@ -101,7 +101,7 @@ fn many_replayed_packets_from_many_addresses_steal_no_path_either() {
 }
 
 #[test]
-fn while_nothing_works_an_address_that_was_heard_is_used_before_it_is_proved() {
+fn unvalidated_address_is_last_resort() {
     let mut world = world((1, 1));
     world.meet(true);
     world.cut(1, 2);
@@ -116,7 +116,7 @@ fn while_nothing_works_an_address_that_was_heard_is_used_before_it_is_proved() {
 }
 
 #[test]
-fn a_peer_that_comes_out_of_its_nat_is_reached_by_its_record_again() {
+fn peer_leaving_nat_uses_recorded_address() {
     let mut world = world((1, 1));
     world.meet(true);
     world.run(10 * SECOND);

@@ -24,7 +24,7 @@ fn relay_of(world: &World, from: u8, to: u8) -> Option<u8> {
 }
 
 #[test]
-fn two_nodes_that_do_not_reach_each_other_find_a_relay() {
+fn partitioned_nodes_find_relay() {
     let mut world = world(1);
     world.cut(1, 2);
     world.meet(true);
@@ -41,7 +41,7 @@ fn two_nodes_that_do_not_reach_each_other_find_a_relay() {
 }
 
 #[test]
-fn a_path_that_dies_is_replaced_by_a_relay_and_taken_back_when_it_answers() {
+fn route_fails_over_to_relay_and_back() {
     let mut world = world(1);
     world.meet(true);
     world.run(10 * SECOND);
@@ -58,7 +58,7 @@ fn a_path_that_dies_is_replaced_by_a_relay_and_taken_back_when_it_answers() {
 }
 
 #[test]
-fn a_relay_that_does_not_reach_the_peer_says_so_and_the_next_one_is_tried() {
+fn refusing_relay_is_skipped() {
     let mut world = world(3);
     world.cut(1, 2);
     world.cut(3, 2);
@@ -69,7 +69,7 @@ fn a_relay_that_does_not_reach_the_peer_says_so_and_the_next_one_is_tried() {
 }
 
 #[test]
-fn a_relay_that_goes_away_is_replaced() {
+fn lost_relay_is_replaced() {
     let mut world = world(2);
     world.cut(1, 2);
     world.meet(true);
@@ -84,7 +84,7 @@ fn a_relay_that_goes_away_is_replaced() {
 }
 
 #[test]
-fn nobody_relays_who_does_not_offer_it() {
+fn relaying_requires_offer() {
     let mut world = World::new();
     for number in 1..=3 {
         world.add(number, 1, 1500, false);
@@ -97,7 +97,7 @@ fn nobody_relays_who_does_not_offer_it() {
 }
 
 #[test]
-fn datagrams_of_agents_without_a_session_are_offered_the_same_relays() {
+fn sessionless_datagrams_use_same_relays() {
     let mut world = world(2);
     world.cut(1, 2);
     world.meet(true);
@@ -108,7 +108,7 @@ fn datagrams_of_agents_without_a_session_are_offered_the_same_relays() {
 }
 
 #[test]
-fn a_new_session_is_tried_through_a_relay_at_once() {
+fn new_session_retries_relay_immediately() {
     let mut world = world(1);
     world.cut(1, 2);
     world.meet(true);
@@ -124,7 +124,7 @@ fn a_new_session_is_tried_through_a_relay_at_once() {
 }
 
 #[test]
-fn only_members_with_a_direct_path_are_relayed_and_only_once() {
+fn admit_rejects_invalid_relay_requests() {
     let mut world = world(1);
     world.add(9, 1, 1500, false);
     world.cut(3, 9);

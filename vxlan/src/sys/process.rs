@@ -1,4 +1,4 @@
-#![expect(unsafe_code, reason = "no library that we have wraps pidfd_open")]
+#![expect(unsafe_code, reason = "no dependency wraps pidfd_open")]
 
 use std::{
     io,

@@ -69,9 +69,9 @@ pub(crate) fn reconcile<T: KernelTable>(
 /// A failure during a reconcile pass.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TableError {
-    #[error("failed to read the table {table}")]
+    #[error("failed to read kernel table {table}")]
     Read { table: &'static str, source: KernelError },
-    #[error("failed to apply `{op}` to the table {table}")]
+    #[error("failed to apply `{op}` to kernel table {table}")]
     Apply { table: &'static str, op: String, source: KernelError },
 }
 
@@ -84,20 +84,23 @@ pub enum KernelError {
     Netfilter(#[from] NetfilterError),
     #[error(transparent)]
     Namespace(#[from] NamespaceError),
-    #[error("failed to access the kernel setting {path}")]
+    #[error("failed to access sysctl {path}")]
     Sysctl { path: String, source: io::Error },
     #[error("failed to run nft: install nftables (package `nftables`)")]
     NftMissing { source: io::Error },
-    #[error("nothing was planned: {reason}")]
+    #[error("cannot plan changes: {reason}")]
     Unplanned { reason: String },
-    #[error("neither a process nor a mount on this host leads into the sandbox: attach it again")]
+    #[error(
+        "cannot find the container's network namespace through any process or mount on this \
+     host: attach the container again"
+    )]
     HiddenSandbox,
-    #[error("encrypted networks cannot leave this host: {0}")]
+    #[error("encrypted networks cannot reach other hosts: {0}")]
     NoTunnel(Missing),
     #[error(transparent)]
     Tap(#[from] TapError),
-    #[error("failed to send from the bridge by a packet socket")]
+    #[error("failed to send an address announcement on the bridge's packet socket")]
     Announce { source: io::Error },
-    #[error("nft refused the rules: {message}")]
+    #[error("nft rejected the rules: {message}")]
     NftRefused { message: String },
 }

@@ -327,7 +327,7 @@ pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = (Header, &[u8])
     std::iter::from_fn(move || {
         let header: &[u8; HEADER] = bytes.first_chunk()?;
         let word = |at: usize| {
-            u32::from_ne_bytes(header[at..at + 4].try_into().expect("four bytes of sixteen"))
+            u32::from_ne_bytes(header[at..at + 4].try_into().expect("the slice has four bytes"))
         };
         let half = |at: usize| u16::from_ne_bytes([header[at], header[at + 1]]);
         let parsed = Header { kind: half(4), flags: half(6), sequence: word(8) };
@@ -349,13 +349,13 @@ fn errno(body: &[u8]) -> Option<Errno> {
 /// An error reading or updating nftables or conntrack over netlink.
 #[derive(Debug, thiserror::Error)]
 pub enum NetfilterError {
-    #[error("the kernel refused a change of its rules (message {kind}): {errno}")]
+    #[error("the kernel rejected a netfilter request (message type {kind}): {errno}")]
     Refused { errno: Errno, kind: u16 },
-    #[error("the kernel did not answer within {} s", TIMEOUT.as_secs())]
+    #[error("netfilter request timed out after {} s", TIMEOUT.as_secs())]
     Unanswered,
-    #[error("the rules kept changing while they were read")]
+    #[error("netfilter dump was repeatedly interrupted by concurrent changes")]
     Interrupted,
-    #[error("the netlink socket failed")]
+    #[error("netfilter socket I/O failed")]
     Socket(#[from] io::Error),
     #[error(transparent)]
     Namespace(#[from] NamespaceError),

@@ -76,12 +76,9 @@ impl RelaySender {
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum RelayError {
-    #[error(
-        "a datagram of {len} bytes is too large for a relay path, which takes {}",
-        RelaySender::MAX_LEN
-    )]
+    #[error("datagram of {len} bytes exceeds the relay limit of {} bytes", RelaySender::MAX_LEN)]
     Size { len: usize },
-    #[error("the relay path's queue is full: send slower")]
+    #[error("relay send queue is full: reduce the send rate")]
     Full,
     #[error("the tunnel has stopped")]
     Stopped,

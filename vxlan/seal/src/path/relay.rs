@@ -91,17 +91,17 @@ impl Choice {
 /// [`unrelayable`](super::unrelayable) response.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Unrelayed {
-    #[error("this node does not relay")]
+    #[error("relaying is disabled on this node")]
     Off,
-    #[error("the packet was relayed already: it may be once only")]
+    #[error("packet has already passed through a relay")]
     Again,
-    #[error("the packet is for its own sender, or for this node")]
+    #[error("relay destination is the packet's sender or this node")]
     Loop,
-    #[error("node {0} is not known here")]
+    #[error("unknown relay destination node {0}")]
     UnknownPeer(NodeId),
     #[error("this node has no direct path to node {0}")]
     NoDirectPath(NodeId),
-    #[error("{len} bytes are more than the {packet} that get through to node {node}")]
+    #[error("packet of {len} bytes exceeds the {packet}-byte limit of the path to node {node}")]
     TooBig { node: NodeId, len: usize, packet: u16 },
 }
 

@@ -81,13 +81,13 @@ impl Route {
 impl fmt::Display for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.relay, self.paths.first()) {
-            (Some(relay), _) => write!(f, "through node {relay}")?,
+            (Some(relay), _) => write!(f, "via relay {relay}")?,
             (None, Some(path)) => write!(f, "direct to {}", path.remote)?,
             (None, None) => f.write_str("none")?,
         }
         match self.up {
             true => Ok(()),
-            false => f.write_str(", which does not answer"),
+            false => f.write_str(" (not responding)"),
         }
     }
 }

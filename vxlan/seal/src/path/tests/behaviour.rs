@@ -77,7 +77,7 @@ fn dead_path_is_detected_then_expires() {
     let took = world.wait(6 * SECOND, |world| !world.route(1, 2).unwrap().up);
     assert!(took >= 2 * SECOND, "{took:?}");
     world.run(20 * SECOND);
-    assert!(world.route(1, 2).is_some(), "it may come back");
+    assert!(world.route(1, 2).is_some(), "the stale route must be kept for a while");
     world.run(20 * SECOND);
     assert_eq!(world.route(1, 2), None);
 

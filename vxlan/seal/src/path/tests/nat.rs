@@ -37,7 +37,7 @@ fn nat_peer_with_more_queues_is_reachable() {
     world.meet(true);
     world.run(SECOND);
     let paths = world.paths(1, 2);
-    assert_eq!(paths.len(), 1, "one socket has one path in use: {paths:?}");
+    assert_eq!(paths.len(), 1, "each socket must use exactly one path: {paths:?}");
     assert!(paths[0].starts_with("0>198.51.100.2:4000"), "{paths:?}");
     assert_eq!(world.paths(2, 1).len(), 4);
 }
@@ -112,7 +112,7 @@ fn unvalidated_address_is_last_resort() {
     let route = world.route(1, 2).unwrap();
     assert_eq!((route.paths, route.kind, route.up), (vec![heard], Kind::Observed, false));
     world.run(4 * SECOND);
-    assert_eq!(world.route(1, 2), None, "it was not proved in time");
+    assert_eq!(world.route(1, 2), None, "the unvalidated address must expire");
 }
 
 #[test]

@@ -37,7 +37,7 @@ fn partitioned_nodes_find_relay() {
 
     world.routes.clear();
     world.run(300 * SECOND);
-    assert_eq!(world.routes, [], "the relayed route is stable");
+    assert_eq!(world.routes, [], "the relayed route must be stable");
 }
 
 #[test]

@@ -180,7 +180,10 @@ impl World {
         let start = self.now;
         self.run_until(start + most, &done);
         let routes: Vec<_> = self.routes.iter().rev().take(6).collect();
-        assert!(done(self), "not so after {most:?}; latest routes first: {routes:#?}");
+        assert!(
+            done(self),
+            "condition not met after {most:?}; route changes, newest first: {routes:#?}"
+        );
         self.now - start
     }
 
@@ -206,7 +209,7 @@ impl World {
                     self.hosts.get_mut(&id).unwrap().table.tick(now);
                     self.act(id);
                 }
-                (_, None) => unreachable!("something was next"),
+                (_, None) => unreachable!("the next event is a packet or a tick"),
             }
         }
     }
@@ -219,7 +222,7 @@ impl World {
         let now = self.now;
         let host = self.hosts.get_mut(&id).unwrap();
         if let Some(deadline) = host.table.deadline() {
-            assert!(deadline > now, "a table that has just worked has nothing due");
+            assert!(deadline > now, "the path table left a due timer unprocessed");
         }
         for action in host.table.actions() {
             match action.clone() {

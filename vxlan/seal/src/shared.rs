@@ -21,21 +21,21 @@ use crate::{
     worker::{SteeredPacket, SteeredPackets},
 };
 
-/// What the handle, the control thread and the workers of one tunnel have in common.
+/// The state shared by a tunnel's handle, control thread and workers.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) config: TunnelConfig,
     pub(crate) sockets: Vec<QueueSocket>,
     pub(crate) offloads: Offloads,
     pub(crate) networks: Networks,
-    /// Written by the control thread.
+    /// The current routes, written by the control thread.
     pub(crate) routes: ArcSwap<Routes>,
-    /// Written by the control thread.
+    /// The current sessions, written by the control thread.
     pub(crate) sessions: ArcSwap<Sessions>,
     pub(crate) stop: Stop,
     pub(crate) broken: watch::Sender<BTreeSet<NetworkId>>,
     pub(crate) status: watch::Sender<Arc<TunnelStatus>>,
-    /// What belongs to no network.
+    /// The counters for traffic outside any network.
     pub(crate) traffic: TrafficCounters,
     pub(crate) syscalls: WorkerCounters,
     pub(crate) rekeys: WorkerCounters,
@@ -47,16 +47,16 @@ pub(crate) struct Shared {
     steered: Vec<SyncSender<SteeredPacket>>,
 }
 
-/// What only one thread each may have of a tunnel: the receiving ends.
+/// The receiving ends of a tunnel's channels, each of which is owned by one thread.
 #[derive(Debug)]
 pub(crate) struct Ends {
     pub(crate) control: ControlInbox,
-    /// one per queue.
+    /// The receivers for steered packets, one per queue.
     pub(crate) steered: Vec<SteeredPackets>,
 }
 
 impl Shared {
-    /// Binds the sockets.
+    /// Binds the sockets and creates the shared state and channels.
     pub(crate) fn open(config: TunnelConfig) -> Result<(Arc<Self>, Ends), StartError> {
         let offloads = Offloads::new(config.offloads);
         let mut sockets = Vec::new();
@@ -131,31 +131,33 @@ impl Shared {
         lock(&self.warnings).iter().cloned().collect()
     }
 
-    /// How often an offload was of use.
+    /// Returns the usage counters of `offload`.
     pub(crate) fn used(&self, offload: Offload) -> &WorkerCounters {
         &self.used[offload as usize]
     }
 
-    /// False if the control thread is behind: what it would have been told is lost.
+    /// Sends an event to the control thread. Drops the event and returns `false` if the channel is
+    /// full.
     pub(crate) fn tell_control(&self, event: Event) -> bool {
         self.control.try_send(event).is_ok()
     }
 
-    /// Gives a sealed packet to the queue that opens it. False if that one is behind.
+    /// Passes a sealed packet to the opening worker of `queue`. Returns `false` if that worker's
+    /// channel is full.
     pub(crate) fn steer(&self, queue: usize, packet: SteeredPacket) -> bool {
         let sent = self.steered[queue].try_send(packet).is_ok();
         self.stop.opening[queue].wake();
         sent
     }
 
-    /// Tells that sending to `hop` failed for its size.
+    /// Reports to the control thread that a send to `hop` failed with `EMSGSIZE`.
     pub(crate) fn narrowed(&self, hop: &Hop, len: usize) {
         if let Some(to) = hop.to.as_socket() {
             self.tell_control(Event::Narrowed { socket: hop.socket, to, len });
         }
     }
 
-    /// Tells that reading or writing a network's TAP failed for good.
+    /// Marks a network as broken after a permanent read or write error on its TAP.
     pub(crate) fn tap_failed(&self, network: &Carried, error: &io::Error) {
         let (id, tap) = (network.forwarding.network, &network.tap.name);
         let news = self.broken.send_if_modified(|broken| broken.insert(id));
@@ -164,7 +166,7 @@ impl Shared {
         }
     }
 
-    /// Tells that a thread has to begin anew.
+    /// Logs a thread failure and adds it to the status warnings.
     pub(crate) fn worker_failed(&self, thread: &str, why: &str) {
         tracing::error!(
             thread,
@@ -172,7 +174,7 @@ impl Shared {
             "a thread of the sealed data path failed and is started again"
         );
         let mut warnings = lock(&self.warnings);
-        // Whoever can make a thread fail may choose the words as well.
+        // Bound the set, because an attacker who can crash a thread may also control the message.
         if warnings.len() < WARNINGS {
             warnings.insert(format!("thread {thread} failed and was started again: {why}"));
         }
@@ -184,27 +186,29 @@ impl Shared {
         Arc::clone(network_traffic.entry(network).or_insert_with(new))
     }
 
-    /// The TAP of a network is another one now, or none.
+    /// Clears a network's broken flag and wakes the workers after its TAP was replaced or removed.
     fn changed(&self, network: NetworkId) {
         self.broken.send_if_modified(|broken| broken.remove(&network));
         self.stop.wake_all();
     }
 
-    /// Passes a packet that is sealed for `node` to the control thread, which knows a relay.
+    /// Passes a packet sealed for `node` to the control thread for relaying. Returns `false` if the
+    /// channel is full.
     pub(crate) fn relay(&self, node: NodeId, packet: &[u8]) -> bool {
         self.tell_control(Event::Relay { to: node, packet: packet.to_vec() })
     }
 }
 
-/// Nothing that is locked here is left half done by a panic.
+/// Locks `mutex` and ignores poisoning, because a panic cannot leave the guarded values
+/// inconsistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Packets that wait for the queue that opens them.
+/// The capacity of each worker's channel for steered packets.
 const MAX_STEERED: usize = 1024;
 
-/// Warnings that are kept at most.
+/// The maximum number of stored warnings.
 const WARNINGS: usize = 32;
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The tunnel's UDP sockets: one per queue.
+//! The tunnel's UDP sockets, one per queue, over which the workers exchange encrypted packets with
+//! peers.
 
 use std::{
     io,
@@ -11,10 +12,11 @@ use socket2::{Domain, Protocol, SockAddr, Type};
 
 use crate::{Offload, OffloadState, mmsg, offload::Offloads};
 
-/// What bursts of sealed packets need: the kernel's default holds a few milliseconds of them.
+/// The socket buffer size needed for bursts. The kernel's default holds only a few milliseconds of
+/// traffic.
 pub(crate) const BUFFER_BYTES: usize = 8 << 20;
 
-/// One queue's socket: bound, not connected, never fragments.
+/// The unconnected UDP socket of one queue, with fragmentation disabled.
 #[derive(Debug)]
 pub(crate) struct QueueSocket {
     udp: UdpSocket,
@@ -39,9 +41,10 @@ pub enum SocketError {
 }
 
 impl QueueSocket {
-    /// Binds a socket and asks for its offloads, which `offloads` then tells.
+    /// Binds a socket, enables its offloads and records their state in `offloads`.
     ///
-    /// The second value says what the kernel did not grant, for the operator.
+    /// Also returns a warning for the operator if the kernel granted smaller buffers than
+    /// requested.
     pub(crate) fn bind(
         address: SocketAddr,
         offloads: &Offloads,
@@ -73,13 +76,14 @@ impl QueueSocket {
         self.local
     }
 
-    /// Sends one datagram that the underlay may fragment: for what no sender makes smaller.
+    /// Sends one datagram with underlay fragmentation allowed, for packets that the sender cannot
+    /// shrink.
     ///
     /// # Errors
     ///
-    /// What the kernel said.
+    /// Returns the error from `setsockopt` or `sendto`.
     pub(crate) fn send_fragmentable(&self, datagram: &[u8], to: &SockAddr) -> io::Result<()> {
-        // Others may send meanwhile: they then lack DF for a moment, which harms nobody.
+        // Concurrent sends on this socket briefly lose DF, which is harmless.
         options::may_fragment(self.udp.as_raw_fd(), self.local.ip())?;
         let sent = mmsg::send_one(self, datagram, to);
         options::never_fragment(self.udp.as_raw_fd(), self.local.ip())?;
@@ -104,7 +108,7 @@ fn probe(offloads: &Offloads, offload: Offload, ask: impl Fn() -> Result<(), Err
     offloads.probed(offload, state);
 }
 
-/// Has datagrams sent without a checksum, of which the kernel then cuts no runs.
+/// Disables UDP checksums, which makes the kernel reject `UDP_SEGMENT` sends.
 #[cfg(test)]
 pub(crate) fn forbid_checksums(socket: &QueueSocket) -> Result<(), Errno> {
     options::forbid_checksums(socket.udp.as_raw_fd())
@@ -115,26 +119,26 @@ pub(crate) fn enable_gro(socket: &impl AsRawFd) -> Result<(), Errno> {
     options::set_gro(socket.as_raw_fd(), true)
 }
 
-/// Has what `socket` sends neither cut here nor on the way, and keeps what a path is said to take from
-/// deciding about it. `own` tells the family.
+/// Disables local and in-transit fragmentation on `socket`, and makes it ignore the kernel's cached
+/// path MTU. `own` selects the address family.
 ///
 /// # Errors
 ///
-/// What the kernel said.
+/// Returns the error from `setsockopt`.
 pub fn never_fragment(socket: &impl AsRawFd, own: IpAddr) -> io::Result<()> {
     Ok(options::never_fragment(socket.as_raw_fd(), own)?)
 }
 
-/// Asks for [`BUFFER_BYTES`] each way, with `CAP_NET_ADMIN` beyond the system's limit, and says
-/// what was not to be had.
+/// Requests send and receive buffers of [`BUFFER_BYTES`], exceeding the system limit if the process
+/// has `CAP_NET_ADMIN`. Returns a warning if the kernel grants less.
 fn raise_buffers(socket: &socket2::Socket, address: SocketAddr) -> Option<String> {
     let fd = socket.as_raw_fd();
     if options::force_buffers(fd, BUFFER_BYTES).is_err() {
-        // Without the capability the kernel cuts these to its limit and reports success.
+        // Without `CAP_NET_ADMIN`, the kernel silently clamps the sizes to the system limit.
         let _ = socket.set_recv_buffer_size(BUFFER_BYTES);
         let _ = socket.set_send_buffer_size(BUFFER_BYTES);
     }
-    // The kernel doubles what it is asked for, for its own bookkeeping.
+    // The kernel reports twice the requested size, to account for its own overhead.
     let granted = |size: io::Result<usize>| size.unwrap_or_default() / 2;
     let receive = granted(socket.recv_buffer_size());
     let send = granted(socket.send_buffer_size());
@@ -153,8 +157,8 @@ mod options {
     use super::{Errno, IpAddr, RawFd};
 
     pub(super) fn never_fragment(fd: RawFd, own: IpAddr) -> Result<(), Errno> {
-        // PROBE sets DF and leaves it to us to know the path's MTU: no error is latched on the
-        // socket for what one peer's path said (ip(7)).
+        // `IP_PMTUDISC_PROBE` sets DF and leaves path MTU discovery to the tunnel, so one peer's
+        // path MTU does not latch an error on the shared socket (ip(7)).
         match own {
             IpAddr::V4(_) => {
                 set(fd, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_PROBE)
@@ -182,8 +186,8 @@ mod options {
         set(fd, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, bytes)
     }
 
-    /// Segment size of all sends that do not say one; 0 for none. Also tells whether the kernel
-    /// knows the option.
+    /// Sets the default `UDP_SEGMENT` size, where 0 disables segmentation. Fails if the kernel
+    /// lacks the option.
     pub(super) fn set_segment(fd: RawFd, bytes: libc::c_int) -> Result<(), Errno> {
         set(fd, libc::SOL_UDP, libc::UDP_SEGMENT, bytes)
     }
@@ -199,7 +203,7 @@ mod options {
 
     fn set(fd: RawFd, level: i32, name: i32, value: libc::c_int) -> Result<(), Errno> {
         let size = size_of::<libc::c_int>() as libc::socklen_t;
-        // SAFETY: `value` is an int of `size` bytes that lives through the call.
+        // SAFETY: `value` is a C int of `size` bytes that outlives the call.
         let result = unsafe { libc::setsockopt(fd, level, name, (&raw const value).cast(), size) };
         Errno::result(result).map(drop)
     }

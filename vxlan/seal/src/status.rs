@@ -8,56 +8,56 @@ use weft_model::{Label, NetworkId, NodeId, Suite};
 
 use crate::OffloadStatus;
 
-/// What a tunnel is doing, for people.
+/// The state of a tunnel, for status output.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct TunnelStatus {
-    /// Where the sockets are, queue 0 first.
+    /// The local socket addresses, starting at queue 0.
     pub sockets: Vec<SocketAddr>,
     pub peers: BTreeMap<NodeId, PeerStatus>,
     pub offloads: Vec<OffloadStatus>,
     pub networks: BTreeMap<NetworkId, CarriedStatus>,
-    /// What an operator should mend: socket buffers that the kernel keeps small, a worker that
-    /// was started again.
+    /// Problems that need an operator's attention, such as undersized socket buffers or a restarted
+    /// worker.
     pub warnings: Vec<String>,
 }
 
-/// How one peer is reached.
+/// The path and session status of one peer.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct PeerStatus {
     pub name: Label,
-    /// Its VTEP's.
+    /// The peer's VTEP address.
     pub address: IpAddr,
     pub path: PathStatus,
-    /// Whether the peer has proved that it holds the keys that are sent with.
+    /// Whether the peer has proved that it holds the current session keys.
     pub confirmed: bool,
     pub suite: Option<Suite>,
-    /// Smoothed.
+    /// The smoothed round-trip time.
     pub rtt: Option<Duration>,
-    /// Bytes of the largest IP packet that the underlay carries to the peer.
+    /// The underlay path MTU to the peer, in bytes.
     pub path_mtu: Option<u16>,
-    /// The generation of queue 0's sending key.
+    /// The highest sending key epoch among the data queues of the current session.
     pub epoch: u16,
-    /// Steps to a next key, of all queues, both directions, since the agent started.
+    /// The number of sending key rotations in the current session, summed over the data queues.
     pub rekeys: u64,
-    /// Why nothing can be sent to the peer: a sentence.
+    /// A message that explains why traffic to the peer cannot be sent, if it cannot.
     pub fault: Option<String>,
 }
 
 /// The path that packets to a peer take.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum PathStatus {
-    /// Straight to the address that its record has.
+    /// Directly to the address in the peer's record.
     Direct(SocketAddr),
-    /// Straight to the address that its packets come from: it is behind a NAT.
+    /// Directly to the source address of the peer's packets, because the peer is behind a NAT.
     Observed(SocketAddr),
-    /// By another node, which sees sealed bytes only.
+    /// Through a relay node, which sees only ciphertext.
     Relay { via: NodeId },
-    /// None was found to work.
+    /// No working path was found.
     Down,
 }
 
 impl PathStatus {
-    /// The word in status and metrics.
+    /// Returns the label used in status output and metrics.
     pub fn as_str(&self) -> &'static str {
         match self {
             Self::Direct(_) => "direct",
@@ -68,12 +68,12 @@ impl PathStatus {
     }
 }
 
-/// One encrypted network on this node.
+/// The status of one encrypted network on this node.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct CarriedStatus {
-    /// Its TAP's name.
+    /// The name of the network's TAP device.
     pub tap: String,
     pub queues: usize,
-    /// Why it carries nothing: a sentence.
+    /// A message that explains why the network is disabled, if it is.
     pub fault: Option<String>,
 }

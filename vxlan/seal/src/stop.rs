@@ -9,20 +9,22 @@ use nix::{
     sys::eventfd::{EfdFlags, EventFd},
 };
 
-/// Tells threads that block in the kernel to look up: there is news, or it is time to end.
+/// The shutdown flag, and the wakers that interrupt blocked workers on shutdown or a state change.
 #[derive(Debug)]
 pub(crate) struct Stop {
     set: AtomicBool,
-    /// Of the threads that seal, one per queue.
+    /// The wakers of the sealing workers, one per queue.
     pub(crate) sealing: Vec<Waker>,
-    /// Of the threads that open, one per queue.
+    /// The wakers of the opening workers, one per queue.
     pub(crate) opening: Vec<Waker>,
 }
 
 impl Stop {
+    /// Creates two wakers for each queue.
+    ///
     /// # Errors
     ///
-    /// There are too many open files.
+    /// Fails if an eventfd cannot be created, for example at the open file limit.
     pub(crate) fn new(queues: usize) -> io::Result<Self> {
         let wakers = || (0..queues).map(|_| Waker::new()).collect::<io::Result<_>>();
         Ok(Self { set: AtomicBool::new(false), sealing: wakers()?, opening: wakers()? })
@@ -32,7 +34,7 @@ impl Stop {
         self.set.load(Ordering::Relaxed)
     }
 
-    /// Ends all threads.
+    /// Signals all threads to exit.
     pub(crate) fn set(&self) {
         self.set.store(true, Ordering::Relaxed);
         self.wake_all();
@@ -45,7 +47,7 @@ impl Stop {
     }
 }
 
-/// A descriptor that becomes readable when somebody calls.
+/// An eventfd that becomes readable when another thread wakes its owner.
 #[derive(Debug)]
 pub(crate) struct Waker(EventFd);
 
@@ -55,16 +57,17 @@ impl Waker {
     }
 
     pub(crate) fn wake(&self) {
-        // Fails only if nobody has looked for 2^64 calls: then it is readable all the same.
+        // The write fails only if the eventfd counter would overflow, in which case it is already
+        // readable.
         let _ = self.0.write(1);
     }
 
-    /// Forgets all calls so far.
+    /// Discards all pending wake-ups.
     pub(crate) fn clear(&self) {
         let _ = self.0.read();
     }
 
-    /// Waits for a call, at most so long.
+    /// Blocks until the next wake-up, or for at most `milliseconds`.
     pub(crate) fn wait(&self, milliseconds: u16) {
         let mut fds = [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)];
         let _ = poll(&mut fds, PollTimeout::from(milliseconds));

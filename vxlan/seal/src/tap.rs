@@ -1,4 +1,7 @@
-//! The TAP that an encrypted network has in the place of a VXLAN link.
+//! The TAP device that replaces the VXLAN device on an encrypted network.
+//!
+//! The data plane opens the TAP in the network's namespace and passes its queues to the tunnel,
+//! whose workers read and write the frames.
 
 use std::{
     fs::{File, OpenOptions},
@@ -13,15 +16,14 @@ use nix::{errno::Errno, net::if_::if_nametoindex};
 
 use crate::{Offload, OffloadState, OffloadSwitches};
 
-/// Bytes of the header before each frame that is read from or written to a TAP
-/// (`struct virtio_net_hdr`).
+/// The length in bytes of the `struct virtio_net_hdr` before each frame on a TAP.
 pub const VNET_HEADER: usize = 10;
 
 /// A persistent multi-queue TAP in the calling thread's network namespace.
 #[derive(Debug)]
 pub struct Tap;
 
-/// The open queues of one TAP. The link stays when they are dropped, without a carrier.
+/// The open queues of one TAP. When they are dropped, the device remains but loses its carrier.
 #[derive(Debug)]
 pub struct TapQueues {
     name: String,
@@ -30,16 +32,15 @@ pub struct TapQueues {
 }
 
 impl Tap {
-    /// Opens `queues` queues of the TAP `name`, which is made if it is not there.
+    /// Opens `queues` queues of the TAP `name`, creating the device if necessary.
     ///
-    /// The link outlives the process: whoever keeps the namespace's links removes it. Its transmit
-    /// queue should be made 2000 packets long, or bursts are lost when they enter it.
+    /// The device outlives the process, so the owner of the namespace must delete it. Set its
+    /// `txqueuelen` to 2000 to avoid drops during bursts.
     ///
     /// # Errors
     ///
-    /// There is no `/dev/net/tun`, `CAP_NET_ADMIN` is missing, a link of that name is something
-    /// else, or the kernel lacks what no TAP of weft can be without: several queues, and frames
-    /// with a checksum left to do.
+    /// Fails if `/dev/net/tun` or `CAP_NET_ADMIN` is missing, if another kind of link has the same
+    /// name, or if the kernel lacks multi-queue TAP devices or checksum offload.
     pub fn ensure(
         name: &str,
         queues: usize,
@@ -52,7 +53,7 @@ impl Tap {
         let queues =
             (0..queues.max(1)).map(|_| open_queue(name, existed)).collect::<Result<Vec<_>, _>>()?;
 
-        // The offloads belong to the device; any queue sets them for all.
+        // Offloads apply to the whole device, so setting them on one queue is enough.
         let states = set_offloads(&queues[0], name, switches)?;
         Ok(TapQueues { name: name.into(), queues, states })
     }
@@ -63,7 +64,7 @@ impl TapQueues {
         &self.name
     }
 
-    /// What the kernel said to each offload of the TAP.
+    /// Returns the result of enabling each TAP offload.
     pub fn offloads(&self) -> &[(Offload, OffloadState)] {
         &self.states
     }
@@ -128,8 +129,8 @@ fn open_queue(name: &str, existed: bool) -> Result<File, TapError> {
     Ok(queue)
 }
 
-/// Asks for the offloads that `switches` allow, one after the other: an older kernel refuses the
-/// whole set for the sake of one.
+/// Enables the offloads that `switches` allows. Adds them one at a time, because an older kernel
+/// rejects the whole set if it lacks any flag.
 fn set_offloads(
     queue: &File,
     name: &str,
@@ -164,15 +165,15 @@ fn set_offloads(
 mod kernel {
     use super::{Errno, RawFd};
 
-    // include/uapi/linux/if_tun.h
+    // Constants from include/uapi/linux/if_tun.h.
     const IFF_TAP: i16 = 0x0002;
     const IFF_NO_PI: i16 = 0x1000;
     const IFF_VNET_HDR: i16 = 0x4000;
     const IFF_MULTI_QUEUE: i16 = 0x0100;
     pub(super) const TUN_F_CSUM: u32 = 0x01;
-    /// TSO4, TSO6 and TSO with ECN.
+    /// `TUN_F_TSO4`, `TUN_F_TSO6` and `TUN_F_TSO_ECN`.
     pub(super) const TUN_F_TSO: u32 = 0x02 | 0x04 | 0x08;
-    /// USO4 and USO6.
+    /// `TUN_F_USO4` and `TUN_F_USO6`.
     pub(super) const TUN_F_USO: u32 = 0x20 | 0x40;
 
     mod request {
@@ -191,30 +192,30 @@ mod kernel {
     }
 
     pub(super) fn attach(fd: RawFd, name: &str) -> Result<(), Errno> {
-        // SAFETY: `ifreq` is plain data; all zeros is a value of it.
+        // SAFETY: `ifreq` is a plain C struct, for which all-zero bytes are valid.
         let mut ifreq: libc::ifreq = unsafe { std::mem::zeroed() };
         for (to, from) in ifreq.ifr_name.iter_mut().zip(name.bytes()) {
             *to = libc::c_char::from_ne_bytes([from]);
         }
         ifreq.ifr_ifru.ifru_flags = IFF_TAP | IFF_NO_PI | IFF_VNET_HDR | IFF_MULTI_QUEUE;
-        // SAFETY: `fd` is open for the call, `ifreq` is a whole `struct ifreq`, which the driver
-        // reads, and writes nothing but its name into.
+        // SAFETY: `fd` is open during the call, and `ifreq` is a complete `struct ifreq`. The
+        // driver reads it and writes back only the name.
         unsafe { request::set_iff(fd, &raw mut ifreq) }.map(drop)
     }
 
     pub(super) fn persist(fd: RawFd) -> Result<(), Errno> {
-        // SAFETY: the argument is a number.
+        // SAFETY: the ioctl takes an integer, not a pointer.
         unsafe { request::set_persist(fd, 1) }.map(drop)
     }
 
     pub(super) fn set_header_size(fd: RawFd, bytes: usize) -> Result<(), Errno> {
         let bytes = libc::c_int::try_from(bytes).map_err(|_| Errno::EINVAL)?;
-        // SAFETY: `bytes` is an int that lives through the call.
+        // SAFETY: `bytes` is a C int that outlives the call.
         unsafe { request::set_vnet_hdr_sz(fd, &raw const bytes) }.map(drop)
     }
 
     pub(super) fn set_offload(fd: RawFd, flags: u32) -> Result<(), Errno> {
-        // SAFETY: the argument is a number.
+        // SAFETY: the ioctl takes an integer, not a pointer.
         unsafe { request::set_offload(fd, flags.cast_signed()) }.map(drop)
     }
 }

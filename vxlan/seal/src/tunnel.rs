@@ -1,4 +1,7 @@
-//! The public face of the data path.
+//! The public handle of the encrypted data path.
+//!
+//! A [`Tunnel`] starts the worker and control threads, accepts networks and forwarding tables from
+//! the data plane, and exposes status and counters to the agent.
 
 use std::{
     collections::BTreeSet,
@@ -16,27 +19,27 @@ use crate::{
     TapQueues, TunnelStatus, control, key::Limits, shared::Shared, worker,
 };
 
-/// How many queues a tunnel may have.
+/// The maximum number of queues per tunnel.
 pub const MAX_QUEUES: u8 = crate::key::QUEUES;
 
-/// What a tunnel is told once, when it starts.
+/// The settings of a tunnel, which are fixed when it starts.
 #[derive(Clone, Debug)]
 pub struct TunnelConfig {
     pub own: NodeId,
-    /// Where other nodes reach this one: its VTEP's address.
+    /// The VTEP address at which other nodes reach this node.
     pub bind: IpAddr,
-    /// The UDP port of queue 0; queue N has this port plus N.
+    /// The UDP port of queue 0. Queue N uses this port plus N.
     pub port: u16,
-    /// 1 to [`MAX_QUEUES`]: each has a socket and two threads.
+    /// The number of queues, from 1 to [`MAX_QUEUES`]. Each queue has one socket and two threads.
     pub queues: u8,
-    /// How much one key seals.
+    /// The usage limits that trigger key rotation.
     pub limits: Limits,
-    /// What this node offers to open, the one it likes best first.
+    /// The cipher suites that this node accepts, in order of preference.
     pub suites: Vec<Suite>,
     pub offloads: OffloadSwitches,
-    /// Bytes that one packet may have on the underlay interface.
+    /// The MTU in bytes of the underlay interface.
     pub underlay_mtu: u16,
-    /// Whether this node passes on packets between others that do not reach each other.
+    /// Whether this node relays packets between nodes that lack direct connectivity.
     pub relay: bool,
 }
 
@@ -64,15 +67,15 @@ pub struct Tunnel {
 }
 
 impl Tunnel {
-    /// Binds the sockets and starts the threads. They end when `stop` is cancelled, and `tracker`
-    /// waits for them.
+    /// Binds the sockets and starts the threads. The threads are registered with `tracker` and exit
+    /// when `stop` is cancelled.
     ///
-    /// Without networks and members a tunnel does nothing; what it does follows `members`.
+    /// The tunnel follows changes to `members`, and is idle while it has no members or networks.
     ///
     /// # Errors
     ///
-    /// `config` has no suite or an impossible number of queues, a port is taken, or the system
-    /// gives no more threads.
+    /// Fails if `config` has no cipher suite or an invalid port or queue count, if a port is in
+    /// use, or if a thread cannot be spawned.
     pub fn start(
         config: TunnelConfig,
         members: watch::Receiver<Arc<Members>>,
@@ -108,7 +111,7 @@ impl Tunnel {
         }
     }
 
-    /// What the node's record says of it.
+    /// Returns the tunnel parameters to publish in this node's record.
     pub fn offer(&self) -> Sealing {
         let config = &self.shared.config;
         Sealing {
@@ -119,47 +122,49 @@ impl Tunnel {
         }
     }
 
-    /// How many queues a network's TAP should have.
+    /// Returns the number of queues that a network's TAP should have.
     pub fn queues(&self) -> usize {
         usize::from(self.shared.config.queues)
     }
 
-    /// Opens the queues of the TAP `name` in the calling thread's network namespace, as many and
-    /// with such offloads as this tunnel has.
+    /// Opens the TAP `name` in the calling thread's network namespace, with this tunnel's queue
+    /// count and offloads.
     ///
     /// # Errors
     ///
-    /// As [`Tap::ensure`].
+    /// See [`Tap::ensure`].
     pub fn open_tap(&self, name: &str) -> Result<TapQueues, TapError> {
         Tap::ensure(name, self.queues(), self.shared.config.offloads)
     }
 
-    /// Where the sockets are, queue 0 first.
+    /// Returns the local socket addresses, starting at queue 0.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.shared.sockets.iter().map(|socket| socket.local()).collect()
     }
 
-    /// Carries a network from now on, through `tap`; one that is carried already changes over to
-    /// the new queues.
+    /// Starts forwarding a network's frames through `tap`. A network that is already registered
+    /// switches to the new queues.
     ///
-    /// Two networks whose ids begin with the same four bytes are both refused: their status says
-    /// so.
+    /// If two network ids start with the same four bytes, both networks are disabled and their
+    /// status reports the collision.
     pub fn carry(&self, tap: TapQueues, forwarding: Arc<Forwarding>) {
         self.shared.carry(tap, forwarding);
     }
 
-    /// Takes a new snapshot for a network. False if the network is not carried.
+    /// Replaces a network's forwarding table. Returns `false` if the tunnel does not carry the
+    /// network.
     pub fn forward(&self, forwarding: Arc<Forwarding>) -> bool {
         self.shared.networks.forward(forwarding)
     }
 
-    /// Stops carrying a network and closes its queues, once the workers have seen it.
+    /// Removes a network. Its TAP queues close once all workers have seen the change.
     pub fn drop_network(&self, network: NetworkId) {
         self.shared.drop_network(network);
     }
 
-    /// The networks whose TAP has vanished under the tunnel. [`carry`](Self::carry) and
-    /// [`drop_network`](Self::drop_network) take a network off the list.
+    /// Returns a watch on the networks whose TAP has been deleted while in use.
+    /// [`carry`](Self::carry) and [`drop_network`](Self::drop_network) remove a network from the
+    /// set.
     pub fn broken(&self) -> watch::Receiver<BTreeSet<NetworkId>> {
         self.shared.broken.subscribe()
     }
@@ -172,7 +177,7 @@ impl Tunnel {
         self.shared.counters()
     }
 
-    /// Datagrams by relay. There is one user: the second call gives `None`.
+    /// Takes the channel for relayed datagrams. Returns `None` after the first call.
     pub fn relay_path(&self) -> Option<RelayPath> {
         self.shared.take_relay_path()
     }

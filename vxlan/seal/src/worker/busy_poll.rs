@@ -3,20 +3,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Polls for a moment before a worker sleeps.
+/// Adaptive busy polling before a worker sleeps.
 ///
-/// A round trip between two hosts wakes four workers, and each wake-up of an idle core takes longer
-/// than the work. Polling is paid for by what it finds: a poll in vain is followed by a pause
-/// [`PAUSE`] times as long, so no worker spends more than 6 % of a core on it, and one without
-/// packets spends nothing. Where others need the core, a worker that sleeps gets it back sooner than
-/// one that has yielded it: then there is no polling for [`BUSY_PAUSE`].
+/// A round trip between two hosts wakes four workers, and waking an idle core takes longer than
+/// processing the packet. After an unsuccessful poll, polling pauses for [`PAUSE`] times as long. A
+/// worker therefore wastes at most 6% of a core, and an idle worker wastes nothing.
+///
+/// On a contended core, a sleeping worker is rescheduled sooner than a yielding worker, so polling
+/// then pauses for [`BUSY_PAUSE`].
 #[derive(Debug)]
 pub(super) struct BusyPoll {
-    /// From when on it may poll again.
+    /// The time at which polling may resume.
     resume: Instant,
 }
 
-/// Whether to wait for what is not there.
+/// Whether a readiness check should block.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Block {
     No,
@@ -28,12 +29,12 @@ impl BusyPoll {
         Self { resume: Instant::now() }
     }
 
-    /// Waits until `ready` says yes: asks it again and again for up to [`LONGEST`], and then has it
-    /// block.
+    /// Polls `ready` without blocking for up to [`LONGEST`]. If it never returns `true`, calls it
+    /// once more in blocking mode.
     ///
     /// # Errors
     ///
-    /// The first one of `ready`.
+    /// Returns the first error from `ready`.
     pub(super) fn wait<E>(
         &mut self,
         mut ready: impl FnMut(Block) -> Result<bool, E>,
@@ -54,12 +55,12 @@ impl BusyPoll {
     }
 }
 
-/// How long a worker polls before it sleeps.
+/// The maximum time that a worker polls before it sleeps.
 const LONGEST: Duration = Duration::from_micros(50);
 
 const PAUSE: u32 = 16;
 
-/// A poll that takes longer has yielded the core to somebody who needed it.
+/// The polling time above which another thread is assumed to have taken the core.
 const YIELDED: Duration = Duration::from_micros(200);
 
 const BUSY_PAUSE: Duration = Duration::from_secs(2);
@@ -70,7 +71,8 @@ mod tests {
 
     use super::*;
 
-    /// Waits for what comes with call number `calls`; tells how often it polled and slept.
+    /// Waits for an event that is ready on call number `calls`. Returns the numbers of polls and
+    /// sleeps.
     fn wait(poll: &mut BusyPoll, calls: usize) -> (usize, usize) {
         let (mut polled, mut slept) = (0, 0);
         let ready = |block| {
@@ -97,7 +99,7 @@ mod tests {
         let start = Instant::now();
         let (polled, slept) = wait(&mut poll, usize::MAX);
         assert!(polled > 0 && slept == 1);
-        // The pause may be over by now on a busy machine: what is checked is that there was one.
+        // On a loaded machine the pause may already be over, so check only that it was scheduled.
         assert!(poll.resume >= start + LONGEST * PAUSE);
         poll.resume = Instant::now() + Duration::from_secs(60);
         assert_eq!(wait(&mut poll, 1), (0, 1), "no poll before the pause is over");

@@ -21,7 +21,7 @@ use crate::{
     shared::Shared,
 };
 
-/// Encapsulates frames: finds the peer, splits, seals and queues what was read from a TAP.
+/// The send pipeline, which routes, segments, seals and queues the frames read from a TAP.
 pub(super) struct Encap {
     shared: Arc<Shared>,
     queue: usize,
@@ -32,16 +32,16 @@ pub(super) struct Encap {
     reports: TokenBucket,
 }
 
-/// A frame that was read from a TAP. Sealing destroys it.
+/// A frame read from a TAP. Sealing overwrites its contents.
 struct Frame<'a> {
     network: &'a Carried,
     vnet: VnetHeader,
     headers: Headers,
-    /// [`META`] bytes of room, then the frame.
+    /// [`META`] reserved bytes, followed by the frame.
     buffer: &'a mut [u8],
 }
 
-/// The node that a frame is for, and the route to it.
+/// A frame's destination node and the route to that node.
 #[derive(Clone, Copy)]
 struct Target<'a> {
     network: &'a Carried,
@@ -63,7 +63,7 @@ impl Encap {
         }
     }
 
-    /// Begins a batch: the time and the routes of all its frames.
+    /// Starts a batch by loading the time and routes that all its frames use.
     pub(super) fn begin(&mut self) {
         self.now = Instant::now();
         let newest = self.shared.routes.load();
@@ -73,7 +73,7 @@ impl Encap {
         }
     }
 
-    /// Ends a batch.
+    /// Ends a batch by sending all queued packets.
     pub(super) fn finish(&mut self) {
         let shared = Arc::clone(&self.shared);
         self.send(&shared.traffic.sealing[self.queue]);
@@ -83,12 +83,12 @@ impl Encap {
         &self.routes
     }
 
-    /// Whether enough waits that sending it is worth a system call.
+    /// Returns whether enough data is queued to justify a system call.
     pub(super) fn has_much(&self) -> bool {
         self.outbox.is_full()
     }
 
-    /// Sends what waits, and counts what could not be sent under `counters`.
+    /// Sends the queued packets and adds any failures to `counters`.
     pub(super) fn send(&mut self, counters: &WorkerTraffic) {
         self.outbox.flush(&self.shared.syscalls.sealing[self.queue]);
         let lost = self.outbox.take_lost();
@@ -107,11 +107,12 @@ impl Encap {
         self.shared.syscalls.sealing[self.queue].add(1);
     }
 
-    /// Forwards what was read from a TAP of `network`: vnet header and frame. `read` is destroyed.
+    /// Forwards a frame from the TAP of `network`. `read` holds the vnet header and the frame, and
+    /// is overwritten.
     ///
     /// # Errors
     ///
-    /// Why the frame is dropped.
+    /// Returns the reason if the frame is dropped.
     pub(super) fn forward(
         &mut self,
         network: &Carried,
@@ -138,7 +139,7 @@ impl Encap {
                 return Ok(());
             }
         }
-        // The vnet header was parsed: its bytes are the room for the description.
+        // The vnet header has been parsed, so reuse its bytes for the packet metadata.
         let buffer = &mut read[VNET_LEN - META..];
         let mut frame = Frame { network, vnet, headers, buffer };
         match headers.destination {
@@ -152,7 +153,7 @@ impl Encap {
         }
     }
 
-    /// Sends a copy to every node that gets the network's broadcast and multicast.
+    /// Sends a copy of a broadcast or multicast frame to every node in the network's flood list.
     fn flood(&mut self, routes: &Routes, frame: &Frame<'_>) -> Result<(), DropReason> {
         let network = frame.network;
         if network.forwarding.flood.is_empty() {
@@ -171,7 +172,7 @@ impl Encap {
         Ok(())
     }
 
-    /// Seals a frame as one packet, or as the segments of a super-frame.
+    /// Seals a frame as one packet, or a GSO frame as one packet per segment.
     #[inline]
     fn seal(&mut self, target: Target<'_>, frame: &mut Frame<'_>) -> Result<(), DropReason> {
         let splitter = frame.splitter()?;
@@ -186,7 +187,8 @@ impl Encap {
         Ok(())
     }
 
-    /// Reports, fragments or drops a frame that is too large for the path.
+    /// Applies the remedy for a frame that exceeds the path MTU: an ICMP error, fragmentation or a
+    /// drop.
     #[cold]
     fn seal_excess(
         &mut self,
@@ -209,7 +211,7 @@ impl Encap {
         }
     }
 
-    /// Seals the fragments of each segment.
+    /// Fragments each IPv4 segment and seals the fragments.
     fn seal_fragments(
         &mut self,
         target: Target<'_>,
@@ -232,7 +234,7 @@ impl Encap {
         Ok(())
     }
 
-    /// Seals IPv6 packets that no sender makes smaller: the underlay fragments them.
+    /// Seals and sends IPv6 packets within the minimum MTU, letting the underlay fragment them.
     fn seal_fragmentable(
         &mut self,
         target: Target<'_>,
@@ -254,7 +256,7 @@ impl Encap {
         Ok(())
     }
 
-    /// Looks up once what all packets of a frame need.
+    /// Looks up the sealer once for all packets of a frame.
     #[inline]
     fn packets<'a>(&'a mut self, target: Target<'a>) -> Result<Packets<'a>, DropReason> {
         let Self { shared, queue, now, sealers, outbox, .. } = self;
@@ -268,7 +270,7 @@ impl Encap {
         })
     }
 
-    /// Writes a frame of our own back into the TAP that another came from.
+    /// Writes a locally generated ARP, NDP or ICMP response to the network's TAP.
     fn write_back(&self, network: &Carried, frame: &[u8]) {
         let tap_queues = &network.tap.queues;
         let mut tap_queue = &tap_queues[self.queue % tap_queues.len()];
@@ -286,7 +288,7 @@ impl Frame<'_> {
             .map_err(|_| DropReason::Malformed)
     }
 
-    /// Cuts off a segment, with room for a description before it.
+    /// Builds segment `index` in place and returns it, preceded by space for the metadata.
     #[inline]
     fn cut(&mut self, splitter: &Splitter, index: usize) -> &mut [u8] {
         let segment = splitter.cut(index, &mut self.buffer[META..]);
@@ -294,7 +296,7 @@ impl Frame<'_> {
     }
 }
 
-/// The packets of one frame to one node.
+/// The context for sealing the packets of one frame to one node.
 struct Packets<'a> {
     shared: &'a Shared,
     queue: usize,
@@ -305,7 +307,7 @@ struct Packets<'a> {
 }
 
 impl Packets<'_> {
-    /// Seals one packet into the outbox. `text` has [`META`] bytes of room before the frame.
+    /// Seals one packet into the outbox. `text` has [`META`] reserved bytes before the frame.
     #[inline]
     fn seal(&mut self, part: Part, text: &mut [u8]) -> Result<(), DropReason> {
         let Target { network, node, route } = self.target;
@@ -330,7 +332,7 @@ impl Packets<'_> {
     }
 }
 
-/// Writes the description of a packet into the room before its frame.
+/// Writes a packet's metadata to the reserved bytes before its frame.
 #[inline]
 fn describe(network: &Carried, part: Part, text: &mut [u8]) {
     let mut flags = Flags::NONE;
@@ -353,9 +355,11 @@ fn unsealed(error: Unsealed) -> DropReason {
     }
 }
 
-/// Whether the endpoint may get the packet: as the source of a packet must be its endpoint's, so must
-/// the destination. Addresses are lent, MACs are only claimed: who claims another's gets nothing.
-/// A router gets what it forwards: all but packets for endpoints of others.
+/// Returns whether `endpoint` may receive the packet, based on the destination IP address.
+///
+/// IP addresses are allocated, whereas MAC addresses are only claimed. This check stops a node from
+/// receiving another endpoint's traffic by claiming its MAC address. A router may receive any
+/// packet that is not addressed to an endpoint on another node.
 #[inline]
 fn is_for(headers: &Headers, endpoint: &RemoteEndpoint, forwarding: &Forwarding) -> bool {
     let Network::Ip(ip) = headers.network else { return true };
@@ -378,9 +382,10 @@ fn gateway(forwarding: &Forwarding) -> Gateway {
     gateway
 }
 
-/// A vnet header and the longest frame: Ethernet with two tags and the longest packet of IPv6.
+/// The TAP read buffer size: a vnet header, Ethernet with two VLAN tags and the largest IPv6
+/// packet.
 pub(super) const READ_ROOM: usize = VNET_LEN + 14 + 8 + 40 + 65_535;
 
-/// So many "too big" reports at once, and then one each interval.
+/// The burst size of the rate limit on ICMP "too big" errors.
 const REPORT_BURST: u32 = 32;
 const REPORT_INTERVAL: Duration = Duration::from_millis(5);

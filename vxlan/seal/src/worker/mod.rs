@@ -1,5 +1,8 @@
-//! The threads on the packet path: each queue has one that seals what it reads from the TAPs, and
-//! one that opens what its socket receives.
+//! The tunnel's packet-processing threads.
+//!
+//! Each queue has a sealing worker, which encrypts frames from the TAPs, and an opening worker,
+//! which decrypts packets from the queue's socket. Both read snapshots of networks, routes and
+//! sessions, and report events to the control thread.
 
 mod busy_poll;
 mod encap;
@@ -27,11 +30,11 @@ use crate::{StartError, shared::Shared};
 
 pub(crate) use open_worker::{SteeredPacket, SteeredPackets, reason};
 
-/// Starts the two threads of one queue.
+/// Starts the two workers of one queue.
 ///
 /// # Errors
 ///
-/// The system gives no more threads.
+/// Fails if a thread cannot be spawned.
 pub(crate) fn spawn(
     shared: &Arc<Shared>,
     queue: usize,
@@ -51,8 +54,8 @@ pub(crate) fn spawn(
     })
 }
 
-/// Starts a thread that runs `work` until the tunnel stops. If `work` panics it is begun anew: one
-/// frame that was not foreseen must not take a host's networks down.
+/// Starts a thread that runs `work` until the tunnel stops. Restarts `work` after a panic or an
+/// error, so that one unexpected frame cannot take down the host's networks.
 pub(crate) fn start(
     shared: &Arc<Shared>,
     name: String,
@@ -64,7 +67,8 @@ pub(crate) fn start(
     let body = {
         let name = name.clone();
         move || {
-            // Shutdown waits for it. Given back last: the sockets are closed by then.
+            // Shutdown waits for this token. Declare it first, so that it is dropped after the
+            // sockets are closed.
             let _token = token;
             let (shared, mut work) = (shared, work);
             while !shared.stop.is_set() {
@@ -75,7 +79,7 @@ pub(crate) fn start(
                     Err(panic) => format!("panic: {}", message(&*panic)),
                 };
                 shared.worker_failed(&name, &why);
-                // The next frame may be as bad: no busy loop.
+                // Pause to avoid a busy loop if the failure repeats.
                 thread::park_timeout(RESTART_PAUSE);
             }
         }

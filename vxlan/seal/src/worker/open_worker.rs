@@ -29,18 +29,18 @@ use crate::{
     shared::Shared,
 };
 
-/// A sealed packet that did not come by the socket of the queue that opens it: it was relayed, or
-/// sent to another queue's port.
+/// A sealed packet that is handed to its opening worker by another thread, because it was relayed
+/// or arrived on another queue's socket.
 pub(crate) type SteeredPacket = Vec<u8>;
 
-/// The receiving end of a queue's steered packets; it outlives the thread's loop.
+/// The receiver for a queue's steered packets. It survives worker restarts.
 pub(crate) type SteeredPackets = Mutex<mpsc::Receiver<SteeredPacket>>;
 
-/// Opens what one queue's socket receives, and writes it to the TAPs.
+/// The worker that decrypts packets from one queue's socket and writes the frames to the TAPs.
 ///
-/// The openers of a queue belong to one thread, so that no replay gets through a second window:
-/// the peer's queue N is opened by queue N modulo the number of queues here, and what comes to
-/// another socket is steered to its queue.
+/// Each peer queue is opened by exactly one worker, so a replay cannot pass through a second replay
+/// window. Peer queue N belongs to worker N modulo the local queue count, and packets that arrive
+/// on another socket are steered to that worker.
 pub(super) struct OpenWorker {
     shared: Arc<Shared>,
     queue: usize,
@@ -89,16 +89,17 @@ impl OpenWorker {
             shared.syscalls.opening[self.queue].add(1);
             match self.receives.receive(&shared.sockets[self.queue]) {
                 Ok(count) => self.open_batch(count),
-                // There may be more steered packets than fit one batch, and no second wake-up.
+                // Sleep only if no steered packets were found. A backlog larger than one batch gets
+                // no second wake-up.
                 Err(Errno::EAGAIN) if steered == 0 => self.wait(),
                 Err(Errno::EAGAIN) => {}
-                // A pending socket error, from ICMP, about a packet that was sent.
+                // Ignore pending socket errors, which come from ICMP responses to earlier sends.
                 Err(_) => {}
             }
         }
     }
 
-    /// Waits until the socket is readable or the waker is called.
+    /// Blocks until the socket is readable or the worker is woken.
     fn wait(&mut self) {
         let socket = &self.shared.sockets[self.queue];
         let waker = &self.shared.stop.opening[self.queue];
@@ -106,7 +107,7 @@ impl OpenWorker {
             PollFd::new(socket.as_fd(), PollFlags::POLLIN),
             PollFd::new(waker.as_fd(), PollFlags::POLLIN),
         ];
-        // The only error is EINTR: then there is nothing to receive, and this is called again.
+        // `poll` can fail only with `EINTR`, after which the main loop retries.
         let _ = self.busy.wait(|block| {
             self.shared.syscalls.opening[self.queue].add(1);
             let timeout = if block == Block::Yes { PollTimeout::NONE } else { PollTimeout::ZERO };
@@ -114,7 +115,7 @@ impl OpenWorker {
         });
         if fds[1].any().unwrap_or_default() {
             waker.clear();
-            // Keys that are no longer valid must not wait for the next packet to be wiped.
+            // Wipe revoked keys now instead of when the next packet arrives.
             self.refresh();
         }
     }
@@ -132,7 +133,7 @@ impl OpenWorker {
         count
     }
 
-    /// Opens everything that lies in the first `count` slots.
+    /// Decrypts and delivers the packets in the first `count` receive slots.
     fn open_batch(&mut self, count: usize) {
         let now = Instant::now();
         self.refresh();
@@ -154,14 +155,14 @@ impl OpenWorker {
                 }
             }
         }
-        // The arena is received into again: nothing may refer to it any longer.
+        // Flush the coalescer, because the next receive overwrites the arena that it refers to.
         let Self { writer, coalescer, receives, .. } = self;
         coalescer.flush(receives.arena(), |built| writer.write(&built));
         coalescer.accept(writer.accepts());
         self.priority.carried(packets);
     }
 
-    /// Takes the newest snapshots of networks and sessions.
+    /// Loads the latest snapshots of networks and sessions.
     fn refresh(&mut self) {
         self.writer.refresh();
         self.coalescer.accept(self.writer.accepts());
@@ -172,7 +173,7 @@ impl OpenWorker {
         }
     }
 
-    /// Opens one packet in the arena.
+    /// Decrypts one packet in the arena and passes its frame to the coalescer.
     #[inline]
     fn open(&mut self, now: Instant, slot: usize, packet: Range<usize>) -> Result<(), DropReason> {
         let bytes = &self.receives.arena()[packet.clone()];
@@ -211,7 +212,7 @@ impl OpenWorker {
         Ok(())
     }
 
-    /// Steers a packet to the thread that opens it.
+    /// Hands a packet to the thread that owns its queue.
     #[cold]
     fn steer(
         &self,
@@ -220,7 +221,7 @@ impl OpenWorker {
         slot: usize,
         packet: &[u8],
     ) -> Result<(), DropReason> {
-        // Without a known tag nobody can fill the queues of other threads.
+        // Require a known session tag, so that outsiders cannot fill other threads' channels.
         if !self.sessions.by_tag.contains_key(&header.tag) {
             return Err(DropReason::UnknownPeer);
         }
@@ -234,13 +235,13 @@ impl OpenWorker {
         if steered { Ok(()) } else { Err(DropReason::Queue) }
     }
 
-    /// The counters of what belongs to no network yet.
+    /// Returns this worker's counters for packets that are not attributed to a network.
     fn counters(&self) -> &WorkerTraffic {
         &self.shared.traffic.opening[self.queue]
     }
 }
 
-/// Parses an opened frame, unless its sender claims to be another.
+/// Parses a decrypted frame and validates its source addresses.
 #[inline]
 fn accept(frame: &[u8], senders: &SeenFrom<'_>) -> Result<Headers, DropReason> {
     let headers = Headers::parse(frame).map_err(|_| DropReason::Malformed)?;
@@ -248,7 +249,7 @@ fn accept(frame: &[u8], senders: &SeenFrom<'_>) -> Result<Headers, DropReason> {
     Ok(headers)
 }
 
-/// What a packet says of the frame in it.
+/// Extracts the segmentation and checksum flags from a packet's metadata.
 fn part(meta: Meta) -> Result<Part, DropReason> {
     let segment = match meta.content {
         Content::Frame => false,
@@ -263,7 +264,7 @@ fn part(meta: Meta) -> Result<Part, DropReason> {
     })
 }
 
-/// The openers that one thread has borrowed from their roots.
+/// The openers that one worker has checked out from session roots.
 #[derive(Default)]
 struct Openers {
     by_root: BTreeMap<(RootId, QueueId), Borrowed>,
@@ -271,21 +272,22 @@ struct Openers {
 
 struct Borrowed {
     opener: Opener,
-    /// When the control thread was told that the peer is heard.
+    /// The time at which the peer was last reported to the control thread as seen.
     told: Option<Instant>,
 }
 
-/// Whose packet was opened.
+/// The origin of a decrypted packet.
 struct Opened {
-    /// A number for the session, for as long as sessions are what they are.
+    /// An identifier for the session, valid until the session snapshot changes.
     session: u32,
     peer: NodeId,
-    /// Whether it is time to tell the control thread.
+    /// Whether to report the peer to the control thread as seen.
     tell: bool,
 }
 
 impl Openers {
-    /// Opens `packet` with whichever session it is of; tells which one, and the peer.
+    /// Decrypts `packet` with the session that matches its tag, and returns that session and its
+    /// peer.
     fn open(
         &mut self,
         sessions: &Sessions,
@@ -295,7 +297,8 @@ impl Openers {
         packet: &mut [u8],
     ) -> Result<Opened, DropReason> {
         let candidates = sessions.by_tag.get(&header.tag).map(Vec::as_slice).unwrap_or_default();
-        // A wrong key destroys the packet: where several are possible, each gets a copy.
+        // Decrypting with the wrong key overwrites the packet, so keep a copy if several sessions
+        // match.
         let copy = (candidates.len() > 1).then(|| packet.to_vec());
         let mut refused = DropReason::UnknownPeer;
         for (index, session) in candidates.iter().enumerate() {
@@ -317,8 +320,8 @@ impl Openers {
             };
             let mut result = opener.open(now, packet).map(drop);
             if result == Err(Refused::Epoch) {
-                // Perhaps all packets of many epochs were lost: the peer says in its probes where
-                // its queues are.
+                // Whole epochs may have been lost. Catch up to the epoch from the peer's latest
+                // probe and retry.
                 opener.catch_up(session.epoch(header.queue));
                 result = opener.open(now, packet).map(drop);
             }
@@ -337,7 +340,7 @@ impl Openers {
         Err(refused)
     }
 
-    /// Gives the openers of roots that are no longer valid back.
+    /// Releases the openers of session roots that have been removed.
     fn retain(&mut self, sessions: &Sessions) {
         let valid: BTreeSet<_> =
             sessions.by_tag.values().flatten().map(|session| session.root.id()).collect();
@@ -357,7 +360,7 @@ pub(crate) fn reason(refused: Refused) -> DropReason {
     }
 }
 
-/// How often the control thread is told that a peer is heard.
+/// The interval at which an active peer is reported to the control thread as seen.
 const TELL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
@@ -372,7 +375,7 @@ mod tests {
         let (shared, ends) = Shared::open(TunnelConfig::on_loopback(16_811)).unwrap();
         let steered = Arc::new(ends.steered.into_iter().next().unwrap());
         let count = 4 * Rooms::PACKETS.count as u64 + 1;
-        // Of queue 0, of a session that nobody knows: opened, and counted as that.
+        // A packet for queue 0 with an unknown session tag, which the worker counts as a drop.
         let packet = [&[0x11][..], &[0; OVERHEAD - 1]].concat();
         for _ in 0..count {
             assert!(shared.steer(0, packet.clone()));
@@ -393,7 +396,8 @@ mod tests {
         assert_eq!(counted(&shared, steered, DropReason::Malformed, 3), 3);
     }
 
-    /// Runs queue 0 until it has dropped `count` packets for `reason`; tells how many it has.
+    /// Runs the worker for queue 0 until it has dropped `count` packets for `reason` or times out.
+    /// Returns the number of drops.
     fn counted(
         shared: &Arc<Shared>,
         steered: Arc<SteeredPackets>,

@@ -15,7 +15,7 @@ use crate::{
     socket::QueueSocket,
 };
 
-/// Sealed packets that wait to be sent, put together to runs that one send takes.
+/// The queue of sealed packets to send, grouped into runs that each take one UDP GSO send.
 pub(super) struct Outbox {
     shared: Arc<Shared>,
     queue: usize,
@@ -24,12 +24,12 @@ pub(super) struct Outbox {
     runs: Vec<Pending>,
     hops: Vec<Hop>,
     sends: Sends,
-    /// Whether a run of several packets may go out as one send.
+    /// Whether `UDP_SEGMENT` is usable for sending a multi-packet run at once.
     segment: bool,
     lost: Lost,
 }
 
-/// What could not be sent since it was last asked.
+/// The numbers of packets that could not be sent, by cause.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(super) struct Lost {
     pub(super) queue: u64,
@@ -40,7 +40,7 @@ pub(super) struct Lost {
 struct Pending {
     run: Run,
     hop: usize,
-    /// The last packet was shorter than the others: nothing may follow it.
+    /// Whether the run ends with a short packet, after which no packet may be appended.
     closed: bool,
 }
 
@@ -59,7 +59,7 @@ impl Outbox {
         }
     }
 
-    /// Room for a packet of `len` bytes, after what waits was sent if there was none.
+    /// Returns buffer space for a packet of `len` bytes, flushing first if the outbox is full.
     pub(super) fn room(&mut self, len: usize, syscalls: &WorkerCounter) -> &mut [u8] {
         if self.used + len > self.buffer.len() || self.runs.len() == MAX_RUNS {
             self.flush(syscalls);
@@ -67,7 +67,7 @@ impl Outbox {
         &mut self.buffer[self.used..self.used + len]
     }
 
-    /// The packet that was written to the room of `len` bytes goes to `hop`.
+    /// Queues the `len` bytes written to the buffer from [`room`](Self::room) as a packet to `hop`.
     pub(super) fn push(&mut self, len: usize, hop: &Hop) {
         let bytes = self.used..self.used + len;
         self.used += len;
@@ -88,17 +88,17 @@ impl Outbox {
         self.runs.push(Pending { run: Run { bytes, size: len }, hop, closed: false });
     }
 
-    /// Whether enough waits that sending it is worth a system call.
+    /// Returns whether enough data is queued to justify a system call.
     pub(super) fn is_full(&self) -> bool {
         self.used >= WORTHWHILE
     }
 
-    /// What was lost since the last call.
+    /// Returns and resets the counts of unsent packets.
     pub(super) fn take_lost(&mut self) -> Lost {
         std::mem::take(&mut self.lost)
     }
 
-    /// Sends all that waits.
+    /// Sends all queued packets.
     pub(super) fn flush(&mut self, syscalls: &WorkerCounter) {
         let mut next = 0;
         while next < self.runs.len() {
@@ -115,7 +115,7 @@ impl Outbox {
         self.used = 0;
     }
 
-    /// Sends `runs`, all from one socket.
+    /// Sends `runs`, which must all use the same socket.
     fn send(&mut self, mut runs: Range<usize>, socket: usize, syscalls: &WorkerCounter) {
         let shared = Arc::clone(&self.shared);
         let socket = &shared.sockets[socket];
@@ -142,8 +142,11 @@ impl Outbox {
         }
     }
 
-    /// The kernel refused a run: either the path has become narrower, or it cannot cut runs there
-    /// (a device without checksums, before Linux 6.x took that upon itself). Single packets tell.
+    /// Recovers from a rejected run by resending its packets individually.
+    ///
+    /// If they all succeed, UDP GSO does not work on this route and is disabled. That happens on
+    /// devices without checksum offload on older kernels. Otherwise the likely cause is a lower
+    /// path MTU.
     fn send_refused(
         &mut self,
         index: usize,
@@ -167,7 +170,7 @@ impl Outbox {
         }
     }
 
-    /// Sends the packets of one run each on its own. True if none was refused.
+    /// Sends each packet of a run separately. Returns `true` if all were sent.
     fn send_singly(
         &mut self,
         index: usize,
@@ -210,7 +213,8 @@ impl Outbox {
 }
 
 impl Pending {
-    /// Takes the packet at `bytes` into the run, if one send can have it too.
+    /// Appends the packet at `bytes` to the run if the UDP GSO limits allow it, and returns whether
+    /// they did.
     fn take(&mut self, bytes: &Range<usize>) -> bool {
         let Run { bytes: own, size } = &mut self.run;
         let fits = !self.closed
@@ -230,21 +234,21 @@ fn same_hop(one: &Hop, other: &Hop) -> bool {
     one.socket == other.socket && one.to == other.to
 }
 
-/// Waits a moment for a full socket to drain. False if it did not.
+/// Waits briefly for a full socket to become writable. Returns `false` on timeout.
 fn wait_writable(socket: &QueueSocket) -> bool {
     let mut fds = [PollFd::new(socket.as_fd(), PollFlags::POLLOUT)];
     matches!(poll(&mut fds, PollTimeout::from(PATIENCE_MS)), Ok(1..))
 }
 
-/// Bytes of sealed packets that wait at most: more than the largest super-frame makes.
+/// The outbox size in bytes, which exceeds the sealed size of the largest GSO frame.
 const CAPACITY: usize = 256 << 10;
 
-/// Bytes from which on waiting for more gains nothing.
+/// The number of queued bytes above which further batching gains nothing.
 const WORTHWHILE: usize = 64 << 10;
 
 const MAX_RUNS: usize = 256;
 
-/// How long a full socket may hold up the frames behind.
+/// The time in milliseconds to wait for a full socket before packets are dropped.
 const PATIENCE_MS: u8 = 2;
 
 #[cfg(test)]
@@ -254,7 +258,7 @@ mod tests {
     use super::*;
     use crate::{OffloadState, OffloadSwitches, TunnelConfig, socket};
 
-    /// What a tunnel on loopback has, and a socket that receives what it sends.
+    /// Creates an outbox on loopback and a socket that receives its packets.
     fn outbox(port: u16, offloads: OffloadSwitches) -> (Arc<Shared>, Outbox, UdpSocket, Hop) {
         let config = TunnelConfig { offloads, ..TunnelConfig::on_loopback(port) };
         let (shared, _) = Shared::open(config).unwrap();
@@ -307,7 +311,7 @@ mod tests {
     #[test]
     fn a_kernel_that_refuses_runs_gets_single_packets_and_none_is_lost() {
         let (shared, mut outbox, receiver, hop) = outbox(16_795, OffloadSwitches::ALL_ON);
-        // The kernel cuts no datagrams that it must not put a checksum on.
+        // The kernel rejects UDP GSO on a socket with checksums disabled.
         socket::forbid_checksums(&shared.sockets[0]).unwrap();
         for byte in 0..10 {
             push(&mut outbox, &hop, 100, byte);

@@ -8,11 +8,11 @@ use nix::{
 use super::busy_poll::Block;
 use crate::{networks::Snapshot, stop::Waker};
 
-/// The TAP queues that one queue reads.
+/// An epoll set of the TAP queues that one sealing worker reads.
 pub(super) struct Poller {
     epoll: Epoll,
     pub(super) snapshot: Arc<Snapshot>,
-    /// What each token means: network in the snapshot, TAP queue.
+    /// The network index in the snapshot and the TAP queue index for each epoll token.
     pub(super) places: Vec<(usize, usize)>,
 }
 
@@ -38,8 +38,8 @@ impl Poller {
         Ok(Self { epoll, snapshot, places })
     }
 
-    /// Lists the TAP queues that are readable, and [`WAKER`] if it was called. True if there are
-    /// any.
+    /// Fills `ready` with the tokens of readable TAP queues, plus [`WAKER`] after a wake-up.
+    /// Returns whether any token is ready.
     pub(super) fn poll(&self, block: Block, ready: &mut Vec<usize>) -> Result<bool, Errno> {
         ready.clear();
         let mut events = [EpollEvent::empty(); MAX_READY];
@@ -52,7 +52,7 @@ impl Poller {
         Ok(!ready.is_empty())
     }
 
-    /// Reads a queue no more: its TAP has gone.
+    /// Stops polling a queue whose TAP has been deleted.
     pub(super) fn forget(&self, place: usize) {
         if let Some(&(network, tap_queue)) = self.places.get(place) {
             let _ = self.epoll.delete(self.snapshot.all[network].tap.queues[tap_queue].as_fd());
@@ -66,7 +66,7 @@ impl Poller {
     }
 }
 
-/// The token of the waker among those of the queues.
+/// The epoll token of the waker.
 pub(super) const WAKER: usize = usize::MAX;
 
 pub(super) const MAX_READY: usize = 32;

@@ -1,10 +1,10 @@
 use std::time::{Duration, Instant};
 
-/// A worker's priority over what else needs its core.
+/// The adaptive scheduling priority of a worker.
 ///
-/// A packet now and then shall not wait until a busy process has had its time on the core. In a stream
-/// of packets the same costs more than it gives: a worker that takes the core from its sender at each
-/// packet never has two to carry together, and carries half as many.
+/// At low packet rates, a raised priority keeps packets from waiting behind busy processes. At high
+/// rates it halves throughput, because the worker preempts the sender for every packet and can
+/// never batch.
 #[derive(Debug)]
 pub(super) struct Priority {
     since: Instant,
@@ -12,18 +12,19 @@ pub(super) struct Priority {
     raised: bool,
 }
 
-/// Has the calling thread run before others that need its core.
+/// Raises the calling thread's scheduling priority.
 pub(super) fn raise() {
     set(RAISED);
 }
 
 impl Priority {
-    /// Of a thread that has been [raised](raise).
+    /// Creates the state for a thread that has already called [`raise`].
     pub(super) fn new() -> Self {
         Self { since: Instant::now(), packets: 0, raised: true }
     }
 
-    /// Takes note of packets that the calling thread, whose priority this is, has carried.
+    /// Counts packets processed by the calling thread, and adjusts its priority after each sampling
+    /// interval.
     #[inline]
     pub(super) fn carried(&mut self, packets: usize) {
         self.packets += packets;
@@ -36,9 +37,10 @@ impl Priority {
         }
     }
 
-    /// Begins another span; tells the priority from now on, if it is a new one.
+    /// Starts a new sampling interval. Returns the new nice value if it must change.
     fn decide(&mut self, now: Instant) -> Option<libc::c_int> {
-        // By the packets alone: a span may be longer, and then there was a pause in it.
+        // Compare the count, not the rate: an interval runs long only if the worker was idle during
+        // it.
         let raised = self.packets < STREAM;
         let changed = raised != self.raised;
         *self = Self { since: now, packets: 0, raised };
@@ -46,18 +48,19 @@ impl Priority {
     }
 }
 
-/// Sets the priority of the calling thread. Without `CAP_SYS_NICE` nothing changes.
+/// Sets the calling thread's nice value. Raising the priority has no effect without `CAP_SYS_NICE`.
 #[expect(unsafe_code, reason = "setpriority has no safe wrapper")]
 fn set(nice: libc::c_int) {
-    // SAFETY: the arguments are numbers. Of Linux, 0 is the calling thread, not its process.
+    // SAFETY: all arguments are integers. On Linux, id 0 selects the calling thread, not the whole
+    // process.
     let _ = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, nice) };
 }
 
-/// Between ordinary processes and the kernel's workqueues of high priority, which have -20.
+/// The raised nice value, between normal processes (0) and high-priority kernel workqueues (-20).
 const RAISED: libc::c_int = -10;
 const ORDINARY: libc::c_int = 0;
 const SPAN: Duration = Duration::from_millis(10);
-/// Packets in a span that are a stream: 20,000 a second.
+/// The number of packets per sampling interval that counts as bulk traffic: 20,000 per second.
 const STREAM: usize = 200;
 
 #[cfg(test)]

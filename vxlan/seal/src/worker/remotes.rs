@@ -4,7 +4,7 @@ use weft_model::{MacAddr, NodeId};
 
 use crate::{Forwarding, RemoteEndpoint, frame::RemoteEndpoints};
 
-/// A network's remote endpoints, as one sees them who received from `peer`.
+/// A view of a network's remote endpoints for validating frames received from `peer`.
 pub(super) struct SeenFrom<'a> {
     pub(super) peer: NodeId,
     pub(super) forwarding: &'a Forwarding,

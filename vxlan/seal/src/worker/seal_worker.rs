@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{shared::Shared, stop::Waker};
 
-/// Seals the frames that one queue reads from the TAPs, and sends them to whom they are for.
+/// The worker that reads frames from one queue of each TAP, encrypts them and sends them to peers.
 pub(super) struct SealWorker {
     shared: Arc<Shared>,
     queue: usize,
@@ -50,7 +50,7 @@ impl SealWorker {
         &self.shared.stop.sealing[self.queue]
     }
 
-    /// Takes the newest snapshot of the networks; reads other queues if the TAPs are others.
+    /// Loads the latest network snapshot, and rebuilds the epoll set if the TAPs have changed.
     fn refresh(&mut self, ready: &mut Vec<usize>) {
         if ready.contains(&WAKER) {
             self.waker().clear();
@@ -72,7 +72,8 @@ impl SealWorker {
         }
     }
 
-    /// Reads what a queue has, up to a budget, so that others get their turn. Tells how many frames.
+    /// Forwards up to [`BUDGET`] frames from one TAP queue, so that other queues are not starved.
+    /// Returns the number of frames.
     fn drain(&mut self, place: usize) -> usize {
         let Some(&(network, tap_queue)) = self.poller.places.get(place) else { return 0 };
         let network = Arc::clone(&self.poller.snapshot.all[network]);
@@ -104,5 +105,5 @@ impl SealWorker {
     }
 }
 
-/// Frames that one queue may have at a time.
+/// The maximum number of frames read from one TAP queue per turn.
 const BUDGET: usize = 64;

@@ -6,7 +6,7 @@ use crate::{
     routes::{Route, Routes},
 };
 
-/// What one queue has borrowed from the roots that are sent with.
+/// The sealers that one worker has checked out from session roots.
 pub(super) struct Sealers {
     queue: QueueId,
     limits: Limits,
@@ -32,7 +32,8 @@ impl Sealers {
         }
     }
 
-    /// Gives back the queue, counter and all, of roots that are sent with no longer.
+    /// Releases the sealers that no route uses any more. Their counters return to their session
+    /// roots.
     pub(super) fn retain(&mut self, routes: &Routes) {
         let used: BTreeSet<_> =
             routes.peers.values().flatten().map(|route| (route.root.id(), route.suite)).collect();

@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn threads_that_fail_again_and_again_leave_no_heap_of_warnings() {
+    fn thread_failure_warnings_are_bounded() {
         let (shared, _ends) = Shared::open(TunnelConfig::on_loopback(16_813)).unwrap();
         for time in 0..2 * WARNINGS {
             shared.worker_failed("seal-test", &format!("for the {time}th time"));

@@ -87,14 +87,14 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_soon_is_found_without_sleeping() {
+    fn ready_event_needs_no_sleep() {
         let mut poll = BusyPoll::new();
         assert_eq!(wait(&mut poll, 1), (1, 0));
         assert_eq!(wait(&mut poll, 1), (1, 0), "a poll that found something costs no pause");
     }
 
     #[test]
-    fn a_poll_in_vain_ends_in_sleep_and_has_a_pause_after_it() {
+    fn failed_poll_sleeps_then_pauses() {
         let mut poll = BusyPoll::new();
         let start = Instant::now();
         let (polled, slept) = wait(&mut poll, usize::MAX);

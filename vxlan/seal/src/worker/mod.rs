@@ -107,7 +107,7 @@ mod tests {
     use crate::TunnelConfig;
 
     #[test]
-    fn a_thread_that_panics_begins_anew_and_the_status_says_so() {
+    fn failed_thread_restarts_with_warning() {
         let config = TunnelConfig::on_loopback(16_799);
         let (shared, _ends) = Shared::open(config).unwrap();
         let tracker = TaskTracker::new();

@@ -371,7 +371,7 @@ mod tests {
     use crate::{TunnelConfig, key::OVERHEAD};
 
     #[test]
-    fn a_burst_of_steered_packets_is_opened_without_another_wake_up() {
+    fn steered_burst_needs_one_wakeup() {
         let (shared, ends) = Shared::open(TunnelConfig::on_loopback(16_811)).unwrap();
         let steered = Arc::new(ends.steered.into_iter().next().unwrap());
         let count = 4 * Rooms::PACKETS.count as u64 + 1;
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_datagram_of_nothing_is_counted_too() {
+    fn empty_datagram_counts_as_malformed() {
         let (shared, ends) = Shared::open(TunnelConfig::on_loopback(16_815)).unwrap();
         let sender = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         for _ in 0..3 {

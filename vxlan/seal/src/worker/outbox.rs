@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_of_one_size_are_one_run_and_a_shorter_one_ends_it() {
+    fn short_packet_ends_run() {
         let (shared, mut outbox, receiver, hop) = outbox(16_791, OffloadSwitches::ALL_ON);
         for (byte, len) in [100, 100, 60, 100, 200, 200].into_iter().enumerate() {
             push(&mut outbox, &hop, len, byte as u8);
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_has_no_more_packets_and_bytes_than_one_send_takes() {
+    fn run_respects_gso_limits() {
         let (_, mut outbox, _, hop) = outbox(16_793, OffloadSwitches::ALL_ON);
         for _ in 0..65 {
             push(&mut outbox, &hop, 64, 0);
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kernel_that_refuses_runs_gets_single_packets_and_none_is_lost() {
+    fn rejected_run_falls_back_without_loss() {
         let (shared, mut outbox, receiver, hop) = outbox(16_795, OffloadSwitches::ALL_ON);
         // The kernel rejects UDP GSO on a socket with checksums disabled.
         socket::forbid_checksums(&shared.sockets[0]).unwrap();
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_sent_at_all_is_counted_and_costs_no_offload() {
+    fn unroutable_packet_keeps_offload_enabled() {
         let (shared, mut outbox, receiver, _) = outbox(16_797, OffloadSwitches::ALL_ON);
         let nowhere = "240.0.0.1:9".parse::<std::net::SocketAddr>().unwrap();
         push(&mut outbox, &Hop { socket: 0, to: nowhere.into() }, 100, 1);

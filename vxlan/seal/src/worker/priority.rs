@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_packets_that_come_one_by_one_go_first() {
+    fn priority_is_raised_only_at_low_rates() {
         let mut priority = Priority { since: Instant::now(), packets: 0, raised: true };
         let mut after = |packets| {
             priority.packets += packets;

@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_peers_own_router_forwards_for_others() {
+    fn only_senders_router_may_forward() {
         let network = NetworkId::from([7; 16]);
         let nodes = [1, 2].map(|n| NodeId::from([n; 16]));
         let routers = nodes.map(|node| MacAddr::for_router(network, node));

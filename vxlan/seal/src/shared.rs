@@ -162,21 +162,17 @@ impl Shared {
         let (id, tap) = (network.forwarding.network, &network.tap.name);
         let news = self.broken.send_if_modified(|broken| broken.insert(id));
         if news {
-            tracing::warn!(network = %id, %tap, %error, "the TAP is gone: its network carries nothing until it is made again");
+            tracing::warn!(network = %id, %tap, %error, "TAP device failed; the network is down until the device is recreated");
         }
     }
 
     /// Logs a thread failure and adds it to the status warnings.
     pub(crate) fn worker_failed(&self, thread: &str, why: &str) {
-        tracing::error!(
-            thread,
-            why,
-            "a thread of the sealed data path failed and is started again"
-        );
+        tracing::error!(thread, why, "tunnel thread failed; restarting it");
         let mut warnings = lock(&self.warnings);
         // Bound the set, because an attacker who can crash a thread may also control the message.
         if warnings.len() < WARNINGS {
-            warnings.insert(format!("thread {thread} failed and was started again: {why}"));
+            warnings.insert(format!("thread {thread} failed and was restarted: {why}"));
         }
     }
 
@@ -219,7 +215,7 @@ mod tests {
     fn thread_failure_warnings_are_bounded() {
         let (shared, _ends) = Shared::open(TunnelConfig::on_loopback(16_813)).unwrap();
         for time in 0..2 * WARNINGS {
-            shared.worker_failed("seal-test", &format!("for the {time}th time"));
+            shared.worker_failed("seal-test", &format!("failure {time}"));
         }
         assert_eq!(shared.warnings().len(), WARNINGS);
     }

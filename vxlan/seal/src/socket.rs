@@ -25,13 +25,15 @@ pub(crate) struct QueueSocket {
 
 #[derive(Debug, thiserror::Error)]
 pub enum SocketError {
-    #[error("failed to bind the sealed data port {address}/udp: free it, or choose another port")]
+    #[error(
+        "failed to bind tunnel port {address}/udp: free the port or set a different `sealed_port`"
+    )]
     Bind {
         address: SocketAddr,
         #[source]
         source: io::Error,
     },
-    #[error("failed to {op} on the sealed data port {address}/udp")]
+    #[error("failed to {op} on tunnel socket {address}/udp")]
     Option {
         address: SocketAddr,
         op: &'static str,
@@ -61,14 +63,14 @@ impl QueueSocket {
         }
         let fd = socket.as_raw_fd();
         options::never_fragment(fd, address.ip())
-            .map_err(|errno| failed("forbid fragments")(errno.into()))?;
+            .map_err(|errno| failed("disable fragmentation")(errno.into()))?;
         let warning = raise_buffers(&socket, address);
         socket.bind(&address.into()).map_err(bound)?;
 
         probe(offloads, Offload::UdpSegment, || options::set_segment(fd, 0));
         probe(offloads, Offload::UdpGro, || options::set_gro(fd, true));
         let udp = UdpSocket::from(socket);
-        let local = udp.local_addr().map_err(failed("read the address"))?;
+        let local = udp.local_addr().map_err(failed("read the local address"))?;
         Ok((Self { udp, local }, warning))
     }
 
@@ -144,7 +146,9 @@ fn raise_buffers(socket: &socket2::Socket, address: SocketAddr) -> Option<String
     let send = granted(socket.send_buffer_size());
     (receive.min(send) < BUFFER_BYTES).then(|| {
         format!(
-            "the socket {address}/udp has buffers of {} KiB (receive) and {} KiB (send) instead of {} KiB: bursts will be lost; give the agent CAP_NET_ADMIN or raise net.core.rmem_max and net.core.wmem_max",
+            "socket {address}/udp has buffers of {} KiB (receive) and {} KiB (send) instead \
+             of {} KiB, so bursts will be dropped: give the agent CAP_NET_ADMIN or raise \
+             net.core.rmem_max and net.core.wmem_max",
             receive >> 10,
             send >> 10,
             BUFFER_BYTES >> 10,

@@ -76,16 +76,17 @@ impl TapQueues {
 
 #[derive(Debug, thiserror::Error)]
 pub enum TapError {
-    #[error("{name:?} is no name of a link: give 1 to 15 bytes")]
+    #[error("invalid interface name {name:?}: must be 1 to 15 bytes long")]
     Name { name: String },
     #[error(
-        "no /dev/net/tun on this host: load the module `tun`, or give the device to the agent's container"
+        "/dev/net/tun is not available on this host: load the kernel module `tun`, or pass \
+         the device to the agent's container"
     )]
     Missing,
     #[error("not permitted to {op} TAP {name}: run the agent as root or give it CAP_NET_ADMIN")]
     NotPermitted { name: String, op: &'static str },
     #[error(
-        "link {name} is there, but is no multi-queue TAP of weft: remove it (`ip link del {name}`)"
+        "link {name} exists but is not a weft multi-queue TAP: remove it with `ip link del {name}`"
     )]
     NotOurs { name: String },
     #[error("TAP {name} is in use by another process: stop the other agent")]
@@ -139,14 +140,14 @@ fn set_offloads(
     let fd = queue.as_raw_fd();
     let mut flags = kernel::TUN_F_CSUM;
     kernel::set_offload(fd, flags)
-        .map_err(|errno| TapError::new(name, "set the checksum offload of", false, errno))?;
+        .map_err(|errno| TapError::new(name, "enable checksum offload on", false, errno))?;
 
     let mut probe = |offload: Offload, more: u32, possible: bool| {
         if !switches.allows(offload) {
             return OffloadState::Off;
         }
         if !possible {
-            return OffloadState::Unsupported("it needs tap-tso".into());
+            return OffloadState::Unsupported("requires tap-tso".into());
         }
         match kernel::set_offload(fd, flags | more) {
             Ok(()) => {
@@ -161,7 +162,7 @@ fn set_offloads(
     Ok([(Offload::TapTso, tso), (Offload::TapUso, uso)])
 }
 
-#[expect(unsafe_code, reason = "the TUN/TAP driver is spoken to by ioctl alone")]
+#[expect(unsafe_code, reason = "the TUN/TAP driver is configured only through ioctl")]
 mod kernel {
     use super::{Errno, RawFd};
 

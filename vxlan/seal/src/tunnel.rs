@@ -185,22 +185,23 @@ impl Tunnel {
 
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    #[error("{queues} queues are not possible: choose 1 to {MAX_QUEUES}")]
+    #[error("invalid tunnel queue count {queues}: must be 1 to {MAX_QUEUES}")]
     Queues { queues: u8 },
-    #[error("no cipher suite is offered: choose at least one")]
+    #[error("no cipher suite is enabled: enable at least one")]
     Suites,
-    #[error("{queues} queues from port {port} on do not fit: choose another port")]
+    #[error(
+        "invalid tunnel port range for {queues} queues starting at port {port}: set a different \
+     `sealed_port`"
+    )]
     Port { port: u16, queues: u8 },
     #[error(transparent)]
     Socket(#[from] SocketError),
-    #[error(
-        "failed to make the event descriptors of the sealed data path: raise the limit of open files"
-    )]
+    #[error("failed to create the tunnel's eventfds: raise the open file limit")]
     Descriptors {
         #[source]
         source: io::Error,
     },
-    #[error("failed to start the thread {name} of the sealed data path")]
+    #[error("failed to start tunnel thread {name}")]
     Thread {
         name: String,
         #[source]

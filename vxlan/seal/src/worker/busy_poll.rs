@@ -90,7 +90,7 @@ mod tests {
     fn ready_event_needs_no_sleep() {
         let mut poll = BusyPoll::new();
         assert_eq!(wait(&mut poll, 1), (1, 0));
-        assert_eq!(wait(&mut poll, 1), (1, 0), "a poll that found something costs no pause");
+        assert_eq!(wait(&mut poll, 1), (1, 0), "a successful poll must not start a pause");
     }
 
     #[test]
@@ -102,6 +102,6 @@ mod tests {
         // On a loaded machine the pause may already be over, so check only that it was scheduled.
         assert!(poll.resume >= start + LONGEST * PAUSE);
         poll.resume = Instant::now() + Duration::from_secs(60);
-        assert_eq!(wait(&mut poll, 1), (0, 1), "no poll before the pause is over");
+        assert_eq!(wait(&mut poll, 1), (0, 1), "the worker must not poll during the pause");
     }
 }

@@ -344,7 +344,7 @@ fn describe(network: &Carried, part: Part, text: &mut [u8]) {
     }
     let content = if part.segment { Content::Segment } else { Content::Frame };
     let meta = Meta { content, flags, index: part.index, network: network.number };
-    meta.encode(text.first_chunk_mut().expect("the room for it"));
+    meta.encode(text.first_chunk_mut().expect("the buffer has space for the metadata"));
 }
 
 fn unsealed(error: Unsealed) -> DropReason {

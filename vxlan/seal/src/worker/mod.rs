@@ -92,7 +92,7 @@ fn message(panic: &(dyn Any + Send)) -> &str {
         .downcast_ref::<String>()
         .map(String::as_str)
         .or_else(|| panic.downcast_ref::<&str>().copied())
-        .unwrap_or("without a message")
+        .unwrap_or("no message")
 }
 
 const RESTART_PAUSE: Duration = Duration::from_millis(100);
@@ -132,7 +132,7 @@ mod tests {
         }
         assert!(
             told.recv_timeout(Duration::from_secs(10)).is_err(),
-            "the thread ends when it is told to"
+            "the thread must exit after the stop signal"
         );
         let warnings = shared.warnings().join("; ");
         assert!(warnings.contains("panic: an unforeseen frame"), "{warnings}");

@@ -163,7 +163,7 @@ impl Outbox {
         let all_sent = self.send_singly(index, socket, syscalls);
         if all_sent {
             self.segment = false;
-            let why = format!("sending a run on {} gave {errno}", socket.local());
+            let why = format!("UDP GSO send on {} failed: {errno}", socket.local());
             if self.shared.offloads.fell_back(Offload::UdpSegment, why.clone()) {
                 tracing::warn!(offload = %Offload::UdpSegment, "fell back to single sends: {why}");
             }

@@ -16,7 +16,7 @@ pub(super) struct Sealers {
 impl Sealers {
     pub(super) fn new(queue: usize, limits: Limits) -> Self {
         let queue = u8::try_from(queue).ok().and_then(|queue| QueueId::try_from(queue).ok());
-        let queue = queue.expect("a tunnel has no more queues than a session");
+        let queue = queue.expect("the tunnel's queue count is within the session limit");
         Self { queue, limits, by_root: BTreeMap::new() }
     }
 

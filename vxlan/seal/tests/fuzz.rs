@@ -1,5 +1,5 @@
-//! The fuzz targets on a stable compiler: a fixed number of seeded changes of good inputs. What
-//! libFuzzer finds by coverage, `make fuzz` looks for.
+//! Runs the fuzz targets on stable Rust with a fixed number of seeded mutations. Use `make fuzz`
+//! for coverage-guided fuzzing with libFuzzer.
 
 #[expect(unreachable_pub, reason = "the library of the fuzz targets, whose public items these are")]
 #[path = "../fuzz/src/lib.rs"]

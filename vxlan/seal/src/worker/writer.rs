@@ -11,10 +11,10 @@ use crate::{
     shared::Shared,
 };
 
-/// What frames are put together by: the number of their network, and a number for the session.
+/// The coalescing key: the network number and a session identifier.
 pub(super) type Key = (u32, u32);
 
-/// Writes opened frames to the TAPs of their networks.
+/// Writes decrypted frames to the TAPs of their networks.
 pub(super) struct Writer {
     shared: Arc<Shared>,
     queue: usize,
@@ -30,12 +30,12 @@ impl Writer {
         writer
     }
 
-    /// Which super-frames the TAPs take.
+    /// Returns the kinds of GSO frame that the TAPs accept.
     pub(super) fn accepts(&self) -> Accepts {
         self.accepts.get()
     }
 
-    /// Takes the newest snapshot of the networks.
+    /// Loads the latest network snapshot.
     pub(super) fn refresh(&mut self) {
         let newest = self.shared.networks.snapshot().load();
         if !Arc::ptr_eq(&newest, &self.networks) {
@@ -62,8 +62,8 @@ impl Writer {
         }
     }
 
-    /// The TAP refused a super-frame: some kernels misjudge those that are sound (Linux commit
-    /// e269d79c, mended by 89add400). Its segments go one by one, and so does all that follows.
+    /// Writes a rejected GSO frame as individual segments, and disables the offload. Some kernels
+    /// reject valid GSO frames (introduced by Linux commit e269d79c, fixed by 89add400).
     #[cold]
     fn write_singly(&self, network: &Carried, built: &Built<'_, Key>, kind: GsoKind) {
         let offload = Offload::from(kind);

@@ -12,7 +12,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::namespace::Namespace;
 
-/// Everything that crosses the links of a namespace, as seen by a packet socket (packet(7)).
+/// A capture of all frames on a namespace's links, using a packet socket (packet(7)).
 pub(crate) struct Capture {
     frames: Arc<Mutex<Vec<Vec<u8>>>>,
     stop: Arc<AtomicBool>,
@@ -43,12 +43,12 @@ impl Capture {
         Self { frames, stop, thread: Some(thread) }
     }
 
-    /// What was seen so far.
+    /// Returns the frames captured so far.
     pub(crate) fn frames(&self) -> Vec<Vec<u8>> {
         self.frames.lock().unwrap().clone()
     }
 
-    /// Ends, and gives all that was seen.
+    /// Stops the capture and returns all frames.
     pub(crate) fn end(mut self) -> Vec<Vec<u8>> {
         self.join();
         self.frames()
@@ -68,7 +68,7 @@ impl Drop for Capture {
     }
 }
 
-/// The payload of a UDP datagram over IPv4 or IPv6 to `port`, if the frame is one.
+/// Returns the UDP payload if `frame` is an IPv4 or IPv6 datagram to `port`.
 pub(crate) fn udp_payload(frame: &[u8], port: u16) -> Option<&[u8]> {
     let (udp, ok) = match frame.get(12..14)? {
         [8, 0] => (14 + usize::from(frame[14] & 15) * 4, frame.get(23) == Some(&17)),

@@ -15,7 +15,7 @@ use crate::{
     stream,
 };
 
-/// Sizes around what headers, segments and fragments begin and end with.
+/// Datagram sizes near the header, segment and fragment boundaries.
 const SIZES: [usize; 12] = [1, 17, 63, 64, 100, 1300, 1370, 1371, 1472, 4000, 20_000, 60_000];
 
 fn everything_crosses(options: Options) {

@@ -23,7 +23,7 @@ fn send_marker(lab: &Lab, times: usize) {
                 std::net::IpAddr::V6(v6) => v6,
             };
             for _ in 0..times {
-                // Without a neighbour the kernel may refuse: nothing leaves then either.
+                // The send may fail without a neighbour entry, in which case nothing leaks either.
                 let _ = socket.send_to(MARKER, (mapped, 4242));
             }
         }
@@ -125,7 +125,7 @@ fn who_claims_anothers_mac_does_not_get_what_is_for_its_addresses() {
     let [one, two, three] = [lab.host(1), lab.host(2), lab.host(3)];
     one.reaches(2);
     one.reaches(3);
-    // Its container goes on using what it was told of host 2's.
+    // Host 3 claims container 2's MAC address, which container 1 still has in its neighbour cache.
     let mut claimed = forwarding(1, 3);
     claimed.remotes.insert(mac(2), claimed.remotes[&mac(3)].clone());
     assert!(one.tunnel.forward(Arc::new(claimed)));

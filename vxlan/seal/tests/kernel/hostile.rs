@@ -12,7 +12,7 @@ use crate::{
     stream::Content,
 };
 
-/// A socket of somebody on the switch who is no member.
+/// Returns a socket on the switch that belongs to no cluster member.
 fn outsider(lab: &Lab) -> UdpSocket {
     lab.switch.ip("addr add 192.0.2.99/24 dev br0");
     let socket = lab.switch.run(|| UdpSocket::bind("192.0.2.99:0").unwrap());
@@ -20,7 +20,7 @@ fn outsider(lab: &Lab) -> UdpSocket {
     socket
 }
 
-/// Sealed packets as they crossed.
+/// Captures the encrypted packets on the underlay while `during` runs.
 fn sealed(lab: &Lab, during: impl FnOnce()) -> Vec<Vec<u8>> {
     let capture = Capture::of(&lab.host(2).namespace);
     during();
@@ -60,7 +60,7 @@ fn garbage_is_counted_and_answered_by_nothing() {
             && counters.total.dropped(DropReason::UnknownPeer)
                 > before.total.dropped(DropReason::UnknownPeer) + 100
     });
-    // What the containers' own kernels ask for meanwhile is no answer to garbage.
+    // Compare only forwarded packets, because the containers' kernels may cause unrelated drops.
     let carried = |counters: &weft_seal::Counters| -> Vec<_> {
         let networks = counters.networks.iter();
         networks.map(|(&id, t)| (id, t.opened_packets, t.sealed_packets)).collect()
@@ -92,7 +92,7 @@ fn replays_and_flipped_bits_are_counted_and_answered_by_nothing() {
     let counters = lab.host(2).until_counted(|counters| dropped(counters) >= replayed);
     assert!(counters.total.dropped(DropReason::Replay) >= 5, "{counters:#?}");
 
-    // A counter that was not seen yet, so that only the AEAD can tell.
+    // Use an unseen counter, so that the packet passes the replay check and reaches the AEAD.
     for (index, packet) in packets.iter().enumerate() {
         for place in [0, 1, 2, 4, 8, 16, packet.len() / 2, packet.len() - 1] {
             let mut forged = packet.clone();
@@ -120,12 +120,12 @@ fn replays_and_flipped_bits_are_counted_and_answered_by_nothing() {
 fn a_station_cannot_speak_for_another() {
     let lab = Lab::new(Options { hosts: 3, underlay: Underlay::V4, ..Options::default() });
     let liar = &lab.host(1).container;
-    // The address that container 3 has, from container 1's own MAC.
+    // Spoof container 3's IP address from container 1's own MAC address.
     liar.ip("addr add 10.77.0.3/32 dev eth0");
     liar.command("ping", "-c 3 -i 0.2 -W 1 -I 10.77.0.3 10.77.0.2");
     lab.host(2).until_counted(|counters| counters.total.dropped(DropReason::Spoofed) >= 3);
 
-    // And its MAC.
+    // Spoof container 3's MAC address too.
     set_mac(liar, "02:00:00:00:00:03");
     let before = lab.host(2).counters().total.dropped(DropReason::Spoofed);
     liar.command("ping", &format!("-c 3 -i 0.2 -W 1 {}", inner_v4(2)));

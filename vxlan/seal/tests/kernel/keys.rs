@@ -13,7 +13,7 @@ fn a_rekey_every_megabyte_loses_nothing_and_changes_nothing() {
     let limits = Limits { bytes: 1 << 20, ..Limits::default() };
     let lab = Lab::new(Options { limits, ..Options::default() });
     let [one, two] = [lab.host(1), lab.host(2)];
-    // What containers said before there was a session counts as well.
+    // Take a baseline, because frames sent before the session existed were counted as drops.
     let before = [one, two].map(|host| host.counters().total);
     stream::tcp(&one.container, &two.container, &inner_v4(2), 256 << 20);
 
@@ -32,7 +32,7 @@ fn every_suite_carries() {
     use Suite::{Aes128Gcm, Aes256Gcm, Chacha20Poly1305};
     for suites in [
         [Aes256Gcm, Aes128Gcm, Chacha20Poly1305],
-        // Whoever likes ChaCha20 best has no AES instructions.
+        // The preference order of a node without AES instructions.
         [Chacha20Poly1305, Aes256Gcm, Aes128Gcm],
     ] {
         let lab = Lab::new(Options { suites, ..Options::default() });
@@ -58,7 +58,7 @@ fn new_sessions_take_over_while_a_stream_goes_on() {
         lab.acquaint();
         lab.until_confirmed();
     }
-    // The older ones are withdrawn: the newest one carries alone.
+    // Remove the older sessions, so that only the newest session carries traffic.
     for host in lab.hosts.values() {
         let mut members = (**host.members.borrow()).clone();
         for peer in members.peers.values_mut() {

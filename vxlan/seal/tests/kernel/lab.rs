@@ -51,7 +51,7 @@ pub(crate) enum Underlay {
     V6,
 }
 
-/// What differs from test to test.
+/// The lab settings that vary between tests.
 #[derive(Clone, Copy)]
 pub(crate) struct Options {
     pub(crate) underlay: Underlay,
@@ -59,9 +59,9 @@ pub(crate) struct Options {
     pub(crate) queues: u8,
     pub(crate) limits: Limits,
     pub(crate) offloads: OffloadSwitches,
-    /// What every host offers, the one it likes best first.
+    /// The cipher suites of every host, in order of preference.
     pub(crate) suites: [Suite; 3],
-    /// Host 1 is behind a router that translates its address to the switch's .99.
+    /// Whether host 1 is behind a NAT router, whose address on the switch ends in .99.
     pub(crate) nat: bool,
 }
 
@@ -83,7 +83,7 @@ pub(crate) const PORT: u16 = 6791;
 pub(crate) const MTU: u16 = 1398;
 
 impl Lab {
-    /// Hosts that have no session yet.
+    /// Creates hosts without any sessions.
     pub(crate) fn strangers(options: Options) -> Self {
         let switch = Namespace::new();
         switch.ip("link add br0 type bridge mcast_snooping 0");
@@ -109,7 +109,7 @@ impl Lab {
         lab
     }
 
-    /// Hosts that all have sessions with each other, and use them.
+    /// Creates hosts with a confirmed session between every pair.
     pub(crate) fn new(options: Options) -> Self {
         let mut lab = Self::strangers(options);
         lab.acquaint();
@@ -121,7 +121,7 @@ impl Lab {
         &self.hosts[&number]
     }
 
-    /// Where a host says that it is.
+    /// Returns the underlay address that a host advertises.
     pub(crate) fn address(&self, number: u8) -> IpAddr {
         match (&self.router, number) {
             (Some(_), 1) => INSIDE.parse().unwrap(),
@@ -129,7 +129,7 @@ impl Lab {
         }
     }
 
-    /// What host `one` knows of another without a session.
+    /// Returns host `one`'s peer entry for host `other`, without a session.
     pub(crate) fn peer(&self, one: u8, other: u8) -> Peer {
         let offer = Sealing { relay: true, ..self.host(one).tunnel.offer() };
         let name = format!("host-{other}").parse().unwrap();
@@ -137,7 +137,7 @@ impl Lab {
         Peer { name, address, offer: Some(offer), roots: Vec::new(), fault: None }
     }
 
-    /// Gives every pair of hosts one session more.
+    /// Adds a new session between every pair of hosts.
     pub(crate) fn acquaint(&mut self) {
         self.sessions += 1;
         for (&one, host) in &self.hosts {
@@ -159,7 +159,7 @@ impl Lab {
         }
     }
 
-    /// A host's namespace with its end of a cable.
+    /// Creates a host namespace connected to the switch by a veth pair.
     fn plug(&self, number: u8) -> Namespace {
         let host = Namespace::new();
         let switch = self.switch.path();
@@ -171,7 +171,7 @@ impl Lab {
         host
     }
 
-    /// A namespace whose cable ends at the router.
+    /// Creates a host namespace connected to the NAT router by a veth pair.
     fn plug_behind(&self, router: &Namespace) -> Namespace {
         let host = Namespace::new();
         host.ip(&format!("link add eth0 type veth peer name eth1 netns {}", router.path()));
@@ -193,7 +193,7 @@ impl Lab {
     }
 }
 
-/// The address that host 1 has behind the router.
+/// The private address of host 1 behind the NAT router.
 const INSIDE: &str = "198.51.100.1";
 
 impl Underlay {
@@ -246,7 +246,7 @@ impl Host {
         host
     }
 
-    /// Has the tunnel carry the network, by a TAP that is made if it is not there.
+    /// Registers the network with the tunnel, creating the TAP if necessary.
     pub(crate) fn carry(&self, hosts: u8) {
         let tap = self.network.run(|| self.tunnel.open_tap("tap0").unwrap());
         self.network.ip(&format!("link set tap0 mtu {MTU} txqueuelen 2000 master br0 up"));
@@ -257,7 +257,7 @@ impl Host {
         self.tunnel.status().borrow().peers.get(&node(of)).cloned()
     }
 
-    /// Waits until the status of a peer is as wished.
+    /// Waits until the status of peer `of` satisfies the predicate.
     pub(crate) fn until(&self, of: u8, wished: impl Fn(&PeerStatus) -> bool) -> PeerStatus {
         let found =
             eventually(Duration::from_secs(30), || self.status(of).filter(|status| wished(status)));
@@ -268,7 +268,7 @@ impl Host {
         self.tunnel.counters()
     }
 
-    /// Waits until the counters are as wished.
+    /// Waits until the counters satisfy the predicate.
     pub(crate) fn until_counted(&self, wished: impl Fn(&Counters) -> bool) -> Counters {
         let found = eventually(Duration::from_secs(30), || {
             Some(self.counters()).filter(|counters| wished(counters))
@@ -276,7 +276,8 @@ impl Host {
         found.unwrap_or_else(|| panic!("host {} counts {:#?}", self.number, self.counters()))
     }
 
-    /// Whether its container reaches another one's; asks until it does.
+    /// Asserts that this host's container can ping the container on host `other`, retrying until a
+    /// timeout.
     pub(crate) fn reaches(&self, other: u8) {
         let answered = eventually(Duration::from_secs(30), || {
             self.container.pings(&inner_v4(other), 56).then_some(())
@@ -290,7 +291,7 @@ impl Host {
         );
     }
 
-    /// The threads end when they are told to.
+    /// Stops the tunnel and asserts that all its threads exit.
     pub(crate) fn stop(self) {
         let Self { tracker, _stop: stop, tunnel, .. } = self;
         drop(stop);
@@ -301,7 +302,7 @@ impl Host {
     }
 }
 
-/// Asks until there is an answer, or time is up.
+/// Polls a closure until it returns `Some` or `limit` elapses.
 pub(crate) fn eventually<T>(limit: Duration, mut ask: impl FnMut() -> Option<T>) -> Option<T> {
     let deadline = Instant::now() + limit;
     let (_never, pause) = mpsc::channel::<()>();
@@ -314,7 +315,7 @@ pub(crate) fn eventually<T>(limit: Duration, mut ask: impl FnMut() -> Option<T>)
     }
 }
 
-/// One session's keys, the same at both hosts.
+/// Creates one end of a session. Both hosts derive the same secret.
 pub(crate) fn root(own: u8, other: u8, session: u8, life: Duration) -> Arc<Root> {
     let mut secret = [session; 32];
     (secret[0], secret[1]) = (own.min(other), own.max(other));
@@ -326,7 +327,7 @@ pub(crate) fn network() -> NetworkId {
     NetworkId::from([7; 16])
 }
 
-/// What host `own` knows of the endpoints on the others.
+/// Returns the forwarding table of host `own`.
 pub(crate) fn forwarding(own: u8, hosts: u8) -> Forwarding {
     let others = || (1..=hosts).filter(move |number| *number != own);
     let ips = |number| -> [IpAddr; 2] {

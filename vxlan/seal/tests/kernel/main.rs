@@ -1,5 +1,5 @@
-//! Tunnels on the real kernel: TAPs, sockets and threads, in namespaces of their own that nobody
-//! else sees and that go with the test.
+//! Tests of tunnels with real TAPs, sockets and threads, in private network namespaces that are
+//! deleted with each test.
 
 #![expect(
     clippy::unwrap_used,

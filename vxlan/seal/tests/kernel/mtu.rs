@@ -5,7 +5,7 @@ use crate::{
     stream,
 };
 
-/// Data of an echo request that makes an IPv4 packet of as many bytes.
+/// Returns the ping payload size that yields an IPv4 packet of `mtu` bytes.
 fn data(mtu: usize) -> usize {
     mtu - 28
 }
@@ -19,7 +19,7 @@ fn a_narrower_path_is_found_and_containers_are_told() {
     for host in [one, two] {
         host.namespace.ip("link set eth0 mtu 1400");
     }
-    // Somebody has to send what does not fit for the change to be noticed at once.
+    // An oversized packet makes the tunnel detect the new MTU immediately.
     let told = eventually(Duration::from_secs(30), || {
         let output = one.container.ping(&inner_v4(2), data(1398));
         let text = format!("{output:?}");
@@ -30,7 +30,7 @@ fn a_narrower_path_is_found_and_containers_are_told() {
     assert!(one.container.pings(&inner_v4(2), data(1400 - 82)));
     stream::tcp(&one.container, &two.container, &inner_v4(2), 4 << 20);
     stream::tcp(&one.container, &two.container, &inner_v6(2), 4 << 20);
-    // What may be fragmented is.
+    // Datagrams without DF are fragmented.
     stream::udp(&one.container, &two.container, &inner_v4(2), &[1370, 3000]);
 }
 

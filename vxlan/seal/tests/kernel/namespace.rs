@@ -7,7 +7,7 @@ use std::{
 
 use nix::sched::{CloneFlags, setns, unshare};
 
-/// A network namespace without a name: it ends with its last user.
+/// An anonymous network namespace, which the kernel deletes with its last reference.
 pub(crate) struct Namespace(File);
 
 impl Namespace {
@@ -21,7 +21,7 @@ impl Namespace {
         namespace
     }
 
-    /// Runs `f` inside, on a thread of its own. What it opens stays there.
+    /// Runs `f` on a new thread in the namespace. Sockets that `f` opens stay in the namespace.
     pub(crate) fn run<T: Send>(&self, f: impl FnOnce() -> T + Send) -> T {
         thread::scope(|scope| {
             let inside = scope.spawn(|| {
@@ -32,7 +32,7 @@ impl Namespace {
         })
     }
 
-    /// Where `ip` finds it.
+    /// Returns a path to the namespace for use with `ip`.
     pub(crate) fn path(&self) -> String {
         format!("/proc/{}/fd/{}", process::id(), self.0.as_raw_fd())
     }
@@ -55,7 +55,7 @@ impl Namespace {
         assert!(output.status.success(), "{rules}: {output:?}");
     }
 
-    /// Whether an echo request with `bytes` of data is answered; never fragmented.
+    /// Returns whether a ping with `bytes` of payload and DF set gets a reply.
     pub(crate) fn pings(&self, address: &str, bytes: usize) -> bool {
         self.ping(address, bytes).status.success()
     }

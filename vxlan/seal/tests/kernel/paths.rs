@@ -22,7 +22,7 @@ fn two_hosts_that_do_not_reach_each_other_are_relayed() {
     }
     one.reaches(2);
     stream::tcp(&one.container, &two.container, &inner_v4(2), 2 << 20);
-    // The relay opens nothing of it.
+    // The relay decrypts only the outer relay packets, not the frames inside.
     let relay = three.counters();
     assert!(relay.tunnel.opened_packets > 1000, "{relay:#?}");
     assert!(relay.networks.values().all(|t| t.opened_bytes < 1 << 20), "{relay:#?}");

@@ -7,8 +7,7 @@ use std::{
 
 use crate::namespace::Namespace;
 
-/// Sends `bytes` of content that never repeats from one namespace to another by TCP, and checks
-/// every byte where it arrives.
+/// Sends `bytes` of pseudo-random data between two namespaces over TCP and verifies every byte.
 pub(crate) fn tcp(from: &Namespace, to: &Namespace, address: &str, bytes: usize) {
     let address: IpAddr = address.parse().unwrap();
     let listener = to.run(|| TcpListener::bind(SocketAddr::new(address, 0)).unwrap());
@@ -37,8 +36,8 @@ pub(crate) fn tcp(from: &Namespace, to: &Namespace, address: &str, bytes: usize)
     });
 }
 
-/// Sends a datagram of each size and waits for its echo; a lost one is sent again, a changed one
-/// fails.
+/// Sends a datagram of each size and verifies its echo. Retries lost datagrams and panics on
+/// corrupt data.
 pub(crate) fn udp(from: &Namespace, to: &Namespace, address: &str, sizes: &[usize]) {
     let address: IpAddr = address.parse().unwrap();
     let any: SocketAddr = match address {
@@ -91,7 +90,7 @@ fn echo(client: &UdpSocket, size: usize) {
     panic!("{size} bytes are not answered");
 }
 
-/// Bytes that look random and are the same each time (xorshift, Marsaglia 2003).
+/// A deterministic pseudo-random byte stream (xorshift, Marsaglia 2003).
 pub(crate) struct Content(u64);
 
 impl Default for Content {

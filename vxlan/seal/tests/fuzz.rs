@@ -6,22 +6,22 @@
 mod targets;
 
 #[test]
-fn fuzz_frames_are_read_or_refused() {
+fn fuzz_frame_parsing() {
     fuzz("frames", targets::frames);
 }
 
 #[test]
-fn fuzz_super_frames_are_cut_to_good_frames() {
+fn fuzz_segmentation() {
     fuzz("split", targets::split);
 }
 
 #[test]
-fn fuzz_packets_come_together_to_what_can_be_cut_to_the_same() {
+fn fuzz_coalescing() {
     fuzz("coalesce", targets::coalesce);
 }
 
 #[test]
-fn fuzz_packets_are_opened_once_or_refused() {
+fn fuzz_packet_opening() {
     fuzz("packets", targets::packets);
 }
 

@@ -40,28 +40,28 @@ fn everything_crosses(options: Options) {
 }
 
 #[test]
-fn everything_crosses_an_ipv4_underlay() {
+fn traffic_crosses_ipv4_underlay() {
     everything_crosses(Options::default());
 }
 
 #[test]
-fn everything_crosses_an_ipv6_underlay() {
+fn traffic_crosses_ipv6_underlay() {
     everything_crosses(Options { underlay: Underlay::V6, ..Options::default() });
 }
 
 #[test]
-fn everything_crosses_by_one_queue_and_by_four() {
+fn traffic_crosses_one_and_four_queues() {
     everything_crosses(Options { queues: 1, ..Options::default() });
     everything_crosses(Options { queues: 4, ..Options::default() });
 }
 
 #[test]
-fn everything_crosses_without_any_offload() {
+fn traffic_crosses_with_all_offloads_off() {
     everything_crosses(Options { offloads: OffloadSwitches::ALL_OFF, ..Options::default() });
 }
 
 #[test]
-fn everything_crosses_without_each_offload() {
+fn traffic_crosses_with_each_offload_off() {
     for off in Offload::ALL {
         let mut offloads = OffloadSwitches::ALL_ON;
         match off {
@@ -75,7 +75,7 @@ fn everything_crosses_without_each_offload() {
 }
 
 #[test]
-fn offloads_are_used_and_a_switch_turns_each_off() {
+fn offloads_follow_switches() {
     for switches in [OffloadSwitches::ALL_ON, OffloadSwitches::ALL_OFF] {
         let lab = Lab::new(Options { offloads: switches, ..Options::default() });
         let [one, two] = [lab.host(1), lab.host(2)];
@@ -107,7 +107,7 @@ fn offloads_are_used_and_a_switch_turns_each_off() {
 }
 
 #[test]
-fn a_tap_that_is_made_again_carries_on() {
+fn recreated_tap_resumes_traffic() {
     let lab = Lab::new(Options::default());
     let [one, two] = [lab.host(1), lab.host(2)];
     one.reaches(2);
@@ -126,7 +126,7 @@ fn a_tap_that_is_made_again_carries_on() {
 }
 
 #[test]
-fn a_tap_outlives_its_tunnel_and_serves_the_next_one() {
+fn reopening_tap_keeps_device() {
     let lab = Lab::new(Options::default());
     let first = lab.host(1);
     let before = index(&first.network);
@@ -137,7 +137,7 @@ fn a_tap_outlives_its_tunnel_and_serves_the_next_one() {
 }
 
 #[test]
-fn a_dropped_network_carries_nothing() {
+fn dropped_network_stops_traffic() {
     let lab = Lab::new(Options::default());
     let one = lab.host(1);
     one.reaches(2);
@@ -148,7 +148,7 @@ fn a_dropped_network_carries_nothing() {
 }
 
 #[test]
-fn multicast_reaches_the_hosts_of_the_flood_list_and_no_other() {
+fn multicast_reaches_only_flood_list() {
     let lab = Lab::new(Options { hosts: 3, ..Options::default() });
     let forwarding = |flood: &[u8]| {
         let flood = flood.iter().map(|number| node(*number)).collect();
@@ -189,7 +189,7 @@ fn multicast_reaches_the_hosts_of_the_flood_list_and_no_other() {
 }
 
 #[test]
-fn a_neighbour_that_nobody_has_is_not_asked_for_on_the_underlay() {
+fn unknown_neighbour_request_stays_local() {
     let lab = Lab::new(Options::default());
     let before = lab.host(1).counters().networks[&network()].clone();
     assert!(!lab.host(1).container.pings("10.77.0.99", 56));
@@ -208,7 +208,7 @@ fn index(network: &Namespace) -> String {
 }
 
 #[test]
-fn a_session_uses_what_the_sender_likes_best() {
+fn session_uses_preferred_suite() {
     let lab = Lab::new(Options::default());
     let status = lab.host(1).status(2).unwrap();
     assert_eq!(status.suite, Some(Suite::Aes128Gcm));

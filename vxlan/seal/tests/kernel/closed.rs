@@ -35,7 +35,7 @@ fn contains(frame: &[u8], needle: &[u8]) -> bool {
 }
 
 #[test]
-fn without_a_session_nothing_leaves() {
+fn no_session_leaks_nothing() {
     let lab = Lab::strangers(Options::default());
     let capture = Capture::of(&lab.host(1).namespace);
     send_marker(&lab, 100);
@@ -49,7 +49,7 @@ fn without_a_session_nothing_leaves() {
 }
 
 #[test]
-fn a_peer_without_the_feature_gets_nothing_and_the_status_says_why() {
+fn peer_without_offer_reports_fault() {
     let mut lab = Lab::strangers(Options::default());
     lab.acquaint();
     let mut members = (**lab.host(1).members.borrow()).clone();
@@ -65,7 +65,7 @@ fn a_peer_without_the_feature_gets_nothing_and_the_status_says_why() {
 }
 
 #[test]
-fn no_marker_no_inner_address_and_no_inner_mac_is_seen_on_the_underlay() {
+fn underlay_shows_no_plaintext() {
     for underlay in [Underlay::V4, Underlay::V6] {
         let lab = Lab::new(Options { underlay, ..Options::default() });
         let [one, two] = [lab.host(1), lab.host(2)];
@@ -94,7 +94,7 @@ fn no_marker_no_inner_address_and_no_inner_mac_is_seen_on_the_underlay() {
 }
 
 #[test]
-fn two_networks_that_packets_cannot_tell_apart_are_both_refused_and_say_so() {
+fn network_number_collision_disables_both() {
     let lab = Lab::new(Options::default());
     let one = lab.host(1);
     one.reaches(2);
@@ -120,7 +120,7 @@ fn two_networks_that_packets_cannot_tell_apart_are_both_refused_and_say_so() {
 }
 
 #[test]
-fn who_claims_anothers_mac_does_not_get_what_is_for_its_addresses() {
+fn stolen_mac_receives_no_traffic() {
     let lab = Lab::new(Options { hosts: 3, ..Options::default() });
     let [one, two, three] = [lab.host(1), lab.host(2), lab.host(3)];
     one.reaches(2);

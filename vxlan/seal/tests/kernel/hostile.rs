@@ -36,7 +36,7 @@ fn sealed(lab: &Lab, during: impl FnOnce()) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn garbage_is_counted_and_answered_by_nothing() {
+fn garbage_is_counted_and_ignored() {
     let lab = Lab::new(Options::default());
     let outsider = outsider(&lab);
     let target = |port| SocketAddr::new(lab.address(2), port);
@@ -71,7 +71,7 @@ fn garbage_is_counted_and_answered_by_nothing() {
 }
 
 #[test]
-fn replays_and_flipped_bits_are_counted_and_answered_by_nothing() {
+fn replays_and_forgeries_are_counted_and_ignored() {
     let lab = Lab::new(Options::default());
     let packets = sealed(&lab, || {
         for _ in 0..5 {
@@ -117,7 +117,7 @@ fn replays_and_flipped_bits_are_counted_and_answered_by_nothing() {
 }
 
 #[test]
-fn a_station_cannot_speak_for_another() {
+fn spoofed_source_is_dropped() {
     let lab = Lab::new(Options { hosts: 3, underlay: Underlay::V4, ..Options::default() });
     let liar = &lab.host(1).container;
     // Spoof container 3's IP address from container 1's own MAC address.

@@ -9,7 +9,7 @@ use crate::{
 };
 
 #[test]
-fn a_rekey_every_megabyte_loses_nothing_and_changes_nothing() {
+fn frequent_rekeys_lose_no_packets() {
     let limits = Limits { bytes: 1 << 20, ..Limits::default() };
     let lab = Lab::new(Options { limits, ..Options::default() });
     let [one, two] = [lab.host(1), lab.host(2)];
@@ -28,7 +28,7 @@ fn a_rekey_every_megabyte_loses_nothing_and_changes_nothing() {
 }
 
 #[test]
-fn every_suite_carries() {
+fn non_default_suites_carry_traffic() {
     use Suite::{Aes128Gcm, Aes256Gcm, Chacha20Poly1305};
     for suites in [
         [Aes256Gcm, Aes128Gcm, Chacha20Poly1305],
@@ -43,7 +43,7 @@ fn every_suite_carries() {
 }
 
 #[test]
-fn new_sessions_take_over_while_a_stream_goes_on() {
+fn session_rotation_keeps_traffic_flowing() {
     let mut lab = Lab::new(Options::default());
     let before = lab.host(1).members.borrow().peers[&node(2)].roots[0].id();
     for _ in 0..3 {
@@ -74,7 +74,7 @@ fn new_sessions_take_over_while_a_stream_goes_on() {
 }
 
 #[test]
-fn a_session_that_expires_stops_carrying_and_says_so() {
+fn expired_session_stops_traffic_and_reports_fault() {
     let lab = Lab::strangers(Options::default());
     let life = Duration::from_secs(6);
     for (one, other) in [(1, 2), (2, 1)] {

@@ -11,7 +11,7 @@ fn data(mtu: usize) -> usize {
 }
 
 #[test]
-fn a_narrower_path_is_found_and_containers_are_told() {
+fn lower_path_mtu_is_reported_to_containers() {
     let lab = Lab::new(Options::default());
     let [one, two] = [lab.host(1), lab.host(2)];
     assert!(one.container.pings(&inner_v4(2), data(1398)));
@@ -35,7 +35,7 @@ fn a_narrower_path_is_found_and_containers_are_told() {
 }
 
 #[test]
-fn a_stream_survives_a_path_that_becomes_narrower() {
+fn tcp_stream_survives_mtu_decrease() {
     for underlay in [Underlay::V4, Underlay::V6] {
         let lab = Lab::new(Options { underlay, ..Options::default() });
         let [one, two] = [lab.host(1), lab.host(2)];

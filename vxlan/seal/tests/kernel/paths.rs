@@ -6,7 +6,7 @@ use crate::{
 };
 
 #[test]
-fn two_hosts_that_do_not_reach_each_other_are_relayed() {
+fn partitioned_hosts_use_relay() {
     let lab = Lab::new(Options { hosts: 3, ..Options::default() });
     let [one, two, three] = [lab.host(1), lab.host(2), lab.host(3)];
     one.reaches(2);
@@ -35,7 +35,7 @@ fn two_hosts_that_do_not_reach_each_other_are_relayed() {
 }
 
 #[test]
-fn a_relay_path_brings_datagrams_between_hosts_without_a_session() {
+fn relay_path_works_without_session() {
     let mut lab = Lab::strangers(Options { hosts: 3, ..Options::default() });
     lab.acquaint();
     for (one, other) in [(1, 2), (2, 1)] {
@@ -67,7 +67,7 @@ fn a_relay_path_brings_datagrams_between_hosts_without_a_session() {
 }
 
 #[test]
-fn a_host_behind_a_nat_is_reached_where_its_packets_come_from() {
+fn nat_host_uses_observed_address() {
     let lab = Lab::new(Options { nat: true, ..Options::default() });
     let [one, two] = [lab.host(1), lab.host(2)];
     one.reaches(2);

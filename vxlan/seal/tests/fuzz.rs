@@ -1,7 +1,10 @@
 //! Runs the fuzz targets on stable Rust with a fixed number of seeded mutations. Use `make fuzz`
 //! for coverage-guided fuzzing with libFuzzer.
 
-#[expect(unreachable_pub, reason = "the library of the fuzz targets, whose public items these are")]
+#[expect(
+    unreachable_pub,
+    reason = "the module is the root of the fuzz library, where these items are public"
+)]
 #[path = "../fuzz/src/lib.rs"]
 mod targets;
 
@@ -27,6 +30,7 @@ fn fuzz_packet_opening() {
 
 fn fuzz(name: &str, target: fn(&[u8])) {
     let seeds = targets::seeds();
-    let (_, seeds) = seeds.iter().find(|(target, _)| *target == name).expect("it has seeds");
+    let (_, seeds) =
+        seeds.iter().find(|(target, _)| *target == name).expect("every fuzz target has seeds");
     weft_fuzz::fuzz(seeds, target);
 }

@@ -67,7 +67,7 @@ impl Writer {
     #[cold]
     fn write_singly(&self, network: &Carried, built: &Built<'_, Key>, kind: GsoKind) {
         let offload = Offload::from(kind);
-        let why = format!("writing a super-frame to {} gave EINVAL", network.tap.name);
+        let why = format!("writing a GSO frame to {} failed with EINVAL", network.tap.name);
         if self.shared.offloads.fell_back(offload, why.clone()) {
             tracing::warn!(%offload, "fell back to single frames: {why}");
         }

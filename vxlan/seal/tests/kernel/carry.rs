@@ -117,7 +117,7 @@ fn recreated_tap_resumes_traffic() {
     one.network.ip("link del tap0");
     let told =
         eventually(Duration::from_secs(30), || broken.borrow().contains(&network()).then_some(()));
-    assert!(told.is_some(), "nobody says that the TAP has gone");
+    assert!(told.is_some(), "the deleted TAP was not reported as broken");
 
     one.carry(2);
     assert!(broken.borrow().is_empty());
@@ -132,7 +132,7 @@ fn reopening_tap_keeps_device() {
     let before = index(&first.network);
     first.carry(2);
     first.carry(2);
-    assert_eq!(index(&first.network), before, "the TAP was made anew");
+    assert_eq!(index(&first.network), before, "the TAP was recreated");
     first.reaches(2);
 }
 

@@ -59,7 +59,10 @@ fn peer_without_offer_reports_fault() {
     send_marker(&lab, 10);
     lab.host(1).until_counted(|counters| counters.total.dropped(DropReason::NoOffer) > 0);
     lab.host(1).until(2, |status| {
-        let said = status.fault.as_deref().is_some_and(|fault| fault.contains("takes no part"));
+        let said = status
+            .fault
+            .as_deref()
+            .is_some_and(|fault| fault.contains("does not support encrypted networks"));
         said && status.path == PathStatus::Down
     });
 }
@@ -77,7 +80,7 @@ fn underlay_shows_no_plaintext() {
 
         let frames = capture.end();
         let sealed = frames.iter().filter(|frame| frame.len() > 100).count();
-        assert!(sealed > 10, "{sealed} sealed packets were seen");
+        assert!(sealed > 10, "only {sealed} encrypted packets were captured");
         let inner_v6 = "fd77::1".parse::<std::net::Ipv6Addr>().unwrap().octets();
         for needle in [
             MARKER,

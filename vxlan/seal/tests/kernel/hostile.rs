@@ -32,7 +32,7 @@ fn sealed(lab: &Lab, during: impl FnOnce()) -> Vec<Vec<u8>> {
         let packets: Vec<_> = capture.frames().iter().filter_map(payload).collect();
         (packets.len() > 4).then_some(packets)
     });
-    found.expect("sealed packets cross")
+    found.expect("too few encrypted packets were captured")
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn garbage_is_counted_and_ignored() {
         networks.map(|(&id, t)| (id, t.opened_packets, t.sealed_packets)).collect()
     };
     assert_eq!(carried(&counters), carried(&before));
-    assert!(outsider.recv(&mut [0; 2000]).is_err(), "garbage was answered");
+    assert!(outsider.recv(&mut [0; 2000]).is_err(), "the tunnel replied to garbage");
     lab.host(1).reaches(2);
 }
 
@@ -110,7 +110,7 @@ fn replays_and_forgeries_are_counted_and_ignored() {
         counters.networks.values().map(|t| t.opened_packets).sum::<u64>(),
         carried.values().map(|t| t.opened_packets).sum::<u64>(),
     );
-    assert!(outsider.recv(&mut [0; 2000]).is_err(), "a forged packet was answered");
+    assert!(outsider.recv(&mut [0; 2000]).is_err(), "the tunnel replied to a forged packet");
     lab.host(1).reaches(2);
     let warnings = lab.host(2).tunnel.status().borrow().warnings.join("; ");
     assert!(!warnings.contains("thread"), "{warnings}");

@@ -261,7 +261,13 @@ impl Host {
     pub(crate) fn until(&self, of: u8, wished: impl Fn(&PeerStatus) -> bool) -> PeerStatus {
         let found =
             eventually(Duration::from_secs(30), || self.status(of).filter(|status| wished(status)));
-        found.unwrap_or_else(|| panic!("host {} says of {of}: {:#?}", self.number, self.status(of)))
+        found.unwrap_or_else(|| {
+            panic!(
+                "timed out waiting on host {} for the status of peer {of}: {:#?}",
+                self.number,
+                self.status(of)
+            )
+        })
     }
 
     pub(crate) fn counters(&self) -> Counters {
@@ -273,7 +279,13 @@ impl Host {
         let found = eventually(Duration::from_secs(30), || {
             Some(self.counters()).filter(|counters| wished(counters))
         });
-        found.unwrap_or_else(|| panic!("host {} counts {:#?}", self.number, self.counters()))
+        found.unwrap_or_else(|| {
+            panic!(
+                "timed out waiting for the counters of host {}: {:#?}",
+                self.number,
+                self.counters()
+            )
+        })
     }
 
     /// Asserts that this host's container can ping the container on host `other`, retrying until a
@@ -284,7 +296,7 @@ impl Host {
         });
         assert!(
             answered.is_some(),
-            "{} does not reach {other}: {:#?}\n{:#?}",
+            "container {} cannot reach container {other}: {:#?}\n{:#?}",
             self.number,
             self.status(other),
             self.counters().total
@@ -297,7 +309,7 @@ impl Host {
         drop(stop);
         tracker.close();
         let ended = eventually(Duration::from_secs(30), || tracker.is_empty().then_some(()));
-        assert!(ended.is_some(), "{} threads go on", tracker.len());
+        assert!(ended.is_some(), "{} threads are still running", tracker.len());
         drop(tunnel);
     }
 }

@@ -3,7 +3,7 @@
 
 #![expect(
     clippy::unwrap_used,
-    reason = "`allow-unwrap-in-tests` does not reach the helpers of an integration test"
+    reason = "`allow-unwrap-in-tests` does not cover helpers in integration tests"
 )]
 
 mod capture;

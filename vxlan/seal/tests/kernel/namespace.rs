@@ -13,7 +13,8 @@ pub(crate) struct Namespace(File);
 impl Namespace {
     pub(crate) fn new() -> Self {
         let file = thread::spawn(|| {
-            unshare(CloneFlags::CLONE_NEWNET).expect("run the tests as root");
+            unshare(CloneFlags::CLONE_NEWNET)
+                .expect("failed to create a network namespace: run the tests as root");
             File::open("/proc/thread-self/ns/net").unwrap()
         });
         let namespace = Self(file.join().unwrap());

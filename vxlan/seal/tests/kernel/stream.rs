@@ -29,8 +29,10 @@ pub(crate) fn tcp(from: &Namespace, to: &Namespace, address: &str, bytes: usize)
         let mut at = 0;
         for expected in Content::default().chunks(bytes) {
             let mut chunk = vec![0; expected.len()];
-            stream.read_exact(&mut chunk).unwrap_or_else(|error| panic!("at {at}: {error}"));
-            assert!(chunk == expected, "other bytes arrived somewhere after {at}");
+            stream
+                .read_exact(&mut chunk)
+                .unwrap_or_else(|error| panic!("read failed at offset {at}: {error}"));
+            assert!(chunk == expected, "data is corrupt after offset {at}");
             at += chunk.len();
         }
     });
@@ -82,12 +84,15 @@ fn echo(client: &UdpSocket, size: usize) {
         client.send(&datagram).unwrap();
         while let Ok(len) = client.recv(&mut back) {
             if len == size {
-                assert!(back[..len] == datagram[..], "{size} bytes came back changed");
+                assert!(
+                    back[..len] == datagram[..],
+                    "the echo of a {size}-byte datagram is corrupt"
+                );
                 return;
             }
         }
     }
-    panic!("{size} bytes are not answered");
+    panic!("no echo for a {size}-byte datagram");
 }
 
 /// A deterministic pseudo-random byte stream (xorshift, Marsaglia 2003).

@@ -9,12 +9,12 @@
 
 mod base;
 pub(crate) mod conntrack;
+mod dead_backends;
 mod expression;
 mod frontend;
 mod installed;
 mod jhash;
 mod kernel;
-mod lost;
 mod maglev;
 mod messages;
 mod set;
@@ -31,12 +31,12 @@ pub use maglev::maglev;
 use weft_desired::{Counters, Frontend, NetworkBalance, Traffic};
 use weft_model::{MacAddr, Protocol};
 
-pub(crate) use self::{base::USER, kernel::tally, lost::Members};
+pub(crate) use self::{base::USER, dead_backends::Members, kernel::tally};
 use self::{
     conntrack::{Connection, Identity},
+    dead_backends::Waiting,
     installed::{Installed, endpoints},
     kernel::{Change, Kernel, Tally},
-    lost::Waiting,
     set::{Element, Kind, Set},
 };
 use crate::sys::{

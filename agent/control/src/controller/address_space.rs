@@ -203,8 +203,9 @@ impl Controller {
     /// Steps the IPAM machines and detaches endpoints whose addresses were fenced.
     pub(super) fn step_spaces(&mut self) {
         for lease in self.spaces.step(&self.cache.cluster, self.store.state(), self.now.unix) {
+            let (name, network) = self.log_names(lease.endpoint);
             tracing::warn!(
-                endpoint = %lease.endpoint, address = %lease.grant.ip,
+                name, network, endpoint = %lease.endpoint, address = %lease.grant.ip,
                 "detaching endpoint: its address was reassigned because this node was \
                  removed from the cluster"
             );

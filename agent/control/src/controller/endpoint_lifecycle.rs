@@ -142,20 +142,18 @@ impl Controller {
 
     fn finish_sandbox(&mut self, id: EndpointId, exists: bool) {
         self.record_sandbox_check(id, exists);
-        let Some(local) = self.state().endpoints.get(id).filter(|_| self.kernel_ops.is_lost(id))
-        else {
+        if self.state().endpoints.get(id).is_none() || !self.kernel_ops.is_lost(id) {
             return;
-        };
-        let name = &local.endpoint.name;
+        }
+        let (name, network) = self.log_names(id);
         if exists {
             tracing::warn!(
-                %name,
-                endpoint = %id,
+                name, network, endpoint = %id,
                 "endpoint lost its port but its sandbox still exists; reconnecting"
             );
             self.kernel_ops.attach(id);
         } else {
-            tracing::info!(%name, endpoint = %id, "sandbox no longer exists; detaching endpoint");
+            tracing::info!(name, network, endpoint = %id, "sandbox no longer exists; detaching endpoint");
             self.begin_detach(id);
         }
     }
@@ -276,13 +274,20 @@ impl Controller {
         match self.check_mac(&network, id, mac) {
             Ok(()) => self.local_mut(id).endpoint.mac = mac,
             Err(refusal) => {
+                let (name, network) = self.log_names(id);
                 tracing::warn!(
-                    endpoint = %id,
-                    %refusal,
+                    name, network, endpoint = %id, error = %refusal,
                     "endpoint is unreachable: its MAC address was changed to one already in use"
                 );
             }
         }
+    }
+
+    /// Returns the names of a local endpoint and of its network, as log fields.
+    pub(super) fn log_names(&self, id: EndpointId) -> (Option<String>, Option<String>) {
+        let endpoint = self.state().endpoints.get(id).map(|local| &local.endpoint);
+        let network = endpoint.and_then(|endpoint| self.cache.cluster.network(endpoint.network));
+        (endpoint.map(|it| it.name.to_string()), network.map(|it| it.name.to_string()))
     }
 
     fn finish_attach(&mut self, id: EndpointId, outcome: Result<Attached, Refusal>) {
@@ -290,6 +295,7 @@ impl Controller {
         // If a detach began while the attach was running, the detach is already queued.
         let state = self.state().endpoints.get(id).map(|local| local.state);
         let Some(state) = state.filter(|state| *state != EndpointState::Detaching) else { return };
+        let (name, network) = self.log_names(id);
         match outcome {
             Ok(attached) => {
                 self.kernel_ops.lost.remove(&id);
@@ -297,7 +303,7 @@ impl Controller {
                 let local = self.local_mut(id);
                 local.ifname = Some(attached.ifname);
                 local.state = EndpointState::Attached;
-                tracing::info!(name = %local.endpoint.name, endpoint = %id, "endpoint attached");
+                tracing::info!(name, network, endpoint = %id, "endpoint attached");
                 // All requesters have cancelled, so no client would ever detach this endpoint.
                 if self.requests.is_abandoned(id) {
                     return self.begin_detach(id);
@@ -308,8 +314,7 @@ impl Controller {
             }
             Err(refusal) if state == EndpointState::Attached => {
                 tracing::warn!(
-                    endpoint = %id,
-                    error = %refusal,
+                    name, network, endpoint = %id, error = %refusal,
                     "failed to reconnect endpoint; will retry"
                 );
                 // Retry sooner after the first failure, which often means that the sandbox has just
@@ -328,18 +333,18 @@ impl Controller {
 
     fn finish_detach(&mut self, id: EndpointId, outcome: Result<(), Refusal>) {
         self.kernel_ops.in_flight.remove(&id);
+        let (name, network) = self.log_names(id);
         if outcome.is_ok()
             && let Some(local) = self.store.end(id)
         {
             let endpoint = &local.endpoint;
-            tracing::info!(name = %endpoint.name, endpoint = %id, "endpoint detached");
+            tracing::info!(name, network, endpoint = %id, "endpoint detached");
             self.release(Some(endpoint.network), id);
             self.reassign_default_route(&endpoint.sandbox);
         }
         if let Err(refusal) = &outcome {
             tracing::warn!(
-                endpoint = %id,
-                error = %refusal,
+                name, network, endpoint = %id, error = %refusal,
                 "failed to detach endpoint; will retry"
             );
         }

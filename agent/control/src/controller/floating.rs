@@ -30,14 +30,9 @@ impl Controller {
             }
         }
         for (id, ip, at) in &taken {
-            let endpoint = &mut self.local_mut(*id).endpoint;
-            tracing::info!(
-                name = %endpoint.name,
-                endpoint = %id,
-                %ip,
-                "endpoint claimed a floating address"
-            );
-            endpoint.floating.insert(*ip, *at);
+            let (name, network) = self.log_names(*id);
+            tracing::info!(name, network, endpoint = %id, %ip, "endpoint claimed a floating address");
+            self.local_mut(*id).endpoint.floating.insert(*ip, *at);
         }
         !taken.is_empty()
     }

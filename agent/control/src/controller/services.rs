@@ -108,7 +108,8 @@ impl Controller {
     }
 
     fn remove_service(&mut self, key: &ServiceKey) {
-        tracing::info!(service = %key.name, network = %key.network, "service removed");
+        let network = self.cache.cluster.network(key.network).map(|it| it.name.as_str());
+        tracing::info!(service = %key.name, network, "service removed");
         self.write_service(key, ServiceState::Removed);
     }
 

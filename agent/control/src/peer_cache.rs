@@ -262,8 +262,10 @@ mod tests {
         cache.learn(&full_view(), node_id(1), 100);
         let mut alone = Builder::default().node(1).view();
         Arc::make_mut(&mut alone).removed = Arc::new([node_id(2)].into());
-        cache.clone().learn(&alone, node_id(1), 100);
+        let mut updated = cache.clone();
+        updated.learn(&alone, node_id(1), 100);
         cache.forget_heard(&alone);
+        assert!(updated.nodes.is_empty());
         assert!(cache.nodes.is_empty());
     }
 

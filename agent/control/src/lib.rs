@@ -15,6 +15,7 @@
 //!    data plane status as new events.
 
 pub mod cluster;
+mod compat;
 mod controller;
 pub mod definition;
 mod event;

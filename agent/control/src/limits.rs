@@ -5,19 +5,22 @@
 
 use weft_model::Labels;
 
+pub use crate::compat::limits::*;
 use crate::refusal::{Refusal, refuse};
 
 /// The maximum size in bytes of one request field. A record is limited to 60 KiB when packed
 /// (`weft_gossip::MAX_VALUE_BYTES`) and may have to hold several endpoints.
-pub const MOST: usize = 4096;
+pub const MAX_FIELD_BYTES: usize = 4096;
 
-/// Rejects `field` if its size exceeds [`MOST`] bytes.
+/// Rejects `field` if its size exceeds [`MAX_FIELD_BYTES`] bytes.
 pub fn refuse_bulk(field: &'static str, bytes: usize) -> Result<(), Refusal> {
-    match bytes <= MOST {
+    match bytes <= MAX_FIELD_BYTES {
         true => Ok(()),
         false => refuse(
             field,
-            format!("field `{field}` is too large: {bytes} bytes in total (the limit is {MOST})"),
+            format!(
+                "field `{field}` is too large: {bytes} bytes in total (the limit is {MAX_FIELD_BYTES})"
+            ),
         ),
     }
 }
@@ -26,14 +29,15 @@ pub fn refuse_bulk(field: &'static str, bytes: usize) -> Result<(), Refusal> {
 pub fn label_bytes(labels: &Labels) -> usize {
     labels.iter().map(|(key, value)| key.len() + value.len()).sum()
 }
+
 /// The maximum number of host ports that one endpoint may publish. The agent holds one socket for
 /// each port and address family.
-pub const MOST_PORTS: usize = 1024;
+pub const MAX_PORTS: usize = 1024;
 
-/// Formats the error for a container that publishes more than [`MOST_PORTS`] ports.
+/// Formats the error for a container that publishes more than [`MAX_PORTS`] ports.
 pub fn too_many_ports(count: usize) -> String {
     format!(
-        "too many published ports for one container: {count} (the limit is {MOST_PORTS}, \
+        "too many published ports for one container: {count} (the limit is {MAX_PORTS}, \
          because the agent holds a socket for each port)"
     )
 }

@@ -20,7 +20,7 @@ use weft_model::{
 };
 
 use crate::{
-    limits::{MOST_PORTS, label_bytes, refuse_bulk, too_many_ports},
+    limits::{MAX_PORTS, label_bytes, refuse_bulk, too_many_ports},
     refusal::{Refusal, refuse},
 };
 
@@ -418,7 +418,7 @@ impl Attach {
                 ),
             );
         }
-        if self.ports.len() > MOST_PORTS {
+        if self.ports.len() > MAX_PORTS {
             return refuse("ports", too_many_ports(self.ports.len()));
         }
         refuse_bulk("aliases", self.aliases.iter().map(|alias| alias.as_str().len()).sum())?;
@@ -496,8 +496,8 @@ mod tests {
             let port = |n: usize| serde_json::json!({"container_port": n, "host_port": n});
             attach(serde_json::json!({"ports": (1..=count).map(port).collect::<Vec<_>>()})).check()
         };
-        request(MOST_PORTS).unwrap();
-        let refusal = request(MOST_PORTS + 1).unwrap_err();
+        request(MAX_PORTS).unwrap();
+        let refusal = request(MAX_PORTS + 1).unwrap_err();
         assert_eq!(refusal.field, Some("ports"));
         assert!(refusal.message.contains("1025") && refusal.message.contains("1024"), "{refusal}");
     }

@@ -15,7 +15,7 @@ use super::{
     port_scan::PortScan,
 };
 use crate::{
-    limits::{MOST_PORTS, too_many_ports},
+    limits::{MAX_PORTS, too_many_ports},
     projection::host_ports,
     refusal::{Refusal, RefusalKind},
     request::{Answer, PortRequest, PublishedPort, RequestId},
@@ -62,7 +62,7 @@ impl Controller {
                 let network = self.clear_ports(endpoint);
                 self.await_ports(request, endpoint, network);
             }
-            Some(requests) if requests.len() > MOST_PORTS => {
+            Some(requests) if requests.len() > MAX_PORTS => {
                 let refusal = Refusal::field("ports", too_many_ports(requests.len()));
                 self.answer(request, Err(refusal));
             }

@@ -12,7 +12,7 @@ mod services;
 
 pub use dns::{Kernel, NamesProjection, weight};
 pub use networks::{
-    HostContext, LEAST_UNDERLAY_MTU, SealedPorts, desired_state, gateway_ips, mtu, uplink_capacity,
+    HostContext, MIN_UNDERLAY_MTU, SealedPorts, desired_state, gateway_ips, mtu, uplink_capacity,
 };
 pub(crate) use networks::{desired_network, desired_state_reusing};
 pub use policies::{ISOLATION, policies_of, refusing};
@@ -22,3 +22,5 @@ pub use services::{
     Acknowledged, carried, desired_services, drained, host_ports, is_local_only, overlap,
     source_in_force,
 };
+
+pub use crate::compat::projection::*;

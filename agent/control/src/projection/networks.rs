@@ -273,7 +273,7 @@ const MIN_MTU_V6: u16 = 1280;
 
 /// The floor applied to each node's underlay MTU (RFC 8200 §5), so that one misconfigured host
 /// cannot shrink packets for the whole cluster. `weft status` reports hosts below it.
-pub const LEAST_UNDERLAY_MTU: u16 = 1280;
+pub const MIN_UNDERLAY_MTU: u16 = 1280;
 
 /// Returns the MTU of `network` in bytes.
 ///
@@ -287,7 +287,7 @@ pub fn mtu(network: &Network, cluster: &Cluster) -> u16 {
     };
     let fits = |node: &weft_model::Node| {
         let outer = if node.vtep.ip().is_ipv6() { IP_V6 } else { IP_V4 };
-        node.underlay_mtu.max(LEAST_UNDERLAY_MTU).saturating_sub(around(outer))
+        node.underlay_mtu.max(MIN_UNDERLAY_MTU).saturating_sub(around(outer))
     };
     let carriers = cluster
         .members()

@@ -169,7 +169,7 @@ fn mtu_is_clamped_to_protocol_minimum() {
     let mut app = network(1, "app");
     let cluster =
         Builder::default().node(1).node(2).change_node(2, |node| node.underlay_mtu = 0).build();
-    assert_eq!(mtu(&app, &cluster), LEAST_UNDERLAY_MTU - VXLAN_OVERHEAD - IP_V4);
+    assert_eq!(mtu(&app, &cluster), MIN_UNDERLAY_MTU - VXLAN_OVERHEAD - IP_V4);
     app.options.mtu = Some(1);
     assert_eq!(mtu(&app, &cluster), MIN_MTU_V4);
     let subnet: weft_model::Subnet = "fd00:1::/64".parse().unwrap();

@@ -1,0 +1,12 @@
+//! Public names from earlier releases, re-exported from their current definitions.
+//!
+//! Each submodule is glob-imported by the module that it is named after. New code uses the
+//! current names.
+
+pub(crate) mod limits {
+    pub use crate::limits::{MAX_FIELD_BYTES as MOST, MAX_PORTS as MOST_PORTS};
+}
+
+pub(crate) mod projection {
+    pub use crate::projection::MIN_UNDERLAY_MTU as LEAST_UNDERLAY_MTU;
+}

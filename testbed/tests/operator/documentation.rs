@@ -1,7 +1,9 @@
-//! The commands of README.md and docs/, run as they stand there: what is in blocks of the language `sh`.
+//! Runs the `sh` blocks of README.md and docs/ as written, and checks the links between pages.
+//!
+//! Set `WEFT_PAGES` to a list of paths, such as `docs/guides/dns.md`, to run only those pages.
 
 use std::{
-    fs,
+    env, fs,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     time::Duration,
@@ -10,24 +12,51 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Block, Docker, Engine as _, IMAGE, Lab, Note, eventually};
 
-/// How long somebody would try a command again, because another host has not heard of something yet.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Time for which a failing command is retried, because a change may not have reached its host yet.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
-fn each_block_of_the_documentation_says_what_it_is() -> anyhow::Result<()> {
+fn code_blocks_have_a_language() -> anyhow::Result<()> {
     for page in pages()? {
         for block in Block::read(&page)? {
             let place = format!("{}:{}", page.display(), block.line);
-            ensure!(!block.language.is_empty(), "{place} needs a language: sh, or text");
+            ensure!(!block.language.is_empty(), "{place} needs a language, such as sh or text");
         }
     }
     Ok(())
 }
 
 #[test]
-fn every_command_of_the_documentation_works() -> anyhow::Result<()> {
+fn relative_links_resolve() -> anyhow::Result<()> {
+    let mut pages = pages()?;
+    pages.extend(markdown_files(&root()?.join("deploy"))?);
+    let (mut checked, mut broken) = (0, Vec::new());
+    for page in &pages {
+        let text = prose(page)?;
+        let links = text.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0));
+        for link in links.filter(|link| !link.contains("://")) {
+            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let target = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
+            if !target.exists() || !(anchor.is_empty() || has_anchor(&target, anchor)?) {
+                broken.push(format!("{}: {link}", page.display()));
+            }
+            checked += 1;
+        }
+    }
+    ensure!(checked > 0, "found no links");
+    ensure!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
+    Ok(())
+}
+
+#[test]
+fn documented_commands_succeed() -> anyhow::Result<()> {
+    let root = root()?;
+    let pages = match env::var("WEFT_PAGES") {
+        Ok(list) => list.split_whitespace().map(|page| root.join(page)).collect(),
+        Err(_) => pages()?,
+    };
     let mut failures = Vec::new();
-    for page in pages()? {
+    for page in pages {
         let mut blocks = Block::read(&page)?;
         blocks.retain(|block| {
             let is_run = !block.notes.iter().any(|note| matches!(note, Note::NotRun(_)));
@@ -41,7 +70,7 @@ fn every_command_of_the_documentation_works() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs the blocks of one page, in their order, on a cluster of three hosts.
+/// Runs the blocks of one page in order, on a cluster of three hosts.
 fn run(blocks: &[Block]) -> anyhow::Result<()> {
     if blocks.is_empty() {
         return Ok(());
@@ -65,9 +94,9 @@ fn run(blocks: &[Block]) -> anyhow::Result<()> {
 fn run_block(lab: &Lab, dir: &Path, block: &Block) -> anyhow::Result<()> {
     let sh = |host: u8, command: &str| {
         let script = format!("cd {}\n{command}", dir.display());
-        eventually(PATIENCE, command, || lab.host(host).sh(&script))
+        eventually(RETRY_TIMEOUT, command, || lab.host(host).sh(&script))
     };
-    // Programs that are the reader's own.
+    // Provide a stand-in for each `./program` that the reader would supply.
     for program in block.text.split_whitespace().filter_map(|word| word.strip_prefix("./")) {
         let path = dir.join(program);
         fs::write(&path, "#!/bin/sh\nexec busybox httpd -f -p 8080\n")?;
@@ -86,22 +115,26 @@ fn run_block(lab: &Lab, dir: &Path, block: &Block) -> anyhow::Result<()> {
                 command = command.replace(word, &sh(1, script)?);
             }
         }
-        sh(host, &command)?;
+        let output = sh(host, &command)?;
+        #[expect(clippy::print_stdout, reason = "a transcript for authors, with --nocapture")]
+        {
+            println!("h{host}# {command}\n{output}");
+        }
     }
     Ok(())
 }
 
-/// A daemon that has what the pages call `nginx` and `alpine`: a lab has no registry.
+/// Starts Docker with stand-ins for the `nginx` and `alpine` images, because a lab has no registry.
 fn docker(lab: &Lab, index: u8) -> anyhow::Result<Docker> {
     let docker = Docker::start(lab, index)?;
     let page = "echo it works >/index.html";
     docker.run_args(&["run", "--name", "page", "--network", "none", IMAGE, "sh", "-c", page])?;
-    // It ends when it is told to, as nginx does.
+    // Exit on SIGTERM, as nginx does.
     let server = r#"CMD ["sh", "-c", "trap exit TERM; httpd -f & wait"]"#;
     docker.run_args(&["commit", "--change", server, "page", "nginx"])?;
     docker.run("rm page")?;
     docker.run(&format!("tag {IMAGE} alpine"))?;
-    // The daemon's own client, where there are several.
+    // If several clients are installed, use the one that matches the daemon.
     let client = Path::new("/usr/bin/docker");
     if client.exists() {
         std::os::unix::fs::symlink(client, docker.host().dir().join("bin/docker"))?;
@@ -109,12 +142,43 @@ fn docker(lab: &Lab, index: u8) -> anyhow::Result<Docker> {
     Ok(docker)
 }
 
+/// Returns the text of a page without its code blocks.
+fn prose(page: &Path) -> anyhow::Result<String> {
+    let text = fs::read_to_string(page).with_context(|| page.display().to_string())?;
+    Ok(text.split("```").step_by(2).collect())
+}
+
+/// Returns whether a page has a heading with the given anchor, by GitHub's rules.
+fn has_anchor(page: &Path, anchor: &str) -> anyhow::Result<bool> {
+    let text = prose(page)?.to_lowercase();
+    let mut headings = text.lines().filter(|line| line.starts_with('#'));
+    Ok(headings.any(|heading| {
+        let title = heading.trim_start_matches('#').trim().replace(' ', "-");
+        title.chars().filter(|c| c.is_alphanumeric() || "-_".contains(*c)).eq(anchor.chars())
+    }))
+}
+
 fn pages() -> anyhow::Result<Vec<PathBuf>> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize()?;
-    let files = fs::read_dir(root.join("docs"))?.map(|entry| Ok(entry?.path()));
-    let mut pages = files.collect::<anyhow::Result<Vec<_>>>()?;
-    pages.retain(|path| path.extension().is_some_and(|extension| extension == "md"));
-    pages.push(root.join("README.md"));
+    let root = root()?;
+    let mut pages = markdown_files(&root.join("docs"))?;
+    pages.extend(["README.md", "CONTRIBUTING.md", "CHANGELOG.md"].map(|page| root.join(page)));
     pages.sort();
     Ok(pages)
+}
+
+fn markdown_files(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            found.extend(markdown_files(&path)?);
+        } else if path.extension().is_some_and(|extension| extension == "md") {
+            found.push(path);
+        }
+    }
+    Ok(found)
+}
+
+fn root() -> anyhow::Result<PathBuf> {
+    Ok(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize()?)
 }

@@ -1,4 +1,7 @@
-//! The agent's configuration: one TOML file with few keys, all defaulted, and flags above it.
+//! The agent's configuration: one TOML file in which every key has a default.
+//!
+//! The flags of `weft agent` override the file. The [`daemon`](crate::daemon) reads the result
+//! once, at startup.
 
 use std::{
     collections::BTreeMap,
@@ -15,73 +18,77 @@ use weft_dns::{Resolvers, resolv_conf};
 use weft_model::{DnsName, Suite};
 use weft_seal::{Offload, OffloadSwitches};
 
-/// The UDP port on which agents talk to each other.
+/// The default UDP port for QUIC connections between agents.
 pub const AGENT_PORT: u16 = 6790;
-/// The UDP port of the first lane of sealed packets.
+/// The default UDP port of the first queue for encrypted traffic.
 pub const SEALED_PORT: u16 = 6791;
 pub const DEFAULT_CONFIG: &str = "/etc/weft/weft.toml";
 pub const DEFAULT_SOCKET: &str = "/run/weft/weft.sock";
 pub const DEFAULT_STATE_DIR: &str = "/var/lib/weft";
 
-/// What one agent is told. Every key has a default; an unknown key is an error.
+/// The agent's settings. Every key has a default, and an unknown key is an error.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Identity, tokens and the node's own records.
+    /// The directory for the node's identity, join tokens and records.
     pub state_dir: PathBuf,
-    /// The API's unix socket, mode 0660.
+    /// The path of the API's Unix socket, created with mode 0660.
     pub socket: PathBuf,
-    /// The group that owns the socket, by name.
+    /// The name of the group that owns the API socket.
     pub socket_group: Option<String>,
-    /// Where the networks' namespaces are named; `ip netns` looks into `/run/netns`.
+    /// The directory in which each network's namespace is mounted. `ip netns` reads `/run/netns`.
     pub runtime_dir: PathBuf,
-    /// Where other agents reach this one: the address to bind and its port.
+    /// The address and UDP port to bind for connections from other agents.
     pub listen: Option<SocketAddr>,
-    /// The underlay address that other hosts know this one by; the tunnel endpoint too.
+    /// The underlay address that other hosts use to reach this host. It is also the VTEP address.
     pub advertise: Option<IpAddr>,
-    /// The UDP port of VXLAN, the same on all hosts (RFC 7348: 4789).
+    /// The VXLAN UDP port, which must be the same on all hosts. RFC 7348 assigns 4789.
     pub vxlan_port: u16,
-    /// Where Prometheus finds `/metrics`; an empty text switches it off.
+    /// The listen address for Prometheus `/metrics`. An empty string disables the listener.
     #[serde(deserialize_with = "optional_address")]
     pub metrics: Option<SocketAddr>,
-    /// The domain below which every name of the cluster is answered.
+    /// The DNS domain of all names in the cluster.
     pub domain: DnsName,
-    /// Seconds that a DNS answer may be cached.
+    /// The TTL of DNS answers, in seconds.
     pub dns_ttl: u32,
-    /// Resolvers for names outside the cluster; those of `/etc/resolv.conf` when empty.
+    /// The upstream DNS servers for names outside the cluster. If empty, `/etc/resolv.conf` is
+    /// used.
     pub dns_upstream: Vec<DnsServer>,
-    /// Resolvers for names in some domains, instead of the others.
+    /// Per-domain upstream DNS servers, which take precedence over `dns_upstream`.
     pub dns_domains: BTreeMap<DnsName, Vec<DnsServer>>,
-    /// Link-local range for the links between the host and its networks; one /31 a network.
+    /// The link-local range for the uplinks between the host and its networks. Each network uses a
+    /// /31.
     pub uplink_pool: Ipv4Net,
-    /// Seconds that a released address rests before it is given out unasked.
+    /// Seconds for which a released address is quarantined before it is allocated automatically
+    /// again.
     pub address_rest: u32,
-    /// Whether this host takes part in encrypted networks.
+    /// Whether this host supports encrypted networks.
     pub encryption: bool,
-    /// The UDP port of sealed packets of queue 0; queue N has the port plus N.
+    /// The UDP port of queue 0 for encrypted traffic. Queue N uses this port plus N.
     pub sealed_port: u16,
-    /// How many queues sealed packets have; by the number of cores when absent.
+    /// The number of queues for encrypted traffic. The default depends on the number of CPU cores.
     #[serde(alias = "sealed_lanes", deserialize_with = "queues")]
     pub sealed_queues: Option<u8>,
-    /// The cipher suites that this host takes, the one it likes best first; by the CPU when empty.
+    /// The accepted cipher suites, in order of preference. If empty, the order depends on the CPU.
     #[serde(deserialize_with = "distinct")]
     pub sealed_suites: Vec<Suite>,
-    /// Bytes after which a key is replaced.
+    /// The number of bytes after which an encryption key is rotated.
     pub sealed_rekey_bytes: NonZeroU64,
-    /// Seconds after which a key is replaced.
+    /// The number of seconds after which an encryption key is rotated.
     pub sealed_rekey_seconds: NonZeroU32,
-    /// What of the kernel's offloads the sealed data path may use: all but those that are named.
+    /// The kernel offloads that encrypted networks may use. The file lists the offloads to disable.
     #[serde(rename = "sealed_offloads_off", deserialize_with = "all_but")]
     pub sealed_offloads: OffloadSwitches,
-    /// Whether this host passes on sealed packets between hosts that do not reach each other.
+    /// Whether this host relays encrypted packets between hosts that cannot reach each other
+    /// directly.
     pub relay: bool,
-    /// The directory of the programs that checks of services may run on this host.
+    /// The directory of executables that `exec` health checks may run on this host.
     pub check_programs: PathBuf,
-    /// Whether this host's Docker finds the network driver and the IPAM driver `weft`.
+    /// Whether to serve the `weft` network and IPAM drivers to the local Docker daemon.
     pub docker: bool,
-    /// Where Docker looks for the sockets of its plugins.
+    /// The directory in which Docker discovers plugin sockets.
     pub docker_plugin_dir: PathBuf,
-    /// The socket of Docker's API.
+    /// The path of the Docker API socket.
     pub docker_socket: PathBuf,
 }
 
@@ -118,7 +125,7 @@ impl Default for Config {
     }
 }
 
-/// A resolver: `10.0.0.53`, `127.0.0.1:8600`, `[fd00::53]:5353`, or `fe80::1%eth0`.
+/// The address of a DNS server: `10.0.0.53`, `127.0.0.1:8600`, `[fd00::53]:5353` or `fe80::1%eth0`.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq)]
 #[serde(try_from = "String")]
 pub struct DnsServer(pub SocketAddr);
@@ -139,7 +146,7 @@ impl TryFrom<String> for DnsServer {
 pub struct InvalidDnsServer(String);
 
 impl Config {
-    /// The resolvers that it names.
+    /// Returns the configured upstream DNS servers.
     pub fn resolvers(&self) -> Resolvers {
         let addresses = |servers: &[DnsServer]| servers.iter().map(|server| server.0).collect();
         let domains = self.dns_domains.iter();
@@ -149,11 +156,11 @@ impl Config {
         }
     }
 
-    /// Reads `path`; without a path the default file, which may be absent.
+    /// Reads the configuration from `path`, or from the default file if `path` is `None`.
     ///
     /// # Errors
     ///
-    /// A file that was named is absent, or a file is not valid.
+    /// Fails if the file is unreadable or invalid. A missing default file is not an error.
     pub fn load(path: Option<&Path>) -> Result<Self, ConfigError> {
         let file = path.unwrap_or_else(|| Path::new(DEFAULT_CONFIG));
         match fs::read_to_string(file) {
@@ -170,12 +177,13 @@ impl Config {
         toml::from_str(text)
     }
 
-    /// Refuses UDP ports that meet, for an agent that others reach at `agent`.
+    /// Checks that the VXLAN port, the encryption ports and the agent's port `agent` are all
+    /// different.
     ///
     /// # Errors
     ///
-    /// Two of them are the same, or there are not as many ports as sealed queues; both keys are
-    /// named.
+    /// Fails if two ports collide, or if the encryption ports do not fit in the valid port range.
+    /// The error names both configuration keys.
     pub fn refuse_port_clash(&self, agent: u16) -> Result<(), PortClash> {
         let vxlan = self.vxlan_port;
         if agent == vxlan {
@@ -197,11 +205,11 @@ impl Config {
         }
     }
 
-    /// How many queues sealed packets have on this host.
+    /// Returns the number of queues for encrypted traffic on this host.
     pub fn queues(&self) -> u8 {
         self.sealed_queues.unwrap_or_else(|| {
             let cores = std::thread::available_parallelism().map_or(1, usize::from);
-            // Each has two threads, which a machine with two cores runs at the same time.
+            // Each queue has two threads, so use one queue for every two cores.
             u8::try_from((cores / 2).clamp(2, 4).min(cores)).expect("at most 4")
         })
     }
@@ -261,7 +269,7 @@ fn all_but<'de, D: Deserializer<'de>>(names: D) -> Result<OffloadSwitches, D::Er
     Ok(switches)
 }
 
-/// Two uses of one UDP port of this host.
+/// A conflict between the UDP ports in the configuration.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum PortClash {
     #[error("listen and vxlan_port are both {port}: give one of them another port")]

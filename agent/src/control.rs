@@ -1,8 +1,9 @@
-//! Carries what happens to the core and does what it decides.
+//! The I/O shell around the pure core: feeds it events and executes its effects.
 //!
-//! [`Control`] takes requests. One task owns the [`Controller`](weft_control::Controller): events go
-//! in one after the other, and their effects are carried out in order. What takes time (the disk, the
-//! kernel) runs beside it and comes back as an event.
+//! [`Control`] is the handle for sending requests. A single [`Task`] owns the
+//! [`Controller`](weft_control::Controller), passes it one event at a time, and executes the
+//! resulting effects in order. Slow effects (disk writes and kernel operations) run in separate
+//! tasks, and their results return to the core as events.
 
 mod kernel;
 mod state_file;
@@ -35,15 +36,15 @@ use crate::host::sandbox::Locate;
 
 const REQUESTS: usize = 256;
 
-/// What the node knows, as it changes.
+/// A watch channel with the latest snapshot of the cluster and local state.
 pub type Snapshots = watch::Receiver<Arc<Snapshot>>;
 
-/// Address space by network.
+/// This node's address usage, by network.
 pub type SpaceUsage = BTreeMap<NetworkId, Vec<SpaceStatus>>;
 
 type Reply = oneshot::Sender<Result<Answer, Refusal>>;
 
-/// Asks the node. Cheap to clone.
+/// A handle for sending requests to the core. Cheap to clone.
 #[derive(Clone)]
 pub struct Control {
     requests: mpsc::Sender<(Request, Reply)>,
@@ -63,22 +64,23 @@ impl Control {
         }
     }
 
-    /// Removes a network from all hosts; with `force` its endpoints too.
+    /// Removes a network from all hosts. With `force`, also detaches its endpoints.
     pub async fn remove_network(&self, network: String, force: bool) -> Result<(), Refusal> {
         self.ask(Request::RemoveNetwork { network, force }).await.map(drop)
     }
 
-    /// Removes a network that an engine has made, if nothing uses it on any host.
+    /// Removes a network that a container engine created, provided that no host still uses it.
     pub async fn end_network(&self, network: NetworkId) -> Result<(), Refusal> {
         self.ask(Request::EndNetwork(network)).await.map(drop)
     }
 
-    /// Attaches a sandbox; on return its names are answered and its address is reachable.
+    /// Attaches a sandbox to a network. On return, its address is reachable and its names resolve.
     pub async fn attach(&self, attach: Attach) -> Result<EndpointId, Refusal> {
         self.attach_reserved(attach, Vec::new()).await
     }
 
-    /// The same; the endpoint takes over the addresses that were reserved for it.
+    /// Attaches a sandbox like [`attach`](Self::attach), using addresses that were reserved
+    /// earlier.
     pub async fn attach_reserved(
         &self,
         attach: Attach,
@@ -94,7 +96,7 @@ impl Control {
         self.ask_for_endpoint(Request::Attach(request)).await
     }
 
-    /// Sets an address aside for an endpoint to come.
+    /// Reserves an address for an endpoint that will be attached later.
     pub async fn reserve(&self, network: NetworkId, ask: Ask) -> Result<Reservation, Refusal> {
         match self.ask(Request::Reserve { network, ask }).await? {
             Answer::Reservation(reservation) => Ok(reservation),
@@ -102,12 +104,13 @@ impl Control {
         }
     }
 
-    /// Gives a reserved address back. Succeeds if it was given back, or taken over, already.
+    /// Releases a reserved address. Succeeds if the address was already released or is used by an
+    /// endpoint.
     pub async fn release(&self, reservation: EndpointId) -> Result<(), Refusal> {
         self.ask(Request::Release(reservation)).await.map(drop)
     }
 
-    /// Gives an endpoint of this host other names.
+    /// Updates the names of a local endpoint.
     pub async fn describe(
         &self,
         endpoint: EndpointId,
@@ -116,14 +119,15 @@ impl Control {
         self.ask(Request::Describe(endpoint, description)).await.map(drop)
     }
 
-    /// Detaches an endpoint of this host, by name or id.
+    /// Detaches a local endpoint, given its name or ID.
     pub async fn detach(&self, endpoint: String, network: Option<String>) -> Result<(), Refusal> {
         self.ask(Request::Detach { endpoint, network }).await.map(drop)
     }
 
-    /// Notes that an engine leads a container's default route through an endpoint, and opens ports
-    /// of this host for it in place of those that it has; all or none. On return the kernel has them,
-    /// and disk too.
+    /// Records that the container engine uses `endpoint` for the container's default route, and
+    /// atomically replaces the endpoint's published host ports.
+    ///
+    /// On return, the ports are programmed in the kernel and persisted.
     pub async fn open_ports(
         &self,
         endpoint: EndpointId,
@@ -135,13 +139,14 @@ impl Control {
         }
     }
 
-    /// Notes that an engine leads a container's default route elsewhere, and closes the endpoint's
-    /// ports. On return others may have them.
+    /// Records that the container's default route no longer uses `endpoint`, and unpublishes the
+    /// endpoint's host ports. On return, the ports are free for reuse.
     pub async fn close_ports(&self, endpoint: EndpointId) -> Result<(), Refusal> {
         self.ask(Request::Ports(endpoint, None)).await.map(drop)
     }
 
-    /// Declares, changes or removes a service; on return all hosts that are heard know.
+    /// Creates, updates or removes a service. On return, every reachable node has received the
+    /// change.
     pub async fn service(&self, order: ServiceOrder) -> Result<ServiceKey, Refusal> {
         match self.ask(Request::Service(order)).await? {
             Answer::Service(key) => Ok(key),
@@ -149,7 +154,7 @@ impl Control {
         }
     }
 
-    /// Declares a policy of a network, and gives its name.
+    /// Adds a policy to a network and returns the policy's name.
     pub async fn add_policy(&self, network: String, policy: Policy) -> Result<Label, Refusal> {
         match self.ask(Request::AddPolicy { network, policy }).await? {
             Answer::Policy(name) => Ok(name),
@@ -157,13 +162,14 @@ impl Control {
         }
     }
 
-    /// Removes a policy of a network.
+    /// Removes a policy from a network.
     pub async fn remove_policy(&self, network: String, name: Label) -> Result<(), Refusal> {
         self.ask(Request::RemovePolicy { network, name }).await.map(drop)
     }
 
-    /// Lets endpoints of this host get no new connections from any host, or get them again. The
-    /// others hear it at once; `Member::drained` says who has done it. Returns the endpoints.
+    /// Starts or stops draining local endpoints, and returns their IDs.
+    ///
+    /// The change is pushed to peers immediately. Each peer acknowledges it in `Member::drained`.
     pub async fn drain(
         &self,
         target: DrainTarget,
@@ -175,8 +181,8 @@ impl Control {
         }
     }
 
-    /// Puts this host on a network, with fixed addresses where some are given. Succeeds if it is on
-    /// it with these already.
+    /// Connects this host to a network, with static `addresses` if any are given. Succeeds if the
+    /// host is already connected with those addresses.
     pub async fn expose(
         &self,
         network: String,
@@ -185,12 +191,12 @@ impl Control {
         self.ask_for_endpoint(Request::Expose { network, addresses }).await
     }
 
-    /// Takes this host off a network. Succeeds if it is not on it.
+    /// Disconnects this host from a network. Succeeds if the host is not connected.
     pub async fn hide(&self, network: String) -> Result<(), Refusal> {
         self.ask(Request::Hide { network }).await.map(drop)
     }
 
-    /// This node's address space in every network, a row a family.
+    /// Returns this node's address usage in every network, one entry per address family.
     pub async fn usage(&self) -> Result<SpaceUsage, Refusal> {
         match self.ask(Request::Usage).await? {
             Answer::Usage(usage) => Ok(usage),

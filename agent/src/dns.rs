@@ -1,5 +1,8 @@
-//! Answers names in every network of this host: makes the sockets in the network's namespace and
-//! hands them to the DNS server.
+//! The DNS listeners of this host.
+//!
+//! The core publishes a directory of names, which `weft-dns` serves. This module opens the sockets
+//! for that server: [`Listeners`] on the gateway addresses in each network's namespace, and
+//! [`sandboxes`] at 127.0.0.11 inside each container.
 
 pub mod history;
 mod hold;
@@ -21,19 +24,19 @@ use weft_vxlan::{DataPlane, Namespace};
 
 const DNS_PORT: u16 = 53;
 
-/// The DNS listeners of all networks. Clones share them.
+/// The DNS listeners of all networks. Clones share the same listeners.
 #[derive(Clone)]
 pub struct Listeners {
     plane: DataPlane,
     server: Arc<Mutex<Server>>,
-    /// The networks that are served, for a look without waiting.
+    /// The networks that have listeners. Readable without waiting for the `server` lock.
     served: Arc<std::sync::Mutex<BTreeMap<NetworkId, Served>>>,
-    /// Networks that could not be served when that was last tried, and why.
+    /// The last error of each network whose listener failed to start.
     faults: Arc<std::sync::Mutex<BTreeMap<NetworkId, String>>>,
     tracker: TaskTracker,
 }
 
-/// What a network is served on.
+/// The namespace and gateway addresses on which a network's DNS listeners are bound.
 struct Served {
     namespace: Namespace,
     gateways: Vec<IpAddr>,
@@ -45,19 +48,22 @@ impl Listeners {
         Self { plane, server, served: Arc::default(), faults: Arc::default(), tracker }
     }
 
-    /// Where the sockets are made.
+    /// Returns the data plane, which owns the namespaces that the sockets are bound in.
     pub fn plane(&self) -> &DataPlane {
         &self.plane
     }
 
-    /// Serves `network` on its gateway addresses; nothing is done where it is served already.
-    /// Sockets in a namespace that is no longer the network's are given up first.
+    /// Serves DNS for `network` on its gateway addresses. Idempotent.
+    ///
+    /// If the network's namespace has been recreated, the sockets in the old namespace are closed
+    /// first.
     ///
     /// # Errors
     ///
-    /// A socket cannot be made or used; those made before stay.
+    /// Fails if a socket cannot be bound or served. Sockets that are already open stay open.
     pub async fn listen(&self, network: NetworkId, gateways: &[IpAddr]) -> Result<(), ListenError> {
-        // Held over the whole: two endpoints of one network come at once.
+        // Hold the lock throughout, because two endpoints of one network may be attached
+        // concurrently.
         let mut server = self.server.lock().await;
         if self.is_serving(network, gateways) {
             return Ok(());
@@ -94,7 +100,7 @@ impl Listeners {
         Ok(())
     }
 
-    /// Serves `network` as [`listen`](Self::listen) does; each reason why it cannot is logged once.
+    /// Calls [`listen`](Self::listen) and records a failure. A repeated error is logged only once.
     pub async fn keep_listening(&self, network: NetworkId, gateways: &[IpAddr]) {
         let failed = self.listen(network, gateways).await.err();
         let failed = failed.map(|error| Chain(&error).to_string());
@@ -108,17 +114,19 @@ impl Listeners {
         }
     }
 
-    /// The networks of this host whose names are not answered, and why.
+    /// Returns the networks whose DNS listener failed to start, each with the error.
     pub fn faults(&self) -> BTreeMap<NetworkId, String> {
         self.faults.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Serves one sandbox, known by its address in one of its networks, on sockets inside its own
-    /// namespace. What is not the cluster's goes to `resolvers`; to the host's if there are none.
+    /// Serves DNS for one sandbox on sockets inside its namespace.
+    ///
+    /// The sandbox is identified by its address on one of its networks. Queries for external names
+    /// go to `resolvers`, or to the host's DNS servers if `resolvers` is empty.
     ///
     /// # Errors
     ///
-    /// The sockets cannot be used.
+    /// Fails if the DNS server cannot use the sockets.
     pub async fn listen_in_sandbox(
         &self,
         (network, address): (NetworkId, IpAddr),
@@ -132,17 +140,17 @@ impl Listeners {
         Ok(())
     }
 
-    /// Whether somebody answers at `socket` in a sandbox of `network`.
+    /// Returns whether the DNS server is listening on `socket` for `network`.
     pub async fn is_answering(&self, network: NetworkId, socket: SocketAddr) -> bool {
         self.server.lock().await.listening().any(|listening| listening == (network, socket))
     }
 
-    /// Stops serving the sandbox with `address` in `network`.
+    /// Stops serving DNS for the sandbox that has `address` on `network`.
     pub async fn unlisten_in_sandbox(&self, network: NetworkId, address: IpAddr) {
         self.server.lock().await.unlisten_in_sandbox(network, address).await;
     }
 
-    /// Whether `network` is served on all of `gateways`, in the namespace that it has now.
+    /// Returns whether DNS is served on all `gateways` in the current namespace of `network`.
     pub fn is_serving(&self, network: NetworkId, gateways: &[IpAddr]) -> bool {
         let Ok(now) = self.plane.namespace(network) else { return false };
         self.served_mut().get(&network).is_some_and(|served| {
@@ -150,7 +158,7 @@ impl Listeners {
         })
     }
 
-    /// Stops serving networks that are not in `active`.
+    /// Stops serving DNS for networks that are not in `active`.
     pub fn retain(&self, active: &BTreeSet<NetworkId>) {
         let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
         faults.retain(|network, _| active.contains(network));
@@ -163,7 +171,8 @@ impl Listeners {
             let listeners = self.clone();
             self.tracker.spawn(async move {
                 let mut server = listeners.server.lock().await;
-                // It may have come back since; then its sockets are new ones.
+                // The network may have become active again in the meantime. Keep its new sockets in
+                // that case.
                 if !listeners.served_mut().contains_key(&network) {
                     server.unlisten(network).await;
                 }

@@ -1,4 +1,4 @@
-//! Speaks JSON over HTTP to the agent's unix socket.
+//! An HTTP client for the JSON API on the agent's Unix socket.
 
 use std::{
     io,
@@ -20,10 +20,10 @@ use tokio::net::UnixStream;
 use super::types::Problem;
 use crate::{api::progress, config::DEFAULT_STATE_DIR};
 
-/// The agent behind one socket. Each call opens a connection of its own.
+/// A client of the agent's API. Each request opens a new connection.
 pub(crate) struct Client {
     socket: PathBuf,
-    /// Whether somebody looks on while it waits.
+    /// Whether slow requests show a progress line on the terminal.
     is_watched: bool,
 }
 
@@ -32,17 +32,18 @@ impl Client {
         Self { socket: socket.into(), is_watched: false }
     }
 
-    /// The same for a command: it shows on a terminal when an answer takes long.
+    /// Enables a progress line on the terminal for requests that take longer than a second.
     pub(crate) fn watched(self) -> Self {
         Self { is_watched: true, ..self }
     }
 
-    /// The same for what is meant to take long.
+    /// Returns a copy of the client without the progress line, for requests that are expected to be
+    /// slow.
     pub(crate) fn patient(&self) -> Self {
         Self::new(&self.socket)
     }
 
-    /// Where the agent's sockets are.
+    /// Returns the directory that contains the agent's sockets.
     pub(crate) fn directory(&self) -> &Path {
         self.socket.parent().unwrap_or_else(|| Path::new("/"))
     }
@@ -73,7 +74,8 @@ impl Client {
         self.call(Method::DELETE, path, Bytes::new()).await
     }
 
-    /// Gets what is at `path`, whatever it is and says: its status, its type and its body.
+    /// Sends a `GET` request and returns the raw status, content type and body, even for an error
+    /// status.
     pub(crate) async fn forward(
         &self,
         path: &str,
@@ -136,7 +138,8 @@ async fn exchange(
         let (head, body) = sender.send_request(request).await?.into_parts();
         Ok((head, body.collect().await?.to_bytes()))
     };
-    // The connection makes progress only while it is polled; it ends with the answer.
+    // A hyper connection makes progress only while it is polled, so poll it until the response is
+    // complete.
     tokio::pin!(connection, send);
     let mut open = true;
     loop {
@@ -184,7 +187,7 @@ pub(crate) enum ClientError {
 }
 
 impl ClientError {
-    /// Why there is no connection to the agent.
+    /// Classifies a failure to connect to the agent's socket.
     fn connecting(socket: &Path, source: io::Error) -> Self {
         let socket = socket.to_owned();
         let identity = Path::new(DEFAULT_STATE_DIR).join("identity");
@@ -197,12 +200,12 @@ impl ClientError {
         }
     }
 
-    /// Whether there was nobody to ask.
+    /// Returns whether the request failed before it reached an agent.
     pub(crate) fn is_unreachable(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::NotJoined | Self::Denied { .. })
     }
 
-    /// The status and the words of a refusal; none where the agent did not refuse.
+    /// Returns the HTTP status and error body if the agent rejected the request.
     pub(crate) fn refusal(&self) -> Option<(StatusCode, &Problem)> {
         match self {
             Self::Refused { status, problem } => Some((*status, problem)),
@@ -214,18 +217,18 @@ impl ClientError {
         }
     }
 
-    /// Whether a field of the request does not fit what there is.
+    /// Returns whether the agent responded with 409 Conflict and named `field` as the cause.
     pub(crate) fn is_conflict_of(&self, field: &str) -> bool {
         let of_field = |(_, problem): (_, &Problem)| problem.field.as_deref() == Some(field);
         self.is_conflict() && self.refusal().is_some_and(of_field)
     }
 
-    /// Whether what was named does not exist.
+    /// Returns whether the agent responded with 404 Not Found.
     pub(crate) fn is_missing(&self) -> bool {
         self.refusal().is_some_and(|(status, _)| status == StatusCode::NOT_FOUND)
     }
 
-    /// Whether it does not fit what there is.
+    /// Returns whether the agent responded with 409 Conflict.
     pub(crate) fn is_conflict(&self) -> bool {
         self.refusal().is_some_and(|(status, _)| status == StatusCode::CONFLICT)
     }

@@ -1,16 +1,16 @@
-//! How the parts of the agent say what an operator should look at.
+//! Findings as the agent's subsystems report them, before the node name and severity are added.
 
 use crate::api::types::FindingId;
 
-/// A finding of this host.
+/// A problem detected on this host.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Found {
     pub(crate) id: FindingId,
-    /// What it is about: `network app`.
+    /// The affected object, such as `network app`.
     pub(crate) subject: String,
-    /// What is wrong, with the object and the value.
+    /// A description of the problem that names the object and the offending value.
     pub(crate) problem: String,
-    /// What to do about it.
+    /// The action that the operator should take.
     pub(crate) remedy: String,
 }
 

@@ -1,4 +1,4 @@
-//! Shows on a terminal that a command waits, and for how long already.
+//! A progress line on the terminal for commands that are waiting.
 
 use std::{
     io::{self, IsTerminal as _, Write as _},
@@ -9,7 +9,8 @@ use tokio::time::{self, Instant};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Does `work`; if that takes longer than a second, says `what` it is meanwhile. Nothing is left of that.
+/// Awaits `work`. After one second, shows `what` and the elapsed time on the terminal, and erases
+/// the line when `work` completes.
 pub(crate) async fn show<T>(what: &str, work: impl Future<Output = T>) -> T {
     let mut terminal = io::stderr();
     if !terminal.is_terminal() {
@@ -20,7 +21,7 @@ pub(crate) async fn show<T>(what: &str, work: impl Future<Output = T>) -> T {
     let mut seconds = time::interval_at(begun + SECOND, SECOND);
     let mut shown = false;
     loop {
-        // A terminal that has gone is no reason to stop.
+        // Ignore write errors: a closed terminal must not abort the command.
         let _ = tokio::select! {
             done = &mut work => {
                 if shown {

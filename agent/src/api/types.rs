@@ -1,4 +1,4 @@
-//! What goes over the API's socket: JSON bodies of requests and answers. The CLI reads the same.
+//! The JSON request and response bodies of the agent's API, shared by the server and the CLI.
 
 mod drain;
 mod events;
@@ -31,16 +31,16 @@ pub use weft_control::request::{
     UpdateService, Vip,
 };
 
-/// A network as `network ls` and `network inspect` show it.
+/// A network and its endpoints, as shown by `weft network ls` and `weft network inspect`.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 pub struct NetworkStatus {
     #[serde(flatten)]
     pub network: Network,
     pub state: NetworkState,
-    /// Bytes, as containers that are attached now get it.
+    /// The MTU in bytes that newly attached containers get.
     pub mtu: u16,
     pub endpoints: Vec<EndpointStatus>,
-    /// This node's address space, a row a family.
+    /// This node's address usage in the network, one entry per address family.
     pub addresses: Vec<SpaceStatus>,
 }
 
@@ -48,23 +48,24 @@ pub struct NetworkStatus {
 #[serde(rename_all = "lowercase")]
 pub enum NetworkState {
     Ready,
-    /// Another network has its name or VNI and goes before it; nothing new can be attached.
+    /// Another network with the same name or VNI takes precedence. No new containers can be
+    /// attached.
     Conflict,
 }
 
-/// An authority as `authority ls` shows it.
+/// A cluster CA, as shown by `weft authority ls`.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 pub struct AuthorityStatus {
-    /// Of its key.
+    /// The fingerprint of the CA's public key.
     pub fingerprint: NodeId,
     pub since: String,
-    /// Whether it is the one that certifies nodes now.
+    /// Whether this is the current CA, which signs new node certificates.
     pub present: bool,
-    /// The nodes that still have certificates of it.
+    /// The nodes that still use a certificate from this CA after it was replaced.
     pub needed_by: Vec<Label>,
 }
 
-/// A policy as `policy ls` shows it.
+/// A network policy, as shown by `weft policy ls`.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 pub struct PolicyStatus {
     pub name: Label,
@@ -72,22 +73,24 @@ pub struct PolicyStatus {
     pub network_id: NetworkId,
     #[serde(flatten)]
     pub policy: Policy,
-    /// Packets of connections to endpoints of the host that answers, since it last loaded its rules.
+    /// The number of packets to this host's endpoints that the policy has rejected since the
+    /// firewall rules were last loaded.
     pub refused: u64,
 }
 
-/// `POST /v1/exposures`
+/// A request to connect this host to a network: the body of `POST /v1/exposures`.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Expose {
-    /// A network's name or id.
+    /// The name or ID of the network.
     pub network: String,
-    /// Fixed addresses, one a family at most.
+    /// Static addresses for the host, at most one per address family.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
 }
 
-/// An endpoint as `attach`, `ps` and `inspect` show it.
+/// An endpoint (one container's attachment to one network), as shown by `weft attach`, `weft ps`
+/// and `weft network inspect`.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 pub struct EndpointStatus {
     pub id: EndpointId,
@@ -98,18 +101,21 @@ pub struct EndpointStatus {
     pub node: Label,
     pub node_id: NodeId,
     pub mac: MacAddr,
-    /// With the subnet's prefix length.
+    /// The endpoint's addresses, each with the prefix length of its subnet.
     #[schemars(with = "Vec<String>")]
     pub addresses: Vec<IpNet>,
-    /// In the sandbox; known on its own node only.
+    /// The interface name inside the container. Only the endpoint's own node reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ifname: Option<String>,
-    /// Ports of its host that lead to it; known on its own node only.
+    /// The host ports that are forwarded to the endpoint. Only the endpoint's own node reports
+    /// them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<PublishedPort>,
-    /// Whether names are answered with it: its node is alive and its lender agrees.
+    /// Whether DNS returns the endpoint. Its node must be alive, and the owner of its address block
+    /// must confirm the delegation.
     pub reachable: bool,
-    /// Whether it gets no new connections of services, until somebody undoes that.
+    /// Whether the endpoint is drained: services send it no new connections until `weft drain
+    /// --undo`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub draining: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -118,7 +124,7 @@ pub struct EndpointStatus {
     pub labels: Labels,
 }
 
-/// What a container has received and sent in a network since it was attached.
+/// A container's traffic counters on one network since it was attached.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 pub struct ContainerTraffic {
     pub id: EndpointId,
@@ -130,24 +136,26 @@ pub struct ContainerTraffic {
     pub sent_packets: u64,
 }
 
-/// What `attach` returns: an endpoint of this host, and what a sandbox needs to resolve names.
+/// The result of attaching a container: the new endpoint, and the container's routing and DNS
+/// settings.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 pub struct Attached {
     #[serde(flatten)]
     pub endpoint: EndpointStatus,
     pub gateways: Vec<IpAddr>,
-    /// Where names are answered, as seen from the sandbox.
+    /// The DNS server addresses to use inside the container.
     pub resolvers: Vec<IpAddr>,
-    /// The gateway, where it answers names too: not in a macvlan network.
+    /// The gateway address, if it also serves DNS. Absent on macvlan networks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway_resolver: Option<IpAddr>,
     pub mtu: u16,
     pub domain: DnsName,
-    /// Whether the sandbox's default route leads through it.
+    /// Whether the container's default route uses this endpoint.
     pub default_route: bool,
-    /// Names the sandbox on this host.
+    /// The ID of the container's network namespace on this host.
     pub sandbox: SandboxId,
-    /// What it was attached by, and where it can be found as long as it is there.
+    /// The process or path through which the network namespace was attached. It is valid while the
+    /// namespace exists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reference: Option<Sandbox>,
 }
@@ -157,9 +165,10 @@ pub struct NodeStatus {
     pub id: NodeId,
     pub name: Label,
     pub state: NodeLiveness,
-    /// Whether this is the node that answers.
+    /// Whether this is the node that served the request.
     pub this: bool,
-    /// Whether its containers get no new connections of services, those to come included.
+    /// Whether the node is drained: services send no new connections to its current or future
+    /// containers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub draining: bool,
     pub address: SocketAddr,
@@ -169,30 +178,32 @@ pub struct NodeStatus {
     pub endpoints: usize,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rtt_ms: Option<f64>,
-    /// Whether the two agents reach each other through another node alone.
+    /// Whether the local agent can reach this node's agent only through a relay node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub relayed: bool,
-    /// How it takes part in encrypted networks; absent if it does not.
+    /// The node's settings for encrypted networks. Absent if the node does not support them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sealing: Option<Sealing>,
-    /// How VXLAN packets pass between it and this node; absent where they share no plain network.
+    /// The state of the VXLAN path between the local node and this node. Absent if the two share no
+    /// unencrypted network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vxlan: Option<VxlanPath>,
 }
 
-/// How VXLAN packets pass to another node, as probes have found it.
+/// The state of the VXLAN path to a peer, as measured by probes.
 #[derive(Clone, Debug, Deserialize, JsonSchema, PartialEq, Serialize)]
 pub struct VxlanPath {
-    /// `works`; `not received`: none of its packets arrives here; `not delivered`: its packets arrive
-    /// here, and this node's do not arrive there; `unknown` for some seconds at first.
+    /// One of `works`, `not received` (no packets from the peer arrive here), `not delivered` (the
+    /// peer's packets arrive here, but this node's do not reach the peer), or `unknown` (for the
+    /// first few seconds).
     pub state: String,
-    /// Since when it works, or does not. RFC 3339.
+    /// The time at which the path last started or stopped working (RFC 3339).
     pub since: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rtt_ms: Option<f64>,
-    /// Of the last 20 probes.
+    /// Packet loss over the last 20 probes, in percent.
     pub loss_percent: u8,
-    /// Bytes: the largest underlay packet that gets there.
+    /// The size in bytes of the largest underlay packet that reaches the peer.
     pub path_mtu: u16,
 }
 
@@ -206,11 +217,11 @@ pub enum NodeLiveness {
     Left,
 }
 
-/// `GET /v1/status`
+/// The status of this node and its view of the cluster: the response to `GET /v1/status`.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 pub struct Status {
     pub version: String,
-    /// What time it is on this host, RFC 3339.
+    /// The current time on this host (RFC 3339).
     #[serde(default)]
     pub clock: String,
     pub cluster: weft_model::ClusterId,
@@ -219,18 +230,19 @@ pub struct Status {
     pub networks: usize,
     pub endpoints: usize,
     pub local_endpoints: usize,
-    /// When this node's certificate ends, RFC 3339.
+    /// The expiry time of this node's certificate (RFC 3339).
     pub certificate_expires: String,
     pub tables: Vec<TableStatus>,
-    /// The networks whose flow cache is off on this host, and why. They work, more slowly.
+    /// The networks whose flow cache is disabled on this host, each with the reason. These networks
+    /// work, but forward more slowly.
     #[serde(default)]
     pub flow_cache_off: BTreeMap<String, String>,
     pub encryption: EncryptionStatus,
-    /// What an operator should look at, the worst first; empty when all is well.
+    /// Problems that need an operator's attention, most severe first. Empty if the node is healthy.
     pub findings: Vec<Finding>,
 }
 
-/// How one kernel table stands against its desired state.
+/// The reconciliation status of one kernel table.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 pub struct TableStatus {
     pub table: String,
@@ -243,23 +255,23 @@ pub struct TableStatus {
     pub error: Option<String>,
 }
 
-/// How this node takes part in encrypted networks.
+/// This node's support for encrypted networks, and the state of its tunnel.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 pub struct EncryptionStatus {
     pub available: bool,
-    /// Why it is not available, and what to do.
+    /// The reason why encryption is unavailable, with a remedy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offer: Option<Sealing>,
-    /// Where sealed packets come, a socket a lane.
+    /// The UDP sockets that receive encrypted packets, one per queue.
     pub sockets: Vec<SocketAddr>,
-    /// What works, but not as well as it could: small socket buffers, for one.
+    /// Conditions that reduce performance, such as small socket buffers.
     pub warnings: Vec<String>,
     pub offloads: Vec<OffloadReport>,
-    /// Every other node.
+    /// The tunnel state of every other node.
     pub peers: Vec<SealedPeer>,
-    /// Those with endpoints on this host.
+    /// The encrypted networks that have endpoints on this host.
     pub networks: Vec<SealedNetwork>,
 }
 
@@ -267,82 +279,83 @@ pub struct EncryptionStatus {
 pub struct OffloadReport {
     pub offload: String,
     pub on: bool,
-    /// In words; why it is not on.
+    /// The offload's state as text, including the reason if it is disabled.
     pub state: String,
-    /// How often it carried several packets at once.
+    /// The number of times that the offload handled several packets in one operation.
     pub used: u64,
-    /// How often the kernel refused it.
+    /// The number of times that the kernel rejected the offload.
     pub refused: u64,
 }
 
-/// How one node is reached by sealed packets.
+/// The state of the encrypted tunnel to one peer.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 pub struct SealedPeer {
     pub node: Label,
     pub node_id: NodeId,
-    /// `direct`, `observed` (it is behind a NAT), `relay` or `down`.
+    /// The path type: `direct`, `observed` (the peer is behind a NAT), `relay` or `down`.
     pub path: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<SocketAddr>,
-    /// The node that relays.
+    /// The name of the relay node, if the path is `relay`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via: Option<String>,
-    /// Whether the node has proved that it has the key.
+    /// Whether the peer has proved that it holds the session key.
     pub confirmed: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub suite: Option<Suite>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rtt_ms: Option<f64>,
-    /// Bytes of the largest packet that the underlay carries there.
+    /// The size in bytes of the largest underlay packet that reaches the peer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path_mtu: Option<u16>,
-    /// The generation of the key that is sealed with.
+    /// The generation number of the current sending key.
     pub epoch: u16,
-    /// How often keys were replaced, in both directions.
+    /// The number of key rotations, summed over both directions.
     pub rekeys: u64,
-    /// Why nothing goes there.
+    /// The reason why no traffic can be sent to the peer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
 }
 
-/// How one encrypted network gets on.
+/// The state of one encrypted network on this host.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 pub struct SealedNetwork {
     pub network: Label,
     pub network_id: NetworkId,
-    /// Whether it is carried to other hosts; if not, it has failed closed.
+    /// Whether the network's traffic can leave this host. If false, the network has failed closed.
     pub carried: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
-    /// Nodes with endpoints in it that are not reached, and why.
+    /// The unreachable nodes that have endpoints on the network, each with the reason.
     pub unreachable: BTreeMap<Label, String>,
     pub sealed_packets: u64,
     pub opened_packets: u64,
-    /// By reason.
+    /// Counts of dropped packets, by reason.
     pub drops: BTreeMap<String, u64>,
 }
 
-/// Makes a node an issuer, or dismisses one.
+/// A request to add or remove an issuer.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct IssuerRequest {
-    /// Its name or id.
+    /// The name or ID of the node.
     pub node: String,
-    /// The authority's key in PEM, if it is not kept on this host.
+    /// The cluster CA's private key in PEM format. Required if the key is not stored on this host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub authority_key: Option<String>,
 }
 
-/// A node that may admit and remove others.
+/// An issuer: a node that can admit nodes to the cluster and remove them.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 pub struct IssuerStatus {
     pub id: NodeId,
     pub name: Label,
-    /// Whether it holds the authority's key: told of the answering node alone.
+    /// Whether the issuer holds the cluster CA's private key. Reported only for the node that
+    /// served the request.
     pub authority: bool,
 }
 
-/// `POST /v1/tokens`
+/// A request to create a join token: the body of `POST /v1/tokens`.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct CreateToken {
@@ -364,7 +377,7 @@ pub struct TokenStatus {
     pub uses_left: u32,
 }
 
-/// `GET /v1/resolve?name=…&network=…`
+/// The addresses that a name resolves to: the response to `GET /v1/resolve`.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 pub struct Resolved {
     pub name: String,
@@ -375,26 +388,28 @@ pub struct Resolved {
 pub struct ResolvedAddress {
     pub address: IpAddr,
     pub network: Label,
-    /// The endpoint, or the service whose virtual address it is.
+    /// The name of the endpoint that has the address, or of the service if the address is a VIP.
     pub endpoint: Label,
-    /// Where the endpoint is; a virtual address is everywhere.
+    /// The node that hosts the endpoint. Absent for a VIP, which every node serves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<Label>,
 }
 
-/// The body of every answer that is not a success.
+/// The body of every error response.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 pub struct Problem {
-    /// What went wrong, with object and value, and what to do.
+    /// The error message: the object, the cause and, where possible, a remedy.
     pub error: String,
-    /// The field of the request that is to blame, where one is.
+    /// The request field that caused the error, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
 }
 
 impl Attached {
-    /// The name servers for engines that keep a list by network. The first is the same in all of them, so
-    /// podman takes it out of a container that leaves one: the gateway of another one is left then.
+    /// Returns the DNS servers for container engines that keep one list per network.
+    ///
+    /// The first server is the same on every network, so Podman removes it when a container leaves
+    /// any one of them. The gateway of a remaining network then still serves DNS.
     pub fn name_servers(&self) -> impl Iterator<Item = IpAddr> {
         let first = self.resolvers.iter().copied();
         first.chain(self.gateway_resolver.filter(|ip| !self.resolvers.contains(ip)))

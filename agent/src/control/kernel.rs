@@ -1,4 +1,4 @@
-//! Does the kernel work that the core asks for, and says what became of it.
+//! Executes the core's kernel operations and reports their results.
 
 use std::{collections::BTreeMap, panic::resume_unwind, time::Duration};
 
@@ -24,7 +24,7 @@ use crate::{
     host::{bandwidth::Bandwidth, sandbox::Locate},
 };
 
-/// What kernel work takes.
+/// The handles needed to execute kernel operations.
 #[derive(Clone)]
 pub(super) struct Kernel {
     pub(super) plane: DataPlane,
@@ -37,7 +37,7 @@ pub(super) struct Kernel {
 }
 
 impl Kernel {
-    /// Begins a piece of work; its result comes by the channel.
+    /// Spawns a task that executes `work` and sends its result to the `results` channel.
     pub(super) fn begin(&self, work: KernelWork) {
         let kernel = self.clone();
         self.tracker.spawn(async move {
@@ -77,7 +77,7 @@ impl Kernel {
             KernelWork::ScanPorts { request, ports } => {
                 let host = self.host_ports.clone();
                 let (scanned, ports) = blocking(move || (host.scan(&ports), ports)).await;
-                // A host that cannot be looked at has no port in use.
+                // If the scan fails, treat all host ports as free.
                 let taken = scanned.unwrap_or_else(|error| {
                     tracing::warn!(error = %Chain(&error), "cannot look at the host's ports");
                     BTreeMap::new()
@@ -101,12 +101,12 @@ impl Kernel {
         })
     }
 
-    /// Connects a sandbox. Names are answered before the caller hears of success.
+    /// Connects a sandbox to a network. DNS is serving before this returns success.
     async fn attach(&self, work: AttachWork) -> Result<Attached, Refusal> {
         let AttachWork { spec, default_route, resolvers, endpoint } = work;
         let network = spec.network;
         let bandwidth = Bandwidth::of(&endpoint.endpoint.labels)?;
-        // Without names it is attached all the same: it may have a resolver of its own.
+        // A DNS failure does not fail the attach, because the sandbox may have its own resolver.
         let names = async {
             if let Some(resident) = Resident::of(&endpoint)
                 && let Err(error) = self.sandbox_listeners.serve(&resident).await
@@ -128,7 +128,8 @@ impl Kernel {
             listening
                 .map_err(|error| Refusal::new(RefusalKind::Failed, Chain(&error).to_string()))?;
         }
-        // Where an engine moves the interface, the limit would not come along.
+        // Skip interfaces that the engine moves into the container, because the move discards the
+        // limit.
         if let Some(bandwidth) =
             bandwidth.filter(|_| !matches!(endpoint.sandbox, Sandbox::Engine(_)))
         {
@@ -143,8 +144,10 @@ impl Kernel {
         Ok(attached)
     }
 
-    /// Looks at an interface some more times: plugins that a runtime calls after ours may change its MAC
-    /// address, and nobody would reach it.
+    /// Polls the interface's MAC address for a few seconds and reports a change to the core.
+    ///
+    /// CNI plugins that run after weft's may change the MAC address, which would make the container
+    /// unreachable.
     fn follow_mac(&self, local: &LocalEndpoint, ifname: String) {
         let (path, results) = (local.sandbox.path(), self.results.clone());
         let (endpoint, before) = (local.endpoint.id, local.endpoint.mac);
@@ -166,10 +169,10 @@ impl Kernel {
     }
 }
 
-/// When an interface is looked at again, in milliseconds, each counted from the one before.
+/// The delays between successive polls of an interface's MAC address, in milliseconds.
 const LOOKS: [u64; 4] = [50, 200, 1000, 5000];
 
-/// Connects a sandbox. One that has a default route already keeps it.
+/// Connects a sandbox to a network, keeping any default route that the sandbox already has.
 async fn connect(plane: &DataPlane, mut spec: AttachSpec) -> Result<Attached, Refusal> {
     loop {
         match plane.attach(spec.clone()).await {
@@ -183,7 +186,8 @@ async fn connect(plane: &DataPlane, mut spec: AttachSpec) -> Result<Attached, Re
     }
 }
 
-/// Changes a sandbox's routes. One that has ended needs none.
+/// Updates a sandbox's default routes. Failures are only logged, because the sandbox may have
+/// exited.
 async fn set_default_route(route: DefaultRoute) {
     let set = blocking(move || -> Result<(), String> {
         let DefaultRoute { sandbox, id, ifname, gateways, displaced } = route;

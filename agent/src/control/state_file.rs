@@ -5,10 +5,11 @@ use weft_control::state::LocalState;
 use weft_gossip::identity::{FileError, read, write_atomic};
 
 const VERSION: u32 = 1;
-/// Says that the identity beside it has been used with a state.
+/// A marker file whose presence shows that the node's identity has been used with a state file.
 const MARKER: &str = "identity/has-state";
 
-/// The file that holds this node's state. What is not in it was never said to others.
+/// The file that stores this node's state. A change is written here before it is published to
+/// peers.
 #[derive(Clone, Debug)]
 pub struct StateFile {
     path: PathBuf,
@@ -22,19 +23,20 @@ struct Versioned<S> {
 }
 
 impl StateFile {
-    /// Reads the state in `state_dir`; a new one where there is none.
+    /// Loads the state from `state_dir`, or creates an empty state on the first start.
     ///
     /// # Errors
     ///
-    /// The file cannot be read or understood, or is missing although the identity had one. It is never
-    /// replaced by an empty one: a node that forgot which addresses it holds, and which it has lent,
-    /// could give them out twice.
+    /// Fails if the file is unreadable or invalid, or is missing although the identity has been
+    /// used. The file is never replaced with an empty state: a node that lost track of its
+    /// allocations and delegations could allocate an address twice.
     pub fn open(state_dir: &Path) -> Result<(Self, LocalState), StateFileError> {
         let file = Self { path: state_dir.join("state.json") };
         if let Some(state) = load(&file.path)? {
             return Ok((file, state));
         }
-        // The name that the file had at first. An agent of that time must not begin anew.
+        // Early releases used `book.json`. After migration it holds an unsupported version number,
+        // so that an old agent refuses to start instead of starting with an empty state.
         let earlier = state_dir.join("book.json");
         let marker = state_dir.join(MARKER);
         let Some(state) = load(&earlier)? else {
@@ -54,11 +56,11 @@ impl StateFile {
         Ok((file, state))
     }
 
-    /// Brings the file to `state`. Durable on return. Blocks.
+    /// Writes `state` atomically and durably. Blocks.
     ///
     /// # Errors
     ///
-    /// The disk refuses; the earlier state stands.
+    /// Fails if the write fails. The file then keeps its previous content.
     pub fn write(&self, state: &LocalState) -> Result<(), StateFileError> {
         let bytes = serde_json::to_vec(&Versioned { version: VERSION, state })
             .expect("the state is plain data");

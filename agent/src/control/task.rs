@@ -23,30 +23,30 @@ use crate::{
     host::clock,
 };
 
-/// How often the core is told that time has passed: quarantines that ended, work to retry.
+/// The interval of the core's timer event, which expires quarantines and retries failed work.
 const TICK: Duration = Duration::from_millis(500);
 
-/// What the core hears of.
+/// Channels on which other subsystems send events to the core.
 pub struct Inputs {
-    /// This host's own record, as the underlay's watcher sees it.
+    /// This node's own record, kept current by the underlay watcher.
     pub node: watch::Receiver<Node>,
-    /// What the checks of this host's endpoints have found.
+    /// The health check results of local endpoints.
     pub verdicts: watch::Receiver<Arc<Verdicts>>,
-    /// Sandboxes of this host that nothing leads into any more.
+    /// Local sandboxes that no process or mount refers to any more.
     pub ended: mpsc::Receiver<SandboxId>,
 }
 
-/// What the core's effects are carried out by.
+/// The subsystems that execute the core's effects.
 pub struct Outputs {
     pub gossip: Gossip,
     pub plane: DataPlane,
     pub listeners: Listeners,
     pub sandbox_listeners: SandboxListeners,
     pub host_ports: HostPorts,
-    /// The interfaces of this host that macvlan networks are on.
+    /// The host interfaces that macvlan networks use as parents.
     pub parents: Parents,
     pub file: StateFile,
-    /// What the kernel shall be; nothing until the core has understood what there is.
+    /// The desired kernel state. `None` until the core has computed it for the first time.
     pub desired: watch::Sender<Option<Arc<Desired>>>,
     pub directory: watch::Sender<Arc<Directory>>,
 }
@@ -69,23 +69,24 @@ pub struct Task {
     tracker: TaskTracker,
 }
 
-/// The outcome of a write to disk, with the reason if it failed.
+/// The result of writing the state file, with the error message on failure.
 type Written = Result<(), String>;
 
-/// Why the task woke.
+/// The reason why the task woke up.
 enum Wake {
     Event(Event),
     Request(Request, Reply),
-    /// A port has vanished; which one is unknown if there were too many to tell.
+    /// An endpoint's bridge port disappeared. `None` if the channel lagged and the port is unknown.
     Lost(Option<PortLost>),
-    /// A sandbox has ended.
+    /// A sandbox no longer exists.
     Ended(SandboxId),
     Tick,
     Stop,
 }
 
 impl Task {
-    /// Puts the core to work. It begins with [`run`](Self::run).
+    /// Creates the task, its request handle and its snapshot channel. Call [`run`](Self::run) to
+    /// start it.
     pub fn new(
         core: Controller,
         inputs: Inputs,
@@ -123,7 +124,7 @@ impl Task {
         (task, control, snapshots)
     }
 
-    /// Runs until `stop`.
+    /// Processes events until `stop` is cancelled.
     pub async fn run(mut self, mut lost: broadcast::Receiver<PortLost>, stop: CancellationToken) {
         let view = Arc::clone(&self.view.borrow_and_update());
         self.step(Event::View(view)).await;
@@ -160,7 +161,8 @@ impl Task {
                 _ = tick.tick() => Wake::Tick,
             };
             self.cancel_abandoned().await;
-            // Sockets are looked after when something has happened, and until all are open.
+            // Recheck the DNS listeners on the first tick after any event, and on each tick until
+            // all are open.
             listening &= matches!(wake, Wake::Tick);
             match wake {
                 Wake::Stop => return,
@@ -194,7 +196,7 @@ impl Task {
         RequestId(self.next_request)
     }
 
-    /// Tells the core of requests that nobody waits for any more.
+    /// Cancels the requests whose callers have stopped waiting for a response.
     async fn cancel_abandoned(&mut self) {
         let closed = self.replies.iter().filter(|(_, reply)| reply.is_closed());
         let closed: Vec<RequestId> = closed.map(|(id, _)| *id).collect();
@@ -216,7 +218,8 @@ impl Task {
         }
     }
 
-    /// Carries out one effect. Returns a reservation that nobody waits for any more.
+    /// Executes one effect. Returns the ID of an address reservation that must be released because
+    /// its caller has stopped waiting.
     async fn carry_out(&mut self, effect: Effect) -> Option<weft_model::EndpointId> {
         match effect {
             Effect::Persist(state) => {
@@ -252,8 +255,10 @@ impl Task {
         None
     }
 
-    /// Answers names on the gateways of the networks that containers of this host are on; again where
-    /// the sockets went with a namespace that somebody removed. Tells whether there was nothing to do.
+    /// Starts DNS listeners on the gateways of all networks with local endpoints. This also
+    /// replaces sockets that were lost when a network's namespace was deleted externally.
+    ///
+    /// Returns `true` if all listeners were already running.
     fn listen(&self) -> bool {
         let snapshot = Arc::clone(&self.snapshot.borrow());
         let plane = Arc::clone(&self.data_plane.borrow());

@@ -1,4 +1,5 @@
-//! Remembers, also through restarts, which names were a container's within the last day.
+//! Persists the container names that were in use during the last day, so that queries for them are
+//! not forwarded upstream, even after a restart.
 
 use std::{
     fs, io,
@@ -19,20 +20,21 @@ use weft_model::Chain;
 
 use crate::host::clock;
 
-/// How long a name that ended may wait to be written down.
+/// The maximum delay before a removed name is written to disk.
 const DELAY: Duration = Duration::from_secs(10);
 
-/// Completes directories on their way to the DNS server.
+/// The task that adds former names and the host's address to each DNS directory before it is
+/// served.
 pub struct NameHistoryTask {
     history: NameHistory,
     file: PathBuf,
-    /// Where containers reach this host.
+    /// The addresses at which containers reach this host.
     host: Vec<IpAddr>,
 }
 
 impl NameHistoryTask {
-    /// Goes on from what the predecessor left in `state_dir`. A file that cannot be read is as none:
-    /// names that ended before are then asked upstream.
+    /// Loads the name history from `state_dir`. An unreadable file is treated as empty, so queries
+    /// for the names in it are forwarded upstream.
     pub fn open(state_dir: &Path, host: IpAddr) -> Self {
         let file = state_dir.join("names.json");
         let remembered = read(&file).unwrap_or_else(|error| {
@@ -43,7 +45,8 @@ impl NameHistoryTask {
         Self { history, file, host: vec![host] }
     }
 
-    /// Passes on each of `known` until `stop`, with what it does not know itself.
+    /// Forwards each directory from `known` to `served`, adding former names and the host's
+    /// address. Runs until `stop` is cancelled.
     pub async fn run(
         mut self,
         mut known: watch::Receiver<Arc<Directory>>,

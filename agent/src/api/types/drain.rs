@@ -2,30 +2,31 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_model::{EndpointId, Label, NodeId};
 
-/// `POST /v1/drain`, `POST /v1/drain/undo`, `POST /v1/drain/stop`
+/// The body of `POST /v1/drain`, `POST /v1/drain/undo` and `POST /v1/drain/stop`.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Drain {
-    /// An endpoint of this host by name or id, a container of this host's Docker by id, or this node
-    /// by name or id.
+    /// The target to drain: a local endpoint (name or ID), a local Docker container (ID), or this
+    /// node (name or ID).
     pub target: String,
-    /// Of an endpoint's networks only this one.
+    /// Restricts draining to the container's endpoint on this network.
     #[serde(default)]
     pub network: Option<String>,
-    /// Refuses what weft does not know how to stop.
+    /// Rejects the request if weft would be unable to stop the container after draining it.
     #[serde(default)]
     pub to_stop: bool,
 }
 
-/// How far the draining of an endpoint has got: `GET /v1/drain` lists those of this host.
+/// The progress of a draining endpoint. `GET /v1/drain` lists the draining endpoints of this host.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 pub struct DrainStatus {
     pub id: EndpointId,
     pub name: Label,
     pub network: Label,
-    /// The nodes that may still send it new connections.
+    /// The nodes that have not acknowledged the drain and may still send new connections to the
+    /// endpoint.
     pub waits_for: Vec<WaitedFor>,
-    /// TCP connections to it that are open.
+    /// The number of open TCP connections to the endpoint.
     pub connections: usize,
 }
 

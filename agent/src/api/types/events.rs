@@ -1,19 +1,20 @@
-//! What has happened.
+//! Entries of the event log.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// `GET /v1/events`: something that changed in the cluster, as this host learnt of it.
+/// A change in the cluster, as observed by this host. `GET /v1/events` returns a list of events.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 pub struct Event {
-    /// Counts up from 1 with each start of the agent.
+    /// The sequence number. It restarts at 1 when the agent restarts.
     pub number: u64,
-    /// RFC 3339.
+    /// The time at which this host observed the change (RFC 3339).
     pub time: String,
-    /// `node`, `network`, `container`, `service` or `finding`.
+    /// The type of the object: `node`, `network`, `container`, `service` or `finding`.
     pub kind: String,
-    /// What has changed: a name, with the network where it needs one; of a finding its id.
+    /// The name of the object, qualified with its network where necessary. For a finding, the
+    /// finding ID.
     pub subject: String,
-    /// What it is now.
+    /// The new state of the object.
     pub state: String,
 }

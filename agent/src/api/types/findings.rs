@@ -1,33 +1,34 @@
-//! What an operator should look at.
+//! Findings: problems that `weft status` reports to the operator.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_model::Label;
 
-/// Something that an operator should look at.
+/// A problem that needs an operator's attention.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize)]
 pub struct Finding {
     pub severity: Severity,
     pub id: FindingId,
-    /// The host that says so.
+    /// The node that reported the finding.
     pub node: Label,
-    /// What it is about: `network app`, `node h2`. With `id` it says whether two findings are the same.
+    /// The affected object, such as `network app` or `node h2`. Together, `id` and `subject`
+    /// identify a finding.
     pub subject: String,
-    /// What is wrong, with the object and the value.
+    /// A description of the problem that names the object and the offending value.
     pub problem: String,
-    /// What to do about it.
+    /// The action that the operator should take.
     pub remedy: String,
 }
 
-/// How bad it is.
+/// The severity of a finding.
 #[derive(
     Clone, Copy, Debug, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Something does not work now.
+    /// Something is broken now.
     Error,
-    /// Something works, but not as it should, or will not for long.
+    /// Something is degraded, or will break soon.
     Warning,
 }
 
@@ -40,10 +41,11 @@ impl Severity {
     }
 }
 
-/// Makes the list of findings: for each its name here, its id for scripts and alerts, its severity.
+/// Defines [`FindingId`] from a list of variant names, stable string IDs and severities.
 macro_rules! findings {
     ($($name:ident = $id:literal, $severity:ident;)*) => {
-        /// Which finding it is. The ids stay the same in later versions.
+        /// The type of a finding. IDs are stable across releases, so scripts and alerts can match
+        /// on them.
         #[derive(Clone, Copy, Debug, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize)]
         pub enum FindingId {
             $(#[serde(rename = $id)] $name,)*

@@ -6,14 +6,14 @@ use weft_model::{
     Check, EndpointId, Label, Labels, NetworkId, NodeId, Publication, ServicePort, Source, Spread,
 };
 
-/// A service as `service ls` and `service inspect` show it.
+/// A service and its backends, as shown by `weft service ls` and `weft service inspect`.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 pub struct ServiceStatus {
     pub name: Label,
     pub network: Label,
     pub network_id: NetworkId,
     pub mode: ServiceMode,
-    /// Those that are confirmed and answered with.
+    /// The service's confirmed virtual IP addresses (VIPs), which DNS returns for its name.
     pub vips: Vec<IpAddr>,
     pub ports: Vec<ServicePort>,
     pub spread: Spread,
@@ -21,42 +21,45 @@ pub struct ServiceStatus {
     pub affinity: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check: Option<Check>,
-    /// Seconds; the default where absent.
+    /// Seconds until connections to an unreachable backend are reset. Absent if the service uses
+    /// the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reset_after: Option<u32>,
     pub published: Vec<PublicationStatus>,
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
     pub backends: Vec<BackendStatus>,
-    /// Of the definition; grows with every change.
+    /// The revision of the service definition. It increases with every change.
     pub revision: u64,
-    /// The node that made the last change.
+    /// The node that last changed the service definition.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writer: Option<Label>,
 }
 
-/// How the name of a service is answered.
+/// The way in which DNS resolves a service's name.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ServiceMode {
-    /// With its virtual addresses.
+    /// DNS returns the service's virtual IP addresses.
     Vip,
-    /// With the addresses of its backends.
+    /// DNS returns the addresses of the service's backends.
     Dnsrr,
-    /// The same; nobody declared it, endpoints call themselves members of it.
+    /// DNS returns the addresses of the backends. The service was never declared, and exists only
+    /// because endpoints name it as their service.
     Implied,
 }
 
-/// A published port, and what became of it.
+/// A published port and its current state.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 pub struct PublicationStatus {
     #[serde(flatten)]
     pub publication: Publication,
-    /// What source address backends see now.
+    /// The source address mode that is currently applied to connections to the backends.
     pub in_force: Source,
-    /// Why, for people.
+    /// A human-readable explanation of why that source address mode is applied.
     pub reason: String,
-    /// Whether the port is open on the host that answers, or why not.
+    /// The state of the port on the host that served the request: open, or the reason why it is
+    /// not.
     pub here: String,
 }
 
@@ -67,14 +70,16 @@ pub struct BackendStatus {
     pub node: Label,
     pub node_id: NodeId,
     pub addresses: Vec<IpAddr>,
-    /// `ready`, `starting`, `unhealthy`, `draining` or `unreachable`.
+    /// The backend's state: `ready`, `starting`, `unhealthy`, `draining` or `unreachable`.
     pub state: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Its share of new connections: 1 is normal, 0 is none.
+    /// The backend's relative share of new connections. The default is 1, and a backend with weight
+    /// 0 gets none.
     pub weight: u16,
-    /// The connections that come by the host that answers at this moment; absent where it does not
-    /// carry the service, or was not asked for this one alone.
+    /// The number of current connections to the backend through the host that served the request.
+    /// Present only in the response for a single service, and only if that host load-balances the
+    /// service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections: Option<u64>,
 }

@@ -1,20 +1,20 @@
-//! What was looked at to find where packets get lost.
+//! The steps that `weft check`, `weft ping` and `weft trace` report.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_model::Label;
 
-/// One thing on the way, or of a host, that was looked at, and what came of it.
+/// One diagnostic check of a host or a network path, with its result.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 pub struct Step {
-    /// What was looked at: `agent`, `underlay`, `container`.
+    /// The component that was checked, such as `agent`, `underlay` or `container`.
     pub part: String,
-    /// The host that looked.
+    /// The node that ran the check.
     pub node: Label,
     pub outcome: Outcome,
-    /// What was found, with the objects and the values.
+    /// The observation, including the objects and values involved.
     pub evidence: String,
-    /// What to do about it.
+    /// The action that the operator should take if the check failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remedy: Option<String>,
 }
@@ -24,7 +24,7 @@ pub struct Step {
 pub enum Outcome {
     Passed,
     Failed,
-    /// It could not be found out, or does not matter here.
+    /// The check was inconclusive or does not apply.
     Unknown,
 }
 

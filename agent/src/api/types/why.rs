@@ -1,4 +1,4 @@
-//! Why a name is answered as it is.
+//! The response types of `weft why`, which explains how a DNS name resolves.
 
 use std::net::IpAddr;
 
@@ -6,38 +6,38 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_model::Label;
 
-/// `GET /v1/why?name=…`
+/// An explanation of how a DNS name resolves: the response to `GET /v1/why`.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 pub struct Why {
     pub name: String,
-    /// Everything that has the name, in all networks.
+    /// All containers and services with this name, across all networks.
     pub records: Vec<NameRecord>,
-    /// What this host answers to a container of each network.
+    /// The DNS answer that a container on this host gets, for each network.
     pub answers: Vec<NetworkAnswer>,
 }
 
-/// A container or service that has a name.
+/// A container or service that has the queried name.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 pub struct NameRecord {
     pub network: Label,
-    /// `container`, or `service` where one was declared.
+    /// `container`, or `service` for a declared service.
     pub kind: String,
-    /// The name that it goes by; the one that was asked for may be an alias.
+    /// The primary name of the container or service. The queried name may be an alias.
     pub owner: Label,
-    /// Whose record it is.
+    /// The node that published the record.
     pub node: Label,
     pub addresses: Vec<IpAddr>,
-    /// Why it is not answered; absent if it is.
+    /// The reason why DNS omits the record. Absent if DNS returns it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hidden: Option<String>,
 }
 
-/// What containers of one network get.
+/// The DNS answer for containers on one network.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 pub struct NetworkAnswer {
     pub network: Label,
     pub addresses: Vec<IpAddr>,
-    /// What is said where there is no address.
+    /// The outcome of the query if the answer has no addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instead: Option<String>,
 }

@@ -298,12 +298,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_file_is_the_default() {
+    fn empty_file_gives_defaults() {
         assert_eq!(Config::parse("").unwrap().vxlan_port, 4789);
     }
 
     #[test]
-    fn an_unknown_key_or_a_wrong_value_is_refused_by_name() {
+    fn error_names_invalid_key_or_value() {
         for (text, word) in [
             ("vxlan_prot = 1", "vxlan_prot"),
             ("vxlan_port = 70000", "70000"),
@@ -324,14 +324,14 @@ mod tests {
     }
 
     #[test]
-    fn offloads_that_are_named_are_off_and_no_others() {
+    fn only_listed_offloads_are_disabled() {
         let config = Config::parse("sealed_offloads_off = [\"tap-uso\"]").unwrap();
         let expected = OffloadSwitches { tap_uso: false, ..OffloadSwitches::ALL_ON };
         assert_eq!(config.sealed_offloads, expected);
     }
 
     #[test]
-    fn ports_that_meet_are_refused_and_both_keys_named() {
+    fn port_clash_names_both_keys() {
         let clash = |text: &str, agent: u16| {
             let refused = Config::parse(text).unwrap().refuse_port_clash(agent);
             refused.err().map(|clash| clash.to_string())
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sample_file_holds_the_defaults() {
+    fn sample_file_matches_defaults() {
         let sample = include_str!("../../deploy/weft.toml");
         let uncommented: String = sample
             .lines()

@@ -239,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_segment_cannot_break_out_of_its_place() {
+    fn encode_escapes_reserved_characters() {
         assert_eq!(encode("a/b?c d"), "a%2Fb%3Fc%20d");
         assert_eq!(encode("shop_web-1.x~"), "shop_web-1.x~");
     }

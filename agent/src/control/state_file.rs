@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_is_read_back_as_it_was_written() {
+    fn state_round_trips() {
         let dir = state_dir();
         let (file, mut state) = StateFile::open(dir.path()).unwrap();
         state.networks.removed.insert(NetworkId::from([1; 16]), 5);
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_that_has_lost_its_state_does_not_begin_anew() {
+    fn missing_state_of_used_identity_is_an_error() {
         let dir = state_dir();
         StateFile::open(dir.path()).unwrap();
         StateFile::open(dir.path()).unwrap();
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_state_is_never_taken_for_an_empty_one() {
+    fn corrupt_state_is_an_error() {
         for name in ["state.json", "book.json"] {
             let dir = state_dir();
             fs::write(dir.path().join(name), "{\"version\":1,\"netw").unwrap();

@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_finding_is_in_the_documentation() {
+    fn every_finding_is_documented() {
         let text = include_str!("../../../../docs/operations.md");
         let missing =
             FindingId::ALL.iter().filter(|id| !text.contains(&format!("`{}`", id.as_str())));

@@ -1,3 +1,6 @@
+//! The desired state of networks and host rules, which the core computes and the data plane's
+//! reconcilers apply to the kernel.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},

@@ -1,3 +1,6 @@
+//! VXLAN path probing: the probe network and targets that the core requests, and the results that
+//! the data plane reports.
+
 use std::{
     collections::BTreeMap,
     net::Ipv6Addr,

@@ -1,3 +1,6 @@
+//! Network policies, resolved by the core to address groups that the data plane turns into
+//! nftables rules.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,

@@ -1,3 +1,6 @@
+//! Ports, which connect sandboxes to networks: the core's attach requests, and the data plane's
+//! results and events.
+
 use std::{fmt, net::IpAddr, path::PathBuf};
 
 use weft_model::{EndpointId, MacAddr, NetworkId};

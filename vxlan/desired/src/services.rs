@@ -1,3 +1,6 @@
+//! The desired state of load-balanced services and published ports, which the core computes and
+//! the data plane applies as nftables rules.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,

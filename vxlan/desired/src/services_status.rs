@@ -1,3 +1,6 @@
+//! The status and traffic counters of services and published ports, which the data plane reports
+//! to the agent.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,

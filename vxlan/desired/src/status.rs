@@ -1,3 +1,6 @@
+//! The status of networks and kernel tables, which the reconcilers report to the agent after each
+//! pass.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,

@@ -1,3 +1,6 @@
+//! Traffic and drop counters. Each tunnel thread writes its own counters, and the agent reads the
+//! sums for metrics.
+
 use std::{
     array,
     collections::BTreeMap,

@@ -1,3 +1,6 @@
+//! The forwarding table of an encrypted network. The data plane derives it from the desired state,
+//! and the workers use it to route frames and validate their sources.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,

@@ -1,3 +1,5 @@
+//! The peers and session keys that the agent passes to the tunnel's control thread.
+
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use weft_model::{Label, NodeId, Sealing};

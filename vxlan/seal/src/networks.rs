@@ -1,3 +1,6 @@
+//! The registry of a tunnel's networks, which passes TAP queues and forwarding tables from the
+//! data plane to the workers.
+
 use std::{
     collections::BTreeMap,
     fs::File,

@@ -1,3 +1,6 @@
+//! The configuration and run-time state of kernel offloads. Workers disable an offload that fails,
+//! and the control thread reports the state in the tunnel's status.
+
 use std::{
     fmt,
     sync::atomic::{AtomicU64, Ordering},

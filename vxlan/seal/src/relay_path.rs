@@ -1,3 +1,6 @@
+//! The channel between the agent's QUIC endpoint and the control thread, which relays datagrams to
+//! peers that are not directly reachable.
+
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use weft_model::NodeId;

@@ -1,3 +1,6 @@
+//! The route and session snapshots that the control thread publishes and the workers read for each
+//! batch of packets.
+
 use std::{
     collections::BTreeMap,
     sync::{

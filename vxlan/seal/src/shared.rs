@@ -1,3 +1,6 @@
+//! The sockets, snapshots, counters and channels that connect a tunnel's handle, control thread
+//! and workers.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,

@@ -1,3 +1,5 @@
+//! The tunnel status that the control thread publishes and the agent shows in `weft status`.
+
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},

@@ -1,3 +1,6 @@
+//! Shutdown and wake-up signals from the tunnel's handle and control thread to workers that are
+//! blocked in the kernel.
+
 use std::{
     io,
     os::fd::{AsFd, BorrowedFd},

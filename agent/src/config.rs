@@ -103,7 +103,7 @@ impl Default for Config {
             advertise: None,
             vxlan_port: 4789,
             metrics: Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 9480))),
-            domain: "weft.internal".parse().expect("a valid name"),
+            domain: "weft.internal".parse().expect("the default domain is valid"),
             dns_ttl: 5,
             dns_upstream: Vec::new(),
             dns_domains: BTreeMap::new(),
@@ -142,7 +142,7 @@ impl TryFrom<String> for DnsServer {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("{0:?} is no resolver: give IP, IP:PORT, or for a link-local address IP%INTERFACE")]
+#[error("invalid DNS server {0:?}: expected IP, IP:PORT, or IP%INTERFACE for a link-local address")]
 pub struct InvalidDnsServer(String);
 
 impl Config {
@@ -224,7 +224,8 @@ fn optional_address<'de, D: Deserializer<'de>>(text: D) -> Result<Option<SocketA
         "" => Ok(None),
         text => text.parse().map(Some).map_err(|_| {
             de::Error::custom(format!(
-                "{text:?} is not ADDRESS:PORT; give one such as 127.0.0.1:9480, or \"\" for none"
+                "invalid address {text:?}: expected ADDRESS:PORT, such as 127.0.0.1:9480, or \
+                 \"\" to disable the listener"
             ))
         }),
     }
@@ -233,7 +234,7 @@ fn optional_address<'de, D: Deserializer<'de>>(text: D) -> Result<Option<SocketA
 fn queues<'de, D: Deserializer<'de>>(queues: D) -> Result<Option<u8>, D::Error> {
     match i64::deserialize(queues)? {
         queues @ 1..=8 => Ok(u8::try_from(queues).ok()),
-        other => Err(de::Error::custom(format!("{other} is not 1 to 8 queues"))),
+        other => Err(de::Error::custom(format!("invalid queue count {other}: expected 1 to 8"))),
     }
 }
 
@@ -243,7 +244,7 @@ fn distinct<'de, D: Deserializer<'de>>(suites: D) -> Result<Vec<Suite>, D::Error
     match twice {
         None => Ok(suites),
         Some((_, suite)) => {
-            Err(de::Error::custom(format!("{} stands twice: name it once", suite.as_str())))
+            Err(de::Error::custom(format!("cipher suite {} is listed twice", suite.as_str())))
         }
     }
 }
@@ -260,7 +261,7 @@ fn all_but<'de, D: Deserializer<'de>>(names: D) -> Result<OffloadSwitches, D::Er
             None => {
                 let known = Offload::ALL.map(Offload::as_str).join(", ");
                 return Err(de::Error::custom(format!(
-                    "{name:?} is no offload: there are {known}"
+                    "unknown offload {name:?}: expected one of {known}"
                 )));
             }
         };
@@ -272,24 +273,25 @@ fn all_but<'de, D: Deserializer<'de>>(names: D) -> Result<OffloadSwitches, D::Er
 /// A conflict between the UDP ports in the configuration.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum PortClash {
-    #[error("listen and vxlan_port are both {port}: give one of them another port")]
+    #[error("listen and vxlan_port both use UDP port {port}; change one of them")]
     Agent { port: u16 },
     #[error(
-        "sealed_port {first} with sealed_queues {queues} is no range of ports: give 1 to {}",
+        "sealed_port {first} is out of range for sealed_queues {queues}: expected 1 to {}",
         u16::MAX - u16::from(*queues) + 1
     )]
     Range { first: u16, queues: u8 },
     #[error(
-        "{key} {port} lies in {first} to {last}, the ports of sealed_port and sealed_queues: move one of them"
+        "{key} {port} overlaps UDP ports {first} to {last}, which sealed_port and \
+         sealed_queues reserve; change one of them"
     )]
     Sealed { first: u16, last: u16, port: u16, key: &'static str },
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    #[error("cannot read the configuration file {}; give a readable one with --config", path.display())]
+    #[error("cannot read configuration file {} (use --config to select another file)", path.display())]
     Unreadable { path: PathBuf, source: io::Error },
-    #[error("the configuration file {} is not valid", path.display())]
+    #[error("invalid configuration file {}", path.display())]
     Invalid { path: PathBuf, source: toml::de::Error },
 }
 
@@ -310,8 +312,8 @@ mod tests {
             ("metrics = \"nine\"", "nine"),
             ("domain = \"-\"", "\"-\""),
             ("uplink_pool = \"10.0.0.0\"", "uplink_pool"),
-            ("sealed_queues = 9", "9 is not 1 to 8"),
-            ("sealed_queues = 0", "0 is not 1 to 8"),
+            ("sealed_queues = 9", "invalid queue count 9"),
+            ("sealed_queues = 0", "invalid queue count 0"),
             ("sealed_suites = [\"rot13\"]", "rot13"),
             ("sealed_suites = [\"aes128-gcm\", \"aes128-gcm\"]", "twice"),
             ("sealed_rekey_bytes = 0", "zero"),

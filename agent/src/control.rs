@@ -89,8 +89,8 @@ impl Control {
         attach.check()?;
         let sandbox = attach.sandbox.identify().map_err(|error| {
             let why = Chain(&error);
-            let remedy = "give a running process or a namespace's path";
-            Refusal::field("sandbox", format!("{why}: {remedy}"))
+            let remedy = "specify a running process or the path of a network namespace";
+            Refusal::field("sandbox", format!("{why}; {remedy}"))
         })?;
         let request = AttachRequest { attach, sandbox, reserved };
         self.ask_for_endpoint(Request::Attach(request)).await
@@ -212,8 +212,12 @@ impl Control {
     }
 
     async fn ask(&self, request: Request) -> Result<Answer, Refusal> {
-        let stopping =
-            || Refusal::new(RefusalKind::Unavailable, "the agent is stopping: try again");
+        let stopping = || {
+            Refusal::new(
+                RefusalKind::Unavailable,
+                "the agent is shutting down; try again after it has restarted",
+            )
+        };
         let (reply, answer) = oneshot::channel();
         self.requests.send((request, reply)).await.map_err(|_| stopping())?;
         answer.await.unwrap_or_else(|_| Err(stopping()))
@@ -221,6 +225,6 @@ impl Control {
 }
 
 fn unexpected<T>(answer: &Answer) -> Result<T, Refusal> {
-    let message = format!("the agent answered {answer:?} to another question: this is a defect");
+    let message = format!("internal error: unexpected response {answer:?} from the controller");
     Err(Refusal::new(RefusalKind::Failed, message))
 }

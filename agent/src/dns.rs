@@ -110,7 +110,7 @@ impl Listeners {
             None => faults.remove(&network),
         };
         if let Some(error) = failed.filter(|error| before.as_ref() != Some(error)) {
-            tracing::warn!(%network, error, "names are not answered");
+            tracing::warn!(%network, error, "failed to start the network's DNS listener");
         }
     }
 
@@ -191,10 +191,10 @@ impl Listeners {
 
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    #[error("cannot answer names of network {} on {address}", network.short())]
+    #[error("cannot bind the DNS listener of network {} to {address}", network.short())]
     Socket { network: NetworkId, address: SocketAddr, source: io::Error },
-    #[error("cannot answer names")]
+    #[error("cannot start a DNS listener")]
     Namespace(#[from] weft_vxlan::NamespaceError),
-    #[error("cannot answer names of network {}", network.short())]
+    #[error("cannot serve DNS for network {}", network.short())]
     Serve { network: NetworkId, source: weft_dns::ListenError },
 }

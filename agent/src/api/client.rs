@@ -57,7 +57,7 @@ impl Client {
         path: &str,
         body: &impl Serialize,
     ) -> Result<A, ClientError> {
-        let body = serde_json::to_vec(body).expect("a request is plain data");
+        let body = serde_json::to_vec(body).expect("requests serialise to JSON");
         self.call(Method::POST, path, body.into()).await
     }
 
@@ -66,7 +66,7 @@ impl Client {
         path: &str,
         body: &impl Serialize,
     ) -> Result<A, ClientError> {
-        let body = serde_json::to_vec(body).expect("a request is plain data");
+        let body = serde_json::to_vec(body).expect("requests serialise to JSON");
         self.call(Method::PATCH, path, body.into()).await
     }
 
@@ -131,7 +131,7 @@ async fn exchange(
         .header("host", "weft")
         .header("content-type", "application/json")
         .body(Full::new(body))
-        .expect("paths are percent-encoded by their makers");
+        .expect("callers percent-encode the path");
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(ClientError::Broken)?;
     let send = async {
@@ -165,24 +165,32 @@ pub(crate) fn encode(text: &str) -> String {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClientError {
     #[error(
-        "no agent answers at {}: start it (systemctl start weft, or weft agent), or name its socket with --socket",
+        "cannot connect to the agent at {}; start it with `systemctl start weft` or `weft \
+         agent`, or pass its socket with --socket",
         socket.display()
     )]
     Unreachable { socket: PathBuf, source: io::Error },
     #[error(
-        "this host is in no cluster yet: weft init makes one, weft join joins one; then start the agent (systemctl start weft, or weft agent)"
+        "this host is not in a cluster yet; run `weft init` to create one or `weft join` to \
+         join one, then start the agent with `systemctl start weft` or `weft agent`"
     )]
     NotJoined,
     #[error(
-        "{} is not for this user: run the command as root, or as a member of the group that socket_group names in the agent's configuration",
+        "permission denied on {}; run the command as root, or as a member of the group set \
+         as socket_group in the agent's configuration",
         socket.display()
     )]
     Denied { socket: PathBuf },
     #[error("{}", .problem.error)]
     Refused { status: StatusCode, problem: Problem },
-    #[error("the agent broke off the answer; see its log, then try again")]
+    #[error(
+        "the connection to the agent broke before the response was complete; check `journalctl \
+     -u weft`, then try again"
+    )]
     Broken(#[source] hyper::Error),
-    #[error("the agent's answer is not understood: agent and command are of different versions")]
+    #[error(
+        "cannot parse the agent's response; the agent and this command may be different versions"
+    )]
     Answer(#[source] serde_json::Error),
 }
 

@@ -66,7 +66,7 @@ impl Kernel {
             KernelWork::ListPorts => match self.plane.present_ports().await {
                 Ok(ports) => KernelResult::Ports(ports),
                 Err(error) => {
-                    tracing::warn!(error = %Chain(&error), "cannot list the ports");
+                    tracing::warn!(error = %Chain(&error), "failed to list bridge ports");
                     return None;
                 }
             },
@@ -79,7 +79,7 @@ impl Kernel {
                 let (scanned, ports) = blocking(move || (host.scan(&ports), ports)).await;
                 // If the scan fails, treat all host ports as free.
                 let taken = scanned.unwrap_or_else(|error| {
-                    tracing::warn!(error = %Chain(&error), "cannot look at the host's ports");
+                    tracing::warn!(error = %Chain(&error), "failed to scan for host ports in use");
                     BTreeMap::new()
                 });
                 KernelResult::PortsScanned { request, ports, taken }
@@ -94,7 +94,7 @@ impl Kernel {
             KernelWork::ReleaseParents(wanted) => {
                 let parents = self.parents.clone();
                 if let Err(error) = blocking(move || parents.release(&wanted)).await {
-                    tracing::warn!(error = %Chain(&error), "cannot remove a VLAN");
+                    tracing::warn!(error = %Chain(&error), "failed to remove an unused VLAN interface");
                 }
                 return None;
             }
@@ -193,13 +193,13 @@ async fn set_default_route(route: DefaultRoute) {
         let DefaultRoute { sandbox, id, ifname, gateways, displaced } = route;
         let opened = sandbox.open_if(&id).map_err(|error| Chain(&error).to_string())?;
         let (Some(sandbox), Some(ifname)) = (opened, ifname) else {
-            return Err("the sandbox has ended".into());
+            return Err("the container's network namespace no longer exists".into());
         };
         set_default_routes(&sandbox, &ifname, &gateways, &displaced)
             .map_err(|error| Chain(&error).to_string())
     });
     if let Err(error) = set.await {
-        tracing::debug!(%error, "the default route was not changed");
+        tracing::debug!(%error, "failed to update the default route");
     }
 }
 

@@ -63,7 +63,7 @@ impl StateFile {
     /// Fails if the write fails. The file then keeps its previous content.
     pub fn write(&self, state: &LocalState) -> Result<(), StateFileError> {
         let bytes = serde_json::to_vec(&Versioned { version: VERSION, state })
-            .expect("the state is plain data");
+            .expect("the state serialises to JSON");
         write_atomic(&self.path, &bytes)
             .map_err(|source| StateFileError::Unwritable { path: self.path.clone(), source })
     }
@@ -98,14 +98,18 @@ pub enum StateFileError {
     #[error("cannot read {}", path.display())]
     Unreadable { path: PathBuf, source: FileError },
     #[error(
-        "{} is damaged: restore it from a backup, or give the host a new identity by removing its state directory and joining again",
+        "{} is corrupt; restore it from a backup, or remove the state directory and run \
+         `weft join` to rejoin as a new node",
         path.display()
     )]
     Invalid { path: PathBuf, source: serde_json::Error },
-    #[error("{} has format {version}, this agent reads {VERSION}: install the version that wrote it", path.display())]
+    #[error("{} has format version {version}, but this agent supports only version {VERSION}; \
+     install the weft release that wrote the file", path.display())]
     Version { path: PathBuf, version: u32 },
     #[error(
-        "{} is missing, but this host's identity has been used with it: restore the file as it was last, or remove the state directory and join again. Containers go on meanwhile",
+        "{} is missing, but this node has run before; restore the latest version of the \
+         file, or remove the state directory and run `weft join`. Running containers are not \
+         affected",
         path.display()
     )]
     Lost { path: PathBuf },

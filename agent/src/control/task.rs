@@ -228,14 +228,14 @@ impl Task {
                     let outcome = spawn_blocking(move || file.write(&state)).await;
                     let outcome = match outcome {
                         Ok(outcome) => outcome.map_err(|error| Chain(&error).to_string()),
-                        Err(_) => Err("the writer has failed".to_owned()),
+                        Err(_) => Err("the state file writer panicked".to_owned()),
                     };
                     let _ = written.send(outcome).await;
                 });
             }
             Effect::Publish(changes) => {
                 if let Err(error) = self.outputs.gossip.publish(changes).await {
-                    tracing::error!(error = %Chain(&error), "cannot tell the others what changed");
+                    tracing::error!(error = %Chain(&error), "failed to publish records to peers");
                 }
             }
             Effect::Program(desired) => drop(self.outputs.desired.send_replace(Some(desired))),

@@ -38,7 +38,7 @@ impl NameHistoryTask {
     pub fn open(state_dir: &Path, host: IpAddr) -> Self {
         let file = state_dir.join("names.json");
         let remembered = read(&file).unwrap_or_else(|error| {
-            tracing::warn!(file = %file.display(), %error, "former names are forgotten");
+            tracing::warn!(file = %file.display(), %error, "failed to read the DNS name history");
             Ended::new()
         });
         let history = NameHistory::new(remembered, clock::unix_seconds());
@@ -76,9 +76,9 @@ impl NameHistoryTask {
 
     fn save(&self) {
         let remembered = self.history.remembered(clock::unix_seconds());
-        let bytes = serde_json::to_vec(&remembered).expect("it is plain data");
+        let bytes = serde_json::to_vec(&remembered).expect("the name history serialises to JSON");
         if let Err(error) = write_atomic(&self.file, &bytes) {
-            tracing::warn!(error = %Chain(&error), "cannot write down former names");
+            tracing::warn!(error = %Chain(&error), "failed to write the DNS name history");
         }
     }
 }

@@ -69,7 +69,7 @@ impl Shared {
             let (socket, warning) = QueueSocket::bind(address, &offloads)?;
             sockets.push(socket);
             if let Some(warning) = warning {
-                tracing::warn!(%address, "{warning}");
+                tracing::warn!(%address, %warning, "tunnel socket buffers are too small");
                 warnings.insert(warning);
             }
         }

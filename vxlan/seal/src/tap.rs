@@ -125,7 +125,7 @@ fn open_queue(name: &str, existed: bool) -> Result<File, TapError> {
 
     let fd = queue.as_raw_fd();
     kernel::attach(fd, name).map_err(failed("attach a queue to"))?;
-    kernel::persist(fd).map_err(failed("keep"))?;
+    kernel::persist(fd).map_err(failed("persist"))?;
     kernel::set_header_size(fd, VNET_HEADER).map_err(failed("set the header size of"))?;
     Ok(queue)
 }

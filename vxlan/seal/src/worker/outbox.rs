@@ -165,7 +165,7 @@ impl Outbox {
             self.segment = false;
             let why = format!("UDP GSO send on {} failed: {errno}", socket.local());
             if self.shared.offloads.fell_back(Offload::UdpSegment, why.clone()) {
-                tracing::warn!(offload = %Offload::UdpSegment, "fell back to single sends: {why}");
+                tracing::warn!(offload = %Offload::UdpSegment, error = %why, "UDP GSO failed; sending packets individually");
             }
         }
     }

@@ -69,7 +69,7 @@ impl Writer {
         let offload = Offload::from(kind);
         let why = format!("writing a GSO frame to {} failed with EINVAL", network.tap.name);
         if self.shared.offloads.fell_back(offload, why.clone()) {
-            tracing::warn!(%offload, "fell back to single frames: {why}");
+            tracing::warn!(%offload, error = %why, "TAP rejected a GSO frame; writing frames individually");
         }
         self.note_offloads();
 

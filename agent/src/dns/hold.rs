@@ -1,5 +1,7 @@
-//! What becomes of queries while no agent runs: they are dropped rather than refused, so that the C
-//! library asks again, and the next agent answers. The rules for that stay in the kernel.
+//! Firewall rules that drop DNS queries, instead of rejecting them, while no agent is running.
+//!
+//! The C library retries a dropped query, so the restarted agent can answer it. The rules stay in
+//! the kernel when the agent exits.
 
 use std::{
     fmt::Write as _,
@@ -11,8 +13,8 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use weft_model::Chain;
 use weft_vxlan::{DnsRedirect, Namespace, load_rules, refuse_dns};
 
-/// Sees to it that queries to a network's gateways wait for the next agent when this one has ended.
-/// Blocks.
+/// Installs rules so that DNS queries to a network's gateways are dropped, not rejected, while the
+/// agent is down. Blocks.
 pub(super) fn prepare_gateways(network: &Namespace, gateways: &[IpAddr]) {
     if let Err(error) = load_rules(network, &[END, &gateway_rules(gateways)].concat()) {
         let (network, error) = (network.path().display(), Chain(&error));
@@ -20,10 +22,10 @@ pub(super) fn prepare_gateways(network: &Namespace, gateways: &[IpAddr]) {
     }
 }
 
-/// The rules of a sandbox that leaves its last network.
+/// The pending removal of the DNS rules from a sandbox that is leaving its last network.
 ///
-/// They go after its interface: the kernel keeps the sandbox's nftables locked for some 15 ms when it
-/// removes them, and would wait for that with the removal of a link, and with every other link of the host.
+/// The rules are removed after the interface. Removing them locks the sandbox's nftables for about
+/// 15 ms, which would delay the link deletion and every other link operation on the host.
 pub(super) struct Ending {
     rules: Option<(DnsRedirect, PathBuf)>,
     removal: Option<JoinHandle<()>>,
@@ -34,7 +36,7 @@ impl Ending {
         Self { rules: Some((redirect, sandbox)), removal: None }
     }
 
-    /// Begins to remove them, unless it has.
+    /// Starts removing the rules, unless removal has already started.
     pub(super) fn begin(&mut self) {
         if let Some((redirect, sandbox)) = self.rules.take() {
             self.removal = Some(spawn_blocking(move || {
@@ -48,19 +50,19 @@ impl Ending {
         self.removal.as_ref().is_some_and(JoinHandle::is_finished)
     }
 
-    /// Waits until the sandbox can have new ones.
+    /// Waits until the rules are removed, so that new rules can be installed in the sandbox.
     pub(super) async fn finish(mut self) {
         self.begin();
         if let Some(removal) = self.removal {
-            // One that has panicked has ended, too.
+            // A removal task that panicked has also finished.
             let _ = removal.await;
         }
     }
 }
 
-/// Lets queries be refused again in a sandbox that is on no network any more. Blocks.
+/// Removes the rules that hold DNS queries from a sandbox that has left its last network. Blocks.
 fn end(sandbox: &Path) {
-    // One that has ended has no rules left.
+    // A deleted namespace has no rules to remove.
     let Ok(namespace) = Namespace::open(sandbox) else { return };
     if let Err(error) = refuse_dns(&namespace) {
         let (sandbox, error) = (sandbox.display(), Chain(&error));
@@ -68,17 +70,19 @@ fn end(sandbox: &Path) {
     }
 }
 
-/// To be deleted, a table must be there.
+/// An nft script that deletes the table. It adds the table first, because deleting a missing table
+/// fails.
 const END: &str = "add table inet weft_dns_pause\ndelete table inet weft_dns_pause\n";
 
-/// What the kernel says about port 53 of the gateways when nobody listens there, and nothing else: the
-/// ICMP error about a query that was sent there, and the reset of a connection that was never open.
+/// Returns nft rules that drop the kernel's replies for a closed port 53 on the gateways: the ICMP
+/// unreachable error for UDP, and the reset for a TCP SYN. Other packets are unaffected.
 fn gateway_rules(gateways: &[IpAddr]) -> String {
     let mut rules = "table inet weft_dns_pause {\n  chain output {\n".to_owned();
     rules.push_str("    type filter hook output priority filter\n");
     for gateway in gateways {
-        // Behind the 8 bytes of the ICMP header comes the query's IP header, with its destination at
-        // byte 16 (IPv4, 20 bytes) or 24 (IPv6, 40 bytes), and then its ports.
+        // The 8-byte ICMP header is followed by the query's IP header and then its ports. The
+        // destination address is at byte 16 of the 20-byte IPv4 header, or byte 24 of the 40-byte
+        // IPv6 header.
         let (icmp, destination, port, family) = match gateway {
             IpAddr::V4(ip) => ("icmp", format!("@th,192,32 {:#x}", ip.to_bits()), 240, "ip"),
             IpAddr::V6(ip) => ("icmpv6", format!("@th,256,128 {:#x}", ip.to_bits()), 400, "ip6"),
@@ -109,7 +113,7 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_millis(200);
 
-    /// What becomes of a query by UDP and of a connection.
+    /// Returns the errors from a UDP query and a TCP connection attempt to `at`.
     fn ask(at: SocketAddr) -> [ErrorKind; 2] {
         let any = if at.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let socket = UdpSocket::bind(any).unwrap();

@@ -1,4 +1,4 @@
-//! What leads into a namespace: processes and mounts.
+//! Finds the processes and bind mounts that refer to a network namespace.
 
 use std::{
     fs,
@@ -8,16 +8,17 @@ use std::{
 
 use crate::{api::types::Sandbox, host::sandbox::Locate as _};
 
-/// A namespace while somebody holds it; given out again afterwards.
+/// The device and inode numbers of a namespace. The kernel reuses them after the namespace is
+/// deleted.
 pub(super) type Inode = (u64, u64);
 
-/// Which namespace `path` leads to now.
+/// Returns the inode of the namespace that `path` currently refers to.
 pub(super) fn inode(path: &Path) -> Option<Inode> {
     let metadata = fs::metadata(path).ok()?;
     Some((metadata.dev(), metadata.ino()))
 }
 
-/// A process or a mount that leads into the namespace.
+/// Returns the path of any bind mount or process that refers to the namespace `wanted`.
 pub(super) fn another_way(wanted: Inode) -> Option<PathBuf> {
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let mounts: Vec<_> = table.lines().filter_map(namespace_mount).collect();
@@ -28,11 +29,11 @@ pub(super) fn another_way(wanted: Inode) -> Option<PathBuf> {
     mounts.into_iter().chain(processes).find(|path| inode(path) == Some(wanted))
 }
 
-/// Where a line of a mount table says that a network namespace is mounted (`proc_pid_mountinfo(5)`).
+/// Returns the mount point if a line of `proc_pid_mountinfo(5)` describes a network namespace.
 fn namespace_mount(line: &str) -> Option<PathBuf> {
     let mut fields = line.split(' ').skip(3);
     let (root, path) = (fields.next()?, fields.next()?);
-    // Blanks in it are written in octal.
+    // The kernel escapes spaces in the path as octal.
     root.starts_with("net:[").then(|| path.replace("\\040", " ").into())
 }
 

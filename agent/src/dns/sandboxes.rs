@@ -1,12 +1,13 @@
-//! Answers names inside sandboxes: at 127.0.0.11, as Docker does. This address is the same whichever
-//! networks a sandbox joins and leaves.
+//! Serves DNS inside sandboxes at 127.0.0.11, as Docker does. The address stays the same when a
+//! sandbox joins or leaves networks.
 //!
-//! While no agent runs, queries are dropped rather than refused: the C library asks again, and the next
-//! agent answers. So the rules for that stay in the sandbox, and the port is the same each time.
+//! While no agent is running, queries are dropped instead of rejected, so the C library retries and
+//! the restarted agent answers. The rules for this stay in the sandbox, and every agent uses the
+//! same port.
 //!
-//! A socket keeps its namespace alive. So this end must be found by itself: when no process and no
-//! mount leads into a sandbox any more its sockets are closed and its endpoints detached; then the kernel
-//! ends it.
+//! An open socket keeps its namespace alive, so the agent must detect container exits itself. When
+//! no process or mount refers to a sandbox any more, the agent closes its sockets and detaches its
+//! endpoints. The kernel then deletes the namespace.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -42,31 +43,36 @@ use super::{
 };
 use crate::{api::types::Sandbox, control::Snapshots, host::sandbox::Locate as _};
 
-/// Where a sandbox asks.
+/// The DNS server address inside every sandbox.
 pub const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-/// Where queries go in it, if that port is free: a container may have a name server of its own at 53.
+/// The preferred port to which DNS queries are redirected. Port 53 stays free for a container that
+/// runs its own DNS server.
 const PORT: u16 = 5311;
-/// The label that names servers for what is not the cluster's: `10.0.0.53` or `10.0.0.53:5353`, joined
-/// by commas.
+/// The label that sets a container's upstream DNS servers, as a comma-separated list of `IP` or
+/// `IP:PORT`.
 pub const DNS_LABEL: &str = "weft.dns";
-/// How often sandboxes are looked at of which nobody tells when they end.
+/// The poll interval while any sandbox has no process whose exit can be awaited, or has no DNS
+/// listener.
 const LOOK: Duration = Duration::from_millis(500);
-/// How often the others are: their process may have gone on to another sandbox.
+/// The poll interval while every sandbox has a watched process. Polling is still needed, because a
+/// process can move to another namespace.
 const REST: Duration = Duration::from_secs(10);
-/// Sandboxes that have ended and were not taken note of.
+/// The capacity of the channel that reports exited sandboxes.
 const ENDED: usize = 256;
 
-/// Who asks in a sandbox: its address in one of its networks. The directory knows the others.
+/// Identifies a sandbox as a DNS client by its address on one network. The directory maps that
+/// address to the sandbox's other networks.
 type Asker = (NetworkId, IpAddr);
 
-/// The sockets in all sandboxes. Clones share them.
+/// The DNS listeners inside all sandboxes. Clones share the same listeners.
 #[derive(Clone)]
 pub struct SandboxListeners {
     listeners: Listeners,
     served: Arc<Mutex<BTreeMap<SandboxId, Served>>>,
-    /// Redirections that are about to end. A sandbox has one at a time.
+    /// DNS redirects that are waiting to be removed. A sandbox can have only one redirect at a
+    /// time.
     ending: Arc<Mutex<BTreeMap<SandboxId, Ending>>>,
-    /// A process that led into a sandbox has ended.
+    /// Notified when a watched process exits, which may mean that its sandbox is gone.
     doubt: Arc<Notify>,
     ended: mpsc::Sender<SandboxId>,
     tracker: TaskTracker,
@@ -74,35 +80,38 @@ pub struct SandboxListeners {
 
 struct Served {
     asker: Asker,
-    /// Whether a snapshot has spoken of it: one that does not may be older than the sandbox.
+    /// Whether the sandbox has appeared in a snapshot. Until then, a snapshot without the sandbox
+    /// may simply be older than the attach.
     is_known: bool,
     inode: Inode,
-    /// What leads into the sandbox.
+    /// The path of a process or mount that refers to the sandbox.
     path: PathBuf,
-    /// Kept open while the sandbox changes its networks: what is asked meanwhile is answered then.
+    /// Kept open while the sandbox changes networks, so that queries sent during the change are
+    /// answered afterwards.
     sockets: Sockets,
-    /// Of who waits for the end of the process that it is, if it is one.
+    /// Cancels the task that waits for the process in `path` to exit. `None` if `path` is a mount.
     watch: Option<DropGuard>,
     redirect: DnsRedirect,
 }
 
 type Sockets = (UdpSocket, TcpListener);
 
-/// A sandbox to answer names in.
+/// A sandbox that needs a DNS listener.
 pub(crate) struct Resident {
     sandbox: SandboxId,
     reference: Sandbox,
-    /// One of them is asked for; the others may take over.
+    /// The sandbox's address on each of its networks. One identifies the client, and the others
+    /// replace it if the sandbox leaves that network.
     askers: Vec<Asker>,
-    /// Who is asked for names that are not the cluster's; the host's resolvers if nobody is named.
+    /// The upstream DNS servers for external names. If empty, the host's servers are used.
     resolvers: Vec<SocketAddr>,
-    /// Whether it is only about to be connected: then it is served by whoever does so.
+    /// Whether the sandbox is still being attached. The attach operation then starts the listener.
     pending: bool,
 }
 
 impl Resident {
-    /// Nothing for a sandbox that asks elsewhere: the host has its own resolvers, and the engine's
-    /// module looks after those that have one of the engine.
+    /// Returns the sandbox of `local`, or `None` if this module does not serve it. The host uses
+    /// its own DNS servers, and the Docker plugin serves Docker's containers.
     pub(crate) fn of(local: &LocalEndpoint) -> Option<Self> {
         let endpoint = &local.endpoint;
         match local.sandbox {
@@ -119,8 +128,8 @@ impl Resident {
         })
     }
 
-    /// Opens the sandbox by the reference that it was attached by, or by whatever leads into it still:
-    /// the process may have ended while no agent ran, and left the sandbox to another.
+    /// Opens the namespace through its original reference, or else through any process or mount
+    /// that still refers to it. The original process may have exited while the agent was down.
     async fn open(&self) -> Result<Namespace, ServeError> {
         let (reference, sandbox) = (self.reference.clone(), self.sandbox.clone());
         let opened = spawn_blocking(move || match reference.open_if(&sandbox) {
@@ -131,7 +140,8 @@ impl Resident {
         opened.ok_or(ServeError::Ended)
     }
 
-    /// Its own servers, asked from inside: they may be on its networks.
+    /// Returns the sandbox's upstream DNS servers. They are queried from inside the sandbox,
+    /// because they may be on one of its networks.
     fn resolvers_from(&self, sandbox: &Namespace) -> Vec<Fallback> {
         self.resolvers.iter().map(|server| asked_from(sandbox, *server, *server)).collect()
     }
@@ -145,19 +155,19 @@ impl Resident {
     }
 }
 
-/// The servers that an endpoint's label names. What is no address is left out.
+/// Returns the DNS servers in an endpoint's `weft.dns` label, skipping invalid entries.
 fn resolvers(endpoint: &Endpoint) -> Vec<SocketAddr> {
     let texts = endpoint.labels.get(DNS_LABEL).into_iter().flat_map(|label| label.split(','));
     texts.filter_map(|text| server_address(text.trim())).collect()
 }
 
-/// Reads `IP` or `IP:PORT`.
+/// Parses a DNS server address of the form `IP` or `IP:PORT`.
 pub fn server_address(text: &str) -> Option<SocketAddr> {
     let ip = text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, super::DNS_PORT));
     ip.ok().or_else(|| text.parse().ok())
 }
 
-/// The sandboxes to serve.
+/// Returns the sandboxes that need a DNS listener.
 fn residents(state: &LocalState) -> BTreeMap<SandboxId, Resident> {
     let mut residents: BTreeMap<SandboxId, Resident> = BTreeMap::new();
     let here =
@@ -172,15 +182,15 @@ fn residents(state: &LocalState) -> BTreeMap<SandboxId, Resident> {
 }
 
 impl SandboxListeners {
-    /// Also returns where it tells of sandboxes that nothing leads into any more. The kernel says so, too,
-    /// when it has taken them apart: tens of milliseconds later.
+    /// Creates the listeners, and a channel that reports sandboxes that no process or mount refers
+    /// to any more. The kernel also reports the deleted interface, but tens of milliseconds later.
     pub fn new(listeners: Listeners, tracker: TaskTracker) -> (Self, mpsc::Receiver<SandboxId>) {
         let (ended, told) = mpsc::channel(ENDED);
         let (served, ending, doubt) = (Arc::default(), Arc::default(), Arc::default());
         (Self { listeners, served, ending, doubt, ended, tracker }, told)
     }
 
-    /// Serves what the state speaks of until `stop`.
+    /// Keeps a DNS listener in each sandbox of the latest snapshot until `stop` is cancelled.
     pub async fn keep(self, mut snapshots: Snapshots, stop: CancellationToken) {
         let mut looked = time::Instant::now();
         let mut unserved = BTreeSet::new();
@@ -230,11 +240,12 @@ impl SandboxListeners {
         }
     }
 
-    /// Serves a sandbox; nothing is done where that is so already.
+    /// Starts the DNS listener in a sandbox. Idempotent.
     ///
     /// # Errors
     ///
-    /// It has ended, has a resolver at that address, or refuses.
+    /// Fails if the sandbox no longer exists, already has a DNS server at 127.0.0.11, or a socket
+    /// or firewall operation fails.
     pub(crate) async fn serve(&self, resident: &Resident) -> Result<(), ServeError> {
         let mut served = self.served.lock().await;
         let Some(&asker) = resident.askers.first() else { return Ok(()) };
@@ -242,7 +253,8 @@ impl SandboxListeners {
             if resident.askers.contains(&found.asker) {
                 return Ok(());
             }
-            // It left the network that it was known by.
+            // The sandbox has left the network that identified it, so register it under another
+            // address.
             let sockets = (found.sockets.0.try_clone()?, found.sockets.1.try_clone()?);
             let before = std::mem::replace(&mut found.asker, asker);
             self.listeners.unlisten_in_sandbox(before.0, before.1).await;
@@ -261,7 +273,7 @@ impl SandboxListeners {
             if has_resolver(&fs::read_to_string("/proc/thread-self/net/udp")?) {
                 return Err(ServeError::Taken);
             }
-            // Without it there is no such address.
+            // 127.0.0.11 exists only while the loopback interface is up.
             inside.take_up_loopback()?;
             let bind = |port| -> io::Result<Sockets> {
                 Ok((UdpSocket::bind((RESOLVER, port))?, TcpListener::bind((RESOLVER, port))?))
@@ -289,20 +301,22 @@ impl SandboxListeners {
         Ok(())
     }
 
-    /// Says that a sandbox which was to be connected is not: it is served as long as the state speaks of it.
+    /// Records that attaching a sandbox failed, so that its listener is closed once the sandbox is
+    /// absent from the state.
     pub(crate) async fn not_connected(&self, sandbox: &SandboxId) {
         if let Some(served) = self.served.lock().await.get_mut(sandbox) {
             served.is_known = true;
         }
     }
 
-    /// Waits for the end of the process that `path` is of, if it is of one.
+    /// Spawns a task that waits for the process in a `/proc` path to exit. Returns `None` for other
+    /// paths.
     fn watch(&self, path: &Path) -> Option<DropGuard> {
         let pid = path.strip_prefix("/proc").ok()?.iter().next()?.to_str()?.parse().ok()?;
         let (stop, doubt) = (CancellationToken::new(), Arc::clone(&self.doubt));
         let stopped = stop.clone();
         self.tracker.spawn(async move {
-            // One that cannot be opened has ended already.
+            // If the process cannot be opened, it has already exited.
             if let Ok(process) = Process::open(pid)
                 && stopped.run_until_cancelled(process.ended()).await.is_none()
             {
@@ -313,7 +327,7 @@ impl SandboxListeners {
         Some(stop.drop_guard())
     }
 
-    /// Lets go of sandboxes that are on no such network any more.
+    /// Closes the listeners of sandboxes that are no longer in `residents`.
     async fn retain(&self, residents: &BTreeMap<SandboxId, Resident>) {
         let mut served = self.served.lock().await;
         let mut left = Vec::new();
@@ -334,7 +348,8 @@ impl SandboxListeners {
         }
     }
 
-    /// Closes the sockets in sandboxes that nothing leads into. Tells which: they need not be looked for.
+    /// Closes the listeners of sandboxes that no process or mount refers to. Returns their IDs, so
+    /// that the caller does not immediately try to reopen them.
     async fn let_go_of_ended(&self) -> Vec<SandboxId> {
         let mut ended = Vec::new();
         let mut served = self.served.lock().await;
@@ -354,7 +369,8 @@ impl SandboxListeners {
                 None => {
                     let (network, ip) = found.asker;
                     served.remove(&sandbox);
-                    // Where there is no room the kernel tells soon enough.
+                    // If the channel is full, the kernel's link deletion event reports the exit
+                    // shortly afterwards.
                     let _ = self.ended.try_send(sandbox.clone());
                     self.listeners.unlisten_in_sandbox(network, ip).await;
                     ended.push(sandbox);
@@ -365,7 +381,7 @@ impl SandboxListeners {
     }
 }
 
-/// A server that is asked from inside a sandbox.
+/// Returns an upstream DNS server whose sockets are opened inside `sandbox`.
 pub(crate) fn asked_from(sandbox: &Namespace, udp: SocketAddr, tcp: SocketAddr) -> Fallback {
     let (for_udp, for_tcp) = (sandbox.clone(), sandbox.clone());
     let to_udp = move || -> Result<_, ServeError> {
@@ -387,7 +403,8 @@ pub(crate) fn asked_from(sandbox: &Namespace, udp: SocketAddr, tcp: SocketAddr) 
     }
 }
 
-/// Says that a sandbox is not served. That one has ended others will tell.
+/// Logs a failure to start a sandbox's DNS listener. An exited sandbox is logged only at debug
+/// level, because its exit is reported elsewhere.
 pub(crate) fn note(sandbox: &Sandbox, error: &ServeError) {
     let ended = matches!(error, ServeError::Ended);
     let error = Chain(error);
@@ -397,16 +414,17 @@ pub(crate) fn note(sandbox: &Sandbox, error: &ServeError) {
     }
 }
 
-/// Whether somebody, Docker mostly, answers at the resolver's address, by a table of `/proc/net`.
+/// Returns whether a `/proc/net/udp` table has a socket bound to 127.0.0.11, usually Docker's DNS
+/// server.
 fn has_resolver(table: &str) -> bool {
-    // Addresses are printed as the number that they are in memory.
+    // The kernel prints each address as a hexadecimal integer in host byte order.
     let resolver = format!("{:08X}:", u32::from_ne_bytes(RESOLVER.octets()));
     table.lines().skip(1).any(|line| {
         line.split_whitespace().nth(1).is_some_and(|local| local.starts_with(&resolver))
     })
 }
 
-/// Why names are not answered in a sandbox.
+/// An error starting the DNS listener in a sandbox.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ServeError {
     #[error("it has ended")]

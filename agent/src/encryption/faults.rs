@@ -1,22 +1,22 @@
 use weft_gossip::quic::LastFailure;
 use weft_model::{Family, Node};
 
-/// The state of the TLS session with another node, from which the keys come.
+/// The state of the TLS session with a peer. The tunnel's keys are derived from this session.
 pub(super) struct SessionState<'a> {
-    /// The other node's record.
+    /// The peer's node record.
     pub(super) peer: &'a Node,
-    /// The family of this node's VTEP.
+    /// The address family of this node's VTEP.
     pub(super) family: Family,
-    /// Whether there is a root that has not expired.
+    /// Whether an unexpired root key is shared with the peer.
     pub(super) has_root: bool,
-    /// Whether the last root that there was has expired.
+    /// Whether the last root key shared with the peer has expired.
     pub(super) expired: bool,
-    /// What last went wrong with the peer's address, unless it was reached since.
+    /// The last connection failure to the peer's address, unless a connection has succeeded since.
     pub(super) failure: Option<&'a LastFailure>,
 }
 
 impl SessionState<'_> {
-    /// Why there is no session with the peer, in words; nothing if there are keys.
+    /// Returns the reason why there is no session with the peer, or `None` if keys are available.
     pub(super) fn fault(&self) -> Option<String> {
         let peer = self.peer;
         let theirs = Family::of(peer.vtep.ip());
@@ -60,7 +60,7 @@ mod tests {
         };
         let v4 = Family::V4;
         assert_eq!(fault(v4, true, false, None), None);
-        // What went wrong before says nothing while there is a key.
+        // An earlier failure is irrelevant while a key is available.
         assert_eq!(fault(v4, true, true, Some(&last)), None);
         for (found, words) in [
             (fault(Family::V6, true, false, None), ["192.0.2.2", "one family"]),

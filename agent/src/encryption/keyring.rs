@@ -7,21 +7,21 @@ use std::{
 use weft_model::NodeId;
 use weft_seal::key::Root;
 
-/// What tells TLS sessions apart: the same bytes at both ends.
+/// The ID of a TLS session. Both peers derive the same bytes.
 pub(super) type SessionKey = [u8; 16];
 
-/// The secrets that this node shares with others, one a TLS session. Pure.
+/// The root keys that this node shares with its peers, one per TLS session. Performs no I/O.
 ///
-/// A root may outlive its session: packets that were sealed under it are on their way, and where
-/// no newer one works, it is what the two nodes have.
+/// A root key can outlive its session. Packets encrypted under it may still be in flight, and the
+/// peers keep using it until a newer key works.
 #[derive(Debug, Default)]
 pub(super) struct Keyring {
-    /// By peer, in the order in which they were made.
+    /// The root keys of each peer, oldest first.
     peers: BTreeMap<NodeId, Vec<Held>>,
-    /// Sessions whose root was let go of, and when. A second root of one secret would seal with
-    /// the nonces of the first.
+    /// The sessions whose root key was discarded, with the time. Deriving the key again from the
+    /// same secret would reuse nonces.
     spent: BTreeMap<SessionKey, Instant>,
-    /// Peers whose last root has expired.
+    /// The peers whose last root key has expired.
     expired: BTreeSet<NodeId>,
 }
 
@@ -29,32 +29,35 @@ pub(super) struct Keyring {
 struct Held {
     session: SessionKey,
     root: Arc<Root>,
-    /// When the session was found closed.
+    /// The time at which the session was first seen to be closed.
     ended: Option<Instant>,
-    /// Since when, besides, another session is open whose root the peer is known to have.
+    /// The time since which this session has been closed while another open session has a confirmed
+    /// key.
     superseded: Option<Instant>,
 }
 
 impl Keyring {
-    /// Whether a root is to be made for a session of `peer`: it has none and never had one.
+    /// Returns whether a root key must be derived for `session`, which is true only if the session
+    /// has never had one.
     pub(super) fn lacks(&self, peer: NodeId, session: &SessionKey) -> bool {
         !self.spent.contains_key(session)
             && !self.held(peer).iter().any(|held| held.session == *session)
     }
 
-    /// Adds the newest root of `peer`.
+    /// Adds the newest root key of `peer`.
     pub(super) fn add(&mut self, peer: NodeId, session: SessionKey, root: Root) {
         let held = Held { session, root: Arc::new(root), ended: None, superseded: None };
         self.expired.remove(&peer);
         self.peers.entry(peer).or_default().push(held);
     }
 
-    /// Lets go of what is of no more use: `live` are the sessions that are open.
+    /// Discards the root keys that are no longer needed. `live` is the set of open sessions.
     ///
-    /// Both nodes must keep what the other one may seal with, and neither knows which of several
-    /// that is. So the root of a closed session stays until the two have an open one that works,
-    /// and [`OVERLAP`] longer; if the peer never proved that it has it, for [`OVERLAP`] only, unless
-    /// there is no other. Expired ones go, and all of `removed` nodes.
+    /// Each node must keep every key that its peer may still encrypt with, and cannot know which
+    /// key that is. The key of a closed session therefore stays until an open session has a
+    /// confirmed key, plus [`OVERLAP`]. If the peer never confirmed the key, it stays for
+    /// [`OVERLAP`] only, unless it is the last key. Expired keys and the keys of `removed` nodes
+    /// are always discarded.
     pub(super) fn settle(
         &mut self,
         now: Instant,
@@ -90,15 +93,17 @@ impl Keyring {
         self.spent.retain(|session, since| live.contains(session) || now < *since + REMEMBERED);
     }
 
-    /// The roots that are shared with `peer`, the one to be preferred last: the newest, but none
-    /// of a closed session before one of an open session, which both nodes see alike.
+    /// Returns the root keys shared with `peer`, with the preferred key last.
+    ///
+    /// Newer keys are preferred, and keys of open sessions rank above keys of closed sessions,
+    /// because both nodes agree on which sessions are open.
     pub(super) fn roots(&self, peer: NodeId) -> Vec<Arc<Root>> {
         let (ended, open): (Vec<_>, Vec<_>) =
             self.held(peer).iter().partition(|held| held.ended.is_some());
         ended.into_iter().chain(open).map(|held| Arc::clone(&held.root)).collect()
     }
 
-    /// Whether there would be a root with `peer`, had the last one not expired.
+    /// Returns whether `peer` has no root key because its last one expired.
     pub(super) fn has_expired(&self, peer: NodeId) -> bool {
         self.expired.contains(&peer)
     }
@@ -109,7 +114,8 @@ impl Keyring {
 }
 
 impl Held {
-    /// Whether the peer may still seal with it. `count` are the roots that there are with the peer.
+    /// Returns whether the peer may still encrypt with this key. `count` is the number of root keys
+    /// shared with the peer.
     fn is_of_use(&self, now: Instant, count: usize) -> bool {
         let recent = |since: Option<Instant>| since.is_none_or(|since| now < since + OVERLAP);
         match (self.ended, self.root.is_confirmed()) {
@@ -120,12 +126,13 @@ impl Held {
     }
 }
 
-/// How long packets may be on their way, and the two nodes of two minds about a session.
+/// The time allowed for packets in flight, and for both nodes to agree that a session is closed.
 const OVERLAP: Duration = Duration::from_secs(30);
-/// How many roots there may be with one peer before those of closed sessions go at once.
+/// The number of root keys per peer above which the keys of closed sessions are discarded
+/// immediately.
 const MOST: usize = 6;
-/// How long a session is remembered after its root was let go of: longer than a connection that a
-/// wrong clock hid could stay open.
+/// The time for which a session ID is remembered after its root key is discarded. It exceeds the
+/// time that a connection hidden by a wrong clock could stay open.
 const REMEMBERED: Duration = Duration::from_secs(24 * 3600);
 
 #[cfg(test)]
@@ -142,7 +149,7 @@ mod tests {
         Root::new(&[n; 32], role, expires)
     }
 
-    /// Sessions `1..=count` with node 2, all of which are open.
+    /// Returns a keyring with open sessions `1..=count` to node 2.
     fn ring(count: u8, now: Instant) -> Keyring {
         let mut ring = Keyring::default();
         for n in 1..=count {
@@ -160,7 +167,7 @@ mod tests {
         ring.held(node_id(2)).iter().map(|held| held.session[0]).collect()
     }
 
-    /// Lets the peer of session `n` prove that it has the root.
+    /// Makes the peer of session `n` confirm the root key.
     fn confirm(ring: &Keyring, n: u8, now: Instant) {
         let peer = Arc::new(root(n, Role::Acceptor, now + LONG));
         let suite = Suite::Aes128Gcm;
@@ -234,7 +241,8 @@ mod tests {
         for n in [1, 2] {
             confirm(&ring, n, now);
         }
-        // Sessions 1 and 2 are closed, in either order of preference; 3 failed; 4 does not work yet.
+        // Sessions 1 and 2 are closed and confirmed, 3 closed without confirmation, and 4 is open
+        // but not yet confirmed.
         for at in [now, now + 10 * OVERLAP] {
             ring.settle(at, &open([4]), &BTreeSet::new());
         }

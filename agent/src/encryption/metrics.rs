@@ -8,7 +8,7 @@ use crate::{
     observe::metrics::{NO_LABELS, Writer},
 };
 
-/// What the sealed data path showed at one moment.
+/// A point-in-time sample of the encrypted tunnel's status and counters.
 #[derive(Debug)]
 pub(crate) struct Reading {
     pub(crate) status: EncryptionStatus,
@@ -16,7 +16,8 @@ pub(crate) struct Reading {
 }
 
 impl Reading {
-    /// Writes all of it; `label` is the label of a network, if it is still there.
+    /// Writes all encryption metrics. `label` returns a network's metric label, or `None` if the
+    /// network has been removed.
     pub(crate) fn encode(
         &self,
         out: &mut Writer<'_, '_>,
@@ -39,7 +40,8 @@ impl Reading {
         )
     }
 
-    /// Traffic of no network, such as what could not be opened, has an empty label.
+    /// Writes the traffic counters. Packets that belong to no network, such as those that failed
+    /// decryption, have an empty `network` label.
     fn traffic(
         &self,
         out: &mut Writer<'_, '_>,

@@ -1,4 +1,8 @@
 //! Encrypted networks on this host: the tunnel, its session keys, its status and metrics.
+//!
+//! The tunnel from `weft-seal` carries the frames of encrypted networks between hosts. This module
+//! starts the tunnel, supplies it with peers from the core's snapshots and keys from the QUIC
+//! sessions, and turns its state into status, findings and metrics.
 
 mod faults;
 mod keyring;
@@ -26,7 +30,7 @@ use weft_vxlan::Missing;
 use crate::{config::Config, control::Snapshots};
 use weft_control::projection::SealedPorts;
 
-/// The tunnel, or why this host has none. Cheap to clone.
+/// A handle to the encrypted tunnel, or the reason why this host has none. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Encryption {
     tunnel: Result<Tunnel, Missing>,
@@ -38,8 +42,9 @@ pub struct Encryption {
 }
 
 impl Encryption {
-    /// Starts the tunnel, bound to `address`, until [`stop`](Self::stop). A host that cannot have
-    /// one goes on without: its plain networks have nothing to do with it.
+    /// Starts the tunnel on `address`. It runs until [`stop`](Self::stop) is called.
+    ///
+    /// If the tunnel cannot start, the agent runs without it. Unencrypted networks are unaffected.
     pub fn start(
         config: &Config,
         me: NodeId,
@@ -85,7 +90,8 @@ impl Encryption {
         Self { tunnel, me, local, members, tracker, stop }
     }
 
-    /// Ends the tunnel. It comes last: as long as the rest of the agent is ending, packets go on.
+    /// Stops the tunnel. Call this last, so that traffic keeps flowing while the rest of the agent
+    /// shuts down.
     pub fn stop(&self) {
         self.stop.cancel();
     }
@@ -94,24 +100,27 @@ impl Encryption {
         self.tunnel.as_ref()
     }
 
-    /// What this node's record offers to peers; `None` without a tunnel.
+    /// Returns the encryption settings that this node advertises to peers, or `None` without a
+    /// tunnel.
     pub fn offer(&self) -> Option<Sealing> {
         self.tunnel.as_ref().ok().map(Tunnel::offer)
     }
 
-    /// The UDP ports at which sealed packets come.
+    /// Returns the UDP ports on which this host receives encrypted packets.
     pub fn ports(&self) -> Option<SealedPorts> {
         self.offer().map(|offer| SealedPorts { first: offer.port, lanes: offer.lanes })
     }
 
-    /// Carries the agents' own QUIC datagrams through a relay, where two agents do not reach each
-    /// other directly. `None` without a tunnel, and from the second call on.
+    /// Returns a path that carries the agent's QUIC datagrams through a relay node, for peers that
+    /// are not directly reachable. Returns `None` without a tunnel, and on every call after the
+    /// first.
     pub fn relay_path(&self) -> Option<quic::RelayPath> {
         let path = self.tunnel.as_ref().ok()?.relay_path()?;
         Some(relay_path::connect(path, &self.tracker, self.stop.clone()))
     }
 
-    /// Keeps the tunnel's members and keys up to date until `stop`. Does nothing without a tunnel.
+    /// Keeps the tunnel's peers and keys up to date until `stop` is cancelled. Does nothing without
+    /// a tunnel.
     pub fn follow(
         &self,
         carrier: Arc<QuicCarrier>,
@@ -133,7 +142,7 @@ impl Encryption {
         self.tracker.spawn(sessions.run(stop));
     }
 
-    /// The status of peers and networks; empty without a tunnel.
+    /// Returns the tunnel's status for each peer and network. The status is empty without a tunnel.
     pub fn status(&self) -> Arc<TunnelStatus> {
         match &self.tunnel {
             Ok(tunnel) => Arc::clone(&tunnel.status().borrow()),
@@ -141,13 +150,14 @@ impl Encryption {
         }
     }
 
-    /// What was carried since the agent started.
+    /// Returns the tunnel's traffic counters since the agent started.
     pub fn counters(&self) -> Counters {
         self.tunnel.as_ref().map(Tunnel::counters).unwrap_or_default()
     }
 }
 
-/// Whether this CPU has instructions for AES and for the multiplication that GCM needs.
+/// Returns whether the CPU has AES and carry-less multiplication instructions, which accelerate
+/// AES-GCM.
 fn has_aes() -> bool {
     #[cfg(target_arch = "x86_64")]
     return std::arch::is_x86_feature_detected!("aes")
@@ -159,14 +169,14 @@ fn has_aes() -> bool {
     return false;
 }
 
-/// Tries whether this host can have a TAP, in a namespace that vanishes afterwards.
+/// Checks that this host can create TAP devices, using a temporary network namespace.
 fn probe() -> Result<(), Missing> {
     let attempt = || {
         unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| errno.to_string())?;
         let tap = Tap::ensure("probe0", 1, OffloadSwitches::ALL_OFF);
         tap.map(drop).map_err(|error| Chain(&error).to_string())
     };
-    // A thread of its own, whose namespace ends with it.
+    // Use a separate thread, so that the namespace is deleted when the thread exits.
     let tried = std::thread::scope(|scope| {
         scope.spawn(attempt).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     });

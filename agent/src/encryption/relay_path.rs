@@ -3,7 +3,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_gossip::quic;
 use weft_seal::{RelayError, RelayPath};
 
-/// Connects the agent's QUIC endpoint to the tunnel's relay path until `stop`.
+/// Connects the agent's QUIC endpoint to the tunnel's relay path until `stop` is cancelled.
 pub(super) fn connect(
     path: RelayPath,
     tracker: &TaskTracker,
@@ -15,7 +15,7 @@ pub(super) fn connect(
         while let Some(Some((node, datagram))) = stop.run_until_cancelled(datagrams.recv()).await {
             match sender.send(node, datagram) {
                 Ok(()) => {}
-                // QUIC retransmits what is lost.
+                // Dropping the datagram is safe, because QUIC retransmits lost data.
                 Err(error @ (RelayError::Full | RelayError::Size { .. })) => {
                     tracing::trace!(%node, %error, "dropped a datagram for a relay");
                 }

@@ -15,10 +15,10 @@ use weft_control::{
     cluster::{Cluster, is_mistakable},
 };
 
-/// What a report is made of.
+/// The inputs from which the encryption status is computed.
 pub(crate) struct Readings<'a> {
     pub(crate) snapshot: &'a Snapshot,
-    /// What this node offers, or why it has no tunnel.
+    /// This node's advertised encryption settings, or the reason why it has no tunnel.
     pub(crate) offer: Result<Sealing, &'a Missing>,
     pub(crate) tunnel: &'a TunnelStatus,
     pub(crate) counters: &'a Counters,
@@ -42,7 +42,7 @@ impl Readings<'_> {
         }
     }
 
-    /// The encrypted networks that have endpoints here.
+    /// Returns the encrypted networks that have endpoints on this host.
     fn networks(&self) -> impl Iterator<Item = &Network> {
         let Snapshot { cluster, state, .. } = self.snapshot;
         let here = state.endpoints.networks();
@@ -91,7 +91,7 @@ impl Readings<'_> {
         }
     }
 
-    /// Why nothing of `network` leaves this host.
+    /// Returns the reason why the traffic of `network` cannot leave this host, if any.
     fn network_fault(&self, network: &Network) -> Option<String> {
         if let Err(missing) = &self.offer {
             return Some(format!("this host has no encryption: {}", why(missing)));
@@ -123,7 +123,7 @@ impl Readings<'_> {
         }
     }
 
-    /// The nodes that have endpoints in `network` and are not reached, and why.
+    /// Returns the unreachable nodes that have endpoints on `network`, each with the reason.
     fn unreachable(&self, network: &Network) -> BTreeMap<Label, String> {
         let Snapshot { me, cluster, .. } = self.snapshot;
         let nodes: BTreeSet<_> = cluster.endpoints(network.id).map(|placed| placed.node).collect();
@@ -143,7 +143,7 @@ impl Readings<'_> {
     }
 }
 
-/// What of encryption an operator should look at.
+/// Returns the findings about encrypted networks on this host.
 pub(crate) fn findings(status: &EncryptionStatus) -> impl Iterator<Item = Found> {
     let ports: Vec<_> = status.sockets.iter().map(|socket| socket.port().to_string()).collect();
     let open = format!(
@@ -233,7 +233,8 @@ mod tests {
         }
     }
 
-    /// Node 1 with an endpoint in an encrypted network that all is well with, node 2 in it too.
+    /// Returns a healthy setup in which nodes 1 and 2 each have an endpoint on one encrypted
+    /// network.
     fn well() -> Case {
         let secret = Network { encrypted: true, ..network(1, "secret") };
         let cluster = Builder::default()

@@ -1,4 +1,4 @@
-//! From TLS sessions and records to the tunnel's members.
+//! Derives the tunnel's peers and keys from node records and TLS sessions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,19 +24,20 @@ use super::{
 use crate::control::Snapshots;
 use weft_control::cluster::Cluster;
 
-/// Gives the tunnel the keys of every live session, and says why there are none.
+/// The task that gives the tunnel a root key for every open TLS session, and a fault for each peer
+/// without one.
 pub(super) struct Sessions {
     pub(super) me: NodeId,
     pub(super) local: VtepAddr,
     pub(super) carrier: Arc<QuicCarrier>,
     pub(super) snapshots: Snapshots,
-    /// Nodes that were removed: nothing is shared with them any more.
+    /// The nodes that were removed from the cluster. Their keys are discarded.
     pub(super) revoked: watch::Receiver<BTreeSet<NodeId>>,
     pub(super) members: watch::Sender<Arc<Members>>,
 }
 
 impl Sessions {
-    /// Follows the carrier and the records until `stop`.
+    /// Updates the tunnel whenever QUIC sessions or node records change, until `stop` is cancelled.
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let mut changes = self.carrier.changes();
         let mut keyring = Keyring::default();
@@ -60,12 +61,12 @@ impl Sessions {
             if stop.run_until_cancelled(woken).await != Some(true) {
                 return;
             }
-            // What comes together is looked at once.
+            // Wait briefly, so that a burst of changes causes a single update.
             clock::sleep(SETTLE).await;
         }
     }
 
-    /// Brings the keyring up to date, and the tunnel's members with it.
+    /// Updates the keyring from the open sessions, and sends the resulting peers to the tunnel.
     fn look(&mut self, keyring: &mut Keyring, cluster: &Cluster) {
         let removed = self.revoked.borrow_and_update().clone();
         let now = Instant::now();
@@ -116,8 +117,8 @@ impl Sessions {
     }
 }
 
-/// The nodes with which this one shares an encrypted network: connections to them are kept even
-/// where gossip has nothing to say.
+/// Returns the nodes that share an encrypted network with this node. QUIC connections to them stay
+/// open even when gossip is idle.
 fn partners(me: NodeId, cluster: &Cluster) -> BTreeSet<NodeId> {
     let mut partners = BTreeSet::new();
     for network in cluster.networks().filter(|network| network.encrypted) {
@@ -130,7 +131,7 @@ fn partners(me: NodeId, cluster: &Cluster) -> BTreeSet<NodeId> {
     partners
 }
 
-/// Sees that there is a root for `session`; returns what tells the session apart.
+/// Derives a root key for `session` if it has never had one, and returns the session's ID.
 fn hold(
     keyring: &mut Keyring,
     peer: NodeId,
@@ -150,7 +151,7 @@ fn hold(
     Ok(key)
 }
 
-/// Whether the tunnel would make no difference between the two.
+/// Returns whether two peer sets are equivalent for the tunnel. Root keys are compared by pointer.
 fn is_same(one: &Members, other: &Members) -> bool {
     let alike = |a: &Peer, b: &Peer| {
         let same_roots = a.roots.len() == b.roots.len()
@@ -163,9 +164,9 @@ fn is_same(one: &Members, other: &Members) -> bool {
         && one.peers.iter().all(|(id, peer)| others.get(id).is_some_and(|other| alike(peer, other)))
 }
 
-/// The exporter's label under which both ends of a session find the root of its keys.
+/// The TLS exporter label from which both peers derive the session's root key.
 const LABEL: &str = "weft data root";
-/// How often roots are looked at although nothing happened: they expire, and are proved.
+/// The interval at which root keys are rechecked. Key expiry and confirmation raise no event.
 const INTERVAL: Duration = Duration::from_secs(5);
 const SETTLE: Duration = Duration::from_millis(20);
 

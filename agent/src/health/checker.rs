@@ -19,15 +19,15 @@ use super::{
 };
 use weft_control::Verdicts;
 
-/// What has to be checked.
+/// The health checks that this host must run.
 #[derive(Clone, Debug)]
 pub(super) struct DesiredChecks {
     pub(super) targets: BTreeMap<Subject, Target>,
-    /// What was found before, if only by an agent that ran before this one.
+    /// The last known verdicts, which may come from a previous run of the agent.
     pub(super) verdicts: BTreeMap<EndpointId, BTreeMap<Label, Verdict>>,
 }
 
-/// The task that owns the verdicts of this host. A small task a check asks at its times.
+/// The task that owns this host's health verdicts. It spawns one probe task per check.
 pub(super) struct Checker<P> {
     prober: Arc<P>,
     tracker: TaskTracker,
@@ -36,24 +36,24 @@ pub(super) struct Checker<P> {
     verdicts: watch::Sender<Arc<Verdicts>>,
     outcomes: mpsc::Sender<Outcome>,
     inbox: mpsc::Receiver<Outcome>,
-    /// How many checks have been started.
+    /// The number of checks started so far, used to give each run a unique ID.
     runs: u64,
-    /// When the next share grows of a backend that starts slowly.
+    /// The time of the next weight increase of any backend in slow start.
     growth: Option<Instant>,
 }
 
-/// A check at work.
+/// The state of a running health check.
 struct Running {
     target: Target,
     tally: Tally,
     run: u64,
-    /// When it was found healthy, if this agent has found it so.
+    /// The time at which the backend became healthy. `None` if the verdict predates this agent.
     healthy_since: Option<Instant>,
-    /// Ends the task that asks; there is none where the engine tells by itself.
+    /// Cancels the probe task when dropped. `None` if Docker reports the container's health.
     _task: Option<DropGuard>,
 }
 
-/// What became of one probe.
+/// The result of one probe.
 struct Outcome {
     subject: Subject,
     run: u64,
@@ -88,7 +88,7 @@ impl<P: Prober> Checker<P> {
         }
     }
 
-    /// Checks what `wanted` names, until `stop`.
+    /// Runs the checks in `wanted` until `stop` is cancelled.
     pub(super) async fn run(
         mut self,
         mut wanted: watch::Receiver<Arc<DesiredChecks>>,
@@ -128,7 +128,7 @@ impl<P: Prober> Checker<P> {
         }
     }
 
-    /// Starts and ends checks, so that those that are wanted run.
+    /// Starts, restarts and stops checks to match `wanted`.
     fn follow(&mut self, wanted: &DesiredChecks, stop: &CancellationToken) {
         let DesiredChecks { targets, verdicts } = wanted;
         self.running.retain(|subject, _| targets.contains_key(subject));
@@ -181,7 +181,8 @@ impl<P: Prober> Checker<P> {
         self.running.insert(subject, running);
     }
 
-    /// Counts what the engine says of its containers: it has its own rise and fall.
+    /// Applies the health states that Docker reports. `rise` and `fall` are ignored, because Docker
+    /// has its own thresholds.
     fn ask_engine(&mut self) {
         let containers = Arc::clone(&self.containers.borrow_and_update());
         let told = self.running.iter_mut().filter(|(_, running)| is_told(&running.target));
@@ -202,9 +203,9 @@ impl<P: Prober> Checker<P> {
         }
     }
 
-    /// Counts an outcome; tells whether there is a new verdict.
+    /// Records a probe result. Returns whether the verdict changed.
     fn note(&mut self, Outcome { subject, run, result }: Outcome) -> bool {
-        // A probe may end after its check has.
+        // Ignore a result that arrives after its check was stopped or replaced.
         let running = self.running.get_mut(&subject).filter(|running| running.run == run);
         let Some(running) = running else { return false };
         let changed = running.count(result);
@@ -228,7 +229,8 @@ impl<P: Prober> Checker<P> {
                 None => verdict.clone(),
             };
             let conditions = verdicts.entry(running.target.network).or_default();
-            // The subjects of one endpoint follow each other, and it has one network.
+            // The map is sorted by endpoint, and an endpoint has one network, so its checks are
+            // adjacent.
             if last.replace(*endpoint) != Some(*endpoint) {
                 let verdicts = BTreeMap::new();
                 conditions.push(Condition { endpoint: *endpoint, draining: false, verdicts });
@@ -247,7 +249,7 @@ impl<P: Prober> Checker<P> {
 }
 
 impl Running {
-    /// Counts an outcome; tells whether the verdict has changed.
+    /// Records a probe result. Returns whether the verdict changed.
     fn count(&mut self, outcome: Result<(), Failure>) -> bool {
         let changed = self.tally.count(outcome);
         if changed {
@@ -256,8 +258,8 @@ impl Running {
         changed
     }
 
-    /// What part of its share the backend gets now, in percent, and when it gets more; nothing if it
-    /// gets all of it, or none.
+    /// Returns the backend's current slow-start weight in percent and the time of the next
+    /// increase. Returns `None` if the backend is unhealthy or has its full weight.
     fn growing(&self, now: Instant) -> Option<(u8, Instant)> {
         let whole = Duration::from_millis(self.target.check.slow_start.into());
         let since = self.healthy_since.filter(|_| self.tally.is_healthy())?;
@@ -267,10 +269,10 @@ impl Running {
     }
 }
 
-/// In how many steps the share of a backend grows that starts slowly.
+/// The number of steps in which slow start raises a backend's weight.
 const STEPS: u32 = 10;
 
-/// Waits until `time`; for ever without one.
+/// Sleeps until `time`, or forever if `time` is `None`.
 async fn reached(time: Option<Instant>) {
     match time {
         Some(time) => time::sleep_until(time).await,
@@ -278,7 +280,7 @@ async fn reached(time: Option<Instant>) {
     }
 }
 
-/// Whether nobody has to ask: Docker tells by itself.
+/// Returns whether Docker reports the target's health, so that no probes are needed.
 fn is_told(target: &Target) -> bool {
     target.check.probe == Probe::Engine && target.engine == Some(Engine::Docker)
 }
@@ -295,7 +297,7 @@ fn tell(Subject { endpoint, service }: &Subject, tally: &Tally) {
     }
 }
 
-/// Asks at the times of `schedule`, until nobody listens.
+/// Probes `target` according to `schedule` until the result channel closes.
 async fn ask(
     prober: Arc<impl Prober>,
     subject: Subject,
@@ -313,26 +315,28 @@ async fn ask(
         if outcomes.send(outcome).await.is_err() {
             return;
         }
-        // Two probes of a check never overlap, also if they take longer than the interval.
+        // Probes of one check never overlap, even if a probe takes longer than the interval.
         due = (due + next).max(Instant::now());
         next = schedule.interval;
     }
 }
 
-/// When a check's probes are made.
+/// The timing of a health check's probes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 struct ProbeSchedule {
-    /// From the check's start to its first probe.
+    /// The delay before the first probe.
     first: Duration,
-    /// From there to the second one.
+    /// The delay between the first and second probes.
     second: Duration,
     interval: Duration,
 }
 
 impl ProbeSchedule {
-    /// A new backend is asked soon, one that has a verdict when its turn comes. The second probe
-    /// comes early by chance, so that checks which started together do not stay together. `first` and
-    /// `second` are random numbers from 0 to 1.
+    /// Creates a schedule. `first` and `second` are random numbers from 0 to 1.
+    ///
+    /// A new backend is probed almost immediately, and a backend with a verdict within one
+    /// interval. The second probe is early by a random amount, which spreads out checks that
+    /// started together.
     fn new(target: &Target, is_known: bool, first: f64, second: f64) -> Self {
         let interval = Duration::from_millis(target.check.interval.max(1).into());
         let first = match is_known {
@@ -343,7 +347,7 @@ impl ProbeSchedule {
     }
 }
 
-/// The longest until a new backend is first asked.
+/// The maximum delay before the first probe of a new backend.
 const SOON: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

@@ -15,11 +15,11 @@
 //! From a peer to the TAP, call [`Headers::parse`], [`check_source`] and [`Coalescer::push`] for
 //! each packet, then [`Coalescer::flush`] at the end of the batch.
 
-mod answer;
 mod checksum;
 mod coalesce;
 mod fragment;
 mod headers;
+mod neighbour_proxy;
 mod slot;
 mod source;
 mod split;
@@ -27,9 +27,9 @@ mod too_big;
 mod vnet;
 
 #[cfg(test)]
-mod hostile;
-#[cfg(test)]
 mod kernel;
+#[cfg(test)]
+mod malicious_peer;
 #[cfg(test)]
 mod reference;
 #[cfg(test)]
@@ -37,10 +37,10 @@ mod round_trip;
 #[cfg(test)]
 mod wire;
 
-pub use answer::{Answer, announcement, answer};
 pub use coalesce::{Accepts, Arrival, Coalescer};
 pub use fragment::Fragments;
 pub use headers::{Fragment, Headers, Ip, L4, Malformed, Network, Tcp, Transport, unicast_mac};
+pub use neighbour_proxy::{Answer, announcement, answer};
 pub use slot::{Built, MAX_PIECES};
 pub use source::{RemoteEndpoints, Spoofed, check_source};
 pub use split::{Part, Splitter};

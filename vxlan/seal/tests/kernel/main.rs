@@ -11,9 +11,9 @@ mod lab;
 mod namespace;
 mod stream;
 
-mod carry;
-mod closed;
-mod hostile;
+mod fail_closed;
+mod forgery;
 mod keys;
 mod mtu;
 mod paths;
+mod traffic;

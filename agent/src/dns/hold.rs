@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn queries_to_a_gateway_wait_while_nobody_listens_and_other_ports_are_refused() {
+    fn closed_dns_port_drops_and_other_ports_reject() {
         let asked = thread::spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).expect("run the tests as root");
             let namespace = Namespace::current().unwrap();

@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sandbox_is_found_again_by_whatever_leads_into_it() {
+    fn namespace_is_found_by_process_or_mount() {
         let own = inode(Path::new("/proc/self/ns/net")).unwrap();
         let way = another_way(own).unwrap();
         assert_eq!(inode(&way), Some(own));

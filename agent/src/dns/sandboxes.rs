@@ -449,7 +449,7 @@ mod tests {
     use weft_control::fixture::{network, state_with};
 
     #[test]
-    fn every_sandbox_is_served_but_the_hosts_and_those_of_engines() {
+    fn host_and_engine_sandboxes_are_skipped() {
         let (app, db) = (network(1, "app"), network(2, "db"));
         let mut state = state_with(&app, "web", "10.1.0.8");
         for (network, ip) in [(&app, "10.1.0.9"), (&db, "10.2.0.8"), (&db, "10.2.0.9")] {
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn a_label_names_the_servers_for_other_names() {
+    fn dns_label_sets_upstream_servers() {
         let state = state_with(&network(1, "app"), "web", "10.1.0.8");
         let mut endpoint = state.endpoints.by_id.values().next().unwrap().endpoint.clone();
         assert_eq!(resolvers(&endpoint), []);
@@ -483,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn another_resolver_is_found_by_its_address() {
+    fn existing_resolver_is_detected() {
         let head = "  sl  local_address rem_address   st\n";
         assert!(has_resolver(&format!("{head}  412: 0B00007F:9C41 00000000:0000 07\n")));
         assert!(!has_resolver(&format!("{head}  412: 0100007F:0035 00000000:0000 07\n")));

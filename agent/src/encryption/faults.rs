@@ -49,7 +49,7 @@ mod tests {
     use weft_control::fixture::{Builder, node_id};
 
     #[test]
-    fn each_reason_for_having_no_session_has_its_sentence_and_the_lasting_ones_come_first() {
+    fn fault_reports_permanent_causes_first() {
         let view = Builder::default().node(2).view();
         let peer = view.members[&node_id(2)].node.as_ref().unwrap();
         let text = "no answer within 3.0 s".to_owned();

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_gets_one_root_and_no_other_as_long_as_it_can_be_open() {
+    fn open_session_gets_only_one_root() {
         let now = Instant::now();
         let mut ring = ring(1, now);
         assert!(!ring.lacks(node_id(2), &[1; 16]));
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_root_stays_the_same_object_for_as_long_as_it_is_held() {
+    fn held_root_keeps_its_identity() {
         let now = Instant::now();
         let mut ring = ring(2, now);
         let before = ring.roots(node_id(2));
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn the_root_of_a_closed_session_stays_while_packets_may_be_on_their_way() {
+    fn closed_session_root_stays_for_overlap() {
         let now = Instant::now();
         let mut ring = ring(2, now);
         for n in [1, 2] {
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_sessions_the_open_one_is_preferred_whichever_was_made_first() {
+    fn open_session_is_preferred_over_newer_closed() {
         let now = Instant::now();
         let mut ring = ring(2, now);
         let ids = |ring: &Keyring| -> Vec<_> {
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_peer_is_known_to_have_stays_until_an_open_session_has_worked_for_a_while() {
+    fn confirmed_root_stays_until_successor_is_confirmed() {
         let now = Instant::now();
         let mut ring = ring(4, now);
         for n in [1, 2] {
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn sessions_that_break_again_and_again_leave_no_heap_of_roots() {
+    fn roots_per_peer_are_bounded() {
         let now = Instant::now();
         let mut ring = ring(30, now);
         for n in 1..=30 {
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn without_any_session_the_last_root_goes_on_until_it_expires() {
+    fn last_root_stays_until_expiry() {
         let now = Instant::now();
         let mut ring = ring(1, now);
         for at in [now, now + LONG - Duration::from_secs(1)] {
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_root_goes_although_its_session_is_open() {
+    fn expired_root_of_open_session_is_discarded() {
         let now = Instant::now();
         let mut ring = ring(1, now);
         assert!(!ring.has_expired(node_id(2)));

@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_host_that_does_not_take_part_says_so_and_offers_nothing() {
+    async fn disabled_encryption_is_reported_and_not_offered() {
         let config = Config { encryption: false, ..Config::default() };
         let encryption = start(&config);
         assert_eq!(encryption.offer(), None);
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_that_is_taken_leaves_the_host_without_encryption_and_is_named() {
+    async fn port_in_use_disables_encryption() {
         let taken = std::net::UdpSocket::bind(("127.0.0.1", 0)).unwrap();
         let port = taken.local_addr().unwrap().port();
         let config = Config { sealed_port: port, sealed_queues: Some(1), ..Config::default() };

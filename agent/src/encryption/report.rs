@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_that_reaches_everybody_is_carried_and_nothing_is_to_be_found() {
+    fn healthy_network_has_no_findings() {
         let case = well();
         let status = case.status();
         assert!(status.available && status.networks[0].carried, "{status:?}");
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn every_reason_for_carrying_nothing_is_told_by_its_network() {
+    fn closed_network_reports_its_cause() {
         let missing = Missing { feature: "encryption", remedy: "set it", reason: "off".into() };
         let off = Case { missing: Some(missing), ..well() };
 
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_not_reached_is_told_with_the_reason_while_the_network_is_carried() {
+    fn unreachable_peer_is_reported_with_cause() {
         let peer = |change: fn(&mut PeerStatus)| {
             let mut case = well();
             change(case.tunnel.peers.get_mut(&node_id(2)).unwrap());
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_relayed_peer_is_told_with_the_name_of_the_relay() {
+    fn relayed_peer_names_its_relay() {
         let mut case = well();
         case.tunnel.peers.get_mut(&node_id(2)).unwrap().path =
             PathStatus::Relay { via: node_id(1) };

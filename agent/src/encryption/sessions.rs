@@ -176,7 +176,7 @@ mod tests {
     use weft_control::fixture::{Builder, network, node_id};
 
     #[test]
-    fn connections_are_kept_to_those_who_share_an_encrypted_network() {
+    fn partners_share_an_encrypted_network() {
         let plain = network(1, "app");
         let secret = weft_model::Network { encrypted: true, ..network(2, "secret") };
         let foreign = weft_model::Network { encrypted: true, ..network(3, "foreign") };
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_the_same_only_with_the_very_same_roots() {
+    fn members_compare_roots_by_pointer() {
         let expires = Instant::now() + Duration::from_secs(60);
         let root = || Arc::new(Root::new(&[1; 32], Role::Dialler, expires));
         let members = |roots: &[Arc<Root>], fault: Option<&str>| {

@@ -18,7 +18,7 @@ use weft_vxlan::{DnsRedirect, Namespace, load_rules, refuse_dns};
 pub(super) fn prepare_gateways(network: &Namespace, gateways: &[IpAddr]) {
     if let Err(error) = load_rules(network, &[END, &gateway_rules(gateways)].concat()) {
         let (network, error) = (network.path().display(), Chain(&error));
-        tracing::debug!(%network, %error, "queries will be refused while no agent runs");
+        tracing::debug!(%network, %error, "failed to install the rules that hold DNS queries during an agent restart");
     }
 }
 
@@ -66,7 +66,7 @@ fn end(sandbox: &Path) {
     let Ok(namespace) = Namespace::open(sandbox) else { return };
     if let Err(error) = refuse_dns(&namespace) {
         let (sandbox, error) = (sandbox.display(), Chain(&error));
-        tracing::debug!(%sandbox, %error, "queries are not refused");
+        tracing::debug!(%sandbox, %error, "failed to remove the rules that hold DNS queries");
     }
 }
 

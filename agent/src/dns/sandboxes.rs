@@ -409,8 +409,10 @@ pub(crate) fn note(sandbox: &Sandbox, error: &ServeError) {
     let ended = matches!(error, ServeError::Ended);
     let error = Chain(error);
     match ended {
-        true => tracing::debug!(?sandbox, %error, "names are not answered"),
-        false => tracing::warn!(?sandbox, %error, "names are not answered in the sandbox"),
+        true => {
+            tracing::debug!(?sandbox, %error, "container exited before its DNS listener started")
+        }
+        false => tracing::warn!(?sandbox, %error, "failed to start the container's DNS listener"),
     }
 }
 
@@ -427,19 +429,19 @@ fn has_resolver(table: &str) -> bool {
 /// An error starting the DNS listener in a sandbox.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ServeError {
-    #[error("it has ended")]
+    #[error("the container's network namespace no longer exists")]
     Ended,
-    #[error("it has a resolver at {RESOLVER} already")]
+    #[error("the container already has a DNS server at {RESOLVER}")]
     Taken,
     #[error(transparent)]
     Namespace(#[from] NamespaceError),
-    #[error("cannot open a socket in it")]
+    #[error("cannot open a DNS socket in the container")]
     Socket(#[from] io::Error),
     #[error(transparent)]
     Listen(#[from] ListenError),
-    #[error("cannot take up its loopback interface")]
+    #[error("cannot bring up the container's loopback interface")]
     Loopback(#[from] NetlinkError),
-    #[error("cannot redirect its queries")]
+    #[error("cannot redirect the container's DNS queries")]
     Redirect(#[from] KernelError),
 }
 

@@ -22,20 +22,22 @@ impl SessionState<'_> {
         let theirs = Family::of(peer.vtep.ip());
         if theirs != self.family {
             return Some(format!(
-                "it is at {}, which is {theirs}, and this node has {}: advertise addresses of one family",
+                "its address {} is {theirs}, but this node uses {}; advertise addresses of \
+                 one family on all nodes",
                 peer.vtep, self.family
             ));
         }
         match (self.has_root, self.expired, self.failure) {
             (true, _, _) => None,
             (false, true, _) => Some(format!(
-                "the certificate of this node or of {} has expired: renew it",
+                "the certificate of this node or of {} has expired; run `weft status` on both nodes",
                 peer.name
             )),
-            (false, false, Some(last)) => {
-                Some(format!("its agent at {}: {}", peer.address, last.failure.text))
-            }
-            (false, false, None) => Some("none was made yet".into()),
+            (false, false, Some(last)) => Some(format!(
+                "cannot connect to its agent at {}: {}",
+                peer.address, last.failure.text
+            )),
+            (false, false, None) => Some("no connection has been established yet".into()),
         }
     }
 }
@@ -66,7 +68,7 @@ mod tests {
             (fault(Family::V6, true, false, None), ["192.0.2.2", "one family"]),
             (fault(v4, false, true, Some(&last)), ["h2 has expired", "renew"]),
             (fault(v4, false, false, Some(&last)), ["192.0.2.2:6790", "no answer"]),
-            (fault(v4, false, false, None), ["none was made", "yet"]),
+            (fault(v4, false, false, None), ["no connection", "yet"]),
         ] {
             let found = found.unwrap();
             assert!(words.iter().all(|word| found.contains(word)), "{found}");

@@ -227,7 +227,7 @@ mod tests {
         let ids = |ring: &Keyring| -> Vec<_> {
             ring.roots(node_id(2)).iter().map(|root| root.id()).collect()
         };
-        let [first, second] = ids(&ring)[..] else { panic!("two roots") };
+        let [first, second] = ids(&ring)[..] else { panic!("expected two root keys") };
         ring.settle(now, &open([1]), &BTreeSet::new());
         assert_eq!(ids(&ring), [second, first]);
         ring.settle(now, &open([]), &BTreeSet::new());

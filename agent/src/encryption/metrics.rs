@@ -30,12 +30,12 @@ impl Reading {
         };
         out.gauges(
             "sealed_offload",
-            "Whether an offload of the sealed data path is on",
+            "Whether a kernel offload for encrypted traffic is enabled (1) or disabled (0)",
             self.status.offloads.iter().map(state),
         )?;
         out.gauge(
             "sealed_available",
-            "Whether this node carries encrypted networks",
+            "Whether this node supports encrypted networks (1) or not (0)",
             i64::from(self.status.available),
         )
     }
@@ -60,33 +60,58 @@ impl Reading {
             })
         };
         let packets = both(|t| [t.sealed_packets, t.opened_packets]);
-        out.counters("sealed_packets", "Sealed packets on the underlay", packets)?;
+        out.counters(
+            "sealed_packets",
+            "Encrypted packets sent and received on the underlay",
+            packets,
+        )?;
         let bytes = both(|t| [t.sealed_bytes, t.opened_bytes]);
-        out.counters("sealed_bytes", "Bytes of frames in sealed packets", bytes)?;
+        out.counters(
+            "sealed_bytes",
+            "Bytes of Ethernet frames sent and received in encrypted packets",
+            bytes,
+        )?;
         let drops = rows.iter().flat_map(|(network, traffic)| {
             let one = |(why, n): (&weft_seal::DropReason, &u64)| {
                 ([network.clone(), ("reason", why.as_str().to_owned())], *n)
             };
             traffic.drops.iter().map(one)
         });
-        out.counters("sealed_drops", "Frames and packets dropped, by reason", drops)?;
+        out.counters(
+            "sealed_drops",
+            "Frames and packets dropped by the encrypted tunnel, by reason",
+            drops,
+        )?;
         let rekeys = [(NO_LABELS, self.counters.rekeys)];
-        out.counters("sealed_rekeys", "Rekeys of this node's sending keys", rekeys)?;
+        out.counters("sealed_rekeys", "Rotations of this node's sending keys", rekeys)?;
         let carried =
             self.status.networks.iter().filter_map(|network| {
                 Some(([label(network.network_id)?], i64::from(network.carried)))
             });
-        out.gauges("sealed_network_carried", "Whether an encrypted network is carried", carried)
+        out.gauges(
+            "sealed_network_carried",
+            "Whether an encrypted network's traffic can leave this host (1) or the network has \
+         failed closed (0)",
+            carried,
+        )
     }
 
     fn peers(&self, out: &mut Writer<'_, '_>) -> fmt::Result {
         let peers = &self.status.peers;
         let name = |peer: &SealedPeer| ("peer", peer.node.to_string());
         let rtt = peers.iter().filter_map(|peer| Some(([name(peer)], peer.rtt_ms? / 1e3)));
-        out.float_gauges("sealed_peer_rtt_seconds", "Round-trip time of probes", rtt)?;
+        out.float_gauges(
+            "sealed_peer_rtt_seconds",
+            "Round-trip time to the peer through the encrypted tunnel",
+            rtt,
+        )?;
         let mtu = peers.iter().filter_map(|peer| Some(([name(peer)], i64::from(peer.path_mtu?))));
-        out.gauges("sealed_path_mtu_bytes", "Path MTU to the peer, as measured by probes", mtu)?;
+        out.gauges(
+            "sealed_path_mtu_bytes",
+            "Path MTU of the encrypted tunnel to the peer, as measured by probes",
+            mtu,
+        )?;
         let path = peers.iter().map(|peer| ([name(peer), ("kind", peer.path.clone())], 1_i64));
-        out.gauges("sealed_path", "The kind of path in use to the peer", path)
+        out.gauges("sealed_path", "Path type of the encrypted tunnel to the peer (direct, observed, relay or down), always 1", path)
     }
 }

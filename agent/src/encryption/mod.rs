@@ -83,8 +83,8 @@ impl Encryption {
             Err(missing) if wanted => {
                 tracing::warn!("encrypted networks are not carried here: {missing}");
             }
-            Err(_) => tracing::info!("encrypted networks are not carried here: it is switched off"),
-            Ok(tunnel) => tracing::info!(offer = ?tunnel.offer(), "encrypted networks are carried"),
+            Err(_) => tracing::info!("encrypted networks are disabled in the configuration"),
+            Ok(tunnel) => tracing::info!(offer = ?tunnel.offer(), "encrypted tunnel started"),
         }
         let (local, tracker) = (VtepAddr::from(address), tracker.clone());
         Self { tunnel, me, local, members, tracker, stop }
@@ -182,7 +182,7 @@ fn probe() -> Result<(), Missing> {
     });
     tried.map_err(|reason| Missing {
         feature: FEATURE,
-        remedy: "let the agent make TAP devices, and restart it",
+        remedy: "give the agent access to /dev/net/tun, then run `systemctl restart weft`",
         reason,
     })
 }
@@ -190,13 +190,17 @@ fn probe() -> Result<(), Missing> {
 fn switched_off() -> Missing {
     Missing {
         feature: FEATURE,
-        remedy: "set it to true and restart the agent",
+        remedy: "set encryption = true, then run `systemctl restart weft`",
         reason: "encryption = false in the configuration".into(),
     }
 }
 
 fn not_started(error: &weft_seal::StartError) -> Missing {
-    Missing { feature: FEATURE, remedy: "then restart the agent", reason: Chain(error).to_string() }
+    Missing {
+        feature: FEATURE,
+        remedy: "fix this, then run `systemctl restart weft`",
+        reason: Chain(error).to_string(),
+    }
 }
 
 const FEATURE: &str = "encryption";

@@ -17,7 +17,7 @@ pub(super) fn connect(
                 Ok(()) => {}
                 // Dropping the datagram is safe, because QUIC retransmits lost data.
                 Err(error @ (RelayError::Full | RelayError::Size { .. })) => {
-                    tracing::trace!(%node, %error, "dropped a datagram for a relay");
+                    tracing::trace!(%node, %error, "dropped a QUIC datagram on the relay path");
                 }
                 Err(RelayError::Stopped) => return,
             }

@@ -94,12 +94,13 @@ impl Readings<'_> {
     /// Returns the reason why the traffic of `network` cannot leave this host, if any.
     fn network_fault(&self, network: &Network) -> Option<String> {
         if let Err(missing) = &self.offer {
-            return Some(format!("this host has no encryption: {}", why(missing)));
+            return Some(format!("encryption is unavailable on this host: {}", why(missing)));
         }
         let before = self.snapshot.cluster.conflict(network.id);
         if let Some(before) = before.filter(|before| is_mistakable(before, network)) {
             return Some(format!(
-                "it is disabled, because {} ({}) has its name or VNI: remove one of them",
+                "the network is disabled because network {} ({}) has the same name or VNI; \
+                 remove one of them with `weft network rm`",
                 before.name,
                 before.id.short()
             ));
@@ -118,7 +119,11 @@ impl Readings<'_> {
             | None => {
                 let tables = plane.into_iter().flat_map(|plane| plane.tables.values());
                 let error = tables.filter_map(|table| table.error.clone()).next();
-                Some(error.unwrap_or_else(|| "its TAP is not there yet".into()))
+                Some(
+                    error.unwrap_or_else(|| {
+                        "the network's TAP device has not been created yet".into()
+                    }),
+                )
             }
         }
     }
@@ -132,11 +137,12 @@ impl Readings<'_> {
     }
 
     fn unreached(&self, cluster: &Cluster, node: NodeId) -> Option<(Label, String)> {
-        let name: Label = cluster.node_name(node).parse().expect("names and short ids are labels");
+        let name: Label =
+            cluster.node_name(node).parse().expect("node names and short IDs are valid labels");
         match self.tunnel.peers.get(&node) {
             Some(peer) => Some((name, fault(peer)?)),
             None => {
-                let fault = format!("the tunnel does not know {name} yet");
+                let fault = format!("{name} has not been added to the tunnel yet");
                 Some((name, fault))
             }
         }
@@ -147,7 +153,8 @@ impl Readings<'_> {
 pub(crate) fn findings(status: &EncryptionStatus) -> impl Iterator<Item = Found> {
     let ports: Vec<_> = status.sockets.iter().map(|socket| socket.port().to_string()).collect();
     let open = format!(
-        "see that the node's agent runs and that UDP port {} is open on both hosts",
+        "check that the agent is running on that node, and that the firewalls of both hosts \
+         allow UDP port {}",
         ports.join(", ")
     );
     let networks = status.networks.iter().flat_map(move |network| {
@@ -157,7 +164,8 @@ pub(crate) fn findings(status: &EncryptionStatus) -> impl Iterator<Item = Found>
                 FindingId::EncryptedNetworkClosed,
                 format!("network {name}"),
                 format!("encrypted network {name} has failed closed on this host: {fault}"),
-                "nothing leaves this host in clear meanwhile",
+                "fix the cause above; `weft status --details` shows the tunnel's state. No \
+                 traffic leaves this host unencrypted in the meantime",
             )
         });
         let open = open.clone();
@@ -165,26 +173,29 @@ pub(crate) fn findings(status: &EncryptionStatus) -> impl Iterator<Item = Found>
             found(
                 FindingId::EncryptedNodeUnreachable,
                 format!("network {name} to node {node}"),
-                format!("encrypted network {name} does not reach node {node}: {fault}"),
+                format!("encrypted network {name} cannot reach node {node}: {fault}"),
                 open.clone(),
             )
         }))
     });
     let small = status.warnings.iter().map(|warning| {
-        let remedy = "encrypted networks work, but not as fast as they could";
+        let remedy = "encrypted networks still work, but with lower throughput; `weft status --details` \
+         shows the tunnel's state";
         found(FindingId::EncryptionSlow, "this host", warning, remedy)
     });
     networks.chain(small)
 }
 
 fn why(missing: &Missing) -> String {
-    format!("{}: {}", missing.reason, missing.remedy)
+    format!("{}; {}", missing.reason, missing.remedy)
 }
 
 fn fault(peer: &PeerStatus) -> Option<String> {
     let silent = || match (peer.confirmed, peer.path) {
-        (true, PathStatus::Down) => Some(format!("no path to {} works", peer.name)),
-        (false, _) => Some(format!("{} has not proved its key yet", peer.name)),
+        (true, PathStatus::Down) => {
+            Some(format!("no direct or relayed path to {} works", peer.name))
+        }
+        (false, _) => Some(format!("{} has not confirmed the session key yet", peer.name)),
         (true, _) => None,
     };
     peer.fault.clone().or_else(silent)
@@ -304,12 +315,12 @@ mod tests {
 
         let mut refused = well();
         let carried = refused.tunnel.networks.get_mut(&network_id(1)).unwrap();
-        carried.fault = Some("the tag is another network's too".into());
+        carried.fault = Some("another network has the same tag".into());
 
         for (case, words) in [
-            (off, "this host has no encryption: off: set it"),
-            (without_tap, "its TAP is not there yet"),
-            (refused, "the tag is another network's too"),
+            (off, "encryption is unavailable on this host: off; set it"),
+            (without_tap, "the network's TAP device has not been created yet"),
+            (refused, "another network has the same tag"),
         ] {
             let network = &case.status().networks[0];
             assert!(!network.carried && network.fault.as_deref() == Some(words), "{network:?}");
@@ -330,12 +341,12 @@ mod tests {
         unheard.tunnel.peers.clear();
         for (case, words) in [
             (peer(|p| p.fault = Some("no session".into())), "no session"),
-            (peer(|p| p.path = PathStatus::Down), "no path to h2 works"),
-            (peer(|p| p.confirmed = false), "h2 has not proved its key yet"),
-            (unheard, "the tunnel does not know h2 yet"),
+            (peer(|p| p.path = PathStatus::Down), "no direct or relayed path to h2 works"),
+            (peer(|p| p.confirmed = false), "h2 has not confirmed the session key yet"),
+            (unheard, "h2 has not been added to the tunnel yet"),
         ] {
             assert!(case.status().networks[0].carried);
-            let expected = format!("encrypted network secret does not reach node h2: {words}");
+            let expected = format!("encrypted network secret cannot reach node h2: {words}");
             assert_eq!(case.findings(), [expected]);
         }
     }

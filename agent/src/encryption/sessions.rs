@@ -75,7 +75,9 @@ impl Sessions {
             for session in self.carrier.sessions(peer) {
                 match hold(keyring, peer, &session, now) {
                     Ok(session) => live.extend([session]),
-                    Err(error) => tracing::error!(%peer, error = %Chain(&error), "no key"),
+                    Err(error) => {
+                        tracing::error!(%peer, error = %Chain(&error), "failed to derive a tunnel key from the TLS session")
+                    }
                 };
             }
         }
@@ -145,7 +147,7 @@ fn hold(
         let left = session.expires() - OffsetDateTime::now_utc();
         let left = Duration::try_from(left).unwrap_or(Duration::ZERO);
         let root = Root::new(&secret, role, now + left);
-        tracing::debug!(%peer, root = %root.id(), ?role, "a session gave a key");
+        tracing::debug!(%peer, root = %root.id(), ?role, "derived a tunnel key from a new TLS session");
         keyring.add(peer, key, root);
     }
     Ok(key)

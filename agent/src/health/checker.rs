@@ -235,7 +235,8 @@ impl<P: Prober> Checker<P> {
                 let verdicts = BTreeMap::new();
                 conditions.push(Condition { endpoint: *endpoint, draining: false, verdicts });
             }
-            let condition = conditions.last_mut().expect("just pushed");
+            let condition =
+                conditions.last_mut().expect("a condition was pushed for this endpoint");
             condition.verdicts.insert(service.clone(), verdict);
         }
         self.verdicts.send_if_modified(|current| {
@@ -265,7 +266,7 @@ impl Running {
         let since = self.healthy_since.filter(|_| self.tally.is_healthy())?;
         let steps = (1..STEPS).map(|step| (step, since + whole * step / STEPS));
         let (step, next) = steps.into_iter().find(|(_, next)| now < *next)?;
-        Some((u8::try_from(step * 100 / STEPS).expect("a part of a hundred"), next))
+        Some((u8::try_from(step * 100 / STEPS).expect("the percentage is below 100"), next))
     }
 }
 
@@ -288,10 +289,10 @@ fn is_told(target: &Target) -> bool {
 fn tell(Subject { endpoint, service }: &Subject, tally: &Tally) {
     match tally.verdict() {
         Some(Verdict::Unhealthy(why)) => {
-            tracing::info!(%service, %endpoint, %why, "a backend is unhealthy");
+            tracing::info!(%service, %endpoint, %why, "backend is unhealthy");
         }
         Some(Verdict::Healthy | Verdict::Warming(_)) => {
-            tracing::info!(%service, %endpoint, "a backend is healthy");
+            tracing::info!(%service, %endpoint, "backend is healthy");
         }
         None => {}
     }

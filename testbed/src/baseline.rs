@@ -1,5 +1,5 @@
-//! The topology that weft makes, made by hand with `ip` and `bridge`: what throughput is measured
-//! against.
+//! A VXLAN overlay with the same topology as weft's, configured by hand with `ip` and `bridge`. The
+//! throughput benchmarks use it as their baseline.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -7,7 +7,7 @@ use anyhow::Context as _;
 
 use crate::{Container, Host, Lab};
 
-/// A container on each of the first two hosts of a lab, on one VXLAN network.
+/// Two containers on one hand-configured VXLAN network, one on each of a lab's first two hosts.
 #[derive(Debug)]
 pub struct Baseline {
     pub one: Container,
@@ -16,14 +16,15 @@ pub struct Baseline {
 }
 
 impl Baseline {
-    /// Builds it on a lab without agents, for which `mtu_bytes` is the inner MTU.
+    /// Builds the overlay, with an inner MTU of `mtu_bytes`, on a lab that runs no agents.
     ///
-    /// As weft does: a namespace for the network with a bridge and a VXLAN link that was made in
-    /// the host's namespace; no learning; permanent FDB and neighbour entries.
+    /// The layout matches weft's. Each host gets a network namespace with a bridge and a VXLAN
+    /// device that was created in the host's namespace. MAC learning is off, and the FDB and
+    /// neighbour entries are permanent.
     ///
     /// # Errors
     ///
-    /// A command fails.
+    /// Fails if a setup command fails.
     pub fn build(lab: &Lab, mtu_bytes: u16) -> anyhow::Result<Self> {
         let one = lab.host(1).container("hand1")?;
         let other = lab.host(2).container("hand2")?;

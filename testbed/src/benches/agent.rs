@@ -1,4 +1,4 @@
-//! What the agent itself costs: its processor time and memory while nothing happens.
+//! Benchmark of the agent's CPU and memory use in an idle cluster.
 
 use std::{
     thread,
@@ -11,19 +11,20 @@ use weft_testbed::{
     report::{Figure, Target, percentile},
 };
 
-/// Idle agents of a small cluster and of a large one
+/// Measure the CPU and memory use of idle agents in a small and a large cluster
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Of the large cluster
+    /// Number of hosts in the large cluster
     #[arg(long, default_value_t = 40, value_parser = clap::value_parser!(u8).range(2..=150))]
     hosts: u8,
-    /// Of the large cluster
+    /// Number of networks in the large cluster
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u8).range(1..=100))]
     networks: u8,
-    /// Of the large cluster; those of one host are in as many networks as they can be
+    /// Number of containers in the large cluster; each host's containers are spread over as many
+    /// networks as possible
     #[arg(long, default_value_t = 1100)]
     containers: usize,
-    /// At the end, start all agents of the large cluster anew: two minutes more
+    /// Also measure a restart of all agents in the large cluster (adds two minutes)
     #[arg(long)]
     restart: bool,
 }
@@ -55,7 +56,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A cluster in which every host knows of all containers.
+/// Builds a cluster and waits until every host has the records of all containers.
 fn populated(&Options { hosts, networks, containers, .. }: &Options) -> anyhow::Result<Lab> {
     let lab = Lab::cluster(hosts)?;
     for n in 0..networks {
@@ -67,7 +68,8 @@ fn populated(&Options { hosts, networks, containers, .. }: &Options) -> anyhow::
         let host = &lab.hosts()[n * usize::from(hosts) / containers];
         let network = n % usize::from(networks);
         let run = format!("run --network net{network} --name c{n} -d -- sleep 1d");
-        // With all hosts on a few processors, a lender of addresses may answer too late.
+        // With all hosts sharing a few CPUs, a request to the owner of an address block can time
+        // out.
         eventually(Duration::from_secs(60), &run, || host.weft(&run)?.ok().map(drop))
     };
     thread::scope(|scope| {
@@ -90,7 +92,7 @@ fn all_know(lab: &Lab, what: &str, count: usize) -> anyhow::Result<()> {
     })
 }
 
-/// Kills all agents and starts them again; tells how long it takes until none has anything to report.
+/// Kills and restarts all agents. Returns the time until `weft status` succeeds on every host.
 fn restart_all(lab: &Lab) -> anyhow::Result<Duration> {
     lab.hosts().iter().try_for_each(|host| host.stop_agent(Stop::Killed))?;
     let started = Instant::now();
@@ -102,11 +104,11 @@ fn restart_all(lab: &Lab) -> anyhow::Result<Duration> {
     Ok(started.elapsed())
 }
 
-/// Medians over the agents of a cluster.
+/// Idle resource use, as medians over the agents of a cluster.
 struct Idle {
-    /// Of one core.
+    /// CPU use as a percentage of one core.
     percent: f64,
-    /// Resident, the program's file included.
+    /// Resident memory, including the mapped binary.
     megabytes: f64,
     file_megabytes: f64,
 }
@@ -128,7 +130,8 @@ fn idle(lab: &Lab, span: Duration) -> anyhow::Result<Idle> {
 
 struct Usage {
     at: Instant,
-    /// Hundredths of a second, also of threads and children that have ended (proc_pid_stat(5)).
+    /// CPU time in hundredths of a second, including exited threads and children
+    /// (proc_pid_stat(5)).
     ticks: f64,
     kibibytes: f64,
     file_kibibytes: f64,
@@ -150,7 +153,7 @@ impl Usage {
     }
 }
 
-/// So often an agent compares everything with the kernel; with many networks a quarter as often.
+/// Interval of the agent's full kernel resync. It is four times as long with many networks.
 const RESYNC: Duration = Duration::from_secs(30);
-/// Containers that start at a time.
+/// Number of containers that start concurrently.
 const AT_ONCE: usize = 12;

@@ -1,4 +1,5 @@
-//! All benchmarks in one go, each as a process of its own: one that fails is a missing row.
+//! Runs every benchmark in a separate process and collects the results in a table and a chart. A
+//! benchmark that fails is listed as missing.
 
 use std::{
     fmt::Write as _,
@@ -14,10 +15,10 @@ use clap::Args;
 
 use super::picture::{Bar, Panel, svg};
 
-/// All benchmarks, with a table and a chart of what they come to
+/// Run all benchmarks and write a table and a chart of the results
 #[derive(Args, Debug)]
 pub(crate) struct Options {
-    /// Where benchmarks.md and benchmarks.svg go
+    /// Output directory for benchmarks.md and benchmarks.svg
     #[arg(long, default_value = "target/bench", value_name = "DIRECTORY")]
     into: PathBuf,
 }
@@ -60,7 +61,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What a benchmark has said of one figure: `RESULT name value unit target cmp value met|missed`.
+/// One parsed result line: `RESULT name value unit target cmp value met|missed`.
 #[derive(Clone, Debug, PartialEq)]
 struct Row {
     name: String,
@@ -86,13 +87,14 @@ impl Row {
         })
     }
 
-    /// How much of its target it reaches: 1 is just met.
+    /// Returns the result relative to its target: 1 meets the target exactly, and higher is better.
     fn share(&self) -> f64 {
         if self.at_least { self.value / self.bound } else { self.bound / self.value }
     }
 }
 
-/// Runs a benchmark and shows what it says; returns its figures, also those of before it failed.
+/// Runs a benchmark and echoes its output. Returns its results, including any printed before a
+/// failure.
 #[expect(clippy::print_stdout, reason = "a benchmark reports")]
 fn results(program: &Path, arguments: &str) -> (Vec<Row>, anyhow::Result<()>) {
     let mut rows = Vec::new();

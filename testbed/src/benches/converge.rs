@@ -11,7 +11,7 @@ use weft_testbed::{
     report::{Figure, Target, percentile},
 };
 
-/// Measures how soon an attach is seen on another host.
+/// Measures the time from an attach until another host resolves and reaches the container.
 #[expect(clippy::print_stdout, reason = "a benchmark reports")]
 pub(crate) fn run() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
@@ -50,7 +50,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How long one attach took, and how much later it was seen.
+/// The duration of one attach, and the delays until the container was resolvable and reachable.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sample {
     pub(crate) attach: Duration,
@@ -58,7 +58,7 @@ pub(crate) struct Sample {
     pub(crate) reached: Duration,
 }
 
-/// A network with an observer on the second host, and containers on the others to attach.
+/// A network with an observer container on host 2, and containers to attach on hosts 1 and 3.
 #[derive(Debug)]
 pub(crate) struct Course {
     observer: Container,
@@ -85,7 +85,7 @@ impl Course {
         Ok(Self { observer, resolver, runners, turn: 0 })
     }
 
-    /// Has `count` more containers on each host that attaches.
+    /// Attaches `count` additional containers on each of hosts 1 and 3.
     fn crowd(&self, count: usize) -> anyhow::Result<Vec<Container>> {
         let hosts = self.runners.iter().flat_map(|(host, _)| (0..count).map(move |n| (host, n)));
         hosts
@@ -97,8 +97,8 @@ impl Course {
             .collect()
     }
 
-    /// How many milliseconds commands take, many in a row from a shell, with a figure that each should not
-    /// exceed.
+    /// Times CLI commands that run back to back from a shell. Returns each command's result name,
+    /// mean duration and target, in milliseconds.
     fn commands(&self) -> anyhow::Result<[(&'static str, f64, f64); 3]> {
         let (host, _) = &self.runners[0];
         let containers = (0..COMMANDS).map(|n| host.container(&format!("shell-{n}")));
@@ -121,7 +121,8 @@ impl Course {
         ])
     }
 
-    /// Attaches once over the API, and asks and pings from the other host until both answer.
+    /// Attaches a container through the API, then polls DNS and pings from host 2 until both
+    /// succeed.
     pub(crate) fn measure(&mut self) -> anyhow::Result<Sample> {
         let (host, runner) = &self.runners[self.turn % self.runners.len()];
         let name = format!("runner-{}", self.turn);
@@ -140,8 +141,8 @@ impl Course {
         let path = format!("/v1/endpoints/{name}?network={NETWORK}");
         let answer = api_call(host, "DELETE", &path, "")?;
         ensure!(answer.status < 300, "detach is refused: {answer:?}");
-        // The kernel removes links under a lock that the hosts of this machine share, and goes on with
-        // it after it has answered: the next attach is another host's, and would wait for it.
+        // The kernel keeps deleting links after it has replied, under a lock that all lab hosts
+        // share. Wait for that lock here, so that the next attach is not charged for the delay.
         host.exec(&["ip", "link", "set", "lo", "up"])?.ok()?;
         Ok(Sample { attach: attached - before, resolved, reached })
     }
@@ -175,9 +176,9 @@ pub(crate) fn milliseconds(samples: &[Sample], of: impl Fn(&Sample) -> Duration)
 }
 
 const ATTACHES: usize = 200;
-/// How often each command is run.
+/// Number of runs of each CLI command.
 const COMMANDS: usize = 60;
-/// Containers that are on the host already, in the second half.
+/// Number of containers already attached on each host in the second half of the benchmark.
 const CROWD: usize = 50;
 const NETWORK: &str = "course";
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -10,7 +10,7 @@ use weft_testbed::{
     throughput,
 };
 
-/// Measures weft against Docker's own overlay in swarm mode: the same daemons, one after the other.
+/// Compares weft with Docker Swarm's overlay network, alternating between both on the same daemons.
 #[expect(clippy::print_stdout, reason = "a benchmark reports")]
 pub(crate) fn run() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
@@ -33,9 +33,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
     );
     println!("{:<36} {:>8} {:>8}", "", "weft", "swarm");
     let quicker = Target::AtMost(1.0);
-    // Both are the kernel's own VXLAN between the same links, and as fast as each other. Flows differ
-    // by what else the machine does: the best of each is compared, and 3 % between them are no more
-    // than what is left of that.
+    // Both networks use kernel VXLAN over the same links, so their throughput is equal. Comparing
+    // the best flow of each removes most noise from other load, and 3 % allows for the rest.
     let as_fast = Target::AtLeast(0.97);
     let rows: [(&str, &'static str, Pick, f64, Target); 5] = [
         ("name visible after docker start, ms", "docker_visible", |s| &s.visible, 50.0, quicker),
@@ -55,14 +54,14 @@ pub(crate) fn run() -> anyhow::Result<()> {
 
 type Pick = fn(&Side) -> &Vec<f64>;
 
-/// Two daemons that are both a swarm and hosts of weft.
+/// Two Docker daemons that form a swarm and also use weft.
 struct Course {
     one: Docker,
     two: Docker,
 }
 
 impl Course {
-    /// The second host manages the swarm, so that the first can be lost.
+    /// Sets up both networks. Host 2 is the swarm manager, so that host 1 can be powered off.
     fn new(lab: &Lab) -> anyhow::Result<Self> {
         let (one, two) = (Docker::start(lab, 1)?, Docker::start(lab, 2)?);
         let address = lab.host(2).address();
@@ -77,10 +76,10 @@ impl Course {
     }
 }
 
-/// One of the two networks, and what was measured on it.
+/// One of the two compared networks, with its measurements.
 struct Side {
     network: &'static str,
-    /// A container on the second host, and a socket to its own resolver.
+    /// A container on host 2. `resolver` is connected to its embedded DNS server.
     observer: Container,
     resolver: UdpSocket,
     visible: Vec<f64>,
@@ -104,7 +103,7 @@ impl Side {
         Ok(Self { network, observer, resolver, visible, started, gone, lost, flows })
     }
 
-    /// Starts a container on the first host and ends it, and asks for its name on the second.
+    /// Starts and kills a container on host 1, and times the DNS changes on host 2.
     fn start_and_kill(&mut self, course: &Course, round: usize) -> anyhow::Result<()> {
         let (docker, network) = (&course.one, self.network);
         let name = format!("{network}-{round}");
@@ -119,8 +118,8 @@ impl Side {
         Ok(())
     }
 
-    /// Runs `docker COMMAND NAME`; returns how long it took, and when the name was as `wanted`, in
-    /// milliseconds from its start.
+    /// Runs `docker COMMAND NAME`. Returns the command's duration and the time until the name's
+    /// presence in DNS equals `wanted`, both in milliseconds from the start of the command.
     fn during(
         &self,
         docker: &Docker,
@@ -143,7 +142,7 @@ impl Side {
 
     fn wait_for(&self, name: &str, wanted: bool, start: Instant) -> anyhow::Result<f64> {
         while start.elapsed() < PATIENCE {
-            // Docker's resolver is silent about names that nobody knows.
+            // Docker's DNS server does not respond to queries for unknown names here.
             let reply = query(&self.resolver, name, Question::A, Duration::from_millis(10));
             let found = reply.is_ok_and(|reply| !reply.addresses.is_empty());
             if found == wanted {
@@ -163,7 +162,7 @@ impl Side {
     }
 }
 
-/// Cuts the first host's power, and waits until neither network gives its names any more.
+/// Powers off host 1, and times how long each network keeps resolving its container's name.
 fn lose_a_host(lab: &Lab, sides: &mut [Side; 2]) -> anyhow::Result<()> {
     let start = Instant::now();
     lab.host(1).power_off()?;

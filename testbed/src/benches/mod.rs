@@ -1,4 +1,4 @@
-//! Benchmarks on labs.
+//! Benchmarks that run on labs. Each prints `RESULT` lines, which `all` collects into a report.
 
 pub(crate) mod agent;
 pub(crate) mod all;

@@ -17,12 +17,12 @@ pub(super) struct Panel {
 pub(super) struct Bar {
     pub(super) label: String,
     pub(super) value: f64,
-    /// Whether it is in the colour that stands out.
+    /// Whether the bar is drawn in the highlight colour.
     pub(super) ours: bool,
 }
 
 impl Panel {
-    /// Characters of the longest label.
+    /// Returns the length of the longest label in characters.
     fn longest(&self) -> usize {
         self.bars.iter().map(|bar| bar.label.chars().count()).max().unwrap_or_default()
     }
@@ -32,7 +32,7 @@ impl Panel {
     }
 }
 
-/// For a terminal.
+/// Draws the chart as text for a terminal.
 impl fmt::Display for Panel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}, {}", self.title, self.unit)?;
@@ -46,7 +46,7 @@ impl fmt::Display for Panel {
     }
 }
 
-/// All panels on one sheet, two abreast. Readable on a light and on a dark page.
+/// Draws the panels as one SVG image with two columns, readable on light and dark backgrounds.
 pub(super) fn svg(panels: &[Panel]) -> String {
     let tallest = panels.iter().map(|panel| panel.bars.len()).max().unwrap_or_default() as f64;
     let height = TITLE + tallest * LINE + GAP;
@@ -95,10 +95,10 @@ fn draw(sheet: Document, panel: &Panel, (left, top): (f64, f64)) -> Document {
 
 const COLUMNS: f64 = 48.0;
 
-/// In the units of the sheet, pixels at its natural size.
+/// Panel width in SVG user units, which are pixels at the image's natural size.
 const WIDTH: f64 = 460.0;
 const MARGIN: f64 = 14.0;
-/// Enough for one of a label, on average.
+/// Average width of one character of a label.
 const CHARACTER: f64 = 7.5;
 const VALUE: f64 = 70.0;
 const TITLE: f64 = 34.0;

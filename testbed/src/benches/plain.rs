@@ -7,8 +7,8 @@ use weft_testbed::{
     report::{Figure, Target, percentile},
 };
 
-/// Measures TCP and small UDP packets between containers on two hosts, over weft and over the same made by
-/// hand, in turns.
+/// Compares TCP and small-packet UDP throughput between containers on two hosts, alternating
+/// between a weft network and a hand-configured VXLAN overlay.
 #[expect(clippy::print_stdout, reason = "a benchmark reports")]
 pub(crate) fn run() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
@@ -33,7 +33,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         println!("round   weft      by hand   {unit}");
         let mut rates = [Vec::new(), Vec::new()];
         for round in 0..ROUNDS {
-            // Who goes first changes, so that a drift of the machine favours neither.
+            // Alternate the order, so that drift in machine speed favours neither network.
             for side in [round % 2, 1 - round % 2] {
                 let (from, to, address) = &sides[side];
                 let carried = load.run(from, to, *address, SECONDS, 0.0)?;
@@ -44,7 +44,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
             }
             println!("{:<7} {:<9.2} {:<9.2}", round + 1, rates[0][round], rates[1][round]);
         }
-        // The machine's speed changes within seconds: only what was measured back to back is compared.
+        // The machine's speed changes within seconds, so compare only back-to-back measurements.
         let ratios: Vec<_> =
             std::iter::zip(&rates[0], &rates[1]).map(|(weft, made)| weft / made).collect();
         let [low, value, high] = [25.0, 50.0, 75.0].map(|share| percentile(&ratios, share));

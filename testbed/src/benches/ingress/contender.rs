@@ -1,22 +1,22 @@
-//! The ways by which a client's connection gets to a backend.
+//! The compared paths from a client to a backend.
 
 use std::{fmt, fs, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use weft_testbed::{Container, Daemon, Host, Lab, eventually};
 
-/// One way, and a row of the tables.
+/// A path from client to backend, and one row of the result table.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) enum Way {
-    /// From container to container on another host, at its own address.
+    /// From a container to the address of a container on another host.
     Direct,
-    /// The same, to a backend at the service's virtual address.
+    /// From a container to a service VIP whose backend is on another host.
     Vip,
-    /// From outside to a container of another hand's, by a route through its host.
+    /// From outside the overlay to a hand-configured container, routed through its host.
     Routed,
-    /// From outside to a published port, the backend on the host that is asked.
+    /// From outside the overlay to a published port, with the backend on the same host.
     Ingress,
-    /// The backend on another host.
+    /// From outside the overlay to a published port, with the backend on another host.
     Remote,
     Haproxy,
     DockerProxy,
@@ -48,8 +48,8 @@ impl fmt::Display for Way {
     }
 }
 
-/// A container that hangs on its host by a plain veth: what a router, HAProxy and docker-proxy have
-/// behind them.
+/// A container connected to its host by a plain veth pair. It is the backend for the routed,
+/// HAProxy and docker-proxy paths.
 #[derive(Debug)]
 pub(super) struct Handmade {
     pub(super) container: Container,
@@ -58,11 +58,11 @@ pub(super) struct Handmade {
 
 impl Handmade {
     pub(super) const ADDRESS: &str = "10.88.0.2";
-    /// Of the host, one for each proxy.
+    /// The host address on which HAProxy listens. Each proxy has its own address.
     pub(super) const HAPROXY: &str = "10.99.0.201";
     pub(super) const DOCKER_PROXY: &str = "10.99.0.202";
 
-    /// Makes it on the first host; the third one is the client.
+    /// Creates the container and the proxies on host 1, and a route to the container on host 3.
     pub(super) fn build(lab: &Lab) -> anyhow::Result<Self> {
         let (host, client) = (lab.host(1), lab.host(3));
         let container = host.container("handmade")?;
@@ -100,7 +100,7 @@ impl Handmade {
                 "-container-port",
                 &port,
             ];
-            // It tells its parent by descriptor 3 that it listens.
+            // docker-proxy reports readiness to its parent on file descriptor 3.
             let line = format!("exec {} 3>/dev/null", argv.join(" "));
             proxies.push(Daemon::start(host, &name, &["sh", "-c", &line])?);
         }
@@ -117,7 +117,7 @@ impl Handmade {
     }
 }
 
-/// What is served: nginx and iperf3.
+/// The backend ports: nginx and iperf3.
 pub(super) const PORTS: [u16; 2] = [80, 5201];
 
 fn haproxy(host: &Arc<Host>) -> anyhow::Result<Daemon> {

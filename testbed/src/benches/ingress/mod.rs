@@ -1,5 +1,4 @@
-//! Services by virtual address and by published port, against the direct way and against the
-//! proxies that people use instead.
+//! Benchmark of VIPs and published ports against direct connections, HAProxy and docker-proxy.
 
 mod contender;
 mod summary;
@@ -14,18 +13,18 @@ use self::{
     summary::Series,
 };
 
-/// Services against direct connections, HAProxy and docker-proxy
+/// Compare VIPs and published ports with direct connections, HAProxy and docker-proxy
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// How often everything is measured, interleaved
+    /// Number of rounds; each round measures every path once
     #[arg(long, default_value_t = 10)]
     rounds: u32,
-    /// How long each measurement takes, in seconds
+    /// Duration of each measurement in seconds
     #[arg(long, default_value_t = 1)]
     seconds: u32,
 }
 
-/// Where a way begins and ends.
+/// The client, the backend and the destination address of one measured path.
 struct Path<'a> {
     from: &'a Place,
     to: &'a Place,
@@ -37,21 +36,22 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let handmade = Handmade::build(&lab)?;
-    // On two hosts a backend, each of a service of its own.
+    // One backend on each of two hosts, each in its own service.
     let (near, near_ip) = backend(&lab, 1, "near")?;
     let (far, far_ip) = backend(&lab, 2, "far")?;
     lab.host(1).sh(&format!("ip address add {REMOTE}/24 dev eth0"))?;
     let local = lab.host(1).address().to_string();
     publish(&lab, "near", &local)?;
     publish(&lab, "far", REMOTE)?;
-    // What goes to a backend's own address goes by the gateway, too: this one serves nothing.
+    // Traffic to a backend's own address also passes through the gateway, so the direct path uses a
+    // container that belongs to no service.
     let bare = lab.host(2).container("bare")?;
     let bare_ip = bare.attach("app", "")?.ip4.context("no IPv4 address")?.to_string();
     let client = lab.host(3).container("client")?;
     client.attach("app", "")?;
     let vip = virtual_address(&lab, &client, "far")?;
-    // Clients or servers that leave processors idle measure how well they share them, and not what
-    // a way costs.
+    // Use every CPU. With idle CPUs, the result would reflect scheduling instead of the path's
+    // cost.
     let threads = thread::available_parallelism().map_or(1, |n| n.get() as u16);
     let pressure = Pressure { connections: CONNECTIONS * threads, threads };
     let servers = [&near, &far, &bare, &handmade.container]
@@ -105,15 +105,16 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Who goes first changes, so that a drift of the machine favours nobody; and who goes before whom,
-/// so that what one leaves behind is not always the same one's.
+/// Returns the order of the paths in a round. The first path rotates, so that drift in machine
+/// speed favours none. Each path's predecessor varies too, which spreads the effect of leftover
+/// state.
 fn order(round: usize) -> [Way; Way::ALL.len()] {
-    // Any step meets all of a prime number of ways.
+    // The number of paths is prime, so every step size visits all paths.
     let step = 1 + round % (Way::ALL.len() - 1);
     std::array::from_fn(|place| Way::ALL[(round + place * step) % Way::ALL.len()])
 }
 
-/// A container of a service with the same name, which has a virtual address.
+/// Starts a backend container and creates the service `name`, with a VIP, for it.
 fn backend(lab: &Lab, host: u8, name: &str) -> anyhow::Result<(Container, String)> {
     let container = lab.host(host).container(&format!("{name}-1"))?;
     let attached = container.attach("app", &format!("--alias {name}"))?;
@@ -128,7 +129,7 @@ fn publish(lab: &Lab, service: &str, at: &str) -> anyhow::Result<()> {
     })
 }
 
-/// What the client resolves the service to, once it is one address that no container has.
+/// Returns the VIP of `service`, after waiting until the client resolves the service to that VIP.
 fn virtual_address(lab: &Lab, client: &Container, service: &str) -> anyhow::Result<String> {
     let json = lab.host(1).weft_json(&format!("service inspect {service} --network app"))?;
     let vips = json.pointer("/0/vips").and_then(serde_json::Value::as_array);
@@ -141,10 +142,10 @@ fn virtual_address(lab: &Lab, client: &Container, service: &str) -> anyhow::Resu
     Ok(vip.to_owned())
 }
 
-/// An address of the first host at which the service of the second one's backend is.
+/// The address on host 1 that publishes the service whose backend is on host 2.
 const REMOTE: &str = "10.99.0.203";
 const ONE: Pressure = Pressure { connections: 1, threads: 1 };
-/// Connections at a time, for each thread of the clients.
+/// Concurrent connections per client thread.
 const CONNECTIONS: u16 = 32;
 
 #[cfg(test)]

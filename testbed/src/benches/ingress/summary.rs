@@ -8,7 +8,7 @@ use weft_testbed::{
 
 use super::contender::Way;
 
-/// What was measured, in the order of the rounds.
+/// The measurements of each path, in round order.
 #[derive(Debug, Default)]
 pub(super) struct Series {
     runs: BTreeMap<Way, Vec<Run>>,
@@ -64,7 +64,8 @@ impl Series {
     }
 
     pub(super) fn figures(&self) -> Vec<Figure> {
-        // Of each round by itself: what slows the machine down for a while slows both.
+        // Compute the ratio per round, because a temporary slowdown of the machine affects both
+        // paths.
         let ratio = |name, of: fn(&Run) -> f64, way, to, least| {
             let rounds = self.runs[&way].iter().zip(&self.runs[&to]);
             let ratios: Vec<f64> = rounds.map(|(way, to)| of(way) / of(to)).collect();

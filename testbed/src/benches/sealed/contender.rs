@@ -12,14 +12,14 @@ use weft_testbed::{Container, Daemon, Host, Lab, Place, Wire, baseline::Baseline
 
 use super::{nebula, wireguard};
 
-/// A way to carry packets between two hosts: a row of the table.
+/// A data path between two hosts, and one row of the result table.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd, ValueEnum)]
 pub(crate) enum Contender {
-    /// The hosts themselves, without an overlay: what the wire gives
+    /// Host to host without an overlay: the capacity of the link
     Raw,
-    /// Kernel VXLAN in the clear, made by hand
+    /// Unencrypted kernel VXLAN, configured by hand
     Vxlan,
-    /// A weft network
+    /// An unencrypted weft network
     Plain,
     /// An encrypted weft network
     Sealed,
@@ -29,7 +29,8 @@ pub(crate) enum Contender {
 }
 
 impl Contender {
-    /// Whether it stays up between its turns, for it costs nothing, or next to nothing, when idle.
+    /// Returns whether the data path stays up between measurements, because its idle cost is
+    /// negligible.
     pub(crate) fn stands(self) -> bool {
         matches!(self, Self::Raw | Self::Vxlan | Self::Plain | Self::Sealed)
     }
@@ -49,7 +50,7 @@ impl fmt::Display for Contender {
     }
 }
 
-/// The two ends of a contender that is up, and what has to live for it.
+/// The two endpoints of a running data path, and the daemons that it needs.
 pub(crate) struct Ends {
     pub(crate) from: Place,
     pub(crate) to: Place,
@@ -70,7 +71,7 @@ impl Ends {
         Self { from, to, address, mtu_bytes, _daemons: daemons }
     }
 
-    /// Waits until a ping is answered.
+    /// Waits until the receiver replies to a ping.
     fn reached(self) -> anyhow::Result<Self> {
         let target = self.address.to_string();
         eventually(Duration::from_secs(10), &format!("{target} is reached"), || {
@@ -80,7 +81,7 @@ impl Ends {
     }
 }
 
-/// Where the contenders run: two pairs of hosts of the same make, of which one has agents.
+/// Two identical pairs of hosts on which the data paths run. Only one pair runs weft agents.
 pub(crate) struct Underlay {
     bare: Lab,
     weft: Option<Lab>,
@@ -101,7 +102,7 @@ impl Underlay {
         Ok(Self { bare: build()?, weft })
     }
 
-    /// Brings up a contender that was not up yet, or no longer.
+    /// Starts a data path that is not currently running.
     pub(crate) fn start(&self, contender: Contender) -> anyhow::Result<Ends> {
         let lab = &self.bare;
         let ends = match contender {
@@ -143,7 +144,7 @@ impl Underlay {
         Ok(Ends::of_containers(one, other, address, attached.mtu_bytes, Vec::new()))
     }
 
-    /// The hosts between which `contender` carries.
+    /// Returns the lab on which `contender` runs.
     pub(crate) fn lab(&self, contender: Contender) -> &Lab {
         match (contender, &self.weft) {
             (Contender::Plain | Contender::Sealed, Some(lab)) => lab,
@@ -159,7 +160,7 @@ impl Underlay {
     }
 }
 
-/// A container of a host that forwards for it, for peers that carry IP and not Ethernet.
+/// Creates a container that is routed through its host, for tunnels that carry IP but not Ethernet.
 pub(super) fn routed(host: &Arc<Host>, index: u8, mtu_bytes: u16) -> anyhow::Result<Container> {
     let container = host.container("routed")?;
     let pid = container.pid();
@@ -178,24 +179,24 @@ pub(super) fn routed(host: &Arc<Host>, index: u8, mtu_bytes: u16) -> anyhow::Res
     Ok(container)
 }
 
-/// The path of a peer's program.
+/// Returns the path of a third-party tunnel's binary.
 pub(super) fn program(name: &str) -> anyhow::Result<String> {
     let path = peers()?.join("bin").join(name);
     anyhow::ensure!(path.is_file(), "no {}: run `make bench-deps`", path.display());
     path.into_os_string().into_string().map_err(|path| anyhow!("{} is no text", path.display()))
 }
 
-/// The peers with their versions, as `make bench-deps` has installed them.
+/// Returns the names and versions of the tunnels that `make bench-deps` installed.
 pub(crate) fn versions() -> anyhow::Result<String> {
     let lines = fs::read_to_string(peers()?.join("versions")).unwrap_or_default();
     Ok(lines.lines().collect::<Vec<_>>().join(", "))
 }
 
-/// Where `make bench-deps` puts them: beside the directories of the builds.
+/// Returns the directory that `make bench-deps` installs into, next to the build directories.
 fn peers() -> anyhow::Result<PathBuf> {
     let program = std::env::current_exe()?;
     Ok(program.ancestors().nth(2).unwrap_or_else(|| Path::new(".")).join("peers"))
 }
 
-/// What the underlay leaves to kernel VXLAN over IPv4.
+/// The inner MTU of kernel VXLAN over a 1500-byte IPv4 underlay.
 const VXLAN_MTU_BYTES: u16 = 1450;

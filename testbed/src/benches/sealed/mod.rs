@@ -1,4 +1,4 @@
-//! Encrypted networks against their peers: one topology, one run, in turns.
+//! Benchmark of encrypted networks against other tunnels, interleaved in one run on one topology.
 
 mod contender;
 mod nebula;
@@ -16,29 +16,30 @@ use weft_testbed::{
 use contender::{Contender, Ends, Underlay, versions};
 use summary::{Sample, Series, Summary};
 
-/// Measures TCP and UDP through encrypted networks and their peers, between two hosts, in turns
+/// Compare TCP and UDP performance between two hosts over encrypted networks and other tunnels
 #[derive(Args, Debug)]
 #[command(after_help = NOTES)]
 pub(crate) struct Options {
-    /// How often each is measured; the median counts
+    /// Number of rounds; the median is reported
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=99))]
     rounds: u32,
-    /// How long each is measured, in seconds; TCP runs for one more, which does not count
+    /// Duration of each measurement in seconds; TCP runs for one extra second, which is not counted
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=50))]
     seconds: u32,
-    /// Measure these rows only; ratios need both of their rows
+    /// Measure only these data paths; a ratio is reported only if both of its data paths are
+    /// measured
     #[arg(long, value_delimiter = ',', value_enum)]
     only: Vec<Contender>,
-    /// Measure over these wires only
+    /// Use only these link types
     #[arg(long, value_delimiter = ',', value_enum)]
     wire: Vec<Cable>,
-    /// Measure these workloads only
+    /// Run only these workloads
     #[arg(long, value_delimiter = ',', value_enum)]
     load: Vec<Workload>,
-    /// One round of one second each, over the segmenting wire only
+    /// Run a single round of one-second measurements on the segmenting link
     #[arg(long, conflicts_with_all = ["rounds", "seconds", "wire"])]
     quick: bool,
-    /// Write the picture to this file as well, as SVG
+    /// Also write the charts to this file as SVG
     #[arg(long, value_name = "FILE")]
     picture: Option<PathBuf>,
 }
@@ -67,7 +68,7 @@ pub(crate) enum Workload {
     Tcp4,
     Udp64,
     Udp1300,
-    /// Round trips, 1,000 a second
+    /// Round-trip time at 1,000 pings per second
     Ping,
 }
 
@@ -93,13 +94,14 @@ impl fmt::Display for Workload {
 }
 
 impl Workload {
-    /// What iperf3 sends; nothing for pings.
+    /// Returns the iperf3 load, or `None` for the ping workload.
     fn load(self) -> Option<Load> {
         match self {
             Self::Tcp1 => Some(Load::Tcp { flows: 1 }),
             Self::Tcp4 => Some(Load::Tcp { flows: 4 }),
             Self::Udp64 => Some(Load::Udp { payload_bytes: 64 }),
-            // 1300 with the headers of UDP and IPv4: what the smallest MTU among them takes whole.
+            // 1300 bytes with the UDP and IPv4 headers, which fits the smallest MTU of all data
+            // paths.
             Self::Udp1300 => Some(Load::Udp { payload_bytes: 1272 }),
             Self::Ping => None,
         }
@@ -142,7 +144,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// All values that were asked for, each once and in order; all there are when none was.
+/// Returns the selected values sorted and deduplicated, or all values if none was selected.
 fn chosen<T: ValueEnum + Copy + Ord>(asked: &[T]) -> Vec<T> {
     let mut chosen = if asked.is_empty() { T::value_variants().to_vec() } else { asked.to_vec() };
     chosen.sort_unstable();
@@ -150,7 +152,7 @@ fn chosen<T: ValueEnum + Copy + Ord>(asked: &[T]) -> Vec<T> {
     chosen
 }
 
-/// What is measured on one wire.
+/// The benchmark settings for one link type.
 struct Field<'a> {
     wire: Cable,
     seconds: u32,
@@ -179,7 +181,7 @@ impl Field<'_> {
             let idle = spent.ours / spent.wall;
             series.idle.push(idle);
             series.others.push(spent.others / spent.wall);
-            // Who goes first changes, so that a drift of the machine favours nobody.
+            // Rotate the order, so that drift in machine speed favours no data path.
             let first = round as usize % rows.len();
             for &row in rows[first..].iter().chain(&rows[..first]) {
                 if series.missing.contains_key(&row) {
@@ -201,7 +203,7 @@ impl Field<'_> {
                     }
                     Ok(())
                 };
-                // One that fails costs its row, not the run.
+                // A data path that fails loses its row, and the benchmark continues.
                 if let Err(error) = turns() {
                     series.give_up(row, &error);
                 }
@@ -239,7 +241,7 @@ impl Field<'_> {
         Ok(Sample::new(load, &carried))
     }
 
-    /// The median of round trips, in microseconds.
+    /// Measures the median round-trip time in microseconds.
     #[expect(clippy::print_stdout, reason = "a benchmark reports")]
     fn ping(&self, row: Contender, ends: &Ends) -> anyhow::Result<Sample> {
         let (count, target) = (1000 * self.seconds, ends.address.to_string());
@@ -255,9 +257,9 @@ impl Field<'_> {
     }
 }
 
-/// Shows that nothing larger than the wire's MTU crosses it while `row` carries TCP.
+/// Checks that no packet larger than the MTU crosses the link while `row` carries TCP.
 ///
-/// A capture on the sender's interface sees packets as its kernel hands them to the wire.
+/// A capture on the sender's interface sees the packets as the kernel passes them to the link.
 fn prove_segments(lab: &Lab, row: Contender, ends: &Ends) -> anyhow::Result<()> {
     let host = lab.host(1);
     let link = host.sh("cat /sys/class/net/eth0/address")?;
@@ -275,10 +277,10 @@ fn prove_segments(lab: &Lab, row: Contender, ends: &Ends) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// The session's share of the CPUs while a benchmark runs.
+/// A guard that raises the session's scheduling priority while a benchmark runs.
 ///
-/// Where the kernel schedules by session, nice(1) does nothing between two of them: builds in
-/// another terminal would take half of the machine.
+/// With autogroup scheduling, nice(1) has no effect between sessions, so a build in another
+/// terminal would get half of the CPU time.
 struct Priority {
     before: Option<String>,
 }
@@ -287,7 +289,7 @@ impl Priority {
     fn raise() -> Self {
         let group = fs::read_to_string(AUTOGROUP).unwrap_or_default();
         let before = group.rsplit_once("nice ").map(|(_, nice)| nice.trim().to_owned());
-        // Without the feature there is no such file, and nothing to raise.
+        // The file does not exist on kernels without autogroup scheduling.
         let raised = before.filter(|_| fs::write(AUTOGROUP, "-18").is_ok());
         Self { before: raised }
     }

@@ -5,7 +5,7 @@ use weft_testbed::{Daemon, Lab, eventually};
 
 use super::contender::{Ends, program, routed};
 
-/// A container on each host, joined by two nebula nodes with what nebula configures by itself.
+/// Connects a container on each host through two Nebula nodes with default settings.
 pub(super) fn start(lab: &Lab) -> anyhow::Result<Ends> {
     let pki = lab.dir().join("nebula");
     let dir = pki.display();
@@ -65,5 +65,5 @@ firewall:
     )
 }
 
-/// What nebula gives its device.
+/// Nebula's default device MTU.
 const MTU_BYTES: u16 = 1300;

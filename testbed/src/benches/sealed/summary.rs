@@ -15,12 +15,12 @@ use crate::benches::picture::{self, Bar};
 /// One measurement of one workload.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Sample {
-    /// In the [`unit`] of the workload.
+    /// The measured rate or latency, in the [`unit`] of the workload.
     pub(super) rate: f64,
-    /// The share of packets that did not arrive, 0 to 1.
+    /// The fraction of packets lost, from 0 to 1.
     pub(super) loss: f64,
     pub(super) retransmits: f64,
-    /// CPU seconds for 10⁹ bytes of payload; 0 where it is not measured.
+    /// CPU seconds per 10⁹ bytes of payload, or 0 if not measured.
     pub(super) cost: f64,
 }
 
@@ -35,16 +35,16 @@ impl Sample {
     }
 }
 
-/// What was measured on one wire, in the order of its rounds.
+/// The measurements on one link type, in round order.
 #[derive(Debug, Default)]
 pub(super) struct Series {
     runs: BTreeMap<Workload, BTreeMap<Contender, Vec<Sample>>>,
-    /// Rows that failed, and why.
+    /// The data paths that failed, each with its error.
     pub(super) missing: BTreeMap<Contender, String>,
     mtus_bytes: BTreeMap<Contender, u16>,
-    /// How many CPUs this session and the kernel took while nothing was measured, once a round.
+    /// The idle load of this session and the kernel in CPUs, sampled once per round.
     pub(super) idle: Vec<f64>,
-    /// And other sessions.
+    /// The load of other sessions in CPUs, sampled once per round.
     pub(super) others: Vec<f64>,
 }
 
@@ -54,14 +54,14 @@ impl Series {
         self.runs.entry(load).or_default().entry(row).or_default().push(run);
     }
 
-    /// Leaves out a row from now on.
+    /// Records that a data path failed, and excludes it from later rounds.
     #[expect(clippy::print_stdout, reason = "a benchmark reports")]
     pub(super) fn give_up(&mut self, row: Contender, error: &anyhow::Error) {
         println!("  {row:<13} is left out: {error:#}");
         self.missing.insert(row, format!("{error:#}"));
     }
 
-    /// The median rate of a row, in the unit of the workload.
+    /// Returns the median rate of a data path, in the unit of the workload.
     fn rate(&self, load: Workload, row: Contender) -> Option<f64> {
         let runs = self.runs.get(&load)?.get(&row)?;
         Some(median(runs, |run| run.rate))
@@ -121,7 +121,7 @@ impl Series {
     }
 }
 
-/// What was measured on all wires.
+/// The measurements on all link types.
 #[derive(Debug, Default)]
 pub(super) struct Summary {
     wires: BTreeMap<Cable, Series>,
@@ -132,7 +132,7 @@ impl Summary {
         self.wires.insert(wire, series);
     }
 
-    /// The medians over one wire, a table for each load.
+    /// Formats the medians for one link type, with one table per workload.
     pub(super) fn table(&self, wire: Cable) -> String {
         let Some(series) = self.wires.get(&wire) else { return String::new() };
         let mut text = String::new();
@@ -151,7 +151,7 @@ impl Summary {
         text
     }
 
-    /// The rows that failed on any wire.
+    /// Returns the data paths that failed on any link type.
     pub(super) fn missing(&self) -> BTreeSet<Contender> {
         self.wires.values().flat_map(|series| series.missing.keys().copied()).collect()
     }
@@ -164,7 +164,7 @@ impl Summary {
         picture::svg(&self.panels())
     }
 
-    /// The figures that have a target, of those that were measured. All on the segmenting wire.
+    /// Returns the measured results that have a target. All targets apply to the segmenting link.
     pub(super) fn figures(&self) -> Vec<Figure> {
         let Some(series) = self.wires.get(&Cable::Segmenting) else { return Vec::new() };
         let figure = |&(name, load, others, target): &Goal| {
@@ -196,10 +196,11 @@ fn median(runs: &[Sample], of: impl Fn(&Sample) -> f64) -> f64 {
     percentile(&runs.iter().map(of).collect::<Vec<_>>(), 50.0)
 }
 
-/// More than is left of a machine that does nothing.
+/// The load from other sessions, in CPUs, above which the machine is not considered idle.
 const IDLE_CPUS: f64 = 0.2;
 
-/// A figure's name, its load, the rows of which the best is what sealed is divided by, its target.
+/// A result's name, workload, reference data paths and target. The result is the encrypted
+/// network's rate divided by the best reference rate.
 type Goal = (&'static str, Workload, &'static [Contender], Target);
 
 const WIREGUARD: &[Contender] = &[Contender::WireguardGo, Contender::Boringtun];

@@ -4,13 +4,13 @@ use weft_testbed::{Daemon, Lab, eventually};
 
 use super::contender::{Ends, routed};
 
-/// A container on each host, joined by two WireGuard processes: `argv`, to which the name of the
-/// interface is added.
+/// Connects a container on each host through two userspace WireGuard processes. Each runs `argv`
+/// followed by the interface name.
 pub(super) fn start(lab: &Lab, name: &str, argv: &[&str]) -> anyhow::Result<Ends> {
     let mut daemons = Vec::new();
     let mut keys = Vec::new();
     for host in lab.hosts() {
-        // The kernel takes a moment to take away that of a process that was killed just now.
+        // The kernel needs a moment to delete the interface of a process that was just killed.
         eventually(Duration::from_secs(5), "the last wg0 has gone", || {
             host.sh("! ip link show wg0 2>/dev/null")
         })?;
@@ -38,5 +38,5 @@ pub(super) fn start(lab: &Lab, name: &str, argv: &[&str]) -> anyhow::Result<Ends
     Ok(Ends::of_containers(one, other, IpAddr::from([10, 78, 2, 2]), MTU_BYTES, daemons))
 }
 
-/// What wg-quick(8) sets over an underlay of 1500 bytes.
+/// The MTU that wg-quick(8) sets on a 1500-byte underlay.
 const MTU_BYTES: u16 = 1420;

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_benchmarks_say_is_read_and_put_into_a_table() {
+    fn result_lines_are_parsed_into_table() {
         let figure =
             Figure { name: "gone", value: 0.5, unit: "of swarm's", target: Target::AtMost(1.0) };
         let row = Row::parse(&figure.to_string()).unwrap();

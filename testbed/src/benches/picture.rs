@@ -120,14 +120,14 @@ mod tests {
     }
 
     #[test]
-    fn a_bar_is_as_long_as_its_share_of_the_longest() {
+    fn bar_length_is_proportional_to_value() {
         let text = panel().to_string();
         let lengths: Vec<_> = text.lines().skip(1).map(|line| line.matches('█').count()).collect();
         assert_eq!(lengths, [48, 24], "{text}");
     }
 
     #[test]
-    fn a_sheet_holds_every_row_with_its_figure() {
+    fn svg_contains_every_label_and_value() {
         let sheet = svg(&[panel(), panel(), panel()]);
         assert_eq!(sheet.matches("<rect").count(), 6, "{sheet}");
         for text in ["kernel VXLAN", "weft sealed", "10.00", "5.00", "Gbit/s"] {

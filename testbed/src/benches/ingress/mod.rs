@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everybody_is_measured_in_every_round() {
+    fn every_round_measures_every_path() {
         for round in 0..20 {
             assert_eq!(BTreeSet::from(order(round)), BTreeSet::from(Way::ALL), "round {round}");
         }

@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_figure_divides_by_the_best_of_its_rows_and_needs_both_sides() {
+    fn ratio_uses_best_measured_reference() {
         let mut series = Series::default();
         for (row, gigabits) in
             [(Contender::Sealed, 8.0), (Contender::Boringtun, 0.5), (Contender::WireguardGo, 0.8)]

@@ -1,4 +1,4 @@
-//! The TCP connections that an endpoint serves, by the kernel's own tables.
+//! Reads a container's listening sockets and inbound TCP connections from `/proc/net`.
 
 use std::{
     collections::BTreeSet,
@@ -9,20 +9,20 @@ use std::{
 use weft_model::Protocol;
 use weft_vxlan::{Namespace, NamespaceError};
 
-/// Counts the connections in `namespace` that others have opened to one of `ips`: those to a port
-/// somebody listens at, or to one of `ports`.
+/// Counts the inbound TCP connections to `ips` in `namespace`. A connection is inbound if its local
+/// port has a listener or is in `ports`.
 ///
 /// # Errors
 ///
-/// The namespace cannot be entered.
+/// Fails if the namespace cannot be entered.
 pub(super) async fn count(
     namespace: &Namespace,
     ips: BTreeSet<IpAddr>,
     ports: BTreeSet<u16>,
 ) -> Result<usize, NamespaceError> {
     let read = || -> Result<String, NamespaceError> {
-        // `/proc/net` would be that of the process's first thread. Without IPv6 there is no second
-        // table.
+        // `/proc/net` shows the namespace of the main thread, so use `thread-self`. The `tcp6`
+        // table is absent if IPv6 is disabled.
         let tables = ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"];
         Ok(tables.iter().filter_map(|table| fs::read_to_string(table).ok()).collect())
     };
@@ -30,7 +30,8 @@ pub(super) async fn count(
     Ok(count_in(&tables, &ips, &ports))
 }
 
-/// Where programs in the calling thread's namespace take connections, or datagrams.
+/// Returns the addresses of the listening TCP or unconnected UDP sockets in the calling thread's
+/// namespace.
 pub(crate) fn listening(protocol: Protocol) -> Vec<SocketAddr> {
     let (tables, state) = match protocol {
         Protocol::Tcp => (["tcp", "tcp6"], LISTEN),
@@ -42,7 +43,8 @@ pub(crate) fn listening(protocol: Protocol) -> Vec<SocketAddr> {
     sockets.filter(|socket| socket.state == state).map(|socket| socket.local).collect()
 }
 
-/// Counts in the text of the kernel's tables (Linux, Documentation/networking/proc_net_tcp.rst).
+/// Counts inbound connections in the text of `/proc/net/tcp` (see Linux
+/// `Documentation/networking/proc_net_tcp.rst`).
 fn count_in(tables: &str, ips: &BTreeSet<IpAddr>, ports: &BTreeSet<u16>) -> usize {
     let sockets: Vec<Socket> = tables.lines().filter_map(Socket::parse).collect();
     let mut served = ports.clone();
@@ -55,15 +57,15 @@ fn count_in(tables: &str, ips: &BTreeSet<IpAddr>, ports: &BTreeSet<u16>) -> usiz
     .count()
 }
 
-/// One line of a table.
+/// One row of a `/proc/net` socket table.
 struct Socket {
     local: SocketAddr,
-    /// As in the kernel's `include/net/tcp_states.h`.
+    /// The TCP state, numbered as in the kernel's `include/net/tcp_states.h`.
     state: u8,
 }
 
 impl Socket {
-    /// Nothing for the heading.
+    /// Parses a table row. Returns `None` for the header line.
     fn parse(line: &str) -> Option<Self> {
         let mut fields = line.split_whitespace();
         let (local, state) = (fields.nth(1)?, fields.nth(1)?);
@@ -73,7 +75,7 @@ impl Socket {
     }
 }
 
-/// Reads an address: words of the host's byte order, each of which holds four bytes of the network's.
+/// Parses an IP address that the kernel printed as hexadecimal 32-bit words in host byte order.
 fn address(text: &str) -> Option<IpAddr> {
     let word = |at: usize| {
         let word = u32::from_str_radix(text.get(at * 8..at * 8 + 8)?, 16).ok()?;
@@ -93,10 +95,10 @@ fn address(text: &str) -> Option<IpAddr> {
 }
 
 const LISTEN: u8 = 10;
-/// What the kernel calls a socket of UDP without a peer: closed.
+/// `TCP_CLOSE`, the state that the kernel reports for an unconnected UDP socket.
 const UNCONNECTED: u8 = 7;
-/// Established, being established, closed by the client alone, or closed with bytes that the client
-/// may not have yet.
+/// The TCP states that count as open: `ESTABLISHED`, `SYN_RECV`, `CLOSE_WAIT`, and the states in
+/// which the client may not have received all data yet (`FIN_WAIT1`, `LAST_ACK`, `CLOSING`).
 const OPEN: [u8; 6] = [1, 3, 4, 8, 9, 11];
 
 #[cfg(all(test, target_endian = "little"))]
@@ -122,9 +124,9 @@ mod tests {
         let ip: IpAddr = "10.1.0.8".parse().unwrap();
         let v6: IpAddr = "fd00::8".parse().unwrap();
         let none = BTreeSet::new();
-        // One of its listener, and one of the listener for both families.
+        // One connection to the IPv4 listener, and one to the dual-stack listener.
         assert_eq!(count_in(TABLES, &BTreeSet::from([ip]), &none), 2);
-        // Its listener has gone already.
+        // The listener on port 0x51 has already closed.
         assert_eq!(count_in(TABLES, &BTreeSet::from([ip]), &BTreeSet::from([0x51])), 3);
         assert_eq!(count_in(TABLES, &BTreeSet::from([v6]), &none), 1);
         assert_eq!(count_in(TABLES, &BTreeSet::new(), &none), 0);
@@ -132,7 +134,8 @@ mod tests {
 
     #[test]
     fn the_kernels_own_table_is_understood() {
-        // An address of this process alone: at 127.0.0.1, other programs' connections would count.
+        // Use an address unique to this process. On 127.0.0.1, connections of other programs would
+        // be counted.
         let own = Ipv4Addr::from_bits(Ipv4Addr::new(127, 128, 0, 0).to_bits() | std::process::id());
         let listener = std::net::TcpListener::bind((own, 0)).unwrap();
         let address = listener.local_addr().unwrap();

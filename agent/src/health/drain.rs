@@ -1,4 +1,4 @@
-//! Draining: an endpoint gets no new connections, and those that it has may end.
+//! Draining: stops new connections to an endpoint and lets its open connections finish.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,22 +27,23 @@ use weft_control::{
     state::LocalEndpoint,
 };
 
-/// Drains endpoints of this host. Cheap to clone.
+/// A handle for draining local endpoints. Cheap to clone.
 #[derive(Clone)]
 pub struct Drains {
     pub control: Control,
     pub snapshots: Snapshots,
     pub containers: watch::Receiver<Arc<EngineContainers>>,
-    /// Absent where Docker is switched off.
+    /// `None` if the Docker plugin is disabled.
     pub docker: Option<docker::Handle>,
 }
 
 impl Drains {
-    /// Begins to drain, or goes on.
+    /// Starts draining the target and returns its progress. Idempotent.
     ///
     /// # Errors
     ///
-    /// What is named is not on this host, or cannot be stopped although it shall be.
+    /// Fails if the target is not on this host, or if `to_stop` is set and weft cannot stop the
+    /// container.
     pub async fn begin(&self, request: &Drain) -> Result<Vec<DrainStatus>, Refusal> {
         let snapshot = self.snapshot();
         let targets = self.find(&snapshot, request)?;
@@ -55,33 +56,35 @@ impl Drains {
         self.status(|id| endpoints.contains(id)).await
     }
 
-    /// Lets endpoints have new connections again.
+    /// Stops draining the target, so that it receives new connections again.
     ///
     /// # Errors
     ///
-    /// What is named is not on this host.
+    /// Fails if the target is not on this host.
     pub async fn undo(&self, request: &Drain) -> Result<BTreeSet<EndpointId>, Refusal> {
         let targets = self.find(&self.snapshot(), request)?;
         self.set(&targets, false).await
     }
 
-    /// How far the endpoints of this host have got that are being drained.
+    /// Returns the progress of all draining endpoints on this host.
     ///
     /// # Errors
     ///
-    /// A container's namespace cannot be looked into.
+    /// Fails if a container's namespace cannot be entered.
     pub async fn list(&self) -> Result<Vec<DrainStatus>, Refusal> {
         let snapshot = self.snapshot();
         self.status(|id| snapshot.state.endpoints.is_draining(*id)).await
     }
 
-    /// Stops what is drained, each container once: Docker's by Docker, which returns when it has
-    /// stopped; the process by which one was attached, as `weft run` does it, is told to end.
+    /// Stops each of the target's containers once.
+    ///
+    /// Docker containers are stopped through the Docker API, which waits for them to exit. A
+    /// container attached by process ID, as with `weft run`, is sent SIGTERM.
     ///
     /// # Errors
     ///
-    /// What is named is not on this host, weft does not know how to stop it, or Docker refuses. The
-    /// rest is stopped all the same.
+    /// Fails if the target is not on this host, weft cannot stop a container, or Docker returns an
+    /// error. The remaining containers are still stopped.
     pub async fn stop(&self, request: &Drain) -> Result<(), Refusal> {
         let snapshot = self.snapshot();
         let targets = self.find(&snapshot, request)?;
@@ -153,7 +156,7 @@ impl Drains {
         }
     }
 
-    /// What a request means: endpoints of this host, or all of them.
+    /// Resolves a request's target to a set of local endpoints or to the whole node.
     fn find(&self, snapshot: &Snapshot, request: &Drain) -> Result<Targets, Refusal> {
         let containers = self.containers.borrow();
         let by_container = |text: &str| -> BTreeSet<EndpointId> {
@@ -207,7 +210,7 @@ enum WayToStop {
 #[derive(Clone, Debug, Eq, PartialEq)]
 enum Targets {
     Endpoints(BTreeSet<EndpointId>),
-    /// Every endpoint of this host, those to come included.
+    /// All current and future endpoints of this host.
     Node,
 }
 
@@ -220,9 +223,11 @@ impl Targets {
     }
 }
 
-/// The nodes that may still send a draining endpoint new connections: of those that carry its
-/// network and are heard, the ones that have not said otherwise. One that is not heard is not waited
-/// for: it cannot say so, and its clients are behind the same broken wire.
+/// Returns the nodes that may still send new connections to a draining endpoint: the live nodes on
+/// its network that have not acknowledged the drain.
+///
+/// Unreachable nodes are excluded. They cannot acknowledge, and their clients are cut off by the
+/// same fault.
 pub fn unacknowledged(
     cluster: &Cluster,
     network: NetworkId,
@@ -236,8 +241,8 @@ pub fn unacknowledged(
     carriers.filter(|node| cluster.is_alive(*node) && !acknowledges(node)).collect()
 }
 
-/// Finds the endpoints of a name with the rest of their containers, those of a container that
-/// `by_container` knows, or the node.
+/// Resolves a drain target to this node, or to all endpoints of a container. The container is
+/// identified by an endpoint's name or ID, or by a container ID that `by_container` resolves.
 fn find(
     snapshot: &Snapshot,
     request: &Drain,
@@ -284,7 +289,8 @@ fn find(
     }
 }
 
-/// Says that an endpoint is not here, and where it is if that is known.
+/// Returns the error for a target that is not on this host, naming the endpoint's node if it is
+/// known.
 fn not_here(cluster: &Cluster, text: &str, network: Option<NetworkId>) -> Refusal {
     let elsewhere = cluster
         .networks()
@@ -302,13 +308,13 @@ fn not_here(cluster: &Cluster, text: &str, network: Option<NetworkId>) -> Refusa
     })
 }
 
-/// Whether it is the host itself that is on a network: it serves nobody there.
+/// Returns whether the endpoint belongs to the host itself (`weft expose`). Such an endpoint is
+/// never a backend.
 fn is_host(local: &LocalEndpoint) -> bool {
     local.sandbox == Sandbox::Host
 }
 
-/// Counts the connections that others have to an endpoint. There are none where its namespace has
-/// gone.
+/// Counts the inbound TCP connections to an endpoint. Returns 0 if its namespace no longer exists.
 async fn open_connections(cluster: &Cluster, local: &LocalEndpoint) -> Result<usize, Refusal> {
     let endpoint = &local.endpoint;
     let Ok(Some(namespace)) = local.sandbox.open_if(&endpoint.sandbox) else { return Ok(0) };
@@ -387,11 +393,12 @@ mod tests {
         assert!(acknowledged(Some(&without), Some(&without), false));
         assert!(!acknowledged(Some(&without), Some(&with), false));
         assert!(!acknowledged(Some(&without), None, false));
-        // It does not have it, but what is on its way to the kernel may.
+        // The applied state excludes the endpoint, but a state that is still being applied may
+        // include it.
         assert!(!acknowledged(Some(&other), Some(&without), false));
-        // What was acknowledged stays so when something else changes.
+        // An acknowledgement stays valid when something unrelated changes.
         assert!(acknowledged(Some(&other), Some(&without), true));
-        // No service has ways in any more.
+        // The network no longer has any service frontends.
         assert!(acknowledged(None, None, false));
         assert!(!acknowledged(None, Some(&with), true));
     }
@@ -427,7 +434,8 @@ mod tests {
         assert!(found("web", Some("no")).unwrap_err().contains("no network no"));
     }
 
-    /// Node 1 has `web` in the network, nodes 2 and 3 another endpoint each, node 4 none.
+    /// Returns a cluster in which node 1 has endpoint `web`, nodes 2 and 3 have one endpoint each,
+    /// and node 4 has none.
     fn cluster(network: &Network) -> Builder {
         let nodes = (1..=4).fold(Builder::default(), Builder::node).network(1, network);
         let one = nodes.endpoint(1, network, "web", "10.1.0.8");

@@ -2,21 +2,21 @@ use std::collections::BTreeMap;
 
 use weft_model::EndpointId;
 
-/// The engine's containers behind this host's endpoints.
+/// The Docker container behind each local endpoint.
 pub type EngineContainers = BTreeMap<EndpointId, EngineContainer>;
 
-/// What an engine that tells of itself says of a container.
+/// A container's ID and health, as reported by its engine.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct EngineContainer {
-    /// As the engine knows it.
+    /// The engine's ID for the container.
     pub id: String,
     pub health: EngineHealth,
 }
 
-/// What an engine's own check of a container has found.
+/// The result of the container engine's own health check.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum EngineHealth {
-    /// It has none.
+    /// The container has no health check.
     #[default]
     Unchecked,
     Starting,
@@ -25,7 +25,7 @@ pub enum EngineHealth {
 }
 
 impl EngineHealth {
-    /// Reads Docker's word for it.
+    /// Parses the value of Docker's `State.Health.Status` field.
     pub(crate) fn from_docker(status: &str) -> Self {
         match status {
             "starting" => Self::Starting,

@@ -1,4 +1,4 @@
-//! Programs that check an endpoint.
+//! Runs the programs of `exec` and Podman health checks.
 
 use std::{path::PathBuf, process::Stdio, time::Duration};
 
@@ -18,8 +18,10 @@ use weft_vxlan::Namespace;
 use super::{failure::Failure, targets::ProgramContext};
 use crate::host::sandbox::Locate;
 
-/// Which programs services may run on this host: those in one directory. What a service says comes
-/// from any member of the cluster; what may be run here is for the owner of this host to say.
+/// The directory of programs that health checks may run on this host.
+///
+/// Any cluster member can define a service, so only the host's administrator decides which programs
+/// are allowed.
 pub(super) struct Programs {
     directory: PathBuf,
 }
@@ -29,11 +31,11 @@ impl Programs {
         Self { directory }
     }
 
-    /// What is to be run for an endpoint.
+    /// Builds the command that checks an endpoint.
     ///
     /// # Errors
     ///
-    /// There is no such program in the directory.
+    /// Fails if the program is not in the directory.
     pub(super) fn command(
         &self,
         line: &[String],
@@ -66,12 +68,12 @@ impl Programs {
     }
 }
 
-/// Podman's own check of a container, which runs inside of it.
+/// Builds the command that runs a container's own Podman health check.
 pub(super) fn podman_check(container: &str) -> Command {
-    // Its warnings would stand before the reason.
+    // Suppress Podman's warnings, which would precede the failure reason in the output.
     let check = ["podman", "--log-level", "error", "healthcheck", "run", container];
-    // A unit of systemd may not enter all namespaces of a container: the check gets one of its own, as
-    // podman's timers do.
+    // The agent's systemd unit may not enter all of a container's namespaces. Run the check in a
+    // transient unit, as Podman's own timers do.
     let unit: &[&str] = match std::env::var_os("INVOCATION_ID") {
         Some(_) => &["systemd-run", "--quiet", "--collect", "--pipe", "--wait"],
         None => &[],
@@ -96,21 +98,21 @@ fn plain_command(program: PathBuf) -> Command {
     command
 }
 
-/// The namespace of the endpoint's container.
+/// Opens the network namespace of the endpoint's container.
 ///
 /// # Errors
 ///
-/// It has gone.
+/// Fails if the namespace no longer exists.
 pub(super) fn namespace_of(context: &ProgramContext) -> Result<Namespace, Failure> {
     let gone = || Failure::Namespace { why: "it is not the container's any more".into() };
     context.sandbox.open_if(&context.endpoint.sandbox)?.ok_or_else(gone)
 }
 
-/// Starts a program, in `namespace` if there is one.
+/// Spawns a check program, inside `namespace` if one is given.
 ///
 /// # Errors
 ///
-/// It cannot be started.
+/// Fails if the program cannot be spawned.
 pub(super) async fn start(
     mut command: Command,
     namespace: Option<Namespace>,
@@ -133,22 +135,23 @@ pub(super) async fn start(
     Ok(Running { child, group: Group(group) })
 }
 
-/// A program at work. Dropping it ends it, with all that it started.
+/// A running check program. Dropping it kills the program's whole process group.
 pub(super) struct Running {
-    // Dropped first: as long as the child is not waited for, its id is nobody else's.
+    // Declared first, so that it is dropped first: the process ID cannot be reused until the child
+    // is reaped.
     group: Group,
     child: Child,
 }
 
-/// A process group to kill.
+/// A guard that kills a process group when dropped.
 struct Group(Option<Pid>);
 
 impl Running {
-    /// Waits for its end.
+    /// Waits for the program to exit.
     ///
     /// # Errors
     ///
-    /// It did not end with status 0; with what it printed.
+    /// Fails if the exit status is not 0. The error includes the first line of output.
     pub(super) async fn end(mut self) -> Result<(), Failure> {
         let (stdout, stderr) = (self.child.stdout.take(), self.child.stderr.take());
         let (mut said, mut complained) = (Vec::new(), Vec::new());
@@ -165,12 +168,13 @@ impl Running {
                 }
             };
             if reading {
-                // What it left running may hold its output open for long.
+                // A background process may keep the output pipes open long after the program has
+                // exited.
                 let _ = time::timeout(LAST_WORDS, read).await;
             }
             status
         };
-        // It has been waited for: its id may be another's by now.
+        // The child has been reaped, so its process ID may have been reused and must not be killed.
         self.group.0 = None;
         match status {
             Ok(status) if status.success() => Ok(()),
@@ -187,13 +191,14 @@ impl Running {
 impl Drop for Group {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
-            // It may just have ended.
+            // The process group may have just exited.
             let _ = killpg(group, Signal::SIGKILL);
         }
     }
 }
 
-/// Keeps the beginning of what is printed, and reads the rest too: who prints is not held up.
+/// Stores the first [`OUTPUT_LIMIT`] bytes of a pipe and discards the rest, so that the program
+/// never blocks on a write.
 async fn listen(from: Option<impl AsyncRead + Unpin>, into: &mut Vec<u8>) {
     let Some(mut from) = from else { return };
     let mut buffer = [0; 1024];
@@ -203,18 +208,19 @@ async fn listen(from: Option<impl AsyncRead + Unpin>, into: &mut Vec<u8>) {
     }
 }
 
-/// The first line with something on it.
+/// Returns the first non-blank line of a program's output, truncated and without control
+/// characters.
 fn excerpt(output: &[u8]) -> String {
     let text = String::from_utf8_lossy(output);
     let line = text.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default();
     line.chars().filter(|char| !char.is_control()).take(EXCERPT).collect()
 }
 
-/// Bytes of a program's output that are kept.
+/// The maximum number of bytes stored from each output stream of a check program.
 const OUTPUT_LIMIT: usize = 4096;
-/// Characters of it that everybody is told.
+/// The maximum number of output characters in a failure reason, which is published to all nodes.
 const EXCERPT: usize = 200;
-/// How long a program's output may come after its end.
+/// The time to wait for remaining output after a check program has exited.
 const LAST_WORDS: Duration = Duration::from_millis(50);
 
 #[cfg(test)]
@@ -260,7 +266,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let pipe = dir.path().join("pipe");
         nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
-        // Whoever has the pipe open for writing is alive.
+        // The pipe stays open for writing while any process of the group is alive.
         script(dir.path(), "slow", &format!("exec 3>{}; sleep 1000 & sleep 1000", pipe.display()));
         let started = start(command(dir.path(), &["slow"]).unwrap(), None).await.unwrap();
         let mut reader = tokio::net::unix::pipe::OpenOptions::new().open_receiver(&pipe).unwrap();

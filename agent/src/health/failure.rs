@@ -3,7 +3,7 @@ use std::{io, mem, net::SocketAddr, path::PathBuf};
 use weft_model::Chain;
 use weft_vxlan::NamespaceError;
 
-/// Why a probe did not succeed, in words for people.
+/// The reason why a health probe failed. The message is shown to users.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub(super) enum Failure {
     #[error("no success within {milliseconds} ms")]
@@ -52,10 +52,10 @@ impl Failure {
         Self::Namespace { why: Chain(error).to_string() }
     }
 
-    /// Whether both are the same to somebody who looks for the cause.
+    /// Returns whether two failures have the same cause, ignoring details that vary between probes.
     pub(super) fn is_like(&self, other: &Self) -> bool {
         match (self, other) {
-            // What a program prints may differ each time.
+            // A program's output may differ on every run, so compare only the exit status.
             (Self::Exit { status, .. }, Self::Exit { status: other, .. }) => status == other,
             (Self::Status { status, .. }, Self::Status { status: other, .. }) => status == other,
             _ => mem::discriminant(self) == mem::discriminant(other),

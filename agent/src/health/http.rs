@@ -1,4 +1,4 @@
-//! One `GET`, and what is expected of its answer.
+//! The HTTP health probe: sends one `GET` request and validates the response.
 
 use std::net::SocketAddr;
 
@@ -15,11 +15,11 @@ use weft_model::HttpProbe;
 
 use super::{failure::Failure, tls};
 
-/// Asks over `stream`, which leads to `address`, as `probe` says.
+/// Sends the request described by `probe` over `stream`, which is connected to `address`.
 ///
 /// # Errors
 ///
-/// The answer is not the one wanted, or there is none.
+/// Fails if there is no response, or if its status or body does not match.
 pub(super) async fn get(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send,
     address: SocketAddr,
@@ -71,7 +71,7 @@ async fn exchange(
             None => Ok(()),
         }
     };
-    // The connection makes progress only while it is polled.
+    // A hyper connection makes progress only while it is polled.
     tokio::pin!(connection, exchange);
     let mut open = true;
     loop {
@@ -102,7 +102,7 @@ fn judge_body(probe: &HttpProbe, body: &[u8], text: &str) -> Result<(), Failure>
     }
 }
 
-/// The first bytes of a body.
+/// Reads up to [`BODY_LIMIT`] bytes of a response body.
 async fn beginning(mut body: Incoming) -> Result<Vec<u8>, hyper::Error> {
     let mut bytes = Vec::new();
     while bytes.len() < BODY_LIMIT {
@@ -115,7 +115,7 @@ async fn beginning(mut body: Incoming) -> Result<Vec<u8>, hyper::Error> {
     Ok(bytes)
 }
 
-/// Bytes of a body that are looked at.
+/// The number of response body bytes that are searched for the expected text.
 const BODY_LIMIT: usize = 64 << 10;
 const HOST: &str = "host";
 

@@ -1,8 +1,8 @@
-//! The health of this host's backends: the checks of services, made by the backend's own host.
+//! Health checks and draining for the service backends on this host.
 //!
-//! The [`Checker`] owns the verdicts; the core gives them to the others. What a backend's state
-//! is, with the word of its node and whether that node is heard, every host derives by itself
-//! (`Cluster::services`).
+//! Each host probes only its own backends. The [`Checker`] turns probe results into verdicts and
+//! sends them to the core, which publishes them to peers. Every host then derives a backend's state
+//! from that verdict and from the liveness of the backend's node (`Cluster::services`).
 
 mod checker;
 pub(crate) mod connections;
@@ -32,17 +32,18 @@ use self::{
 use crate::control::Snapshots;
 use weft_control::{Snapshot, Verdicts};
 
-/// What the checks work with.
+/// The inputs of the health checker.
 pub struct Sources {
     pub snapshots: Snapshots,
-    /// What engines that tell by themselves say.
+    /// The container health states that Docker reports.
     pub containers: watch::Receiver<Arc<EngineContainers>>,
     pub plane: DataPlane,
-    /// Where the programs are that services may run here.
+    /// The directory of programs that `exec` checks may run.
     pub programs: PathBuf,
 }
 
-/// Checks this host's backends on `tracker` until `stop`, and keeps `verdicts` up to date.
+/// Spawns the health checker on `tracker`. It keeps `verdicts` up to date until `stop` is
+/// cancelled.
 pub fn start(
     sources: Sources,
     verdicts: watch::Sender<Arc<Verdicts>>,
@@ -57,7 +58,7 @@ pub fn start(
     tracker.spawn(follow(snapshots, wanted, stop.child_token()));
 }
 
-/// Tells the checker of every change of what it has to do.
+/// Sends the checker a new set of checks whenever a snapshot changes the targets.
 async fn follow(
     mut snapshots: Snapshots,
     checked: watch::Sender<Arc<DesiredChecks>>,

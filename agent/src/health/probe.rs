@@ -14,12 +14,13 @@ use super::{
     targets::{Engine, Target},
 };
 
-/// Finds out once whether a backend can serve.
+/// Runs a single health probe against a backend.
 pub(super) trait Prober: Send + Sync + 'static {
     fn probe(&self, target: &Target) -> impl Future<Output = Result<(), Failure>> + Send;
 }
 
-/// Asks the endpoint itself: over its own interface, as clients reach it.
+/// A prober that connects to the endpoint's own addresses, over the same interface that clients
+/// use.
 pub(super) struct EndpointProber<O> {
     transport: O,
     programs: Programs,
@@ -47,14 +48,14 @@ impl<O: ProbeTransport> EndpointProber<O> {
                 Some(Engine::Podman(container)) => {
                     exec::start(exec::podman_check(container), None).await?.end().await
                 }
-                // Docker tells by itself.
+                // Docker reports health through its events and is never probed.
                 Some(Engine::Docker) | None => Err(Failure::NoEngine),
             },
         }
     }
 
-    /// Connects to the first of the endpoint's addresses that accepts; all are tried at once, because
-    /// one that swallows what it is sent would take the whole time.
+    /// Connects to the first of the endpoint's addresses that accepts. All addresses are tried
+    /// concurrently, because one that drops packets would use up the whole timeout.
     async fn connect(
         &self,
         target: &Target,
@@ -70,7 +71,8 @@ impl<O: ProbeTransport> EndpointProber<O> {
     }
 }
 
-/// What the first of `attempts` that succeeds comes to; if all fail, why the first failed.
+/// Returns the first successful result of `attempts`. If all fail, returns the error of the first
+/// attempt in the list.
 async fn first_success<T, F>(mut attempts: Vec<Pin<Box<F>>>) -> Result<T, Failure>
 where
     F: Future<Output = Result<T, Failure>>,

@@ -1,8 +1,8 @@
-//! How probes get into namespaces.
+//! Opens probe sockets and starts check programs inside network namespaces.
 //!
-//! A thread enters the namespace for each socket and each program, so there is a limit to how many do
-//! so at one time. None waits for a backend inside: what a backend does, or does not do, costs the
-//! others nothing. Programs have places of their own, because a disk may keep one from starting.
+//! Each socket or program needs a thread to enter the namespace, so concurrency is limited. No
+//! thread waits for a backend, so a slow backend cannot delay other probes. Programs have a
+//! separate limit, because a slow disk can block their start.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -21,13 +21,13 @@ use super::{
     targets::ProgramContext,
 };
 
-/// What a probe works with.
+/// The I/O operations of a health probe. Tests substitute a fake.
 pub(super) trait ProbeTransport: Send + Sync + 'static {
     type Socket: Send;
     type Stream: AsyncRead + AsyncWrite + Unpin + Send;
 
-    /// Makes a socket in the network's own namespace, bound to `from`: a virtual address that is
-    /// there too would take the answer elsewhere.
+    /// Opens a socket in the network's namespace, bound to the gateway address `from`. Without the
+    /// bind, the kernel could pick a service VIP as the source, and replies would be misrouted.
     fn socket(
         &self,
         network: NetworkId,
@@ -35,13 +35,13 @@ pub(super) trait ProbeTransport: Send + Sync + 'static {
         from: IpAddr,
     ) -> impl Future<Output = Result<Self::Socket, Failure>> + Send;
 
-    /// Connects it, for as long as that takes.
+    /// Connects `socket` to `to`, without a timeout.
     fn connect(
         socket: Self::Socket,
         to: SocketAddr,
     ) -> impl Future<Output = Result<Self::Stream, Failure>> + Send;
 
-    /// Starts a program in the endpoint's namespace.
+    /// Starts a check program in the endpoint's network namespace.
     fn start(
         &self,
         command: Command,
@@ -79,7 +79,7 @@ impl ProbeTransport for DataPlane {
     }
 }
 
-/// The places of those that are in a namespace at one time.
+/// Limits the number of threads that are inside a namespace at the same time.
 #[derive(Debug)]
 pub(super) struct Places {
     sockets: Semaphore,
@@ -104,5 +104,6 @@ impl Default for Places {
     }
 }
 
-/// Threads that make sockets at one time, and such that start programs.
+/// The maximum number of threads that open sockets concurrently. The same limit applies separately
+/// to starting programs.
 const THREADS: usize = 16;

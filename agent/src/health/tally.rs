@@ -2,29 +2,30 @@ use weft_model::{Check, Verdict};
 
 use super::failure::Failure;
 
-/// Turns the outcomes of one check's probes into a verdict.
+/// Turns the probe results of one health check into a verdict.
 ///
-/// There is none before the first outcome. A first failure is a verdict at once; to be healthy takes
-/// `rise` successes in a row, to lose that `fall` failures in a row. Each time that a backend has lost
-/// it again, it takes twice as many successes, until it has been well for a while.
+/// A new backend has no verdict, and its first failure makes it unhealthy immediately. It becomes
+/// healthy after `rise` consecutive successes, and unhealthy again after `fall` consecutive
+/// failures. Each repeated flap doubles the required successes, until the backend has been stable
+/// for [`STEADY`] probes.
 #[derive(Clone, Debug)]
 pub(super) struct Tally {
     rise: u16,
     fall: u16,
     verdict: Option<Verdict>,
-    /// What made it unhealthy, as far as this tally saw it.
+    /// The failure that made the backend unhealthy. `None` if the verdict was inherited.
     cause: Option<Failure>,
-    /// Outcomes in a row that speak against the verdict.
+    /// The number of consecutive probe results that contradict the verdict.
     against: u16,
-    /// How often it was healthy and then not, lately.
+    /// The number of recent transitions from healthy to unhealthy.
     relapses: u32,
-    /// Successes in a row since it is healthy.
+    /// The number of consecutive successes while healthy.
     steady: u32,
 }
 
 impl Tally {
-    /// Begins with the verdict of a predecessor, which stands until there is a new one: one who
-    /// changes a check does not take its service down, nor does an agent that starts again.
+    /// Creates a tally that keeps the `inherited` verdict until probes change it. Editing a check
+    /// or restarting the agent therefore does not take the service down.
     pub(super) fn new(check: &Check, inherited: Option<Verdict>) -> Self {
         let (rise, fall) = (check.rise.max(1), check.fall.max(1));
         let verdict = inherited.map(Verdict::settled);
@@ -39,7 +40,7 @@ impl Tally {
         self.verdict == Some(Verdict::Healthy)
     }
 
-    /// Takes in one outcome; tells whether the verdict has changed.
+    /// Records one probe result. Returns whether the verdict changed.
     pub(super) fn count(&mut self, outcome: Result<(), Failure>) -> bool {
         match (self.is_healthy(), outcome) {
             (true, Ok(())) => {
@@ -70,7 +71,8 @@ impl Tally {
             }
             (false, Err(failure)) => {
                 self.against = 0;
-                // Everybody is told of another reason, but not of other words for the same.
+                // A new verdict is published to all nodes, so update it only if the cause differs,
+                // not just the text.
                 let news = !self.cause.as_ref().is_some_and(|cause| cause.is_like(&failure));
                 if news {
                     self.set(Verdict::Unhealthy(self.reason(&failure)), Some(failure));
@@ -80,7 +82,8 @@ impl Tally {
         }
     }
 
-    /// How many successes in a row make it healthy. The first relapse costs nothing.
+    /// Returns the number of consecutive successes needed to become healthy. The first flap adds no
+    /// penalty.
     fn successes(&self) -> u16 {
         let doublings = self.relapses.saturating_sub(1).min(MOST_DOUBLINGS);
         self.rise.saturating_mul(1 << doublings)
@@ -104,9 +107,9 @@ impl Tally {
     }
 }
 
-/// Successes in a row after which earlier failures are forgotten.
+/// The number of consecutive successes after which earlier flaps are forgotten.
 const STEADY: u32 = 60;
-/// At most so often are the successes doubled that it takes.
+/// The maximum number of times that flapping doubles the required successes.
 const MOST_DOUBLINGS: u32 = 5;
 
 #[cfg(test)]

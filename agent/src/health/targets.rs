@@ -10,34 +10,35 @@ use weft_model::{Check, Endpoint, EndpointId, Label, NetworkId, Probe};
 use crate::{api::types::Sandbox, engines::attachment};
 use weft_control::{Snapshot, state::EndpointState};
 
-/// Whose health, for which service.
+/// The key of a health check: one endpoint as a backend of one service.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) struct Subject {
     pub(super) endpoint: EndpointId,
     pub(super) service: Label,
 }
 
-/// What is checked, and how.
+/// A backend to probe, together with its health check definition.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) struct Target {
     pub(super) network: NetworkId,
     pub(super) check: Check,
-    /// The endpoint's addresses, each with the gateway of its family, from which it is asked.
+    /// The endpoint's addresses, each paired with the gateway address that probes use as their
+    /// source.
     pub(super) addresses: Vec<(IpAddr, IpAddr)>,
     pub(super) engine: Option<Engine>,
-    /// What a program is told, and where it runs.
+    /// The environment and namespace for a check program.
     pub(super) program: Arc<ProgramContext>,
 }
 
-/// The engine that a container belongs to, where it has checks of its own.
+/// A container engine that runs its own health checks.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) enum Engine {
     Docker,
-    /// With the container's id.
+    /// Podman, with the container ID.
     Podman(String),
 }
 
-/// What a program that checks an endpoint gets to know.
+/// The details of the endpoint that a check program runs for.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) struct ProgramContext {
     pub(super) sandbox: Sandbox,
@@ -47,14 +48,15 @@ pub(super) struct ProgramContext {
 }
 
 impl Target {
-    /// Where to connect, and from which address, for each of the endpoint's addresses.
+    /// Returns the destination and source address of a probe to `port`, for each of the endpoint's
+    /// addresses.
     pub(super) fn at(&self, port: NonZeroU16) -> impl Iterator<Item = (SocketAddr, IpAddr)> {
         let socket = move |ip: IpAddr| SocketAddr::new(ip, port.get());
         self.addresses.iter().map(move |(ip, gateway)| (socket(*ip), *gateway))
     }
 }
 
-/// Every check that is this host's to make.
+/// Returns the health checks of all backends on this host.
 pub(super) fn targets(snapshot: &Snapshot) -> BTreeMap<Subject, Target> {
     let Snapshot { me, cluster, state, .. } = snapshot;
     let mut targets = BTreeMap::new();

@@ -1,7 +1,7 @@
-//! TLS for checks: whatever certificate a backend has will do.
+//! TLS for health checks, without certificate verification.
 //!
-//! A backend is asked by its address, and its certificate is of the service's name, or of nobody's. A
-//! check finds out whether it serves; it sends it nothing that is secret.
+//! Probes connect by IP address, while a backend's certificate is usually self-signed or issued for
+//! the service name. A probe only tests that the backend responds, and sends nothing secret.
 
 use std::{
     net::SocketAddr,
@@ -22,11 +22,13 @@ use tokio_rustls::{
 
 use super::failure::Failure;
 
-/// Begins TLS over `stream`, which leads to `address`; `host` is the name that is asked for, if one is.
+/// Performs a TLS handshake over `stream`, which is connected to `address`. `host`, if given, is
+/// sent as the SNI name.
 ///
 /// # Errors
 ///
-/// The backend does not speak TLS, or none that this agent does.
+/// Fails if the backend does not support TLS, or has no version or cipher suite in common with the
+/// agent.
 pub(super) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     address: SocketAddr,

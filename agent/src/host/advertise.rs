@@ -1,4 +1,4 @@
-//! The address by which other hosts know this one, as `init` and `join` were told.
+//! The advertised underlay address, as given to `weft init` or `weft join`.
 
 use std::{
     io,
@@ -12,7 +12,7 @@ use weft_gossip::identity::{FileError, read, write_atomic};
 
 use crate::config::AGENT_PORT;
 
-/// An underlay address of this host and, where it is not the usual one, the agent's port.
+/// This host's advertised underlay address, with the agent's port if it is not the default.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Advertise {
     pub ip: IpAddr,
@@ -25,13 +25,13 @@ impl Advertise {
         SocketAddr::new(self.ip, self.port.unwrap_or(AGENT_PORT))
     }
 
-    /// Keeps it for the agent's starts.
+    /// Stores the address in `state_dir` for future starts of the agent.
     pub fn save(self, state_dir: &Path) -> Result<(), FileError> {
         let text = serde_json::to_vec(&self).expect("plain fields become JSON");
         write_atomic(&state_dir.join(FILE), &text)
     }
 
-    /// What `init` or `join` was told, if anything.
+    /// Loads the address that `weft init` or `weft join` stored, if any.
     pub fn load(state_dir: &Path) -> Result<Option<Self>, io::Error> {
         let path = state_dir.join(FILE);
         let bytes = read(&path).map_err(io::Error::other)?;

@@ -1,4 +1,4 @@
-//! How much an endpoint may receive and send, as its label says it.
+//! Per-endpoint bandwidth limits, set with the `weft.bandwidth` label.
 
 use std::{fmt, str::FromStr};
 
@@ -8,10 +8,10 @@ use weft_control::refusal::Refusal;
 use weft_model::{Chain, EndpointId, Labels, NetworkId};
 use weft_vxlan::{DataPlane, Namespace, TokenBucket, limit_port};
 
-/// The label of an endpoint with a limit: `10mbit`, or `in=10mbit,out=2mbit/64kbit`.
+/// The label that limits an endpoint's bandwidth, such as `10mbit` or `in=10mbit,out=2mbit/64kbit`.
 pub const BANDWIDTH_LABEL: &str = "weft.bandwidth";
 
-/// A limit in each direction, as the endpoint sees it; at least one.
+/// Bandwidth limits from the endpoint's point of view. At least one direction is set.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Bandwidth {
@@ -19,11 +19,11 @@ pub struct Bandwidth {
     pub sent: Option<Rate>,
 }
 
-/// How fast, and how much at once after a pause.
+/// A token bucket rate and burst size.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Rate {
     pub bits_per_second: u64,
-    /// Bits; what passes in 10 ms where absent.
+    /// The burst size in bits. Defaults to 10 ms of traffic at the full rate.
     pub burst: Option<u64>,
 }
 
@@ -34,22 +34,22 @@ pub struct Rate {
 pub struct InvalidBandwidth;
 
 impl Bandwidth {
-    /// The limit that `labels` name, if they do.
+    /// Returns the bandwidth limit set in `labels`, if any.
     ///
     /// # Errors
     ///
-    /// It is none.
+    /// Fails if the label's value is invalid.
     pub fn of(labels: &Labels) -> Result<Option<Self>, Refusal> {
         let Some(text) = labels.get(BANDWIDTH_LABEL) else { return Ok(None) };
         let wrong = |error| Refusal::field("labels", format!("{BANDWIDTH_LABEL}={text}: {error}"));
         text.parse().map(Some).map_err(wrong)
     }
 
-    /// Holds an endpoint of this host to it.
+    /// Applies the limit to a local endpoint.
     ///
     /// # Errors
     ///
-    /// The endpoint has gone, or the kernel refuses.
+    /// Fails if the endpoint no longer exists, or the kernel rejects the qdisc.
     pub async fn apply(
         self,
         plane: &DataPlane,
@@ -153,7 +153,7 @@ impl fmt::Display for Rate {
     }
 }
 
-/// The units of tc(8), the largest first.
+/// The rate units of `tc(8)`, largest first.
 const UNITS: [(&str, u64); 4] =
     [("gbit", 1_000_000_000), ("mbit", 1_000_000), ("kbit", 1_000), ("bit", 1)];
 

@@ -5,14 +5,15 @@ use std::{
 
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
-/// Seconds since the Unix epoch by this host's clock. Never part of a decision that two nodes must
-/// make alike.
+/// Returns this host's Unix time in seconds. Clocks differ between hosts, so never use it for a
+/// decision on which two nodes must agree.
 pub fn unix_seconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
-/// Ticks at once, and then every `period` in the same moments as all others of these: what looks at
-/// something now and then wakes an idle agent together. A tick that was missed is left out.
+/// Returns an interval that ticks immediately and then every `period`, skipping missed ticks.
+///
+/// All such intervals share one phase, so the periodic tasks of an idle agent wake up together.
 pub fn every(period: Duration) -> Interval {
     static FIRST: OnceLock<Instant> = OnceLock::new();
     let (first, now) = (*FIRST.get_or_init(Instant::now), Instant::now());

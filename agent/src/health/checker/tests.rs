@@ -20,7 +20,7 @@ use crate::{
 };
 use weft_control::fixture::{endpoint, network};
 
-/// Backends that succeed unless they are named here, and how often each was asked.
+/// A fake prober that fails for the listed endpoints and records the time of each probe.
 #[derive(Clone, Default)]
 struct Scripted {
     failing: Arc<Mutex<BTreeSet<EndpointId>>>,
@@ -54,7 +54,7 @@ impl Scripted {
     }
 }
 
-/// A checker at work in virtual time.
+/// A checker that runs in paused tokio time.
 struct Bench<P> {
     prober: Arc<P>,
     wanted: watch::Sender<Arc<DesiredChecks>>,
@@ -86,7 +86,7 @@ impl<P: Prober> Bench<P> {
         self.wanted.send_replace(Arc::new(wanted(targets)));
     }
 
-    /// The verdict of a target's check at this moment.
+    /// Returns the current verdict for `target`.
     fn verdict(&self, target: &Target) -> Option<Verdict> {
         let id = target.program.endpoint.id;
         let verdicts = self.verdicts.borrow();
@@ -125,7 +125,7 @@ async fn a_verdict_follows_the_backend_within_the_bound() {
         bench.prober.fail(&target, false);
         let took = bench.until(&target, true).await;
         assert!(took <= INTERVAL * 2, "{took:?}");
-        // Long enough for the failure to be forgotten.
+        // Wait until the flap counter resets.
         time::sleep(INTERVAL * 61).await;
     }
     bench.end().await;
@@ -161,7 +161,7 @@ async fn the_share_of_a_backend_that_starts_slowly_grows_to_its_whole() {
     assert!(took > INTERVAL * 9 && took < INTERVAL * 12, "{took:?}");
     bench.end().await;
 
-    // Who was healthy before the agent started has its whole share.
+    // A backend that was healthy before the agent started gets its full weight immediately.
     let before = BTreeMap::from([(target.program.service.clone(), Verdict::Warming(30))]);
     let verdicts = BTreeMap::from([(target.program.endpoint.id, before)]);
     let bench = Bench::start(DesiredChecks { verdicts, ..wanted([target.clone()]) });
@@ -216,7 +216,7 @@ async fn a_thousand_checks_are_spread_over_their_interval_and_keep_to_it() {
         let phase = times[5].duration_since(times[0].min(times[5])).as_millis() % 1000;
         slots[usize::try_from(phase / 100).unwrap()] += 1;
     }
-    // The second probe comes in the second half of the interval.
+    // The second probe falls in the second half of the interval.
     assert!(slots[5..].iter().all(|&count| count > 100), "{slots:?}");
     bench.end().await;
 }
@@ -241,7 +241,7 @@ async fn docker_is_believed_at_once_and_never_asked() {
     bench.end().await;
 }
 
-/// A host on which some addresses swallow what is sent to them, and no program ever starts.
+/// A fake transport on which some addresses are black holes and check programs never start.
 #[derive(Clone, Default)]
 struct Swallowing {
     addresses: Arc<Mutex<BTreeSet<IpAddr>>>,
@@ -252,7 +252,7 @@ impl ProbeTransport for Swallowing {
     type Stream = DuplexStream;
 
     async fn socket(&self, _: NetworkId, to: SocketAddr, _: IpAddr) -> Result<bool, Failure> {
-        // A thread takes its time.
+        // Simulate the time that a thread needs to enter the namespace.
         time::sleep(Duration::from_millis(1)).await;
         Ok(self.addresses.lock().unwrap().contains(&to.ip()))
     }
@@ -288,7 +288,7 @@ async fn neither_black_holes_nor_programs_that_hang_delay_the_verdict_of_another
     let one = Target { addresses: vec![(at(600), gateway)], ..target("web", probe()) };
     let prober = EndpointProber::new(transport.clone(), dir.path().to_owned());
     let mut bench = Bench::of(prober, wanted(others.chain([one.clone()])));
-    // Until all of the others wait.
+    // Wait until all the slow probes are hanging.
     time::sleep(Duration::from_secs(60)).await;
     bench.until(&one, true).await;
     for _ in 0..5 {
@@ -337,7 +337,7 @@ fn probe() -> Probe {
     Probe::Tcp { port: std::num::NonZeroU16::MIN }
 }
 
-/// Asked once a second; healthy after two successes, unhealthy after three failures.
+/// Returns a target that is probed every second, with `rise` 2 and `fall` 3.
 fn target(name: &str, probe: Probe) -> Target {
     let app: Network = network(1, "app");
     let endpoint = endpoint(&app, name, "10.1.0.8");

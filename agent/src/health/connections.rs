@@ -120,7 +120,7 @@ mod tests {
 ";
 
     #[test]
-    fn what_others_opened_counts_until_it_is_closed() {
+    fn open_inbound_connections_are_counted() {
         let ip: IpAddr = "10.1.0.8".parse().unwrap();
         let v6: IpAddr = "fd00::8".parse().unwrap();
         let none = BTreeSet::new();
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernels_own_table_is_understood() {
+    fn real_proc_table_is_parsed() {
         // Use an address unique to this process. On 127.0.0.1, connections of other programs would
         // be counted.
         let own = Ipv4Addr::from_bits(Ipv4Addr::new(127, 128, 0, 0).to_bits() | std::process::id());

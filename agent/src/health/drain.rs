@@ -350,7 +350,7 @@ mod tests {
     };
 
     #[test]
-    fn every_host_that_is_heard_and_may_send_connections_must_acknowledge() {
+    fn drain_waits_for_live_nodes_on_the_network() {
         let app = network(1, "app");
         let web = endpoint(&app, "web", "10.1.0.8").id;
         let start = || cluster(&app);
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_acknowledges_when_its_kernel_has_what_was_wanted_last() {
+    fn drain_is_acknowledged_once_applied() {
         let app = network(1, "app");
         let web = endpoint(&app, "web", "10.1.0.8").id;
         let cluster = draining(cluster(&app), &app, web).build();
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_is_an_endpoint_with_its_container_or_this_node() {
+    fn target_resolves_to_container_or_node() {
         let (app, db) = (network(1, "app"), network(2, "db"));
         let mut state = state_with(&app, "web", "10.1.0.8");
         let other = state_with(&db, "web-on-db", "10.2.0.8");

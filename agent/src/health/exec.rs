@@ -232,7 +232,7 @@ mod tests {
     use weft_control::fixture::{endpoint, network};
 
     #[tokio::test]
-    async fn a_program_is_told_whom_it_checks() {
+    async fn program_receives_endpoint_environment() {
         let dir = tempfile::tempdir().unwrap();
         script(
             dir.path(),
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_programs_of_the_directory_are_run() {
+    async fn programs_outside_directory_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         script(dir.path(), "good", "exit 0");
         assert_eq!(run(dir.path(), &["good"]).await, Ok(()));
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_program_that_is_given_up_ends_with_all_that_it_started() {
+    async fn dropped_program_kills_process_group() {
         let dir = tempfile::tempdir().unwrap();
         let pipe = dir.path().join("pipe");
         nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_program_that_prints_much_is_not_held_up() {
+    async fn large_output_does_not_block_program() {
         let dir = tempfile::tempdir().unwrap();
         script(dir.path(), "loud", "head -c 1000000 /dev/zero | tr '\\0' x; echo; exit 1");
         let failure = run(dir.path(), &["loud"]).await.unwrap_err();

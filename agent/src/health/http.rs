@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_redirection_is_a_success_unless_another_status_is_wanted() {
+    fn redirect_passes_unless_status_is_set() {
         let (any, only) = (probe(), HttpProbe { status: Some(204), ..probe() });
         for (status, by_any, by_only) in
             [(200, true, false), (204, true, true), (301, true, false), (404, false, false)]
@@ -141,14 +141,14 @@ mod tests {
     }
 
     #[test]
-    fn a_body_must_contain_the_text() {
+    fn body_must_contain_expected_text() {
         assert!(judge_body(&probe(), b"all is ready now", "ready").is_ok());
         let missing = judge_body(&probe(), b"starting", "ready").unwrap_err();
         assert!(missing.to_string().contains("\"ready\""), "{missing}");
     }
 
     #[tokio::test]
-    async fn headers_go_along_and_host_takes_the_place_of_the_address() {
+    async fn custom_headers_override_defaults() {
         let asked = async |probe: HttpProbe| {
             let (client, mut server) = duplex(4096);
             let address = "10.1.0.8:80".parse().unwrap();

@@ -121,7 +121,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn only_rise_successes_make_healthy_and_only_fall_failures_end_it(
+        fn verdict_follows_rise_and_fall(
             (rise, fall) in (1u16..5, 1u16..5),
             start in prop_oneof![
                 Just(None),
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_backend_is_not_healthy_before_rise_successes() {
+    fn new_backend_needs_rise_successes() {
         let mut tally = Tally::new(&check(2, 3), None);
         assert!(!tally.count(Ok(())));
         assert_eq!(tally.verdict(), None);
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backend_that_comes_and_goes_must_be_well_for_longer_each_time() {
+    fn flapping_doubles_required_successes() {
         let mut tally = Tally::new(&check(2, 1), Some(Verdict::Healthy));
         let successes = |tally: &mut Tally| {
             assert!(tally.count(outcome(false)));
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_failure_of_a_new_backend_says_why_it_gets_nothing() {
+    fn first_failure_sets_verdict_with_reason() {
         let mut tally = Tally::new(&check(2, 3), None);
         assert!(tally.count(outcome(false)));
         let verdict = tally.verdict().unwrap();
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_that_differs_in_words_alone_is_no_news() {
+    fn same_cause_with_new_output_keeps_verdict() {
         let mut tally = Tally::new(&check(1, 1), None);
         let exit =
             |output: &str| Failure::Exit { status: "exit status: 1".into(), output: output.into() };

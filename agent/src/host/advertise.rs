@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_with_or_without_a_port_is_read() {
+    fn address_parses_with_optional_port() {
         assert_eq!("192.0.2.1".parse::<Advertise>().unwrap().socket_address().port(), AGENT_PORT);
         assert_eq!("[2001:db8::1]:7".parse::<Advertise>().unwrap().port, Some(7));
         for bad in ["", "host", "0.0.0.0", "127.0.0.1", "224.0.0.1", "192.0.2.1:0", "192.0.2.1:x"] {

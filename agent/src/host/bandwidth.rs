@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_limit_reads_what_it_prints() {
+    fn bandwidth_round_trips() {
         for text in ["10mbit", "in=1500kbit", "in=1gbit,out=2mbit/64kbit", "7bit/8bit"] {
             let limit: Bandwidth = text.parse().unwrap();
             assert_eq!(limit.to_string(), text);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_limit_is_refused() {
+    fn invalid_bandwidth_is_rejected() {
         for text in [
             "",
             "10",

@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_looks_now_and_then_does_so_in_the_same_moments() {
+    async fn intervals_share_one_phase() {
         let (second, begun) = (Duration::from_secs(1), Instant::now());
         let mut one = every(second);
         tokio::time::advance(second * 3 / 10).await;

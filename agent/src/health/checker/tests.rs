@@ -112,7 +112,7 @@ impl<P: Prober> Bench<P> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_verdict_follows_the_backend_within_the_bound() {
+async fn verdict_changes_within_rise_and_fall_intervals() {
     let target = target("web-1", probe());
     let mut bench = Bench::start(wanted([target.clone()]));
     assert_eq!(bench.verdict(&target), None);
@@ -132,7 +132,7 @@ async fn a_verdict_follows_the_backend_within_the_bound() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_check_of_the_same_backend_starts_with_the_verdict_of_the_first() {
+async fn changed_check_inherits_verdict() {
     let mut target = target("web-1", probe());
     let mut bench = Bench::start(wanted([target.clone()]));
     bench.until(&target, true).await;
@@ -145,7 +145,7 @@ async fn another_check_of_the_same_backend_starts_with_the_verdict_of_the_first(
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_share_of_a_backend_that_starts_slowly_grows_to_its_whole() {
+async fn slow_start_ramps_to_full_weight() {
     let mut target = target("web-1", probe());
     target.check.slow_start = 10_000;
     let mut bench = Bench::start(wanted([target.clone()]));
@@ -171,7 +171,7 @@ async fn the_share_of_a_backend_that_starts_slowly_grows_to_its_whole() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_agent_before_found_holds_until_there_is_news() {
+async fn verdict_survives_agent_restart() {
     let target = target("web-1", probe());
     let id = target.program.endpoint.id;
     let before = BTreeMap::from([(target.program.service.clone(), Verdict::Healthy)]);
@@ -186,7 +186,7 @@ async fn what_the_agent_before_found_holds_until_there_is_news() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_backend_that_comes_again_is_new() {
+async fn readded_backend_starts_without_verdict() {
     let target = target("web-1", probe());
     let mut bench = Bench::start(wanted([target.clone()]));
     bench.until(&target, true).await;
@@ -201,7 +201,7 @@ async fn a_backend_that_comes_again_is_new() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_thousand_checks_are_spread_over_their_interval_and_keep_to_it() {
+async fn thousand_checks_are_spread_and_keep_interval() {
     let targets: Vec<Target> = (0..1000).map(|n| target(&format!("web-{n}"), probe())).collect();
     let bench = Bench::start(wanted(targets));
     time::sleep(INTERVAL * 20).await;
@@ -222,7 +222,7 @@ async fn a_thousand_checks_are_spread_over_their_interval_and_keep_to_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn docker_is_believed_at_once_and_never_asked() {
+async fn docker_health_applies_without_probes() {
     let target = Target { engine: Some(Engine::Docker), ..target("web-1", Probe::Engine) };
     let mut bench = Bench::start(wanted([target.clone()]));
     let id = target.program.endpoint.id;
@@ -270,7 +270,7 @@ impl ProbeTransport for Swallowing {
 }
 
 #[tokio::test(start_paused = true)]
-async fn neither_black_holes_nor_programs_that_hang_delay_the_verdict_of_another_backend() {
+async fn hanging_probes_do_not_delay_other_checks() {
     let (dir, transport) = (tempfile::tempdir().unwrap(), Swallowing::default());
     std::fs::write(dir.path().join("hang"), "").unwrap();
     let gateway: IpAddr = "10.1.0.1".parse().unwrap();
@@ -304,7 +304,7 @@ async fn neither_black_holes_nor_programs_that_hang_delay_the_verdict_of_another
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_two_addresses_the_one_that_accepts_counts_whatever_the_other_swallows() {
+async fn dual_stack_probe_needs_one_working_address() {
     let transport = Swallowing::default();
     let addresses: [IpAddr; 2] = ["10.1.0.8".parse().unwrap(), "fd00:1::8".parse().unwrap()];
     let gateways: [IpAddr; 2] = ["10.1.0.1".parse().unwrap(), "fd00:1::1".parse().unwrap()];

@@ -28,7 +28,7 @@ impl Baseline {
     pub fn build(lab: &Lab, mtu_bytes: u16) -> anyhow::Result<Self> {
         let one = lab.host(1).container("hand1")?;
         let other = lab.host(2).container("hand2")?;
-        let far = address(2).parse().context("an address")?;
+        let far = address(2).parse().context("invalid container address")?;
         make(lab.host(1), &one, 1, lab.host(2).address(), mtu_bytes)?;
         make(lab.host(2), &other, 2, lab.host(1).address(), mtu_bytes)?;
         one.ping(&address(2))?;

@@ -42,15 +42,15 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let large = populated(options)?;
     let (Options { hosts, networks, containers, .. }, took) =
         (options, started.elapsed().as_secs());
-    println!("{hosts} hosts, {networks} networks and {containers} containers in {took} s");
+    println!("set up {hosts} hosts, {networks} networks and {containers} containers in {took} s");
     let ticks: Vec<_> = Usage::of_all(&large)?.iter().map(|usage| usage.ticks).collect();
-    println!("each agent has computed for {:.1} s until then", percentile(&ticks, 50.0) / 100.0);
+    println!("median CPU time per agent during setup: {:.1} s", percentile(&ticks, 50.0) / 100.0);
     let Idle { percent, megabytes, file_megabytes } = idle(&large, 4 * RESYNC)?;
-    println!("{file_megabytes:.0} MB of its memory are the files of program and libraries");
+    println!("file-backed memory per agent (binary and libraries): {file_megabytes:.0} MB");
     report("idle_cpu_at_scale", percent, "% of a core", 0.5);
     report("idle_memory_at_scale", megabytes, "MB", 45.0);
     if options.restart {
-        println!("all agents started anew: all is well after {} s", restart_all(&large)?.as_secs());
+        println!("all agents were healthy {} s after the restart", restart_all(&large)?.as_secs());
     }
     large.finish();
     Ok(())
@@ -76,7 +76,9 @@ fn populated(&Options { hosts, networks, containers, .. }: &Options) -> anyhow::
         let share =
             |first| scope.spawn(move || (first..containers).step_by(AT_ONCE).try_for_each(start));
         let shares: Vec<_> = (0..AT_ONCE).map(share).collect();
-        shares.into_iter().try_for_each(|share| share.join().expect("it does not panic"))
+        shares.into_iter().try_for_each(|share| {
+            share.join().expect("the thread that starts containers should not panic")
+        })
     })?;
     all_know(&lab, "endpoints", containers)?;
     Ok(lab)
@@ -84,7 +86,7 @@ fn populated(&Options { hosts, networks, containers, .. }: &Options) -> anyhow::
 
 fn all_know(lab: &Lab, what: &str, count: usize) -> anyhow::Result<()> {
     lab.hosts().iter().try_for_each(|host| {
-        eventually(Duration::from_secs(60), &format!("{} knows all {what}", host.name()), || {
+        eventually(Duration::from_secs(60), &format!("{} lists all {what}", host.name()), || {
             let known = &host.status()?[what];
             ensure!(*known == count, "{known} of {count}");
             Ok(())
@@ -98,7 +100,7 @@ fn restart_all(lab: &Lab) -> anyhow::Result<Duration> {
     let started = Instant::now();
     lab.hosts().iter().try_for_each(|host| host.start_agent())?;
     for host in lab.hosts() {
-        let what = format!("all is well on {}", host.name());
+        let what = format!("`weft status` succeeds on {}", host.name());
         eventually(Duration::from_secs(180), &what, || host.weft("status")?.ok().map(drop))?;
     }
     Ok(started.elapsed())
@@ -148,7 +150,7 @@ impl Usage {
              awk '/^(VmRSS|RssFile)/ { print $2 }' status")?;
         let numbers = text.lines().map(str::parse).collect::<Result<Vec<f64>, _>>()?;
         let &[ticks, kibibytes, file_kibibytes] =
-            numbers.first_chunk().context("the agent has ended")?;
+            numbers.first_chunk().context("the agent has exited")?;
         Ok(Self { at: Instant::now(), ticks, kibibytes, file_kibibytes })
     }
 }

@@ -35,7 +35,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         ("names", &names, ""),
         ("Docker", &own, "bench-docker"),
         ("gossip", &gossip, ""),
-        ("the agent", &own, "bench-agent"),
+        ("agent", &own, "bench-agent"),
     ];
     let started = Instant::now();
     let (mut rows, mut missing) = (Vec::new(), Vec::new());
@@ -48,10 +48,10 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
             missing.push(format!("{what}: {error:#}"));
         }
     }
-    ensure!(!rows.is_empty(), "nothing was measured: {}", missing.join("; "));
+    ensure!(!rows.is_empty(), "no benchmark produced a result: {}", missing.join("; "));
 
     let text = table(&rows, &missing);
-    println!("\n{text}\nin {} s", started.elapsed().as_secs());
+    println!("\n{text}\nfinished in {} s", started.elapsed().as_secs());
     fs::create_dir_all(&options.into)?;
     for (name, content) in [("benchmarks.md", &text), ("benchmarks.svg", &chart(&rows))] {
         let file = options.into.join(name);
@@ -103,14 +103,14 @@ fn results(program: &Path, arguments: &str) -> (Vec<Row>, anyhow::Result<()>) {
         command.args(arguments.split_whitespace()).stdin(Stdio::null()).stdout(Stdio::piped());
         let mut process =
             command.spawn().with_context(|| format!("cannot start {}", program.display()))?;
-        let output = process.stdout.take().context("it has no output")?;
+        let output = process.stdout.take().context("the benchmark's stdout is not piped")?;
         for line in BufReader::new(output).lines() {
             let line = line?;
             println!("{line}");
             rows.extend(Row::parse(&line));
         }
         let status = process.wait()?;
-        ensure!(status.success(), "it ended with {status}");
+        ensure!(status.success(), "the benchmark failed with {status}");
         Ok(())
     };
     let outcome = run();
@@ -133,7 +133,7 @@ fn table(rows: &[Row], missing: &[String]) -> String {
 fn chart(rows: &[Row]) -> String {
     let bar = |row: &Row| Bar { label: row.name.clone(), value: row.share(), ours: row.met };
     let bars = rows.iter().map(bar).collect();
-    svg(&[Panel { title: "Reached".into(), unit: "share of the target", bars }])
+    svg(&[Panel { title: "Reached".into(), unit: "1 = target met", bars }])
 }
 
 #[cfg(test)]
@@ -149,8 +149,8 @@ mod tests {
         let row = Row::parse(&figure.to_string()).unwrap();
         assert_eq!((row.unit.as_str(), row.share()), ("of swarm's", 2.0));
         assert_eq!(Row::parse("median 3.0"), None);
-        let text = table(&[row], &["names: it ended".into()]);
+        let text = table(&[row], &["dns: exit status 1".into()]);
         assert!(text.contains("| gone | 0.5 of swarm's | at most 1 | met |"), "{text}");
-        assert!(text.contains("Missing: names: it ended"), "{text}");
+        assert!(text.contains("Missing: dns: exit status 1"), "{text}");
     }
 }

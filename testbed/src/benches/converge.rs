@@ -18,12 +18,12 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let mut course = Course::new(&lab)?;
     let samples = (0..ATTACHES).map(|_| course.measure()).collect::<anyhow::Result<Vec<_>>>()?;
 
-    println!("{ATTACHES} attaches, each on h1 or h3, seen from a container on h2");
+    println!("{ATTACHES} attaches on h1 and h3, observed from a container on h2");
     println!("milliseconds after attach returned   p50       p99       slowest");
     for (what, values) in [
         ("name resolved", milliseconds(&samples, |sample| sample.resolved)),
-        ("first ping answered", milliseconds(&samples, |sample| sample.reached)),
-        ("attach itself", milliseconds(&samples, |sample| sample.attach)),
+        ("first ping reply", milliseconds(&samples, |sample| sample.reached)),
+        ("duration of the attach", milliseconds(&samples, |sample| sample.attach)),
     ] {
         let [p50, p99, slowest] = [50.0, 99.0, 100.0].map(|rank| percentile(&values, rank));
         println!("{what:<36} {p50:<9.2} {p99:<9.2} {slowest:.2}");
@@ -132,7 +132,7 @@ impl Course {
         let before = Instant::now();
         let answer = api_call(host, "POST", "/v1/endpoints", &body.to_string())?;
         let attached = Instant::now();
-        ensure!(answer.status < 300, "attach is refused: {answer:?}");
+        ensure!(answer.status < 300, "the attach request failed: {answer:?}");
         let address = self.resolve(&name, attached)?;
         let resolved = attached.elapsed();
         self.reach(address, attached)?;
@@ -140,7 +140,7 @@ impl Course {
 
         let path = format!("/v1/endpoints/{name}?network={NETWORK}");
         let answer = api_call(host, "DELETE", &path, "")?;
-        ensure!(answer.status < 300, "detach is refused: {answer:?}");
+        ensure!(answer.status < 300, "the detach request failed: {answer:?}");
         // The kernel keeps deleting links after it has replied, under a lock that all lab hosts
         // share. Wait for that lock here, so that the next attach is not charged for the delay.
         host.exec(&["ip", "link", "set", "lo", "up"])?.ok()?;
@@ -154,7 +154,7 @@ impl Course {
                 return Ok(*address);
             }
         }
-        anyhow::bail!("{name} is not resolved on h2 within {PATIENCE:?}")
+        anyhow::bail!("{name} did not resolve on h2 within {PATIENCE:?}")
     }
 
     fn reach(&self, address: IpAddr, start: Instant) -> anyhow::Result<()> {
@@ -167,7 +167,7 @@ impl Course {
                 break;
             }
         }
-        anyhow::bail!("{address} is not reached from h2 within {PATIENCE:?}")
+        anyhow::bail!("{address} was not reachable from h2 within {PATIENCE:?}")
     }
 }
 

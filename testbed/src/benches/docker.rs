@@ -29,7 +29,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     lose_a_host(&lab, &mut sides)?;
 
     println!(
-        "Docker on two hosts; medians of {ROUNDS} rounds, the best of {FLOWS} flows, one lost host"
+        "Docker on two hosts: median of {ROUNDS} rounds, best of {FLOWS} flows, one host failure"
     );
     println!("{:<36} {:>8} {:>8}", "", "weft", "swarm");
     let quicker = Target::AtMost(1.0);
@@ -37,10 +37,10 @@ pub(crate) fn run() -> anyhow::Result<()> {
     // the best flow of each removes most noise from other load, and 3 % allows for the rest.
     let as_fast = Target::AtLeast(0.97);
     let rows: [(&str, &'static str, Pick, f64, Target); 5] = [
-        ("name visible after docker start, ms", "docker_visible", |s| &s.visible, 50.0, quicker),
-        ("docker start itself, ms", "docker_start", |side| &side.started, 50.0, quicker),
-        ("name gone after docker kill, ms", "docker_gone", |side| &side.gone, 50.0, quicker),
-        ("name gone after a power-off, ms", "docker_lost", |side| &side.lost, 50.0, quicker),
+        ("name resolves after docker start, ms", "docker_visible", |s| &s.visible, 50.0, quicker),
+        ("duration of docker start, ms", "docker_start", |side| &side.started, 50.0, quicker),
+        ("name removed after docker kill, ms", "docker_gone", |side| &side.gone, 50.0, quicker),
+        ("name removed after power-off, ms", "docker_lost", |side| &side.lost, 50.0, quicker),
         ("one TCP flow, Gbit/s", "docker_flow", |side| &side.flows, 100.0, as_fast),
     ];
     for (what, name, pick, percent, target) in rows {
@@ -71,7 +71,9 @@ impl Course {
         one.run(&format!("swarm join --advertise-addr {own} --token {token} {address}:2377"))?;
         two.run("network create -d overlay --attachable --subnet 10.70.0.0/24 swarm")?;
         lab.host(1).weft("docker network create weft --subnet 10.71.0.0/24")?.ok()?;
-        eventually(Duration::from_secs(5), "both have weft", || two.run("network inspect weft"))?;
+        eventually(Duration::from_secs(5), "the network `weft` exists in Docker on h2", || {
+            two.run("network inspect weft")
+        })?;
         Ok(Self { one, two })
     }
 }
@@ -149,7 +151,10 @@ impl Side {
                 return Ok(milliseconds(start));
             }
         }
-        anyhow::bail!("{name} is not {} within {PATIENCE:?}", if wanted { "seen" } else { "gone" })
+        anyhow::bail!(
+            "{name} was not {} DNS within {PATIENCE:?}",
+            if wanted { "seen" } else { "gone" }
+        )
     }
 
     fn carry(&mut self, course: &Course) -> anyhow::Result<()> {

@@ -49,8 +49,10 @@ pub(crate) fn run() -> anyhow::Result<()> {
             std::iter::zip(&rates[0], &rates[1]).map(|(weft, made)| weft / made).collect();
         let [low, value, high] = [25.0, 50.0, 75.0].map(|share| percentile(&ratios, share));
         let [weft, made] = rates.map(|values| percentile(&values, 50.0));
-        ensure!(made > 0.0, "nothing passes by hand");
-        println!("median  {weft:<9.2} {made:<9.2} half of the ratios are {low:.2} to {high:.2}");
+        ensure!(made > 0.0, "the hand-configured overlay carried no traffic");
+        println!(
+            "median  {weft:<9.2} {made:<9.2} interquartile range of the ratios: {low:.2} to {high:.2}"
+        );
         figures.push(Figure { name, value, unit: "x", target });
     }
     for figure in figures {

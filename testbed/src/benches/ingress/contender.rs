@@ -38,8 +38,8 @@ impl fmt::Display for Way {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Direct => "direct, host to host",
-            Self::Vip => "weft virtual IP",
-            Self::Routed => "routed, no translation",
+            Self::Vip => "weft VIP",
+            Self::Routed => "routed, no NAT",
             Self::Ingress => "weft ingress",
             Self::Remote => "weft ingress, remote",
             Self::Haproxy => "HAProxy, TCP mode",
@@ -108,7 +108,7 @@ impl Handmade {
             for port in PORTS {
                 eventually(
                     Duration::from_secs(5),
-                    &format!("a proxy listens at {ip}:{port}"),
+                    &format!("a proxy listens on {ip}:{port}"),
                     || host.sh(&format!("ss -tlnH 'src {ip} and sport = {port}' | grep -q {port}")),
                 )?;
             }

@@ -62,7 +62,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let inside = Place::Container(client);
     let Handmade { container: routed, proxies: _proxies } = handmade;
     let [near, far, bare, routed] = [near, far, bare, routed].map(Place::Container);
-    println!("near {near_ip}, far {far_ip} with the virtual address {vip}");
+    println!("local backend {near_ip}, remote backend {far_ip}, VIP {vip}");
     let path = |way| {
         let (from, to, target) = match way {
             Way::Direct => (&inside, &bare, bare_ip.as_str()),
@@ -77,7 +77,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     };
     let paths: BTreeMap<Way, Path<'_>> = Way::ALL.map(|way| (way, path(way))).into();
     for (way, Path { from, target, .. }) in &paths {
-        eventually(Duration::from_secs(15), &format!("{way}: {target} answers"), || {
+        eventually(Duration::from_secs(15), &format!("{way}: {target} responds"), || {
             Requests::Single.run(from, target, ONE, 1).map_err(|error| format!("{error:#}"))
         })?;
     }
@@ -91,7 +91,11 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
             let kept = Requests::Kept.run(from, target, pressure, options.seconds)?;
             let single = Requests::Single.run(from, target, pressure, options.seconds)?;
             for (requests, served) in [(Requests::Kept, kept), (Requests::Single, single)] {
-                ensure!(served.failed == 0, "{way}: {} of {requests:?} failed", served.failed);
+                ensure!(
+                    served.failed == 0,
+                    "{way}: {} requests failed in mode {requests:?}",
+                    served.failed
+                );
             }
             series.add(way, bulk, kept, single);
         }
@@ -133,7 +137,7 @@ fn publish(lab: &Lab, service: &str, at: &str) -> anyhow::Result<()> {
 fn virtual_address(lab: &Lab, client: &Container, service: &str) -> anyhow::Result<String> {
     let json = lab.host(1).weft_json(&format!("service inspect {service} --network app"))?;
     let vips = json.pointer("/0/vips").and_then(serde_json::Value::as_array);
-    let vip = vips.and_then(|vips| vips.first()?.as_str()).context("the service has no address")?;
+    let vip = vips.and_then(|vips| vips.first()?.as_str()).context("the service has no VIP")?;
     eventually(Duration::from_secs(5), &format!("{service} resolves to {vip}"), || {
         let found = client.resolve(service).map_err(|error| format!("{error:#}"))?;
         let right = found.iter().map(ToString::to_string).eq([vip.to_owned()]);

@@ -38,7 +38,7 @@ impl Series {
             "way",
             "Gbit/s, 1 flow",
             "CPU s/GB",
-            "requests/s, kept",
+            "requests/s, keep-alive",
             "p50 ms",
             "p99 ms",
             "connections/s",

@@ -42,7 +42,7 @@ impl fmt::Display for Contender {
             Self::Raw => "raw veth",
             Self::Vxlan => "kernel VXLAN",
             Self::Plain => "weft plain",
-            Self::Sealed => "weft sealed",
+            Self::Sealed => "weft encrypted",
             Self::WireguardGo => "wireguard-go",
             Self::Nebula => "nebula",
             Self::Boringtun => "boringtun",
@@ -74,7 +74,7 @@ impl Ends {
     /// Waits until the receiver replies to a ping.
     fn reached(self) -> anyhow::Result<Self> {
         let target = self.address.to_string();
-        eventually(Duration::from_secs(10), &format!("{target} is reached"), || {
+        eventually(Duration::from_secs(10), &format!("{target} replies to ping"), || {
             self.from.exec(&["ping", "-n", "-c", "1", "-W", "1", &target])?.ok()
         })?;
         Ok(self)
@@ -130,11 +130,11 @@ impl Underlay {
                 wireguard::start(lab, "boringtun", &run)
             }
         };
-        ends.and_then(Ends::reached).with_context(|| format!("{contender} does not come up"))
+        ends.and_then(Ends::reached).with_context(|| format!("failed to start {contender}"))
     }
 
     fn weft(&self, network: &str, option: &str) -> anyhow::Result<Ends> {
-        let lab = self.weft.as_ref().context("no host has an agent")?;
+        let lab = self.weft.as_ref().context("the lab with weft agents was not built")?;
         lab.create_network(&format!("{network} {option}"))?;
         let one = lab.host(1).container(&format!("{network}1"))?;
         let other = lab.host(2).container(&format!("{network}2"))?;
@@ -182,8 +182,10 @@ pub(super) fn routed(host: &Arc<Host>, index: u8, mtu_bytes: u16) -> anyhow::Res
 /// Returns the path of a third-party tunnel's binary.
 pub(super) fn program(name: &str) -> anyhow::Result<String> {
     let path = peers()?.join("bin").join(name);
-    anyhow::ensure!(path.is_file(), "no {}: run `make bench-deps`", path.display());
-    path.into_os_string().into_string().map_err(|path| anyhow!("{} is no text", path.display()))
+    anyhow::ensure!(path.is_file(), "{} is missing: run `make bench-deps`", path.display());
+    path.into_os_string()
+        .into_string()
+        .map_err(|path| anyhow!("path {} is not valid UTF-8", path.display()))
 }
 
 /// Returns the names and versions of the tunnels that `make bench-deps` installed.

@@ -45,14 +45,15 @@ pub(crate) struct Options {
 }
 
 const NOTES: &str = "\
-Two hosts, linked by one cable with no switch between; each contender carries packets between a
-container on one and a container on the other, at the MTU that it sets by itself over 1500 bytes.
-The segmenting wire cuts super-packets before they cross, as most network cards do with packets
-they do not understand; that none crosses is checked for every contender.
+The two hosts are linked directly, without a switch. Each data path connects a container on one
+host to a container on the other, using its default MTU for a 1500-byte underlay.
 
-CPU seconds per GB: the busy time of the machine while a load runs (/proc/stat: user, system and
-interrupts), less that of other sessions' processes and less what the rest takes when idle, by
-10^9 bytes of payload that arrived. So it is both hosts, iperf3 and the kernel.
+The segmenting link splits GSO packets before they cross it, as happens with most network cards
+for protocols that they cannot offload. The benchmark checks this for every data path.
+
+CPU s/GB is the machine's busy time during a measurement (user, system and interrupt time from
+/proc/stat) per 10^9 bytes of delivered payload. Processes of other sessions and the idle load
+are subtracted. The figure covers both hosts, iperf3 and the kernel.
 
 To work on one data path: --only sealed,vxlan --wire segmenting --load tcp1 --rounds 3";
 
@@ -75,7 +76,7 @@ pub(crate) enum Workload {
 impl fmt::Display for Cable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
-            Self::Segmenting => "segmenting wire",
+            Self::Segmenting => "segmenting link",
             Self::Veth => "plain veth",
         })
     }
@@ -86,9 +87,9 @@ impl fmt::Display for Workload {
         f.pad(match self {
             Self::Tcp1 => "1 TCP flow",
             Self::Tcp4 => "4 TCP flows",
-            Self::Udp64 => "UDP, 64 bytes of payload",
-            Self::Udp1300 => "UDP, packets of 1300 bytes",
-            Self::Ping => "round trip, 1,000 a second",
+            Self::Udp64 => "UDP, 64-byte payload",
+            Self::Udp1300 => "UDP, 1300-byte packets",
+            Self::Ping => "round trip, 1,000 pings/s",
         })
     }
 }
@@ -125,7 +126,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         println!(
             "\n{wire}: {rounds} rounds of {seconds} s, congestion control {CONGESTION_CONTROL}"
         );
-        println!("peers: {}", versions()?);
+        println!("compared with: {}", versions()?);
         let field = Field { wire, seconds, loads: &loads };
         summary.add(wire, field.measure(rounds, &rows)?);
         print!("{}", summary.table(wire));
@@ -134,7 +135,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     if let Some(file) = &options.picture {
         let drawn = summary.svg();
         fs::write(file, drawn).with_context(|| format!("cannot write {}", file.display()))?;
-        println!("the picture is in {}", file.display());
+        println!("wrote the charts to {}", file.display());
     }
     for figure in summary.figures() {
         println!("{figure}");
@@ -193,7 +194,7 @@ impl Field<'_> {
                         None => Some(underlay.start(row)?),
                     };
                     let ends = started.as_ref().or_else(|| standing.get(&row));
-                    let ends = ends.with_context(|| format!("{row} is not up"))?;
+                    let ends = ends.with_context(|| format!("{row} is not running"))?;
                     if round == 0 && self.wire == Cable::Segmenting {
                         prove_segments(underlay.lab(row), row, ends)?;
                     }
@@ -249,7 +250,7 @@ impl Field<'_> {
         let text = ends.from.exec(&argv)?.ok()?;
         let times = text.lines().filter_map(|line| line.split("time=").nth(1)?.split(' ').next());
         let times: Vec<f64> = times.filter_map(|time| time.parse().ok()).collect();
-        ensure!(!times.is_empty(), "{row}: no ping is answered");
+        ensure!(!times.is_empty(), "{row}: no ping replies");
         let micros = percentile(&times, 50.0) * 1e3;
         println!("  {row:<13} {:<27} {micros:>8.1} µs", Workload::Ping);
         let loss = 1.0 - times.len() as f64 / f64::from(count);
@@ -270,7 +271,7 @@ fn prove_segments(lab: &Lab, row: Contender, ends: &Ends) -> anyhow::Result<()> 
     let large = capture.stop("")?;
     ensure!(
         large.is_empty(),
-        "{row}: {} packets larger than the wire's MTU crossed it, such as {:?}",
+        "{row}: {} packets exceeded the link MTU, for example {:?}",
         large.len(),
         large.first(),
     );

@@ -25,11 +25,11 @@ pub(super) fn start(lab: &Lab) -> anyhow::Result<Ends> {
         let file = pki.join(format!("h{index}.yml"));
         let peer = lab.host(far).address();
         fs::write(&file, configuration(&format!("{dir}"), index, far, peer))?;
-        let file = file.to_str().context("a lab's path is text")?;
+        let file = file.to_str().context("the lab path is not valid UTF-8")?;
         let daemon = Daemon::start(host, "nebula", &[&nebula, "-config", file])?;
-        eventually(Duration::from_secs(5), "nebula has its device", || {
+        eventually(Duration::from_secs(5), "nebula has created its device", || {
             host.sh("ip route show dev nebula1 | grep -q 10.78")
-                .map_err(|error| format!("{error:#}; it says: {}", daemon.log()))
+                .map_err(|error| format!("{error:#}; log: {}", daemon.log()))
         })?;
         daemons.push(daemon);
     }

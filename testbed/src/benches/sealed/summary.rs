@@ -87,8 +87,8 @@ impl Series {
             unit(load),
             "lowest",
             "highest",
-            "of VXLAN",
-            "sealed is",
+            "row / VXLAN",
+            "encrypted / row",
             "CPU s/GB",
             last,
         ];
@@ -143,10 +143,12 @@ impl Summary {
             let _ = writeln!(text, "{row} is missing: {reason}");
         }
         let [idle, others] = [&series.idle, &series.others].map(|cpus| percentile(cpus, 50.0));
-        let _ = writeln!(text, "While nothing was measured, {idle:.2} CPUs were busy with this.");
+        let _ = writeln!(text, "Idle load of the lab and the kernel: {idle:.2} CPUs.");
         if others > IDLE_CPUS {
-            let _ =
-                writeln!(text, "Other sessions had {others:.2} CPUs: measure on a quiet machine.");
+            let _ = writeln!(
+                text,
+                "Other sessions used {others:.2} CPUs. Repeat the benchmark on an idle machine."
+            );
         }
         text
     }

@@ -11,7 +11,7 @@ pub(super) fn start(lab: &Lab, name: &str, argv: &[&str]) -> anyhow::Result<Ends
     let mut keys = Vec::new();
     for host in lab.hosts() {
         // The kernel needs a moment to delete the interface of a process that was just killed.
-        eventually(Duration::from_secs(5), "the last wg0 has gone", || {
+        eventually(Duration::from_secs(5), "the previous wg0 is deleted", || {
             host.sh("! ip link show wg0 2>/dev/null")
         })?;
         daemons.push(Daemon::start(host, name, &[argv, &["wg0"]].concat())?);
@@ -24,9 +24,9 @@ pub(super) fn start(lab: &Lab, name: &str, argv: &[&str]) -> anyhow::Result<Ends
             "wg set wg0 listen-port 51820 private-key /run/wg.key \
                 peer {key} endpoint {peer}:51820 allowed-ips 10.78.{far}.0/24,10.79.0.{far}/32"
         );
-        let what = format!("{name} on {} takes its configuration", host.name());
+        let what = format!("{name} on {} accepts its configuration", host.name());
         eventually(Duration::from_secs(5), &what, || {
-            host.sh(&configure).map_err(|error| format!("{error:#}; it says: {}", daemon.log()))
+            host.sh(&configure).map_err(|error| format!("{error:#}; log: {}", daemon.log()))
         })?;
         host.sh(&format!(
             "ip address add 10.79.0.{index}/24 dev wg0

@@ -102,7 +102,7 @@ impl Drains {
             WayToStop::Docker(docker, container) => docker.stop_container(&container).await,
             WayToStop::Signal(pid) => kill(pid, Signal::SIGTERM).map_err(|errno| {
                 let name = &local.endpoint.name;
-                let message = format!("cannot end {name}, process {pid}: {errno}");
+                let message = format!("cannot send SIGTERM to {name} (process {pid}): {errno}");
                 Refusal::new(RefusalKind::Failed, message)
             }),
         }
@@ -114,28 +114,35 @@ impl Drains {
             Err(Refusal::field("target", format!("weft cannot stop {name}: {remedy}")))
         };
         match (&local.sandbox, attachment::engine_of(&local.endpoint.labels)) {
-            (_, Some((engine, container))) => {
-                refuse(format!("drain it, then stop container {container} by {engine}"))
-            }
+            (_, Some((engine, container))) => refuse(format!(
+                "it is managed by {engine}; drain it without --stop, then stop container \
+                 {container} with {engine}"
+            )),
             (Sandbox::Engine(_), None) => {
                 let containers = self.containers.borrow();
                 match (&self.docker, containers.get(&local.endpoint.id)) {
                     (Some(docker), Some(container)) => {
                         Ok(WayToStop::Docker(docker.clone(), container.id.clone()))
                     }
-                    _ => refuse("Docker does not answer; drain it, then docker stop".into()),
+                    _ => refuse(
+                        "Docker is unreachable; drain it without --stop, then run `docker stop`"
+                            .into(),
+                    ),
                 }
             }
             (Sandbox::Path(path), None) => refuse(format!(
-                "it is attached by its namespace {}, and its process is not known: drain it, then stop it by what started it",
+                "it was attached by namespace path {}, so its process is unknown; drain it \
+                 without --stop, then stop it with the tool that started it",
                 path.display()
             )),
-            (Sandbox::Host, None) => {
-                refuse("it is this host: weft hide takes it off the network".into())
-            }
+            (Sandbox::Host, None) => refuse(
+                "it is the host's own endpoint; run `weft hide` to disconnect the host from \
+                 the network"
+                    .into(),
+            ),
             (Sandbox::Pid(pid), None) => match local.sandbox.open_if(&local.endpoint.sandbox) {
                 Ok(Some(_)) => Ok(WayToStop::Signal(Pid::from_raw(pid.cast_signed()))),
-                Ok(None) | Err(_) => refuse(format!("its process {pid} has ended already")),
+                Ok(None) | Err(_) => refuse(format!("its process {pid} has already exited")),
             },
         }
     }
@@ -253,7 +260,9 @@ fn find(
     let network = match &request.network {
         None => None,
         Some(name) => Some(cluster.find_network(name).map(|n| n.id).ok_or_else(|| {
-            Refusal::missing(format!("there is no network {name}: weft network ls lists them"))
+            Refusal::missing(format!(
+                "network {name} not found; run `weft network ls` to list networks"
+            ))
         })?),
     };
     let mut found = by_container(&text);
@@ -278,12 +287,13 @@ fn find(
     match (endpoints.is_empty(), node) {
         (false, Some(node)) if node.id == *me => Err(Refusal::field(
             "target",
-            format!("{text} is both an endpoint and this node: give the id of the one you mean"),
+            format!("{text} is the name of both an endpoint and this node; specify the ID instead"),
         )),
         (false, _) => Ok(Targets::Endpoints(endpoints)),
         (true, Some(node)) if node.id == *me && network.is_none() => Ok(Targets::Node),
         (true, Some(node)) if node.id != *me => Err(Refusal::missing(format!(
-            "{text} is another node, and a node is drained by its own agent: run weft drain {text} there"
+            "{text} is another node, and a node can only drain itself; run `weft drain \
+             {text}` on that node"
         ))),
         (true, _) => Err(not_here(cluster, &text, network)),
     }
@@ -300,10 +310,11 @@ fn not_here(cluster: &Cluster, text: &str, network: Option<NetworkId>) -> Refusa
     Refusal::missing(match elsewhere {
         Some(placed) => {
             let node = cluster.node_name(placed.node);
-            format!("{text} is attached on {node}: run weft drain {text} there")
+            format!("{text} is attached on {node}; run `weft drain {text}` on that node")
         }
         None => format!(
-            "there is no endpoint, container or node {text} on this host: weft ps lists endpoints"
+            "no endpoint, container or node named {text} on this host; run `weft ps` to list \
+             endpoints"
         ),
     })
 }
@@ -428,10 +439,10 @@ mod tests {
         }
         assert_eq!(found("web", Some("db")), Ok(Targets::Endpoints(BTreeSet::from([id]))));
         assert_eq!(found("h1", None), Ok(Targets::Node));
-        assert!(found("h2", None).unwrap_err().contains("run weft drain h2 there"));
+        assert!(found("h2", None).unwrap_err().contains("run `weft drain h2` on that node"));
         assert!(found("two", None).unwrap_err().contains("attached on h2"));
         assert!(found("nothing", None).unwrap_err().contains("no endpoint, container or node"));
-        assert!(found("web", Some("no")).unwrap_err().contains("no network no"));
+        assert!(found("web", Some("no")).unwrap_err().contains("network no not found"));
     }
 
     /// Returns a cluster in which node 1 has endpoint `web`, nodes 2 and 3 have one endpoint each,

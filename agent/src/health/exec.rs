@@ -79,7 +79,7 @@ pub(super) fn podman_check(container: &str) -> Command {
         None => &[],
     };
     let mut words = unit.iter().copied().chain(check);
-    let mut command = plain_command(words.next().expect("there is a program").into());
+    let mut command = plain_command(words.next().expect("the command line is not empty").into());
     command.args(words);
     command
 }
@@ -104,7 +104,9 @@ fn plain_command(program: PathBuf) -> Command {
 ///
 /// Fails if the namespace no longer exists.
 pub(super) fn namespace_of(context: &ProgramContext) -> Result<Namespace, Failure> {
-    let gone = || Failure::Namespace { why: "it is not the container's any more".into() };
+    let gone = || Failure::Namespace {
+        why: "the process or path now refers to a different namespace".into(),
+    };
     context.sandbox.open_if(&context.endpoint.sandbox)?.ok_or_else(gone)
 }
 
@@ -273,7 +275,7 @@ mod tests {
         assert!(time::timeout(Duration::from_millis(300), started.end()).await.is_err());
         let mut rest = Vec::new();
         let ended = time::timeout(Duration::from_secs(5), reader.read_to_end(&mut rest)).await;
-        assert!(ended.is_ok(), "somebody is left");
+        assert!(ended.is_ok(), "a child process is still running");
     }
 
     #[tokio::test]

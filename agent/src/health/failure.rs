@@ -6,40 +6,42 @@ use weft_vxlan::NamespaceError;
 /// The reason why a health probe failed. The message is shown to users.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub(super) enum Failure {
-    #[error("no success within {milliseconds} ms")]
+    #[error("the health check timed out after {milliseconds} ms")]
     Late { milliseconds: u32 },
     #[error("cannot connect to {address}: {why}")]
     Connect { address: SocketAddr, why: String },
-    #[error("{address} does not speak HTTP: {why}")]
+    #[error("HTTP request to {address} failed: {why}")]
     NotHttp { address: SocketAddr, why: String },
-    #[error("{address} does not speak TLS: {why}")]
+    #[error("TLS handshake with {address} failed: {why}")]
     NotTls { address: SocketAddr, why: String },
-    #[error("GET {path} is no request: {why}")]
+    #[error("cannot build the request GET {path}: {why}")]
     Request { path: String, why: String },
-    #[error("GET {path} was answered with status {status}, not {wanted}")]
+    #[error("GET {path} returned status {status}, expected {wanted}")]
     Status { path: String, status: u16, wanted: String },
-    #[error("the answer to GET {path} does not contain {text:?} in its first {limit} bytes")]
+    #[error("the response to GET {path} does not contain {text:?} in its first {limit} bytes")]
     Body { path: String, text: String, limit: usize },
-    #[error("the check ended with {status}{}{output}", if output.is_empty() { "" } else { ": " })]
+    #[error("the health check failed with {status}{}{output}", if output.is_empty() { "" } else { ": " })]
     Exit { status: String, output: String },
     #[error(
-        "there is no program {name} in {} on this host, where the programs of checks are: put it there",
+        "check program {name} not found in {} on the backend's host; install it in that directory",
         directory.display()
     )]
     NoProgram { name: String, directory: PathBuf },
     #[error("cannot run {}: {why}", program.display())]
     NotRun { program: PathBuf, why: String },
     #[error(
-        "its container is no container of Docker's or podman's, and no other engine has checks that weft reads: choose a tcp, http or exec check"
+        "engine health checks need a Docker or Podman container; use a tcp, http or exec \
+         check instead"
     )]
     NoEngine,
     #[error(
-        "its container has no health check in Docker: give it one, or the service another check"
+        "the container has no Docker health check; add one, or give the service a tcp, http \
+         or exec check"
     )]
     NoEngineCheck,
-    #[error("Docker calls it unhealthy")]
+    #[error("Docker reports the container as unhealthy")]
     Engine,
-    #[error("its network namespace cannot be entered: {why}")]
+    #[error("cannot enter the network namespace: {why}")]
     Namespace { why: String },
 }
 

@@ -90,7 +90,9 @@ where
             }
         }
         match failures.iter().all(Option::is_some) {
-            true => Poll::Ready(Err(failures[0].take().expect("an endpoint has an address"))),
+            true => {
+                Poll::Ready(Err(failures[0].take().expect("an endpoint has at least one address")))
+            }
             false => Poll::Pending,
         }
     })

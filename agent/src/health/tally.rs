@@ -93,7 +93,8 @@ impl Tally {
         match self.relapses {
             0 | 1 => failure.to_string(),
             relapses => format!(
-                "{failure}; it has failed {relapses} times lately, and needs {} successes in a row",
+                "{failure}; the backend has failed {relapses} times recently and needs {} \
+                 successes in a row to recover",
                 self.successes()
             ),
         }

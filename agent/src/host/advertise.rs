@@ -27,7 +27,7 @@ impl Advertise {
 
     /// Stores the address in `state_dir` for future starts of the agent.
     pub fn save(self, state_dir: &Path) -> Result<(), FileError> {
-        let text = serde_json::to_vec(&self).expect("plain fields become JSON");
+        let text = serde_json::to_vec(&self).expect("the address serialises to JSON");
         write_atomic(&state_dir.join(FILE), &text)
     }
 
@@ -50,13 +50,13 @@ impl FromStr for Advertise {
                 text.parse().map(|a: SocketAddr| Self { ip: a.ip(), port: Some(a.port()) })
             })
             .map_err(
-                |_| "give ADDRESS or ADDRESS:PORT, such as 192.0.2.11 or [2001:db8::1]:6790",
+                |_| "expected ADDRESS or ADDRESS:PORT, such as 192.0.2.11 or [2001:db8::1]:6790",
             )?;
         let usable =
             !found.ip.is_unspecified() && !found.ip.is_loopback() && !found.ip.is_multicast();
         match usable && found.port != Some(0) {
             true => Ok(found),
-            false => Err("give an address by which other hosts reach this one".into()),
+            false => Err("expected a unicast address and port that other hosts can reach".into()),
         }
     }
 }

@@ -29,7 +29,8 @@ pub struct Rate {
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[error(
-    "give a rate such as 10mbit, or one each way: in=10mbit,out=500kbit; with a burst behind it: 10mbit/1mbit"
+    "expected a rate (10mbit), a rate per direction (in=10mbit,out=500kbit), or a rate with \
+     a burst size (10mbit/1mbit)"
 )]
 pub struct InvalidBandwidth;
 
@@ -59,7 +60,13 @@ impl Bandwidth {
     ) -> Result<(), Refusal> {
         let failed = |error: &dyn std::error::Error| {
             let why = Chain(error);
-            Refusal::field("labels", format!("{BANDWIDTH_LABEL}={self}: {why}; leave it out"))
+            Refusal::field(
+                "labels",
+                format!(
+                    "cannot apply {BANDWIDTH_LABEL}={self}: {why}; remove the label to attach \
+             without a limit"
+                ),
+            )
         };
         let inside = plane.namespace(network).map_err(|error| failed(&error))?;
         let (received, sent) = (self.received.map(Rate::bucket), self.sent.map(Rate::bucket));
@@ -167,7 +174,7 @@ fn bits(text: &str) -> Result<u64, InvalidBandwidth> {
 
 fn write_bits(f: &mut fmt::Formatter<'_>, bits: u64) -> fmt::Result {
     let fits = UNITS.iter().find(|(_, size)| bits.is_multiple_of(*size));
-    let (unit, size) = fits.expect("every number is one of bits");
+    let (unit, size) = fits.expect("every value is a multiple of one bit");
     write!(f, "{}{unit}", bits / size)
 }
 

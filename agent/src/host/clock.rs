@@ -37,7 +37,7 @@ mod tests {
         for ticks in [&mut one, &mut other] {
             ticks.tick().await;
         }
-        assert_eq!(begun.elapsed(), second * 3 / 10, "the first comes at once");
+        assert_eq!(begun.elapsed(), second * 3 / 10, "the first tick is immediate");
         let between = other.tick().await - one.tick().await;
         assert_eq!(between.as_nanos() % second.as_nanos(), 0);
     }

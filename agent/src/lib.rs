@@ -1,7 +1,9 @@
-//! The agent `weft`: the composition root of the overlay network, and its command line.
+//! The weft agent and its command line.
 //!
-//! State flows one way: requests, news of other nodes and of the kernel go to the core (weft-control),
-//! which decides; [`control`] carries out what it decides; [`status`] tells.
+//! State flows in one direction. API requests, gossip from peers and kernel notifications become
+//! events for the pure core in `weft-control`. The core returns effects, which [`control`] executes
+//! against the kernel, the disk, DNS and gossip. [`observe`] reports the resulting state as status,
+//! metrics and diagnostics. [`daemon`] starts these parts and connects them.
 
 pub mod api;
 pub mod cli;
@@ -20,7 +22,7 @@ pub mod server;
 
 pub use compat::root::*;
 
-/// This program's version, with the commit that it was built from where the build says it.
+/// The version of this binary. Builds that set `WEFT_VERSION` include the commit.
 pub const VERSION: &str = match option_env!("WEFT_VERSION") {
     Some(version) => version,
     None => env!("CARGO_PKG_VERSION"),

@@ -1,4 +1,4 @@
-//! What containers run here that an earlier identity of this host has attached.
+//! Finds containers that were attached before this host lost its state directory.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
@@ -8,11 +8,12 @@ use weft_vxlan::{DataPlane, FoundPort, KernelError};
 
 use crate::host::sandbox::Locate;
 
-/// The ports in the kernel, for a node that has no state: none of them is its own.
+/// Returns the bridge ports in the kernel as orphans. Call this only for a node without state,
+/// which owns none of them.
 ///
 /// # Errors
 ///
-/// The kernel cannot be read.
+/// Fails if the ports cannot be listed.
 pub async fn found(plane: &DataPlane) -> Result<BTreeMap<EndpointId, Orphan>, KernelError> {
     let ports = plane.found_ports().await?;
     if !ports.is_empty() {
@@ -24,7 +25,7 @@ pub async fn found(plane: &DataPlane) -> Result<BTreeMap<EndpointId, Orphan>, Ke
     }
     let orphan = |port: FoundPort| {
         let container = port.sandbox.as_deref().map_or_else(|| "unknown".to_owned(), describe);
-        // One that has ended meanwhile takes its port along.
+        // If the container has just exited, the kernel deletes its port too.
         let sandbox = port.sandbox.and_then(|path| Sandbox::Path(path).identify().ok());
         (
             port.endpoint,
@@ -34,7 +35,8 @@ pub async fn found(plane: &DataPlane) -> Result<BTreeMap<EndpointId, Orphan>, Ke
     Ok(ports.into_iter().map(orphan).collect())
 }
 
-/// Names the process whose namespace `path` is, or the path itself: `process 4711 (nginx)`.
+/// Describes a namespace path for users: `process 4711 (nginx)` for a `/proc` path, otherwise the
+/// path itself.
 fn describe(path: &Path) -> String {
     let process = path.strip_prefix("/proc").ok().and_then(|rest| rest.iter().next()?.to_str());
     let Some(process) = process else { return path.display().to_string() };

@@ -1,11 +1,11 @@
-//! Replaces the process by a new agent, as if it had crashed and been started again: containers go on.
+//! Restarts the agent in place with `exec`. As after a crash, containers keep running.
 
 use std::{env, io, os::unix::process::CommandExt as _, path::Path, process::Command};
 
-/// Returns only if that fails.
+/// Replaces this process with a new agent that has the same arguments. Returns only on failure.
 pub fn start_anew() -> io::Error {
     let own = Path::new("/proc/self/exe");
-    // Under its own name, unless the file was replaced.
+    // Use the binary's real path to keep the process name, unless an upgrade has replaced the file.
     let named = own.read_link().ok().filter(|path| path.exists());
     let mut arguments = env::args_os();
     let name = arguments.next().unwrap_or_else(|| "weft".into());

@@ -1,4 +1,5 @@
-//! Sandboxes on this host: making one for `weft run`, and telling which one a reference names.
+//! Sandboxes on this host: resolves references to network namespaces, and creates namespaces for
+//! `weft run`.
 
 use std::{
     fs,
@@ -14,24 +15,25 @@ use weft_control::{HOST_SANDBOX, request::Sandbox};
 use weft_model::SandboxId;
 use weft_vxlan::{Namespace, NamespaceError, NetlinkError};
 
-/// Finds the namespace behind a reference.
+/// Resolves a sandbox reference (a process ID or a path) to its network namespace.
 pub trait Locate {
-    /// Identifies the namespace: two references to one namespace agree, and a namespace that is made
-    /// later, until the host reboots, never has the same identity.
+    /// Returns the namespace's ID. All references to one namespace give the same ID, and an ID is
+    /// not reused until the host reboots.
     ///
     /// # Errors
     ///
-    /// There is no such process or file, or it is no network namespace.
+    /// Fails if the process or file does not exist, or is not a network namespace.
     fn identify(&self) -> Result<SandboxId, NamespaceError>;
 
-    /// Opens the namespace, if it is still the one called `id`.
+    /// Opens the namespace. Returns `None` if the reference now points to a namespace other than
+    /// `id`.
     ///
     /// # Errors
     ///
-    /// There is no such process or file, or it is no network namespace.
+    /// Fails if the process or file does not exist, or is not a network namespace.
     fn open_if(&self, id: &SandboxId) -> Result<Option<Namespace>, NamespaceError>;
 
-    /// The file that stands for it.
+    /// Returns the path of the namespace file.
     fn path(&self) -> PathBuf;
 }
 
@@ -61,46 +63,48 @@ fn identity_of(
 ) -> Result<SandboxId, NamespaceError> {
     match sandbox {
         Sandbox::Pid(_) | Sandbox::Path(_) => Ok(namespace()?.cookie()?.to_string()),
-        // It may not be there yet; engines never give out a path twice.
+        // The namespace may not exist yet. Its path is a valid ID, because engines never reuse a
+        // path.
         Sandbox::Engine(path) => Ok(path.display().to_string()),
         Sandbox::Host => Ok(HOST_SANDBOX.to_owned()),
     }
 }
 
-/// Moves this process into new network, mount and UTS namespaces; of the network there is the
-/// loopback interface only. The process must have one thread.
+/// Moves this process into new network, mount and UTS namespaces, with only a loopback interface.
+/// The process must be single-threaded.
 pub fn enter_new(hostname: &str) -> Result<(), SandboxError> {
     unshare(CloneFlags::CLONE_NEWNET).map_err(SandboxError::Unshare)?;
     leave_host(hostname)?;
     Namespace::current()?.take_up_loopback().map_err(SandboxError::Loopback)
 }
 
-/// Moves this process into `network`, which others are in too, and new mount and UTS namespaces. The
-/// process must have one thread.
+/// Moves this process into the existing namespace `network`, and into new mount and UTS namespaces.
+/// The process must be single-threaded.
 pub fn enter_shared(network: &Namespace, hostname: &str) -> Result<(), SandboxError> {
     network.enter()?;
     leave_host(hostname)
 }
 
-/// Moves this process into new mount and UTS namespaces. The process must have one thread.
+/// Moves this process into new mount and UTS namespaces. The process must be single-threaded.
 pub fn leave_host(hostname: &str) -> Result<(), SandboxError> {
     let flags = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS;
     unshare(flags).map_err(SandboxError::Unshare)?;
-    // What is mounted here must not show on the host; what the host mounts still shows here.
+    // Slave propagation hides this namespace's mounts from the host, while the host's mounts still
+    // appear here.
     let none = None::<&str>;
     mount(none, "/", none, MsFlags::MS_SLAVE | MsFlags::MS_REC, none)
         .map_err(SandboxError::Unshare)?;
     nix::unistd::sethostname(hostname).map_err(SandboxError::Unshare)
 }
 
-/// Puts a file with `text` over `target`, in this process's mount namespace only.
+/// Bind-mounts a file containing `text` over `target`, in this process's mount namespace only.
 ///
 /// # Errors
 ///
-/// There is no such file, or it cannot be covered.
+/// Fails if `target` does not exist or the mount fails.
 pub fn cover(target: &str, text: &str) -> Result<(), SandboxError> {
     let failed = |source| SandboxError::Cover { target: target.to_owned(), source };
-    // Others write in that directory, too: the file must not be one that they have put there.
+    // The temporary directory is world-writable, so use a random name and refuse an existing file.
     let name = format!("weft-{:032x}", rand::random::<u128>());
     let file = std::env::temp_dir().join(name);
     fs::File::create_new(&file)
@@ -108,19 +112,19 @@ pub fn cover(target: &str, text: &str) -> Result<(), SandboxError> {
         .map_err(failed)?;
     let none = None::<&str>;
     let mounted = mount(Some(&file), target, none, MsFlags::MS_BIND, none);
-    // A bind mount keeps the file; its name is no longer needed.
+    // The bind mount keeps the file alive, so its temporary name can be unlinked.
     fs::remove_file(&file).map_err(failed)?;
     mounted.map_err(|errno| failed(errno.into()))
 }
 
-/// Hides the host's own name services, in this process's mount namespace only: the C library asks them
-/// by sockets in these directories, and they know no container.
+/// Hides the sockets of systemd-resolved and nscd, in this process's mount namespace only. The C
+/// library would otherwise query these host services, which cannot resolve container names.
 ///
 /// # Errors
 ///
-/// A directory cannot be covered.
+/// Fails if a tmpfs cannot be mounted over one of the directories.
 pub fn hide_name_services() -> Result<(), SandboxError> {
-    // With systemd-resolved, that is a link into such a directory.
+    // With systemd-resolved, `/etc/resolv.conf` is a symlink into one of the hidden directories.
     let resolv_conf = fs::canonicalize("/etc/resolv.conf").ok();
     for directory in ["/run/systemd/resolve", "/run/nscd"] {
         if !Path::new(directory).is_dir() {
@@ -138,7 +142,7 @@ pub fn hide_name_services() -> Result<(), SandboxError> {
     Ok(())
 }
 
-/// Points standard output and standard error to `/dev/null`.
+/// Redirects standard output and standard error to `/dev/null`.
 pub fn silence_output() -> Result<(), SandboxError> {
     let null =
         fs::OpenOptions::new().write(true).open("/dev/null").map_err(SandboxError::Output)?;

@@ -7,27 +7,28 @@ use std::{
 
 use nix::fcntl::{Flock, FlockArg};
 
-/// Keeps other agents off a state directory for as long as it lives, also after a crash of theirs.
+/// An exclusive lock on a state directory. It is released when dropped, or when the process
+/// crashes.
 #[derive(Debug)]
 pub struct StateLock {
     _held: Flock<File>,
 }
 
 impl StateLock {
-    /// Takes the directory.
+    /// Locks the state directory, restricts its permissions, and removes leftover temporary files.
     ///
     /// # Errors
     ///
-    /// Another agent has it, or the lock's file cannot be made.
+    /// Fails if another agent holds the lock, or the lock file cannot be created.
     pub fn take(state_dir: &Path) -> Result<Self, StateLockError> {
         let path = state_dir.join("lock");
-        // Keys and addresses are nobody else's, whoever has made the directory.
+        // The directory holds private keys, so restrict it regardless of how it was created.
         let closed = fs::set_permissions(state_dir, Permissions::from_mode(0o700));
         let unusable = |source| StateLockError::Unusable { path: path.clone(), source };
         closed.map_err(unusable)?;
         let file = OpenOptions::new().create(true).append(true).mode(0o600).open(&path);
         let file = file.map_err(unusable)?;
-        // Whoever may open it may lock it.
+        // Any user who can open the file could take the lock and block the agent.
         file.set_permissions(Permissions::from_mode(0o600)).map_err(unusable)?;
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(held) => {
@@ -42,7 +43,8 @@ impl StateLock {
     }
 }
 
-/// Removes files that a crash has left half written: `.NAME.` and twelve hexadecimal digits.
+/// Removes the temporary files of writes that a crash interrupted. Their names are `.NAME.`
+/// followed by twelve hexadecimal digits.
 fn remove_temporary(state_dir: &Path) {
     let is_temporary = |name: &str| {
         let digits = name.strip_prefix('.').and_then(|name| name.rsplit_once('.'));
@@ -53,7 +55,7 @@ fn remove_temporary(state_dir: &Path) {
     for directory in [state_dir, &state_dir.join("identity")] {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             if entry.file_name().to_str().is_some_and(is_temporary) {
-                // One that stays does no harm.
+                // A leftover temporary file is harmless.
                 let _ = fs::remove_file(entry.path());
             }
         }

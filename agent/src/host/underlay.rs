@@ -1,4 +1,5 @@
-//! Watches what of this host the others must know: address, routes, resolvers, the underlay's MTU.
+//! Watches the host's underlay address, routes, DNS servers and MTU, which go into this node's
+//! record.
 
 use std::{fs, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -11,49 +12,49 @@ use weft_vxlan::{Namespace, Underlay, UnderlayChanges, UnderlayError, VxlanPaths
 
 use crate::host::{clock, underlay_address::LastAddress};
 
-/// How often the host is looked at again, if something may have changed.
+/// The interval at which the watcher checks for change notifications.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// How often it is if nothing tells of a change.
+/// The interval at which the underlay is reread even without a change notification.
 const THOROUGH: Duration = Duration::from_secs(30);
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 
-/// Keeps this host's record and its list of resolvers up to date.
+/// The task that keeps this node's record and its upstream DNS servers up to date.
 pub struct Watcher {
     host: Namespace,
     name: Label,
     address: SocketAddr,
-    /// Resolvers that the configuration names; instead of none, the host's own.
+    /// The DNS servers from the configuration. If there are none, `/etc/resolv.conf` is used.
     configured: Resolvers,
-    /// How this host takes part in encrypted networks.
+    /// The encryption settings that this node advertises.
     sealing: Option<Sealing>,
-    /// Where others find this agent's metrics.
+    /// The metrics address that this node advertises.
     metrics: Option<SocketAddr>,
 }
 
-/// What the watcher sees.
+/// The result of one read of the host's network configuration.
 #[derive(Clone, Debug)]
 pub struct Host {
     pub node: Node,
     pub resolvers: Resolvers,
-    /// Where the underlay address is.
+    /// The underlay address, with its interface and subnet.
     pub address: LastAddress,
 }
 
-/// What the watcher follows besides the host itself.
+/// The watcher's inputs other than the host's own configuration.
 pub struct Sources {
-    /// The other hosts: the MTU is that of the way to them.
+    /// The cluster members. The underlay MTU is taken from the routes to them.
     pub view: watch::Receiver<Arc<ClusterView>>,
-    /// What plain networks' paths have been measured to take.
+    /// The measured MTUs of the VXLAN paths to peers.
     pub paths: watch::Receiver<Arc<VxlanPaths>>,
 }
 
-/// Whom the watcher tells.
+/// The watcher's outputs.
 pub struct Updates {
     pub node: watch::Sender<Node>,
     pub resolvers: watch::Sender<Resolvers>,
-    /// Cancelled when another address has taken the place of the underlay's.
+    /// Cancelled when a new address has replaced the underlay address.
     pub moved: CancellationToken,
-    /// Keeps where the underlay address is.
+    /// The directory in which the last underlay address is stored.
     pub state_dir: PathBuf,
 }
 
@@ -62,13 +63,13 @@ impl Watcher {
         Self { host, name, address, configured, sealing: None, metrics: None }
     }
 
-    /// Tells from now on how this host takes part in encrypted networks.
+    /// Sets the encryption settings that this node advertises.
     pub fn offering(self, sealing: Option<Sealing>) -> Self {
         Self { sealing, ..self }
     }
 
-    /// Tells from now on where this agent's metrics are, which it serves at `listen`: at loopback
-    /// nobody else could find them.
+    /// Advertises the metrics listener at `listen`. A loopback address is not advertised, because
+    /// other hosts cannot reach it.
     pub fn measured(self, listen: Option<SocketAddr>) -> Self {
         let reachable = listen.filter(|listen| !listen.ip().is_loopback());
         let metrics = reachable.map(|listen| match listen.ip().is_unspecified() {
@@ -78,11 +79,11 @@ impl Watcher {
         Self { metrics, ..self }
     }
 
-    /// Looks at the host, from which packets go to `peers`.
+    /// Reads the host's network configuration, using the routes to `peers` for the MTU.
     ///
     /// # Errors
     ///
-    /// No interface has the advertised address.
+    /// Fails if no interface has the advertised address.
     pub fn look(&self, peers: &[VtepAddr]) -> Result<Host, UnderlayError> {
         let vtep = VtepAddr::from(self.address.ip());
         let found = Underlay::of(vtep, peers, &self.host)?;
@@ -107,14 +108,14 @@ impl Watcher {
                     .collect(),
                 sealing: self.sealing.clone(),
                 metrics: self.metrics,
-                // The core knows.
+                // The core sets the draining flag.
                 draining: false,
             },
             resolvers,
         })
     }
 
-    /// Publishes what changes until `stop`.
+    /// Publishes changes to the host's network configuration until `stop` is cancelled.
     pub async fn run(self, mut sources: Sources, updates: Updates, stop: CancellationToken) {
         let Updates { node, resolvers, moved, state_dir } = updates;
         let mut last = LastAddress::load(&state_dir).ok().flatten();
@@ -127,7 +128,7 @@ impl Watcher {
         let mut interval = clock::every(INTERVAL);
         while stop.run_until_cancelled(interval.tick()).await.is_some() {
             let news = changes.as_ref().map_or(true, UnderlayChanges::have_come)
-                // Whoever has ended tells nothing new.
+                // A closed channel counts as unchanged.
                 | sources.view.has_changed().unwrap_or(false)
                 | (narrowest(&sources.paths.borrow()) != path_mtu)
                 | (self.resolvers() != *resolvers.borrow());
@@ -151,7 +152,8 @@ impl Watcher {
                 }
                 Err(UnderlayError::NoSuchAddress { .. }) => {
                     let found = last.as_ref().and_then(|last| last.successor(&self.host).ok()?);
-                    // It may be on its way from one interface to another: twice the same is settled.
+                    // The address may be moving between interfaces, so wait until two polls find
+                    // the same replacement.
                     if let Some(found) = found.filter(|found| successor == Some(*found)) {
                         let gone = self.address.ip();
                         tracing::warn!(%gone, %found, "this host has another underlay address: starting anew with it");
@@ -179,13 +181,14 @@ impl Watcher {
     }
 }
 
-/// Where the other hosts are.
+/// Returns the VTEP addresses of all cluster members.
 fn peers(view: &ClusterView) -> Vec<VtepAddr> {
     let nodes = view.members.values().filter_map(|member| member.node.as_ref());
     nodes.map(|node| node.vtep).collect()
 }
 
-/// What packets to all hosts may have where a path takes less than the interface.
+/// Returns the smallest MTU of the paths that are narrower than the local interface, or `u16::MAX`
+/// if there are none.
 fn narrowest(paths: &VxlanPaths) -> u16 {
     let narrow = paths.values().filter(|path| path.narrow).map(|path| path.path_mtu);
     narrow.min().unwrap_or(u16::MAX)

@@ -1,4 +1,4 @@
-//! Which address of this host others reach it by, and which one follows when that has gone.
+//! Selects this host's underlay address, and a replacement if that address disappears.
 
 use std::{io, net::IpAddr, path::Path};
 
@@ -8,7 +8,7 @@ use weft_gossip::identity::{FileError, read, write_atomic};
 use weft_model::{Chain, VtepAddr};
 use weft_vxlan::{Namespace, Underlay, UnderlayError, advertise_address, successor};
 
-/// Where the underlay address was when it was last seen: its successor is looked for there.
+/// The last known underlay address. Its interface and subnet are searched for a replacement.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct LastAddress {
     pub ip: IpAddr,
@@ -21,34 +21,34 @@ impl LastAddress {
         Self { ip, interface: underlay.ifname.clone(), subnet: underlay.subnet }
     }
 
-    /// What an agent of this host has kept, if anything.
+    /// Loads the address that a previous run of the agent stored, if any.
     pub fn load(state_dir: &Path) -> Result<Option<Self>, io::Error> {
         let bytes = read(&state_dir.join(FILE)).map_err(io::Error::other)?;
         bytes.map(|bytes| serde_json::from_slice(&bytes).map_err(io::Error::other)).transpose()
     }
 
-    /// Keeps it for the next start.
+    /// Stores the address for the next start of the agent.
     pub fn save(&self, state_dir: &Path) -> Result<(), FileError> {
         let text = serde_json::to_vec(self).expect("plain fields become JSON");
         write_atomic(&state_dir.join(FILE), &text)
     }
 
-    /// The address that the host has in its place, once it has gone.
+    /// Returns the address that replaces this one after it has disappeared from the host.
     ///
     /// # Errors
     ///
-    /// The kernel refuses to tell.
+    /// Fails if the host's addresses cannot be read.
     pub fn successor(&self, host: &Namespace) -> Result<Option<IpAddr>, UnderlayError> {
         Ok(successor(&self.interface, self.subnet, host)?.map(VtepAddr::ip))
     }
 }
 
-/// The address to start with: the one that was `asked` for or, if the host has another one by now, what
-/// has taken its place; that of the default route if none was.
+/// Selects the underlay address at startup: `asked` if the host still has it, otherwise its
+/// replacement. Without `asked`, returns the source address of the default route.
 ///
 /// # Errors
 ///
-/// The host has no address, or the kernel refuses to tell.
+/// Fails if the host has no suitable address, or its addresses cannot be read.
 pub fn choose(
     asked: Option<IpAddr>,
     state_dir: &Path,
@@ -64,7 +64,8 @@ pub fn choose(
         tracing::warn!(error = %Chain(&error), "it is not known where the underlay address was");
         None
     });
-    // One that was never seen here may be another host's, or a NAT's: nothing takes its place.
+    // An address that this host never had may belong to another host or a NAT, so do not replace
+    // it.
     let unknown = UnderlayError::NoSuchAddress { vtep: asked.into() };
     let Some(last) = last else { return Err(unknown) };
     let found = match Underlay::of(last.ip.into(), &[], host) {

@@ -1,5 +1,5 @@
-//! What issuers decide for good: who is removed, and who else is an issuer. Every member keeps it on disk
-//! and follows it.
+//! Permanent, signed membership decisions: node removals, issuer changes and CA rotation. Every
+//! member persists and enforces them.
 
 use std::{
     collections::BTreeSet,
@@ -27,12 +27,12 @@ use crate::{
     membership::tokens::rfc3339,
 };
 
-/// How long the disk may take before the command says so.
+/// The time to wait for a decision to reach the disk before the request fails.
 const WRITE_LIMIT: Duration = Duration::from_secs(5);
-/// The wait after a write that failed.
+/// The delay before a failed write is retried.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// What was decided when the agent last ran.
+/// Loads the statements that the agent persisted during its last run.
 pub fn load(state_dir: &Path) -> Vec<Statement> {
     let path = path_in(state_dir);
     let read = read(&path).map_err(|error| Chain(&error).to_string());
@@ -47,7 +47,7 @@ pub fn load(state_dir: &Path) -> Vec<Statement> {
     })
 }
 
-/// The nodes that `statements` remove.
+/// Returns the nodes that `statements` remove from the cluster.
 pub fn removed(statements: &[Statement]) -> BTreeSet<NodeId> {
     let decisions = statements.iter().filter_map(Statement::decision);
     let removed = decisions.filter_map(|decision| match decision {
@@ -60,7 +60,7 @@ pub fn removed(statements: &[Statement]) -> BTreeSet<NodeId> {
     removed.collect()
 }
 
-/// The issuers that `statements` dismiss.
+/// Returns the issuers that `statements` dismiss.
 pub fn dismissed(statements: &[Statement]) -> Dismissed {
     let decisions = statements.iter().filter_map(Statement::decision);
     let dismissed = decisions.filter_map(|decision| match decision {
@@ -73,7 +73,7 @@ pub fn dismissed(statements: &[Statement]) -> Dismissed {
     dismissed.collect()
 }
 
-/// Who follows the decisions.
+/// The task that enforces and persists membership decisions on this node.
 pub struct Follower {
     pub state_dir: PathBuf,
     pub me: NodeId,
@@ -81,13 +81,13 @@ pub struct Follower {
     pub statements: watch::Receiver<Arc<Statements>>,
     pub revoked: watch::Sender<BTreeSet<NodeId>>,
     pub dismissed: watch::Sender<Dismissed>,
-    /// Says what is on the disk.
+    /// Publishes the statements that have been written to disk.
     pub kept: watch::Sender<Arc<Statements>>,
 }
 
 impl Follower {
-    /// Closes the connections of who is removed, makes this node an issuer or no issuer any more, and
-    /// keeps the decisions on disk, until `stop`.
+    /// Applies each change to the statements until `stop` is cancelled: disconnects removed nodes,
+    /// updates this node's issuer role, and persists the statements.
     pub async fn run(mut self, stop: CancellationToken) {
         let path = path_in(&self.state_dir);
         self.statements.mark_changed();
@@ -116,7 +116,8 @@ impl Follower {
         }
     }
 
-    /// Trusts the authority that has taken the place of another, and no longer that one when it has ended.
+    /// Adds each successor CA to the trusted set, and drops the former CAs once they are all
+    /// retired.
     fn follow_authority(&self, known: &Statements) -> Result<(), IdentityError> {
         loop {
             let present = self.carrier.identity().ca().authority();
@@ -163,7 +164,7 @@ impl Follower {
     }
 }
 
-/// Makes decisions, where this node may.
+/// Signs and publishes membership decisions. This node must be an issuer or hold the CA key.
 pub struct Decisions {
     pub me: NodeId,
     pub carrier: Arc<QuicCarrier>,
@@ -173,8 +174,8 @@ pub struct Decisions {
 }
 
 impl Decisions {
-    /// Removes the node that `text` names, by its name, its id or the start of that. One that was
-    /// removed before is none the less a success.
+    /// Removes a node from the cluster, given its name, ID or ID prefix. Succeeds if the node was
+    /// already removed.
     pub async fn remove(&self, text: &str) -> Result<(), Refusal> {
         let Some((node, name)) = self.find(text)? else { return Ok(()) };
         if node == self.me {
@@ -198,12 +199,13 @@ impl Decisions {
             }
             self.dismiss(node, &issuer.authority).await?;
         }
-        // This host has heard the node as well as any, and is there now.
+        // This node takes over the removed node's address blocks: it is running, and its copy of
+        // the node's records is as recent as any.
         let successor = Some(self.me);
         self.decide(&issuer.authority, &Decision::Remove { node, name, successor }).await
     }
 
-    /// Lets a node admit and remove others.
+    /// Makes a node an issuer, so that it can admit and remove nodes.
     pub async fn appoint(&self, request: &IssuerRequest) -> Result<(), Refusal> {
         let (node, name) = self.member(&request.node)?;
         let authority = self.authority(request)?;
@@ -226,7 +228,7 @@ impl Decisions {
         self.decide(&authority, &Decision::Appoint { node, name, certificate }).await
     }
 
-    /// Has a node admit and remove nobody any more.
+    /// Revokes a node's issuer role.
     pub async fn dismiss_issuer(&self, request: &IssuerRequest) -> Result<(), Refusal> {
         let known = self.known();
         let meant = |(node, issuer): &(&NodeId, &Appointment)| {
@@ -242,8 +244,8 @@ impl Decisions {
         self.dismiss(node, &authority).await
     }
 
-    /// Has another authority take the place of the present one. Both count until every node has a
-    /// certificate of the new one.
+    /// Replaces the cluster CA. Both CAs are trusted until every node has a certificate from the
+    /// new one.
     pub async fn replace_authority(&self) -> Result<(), Refusal> {
         let present =
             self.authority(&IssuerRequest { node: String::new(), authority_key: None })?;
@@ -264,8 +266,8 @@ impl Decisions {
         self.repeat(present.root().authority(), &next).await
     }
 
-    /// Has the authority `present` decide again what `former` has decided, as far as it has not yet: the
-    /// rest ends with the former one.
+    /// Signs the decisions of the `former` CA again with the `present` CA, skipping those already
+    /// signed. Decisions that are not signed again expire with the former CA.
     async fn repeat(&self, former: Option<NodeId>, present: &Authority) -> Result<(), Refusal> {
         let known = self.known();
         let of = |authority| {
@@ -296,7 +298,7 @@ impl Decisions {
         Ok(())
     }
 
-    /// The authorities that count, the present one first.
+    /// Returns the trusted CAs, starting with the current one.
     pub async fn authorities(&self) -> Result<Vec<AuthorityStatus>, Refusal> {
         let identity = self.carrier.identity();
         let needed_by = self.nodes_of_former_authorities().await?;
@@ -309,7 +311,8 @@ impl Decisions {
         Ok(identity.authorities().enumerate().map(status).collect())
     }
 
-    /// Ends former authorities once no member needs them, where the present one's key is. Until `stop`.
+    /// Retires former CAs once no member uses them. Has an effect only on the node with the current
+    /// CA key, and runs until `stop` is cancelled.
     pub async fn retire_authorities(self: Arc<Self>, stop: CancellationToken) {
         let mut interval = clock::every(RETRY);
         while stop.run_until_cancelled(interval.tick()).await.is_some() {
@@ -334,8 +337,7 @@ impl Decisions {
         }
     }
 
-    /// The members whose certificates the present authority does not stand for, or that have not
-    /// published one.
+    /// Returns the members that have not published a certificate from the current CA.
     async fn nodes_of_former_authorities(&self) -> Result<Vec<Label>, Refusal> {
         let identity = self.carrier.identity();
         let certificates = self.gossip.certificates().await.map_err(|error| failed(&error))?;
@@ -350,7 +352,7 @@ impl Decisions {
         Ok(members.map(|member| name(member.id)).collect())
     }
 
-    /// The appointed issuers.
+    /// Returns the appointed issuers, preceded by this node if it holds the CA key.
     pub fn issuers(&self) -> Vec<IssuerStatus> {
         let known = self.known();
         let issuers = known.issuers().iter();
@@ -371,7 +373,8 @@ impl Decisions {
         all
     }
 
-    /// Dismisses an issuer: what it has decided and certified so far stays good.
+    /// Dismisses an issuer. Its earlier decisions and the certificates that it has issued stay
+    /// valid.
     async fn dismiss(&self, node: NodeId, authority: &Authority) -> Result<(), Refusal> {
         let known = self.known();
         for statement in known.iter().filter(|statement| statement.by == Some(node)) {
@@ -389,7 +392,7 @@ impl Decisions {
         self.decide(authority, &Decision::Dismiss { node, certified }).await
     }
 
-    /// Has all members follow a decision, and waits until it is on this host's disk.
+    /// Signs a decision, publishes it to all members, and waits until it is on this host's disk.
     async fn decide(&self, authority: &Authority, decision: &Decision) -> Result<(), Refusal> {
         let statement = authority.decide(decision);
         let taken = self.gossip.decide(statement.clone()).await.map_err(|error| failed(&error))?;
@@ -411,7 +414,7 @@ impl Decisions {
         Arc::clone(&self.gossip.statements().borrow())
     }
 
-    /// The cluster's authority: by the key in the request, or that on this host.
+    /// Returns the cluster CA, using the key in the request or else the key stored on this host.
     fn authority(&self, request: &IssuerRequest) -> Result<Arc<Authority>, Refusal> {
         let identity = self.carrier.identity();
         if let Some(key) = &request.authority_key {
@@ -433,7 +436,7 @@ impl Decisions {
         self.find(text)?.ok_or_else(|| conflict(format!("{text} was removed from the cluster")))
     }
 
-    /// The node that is meant; none if it has been removed already.
+    /// Finds a node by name, ID or ID prefix. Returns `None` if the node has already been removed.
     fn find(&self, text: &str) -> Result<Option<(NodeId, Label)>, Refusal> {
         let cluster = Arc::clone(&self.snapshots.borrow().cluster);
         let members = cluster.members().filter_map(|member| {
@@ -456,7 +459,7 @@ impl Decisions {
         if statements.borrow().removed().iter().any(gone) {
             return Ok(None);
         }
-        // It may have joined and never been heard here.
+        // Accept any full ID: the node may have joined without its records ever reaching this host.
         if let Ok(node) = text.parse::<NodeId>() {
             return Ok(Some((node, node.short().parse().expect("hexadecimal digits are a label"))));
         }
@@ -472,7 +475,7 @@ fn conflict(message: impl Into<String>) -> Refusal {
     Refusal::new(RefusalKind::Conflict, message)
 }
 
-/// Whether `text` is at least the six digits that tell nodes apart.
+/// Returns whether `text` is a prefix of the node's ID with at least six digits.
 fn is_start_of(text: &str, node: NodeId) -> bool {
     text.len() >= 6 && node.to_string().starts_with(text)
 }

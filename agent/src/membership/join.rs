@@ -1,4 +1,4 @@
-//! The joiner's side of admission.
+//! The client side of joining a cluster.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -15,10 +15,11 @@ use weft_model::Label;
 
 use crate::host::advertise::Advertise;
 
-/// How long all of a join may take.
+/// The timeout for the whole join.
 const LIMIT: Duration = Duration::from_secs(15);
 
-/// Asks the nodes that `token` names for a certificate; writes the identity upon success only.
+/// Requests a node certificate from the addresses in `token`. Writes the identity to `state_dir`
+/// only on success.
 pub async fn join(
     token: &Token,
     state_dir: &Path,

@@ -1,4 +1,5 @@
-//! Keeps on disk what other nodes said last: a file for each, so that a change costs what its node has.
+//! Persists the last records received from each peer. Each peer has its own file, so a change
+//! rewrites only that peer's records.
 
 use std::{
     fs,
@@ -18,15 +19,16 @@ use weft_model::{Chain, NodeId};
 
 use crate::host::clock;
 
-/// The least time between two writes; large clusters write less often.
+/// The minimum interval between writes. The interval grows when writes are slow, as in large
+/// clusters.
 const SETTLE: Duration = Duration::from_millis(200);
 
 const DIRECTORY: &str = "peer-cache";
-/// Where earlier releases kept all nodes in one file, the oldest first.
+/// The single-file caches of earlier releases, oldest first.
 const FORMER_FILES: [&str; 2] = ["remembered.json", "peer-cache.json"];
 
-/// Reads what was kept. A file that is absent or not understood is no error: everything in it will be
-/// heard again.
+/// Loads the peer cache. Missing or invalid files are skipped, because gossip delivers the records
+/// again.
 pub fn load(state_dir: &Path) -> PeerCache {
     let of_nodes = files(state_dir).filter(|path| node_of(path).is_some());
     let mut cache = PeerCache::default();
@@ -50,7 +52,7 @@ fn load_file(path: &Path) -> PeerCache {
     }
 }
 
-/// Keeps the files up to date until `stop`.
+/// Writes changes in the cluster view to the peer cache until `stop` is cancelled.
 pub async fn keep(
     mut cache: PeerCache,
     me: NodeId,
@@ -58,7 +60,7 @@ pub async fn keep(
     mut view: watch::Receiver<Arc<ClusterView>>,
     stop: CancellationToken,
 ) {
-    // What the files have is not known at first.
+    // The content of the files is unknown at startup, so the first pass writes all of them.
     let mut saved = None;
     let mut settle = SETTLE;
     loop {
@@ -82,22 +84,24 @@ pub async fn keep(
                 }
                 Err(_) => return,
             }
-            // At most a twentieth of the time is spent on writing.
+            // Spend at most 5% of the time on writing.
             settle = SETTLE.max(begun.elapsed() * 20);
         }
         if stopping {
             return;
         }
-        // A change is kept at once; a flood of them is kept now and then.
+        // Sleeping after the write saves a single change immediately and batches a burst of
+        // changes.
         let _ = stop.run_until_cancelled(time::sleep(settle)).await;
     }
 }
 
-/// Brings the files from `before` to `after`. Blocks.
+/// Updates the cache files from `before` to `after`. Blocks.
 ///
 /// # Errors
 ///
-/// The disk refuses; each node's file is whole, the earlier one or the new.
+/// Fails if a write fails. Each file is replaced atomically, so it holds either the old or the new
+/// records.
 pub fn save(state_dir: &Path, before: &PeerCache, after: &PeerCache) -> Result<(), FileError> {
     let directory = state_dir.join(DIRECTORY);
     create_directory(&directory)?;
@@ -108,7 +112,7 @@ pub fn save(state_dir: &Path, before: &PeerCache, after: &PeerCache) -> Result<(
     let is_kept = |path: &Path| node_of(path).is_some_and(|node| after.contains(node));
     let stale = files(state_dir).filter(|path| !is_kept(path));
     for path in stale.chain(FORMER_FILES.map(|name| state_dir.join(name))) {
-        // One that stays is tried again with the next change.
+        // A failed removal is retried on the next save.
         let _ = fs::remove_file(path);
     }
     Ok(())
@@ -118,7 +122,7 @@ fn files(state_dir: &Path) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(state_dir.join(DIRECTORY)).into_iter().flatten().flatten().map(|file| file.path())
 }
 
-/// Whose file it is; nobody's if a crash has left it half written.
+/// Returns the node that a cache file belongs to, or `None` for a temporary file left by a crash.
 fn node_of(path: &Path) -> Option<NodeId> {
     path.file_name()?.to_str()?.strip_suffix(".json")?.parse().ok()
 }

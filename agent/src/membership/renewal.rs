@@ -1,6 +1,8 @@
-//! Keeps this node's certificate valid: asks an issuer for a new one at two thirds of its life, or at
-//! once if it is not valid yet, because it was made while a clock was wrong, or if the cluster has
-//! another authority since.
+//! Renews this node's certificate.
+//!
+//! Renewal is due after two thirds of the certificate's lifetime. It is also due immediately if the
+//! cluster CA has been replaced, or if the certificate is not yet valid because a clock was wrong
+//! when it was issued.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,12 +17,12 @@ use weft_model::{Chain, NodeId};
 
 use crate::host::clock;
 
-/// How often it is looked at: a clock may be set at any time.
+/// The interval between validity checks. It is short because the clock can be changed at any time.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The wait after a failure.
+/// The delay before a failed renewal is retried.
 const RETRY: Duration = Duration::from_secs(60);
 
-/// Renews until `stop`.
+/// Renews the certificate whenever it is due, until `stop` is cancelled.
 pub async fn keep_valid(carrier: Arc<QuicCarrier>, gossip: Gossip, stop: CancellationToken) {
     let mut interval = clock::every(INTERVAL);
     while stop.run_until_cancelled(interval.tick()).await.is_some() {
@@ -32,7 +34,7 @@ pub async fn keep_valid(carrier: Arc<QuicCarrier>, gossip: Gossip, stop: Cancell
         }
         match renew(&carrier, &identity, &gossip).await {
             Ok(until) => tracing::info!(%until, "the certificate was renewed"),
-            // Issuers get theirs of a new authority within seconds.
+            // After a CA replacement, issuers need a few seconds to get their own new certificates.
             Err(why) if !is_current && !is_due => {
                 tracing::debug!(why, "no certificate of the present authority yet");
             }
@@ -75,7 +77,8 @@ async fn renew(
         }
     }
     let certificate = found.ok_or(last)?;
-    // One of the former authority is worth nothing new, unless the old one ends.
+    // A new certificate from the former CA helps only if the current certificate is about to
+    // expire.
     if !is_current(&certificate)
         && !is_due(identity.certificate().validity(), OffsetDateTime::now_utc())
     {

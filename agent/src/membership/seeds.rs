@@ -1,5 +1,5 @@
-//! Where the members of the cluster are reached: kept on disk, so that an agent that starts finds
-//! them again, and given to tokens and joiners.
+//! The addresses of cluster members. They are persisted so that a restarted agent can find its
+//! peers, and are included in join tokens.
 
 use std::{
     collections::BTreeSet,
@@ -18,13 +18,13 @@ use weft_model::{Chain, NodeId};
 
 const FILE: &str = "peers.json";
 
-/// The addresses that were known when the agent last ran.
+/// Loads the peer addresses that the agent stored during its last run.
 pub fn load(state_dir: &Path) -> Vec<SocketAddr> {
     let bytes = read(&state_dir.join(FILE)).ok().flatten().unwrap_or_default();
     serde_json::from_slice(&bytes).unwrap_or_default()
 }
 
-/// Whom an agent asks first: everybody who was known, but for itself.
+/// Returns the addresses to contact at startup: all stored peers and join seeds, except this node.
 pub fn seeds(identity: &Identity, state_dir: &Path, own: SocketAddr) -> Vec<SocketAddr> {
     let mut seeds: BTreeSet<SocketAddr> = load(state_dir).into_iter().collect();
     seeds.extend(identity.seeds());
@@ -32,9 +32,10 @@ pub fn seeds(identity: &Identity, state_dir: &Path, own: SocketAddr) -> Vec<Sock
     seeds.into_iter().collect()
 }
 
-/// Follows the view until `stop`: publishes the addresses of live members, this node's first, and
-/// keeps them on disk. A file is written only if somebody else is in it, so that a lonely start
-/// does not forget the others.
+/// Publishes the addresses of live members, this node's first, and persists those of its peers.
+/// Runs until `stop` is cancelled.
+///
+/// An empty list is never written, so an agent that starts in isolation does not forget its peers.
 pub async fn follow(
     me: NodeId,
     state_dir: PathBuf,

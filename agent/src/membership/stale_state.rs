@@ -1,5 +1,5 @@
-//! Finds out that this host's state directory is a copy: it would give out addresses that are somebody
-//! else's.
+//! Detects a state directory that was cloned or restored from an old backup. An agent with such a
+//! copy could allocate addresses that are already in use.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -15,15 +15,16 @@ use weft_model::Chain;
 
 use crate::host::clock;
 
-/// How long after its start an agent may be found to work with a copy. One that runs for longer goes on,
-/// and `weft status` tells.
+/// The period after startup in which a copied state directory stops the agent. After that the agent
+/// keeps running, and `weft status` reports the problem.
 const SHOWS_WITHIN: Duration = Duration::from_secs(30);
 const LOOK: Duration = Duration::from_millis(200);
 const KEEP: Duration = Duration::from_secs(5);
-/// Between two marks: a copy that is older than that is known.
+/// The interval between timestamp marks, in seconds. A restored copy that is older than this is
+/// detected.
 const MARK_SECONDS: u64 = 600;
 
-/// The state directory is not this host's, or not what it was last.
+/// The state directory was cloned from another host or restored from an old backup.
 #[derive(Debug, thiserror::Error)]
 pub enum StaleState {
     #[error(
@@ -36,8 +37,8 @@ pub enum StaleState {
     Restored,
 }
 
-/// Waits until it shows that the state is a copy: another host proves that it has the same identity, or
-/// members remember more of this one than its disk.
+/// Completes if the state directory turns out to be a copy: another host proves that it has the
+/// same identity, or peers hold newer records from this node than its disk does.
 pub async fn found(carrier: &QuicCarrier, gossip: &Gossip) -> StaleState {
     let began = Instant::now();
     let mut look = interval(LOOK);
@@ -48,14 +49,16 @@ pub async fn found(carrier: &QuicCarrier, gossip: &Gossip) -> StaleState {
         }
         let failures = carrier.last_failures();
         for (address, last) in &failures {
-            // Of two connections of one agent one may be refused.
+            // A peer may reject one of two connections from the same agent, so ignore peers that
+            // are connected.
             let connected = carrier.peers().iter().any(|peer| peer.address == *address);
             let Some(other) = last.failure.copied_from().filter(|_| !connected) else { continue };
             match failures.get(&other) {
                 Some(met) if met.failure.reason == FailureReason::OwnIdentity => {
                     return StaleState::Copied(other);
                 }
-                // Anything that is sent there makes it prove who it is.
+                // Sending any datagram starts a TLS handshake, which reveals the other host's
+                // identity.
                 Some(_) | None => carrier.send(other, Bytes::new()),
             }
         }
@@ -63,8 +66,8 @@ pub async fn found(carrier: &QuicCarrier, gossip: &Gossip) -> StaleState {
     std::future::pending().await
 }
 
-/// Keeps on disk which generation this node is in, and now and then a mark that the others are told of,
-/// until `stop`. By the two they know an old copy of the disk.
+/// Persists this node's gossip generation and a periodic timestamp mark, and publishes the mark.
+/// Peers use both to detect an old copy of the state directory. Runs until `stop` is cancelled.
 pub async fn keep_marks(identity: Identity, gossip: Gossip, stop: CancellationToken) {
     let mut kept = gossip.counters().generation;
     let mut mark = identity.last_mark().unwrap_or(0);
@@ -79,7 +82,7 @@ pub async fn keep_marks(identity: Identity, gossip: Gossip, stop: CancellationTo
             (false, false) => continue,
         };
         match written {
-            // Gossip ends only with the agent.
+            // Setting the mark fails only when the agent is shutting down.
             Ok(()) if mark == now => drop(gossip.set_mark(mark).await),
             Ok(()) => {}
             Err(error) => {

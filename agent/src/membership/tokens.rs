@@ -1,4 +1,4 @@
-//! Join tokens, as the API offers them.
+//! The API operations on join tokens.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -13,16 +13,16 @@ use weft_model::Chain;
 use crate::api::types::{CreateToken, CreatedToken, TokenStatus};
 use weft_control::refusal::{Refusal, RefusalKind};
 
-/// The most that one token may admit, and for how long.
+/// The maximum number of nodes that one token can admit.
 const MAX_USES: u32 = 1000;
 const MAX_TTL: Duration = Duration::from_secs(30 * 86_400);
-/// How many addresses a token names.
+/// The maximum number of seed addresses in a token.
 const SEEDS: usize = 3;
 
-/// The tokens of this node, if it may admit others.
+/// The join tokens of this node. All operations fail unless the node is an issuer.
 pub struct Tokens {
     carrier: Arc<QuicCarrier>,
-    /// Where members of the cluster are reached, this node first.
+    /// The addresses of live cluster members, starting with this node.
     addresses: watch::Receiver<Vec<SocketAddr>>,
 }
 
@@ -99,7 +99,7 @@ impl Tokens {
     }
 }
 
-/// A time as people and programs read it.
+/// Formats a time as RFC 3339, truncated to whole seconds.
 pub(crate) fn rfc3339(time: OffsetDateTime) -> String {
     time.replace_nanosecond(0)
         .expect("zero is a nanosecond")

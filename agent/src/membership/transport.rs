@@ -1,4 +1,5 @@
-//! The QUIC carrier of this agent: where it listens, and whom it admits.
+//! Sets up the agent's QUIC transport: its listen address and its admission check for joining
+//! nodes.
 
 use std::{
     collections::BTreeSet,
@@ -16,10 +17,10 @@ use weft_model::{Label, NodeId};
 
 use crate::{config::Config, observe::diagnosis};
 
-/// The view, once there is one.
+/// The cluster view. It is set once gossip has started, which is after the transport is bound.
 pub type ViewCell = Arc<OnceLock<watch::Receiver<Arc<ClusterView>>>>;
 
-/// How members are reached, and which are not to be.
+/// The addresses and revocation lists that the QUIC transport needs.
 pub struct CarrierOptions {
     pub advertise: SocketAddr,
     pub revoked: watch::Receiver<BTreeSet<NodeId>>,
@@ -27,11 +28,11 @@ pub struct CarrierOptions {
     pub relay: Option<quic::RelayPath>,
 }
 
-/// Binds the port of this agent.
+/// Binds the agent's QUIC port.
 ///
 /// # Errors
 ///
-/// The address is taken, or is none of this host.
+/// Fails if the address is in use or does not belong to this host.
 pub fn bind(
     config: &Config,
     identity: &Identity,
@@ -66,8 +67,8 @@ pub fn bind(
     })
 }
 
-/// Where to listen: at the advertised address, or at every one if that is not this host's but that of a
-/// NAT before it.
+/// Returns the address to bind: the advertised address, or the wildcard address if the advertised
+/// one is not local, as behind a NAT.
 fn own_address(advertise: SocketAddr) -> SocketAddr {
     let tried = std::net::UdpSocket::bind(SocketAddr::new(advertise.ip(), 0));
     match tried {
@@ -83,7 +84,7 @@ fn own_address(advertise: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Refuses a name that another member has.
+/// Rejects a joining node whose name is already used by another member.
 fn free_name(
     own: &Label,
     view: Option<&ClusterView>,

@@ -1,7 +1,8 @@
-//! Looks for where packets get lost: what `weft ping`, `weft trace` and `weft check` tell.
+//! The diagnostics behind `weft ping`, `weft trace` and `weft check`.
 //!
-//! Each of them goes layer by layer, or hop by hop, and notes a [`Step`] for each: what the state says,
-//! and what a packet finds out. What another host knows best is read there.
+//! Each command works through the layers or hops of a path and records a [`Step`] for each one,
+//! based on the cluster state and on probe packets. Checks that concern another host are delegated
+//! to that host's agent.
 
 mod check;
 mod container;
@@ -25,20 +26,20 @@ use crate::{
     observe::status::Report,
 };
 
-/// Looks for faults. Cheap to clone.
+/// A handle for running diagnostics. Cheap to clone.
 #[derive(Clone)]
 pub struct Diagnosis {
     pub report: Report,
     pub carrier: Arc<QuicCarrier>,
-    /// This host's own.
+    /// The host's network namespace.
     pub host: Namespace,
     pub config: Arc<Config>,
 }
 
-/// A protocol and a port.
+/// A transport protocol and port number.
 pub type Port = (Protocol, u16);
 
-/// The steps of one look, by one host.
+/// The steps that one node records during one diagnostic run.
 pub struct Steps {
     node: Label,
     steps: Vec<Step>,
@@ -85,8 +86,8 @@ impl Diagnosis {
     }
 }
 
-/// The endpoints that are called `text`, by name, alias, address or the start of an id, and the networks
-/// that they are in.
+/// Returns the endpoints that match `text` by name, alias, address or ID prefix, each with its
+/// network.
 fn find_endpoints<'a>(snapshot: &'a Snapshot, text: &str) -> Vec<(&'a Network, Placed<'a>)> {
     let (name, network) = match text.split_once('.') {
         Some((name, network)) if text.parse::<std::net::IpAddr>().is_err() => (name, Some(network)),
@@ -111,7 +112,7 @@ fn find_endpoints<'a>(snapshot: &'a Snapshot, text: &str) -> Vec<(&'a Network, P
         .collect()
 }
 
-/// The endpoint of this host that has an id, and its namespace.
+/// Opens the network namespace of a local endpoint.
 fn sandbox_of(snapshot: &Snapshot, id: EndpointId) -> Result<Namespace, Refusal> {
     use crate::host::sandbox::Locate as _;
     let local = snapshot.state.endpoints.get(id);
@@ -122,12 +123,12 @@ fn sandbox_of(snapshot: &Snapshot, id: EndpointId) -> Result<Namespace, Refusal>
     })
 }
 
-/// A port as parameters of a path.
+/// Formats a port as URL query parameters.
 fn in_query(port: Option<Port>) -> String {
     port.map_or_else(String::new, |(protocol, port)| format!("&port={port}&protocol={protocol}"))
 }
 
-/// A time for people.
+/// Formats a duration in milliseconds, such as `0.21 ms`.
 fn milliseconds(time: Duration) -> String {
     format!("{:.2} ms", time.as_secs_f64() * 1e3)
 }

@@ -1,4 +1,5 @@
-//! Everything about this host: what it needs, its peers, its containers, and what was found already.
+//! `weft check`: checks this host's requirements, its peers and its containers, and lists its
+//! findings.
 
 use tokio::task::{JoinSet, spawn_blocking};
 use weft_control::{Snapshot, state::EndpointState};
@@ -7,11 +8,12 @@ use weft_model::{Liveness, NodeId};
 use super::{Diagnosis, Steps, host};
 use crate::api::types::Step;
 
-/// How many peers and containers are looked at. Each costs some packets and milliseconds.
+/// The maximum number of peers, and of containers, to check. Each check takes a few packets and
+/// milliseconds.
 const MOST: usize = 64;
 
 impl Diagnosis {
-    /// Looks at this host, the way to its peers, and each of its containers.
+    /// Checks this host, the underlay path to each peer, and each local container.
     pub async fn check(&self) -> Vec<Step> {
         let snapshot = self.report.snapshot();
         let mut steps = self.steps(&snapshot);
@@ -30,7 +32,7 @@ impl Diagnosis {
         steps.into_inner()
     }
 
-    /// The way to each peer that is heard.
+    /// Checks the underlay path to each live peer.
     async fn check_peers(&self, steps: &mut Steps, snapshot: &Snapshot) {
         let peers = snapshot.cluster.members().filter(|member| member.id != snapshot.me);
         let peers = peers.filter(|member| member.liveness == Liveness::Alive);
@@ -55,7 +57,7 @@ impl Diagnosis {
         for local in here.iter().take(MOST) {
             match self.look(local.endpoint.id, None).await {
                 Ok(looked) => steps.extend(looked),
-                // It has ended meanwhile.
+                // The container exited during the check.
                 Err(refusal) => steps.unknown("container", refusal.message),
             }
         }

@@ -1,4 +1,4 @@
-//! A container of this host, seen from inside.
+//! Checks a local container from inside its network namespace.
 
 use std::{
     fs,
@@ -20,18 +20,18 @@ use crate::{
     health::connections::listening,
 };
 
-/// How long a resolver may take.
+/// The timeout of a test DNS query.
 const RESOLVER_PATIENCE: Duration = Duration::from_secs(3);
-/// How many links a path may have.
+/// The maximum number of symlinks to follow when resolving a path in a container.
 const LINKS: usize = 8;
 
 impl Diagnosis {
-    /// Looks at an endpoint of this host: its interface, route, gateway and resolver, and who listens at
-    /// `port`.
+    /// Checks a local endpoint's interface, default route, gateway and DNS server, and whether a
+    /// process listens on `port`.
     ///
     /// # Errors
     ///
-    /// It is not here, or its container has ended.
+    /// Fails if the endpoint is not on this host, or its container has exited.
     pub async fn look(&self, id: EndpointId, port: Option<Port>) -> Result<Vec<Step>, Refusal> {
         let snapshot = self.report.snapshot();
         let mut steps = self.steps(&snapshot);
@@ -64,7 +64,7 @@ impl Diagnosis {
         Ok(steps.into_inner())
     }
 
-    /// The same of an endpoint of any host.
+    /// Checks an endpoint on any node. A remote endpoint is checked by its own agent.
     pub(super) async fn look_at(
         &self,
         snapshot: &Snapshot,
@@ -82,7 +82,7 @@ impl Diagnosis {
     }
 }
 
-/// Whether the container has the addresses, and a default route if it is to have one.
+/// Checks that the container has its addresses and, if it should have one, a default route.
 fn interface(steps: &mut Steps, attached: &Attached, inside: &NetnsState) {
     let name = &attached.endpoint.name;
     let has = |ip: IpAddr| {
@@ -146,7 +146,7 @@ async fn gateway_answers(
     }
 }
 
-/// Whether the container asks the cluster's resolver, and is answered.
+/// Checks that the container is configured to use weft's DNS server, and that the server answers.
 async fn resolver(steps: &mut Steps, attached: &Attached, sandbox: &Namespace) {
     let name = attached.endpoint.name.clone();
     let (reference, namespace) = (attached.reference.clone(), sandbox.clone());
@@ -198,7 +198,8 @@ async fn resolver(steps: &mut Steps, attached: &Attached, sandbox: &Namespace) {
     }
 }
 
-/// Whether a program takes what is sent to the port.
+/// Checks that a process in the container listens on the port, at an address that other containers
+/// can reach.
 fn socket(steps: &mut Steps, attached: &Attached, (protocol, port): Port, sockets: &[SocketAddr]) {
     let name = &attached.endpoint.name;
     let own: Vec<IpAddr> = attached.endpoint.addresses.iter().map(|net| net.addr()).collect();
@@ -242,7 +243,8 @@ fn socket(steps: &mut Steps, attached: &Attached, (protocol, port): Port, socket
     }
 }
 
-/// Where a file is whose path is one below `root`: links lead on from there, not from our own root.
+/// Resolves `path` inside a container's `root`. Absolute symlinks are followed relative to `root`,
+/// not to the host's root.
 fn inside(root: &Path, path: &str) -> PathBuf {
     let mut path = root.join(path);
     for _ in 0..LINKS {
@@ -255,7 +257,7 @@ fn inside(root: &Path, path: &str) -> PathBuf {
     path
 }
 
-/// The root directory of a process of the sandbox.
+/// Returns the root directory of a process in the sandbox.
 fn root_of(reference: Option<&Sandbox>, sandbox: &Namespace) -> Option<PathBuf> {
     if let Some(Sandbox::Pid(pid)) = reference {
         return Some(format!("/proc/{pid}/root").into());

@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sandbox_is_described_by_its_process_or_its_mount() {
+    fn describe_names_process_or_mount() {
         let own = std::process::id();
         let text = describe(Path::new(&format!("/proc/{own}/ns/net")));
         assert!(text.starts_with(&format!("process {own} (")) && !text.ends_with("()"), "{text}");

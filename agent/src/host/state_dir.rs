@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_directory_has_one_agent_at_a_time() {
+    fn state_lock_is_exclusive() {
         let dir = tempfile::tempdir().unwrap();
         let first = StateLock::take(dir.path()).unwrap();
         let second = StateLock::take(dir.path());
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_crash_left_half_written_is_removed() {
+    fn lock_removes_temporary_files() {
         let dir = tempfile::tempdir().unwrap();
         for name in [".state.json.0123456789ab", "state.json", ".hidden"] {
             fs::write(dir.path().join(name), "").unwrap();

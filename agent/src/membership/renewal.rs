@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_renewed_in_time_and_when_it_came_from_a_wrong_clock() {
+    fn renewal_is_due_near_expiry_or_before_validity() {
         let (now, day) = (OffsetDateTime::now_utc(), time::Duration::days(1));
         let made = |at| Validity::starting(at, NODE_VALIDITY);
         assert!(!is_due(made(now), now) && !is_due(made(now - 19 * day), now));

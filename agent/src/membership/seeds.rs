@@ -87,7 +87,7 @@ mod tests {
     use weft_control::fixture::{Builder, node_id};
 
     #[test]
-    fn live_members_are_listed_oneself_first() {
+    fn live_addresses_start_with_own() {
         let view = Builder::default()
             .node(1)
             .node(2)

@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_listens_at_loopback_alone_is_told_from_none() {
+    fn loopback_listener_differs_from_no_listener() {
         let at = |sockets: &[&str]| {
             let sockets: Vec<SocketAddr> =
                 sockets.iter().map(|text| text.parse().unwrap()).collect();
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn links_of_a_container_lead_to_its_own_files() {
+    fn symlinks_resolve_inside_container_root() {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir_all(root.path().join("etc")).unwrap();
         std::os::unix::fs::symlink("/run/resolv.conf", root.path().join("etc/resolv.conf"))
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_or_route_that_was_taken_away_inside_is_found() {
+    fn missing_address_and_route_are_detected() {
         let outcomes = |inside: &NetnsState| -> Vec<Outcome> {
             let steps = looked(|steps, web| interface(steps, web, inside));
             steps.into_iter().map(|(outcome, _)| outcome).collect()

@@ -19,8 +19,8 @@ pub async fn found(plane: &DataPlane) -> Result<BTreeMap<EndpointId, Orphan>, Ke
     if !ports.is_empty() {
         tracing::warn!(
             ports = ports.len(),
-            "containers run here that this node knows nothing of: was its state directory removed? \
-             They go on; see weft status"
+            "found attached containers that are missing from the state directory; they keep \
+             running, and `weft status` lists them"
         );
     }
     let orphan = |port: FoundPort| {

@@ -152,14 +152,14 @@ pub fn silence_output() -> Result<(), SandboxError> {
 
 #[derive(Debug, thiserror::Error)]
 pub enum SandboxError {
-    #[error("cannot make new namespaces; weft run needs root")]
+    #[error("cannot create namespaces (`weft run` must run as root)")]
     Unshare(#[source] nix::Error),
     #[error(transparent)]
     Network(#[from] NamespaceError),
-    #[error("cannot take up the loopback interface")]
+    #[error("cannot bring up the loopback interface")]
     Loopback(#[source] NetlinkError),
-    #[error("cannot cover {target}, which must exist, by one for the container")]
+    #[error("cannot mount the container's own {target} (the path must exist on the host)")]
     Cover { target: String, source: io::Error },
-    #[error("cannot silence the background process")]
+    #[error("cannot redirect the background process's output to /dev/null")]
     Output(#[source] io::Error),
 }

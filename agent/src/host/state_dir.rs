@@ -65,7 +65,8 @@ fn remove_temporary(state_dir: &Path) {
 #[derive(Debug, thiserror::Error)]
 pub enum StateLockError {
     #[error(
-        "another agent works with {}: stop it, or name another directory with --state-dir",
+        "another agent is using state directory {}; stop that agent, or select another \
+         directory with --state-dir",
         state_dir.display()
     )]
     InUse { state_dir: PathBuf },

@@ -122,7 +122,7 @@ impl Watcher {
         let mut successor = None;
         let changes = UnderlayChanges::follow(&self.host);
         if let Err(error) = &changes {
-            tracing::warn!(error = %Chain(error), "the kernel does not tell of changes of the underlay: looking again and again");
+            tracing::warn!(error = %Chain(error), "failed to subscribe to underlay changes; polling instead");
         }
         let (mut settled, mut path_mtu) = (None::<time::Instant>, u16::MAX);
         let mut interval = clock::every(INTERVAL);
@@ -145,7 +145,7 @@ impl Watcher {
                     replace(&resolvers, found);
                     if last.as_ref() != Some(&address) {
                         if let Err(error) = address.save(&state_dir) {
-                            tracing::warn!(error = %Chain(&error), "cannot keep where the underlay address is");
+                            tracing::warn!(error = %Chain(&error), "failed to persist the underlay address");
                         }
                         last = Some(address);
                     }
@@ -156,15 +156,15 @@ impl Watcher {
                     // the same replacement.
                     if let Some(found) = found.filter(|found| successor == Some(*found)) {
                         let gone = self.address.ip();
-                        tracing::warn!(%gone, %found, "this host has another underlay address: starting anew with it");
+                        tracing::warn!(%gone, %found, "underlay address changed; restarting the agent");
                         moved.cancel();
                         return;
                     }
-                    tracing::warn!(address = %self.address.ip(), successor = ?found, "this host has lost its underlay address");
+                    tracing::warn!(address = %self.address.ip(), successor = ?found, "underlay address is no longer on any interface");
                     successor = found;
                 }
                 Err(error) => {
-                    tracing::warn!(error = %Chain(&error), "cannot look at the underlay");
+                    tracing::warn!(error = %Chain(&error), "failed to read the underlay configuration");
                 }
             }
         }

@@ -29,7 +29,7 @@ impl LastAddress {
 
     /// Stores the address for the next start of the agent.
     pub fn save(&self, state_dir: &Path) -> Result<(), FileError> {
-        let text = serde_json::to_vec(self).expect("plain fields become JSON");
+        let text = serde_json::to_vec(self).expect("the address serialises to JSON");
         write_atomic(&state_dir.join(FILE), &text)
     }
 
@@ -61,7 +61,7 @@ pub fn choose(
         Err(error) => return Err(error),
     }
     let last = LastAddress::load(state_dir).unwrap_or_else(|error| {
-        tracing::warn!(error = %Chain(&error), "it is not known where the underlay address was");
+        tracing::warn!(error = %Chain(&error), "failed to read the stored underlay address");
         None
     });
     // An address that this host never had may belong to another host or a NAT, so do not replace
@@ -72,7 +72,7 @@ pub fn choose(
         Ok(_) => last.ip,
         Err(_) => last.successor(host)?.ok_or(unknown)?,
     };
-    tracing::warn!(%asked, %found, "this host no longer has the address that it was given: another has taken its place");
+    tracing::warn!(%asked, %found, "configured underlay address is no longer on this host; using its replacement");
     Ok(found)
 }
 

@@ -42,7 +42,7 @@ pub fn load(state_dir: &Path) -> Vec<Statement> {
     });
     statements.unwrap_or_else(|error| {
         let path = path.display();
-        tracing::warn!(%path, error, "cannot read who was removed: other members will tell it");
+        tracing::warn!(%path, error, "failed to read stored membership decisions; peers will resend them");
         Vec::new()
     })
 }
@@ -96,18 +96,18 @@ impl Follower {
             self.revoked.send_replace(known.removed().keys().copied().collect());
             self.dismissed.send_replace(known.dismissed().clone());
             if let Err(error) = self.follow_authority(&known) {
-                tracing::warn!(error = %Chain(&error), "cannot keep the authority's certificate");
+                tracing::warn!(error = %Chain(&error), "failed to persist the cluster CA certificate");
             }
             if let Err(error) = self.take_office(&known) {
-                tracing::warn!(error = %Chain(&error), "cannot keep the issuer's certificate");
+                tracing::warn!(error = %Chain(&error), "failed to persist the issuer certificate");
             }
             let all: Vec<&Statement> = known.iter().collect();
-            let bytes = serde_json::to_vec(&all).expect("plain fields become JSON");
+            let bytes = serde_json::to_vec(&all).expect("statements serialise to JSON");
             let target = path.clone();
             match tokio::task::spawn_blocking(move || write_atomic(&target, &bytes)).await {
                 Ok(Ok(())) => drop(self.kept.send_replace(known)),
                 Ok(Err(error)) => {
-                    tracing::warn!(error = %Chain(&error), "cannot keep who was removed");
+                    tracing::warn!(error = %Chain(&error), "failed to persist membership decisions");
                     self.statements.mark_changed();
                     let _ = stop.run_until_cancelled(time::sleep(RETRY)).await;
                 }
@@ -128,7 +128,7 @@ impl Follower {
                     self.carrier.succeed(certificate)?;
                 }
                 Ok(_) | Err(_) => {
-                    tracing::error!("the cluster's next authority has a certificate that is none");
+                    tracing::error!("the certificate of the new cluster CA is invalid");
                     break;
                 }
             }
@@ -153,7 +153,7 @@ impl Follower {
                     Ok(certificate) if own == Some(&certificate) => Ok(()),
                     Ok(certificate) => self.carrier.appoint(Some(&certificate)),
                     Err(error) => {
-                        tracing::error!(%error, "this node was made an issuer by a certificate that is none");
+                        tracing::error!(%error, "the issuer certificate for this node is invalid");
                         Ok(())
                     }
                 }
@@ -180,21 +180,21 @@ impl Decisions {
         let Some((node, name)) = self.find(text)? else { return Ok(()) };
         if node == self.me {
             return Err(conflict(format!(
-                "{name} is this host: stop its agent to have it leave, or remove it from another \
-                 issuer"
+                "cannot remove {name} because it is this node; stop its agent to leave the \
+                 cluster, or run `weft node rm {name}` on another issuer"
             )));
         }
         let issuer = self.carrier.identity().issuer().cloned().ok_or_else(|| {
             conflict(
-                "this node may not remove others: run weft node rm where the authority's key is, or on \
-                 an issuer (weft issuer ls)",
+                "only issuers can remove nodes; run `weft node rm` on the host with the \
+                 cluster CA key, or on a node listed by `weft issuer ls`",
             )
         })?;
         if self.known().issuers().contains_key(&node) {
             if !issuer.authority.is_root() {
                 return Err(conflict(format!(
-                    "{name} is an issuer: only the authority removes those, run weft issuer rm {name} \
-                     where its key is"
+                    "{name} is an issuer, and removing an issuer needs the cluster CA key; \
+                     run `weft issuer rm {name}` on the host with that key"
                 )));
             }
             self.dismiss(node, &issuer.authority).await?;
@@ -215,13 +215,13 @@ impl Decisions {
         }
         if known.dismissed().contains_key(&node) {
             return Err(conflict(format!(
-                "{name} was an issuer and was dismissed, which is for good: choose another node"
+                "{name} was removed as an issuer and cannot become one again; choose another node"
             )));
         }
         let certificates = self.gossip.certificates().await.map_err(|error| failed(&error))?;
         let certificate = certificates.get(&node).and_then(|der| Certificate::from_chain(der).ok());
         let certificate = certificate.ok_or_else(|| {
-            conflict(format!("{name} has not published its certificate: upgrade its agent first"))
+            conflict(format!("{name} has not published its certificate; upgrade its agent first"))
         })?;
         let made = authority.appoint(&certificate.public_key(), OffsetDateTime::now_utc());
         let certificate = BASE64.encode(made.der());
@@ -237,7 +237,7 @@ impl Decisions {
         let Some((&node, _)) = known.issuers().iter().find(meant) else {
             let text = &request.node;
             return Err(Refusal::missing(format!(
-                "{text} is no issuer: weft issuer ls lists them"
+                "{text} is not an issuer; run `weft issuer ls` to list issuers"
             )));
         };
         let authority = self.authority(request)?;
@@ -252,8 +252,8 @@ impl Decisions {
         let identity = self.carrier.identity();
         if identity.authorities().count() > 1 {
             return Err(conflict(
-                "the authority was replaced a while ago, and some nodes have certificates of the former \
-                 one still: weft authority ls names them",
+                "the previous CA replacement is still in progress; run `weft authority ls` \
+                 to list the nodes that still use the old CA",
             ));
         }
         let next = present.successor(OffsetDateTime::now_utc());
@@ -331,7 +331,7 @@ impl Decisions {
                     refused => refused,
                 };
                 if let Err(refusal) = ended {
-                    tracing::warn!(error = %refusal, "cannot end the former authority; will try again");
+                    tracing::warn!(error = %refusal, "failed to retire the former cluster CA; will retry");
                 }
             }
         }
@@ -348,7 +348,8 @@ impl Decisions {
         };
         let cluster = Arc::clone(&self.snapshots.borrow().cluster);
         let members = cluster.members().filter(|member| !is_current(&member.id));
-        let name = |id| cluster.node_name(id).parse().expect("names and short ids are labels");
+        let name =
+            |id| cluster.node_name(id).parse().expect("node names and short IDs are valid labels");
         Ok(members.map(|member| name(member.id)).collect())
     }
 
@@ -397,7 +398,10 @@ impl Decisions {
         let statement = authority.decide(decision);
         let taken = self.gossip.decide(statement.clone()).await.map_err(|error| failed(&error))?;
         if !taken {
-            return Err(conflict("this node may not decide that any more: see weft issuer ls"));
+            return Err(conflict(
+                "this node is no longer authorised to make this change; run `weft issuer ls` to \
+             list issuers",
+            ));
         }
         let mut kept = self.kept.clone();
         let written = kept.wait_for(|kept| kept.iter().any(|one| *one == statement));
@@ -405,7 +409,8 @@ impl Decisions {
             Ok(_) => Ok(()),
             Err(_) => Err(Refusal::new(
                 RefusalKind::Failed,
-                "all members are told, but it is not on this host's disk yet: see weft status",
+                "the change was published to the cluster but is not yet on this host's disk; \
+                 run `weft status` to check for disk errors",
             )),
         }
     }
@@ -420,14 +425,14 @@ impl Decisions {
         if let Some(key) = &request.authority_key {
             let authority = identity.authority(key.as_bytes());
             return authority.map(Arc::new).map_err(|_| {
-                Refusal::field("authority_key", "it is not the key of this cluster's authority")
+                Refusal::field("authority_key", "the key does not match this cluster's CA")
             });
         }
         let issuer = identity.issuer().filter(|issuer| issuer.authority.is_root());
         issuer.map(|issuer| Arc::clone(&issuer.authority)).ok_or_else(|| {
             conflict(
-                "the authority's key is not on this host: run this on the host that ran weft init, or \
-                 give the key with --authority-key",
+                "the cluster CA key is not on this host; run the command on the host that \
+                 ran `weft init`, or pass the key with --authority-key",
             )
         })
     }
@@ -450,7 +455,9 @@ impl Decisions {
             [] => {}
             [(one, _), (other, _), ..] => {
                 let (one, other) = (one.short(), other.short());
-                return Err(conflict(format!("{text} may be node {one} or {other}: give the id")));
+                return Err(conflict(format!(
+                    "{text} matches both node {one} and node {other}; specify the ID"
+                )));
             }
         }
         let statements = self.gossip.statements();
@@ -461,9 +468,9 @@ impl Decisions {
         }
         // Accept any full ID: the node may have joined without its records ever reaching this host.
         if let Ok(node) = text.parse::<NodeId>() {
-            return Ok(Some((node, node.short().parse().expect("hexadecimal digits are a label"))));
+            return Ok(Some((node, node.short().parse().expect("a short ID is a valid label"))));
         }
-        Err(Refusal::missing(format!("there is no node {text}: weft nodes lists them")))
+        Err(Refusal::missing(format!("node {text} not found; run `weft nodes` to list nodes")))
     }
 }
 

@@ -41,12 +41,12 @@ pub fn load(state_dir: &Path) -> PeerCache {
 fn load_file(path: &Path) -> PeerCache {
     match read(path) {
         Ok(Some(bytes)) => serde_json::from_slice(&bytes).unwrap_or_else(|error| {
-            tracing::warn!(path = %path.display(), %error, "cannot read the peer cache");
+            tracing::warn!(path = %path.display(), %error, "failed to parse the peer cache");
             PeerCache::default()
         }),
         Ok(None) => PeerCache::default(),
         Err(error) => {
-            tracing::warn!(error = %Chain(&error), "cannot read the peer cache");
+            tracing::warn!(error = %Chain(&error), "failed to read the peer cache");
             PeerCache::default()
         }
     }
@@ -80,7 +80,7 @@ pub async fn keep(
             match written {
                 Ok(Ok(())) => saved = Some(cache.clone()),
                 Ok(Err(error)) => {
-                    tracing::warn!(error = %Chain(&error), "cannot write the peer cache");
+                    tracing::warn!(error = %Chain(&error), "failed to write the peer cache");
                 }
                 Err(_) => return,
             }
@@ -106,7 +106,7 @@ pub fn save(state_dir: &Path, before: &PeerCache, after: &PeerCache) -> Result<(
     let directory = state_dir.join(DIRECTORY);
     create_directory(&directory)?;
     for (node, records) in after.changed_since(before) {
-        let bytes = serde_json::to_vec(&records).expect("records are plain data");
+        let bytes = serde_json::to_vec(&records).expect("records serialise to JSON");
         write_atomic(&directory.join(format!("{node}.json")), &bytes)?;
     }
     let is_kept = |path: &Path| node_of(path).is_some_and(|node| after.contains(node));

@@ -33,13 +33,13 @@ pub async fn keep_valid(carrier: Arc<QuicCarrier>, gossip: Gossip, stop: Cancell
             continue;
         }
         match renew(&carrier, &identity, &gossip).await {
-            Ok(until) => tracing::info!(%until, "the certificate was renewed"),
+            Ok(until) => tracing::info!(%until, "node certificate renewed"),
             // After a CA replacement, issuers need a few seconds to get their own new certificates.
             Err(why) if !is_current && !is_due => {
-                tracing::debug!(why, "no certificate of the present authority yet");
+                tracing::debug!(why, "no certificate from the new cluster CA is available yet");
             }
             Err(why) => {
-                tracing::warn!(why, "the certificate could not be renewed; will try again");
+                tracing::warn!(why, "failed to renew the node certificate; will retry");
                 interval.reset_after(RETRY);
             }
         }
@@ -56,7 +56,7 @@ async fn renew(
     gossip: &Gossip,
 ) -> Result<OffsetDateTime, String> {
     let is_current = |certificate: &Certificate| is_by_present_authority(identity, certificate);
-    let mut last = String::from("no member can be reached");
+    let mut last = String::from("no other node is reachable");
     let mut found = identity.issuer().map(|issuer| {
         let validity = Validity::starting(OffsetDateTime::now_utc(), NODE_VALIDITY);
         issuer.authority.issue(&identity.key().public_key(), identity.name(), validity)
@@ -82,7 +82,7 @@ async fn renew(
     if !is_current(&certificate)
         && !is_due(identity.certificate().validity(), OffsetDateTime::now_utc())
     {
-        return Err("the issuers have no certificate of the present authority".into());
+        return Err("no issuer has a certificate from the current cluster CA".into());
     }
     let until = certificate.validity().until;
     carrier.present(certificate).map_err(|error| Chain(&error).to_string())?;

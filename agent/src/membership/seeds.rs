@@ -56,10 +56,12 @@ pub async fn follow(
             changed
         });
         if !others.is_empty() && others != saved {
-            let bytes = serde_json::to_vec(&others).expect("addresses are plain data");
+            let bytes = serde_json::to_vec(&others).expect("addresses serialise to JSON");
             match write_atomic(&path, &bytes) {
                 Ok(()) => saved = others,
-                Err(error) => tracing::warn!(error = %Chain(&error), "cannot keep the peers"),
+                Err(error) => {
+                    tracing::warn!(error = %Chain(&error), "failed to persist peer addresses")
+                }
             }
         }
         match stop.run_until_cancelled(view.changed()).await {

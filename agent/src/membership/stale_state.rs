@@ -28,11 +28,14 @@ const MARK_SECONDS: u64 = 600;
 #[derive(Debug, thiserror::Error)]
 pub enum StaleState {
     #[error(
-        "the host at {0} runs with this host's identity: on the copy of the two remove the state directory, and run weft join"
+        "the host at {0} is running with this node's identity; on the host that is the \
+         clone, remove the state directory and run `weft join`"
     )]
     Copied(SocketAddr),
     #[error(
-        "the state directory is an old copy: this host has said more since, and addresses in it may be somebody else's by now. Remove it and run weft join; containers go on meanwhile"
+        "the state directory is an old copy: peers have newer records from this node, so its \
+         addresses may have been reallocated; remove the directory and run `weft join`. \
+         Running containers are not affected"
     )]
     Restored,
 }
@@ -86,7 +89,7 @@ pub async fn keep_marks(identity: Identity, gossip: Gossip, stop: CancellationTo
             Ok(()) if mark == now => drop(gossip.set_mark(mark).await),
             Ok(()) => {}
             Err(error) => {
-                tracing::warn!(error = %Chain(&error), "cannot keep the identity's marks")
+                tracing::warn!(error = %Chain(&error), "failed to persist the gossip generation or timestamp mark")
             }
         }
     }

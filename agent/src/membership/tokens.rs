@@ -37,13 +37,17 @@ impl Tokens {
         if ttl.is_zero() || ttl > MAX_TTL {
             return Err(Refusal::field(
                 "ttl_seconds",
-                format!("{} is out of range: give 1 to {}", request.ttl_seconds, MAX_TTL.as_secs()),
+                format!(
+                    "{} is out of range: expected 1 to {}",
+                    request.ttl_seconds,
+                    MAX_TTL.as_secs()
+                ),
             ));
         }
         if !(1..=MAX_USES).contains(&request.uses) {
             return Err(Refusal::field(
                 "uses",
-                format!("{} is out of range: give 1 to {MAX_USES}", request.uses),
+                format!("{} is out of range: expected 1 to {MAX_USES}", request.uses),
             ));
         }
         let now = OffsetDateTime::now_utc();
@@ -83,9 +87,9 @@ impl Tokens {
             .map_err(|error| Refusal::new(RefusalKind::Failed, Chain(&error).to_string()))?;
         match removed {
             true => Ok(()),
-            false => {
-                Err(Refusal::missing(format!("there is no token {id}: weft token ls lists them")))
-            }
+            false => Err(Refusal::missing(format!(
+                "token {id} not found; run `weft token ls` to list tokens"
+            ))),
         }
     }
 
@@ -93,7 +97,9 @@ impl Tokens {
         self.carrier.identity().issuer().cloned().ok_or_else(|| {
             Refusal::new(
                 RefusalKind::Conflict,
-                "this node is no issuer: run weft token where the authority's key is, by default on the host that ran weft init, or on an issuer (weft issuer ls)",
+                "this node is not an issuer; run `weft token` on the host with the cluster \
+                 CA key (by default the host that ran `weft init`), or on a node listed by \
+                 `weft issuer ls`",
             )
         })
     }
@@ -102,7 +108,7 @@ impl Tokens {
 /// Formats a time as RFC 3339, truncated to whole seconds.
 pub(crate) fn rfc3339(time: OffsetDateTime) -> String {
     time.replace_nanosecond(0)
-        .expect("zero is a nanosecond")
+        .expect("zero nanoseconds is in range")
         .format(&Rfc3339)
-        .expect("UTC has a form in RFC 3339")
+        .expect("a UTC time can be formatted as RFC 3339")
 }

@@ -73,7 +73,7 @@ fn own_address(advertise: SocketAddr) -> SocketAddr {
     let tried = std::net::UdpSocket::bind(SocketAddr::new(advertise.ip(), 0));
     match tried {
         Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable => {
-            tracing::warn!(%advertise, "the advertised address is not this host's: listening at every one");
+            tracing::warn!(%advertise, "advertised address is not on this host; listening on all addresses");
             let every: IpAddr = match advertise {
                 SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
                 SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -96,7 +96,7 @@ fn free_name(
         .filter(|member| member.id != node && member.liveness != Liveness::Left)
         .any(|member| member.node.as_ref().is_some_and(|record| record.name == *name));
     match taken || (name == own && view.is_none()) {
-        true => Err(format!("another node is called {name}: give this one another --name")),
+        true => Err(format!("node name {name} is already in use; choose another with --name")),
         false => Ok(()),
     }
 }

@@ -116,11 +116,13 @@ fn find_endpoints<'a>(snapshot: &'a Snapshot, text: &str) -> Vec<(&'a Network, P
 fn sandbox_of(snapshot: &Snapshot, id: EndpointId) -> Result<Namespace, Refusal> {
     use crate::host::sandbox::Locate as _;
     let local = snapshot.state.endpoints.get(id);
-    let local = local.ok_or_else(|| Refusal::missing(format!("{} is not here", id.short())))?;
+    let local = local
+        .ok_or_else(|| Refusal::missing(format!("endpoint {} is not on this host", id.short())))?;
     let opened = local.sandbox.open_if(&local.endpoint.sandbox);
-    opened.ok().flatten().ok_or_else(|| {
-        Refusal::missing(format!("the container of {} has ended", local.endpoint.name))
-    })
+    opened
+        .ok()
+        .flatten()
+        .ok_or_else(|| Refusal::missing(format!("container {} has exited", local.endpoint.name)))
 }
 
 /// Formats a port as URL query parameters.

@@ -46,8 +46,13 @@ impl Diagnosis {
         looked.sort_by(|a, b| a.evidence.cmp(&b.evidence));
         steps.extend(looked);
         if ids.len() > MOST {
-            steps
-                .unknown("underlay", format!("{} more hosts were not looked at", ids.len() - MOST));
+            steps.unknown(
+                "underlay",
+                format!(
+                    "{} more hosts were skipped; run `weft ping HOST` to check one",
+                    ids.len() - MOST
+                ),
+            );
         }
     }
 
@@ -64,7 +69,10 @@ impl Diagnosis {
         if here.len() > MOST {
             steps.unknown(
                 "container",
-                format!("{} more were not looked at: weft ping NAME does", here.len() - MOST),
+                format!(
+                    "{} more containers were skipped; run `weft ping NAME` to check one",
+                    here.len() - MOST
+                ),
             );
         }
     }

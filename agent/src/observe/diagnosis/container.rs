@@ -41,7 +41,7 @@ impl Diagnosis {
         match spawn_blocking(move || NetnsState::read(&path)).await {
             Ok(Ok(inside)) => interface(&mut steps, &attached, &inside),
             Ok(Err(error)) => steps.unknown("interface", Chain(&error).to_string()),
-            Err(_) => steps.unknown("interface", "the look into the container has failed"),
+            Err(_) => steps.unknown("interface", "failed to read the container's interfaces"),
         }
         if steps.has_failed() {
             return Ok(steps.into_inner());
@@ -92,12 +92,13 @@ fn interface(steps: &mut Steps, attached: &Attached, inside: &NetnsState) {
     for address in &attached.endpoint.addresses {
         match has(address.addr()) {
             Some((interface, _)) => {
-                steps.passed("interface", format!("{interface} of {name} has {address}"))
+                steps.passed("interface", format!("{interface} in {name} has address {address}"))
             }
             None => steps.failed(
                 "interface",
-                format!("no interface of {name} has its address {address}"),
-                "somebody has taken it away inside: restart the container, or detach and attach it",
+                format!("address {address} is missing from the interfaces of {name}"),
+                "the address was removed inside the container; restart the container, or run \
+                 `weft detach` and `weft attach`",
             ),
         }
     }
@@ -105,14 +106,15 @@ fn interface(steps: &mut Steps, attached: &Attached, inside: &NetnsState) {
     match (attached.default_route, routes.is_empty()) {
         (true, true) => steps.failed(
             "route",
-            format!("{name} has no default route, so it reaches its own networks alone"),
+            format!("{name} has no default route, so it can reach only its own networks"),
             format!(
-                "somebody has taken it away inside: ip route add default via {}",
+                "the route was removed inside the container; run `ip route add default via \
+                 {}` there",
                 attached.gateways.first().map_or_else(String::new, ToString::to_string)
             ),
         ),
         (true, false) => {
-            steps.passed("route", format!("the default route leads out by {}", routes.join(", ")))
+            steps.passed("route", format!("the default route uses {}", routes.join(", ")))
         }
         (false, _) => {}
     }
@@ -128,20 +130,21 @@ async fn gateway_answers(
     match echo(sandbox, gateway, mtu).await {
         Ok(echo) if echo.largest == Some(mtu) => {
             let time = echo.round_trip.map(milliseconds).unwrap_or_default();
-            steps.passed("gateway", format!("{gateway} answers {name} in {time}"));
+            steps.passed("gateway", format!("gateway {gateway} replies to {name} in {time}"));
         }
         Ok(echo) => steps.failed(
             "gateway",
             match echo.largest {
-                Some(largest) => format!("{gateway} answers {name} packets of {largest} bytes, not of {mtu}"),
-                None => format!("{gateway} does not answer {name}"),
+                Some(largest) => format!("gateway {gateway} replies to {name} up to {largest} bytes, but the MTU is {mtu}"),
+                None => format!("gateway {gateway} does not reply to pings from {name}"),
             },
-            "see firewall rules inside the container, and whether its address or MAC was changed there",
+            "check the firewall rules inside the container, and whether its IP or MAC \
+             address was changed",
         ),
         Err(error) => steps.failed(
             "gateway",
-            format!("{name} has no way to {gateway}: {}", Chain(&error)),
-            "see the container's routes: ip route",
+            format!("{name} cannot send to gateway {gateway}: {}", Chain(&error)),
+            "run `ip route` inside the container to check its routes",
         ),
     }
 }
@@ -155,44 +158,55 @@ async fn resolver(steps: &mut Steps, attached: &Attached, sandbox: &Namespace) {
         fs::read_to_string(inside(&root, "etc/resolv.conf")).ok()
     });
     let Ok(Some(text)) = text.await else {
-        return steps
-            .unknown("resolver", format!("no process of {name} shows its /etc/resolv.conf"));
+        return steps.unknown(
+            "resolver",
+            format!("cannot read /etc/resolv.conf through any process of {name}"),
+        );
     };
     let servers = resolv_conf::parse(&text, |_| None).servers;
     let ours: Vec<IpAddr> = attached.name_servers().chain(attached.gateways.clone()).collect();
     let Some(&server) = servers.iter().find(|server| ours.contains(&server.ip())) else {
         let servers: Vec<String> = servers.iter().map(|server| server.ip().to_string()).collect();
         let evidence = match servers.is_empty() {
-            true => format!("the /etc/resolv.conf of {name} names no server"),
-            false => format!("{name} asks {}, which knows no container", servers.join(", ")),
+            true => format!("/etc/resolv.conf in {name} lists no DNS server"),
+            false => format!(
+                "{name} uses DNS server {}, which cannot resolve container names",
+                servers.join(", ")
+            ),
         };
         let ours = ours.first().map_or_else(String::new, ToString::to_string);
         return steps.failed(
             "resolver",
             evidence,
-            format!("nameserver {ours} in its /etc/resolv.conf"),
+            format!("add `nameserver {ours}` to the container's /etc/resolv.conf"),
         );
     };
     if why_never_asked(name.as_str()).is_some() {
-        return steps.passed("resolver", format!("{name} asks {}", server.ip()));
+        return steps.passed("resolver", format!("{name} uses DNS server {}", server.ip()));
     }
     let asked = name.to_string();
     let said = sandbox
         .run_async(move || Ok::<_, NamespaceError>(ask_server(server, &asked, RESOLVER_PATIENCE)));
     match said.await {
         Ok(Ok(said)) if !said.addresses.is_empty() => {
-            steps
-                .passed("resolver", format!("{} answers {name} with its own address", server.ip()));
+            steps.passed(
+                "resolver",
+                format!("DNS server {} resolves the container's own name, {name}", server.ip()),
+            );
         }
         Ok(Ok(said)) => steps.failed(
             "resolver",
-            format!("{} answers {name} {} when it asks for itself", server.ip(), said.code),
-            format!("weft why {name} says what hides it"),
+            format!(
+                "DNS server {} does not resolve the container's own name, {name}: {}",
+                server.ip(),
+                said.code
+            ),
+            format!("run `weft why {name}` to see why the name is hidden"),
         ),
         Ok(Err(error)) => steps.failed(
             "resolver",
-            format!("{} does not answer {name}: {error}", server.ip()),
-            "see firewall rules inside the container, and weft status",
+            format!("DNS server {} does not respond to {name}: {error}", server.ip()),
+            "check the firewall rules inside the container, then run `weft status`",
         ),
         Err(error) => steps.unknown("resolver", Chain(&error).to_string()),
     }
@@ -209,18 +223,17 @@ fn socket(steps: &mut Steps, attached: &Attached, (protocol, port): Port, socket
         .map(|socket| socket.ip().to_canonical())
         .collect();
     if let Some(ip) = of_port.iter().find(|ip| ip.is_unspecified() || own.contains(ip)) {
-        return steps.passed(
-            "socket",
-            format!("a program of {name} listens at {ip} port {port}/{protocol}"),
-        );
+        return steps
+            .passed("socket", format!("{name} is listening on {ip} port {port}/{protocol}"));
     }
     match of_port.first() {
         Some(ip) => steps.failed(
             "socket",
             format!(
-                "{name} listens at {ip} port {port}/{protocol} alone, which nobody else reaches"
+                "{name} is listening on port {port}/{protocol} only at {ip}, which other \
+                 containers cannot reach"
             ),
-            "have the program listen at 0.0.0.0 or ::",
+            "configure the application to listen on 0.0.0.0 or ::",
         ),
         None => {
             let open = sockets.iter().filter(|socket| !socket.ip().to_canonical().is_loopback());
@@ -230,11 +243,11 @@ fn socket(steps: &mut Steps, attached: &Attached, (protocol, port): Port, socket
             let ports: Vec<String> = ports.iter().take(8).map(ToString::to_string).collect();
             steps.failed(
                 "socket",
-                format!("no program of {name} listens at port {port}/{protocol}"),
+                format!("no process in {name} is listening on port {port}/{protocol}"),
                 match ports.is_empty() {
-                    true => "start the program".to_owned(),
+                    true => "start the application".to_owned(),
                     false => format!(
-                        "start the program, or use a port that one listens at: {}",
+                        "start the application, or use one of the listening ports: {}",
                         ports.join(", ")
                     ),
                 },
@@ -307,7 +320,7 @@ mod tests {
         let (outcome, evidence) = at(&["127.0.0.1:80", "0.0.0.0:81"]);
         assert!(outcome == Outcome::Failed && evidence.contains("127.0.0.1"), "{evidence}");
         let (outcome, evidence) = at(&["0.0.0.0:81"]);
-        assert!(outcome == Outcome::Failed && evidence.starts_with("no program"), "{evidence}");
+        assert!(outcome == Outcome::Failed && evidence.starts_with("no process"), "{evidence}");
     }
 
     #[test]

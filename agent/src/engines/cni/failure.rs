@@ -1,4 +1,4 @@
-//! Errors as the CNI specification wants them.
+//! CNI error results and error codes.
 
 use serde_json::{Value, json};
 use weft_model::Chain;
@@ -8,19 +8,19 @@ use crate::{
     engines::{netns_state::NetnsStateError, network_config::DesiredNetworkError, retry::MayPass},
 };
 
-/// What a call did not do, and why.
+/// A failed CNI operation.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("{message}")]
 pub(super) struct Failure {
     pub(super) code: Code,
     pub(super) message: String,
-    /// What an operator may want beyond the message; may be empty.
+    /// The `details` field of the CNI error. May be empty.
     pub(super) details: String,
-    /// Whether the agent is away, or busy, and the same call may succeed a moment later.
+    /// Whether the agent was unreachable or busy, so that a retry may succeed.
     pub(super) may_pass: bool,
 }
 
-/// The codes of CNI 1.1 (section *Error*), and from 100 on our own.
+/// The error codes of CNI 1.1 (section *Error*). Codes from 100 are specific to weft.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Code {
     Version = 1,
@@ -33,9 +33,9 @@ pub(super) enum Code {
     TryAgain = 11,
     NotAvailable = 50,
     LimitedConnectivity = 51,
-    /// An address, a MAC address, a name, an interface or a port is in use already.
+    /// An IP address, MAC address, name, interface or port is already in use.
     Conflict = 100,
-    /// CHECK found something else than ADD had answered.
+    /// CHECK found that the state differs from the result of ADD.
     Changed = 101,
 }
 

@@ -1,15 +1,15 @@
-//! Keys of a configuration, spelt as they are here: Go's programs write them in upper or lower case, and
-//! read them whatever their case.
+//! Normalises and validates the keys of a CNI configuration. Go runtimes treat JSON keys as
+//! case-insensitive and write them in varying case.
 
 use serde_json::{Map, Value};
 
 use super::failure::{Code, Failure};
 
-/// Names of containers that a runtime still has.
+/// The key under which GC lists the attachments that the runtime still uses.
 pub(super) const VALID: &str = "cni.dev/valid-attachments";
 
-/// Keys that are understood, or that say nothing to a plugin. Others are refused, but for those of
-/// somebody's own domain, which hold a dot or a slash.
+/// The top-level keys that weft supports or ignores. Other keys are rejected, unless a dot or slash
+/// marks them as vendor-specific.
 const KEYS: [&str; 23] = [
     "cniVersion",
     "cniVersions",
@@ -36,10 +36,10 @@ const KEYS: [&str; 23] = [
     "disableGC",
 ];
 
-/// What a runtime may bring of what was declared under `capabilities`.
+/// The supported `runtimeConfig` keys, one per capability.
 const RUNTIME_KEYS: [&str; 6] = ["aliases", "ips", "mac", "portMappings", "bandwidth", "dns"];
 
-/// The keys at each place, a JSON pointer (RFC 6901).
+/// The known keys of each nested object, by JSON pointer (RFC 6901).
 const PLACES: [(&str, &[&str]); 9] = [
     ("", &KEYS),
     ("/runtimeConfig", &RUNTIME_KEYS),
@@ -52,11 +52,11 @@ const PLACES: [(&str, &[&str]); 9] = [
     ("/cni.dev~1valid-attachments", &["containerID", "ifname"]),
 ];
 
-/// Reads a configuration, with every key that is known in its own spelling.
+/// Parses a configuration and converts every known key to its canonical case.
 ///
 /// # Errors
 ///
-/// It is no JSON object.
+/// Fails if the input is not a JSON object.
 pub(super) fn read(input: &[u8]) -> Result<Map<String, Value>, Failure> {
     let no_json = |why: String| {
         Failure::new(Code::Decode, format!("the network configuration is no JSON object{why}"))
@@ -74,8 +74,8 @@ pub(super) fn read(input: &[u8]) -> Result<Map<String, Value>, Failure> {
     }
 }
 
-/// Spells the keys of an object, or of each in a list, as `known` does. Where one is there in its own
-/// spelling, others are left as they are.
+/// Converts the keys of an object, or of each object in an array, to the case used in `known`. If
+/// the canonical key is already present, other spellings are left unchanged.
 fn spell(value: &mut Value, known: &[&str]) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(|item| spell(item, known)),
@@ -91,11 +91,11 @@ fn spell(value: &mut Value, known: &[&str]) {
     }
 }
 
-/// Refuses keys that nobody would follow.
+/// Rejects settings that weft would otherwise silently ignore.
 ///
 /// # Errors
 ///
-/// There is one.
+/// Fails on an unknown key, an unsupported capability or a non-empty `ipam` section.
 pub(super) fn refuse_foreign(json: &Map<String, Value>) -> Result<(), Failure> {
     let foreign = |key: &&String| !KEYS.contains(&key.as_str()) && !key.contains(['.', '/']);
     if let Some(key) = json.keys().find(foreign) {
@@ -120,7 +120,7 @@ pub(super) fn refuse_foreign(json: &Map<String, Value>) -> Result<(), Failure> {
     }
 }
 
-/// Whether a runtime has nothing to say by it: Go writes an empty list as null.
+/// Returns whether `value` is null or an empty collection. Go serialises a nil slice as null.
 pub(super) fn is_empty(value: &Value) -> bool {
     match value {
         Value::Null => true,

@@ -1,8 +1,9 @@
-//! `weft-cni`: a plugin of the Container Network Interface, versions 0.3.1 to 1.1.0.
+//! `weft-cni`: a Container Network Interface plugin for specification versions 0.3.1 to 1.1.0.
 //!
-//! A runtime calls it once an operation: the verb and the container in the environment, the network
-//! on standard input, the answer on standard output. It keeps nothing; what it does is done by the
-//! agent, and found again there by [labels](super::attachment).
+//! The runtime starts the plugin once per operation. The command and container arrive in the
+//! environment, the network configuration on standard input, and the result goes to standard
+//! output. The plugin is stateless: it sends requests to the agent and finds its endpoints again by
+//! their [labels](super::attachment).
 
 mod calls;
 mod conf;
@@ -29,10 +30,11 @@ use super::{
     stdin::{self, InputError},
 };
 
-/// What attachments of this plugin are marked with.
+/// The engine label value on endpoints that the CNI plugin creates.
 pub(super) const ENGINE: &str = "cni";
 
-/// Answers one call of a runtime. Exit codes: 0 done, 1 not; then standard output says why.
+/// Runs one CNI operation. Exits with 0 on success, or with 1 after writing a CNI error to standard
+/// output.
 pub fn run() -> ExitCode {
     let lookup = |name: &str| std::env::var(name).ok();
     let (version, answer) = match stdin::read(&mut std::io::stdin()) {
@@ -40,7 +42,8 @@ pub fn run() -> ExitCode {
             let version = conf::version_in(&input);
             (version, answer(lookup, &input))
         }
-        // Whoever starts it by hand learns what it is for.
+        // Report environment errors first, so that a user who runs the plugin by hand sees what it
+        // is for.
         Err(error) => (None, Call::read(lookup).and_then(|_| Err(unreadable(&error)))),
     };
     let version = version.unwrap_or_else(|| SpecVersion::NEWEST.as_str().to_owned());
@@ -72,7 +75,7 @@ fn answer(lookup: impl Fn(&str) -> Option<String>, input: &[u8]) -> Result<Optio
         let plugin = Plugin::new(conf);
         let carried_out = || call.clone().carry_out(&plugin);
         let done = match call {
-            // Who asks for the state wants it as it is.
+            // STATUS reports the current state, so it is not retried.
             Call::Status => tokio::time::timeout(deadline, carried_out()).await,
             _ => tokio::time::timeout(deadline, insist(carried_out)).await,
         };
@@ -86,7 +89,7 @@ fn answer(lookup: impl Fn(&str) -> Option<String>, input: &[u8]) -> Result<Optio
 }
 
 impl Call {
-    /// Refuses a call that a version does not have.
+    /// Rejects an operation that the given CNI version does not define.
     fn check(&self, version: SpecVersion) -> Result<(), Failure> {
         let (verb, since) = match self {
             Self::Check(..) => ("CHECK", SpecVersion::V0_4_0),
@@ -103,7 +106,8 @@ impl Call {
         }
     }
 
-    /// How long it may take. A busy host takes its time, and an ADD that is given up is undone.
+    /// Returns the timeout of the operation. It is generous because busy hosts are slow and an ADD
+    /// that times out is rolled back.
     fn deadline(&self) -> Duration {
         match self {
             Self::Status => Duration::from_secs(5),
@@ -123,7 +127,7 @@ impl Call {
     }
 }
 
-/// Answers VERSION; the version that was asked with is given back.
+/// Handles VERSION. The response echoes the requested `cniVersion`.
 fn versions(input: &[u8]) -> Value {
     let asked = conf::version_in(input);
     let asked = asked.unwrap_or_else(|| SpecVersion::NEWEST.as_str().to_owned());
@@ -189,7 +193,8 @@ mod tests {
             ("ADD", Some(Code::UnknownContainer)),
             ("GC", Some(Code::Configuration)),
             ("STATUS", Some(Code::NotAvailable)),
-            // Nothing can be left of a namespace that is not there.
+            // DEL succeeds without an agent, because a deleted namespace leaves no interface
+            // behind.
             ("DEL", None),
         ] {
             let found = call(command, conf).err();

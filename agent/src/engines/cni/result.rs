@@ -1,4 +1,4 @@
-//! What ADD answers, and what CHECK and chained plugins bring back.
+//! The CNI result: the output of ADD, and the `prevResult` input of CHECK and chained plugins.
 
 use std::{collections::BTreeSet, net::IpAddr, path::Path};
 
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::api::types::Attached;
 
-/// A result in the shape of any version; [`render`](Self::render) gives it that of one.
+/// A version-independent CNI result. [`render`](Self::render) converts it to a specific version.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 #[serde(default)]
 pub(super) struct CniResult {
@@ -28,10 +28,10 @@ pub(super) struct Interface {
     pub(super) name: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) mac: Option<String>,
-    /// Bytes. Since 1.1.0.
+    /// The MTU in bytes. Added in CNI 1.1.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) mtu: Option<u32>,
-    /// Absent, or empty, for an interface of the host.
+    /// The namespace path. Absent or empty for a host interface.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) sandbox: Option<String>,
     #[serde(flatten)]
@@ -40,13 +40,13 @@ pub(super) struct Interface {
 
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub(super) struct Address {
-    /// `4` or `6`. Until 1.0.0.
+    /// The IP version, `4` or `6`. Removed in CNI 1.0.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     version: Option<String>,
     pub(super) address: IpNet,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) gateway: Option<IpAddr>,
-    /// An index into the interfaces.
+    /// An index into the result's `interfaces`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) interface: Option<usize>,
     #[serde(flatten)]
@@ -62,7 +62,7 @@ pub(super) struct Route {
     more: Map<String, Value>,
 }
 
-/// The resolver's settings.
+/// The DNS settings of a CNI configuration or result.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub(super) struct Dns {
@@ -77,14 +77,14 @@ pub(super) struct Dns {
 }
 
 impl CniResult {
-    /// Reads a `prevResult`.
+    /// Parses a `prevResult`.
     ///
     /// # Errors
     ///
-    /// It is none.
+    /// Fails if the value is not a valid CNI result.
     pub(super) fn parse(prev: &Value) -> Result<Self, Failure> {
         let wrong = |why: String| Failure::new(Code::Configuration, why);
-        // A list would be read as one of fields.
+        // serde would otherwise accept an array as a sequence of struct fields.
         if !prev.is_object() {
             return Err(wrong(format!("prevResult is {prev}: it must be an object")));
         }
@@ -93,8 +93,8 @@ impl CniResult {
         })
     }
 
-    /// Adds what was attached to what plugins before have made. Default routes are told for
-    /// `families` alone.
+    /// Appends the endpoint to the result of earlier plugins. Reports default routes only for
+    /// `families`.
     pub(super) fn add(
         mut self,
         attached: &Attached,
@@ -127,7 +127,7 @@ impl CniResult {
         self
     }
 
-    /// Adds the network's resolver, with what the configuration wants beside it.
+    /// Adds the network's DNS servers and domain, followed by the configured DNS settings.
     pub(super) fn resolve_with(mut self, attached: &Attached, wanted: &Dns) -> Self {
         let dns = &mut self.dns;
         let resolvers = attached.name_servers().map(|ip| ip.to_string());
@@ -139,7 +139,7 @@ impl CniResult {
         self
     }
 
-    /// Writes the result as `version` has it.
+    /// Serialises the result in the format of `version`.
     pub(super) fn render(mut self, version: SpecVersion) -> Value {
         for ip in &mut self.ips {
             ip.version =
@@ -158,7 +158,7 @@ impl CniResult {
         json
     }
 
-    /// What was answered of one interface of a container.
+    /// Returns the container interface `ifname` and its addresses.
     pub(super) fn inside(&self, ifname: &str) -> Option<(&Interface, BTreeSet<IpNet>)> {
         let in_sandbox = |interface: &Interface| {
             interface.name == ifname && interface.sandbox.as_ref().is_some_and(|s| !s.is_empty())
@@ -169,7 +169,7 @@ impl CniResult {
     }
 }
 
-/// The address that stands for all of a family.
+/// Returns the unspecified address of `family`.
 pub(super) fn any(family: Family) -> IpAddr {
     match family {
         Family::V4 => IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED),

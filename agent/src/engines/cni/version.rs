@@ -1,6 +1,6 @@
 use std::{fmt, str::FromStr};
 
-/// The versions of the specification that are spoken, the oldest first.
+/// The supported CNI specification versions, oldest first.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) enum SpecVersion {
     V0_3_1,
@@ -22,7 +22,7 @@ impl SpecVersion {
         }
     }
 
-    /// The versions in a row, for people.
+    /// Returns the supported versions as a comma-separated list.
     pub(super) fn list() -> String {
         Self::ALL.map(Self::as_str).join(", ")
     }

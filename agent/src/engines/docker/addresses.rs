@@ -1,4 +1,4 @@
-//! The calls of Docker's IPAM plugin.
+//! Handlers for Docker's IPAM driver calls.
 
 use std::net::IpAddr;
 
@@ -16,7 +16,8 @@ use crate::{engines::retry::insist, host::clock};
 use weft_control::refusal::{Refusal, RefusalKind};
 
 impl Driver {
-    /// Gives out a range of addresses for a network to come.
+    /// Handles `RequestPool`, which allocates a subnet for a network that Docker is about to
+    /// create.
     pub(super) async fn request_pool(&self, asked: RequestPool) -> Result<PoolGiven, Refusal> {
         let snapshot = self.snapshot();
         let (random, now) = (rand::random(), clock::unix_seconds());
@@ -27,13 +28,12 @@ impl Driver {
         Ok(PoolGiven { pool_id, pool: subnet.net(), data: Default::default() })
     }
 
-    /// Takes a range back. Succeeds if it is gone already.
+    /// Handles `ReleasePool`. Succeeds if the pool does not exist.
     pub(super) async fn release_pool(&self, asked: ReleasePool) -> Result<(), Refusal> {
         self.change(|known| known.pools.remove(&asked.pool_id)).await.map(drop)
     }
 
-    /// Gives out an address: a network's gateway, one that is kept from containers, or a
-    /// container's.
+    /// Handles `RequestAddress` for a gateway, an auxiliary address or a container.
     pub(super) async fn request_address(
         &self,
         asked: RequestAddress,
@@ -55,8 +55,8 @@ impl Driver {
         within(&network, reservation.ip).map(answer)
     }
 
-    /// Takes an address back. An endpoint that still has it is one of which Docker did not say that
-    /// it has ended.
+    /// Handles `ReleaseAddress`. An endpoint that still holds the address is removed, because
+    /// Docker never reported its deletion.
     pub(super) async fn release_address(&self, asked: ReleaseAddress) -> Result<(), Refusal> {
         let holder = self
             .registry
@@ -112,8 +112,8 @@ impl Driver {
         Ok(net)
     }
 
-    /// While a network is being made, Docker asks for the addresses that containers shall not have.
-    /// What they are called comes with the network.
+    /// Grants an auxiliary address, which Docker requests while creating a network. The address's
+    /// name arrives later, in `CreateNetwork`.
     fn request_auxiliary(&self, asked: &RequestAddress, pool: &Pool) -> Result<IpNet, Refusal> {
         let ip = asked.address.ok_or_else(|| {
             Refusal::new(
@@ -145,7 +145,7 @@ fn inside(pool: &Pool, ip: IpAddr) -> Result<IpNet, Refusal> {
     }
 }
 
-/// An address with the length of its subnet.
+/// Returns `ip` with the prefix length of its subnet in `network`.
 fn within(network: &Network, ip: IpAddr) -> Result<IpNet, Refusal> {
     let pool = network.pool_of(ip).ok_or_else(|| {
         Refusal::field("addresses", format!("{ip} lies outside network {}", network.name))

@@ -1,4 +1,4 @@
-//! A small client of Docker's API: JSON over HTTP on its unix socket.
+//! A minimal client for the Docker Engine API: JSON over HTTP on a Unix socket.
 
 use std::{
     collections::BTreeMap,
@@ -22,19 +22,20 @@ use tokio_util::task::TaskTracker;
 
 use super::protocol::EngineId;
 
-/// Docker's daemon behind one socket. Each call opens a connection of its own.
+/// A Docker Engine API client. Each request opens a new connection.
 #[derive(Clone, Debug)]
 pub(super) struct Client {
     socket: PathBuf,
     tracker: TaskTracker,
 }
 
-/// `GET /networks/ID`
+/// The response to `GET /networks/ID`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct NetworkInspect {
     pub(super) name: String,
-    /// By container id, or by `ep-` and endpoint id while the container is being started.
+    /// The attached containers, keyed by container ID, or by `ep-<endpoint ID>` while a container
+    /// is starting.
     #[serde(default)]
     pub(super) containers: BTreeMap<String, Member>,
     #[serde(default)]
@@ -58,7 +59,7 @@ struct IpamConfig {
 }
 
 impl NetworkInspect {
-    /// Its IPv4 subnet.
+    /// Returns the network's first IPv4 subnet.
     pub(super) fn subnet_v4(&self) -> Option<Ipv4Net> {
         self.ipam.config.iter().flatten().find_map(|config| config.subnet.parse().ok())
     }
@@ -72,12 +73,12 @@ pub(super) struct Member {
     pub(super) endpoint_id: EngineId,
 }
 
-/// `GET /containers/ID/json`
+/// The response to `GET /containers/ID/json`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ContainerInspect {
     pub(super) id: String,
-    /// With a slash before it.
+    /// The container name, with a leading slash.
     pub(super) name: String,
     pub(super) config: ContainerConfig,
     pub(super) network_settings: NetworkSettings,
@@ -90,7 +91,7 @@ pub(super) struct ContainerInspect {
 pub(super) struct ContainerState {
     #[serde(default)]
     pub(super) running: bool,
-    /// Absent where the container has no health check.
+    /// The health status, or `None` if the container has no health check.
     #[serde(default)]
     pub(super) health: Option<Health>,
 }
@@ -104,10 +105,10 @@ pub(super) struct Health {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ContainerConfig {
-    /// By name or number; SIGTERM where absent.
+    /// The stop signal's name or number. Docker defaults to SIGTERM.
     #[serde(default)]
     pub(super) stop_signal: Option<String>,
-    /// Seconds.
+    /// The stop timeout in seconds.
     #[serde(default)]
     pub(super) stop_timeout: Option<u64>,
     #[serde(default)]
@@ -128,15 +129,15 @@ pub(super) struct EndpointSettings {
     pub(super) endpoint_id: String,
     #[serde(default)]
     pub(super) aliases: Option<Vec<String>>,
-    /// `CONTAINER:ALIAS`
+    /// Legacy container links, each as `CONTAINER:ALIAS`.
     #[serde(default)]
     pub(super) links: Option<Vec<String>>,
-    /// From API 1.44 on.
+    /// The endpoint's DNS names. Added in API version 1.44.
     #[serde(rename = "DNSNames", default)]
     pub(super) dns_names: Option<Vec<String>>,
 }
 
-/// One line of `GET /events`.
+/// One event from the `GET /events` stream.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Event {
@@ -156,12 +157,12 @@ pub(super) struct Actor {
 }
 
 impl Client {
-    /// Connections are driven on `tracker`; each ends with its last answer.
+    /// Creates a client. Connection tasks run on `tracker` and exit after their last response.
     pub(super) fn new(socket: &Path, tracker: TaskTracker) -> Self {
         Self { socket: socket.into(), tracker }
     }
 
-    /// Looks whether a daemon answers.
+    /// Checks that the Docker daemon responds.
     pub(super) async fn ping(&self) -> Result<(), ClientError> {
         let connected = time::timeout(DEADLINE, self.connect()).await;
         connected.map_err(|_| ClientError::Late { path: "/_ping".into() })?.map(drop)
@@ -175,7 +176,7 @@ impl Client {
         self.call(Method::GET, &format!("/networks/{name}"), None).await
     }
 
-    /// All networks, without their containers.
+    /// Lists all Docker networks. The list does not include their containers.
     pub(super) async fn networks(&self) -> Result<Vec<NetworkInspect>, ClientError> {
         self.call(Method::GET, "/networks", None).await
     }
@@ -191,7 +192,7 @@ impl Client {
         Ok(())
     }
 
-    /// Removes a network by its name or id.
+    /// Removes a Docker network by name or ID.
     pub(super) async fn remove_network(&self, name: &str) -> Result<(), ClientError> {
         let path = format!("/networks/{name}");
         time::timeout(DEADLINE, async {
@@ -203,8 +204,8 @@ impl Client {
         .map_err(|_| ClientError::Late { path: path.clone() })?
     }
 
-    /// Stops a container, with the signal and the patience that it was made with. Succeeds where it
-    /// has stopped already.
+    /// Stops a container with its configured stop signal and timeout. Succeeds if it is already
+    /// stopped.
     pub(super) async fn stop_container(&self, id: &str) -> Result<(), ClientError> {
         let path = format!("/containers/{id}/stop");
         time::timeout(STOP_DEADLINE, async {
@@ -219,9 +220,9 @@ impl Client {
         .map_err(|_| ClientError::Late { path: path.clone() })?
     }
 
-    /// Follows what happens to containers and networks from now on.
+    /// Subscribes to future container and network events.
     pub(super) async fn events(&self) -> Result<Events, ClientError> {
-        // {"type":["container","network"]}
+        // The filter is `{"type":["container","network"]}`, URL-encoded.
         let path = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";
         let connected = time::timeout(DEADLINE, async {
             let mut connection = self.connect().await?;
@@ -249,7 +250,8 @@ impl Client {
             .map_err(|source| ClientError::Answer { path: path.into(), source })
     }
 
-    /// Connects, and agrees on the version: daemons refuse ones that are too old or too new.
+    /// Connects and negotiates the API version, because Docker rejects versions that are too old or
+    /// too new.
     async fn connect(&self) -> Result<Connection, ClientError> {
         let stream = UnixStream::connect(&self.socket)
             .await
@@ -271,7 +273,7 @@ impl Client {
     }
 }
 
-/// The version to ask for: the daemon's newest, but none that came after this client.
+/// Returns the lower of the daemon's API version and the newest version that this client supports.
 fn negotiate(daemon: &str) -> &str {
     let number = |text: &str| -> Option<(u32, u32)> {
         let (major, minor) = text.split_once('.')?;
@@ -280,7 +282,7 @@ fn negotiate(daemon: &str) -> &str {
     if number(daemon) > number(NEWEST) { NEWEST } else { daemon }
 }
 
-/// One connection to the daemon.
+/// An HTTP connection to the Docker daemon.
 struct Connection {
     sender: http1::SendRequest<Full<Bytes>>,
     version: Option<String>,
@@ -306,7 +308,7 @@ impl Connection {
     }
 }
 
-/// Events as they come, one JSON value a line.
+/// Docker's event stream, with one JSON value per line.
 pub(super) struct Events {
     body: Incoming,
     pending: BytesMut,
@@ -314,11 +316,11 @@ pub(super) struct Events {
 }
 
 impl Events {
-    /// Waits for the next one. Cancel-safe.
+    /// Waits for the next event. Cancel-safe.
     ///
     /// # Errors
     ///
-    /// The daemon has gone.
+    /// Fails if the connection to Docker closes.
     pub(super) async fn next(&mut self) -> Result<Event, ClientError> {
         loop {
             if let Some(end) = self.pending.iter().position(|byte| *byte == b'\n') {
@@ -359,7 +361,7 @@ struct Problem {
     message: String,
 }
 
-/// Why Docker could not be asked.
+/// An error from a Docker Engine API request.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ClientError {
     #[error("no daemon answers at {}: start Docker, or change docker_socket", socket.display())]
@@ -379,17 +381,18 @@ pub(super) enum ClientError {
 }
 
 impl ClientError {
-    /// Whether what was asked for is not there.
+    /// Returns whether Docker responded with 404 Not Found.
     pub(super) fn is_missing(&self) -> bool {
         matches!(self, Self::Refused { status: StatusCode::NOT_FOUND, .. })
     }
 }
 
-/// The newest version of the API whose answers this client was tried with.
+/// The newest Docker API version that this client has been tested with.
 const NEWEST: &str = "1.45";
-/// How long one call may take. An inspection waits until the container's start is done.
+/// The timeout of one Docker API request. Inspecting a container blocks until it has finished
+/// starting.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// How long a container may take to stop.
+/// The timeout of a request to stop a container.
 const STOP_DEADLINE: Duration = Duration::from_secs(300);
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! What a Docker network is to be: read from `docker network create`, turned into a network of the
-//! cluster, or held against one that is there. Pure.
+//! Parses the settings of `docker network create`, and converts them to a weft network definition
+//! or compares them with an existing weft network. Performs no I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,49 +17,50 @@ use crate::{
 };
 use weft_control::refusal::{Refusal, RefusalKind, refuse};
 
-/// Where what `-o` gave is among the options of a network.
+/// The key under which Docker passes a network's `-o` options.
 pub(super) const GENERIC: &str = "com.docker.network.generic";
 
-/// One network as `docker network create` described it.
+/// The network settings requested by `docker network create`.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub(super) struct DesiredNetwork {
-    /// The cluster's network; Docker's name for it when absent.
+    /// The weft network name from `-o weft.network`. Defaults to the Docker network's name.
     pub(super) name: Option<Label>,
-    /// Whether the containers' default route leads through weft, not through Docker's own bridge.
+    /// Whether containers' default route uses weft instead of `docker_gwbridge`.
     pub(super) gateway: bool,
     pub(super) internal: bool,
     pub(super) encrypted: bool,
     pub(super) multicast: bool,
-    /// Whether it was made because all hosts shall have it.
+    /// Whether the agent created this Docker network to mirror a network that every host's Docker
+    /// must have.
     pub(super) synced: bool,
-    /// Whether the cluster's network stays when no engine has it any more.
+    /// Whether the weft network is kept after every container engine has removed it.
     pub(super) keep: bool,
-    /// What each of its containers may send and receive, if there is a limit.
+    /// The bandwidth limit for each container, if any.
     pub(super) bandwidth: Option<Bandwidth>,
-    /// Bytes.
+    /// The MTU in bytes.
     pub(super) mtu: Option<u16>,
     pub(super) ranges: Vec<Range>,
 }
 
-/// One of its address ranges.
+/// One subnet of a Docker network, with its IPAM settings.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(super) struct Range {
     pub(super) subnet: Subnet,
-    /// Whether the subnet was picked here, because nobody asked for one.
+    /// Whether weft chose the subnet because the user did not specify one.
     pub(super) picked: bool,
-    /// Where addresses that nobody asked for by number come from.
+    /// The range for dynamically allocated addresses (`--ip-range`).
     pub(super) part: Option<IpNet>,
     pub(super) gateway: Option<IpAddr>,
     pub(super) aux: BTreeMap<String, IpAddr>,
 }
 
 impl DesiredNetwork {
-    /// Reads the options of `CreateNetwork`; those of drivers are what `-o` gave.
+    /// Parses the options of a `CreateNetwork` request, including the driver options set with `-o`.
     ///
     /// # Errors
     ///
-    /// An option is unknown, or its value is of no use.
+    /// Fails if an option is unknown or has an invalid value.
     pub(super) fn read(
         options: &BTreeMap<String, Value>,
         ranges: Vec<Range>,
@@ -110,7 +111,7 @@ impl DesiredNetwork {
         }
     }
 
-    /// The request for a network called `name` that is not there yet.
+    /// Builds the request that creates the weft network `name` with these settings.
     pub(super) fn definition(&self, name: Label) -> types::CreateNetwork {
         let mut options = BTreeMap::new();
         if let Some(mtu) = self.mtu {
@@ -137,9 +138,10 @@ impl DesiredNetwork {
         }
     }
 
-    /// Refuses to take `network` for what was asked for, if it is something else.
+    /// Checks that the existing `network` matches these settings.
     ///
-    /// What was not asked for is taken as it is, unless Docker must know of it.
+    /// Unspecified settings are accepted, except those that Docker must know, such as address
+    /// families and `--internal`.
     pub(super) fn check_same(&self, network: &Network) -> Result<(), Refusal> {
         let mut differences = self.differences(network);
         if differences.is_empty() {
@@ -205,7 +207,7 @@ impl DesiredNetwork {
 
 impl Range {
     fn differences(&self, pool: &weft_model::Pool) -> Vec<String> {
-        // What was picked here is no more than what Docker shows.
+        // A subnet that weft chose is only a placeholder for Docker to display, so it may differ.
         if self.picked {
             return Vec::new();
         }
@@ -237,7 +239,7 @@ impl Range {
     }
 }
 
-/// Reads the name of a network of the cluster.
+/// Parses the name of a weft network.
 pub(super) fn network_name(text: &str) -> Result<Label, Refusal> {
     text.parse().map_err(|error| {
         Refusal::field(
@@ -247,7 +249,7 @@ pub(super) fn network_name(text: &str) -> Result<Label, Refusal> {
     })
 }
 
-/// Reads an option that is on or off. Its name alone switches it on.
+/// Parses a boolean option. An empty value means true.
 fn switch(key: &str, value: &str) -> Result<bool, Refusal> {
     match value {
         "" | "true" => Ok(true),

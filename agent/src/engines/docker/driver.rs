@@ -1,4 +1,5 @@
-//! What all handlers share, and which network of the cluster one of Docker's stands for.
+//! The state shared by all Docker plugin handlers, and the binding of Docker networks to weft
+//! networks.
 
 use std::{
     collections::BTreeMap,
@@ -36,32 +37,33 @@ use weft_control::{
     refusal::{Refusal, RefusalKind},
 };
 
-/// The driver behind Docker's two plugins. One for all calls.
+/// The state of Docker's network and IPAM drivers, shared by all plugin calls.
 pub(super) struct Driver {
     pub(super) registry: Registry,
     pub(super) control: Control,
     pub(super) client: Client,
     pub(super) plane: DataPlane,
     snapshots: Snapshots,
-    /// Addresses that Docker has and no endpoint yet.
+    /// Addresses allocated to Docker that no endpoint uses yet.
     reserved: Mutex<BTreeMap<(NetworkId, IpAddr), Reserved>>,
-    /// The cluster's networks that Docker has removed, and when: they end if nobody takes them up again.
+    /// The weft networks that Docker has removed, with the time of removal. Each is deleted later
+    /// unless it is used again.
     released: Mutex<BTreeMap<NetworkId, Instant>>,
-    /// Docker's networks that cannot be used, and why.
+    /// Docker networks that cannot be bound to a weft network, with the reason.
     unusable: Mutex<BTreeMap<EngineId, String>>,
-    /// Networks that all hosts' Docker shall have, or no longer, and this host's will not.
+    /// Findings for synced networks that the local Docker daemon failed to create or remove.
     pub(super) unsynced: Mutex<Vec<Found>>,
-    /// Docker's networks of other drivers, for those that have a name of the cluster's.
+    /// Docker networks with other drivers, cached to detect name conflicts with weft networks.
     pub(super) listed: Mutex<Listed>,
-    /// What other hosts say of networks that this host's Docker has.
+    /// Other nodes' findings about weft networks that the local Docker daemon uses.
     pub(super) peer_findings: Mutex<BTreeMap<NodeId, Vec<Finding>>>,
-    /// Held while a network is looked for or made: Docker's calls overlap.
+    /// Serialises finding or creating a weft network, because Docker's calls run concurrently.
     binding: tokio::sync::Mutex<()>,
-    /// Held while Docker's gateway bridge is looked for or made.
+    /// Serialises finding or creating `docker_gwbridge`.
     pub(super) bridging: tokio::sync::Mutex<()>,
-    /// Tells of every network, endpoint or sandbox that came or went.
+    /// Signals every addition or removal of a Docker network, endpoint or sandbox.
     pub(super) changed: watch::Sender<()>,
-    /// Docker's containers behind endpoints, with what their health checks say.
+    /// The Docker container and health status of each local endpoint.
     pub(super) containers: watch::Sender<Arc<EngineContainers>>,
 }
 
@@ -106,20 +108,21 @@ impl Driver {
         self.snapshots.clone()
     }
 
-    /// What the core knows once it has done everything that it was asked for before.
+    /// Returns a snapshot that reflects every request already sent to the control task.
     async fn newest(&self) -> Result<Arc<Snapshot>, Refusal> {
         self.control.usage().await?;
         Ok(self.snapshot())
     }
 
-    /// The cluster's network that one of Docker's stands for. It is looked for, and made if need be,
-    /// when it is first asked for: only then does Docker tell its name.
+    /// Returns the weft network bound to a Docker network. The first call finds or creates the weft
+    /// network, because Docker does not reveal a network's name during `CreateNetwork`.
     ///
     /// # Errors
     ///
-    /// Docker's network is unknown, or the cluster's is another one or was removed.
+    /// Fails if the Docker network is unknown, or if the weft network has different settings or was
+    /// removed.
     pub(super) async fn bind(&self, id: &EngineId) -> Result<Arc<Network>, Refusal> {
-        // One that is unknown is no network of ours to speak of.
+        // Return early for an unknown Docker network, so that it produces no finding.
         self.docker_network(id).await?;
         let bound = self.look_up(id).await;
         match &bound {
@@ -131,7 +134,7 @@ impl Driver {
         bound
     }
 
-    /// What an operator should look at.
+    /// Returns the findings about the local Docker daemon's networks.
     pub(super) fn findings(&self) -> Vec<Found> {
         let unusable = self.unusable_mut();
         let unusable = unusable.iter().map(|(id, why)| {
@@ -160,40 +163,42 @@ impl Driver {
         let snapshot = self.snapshot();
         let bound = docker.network.and_then(|bound| snapshot.cluster.network(bound));
         let Some(network) = bound else {
-            // Of one that all hosts shall have somebody has said that it has ended.
+            // A synced network disappears only when a user removes it, so do not recreate it.
             if let Some(bound) = docker.network.filter(|_| docker.wanted.synced) {
                 return Err(Refusal::missing(format!(
                     "the cluster's network {} of Docker's network {id} was removed: remove Docker's with docker network rm, and create it again",
                     bound.short()
                 )));
             }
-            // Not made yet, or it has ended because no host used it.
+            // The weft network does not exist yet, or was deleted because no host used it.
             let name = match &docker.wanted.name {
                 Some(name) => name.clone(),
                 None => self.docker_name(id).await?,
             };
             let network = self.find_or_create(&docker.wanted, name).await?;
             if !self.note_binding(id, network.id).await? {
-                // Docker has removed it meanwhile, and told us before there was anything to end.
+                // Docker removed its network during the lookup, before there was a weft network to
+                // release.
                 self.release_network(network.id).await;
             }
             return Ok(network);
         };
         let bound = network.id;
         match snapshot.cluster.conflict(bound) {
-            // Two hosts created it in the same moment; the other one has the name.
+            // Two hosts created the network concurrently, and the other host's network won the
+            // name.
             Some(other) if other.name == network.name && self.is_unused(bound) => {
                 docker.wanted.check_same(other)?;
                 self.note_binding(id, other.id).await?;
                 self.remove_superseded(bound).await;
                 Ok(Arc::clone(other))
             }
-            // A request says what the conflict is.
+            // Any remaining conflict is reported by the next request on the network.
             Some(_) | None => Ok(Arc::clone(network)),
         }
     }
 
-    /// The cluster's network called `name`, made as `wanted` if there is none.
+    /// Returns the weft network `name`, creating it from `wanted` if it does not exist.
     pub(super) async fn find_or_create(
         &self,
         wanted: &DesiredNetwork,
@@ -204,7 +209,8 @@ impl Driver {
             if let Some(network) = pools::by_name(&snapshot.cluster, &name) {
                 match wanted.check_same(network) {
                     Ok(()) => return Ok(Arc::clone(network)),
-                    // What Docker has just removed need not be waited for.
+                    // Docker has just removed the mismatched network, so delete it now instead of
+                    // after the grace period.
                     Err(_) if self.released_mut().remove(&network.id).is_some() => {
                         self.control.end_network(network.id).await?;
                         continue;
@@ -213,7 +219,8 @@ impl Driver {
                 }
             }
             if snapshot.warming_up {
-                // It may be there, and not have been heard of since this agent started.
+                // The network may exist on peers that this agent has not synced with since it
+                // started.
                 let heard = |snapshot: &Arc<Snapshot>| !snapshot.warming_up;
                 let _ = self.snapshots().wait_for(heard).await;
                 continue;
@@ -226,7 +233,7 @@ impl Driver {
                         return Ok(Arc::clone(network));
                     }
                 }
-                // Somebody else was quicker.
+                // A concurrent request created the network first.
                 Err(refusal) if refusal.field == Some("name") => {}
                 Err(refusal) => return Err(refusal),
             }
@@ -237,7 +244,7 @@ impl Driver {
         ))
     }
 
-    /// A subnet that was picked for another network than this one turned out to be is replaced.
+    /// Replaces each automatically chosen subnet that overlaps an existing weft network.
     async fn with_free_subnets(
         &self,
         wanted: &DesiredNetwork,
@@ -276,8 +283,8 @@ impl Driver {
         }
     }
 
-    /// Notes which network of the cluster one of Docker's stands for; returns whether Docker still has
-    /// it.
+    /// Records the binding of a Docker network to a weft network. Returns `false` if Docker has
+    /// removed its network.
     async fn note_binding(&self, id: &EngineId, network: NetworkId) -> Result<bool, Refusal> {
         self.change(|known| match known.networks.get_mut(id) {
             Some(docker) => {
@@ -299,7 +306,7 @@ impl Driver {
         }
     }
 
-    /// Changes the registry and tells of it.
+    /// Updates the registry and notifies subscribers.
     pub(super) async fn change<T>(
         &self,
         change: impl FnOnce(&mut super::registry::Known) -> T,
@@ -309,7 +316,7 @@ impl Driver {
         Ok(changed)
     }
 
-    /// Docker's network, which must be known.
+    /// Returns a Docker network from the registry, or an error if it is unknown.
     pub(super) async fn docker_network(&self, id: &EngineId) -> Result<DockerNetwork, Refusal> {
         let known = self.registry.read(|known| known.networks.get(id).cloned()).await;
         known.ok_or_else(|| {
@@ -319,15 +326,15 @@ impl Driver {
         })
     }
 
-    /// Takes note that Docker has removed a network of the cluster. It may have it under another name
-    /// too.
+    /// Marks a weft network as released by Docker, unless another local Docker network is still
+    /// bound to it.
     pub(super) async fn release_network(&self, network: NetworkId) {
         if !self.bound().await.contains(&network) {
             self.released_mut().insert(network, Instant::now());
         }
     }
 
-    /// The networks that Docker removed `age` ago or earlier; each is told once.
+    /// Removes and returns the networks that Docker released at least `age` ago.
     pub(super) fn take_released(&self, age: Duration) -> Vec<NetworkId> {
         let mut released = self.released_mut();
         let old = released.iter().filter(|(_, since)| since.elapsed() >= age);
@@ -340,7 +347,7 @@ impl Driver {
         self.released.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes note of an address that waits for its endpoint.
+    /// Records an address reservation that has no endpoint yet.
     pub(super) fn keep_reservation(&self, network: NetworkId, ip: IpAddr, id: EndpointId) {
         self.reserved_mut().insert((network, ip), Reserved { id, since: Instant::now() });
     }
@@ -353,7 +360,7 @@ impl Driver {
         self.reserved_mut().get(&(network, ip)).map(|reserved| reserved.id)
     }
 
-    /// The addresses that have waited for longer than `age`.
+    /// Returns the address reservations older than `age`.
     pub(super) fn old_reservations(&self, age: Duration) -> Vec<(NetworkId, IpAddr)> {
         let reserved = self.reserved_mut();
         let old = reserved.iter().filter(|(_, reserved)| reserved.since.elapsed() > age);
@@ -369,5 +376,6 @@ fn unwritable(error: &RegistryError) -> Refusal {
     Refusal::new(RefusalKind::Failed, Chain(error).to_string())
 }
 
-/// How long Docker may take for what it knows without waiting for anything, on a busy host too.
+/// The timeout for Docker API requests that do not wait on a container, with headroom for a busy
+/// host.
 pub(super) const QUICK: Duration = Duration::from_secs(5);

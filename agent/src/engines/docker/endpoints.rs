@@ -1,4 +1,4 @@
-//! The calls of Docker's network plugin that are about endpoints.
+//! Handlers for the endpoint calls of Docker's network driver protocol.
 
 use std::{net::IpAddr, path::Path};
 
@@ -23,7 +23,7 @@ use crate::{
 use weft_control::refusal::{Refusal, RefusalKind, refuse};
 
 impl Driver {
-    /// Takes up an endpoint, of which Docker has asked for the addresses before.
+    /// Handles `CreateEndpoint`. Docker has already reserved the endpoint's addresses through IPAM.
     pub(super) async fn create_endpoint(
         &self,
         asked: CreateEndpoint,
@@ -50,7 +50,8 @@ impl Driver {
         Ok(EndpointCreated { interface: InterfaceGiven { mac_address } })
     }
 
-    /// Makes the endpoint's interface, which Docker moves into the sandbox, and publishes its name.
+    /// Handles `Join` by creating the interface, which Docker moves into the sandbox, and
+    /// publishing the container's name.
     pub(super) async fn join(&self, asked: Join) -> Result<Joined, Refusal> {
         let id = &asked.endpoint_id;
         let docker = self.docker_network(&asked.network_id).await?;
@@ -72,7 +73,7 @@ impl Driver {
             _ => {
                 self.leave_sandbox(id).await?;
                 match self.attach(&asked, &docker, &network, &endpoint).await {
-                    // No other host used it any more, and so it ended in this moment.
+                    // The weft network was deleted as unused during the attach, so recreate it.
                     Err(_) if self.snapshot().cluster.network(network.id).is_none() => {
                         network = self.bind(&asked.network_id).await?;
                         self.attach(&asked, &docker, &network, &endpoint).await?
@@ -97,25 +98,25 @@ impl Driver {
         })
     }
 
-    /// Withdraws an endpoint's names and takes its interface away. Succeeds if it has gone already.
+    /// Handles `Leave` by withdrawing the endpoint's names and removing its interface. Idempotent.
     pub(super) async fn leave(&self, asked: EndpointNamed) -> Result<(), Refusal> {
         self.leave_sandbox(&asked.endpoint_id).await
     }
 
-    /// Lets go of an endpoint. Succeeds if it has gone already.
+    /// Handles `DeleteEndpoint`. Idempotent.
     pub(super) async fn delete_endpoint(&self, asked: EndpointNamed) -> Result<(), Refusal> {
         self.forget_endpoint(&asked.endpoint_id).await
     }
 
-    /// Opens the ports that Docker was asked to publish for a container of which the default route
-    /// leads through this endpoint.
+    /// Handles `ProgramExternalConnectivity` by publishing the ports of a container whose default
+    /// route uses this endpoint.
     pub(super) async fn program_ports(
         &self,
         asked: ProgramExternalConnectivity,
     ) -> Result<(), Refusal> {
         let docker = self.docker_network(&asked.network_id).await?;
         if !docker.wanted.gateway {
-            // Docker publishes them itself, on its own bridge.
+            // Docker publishes the ports itself, through `docker_gwbridge`.
             return Ok(());
         }
         let requests = ports::requests(&asked.options)?;
@@ -130,8 +131,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Closes them: the container ends, or its default route leads elsewhere now. Succeeds if that
-    /// was done already.
+    /// Handles `RevokeExternalConnectivity`, which Docker sends when the container stops or its
+    /// default route moves to another network. Idempotent.
     pub(super) async fn revoke_ports(&self, asked: EndpointNamed) -> Result<(), Refusal> {
         match self.joined(&asked.endpoint_id).await {
             Some(endpoint) => self.control.close_ports(endpoint).await,
@@ -139,7 +140,7 @@ impl Driver {
         }
     }
 
-    /// What an endpoint of Docker's is in the state, while it is in a sandbox.
+    /// Returns the weft endpoint ID of a Docker endpoint that has joined a sandbox.
     async fn joined(&self, id: &EngineId) -> Option<EndpointId> {
         let joined = |known: &Known| known.endpoints.get(id)?.joined.as_ref().map(|j| j.endpoint);
         self.registry.read(joined).await
@@ -153,7 +154,7 @@ impl Driver {
                 Some((known.network_of(&endpoint)?, endpoint.addresses))
             })
             .await?;
-        // Docker gives the addresses back by itself; but not if it has forgotten the endpoint.
+        // Docker normally releases the addresses itself, but not if it has lost the endpoint.
         if let Some((network, addresses)) = removed {
             for ip in addresses {
                 self.release_reservation(network, ip).await?;
@@ -162,7 +163,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Detaches an endpoint, and waits until that is done: Docker may ask for its address next.
+    /// Detaches an endpoint and waits for completion, because Docker may request the same address
+    /// next.
     async fn leave_sandbox(&self, id: &EngineId) -> Result<(), Refusal> {
         let joined = self
             .registry
@@ -251,7 +253,7 @@ impl Driver {
             .await;
         match noted {
             Ok(Some(())) => Ok(attached),
-            // Deleted meanwhile, or not to be remembered: nobody would take it away.
+            // Roll back: an endpoint that is missing from the registry would never be detached.
             Ok(None) => {
                 self.detach(attached).await?;
                 Err(Refusal::missing(format!("endpoint {id} was deleted in the meantime")))
@@ -271,7 +273,8 @@ impl Driver {
         insist(|| self.control.attach_reserved(request.clone(), reserved.to_vec())).await
     }
 
-    /// Takes away an endpoint of the same name that Docker no longer has: its daemon was killed.
+    /// Removes stale endpoints named `name` that Docker no longer lists, as happens after its
+    /// daemon is killed.
     async fn make_way(
         &self,
         network: &EngineId,
@@ -298,20 +301,20 @@ impl Driver {
         Ok(())
     }
 
-    /// What the interface of an attached endpoint is called in the host's namespace.
+    /// Returns the name of an attached endpoint's interface in the host namespace.
     fn ifname(&self, endpoint: EndpointId) -> Option<String> {
         self.snapshot().state.endpoints.by_id.get(&endpoint)?.ifname.clone()
     }
 }
 
 impl NetworkInspect {
-    /// Whether Docker has the endpoint.
+    /// Returns whether Docker lists the endpoint on this network.
     pub(super) fn has(&self, id: &EngineId) -> bool {
         self.containers.values().any(|member| member.endpoint_id == *id)
     }
 }
 
-/// An endpoint has one address of each of its network's families.
+/// Checks that an endpoint has exactly one address in each of the network's subnets.
 fn check_addresses(network: &Network, addresses: &[IpAddr]) -> Result<(), Refusal> {
     for pool in &network.pools {
         let family = pool.subnet.family();

@@ -1,7 +1,8 @@
-//! Docker's own bridge that leads containers of other drivers' networks out, `docker_gwbridge`.
+//! Creates `docker_gwbridge`, the bridge that Docker uses for egress from networks without a
+//! gateway.
 //!
-//! Docker makes it with the first such container, on a subnet that seems free to it: that of a network
-//! of the cluster may be. So it is made beforehand.
+//! Docker creates the bridge for the first container that needs it and may choose a subnet that a
+//! weft network uses. The agent therefore creates the bridge first.
 
 use std::collections::BTreeSet;
 
@@ -17,14 +18,15 @@ use super::{
 use weft_control::refusal::{Refusal, RefusalKind};
 
 const NAME: &str = "docker_gwbridge";
-/// How many subnets Docker is offered.
+/// The maximum number of alternative subnets to try for the gateway bridge.
 const ATTEMPTS: usize = 16;
 
 impl Driver {
-    /// Makes Docker's gateway bridge, unless it is there: where Docker likes, or, if that is a network's
-    /// subnet, on the next one that is free. Without success Docker makes it itself.
+    /// Creates `docker_gwbridge` if it does not exist. Keeps the subnet that Docker chooses unless
+    /// it overlaps a weft network, in which case the next free subnet is used. On failure, Docker
+    /// creates the bridge itself.
     pub(super) async fn prepare_gateway_bridge(&self) {
-        // Containers that start at once ask at once.
+        // Containers that start together call this concurrently.
         let _one = self.bridging.lock().await;
         match time::timeout(QUICK, self.client.network_named(NAME)).await {
             Ok(Err(error)) if error.is_missing() => {}
@@ -52,7 +54,7 @@ impl Driver {
                     tracing::info!(%subnet, %chosen, "made Docker's gateway bridge beside the cluster's networks");
                     return Ok(());
                 }
-                // Another network of Docker's has it.
+                // Another Docker network probably uses this subnet, so try the next.
                 Err(error) => last = Some(refused(&error)),
             }
         }
@@ -68,7 +70,8 @@ fn refused(error: &ClientError) -> Refusal {
     Refusal::new(RefusalKind::Unavailable, message)
 }
 
-/// The body of `POST /networks/create`, with the options that Docker itself gives it.
+/// Returns the `POST /networks/create` body for the gateway bridge, with the options that Docker
+/// itself uses.
 fn definition(subnet: Option<Ipv4Net>) -> Value {
     let ranges: Vec<Value> = subnet.iter().map(|subnet| json!({"Subnet": subnet})).collect();
     json!({
@@ -89,7 +92,7 @@ fn overlaps(net: Ipv4Net, taken: &BTreeSet<IpNet>) -> bool {
     taken.iter().any(|other| other.contains(&net) || net.contains(other))
 }
 
-/// The subnets of that size behind `first` that are in none of `taken`.
+/// Returns the subnets after `first`, of the same size, that do not overlap `taken`.
 fn free_after(first: Ipv4Net, taken: &BTreeSet<IpNet>) -> impl Iterator<Item = Ipv4Net> {
     let size = 1u32.checked_shl(32 - u32::from(first.prefix_len())).unwrap_or(u32::MAX);
     let start = first.network().to_bits();

@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_read_whatever_their_case_and_names_of_networks_are_no_keys() {
+    fn known_keys_are_case_insensitive() {
         let given = json!({
             "CNIVersion": "1.0.0", "Name": "app", "name": "own",
             "runtimeConfig": {

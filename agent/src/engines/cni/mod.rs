@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn the_versions_are_told_whatever_was_asked() {
+    fn version_lists_supported_versions() {
         let spoken = json!(["0.3.1", "0.4.0", "1.0.0", "1.1.0"]);
         for (input, version) in [
             ("{\"cniVersion\":\"1.0.0\"}", "1.0.0"),
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_that_a_version_does_not_have_is_refused_under_code_1() {
+    fn unsupported_operation_fails_with_code_1() {
         for (command, version) in [("CHECK", "0.3.1"), ("GC", "1.0.0"), ("STATUS", "0.4.0")] {
             let input = format!("{{\"cniVersion\":\"{version}\",\"name\":\"app\"}}");
             let failure = call(command, &input).unwrap_err();
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_that_does_not_answer_is_told_from_a_container_that_is_not_there() {
+    fn missing_agent_and_namespace_codes_differ() {
         let conf = r#"{"cniVersion":"1.1.0","name":"app","agent_socket":"/nonexistent/weft.sock"}"#;
         for (command, code) in [
             ("ADD", Some(Code::UnknownContainer)),

@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn each_version_has_its_own_shape() {
+    fn result_format_follows_version() {
         let ips = |version: Option<[&str; 2]>| {
             let mut ips = json!([
                 {"address": "10.5.0.2/24", "gateway": "10.5.0.1", "interface": 0},
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn what_plugins_before_made_stays_and_indices_follow() {
+    fn previous_result_is_preserved() {
         let prev = json!({
             "cniVersion": "1.1.0",
             "interfaces": [{"name": "lo", "sandbox": "/run/netns/x", "socketPath": "/s"}],
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_result_is_refused_with_its_place() {
+    fn invalid_previous_result_is_rejected() {
         let bad = json!({"ips": [{"address": "10.0.0"}]});
         let failure = CniResult::parse(&bad).unwrap_err();
         assert!(failure.message.contains("prevResult"), "{failure}");

@@ -400,7 +400,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_daemon_is_spoken_to_in_its_own_version_unless_that_is_newer_than_ours() {
+    fn negotiation_picks_lower_api_version() {
         for (daemon, spoken) in
             [("1.41", "1.41"), ("1.45", "1.45"), ("1.52", "1.45"), ("2.0", "1.45")]
         {

@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_read_and_unknown_ones_refused_by_name() {
+    fn options_parse_and_invalid_ones_fail() {
         let wanted = read(json!({
             "weft.network": "app", "encrypted": "", "weft.multicast": "true",
             "com.docker.network.driver.mtu": "1400",
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_that_differs_is_refused_with_what_to_give_instead() {
+    fn mismatch_error_suggests_flags() {
         let mut app = fixture::network(1, "app");
         let same =
             DesiredNetwork { ranges: vec![range("10.1.0.0/24")], ..DesiredNetwork::default() };
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_of_one_host_is_not_taken_for_one_of_all() {
+    fn bridge_network_is_rejected() {
         let mut app = fixture::network(1, "app");
         app.driver = Driver::Bridge;
         let wanted =
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_family_must_be_known_to_docker_too() {
+    fn address_families_must_match() {
         let mut dual = fixture::network(1, "dual");
         let subnet: Subnet = "fd00:1::/64".parse().unwrap();
         let pool =

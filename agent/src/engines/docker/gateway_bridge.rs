@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bridge_moves_to_the_next_subnet_that_no_network_has() {
+    fn bridge_moves_to_next_free_subnet() {
         let taken: BTreeSet<IpNet> =
             ["172.18.0.0/16", "172.19.4.0/24", "10.0.0.0/8"].map(|net| net.parse().unwrap()).into();
         let chosen: Ipv4Net = "172.18.0.0/16".parse().unwrap();

@@ -59,7 +59,7 @@ const PLACES: [(&str, &[&str]); 9] = [
 /// Fails if the input is not a JSON object.
 pub(super) fn read(input: &[u8]) -> Result<Map<String, Value>, Failure> {
     let no_json = |why: String| {
-        Failure::new(Code::Decode, format!("the network configuration is no JSON object{why}"))
+        Failure::new(Code::Decode, format!("the network configuration is not a JSON object{why}"))
     };
     let mut json: Value =
         serde_json::from_slice(input).map_err(|error| no_json(format!(": {error}")))?;
@@ -100,7 +100,7 @@ pub(super) fn refuse_foreign(json: &Map<String, Value>) -> Result<(), Failure> {
     let foreign = |key: &&String| !KEYS.contains(&key.as_str()) && !key.contains(['.', '/']);
     if let Some(key) = json.keys().find(foreign) {
         return Err(unsupported(format!(
-            "{key}: {} is not supported: take it out",
+            "{key}: {} is not supported; remove it from the network configuration",
             json[key.as_str()]
         )));
     }
@@ -108,14 +108,15 @@ pub(super) fn refuse_foreign(json: &Map<String, Value>) -> Result<(), Failure> {
     for (key, value) in runtime {
         if !RUNTIME_KEYS.contains(&key.as_str()) && !is_empty(value) {
             return Err(unsupported(format!(
-                "runtimeConfig.{key}: {value} is not supported: do not declare the capability {key}"
+                "runtimeConfig.{key}: {value} is not supported; remove {key} from capabilities"
             )));
         }
     }
     match json.get("ipam").filter(|ipam| !is_empty(ipam)) {
         None => Ok(()),
         Some(ipam) => Err(unsupported(format!(
-            "ipam: {ipam} is not supported: take it out; weft gives out addresses that no two hosts give out twice"
+            "ipam: {ipam} is not supported; remove it, because weft allocates cluster-wide \
+             unique addresses itself"
         ))),
     }
 }

@@ -82,7 +82,10 @@ fn answer(lookup: impl Fn(&str) -> Option<String>, input: &[u8]) -> Result<Optio
         done.unwrap_or_else(|_| {
             Err(Failure::new(
                 Code::TryAgain,
-                format!("the agent did not answer within {} s: see its log", deadline.as_secs()),
+                format!(
+                    "the agent did not respond within {} s; run `journalctl -u weft` for details",
+                    deadline.as_secs()
+                ),
             ))
         })
     })
@@ -101,7 +104,7 @@ impl Call {
             true => Ok(()),
             false => Err(Failure::new(
                 Code::Version,
-                format!("cniVersion {version} has no {verb}: use {since} or later"),
+                format!("cniVersion {version} does not support {verb}; use {since} or later"),
             )),
         }
     }

@@ -86,10 +86,10 @@ impl CniResult {
         let wrong = |why: String| Failure::new(Code::Configuration, why);
         // serde would otherwise accept an array as a sequence of struct fields.
         if !prev.is_object() {
-            return Err(wrong(format!("prevResult is {prev}: it must be an object")));
+            return Err(wrong(format!("invalid prevResult {prev}: expected an object")));
         }
         serde_path_to_error::deserialize(prev.clone()).map_err(|error| {
-            wrong(format!("prevResult.{} does not fit: {}", error.path(), error.inner()))
+            wrong(format!("invalid prevResult.{}: {}", error.path(), error.inner()))
         })
     }
 
@@ -120,7 +120,7 @@ impl CniResult {
                 more: Map::new(),
             });
             if families.contains(&family) {
-                let dst = IpNet::new(any(family), 0).expect("no length is too long");
+                let dst = IpNet::new(any(family), 0).expect("prefix length 0 is valid");
                 self.routes.push(Route { dst, gw: gateway, more: Map::new() });
             }
         }
@@ -153,7 +153,7 @@ impl CniResult {
                 interface.mtu = None;
             }
         }
-        let mut json = serde_json::to_value(&self).expect("a result is plain data");
+        let mut json = serde_json::to_value(&self).expect("the result is serialisable");
         json["cniVersion"] = version.as_str().into();
         json
     }

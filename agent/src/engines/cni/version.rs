@@ -44,5 +44,5 @@ impl fmt::Display for SpecVersion {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("cniVersion {0:?} is not spoken here: use one of {list}", list = SpecVersion::list())]
+#[error("unsupported cniVersion {0:?}: expected one of {list}", list = SpecVersion::list())]
 pub(super) struct UnknownVersion(String);

@@ -72,7 +72,7 @@ impl Driver {
             .await;
         let Some((network, endpoint)) = holder else { return Ok(()) };
         if let Some(endpoint) = endpoint {
-            tracing::info!(%endpoint, address = %asked.address, "Docker takes back the address of an endpoint that it did not end");
+            tracing::info!(%endpoint, address = %asked.address, "removing endpoint because Docker released its address");
             self.forget_endpoint(&endpoint).await?;
         }
         self.release_reservation(network, asked.address).await
@@ -118,7 +118,10 @@ impl Driver {
         let ip = asked.address.ok_or_else(|| {
             Refusal::new(
                 RefusalKind::Unavailable,
-                format!("pool {} belongs to no network: create the network again", asked.pool_id),
+                format!(
+                    "pool {} does not belong to a network; recreate the Docker network",
+                    asked.pool_id
+                ),
             )
         })?;
         inside(pool, ip)
@@ -128,7 +131,7 @@ impl Driver {
         let pool = self.registry.read(|known| known.pools.get(id).cloned()).await;
         pool.ok_or_else(|| {
             Refusal::missing(format!(
-                "weft does not know pool {id}: remove the network with docker network rm, and create it again"
+                "unknown pool {id}; remove the network with `docker network rm` and create it again"
             ))
         })
     }
@@ -137,10 +140,11 @@ impl Driver {
 fn inside(pool: &Pool, ip: IpAddr) -> Result<IpNet, Refusal> {
     let subnet = pool.range.subnet;
     match subnet.is_host(ip) {
-        true => Ok(IpNet::new(ip, subnet.prefix_len()).expect("the length is of the same family")),
+        true => Ok(IpNet::new(ip, subnet.prefix_len())
+            .expect("the prefix length matches the address family")),
         false => Err(Refusal::field(
             "addresses",
-            format!("{ip} is no host address of {subnet}: give one inside it"),
+            format!("{ip} is not a usable host address in subnet {subnet}"),
         )),
     }
 }
@@ -148,7 +152,11 @@ fn inside(pool: &Pool, ip: IpAddr) -> Result<IpNet, Refusal> {
 /// Returns `ip` with the prefix length of its subnet in `network`.
 fn within(network: &Network, ip: IpAddr) -> Result<IpNet, Refusal> {
     let pool = network.pool_of(ip).ok_or_else(|| {
-        Refusal::field("addresses", format!("{ip} lies outside network {}", network.name))
+        Refusal::field(
+            "addresses",
+            format!("{ip} is outside the subnets of network {}", network.name),
+        )
     })?;
-    Ok(IpNet::new(ip, pool.subnet.prefix_len()).expect("the length is of the same family"))
+    Ok(IpNet::new(ip, pool.subnet.prefix_len())
+        .expect("the prefix length matches the address family"))
 }

@@ -186,7 +186,7 @@ impl Client {
     }
 
     pub(super) async fn create_network(&self, body: &impl Serialize) -> Result<(), ClientError> {
-        let body = serde_json::to_vec(body).expect("a request is plain data");
+        let body = serde_json::to_vec(body).expect("the request is serialisable");
         let _: serde_json::Value =
             self.call(Method::POST, "/networks/create", Some(body.into())).await?;
         Ok(())
@@ -260,7 +260,7 @@ impl Client {
             http1::handshake(TokioIo::new(stream)).await.map_err(ClientError::Broken)?;
         self.tracker.spawn(async move {
             if let Err(error) = connection.await {
-                tracing::debug!(%error, "a connection to Docker has ended");
+                tracing::debug!(%error, "connection to Docker closed");
             }
         });
         let mut connection = Connection { sender, version: None };
@@ -302,7 +302,7 @@ impl Connection {
             .header("host", "docker")
             .header("content-type", "application/json")
             .body(Full::new(body.unwrap_or_default()))
-            .expect("paths are made of identifiers");
+            .expect("the path contains only valid identifiers");
         self.sender.ready().await.map_err(ClientError::Broken)?;
         self.sender.send_request(request).await.map_err(ClientError::Broken)
     }
@@ -364,19 +364,19 @@ struct Problem {
 /// An error from a Docker Engine API request.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ClientError {
-    #[error("no daemon answers at {}: start Docker, or change docker_socket", socket.display())]
+    #[error("cannot connect to Docker at {} (start Docker, or set docker_socket in weft.toml)", socket.display())]
     Unreachable { socket: PathBuf, source: io::Error },
-    #[error("what answers at {} is not Docker: change docker_socket", socket.display())]
+    #[error("the server at {} is not a Docker daemon; check docker_socket in weft.toml", socket.display())]
     NotDocker { socket: PathBuf },
-    #[error("Docker refused ({status}): {message}")]
+    #[error("Docker rejected the request ({status}): {message}")]
     Refused { status: StatusCode, message: String },
-    #[error("Docker did not answer {path} in time")]
+    #[error("Docker API request {path} timed out")]
     Late { path: String },
-    #[error("Docker broke off the answer")]
+    #[error("the connection to Docker was interrupted")]
     Broken(#[source] hyper::Error),
-    #[error("Docker ended the stream of events")]
+    #[error("Docker closed the event stream")]
     Ended,
-    #[error("Docker's answer to {path} is not understood")]
+    #[error("cannot parse Docker's response to {path}")]
     Answer { path: String, source: serde_json::Error },
 }
 

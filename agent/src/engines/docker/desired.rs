@@ -71,7 +71,10 @@ impl DesiredNetwork {
         let given = options.get(GENERIC).and_then(Value::as_object);
         for (key, value) in given.into_iter().flatten() {
             let Some(value) = value.as_str() else {
-                return refuse("options", format!("option {key}={value}: give a text"));
+                return refuse(
+                    "options",
+                    format!("invalid option {key}={value}: expected a string"),
+                );
             };
             match key.as_str() {
                 "weft.network" => wanted.name = Some(network_name(value)?),
@@ -81,7 +84,7 @@ impl DesiredNetwork {
                 "weft.keep" => wanted.keep = switch(key, value)?,
                 BANDWIDTH_LABEL => {
                     let bandwidth = value.parse().map_err(|error| {
-                        Refusal::field("options", format!("{key}={value}: {error}"))
+                        Refusal::field("options", format!("invalid option {key}={value}: {error}"))
                     })?;
                     wanted.bandwidth = Some(bandwidth);
                 }
@@ -90,7 +93,7 @@ impl DesiredNetwork {
                     let mtu = value.parse().map_err(|_| {
                         Refusal::field(
                             "options",
-                            format!("{key}={value}: give bytes, such as 1400"),
+                            format!("invalid option {key}={value}: expected a number of bytes, such as 1400"),
                         )
                     })?;
                     wanted.mtu = Some(mtu);
@@ -99,14 +102,16 @@ impl DesiredNetwork {
                     return refuse(
                         "options",
                         format!(
-                            "option {key}={value} is unknown to weft: there are weft.network, weft.gateway, weft.multicast, weft.keep, weft.bandwidth, encrypted and com.docker.network.driver.mtu"
+                            "unknown option {key}={value}: weft supports weft.network, \
+                             weft.gateway, weft.multicast, weft.keep, weft.bandwidth, \
+                             encrypted and com.docker.network.driver.mtu"
                         ),
                     );
                 }
             }
         }
         match wanted.gateway && wanted.internal {
-            true => refuse("options", "weft.gateway contradicts --internal: give one of them"),
+            true => refuse("options", "-o weft.gateway cannot be combined with --internal"),
             false => Ok(wanted),
         }
     }
@@ -151,7 +156,10 @@ impl DesiredNetwork {
         let rest: String = differences.iter().map(|other| format!("; {other}")).collect();
         Err(Refusal::new(
             RefusalKind::Conflict,
-            format!("the cluster's network {} differs: {first}{rest}", network.name),
+            format!(
+                "weft network {} already exists with different settings: {first}{rest}",
+                network.name
+            ),
         ))
     }
 
@@ -160,7 +168,8 @@ impl DesiredNetwork {
         if network.driver != Driver::Overlay {
             let driver = network.driver;
             found.push(format!(
-                "its driver is {driver}, and Docker's network is for all hosts: take another name, or let docker network create -d {driver} make one of Docker's own"
+                "its driver is {driver}, not overlay (choose another name, or use Docker's \
+                 own driver with `docker network create -d {driver}`)"
             ));
         }
         for family in [Family::V4, Family::V6] {
@@ -169,12 +178,12 @@ impl DesiredNetwork {
                 (None, None) => {}
                 (None, Some(pool)) => {
                     let option = if family == Family::V6 { "--ipv6 --subnet" } else { "--subnet" };
-                    found.push(format!("it has the subnet {0} too: add {option} {0}", pool.subnet));
+                    found.push(format!("it also has subnet {0} (add {option} {0})", pool.subnet));
                 }
                 (Some(range), None) => {
-                    let option = if family == Family::V6 { "--ipv6" } else { "the subnet" };
+                    let option = if family == Family::V6 { "--ipv6" } else { "--subnet" };
                     found.push(format!(
-                        "it has no {family} subnet, not {}: leave {option} out",
+                        "it has no {family} subnet, but {} was requested (remove {option})",
                         range.subnet
                     ));
                 }
@@ -184,21 +193,23 @@ impl DesiredNetwork {
         let on_off = |on| if on { "with" } else { "without" };
         if self.internal != network.internal {
             let with = on_off(network.internal);
-            found.push(format!("create it {with} --internal here as well"));
+            found.push(format!(
+                "the internal setting differs (create the Docker network {with} --internal)"
+            ));
         }
         if self.encrypted && !network.encrypted {
-            found.push("it is not encrypted: leave -o encrypted out".into());
+            found.push("it is not encrypted (remove -o encrypted)".into());
         }
         if self.multicast && !network.options.multicast {
-            found.push("it carries no multicast: leave -o weft.multicast out".into());
+            found.push("multicast is disabled (remove -o weft.multicast)".into());
         }
         if let Some(mtu) = self.mtu.filter(|mtu| network.options.mtu != Some(*mtu)) {
             let has = network
                 .options
                 .mtu
-                .map_or_else(|| "what fits the underlay".into(), |mtu| mtu.to_string());
+                .map_or_else(|| "derived from the underlay".into(), |mtu| mtu.to_string());
             found.push(format!(
-                "its MTU is {has}, not {mtu}: leave -o com.docker.network.driver.mtu out"
+                "its MTU is {has}, not {mtu} (remove -o com.docker.network.driver.mtu)"
             ));
         }
         found
@@ -213,27 +224,27 @@ impl Range {
         }
         if self.subnet != pool.subnet {
             return vec![format!(
-                "its subnet is {0}, not {1}: give --subnet {0}",
+                "its subnet is {0}, not {1} (use --subnet {0})",
                 pool.subnet, self.subnet
             )];
         }
         let mut found = Vec::new();
         if let Some(gateway) = self.gateway.filter(|gateway| *gateway != pool.gateway) {
             found.push(format!(
-                "its gateway is {0}, not {gateway}: give --gateway {0}",
+                "its gateway is {0}, not {gateway} (use --gateway {0})",
                 pool.gateway
             ));
         }
         if let Some(part) = self.part.filter(|part| Some(*part) != pool.range) {
             let remedy = match pool.range {
-                Some(range) => format!("give --ip-range {range}"),
-                None => "leave --ip-range out".into(),
+                Some(range) => format!("use --ip-range {range}"),
+                None => "remove --ip-range".into(),
             };
-            found.push(format!("its range is not {part}: {remedy}"));
+            found.push(format!("its IP range is not {part} ({remedy})"));
         }
         let reserved: BTreeSet<_> = pool.aux.values().collect();
         for (name, ip) in self.aux.iter().filter(|(_, ip)| !reserved.contains(ip)) {
-            found.push(format!("{ip} is not reserved in it: leave --aux-address {name}={ip} out"));
+            found.push(format!("it does not reserve {ip} (remove --aux-address {name}={ip})"));
         }
         found
     }
@@ -244,7 +255,7 @@ pub(super) fn network_name(text: &str) -> Result<Label, Refusal> {
     text.parse().map_err(|error| {
         Refusal::field(
             "options",
-            format!("{error}; name the cluster's network with -o weft.network=NAME"),
+            format!("{error}; set a valid network name with -o weft.network=NAME"),
         )
     })
 }
@@ -254,7 +265,7 @@ fn switch(key: &str, value: &str) -> Result<bool, Refusal> {
     match value {
         "" | "true" => Ok(true),
         "false" => Ok(false),
-        _ => refuse("options", format!("{key}={value}: give true or false")),
+        _ => refuse("options", format!("invalid option {key}={value}: expected true or false")),
     }
 }
 

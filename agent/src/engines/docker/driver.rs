@@ -141,8 +141,9 @@ impl Driver {
             found(
                 FindingId::DockerNetwork,
                 format!("Docker's network {id}"),
-                format!("Docker's network {id} cannot be used: {why}"),
-                "remove it with docker network rm, and create it as the reason says",
+                format!("Docker network {id} cannot be used: {why}"),
+                "remove the network with `docker network rm`, then create it again with \
+                 corrected options",
             )
         });
         let unsynced = self.unsynced.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -166,7 +167,8 @@ impl Driver {
             // A synced network disappears only when a user removes it, so do not recreate it.
             if let Some(bound) = docker.network.filter(|_| docker.wanted.synced) {
                 return Err(Refusal::missing(format!(
-                    "the cluster's network {} of Docker's network {id} was removed: remove Docker's with docker network rm, and create it again",
+                    "weft network {} behind Docker network {id} was removed; remove the \
+                     Docker network with `docker network rm` and create it again",
                     bound.short()
                 )));
             }
@@ -240,7 +242,10 @@ impl Driver {
         }
         Err(Refusal::new(
             RefusalKind::Unavailable,
-            format!("network {name} comes and goes: see weft network ls, then try again"),
+            format!(
+                "network {name} is being created and removed concurrently; check `weft network \
+             ls` and try again"
+            ),
         ))
     }
 
@@ -272,14 +277,15 @@ impl Driver {
             Refusal::new(
                 RefusalKind::Unavailable,
                 format!(
-                    "Docker does not say what its network {id} is called ({why}): create it with -o weft.network=NAME"
+                    "cannot get the name of network {id} from Docker ({why}); create it with \
+                     -o weft.network=NAME"
                 ),
             )
         };
         match asked {
             Ok(Ok(network)) => Ok(Label::standing_for(&network.name)),
             Ok(Err(error)) => Err(unknown(Chain(&error).to_string())),
-            Err(_) => Err(unknown("no answer in time".into())),
+            Err(_) => Err(unknown("request timed out".into())),
         }
     }
 
@@ -302,7 +308,7 @@ impl Driver {
 
     async fn remove_superseded(&self, network: NetworkId) {
         if let Err(refusal) = self.control.remove_network(network.to_string(), false).await {
-            tracing::warn!(%network, %refusal, "a superseded network stays");
+            tracing::warn!(%network, %refusal, "failed to remove superseded network");
         }
     }
 
@@ -321,7 +327,8 @@ impl Driver {
         let known = self.registry.read(|known| known.networks.get(id).cloned()).await;
         known.ok_or_else(|| {
             Refusal::missing(format!(
-                "weft does not know Docker's network {id}: remove it with docker network rm, and create it again"
+                "Docker network {id} is unknown to weft; remove it with `docker network rm` \
+                 and create it again"
             ))
         })
     }

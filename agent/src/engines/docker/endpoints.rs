@@ -58,13 +58,13 @@ impl Driver {
         let mut network = self.bind(&asked.network_id).await?;
         let endpoint = self.registry.read(|known| known.endpoints.get(id).cloned()).await;
         let endpoint = endpoint.ok_or_else(|| {
-            Refusal::missing(format!("weft does not know endpoint {id}: start the container again"))
+            Refusal::missing(format!("endpoint {id} is unknown to weft; restart the container"))
         })?;
         let sandbox = Path::new(&asked.sandbox_key);
         if !sandbox.is_absolute() {
             return refuse(
                 "sandbox",
-                format!("{:?} is no sandbox's path: give an absolute one", asked.sandbox_key),
+                format!("invalid sandbox path {:?}: expected an absolute path", asked.sandbox_key),
             );
         }
         let before = endpoint.joined.as_ref();
@@ -84,7 +84,7 @@ impl Driver {
         };
         let src_name = self.ifname(attached).ok_or_else(|| {
             Refusal::missing(format!(
-                "endpoint {id} has ended in the meantime: start the container again"
+                "endpoint {id} was removed while joining the network; restart the container"
             ))
         })?;
         let gateway = |family| {
@@ -122,11 +122,13 @@ impl Driver {
         let requests = ports::requests(&asked.options)?;
         let id = &asked.endpoint_id;
         let endpoint = self.joined(id).await.ok_or_else(|| {
-            Refusal::missing(format!("endpoint {id} is in no sandbox: start the container again"))
+            Refusal::missing(format!(
+                "endpoint {id} is not attached to a sandbox; restart the container"
+            ))
         })?;
         let opened = self.control.open_ports(endpoint, requests).await?;
         for PublishedPort { host_ip, host_port, container_port, protocol } in opened {
-            tracing::info!(%endpoint, ?host_ip, host_port, container_port, %protocol, "opened a port for Docker");
+            tracing::info!(%endpoint, ?host_ip, host_port, container_port, %protocol, "published port for Docker");
         }
         Ok(())
     }
@@ -205,7 +207,7 @@ impl Driver {
         let listing = match listed {
             Ok(Ok(listing)) => Some(listing),
             Ok(Err(error)) => {
-                tracing::debug!(endpoint = %id, error = %Chain(&error), "the container's name comes later");
+                tracing::debug!(endpoint = %id, error = %Chain(&error), "failed to get container name from Docker, deferring");
                 None
             }
             Err(_) => None,
@@ -256,7 +258,9 @@ impl Driver {
             // Roll back: an endpoint that is missing from the registry would never be detached.
             Ok(None) => {
                 self.detach(attached).await?;
-                Err(Refusal::missing(format!("endpoint {id} was deleted in the meantime")))
+                Err(Refusal::missing(format!(
+                    "endpoint {id} was deleted while joining the network"
+                )))
             }
             Err(refusal) => {
                 self.detach(attached).await?;
@@ -295,7 +299,7 @@ impl Driver {
             })
             .await;
         for id in &stale {
-            tracing::info!(endpoint = %id, %name, "took away an endpoint that Docker has lost");
+            tracing::info!(endpoint = %id, %name, "removing stale endpoint that Docker no longer lists");
             self.forget_endpoint(id).await?;
         }
         Ok(())
@@ -323,14 +327,14 @@ fn check_addresses(network: &Network, addresses: &[IpAddr]) -> Result<(), Refusa
             Some(ip) => {
                 return refuse(
                     "addresses",
-                    format!("{ip} lies outside {} of network {}", pool.subnet, network.name),
+                    format!("{ip} is outside subnet {} of network {}", pool.subnet, network.name),
                 );
             }
             None => {
                 return refuse(
                     "addresses",
                     format!(
-                        "the endpoint has no {family} address, but network {} has",
+                        "the endpoint has no {family} address, which network {} requires",
                         network.name
                     ),
                 );
@@ -338,9 +342,10 @@ fn check_addresses(network: &Network, addresses: &[IpAddr]) -> Result<(), Refusa
         }
     }
     match addresses.len() > network.pools.len() {
-        true => {
-            refuse("addresses", format!("network {} has one family of addresses", network.name))
-        }
+        true => refuse(
+            "addresses",
+            format!("the endpoint has more addresses than network {} has subnets", network.name),
+        ),
         false => Ok(()),
     }
 }

@@ -33,7 +33,7 @@ impl Driver {
             Ok(_) | Err(_) => return,
         }
         if let Err(refusal) = self.make_gateway_bridge().await {
-            tracing::warn!(%refusal, "Docker makes its gateway bridge itself");
+            tracing::warn!(%refusal, "failed to create docker_gwbridge, leaving it to Docker");
         }
     }
 
@@ -51,7 +51,7 @@ impl Driver {
         for subnet in free_after(chosen, &taken).take(ATTEMPTS) {
             match self.client.create_network(&definition(Some(subnet))).await {
                 Ok(()) => {
-                    tracing::info!(%subnet, %chosen, "made Docker's gateway bridge beside the cluster's networks");
+                    tracing::info!(%subnet, %chosen, "moved docker_gwbridge to a subnet that does not overlap weft networks");
                     return Ok(());
                 }
                 // Another Docker network probably uses this subnet, so try the next.
@@ -59,14 +59,14 @@ impl Driver {
             }
         }
         Err(last.unwrap_or_else(|| {
-            let why = format!("no subnet behind {chosen} is free for Docker's {NAME}");
+            let why = format!("no free subnet after {chosen} for {NAME}");
             Refusal::new(RefusalKind::Unavailable, why)
         }))
     }
 }
 
 fn refused(error: &ClientError) -> Refusal {
-    let message = format!("cannot make Docker's network {NAME}: {}", Chain(error));
+    let message = format!("cannot create Docker network {NAME}: {}", Chain(error));
     Refusal::new(RefusalKind::Unavailable, message)
 }
 
@@ -98,7 +98,8 @@ fn free_after(first: Ipv4Net, taken: &BTreeSet<IpNet>) -> impl Iterator<Item = I
     let start = first.network().to_bits();
     let next = (1..).map_while(move |n: u32| start.checked_add(size.checked_mul(n)?));
     let nets = next.map(move |at| {
-        Ipv4Net::new(at.into(), first.prefix_len()).expect("a length that a network has")
+        Ipv4Net::new(at.into(), first.prefix_len())
+            .expect("the prefix length comes from a valid subnet")
     });
     nets.filter(|net| !overlaps(*net, taken))
 }

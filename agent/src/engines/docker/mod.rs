@@ -1,8 +1,9 @@
-//! Docker's network driver and IPAM driver `weft`.
+//! The `weft` network driver and IPAM driver for Docker.
 //!
-//! The plugin's calls come in at [`plugin`] and go to one [`driver`]. What Docker never says again
-//! is in the [`registry`]. What the calls do not say, names above all, comes from Docker's API by
-//! the task that follows its events.
+//! `plugin` receives Docker's calls and dispatches them to the shared `driver`, which sends
+//! requests to the control task. `registry` persists the state that Docker sends only once.
+//! `watcher` follows Docker's events to get details that plugin calls omit, such as container names
+//! and labels. `resolver` serves DNS inside each container.
 
 mod addresses;
 mod client;
@@ -53,26 +54,26 @@ use crate::{
 };
 use weft_control::refusal::{Refusal, RefusalKind};
 
-/// What the drivers are called.
+/// The name of both the network driver and the IPAM driver.
 const PLUGIN: &str = "weft";
-/// What the plugin for swarms is called, which Docker itself runs.
+/// The name of the managed plugin for Swarm.
 const SWARM_PLUGIN: &str = "weft-swarm";
-/// The address space that all pools are in.
+/// The IPAM address space of all pools.
 const ADDRESS_SPACE: &str = "weft";
-/// What the socket is called, beside the API's, at which swarms are served.
+/// The file name of the Swarm driver socket, in the same directory as the API socket.
 pub const SWARM_SOCKET: &str = "swarm.sock";
-/// The label of a network that every host's Docker shall have.
+/// The label that marks a network to be created in Docker on every host.
 pub const DOCKER_LABEL: &str = "weft.docker";
 
-/// Where Docker is.
+/// The paths that the Docker integration uses.
 #[derive(Clone, Debug)]
 pub struct Places {
     pub state_dir: PathBuf,
-    /// Where Docker looks for the sockets of its plugins.
+    /// The directory in which Docker discovers plugin sockets.
     pub plugin_dir: PathBuf,
-    /// Where a plugin that Docker itself runs passes on what swarms ask.
+    /// The socket to which the managed Swarm plugin forwards Docker's calls.
     pub swarm_socket: PathBuf,
-    /// Docker's own socket.
+    /// The Docker Engine API socket.
     pub socket: PathBuf,
 }
 
@@ -87,45 +88,45 @@ impl Places {
     }
 }
 
-/// Asks the driver. Cheap to clone.
+/// A handle to the Docker driver. Cheap to clone.
 #[derive(Clone)]
 pub struct Handle {
     driver: Arc<Driver>,
 }
 
 impl Handle {
-    /// What an operator should look at; empty when all is well.
+    /// Returns the findings about the local Docker daemon's networks.
     pub(crate) fn findings(&self) -> Vec<Found> {
         self.driver.findings()
     }
 
-    /// What other hosts found of networks that this host's Docker has.
+    /// Returns other nodes' findings about networks that the local Docker daemon uses.
     pub(crate) fn peer_findings(&self) -> Vec<Finding> {
         let found = self.driver.peer_findings.lock().unwrap_or_else(PoisonError::into_inner);
         found.values().flatten().cloned().collect()
     }
 
-    /// The networks of the cluster that this host's Docker removed `age` ago or earlier; each is told
-    /// once.
+    /// Removes and returns the weft networks that the local Docker daemon released at least `age`
+    /// ago.
     pub(crate) fn take_released(&self, age: Duration) -> Vec<NetworkId> {
         self.driver.take_released(age)
     }
 
-    /// The networks of the cluster that this host's Docker has.
+    /// Returns the weft networks that are bound to a local Docker network.
     pub(crate) async fn bound(&self) -> BTreeSet<NetworkId> {
         self.driver.bound().await
     }
 
-    /// Docker's containers behind this host's endpoints.
+    /// Subscribes to the Docker container and health status of each local endpoint.
     pub fn containers(&self) -> watch::Receiver<Arc<EngineContainers>> {
         self.driver.containers.subscribe()
     }
 
-    /// Stops a container, and returns when it has stopped.
+    /// Stops a container and waits until it has exited.
     ///
     /// # Errors
     ///
-    /// Docker does not answer, or refuses.
+    /// Fails if Docker is unreachable or rejects the request.
     pub async fn stop_container(&self, id: &str) -> Result<(), Refusal> {
         self.driver.client.stop_container(id).await.map_err(|error| {
             Refusal::new(
@@ -135,18 +136,19 @@ impl Handle {
         })
     }
 
-    /// Creates a network that every host's Docker gets, also those of hosts that join later. On
-    /// return this host's Docker has it.
+    /// Creates a network that is added to Docker on every current and future host. Returns once the
+    /// local Docker daemon has the network.
     ///
     /// # Errors
     ///
-    /// Docker does not answer on this host, the network cannot be created, or Docker refuses it.
+    /// Fails if the local Docker daemon is unreachable or rejects the network, or if the weft
+    /// network cannot be created.
     pub async fn create_everywhere(&self, request: CreateNetwork) -> Result<NetworkId, Refusal> {
         self.driver.create_everywhere(request).await
     }
 }
 
-/// The running plugin.
+/// The running Docker plugin server.
 pub struct Docker {
     handle: Handle,
     sockets: [PathBuf; 2],
@@ -155,11 +157,11 @@ pub struct Docker {
 }
 
 impl Docker {
-    /// Serves Docker's calls and follows its events.
+    /// Starts serving plugin calls and watching Docker's events.
     ///
     /// # Errors
     ///
-    /// The plugin's socket cannot be made, or the registry cannot be read.
+    /// Fails if a plugin socket cannot be bound or the registry cannot be read.
     pub async fn start(
         places: &Places,
         control: Control,
@@ -199,9 +201,10 @@ impl Docker {
         self.handle.clone()
     }
 
-    /// Takes no more calls, and waits for those under way.
+    /// Stops accepting plugin calls and waits up to `grace` for calls in progress.
     pub async fn stop(&self, grace: Duration) {
-        // Docker tries again where there is no socket; a call that is cut off comes back empty.
+        // Remove the sockets first. Docker retries cleanly if a socket is missing, but resends an
+        // interrupted call with an empty body.
         self.sockets.iter().for_each(|socket| remove(socket));
         self.stop.cancel();
         self.calls.close();

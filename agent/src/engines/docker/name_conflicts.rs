@@ -1,5 +1,5 @@
-//! Docker's own networks with a name of the cluster's: containers that are started in one of them are not
-//! on the cluster's.
+//! Detects Docker networks that have the name of a weft network but use another driver. Containers
+//! started on such a network are not on the weft network.
 
 use std::{collections::BTreeSet, sync::PoisonError};
 
@@ -12,20 +12,20 @@ use crate::api::{
     types::FindingId,
 };
 
-/// What this host's Docker has, as it was last listed.
+/// The local Docker daemon's networks, as of the last listing.
 #[derive(Default)]
 pub(super) struct Listed {
-    /// Its networks of other drivers.
+    /// The Docker networks that use other drivers.
     plain: Vec<NetworkInspect>,
-    /// The networks of the cluster that it has, under whatever name.
+    /// The weft networks that are bound to a local Docker network, under any name.
     pub(super) bound: BTreeSet<NetworkId>,
 }
 
-/// Docker makes these itself, and lets nobody remove them.
+/// Docker's built-in networks, which cannot be removed.
 const PREDEFINED: [&str; 3] = ["bridge", "host", "none"];
 
 impl Driver {
-    /// Lists the networks of Docker's other drivers anew. Tells whether Docker answered.
+    /// Refreshes the list of Docker networks with other drivers. Returns whether Docker responded.
     pub(super) async fn list_plain(&self) -> bool {
         let mut plain = match self.client.networks().await {
             Ok(networks) => networks,
@@ -52,7 +52,7 @@ impl Listed {
         let hiding = self.plain.iter().filter(|plain| {
             let name = Label::standing_for(&plain.name);
             cluster.find_network(name.as_str()).is_some_and(|network| {
-                // Docker refuses one that it shall have, and says why.
+                // A synced network gets its own finding when Docker refuses to create it.
                 let is_missing = !self.bound.contains(&network.id) && !is_marked(network);
                 is_missing && network.name == name && network.driver == NetworkDriver::Overlay
             })
@@ -92,7 +92,7 @@ mod tests {
         let found = listed.namesakes(&cluster);
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found[0].remedy.contains("docker network rm app"), "{found:?}");
-        // Under another name, as `-o weft.network=app` makes it.
+        // Bind the weft network under another Docker name, as `-o weft.network=app` does.
         listed.bound.insert(app.id);
         assert_eq!(listed.namesakes(&cluster), []);
     }

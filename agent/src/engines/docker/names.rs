@@ -1,4 +1,5 @@
-//! From what Docker calls a container to the names of its endpoint. Pure.
+//! Derives an endpoint's name, aliases, service and labels from Docker's container details.
+//! Performs no I/O.
 
 use weft_dns::LINKS_LABEL;
 use weft_model::{DnsName, Label, Labels};
@@ -17,18 +18,20 @@ const PROJECT: &str = "com.docker.compose.project";
 const SERVICE: &str = "com.docker.compose.service";
 const STACK: &str = "com.docker.stack.namespace";
 const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
-/// Says of which of weft's services a container is; goes before those of compose and swarms.
+/// The label that assigns a container to a weft service. Overrides the Compose and Swarm service
+/// labels.
 const OWN_SERVICE: &str = "weft.service";
-/// The labels by which services are found.
+/// The labels that determine a container's service.
 const OF_SERVICES: [&str; 5] = [PROJECT, SERVICE, STACK, SWARM_SERVICE, OWN_SERVICE];
 
-/// What is known when a container joins a network: its name.
+/// Describes an endpoint at `Join` time, when only the container name is known.
 pub(super) fn at_join(name: Option<&str>, endpoint: &EngineId) -> Description {
     let Names { name, aliases, service } = container_name(name, endpoint.short());
     Description { name, aliases, service, labels: Labels::new() }
 }
 
-/// What an inspection tells: aliases, the service of compose or of a swarm, labels.
+/// Describes an endpoint from a container inspection, including its aliases, Compose or Swarm
+/// service, and labels.
 pub(super) fn description(
     container: &ContainerInspect,
     settings: &EndpointSettings,
@@ -49,7 +52,7 @@ pub(super) fn description(
         let Ok(alias) = DnsName::askable(text) else { continue };
         length += alias.as_str().len();
         let known = alias.as_str() == name.as_str() || aliases.contains(&alias) || text == id;
-        // What no record could carry is left out, the last aliases first.
+        // Drop the last aliases if the total exceeds the record size limit.
         if !known && length <= MOST {
             aliases.push(alias);
         }
@@ -57,16 +60,17 @@ pub(super) fn description(
     Description { name, aliases, service, labels: fitting(labels) }
 }
 
-/// A service that a container is part of, if it is of one.
+/// A container's service membership.
 #[derive(Default)]
 struct Service {
     name: Option<Label>,
-    /// What else it is asked for by.
+    /// Additional DNS names of the service, such as `SERVICE.PROJECT`.
     others: Vec<String>,
 }
 
 impl Service {
-    /// Swarm calls a service of a stack `STACK_SERVICE`, and its file calls it `SERVICE`.
+    /// Derives the service from container labels. Swarm names a stack's service `STACK_SERVICE`,
+    /// while the stack file calls it `SERVICE`.
     fn of(labels: &Labels) -> Self {
         let of_swarm = labels.get(SWARM_SERVICE).map(|whole| match labels.get(STACK) {
             Some(stack) => {
@@ -87,14 +91,14 @@ impl Service {
     }
 }
 
-/// A container's names; its short id where Docker does not say what it is called.
+/// Returns a container's names, falling back to its short ID if the name is unknown or invalid.
 fn container_name(name: Option<&str>, short_id: &str) -> Names {
     let by_id = || Names::of(None, short_id).expect("a short id is letters and digits");
     Names::of(name, short_id).unwrap_or_else(|_| by_id())
 }
 
-/// The labels, if a record can carry them; else those by which others find and scrape containers;
-/// else those by which services are found.
+/// Trims labels to the record size limit. First keeps only service, `weft.*` and `prometheus.io/*`
+/// labels, then only service labels, then none.
 pub(super) fn fitting(mut labels: Labels) -> Labels {
     let is_of_service = |key: &str| OF_SERVICES.contains(&key);
     let is_asked_for =

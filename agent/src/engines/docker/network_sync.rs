@@ -1,5 +1,5 @@
-//! Networks that Docker shall have on all hosts. That is a label of the network, so it reaches
-//! every host with the network's definition, and hosts that come later too.
+//! Syncs networks to Docker on every host. A label marks a network as synced, so the setting is
+//! replicated with the network definition and also reaches hosts that join later.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,10 +21,10 @@ use weft_control::{
     refusal::{Refusal, RefusalKind},
 };
 
-/// How long this host's Docker may take to take up a network.
+/// The maximum time to wait for the local Docker daemon to create a synced network.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The networks that all hosts' Docker shall have.
+/// Returns the conflict-free networks that must exist in Docker on every host.
 pub(super) fn marked(cluster: &Cluster) -> BTreeSet<NetworkId> {
     let wanted = cluster.networks().filter(|network| is_marked(network));
     wanted.filter(|n| cluster.conflict(n.id).is_none()).map(|network| network.id).collect()
@@ -34,17 +34,17 @@ pub(super) fn is_marked(network: &Network) -> bool {
     network.labels.get(DOCKER_LABEL).is_some_and(|value| value == "true")
 }
 
-/// What Docker would not do, and need not be asked again at once.
+/// Network operations that Docker rejected, which are not retried immediately.
 #[derive(Default)]
 pub(super) struct Refused {
     creations: BTreeMap<NetworkId, Found>,
     removals: BTreeMap<EngineId, Found>,
-    /// Whether Docker's networks of other drivers are known as they are.
+    /// Whether the cached list of Docker networks with other drivers is current.
     plain_listed: bool,
 }
 
 impl Driver {
-    /// Creates a marked network, and waits until this host's Docker has it.
+    /// Creates a synced network and waits until the local Docker daemon has it.
     pub(super) async fn create_everywhere(
         &self,
         mut request: CreateNetwork,
@@ -55,7 +55,7 @@ impl Driver {
         let id = self.control.create_network(request).await?;
         let mut changed = self.changed.subscribe();
         let made = time::timeout(PATIENCE, async {
-            // The task that follows Docker makes it here, as its like do on the other hosts.
+            // The watcher task creates the Docker network, here as on every other host.
             while !self.bound().await.contains(&id) {
                 changed.changed().await.expect("the sender is in this value");
             }
@@ -68,8 +68,8 @@ impl Driver {
         Ok(id)
     }
 
-    /// Makes the marked networks in this host's Docker, and removes there those that were made so and
-    /// have ended; but for what is in `refused`, to which it adds what Docker refuses.
+    /// Creates missing synced networks in the local Docker daemon, and removes those whose weft
+    /// network was deleted. Skips the operations in `refused` and adds new failures to it.
     pub(super) async fn fulfil(&self, refused: &mut Refused) {
         let snapshot = self.snapshot();
         let cluster = &snapshot.cluster;
@@ -120,7 +120,8 @@ impl Driver {
     }
 }
 
-/// A network that this host's Docker does not take: most often it has another of that name.
+/// Builds the finding for a synced network that Docker refused to create, usually because of a name
+/// conflict.
 fn hidden(network: &Network, error: &ClientError) -> Found {
     let name = &network.name;
     found(
@@ -136,7 +137,7 @@ fn hidden(network: &Network, error: &ClientError) -> Found {
     )
 }
 
-/// A network that has ended, and that this host's Docker keeps.
+/// Builds the finding for a deleted network that Docker refused to remove.
 fn left(id: &EngineId, error: &ClientError) -> Found {
     found(
         FindingId::DockerNetwork,
@@ -149,7 +150,7 @@ fn left(id: &EngineId, error: &ClientError) -> Found {
     )
 }
 
-/// The body of `POST /networks/create`.
+/// Returns the `POST /networks/create` body for a synced network.
 fn creation(network: &Network) -> Value {
     let ranges: Vec<Value> = network
         .pools

@@ -1,4 +1,4 @@
-//! The calls of Docker's network plugin that are about networks.
+//! Handlers for the network calls of Docker's network driver protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,13 +16,13 @@ use crate::host::clock;
 use weft_control::refusal::{Refusal, RefusalKind, refuse};
 
 impl Driver {
-    /// Takes up a network of Docker's. One that names the cluster's network is bound at once; of
-    /// another the name is not known yet.
+    /// Handles `CreateNetwork`. A network with `-o weft.network` is bound immediately. Any other
+    /// network is bound later, once its Docker name is known.
     ///
     /// # Errors
     ///
-    /// Its options are of no use, its addresses would not come from weft, or the cluster's network
-    /// is another one.
+    /// Fails if an option is invalid, the IPAM driver is not weft, or the weft network exists with
+    /// different settings.
     pub(super) async fn create_network(&self, asked: CreateNetwork) -> Result<(), Refusal> {
         let id = &asked.network_id;
         if self.registry.read(|known| known.networks.contains_key(id)).await {
@@ -35,7 +35,7 @@ impl Driver {
         self.take_up(id, wanted, pools.into_keys().collect()).await
     }
 
-    /// Takes up a network that is the same on all nodes of a swarm.
+    /// Handles `CreateNetwork` for a Swarm-scoped network, which has the same ID on every node.
     pub(super) async fn create_swarm_network(&self, asked: CreateNetwork) -> Result<(), Refusal> {
         let id = &asked.network_id;
         if self.registry.read(|known| known.networks.contains_key(id)).await {
@@ -47,25 +47,27 @@ impl Driver {
         self.take_up(id, wanted, Vec::new()).await
     }
 
-    /// Makes the cluster's network of a swarm's network, on one of its managers, before any node uses
-    /// it. Returns the options that the nodes get.
+    /// Handles `AllocateNetwork` on a Swarm manager by creating the weft network before any node
+    /// uses it. Returns the options that Swarm passes to the nodes.
     pub(super) async fn allocate_network(
         &self,
         asked: AllocateNetwork,
     ) -> Result<BTreeMap<String, String>, Refusal> {
         let generic = BTreeMap::from([(GENERIC.to_owned(), json!(asked.options))]);
         let ranges = swarm_ranges(asked.ipv4.iter().chain(&asked.ipv6))?;
-        // It ends with the swarm's network.
+        // `FreeNetwork` deletes the weft network, so it must not be cleaned up as unused.
         let wanted = DesiredNetwork { keep: true, ..DesiredNetwork::read(&generic, ranges)? };
         let name = swarm_name(wanted.name.clone(), &asked.network_id);
         self.find_or_create(&wanted, name.clone()).await?;
-        // The nodes find it by its name, whatever the swarm calls it.
+        // Pass the weft network name to the nodes, because it may differ from the Swarm network
+        // name.
         let mut options = asked.options;
         options.insert("weft.network".into(), name.to_string());
         Ok(options)
     }
 
-    /// Removes the cluster's network of a swarm's network, unless somebody named it.
+    /// Handles `FreeNetwork` by removing the weft network, unless the user named it with `-o
+    /// weft.network`.
     pub(super) async fn free_network(&self, asked: DeleteNetwork) -> Result<(), Refusal> {
         let name = swarm_name(None, &asked.network_id);
         match self.control.remove_network(name.to_string(), false).await {
@@ -96,8 +98,8 @@ impl Driver {
         .await
     }
 
-    /// Lets go of a network and whatever of it is left. The cluster's network ends with it if Docker
-    /// made it and nothing uses it, here or elsewhere.
+    /// Removes a Docker network with its remaining endpoints and pools. The weft network is deleted
+    /// later if Docker created it and no host uses it.
     pub(super) async fn forget_network(&self, id: &EngineId) -> Result<(), Refusal> {
         let endpoints: Vec<EngineId> = self
             .registry
@@ -120,15 +122,15 @@ impl Driver {
     }
 }
 
-/// What a swarm's network is called in the cluster, if nobody gave a name.
+/// Returns the weft network name for a Swarm network: `given`, or else `swarm-<short ID>`.
 fn swarm_name(given: Option<Label>, id: &EngineId) -> Label {
     given.unwrap_or_else(|| {
         format!("swarm-{}", id.short()).parse().expect("a short id is letters and digits")
     })
 }
 
-/// The address ranges of a swarm's network. Its addresses come from the swarm, which gives out each
-/// once.
+/// Returns the subnets of a Swarm network. Swarm's own IPAM allocates the addresses and keeps them
+/// unique.
 fn swarm_ranges<'a>(data: impl Iterator<Item = &'a IpamData>) -> Result<Vec<Range>, Refusal> {
     data.map(|data| {
         let subnet = Subnet::try_from(data.pool)
@@ -144,7 +146,7 @@ fn swarm_ranges<'a>(data: impl Iterator<Item = &'a IpamData>) -> Result<Vec<Rang
     .collect()
 }
 
-/// The pools that a new network is made of, and what it says about them.
+/// Matches a new network's IPAM data to unused pools. Returns each pool's ID and address range.
 fn pools_of(known: &Known, data: &[&IpamData]) -> Result<BTreeMap<String, Range>, Refusal> {
     let mut pools = BTreeMap::new();
     let mut families = BTreeSet::new();
@@ -158,7 +160,7 @@ fn pools_of(known: &Known, data: &[&IpamData]) -> Result<BTreeMap<String, Range>
                 ),
             );
         }
-        // Of several, the newest: those before it were never used.
+        // If several pools match, take the newest. The older pools were never used.
         let (id, pool) = known
             .pools
             .iter()

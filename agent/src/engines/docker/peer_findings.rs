@@ -1,5 +1,5 @@
-//! What other hosts' Docker makes of the networks that this host's has: whoever made a network here learns
-//! here that containers elsewhere are not on it.
+//! Polls other nodes for findings about Docker networks that this host also has. A user who created
+//! a network here then sees that containers on another host are not attached to it.
 
 use std::{collections::BTreeMap, sync::PoisonError, time::Duration};
 
@@ -14,12 +14,14 @@ use crate::{
     observe::diagnosis::Diagnosis,
 };
 
-/// How often other hosts are asked.
+/// The interval between polls of other nodes.
 const LOOK: Duration = Duration::from_secs(10);
-/// How many of them each time, in turn: the cost does not grow with the cluster.
+/// The number of nodes polled per round, in rotation, so that the cost does not grow with the
+/// cluster.
 const AT_A_TIME: usize = 8;
 
-/// Reads the findings of other hosts until `stop`, as long as Docker has networks of the cluster here.
+/// Polls other nodes' findings until `stop`. Sends no requests while the local Docker daemon has no
+/// weft network.
 pub(crate) async fn follow(docker: Handle, diagnosis: Diagnosis, stop: CancellationToken) {
     let mut last = None;
     while stop.run_until_cancelled(time::sleep(LOOK)).await.is_some() {
@@ -40,7 +42,7 @@ async fn look(docker: &Handle, diagnosis: &Diagnosis, last: &mut Option<NodeId>)
     };
     let mut read = BTreeMap::new();
     for node in &asked {
-        // One that does not answer is a finding of its own.
+        // Ignore errors: an unreachable node has its own finding.
         if let Ok(status) = diagnosis.read::<Status>(&snapshot, *node, "/v1/status").await {
             read.insert(*node, about(status, &snapshot.cluster.node_name(*node), &known));
         }
@@ -54,7 +56,7 @@ async fn look(docker: &Handle, diagnosis: &Diagnosis, last: &mut Option<NodeId>)
     });
 }
 
-/// The other nodes whose turn it is after `last`.
+/// Returns the next batch of live peers in the rotation, starting after `last`.
 fn next(cluster: &Cluster, me: NodeId, last: Option<NodeId>) -> Vec<NodeId> {
     let others = cluster.members().filter(|m| m.id != me && m.liveness == Liveness::Alive);
     let mut others: Vec<NodeId> = others.map(|member| member.id).collect();
@@ -63,7 +65,7 @@ fn next(cluster: &Cluster, me: NodeId, last: Option<NodeId>) -> Vec<NodeId> {
     others
 }
 
-/// What the host `name` says of its own Docker and the networks in `known`.
+/// Returns the findings of node `name` about its own Docker daemon and the networks in `known`.
 fn about(status: Status, name: &str, known: &[Label]) -> Vec<Finding> {
     let own = status.findings.into_iter().filter(|finding| finding.node.as_str() == name);
     own.filter(|finding| is_about(finding, known)).collect()

@@ -1,7 +1,7 @@
-//! Docker's plugin protocol on a unix socket: reads bodies, calls the driver, writes answers.
+//! Serves Docker's plugin protocol on a Unix socket and dispatches each call to the driver.
 //!
-//! A call that is cut off is tried again by Docker with an empty body, so every body is checked. No
-//! call waits without an end: Docker itself has no limit, and a container's start would hang.
+//! Docker retries an interrupted call with an empty body, so every body is validated. Every call
+//! has a timeout, because Docker has none and a stuck call would hang the container's start.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,20 +27,20 @@ use super::{
 };
 use weft_control::refusal::{Refusal, RefusalKind};
 
-/// How long one call may take. Docker itself waits for ever, and a host that is busy must not fail what
-/// its own bridge would start: only a defect lasts longer.
+/// The timeout of one plugin call. It is long enough that a busy host does not fail a container
+/// that Docker's bridge driver would start, so only a bug should trigger it.
 const DEADLINE: Duration = Duration::from_secs(120);
 
-/// How far a network of Docker's reaches.
+/// The scope that the network driver reports to Docker.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Scope {
-    /// One daemon. The cluster's network reaches other hosts all the same.
+    /// The Docker network belongs to one daemon, although its weft network spans hosts.
     Local,
-    /// A swarm, which knows the network on all its nodes by one id and gives out the addresses.
+    /// The Docker network has one ID across a swarm, and Swarm allocates its addresses.
     Swarm,
 }
 
-/// All calls.
+/// Returns the router for all plugin calls.
 pub(super) fn router(driver: Arc<Driver>, scope: Scope) -> Router {
     Router::new()
         .route("/{method}", post(call))
@@ -64,8 +64,8 @@ async fn call(
         ),
     };
     tracing::warn!(%method, %refusal, "a call of Docker's is refused");
-    // With this status Docker shows the text as it is. Network drivers and IPAM drivers name the field
-    // differently.
+    // With status 200, Docker shows the message verbatim. Network drivers report it in `Err` and
+    // IPAM drivers in `Error`.
     Json(json!({"Err": refusal.message, "Error": refusal.message})).into_response()
 }
 
@@ -73,13 +73,13 @@ async fn no_such_method() -> Response {
     unimplemented("what is not a POST of one method")
 }
 
-/// Docker takes this status for a method that the plugin does without.
+/// Responds with 404, which Docker interprets as an optional method that is not implemented.
 fn unimplemented(method: &str) -> Response {
     let problem = json!({"Err": format!("weft does not implement {method}")});
     (StatusCode::NOT_FOUND, Json(problem)).into_response()
 }
 
-/// Makes one call; nothing if there is none of that name.
+/// Dispatches one plugin call. Returns `None` for an unknown method.
 async fn answer(
     driver: &Driver,
     scope: Scope,
@@ -135,7 +135,7 @@ async fn answer(
         "NetworkDriver.RevokeExternalConnectivity" => {
             done(driver.revoke_ports(read::<EndpointNamed>(method, body)?).await)
         }
-        // Swarm tells of its nodes; weft knows its own.
+        // Ignore Swarm's node discovery, because weft tracks its own members.
         "NetworkDriver.DiscoverNew" | "NetworkDriver.DiscoverDelete" => written(json!({})),
         "NetworkDriver.GwAllocCheck" => written(json!({"SkipIPv4": false, "SkipIPv6": false})),
 

@@ -1,9 +1,9 @@
-//! Which address range a pool of Docker's stands for. Pure.
+//! Chooses the subnet of a Docker IPAM pool. Performs no I/O.
 //!
-//! Docker asks for a pool before it says which network the pool is for, and takes the answer for
-//! the network's subnet. Where nobody names a subnet, one is picked: that of the only network of
-//! the cluster that this host's Docker has not taken up yet, else a free one. What a network's
-//! subnet really is, the cluster decides; containers always get addresses of that one.
+//! Docker requests a pool before it identifies the network, and records the response as the
+//! network's subnet. If the user specifies no subnet and exactly one weft network is not yet in the
+//! local Docker daemon, weft offers that network's subnet. Otherwise it offers a free subnet.
+//! Containers always get addresses from the weft network's real subnet, whatever Docker recorded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,17 +20,17 @@ use weft_control::{
     refusal::{Refusal, RefusalKind, refuse},
 };
 
-/// Docker asks again and again, without an end, while the answer overlaps a route of its host. So
-/// each call gets another pool, and there is a limit to those that no network uses.
+/// The maximum number of pools without a network. Docker keeps requesting pools while the result
+/// overlaps a host route, so each request gets a different subnet and this limit ends the loop.
 const MOST_UNUSED: usize = 64;
-/// Seconds after which a pool that no network uses is given up.
+/// The time after which a pool without a network expires, in seconds.
 const UNUSED_FOR: u64 = 600;
 
-/// Gives out a pool under a name of its own; `random` is fresh for each call.
+/// Allocates a pool and returns its ID and subnet. `random` must be fresh for each call.
 ///
 /// # Errors
 ///
-/// What is asked for cannot be a network's subnet, or too many pools are in no use.
+/// Fails if the requested subnet is invalid or too many pools are unused.
 pub(super) fn grant(
     known: &mut Known,
     cluster: &Cluster,
@@ -66,7 +66,7 @@ pub(super) fn grant(
     Ok((id, subnet))
 }
 
-/// The network of the cluster with just this name.
+/// Returns the weft network with exactly this name, ignoring ID matches.
 pub(super) fn by_name<'a>(
     cluster: &'a Cluster,
     name: &Label,
@@ -74,7 +74,7 @@ pub(super) fn by_name<'a>(
     cluster.find_network(name.as_str()).filter(|network| network.name == *name)
 }
 
-/// A subnet that neither the cluster nor a pool of Docker's has.
+/// Returns a subnet that no weft network or Docker pool uses.
 pub(super) fn fresh(
     known: &Known,
     cluster: &Cluster,
@@ -127,7 +127,7 @@ fn pick(
         });
     }
     let bound: BTreeSet<NetworkId> = known.networks.values().filter_map(|n| n.network).collect();
-    // A subnet that somebody gave by number says nothing until its network is made.
+    // A pool with a user-specified subnet counts as taken only once its network exists.
     let pools = known.pools.values().filter(|pool| pool.range.picked || pool.network.is_some());
     let pooled: BTreeSet<Subnet> = pools.map(|pool| pool.range.subnet).collect();
     let mut open = cluster
@@ -180,7 +180,7 @@ mod tests {
         let mut known = Known::default();
         let first = grant(&mut known, &one, &any(), [1; 16], 0).unwrap().1;
         assert_eq!(first, app.pools[0].subnet);
-        // Offered once: two creations at the same time are for two networks.
+        // The subnet is offered only once, because concurrent requests are for different networks.
         let second = grant(&mut known, &one, &any(), [2; 16], 0).unwrap().1;
         assert_ne!(second, first);
         let unsure = grant(&mut Known::default(), &two, &any(), [3; 16], 0).unwrap().1;

@@ -1,4 +1,4 @@
-//! What Docker was asked to publish for a container. Pure.
+//! Parses the port mappings that Docker passes for a container. Performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +10,16 @@ use super::protocol::PortBinding;
 use crate::api::types::PortRequest;
 use weft_control::refusal::{Refusal, refuse};
 
-/// Where they are among the options of a container.
+/// The endpoint option that holds Docker's port mappings.
 const PORT_MAP: &str = "com.docker.network.portmap";
 
-/// Reads the ports that shall lead to a container: first those of one number, then those of a few,
-/// so that none is given away that another needs. Docker has no order of its own.
+/// Parses a container's port mappings. Sorts fixed host ports first, then ranges, then dynamic
+/// ports, so that a flexible mapping cannot take a port that another mapping needs. Docker sends
+/// them in arbitrary order.
 ///
 /// # Errors
 ///
-/// They are none of Docker's making, or of a protocol that weft does not publish.
+/// Fails if the mappings are malformed or use an unsupported protocol.
 pub(super) fn requests(options: &BTreeMap<String, Value>) -> Result<Vec<PortRequest>, Refusal> {
     let Some(value) = options.get(PORT_MAP) else { return Ok(Vec::new()) };
     let bindings = Option::<Vec<PortBinding>>::deserialize(value).map_err(|error| {
@@ -30,7 +31,7 @@ pub(super) fn requests(options: &BTreeMap<String, Value>) -> Result<Vec<PortRequ
     Ok(requests)
 }
 
-/// How many ports of the host beside the first will do.
+/// Returns the number of alternative host ports that `request` accepts.
 fn choice(request: &PortRequest) -> u16 {
     match request.host_port {
         Some(first) => request.host_port_last.unwrap_or(first).saturating_sub(first),
@@ -40,7 +41,7 @@ fn choice(request: &PortRequest) -> u16 {
 
 fn request(binding: &PortBinding) -> Result<PortRequest, Refusal> {
     let PortBinding { proto, port, host_ip, host_port, host_port_end } = *binding;
-    // Numbers of IANA's.
+    // IANA IP protocol numbers.
     let protocol = match proto {
         6 => Protocol::Tcp,
         17 => Protocol::Udp,

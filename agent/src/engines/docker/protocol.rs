@@ -1,5 +1,5 @@
-//! The bodies of Docker's plugin protocol: libnetwork's `drivers/remote/api` and `ipams/remote/api`,
-//! the same from Docker 1.9 on.
+//! The request and response bodies of Docker's plugin protocol, as defined in libnetwork's
+//! `drivers/remote/api` and `ipams/remote/api`. They are unchanged since Docker 1.9.
 
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 
@@ -8,8 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use weft_model::MacAddr;
 
-/// What Docker calls a network or an endpoint: 1 to 64 letters and digits, 64 hexadecimal ones
-/// mostly.
+/// A Docker network or endpoint ID: 1 to 64 alphanumeric characters, usually 64 hexadecimal digits.
 #[derive(Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 #[serde(try_from = "String", into = "String")]
 pub(super) struct EngineId(String);
@@ -19,7 +18,7 @@ impl EngineId {
         &self.0
     }
 
-    /// The first 12 characters, as Docker's tables show it.
+    /// Returns the first 12 characters, as Docker's tables do.
     pub(super) fn short(&self) -> &str {
         self.0.get(..12).unwrap_or(&self.0)
     }
@@ -51,7 +50,7 @@ impl fmt::Display for EngineId {
 #[error("{0:?} is no identifier of Docker's: 1 to 64 letters and digits")]
 pub(super) struct InvalidEngineId(String);
 
-/// `IpamDriver.RequestPool`
+/// The request body of `IpamDriver.RequestPool`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct RequestPool {
@@ -74,14 +73,14 @@ pub(super) struct PoolGiven {
     pub(super) data: BTreeMap<String, String>,
 }
 
-/// `IpamDriver.ReleasePool`
+/// The request body of `IpamDriver.ReleasePool`.
 #[derive(Debug, Deserialize)]
 pub(super) struct ReleasePool {
     #[serde(rename = "PoolID")]
     pub(super) pool_id: String,
 }
 
-/// `IpamDriver.RequestAddress`
+/// The request body of `IpamDriver.RequestAddress`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct RequestAddress {
@@ -94,7 +93,7 @@ pub(super) struct RequestAddress {
 }
 
 impl RequestAddress {
-    /// Whether it is the network's gateway that is asked for.
+    /// Returns whether Docker is requesting the network's gateway address.
     pub(super) fn is_gateway(&self) -> bool {
         let kind = self.options.get("RequestAddressType");
         kind.is_some_and(|kind| kind == "com.docker.network.gateway")
@@ -108,7 +107,7 @@ pub(super) struct AddressGiven {
     pub(super) data: BTreeMap<String, String>,
 }
 
-/// `IpamDriver.ReleaseAddress`
+/// The request body of `IpamDriver.ReleaseAddress`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ReleaseAddress {
@@ -117,7 +116,7 @@ pub(super) struct ReleaseAddress {
     pub(super) address: IpAddr,
 }
 
-/// `NetworkDriver.CreateNetwork`
+/// The request body of `NetworkDriver.CreateNetwork`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct CreateNetwork {
@@ -131,7 +130,7 @@ pub(super) struct CreateNetwork {
     pub(super) ipv6: Vec<IpamData>,
 }
 
-/// What became of one pool of a network.
+/// The IPAM allocation for one subnet of a Docker network.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct IpamData {
@@ -143,7 +142,8 @@ pub(super) struct IpamData {
     pub(super) aux_addresses: BTreeMap<String, IpNet>,
 }
 
-/// `NetworkDriver.AllocateNetwork`, on a manager of a swarm: the options are what `-o` gave.
+/// The request body of `NetworkDriver.AllocateNetwork`, sent on a Swarm manager. `options` holds
+/// the `-o` options directly.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct AllocateNetwork {
@@ -157,14 +157,14 @@ pub(super) struct AllocateNetwork {
     pub(super) ipv6: Vec<IpamData>,
 }
 
-/// `NetworkDriver.DeleteNetwork`, `FreeNetwork`
+/// The request body of `NetworkDriver.DeleteNetwork` and `FreeNetwork`.
 #[derive(Debug, Deserialize)]
 pub(super) struct DeleteNetwork {
     #[serde(rename = "NetworkID")]
     pub(super) network_id: EngineId,
 }
 
-/// `NetworkDriver.CreateEndpoint`
+/// The request body of `NetworkDriver.CreateEndpoint`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct CreateEndpoint {
@@ -187,7 +187,8 @@ pub(super) struct Interface {
     pub(super) mac_address: Option<MacAddr>,
 }
 
-/// Fields that Docker has filled must not be answered again.
+/// The response to `NetworkDriver.CreateEndpoint`. It must omit every field that Docker set in the
+/// request.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct EndpointCreated {
@@ -201,14 +202,15 @@ pub(super) struct InterfaceGiven {
     pub(super) mac_address: Option<MacAddr>,
 }
 
-/// `NetworkDriver.DeleteEndpoint`, `Leave`, `EndpointOperInfo`, `RevokeExternalConnectivity`
+/// The request body of `NetworkDriver.DeleteEndpoint`, `Leave`, `EndpointOperInfo` and
+/// `RevokeExternalConnectivity`.
 #[derive(Debug, Deserialize)]
 pub(super) struct EndpointNamed {
     #[serde(rename = "EndpointID")]
     pub(super) endpoint_id: EngineId,
 }
 
-/// `NetworkDriver.Join`
+/// The request body of `NetworkDriver.Join`.
 #[derive(Debug, Deserialize)]
 pub(super) struct Join {
     #[serde(rename = "NetworkID")]
@@ -236,7 +238,7 @@ pub(super) struct InterfaceName {
     pub(super) dst_prefix: String,
 }
 
-/// `NetworkDriver.ProgramExternalConnectivity`
+/// The request body of `NetworkDriver.ProgramExternalConnectivity`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ProgramExternalConnectivity {
@@ -248,26 +250,25 @@ pub(super) struct ProgramExternalConnectivity {
     pub(super) options: BTreeMap<String, Value>,
 }
 
-/// One of `com.docker.network.portmap`, a port that the user published: libnetwork's
-/// `types.PortBinding`.
+/// A published port in `com.docker.network.portmap` (libnetwork's `types.PortBinding`).
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct PortBinding {
-    /// As in the IP header.
+    /// The IP protocol number.
     pub(super) proto: u8,
-    /// The container's.
+    /// The container port.
     pub(super) port: u16,
     #[serde(rename = "HostIP", default, deserialize_with = "optional")]
     pub(super) host_ip: Option<IpAddr>,
-    /// Zero where any will do.
+    /// The host port, or zero for any free port.
     #[serde(default)]
     pub(super) host_port: u16,
-    /// The last one that will do; zero, or the first, where there is but one.
+    /// The end of the host port range. Zero or equal to `host_port` for a single port.
     #[serde(default)]
     pub(super) host_port_end: u16,
 }
 
-/// Reads an empty text, or null, as nothing.
+/// Deserialises an empty string or null as `None`.
 fn optional<'de, D, T>(deserializer: D) -> Result<Option<T>, D::Error>
 where
     D: Deserializer<'de>,
@@ -283,7 +284,7 @@ where
     }
 }
 
-/// Reads null as the default: Go writes an empty map so.
+/// Deserialises null as the default value, because Go serialises a nil map or slice as null.
 fn nullable<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,

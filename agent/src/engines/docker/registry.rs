@@ -1,6 +1,6 @@
-//! What Docker was told and told us: its networks, pools and endpoints, as they stand on disk.
+//! Persists Docker's networks, pools and endpoints in `docker.json`.
 //!
-//! Docker asks for a network once and never says it again, so this must outlive the agent.
+//! Docker sends a network's settings only once, at creation, so they must survive agent restarts.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +19,7 @@ use super::{
     protocol::EngineId,
 };
 
-/// Everything that is known of Docker's networks.
+/// The persisted state of the Docker driver.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub(super) struct Known {
     pub(super) pools: BTreeMap<String, Pool>,
@@ -27,53 +27,53 @@ pub(super) struct Known {
     pub(super) endpoints: BTreeMap<EngineId, DockerEndpoint>,
 }
 
-/// A pool that Docker asked for.
+/// An IPAM pool that Docker requested.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(super) struct Pool {
     pub(super) range: Range,
-    /// The cluster's network that `--ipam-opt weft.network` named.
+    /// The weft network named by `--ipam-opt weft.network`.
     pub(super) name: Option<Label>,
-    /// Docker's network that it became part of.
+    /// The Docker network that uses the pool, once that network exists.
     pub(super) network: Option<EngineId>,
-    /// Seconds since the Unix epoch.
+    /// The time of allocation, in seconds since the Unix epoch.
     pub(super) since: u64,
 }
 
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(super) struct DockerNetwork {
     pub(super) wanted: DesiredNetwork,
-    /// The cluster's network, once it is known which one it is.
+    /// The bound weft network, or `None` until the binding is known.
     pub(super) network: Option<NetworkId>,
-    /// Seconds since the Unix epoch.
+    /// The time of creation, in seconds since the Unix epoch.
     pub(super) since: u64,
 }
 
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(super) struct DockerEndpoint {
     pub(super) network: EngineId,
-    /// IPv4 first.
+    /// The endpoint's addresses, with IPv4 first.
     pub(super) addresses: Vec<IpAddr>,
     pub(super) mac: MacAddr,
-    /// Present while it is joined to a sandbox.
+    /// The sandbox attachment, while the endpoint is joined to a sandbox.
     pub(super) joined: Option<JoinedAs>,
-    /// When it was made or last joined, in seconds since the Unix epoch.
+    /// The time of creation or of the last `Join`, in seconds since the Unix epoch.
     pub(super) since: u64,
 }
 
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(super) struct JoinedAs {
-    /// Where Docker mounts the sandbox's namespace.
+    /// The path at which Docker mounts the sandbox's network namespace.
     pub(super) sandbox: PathBuf,
     pub(super) endpoint: EndpointId,
 }
 
 impl Known {
-    /// The network of the cluster that an endpoint is in.
+    /// Returns the weft network of a Docker endpoint.
     pub(super) fn network_of(&self, endpoint: &DockerEndpoint) -> Option<NetworkId> {
         self.networks.get(&endpoint.network)?.network
     }
 
-    /// The endpoints of one of Docker's networks.
+    /// Returns the endpoints of a Docker network.
     pub(super) fn endpoints_of(
         &self,
         network: &EngineId,
@@ -82,18 +82,18 @@ impl Known {
     }
 }
 
-/// The registry: one value, on disk before anybody sees it.
+/// The Docker driver's persistent store. A change becomes visible only after it is written to disk.
 pub(super) struct Registry {
     path: PathBuf,
     known: Mutex<Known>,
 }
 
 impl Registry {
-    /// Opens the registry in `state_dir`; an empty one where there is none.
+    /// Opens the registry in `state_dir`, or starts empty if the file does not exist.
     ///
     /// # Errors
     ///
-    /// The file cannot be read or understood.
+    /// Fails if the file is unreadable, corrupt or in an unsupported format.
     pub(super) fn open(state_dir: &Path) -> Result<Self, RegistryError> {
         let path = state_dir.join("docker.json");
         let known = match fs::read(&path) {
@@ -111,16 +111,16 @@ impl Registry {
         Ok(Self { path, known: Mutex::new(known) })
     }
 
-    /// Reads it.
+    /// Calls `read` with the current state.
     pub(super) async fn read<T>(&self, read: impl FnOnce(&Known) -> T) -> T {
         read(&*self.known.lock().await)
     }
 
-    /// Changes it, and brings the change to disk. Nothing has changed if that fails.
+    /// Applies `change` and persists the result. If the write fails, the state is unchanged.
     ///
     /// # Errors
     ///
-    /// The file cannot be written.
+    /// Fails if the file cannot be written.
     pub(super) async fn change<T>(
         &self,
         change: impl FnOnce(&mut Known) -> T,

@@ -1,5 +1,6 @@
-//! Answers names in containers without any option of Docker's: at 127.0.0.11, before Docker's own
-//! resolver there, which is asked for all that is not the cluster's.
+//! Serves cluster DNS in Docker containers without any Docker configuration. Intercepts queries to
+//! Docker's embedded DNS server at 127.0.0.11, and forwards names outside the cluster to that
+//! server.
 
 use std::{
     collections::BTreeMap,
@@ -22,21 +23,22 @@ use crate::{
     host::clock,
 };
 
-/// Where Docker's resolver is in every sandbox.
+/// The address of Docker's embedded DNS server in every sandbox.
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-/// How often a sandbox is looked at while it is being made: it is there before its first process.
+/// The poll interval for a sandbox that Docker is still setting up. It is short so that DNS is
+/// ready before the container's first process starts.
 const EAGER: Duration = Duration::from_millis(10);
-/// How long a sandbox is looked at that often.
+/// The time for which a new sandbox is polled at the short interval.
 const EAGER_FOR: Duration = Duration::from_secs(15);
-/// How often all is looked at again.
+/// The interval between full resyncs of all sandboxes.
 const RESYNC: Duration = Duration::from_secs(5);
 
-/// A sandbox, as the one who asks there: its address in one of its networks. The directory knows the
-/// others.
+/// A sandbox's identity as a DNS client: one of its networks and its address there. The DNS
+/// directory knows the sandbox's other networks.
 type Asker = (NetworkId, IpAddr);
 
-/// Serves every sandbox that is joined to one of weft's networks, until `stop`; then Docker's own
-/// resolver has them again.
+/// Serves DNS in every sandbox on a weft network until `stop`. Afterwards, queries go directly to
+/// Docker's DNS server again.
 pub(super) async fn serve(driver: Arc<Driver>, listeners: Listeners, stop: CancellationToken) {
     let mut changed = driver.changed.subscribe();
     let mut resolvers = Resolvers { listeners, served: BTreeMap::new(), awaited: BTreeMap::new() };
@@ -53,7 +55,7 @@ pub(super) async fn serve(driver: Arc<Driver>, listeners: Listeners, stop: Cance
     }
 }
 
-/// Who asks in each sandbox.
+/// Returns the DNS client identities of each joined sandbox.
 async fn askers(driver: &Driver) -> BTreeMap<PathBuf, Vec<Asker>> {
     driver
         .registry
@@ -74,7 +76,7 @@ async fn askers(driver: &Driver) -> BTreeMap<PathBuf, Vec<Asker>> {
 struct Resolvers {
     listeners: Listeners,
     served: BTreeMap<PathBuf, Served>,
-    /// Sandboxes that cannot be served yet.
+    /// Sandboxes in which DNS interception could not be set up yet.
     awaited: BTreeMap<PathBuf, Awaited>,
 }
 
@@ -86,7 +88,7 @@ struct Awaited {
 struct Served {
     asker: Asker,
     socket: SocketAddr,
-    /// Without it, Docker's own resolver has the sandbox.
+    /// The DNS redirect. Dropping it returns the sandbox's queries to Docker's DNS server.
     _redirect: DnsRedirect,
 }
 
@@ -113,8 +115,8 @@ impl Resolvers {
         }
     }
 
-    /// Lets go of sandboxes whose sockets were closed: a network's go all at once when its namespace
-    /// is made anew.
+    /// Drops sandboxes whose DNS sockets were closed, so that they are set up again. All sockets of
+    /// a network close when its namespace is recreated.
     async fn forget_silent(&mut self) {
         let mut silent = Vec::new();
         for (path, served) in &self.served {
@@ -125,7 +127,7 @@ impl Resolvers {
         self.served.retain(|path, _| !silent.contains(path));
     }
 
-    /// Takes the queries of one sandbox.
+    /// Starts intercepting the DNS queries of one sandbox.
     async fn serve(&self, path: &Path, asker: Asker) -> Result<Served, ServeError> {
         let namespace = Namespace::open(path)?;
         let inside = namespace.clone();
@@ -155,14 +157,15 @@ impl Resolvers {
         }
     }
 
-    /// Leaves a sandbox to Docker's own resolver, if it is served.
+    /// Stops intercepting a sandbox's DNS queries, which then go to Docker's DNS server.
     async fn give_back(&mut self, path: &Path) {
         let Some(Served { asker: (network, ip), _redirect: redirect, .. }) =
             self.served.remove(path)
         else {
             return;
         };
-        // Before the sockets: in between, nobody would answer. The kernel takes its time over it.
+        // Remove the redirect before closing the sockets, so that no query is lost. Removal is slow
+        // in the kernel, so it runs on a blocking thread.
         if let Err(panic) = tokio::task::spawn_blocking(move || redirect.end()).await {
             std::panic::resume_unwind(panic.into_panic());
         }
@@ -173,20 +176,20 @@ impl Resolvers {
         let sandbox = path.display().to_string();
         let new = || Awaited { since: Instant::now(), reported: false };
         let awaited = self.awaited.entry(path).or_insert_with(new);
-        // A sandbox that Docker is still making is no fault.
+        // Failures are expected while Docker is still setting up the sandbox.
         if awaited.since.elapsed() > EAGER_FOR && !std::mem::replace(&mut awaited.reported, true) {
             let error = Chain(error);
             tracing::warn!(%sandbox, %error, "names of other hosts are not answered in the sandbox");
         }
     }
 
-    /// Whether Docker is making a sandbox.
+    /// Returns whether any pending sandbox is new enough for fast polling.
     fn is_eager(&self) -> bool {
         self.awaited.values().any(|awaited| awaited.since.elapsed() < EAGER_FOR)
     }
 }
 
-/// The ports of Docker's resolver in one sandbox; they differ from sandbox to sandbox.
+/// The real ports of Docker's embedded DNS server, which differ in each sandbox.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 struct Ports {
     udp: u16,
@@ -194,8 +197,8 @@ struct Ports {
 }
 
 impl Ports {
-    /// Looks for Docker's resolver in the namespace of the calling thread; nothing if it is not
-    /// there (yet).
+    /// Finds Docker's DNS server in the calling thread's network namespace. Returns `None` if it is
+    /// not listening yet.
     fn of_docker() -> io::Result<Option<Self>> {
         let udp = fs::read_to_string("/proc/thread-self/net/udp")?;
         let tcp = fs::read_to_string("/proc/thread-self/net/tcp")?;
@@ -209,13 +212,13 @@ impl Ports {
     }
 }
 
-/// States of sockets in `/proc/net`, include/net/tcp_states.h.
+/// A socket state in `/proc/net` (include/net/tcp_states.h).
 const UNCONNECTED: &str = "07";
 const LISTEN: &str = "0A";
 
-/// The local port of the socket at Docker's resolver address in a table of `/proc/net`.
+/// Returns the local port of the socket bound to 127.0.0.11 in a `/proc/net` table.
 fn port_of(table: &str, state: &str) -> Option<u16> {
-    // Addresses are printed as the number that they are in memory.
+    // The kernel prints the address as a native-endian integer.
     let resolver = format!("{:08X}:", u32::from_ne_bytes(RESOLVER.octets()));
     table.lines().skip(1).find_map(|line| {
         let mut fields = line.split_whitespace().skip(1);
@@ -225,7 +228,7 @@ fn port_of(table: &str, state: &str) -> Option<u16> {
     })
 }
 
-/// Why a sandbox is not served.
+/// An error from setting up DNS in a Docker sandbox.
 #[derive(Debug, thiserror::Error)]
 enum ServeError {
     #[error(transparent)]

@@ -1,4 +1,4 @@
-//! Containers that are told to end: they get no new connections, and get them again if they go on.
+//! Drains Docker containers that receive a stop signal, and undoes the drain if they keep running.
 
 use std::{collections::BTreeSet, str::FromStr as _, sync::Arc, time::Duration};
 
@@ -12,20 +12,20 @@ use super::{
     driver::Driver,
 };
 
-/// What Docker waits for a container to end unless it was made with another time, in seconds.
+/// Docker's default stop timeout, in seconds.
 const STOP_TIMEOUT: u64 = 10;
-/// Until it has sent the next signal, and the container is gone.
+/// The extra time after the stop timeout for Docker to send SIGKILL and for the container to exit.
 const MARGIN: Duration = Duration::from_secs(3);
-/// The first of the real-time signals that the C library leaves to programs.
+/// The first real-time signal that libc leaves to applications (`SIGRTMIN`).
 const RTMIN: i32 = 34;
 
 impl Driver {
-    /// Drains a container that was sent `signal`, if it is one to end by. If it still runs when its stop
-    /// time-out is over, it was meant otherwise.
+    /// Drains a container if `signal` is SIGTERM, SIGKILL or its stop signal. Undoes the drain if
+    /// the container is still running after its stop timeout.
     ///
-    /// Cancel-safe; a container stays drained if the agent ends meanwhile.
+    /// Cancel-safe. The container stays drained if the agent exits in between.
     pub(super) async fn drain_stopping(&self, container: &str, signal: &str) {
-        // A server may end by these within milliseconds: there is no time to ask.
+        // Skip the inspection for these signals, because a server may exit within milliseconds.
         let usual = [Signal::SIGTERM, Signal::SIGKILL].map(|signal| Some(signal as i32));
         let is_final = usual.contains(&number_of(signal))
             || self.inspected(container).await.is_some_and(|c| c.config.is_ended_by(signal));
@@ -44,7 +44,7 @@ impl Driver {
         }
     }
 
-    /// Drains the endpoints of a container; returns those that nobody had drained before.
+    /// Drains a container's endpoints. Returns the endpoints that were not already draining.
     async fn drain_all(&self, container: &str) -> BTreeSet<EndpointId> {
         let (containers, snapshot) = (Arc::clone(&self.containers.borrow()), self.snapshot());
         let own = containers.iter().filter(|(_, known)| known.id == container).map(|(id, _)| *id);
@@ -57,7 +57,7 @@ impl Driver {
     }
 
     async fn drain_one(&self, endpoint: EndpointId, draining: bool) {
-        // It may have gone already.
+        // The endpoint may already have been removed.
         if let Err(refusal) = self.control.drain(DrainTarget::Endpoint(endpoint), draining).await {
             tracing::debug!(%endpoint, %refusal, "not drained");
         }
@@ -69,14 +69,14 @@ impl Driver {
 }
 
 impl ContainerConfig {
-    /// Whether the container was made to end by `signal`.
+    /// Returns whether `signal` is the container's configured stop signal.
     fn is_ended_by(&self, signal: &str) -> bool {
         let own = self.stop_signal.as_deref().and_then(number_of);
         own.is_some() && own == number_of(signal)
     }
 }
 
-/// The number of a signal as Docker takes it: `SIGQUIT`, `quit`, `3`, `SIGRTMIN+3`.
+/// Parses a signal in any form that Docker accepts: `SIGQUIT`, `quit`, `3` or `SIGRTMIN+3`.
 fn number_of(signal: &str) -> Option<i32> {
     if let Ok(number) = signal.parse() {
         return Some(number);
@@ -97,7 +97,7 @@ mod tests {
     #[test]
     fn a_container_ends_by_its_own_signal_however_that_is_written() {
         for (own, sent, ends) in [
-            // A JVM prints its threads by it.
+            // SIGQUIT does not stop a JVM, which prints a thread dump.
             (None, "3", false),
             (Some(""), "3", false),
             (Some("SIGTERM"), "3", false),
@@ -105,7 +105,7 @@ mod tests {
             (Some("QUIT"), "3", true),
             (Some("quit"), "3", true),
             (Some("3"), "3", true),
-            // systemd's.
+            // systemd's stop signal.
             (Some("SIGRTMIN+3"), "37", true),
             (Some("nonsense"), "nonsense", false),
         ] {

@@ -41,9 +41,9 @@ fn measure(suite: Suite, body: usize) -> Result<(f64, f64), Box<dyn Error>> {
     for _ in 0..2000 {
         for packet in &mut packets {
             packet.fill(0);
-            let room =
+            let buf =
                 packet[HEADER..].first_chunk_mut().expect("the packet has space for its metadata");
-            Meta::control(Content::Probe).encode(room);
+            Meta::control(Content::Probe).encode(buf);
         }
         let start = Instant::now();
         for packet in &mut packets {

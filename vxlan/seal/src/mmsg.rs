@@ -52,19 +52,19 @@ impl Run {
 }
 
 /// The reusable argument arrays for `sendmmsg`.
-pub(crate) struct Sends {
+pub(crate) struct SendBatch {
     headers: Box<[libc::mmsghdr; SENDS]>,
-    pieces: Box<[libc::iovec; SENDS]>,
+    iovecs: Box<[libc::iovec; SENDS]>,
     controls: Box<[Control; SENDS]>,
 }
 
-impl Sends {
+impl SendBatch {
     pub(crate) fn new() -> Self {
         // SAFETY: all three arrays hold plain C structs, for which all-zero bytes are valid.
         unsafe {
             Self {
                 headers: Box::new(zeroed()),
-                pieces: Box::new(zeroed()),
+                iovecs: Box::new(zeroed()),
                 controls: Box::new(zeroed()),
             }
         }
@@ -83,15 +83,14 @@ impl Sends {
         runs: impl Iterator<Item = (&'a Run, &'a SockAddr)>,
     ) -> Result<usize, Errno> {
         let mut count = 0;
-        let entries = self.headers.iter_mut().zip(&mut *self.pieces).zip(&mut *self.controls);
-        for (((header, piece), control), (run, to)) in entries.zip(runs) {
+        let entries = self.headers.iter_mut().zip(&mut *self.iovecs).zip(&mut *self.controls);
+        for (((header, iov), control), (run, to)) in entries.zip(runs) {
             let bytes = &buffer[run.bytes.clone()];
-            *piece =
-                libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };
+            *iov = libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };
             let header = &mut header.msg_hdr;
             header.msg_name = to.as_ptr().cast_mut().cast();
             header.msg_namelen = to.len();
-            header.msg_iov = ptr::from_mut(piece);
+            header.msg_iov = ptr::from_mut(iov);
             header.msg_iovlen = 1;
             if bytes.len() > run.size {
                 *control = Control::segment(run.size);
@@ -115,13 +114,13 @@ impl Sends {
 
 /// The number and size of the receive buffers for one `recvmmsg` call.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Rooms {
+pub(crate) struct BufferLayout {
     /// The number of buffers, at most 64.
     pub(crate) count: usize,
     pub(crate) bytes: usize,
 }
 
-impl Rooms {
+impl BufferLayout {
     /// A few large buffers for use with GRO. Each fits the largest GRO aggregate, and together they
     /// fit in a core's L2 cache.
     pub(crate) const AGGREGATES: Self = Self { count: 8, bytes: 1 << 16 };
@@ -131,11 +130,11 @@ impl Rooms {
 }
 
 /// The reusable argument arrays for `recvmmsg`, and the arena that holds the received bytes.
-pub(crate) struct Receives {
-    rooms: Rooms,
+pub(crate) struct ReceiveBatch {
+    layout: BufferLayout,
     arena: Box<[u8]>,
     headers: Box<[libc::mmsghdr; SLOTS]>,
-    pieces: Box<[libc::iovec; SLOTS]>,
+    iovecs: Box<[libc::iovec; SLOTS]>,
     names: Box<[libc::sockaddr_storage; SLOTS]>,
     controls: Box<[Control; SLOTS]>,
 }
@@ -149,16 +148,16 @@ pub(crate) struct Received {
     pub(crate) truncated: bool,
 }
 
-impl Receives {
-    pub(crate) fn new(rooms: Rooms) -> Self {
-        let rooms = Rooms { count: rooms.count.clamp(1, SLOTS), ..rooms };
+impl ReceiveBatch {
+    pub(crate) fn new(layout: BufferLayout) -> Self {
+        let layout = BufferLayout { count: layout.count.clamp(1, SLOTS), ..layout };
         // SAFETY: the zeroed arrays hold plain C structs, for which all-zero bytes are valid.
         unsafe {
             Self {
-                rooms,
-                arena: vec![0; rooms.count * rooms.bytes].into(),
+                layout,
+                arena: vec![0; layout.count * layout.bytes].into(),
                 headers: Box::new(zeroed()),
-                pieces: Box::new(zeroed()),
+                iovecs: Box::new(zeroed()),
                 names: Box::new(zeroed()),
                 controls: Box::new(zeroed()),
             }
@@ -167,7 +166,7 @@ impl Receives {
 
     /// Returns the number of datagrams that the arena can hold.
     pub(crate) fn slots(&self) -> usize {
-        self.rooms.count
+        self.layout.count
     }
 
     pub(crate) fn arena(&self) -> &[u8] {
@@ -185,18 +184,18 @@ impl Receives {
     ///
     /// Returns `EAGAIN` if no datagram is queued.
     pub(crate) fn receive(&mut self, socket: &impl AsFd) -> Result<usize, Errno> {
-        let Rooms { count, bytes } = self.rooms;
+        let BufferLayout { count, bytes } = self.layout;
         // Borrow each buffer once and split it. Slicing the arena in every iteration would reborrow
         // the whole arena and invalidate the pointers already stored for earlier slots.
-        let buffers = self.arena.chunks_exact_mut(bytes).zip(&mut *self.pieces);
+        let buffers = self.arena.chunks_exact_mut(bytes).zip(&mut *self.iovecs);
         let metadata = self.names.iter_mut().zip(&mut *self.controls);
         let entries = self.headers.iter_mut().zip(buffers).zip(metadata);
-        for ((header, (room, piece)), (name, control)) in entries {
-            *piece = libc::iovec { iov_base: room.as_mut_ptr().cast(), iov_len: bytes };
+        for ((header, (buf, iov)), (name, control)) in entries {
+            *iov = libc::iovec { iov_base: buf.as_mut_ptr().cast(), iov_len: bytes };
             let header = &mut header.msg_hdr;
             header.msg_name = ptr::from_mut(name).cast();
             header.msg_namelen = size_of::<libc::sockaddr_storage>() as libc::socklen_t;
-            header.msg_iov = ptr::from_mut(piece);
+            header.msg_iov = ptr::from_mut(iov);
             header.msg_iovlen = 1;
             header.msg_control = ptr::from_mut(control).cast();
             header.msg_controllen = size_of::<Control>();
@@ -221,8 +220,8 @@ impl Receives {
     /// Returns the datagram in `slot`, which must have been filled in the current batch.
     pub(crate) fn received(&self, slot: usize) -> Received {
         let header = &self.headers[slot];
-        let start = slot * self.rooms.bytes;
-        let len = (header.msg_len as usize).min(self.rooms.bytes);
+        let start = slot * self.layout.bytes;
+        let len = (header.msg_len as usize).min(self.layout.bytes);
         let size = match header.msg_hdr.msg_controllen {
             0 => None,
             _ => self.controls[slot].gro_size(),
@@ -250,8 +249,8 @@ impl Receives {
 
     /// Copies a datagram into `slot` as if the socket had received it, truncating it if necessary.
     pub(crate) fn place(&mut self, slot: usize, datagram: &[u8]) {
-        let start = slot * self.rooms.bytes;
-        let len = datagram.len().min(self.rooms.bytes);
+        let start = slot * self.layout.bytes;
+        let len = datagram.len().min(self.layout.bytes);
         self.arena[start..start + len].copy_from_slice(&datagram[..len]);
         let header = &mut self.headers[slot];
         header.msg_len = len as u32;
@@ -316,12 +315,12 @@ mod tests {
         let buffer: Vec<u8> = (0..250).collect();
         let runs = [Run { bytes: 0..250, size: 100 }, Run { bytes: 10..20, size: 10 }];
 
-        let sent = Sends::new().send(&sender, &buffer, runs.iter().map(|run| (run, &to)));
+        let sent = SendBatch::new().send(&sender, &buffer, runs.iter().map(|run| (run, &to)));
         assert_eq!(sent, Ok(2));
 
         // Loopback delivers before `sendmmsg` returns. Without `UDP_GRO`, each packet arrives
         // separately.
-        let mut receives = Receives::new(Rooms::AGGREGATES);
+        let mut receives = ReceiveBatch::new(BufferLayout::AGGREGATES);
         assert_eq!(receives.receive(&receiver), Ok(4));
         let lens: Vec<_> = (0..4).map(|slot| receives.received(slot).run.bytes.len()).collect();
         assert_eq!(lens, [100, 100, 50, 10]);
@@ -332,7 +331,7 @@ mod tests {
 
     #[test]
     fn placed_datagram_reads_as_received() {
-        let mut receives = Receives::new(Rooms { count: 2, bytes: 100 });
+        let mut receives = ReceiveBatch::new(BufferLayout { count: 2, bytes: 100 });
         receives.place(0, &[1; 40]);
         receives.place(1, &[2; 101]);
         let received = [0, 1].map(|slot| receives.received(slot));
@@ -350,9 +349,9 @@ mod tests {
         let to = SockAddr::from(receiver.local_addr().unwrap().as_socket().unwrap());
         let buffer = [7; 64 * 1000 - 1];
         let run = Run { bytes: 0..buffer.len(), size: 1000 };
-        assert_eq!(Sends::new().send(&sender, &buffer, [(&run, &to)].into_iter()), Ok(1));
+        assert_eq!(SendBatch::new().send(&sender, &buffer, [(&run, &to)].into_iter()), Ok(1));
 
-        let mut receives = Receives::new(Rooms::AGGREGATES);
+        let mut receives = ReceiveBatch::new(BufferLayout::AGGREGATES);
         assert_eq!(receives.receive(&receiver), Ok(1));
         let Received { run, truncated } = receives.received(0);
         assert_eq!((run.size, run.packets(), run.bytes.len()), (1000, 64, buffer.len()));

@@ -17,7 +17,7 @@ use crate::{CarriedStatus, Forwarding, TapQueues, counters::TrafficCounters, key
 /// snapshots.
 #[derive(Debug, Default)]
 pub(crate) struct Networks {
-    carried: Mutex<BTreeMap<NetworkId, Arc<Carried>>>,
+    carried: Mutex<BTreeMap<NetworkId, Arc<NetworkState>>>,
     snapshot: ArcSwap<Snapshot>,
     /// Wakes the control thread when a network is added or removed.
     pub(crate) changed: Notify,
@@ -27,16 +27,16 @@ pub(crate) struct Networks {
 #[derive(Debug, Default)]
 pub(crate) struct Snapshot {
     /// All networks, including faulty networks, whose frames are read from the TAP and dropped.
-    pub(crate) all: Vec<Arc<Carried>>,
+    pub(crate) all: Vec<Arc<NetworkState>>,
     /// The working networks, indexed by their number on the wire.
-    pub(crate) by_number: BTreeMap<u32, Arc<Carried>>,
+    pub(crate) by_number: BTreeMap<u32, Arc<NetworkState>>,
 }
 
 /// The tunnel's state for one network.
 #[derive(Debug)]
-pub(crate) struct Carried {
+pub(crate) struct NetworkState {
     pub(crate) number: u32,
-    pub(crate) tap: Arc<Port>,
+    pub(crate) tap: Arc<TapDevice>,
     pub(crate) forwarding: Arc<Forwarding>,
     pub(crate) traffic: Arc<TrafficCounters>,
     /// The reason why the network is disabled, if it is.
@@ -45,7 +45,7 @@ pub(crate) struct Carried {
 
 /// The name and open queues of a network's TAP.
 #[derive(Debug)]
-pub(crate) struct Port {
+pub(crate) struct TapDevice {
     pub(crate) name: String,
     pub(crate) queues: Vec<File>,
 }
@@ -62,10 +62,10 @@ impl Networks {
         traffic: Arc<TrafficCounters>,
     ) {
         let (name, queues) = tap.into_parts();
-        let tap = Arc::new(Port { name, queues });
+        let tap = Arc::new(TapDevice { name, queues });
         let network = forwarding.network;
         let number = Meta::network_of(network);
-        let carried = Carried { number, tap, forwarding, traffic, fault: None };
+        let carried = NetworkState { number, tap, forwarding, traffic, fault: None };
 
         let mut all = self.lock();
         all.insert(network, Arc::new(carried));
@@ -91,7 +91,7 @@ impl Networks {
     }
 
     pub(crate) fn status(&self) -> BTreeMap<NetworkId, CarriedStatus> {
-        let status = |carried: &Carried| CarriedStatus {
+        let status = |carried: &NetworkState| CarriedStatus {
             tap: carried.tap.name.clone(),
             queues: carried.tap.queues.len(),
             fault: carried.fault.clone(),
@@ -101,14 +101,14 @@ impl Networks {
     }
 
     /// Disables networks whose wire numbers collide, and publishes a new snapshot to the workers.
-    fn publish(&self, all: &mut BTreeMap<NetworkId, Arc<Carried>>) {
+    fn publish(&self, all: &mut BTreeMap<NetworkId, Arc<NetworkState>>) {
         let mut named = BTreeMap::<u32, Vec<NetworkId>>::new();
         for (&network, carried) in all.iter() {
             named.entry(carried.number).or_default().push(network);
         }
         for (&network, carried) in all.iter_mut() {
-            let rival = named[&carried.number].iter().find(|other| **other != network);
-            let fault = rival.map(|other| {
+            let colliding = named[&carried.number].iter().find(|other| **other != network);
+            let fault = colliding.map(|other| {
                 format!(
                     "the id of network {other} starts with the same four bytes, so their \
                      packets cannot be distinguished: remove and recreate one of the two \
@@ -120,20 +120,20 @@ impl Networks {
             }
         }
 
-        let sound = all.values().filter(|carried| carried.fault.is_none());
+        let working = all.values().filter(|carried| carried.fault.is_none());
         self.snapshot.store(Arc::new(Snapshot {
-            by_number: sound.map(|carried| (carried.number, Arc::clone(carried))).collect(),
+            by_number: working.map(|carried| (carried.number, Arc::clone(carried))).collect(),
             all: all.values().cloned().collect(),
         }));
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NetworkId, Arc<Carried>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NetworkId, Arc<NetworkState>>> {
         // Ignore poisoning: a panic can skip a publication, but leaves the map consistent.
         self.carried.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Carried {
+impl NetworkState {
     fn with_forwarding(&self, forwarding: Arc<Forwarding>) -> Self {
         let (tap, traffic) = (Arc::clone(&self.tap), Arc::clone(&self.traffic));
         Self { number: self.number, tap, forwarding, traffic, fault: self.fault.clone() }

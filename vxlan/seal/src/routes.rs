@@ -51,7 +51,7 @@ pub(crate) struct Hop {
 }
 
 /// The number of bytes added to an inner IP packet by the Ethernet header and by sealing.
-pub(crate) const GROWTH: usize = 14 + OVERHEAD;
+pub(crate) const ENCAP_OVERHEAD: usize = 14 + OVERHEAD;
 
 impl Routes {
     /// Returns the route to `node`, or the drop reason if there is none.
@@ -93,8 +93,8 @@ impl Session {
 
     /// Stores the epochs of the peer's data queues from a probe, starting at queue 0.
     pub(crate) fn note_epochs(&self, epochs: &[u16]) {
-        for (known, said) in self.epochs.iter().zip(epochs) {
-            known.store(*said, Ordering::Relaxed);
+        for (known, reported) in self.epochs.iter().zip(epochs) {
+            known.store(*reported, Ordering::Relaxed);
         }
     }
 }

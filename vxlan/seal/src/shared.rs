@@ -16,7 +16,7 @@ use crate::{
     Counters, Forwarding, Offload, RelayPath, StartError, TapQueues, TunnelConfig, TunnelStatus,
     control::{self, ControlInbox, Event},
     counters::{TrafficCounters, WorkerCounters},
-    networks::{Carried, Networks},
+    networks::{NetworkState, Networks},
     offload::Offloads,
     routes::{Hop, Routes, Sessions},
     socket::QueueSocket,
@@ -52,7 +52,7 @@ pub(crate) struct Shared {
 
 /// The receiving ends of a tunnel's channels, each of which is owned by one thread.
 #[derive(Debug)]
-pub(crate) struct Ends {
+pub(crate) struct Receivers {
     pub(crate) control: ControlInbox,
     /// The receivers for steered packets, one per queue.
     pub(crate) steered: Vec<SteeredPackets>,
@@ -60,7 +60,7 @@ pub(crate) struct Ends {
 
 impl Shared {
     /// Binds the sockets and creates the shared state and channels.
-    pub(crate) fn open(config: TunnelConfig) -> Result<(Arc<Self>, Ends), StartError> {
+    pub(crate) fn open(config: TunnelConfig) -> Result<(Arc<Self>, Receivers), StartError> {
         let offloads = Offloads::new(config.offloads);
         let mut sockets = Vec::new();
         let mut warnings = BTreeSet::new();
@@ -100,7 +100,7 @@ impl Shared {
             control,
             steered,
         };
-        Ok((Arc::new(shared), Ends { control: inbox, steered: ends }))
+        Ok((Arc::new(shared), Receivers { control: inbox, steered: ends }))
     }
 
     pub(crate) fn carry(&self, tap: TapQueues, forwarding: Arc<Forwarding>) {
@@ -141,7 +141,7 @@ impl Shared {
 
     /// Sends an event to the control thread. Drops the event and returns `false` if the channel is
     /// full.
-    pub(crate) fn tell_control(&self, event: Event) -> bool {
+    pub(crate) fn notify_control(&self, event: Event) -> bool {
         self.control.try_send(event).is_ok()
     }
 
@@ -154,17 +154,17 @@ impl Shared {
     }
 
     /// Reports to the control thread that a send to `hop` failed with `EMSGSIZE`.
-    pub(crate) fn narrowed(&self, hop: &Hop, len: usize) {
+    pub(crate) fn report_too_big(&self, hop: &Hop, len: usize) {
         if let Some(to) = hop.to.as_socket() {
-            self.tell_control(Event::Narrowed { socket: hop.socket, to, len });
+            self.notify_control(Event::MtuExceeded { socket: hop.socket, to, len });
         }
     }
 
     /// Marks a network as broken after a permanent read or write error on its TAP.
-    pub(crate) fn tap_failed(&self, network: &Carried, error: &io::Error) {
+    pub(crate) fn tap_failed(&self, network: &NetworkState, error: &io::Error) {
         let (id, tap) = (network.forwarding.network, &network.tap.name);
-        let news = self.broken.send_if_modified(|broken| broken.insert(id));
-        if news {
+        let is_new = self.broken.send_if_modified(|broken| broken.insert(id));
+        if is_new {
             tracing::warn!(network = %id, %tap, %error, "TAP device failed; the network is down until the device is recreated");
         }
     }
@@ -174,7 +174,7 @@ impl Shared {
         tracing::error!(thread, why, "tunnel thread failed; restarting it");
         let mut warnings = lock(&self.warnings);
         // Bound the set, because an attacker who can crash a thread may also control the message.
-        if warnings.len() < WARNINGS {
+        if warnings.len() < MAX_WARNINGS {
             warnings.insert(format!("thread {thread} failed and was restarted: {why}"));
         }
     }
@@ -194,7 +194,7 @@ impl Shared {
     /// Passes a packet sealed for `node` to the control thread for relaying. Returns `false` if the
     /// channel is full.
     pub(crate) fn relay(&self, node: NodeId, packet: &[u8]) -> bool {
-        self.tell_control(Event::Relay { to: node, packet: packet.to_vec() })
+        self.notify_control(Event::Relay { to: node, packet: packet.to_vec() })
     }
 }
 
@@ -208,7 +208,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 const MAX_STEERED: usize = 1024;
 
 /// The maximum number of stored warnings.
-const WARNINGS: usize = 32;
+const MAX_WARNINGS: usize = 32;
 
 #[cfg(test)]
 mod tests {
@@ -217,9 +217,9 @@ mod tests {
     #[test]
     fn thread_failure_warnings_are_bounded() {
         let (shared, _ends) = Shared::open(TunnelConfig::on_loopback(16_813)).unwrap();
-        for time in 0..2 * WARNINGS {
+        for time in 0..2 * MAX_WARNINGS {
             shared.worker_failed("seal-test", &format!("failure {time}"));
         }
-        assert_eq!(shared.warnings().len(), WARNINGS);
+        assert_eq!(shared.warnings().len(), MAX_WARNINGS);
     }
 }

@@ -94,7 +94,7 @@ impl ControlLoop {
                 let path = UdpPath { socket: socket as u8, remote: from };
                 self.receive(now, Via::Udp(path), packet);
             }
-            Event::Heard { peer, socket, from } => {
+            Event::PeerSeen { peer, socket, from } => {
                 let path = UdpPath { socket: socket as u8, remote: from };
                 self.path_table.heard(now, peer, Via::Udp(path));
             }
@@ -102,7 +102,7 @@ impl ControlLoop {
                 Some(relay) => self.send_relayed(now, relay, to, Payload::Packet, &packet),
                 None => self.sealed_counters().dropped(DropReason::NoPath, 1),
             },
-            Event::Narrowed { socket, to, len } => {
+            Event::MtuExceeded { socket, to, len } => {
                 if let Some(&peer) = self.destinations.get(&(socket, to)) {
                     self.path_table.too_big(now, peer, len as u16);
                 }
@@ -131,7 +131,7 @@ impl ControlLoop {
         }
         self.path_table.tick(now);
         // An action can trigger further actions, for example after a socket error.
-        for _ in 0..ROUNDS {
+        for _ in 0..MAX_ACTION_ROUNDS {
             let actions = self.path_table.actions();
             if actions.is_empty() {
                 break;
@@ -382,7 +382,7 @@ impl ControlLoop {
     fn update_unconfirmed(&mut self, now: Instant) {
         for &peer in self.members.peers.keys() {
             let roots = self.keys.unconfirmed(now, peer);
-            if self.unconfirmed.get(&peer).is_some_and(|told| *told == roots) {
+            if self.unconfirmed.get(&peer).is_some_and(|known| *known == roots) {
                 continue;
             }
             self.path_table.unconfirmed(now, peer, &roots);
@@ -438,4 +438,4 @@ impl ControlLoop {
 }
 
 /// The maximum number of rounds of follow-up actions before the next event is read.
-const ROUNDS: usize = 8;
+const MAX_ACTION_ROUNDS: usize = 8;

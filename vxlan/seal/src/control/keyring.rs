@@ -17,14 +17,14 @@ use crate::{
 pub(super) struct Keyring {
     suites: Vec<Suite>,
     limits: Limits,
-    peers: BTreeMap<NodeId, Ring>,
+    peers: BTreeMap<NodeId, PeerKeys>,
     sessions: Arc<Sessions>,
     sealers: BTreeMap<RootId, Sealer>,
     openers: BTreeMap<RootId, Opener>,
 }
 
 /// The cipher suite and session roots shared with one peer.
-struct Ring {
+struct PeerKeys {
     /// The negotiated cipher suite, or `None` if the peer offers no suite that this node supports.
     suite: Option<Suite>,
     /// The session roots, oldest first.
@@ -46,7 +46,7 @@ impl Keyring {
     /// Loads the session roots of `members`, and releases the sealers and openers of all other
     /// roots.
     pub(super) fn update(&mut self, members: &Members) {
-        let ring = |peer: &Peer| Ring {
+        let ring = |peer: &Peer| PeerKeys {
             suite: peer.offer.as_ref().and_then(|offer| choose(&self.suites, &offer.suites)),
             roots: peer.roots.clone(),
         };
@@ -142,8 +142,8 @@ impl Keyring {
         let sealer = match self.sealers.entry(root.id()) {
             Entry::Occupied(sealer) => sealer.into_mut(),
             Entry::Vacant(place) => {
-                let lent = root.sealer(QueueId::CONTROL, suite, self.limits);
-                place.insert(lent.map_err(|_| DropReason::NoKey)?)
+                let sealer = root.sealer(QueueId::CONTROL, suite, self.limits);
+                place.insert(sealer.map_err(|_| DropReason::NoKey)?)
             }
         };
         sealer.seal(now, packet).map_err(|error| match error {

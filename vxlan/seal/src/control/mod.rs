@@ -27,11 +27,11 @@ pub(crate) enum Event {
     /// A control packet arrived on `socket`.
     Received { socket: usize, from: SocketAddr, packet: Vec<u8> },
     /// An authentic packet from `peer` arrived on `socket`. Reported about once per second.
-    Heard { peer: NodeId, socket: usize, from: SocketAddr },
+    PeerSeen { peer: NodeId, socket: usize, from: SocketAddr },
     /// A packet sealed for `to` must be sent through a relay.
     Relay { to: NodeId, packet: Vec<u8> },
     /// A packet of `len` bytes exceeded the MTU of the underlay link.
-    Narrowed { socket: usize, to: SocketAddr, len: usize },
+    MtuExceeded { socket: usize, to: SocketAddr, len: usize },
 }
 
 /// The receiving ends of the control thread's channels.
@@ -45,10 +45,10 @@ pub(crate) struct ControlInbox {
 }
 
 pub(crate) fn channels() -> (mpsc::Sender<Event>, ControlInbox, RelayPath) {
-    let (tell, events) = mpsc::channel(EVENTS);
+    let (sender, events) = mpsc::channel(EVENTS);
     let (send, outbound) = mpsc::channel(DATAGRAMS);
     let (inbound, received) = mpsc::channel(DATAGRAMS);
-    (tell, ControlInbox { events, outbound, inbound }, RelayPath::new(send, received))
+    (sender, ControlInbox { events, outbound, inbound }, RelayPath::new(send, received))
 }
 
 /// Starts the control thread. Cancelling `stop` ends this thread and all workers.

@@ -8,7 +8,7 @@ use crate::{
     DropReason, Members, PathStatus, Peer, PeerStatus,
     key::QueueId,
     path::{self, Kind, PathTable},
-    routes::{GROWTH, Hop, NextHop, Route, Routes},
+    routes::{ENCAP_OVERHEAD, Hop, NextHop, Route, Routes},
 };
 
 /// Builds the workers' routing table, which has a route or a drop reason for every member.
@@ -42,7 +42,7 @@ fn route(
             Some(_) => NextHop::Relay,
             None => NextHop::Direct(hops(found)),
         },
-        inner_mtu: usize::from(found.packet).saturating_sub(GROWTH),
+        inner_mtu: usize::from(found.packet).saturating_sub(ENCAP_OVERHEAD),
     })
 }
 

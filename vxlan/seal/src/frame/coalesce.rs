@@ -151,7 +151,7 @@ impl<K: Copy + Eq> Coalescer<K> {
             (Some(_), false) => self.accepts.tcp4,
             (Some(_), true) => self.accepts.tcp6,
         };
-        accepted && candidate.payload_len() > 0 && candidate.checksums_hold()
+        accepted && candidate.payload_len() > 0 && candidate.checksums_valid()
     }
 
     fn begin(

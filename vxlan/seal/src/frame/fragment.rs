@@ -88,14 +88,14 @@ impl<'a> Fragments<'a> {
         false
     }
 
-    /// Writes fragment `index` to the start of `room` and returns its length.
+    /// Writes fragment `index` to the start of `buf` and returns its length.
     ///
     /// # Panics
-    /// Panics if `index` is out of range or `room` is shorter than [`Self::len`].
-    pub fn write(&self, index: usize, room: &mut [u8]) -> usize {
+    /// Panics if `index` is out of range or `buf` is shorter than [`Self::len`].
+    pub fn write(&self, index: usize, buf: &mut [u8]) -> usize {
         let len = self.len(index);
         let start = self.payload + index * self.size;
-        let (headers, payload) = room[..len].split_at_mut(self.payload);
+        let (headers, payload) = buf[..len].split_at_mut(self.payload);
         headers.copy_from_slice(&self.frame[..self.payload]);
         payload.copy_from_slice(&self.frame[start..start + payload.len()]);
 
@@ -201,9 +201,9 @@ mod tests {
         let headers = Headers::parse(frame).unwrap();
         let fragments = Fragments::new(frame, &headers, partial, mtu)?;
         let write = |index| {
-            let mut room = vec![0; fragments.len(index)];
-            assert_eq!(fragments.write(index, &mut room), room.len());
-            room
+            let mut buf = vec![0; fragments.len(index)];
+            assert_eq!(fragments.write(index, &mut buf), buf.len());
+            buf
         };
         Ok((0..fragments.count()).map(write).collect())
     }

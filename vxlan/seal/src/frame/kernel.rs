@@ -73,10 +73,10 @@ fn segmentation_matches_kernel() {
                 let (vnet, frame) = flow.super_frame(&payload[..len], size as u16);
                 from.write(&[&vnet.to_bytes()[..], &frame].concat());
                 for (index, (ours, part)) in split(vnet, &frame).into_iter().enumerate() {
-                    let (told, kernels) = to.read_of(&frame[6..12]).await;
-                    assert_eq!(told.gso, None);
+                    let (kernel_vnet, kernels) = to.read_of(&frame[6..12]).await;
+                    assert_eq!(kernel_vnet.gso, None);
                     let ours = complete(ours, part.partial);
-                    let kernels = complete(kernels, told.checksum != Checksum::Unchecked);
+                    let kernels = complete(kernels, kernel_vnet.checksum != Checksum::Unchecked);
                     assert_eq!(ours, kernels, "segment {index} of {size} bytes of {flow:?}");
                 }
             }
@@ -170,10 +170,10 @@ async fn sent_one_by_one(receiver: &UdpSocket, sender: &UdpSocket) {
 }
 
 async fn receive(socket: &UdpSocket) -> Vec<u8> {
-    let mut room = vec![0; 65536];
-    let len = socket.recv(&mut room).await.unwrap();
-    room.truncate(len);
-    room
+    let mut buf = vec![0; 65536];
+    let len = socket.recv(&mut buf).await.unwrap();
+    buf.truncate(len);
+    buf
 }
 
 /// A simulated host: a namespace with a TAP and its addresses.
@@ -316,11 +316,11 @@ impl Queue {
     }
 
     fn try_read(&self) -> Option<Vec<u8>> {
-        let mut room = vec![0; 70_000];
-        match (&self.0).read(&mut room) {
+        let mut buf = vec![0; 70_000];
+        match (&self.0).read(&mut buf) {
             Ok(len) => {
-                room.truncate(len);
-                Some(room)
+                buf.truncate(len);
+                Some(buf)
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
             Err(error) => panic!("failed to read the TAP: {error}"),

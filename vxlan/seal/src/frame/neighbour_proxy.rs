@@ -56,17 +56,17 @@ pub fn answer(
 }
 
 fn arp(message: &[u8], headers: &Headers, lookup: impl Fn(IpAddr) -> Option<MacAddr>) -> Answer {
-    let asked = ArpPacket::from_slice(message).ok().and_then(|arp| arp.try_eth_ipv4().ok());
-    let Some(asked) = asked else { return Answer::Quiet };
-    let (Some(source), Some(sender)) = (headers.source, unicast_mac(asked.sender_mac)) else {
+    let request = ArpPacket::from_slice(message).ok().and_then(|arp| arp.try_eth_ipv4().ok());
+    let Some(request) = request else { return Answer::Quiet };
+    let (Some(source), Some(sender)) = (headers.source, unicast_mac(request.sender_mac)) else {
         return Answer::Quiet;
     };
     // An ARP announcement has the sender's own address as its target (RFC 5227 §2.3).
-    if asked.operation != ArpOperation::REQUEST || asked.sender_ipv4 == asked.target_ipv4 {
+    if request.operation != ArpOperation::REQUEST || request.sender_ipv4 == request.target_ipv4 {
         return Answer::Quiet;
     }
-    let Some(owner) = lookup(asked.target_ipv4_addr().into()) else {
-        return unknown(asked.sender_ipv4_addr().is_unspecified());
+    let Some(owner) = lookup(request.target_ipv4_addr().into()) else {
+        return unknown(request.sender_ipv4_addr().is_unspecified());
     };
     if owner == source || owner == sender {
         return Answer::Quiet;
@@ -74,9 +74,9 @@ fn arp(message: &[u8], headers: &Headers, lookup: impl Fn(IpAddr) -> Option<MacA
     let reply = ArpEthIpv4Packet {
         operation: ArpOperation::REPLY,
         sender_mac: owner.octets(),
-        sender_ipv4: asked.target_ipv4,
-        target_mac: asked.sender_mac,
-        target_ipv4: asked.sender_ipv4,
+        sender_ipv4: request.target_ipv4,
+        target_mac: request.sender_mac,
+        target_ipv4: request.sender_ipv4,
     };
     let mut frame = Vec::new();
     let written = PacketBuilder::ethernet2(owner.octets(), source.octets())
@@ -91,20 +91,20 @@ fn solicitation(
     ip: &Ip,
     lookup: impl Fn(IpAddr) -> Option<MacAddr>,
 ) -> Answer {
-    let (IpAddr::V6(asker), Some(source)) = (ip.source, headers.source) else {
+    let (IpAddr::V6(requester), Some(source)) = (ip.source, headers.source) else {
         return Answer::Quiet;
     };
-    let Some(target) = valid_target(message, ip, asker) else { return Answer::Quiet };
+    let Some(target) = valid_target(message, ip, requester) else { return Answer::Quiet };
     // Duplicate address detection uses the unspecified source address. The reply is then an
     // unsolicited advertisement to all nodes (RFC 4861 §7.2.4, RFC 4862 §5.4.4).
-    let probe = asker.is_unspecified();
+    let probe = requester.is_unspecified();
     let Some(owner) = lookup(target.into()) else { return unknown(probe) };
     if owner == source {
         return Answer::Quiet;
     }
     let frame = match probe {
         true => advertisement(target, owner, None),
-        false => advertisement(target, owner, Some((source, asker))),
+        false => advertisement(target, owner, Some((source, requester))),
     };
     frame.map_or(Answer::Quiet, Answer::Reply)
 }
@@ -131,16 +131,16 @@ pub fn announcement(ip: IpAddr, mac: MacAddr) -> Option<Vec<u8>> {
     }
 }
 
-/// Builds a neighbour advertisement that maps `target` to `owner`, addressed to `asker` or else to
+/// Builds a neighbour advertisement that maps `target` to `owner`, addressed to `requester` or else to
 /// all nodes.
 fn advertisement(
     target: Ipv6Addr,
     owner: MacAddr,
-    asker: Option<(MacAddr, Ipv6Addr)>,
+    requester: Option<(MacAddr, Ipv6Addr)>,
 ) -> Option<Vec<u8>> {
     let (to, destination) =
-        asker.map_or((ALL_NODES_MAC, ALL_NODES), |(mac, ip)| (mac.octets(), ip));
-    let solicited = asker.is_some();
+        requester.map_or((ALL_NODES_MAC, ALL_NODES), |(mac, ip)| (mac.octets(), ip));
+    let solicited = requester.is_some();
     let flags = NeighborAdvertisementHeader { router: false, solicited, r#override: true };
     let option = [&[TARGET_ADDRESS_OPTION, 1][..], &owner.octets()].concat();
     let mut frame = Vec::new();
@@ -158,7 +158,7 @@ fn unknown(probe: bool) -> Answer {
 }
 
 /// Returns the target address of a neighbour solicitation that is valid under RFC 4861 §7.1.1.
-fn valid_target(message: &[u8], ip: &Ip, asker: Ipv6Addr) -> Option<Ipv6Addr> {
+fn valid_target(message: &[u8], ip: &Ip, requester: Ipv6Addr) -> Option<Ipv6Addr> {
     let IpAddr::V6(destination) = ip.destination else { return None };
     let message = Icmpv6Slice::from_slice(message).ok()?;
     let Ok(Icmpv6PayloadSlice::NeighborSolicitation(solicitation)) = message.payload_slice() else {
@@ -166,14 +166,14 @@ fn valid_target(message: &[u8], ip: &Ip, asker: Ipv6Addr) -> Option<Ipv6Addr> {
     };
     let target = solicitation.target_address();
     let allowed = |option| match option {
-        Ok(NdpOptionSlice::SourceLinkLayerAddress(_)) => !asker.is_unspecified(),
+        Ok(NdpOptionSlice::SourceLinkLayerAddress(_)) => !requester.is_unspecified(),
         option => option.is_ok(),
     };
-    let valid = message.is_checksum_valid(asker.octets(), destination.octets())
+    let valid = message.is_checksum_valid(requester.octets(), destination.octets())
         && !target.is_multicast()
         && !ip.extended
         && solicitation.options_iterator().all(allowed)
-        && (destination.octets()[..13] == SOLICITED_NODE || !asker.is_unspecified());
+        && (destination.octets()[..13] == SOLICITED_NODE || !requester.is_unspecified());
     valid.then_some(target)
 }
 
@@ -330,9 +330,9 @@ mod tests {
 
     fn reply_to(frame: &[u8]) -> Result<Vec<u8>, Answer> {
         let headers = Headers::parse(frame).map_err(|_| Answer::Forward)?;
-        let lookup = |asked: IpAddr| {
+        let lookup = |request: IpAddr| {
             let known = [IpAddr::from([10, 0, 0, 9]), IpAddr::V6(ip("fd00::9"))];
-            known.contains(&asked).then(|| unicast_mac(OTHER).unwrap())
+            known.contains(&request).then(|| unicast_mac(OTHER).unwrap())
         };
         match answer(frame, &headers, lookup) {
             Answer::Reply(reply) => Ok(reply),

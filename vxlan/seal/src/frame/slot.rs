@@ -104,12 +104,13 @@ impl<K> Candidate<'_, K> {
 
     /// Returns whether the packet's checksums are present and valid, ignoring a partial transport
     /// checksum. Coalescing recomputes checksums, which must not make a corrupt packet look valid.
-    pub(super) fn checksums_hold(&self) -> bool {
+    pub(super) fn checksums_valid(&self) -> bool {
         let header = &self.frame[ETHERNET_LEN..self.l4.offset];
-        (self.l4.v6 || sum(header) == 0xffff) && (self.part.partial || self.transport_sum_holds())
+        (self.l4.v6 || sum(header) == 0xffff)
+            && (self.part.partial || self.transport_checksum_valid())
     }
 
-    fn transport_sum_holds(&self) -> bool {
+    fn transport_checksum_valid(&self) -> bool {
         let segment = &self.frame[self.l4.offset..];
         let pseudo =
             pseudo_header(&self.frame[self.l4.addresses()], self.l4.protocol(), segment.len());
@@ -125,7 +126,7 @@ pub(super) struct Slot<K> {
     /// The logical time at which the frame was started. Slots are flushed in this order.
     pub(super) begun: u64,
     /// Space for the vnet header, followed by the headers of the first packet.
-    head: [u8; HEAD_ROOM],
+    head: [u8; HEAD_LEN],
     l4: L4,
     part: Part,
     counter: u64,
@@ -143,7 +144,7 @@ impl<K: Copy + Eq> Slot<K> {
         Self {
             key: None,
             begun: 0,
-            head: [0; HEAD_ROOM],
+            head: [0; HEAD_LEN],
             l4: L4 { v6: false, offset: 0, payload: 0, tcp: None },
             part: Part { segment: false, partial: false, last: false, index: 0 },
             counter: 0,
@@ -341,6 +342,6 @@ fn super_frame(l4: &L4, size: NonZeroU16) -> Gso {
 
 /// The maximum combined length of the Ethernet, IPv4 and TCP headers.
 pub(super) const MAX_HEADERS: usize = ETHERNET_LEN + 60 + 60;
-const HEAD_ROOM: usize = VNET_LEN + MAX_HEADERS;
+const HEAD_LEN: usize = VNET_LEN + MAX_HEADERS;
 /// The maximum length in bytes of a coalesced IP packet.
 const MAX_PACKET: usize = 65_535;

@@ -443,8 +443,8 @@ mod tests {
     fn only(frame: &[u8], vnet: VnetHeader) -> (Vec<u8>, Part) {
         let splitter = Splitter::new(frame, &Headers::parse(frame).unwrap(), vnet).unwrap();
         assert_eq!(splitter.segments(), 1);
-        let mut room = frame.to_vec();
-        assert_eq!(splitter.cut(0, &mut room), 0..frame.len());
-        (room, splitter.part(0))
+        let mut buf = frame.to_vec();
+        assert_eq!(splitter.cut(0, &mut buf), 0..frame.len());
+        (buf, splitter.part(0))
     }
 }

@@ -74,7 +74,7 @@ pub fn too_big(
     let (Some(source), Some(_)) = (headers.source, headers.destination) else {
         return Remedy::Drop;
     };
-    if headers.tags != 0 || !may_be_told(&ip, packet, ip.payload - ip.offset) {
+    if headers.tags != 0 || !may_send_icmp_error(&ip, packet, ip.payload - ip.offset) {
         return Remedy::Drop;
     }
     let ethernet = PacketBuilder::ethernet2(gateway.mac.octets(), source.octets());
@@ -125,12 +125,13 @@ impl TokenBucket {
     /// Takes a token and returns `true`, or returns `false` if the bucket is empty.
     pub fn take(&mut self, now: Instant) -> bool {
         let elapsed = now.saturating_duration_since(self.filled);
-        let came = (elapsed.as_nanos() / self.interval.as_nanos()).min(u128::from(u32::MAX)) as u32;
-        self.tokens = self.tokens.saturating_add(came).min(self.burst);
+        let added =
+            (elapsed.as_nanos() / self.interval.as_nanos()).min(u128::from(u32::MAX)) as u32;
+        self.tokens = self.tokens.saturating_add(added).min(self.burst);
         self.filled = if self.tokens == self.burst {
             self.filled.max(now)
         } else {
-            self.filled + self.interval * came
+            self.filled + self.interval * added
         };
         let had = self.tokens > 0;
         self.tokens -= u32::from(had);
@@ -139,8 +140,8 @@ impl TokenBucket {
 }
 
 /// Returns whether an ICMP error may be sent in response to `packet`.
-fn may_be_told(ip: &Ip, packet: &[u8], header_len: usize) -> bool {
-    let one_host = |ip: IpAddr| match ip {
+fn may_send_icmp_error(ip: &Ip, packet: &[u8], header_len: usize) -> bool {
+    let is_unicast = |ip: IpAddr| match ip {
         IpAddr::V4(ip) => {
             // Also excludes 240.0.0.0/4, which contains the broadcast address.
             !(ip.is_unspecified() || ip.is_loopback() || ip.octets()[0] >= 224)
@@ -154,7 +155,7 @@ fn may_be_told(ip: &Ip, packet: &[u8], header_len: usize) -> bool {
         (ICMPV6, kind) => kind.is_none_or(|&kind| kind < 128 || kind == REDIRECT),
         _ => false,
     };
-    one_host(ip.source) && one_host(ip.destination) && !error && ip.fragment != Fragment::Later
+    is_unicast(ip.source) && is_unicast(ip.destination) && !error && ip.fragment != Fragment::Later
 }
 
 const REDIRECT: u8 = 137;
@@ -256,12 +257,12 @@ mod tests {
 
     #[test]
     fn icmp_error_requires_gateway_address() {
-        let nameless = Gateway { v4: None, v6: None, ..gateway() };
+        let no_addresses = Gateway { v4: None, v6: None, ..gateway() };
         for v6 in [false, true] {
             let frame = Flow { v6, ..Flow::udp4() }.packet(&[7; 1500], true);
             let headers = Headers::parse(&frame).unwrap();
             let excess = Excess { longest: frame.len() - 14, mtu: 1400 };
-            assert_eq!(too_big(&frame, &headers, excess, &nameless), Remedy::Drop);
+            assert_eq!(too_big(&frame, &headers, excess, &no_addresses), Remedy::Drop);
         }
     }
 

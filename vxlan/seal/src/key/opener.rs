@@ -45,7 +45,7 @@ pub struct Opener {
     queue: QueueId,
     suites: [bool; SUITES],
     // Always `Some` until the opener is dropped.
-    state: Option<Box<Receiving>>,
+    state: Option<Box<ReceiveState>>,
     confirmed: bool,
 }
 
@@ -68,11 +68,11 @@ impl Opener {
         root: Arc<Root>,
         queue: QueueId,
         suites: &[Suite],
-        state: Box<Receiving>,
+        state: Box<ReceiveState>,
     ) -> Self {
         let mut offered = [false; SUITES];
         for &suite in suites {
-            offered[place(suite)] = true;
+            offered[suite_index(suite)] = true;
         }
         let confirmed = root.is_confirmed();
         Self { root, queue, suites: offered, state: Some(state), confirmed }
@@ -152,7 +152,7 @@ impl Opener {
         if header.tag != self.root.inbound_tag() || header.queue != self.queue {
             return Err(Refused::Foreign);
         }
-        if !self.suites[place(header.suite)] {
+        if !self.suites[suite_index(header.suite)] {
             return Err(Refused::Suite);
         }
         if now >= self.root.expires() {
@@ -205,7 +205,7 @@ impl fmt::Debug for Opener {
 }
 
 /// The receive state of one queue, which must persist for the lifetime of the session root.
-pub(super) struct Receiving {
+pub(super) struct ReceiveState {
     window: Window,
     /// The latest authenticated epoch. Always present in `generations`.
     current: u16,
@@ -216,7 +216,7 @@ pub(super) struct Receiving {
     forgeries: u64,
 }
 
-impl Receiving {
+impl ReceiveState {
     pub(super) fn new(chain: Chain) -> Self {
         Self {
             window: Window::new(),
@@ -237,7 +237,7 @@ impl Receiving {
             self.derive_to(epoch)?;
         }
         let generation = self.generations.get_mut(index)?;
-        Some(generation.keys[place(suite)].get_or_insert_with(|| generation.chain.key(suite)))
+        Some(generation.keys[suite_index(suite)].get_or_insert_with(|| generation.chain.key(suite)))
     }
 
     #[cold]
@@ -268,7 +268,7 @@ impl Receiving {
     /// Wipes the superseded epochs whose overlap period has ended, oldest first.
     #[inline]
     fn drop_superseded(&mut self, now: Instant) {
-        while let Some(until) = self.generations.front().and_then(|eldest| eldest.until)
+        while let Some(until) = self.generations.front().and_then(|oldest| oldest.until)
             && now >= until
         {
             self.drop_first();
@@ -309,7 +309,7 @@ const SUITES: usize = Suite::ALL.len();
 
 /// Returns the index of `suite` in per-suite arrays.
 #[inline]
-fn place(suite: Suite) -> usize {
+fn suite_index(suite: Suite) -> usize {
     usize::from(code(suite) - 1)
 }
 

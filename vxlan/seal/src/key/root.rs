@@ -6,9 +6,9 @@ use std::time::Instant;
 use aws_lc_rs::hkdf;
 use weft_model::Suite;
 
-use super::opener::{Opener, Receiving};
+use super::opener::{Opener, ReceiveState};
 use super::schedule::{self, Chain, Direction};
-use super::sealer::{Limits, Sealer, Sending};
+use super::sealer::{Limits, Sealer, SendState};
 use super::wire::{QUEUES, QueueId};
 
 /// The key material of one TLS session between two nodes, from which both derive their packet keys.
@@ -63,8 +63,8 @@ impl Root {
             Role::Acceptor => (Direction::FromAcceptor, Direction::FromDialler),
         };
         let queues = Queues {
-            senders: slots(|queue| Sending::new(Chain::first(&prk, from_here, queue))),
-            receivers: slots(|queue| Receiving::new(Chain::first(&prk, from_there, queue))),
+            senders: slots(|queue| SendState::new(Chain::first(&prk, from_here, queue))),
+            receivers: slots(|queue| ReceiveState::new(Chain::first(&prk, from_there, queue))),
         };
 
         Self {
@@ -146,11 +146,11 @@ impl Root {
         Ok(Opener::new(Arc::clone(self), queue, suites, state))
     }
 
-    pub(super) fn return_sender(&self, queue: QueueId, state: Box<Sending>) {
+    pub(super) fn return_sender(&self, queue: QueueId, state: Box<SendState>) {
         self.queues().senders[slot(queue)] = Some(state);
     }
 
-    pub(super) fn return_receiver(&self, queue: QueueId, state: Box<Receiving>) {
+    pub(super) fn return_receiver(&self, queue: QueueId, state: Box<ReceiveState>) {
         self.queues().receivers[slot(queue)] = Some(state);
     }
 
@@ -196,8 +196,8 @@ const SLOTS: usize = QUEUES as usize + 1;
 
 /// The queue states that are not currently checked out.
 struct Queues {
-    senders: [Option<Box<Sending>>; SLOTS],
-    receivers: [Option<Box<Receiving>>; SLOTS],
+    senders: [Option<Box<SendState>>; SLOTS],
+    receivers: [Option<Box<ReceiveState>>; SLOTS],
 }
 
 fn slots<T>(make: impl Fn(QueueId) -> T) -> [Option<Box<T>>; SLOTS] {

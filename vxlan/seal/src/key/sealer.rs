@@ -73,7 +73,7 @@ pub struct Sealer {
     queue: QueueId,
     limits: Limits,
     // Always `Some` until the sealer is dropped.
-    state: Option<Box<Sending>>,
+    state: Option<Box<SendState>>,
     /// The header template, whose `counter` is that of the next packet.
     header: Header,
     key: Option<Key>,
@@ -89,7 +89,7 @@ impl Sealer {
         queue: QueueId,
         suite: Suite,
         limits: Limits,
-        state: Box<Sending>,
+        state: Box<SendState>,
     ) -> Self {
         let header = Header {
             suite,
@@ -246,14 +246,14 @@ impl fmt::Debug for Sealer {
 }
 
 /// The send state of one queue, which must persist for the lifetime of the session root.
-pub(super) struct Sending {
+pub(super) struct SendState {
     /// The chain key for `epoch`, the next unused epoch, or `None` once all epochs are used.
     chain: Option<Chain>,
     epoch: u16,
     counter: u64,
 }
 
-impl Sending {
+impl SendState {
     pub(super) fn new(chain: Chain) -> Self {
         Self { chain: Some(chain), epoch: 0, counter: 0 }
     }

@@ -377,20 +377,20 @@ fn debug_output_hides_secret() {
 
 /// The key limits, timing and reordering of a packet stream.
 #[derive(Clone, Debug)]
-struct Journey {
+struct Scenario {
     limits: Limits,
     /// For each packet, the number of positions by which it is delayed, and the time since the
     /// previous packet was sealed.
     packets: Vec<(usize, Duration)>,
 }
 
-fn journey() -> impl Strategy<Value = Journey> {
+fn scenario() -> impl Strategy<Value = Scenario> {
     let limits = (1u64..40, 1u64..20_000, 1u64..10);
     let packet = (0usize..12, 0u64..300);
-    (limits, prop::collection::vec(packet, 1..300)).prop_map(|((packets, bytes, age), journey)| {
-        Journey {
+    (limits, prop::collection::vec(packet, 1..300)).prop_map(|((packets, bytes, age), scenario)| {
+        Scenario {
             limits: Limits { packets, bytes, age: Duration::from_secs(age) },
-            packets: journey
+            packets: scenario
                 .into_iter()
                 .map(|(late, ms)| (late, Duration::from_millis(ms)))
                 .collect(),
@@ -402,13 +402,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
-    fn rekey_loses_no_packets_and_reuses_no_counters(journey in journey()) {
+    fn rekey_loses_no_packets_and_reuses_no_counters(scenario in scenario()) {
         let pair = pair();
-        let (mut sealer, mut opener) = (pair.sealer(journey.limits), pair.opener());
+        let (mut sealer, mut opener) = (pair.sealer(scenario.limits), pair.opener());
         let mut now = pair.start;
         let mut counters = BTreeSet::new();
         let mut sent = Vec::new();
-        for (at, (late, pause)) in journey.packets.iter().enumerate() {
+        for (at, (late, pause)) in scenario.packets.iter().enumerate() {
             now += *pause;
             let mut packet = unsealed(&at.to_le_bytes());
             sealer.seal(now, &mut packet).unwrap();
@@ -418,7 +418,7 @@ proptest! {
             if at % 50 == 49 {
                 // Simulate a worker restart, which checks out the sealer again.
                 drop(sealer);
-                sealer = pair.sealer(journey.limits);
+                sealer = pair.sealer(scenario.limits);
             }
         }
         sent.sort_by_key(|&(place, at, ..)| (place, at));

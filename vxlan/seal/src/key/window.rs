@@ -25,7 +25,7 @@ impl Window {
     /// Returns whether `counter` is neither a duplicate nor older than the window.
     #[inline]
     pub fn is_fresh(&self, counter: u64) -> bool {
-        let (word, bit) = place(counter);
+        let (word, bit) = bit_position(counter);
         match self.next.checked_sub(counter) {
             None | Some(0) => counter != u64::MAX,
             Some(lag) => lag <= WINDOW && self.words[word] & bit == 0,
@@ -43,7 +43,7 @@ impl Window {
         if counter >= self.next {
             self.slide(counter);
         }
-        let (word, bit) = place(counter);
+        let (word, bit) = bit_position(counter);
         self.words[word] |= bit;
     }
 
@@ -70,7 +70,7 @@ impl Default for Window {
 }
 
 #[inline]
-fn place(counter: u64) -> (usize, u64) {
+fn bit_position(counter: u64) -> (usize, u64) {
     ((counter / 64 % WORDS as u64) as usize, 1 << (counter % 64))
 }
 

@@ -77,12 +77,12 @@ pub struct Header {
 impl Header {
     /// Writes the header to the front of a packet.
     #[inline]
-    pub fn encode(&self, room: &mut [u8; HEADER]) {
-        room[0] = VERSION << 4 | code(self.suite);
-        room[1] = self.queue.0;
-        room[2..4].copy_from_slice(&self.epoch.to_le_bytes());
-        room[4..8].copy_from_slice(&self.tag.to_le_bytes());
-        room[8..16].copy_from_slice(&self.counter.to_le_bytes());
+    pub fn encode(&self, buf: &mut [u8; HEADER]) {
+        buf[0] = VERSION << 4 | code(self.suite);
+        buf[1] = self.queue.0;
+        buf[2..4].copy_from_slice(&self.epoch.to_le_bytes());
+        buf[4..8].copy_from_slice(&self.tag.to_le_bytes());
+        buf[8..16].copy_from_slice(&self.counter.to_le_bytes());
     }
 
     /// Parses the header of a received packet. The result is not yet authenticated.
@@ -142,9 +142,9 @@ impl Meta {
 
     /// Writes the metadata to the bytes before the body.
     #[inline]
-    pub fn encode(&self, room: &mut [u8; META]) {
+    pub fn encode(&self, buf: &mut [u8; META]) {
         let [n0, n1, n2, n3] = self.network.to_le_bytes();
-        *room = [self.content as u8, self.flags.0, self.index, 0, n0, n1, n2, n3];
+        *buf = [self.content as u8, self.flags.0, self.index, 0, n0, n1, n2, n3];
     }
 
     /// Splits a decrypted packet into its metadata and its body.

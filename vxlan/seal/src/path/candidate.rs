@@ -20,11 +20,11 @@ pub(super) const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(20);
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The number of consecutive lost probes after which a path with no inbound traffic is down.
-const LOST: u32 = 3;
+const MAX_LOST_PROBES: u32 = 3;
 
 /// The number of consecutive lost probes after which a path is down despite inbound traffic. The
 /// limit is higher because congestion also drops probes.
-const LOST_THOUGH_HEARD: u32 = 10;
+const MAX_LOST_PROBES_WITH_TRAFFIC: u32 = 10;
 
 /// The time without inbound packets after which a path counts as silent. It exceeds the peer's
 /// probe interval on an active path.
@@ -34,7 +34,7 @@ const SILENT_AFTER: Duration = Duration::from_secs(3);
 const MIN_REPROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The number of recent probes for which replies are accepted.
-const KEPT_PROBES: usize = 8;
+const MAX_TRACKED_PROBES: usize = 8;
 
 /// The liveness and round-trip time of one candidate path to a peer.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ pub(super) struct PathCandidate {
     /// Whether the path has been validated by a probe reply and has not failed since.
     live: bool,
     since: Instant,
-    heard: Option<Instant>,
+    last_seen: Option<Instant>,
     answered: Option<Instant>,
     probes: VecDeque<Sent>,
     /// Whether the latest probe still awaits a reply.
@@ -81,7 +81,7 @@ impl PathCandidate {
             source,
             live: false,
             since: now,
-            heard: None,
+            last_seen: None,
             answered: None,
             probes: VecDeque::new(),
             waiting: false,
@@ -114,8 +114,8 @@ impl PathCandidate {
     }
 
     /// Returns the time at which the last authentic packet arrived over the path.
-    pub(super) fn heard(&self) -> Option<Instant> {
-        self.heard
+    pub(super) fn last_seen(&self) -> Option<Instant> {
+        self.last_seen
     }
 
     /// Returns the time of the last probe reply.
@@ -142,8 +142,13 @@ impl PathCandidate {
         }
         if self.waiting {
             self.lost += 1;
-            let silent = self.heard.is_none_or(|heard| now.duration_since(heard) >= SILENT_AFTER);
-            if self.live && (self.lost >= LOST && silent || self.lost >= LOST_THOUGH_HEARD) {
+            let silent = self
+                .last_seen
+                .is_none_or(|last_seen| now.duration_since(last_seen) >= SILENT_AFTER);
+            if self.live
+                && (self.lost >= MAX_LOST_PROBES && silent
+                    || self.lost >= MAX_LOST_PROBES_WITH_TRAFFIC)
+            {
                 self.fail(now);
             }
         }
@@ -151,9 +156,9 @@ impl PathCandidate {
     }
 
     /// Records that probe `id` was sent. On a path that is not live, the retry delay doubles up to
-    /// `slowest`.
-    pub(super) fn sent(&mut self, now: Instant, id: u32, slowest: Duration) {
-        self.remember(now, id);
+    /// `max_interval`.
+    pub(super) fn sent(&mut self, now: Instant, id: u32, max_interval: Duration) {
+        self.track_probe(now, id);
         self.waiting = true;
         self.next = now
             + match self.live {
@@ -161,15 +166,15 @@ impl PathCandidate {
                 false => {
                     let doubled = FIRST_PROBE_TIMEOUT.saturating_mul(1 << self.tries.min(20));
                     self.tries += 1;
-                    doubled.min(slowest)
+                    doubled.min(max_interval)
                 }
             };
     }
 
     /// Records probe `id`, so that its reply also validates this path if the probe had another
     /// purpose.
-    pub(super) fn remember(&mut self, now: Instant, id: u32) {
-        if self.probes.len() == KEPT_PROBES {
+    pub(super) fn track_probe(&mut self, now: Instant, id: u32) {
+        if self.probes.len() == MAX_TRACKED_PROBES {
             self.probes.pop_front();
         }
         self.probes.push_back(Sent { id, at: now });
@@ -188,14 +193,14 @@ impl PathCandidate {
             (self.live, self.since) = (true, now);
         }
         (self.waiting, self.lost, self.tries) = (false, 0, 0);
-        (self.heard, self.answered) = (Some(now), Some(now));
+        (self.last_seen, self.answered) = (Some(now), Some(now));
         self.next = now + cadence;
         true
     }
 
     /// Records that an authentic packet arrived over the path.
-    pub(super) fn mark_heard(&mut self, now: Instant) {
-        self.heard = Some(now);
+    pub(super) fn mark_seen(&mut self, now: Instant) {
+        self.last_seen = Some(now);
         if !self.live {
             self.reprobe(now);
         }
@@ -203,8 +208,8 @@ impl PathCandidate {
 
     /// Schedules an immediate probe and resets the backoff, subject to a rate limit.
     pub(super) fn reprobe(&mut self, now: Instant) {
-        let lately = |at: Instant| now.saturating_duration_since(at) < MIN_REPROBE_INTERVAL;
-        if self.reprobed.is_some_and(lately) || self.waiting && self.live {
+        let is_recent = |at: Instant| now.saturating_duration_since(at) < MIN_REPROBE_INTERVAL;
+        if self.reprobed.is_some_and(is_recent) || self.waiting && self.live {
             return;
         }
         self.reprobed = Some(now);
@@ -212,9 +217,9 @@ impl PathCandidate {
         self.tries = 0;
     }
 
-    /// Brings the next probe forward to at most `slowest` from now.
-    pub(super) fn limit_interval(&mut self, now: Instant, slowest: Duration) {
-        self.next = self.next.min(now + slowest);
+    /// Brings the next probe forward to at most `max_interval` from now.
+    pub(super) fn limit_interval(&mut self, now: Instant, max_interval: Duration) {
+        self.next = self.next.min(now + max_interval);
     }
 
     /// Records a send error. The pending probe is known to be lost, so its timeout is shortened.

@@ -41,8 +41,8 @@ impl Probe {
         body[4..6].copy_from_slice(&self.size.to_le_bytes());
         let queues = self.epochs.len().min(usize::from(QUEUES));
         body[6] = queues as u8;
-        for (room, epoch) in body[PROBE..].chunks_exact_mut(2).zip(&self.epochs[..queues]) {
-            room.copy_from_slice(&epoch.to_le_bytes());
+        for (buf, epoch) in body[PROBE..].chunks_exact_mut(2).zip(&self.epochs[..queues]) {
+            buf.copy_from_slice(&epoch.to_le_bytes());
         }
         packet
     }

@@ -8,18 +8,18 @@ const TRIES: u32 = 3;
 
 /// The number of consecutive lost probes at the current MTU that indicates a black hole. The limit
 /// is higher than during a search, because congestion also drops probes.
-const HOLE: u32 = 5;
+const BLACK_HOLE_LOSSES: u32 = 5;
 
 /// The precision in bytes at which an MTU search ends.
-const GRAIN: u16 = 8;
+const PRECISION: u16 = 8;
 
 /// The delay before larger sizes are probed after an MTU decrease, which may be temporary. The
-/// delay doubles after each search, up to [`UPWARDS`].
-const FIRST_UPWARDS: Duration = Duration::from_secs(10);
-const UPWARDS: Duration = Duration::from_secs(300);
+/// delay doubles after each search, up to [`MAX_RAISE_INTERVAL`].
+const MIN_RAISE_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_RAISE_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Common link and tunnel MTUs, which a search tries first.
-const COMMON: [u16; 10] = [9000, 1500, 1492, 1480, 1460, 1450, 1420, 1400, 1380, 1280];
+const COMMON_MTUS: [u16; 10] = [9000, 1500, 1492, 1480, 1460, 1450, 1420, 1400, 1380, 1280];
 
 /// Path MTU discovery for one path: searches for the largest packet size, then monitors it.
 ///
@@ -31,16 +31,16 @@ pub struct Mtu {
     /// The current upper bound on the packet size.
     ceiling: u16,
     /// The initial upper bound, before any local `EMSGSIZE` error lowered it.
-    widest: u16,
+    initial_ceiling: u16,
     overhead: u16,
     packet: u16,
     search: Option<Search>,
     /// Whether the current search started because packets of the current size are being lost.
-    hole: bool,
-    probe: Option<Flight>,
+    black_hole: bool,
+    probe: Option<PendingProbe>,
     lost: u32,
     next: Instant,
-    upwards: Instant,
+    next_raise: Instant,
     /// The delay between the end of one search and the start of the next.
     pause: Duration,
 }
@@ -56,7 +56,7 @@ struct Search {
 
 /// An MTU probe that awaits a reply.
 #[derive(Debug)]
-struct Flight {
+struct PendingProbe {
     id: u32,
     size: u16,
     sent: Instant,
@@ -71,16 +71,16 @@ impl Mtu {
         Self {
             floor,
             ceiling,
-            widest: ceiling,
+            initial_ceiling: ceiling,
             overhead,
             packet: ceiling,
             search: Some(Search { low: floor, high: ceiling, top: true }),
-            hole: false,
+            black_hole: false,
             probe: None,
             lost: 0,
             next: now,
-            upwards: now + UPWARDS,
-            pause: FIRST_UPWARDS,
+            next_raise: now + MAX_RAISE_INTERVAL,
+            pause: MIN_RAISE_INTERVAL,
         }
     }
 
@@ -91,7 +91,7 @@ impl Mtu {
 
     /// Returns whether the path MTU is below the initial upper bound, or a black hole is suspected.
     pub fn is_narrow(&self) -> bool {
-        self.hole || self.packet < self.widest
+        self.black_hole || self.packet < self.initial_ceiling
     }
 
     /// Returns the time at which the next probe is due or the pending probe times out.
@@ -113,9 +113,9 @@ impl Mtu {
         self.next = now;
         match &self.search {
             Some(_) if self.lost >= TRIES => self.refuse(now, probe.size),
-            None if self.lost >= HOLE => {
+            None if self.lost >= BLACK_HOLE_LOSSES => {
                 self.begin(now, self.floor, self.ceiling.min(self.packet));
-                self.hole = true;
+                self.black_hole = true;
             }
             Some(_) | None => {}
         }
@@ -127,16 +127,16 @@ impl Mtu {
         if self.probe.is_some() || now < self.next {
             return None;
         }
-        if self.search.is_none() && now >= self.upwards {
-            self.upwards = now + UPWARDS;
+        if self.search.is_none() && now >= self.next_raise {
+            self.next_raise = now + MAX_RAISE_INTERVAL;
             // The local link's MTU may have grown. If it has not, the next send fails immediately.
-            self.ceiling = self.widest;
+            self.ceiling = self.initial_ceiling;
             if self.packet < self.ceiling {
                 self.begin(now, self.packet, self.ceiling);
             }
         }
         self.next = now + cadence;
-        Some(self.wanted())
+        Some(self.next_size())
     }
 
     /// Brings the next probe forward to at most `interval` from now.
@@ -146,8 +146,8 @@ impl Mtu {
 
     /// Records that the probe requested by [`due`](Self::due) was sent. `rtt` scales its timeout.
     pub fn sent(&mut self, now: Instant, id: u32, size: u16, rtt: Option<Duration>) {
-        let patience = rtt.map_or(TIMEOUT, |rtt| TIMEOUT.max(rtt * 2));
-        self.probe = Some(Flight { id, size, sent: now, until: now + patience });
+        let timeout = rtt.map_or(TIMEOUT, |rtt| TIMEOUT.max(rtt * 2));
+        self.probe = Some(PendingProbe { id, size, sent: now, until: now + timeout });
     }
 
     /// Applies a probe reply. Returns `false` if `id` is not the pending MTU probe.
@@ -176,7 +176,7 @@ impl Mtu {
             None => {}
         }
         if self.packet >= size {
-            self.packet = self.wanted().min(self.ceiling);
+            self.packet = self.next_size().min(self.ceiling);
         }
         self.next = now;
     }
@@ -198,32 +198,33 @@ impl Mtu {
     /// Ends the search once its bounds have converged.
     fn settle(&mut self, now: Instant) {
         if let Some(Search { low, high, top: false }) = self.search
-            && high - low < GRAIN
+            && high - low < PRECISION
         {
             self.pause = match low < self.packet {
-                true => FIRST_UPWARDS,
-                false => UPWARDS.min(self.pause * 2),
+                true => MIN_RAISE_INTERVAL,
+                false => MAX_RAISE_INTERVAL.min(self.pause * 2),
             };
             self.packet = low;
-            (self.search, self.hole) = (None, false);
-            self.upwards = now + self.pause;
+            (self.search, self.black_hole) = (None, false);
+            self.next_raise = now + self.pause;
         }
     }
 
     /// Returns the next size to probe.
-    fn wanted(&self) -> u16 {
+    fn next_size(&self) -> u16 {
         match self.search {
             None => self.packet,
             Some(Search { high, top: true, .. }) => high,
             Some(Search { low, high, top: false }) => {
                 let middle = low + (high - low).div_ceil(2);
-                let common = || COMMON.into_iter().map(|mtu| mtu.saturating_sub(self.overhead));
+                let common =
+                    || COMMON_MTUS.into_iter().map(|mtu| mtu.saturating_sub(self.overhead));
                 let likely = common()
                     .filter(|size| (low + 1..=high).contains(size))
                     .min_by_key(|size| size.abs_diff(middle));
                 // If a common MTU fits and the next does not, the lower value is probably exact, so
                 // probe just above it.
-                let beyond = common().any(|size| size == low).then_some(low + GRAIN);
+                let beyond = common().any(|size| size == low).then_some(low + PRECISION);
                 likely.or(beyond).map_or(middle, |size| size.min(high))
             }
         }
@@ -311,7 +312,7 @@ mod tests {
         search(&mut mtu, &mut now, 1372);
         assert_eq!(mtu.packet(), 1372);
 
-        now += UPWARDS;
+        now += MAX_RAISE_INTERVAL;
         mtu.due(now, TIMEOUT);
         search(&mut mtu, &mut now, 1472);
         assert_eq!(mtu.packet(), 1472);
@@ -338,7 +339,7 @@ mod tests {
         let mut now = Instant::now();
         let mut mtu = Mtu::new(now, 1252, 1472, 28);
         search(&mut mtu, &mut now, 1472);
-        let hole = now;
+        let black_hole = now;
         for id in 1000..1100 {
             now = now.max(mtu.deadline());
             mtu.expire(now, Some(now));
@@ -353,9 +354,9 @@ mod tests {
             }
         }
         assert!((1385..=1392).contains(&mtu.packet()), "{}", mtu.packet());
-        assert!(now - hole < Duration::from_secs(16), "{:?}", now - hole);
+        assert!(now - black_hole < Duration::from_secs(16), "{:?}", now - black_hole);
 
-        now += UPWARDS;
+        now += MAX_RAISE_INTERVAL;
         assert!(mtu.due(now, Duration::from_secs(5)).is_some());
         mtu.probe = None;
         mtu.next = now;
@@ -370,22 +371,22 @@ mod tests {
             let mut now = start;
             let mut mtu = Mtu::new(now, 1252, 1472, 28);
             search(&mut mtu, &mut now, 1472);
-            let mended = now + Duration::from_secs(seconds);
+            let restored = now + Duration::from_secs(seconds);
             for id in 1000.. {
                 now = now.max(mtu.deadline());
-                if now > mended && !mtu.is_narrow() && mtu.search.is_none() {
+                if now > restored && !mtu.is_narrow() && mtu.search.is_none() {
                     break;
                 }
                 mtu.expire(now, Some(now));
                 if let Some(size) = mtu.due(now, Duration::from_secs(5)) {
                     mtu.sent(now, id, size, None);
-                    if size <= 1392 || now >= mended {
+                    if size <= 1392 || now >= restored {
                         mtu.reply(now, id);
                     }
                 }
             }
             assert_eq!(mtu.packet(), 1472);
-            assert!(now - mended < Duration::from_secs(45), "{seconds}: {:?}", now - mended);
+            assert!(now - restored < Duration::from_secs(45), "{seconds}: {:?}", now - restored);
         }
     }
 
@@ -399,7 +400,7 @@ mod tests {
             let sizes = search(&mut mtu, &mut now, carried);
             let right = carried.min(ceiling);
             prop_assert!(mtu.search.is_none());
-            prop_assert!(mtu.packet() <= right && right - mtu.packet() < GRAIN, "{}", mtu.packet());
+            prop_assert!(mtu.packet() <= right && right - mtu.packet() < PRECISION, "{}", mtu.packet());
             prop_assert!(sizes <= 16, "{sizes}");
         }
     }

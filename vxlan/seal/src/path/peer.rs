@@ -10,7 +10,7 @@ use super::candidate::{
 };
 use super::message::{RELAY_OVERHEAD, SMALL};
 use super::mtu::Mtu;
-use super::relay::{Choice, Offer};
+use super::relay::{Offer, RelaySelector};
 use super::route::{Kind, Route, UdpPath, Via, datagram_overhead};
 use super::table::{Action, Config};
 use crate::key::RootId;
@@ -41,7 +41,7 @@ const OBSERVED_TRIES: u32 = 7;
 const MAX_OBSERVED: usize = 4;
 
 /// The minimum path MTU, which is the IPv6 minimum (RFC 8200 section 5).
-const FLOOR: u16 = 1280;
+const MIN_MTU: u16 = 1280;
 
 /// The facts about a peer that come from the cluster state instead of from probes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -89,12 +89,12 @@ pub(super) struct Peer {
     chosen: BTreeMap<u8, Via>,
     /// The time since which no direct path has been live.
     no_direct_since: Option<Instant>,
-    relays: Choice,
+    relays: RelaySelector,
     mtu: Option<(MtuScope, Mtu)>,
     confirming: BTreeMap<RootId, Backoff>,
     route: Option<Route>,
     /// The last working route, and the last time it was known to work.
-    proven: Option<(Route, Instant)>,
+    last_working: Option<(Route, Instant)>,
     wake: Instant,
 }
 
@@ -121,11 +121,11 @@ impl Peer {
             candidates: Vec::new(),
             chosen: BTreeMap::new(),
             no_direct_since: Some(now),
-            relays: Choice::default(),
+            relays: RelaySelector::default(),
             mtu: None,
             confirming: BTreeMap::new(),
             route: None,
-            proven: None,
+            last_working: None,
             wake: now,
         };
         peer.add_record(now, sockets);
@@ -136,7 +136,7 @@ impl Peer {
         self.route.as_ref()
     }
 
-    pub(super) fn relays(&self) -> &Choice {
+    pub(super) fn relays(&self) -> &RelaySelector {
         &self.relays
     }
 
@@ -197,12 +197,12 @@ impl Peer {
     }
 
     /// Records that an authentic packet from the peer arrived over `via`.
-    pub(super) fn heard(&mut self, now: Instant, via: Via) {
+    pub(super) fn mark_seen(&mut self, now: Instant, via: Via) {
         if let Via::Relay(relay) = via {
-            self.relays.heard(now, relay);
+            self.relays.mark_seen(now, relay);
         }
         if let Some(candidate) = self.candidates.iter_mut().find(|candidate| candidate.via == via) {
-            return candidate.mark_heard(now);
+            return candidate.mark_seen(now);
         }
         match via {
             Via::Udp(path) => self.observe(now, path),
@@ -247,7 +247,7 @@ impl Peer {
     /// Sends due probes and selects the route. Returns whether the route changed, ignoring its
     /// round-trip time.
     pub(super) fn step(&mut self, context: &Context<'_>, out: &mut ProbeRequests<'_>) -> bool {
-        self.forget(context.now);
+        self.prune_observed(context.now);
         self.probe(context.now, out);
         self.try_relay(context, out);
         let route = self.choose(context);
@@ -256,11 +256,11 @@ impl Peer {
 
         let before = std::mem::replace(&mut self.route, route);
         if let Some(route) = self.route.as_ref().filter(|route| route.up) {
-            self.proven = Some((route.clone(), context.now));
+            self.last_working = Some((route.clone(), context.now));
         }
         self.wake = self.next_wake(context.now);
-        let timeless = |route: Option<Route>| route.map(|route| Route { rtt: None, ..route });
-        timeless(before) != timeless(self.route.clone())
+        let without_rtt = |route: Option<Route>| route.map(|route| Route { rtt: None, ..route });
+        without_rtt(before) != without_rtt(self.route.clone())
     }
 
     fn add_record(&mut self, now: Instant, sockets: u8) {
@@ -302,7 +302,7 @@ impl Peer {
             self.candidates.retain(|candidate| candidate.via != oldest);
         }
         let mut candidate = PathCandidate::new(now, Via::Udp(path), Source::Observed);
-        candidate.mark_heard(now);
+        candidate.mark_seen(now);
         self.candidates.push(candidate);
     }
 
@@ -320,26 +320,26 @@ impl Peer {
 
     /// Sends a probe on each candidate path that is due for one.
     fn probe(&mut self, now: Instant, out: &mut ProbeRequests<'_>) {
-        let slowest = match self.has_direct() {
+        let max_interval = match self.has_direct() {
             true => BACKUP_PROBE_INTERVAL,
             false => self.cadence().max(MAX_PROBE_BACKOFF),
         };
         for candidate in &mut self.candidates {
             if candidate.is_due(now) {
                 let id = out.probe(candidate.via, SMALL, None);
-                candidate.sent(now, id, slowest);
+                candidate.sent(now, id, max_interval);
             }
         }
     }
 
     /// Discards observed addresses that do not reply to probes.
-    fn forget(&mut self, now: Instant) {
+    fn prune_observed(&mut self, now: Instant) {
         self.candidates.retain(|candidate| {
-            let patience = match candidate.answered() {
+            let within_timeout = match candidate.answered() {
                 None => candidate.tries() < OBSERVED_TRIES || now < candidate.next(),
                 Some(_) => now.saturating_duration_since(candidate.since()) < STALE_ROUTE_LIFETIME,
             };
-            candidate.source != Source::Observed || candidate.is_live() || patience
+            candidate.source != Source::Observed || candidate.is_live() || within_timeout
         });
     }
 
@@ -384,16 +384,16 @@ impl Peer {
             Via::Udp(path) => self.chosen.get(&path.socket) == Some(&candidate.via),
             Via::Relay(_) => false,
         };
-        let guess = |candidate: &&PathCandidate| {
-            let lately = |at| context.now.saturating_duration_since(at) < UNVALIDATED_LIFETIME;
-            Self::is_direct(candidate) && candidate.heard().is_some_and(lately)
+        let unvalidated = |candidate: &&PathCandidate| {
+            let is_recent = |at| context.now.saturating_duration_since(at) < UNVALIDATED_LIFETIME;
+            Self::is_direct(candidate) && candidate.last_seen().is_some_and(is_recent)
         };
         let relay = |candidate: &&PathCandidate| !Self::is_direct(candidate) && candidate.is_live();
 
         let direct = Self::assemble(self.candidates.iter().filter(live), true);
         direct
             .or_else(|| Self::assemble(self.candidates.iter().filter(relay), true))
-            .or_else(|| Self::assemble(self.candidates.iter().filter(guess), false))
+            .or_else(|| Self::assemble(self.candidates.iter().filter(unvalidated), false))
             .or_else(|| self.stale_route(context))
     }
 
@@ -443,7 +443,7 @@ impl Peer {
     /// Returns the last working route for a limited time, so that traffic resumes immediately after
     /// a peer restart or a link flap.
     fn stale_route(&self, context: &Context<'_>) -> Option<Route> {
-        let (route, until) = self.proven.as_ref()?;
+        let (route, until) = self.last_working.as_ref()?;
         let gone = route.relay.is_some_and(|relay| !context.offers.contains_key(&relay));
         let over = context.now.saturating_duration_since(*until) >= STALE_ROUTE_LIFETIME;
         (!gone && !over).then(|| Route { up: false, ..route.clone() })
@@ -459,7 +459,7 @@ impl Peer {
         let (route, now) = (route?, context.now);
         let overhead = datagram_overhead(context.config.underlay);
         let ceiling = context.config.underlay_mtu.saturating_sub(overhead);
-        let floor = FLOOR.saturating_sub(overhead);
+        let floor = MIN_MTU.saturating_sub(overhead);
         let fresh = match route.relay {
             None => (MtuScope::Direct, Mtu::new(now, floor, ceiling, overhead)),
             Some(relay) => {
@@ -484,7 +484,7 @@ impl Peer {
                 // Pair the large probe with a small probe, to distinguish an MTU limit from a dead
                 // path.
                 let small = out.probe(candidate.via, SMALL, None);
-                candidate.remember(now, small);
+                candidate.track_probe(now, small);
                 let large = out.probe(candidate.via, size, None);
                 mtu.sent(now, large, size, candidate.rtt());
             }
@@ -509,7 +509,7 @@ impl Peer {
             if let Some(candidate) =
                 self.candidates.iter_mut().find(|candidate| candidate.via == via)
             {
-                candidate.remember(now, id);
+                candidate.track_probe(now, id);
             }
             backoff.next = now + backoff.wait;
             backoff.wait = (backoff.wait * 2).min(MAX_PROBE_BACKOFF);

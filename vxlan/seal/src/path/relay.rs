@@ -6,10 +6,10 @@ use weft_model::NodeId;
 /// The initial backoff for a relay that failed to reach a peer. It doubles with each failure.
 const PENALTY: Duration = Duration::from_secs(2);
 
-const LONGEST_PENALTY: Duration = Duration::from_secs(60);
+const MAX_PENALTY: Duration = Duration::from_secs(60);
 
 /// The time for which a relay is preferred after it delivered a packet from the peer.
-const HINT: Duration = Duration::from_secs(60);
+const HINT_LIFETIME: Duration = Duration::from_secs(60);
 
 /// A directly reachable member that offers to relay.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -22,7 +22,7 @@ pub(super) struct Offer {
 /// The relay selection state for one peer: relays that have failed, and the relay that the peer
 /// uses.
 #[derive(Debug, Default)]
-pub(super) struct Choice {
+pub(super) struct RelaySelector {
     penalties: BTreeMap<NodeId, Penalty>,
     hint: Option<(NodeId, Instant)>,
 }
@@ -33,11 +33,11 @@ struct Penalty {
     length: Duration,
 }
 
-impl Choice {
+impl RelaySelector {
     /// Records that `relay` cannot reach the peer, and backs off from it.
     pub(super) fn penalise(&mut self, now: Instant, relay: NodeId) {
         let before = self.penalties.get(&relay);
-        let length = before.map_or(PENALTY, |before| (before.length * 2).min(LONGEST_PENALTY));
+        let length = before.map_or(PENALTY, |before| (before.length * 2).min(MAX_PENALTY));
         self.penalties.insert(relay, Penalty { until: now + length, length });
         self.hint = self.hint.filter(|&(hint, _)| hint != relay);
     }
@@ -54,7 +54,7 @@ impl Choice {
 
     /// Records that the peer's packets arrive through `relay`, which probably works in both
     /// directions.
-    pub(super) fn heard(&mut self, now: Instant, relay: NodeId) {
+    pub(super) fn mark_seen(&mut self, now: Instant, relay: NodeId) {
         self.hint = Some((relay, now));
     }
 
@@ -68,7 +68,7 @@ impl Choice {
     pub(super) fn order(&self, now: Instant, offers: &BTreeMap<NodeId, Offer>) -> Vec<NodeId> {
         let hint = self
             .hint
-            .filter(|&(_, at)| now.saturating_duration_since(at) < HINT)
+            .filter(|&(_, at)| now.saturating_duration_since(at) < HINT_LIFETIME)
             .map(|(relay, _)| relay);
         let mut relays: Vec<_> = offers
             .iter()
@@ -130,18 +130,18 @@ mod tests {
             (node(3), offer(Some(10))),
             (node(4), offer(Some(90))),
         ]);
-        let mut choice = Choice::default();
-        assert_eq!(choice.order(now, &offers), [3, 2, 4, 1].map(node));
-        choice.heard(now, node(4));
-        assert_eq!(choice.order(now, &offers), [4, 3, 2, 1].map(node));
-        choice.penalise(now, node(3));
-        choice.penalise(now, node(4));
-        assert_eq!(choice.order(now, &offers), [2, 1, 3, 4].map(node));
-        assert_eq!(choice.order(now + PENALTY, &offers), [3, 2, 4, 1].map(node));
-        choice.penalise(now, node(3));
-        assert_eq!(choice.order(now + PENALTY, &offers), [2, 4, 1, 3].map(node));
-        choice.works(node(3));
-        assert_eq!(choice.best(now, &offers), Some(node(3)));
+        let mut selector = RelaySelector::default();
+        assert_eq!(selector.order(now, &offers), [3, 2, 4, 1].map(node));
+        selector.mark_seen(now, node(4));
+        assert_eq!(selector.order(now, &offers), [4, 3, 2, 1].map(node));
+        selector.penalise(now, node(3));
+        selector.penalise(now, node(4));
+        assert_eq!(selector.order(now, &offers), [2, 1, 3, 4].map(node));
+        assert_eq!(selector.order(now + PENALTY, &offers), [3, 2, 4, 1].map(node));
+        selector.penalise(now, node(3));
+        assert_eq!(selector.order(now + PENALTY, &offers), [2, 4, 1, 3].map(node));
+        selector.works(node(3));
+        assert_eq!(selector.best(now, &offers), Some(node(3)));
     }
 
     #[test]
@@ -149,13 +149,13 @@ mod tests {
         let now = Instant::now();
         let relay = NodeId::from([1; 16]);
         let offers = BTreeMap::from([(relay, Offer { packet: 1472, rtt: None })]);
-        let mut choice = Choice::default();
+        let mut selector = RelaySelector::default();
         for length in [2, 4, 8, 16, 32, 60, 60].map(Duration::from_secs) {
-            choice.penalise(now, relay);
-            assert_eq!(choice.best(now + length - Duration::from_millis(1), &offers), None);
-            assert_eq!(choice.best(now + length, &offers), Some(relay));
+            selector.penalise(now, relay);
+            assert_eq!(selector.best(now + length - Duration::from_millis(1), &offers), None);
+            assert_eq!(selector.best(now + length, &offers), Some(relay));
         }
-        choice.clear_penalties();
-        assert_eq!(choice.best(now, &offers), Some(relay));
+        selector.clear_penalties();
+        assert_eq!(selector.best(now, &offers), Some(relay));
     }
 }

@@ -72,7 +72,7 @@ impl PathTable {
         let gone: Vec<_> =
             self.peers.keys().filter(|peer| !records.contains_key(peer)).copied().collect();
         for id in gone {
-            self.forget(now, id);
+            self.remove_peer(now, id);
         }
         for (&id, &record) in records {
             if id == self.config.own {
@@ -96,7 +96,7 @@ impl PathTable {
     /// Sets the complete list of a peer's unconfirmed session roots. Each root gets its own probes,
     /// initially 20 ms apart, until a later call omits it.
     pub fn unconfirmed(&mut self, now: Instant, peer: NodeId, roots: &BTreeSet<RootId>) {
-        self.tell(now, peer, |peer| peer.unconfirmed(now, roots));
+        self.update_peer(now, peer, |peer| peer.unconfirmed(now, roots));
     }
 
     /// Records that an authentic packet from the peer arrived over `via`. Only packets decrypted
@@ -105,31 +105,31 @@ impl PathTable {
     /// Call this for every probe and reply, and for packets that arrive outside the route's paths.
     /// For other packets, once per second is enough. Extra calls only cost CPU time.
     pub fn heard(&mut self, now: Instant, peer: NodeId, via: Via) {
-        self.tell(now, peer, |peer| peer.heard(now, via));
+        self.update_peer(now, peer, |peer| peer.mark_seen(now, via));
     }
 
     /// Records an authentic [`Reply`](super::Reply) from the peer, received over any path. Returns
     /// whether `id` matches a recent probe.
     pub fn replied(&mut self, now: Instant, peer: NodeId, id: u32) -> bool {
         let mut known = false;
-        self.tell(now, peer, |peer| known = peer.replied(now, id));
+        self.update_peer(now, peer, |peer| known = peer.replied(now, id));
         known
     }
 
     /// Records that a send over `via` failed as unreachable, refused or not permitted.
     pub fn unreachable(&mut self, now: Instant, peer: NodeId, via: Via) {
-        self.tell(now, peer, |peer| peer.unreachable(now, via));
+        self.update_peer(now, peer, |peer| peer.unreachable(now, via));
     }
 
     /// Records that sending `size` bytes to the peer failed with `EMSGSIZE`. For a relayed packet,
     /// `peer` is the relay.
     pub fn too_big(&mut self, now: Instant, peer: NodeId, size: u16) {
-        self.tell(now, peer, |peer| peer.too_big(now, size));
+        self.update_peer(now, peer, |peer| peer.too_big(now, size));
     }
 
     /// Records that `relay` reported the peer as unreachable.
     pub fn cannot_relay(&mut self, now: Instant, peer: NodeId, relay: NodeId) {
-        self.tell(now, peer, |peer| peer.refused(now, relay));
+        self.update_peer(now, peer, |peer| peer.refused(now, relay));
     }
 
     /// Runs all timers that are due at `now`.
@@ -198,9 +198,9 @@ impl PathTable {
         Ok(route)
     }
 
-    fn tell(&mut self, now: Instant, id: NodeId, news: impl FnOnce(&mut Peer)) {
+    fn update_peer(&mut self, now: Instant, id: NodeId, update: impl FnOnce(&mut Peer)) {
         if let Some(peer) = self.peers.get_mut(&id) {
-            news(peer);
+            update(peer);
             self.wake(now, id);
             self.tick(now);
         }
@@ -238,7 +238,7 @@ impl PathTable {
         }
     }
 
-    fn forget(&mut self, now: Instant, id: NodeId) {
+    fn remove_peer(&mut self, now: Instant, id: NodeId) {
         if let Some(peer) = self.peers.remove(&id) {
             self.due.remove(&(peer.wake(), id));
             if peer.route().is_some() {

@@ -6,7 +6,7 @@ use std::{
 /// Adaptive busy polling before a worker sleeps.
 ///
 /// A round trip between two hosts wakes four workers, and waking an idle core takes longer than
-/// processing the packet. After an unsuccessful poll, polling pauses for [`PAUSE`] times as long. A
+/// processing the packet. After an unsuccessful poll, polling pauses for [`PAUSE_FACTOR`] times as long. A
 /// worker therefore wastes at most 6% of a core, and an idle worker wastes nothing.
 ///
 /// On a contended core, a sleeping worker is rescheduled sooner than a yielding worker, so polling
@@ -29,7 +29,7 @@ impl BusyPoll {
         Self { resume: Instant::now() }
     }
 
-    /// Polls `ready` without blocking for up to [`LONGEST`]. If it never returns `true`, calls it
+    /// Polls `ready` without blocking for up to [`MAX_POLL_TIME`]. If it never returns `true`, calls it
     /// once more in blocking mode.
     ///
     /// # Errors
@@ -41,14 +41,15 @@ impl BusyPoll {
     ) -> Result<(), E> {
         let start = Instant::now();
         if start >= self.resume {
-            while start.elapsed() < LONGEST {
+            while start.elapsed() < MAX_POLL_TIME {
                 if ready(Block::No)? {
                     return Ok(());
                 }
                 thread::yield_now();
             }
             let spent = start.elapsed();
-            let pause = if spent < YIELDED { spent * PAUSE } else { BUSY_PAUSE };
+            let pause =
+                if spent < CONTENTION_THRESHOLD { spent * PAUSE_FACTOR } else { BUSY_PAUSE };
             self.resume = start + spent + pause;
         }
         ready(Block::Yes).map(drop)
@@ -56,12 +57,12 @@ impl BusyPoll {
 }
 
 /// The maximum time that a worker polls before it sleeps.
-const LONGEST: Duration = Duration::from_micros(50);
+const MAX_POLL_TIME: Duration = Duration::from_micros(50);
 
-const PAUSE: u32 = 16;
+const PAUSE_FACTOR: u32 = 16;
 
 /// The polling time above which another thread is assumed to have taken the core.
-const YIELDED: Duration = Duration::from_micros(200);
+const CONTENTION_THRESHOLD: Duration = Duration::from_micros(200);
 
 const BUSY_PAUSE: Duration = Duration::from_secs(2);
 
@@ -100,7 +101,7 @@ mod tests {
         let (polled, slept) = wait(&mut poll, usize::MAX);
         assert!(polled > 0 && slept == 1);
         // On a loaded machine the pause may already be over, so check only that it was scheduled.
-        assert!(poll.resume >= start + LONGEST * PAUSE);
+        assert!(poll.resume >= start + MAX_POLL_TIME * PAUSE_FACTOR);
         poll.resume = Instant::now() + Duration::from_secs(60);
         assert_eq!(wait(&mut poll, 1), (0, 1), "the worker must not poll during the pause");
     }

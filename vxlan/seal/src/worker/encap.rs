@@ -16,7 +16,7 @@ use crate::{
         VNET_LEN, VnetHeader, answer, too_big,
     },
     key::{Content, Flags, HEADER, META, Meta, Sealer, TAG, Unsealed},
-    networks::Carried,
+    networks::NetworkState,
     routes::{NextHop, Route, Routes},
     shared::Shared,
 };
@@ -34,7 +34,7 @@ pub(super) struct Encap {
 
 /// A frame read from a TAP. Sealing overwrites its contents.
 struct Frame<'a> {
-    network: &'a Carried,
+    network: &'a NetworkState,
     vnet: VnetHeader,
     headers: Headers,
     /// [`META`] reserved bytes, followed by the frame.
@@ -44,7 +44,7 @@ struct Frame<'a> {
 /// A frame's destination node and the route to that node.
 #[derive(Clone, Copy)]
 struct Target<'a> {
-    network: &'a Carried,
+    network: &'a NetworkState,
     node: NodeId,
     route: &'a Route,
 }
@@ -84,7 +84,7 @@ impl Encap {
     }
 
     /// Returns whether enough data is queued to justify a system call.
-    pub(super) fn has_much(&self) -> bool {
+    pub(super) fn should_flush(&self) -> bool {
         self.outbox.is_full()
     }
 
@@ -115,7 +115,7 @@ impl Encap {
     /// Returns the reason if the frame is dropped.
     pub(super) fn forward(
         &mut self,
-        network: &Carried,
+        network: &NetworkState,
         routes: &Routes,
         read: &mut [u8],
     ) -> Result<(), DropReason> {
@@ -145,8 +145,10 @@ impl Encap {
         match headers.destination {
             None => self.flood(routes, &frame),
             Some(mac) => {
-                let endpoint =
-                    forwarding.remotes.get(&mac).filter(|own| is_for(&headers, own, forwarding));
+                let endpoint = forwarding
+                    .remotes
+                    .get(&mac)
+                    .filter(|own| may_receive(&headers, own, forwarding));
                 let node = endpoint.ok_or(DropReason::UnknownDestination)?.node;
                 self.seal(Target { network, node, route: routes.to(node)? }, &mut frame)
             }
@@ -245,7 +247,7 @@ impl Encap {
         let hop = &hops[self.queue % hops.len()];
         for index in 0..splitter.segments() {
             let text = frame.cut(splitter, index);
-            describe(target.network, splitter.part(index), text);
+            write_meta(target.network, splitter.part(index), text);
             let mut packet = vec![0; HEADER + text.len() + TAG];
             let sealer = self.sealers.of(target.route)?;
             sealer.seal_from(self.now, text, &mut packet).map_err(unsealed)?;
@@ -271,7 +273,7 @@ impl Encap {
     }
 
     /// Writes a locally generated ARP, NDP or ICMP response to the network's TAP.
-    fn write_back(&self, network: &Carried, frame: &[u8]) {
+    fn write_back(&self, network: &NetworkState, frame: &[u8]) {
         let tap_queues = &network.tap.queues;
         let mut tap_queue = &tap_queues[self.queue % tap_queues.len()];
         self.syscall();
@@ -311,10 +313,10 @@ impl Packets<'_> {
     #[inline]
     fn seal(&mut self, part: Part, text: &mut [u8]) -> Result<(), DropReason> {
         let Target { network, node, route } = self.target;
-        describe(network, part, text);
+        write_meta(network, part, text);
         let before = self.sealer.rekeys();
         let len = HEADER + text.len() + TAG;
-        let packet = self.outbox.room(len, &self.shared.syscalls.sealing[self.queue]);
+        let packet = self.outbox.reserve(len, &self.shared.syscalls.sealing[self.queue]);
         self.sealer.seal_from(self.now, text, packet).map_err(unsealed)?;
         if self.sealer.rekeys() > before {
             self.shared.rekeys.sealing[self.queue].add(1);
@@ -334,7 +336,7 @@ impl Packets<'_> {
 
 /// Writes a packet's metadata to the reserved bytes before its frame.
 #[inline]
-fn describe(network: &Carried, part: Part, text: &mut [u8]) {
+fn write_meta(network: &NetworkState, part: Part, text: &mut [u8]) {
     let mut flags = Flags::NONE;
     if part.partial {
         flags = flags.with(Flags::PARTIAL_CHECKSUM);
@@ -361,7 +363,7 @@ fn unsealed(error: Unsealed) -> DropReason {
 /// receiving another endpoint's traffic by claiming its MAC address. A router may receive any
 /// packet that is not addressed to an endpoint on another node.
 #[inline]
-fn is_for(headers: &Headers, endpoint: &RemoteEndpoint, forwarding: &Forwarding) -> bool {
+fn may_receive(headers: &Headers, endpoint: &RemoteEndpoint, forwarding: &Forwarding) -> bool {
     let Network::Ip(ip) = headers.network else { return true };
     let group = match ip.destination {
         IpAddr::V4(to) => to.is_multicast() || to.is_broadcast(),
@@ -384,7 +386,7 @@ fn gateway(forwarding: &Forwarding) -> Gateway {
 
 /// The TAP read buffer size: a vnet header, Ethernet with two VLAN tags and the largest IPv6
 /// packet.
-pub(super) const READ_ROOM: usize = VNET_LEN + 14 + 8 + 40 + 65_535;
+pub(super) const READ_BUFFER_LEN: usize = VNET_LEN + 14 + 8 + 40 + 65_535;
 
 /// The burst size of the rate limit on ICMP "too big" errors.
 const REPORT_BURST: u32 = 32;

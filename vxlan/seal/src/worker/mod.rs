@@ -111,11 +111,11 @@ mod tests {
         let config = TunnelConfig::on_loopback(16_799);
         let (shared, _ends) = Shared::open(config).unwrap();
         let tracker = TaskTracker::new();
-        let (tell, told) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let (own, mut runs) = (Arc::clone(&shared), 0);
         start(&shared, "seal-test".into(), tracker.token(), move || {
             runs += 1;
-            tell.send(runs).unwrap();
+            sender.send(runs).unwrap();
             match runs {
                 1 => panic!("an unforeseen frame"),
                 2 => Err(io::Error::other("an unforeseen error")),
@@ -128,10 +128,10 @@ mod tests {
         .unwrap();
 
         for run in 1..=3 {
-            assert_eq!(told.recv_timeout(Duration::from_secs(10)), Ok(run));
+            assert_eq!(receiver.recv_timeout(Duration::from_secs(10)), Ok(run));
         }
         assert!(
-            told.recv_timeout(Duration::from_secs(10)).is_err(),
+            receiver.recv_timeout(Duration::from_secs(10)).is_err(),
             "the thread must exit after the stop signal"
         );
         let warnings = shared.warnings().join("; ");

@@ -15,7 +15,7 @@ use weft_model::NodeId;
 use super::{
     busy_poll::{Block, BusyPoll},
     priority::Priority,
-    remotes::SeenFrom,
+    remotes::PeerEndpoints,
     writer::{Key, Writer},
 };
 use crate::{
@@ -24,7 +24,7 @@ use crate::{
     counters::WorkerTraffic,
     frame::{Arrival, Coalescer, Headers, Part, check_source},
     key::{Content, Flags, HEADER, Header, META, Meta, Opener, QueueId, Refused, RootId, TAG},
-    mmsg::{Received, Receives, Rooms},
+    mmsg::{BufferLayout, ReceiveBatch, Received},
     routes::Sessions,
     shared::Shared,
 };
@@ -45,7 +45,7 @@ pub(super) struct OpenWorker {
     shared: Arc<Shared>,
     queue: usize,
     steered: Arc<SteeredPackets>,
-    receives: Receives,
+    receives: ReceiveBatch,
     sessions: Arc<Sessions>,
     openers: Openers,
     writer: Writer,
@@ -56,15 +56,15 @@ pub(super) struct OpenWorker {
 
 impl OpenWorker {
     pub(super) fn new(shared: Arc<Shared>, queue: usize, steered: Arc<SteeredPackets>) -> Self {
-        let rooms = match shared.offloads.is_on(Offload::UdpGro) {
-            true => Rooms::AGGREGATES,
-            false => Rooms::PACKETS,
+        let layout = match shared.offloads.is_on(Offload::UdpGro) {
+            true => BufferLayout::AGGREGATES,
+            false => BufferLayout::PACKETS,
         };
         let sessions = shared.sessions.load_full();
         let writer = Writer::new(Arc::clone(&shared), queue);
         let coalescer = Coalescer::new(writer.accepts());
         let openers = Openers::default();
-        let receives = Receives::new(rooms);
+        let receives = ReceiveBatch::new(layout);
         Self {
             shared,
             queue,
@@ -184,12 +184,12 @@ impl OpenWorker {
         }
 
         let bytes = &mut self.receives.arena_mut()[packet.clone()];
-        let Opened { session, peer, tell } =
+        let Opened { session, peer, report_seen } =
             self.openers.open(&self.sessions, &self.shared, header, now, bytes)?;
         let opened = &bytes[HEADER..bytes.len() - TAG];
         let (meta, _) = Meta::decode(opened).map_err(|_| DropReason::Malformed)?;
-        if tell && let Some(from) = self.receives.from(slot) {
-            self.shared.tell_control(Event::Heard { peer, socket: self.queue, from });
+        if report_seen && let Some(from) = self.receives.from(slot) {
+            self.shared.notify_control(Event::PeerSeen { peer, socket: self.queue, from });
         }
         let Self { writer, coalescer, receives, queue, .. } = self;
         let network = writer.networks.by_number.get(&meta.network);
@@ -201,7 +201,7 @@ impl OpenWorker {
         let key = (meta.network, session);
         let arrival = Arrival { key, counter: header.counter, part: part(meta)?, frame };
         let arena = receives.arena();
-        let senders = SeenFrom { peer, forwarding: &network.forwarding };
+        let senders = PeerEndpoints { peer, forwarding: &network.forwarding };
         let accepted = accept(&arena[arrival.frame.clone()], &senders).and_then(|headers| {
             let pushed = coalescer.push(arena, arrival, &headers, |built| writer.write(&built));
             pushed.map_err(|_| DropReason::Malformed)
@@ -228,7 +228,7 @@ impl OpenWorker {
         let packet = packet.to_vec();
         let steered = if header.queue == QueueId::CONTROL {
             let from = self.receives.from(slot).ok_or(DropReason::Malformed)?;
-            self.shared.tell_control(Event::Received { socket: self.queue, from, packet })
+            self.shared.notify_control(Event::Received { socket: self.queue, from, packet })
         } else {
             self.shared.steer(owner, packet)
         };
@@ -243,7 +243,7 @@ impl OpenWorker {
 
 /// Parses a decrypted frame and validates its source addresses.
 #[inline]
-fn accept(frame: &[u8], senders: &SeenFrom<'_>) -> Result<Headers, DropReason> {
+fn accept(frame: &[u8], senders: &PeerEndpoints<'_>) -> Result<Headers, DropReason> {
     let headers = Headers::parse(frame).map_err(|_| DropReason::Malformed)?;
     check_source(frame, &headers, senders).map_err(|_| DropReason::Spoofed)?;
     Ok(headers)
@@ -267,13 +267,13 @@ fn part(meta: Meta) -> Result<Part, DropReason> {
 /// The openers that one worker has checked out from session roots.
 #[derive(Default)]
 struct Openers {
-    by_root: BTreeMap<(RootId, QueueId), Borrowed>,
+    by_root: BTreeMap<(RootId, QueueId), OpenerEntry>,
 }
 
-struct Borrowed {
+struct OpenerEntry {
     opener: Opener,
     /// The time at which the peer was last reported to the control thread as seen.
-    told: Option<Instant>,
+    last_reported: Option<Instant>,
 }
 
 /// The origin of a decrypted packet.
@@ -282,7 +282,7 @@ struct Opened {
     session: u32,
     peer: NodeId,
     /// Whether to report the peer to the control thread as seen.
-    tell: bool,
+    report_seen: bool,
 }
 
 impl Openers {
@@ -306,11 +306,11 @@ impl Openers {
                 packet.copy_from_slice(copy);
             }
             let key = (session.root.id(), header.queue);
-            let Borrowed { opener, told } = match self.by_root.entry(key) {
+            let OpenerEntry { opener, last_reported } = match self.by_root.entry(key) {
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(entry) => {
                     match session.root.opener(header.queue, &shared.config.suites) {
-                        Ok(opener) => entry.insert(Borrowed { opener, told: None }),
+                        Ok(opener) => entry.insert(OpenerEntry { opener, last_reported: None }),
                         Err(_) => {
                             refused = DropReason::NoKey;
                             continue;
@@ -327,12 +327,14 @@ impl Openers {
             }
             match result {
                 Ok(()) => {
-                    let tell = told.is_none_or(|told| now.duration_since(told) >= TELL_INTERVAL);
-                    if tell {
-                        *told = Some(now);
+                    let report_seen = last_reported.is_none_or(|last_reported| {
+                        now.duration_since(last_reported) >= SEEN_REPORT_INTERVAL
+                    });
+                    if report_seen {
+                        *last_reported = Some(now);
                     }
                     let number = header.tag.wrapping_add(index as u32);
-                    return Ok(Opened { session: number, peer: session.peer, tell });
+                    return Ok(Opened { session: number, peer: session.peer, report_seen });
                 }
                 Err(error) => refused = reason(error),
             }
@@ -361,7 +363,7 @@ pub(crate) fn reason(refused: Refused) -> DropReason {
 }
 
 /// The interval at which an active peer is reported to the control thread as seen.
-const TELL_INTERVAL: Duration = Duration::from_secs(1);
+const SEEN_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
@@ -374,7 +376,7 @@ mod tests {
     fn steered_burst_needs_one_wakeup() {
         let (shared, ends) = Shared::open(TunnelConfig::on_loopback(16_811)).unwrap();
         let steered = Arc::new(ends.steered.into_iter().next().unwrap());
-        let count = 4 * Rooms::PACKETS.count as u64 + 1;
+        let count = 4 * BufferLayout::PACKETS.count as u64 + 1;
         // A packet for queue 0 with an unknown session tag, which the worker counts as a drop.
         let packet = [&[0x11][..], &[0; OVERHEAD - 1]].concat();
         for _ in 0..count {

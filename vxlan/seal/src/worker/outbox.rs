@@ -9,7 +9,7 @@ use socket2::SockAddr;
 use crate::{
     Offload,
     counters::WorkerCounter,
-    mmsg::{MAX_PAYLOAD, MAX_SEGMENTS, Run, Sends},
+    mmsg::{MAX_PAYLOAD, MAX_SEGMENTS, Run, SendBatch},
     routes::Hop,
     shared::Shared,
     socket::QueueSocket,
@@ -23,7 +23,7 @@ pub(super) struct Outbox {
     used: usize,
     runs: Vec<Pending>,
     hops: Vec<Hop>,
-    sends: Sends,
+    sends: SendBatch,
     /// Whether `UDP_SEGMENT` is usable for sending a multi-packet run at once.
     segment: bool,
     lost: Lost,
@@ -54,20 +54,20 @@ impl Outbox {
             used: 0,
             runs: Vec::with_capacity(MAX_RUNS),
             hops: Vec::with_capacity(MAX_RUNS),
-            sends: Sends::new(),
+            sends: SendBatch::new(),
             lost: Lost::default(),
         }
     }
 
     /// Returns buffer space for a packet of `len` bytes, flushing first if the outbox is full.
-    pub(super) fn room(&mut self, len: usize, syscalls: &WorkerCounter) -> &mut [u8] {
+    pub(super) fn reserve(&mut self, len: usize, syscalls: &WorkerCounter) -> &mut [u8] {
         if self.used + len > self.buffer.len() || self.runs.len() == MAX_RUNS {
             self.flush(syscalls);
         }
         &mut self.buffer[self.used..self.used + len]
     }
 
-    /// Queues the `len` bytes written to the buffer from [`room`](Self::room) as a packet to `hop`.
+    /// Queues the `len` bytes written to the buffer from [`reserve`](Self::room) as a packet to `hop`.
     pub(super) fn push(&mut self, len: usize, hop: &Hop) {
         let bytes = self.used..self.used + len;
         self.used += len;
@@ -90,7 +90,7 @@ impl Outbox {
 
     /// Returns whether enough data is queued to justify a system call.
     pub(super) fn is_full(&self) -> bool {
-        self.used >= WORTHWHILE
+        self.used >= FLUSH_THRESHOLD
     }
 
     /// Returns and resets the counts of unsent packets.
@@ -158,7 +158,7 @@ impl Outbox {
         let suspect = run.packets() > 1
             && matches!(errno, Errno::EIO | Errno::EINVAL | Errno::EMSGSIZE | Errno::EOPNOTSUPP);
         if !suspect {
-            return self.lose(index, errno, run.packets() as u64);
+            return self.record_drop(index, errno, run.packets() as u64);
         }
         let all_sent = self.send_singly(index, socket, syscalls);
         if all_sent {
@@ -191,7 +191,7 @@ impl Outbox {
                 Err(Errno::EINTR) => {}
                 Err(errno) => {
                     all_sent = false;
-                    self.lose(index, errno, 1);
+                    self.record_drop(index, errno, 1);
                     next += 1;
                 }
             }
@@ -199,12 +199,12 @@ impl Outbox {
         all_sent
     }
 
-    fn lose(&mut self, index: usize, errno: Errno, packets: u64) {
+    fn record_drop(&mut self, index: usize, errno: Errno, packets: u64) {
         match errno {
             Errno::EMSGSIZE => {
                 self.lost.too_big += packets;
                 let Pending { ref run, hop, .. } = self.runs[index];
-                self.shared.narrowed(&self.hops[hop], run.size);
+                self.shared.report_too_big(&self.hops[hop], run.size);
             }
             Errno::EAGAIN | Errno::ENOBUFS | Errno::ENOMEM => self.lost.queue += packets,
             _ => self.lost.no_path += packets,
@@ -237,19 +237,19 @@ fn same_hop(one: &Hop, other: &Hop) -> bool {
 /// Waits briefly for a full socket to become writable. Returns `false` on timeout.
 fn wait_writable(socket: &QueueSocket) -> bool {
     let mut fds = [PollFd::new(socket.as_fd(), PollFlags::POLLOUT)];
-    matches!(poll(&mut fds, PollTimeout::from(PATIENCE_MS)), Ok(1..))
+    matches!(poll(&mut fds, PollTimeout::from(WRITE_TIMEOUT_MS)), Ok(1..))
 }
 
 /// The outbox size in bytes, which exceeds the sealed size of the largest GSO frame.
 const CAPACITY: usize = 256 << 10;
 
 /// The number of queued bytes above which further batching gains nothing.
-const WORTHWHILE: usize = 64 << 10;
+const FLUSH_THRESHOLD: usize = 64 << 10;
 
 const MAX_RUNS: usize = 256;
 
 /// The time in milliseconds to wait for a full socket before packets are dropped.
-const PATIENCE_MS: u8 = 2;
+const WRITE_TIMEOUT_MS: u8 = 2;
 
 #[cfg(test)]
 mod tests {
@@ -270,7 +270,7 @@ mod tests {
     }
 
     fn push(outbox: &mut Outbox, hop: &Hop, len: usize, byte: u8) {
-        outbox.room(len, &WorkerCounter::default()).fill(byte);
+        outbox.reserve(len, &WorkerCounter::default()).fill(byte);
         outbox.push(len, hop);
     }
 

@@ -13,7 +13,7 @@ pub(super) struct Poller {
     epoll: Epoll,
     pub(super) snapshot: Arc<Snapshot>,
     /// The network index in the snapshot and the TAP queue index for each epoll token.
-    pub(super) places: Vec<(usize, usize)>,
+    pub(super) tokens: Vec<(usize, usize)>,
 }
 
 impl Poller {
@@ -25,17 +25,17 @@ impl Poller {
     ) -> io::Result<Self> {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
         epoll.add(waker, EpollEvent::new(EpollFlags::EPOLLIN, WAKER as u64))?;
-        let mut places = Vec::new();
+        let mut tokens = Vec::new();
         for (network, carried) in snapshot.all.iter().enumerate() {
             for (tap_queue, file) in carried.tap.queues.iter().enumerate() {
                 if tap_queue % queues == queue {
-                    let event = EpollEvent::new(EpollFlags::EPOLLIN, places.len() as u64);
+                    let event = EpollEvent::new(EpollFlags::EPOLLIN, tokens.len() as u64);
                     epoll.add(file.as_fd(), event)?;
-                    places.push((network, tap_queue));
+                    tokens.push((network, tap_queue));
                 }
             }
         }
-        Ok(Self { epoll, snapshot, places })
+        Ok(Self { epoll, snapshot, tokens })
     }
 
     /// Fills `ready` with the tokens of readable TAP queues, plus [`WAKER`] after a wake-up.
@@ -53,13 +53,13 @@ impl Poller {
     }
 
     /// Stops polling a queue whose TAP has been deleted.
-    pub(super) fn forget(&self, place: usize) {
-        if let Some(&(network, tap_queue)) = self.places.get(place) {
+    pub(super) fn deregister(&self, token: usize) {
+        if let Some(&(network, tap_queue)) = self.tokens.get(token) {
             let _ = self.epoll.delete(self.snapshot.all[network].tap.queues[tap_queue].as_fd());
         }
     }
 
-    pub(super) fn reads_the_same(&self, newest: &Snapshot) -> bool {
+    pub(super) fn has_same_taps(&self, newest: &Snapshot) -> bool {
         let (old, new) = (&self.snapshot.all, &newest.all);
         old.len() == new.len()
             && old.iter().zip(new).all(|(old, new)| Arc::ptr_eq(&old.tap, &new.tap))

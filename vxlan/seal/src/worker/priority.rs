@@ -29,7 +29,7 @@ impl Priority {
     pub(super) fn carried(&mut self, packets: usize) {
         self.packets += packets;
         let now = Instant::now();
-        if now - self.since < SPAN {
+        if now - self.since < SAMPLE_INTERVAL {
             return;
         }
         if let Some(nice) = self.decide(now) {
@@ -41,10 +41,10 @@ impl Priority {
     fn decide(&mut self, now: Instant) -> Option<libc::c_int> {
         // Compare the count, not the rate: an interval runs long only if the worker was idle during
         // it.
-        let raised = self.packets < STREAM;
+        let raised = self.packets < BULK_THRESHOLD;
         let changed = raised != self.raised;
         *self = Self { since: now, packets: 0, raised };
-        changed.then_some(if raised { RAISED } else { ORDINARY })
+        changed.then_some(if raised { RAISED } else { NORMAL })
     }
 }
 
@@ -58,10 +58,10 @@ fn set(nice: libc::c_int) {
 
 /// The raised nice value, between normal processes (0) and high-priority kernel workqueues (-20).
 const RAISED: libc::c_int = -10;
-const ORDINARY: libc::c_int = 0;
-const SPAN: Duration = Duration::from_millis(10);
+const NORMAL: libc::c_int = 0;
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 /// The number of packets per sampling interval that counts as bulk traffic: 20,000 per second.
-const STREAM: usize = 200;
+const BULK_THRESHOLD: usize = 200;
 
 #[cfg(test)]
 mod tests {
@@ -74,9 +74,9 @@ mod tests {
             priority.packets += packets;
             priority.decide(Instant::now())
         };
-        assert_eq!(after(STREAM - 1), None);
-        assert_eq!(after(STREAM), Some(ORDINARY));
-        assert_eq!(after(STREAM), None);
+        assert_eq!(after(BULK_THRESHOLD - 1), None);
+        assert_eq!(after(BULK_THRESHOLD), Some(NORMAL));
+        assert_eq!(after(BULK_THRESHOLD), None);
         assert_eq!(after(1), Some(RAISED));
     }
 }

@@ -5,12 +5,12 @@ use weft_model::{MacAddr, NodeId};
 use crate::{Forwarding, RemoteEndpoint, frame::RemoteEndpoints};
 
 /// A view of a network's remote endpoints for validating frames received from `peer`.
-pub(super) struct SeenFrom<'a> {
+pub(super) struct PeerEndpoints<'a> {
     pub(super) peer: NodeId,
     pub(super) forwarding: &'a Forwarding,
 }
 
-impl RemoteEndpoints for SeenFrom<'_> {
+impl RemoteEndpoints for PeerEndpoints<'_> {
     fn holds(&self, mac: MacAddr, ip: Option<IpAddr>) -> bool {
         self.forwarding.remotes.get(&mac).is_some_and(|endpoint| {
             endpoint.node == self.peer && ip.is_none_or(|ip| endpoint.ips.contains(&ip))
@@ -57,7 +57,7 @@ mod tests {
             neighbours: [(ip, endpoint)].into(),
             flood: BTreeSet::new(),
         };
-        let seen = |peer: usize| SeenFrom { peer: nodes[peer], forwarding: &forwarding };
+        let seen = |peer: usize| PeerEndpoints { peer: nodes[peer], forwarding: &forwarding };
 
         assert!(seen(0).forwards(routers[0]) && seen(1).forwards(routers[1]));
         assert!(!seen(0).forwards(routers[1]) && !seen(1).forwards(routers[0]));

@@ -5,7 +5,7 @@ use std::{
 
 use super::{
     busy_poll::BusyPoll,
-    encap::{Encap, READ_ROOM},
+    encap::{Encap, READ_BUFFER_LEN},
     poller::{MAX_READY, Poller, WAKER},
     priority::Priority,
 };
@@ -26,7 +26,7 @@ impl SealWorker {
         let poller =
             Poller::new(queue, shared.sockets.len(), snapshot, &shared.stop.sealing[queue])?;
         let encap = Encap::new(Arc::clone(&shared), queue);
-        Ok(Self { shared, queue, poller, read: vec![0; READ_ROOM].into(), encap })
+        Ok(Self { shared, queue, poller, read: vec![0; READ_BUFFER_LEN].into(), encap })
     }
 
     pub(super) fn run(mut self) {
@@ -40,7 +40,7 @@ impl SealWorker {
             }
             self.refresh(&mut ready);
             self.encap.begin();
-            let frames = ready.iter().map(|&place| self.drain(place)).sum();
+            let frames = ready.iter().map(|&token| self.drain(token)).sum();
             self.encap.finish();
             priority.carried(frames);
         }
@@ -54,14 +54,14 @@ impl SealWorker {
     fn refresh(&mut self, ready: &mut Vec<usize>) {
         if ready.contains(&WAKER) {
             self.waker().clear();
-            ready.retain(|place| *place != WAKER);
+            ready.retain(|token| *token != WAKER);
         }
         let newest = self.shared.networks.snapshot().load();
         if Arc::ptr_eq(&newest, &self.poller.snapshot) {
             return;
         }
         let newest = Arc::clone(&newest);
-        if self.poller.reads_the_same(&newest) {
+        if self.poller.has_same_taps(&newest) {
             self.poller.snapshot = newest;
             return;
         }
@@ -74,8 +74,8 @@ impl SealWorker {
 
     /// Forwards up to [`BUDGET`] frames from one TAP queue, so that other queues are not starved.
     /// Returns the number of frames.
-    fn drain(&mut self, place: usize) -> usize {
-        let Some(&(network, tap_queue)) = self.poller.places.get(place) else { return 0 };
+    fn drain(&mut self, token: usize) -> usize {
+        let Some(&(network, tap_queue)) = self.poller.tokens.get(token) else { return 0 };
         let network = Arc::clone(&self.poller.snapshot.all[network]);
         let routes = Arc::clone(self.encap.routes());
         let counters = &network.traffic.sealing[self.queue];
@@ -91,12 +91,12 @@ impl SealWorker {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return frames,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => {
-                    self.poller.forget(place);
+                    self.poller.deregister(token);
                     self.shared.tap_failed(&network, &error);
                     return frames;
                 }
             }
-            if self.encap.has_much() {
+            if self.encap.should_flush() {
                 self.encap.send(counters);
             }
         }

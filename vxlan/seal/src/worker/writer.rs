@@ -7,7 +7,7 @@ use std::{
 use crate::{
     DropReason, Offload,
     frame::{Accepts, Built, Checksum, GsoKind, Headers, Splitter, VNET_LEN, VnetHeader},
-    networks::{Carried, Snapshot},
+    networks::{NetworkState, Snapshot},
     shared::Shared,
 };
 
@@ -58,14 +58,14 @@ impl Writer {
             (Some(libc::EINVAL), Some(gso)) => {
                 self.write_singly(network, built, gso.kind);
             }
-            _ => self.lose(network, built.packets as u64, &error),
+            _ => self.record_drop(network, built.packets as u64, &error),
         }
     }
 
     /// Writes a rejected GSO frame as individual segments, and disables the offload. Some kernels
     /// reject valid GSO frames (introduced by Linux commit e269d79c, fixed by 89add400).
     #[cold]
-    fn write_singly(&self, network: &Carried, built: &Built<'_, Key>, kind: GsoKind) {
+    fn write_singly(&self, network: &NetworkState, built: &Built<'_, Key>, kind: GsoKind) {
         let offload = Offload::from(kind);
         let why = format!("writing a GSO frame to {} failed with EINVAL", network.tap.name);
         if self.shared.offloads.fell_back(offload, why.clone()) {
@@ -90,19 +90,19 @@ impl Writer {
             let head = VnetHeader { checksum, ..VnetHeader::default() }.to_bytes();
             let slices = [IoSlice::new(&head), IoSlice::new(&frame[segment])];
             if let Err(error) = self.put(network, &slices) {
-                self.lose(network, 1, &error);
+                self.record_drop(network, 1, &error);
             }
         }
     }
 
-    fn put(&self, network: &Carried, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+    fn put(&self, network: &NetworkState, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         let tap_queues = &network.tap.queues;
         let mut tap_queue = &tap_queues[self.queue % tap_queues.len()];
         self.shared.syscalls.opening[self.queue].add(1);
         tap_queue.write_vectored(slices)
     }
 
-    fn lose(&self, network: &Carried, packets: u64, error: &io::Error) {
+    fn record_drop(&self, network: &NetworkState, packets: u64, error: &io::Error) {
         network.traffic.opening[self.queue].dropped(DropReason::Queue, packets);
         if error.raw_os_error() == Some(libc::EBADFD) {
             self.shared.tap_failed(network, error);

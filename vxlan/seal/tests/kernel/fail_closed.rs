@@ -36,7 +36,7 @@ fn contains(frame: &[u8], needle: &[u8]) -> bool {
 
 #[test]
 fn no_session_leaks_nothing() {
-    let lab = Lab::strangers(Options::default());
+    let lab = Lab::without_sessions(Options::default());
     let capture = Capture::of(&lab.host(1).namespace);
     send_marker(&lab, 100);
     lab.host(1).until_counted(|counters| counters.total.dropped(DropReason::NoKey) > 0);
@@ -50,8 +50,8 @@ fn no_session_leaks_nothing() {
 
 #[test]
 fn peer_without_offer_reports_fault() {
-    let mut lab = Lab::strangers(Options::default());
-    lab.acquaint();
+    let mut lab = Lab::without_sessions(Options::default());
+    lab.add_sessions();
     let mut members = (**lab.host(1).members.borrow()).clone();
     members.peers.get_mut(&node(2)).unwrap().offer = None;
     lab.host(1).members.send_replace(members.into());
@@ -59,11 +59,11 @@ fn peer_without_offer_reports_fault() {
     send_marker(&lab, 10);
     lab.host(1).until_counted(|counters| counters.total.dropped(DropReason::NoOffer) > 0);
     lab.host(1).until(2, |status| {
-        let said = status
+        let reported = status
             .fault
             .as_deref()
             .is_some_and(|fault| fault.contains("does not support encrypted networks"));
-        said && status.path == PathStatus::Down
+        reported && status.path == PathStatus::Down
     });
 }
 

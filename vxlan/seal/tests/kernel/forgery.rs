@@ -119,16 +119,16 @@ fn replays_and_forgeries_are_counted_and_ignored() {
 #[test]
 fn spoofed_source_is_dropped() {
     let lab = Lab::new(Options { hosts: 3, underlay: Underlay::V4, ..Options::default() });
-    let liar = &lab.host(1).container;
+    let spoofer = &lab.host(1).container;
     // Spoof container 3's IP address from container 1's own MAC address.
-    liar.ip("addr add 10.77.0.3/32 dev eth0");
-    liar.command("ping", "-c 3 -i 0.2 -W 1 -I 10.77.0.3 10.77.0.2");
+    spoofer.ip("addr add 10.77.0.3/32 dev eth0");
+    spoofer.command("ping", "-c 3 -i 0.2 -W 1 -I 10.77.0.3 10.77.0.2");
     lab.host(2).until_counted(|counters| counters.total.dropped(DropReason::Spoofed) >= 3);
 
     // Spoof container 3's MAC address too.
-    set_mac(liar, "02:00:00:00:00:03");
+    set_mac(spoofer, "02:00:00:00:00:03");
     let before = lab.host(2).counters().total.dropped(DropReason::Spoofed);
-    liar.command("ping", &format!("-c 3 -i 0.2 -W 1 {}", inner_v4(2)));
+    spoofer.command("ping", &format!("-c 3 -i 0.2 -W 1 {}", inner_v4(2)));
     lab.host(2).until_counted(|counters| counters.total.dropped(DropReason::Spoofed) >= before + 3);
 }
 

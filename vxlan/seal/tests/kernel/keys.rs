@@ -55,7 +55,7 @@ fn session_rotation_keeps_traffic_flowing() {
             one.reaches(2);
             stream.join().unwrap();
         });
-        lab.acquaint();
+        lab.add_sessions();
         lab.until_confirmed();
     }
     // Remove the older sessions, so that only the newest session carries traffic.
@@ -75,7 +75,7 @@ fn session_rotation_keeps_traffic_flowing() {
 
 #[test]
 fn expired_session_stops_traffic_and_reports_fault() {
-    let lab = Lab::strangers(Options::default());
+    let lab = Lab::without_sessions(Options::default());
     let life = Duration::from_secs(6);
     for (one, other) in [(1, 2), (2, 1)] {
         let host = lab.host(one);

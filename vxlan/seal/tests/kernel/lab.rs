@@ -84,7 +84,7 @@ pub(crate) const MTU: u16 = 1398;
 
 impl Lab {
     /// Creates hosts without any sessions.
-    pub(crate) fn strangers(options: Options) -> Self {
+    pub(crate) fn without_sessions(options: Options) -> Self {
         let switch = Namespace::new();
         switch.ip("link add br0 type bridge mcast_snooping 0");
         switch.ip("link set br0 up");
@@ -111,8 +111,8 @@ impl Lab {
 
     /// Creates hosts with a confirmed session between every pair.
     pub(crate) fn new(options: Options) -> Self {
-        let mut lab = Self::strangers(options);
-        lab.acquaint();
+        let mut lab = Self::without_sessions(options);
+        lab.add_sessions();
         lab.until_confirmed();
         lab
     }
@@ -138,7 +138,7 @@ impl Lab {
     }
 
     /// Adds a new session between every pair of hosts.
-    pub(crate) fn acquaint(&mut self) {
+    pub(crate) fn add_sessions(&mut self) {
         self.sessions += 1;
         for (&one, host) in &self.hosts {
             let mut members = (**host.members.borrow()).clone();
@@ -258,9 +258,10 @@ impl Host {
     }
 
     /// Waits until the status of peer `of` satisfies the predicate.
-    pub(crate) fn until(&self, of: u8, wished: impl Fn(&PeerStatus) -> bool) -> PeerStatus {
-        let found =
-            eventually(Duration::from_secs(30), || self.status(of).filter(|status| wished(status)));
+    pub(crate) fn until(&self, of: u8, predicate: impl Fn(&PeerStatus) -> bool) -> PeerStatus {
+        let found = eventually(Duration::from_secs(30), || {
+            self.status(of).filter(|status| predicate(status))
+        });
         found.unwrap_or_else(|| {
             panic!(
                 "timed out waiting on host {} for the status of peer {of}: {:#?}",
@@ -275,9 +276,9 @@ impl Host {
     }
 
     /// Waits until the counters satisfy the predicate.
-    pub(crate) fn until_counted(&self, wished: impl Fn(&Counters) -> bool) -> Counters {
+    pub(crate) fn until_counted(&self, predicate: impl Fn(&Counters) -> bool) -> Counters {
         let found = eventually(Duration::from_secs(30), || {
-            Some(self.counters()).filter(|counters| wished(counters))
+            Some(self.counters()).filter(|counters| predicate(counters))
         });
         found.unwrap_or_else(|| {
             panic!(
@@ -315,11 +316,11 @@ impl Host {
 }
 
 /// Polls a closure until it returns `Some` or `limit` elapses.
-pub(crate) fn eventually<T>(limit: Duration, mut ask: impl FnMut() -> Option<T>) -> Option<T> {
+pub(crate) fn eventually<T>(limit: Duration, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
     let deadline = Instant::now() + limit;
     let (_never, pause) = mpsc::channel::<()>();
     loop {
-        let answer = ask();
+        let answer = poll();
         if answer.is_some() || Instant::now() > deadline {
             return answer;
         }

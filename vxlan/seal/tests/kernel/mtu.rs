@@ -20,12 +20,12 @@ fn lower_path_mtu_is_reported_to_containers() {
         host.namespace.ip("link set eth0 mtu 1400");
     }
     // An oversized packet makes the tunnel detect the new MTU immediately.
-    let told = eventually(Duration::from_secs(30), || {
+    let reported = eventually(Duration::from_secs(30), || {
         let output = one.container.ping(&inner_v4(2), data(1398));
         let text = format!("{output:?}");
         (text.contains("Frag needed") || text.contains("too long")).then_some(text)
     });
-    assert!(told.is_some(), "{:#?}", one.status(2));
+    assert!(reported.is_some(), "{:#?}", one.status(2));
     one.until(2, |status| status.path_mtu == Some(1400));
     assert!(one.container.pings(&inner_v4(2), data(1400 - 82)));
     stream::tcp(&one.container, &two.container, &inner_v4(2), 4 << 20);

@@ -36,8 +36,8 @@ fn partitioned_hosts_use_relay() {
 
 #[test]
 fn relay_path_works_without_session() {
-    let mut lab = Lab::strangers(Options { hosts: 3, ..Options::default() });
-    lab.acquaint();
+    let mut lab = Lab::without_sessions(Options { hosts: 3, ..Options::default() });
+    lab.add_sessions();
     for (one, other) in [(1, 2), (2, 1)] {
         let host = lab.host(one);
         let mut members = (**host.members.borrow()).clone();

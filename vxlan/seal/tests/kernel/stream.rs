@@ -13,19 +13,19 @@ pub(crate) fn tcp(from: &Namespace, to: &Namespace, address: &str, bytes: usize)
     let listener = to.run(|| TcpListener::bind(SocketAddr::new(address, 0)).unwrap());
     let target = listener.local_addr().unwrap();
     let stream = from.run(|| {
-        let stream = TcpStream::connect_timeout(&target, PATIENCE);
+        let stream = TcpStream::connect_timeout(&target, TIMEOUT);
         stream.unwrap_or_else(|error| panic!("{target}: {error}"))
     });
     thread::scope(|scope| {
         scope.spawn(|| {
             let mut stream = stream;
-            stream.set_write_timeout(Some(PATIENCE)).unwrap();
+            stream.set_write_timeout(Some(TIMEOUT)).unwrap();
             for chunk in Content::default().chunks(bytes) {
                 stream.write_all(&chunk).unwrap();
             }
         });
         let (mut stream, _) = listener.accept().unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let mut at = 0;
         for expected in Content::default().chunks(bytes) {
             let mut chunk = vec![0; expected.len()];
@@ -130,5 +130,5 @@ impl Content {
 }
 
 const CHUNK: usize = 1 << 16;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const TRIES: usize = 10;

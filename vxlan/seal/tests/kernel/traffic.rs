@@ -18,7 +18,7 @@ use crate::{
 /// Datagram sizes near the header, segment and fragment boundaries.
 const SIZES: [usize; 12] = [1, 17, 63, 64, 100, 1300, 1370, 1371, 1472, 4000, 20_000, 60_000];
 
-fn everything_crosses(options: Options) {
+fn assert_traffic_crosses(options: Options) {
     let lab = Lab::new(options);
     let [one, two] = [lab.host(1), lab.host(2)];
     one.reaches(2);
@@ -41,23 +41,23 @@ fn everything_crosses(options: Options) {
 
 #[test]
 fn traffic_crosses_ipv4_underlay() {
-    everything_crosses(Options::default());
+    assert_traffic_crosses(Options::default());
 }
 
 #[test]
 fn traffic_crosses_ipv6_underlay() {
-    everything_crosses(Options { underlay: Underlay::V6, ..Options::default() });
+    assert_traffic_crosses(Options { underlay: Underlay::V6, ..Options::default() });
 }
 
 #[test]
 fn traffic_crosses_one_and_four_queues() {
-    everything_crosses(Options { queues: 1, ..Options::default() });
-    everything_crosses(Options { queues: 4, ..Options::default() });
+    assert_traffic_crosses(Options { queues: 1, ..Options::default() });
+    assert_traffic_crosses(Options { queues: 4, ..Options::default() });
 }
 
 #[test]
 fn traffic_crosses_with_all_offloads_off() {
-    everything_crosses(Options { offloads: OffloadSwitches::ALL_OFF, ..Options::default() });
+    assert_traffic_crosses(Options { offloads: OffloadSwitches::ALL_OFF, ..Options::default() });
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn traffic_crosses_with_each_offload_off() {
             Offload::UdpSegment => offloads.udp_segment = false,
             Offload::UdpGro => offloads.udp_gro = false,
         }
-        everything_crosses(Options { offloads, ..Options::default() });
+        assert_traffic_crosses(Options { offloads, ..Options::default() });
     }
 }
 
@@ -115,9 +115,9 @@ fn recreated_tap_resumes_traffic() {
     assert!(broken.borrow().is_empty());
 
     one.network.ip("link del tap0");
-    let told =
+    let reported =
         eventually(Duration::from_secs(30), || broken.borrow().contains(&network()).then_some(()));
-    assert!(told.is_some(), "the deleted TAP was not reported as broken");
+    assert!(reported.is_some(), "the deleted TAP was not reported as broken");
 
     one.carry(2);
     assert!(broken.borrow().is_empty());
@@ -170,17 +170,17 @@ fn multicast_reaches_only_flood_list() {
         socket
     });
     let received = |receiver: &UdpSocket| receiver.recv(&mut [0; 100]).is_ok().then_some(());
-    let hears = |receiver: &UdpSocket| {
-        let heard = eventually(Duration::from_secs(30), || {
+    let receives = |receiver: &UdpSocket| {
+        let delivered = eventually(Duration::from_secs(30), || {
             lab.host(1).container.run(|| sender.send_to(b"all", "239.1.1.1:4242")).ok()?;
             received(receiver)
         });
-        heard.is_some()
+        delivered.is_some()
     };
-    assert!(hears(&receivers[0]));
+    assert!(receives(&receivers[0]));
     assert!(received(&receivers[1]).is_none());
     assert!(lab.host(1).tunnel.forward(forwarding(&[3])));
-    assert!(hears(&receivers[1]));
+    assert!(receives(&receivers[1]));
 
     assert!(lab.host(1).tunnel.forward(forwarding(&[])));
     let before = lab.host(1).counters().total.dropped(DropReason::Unanswerable);

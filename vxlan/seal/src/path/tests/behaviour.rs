@@ -13,7 +13,7 @@ fn pair(queues: (u8, u8)) -> World {
     let mut world = World::new();
     world.add(1, queues.0, 1500, false);
     world.add(2, queues.1, 1500, false);
-    world.meet(true);
+    world.exchange_records(true);
     world
 }
 
@@ -49,7 +49,7 @@ fn live_path_follows_probe_interval() {
         let mut world = World::new();
         world.add(1, 1, 1500, false);
         world.add(2, 1, 1500, false);
-        world.meet(busy);
+        world.exchange_records(busy);
         world.run(10 * SECOND);
         world.sent.clear();
         world.run(60 * SECOND);
@@ -81,7 +81,7 @@ fn dead_path_is_detected_then_expires() {
     world.run(20 * SECOND);
     assert_eq!(world.route(1, 2), None);
 
-    world.mend(1, 2);
+    world.reconnect(1, 2);
     world.wait(6 * SECOND, |world| world.route(1, 2).is_some_and(|route| route.up));
 }
 
@@ -93,7 +93,7 @@ fn route_survives_quick_peer_restart() {
     for _ in 0..20 {
         world.cut(1, 2);
         world.run(2 * SECOND);
-        world.mend(1, 2);
+        world.reconnect(1, 2);
         world.run(7 * SECOND);
     }
     let lost = world.routes.iter().skip(4).filter(|(.., route)| {
@@ -123,13 +123,13 @@ fn new_address_is_unused_until_validated() {
     let mut world = pair((1, 1));
     world.run(10 * SECOND);
     let moved = PeerRecord { address: "10.0.0.9:6791".parse().unwrap(), ..world.record(2) };
-    world.tell(1, |table, now| table.set_peers(now, &BTreeMap::from([(node(2), moved)])));
+    world.with_table(1, |table, now| table.set_peers(now, &BTreeMap::from([(node(2), moved)])));
     world.run(10 * SECOND);
     assert_eq!(world.paths(1, 2), ["0>10.0.0.2:6791"]);
     assert!(world.route(1, 2).unwrap().up);
 
     let back = world.record(2);
-    world.tell(1, |table, now| table.set_peers(now, &BTreeMap::from([(node(2), back)])));
+    world.with_table(1, |table, now| table.set_peers(now, &BTreeMap::from([(node(2), back)])));
     world.run(10 * SECOND);
     assert_eq!(world.paths(1, 2), ["0>10.0.0.2:6791"]);
     assert_eq!(world.route(1, 2).unwrap().kind, Kind::Direct);
@@ -140,7 +140,7 @@ fn removed_peer_has_no_route() {
     let mut world = pair((1, 1));
     world.run(SECOND);
     world.routes.clear();
-    world.tell(1, |table, now| table.set_peers(now, &BTreeMap::new()));
+    world.with_table(1, |table, now| table.set_peers(now, &BTreeMap::new()));
     assert_eq!(world.routes.len(), 1);
     assert_eq!(world.routes[0].3, None);
     world.run(SECOND);
@@ -157,14 +157,14 @@ fn root_is_probed_until_confirmed() {
         let of_root = |action: &Action| matches!(action, Action::Probe { root: Some(under), .. } if *under == root);
         world.sent.iter().filter(|(_, action)| of_root(action)).count()
     };
-    world.tell(1, |table, now| table.unconfirmed(now, node(2), &BTreeSet::from([root])));
+    world.with_table(1, |table, now| table.unconfirmed(now, node(2), &BTreeSet::from([root])));
     assert_eq!(under(&world), 1);
     for (ms, probes) in [(20, 2), (60, 3), (140, 4)] {
         let passed = world.now - start;
         world.run(Duration::from_millis(ms) - passed);
         assert_eq!(under(&world), probes, "after {ms} ms");
     }
-    world.tell(1, |table, now| table.unconfirmed(now, node(2), &BTreeSet::new()));
+    world.with_table(1, |table, now| table.unconfirmed(now, node(2), &BTreeSet::new()));
     world.run(60 * SECOND);
     assert_eq!(under(&world), 4);
 }
@@ -174,15 +174,15 @@ fn new_root_reprobes_dead_paths() {
     let mut world = pair((1, 1));
     world.cut(1, 2);
     world.run(60 * SECOND);
-    world.mend(1, 2);
+    world.reconnect(1, 2);
     let root = Root::new(&[1; 32], Role::Dialler, world.now + SECOND).id();
-    world.tell(1, |table, now| table.unconfirmed(now, node(2), &BTreeSet::from([root])));
+    world.with_table(1, |table, now| table.unconfirmed(now, node(2), &BTreeSet::from([root])));
     world.wait(2 * DELAY, |world| world.route(1, 2).is_some_and(|route| route.up));
 }
 
 /// An event injected into the simulated network.
 #[derive(Clone, Debug)]
-enum Fate {
+enum Fault {
     Pass { seconds: u8 },
     Cut(u8, u8),
     Mend(u8, u8),
@@ -192,16 +192,16 @@ enum Fate {
     Frame(u8, u8),
 }
 
-fn fate() -> impl Strategy<Value = Fate> {
+fn fault() -> impl Strategy<Value = Fault> {
     let pair = || (1u8..5, 1u8..4).prop_map(|(one, step)| (one, (one + step - 1) % 4 + 1));
     prop_oneof![
-        3 => (0u8..40).prop_map(|seconds| Fate::Pass { seconds }),
-        2 => pair().prop_map(|(one, other)| Fate::Cut(one, other)),
-        1 => pair().prop_map(|(one, other)| Fate::Mend(one, other)),
-        1 => Just(Fate::Rebind),
-        1 => (0u64..60).prop_map(Fate::Loss),
-        1 => (1280u16..=1500).prop_map(Fate::Mtu),
-        2 => pair().prop_map(|(one, other)| Fate::Frame(one, other)),
+        3 => (0u8..40).prop_map(|seconds| Fault::Pass { seconds }),
+        2 => pair().prop_map(|(one, other)| Fault::Cut(one, other)),
+        1 => pair().prop_map(|(one, other)| Fault::Mend(one, other)),
+        1 => Just(Fault::Rebind),
+        1 => (0u64..60).prop_map(Fault::Loss),
+        1 => (1280u16..=1500).prop_map(Fault::Mtu),
+        2 => pair().prop_map(|(one, other)| Fault::Frame(one, other)),
     ]
 }
 
@@ -209,23 +209,23 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
     fn direct_routes_recover_after_faults(
-        fates in prop::collection::vec(fate(), 1..40),
+        faults in prop::collection::vec(fault(), 1..40),
     ) {
         let mut world = World::new();
         for number in 1..=4 {
             world.add(number, number.min(2), 1500, number > 2);
         }
         world.put_behind_nat(2);
-        world.meet(true);
-        for fate in fates {
-            match fate {
-                Fate::Pass { seconds } => world.run(u32::from(seconds) * SECOND),
-                Fate::Cut(one, other) => world.cut(one, other),
-                Fate::Mend(one, other) => world.mend(one, other),
-                Fate::Rebind => world.rebind(2),
-                Fate::Loss(percent) => world.loss = percent,
-                Fate::Mtu(mtu) => world.mtu = mtu,
-                Fate::Frame(from, to) => if world.route(from, to).is_some() {
+        world.exchange_records(true);
+        for fault in faults {
+            match fault {
+                Fault::Pass { seconds } => world.run(u32::from(seconds) * SECOND),
+                Fault::Cut(one, other) => world.cut(one, other),
+                Fault::Mend(one, other) => world.reconnect(one, other),
+                Fault::Rebind => world.rebind(2),
+                Fault::Loss(percent) => world.loss = percent,
+                Fault::Mtu(mtu) => world.mtu = mtu,
+                Fault::Frame(from, to) => if world.route(from, to).is_some() {
                     world.send_frame(from, to, 0);
                 },
             }
@@ -245,10 +245,10 @@ proptest! {
 
 /// An arbitrary input to a path table.
 #[derive(Clone, Debug)]
-enum News {
+enum Input {
     Pass(u16),
     Peers { number: u8, queues: u8, relay: bool, busy: bool },
-    Heard { number: u8, via: Via },
+    Seen { number: u8, via: Via },
     Replied { number: u8, id: u32 },
     Latest { number: u8 },
     Unreachable { number: u8, via: Via },
@@ -267,19 +267,19 @@ fn via() -> impl Strategy<Value = Via> {
     ]
 }
 
-fn news() -> impl Strategy<Value = News> {
+fn input() -> impl Strategy<Value = Input> {
     let number = 0u8..4;
     prop_oneof![
-        (0u16..8000).prop_map(News::Pass),
+        (0u16..8000).prop_map(Input::Pass),
         (number.clone(), 1u8..9, any::<bool>(), any::<bool>())
-            .prop_map(|(number, queues, relay, busy)| News::Peers { number, queues, relay, busy }),
-        (number.clone(), via()).prop_map(|(number, via)| News::Heard { number, via }),
-        (number.clone(), 0u32..300).prop_map(|(number, id)| News::Replied { number, id }),
-        number.clone().prop_map(|number| News::Latest { number }),
-        (number.clone(), via()).prop_map(|(number, via)| News::Unreachable { number, via }),
-        (number.clone(), any::<u16>()).prop_map(|(number, size)| News::TooBig { number, size }),
-        (number.clone(), 0u8..5).prop_map(|(number, relay)| News::CannotRelay { number, relay }),
-        (number, any::<bool>()).prop_map(|(number, root)| News::Unconfirmed { number, root }),
+            .prop_map(|(number, queues, relay, busy)| Input::Peers { number, queues, relay, busy }),
+        (number.clone(), via()).prop_map(|(number, via)| Input::Seen { number, via }),
+        (number.clone(), 0u32..300).prop_map(|(number, id)| Input::Replied { number, id }),
+        number.clone().prop_map(|number| Input::Latest { number }),
+        (number.clone(), via()).prop_map(|(number, via)| Input::Unreachable { number, via }),
+        (number.clone(), any::<u16>()).prop_map(|(number, size)| Input::TooBig { number, size }),
+        (number.clone(), 0u8..5).prop_map(|(number, relay)| Input::CannotRelay { number, relay }),
+        (number, any::<bool>()).prop_map(|(number, root)| Input::Unconfirmed { number, root }),
     ]
 }
 
@@ -287,7 +287,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
     #[test]
     fn random_inputs_yield_consistent_routes(
-        script in prop::collection::vec(news(), 1..200),
+        script in prop::collection::vec(input(), 1..200),
         underlay_mtu in prop_oneof![Just(1500u16), any::<u16>()],
     ) {
         let mut now = Instant::now();
@@ -299,8 +299,8 @@ proptest! {
         let mut latest = BTreeMap::new();
         for event in script {
             match event {
-                News::Pass(ms) => now += Duration::from_millis(ms.into()),
-                News::Peers { number, queues, relay, busy } => {
+                Input::Pass(ms) => now += Duration::from_millis(ms.into()),
+                Input::Peers { number, queues, relay, busy } => {
                     let address = ([10, 0, 0, number], 6791).into();
                     let record = PeerRecord { address, queues, relay, busy };
                     if peers.insert(node(number), record).is_some_and(|before| before == record) {
@@ -308,15 +308,15 @@ proptest! {
                     }
                     table.set_peers(now, &peers);
                 }
-                News::Heard { number, via } => table.heard(now, node(number), via),
-                News::Replied { number, id } => { table.replied(now, node(number), id); }
-                News::Latest { number } => if let Some(&id) = latest.get(&node(number)) {
+                Input::Seen { number, via } => table.heard(now, node(number), via),
+                Input::Replied { number, id } => { table.replied(now, node(number), id); }
+                Input::Latest { number } => if let Some(&id) = latest.get(&node(number)) {
                     table.replied(now, node(number), id);
                 },
-                News::Unreachable { number, via } => table.unreachable(now, node(number), via),
-                News::TooBig { number, size } => table.too_big(now, node(number), size),
-                News::CannotRelay { number, relay } => table.cannot_relay(now, node(number), node(relay)),
-                News::Unconfirmed { number, root: some } => {
+                Input::Unreachable { number, via } => table.unreachable(now, node(number), via),
+                Input::TooBig { number, size } => table.too_big(now, node(number), size),
+                Input::CannotRelay { number, relay } => table.cannot_relay(now, node(number), node(relay)),
+                Input::Unconfirmed { number, root: some } => {
                     let roots = some.then_some(root).into_iter().collect();
                     table.unconfirmed(now, node(number), &roots);
                 }

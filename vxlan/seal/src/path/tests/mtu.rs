@@ -10,7 +10,7 @@ fn pair(underlay: u16, carried: u16) -> World {
     world.add(1, 2, underlay, false);
     world.add(2, 2, underlay, false);
     world.mtu = carried;
-    world.meet(true);
+    world.exchange_records(true);
     world
 }
 
@@ -42,11 +42,11 @@ fn path_mtu_follows_decrease_and_increase() {
 #[test]
 fn newly_busy_path_is_measured_promptly() {
     let mut world = pair(1500, 1500);
-    world.meet(false);
+    world.exchange_records(false);
     world.run(60 * SECOND);
     world.mtu = 1400;
     world.run(60 * SECOND);
-    world.meet(true);
+    world.exchange_records(true);
     world.wait(20 * SECOND, |world| world.route(1, 2).unwrap().packet == 1372);
 }
 
@@ -55,7 +55,7 @@ fn emsgsize_lowers_route_size_immediately() {
     let mut world = pair(9000, 9000);
     world.run(10 * SECOND);
     world.mtu = 1500;
-    world.tell(1, |table, now| table.too_big(now, node(2), 8972));
+    world.with_table(1, |table, now| table.too_big(now, node(2), 8972));
     assert!(world.route(1, 2).unwrap().packet < 8972);
     world.wait(15 * SECOND, |world| world.route(1, 2).unwrap().packet == 1472);
 }
@@ -68,7 +68,7 @@ fn relayed_mtu_is_measured_end_to_end() {
     world.add(3, 1, 9000, true);
     world.cut(1, 2);
     world.mtu = 1500;
-    world.meet(true);
+    world.exchange_records(true);
     let relayed = 1472 - relay_overhead();
     world.wait(30 * SECOND, |world| {
         world.route(1, 2).is_some_and(|r| r.kind == Kind::Relay && r.packet == relayed)

@@ -22,7 +22,7 @@ fn nat_peer_uses_observed_address() {
         ((4, 1), vec!["0>198.51.100.2:40000"]),
     ] {
         let mut world = world(queues);
-        world.meet(true);
+        world.exchange_records(true);
         world.wait(SECOND, |world| world.route(1, 2).is_some_and(|route| route.up));
         world.run(SECOND);
         assert_eq!(world.paths(1, 2), paths);
@@ -34,7 +34,7 @@ fn nat_peer_uses_observed_address() {
 #[test]
 fn nat_peer_with_more_queues_is_reachable() {
     let mut world = world((1, 4));
-    world.meet(true);
+    world.exchange_records(true);
     world.run(SECOND);
     let paths = world.paths(1, 2);
     assert_eq!(paths.len(), 1, "each socket must use exactly one path: {paths:?}");
@@ -45,7 +45,7 @@ fn nat_peer_with_more_queues_is_reachable() {
 #[test]
 fn idle_nat_mapping_is_kept_alive() {
     let mut world = world((2, 2));
-    world.meet(false);
+    world.exchange_records(false);
     world.run(10 * SECOND);
     world.routes.clear();
     world.run(600 * SECOND);
@@ -56,7 +56,7 @@ fn idle_nat_mapping_is_kept_alive() {
 #[test]
 fn nat_rebind_recovers_within_two_seconds() {
     let mut world = world((1, 1));
-    world.meet(true);
+    world.exchange_records(true);
     world.run(10 * SECOND);
     world.rebind(2);
     world.send_frame(2, 1, 0);
@@ -69,31 +69,31 @@ fn nat_rebind_recovers_within_two_seconds() {
 #[test]
 fn replayed_packet_cannot_hijack_path() {
     let mut world = world((1, 1));
-    world.meet(true);
+    world.exchange_records(true);
     world.run(10 * SECOND);
     let before = world.paths(1, 2);
     world.sent.clear();
-    let thief = Via::Udp(UdpPath { socket: 0, remote: "203.0.113.66:6666".parse().unwrap() });
-    world.tell(1, |table, now| table.heard(now, node(2), thief));
+    let attacker = Via::Udp(UdpPath { socket: 0, remote: "203.0.113.66:6666".parse().unwrap() });
+    world.with_table(1, |table, now| table.heard(now, node(2), attacker));
     for _ in 0..120 {
         world.run(SECOND / 2);
         assert_eq!(world.paths(1, 2), before);
     }
-    let to_thief = |(_, action): &&(_, Action)| matches!(action, Action::Probe { via, size, .. } if *via == thief && *size == 64);
-    let probes = world.sent.iter().filter(to_thief).count();
+    let to_attacker = |(_, action): &&(_, Action)| matches!(action, Action::Probe { via, size, .. } if *via == attacker && *size == 64);
+    let probes = world.sent.iter().filter(to_attacker).count();
     assert!((1..=7).contains(&probes), "{probes} small probes");
 }
 
 #[test]
 fn replay_flood_cannot_hijack_path() {
     let mut world = world((1, 1));
-    world.meet(true);
+    world.exchange_records(true);
     world.run(10 * SECOND);
     let before = world.paths(1, 2);
     for number in 0..1000u16 {
         let remote = ([203, 0, 113, (number % 256) as u8], 1000 + number).into();
-        let thief = Via::Udp(UdpPath { socket: 0, remote });
-        world.tell(1, |table, now| table.heard(now, node(2), thief));
+        let attacker = Via::Udp(UdpPath { socket: 0, remote });
+        world.with_table(1, |table, now| table.heard(now, node(2), attacker));
         world.run(SECOND / 50);
         assert_eq!(world.paths(1, 2), before);
     }
@@ -103,14 +103,14 @@ fn replay_flood_cannot_hijack_path() {
 #[test]
 fn unvalidated_address_is_last_resort() {
     let mut world = world((1, 1));
-    world.meet(true);
+    world.exchange_records(true);
     world.cut(1, 2);
     world.run(10 * SECOND);
     assert_eq!(world.route(1, 2), None);
-    let heard = UdpPath { socket: 0, remote: "198.51.100.2:40000".parse().unwrap() };
-    world.tell(1, |table, now| table.heard(now, node(2), Via::Udp(heard)));
+    let observed = UdpPath { socket: 0, remote: "198.51.100.2:40000".parse().unwrap() };
+    world.with_table(1, |table, now| table.heard(now, node(2), Via::Udp(observed)));
     let route = world.route(1, 2).unwrap();
-    assert_eq!((route.paths, route.kind, route.up), (vec![heard], Kind::Observed, false));
+    assert_eq!((route.paths, route.kind, route.up), (vec![observed], Kind::Observed, false));
     world.run(4 * SECOND);
     assert_eq!(world.route(1, 2), None, "the unvalidated address must expire");
 }
@@ -118,10 +118,10 @@ fn unvalidated_address_is_last_resort() {
 #[test]
 fn peer_leaving_nat_uses_recorded_address() {
     let mut world = world((1, 1));
-    world.meet(true);
+    world.exchange_records(true);
     world.run(10 * SECOND);
     world.add(2, 1, 1500, false);
-    world.meet(true);
+    world.exchange_records(true);
     world.wait(SECOND, |world| world.route(1, 2).unwrap().kind == Kind::Direct);
     world.run(DELAY);
     assert_eq!(world.paths(1, 2), ["0>10.0.0.2:6791"]);

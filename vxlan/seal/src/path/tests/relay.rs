@@ -27,7 +27,7 @@ fn relay_of(world: &World, from: u8, to: u8) -> Option<u8> {
 fn partitioned_nodes_find_relay() {
     let mut world = world(1);
     world.cut(1, 2);
-    world.meet(true);
+    world.exchange_records(true);
     world.wait(3 * SECOND, |world| relay_of(world, 1, 2) == Some(3));
     world.wait(3 * SECOND, |world| relay_of(world, 2, 1) == Some(3));
     let route = world.route(1, 2).unwrap();
@@ -43,14 +43,14 @@ fn partitioned_nodes_find_relay() {
 #[test]
 fn route_fails_over_to_relay_and_back() {
     let mut world = world(1);
-    world.meet(true);
+    world.exchange_records(true);
     world.run(10 * SECOND);
     assert_eq!(world.route(1, 2).unwrap().kind, Kind::Direct);
     world.cut(1, 2);
     world.wait(12 * SECOND, |world| relay_of(world, 1, 2) == Some(3));
     world.wait(12 * SECOND, |world| relay_of(world, 2, 1) == Some(3));
     world.run(60 * SECOND);
-    world.mend(1, 2);
+    world.reconnect(1, 2);
     world.wait(6 * SECOND, |world| world.route(1, 2).unwrap().kind == Kind::Direct);
     world.run(10 * SECOND);
     assert_eq!(world.route(2, 1).unwrap().kind, Kind::Direct);
@@ -63,7 +63,7 @@ fn refusing_relay_is_skipped() {
     world.cut(1, 2);
     world.cut(3, 2);
     world.cut(4, 2);
-    world.meet(true);
+    world.exchange_records(true);
     world.wait(5 * SECOND, |world| relay_of(world, 1, 2) == Some(5));
     world.wait(5 * SECOND, |world| relay_of(world, 2, 1) == Some(5));
 }
@@ -72,7 +72,7 @@ fn refusing_relay_is_skipped() {
 fn lost_relay_is_replaced() {
     let mut world = world(2);
     world.cut(1, 2);
-    world.meet(true);
+    world.exchange_records(true);
     world.wait(5 * SECOND, |world| relay_of(world, 1, 2).is_some());
     let first = relay_of(&world, 1, 2).unwrap();
     for peer in [1, 2] {
@@ -90,7 +90,7 @@ fn relaying_requires_offer() {
         world.add(number, 1, 1500, false);
     }
     world.cut(1, 2);
-    world.meet(true);
+    world.exchange_records(true);
     world.run(60 * SECOND);
     assert_eq!(world.route(1, 2), None);
     assert!(world.table(1).relays(world.now, node(2)).is_empty());
@@ -100,10 +100,10 @@ fn relaying_requires_offer() {
 fn sessionless_datagrams_use_same_relays() {
     let mut world = world(2);
     world.cut(1, 2);
-    world.meet(true);
+    world.exchange_records(true);
     world.run(SECOND / 2);
     assert_eq!(world.table(1).relays(world.now, node(2)), [node(3), node(4)]);
-    world.tell(1, |table, now| table.cannot_relay(now, node(2), node(3)));
+    world.with_table(1, |table, now| table.cannot_relay(now, node(2), node(3)));
     assert_eq!(world.table(1).relays(world.now, node(2)), [node(4), node(3)]);
 }
 
@@ -111,15 +111,15 @@ fn sessionless_datagrams_use_same_relays() {
 fn new_session_retries_relay_immediately() {
     let mut world = world(1);
     world.cut(1, 2);
-    world.meet(true);
+    world.exchange_records(true);
     world.run(SECOND / 2);
     for _ in 0..8 {
-        world.tell(1, |table, now| table.cannot_relay(now, node(2), node(3)));
+        world.with_table(1, |table, now| table.cannot_relay(now, node(2), node(3)));
     }
     world.run(10 * SECOND);
     assert_eq!(relay_of(&world, 1, 2), None);
     let root = Root::new(&[1; 32], Role::Dialler, world.now + SECOND).id();
-    world.tell(1, |table, now| table.unconfirmed(now, node(2), &BTreeSet::from([root])));
+    world.with_table(1, |table, now| table.unconfirmed(now, node(2), &BTreeSet::from([root])));
     world.wait(SECOND / 10, |world| relay_of(world, 1, 2) == Some(3));
 }
 
@@ -128,7 +128,7 @@ fn admit_rejects_invalid_relay_requests() {
     let mut world = world(1);
     world.add(9, 1, 1500, false);
     world.cut(3, 9);
-    world.meet(true);
+    world.exchange_records(true);
     world.run(2 * SECOND);
     let path = Via::Udp(UdpPath { socket: 0, remote: "10.0.0.1:6791".parse().unwrap() });
     let relay = world.table(3);

@@ -31,7 +31,7 @@ pub(super) struct World {
     pub(super) mtu: u16,
     /// The packet loss in percent.
     pub(super) loss: u64,
-    dice: u64,
+    rng: u64,
     /// Every probe sent, with its sender.
     pub(super) sent: Vec<(NodeId, Action)>,
     /// Every route change, as time, source node, destination node and new route.
@@ -85,13 +85,13 @@ impl World {
             cut: BTreeSet::new(),
             mtu: 1500,
             loss: 0,
-            dice: 1,
+            rng: 1,
             sent: Vec::new(),
             routes: Vec::new(),
         }
     }
 
-    /// Adds a node with `sockets` queues. The node has no peers until [`meet`](Self::meet) is
+    /// Adds a node with `sockets` queues. The node has no peers until [`exchange_records`](Self::meet) is
     /// called.
     pub(super) fn add(&mut self, number: u8, sockets: u8, underlay_mtu: u16, relay: bool) {
         let (own, underlay) = (node(number), IpAddr::from([10, 0, 0, number]));
@@ -113,7 +113,7 @@ impl World {
     }
 
     /// Gives every node the records of all other nodes.
-    pub(super) fn meet(&mut self, busy: bool) {
+    pub(super) fn exchange_records(&mut self, busy: bool) {
         let records: BTreeMap<_, _> =
             self.hosts.iter().map(|(&id, host)| (id, host.record(busy))).collect();
         for id in records.keys() {
@@ -128,13 +128,13 @@ impl World {
     }
 
     /// Calls a closure on one node's path table, then executes the resulting actions.
-    pub(super) fn tell<T>(
+    pub(super) fn with_table<T>(
         &mut self,
         number: u8,
-        news: impl FnOnce(&mut PathTable, Instant) -> T,
+        update: impl FnOnce(&mut PathTable, Instant) -> T,
     ) -> T {
         let now = self.now;
-        let result = news(&mut self.host(number).table, now);
+        let result = update(&mut self.host(number).table, now);
         self.act(node(number));
         result
     }
@@ -150,7 +150,7 @@ impl World {
         self.cut.extend([(node(one), node(other)), (node(other), node(one))]);
     }
 
-    pub(super) fn mend(&mut self, one: u8, other: u8) {
+    pub(super) fn reconnect(&mut self, one: u8, other: u8) {
         self.cut.remove(&(node(one), node(other)));
         self.cut.remove(&(node(other), node(one)));
     }
@@ -176,13 +176,13 @@ impl World {
     }
 
     /// Advances virtual time until `done` holds, and returns the elapsed time. Panics on timeout.
-    pub(super) fn wait(&mut self, most: Duration, done: impl Fn(&Self) -> bool) -> Duration {
+    pub(super) fn wait(&mut self, timeout: Duration, done: impl Fn(&Self) -> bool) -> Duration {
         let start = self.now;
-        self.run_until(start + most, &done);
+        self.run_until(start + timeout, &done);
         let routes: Vec<_> = self.routes.iter().rev().take(6).collect();
         assert!(
             done(self),
-            "condition not met after {most:?}; route changes, newest first: {routes:#?}"
+            "condition not met after {timeout:?}; route changes, newest first: {routes:#?}"
         );
         self.now - start
     }
@@ -295,8 +295,8 @@ impl World {
         if large || socket >= receiver.config.sockets || self.cut.contains(&(from, to)) {
             return None;
         }
-        self.dice = self.dice.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        if self.dice >> 33 & 0xffff < self.loss * 0x10000 / 100 {
+        self.rng = self.rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        if self.rng >> 33 & 0xffff < self.loss * 0x10000 / 100 {
             return None;
         }
         Some((to, UdpPath { socket, remote: source }))

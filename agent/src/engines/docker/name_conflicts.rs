@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plain_network_is_found_by_the_name_of_one_that_this_docker_lacks() {
+    fn same_named_docker_network_is_reported() {
         let app = network(1, "app");
         let cluster = Builder::default().node(1).network(1, &app).build();
         let plain = ["app", "blog"]

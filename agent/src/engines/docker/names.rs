@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_label_of_wefts_own_names_the_service_before_that_of_compose() {
+    fn weft_service_label_overrides_compose() {
         let found = |labels: serde_json::Value| {
             let name = inspected(json!({
                 "Id": "be8560d729bc80c8", "Name": "/web-1", "Config": {"Labels": labels},
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn aliases_and_the_service_of_compose_are_names_and_the_short_id_is_not() {
+    fn aliases_include_service_but_not_short_id() {
         let id = "be8560d729bc80c8a94c3293c8cc1195";
         let found = inspected(json!({
             "Id": id, "Name": "/shop_web_1",
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn the_links_of_a_container_are_known_by_a_label() {
+    fn container_links_become_a_label() {
         let found = inspected(json!({
             "Id": "be8560d729bc80c8", "Name": "/web", "Config": {},
             "NetworkSettings": {"Networks": {"app": {
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_of_a_swarm_is_found_by_its_service_as_the_stacks_file_calls_it() {
+    fn swarm_task_uses_stack_service_name() {
         let task = |labels: serde_json::Value| {
             inspected(json!({
                 "Id": "be8560d729bc80c8", "Name": "/shop_web.1.l4r1bf6iq3ziwa989dmhpsicw",
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_with_dots_is_an_alias_of_the_short_id() {
+    fn dotted_name_becomes_alias() {
         let endpoint: EngineId = "6ba33e5566275fef".to_owned().try_into().unwrap();
         let dotted = at_join(Some("web.1"), &endpoint);
         assert_eq!((dotted.name.as_str(), texts(&dotted.aliases)), ("6ba33e556627", vec!["web.1"]));
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_and_aliases_that_no_record_could_carry_are_left_out() {
+    fn oversized_labels_and_aliases_are_trimmed() {
         let aliases: Vec<String> = (0..1000).map(|n| format!("alias-{n}")).collect();
         let found = inspected(json!({
             "Id": "be8560d729bc80c8", "Name": "/web",

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_others_have_their_turn() {
+    fn rotation_polls_every_peer() {
         let many = (1..=20).fold(Builder::default(), Builder::node).build();
         let mut last = None;
         let mut asked = Vec::new();

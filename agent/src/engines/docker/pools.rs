@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_storm_of_requests_gets_different_pools_and_then_a_refusal() {
+    fn repeated_requests_hit_pool_limit() {
         let cluster = Builder::default().node(1).build();
         let mut known = Known::default();
         let mut subnets = BTreeSet::new();
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_subnet_the_only_network_that_docker_lacks_is_offered() {
+    fn sole_unbound_network_subnet_is_offered() {
         let (app, db) = (network(1, "app"), network(2, "db"));
         let one = Builder::default().node(1).network(1, &app).build();
         let two = Builder::default().node(1).network(1, &app).network(1, &db).build();
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_network_could_have_is_refused_by_value() {
+    fn invalid_pool_requests_are_rejected() {
         let cluster = Builder::default().node(1).build();
         for (json, word) in [
             (serde_json::json!({"Pool": "10.1.0.0/30"}), "10.1.0.0/30"),

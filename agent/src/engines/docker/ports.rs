@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn what_docker_sends_for_ports_is_read_with_those_first_that_leave_no_choice() {
+    fn fixed_ports_sort_first() {
         let asked = read(json!([
             {"Proto": 6, "IP": "", "Port": 80, "HostIP": "", "HostPort": 8090, "HostPortEnd": 8090},
             {"Proto": 17, "IP": "", "Port": 53, "HostIP": "127.0.0.1", "HostPort": 0, "HostPortEnd": 0},
@@ -89,14 +89,14 @@ mod tests {
     }
 
     #[test]
-    fn a_container_without_ports_has_none() {
+    fn missing_port_map_yields_no_requests() {
         assert!(requests(&BTreeMap::new()).unwrap().is_empty());
         assert!(read(json!([])).unwrap().is_empty());
         assert!(read(Value::Null).unwrap().is_empty());
     }
 
     #[test]
-    fn what_weft_does_not_publish_is_refused_by_name() {
+    fn sctp_and_malformed_mappings_are_rejected() {
         let refusal = read(json!([{"Proto": 132, "Port": 38412}])).unwrap_err();
         assert!(refusal.message.contains("38412/sctp"), "{refusal}");
         assert!(read(json!([{"Proto": 6}])).is_err());

@@ -300,7 +300,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fuzz_bodies_are_read_or_refused() {
+    fn fuzz_request_body_parsing() {
         let id = "ab".repeat(32);
         let seeds = [
             json!({"AddressSpace": "global", "Pool": "10.5.0.0/24", "SubPool": "", "V6": false,

@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_was_registered_is_there_after_a_restart() {
+    async fn registry_survives_restart() {
         let dir = tempfile::tempdir().unwrap();
         let id: EngineId = "4d4a39a0dace".to_owned().try_into().unwrap();
         let registry = Registry::open(dir.path()).unwrap();

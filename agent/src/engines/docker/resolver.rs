@@ -254,7 +254,7 @@ mod tests {
 ";
 
     #[test]
-    fn dockers_resolver_is_found_by_its_address() {
+    fn docker_dns_port_is_found() {
         assert_eq!(port_of(UDP, UNCONNECTED), Some(0x9C41));
         assert_eq!(port_of(UDP, LISTEN), None);
         assert_eq!(port_of("", UNCONNECTED), None);

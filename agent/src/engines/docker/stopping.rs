@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_ends_by_its_own_signal_however_that_is_written() {
+    fn stop_signal_matches_any_spelling() {
         for (own, sent, ends) in [
             // SIGQUIT does not stop a JVM, which prints a thread dump.
             (None, "3", false),

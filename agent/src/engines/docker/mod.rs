@@ -186,7 +186,7 @@ impl Docker {
                 .with_graceful_shutdown(stop_calls.clone().cancelled_owned());
             calls.spawn(async move {
                 if let Err(error) = served.await {
-                    tracing::error!(error = %Chain(&error), "Docker's plugin has ended");
+                    tracing::error!(error = %Chain(&error), "Docker plugin server failed");
                 }
             });
         }
@@ -209,14 +209,14 @@ impl Docker {
         self.stop.cancel();
         self.calls.close();
         if tokio::time::timeout(grace, self.calls.wait()).await.is_err() {
-            tracing::warn!("a call of Docker's did not end in time");
+            tracing::warn!("timed out waiting for Docker plugin calls to finish");
         }
     }
 }
 
 fn remove(socket: &Path) {
     if let Err(error) = fs::remove_file(socket) {
-        tracing::debug!(socket = %socket.display(), %error, "cannot remove the plugin's socket");
+        tracing::debug!(socket = %socket.display(), %error, "failed to remove Docker plugin socket");
     }
 }
 
@@ -225,7 +225,7 @@ pub enum StartError {
     #[error(transparent)]
     Registry(#[from] RegistryError),
     #[error(
-        "cannot serve Docker at {}: change docker_plugin_dir, or set docker = false",
+        "cannot listen on Docker plugin socket {} (change docker_plugin_dir, or set docker = false)",
         socket.display()
     )]
     Socket { socket: PathBuf, source: SocketError },

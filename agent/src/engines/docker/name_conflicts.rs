@@ -30,7 +30,7 @@ impl Driver {
         let mut plain = match self.client.networks().await {
             Ok(networks) => networks,
             Err(error) => {
-                tracing::debug!(error = %Chain(&error), "cannot list Docker's networks");
+                tracing::debug!(error = %Chain(&error), "failed to list Docker networks");
                 return false;
             }
         };
@@ -67,10 +67,13 @@ fn namesake(plain: &NetworkInspect) -> Found {
         FindingId::DockerNetwork,
         format!("network {name}"),
         format!(
-            "Docker on this host has a network {name} of its own (driver {driver}) beside the cluster's, so containers started here with --network {name} are not on that one"
+            "a local Docker network {name} (driver {driver}) has the same name as a weft \
+             network, so containers started on this host with --network {name} are not on the \
+             weft network"
         ),
         format!(
-            "docker network rm {name}, then docker network create -d weft --ipam-driver weft {name}; or call one of them otherwise"
+            "run `docker network rm {name}`, then `docker network create -d weft \
+             --ipam-driver weft {name}`; or use a different name for one of the networks"
         ),
     )
 }

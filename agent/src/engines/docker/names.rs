@@ -93,7 +93,7 @@ impl Service {
 
 /// Returns a container's names, falling back to its short ID if the name is unknown or invalid.
 fn container_name(name: Option<&str>, short_id: &str) -> Names {
-    let by_id = || Names::of(None, short_id).expect("a short id is letters and digits");
+    let by_id = || Names::of(None, short_id).expect("a short ID is alphanumeric");
     Names::of(name, short_id).unwrap_or_else(|_| by_id())
 }
 

@@ -57,12 +57,13 @@ impl Driver {
         let made = time::timeout(PATIENCE, async {
             // The watcher task creates the Docker network, here as on every other host.
             while !self.bound().await.contains(&id) {
-                changed.changed().await.expect("the sender is in this value");
+                changed.changed().await.expect("the driver owns the sender");
             }
         });
         made.await.map_err(|_| {
             unavailable(format!(
-                "the network was created, but Docker on this host did not take it within {PATIENCE:?}: see the agent's log"
+                "the weft network was created, but the local Docker daemon did not add it \
+                 within {PATIENCE:?}; run `journalctl -u weft` for details"
             ))
         })?;
         Ok(id)
@@ -81,10 +82,10 @@ impl Driver {
             }
             let Some(network) = cluster.network(*id) else { continue };
             match self.client.create_network(&creation(network)).await {
-                Ok(()) => tracing::info!(network = %network.name, "made the network in Docker"),
+                Ok(()) => tracing::info!(network = %network.name, "created Docker network"),
                 Err(error) => {
                     refused.creations.insert(*id, hidden(network, &error));
-                    tracing::warn!(network = %network.name, error = %Chain(&error), "cannot make the network in Docker");
+                    tracing::warn!(network = %network.name, error = %Chain(&error), "failed to create Docker network");
                 }
             }
         }
@@ -102,10 +103,10 @@ impl Driver {
                 continue;
             }
             match self.client.remove_network(id.as_str()).await {
-                Ok(()) => tracing::info!(network = %id, "removed the network from Docker"),
+                Ok(()) => tracing::info!(network = %id, "removed Docker network"),
                 Err(error) => {
                     refused.removals.insert(id.clone(), left(id, &error));
-                    tracing::warn!(network = %id, error = %Chain(&error), "cannot remove the network from Docker");
+                    tracing::warn!(network = %id, error = %Chain(&error), "failed to remove Docker network");
                 }
             }
         }
@@ -128,11 +129,13 @@ fn hidden(network: &Network, error: &ClientError) -> Found {
         FindingId::DockerNetwork,
         format!("network {name}"),
         format!(
-            "Docker on this host does not have the cluster's network {name}, so containers started with --network {name} are not on it: {}",
+            "cannot create weft network {name} in Docker, so containers started on this host \
+             with --network {name} are not on it: {}",
             Chain(error)
         ),
         format!(
-            "docker network rm {name} removes another one of that name; the cluster's follows within 30 s"
+            "if another Docker network has this name, run `docker network rm {name}`; the \
+             weft network is then added within 30 s"
         ),
     )
 }
@@ -143,10 +146,10 @@ fn left(id: &EngineId, error: &ClientError) -> Found {
         FindingId::DockerNetwork,
         format!("Docker's network {id}"),
         format!(
-            "Docker on this host keeps network {id}, which was removed from the cluster: {}",
+            "network {id} was removed from the cluster but still exists in Docker on this host: {}",
             Chain(error)
         ),
-        format!("remove the containers that are on it, then docker network rm {id}"),
+        format!("remove the network's containers, then run `docker network rm {id}`"),
     )
 }
 

@@ -125,7 +125,7 @@ impl Driver {
 /// Returns the weft network name for a Swarm network: `given`, or else `swarm-<short ID>`.
 fn swarm_name(given: Option<Label>, id: &EngineId) -> Label {
     given.unwrap_or_else(|| {
-        format!("swarm-{}", id.short()).parse().expect("a short id is letters and digits")
+        format!("swarm-{}", id.short()).parse().expect("a short ID is alphanumeric")
     })
 }
 
@@ -156,7 +156,9 @@ fn pools_of(known: &Known, data: &[&IpamData]) -> Result<BTreeMap<String, Range>
             return refuse(
                 "options",
                 format!(
-                    "the addresses of {net} would come from Docker's own IPAM, which gives out the same ones on every host: add --ipam-driver weft, or in a compose file ipam: {{driver: weft}}"
+                    "subnet {net} uses Docker's default IPAM driver, which would allocate \
+                     the same addresses on every host; add --ipam-driver weft, or `ipam: \
+                     {{driver: weft}}` in a Compose file"
                 ),
             );
         }
@@ -169,14 +171,17 @@ fn pools_of(known: &Known, data: &[&IpamData]) -> Result<BTreeMap<String, Range>
             .ok_or_else(|| {
                 Refusal::new(
                     RefusalKind::Unavailable,
-                    format!("weft did not give out pool {net}, or took it back: try again"),
+                    format!("pool {net} was not allocated by weft or has expired; try again"),
                 )
             })?;
         let family = Family::of(net.addr());
         if !families.insert(family) {
             return refuse(
                 "subnets",
-                format!("{net} is the second {family} subnet: give one a family"),
+                format!(
+                    "{net} is a second {family} subnet, but a network can have only one per \
+                 address family"
+                ),
             );
         }
         let aux = data.aux_addresses.iter().map(|(name, net)| (name.clone(), net.addr()));

@@ -60,17 +60,17 @@ async fn call(
         Ok(Err(refusal)) => refusal,
         Err(_) => Refusal::new(
             RefusalKind::Unavailable,
-            format!("{method} was not done within {DEADLINE:?}: see weft status, then try again"),
+            format!("{method} timed out after {DEADLINE:?}; check `weft status` and try again"),
         ),
     };
-    tracing::warn!(%method, %refusal, "a call of Docker's is refused");
+    tracing::warn!(%method, %refusal, "Docker plugin call failed");
     // With status 200, Docker shows the message verbatim. Network drivers report it in `Err` and
     // IPAM drivers in `Error`.
     Json(json!({"Err": refusal.message, "Error": refusal.message})).into_response()
 }
 
 async fn no_such_method() -> Response {
-    unimplemented("what is not a POST of one method")
+    unimplemented("requests other than POST /<method>")
 }
 
 /// Responds with 404, which Docker interprets as an optional method that is not implemented.
@@ -115,7 +115,8 @@ async fn answer(
         }
         "NetworkDriver.AllocateNetwork" | "NetworkDriver.FreeNetwork" => Err(Refusal::new(
             RefusalKind::Invalid,
-            "weft's networks are of local scope, and reach all hosts all the same: create them without --scope swarm",
+            "the weft driver does not support --scope swarm; omit the option, because weft \
+             networks span all hosts anyway",
         )),
         "NetworkDriver.CreateEndpoint" => {
             written(driver.create_endpoint(read::<CreateEndpoint>(method, body)?).await?)
@@ -166,18 +167,15 @@ fn read<T: DeserializeOwned>(method: &str, body: &[u8]) -> Result<T, Refusal> {
     let mut json = serde_json::Deserializer::from_slice(body);
     serde_path_to_error::deserialize(&mut json).map_err(|error| {
         let place = match error.path().to_string().as_str() {
-            "." => "its body".to_owned(),
+            "." => "request body".to_owned(),
             path => path.to_owned(),
         };
-        Refusal::new(
-            RefusalKind::Invalid,
-            format!("{method}: {place} does not fit: {}", error.inner()),
-        )
+        Refusal::new(RefusalKind::Invalid, format!("{method}: invalid {place}: {}", error.inner()))
     })
 }
 
 fn written(answer: impl Serialize) -> Result<Option<Value>, Refusal> {
-    Ok(Some(serde_json::to_value(answer).expect("an answer is plain data")))
+    Ok(Some(serde_json::to_value(answer).expect("the response is serialisable")))
 }
 
 fn done(outcome: Result<(), Refusal>) -> Result<Option<Value>, Refusal> {

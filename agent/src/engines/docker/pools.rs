@@ -44,7 +44,8 @@ pub(super) fn grant(
         return Err(Refusal::new(
             RefusalKind::Unavailable,
             format!(
-                "Docker asked for {unused} pools and uses none of them; does each overlap a route of this host? Give --subnet"
+                "Docker requested {unused} pools without using any, probably because each \
+                 overlaps a route on this host; specify --subnet"
             ),
         ));
     }
@@ -56,7 +57,7 @@ pub(super) fn grant(
             range(subnet, false, asked)
         }
         None if asked.sub_pool.is_some() => {
-            return refuse("ip_ranges", "--ip-range needs the --subnet that it is a part of");
+            return refuse("ip_ranges", "--ip-range requires --subnet");
         }
         None => range(pick(known, cluster, name.as_ref(), asked.v6, random)?, true, asked),
     };
@@ -100,7 +101,7 @@ fn named_network(options: &BTreeMap<String, String>) -> Result<Option<Label>, Re
             _ => {
                 return refuse(
                     "options",
-                    format!("--ipam-opt {key}={value} is unknown to weft: there is weft.network"),
+                    format!("unknown --ipam-opt {key}={value}: weft supports only weft.network"),
                 );
             }
         }
@@ -122,7 +123,7 @@ fn pick(
             let name = &network.name;
             Refusal::field(
                 "subnets",
-                format!("network {name} has no {family} subnet: ask for none"),
+                format!("network {name} has no {family} subnet; do not request one for the Docker network"),
             )
         });
     }

@@ -23,7 +23,7 @@ const PORT_MAP: &str = "com.docker.network.portmap";
 pub(super) fn requests(options: &BTreeMap<String, Value>) -> Result<Vec<PortRequest>, Refusal> {
     let Some(value) = options.get(PORT_MAP) else { return Ok(Vec::new()) };
     let bindings = Option::<Vec<PortBinding>>::deserialize(value).map_err(|error| {
-        Refusal::field("options", format!("{PORT_MAP}={value} does not fit: {error}"))
+        Refusal::field("options", format!("invalid {PORT_MAP}={value}: {error}"))
     })?;
     let requests = bindings.unwrap_or_default();
     let mut requests = requests.iter().map(request).collect::<Result<Vec<_>, _>>()?;
@@ -49,7 +49,7 @@ fn request(binding: &PortBinding) -> Result<PortRequest, Refusal> {
             let name = if other == 132 { "sctp".into() } else { format!("protocol {other}") };
             return refuse(
                 "ports",
-                format!("port {port}/{name} cannot be published: weft publishes tcp and udp"),
+                format!("cannot publish port {port}/{name}: weft supports only tcp and udp"),
             );
         }
     };

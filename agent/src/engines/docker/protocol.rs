@@ -47,7 +47,7 @@ impl fmt::Display for EngineId {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("{0:?} is no identifier of Docker's: 1 to 64 letters and digits")]
+#[error("invalid Docker ID {0:?}: expected 1 to 64 letters and digits")]
 pub(super) struct InvalidEngineId(String);
 
 /// The request body of `IpamDriver.RequestPool`.

@@ -130,7 +130,7 @@ impl Registry {
         let result = change(&mut changed);
         if *known != changed {
             let stored = Versioned { version: VERSION, known: changed };
-            let bytes = serde_json::to_vec(&stored).expect("a registry is plain data");
+            let bytes = serde_json::to_vec(&stored).expect("the registry is serialisable");
             write_atomic(&self.path, &bytes)
                 .map_err(|source| RegistryError::Unwritable { path: self.path.clone(), source })?;
             *known = stored.known;
@@ -153,13 +153,14 @@ pub enum RegistryError {
     #[error("cannot read {}", path.display())]
     Unreadable { path: PathBuf, source: io::Error },
     #[error(
-        "{} is damaged: restore it from a backup, or remove it and create Docker's networks anew",
+        "{} is corrupt (restore it from a backup, or delete it and recreate the Docker networks)",
         path.display()
     )]
     Invalid { path: PathBuf, source: serde_json::Error },
-    #[error("{} has format {version}, this agent reads {VERSION}: install the version that wrote it", path.display())]
+    #[error("{} has format version {version}, but this agent supports version {VERSION}; install the \
+     weft version that wrote it", path.display())]
     Version { path: PathBuf, version: u32 },
-    #[error("cannot write {}: free space, or make the directory writable", path.display())]
+    #[error("cannot write {} (check free disk space and directory permissions)", path.display())]
     Unwritable { path: PathBuf, source: FileError },
 }
 

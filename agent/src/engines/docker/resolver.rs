@@ -147,7 +147,7 @@ impl Resolvers {
             tokio::task::spawn_blocking(move || redirect_dns(&inside, RESOLVER, udp, tcp));
         match redirected.await.unwrap_or_else(|p| std::panic::resume_unwind(p.into_panic())) {
             Ok(redirect) => {
-                tracing::debug!(sandbox = %path.display(), address = %ip, "answers names in the sandbox");
+                tracing::debug!(sandbox = %path.display(), address = %ip, "serving DNS in Docker sandbox");
                 Ok(Served { asker, socket, _redirect: redirect })
             }
             Err(error) => {
@@ -179,7 +179,7 @@ impl Resolvers {
         // Failures are expected while Docker is still setting up the sandbox.
         if awaited.since.elapsed() > EAGER_FOR && !std::mem::replace(&mut awaited.reported, true) {
             let error = Chain(error);
-            tracing::warn!(%sandbox, %error, "names of other hosts are not answered in the sandbox");
+            tracing::warn!(%sandbox, %error, "failed to serve DNS in Docker sandbox; containers on other hosts will not resolve");
         }
     }
 
@@ -233,13 +233,13 @@ fn port_of(table: &str, state: &str) -> Option<u16> {
 enum ServeError {
     #[error(transparent)]
     Namespace(#[from] NamespaceError),
-    #[error("Docker has no resolver in it")]
+    #[error("Docker's embedded DNS server is not listening in the sandbox")]
     NoResolver,
-    #[error("cannot open a socket in it")]
+    #[error("cannot open a DNS socket in the sandbox")]
     Socket(#[from] io::Error),
     #[error(transparent)]
     Listen(#[from] ListenError),
-    #[error("cannot redirect its queries")]
+    #[error("cannot redirect the sandbox's DNS queries")]
     Redirect(#[from] KernelError),
 }
 

@@ -37,7 +37,7 @@ impl Driver {
         let patience = found.and_then(|found| found.config.stop_timeout).unwrap_or(STOP_TIMEOUT);
         time::sleep(Duration::from_secs(patience) + MARGIN).await;
         if !drained.is_empty() && self.inspected(container).await.is_some_and(|c| c.state.running) {
-            tracing::info!(%container, signal, "it goes on after its signal: it gets new connections again");
+            tracing::info!(%container, signal, "container survived its stop signal, undoing drain");
             for endpoint in drained {
                 self.drain_one(endpoint, false).await;
             }
@@ -59,7 +59,7 @@ impl Driver {
     async fn drain_one(&self, endpoint: EndpointId, draining: bool) {
         // The endpoint may already have been removed.
         if let Err(refusal) = self.control.drain(DrainTarget::Endpoint(endpoint), draining).await {
-            tracing::debug!(%endpoint, %refusal, "not drained");
+            tracing::debug!(%endpoint, %refusal, "failed to change endpoint drain state");
         }
     }
 

@@ -1,4 +1,9 @@
-//! Container engines: what they ask for in their own words, turned into requests to the control.
+//! Adapters for container engines: the Docker driver, the CNI plugin and the netavark plugin for
+//! Podman.
+//!
+//! Each adapter translates its engine's protocol into requests to create networks and attach
+//! endpoints. The Docker driver runs inside the agent and calls the control task directly. The CNI
+//! and netavark plugins are short-lived processes that use the agent's API.
 
 pub(crate) mod attachment;
 pub mod cni;
@@ -18,20 +23,20 @@ use weft_model::Labels;
 
 pub use crate::compat::engines::*;
 
-/// What the one binary is, by the name that it is called by.
+/// The role of the weft binary, selected by the name under which it is invoked.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Role {
     /// The agent and the command line.
     Weft,
-    /// `weft-cni`, a CNI plugin.
+    /// The CNI plugin, invoked as `weft-cni`.
     Cni,
-    /// `weft-netavark`, or whatever stands in a directory `netavark`: podman calls its network
-    /// drivers by the names of the files in there.
+    /// The netavark plugin, invoked as `weft-netavark` or from a directory named `netavark`. Podman
+    /// uses the file name in that directory as the driver name.
     Netavark,
 }
 
 impl Role {
-    /// Reads a program's own name, with whatever path before it.
+    /// Determines the role from `argv[0]`, which may include a path.
     pub fn of(program: Option<&OsStr>) -> Self {
         let path = program.map(Path::new);
         let name = path.and_then(Path::file_name);
@@ -45,7 +50,7 @@ impl Role {
     }
 }
 
-/// Whether the engine that labels name may call other plugins after ours.
+/// Returns whether an endpoint was created through CNI, where other plugins may run after weft's.
 pub(crate) fn is_chained(labels: &Labels) -> bool {
     attachment::engine_of(labels).is_some_and(|(engine, _)| engine == cni::ENGINE)
 }

@@ -1,10 +1,10 @@
-//! From what an engine calls a container to the names of its endpoint. Pure.
+//! Derives an endpoint's name and aliases from an engine's container name and ID. Performs no I/O.
 
 use std::mem;
 
 use weft_model::{DnsName, InvalidName, Label};
 
-/// What an endpoint is to be called.
+/// The DNS names of an endpoint.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Names {
     pub(crate) name: Label,
@@ -13,12 +13,12 @@ pub(crate) struct Names {
 }
 
 impl Names {
-    /// Names a container by `name`, or by its id where it has none. A name that is no label, as with
-    /// dots or more than 63 characters, becomes an alias, as far as it can be asked for.
+    /// Names a container by `name`, or by its ID if it has no name. A name that is not a valid DNS
+    /// label, because it has dots or more than 63 characters, becomes an alias of the ID.
     ///
     /// # Errors
     ///
-    /// The name is none that could be asked for.
+    /// Fails if `name` cannot be used as a DNS name.
     pub(crate) fn of(name: Option<&str>, id: &str) -> Result<Self, InvalidName> {
         let plain = |name| Self { name, aliases: Vec::new(), service: None };
         match name.map(|name| (name, name.parse::<Label>())) {
@@ -30,11 +30,11 @@ impl Names {
         }
     }
 
-    /// Adds aliases; engines add the short id, which is no name that anybody chose.
+    /// Adds aliases, skipping duplicates and the short container ID that engines add automatically.
     ///
     /// # Errors
     ///
-    /// One of them is no name.
+    /// Fails if an alias is not a valid DNS name.
     pub(crate) fn with_aliases<'a>(
         mut self,
         aliases: impl IntoIterator<Item = &'a String>,
@@ -51,20 +51,20 @@ impl Names {
     }
 }
 
-/// Calls a container by its id, because another one of this host has its name: engines know of
-/// containers of their own alone, and tell upper case from lower case. The name becomes an alias, and
-/// is answered with both.
+/// Renames a container to its ID after a name conflict on this host. Conflicts occur because each
+/// engine checks only its own containers and treats names as case-sensitive. The original name
+/// becomes an alias and resolves to both containers.
 pub(crate) fn use_id(name: &mut Label, aliases: &mut Vec<DnsName>, id: &str) {
     let unique = if *name == of_id(id) { Label::unique(id) } else { of_id(id) };
     aliases.insert(0, mem::replace(name, unique).into());
 }
 
-/// How much engines show of the digits of an id, and how many these are.
+/// The number of hexadecimal digits in a short container ID.
 const SHORT: usize = 12;
 const DIGITS: usize = 64;
 
-/// A label that stands for a container's id, always the same one: the id itself. Of the 64 digits that
-/// engines make, whatever is before them, the first 12 are enough.
+/// Derives a stable DNS label from a container ID. A trailing run of 64 hexadecimal digits is
+/// shortened to 12, and any prefix is kept.
 fn of_id(id: &str) -> Label {
     let start = id.trim_end_matches(|c: char| c.is_ascii_hexdigit()).len();
     let short = if id.len() - start == DIGITS { &id[..start + SHORT] } else { id };

@@ -1,4 +1,4 @@
-//! What a sandbox has inside, whoever made it: interfaces, addresses, default routes.
+//! Reads the interfaces, addresses and default routes of a network namespace from the kernel.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,17 +15,17 @@ use nix::{
 use weft_model::{Family, SandboxId};
 use weft_vxlan::{Namespace, NamespaceError};
 
-/// A sandbox as it is at one moment.
+/// A snapshot of a network namespace.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct NetnsState {
-    /// What the agent calls the sandbox.
+    /// The agent's ID for the sandbox, which is the namespace cookie.
     pub(crate) sandbox: SandboxId,
     pub(crate) interfaces: BTreeMap<String, Inside>,
-    /// Where default routes lead out: a family and an interface each.
+    /// The address family and interface of each default route.
     pub(crate) default_routes: BTreeSet<(Family, String)>,
 }
 
-/// One interface in a sandbox.
+/// The addresses of one interface in a namespace.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Inside {
     pub(crate) mac: Option<[u8; 6]>,
@@ -41,11 +41,11 @@ pub(crate) enum NetnsStateError {
 }
 
 impl NetnsState {
-    /// Looks into the namespace at `path`.
+    /// Reads the state of the namespace at `path`.
     ///
     /// # Errors
     ///
-    /// There is none, or it cannot be entered.
+    /// Fails if the namespace does not exist or cannot be entered.
     pub(crate) fn read(path: &Path) -> Result<Self, NetnsStateError> {
         let namespace = Namespace::open(path)?;
         let sandbox = namespace.cookie()?.to_string();
@@ -54,7 +54,7 @@ impl NetnsState {
         namespace.run(|| {
             let addresses = getifaddrs().map_err(|errno| failed(errno.into()))?;
             let v4 = fs::read_to_string("/proc/thread-self/net/route").map_err(failed)?;
-            // Absent where the kernel has no IPv6.
+            // The file is absent if the kernel has no IPv6 support.
             let v6 = fs::read_to_string("/proc/thread-self/net/ipv6_route").unwrap_or_default();
             Ok(Self {
                 sandbox,
@@ -93,7 +93,8 @@ fn ones(mask: IpAddr) -> u8 {
     u8::try_from(ones).expect("at most 128")
 }
 
-/// Reads the kernel's tables of routes (net/ipv4/fib_trie.c, net/ipv6/route.c).
+/// Extracts the default routes from `/proc/net/route` and `/proc/net/ipv6_route`
+/// (net/ipv4/fib_trie.c, net/ipv6/route.c).
 fn default_routes(v4: &str, v6: &str) -> BTreeSet<(Family, String)> {
     let v4 = v4.lines().skip(1).filter_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
@@ -103,7 +104,7 @@ fn default_routes(v4: &str, v6: &str) -> BTreeSet<(Family, String)> {
     let v6 = v6.lines().filter_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let everything = fields.first()?.bytes().all(|b| b == b'0') && *fields.get(1)? == "00";
-        // The kernel's own entry for what has no route names the loopback interface.
+        // Skip the kernel's null route, which is listed on the loopback interface.
         let interface = fields.last().filter(|name| **name != "lo")?;
         everything.then(|| (Family::V6, (*interface).to_owned()))
     });

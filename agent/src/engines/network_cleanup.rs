@@ -1,5 +1,5 @@
-//! Ends networks that an engine has made and has no more. Docker says when it removes one; podman only
-//! removes its own file, and says so to nobody.
+//! Deletes transient networks that their container engine has removed. Docker notifies the driver
+//! of a removal. Podman only deletes its configuration file, so its networks are polled.
 
 use std::{collections::BTreeSet, fs, io, path::Path, sync::Arc, time::Duration};
 
@@ -16,19 +16,20 @@ use crate::{
     host::clock,
 };
 
-/// Where podman has its networks, a file each.
+/// The directory in which Podman stores one file per network.
 const PODMAN: &str = "/etc/containers/networks";
-/// How often is looked for what Docker has removed, and how often for all else.
+/// The interval between checks for networks that Docker has released.
 const LOOK: Duration = Duration::from_secs(1);
 const LOOK_AT_ALL: Duration = Duration::from_secs(10);
-/// How long a network that Docker has removed is kept: the next project may have its name, also on
-/// another host, whose Docker gives a container an address some seconds before it is attached.
+/// The grace period before a network released by Docker is deleted. A new Compose project may reuse
+/// the name, possibly on another host, where Docker reserves an address some seconds before it
+/// attaches the container.
 const KEPT: Duration = Duration::from_secs(30);
-/// Seconds. A network that is younger may not be among its engine's yet.
+/// The minimum age of a network for cleanup, in seconds. The engine may not have recorded a newer
+/// network yet.
 const SETTLED: u64 = 30;
 
-/// Ends the networks that this host's engines have made, no engine here has any more and nobody uses,
-/// until `stop`.
+/// Runs until `stop`, deleting unused networks that a local engine created and has since removed.
 pub async fn follow(
     control: Control,
     snapshots: Snapshots,
@@ -55,7 +56,7 @@ pub async fn follow(
             None => BTreeSet::new(),
         };
         let of_podman = spawn_blocking(|| podman_networks(Path::new(PODMAN))).await;
-        // What cannot be read says nothing.
+        // If Podman's directory is unreadable, its networks may still exist, so delete nothing.
         let Ok(Ok(of_podman)) = of_podman else { continue };
         for (id, name) in unused {
             if of_docker.contains(&id) || of_podman.contains(&name) {
@@ -68,7 +69,8 @@ pub async fn follow(
     }
 }
 
-/// The networks that engines of this host have made some time ago, and in which nobody has a container.
+/// Returns the transient networks that this node created, that are past the minimum age and that
+/// have no endpoints.
 fn unused(snapshot: &Snapshot, now: u64) -> Vec<(NetworkId, Label)> {
     let cluster = &snapshot.cluster;
     let networks = cluster.networks().filter(|network| {
@@ -81,7 +83,7 @@ fn unused(snapshot: &Snapshot, now: u64) -> Vec<(NetworkId, Label)> {
     networks.map(|network| (network.id, network.name.clone())).collect()
 }
 
-/// The cluster's networks that podman's stand for.
+/// Returns the names of the weft networks that Podman's networks map to.
 fn podman_networks(dir: &Path) -> io::Result<BTreeSet<Label>> {
     #[derive(Deserialize)]
     struct Stored {

@@ -1,4 +1,4 @@
-//! The cluster's network that an engine's configuration speaks of.
+//! Finds or creates the weft network that a CNI or Podman configuration describes.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +10,11 @@ use crate::api::{
     types::{CreateNetwork, NetworkStatus},
 };
 
-/// A network by name, and what it has to be like.
+/// The name and required settings of a weft network.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct DesiredNetwork {
     pub(crate) name: String,
-    /// Whether it is made where it is not there.
+    /// Whether to create the network if it does not exist.
     pub(crate) create: bool,
     pub(crate) subnets: Vec<Subnet>,
     pub(crate) gateways: Vec<std::net::IpAddr>,
@@ -22,11 +22,12 @@ pub(crate) struct DesiredNetwork {
     pub(crate) encrypted: Option<bool>,
     pub(crate) ipv6: bool,
     pub(crate) mtu: Option<u16>,
-    /// Whether a network that is made ends when engines have removed it and nothing uses it.
+    /// Whether a newly created network is deleted once it is unused and every engine has removed
+    /// it.
     pub(crate) transient: bool,
 }
 
-/// Why there is no such network.
+/// An error from finding or creating the configured network.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DesiredNetworkError {
     #[error("there is no network {name}: weft network create {name}, or set {remedy}")]
@@ -40,17 +41,19 @@ pub(crate) enum DesiredNetworkError {
 }
 
 impl DesiredNetwork {
-    /// Whether nothing is said of it but its name.
+    /// Returns whether the configuration specifies only the network's name.
     pub(crate) fn is_only_named(&self) -> bool {
         let name = self.name.clone();
         *self == Self { name, ..Self::default() }
     }
 
-    /// Finds the network, or makes it if that is wanted. `remedy` is what makes it wanted.
+    /// Finds the network, or creates it if `create` is set. `remedy` names the setting that enables
+    /// creation, for the error message.
     ///
     /// # Errors
     ///
-    /// It is not there, it is another one, or the agent refuses.
+    /// Fails if the network is missing or has different settings, or if the agent rejects the
+    /// request.
     pub(crate) async fn ensure(
         &self,
         agent: &Client,
@@ -65,7 +68,7 @@ impl DesiredNetwork {
         }
         match agent.post("/v1/networks", &self.definition()).await {
             Ok(created) => Ok(created),
-            // Another call was quicker.
+            // A concurrent call created the network first.
             Err(error) if error.is_conflict() => {
                 self.find(agent).await?.ok_or_else(|| error.into())
             }
@@ -73,11 +76,11 @@ impl DesiredNetwork {
         }
     }
 
-    /// Finds the network.
+    /// Looks up the network and checks its settings.
     ///
     /// # Errors
     ///
-    /// It is another one than is wanted, or the agent does not answer.
+    /// Fails if the network has different settings or the agent is unreachable.
     pub(crate) async fn find(
         &self,
         agent: &Client,

@@ -1,4 +1,4 @@
-//! Ports of the host that a runtime's plugin is told to publish for a container.
+//! Converts the port mappings of CNI and netavark to port requests.
 
 use std::net::IpAddr;
 
@@ -6,21 +6,22 @@ use weft_model::Protocol;
 
 use crate::api::types::{EndpointStatus, PortRequest};
 
-/// Ports of the host in a row that lead to as many of a container, as runtimes write it.
+/// A range of host ports mapped to an equally long range of container ports, as runtimes specify
+/// it.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct PortMapping {
-    /// Every address of the host when empty.
+    /// The host address, or empty for all addresses.
     pub(crate) host_ip: String,
-    /// The first.
+    /// The first host port of the range.
     pub(crate) host_port: u16,
-    /// The first.
+    /// The first container port of the range.
     pub(crate) container_port: u16,
-    /// TCP when empty.
+    /// The protocol name, or empty for TCP.
     pub(crate) protocol: String,
     pub(crate) count: u16,
 }
 
-/// Why no port can be what was asked for.
+/// An invalid port mapping.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub(crate) enum MappingError {
     #[error("{0} is no address of a host: give one such as 192.0.2.1, or leave it out")]
@@ -32,11 +33,11 @@ pub(crate) enum MappingError {
 }
 
 impl PortMapping {
-    /// One request a port.
+    /// Expands the mapping into one request per port.
     ///
     /// # Errors
     ///
-    /// The address, the protocol or the number of ports cannot be.
+    /// Fails if the address, protocol or port range is invalid.
     pub(crate) fn requests(&self) -> Result<Vec<PortRequest>, MappingError> {
         let Self { host_ip, host_port, container_port, protocol, count } = self;
         let host_ip: Option<IpAddr> = match host_ip.as_str() {
@@ -67,8 +68,8 @@ impl PortMapping {
     }
 }
 
-/// What of `wanted` leads to none of a container's `others`: a runtime tells each network of a
-/// container of all its ports.
+/// Returns the requests in `wanted` that none of the container's other endpoints already publishes.
+/// Runtimes pass all of a container's ports to each of its networks.
 pub(crate) fn without_those_of(
     wanted: Vec<PortRequest>,
     others: &[EndpointStatus],

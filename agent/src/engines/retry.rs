@@ -1,5 +1,5 @@
-//! How long a container engine's call waits for the agent. The engine asks once: a container that is
-//! refused while the agent is away for a moment, or busy, stays down.
+//! Retries engine requests while the agent is unreachable or busy. Engines do not retry, so a
+//! container would otherwise fail to start during a brief outage.
 
 use std::time::Duration;
 
@@ -10,13 +10,13 @@ use weft_control::refusal::{Refusal, RefusalKind};
 use super::network_config::DesiredNetworkError;
 use crate::api::client::ClientError;
 
-/// How long the agent may be away: over a restart, an upgrade, a boot.
+/// The maximum time to keep retrying. It covers an agent restart, an upgrade or a host boot.
 const AWAY: Duration = Duration::from_secs(30);
-/// How long a call may take in all.
+/// The total timeout of one plugin call.
 pub(super) const DEADLINE: Duration = Duration::from_secs(120);
 const RETRY: Duration = Duration::from_millis(100);
 
-/// An error that may be none a moment later.
+/// Classifies errors as transient, and so worth retrying, or permanent.
 pub(super) trait MayPass {
     fn may_pass(&self) -> bool;
 }
@@ -26,14 +26,15 @@ impl MayPass for ClientError {
         match self {
             Self::Unreachable { .. } | Self::Broken(_) => true,
             Self::Refused { status, problem } => status.as_u16() == 503 && problem.field.is_none(),
-            // Nobody is to come back, or not for this user.
+            // Retrying cannot fix a host that has not joined, a permission error or a malformed
+            // response.
             Self::NotJoined | Self::Denied { .. } | Self::Answer(_) => false,
         }
     }
 }
 
 impl MayPass for Refusal {
-    /// Where a field of the request is to blame, waiting does not help.
+    /// Returns `false` if the error blames a request field, because a retry would fail again.
     fn may_pass(&self) -> bool {
         self.kind == RefusalKind::Unavailable && self.field.is_none()
     }
@@ -48,11 +49,11 @@ impl MayPass for DesiredNetworkError {
     }
 }
 
-/// Makes a call that can be repeated, again and again while the agent is away or busy.
+/// Calls the idempotent operation `call`, retrying while the agent is unreachable or busy.
 ///
 /// # Errors
 ///
-/// It is refused, or the agent does not come back.
+/// Returns the first permanent error, or the last transient error once the retry window expires.
 pub(super) async fn insist<T, E: MayPass, F: Future<Output = Result<T, E>>>(
     call: impl Fn() -> F,
 ) -> Result<T, E> {

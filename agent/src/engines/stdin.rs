@@ -1,4 +1,4 @@
-//! What an engine puts on a plugin's standard input: bounded in length and time.
+//! Reads a plugin's standard input with size and time limits.
 
 use std::{
     io::{self, Read},
@@ -8,9 +8,9 @@ use std::{
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-/// The most that is read.
+/// The maximum input size, in bytes.
 const MOST: usize = 1 << 20;
-/// How long an engine may take to write it all.
+/// The maximum time that the engine may take to write the input.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
@@ -23,11 +23,11 @@ pub(crate) enum InputError {
     Unreadable(#[from] io::Error),
 }
 
-/// Reads `source` to its end.
+/// Reads `source` until end of file.
 ///
 /// # Errors
 ///
-/// It does not end in time, or is too long.
+/// Fails if the input exceeds the size limit or the timeout.
 pub(crate) fn read(source: &mut (impl Read + AsFd)) -> Result<Vec<u8>, InputError> {
     read_within(source, MOST, PATIENCE)
 }

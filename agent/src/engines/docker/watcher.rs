@@ -1,5 +1,8 @@
-//! Follows Docker: the names of containers, what it lost in a crash, networks that all hosts shall
-//! have. Never inside a call of Docker's, which may itself wait for that call.
+//! Watches Docker's events to update container names, clean up after daemon crashes and sync
+//! networks.
+//!
+//! This work runs outside plugin calls, because a Docker API request can block until the current
+//! plugin call returns.
 
 use std::{
     collections::BTreeSet,
@@ -36,18 +39,19 @@ use weft_control::{
     request::Description,
 };
 
-/// How often everything is compared with Docker, whatever its events said.
+/// The interval between full resyncs with Docker, regardless of events.
 const RESYNC: Duration = Duration::from_secs(30);
-/// How long to wait for a daemon that does not answer, the first time and at most.
+/// The initial delay before reconnecting to Docker. It doubles after each failure, up to a maximum.
 const RETRY: Duration = Duration::from_secs(2);
 const LONGEST_RETRY: Duration = Duration::from_secs(8);
-/// What is younger may still be under way in Docker.
+/// The minimum age at which a joined endpoint that Docker does not list counts as lost. Docker may
+/// still be setting up a newer endpoint.
 const SETTLED: Duration = Duration::from_secs(10);
-/// An address without an endpoint is given back, and a network that Docker does not know is
-/// forgotten, after this.
+/// The age after which unused address reservations are released, and networks or unjoined endpoints
+/// that Docker does not list are removed.
 const ABANDONED: Duration = Duration::from_secs(60);
 
-/// Follows the daemon until `stop`, also over its restarts.
+/// Watches the Docker daemon until `stop`, reconnecting when it restarts.
 pub(super) async fn follow(driver: Arc<Driver>, tracker: TaskTracker, stop: CancellationToken) {
     let mut follower = Follower {
         driver,
@@ -73,11 +77,12 @@ pub(super) async fn follow(driver: Arc<Driver>, tracker: TaskTracker, stop: Canc
             Err(error) => Some(error),
         };
         let Some(error) = ended else { return };
-        // A host without Docker is no news.
+        // Log once and at debug level, because many hosts do not run Docker.
         if std::mem::take(&mut reachable) {
             tracing::debug!(error = %Chain(&error), "Docker cannot be followed; will try again");
         }
-        // A daemon that calls the plugin is there, and its network's name is wanted at once.
+        // Reconnect early after a plugin call: the daemon is up, and its new network's name is
+        // needed promptly.
         let called = time::timeout(pause, changed.changed());
         pause = LONGEST_RETRY.min(pause * 2);
         if stop.run_until_cancelled(called).await.is_none() {
@@ -90,19 +95,19 @@ struct Follower {
     driver: Arc<Driver>,
     tracker: TaskTracker,
     stop: CancellationToken,
-    /// The containers on weft's networks.
+    /// The IDs of containers on weft networks.
     ours: BTreeSet<String>,
-    /// Endpoints in the state that the registry did not know at the last look.
+    /// The weft endpoints that were missing from the Docker registry at the last resync.
     orphans: BTreeSet<EndpointId>,
-    /// What is not tried again before all is compared again.
+    /// Failed operations, which are not retried before the next resync.
     failed: Failed,
     questions: Questions,
 }
 
-/// How many containers Docker is asked about at a time.
+/// The maximum number of concurrent container inspections.
 const QUESTIONS: usize = 64;
 
-/// Questions to Docker about containers: of each one at most waits for its turn.
+/// The queue of container inspections. At most one inspection per container is queued at a time.
 #[derive(Clone)]
 struct Questions {
     turns: Arc<Semaphore>,
@@ -117,7 +122,7 @@ impl Default for Questions {
 
 #[derive(Default)]
 struct Failed {
-    /// Docker's networks that cannot be used.
+    /// Docker networks that could not be bound to a weft network.
     unusable: BTreeSet<EngineId>,
     refused: Refused,
 }
@@ -129,7 +134,7 @@ enum Wake {
 }
 
 impl Follower {
-    /// Runs until the daemon goes.
+    /// Handles events until the connection to Docker is lost.
     async fn run(&mut self, mut events: Events) -> ClientError {
         let mut changed = self.driver.changed.subscribe();
         let mut snapshots = self.driver.snapshots();
@@ -140,7 +145,7 @@ impl Follower {
                 event = events.next() => Wake::Event(event),
                 Ok(()) = changed.changed() => Wake::Changed,
                 Ok(()) = snapshots.changed() => {
-                    // Most changes of the cluster are none of Docker's.
+                    // Ignore cluster changes that do not affect the set of synced networks.
                     let now = super::network_sync::marked(&snapshots.borrow_and_update().cluster);
                     if now == marked {
                         continue;
@@ -167,7 +172,7 @@ impl Follower {
         }
     }
 
-    /// Takes note of an event; tells whether it is about networks that there are.
+    /// Handles one Docker event. Returns whether the networks need to be reconciled.
     fn note(&mut self, event: &Event) -> bool {
         let attribute = |key: &str| event.actor.attributes.get(key).cloned();
         let id = &event.actor.id;
@@ -175,7 +180,8 @@ impl Follower {
             ("network", "create" | "destroy") => {
                 let is_plain = attribute("type").is_none_or(|driver| !is_ours(&driver));
                 if is_plain {
-                    // A name of the cluster's may be taken now, or free.
+                    // The change may have taken or freed the name of a weft network, so retry
+                    // rejected operations.
                     self.failed.refused = Refused::default();
                 }
                 return is_plain || event.action == "create";
@@ -206,8 +212,8 @@ impl Follower {
         false
     }
 
-    /// Lets a container that is about to stop have no new connections. In a task of its own: the
-    /// core answers when the state is on disk.
+    /// Drains a container that is about to stop. Runs in a separate task, because the control task
+    /// responds only after persisting its state.
     fn drain(&self, container: String, signal: String) {
         let (driver, stop) = (Arc::clone(&self.driver), self.stop.clone());
         self.tracker.spawn(async move {
@@ -216,8 +222,8 @@ impl Follower {
         });
     }
 
-    /// Asks what a container is called, in a task of its own: the answer waits until the container
-    /// has been started.
+    /// Inspects a container and updates its endpoints. Runs in a separate task, because Docker
+    /// responds only once the container has started.
     fn describe(&self, container: String) {
         let Questions { turns, waiting } = self.questions.clone();
         if !waiting.lock().unwrap_or_else(PoisonError::into_inner).insert(container.clone()) {
@@ -227,7 +233,7 @@ impl Follower {
         self.tracker.spawn(async move {
             let described = stop.run_until_cancelled(async {
                 let _turn = turns.acquire().await;
-                // What happens from here on is asked about again.
+                // From here on, a new event for this container queues another inspection.
                 waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&container);
                 driver.describe(&container).await
             });
@@ -237,8 +243,8 @@ impl Follower {
         });
     }
 
-    /// Finds out which networks of the cluster those are that Docker made without saying so, and
-    /// makes those in Docker that all hosts shall have.
+    /// Binds Docker networks that were created without `-o weft.network`, and creates or removes
+    /// synced networks in Docker.
     async fn settle_networks(&mut self) {
         let unbound: Vec<EngineId> = self
             .driver
@@ -253,7 +259,7 @@ impl Follower {
                 continue;
             }
             match self.driver.client.network(&id).await {
-                // Still being created; the next look finds it.
+                // Docker is still creating the network. The next pass binds it.
                 Err(error) if error.is_missing() => {}
                 Err(error) => {
                     tracing::debug!(network = %id, error = %Chain(&error), "cannot ask for a network's name");
@@ -269,7 +275,8 @@ impl Follower {
         self.driver.fulfil(&mut self.failed.refused).await;
     }
 
-    /// Compares what is known with what Docker has: it says nothing of what it lost in a crash.
+    /// Reconciles the registry with Docker's state, because Docker does not report resources that
+    /// it lost in a crash.
     async fn compare(&mut self) {
         let networks: Vec<(EngineId, u64)> = self
             .driver
@@ -304,7 +311,8 @@ impl Follower {
         self.detach_orphans().await;
     }
 
-    /// Whether a sandbox of the network is still there: it may be another daemon's.
+    /// Returns whether any sandbox on the network still exists. Such a sandbox may belong to
+    /// another Docker daemon.
     async fn is_in_use(&self, network: &EngineId) -> bool {
         let sandboxes: Vec<PathBuf> = self
             .driver
@@ -335,8 +343,8 @@ impl Follower {
         }
     }
 
-    /// Detaches what no endpoint of Docker's stands for, at the second look: a call that ran into
-    /// its deadline may have left it.
+    /// Detaches weft endpoints that had no Docker endpoint in two consecutive resyncs. A plugin
+    /// call that timed out can leave such an orphan.
     async fn detach_orphans(&mut self) {
         let claimed: BTreeSet<EndpointId> = self
             .driver
@@ -359,11 +367,12 @@ impl Follower {
 }
 
 impl Driver {
-    /// Gives a container's endpoints the names that Docker has for it.
+    /// Updates the names, labels, bandwidth limit and health of a container's endpoints from a
+    /// Docker inspection.
     async fn describe(&self, container: &str) -> Result<(), Refusal> {
         let inspected = match self.client.container(container).await {
             Ok(inspected) => inspected,
-            // Removed meanwhile.
+            // The container has been removed.
             Err(error) if error.is_missing() => return Ok(()),
             Err(error) => {
                 let why = Chain(&error).to_string();
@@ -398,8 +407,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Gives an endpoint of container `id` other names, unless it has them. Another one of this host may
-    /// have its name.
+    /// Applies `description` to an endpoint of container `id` if it differs. Falls back to the
+    /// container ID if another local container has the name.
     async fn call(
         &self,
         endpoint: EndpointId,
@@ -422,7 +431,7 @@ impl Driver {
         }
     }
 
-    /// The limit that Docker's network has for each of its containers.
+    /// Returns the per-container bandwidth limit of the endpoint's Docker network.
     async fn bandwidth_of(&self, endpoint: &EngineId) -> Option<Bandwidth> {
         let bandwidth = |known: &Known| {
             let endpoint = known.endpoints.get(endpoint)?;
@@ -431,8 +440,8 @@ impl Driver {
         self.registry.read(bandwidth).await
     }
 
-    /// Holds a container to the bandwidth that its labels name. Only now are its interfaces where Docker
-    /// wants them.
+    /// Applies the bandwidth limit from a container's labels. This must wait until Docker has moved
+    /// the interface into the sandbox.
     async fn limit(&self, network: NetworkId, joined: &JoinedAs, labels: &Labels) {
         let limited = async {
             let Some(bandwidth) = Bandwidth::of(labels)? else { return Ok(()) };
@@ -445,7 +454,7 @@ impl Driver {
         }
     }
 
-    /// Takes note of the endpoints of a container, and of what its health check says.
+    /// Records a container's endpoints and health status.
     fn note_container(&self, id: &str, endpoints: &BTreeSet<EndpointId>, health: EngineHealth) {
         self.containers.send_if_modified(|known| {
             let mut now = known.as_ref().clone();
@@ -465,7 +474,7 @@ impl Driver {
         self.note_container(id, &BTreeSet::new(), EngineHealth::Unchecked);
     }
 
-    /// The networks of the cluster that Docker's networks on this host stand for.
+    /// Returns the weft networks that are bound to a local Docker network.
     pub(super) async fn bound(&self) -> BTreeSet<NetworkId> {
         self.registry
             .read(|known| known.networks.values().filter_map(|n| n.network).collect())
@@ -473,7 +482,8 @@ impl Driver {
     }
 }
 
-/// A plugin that Docker itself runs may have a registry before its name, and has a tag behind it.
+/// Returns whether `driver` names a weft driver. A managed plugin's name may include a registry
+/// prefix and a tag.
 pub(super) fn is_ours(driver: &str) -> bool {
     let image = driver.rsplit('/').next().unwrap_or(driver);
     let name = image.split(':').next().unwrap_or(image);

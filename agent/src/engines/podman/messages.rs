@@ -1,4 +1,4 @@
-//! What podman and netavark send and want to hear (netavark's plugin API, version 1.0.0).
+//! The request and response types of netavark's plugin API, version 1.0.0.
 
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
@@ -18,7 +18,7 @@ use crate::{
     host::bandwidth::{BANDWIDTH_LABEL, Bandwidth},
 };
 
-/// A network as podman keeps it; what is not read here is left as it is.
+/// The fields of a Podman network definition that weft uses.
 #[derive(Clone, Debug, Deserialize)]
 pub(super) struct Network {
     pub(super) name: String,
@@ -34,10 +34,10 @@ pub(super) struct Network {
     options: Option<BTreeMap<String, String>>,
     #[serde(default)]
     ipam_options: Option<BTreeMap<String, String>>,
-    /// `--route`
+    /// The static routes from `podman network create --route`.
     #[serde(default)]
     pub(super) routes: Option<Vec<Route>>,
-    /// `--dns`
+    /// The DNS servers from `podman network create --dns`.
     #[serde(default)]
     network_dns_servers: Option<Vec<IpAddr>>,
 }
@@ -57,8 +57,8 @@ struct SubnetGiven {
     gateway: Option<IpAddr>,
 }
 
-/// The input of `teardown`, as far as it takes to remove what is there: that must succeed whatever else
-/// it says.
+/// The input of `teardown`, reduced to the fields that identify the endpoint. Teardown must succeed
+/// even if other fields are invalid.
 #[derive(Clone, Debug, Deserialize)]
 pub(super) struct NetworkTeardown {
     pub(super) container_id: String,
@@ -119,7 +119,7 @@ pub(super) struct NetworkOptions {
     options: Option<BTreeMap<String, String>>,
 }
 
-/// The answer to `setup`.
+/// The output of `setup`.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct StatusBlock {
     dns_search_domains: Vec<String>,
@@ -142,45 +142,48 @@ struct AddressMade {
 
 const AGENT_SOCKET: &str = "agent_socket";
 const NETWORK: &str = "weft.network";
-/// The metric of a default route for which nobody gave one (netavark's own).
+/// netavark's default metric for a default route.
 const METRIC: i32 = 100;
 
-/// What `-o` says of a network.
+/// The driver options of a Podman network (`-o`).
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) struct Options {
     pub(super) socket: PathBuf,
     pub(super) default_route: bool,
-    /// Of a container's networks, the one of the highest has its default route.
+    /// The gateway priority. The container's network with the highest priority provides the default
+    /// route.
     pub(super) gateway_priority: i32,
-    /// Who publishes a container's ports, if anybody has said so.
+    /// The value of the `ports` option, if set.
     ports: Option<Ports>,
     network: Option<String>,
     encrypted: Option<bool>,
     mtu: Option<u16>,
-    /// Whether the cluster's network stays when no engine has it any more.
+    /// Whether the weft network is kept after every container engine has removed it.
     keep: bool,
-    /// What each of its containers may send and receive, if there is a limit.
+    /// The bandwidth limit for each container, if any.
     bandwidth: Option<Bandwidth>,
 }
 
-/// What the options of a network name as the cluster's, if they do.
+/// Returns the weft network name from a Podman network's `weft.network` option.
 pub(crate) fn network_option(options: &Value) -> Option<&str> {
     options.get(NETWORK)?.as_str()
 }
 
-/// Who publishes the ports of containers.
+/// The network responsible for publishing a container's ports.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Ports {
-    /// Weft does.
+    /// This weft network publishes the ports.
     Here,
-    /// Another network of the container's does.
+    /// Another of the container's networks publishes the ports.
     Elsewhere,
 }
 
 impl Network {
+    /// Parses the network's driver options.
+    ///
     /// # Errors
     ///
-    /// An option is not known, or has a value that does not fit.
+    /// Fails if an option is unknown or has an invalid value.
     pub(super) fn options(&self) -> Result<Options, Failure> {
         let mut options = Options {
             socket: config::DEFAULT_SOCKET.into(),
@@ -231,7 +234,8 @@ impl Network {
         Ok(options)
     }
 
-    /// The cluster's network behind podman's; made by `create` where it is not there.
+    /// Describes the weft network behind this Podman network. The `create` call creates it if it is
+    /// missing.
     pub(super) fn wanted(&self, options: &Options) -> DesiredNetwork {
         let given = || self.subnets.iter().flatten();
         let subnets: Vec<Subnet> = given().map(|given| given.subnet).collect();
@@ -249,8 +253,8 @@ impl Network {
         }
     }
 
-    /// Whether containers are to ask weft for names. Podman switches its own resolver off where it
-    /// gives out no addresses, and nobody asked for that.
+    /// Returns whether containers should use weft for DNS. Podman clears `dns_enabled`
+    /// automatically when its IPAM driver is `none`, so that case counts as enabled.
     fn has_names(&self) -> bool {
         let driver = self.ipam_options.as_ref().and_then(|options| options.get("driver"));
         self.dns_enabled || driver.is_some_and(|driver| driver == "none")
@@ -258,7 +262,7 @@ impl Network {
 }
 
 impl NetworkTeardown {
-    /// Where the agent answers.
+    /// Returns the path of the agent's API socket.
     pub(super) fn socket(&self) -> PathBuf {
         let given = self.network.options.get(AGENT_SOCKET).and_then(Value::as_str);
         given.unwrap_or(config::DEFAULT_SOCKET).into()
@@ -284,8 +288,7 @@ impl NetworkSetup {
         }
     }
 
-    /// The labels of the container's endpoint: whose it is, who answers it names from outside, how much
-    /// it may send and receive.
+    /// Returns the endpoint's labels: the attachment key, upstream DNS servers and bandwidth limit.
     pub(super) fn labels(&self, options: &Options) -> Labels {
         let mut labels = self.key().labels();
         let servers = self.network.network_dns_servers.iter().flatten();
@@ -299,9 +302,11 @@ impl NetworkSetup {
         labels
     }
 
+    /// Validates the per-container network options.
+    ///
     /// # Errors
     ///
-    /// The container wants what nobody would do.
+    /// Fails if any option is set, because weft supports none.
     pub(super) fn check(&self) -> Result<(), Failure> {
         match self.network_options.options.iter().flatten().next() {
             Some((key, value)) => Err(Failure(format!(
@@ -312,11 +317,12 @@ impl NetworkSetup {
         }
     }
 
-    /// The ports of the host that shall lead to the container by this network.
+    /// Returns the host ports to publish for the container through this network.
     ///
     /// # Errors
     ///
-    /// One cannot be published, or nobody has said by whom.
+    /// Fails if a mapping is invalid, or if there are mappings and the network has no `ports`
+    /// option.
     pub(super) fn ports(&self, options: &Options) -> Result<Vec<PortRequest>, Failure> {
         let mut ports = Vec::new();
         for mapped in self.port_mappings.iter().flatten() {
@@ -342,7 +348,7 @@ impl NetworkSetup {
         ))
     }
 
-    /// Says what became of the container.
+    /// Builds the output of `setup` for the attached endpoint.
     pub(super) fn answer(&self, attached: &Attached) -> StatusBlock {
         let gateway = |family| attached.gateways.iter().find(|ip| Family::of(**ip) == family);
         let subnets = attached.endpoint.addresses.iter().map(|net| AddressMade {

@@ -1,7 +1,8 @@
-//! `weft-netavark`: a network driver for podman's own network tool, netavark.
+//! `weft-netavark`: a plugin for netavark, Podman's network backend.
 //!
-//! Podman calls `create` when a network is made, netavark calls `setup` and `teardown` for each
-//! container. Input and output are JSON. As the [CNI plugin](super::cni) it keeps nothing.
+//! Podman calls `create` for a new network, and netavark calls `setup` and `teardown` for each
+//! container. Input and output are JSON. Like the [CNI plugin](super::cni), this plugin is
+//! stateless.
 
 mod messages;
 
@@ -28,15 +29,16 @@ use crate::api::{
 };
 
 const ENGINE: &str = "podman";
-/// Of the plugin interface that is spoken.
+/// The supported version of the netavark plugin API.
 const API_VERSION: &str = "1.0.0";
 
-/// What was not done, and why.
+/// The error message of a failed plugin call.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("{0}")]
 struct Failure(String);
 
-/// Answers one call. Exit codes: 0 done, 1 not; then standard output says why.
+/// Runs one plugin call. Exits with 0 on success, or with 1 after writing a JSON error to standard
+/// output.
 pub fn run() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
@@ -78,7 +80,7 @@ fn call(arguments: &[&str]) -> Result<Option<Value>, Failure> {
     }
 }
 
-/// Finds the cluster's network, or makes it.
+/// Handles `create` by finding or creating the weft network.
 async fn create(network: &Network) -> Result<(), Failure> {
     let options = network.options()?;
     let (agent, wanted) = (Client::new(&options.socket), network.wanted(&options));
@@ -86,8 +88,8 @@ async fn create(network: &Network) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Attaches a container with the addresses that podman has chosen; where it has chosen none, weft
-/// does.
+/// Handles `setup` by attaching the container. Uses the addresses that Podman chose, or allocates
+/// addresses if it chose none.
 async fn set_up(setup: &NetworkSetup, netns: &Path) -> Result<Value, Failure> {
     let options = setup.network.options()?;
     setup.check()?;
@@ -95,7 +97,7 @@ async fn set_up(setup: &NetworkSetup, netns: &Path) -> Result<Value, Failure> {
     let request = request(setup, &options, netns)?;
     let connected = insist(|| connect(&agent, setup, &request)).await;
     let connected = match connected {
-        // It had ended, since no host used it; podman still has it.
+        // The weft network was deleted as unused while Podman still had it, so recreate it.
         Err(error) if is_network_missing(&error) => {
             create(&setup.network).await?;
             insist(|| connect(&agent, setup, &request)).await
@@ -122,7 +124,7 @@ async fn connect(
         let beside = key.beside(agent).await?;
         request.ports = without_those_of(request.ports, &beside);
     }
-    // What a call that was cut off has left.
+    // Remove any endpoint left by an interrupted earlier call.
     key.detach(agent).await?;
     attach(agent, request, &setup.container_id).await
 }
@@ -172,7 +174,7 @@ fn request(setup: &NetworkSetup, options: &Options, netns: &Path) -> Result<Atta
     })
 }
 
-/// Adds the remedy that only an operator of podman has.
+/// Appends a Podman-specific remedy to an error from the agent.
 fn explain(error: ClientError, setup: &NetworkSetup, request: &Attach) -> Failure {
     let field = error.refusal().and_then(|(_, problem)| problem.field.clone());
     let message = Chain(&error).to_string();
@@ -203,7 +205,7 @@ fn parse(input: &[u8]) -> Result<Value, Failure> {
 }
 
 fn typed<T: DeserializeOwned>(input: &Value) -> Result<T, Failure> {
-    // A list would be read as one of fields.
+    // serde would otherwise accept an array as a sequence of struct fields.
     if !input.is_object() {
         return Err(Failure(format!("standard input is {input}: it must be an object")));
     }

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_to_the_binary_is_what_it_is_called() {
+    fn role_follows_program_name() {
         let role = |program: &str| Role::of(Some(OsStr::new(program)));
         assert_eq!(role("/opt/cni/bin/weft-cni"), Role::Cni);
         assert_eq!(role("weft"), Role::Weft);

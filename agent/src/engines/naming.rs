@@ -84,14 +84,14 @@ mod tests {
     }
 
     #[test]
-    fn the_short_id_is_a_name_only_where_there_is_no_other() {
+    fn short_id_is_only_a_fallback_name() {
         assert_eq!(names(Some("c1"), &["al1", "2b66a0af3096"]), ("c1".into(), vec!["al1".into()]));
         assert_eq!(names(None, &[]), ("2b66a0af3096".into(), vec![]));
         assert_eq!(names(Some("web.1"), &[]), ("2b66a0af3096".into(), vec!["web.1".into()]));
     }
 
     #[test]
-    fn a_container_starts_whatever_its_engine_lets_it_be_called() {
+    fn unusual_engine_names_are_accepted() {
         assert_eq!(names(Some("job-"), &[]).0, "job-");
         assert_eq!(names(Some("Web_"), &["web_"]), ("web_".into(), vec![]));
         let long = format!("runner-{}", "x".repeat(70));
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_that_begin_alike_are_told_apart() {
+    fn similar_ids_get_distinct_names() {
         let name = |id: &str| Names::of(None, id).unwrap().name.to_string();
         assert_eq!(name("default-ct1"), "default-ct1");
         assert_eq!(name("default-frontend-production-2"), "default-frontend-production-2");
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn the_second_container_of_a_name_is_called_by_its_id_and_keeps_the_name() {
+    fn conflicting_name_becomes_alias() {
         for (name, id, unique) in [("web", ID, "2b66a0af3096"), ("ct1", "ct1", "ct1-")] {
             let (mut label, mut aliases) = (name.parse().unwrap(), vec!["www".parse().unwrap()]);
             use_id(&mut label, &mut aliases, id);
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_could_ask_for_is_refused() {
+    fn invalid_dns_names_are_rejected() {
         assert!(Names::of(Some("a b"), ID).is_err());
         let aliases = ["a b".to_owned()];
         assert!(Names::of(None, ID).unwrap().with_aliases(&aliases, ID).is_err());

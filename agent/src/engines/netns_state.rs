@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_default_route_is_told_from_that_of_a_subnet_and_from_none() {
+    fn only_default_routes_are_extracted() {
         let head =
             "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n";
         let subnet = "eth0\t0000200A\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n";
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn this_threads_own_namespace_can_be_read() {
+    fn own_namespace_is_readable() {
         let netns_state = NetnsState::read(Path::new("/proc/thread-self/ns/net")).unwrap();
         assert!(netns_state.interfaces.contains_key("lo"), "{netns_state:?}");
         assert!(NetnsState::read(Path::new("/nonexistent")).is_err());

@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn podmans_networks_are_known_by_what_they_stand_for() {
+    fn podman_files_map_to_network_names() {
         let dir = tempfile::tempdir().unwrap();
         assert!(podman_networks(&dir.path().join("none")).unwrap().is_empty());
         for (file, text) in [

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_in_a_row_are_one_request_each() {
+    fn range_expands_to_one_request_per_port() {
         let row = PortMapping { count: 3, protocol: String::new(), ..mapping() };
         let requests = row.requests().unwrap();
         let pairs: Vec<_> = requests.iter().map(|r| (r.host_port, r.container_port)).collect();
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_published_is_refused_by_name() {
+    fn invalid_mappings_are_rejected() {
         let at = PortMapping { host_ip: "127.0.0.1".into(), ..mapping() };
         assert_eq!(at.requests().unwrap()[0].host_ip, Some([127, 0, 0, 1].into()));
         for (mapping, word) in [

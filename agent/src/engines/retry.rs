@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_call_is_made_again_until_the_agent_is_back_but_not_for_ever() {
+    async fn transient_errors_retry_until_timeout() {
         let calls = &Cell::new(0);
         let until = |back: u32, may_pass: bool| {
             calls.set(0);

@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn an_input_is_read_to_its_end() {
+    fn input_is_read_to_eof() {
         let (mut reader, mut writer) = pipe();
         writer.write_all(b"{}").unwrap();
         drop(writer);
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn one_without_an_end_and_one_too_long_are_refused() {
+    fn slow_or_oversized_input_is_rejected() {
         let (mut reader, mut writer) = pipe();
         writer.write_all(&[b' '; 100]).unwrap();
         let late = read_within(&mut reader, 1000, Duration::from_millis(20));

@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn what_podman_5_4_sent_is_understood() {
+    fn recorded_podman_5_4_input_parses() {
         let network: Network = serde_json::from_value(recorded("create").0).unwrap();
         let options = network.options().unwrap();
         let wanted = network.wanted(&options);
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn the_answer_has_the_shape_that_podman_5_4_took() {
+    fn status_block_matches_podman_5_4() {
         let (input, taken) = recorded("setup");
         let setup: NetworkSetup = serde_json::from_value(input).unwrap();
         let attached: Attached = serde_json::from_value(json!({
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_created_with_a_resolver_and_a_limit_has_them() {
+    fn dns_and_bandwidth_become_labels() {
         let mut input = recorded("setup").0;
         input["network"]["network_dns_servers"] = json!(["10.0.0.53", "fd00::53"]);
         input["network"]["options"] = json!({"bandwidth": "10mbit", "keep": "true"});
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_there_can_be_removed_whatever_the_network_says_by_now() {
+    fn teardown_tolerates_invalid_fields() {
         let teardown: NetworkTeardown = serde_json::from_value(json!({
             "container_id": "b", "port_mappings": 7, "network_options": {"interface_name": "eth0"},
             "network": {"name": "app", "options": {"colour": "red", "agent_socket": "/s"}, "subnets": 1},
@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn options_that_are_not_known_are_refused_by_name() {
+    fn invalid_options_are_rejected() {
         for (key, value) in
             [("colour", "red"), ("mtu", "big"), ("encrypted", "maybe"), ("ports", "x")]
         {

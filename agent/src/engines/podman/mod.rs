@@ -241,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_that_there_is_not_is_refused_and_the_version_is_told() {
+    fn info_succeeds_and_unknown_calls_fail() {
         assert_eq!(call(&["info"]).unwrap().unwrap()["api_version"], "1.0.0");
         for wrong in [&[][..], &["setup"], &["frob"], &["info", "x"]] {
             let failure = call(wrong).unwrap_err();

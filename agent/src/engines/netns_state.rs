@@ -36,7 +36,7 @@ pub(crate) struct Inside {
 pub(crate) enum NetnsStateError {
     #[error(transparent)]
     Namespace(#[from] NamespaceError),
-    #[error("cannot look into the namespace {path}")]
+    #[error("cannot inspect network namespace {path}")]
     Unreadable { path: String, source: io::Error },
 }
 
@@ -90,7 +90,7 @@ fn ones(mask: IpAddr) -> u8 {
         IpAddr::V4(mask) => mask.to_bits().count_ones(),
         IpAddr::V6(mask) => mask.to_bits().count_ones(),
     };
-    u8::try_from(ones).expect("at most 128")
+    u8::try_from(ones).expect("a netmask has at most 128 bits")
 }
 
 /// Extracts the default routes from `/proc/net/route` and `/proc/net/ipv6_route`

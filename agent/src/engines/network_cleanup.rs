@@ -63,7 +63,7 @@ pub async fn follow(
                 continue;
             }
             if let Err(refusal) = control.end_network(id).await {
-                tracing::warn!(network = %name, %refusal, "an unused network stays");
+                tracing::warn!(network = %name, %refusal, "failed to delete unused network");
             }
         }
     }
@@ -106,7 +106,7 @@ fn podman_networks(dir: &Path) -> io::Result<BTreeSet<Label>> {
                 found.insert(Label::standing_for(network_option(&options).unwrap_or(&name)));
             }
             Err(error) => {
-                tracing::debug!(path = %path.display(), error = %Chain(&error), "no network of podman's");
+                tracing::debug!(path = %path.display(), error = %Chain(&error), "skipping invalid Podman network file");
             }
         }
     }

@@ -30,10 +30,11 @@ pub(crate) struct DesiredNetwork {
 /// An error from finding or creating the configured network.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DesiredNetworkError {
-    #[error("there is no network {name}: weft network create {name}, or set {remedy}")]
+    #[error("network {name} does not exist; run `weft network create {name}`, or set {remedy}")]
     Missing { name: String, remedy: &'static str },
     #[error(
-        "network {name} has {has}, not {wanted}: change the configuration, or name another network"
+        "network {name} has {has}, but the configuration requires {wanted}; change the \
+         configuration or use another network"
     )]
     Differs { name: String, wanted: String, has: String },
     #[error(transparent)]

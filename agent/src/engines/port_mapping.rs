@@ -24,11 +24,11 @@ pub(crate) struct PortMapping {
 /// An invalid port mapping.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub(crate) enum MappingError {
-    #[error("{0} is no address of a host: give one such as 192.0.2.1, or leave it out")]
+    #[error("invalid host IP address {0}: specify an address such as 192.0.2.1, or omit it")]
     Address(String),
-    #[error("{port}/{protocol} cannot be published: weft publishes tcp and udp")]
+    #[error("cannot publish port {port}/{protocol}: weft supports only tcp and udp")]
     Protocol { port: u16, protocol: String },
-    #[error("{count} ports from {first}: the last port is 65535")]
+    #[error("a range of {count} ports starting at {first} exceeds port 65535")]
     Beyond { first: u16, count: u16 },
 }
 

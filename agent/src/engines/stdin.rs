@@ -17,7 +17,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 pub(crate) enum InputError {
     #[error("standard input is longer than {MOST} bytes")]
     TooLong,
-    #[error("standard input did not end within {} s", PATIENCE.as_secs())]
+    #[error("timed out after {} s waiting for the end of standard input", PATIENCE.as_secs())]
     Late,
     #[error("cannot read standard input")]
     Unreadable(#[from] io::Error),

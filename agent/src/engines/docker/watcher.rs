@@ -71,7 +71,7 @@ pub(super) async fn follow(driver: Arc<Driver>, tracker: TaskTracker, stop: Canc
         let ended = match connected {
             Ok(events) => {
                 (reachable, pause) = (true, RETRY);
-                tracing::info!("follows Docker's events");
+                tracing::info!("watching Docker events");
                 stop.run_until_cancelled(follower.run(events)).await
             }
             Err(error) => Some(error),
@@ -79,7 +79,7 @@ pub(super) async fn follow(driver: Arc<Driver>, tracker: TaskTracker, stop: Canc
         let Some(error) = ended else { return };
         // Log once and at debug level, because many hosts do not run Docker.
         if std::mem::take(&mut reachable) {
-            tracing::debug!(error = %Chain(&error), "Docker cannot be followed; will try again");
+            tracing::debug!(error = %Chain(&error), "failed to watch Docker events, will retry");
         }
         // Reconnect early after a plugin call: the daemon is up, and its new network's name is
         // needed promptly.
@@ -238,7 +238,7 @@ impl Follower {
                 driver.describe(&container).await
             });
             if let Some(Err(why)) = described.await {
-                tracing::warn!(%container, %why, "the container's aliases are not known");
+                tracing::warn!(%container, %why, "failed to update container names and labels");
             }
         });
     }
@@ -262,12 +262,12 @@ impl Follower {
                 // Docker is still creating the network. The next pass binds it.
                 Err(error) if error.is_missing() => {}
                 Err(error) => {
-                    tracing::debug!(network = %id, error = %Chain(&error), "cannot ask for a network's name");
+                    tracing::debug!(network = %id, error = %Chain(&error), "failed to get Docker network name");
                 }
                 Ok(_) => {
                     if let Err(refusal) = self.driver.bind(&id).await {
                         self.failed.unusable.insert(id.clone());
-                        tracing::warn!(network = %id, %refusal, "Docker's network cannot be used");
+                        tracing::warn!(network = %id, %refusal, "failed to bind Docker network");
                     }
                 }
             }
@@ -296,12 +296,12 @@ impl Follower {
                 }
                 Err(error) if error.is_missing() => {
                     if age(since) > ABANDONED && !self.is_in_use(&id).await {
-                        tracing::info!(network = %id, "Docker has this network no more");
+                        tracing::info!(network = %id, "removing network that Docker no longer lists");
                         report(self.driver.forget_network(&id).await);
                     }
                 }
                 Err(error) => {
-                    tracing::debug!(network = %id, error = %Chain(&error), "cannot look at a network");
+                    tracing::debug!(network = %id, error = %Chain(&error), "failed to inspect Docker network");
                 }
             }
         }
@@ -338,7 +338,7 @@ impl Follower {
             })
             .await;
         for id in lost {
-            tracing::info!(endpoint = %id, "Docker has this endpoint no more");
+            tracing::info!(endpoint = %id, "removing endpoint that Docker no longer lists");
             report(self.driver.forget_endpoint(&id).await);
         }
     }
@@ -450,7 +450,7 @@ impl Driver {
             bandwidth.apply(&self.plane, network, joined.endpoint, sandbox).await
         };
         if let Err(refusal) = limited.await {
-            tracing::warn!(sandbox = %joined.sandbox.display(), %refusal, "the container's bandwidth is not limited");
+            tracing::warn!(sandbox = %joined.sandbox.display(), %refusal, "failed to apply container bandwidth limit");
         }
     }
 
@@ -496,6 +496,6 @@ fn age(since: u64) -> Duration {
 
 fn report(outcome: Result<(), Refusal>) {
     if let Err(refusal) = outcome {
-        tracing::warn!(%refusal, "cannot clear away what Docker lost");
+        tracing::warn!(%refusal, "failed to clean up stale Docker resource");
     }
 }

@@ -203,8 +203,9 @@ impl Network {
                 "keep" => options.keep = switch(key, value)?,
                 "bandwidth" | BANDWIDTH_LABEL => {
                     let bandwidth = value.parse();
-                    let bandwidth = bandwidth
-                        .map_err(|error| Failure(format!("option {key}={value}: {error}")))?;
+                    let bandwidth = bandwidth.map_err(|error| {
+                        Failure(format!("invalid option {key}={value}: {error}"))
+                    })?;
                     options.bandwidth = Some(bandwidth);
                 }
                 "encrypted" => options.encrypted = Some(switch(key, value)?),
@@ -212,7 +213,10 @@ impl Network {
                 "metric" => {
                     let metric: i32 =
                         value.parse().ok().filter(|metric| *metric >= 0).ok_or_else(|| {
-                            Failure(format!("option metric={value}: give a number, such as 100"))
+                            Failure(format!(
+                                "invalid option metric={value}: expected a non-negative number, \
+                             such as 100"
+                            ))
                         })?;
                     options.gateway_priority = METRIC - metric;
                 }
@@ -220,13 +224,15 @@ impl Network {
                 "ports" if value == "elsewhere" => options.ports = Some(Ports::Elsewhere),
                 "mtu" => {
                     let mtu = value.parse().map_err(|_| {
-                        Failure(format!("option mtu={value}: give a number of bytes"))
+                        Failure(format!("invalid option mtu={value}: expected a number of bytes"))
                     })?;
                     options.mtu = Some(mtu);
                 }
                 _ => {
                     return Err(Failure(format!(
-                        "option {key}={value} is not known: give weft.network=NAME, mtu=BYTES, encrypted, metric=NUMBER, no_default_route, ports=here, ports=elsewhere, bandwidth=RATE, keep or agent_socket=PATH"
+                        "unknown option {key}={value}: expected weft.network=NAME, \
+                         mtu=BYTES, encrypted, metric=NUMBER, no_default_route, ports=here, \
+                         ports=elsewhere, bandwidth=RATE, keep or agent_socket=PATH"
                     )));
                 }
             }
@@ -310,7 +316,7 @@ impl NetworkSetup {
     pub(super) fn check(&self) -> Result<(), Failure> {
         match self.network_options.options.iter().flatten().next() {
             Some((key, value)) => Err(Failure(format!(
-                "option {key}={value} of network {} is not known: leave it out",
+                "unsupported option {key}={value} for network {}; remove it",
                 self.network.name
             ))),
             None => Ok(()),
@@ -343,7 +349,11 @@ impl NetworkSetup {
     fn unpublished(&self, mapped: &PortMapped) -> Failure {
         let PortMapped { host_port, container_port, .. } = mapped;
         Failure(format!(
-            "port_mappings: nobody has said who publishes port {host_port} for port {container_port} on network {name}: create {name} with -o ports=here, and set enable_port_reservation = false in containers.conf; or with -o ports=elsewhere, and give the container a bridge network too",
+            "port_mappings: cannot publish host port {host_port} to container port \
+             {container_port}: network {name} has no ports option; recreate {name} with -o \
+             ports=here and set enable_port_reservation = false in containers.conf, or \
+             recreate it with -o ports=elsewhere and also attach the container to a bridge \
+             network",
             name = self.network.name
         ))
     }
@@ -372,7 +382,7 @@ fn switch(key: &str, value: &str) -> Result<bool, Failure> {
     match value {
         "" | "1" | "true" => Ok(true),
         "0" | "false" => Ok(false),
-        _ => Err(Failure(format!("option {key}={value}: give true or false"))),
+        _ => Err(Failure(format!("invalid option {key}={value}: expected true or false"))),
     }
 }
 

@@ -74,7 +74,8 @@ fn call(arguments: &[&str]) -> Result<Option<Value>, Failure> {
             wait(tear_down(&teardown)).map(|()| None)
         }
         _ => Err(Failure(format!(
-            "{:?} is no call: podman and netavark call create, setup NETNS, teardown NETNS and info",
+            "unknown netavark plugin command {:?}: expected create, setup NETNS, teardown \
+             NETNS or info",
             arguments.join(" ")
         ))),
     }
@@ -111,7 +112,7 @@ async fn set_up(setup: &NetworkSetup, netns: &Path) -> Result<Value, Failure> {
             return Err(failure);
         }
     }
-    Ok(serde_json::to_value(setup.answer(&attached)).expect("an answer is plain data"))
+    Ok(serde_json::to_value(setup.answer(&attached)).expect("the status block is serialisable"))
 }
 
 async fn connect(
@@ -142,7 +143,8 @@ fn add(route: &Route, netns: &Path, ifname: &str) -> Result<(), Failure> {
     added.map_err(|error| {
         let why = Chain(&error);
         Failure(format!(
-            "--route {destination},{gateway}: {why}; the gateway has to be an address of the network"
+            "cannot add --route {destination},{gateway}: {why}; the gateway must be in the \
+             network's subnet"
         ))
     })
 }
@@ -153,7 +155,8 @@ async fn tear_down(teardown: &NetworkTeardown) -> Result<(), Failure> {
 }
 
 fn request(setup: &NetworkSetup, options: &Options, netns: &Path) -> Result<Attach, Failure> {
-    let wrong = |error: weft_model::InvalidName| Failure(format!("the container's name: {error}"));
+    let wrong =
+        |error: weft_model::InvalidName| Failure(format!("invalid container name: {error}"));
     let id = &setup.container_id;
     let given = &setup.network_options;
     let names = Names::of(setup.container_name.as_deref(), id).map_err(wrong)?;
@@ -181,15 +184,20 @@ fn explain(error: ClientError, setup: &NetworkSetup, request: &Attach) -> Failur
     let name = &setup.network.name;
     Failure(match field.as_deref() {
         Some("addresses") if !request.addresses.is_empty() => format!(
-            "{message}; podman gives out addresses for this host alone: create {name} without --subnet, then weft gives them out, or with an --ip-range that no other host has"
+            "{message}; Podman allocates addresses per host, so recreate {name} without \
+             --subnet to let weft allocate them, or with an --ip-range that no other host \
+             uses"
         ),
         Some("ports") if error.refusal().is_some_and(|(status, _)| status.as_u16() == 400) => {
             format!(
-                "{message}; or let another network of the container's publish it, and create {name} with -o ports=elsewhere"
+                "{message}; alternatively, recreate {name} with -o ports=elsewhere and \
+                 publish the port through another of the container's networks"
             )
         }
         Some("network") if error.is_missing() => {
-            format!("{message}; or remove {name} from podman, and create it again")
+            format!(
+                "{message}; alternatively, run `podman network rm {name}` and create the network again"
+            )
         }
         _ => message,
     })
@@ -201,16 +209,16 @@ fn read() -> Result<Vec<u8>, Failure> {
 
 fn parse(input: &[u8]) -> Result<Value, Failure> {
     serde_json::from_slice(input)
-        .map_err(|error| Failure(format!("standard input is no JSON: {error}")))
+        .map_err(|error| Failure(format!("standard input is not valid JSON: {error}")))
 }
 
 fn typed<T: DeserializeOwned>(input: &Value) -> Result<T, Failure> {
     // serde would otherwise accept an array as a sequence of struct fields.
     if !input.is_object() {
-        return Err(Failure(format!("standard input is {input}: it must be an object")));
+        return Err(Failure(format!("invalid standard input {input}: expected a JSON object")));
     }
     serde_path_to_error::deserialize(input.clone())
-        .map_err(|error| Failure(format!("{} does not fit: {}", error.path(), error.inner())))
+        .map_err(|error| Failure(format!("invalid {}: {}", error.path(), error.inner())))
 }
 
 fn wait<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
@@ -219,7 +227,9 @@ fn wait<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure>
     runtime.block_on(async {
         tokio::time::timeout(DEADLINE, work).await.unwrap_or_else(|_| {
             let seconds = DEADLINE.as_secs();
-            Err(Failure(format!("the agent did not answer within {seconds} s: see its log")))
+            Err(Failure(format!(
+                "the agent did not respond within {seconds} s; run `journalctl -u weft` for details"
+            )))
         })
     })
 }

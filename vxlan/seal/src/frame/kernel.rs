@@ -4,7 +4,7 @@
 //!   namespace left                                   namespace right
 //!   sockets - tap0  <->  split, coalesce, answer  <->  tap0 - sockets        (streams, datagrams)
 //!
-//!   super-frame -> tap0 - bridge - tap1 -> segments of the kernel's own      (segmentation)
+//!   GSO frame -> tap0 - bridge - tap1 -> segments made by the kernel        (segmentation)
 //! ```
 
 use std::{

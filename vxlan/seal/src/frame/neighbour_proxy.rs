@@ -131,8 +131,8 @@ pub fn announcement(ip: IpAddr, mac: MacAddr) -> Option<Vec<u8>> {
     }
 }
 
-/// Builds a neighbour advertisement that maps `target` to `owner`, addressed to `requester` or else to
-/// all nodes.
+/// Builds a neighbour advertisement that maps `target` to `owner`, addressed to `requester` or else
+/// to all nodes.
 fn advertisement(
     target: Ipv6Addr,
     owner: MacAddr,

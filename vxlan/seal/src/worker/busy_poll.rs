@@ -6,8 +6,8 @@ use std::{
 /// Adaptive busy polling before a worker sleeps.
 ///
 /// A round trip between two hosts wakes four workers, and waking an idle core takes longer than
-/// processing the packet. After an unsuccessful poll, polling pauses for [`PAUSE_FACTOR`] times as long. A
-/// worker therefore wastes at most 6% of a core, and an idle worker wastes nothing.
+/// processing the packet. After an unsuccessful poll, polling pauses for [`PAUSE_FACTOR`] times as
+/// long. A worker therefore wastes at most 6% of a core, and an idle worker wastes nothing.
 ///
 /// On a contended core, a sleeping worker is rescheduled sooner than a yielding worker, so polling
 /// then pauses for [`BUSY_PAUSE`].
@@ -29,8 +29,8 @@ impl BusyPoll {
         Self { resume: Instant::now() }
     }
 
-    /// Polls `ready` without blocking for up to [`MAX_POLL_TIME`]. If it never returns `true`, calls it
-    /// once more in blocking mode.
+    /// Polls `ready` without blocking for up to [`MAX_POLL_TIME`]. If it never returns `true`,
+    /// calls it once more in blocking mode.
     ///
     /// # Errors
     ///

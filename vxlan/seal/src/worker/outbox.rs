@@ -67,7 +67,7 @@ impl Outbox {
         &mut self.buffer[self.used..self.used + len]
     }
 
-    /// Queues the `len` bytes written to the buffer from [`reserve`](Self::room) as a packet to `hop`.
+    /// Queues the `len` bytes from [`reserve`](Self::reserve) as a packet to `hop`.
     pub(super) fn push(&mut self, len: usize, hop: &Hop) {
         let bytes = self.used..self.used + len;
         self.used += len;

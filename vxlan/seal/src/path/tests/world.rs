@@ -91,8 +91,8 @@ impl World {
         }
     }
 
-    /// Adds a node with `sockets` queues. The node has no peers until [`exchange_records`](Self::meet) is
-    /// called.
+    /// Adds a node with `sockets` queues. The node has no peers until
+    /// [`exchange_records`](Self::exchange_records) is called.
     pub(super) fn add(&mut self, number: u8, sockets: u8, underlay_mtu: u16, relay: bool) {
         let (own, underlay) = (node(number), IpAddr::from([10, 0, 0, number]));
         let config = Config { own, underlay, underlay_mtu, sockets, relay };

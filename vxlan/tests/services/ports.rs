@@ -68,7 +68,7 @@ fn a_port_that_somebody_has_is_told_with_its_owner_and_taken_up_when_it_is_free(
                 "{taken:?}"
             );
             let text = taken.to_string();
-            let named = format!("0.0.0.0:{PORT}/{protocol} of this host is in use by services-");
+            let named = format!("0.0.0.0:{PORT}/{protocol} is in use by services-");
             assert!(text.contains(&named), "{text}");
         }
 

@@ -1,7 +1,8 @@
-//! What has happened in the cluster, as this host learnt of it.
+//! The event log: changes in the cluster, as observed by this host.
 //!
-//! Every second the cluster is read as a list of facts, if it has changed; what differs from the last one
-//! has happened. Findings that come without a change of the cluster are told within five seconds.
+//! Once a second, if the cluster has changed, the recorder compares it with the previous snapshot
+//! and logs each difference. Findings that appear without a cluster change are logged within five
+//! seconds.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -25,30 +26,31 @@ use crate::{
     observe::status::Report,
 };
 
-/// How many events are remembered.
+/// The maximum number of events in the log.
 const KEPT: usize = 1000;
 const INTERVAL: Duration = Duration::from_secs(1);
-/// How often findings are looked for while the cluster does not change.
+/// The interval at which findings are recomputed while the cluster is unchanged.
 const FINDINGS: Duration = Duration::from_secs(5);
 
-/// The last events. Clones see the same.
+/// A handle to the log of recent events. Clones share the same log.
 #[derive(Clone)]
 pub struct Events(watch::Receiver<Arc<VecDeque<Event>>>);
 
 impl Events {
-    /// Those behind the event `after`; waits for one for at most `patience`.
+    /// Returns the events with a number greater than `after`. If there are none, waits up to
+    /// `patience` for one.
     pub async fn since(&self, after: u64, patience: Duration) -> Vec<Event> {
         let mut events = self.0.clone();
         let is_news =
             |all: &Arc<VecDeque<Event>>| all.back().is_some_and(|last| last.number > after);
-        // Without one in time there is nothing to tell.
+        // A timeout is not an error, and gives an empty list.
         let _ = timeout(patience, events.wait_for(is_news)).await;
         let all = events.borrow();
         all.iter().filter(|event| event.number > after).cloned().collect()
     }
 }
 
-/// Notes events until `stop`.
+/// Returns the event log, and the task that records events until `stop` is cancelled.
 pub fn record(report: Report, stop: CancellationToken) -> (Events, impl Future<Output = ()>) {
     let (noted, events) = watch::channel(Arc::<VecDeque<Event>>::default());
     let task = async move {
@@ -58,7 +60,8 @@ pub fn record(report: Report, stop: CancellationToken) -> (Events, impl Future<O
         let mut looked: Option<Instant> = None;
         while stop.run_until_cancelled(interval.tick()).await.is_some() {
             let snapshot = report.snapshot();
-            // What this agent has just not heard yet has not happened.
+            // The cluster view is incomplete during warm-up, so its differences are not real
+            // events.
             if snapshot.warming_up {
                 continue;
             }
@@ -71,7 +74,7 @@ pub fn record(report: Report, stop: CancellationToken) -> (Events, impl Future<O
                 findings = found;
             }
             if !same {
-                // There was no last one when the agent started.
+                // The first snapshot after startup has no predecessor and produces no events.
                 let last = cluster.replace(Arc::clone(&snapshot.cluster));
                 news.extend(last.iter().flat_map(|last| happened(last, &snapshot.cluster)));
             }
@@ -95,7 +98,7 @@ fn append(events: &mut VecDeque<Event>, news: Vec<Change>, now: OffsetDateTime) 
     }
 }
 
-/// What tells one fact from another of its kind.
+/// The identity of an object whose state the event log tracks.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 enum Key {
     Node(NodeId),
@@ -116,7 +119,7 @@ impl Key {
         }
     }
 
-    /// What is said when it is no more.
+    /// Returns the event state to report when the object disappears.
     fn end(&self) -> &'static str {
         match self {
             Self::Node(_) | Self::Network(_) | Self::Service(..) => "removed",
@@ -126,7 +129,7 @@ impl Key {
     }
 }
 
-/// A subject and its state, in words.
+/// An object's name and state, as they appear in an event.
 #[derive(Clone, Debug)]
 struct Fact {
     subject: String,
@@ -146,7 +149,7 @@ fn happened(before: &Cluster, after: &Cluster) -> Vec<Change> {
     changes(&facts(before, after), &facts(after, before))
 }
 
-/// Of `cluster`, without the networks that are the same in `other`.
+/// Returns the facts of `cluster`, skipping the networks that are unchanged in `other`.
 fn facts(cluster: &Cluster, other: &Cluster) -> Facts {
     let mut facts = Facts::new();
     let mut note = |key, subject: String, state: String| {
@@ -196,7 +199,8 @@ fn facts_of_findings(findings: &[Finding]) -> Facts {
     findings.iter().map(fact).collect()
 }
 
-/// What has happened between two readings. A finding whose words alone change is the same one.
+/// Returns the differences between two sets of facts. A finding whose text changes does not produce
+/// an event.
 fn changes(before: &Facts, after: &Facts) -> Vec<Change> {
     let change = |key: &Key, fact: &Fact, state: &str| Change {
         kind: key.kind(),

@@ -1,7 +1,7 @@
-//! Prometheus metrics: read from the parts' own counts when somebody scrapes.
+//! Prometheus metrics, collected from each subsystem's own counters at scrape time.
 //!
-//! Labels are bounded: networks, services, tables, states and results; never an address or a
-//! container. What a network that has gone has left behind in the counts has no row.
+//! Label cardinality is bounded. Labels name networks, services, peers, tables, states and results,
+//! but never an address or a container. Removed networks have no series.
 
 mod exposition;
 mod paths;
@@ -38,7 +38,7 @@ use crate::{
 };
 use weft_control::cluster::Cluster;
 
-/// What is read at a scrape.
+/// The subsystems that are read during a scrape.
 #[derive(Clone)]
 pub struct Sources {
     pub report: Report,
@@ -49,7 +49,7 @@ pub struct Sources {
     pub encryption: Encryption,
 }
 
-/// Serves `/metrics`.
+/// Returns a router that serves `/metrics`.
 pub fn router(sources: Sources) -> Router {
     let memory = Memory::default();
     let answer = move |headers: HeaderMap| {
@@ -63,7 +63,7 @@ pub fn router(sources: Sources) -> Router {
     Router::new().route("/metrics", get(answer))
 }
 
-/// What is known from one reading to the next.
+/// The state that is kept between scrapes.
 #[derive(Clone, Debug, Default)]
 struct Memory {
     totals: Arc<Mutex<Totals>>,
@@ -129,8 +129,8 @@ impl Sources {
     }
 }
 
-/// What each network is called in labels: its name, or its short id where another network has the
-/// name, for two rows with the same labels make the whole text invalid.
+/// Returns the `network` label value of each network: its name, or its short ID if another network
+/// owns that name. Duplicate label sets would make the whole response invalid.
 fn labels(cluster: &Cluster) -> BTreeMap<NetworkId, String> {
     let has_name = |network: &Network| {
         let named = cluster.find_network(network.name.as_str());
@@ -143,16 +143,16 @@ fn labels(cluster: &Cluster) -> BTreeMap<NetworkId, String> {
     cluster.networks().map(|network| (network.id, label(network))).collect()
 }
 
-/// Everything, as one moment showed it.
+/// A point-in-time sample of all metrics.
 #[derive(Debug)]
 struct Reading {
     totals: Arc<Mutex<Totals>>,
     names: BTreeMap<NetworkId, String>,
     findings: BTreeMap<FindingId, i64>,
     nodes: BTreeMap<NodeLiveness, i64>,
-    /// Here, and in all.
+    /// The number of endpoints on each network: on this host, and in the whole cluster.
     endpoints: BTreeMap<NetworkId, (usize, usize)>,
-    /// Seconds since the Unix epoch.
+    /// The expiry time of the node certificate, in seconds since the Unix epoch.
     expires: i64,
     usage: SpaceUsage,
     gossip: weft_gossip::Counters,
@@ -335,7 +335,7 @@ impl Reading {
         out.gauges("ipam_leased_addresses", "Of these, those in use", each(|r| r.leased))
     }
 
-    /// The label of a network; none if it has gone.
+    /// Returns the `network` label of a network, or `None` if the network has been removed.
     fn network(&self, id: NetworkId) -> Option<(&'static str, String)> {
         Some(("network", self.names.get(&id)?.clone()))
     }
@@ -343,7 +343,7 @@ impl Reading {
 
 pub(crate) const NO_LABELS: [(&str, String); 0] = [];
 
-/// Writes families of values with labels.
+/// Encodes metric families, keeping counters monotonic through [`Totals`].
 pub(crate) struct Writer<'a, 'b> {
     encoder: &'a mut DescriptorEncoder<'b>,
     totals: &'a Mutex<Totals>,
@@ -411,7 +411,7 @@ impl Writer<'_, '_> {
     }
 }
 
-/// A count that fits a gauge.
+/// An integer type that can be converted to a gauge value, saturating at `i64::MAX`.
 pub(crate) trait Number {
     fn signed(self) -> i64;
 }
@@ -452,7 +452,7 @@ mod tests {
         let documented = include_str!("../../../docs/operations.md");
         let rules = include_str!("../../../deploy/monitoring/rules.yml");
         let dashboard = include_str!("../../../deploy/monitoring/grafana.json");
-        // With a colon they are recorded series, which the rules make themselves.
+        // Names that contain a colon are series that the recording rules define, not agent metrics.
         let name = |c: char| !(c.is_ascii_lowercase() || c == '_' || c == ':');
         let mut named = 0;
         for word in [rules, dashboard].into_iter().flat_map(|text| text.split(name)) {

@@ -1,4 +1,5 @@
-//! ICMP echoes of many sizes at once (RFC 792, RFC 4443 §4), none of which may be fragmented.
+//! Measures reachability and path MTU by sending unfragmented ICMP echo requests of many sizes at
+//! once (RFC 792, RFC 4443 §4).
 
 use std::{
     io::{self, ErrorKind},
@@ -11,23 +12,23 @@ use nix::errno::Errno;
 use socket2::{Domain, Protocol, Socket, Type};
 use weft_vxlan::{Namespace, NamespaceError};
 
-/// What came back.
+/// The result of pinging a target with several packet sizes.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(super) struct Echo {
-    /// Bytes of the largest packet that was answered, IP header included.
+    /// The size in bytes, including the IP header, of the largest packet that got a reply.
     pub(super) largest: Option<u16>,
-    /// Of the first answer.
+    /// The round-trip time of the first reply.
     pub(super) round_trip: Option<Duration>,
-    /// Who said that a packet was too large, and what it takes.
+    /// The router that reported a packet as too big, and the MTU that it reported.
     pub(super) narrow: Option<(IpAddr, u16)>,
 }
 
-/// Asks `target` for echoes of packets of up to `largest` bytes from inside `namespace`. Returns as soon
-/// as the largest is answered, and after some 1.5 s at the latest.
+/// Pings `target` from inside `namespace` with packets of up to `largest` bytes. Returns as soon as
+/// the largest packet gets a reply, or after about 1.5 s.
 ///
 /// # Errors
 ///
-/// The namespace cannot be entered, or it has no way to the target.
+/// Fails if the namespace cannot be entered, or has no route to the target.
 pub(super) async fn echo(
     namespace: &Namespace,
     target: IpAddr,
@@ -44,7 +45,8 @@ pub(super) enum EchoError {
     Socket(#[from] io::Error),
 }
 
-/// A raw socket. Its packets are written whole, so that the kernel cuts none.
+/// A raw ICMP socket. It writes its own IP headers, so that the kernel does not fragment the
+/// packets.
 struct Pinger {
     socket: UdpSocket,
     source: IpAddr,
@@ -54,9 +56,9 @@ struct Pinger {
 
 #[derive(Debug, Eq, PartialEq)]
 enum Answer {
-    /// To the packet of this size.
+    /// An echo reply to the request of this size in bytes.
     Echo(u16),
-    /// A packet was larger than this.
+    /// An ICMP "fragmentation needed" or "packet too big" error that reports this MTU.
     TooLarge(u16),
 }
 
@@ -66,7 +68,8 @@ impl Pinger {
             IpAddr::V4(_) => (Domain::IPV4, Protocol::ICMPV4, "0.0.0.0:0"),
             IpAddr::V6(_) => (Domain::IPV6, Protocol::ICMPV6, "[::]:0"),
         };
-        // Connecting sends nothing, and tells from where the kernel would.
+        // Connecting a UDP socket sends nothing, but reveals the source address that the kernel
+        // would use.
         let route = UdpSocket::bind(any)?;
         route.connect((target, DISCARD))?;
         let socket = Socket::new(domain, Type::RAW, Some(protocol))?;
@@ -83,10 +86,11 @@ impl Pinger {
         for _ in 0..ROUNDS {
             let begun = Instant::now();
             let sizes = SIZES.iter().copied().filter(|size| *size < largest).chain([largest]);
-            // What did not come may have been lost by chance, and is asked for again.
+            // Resend every size above the largest reply so far, because its packet may have been
+            // lost at random.
             for size in sizes.filter(|size| echo.largest.is_none_or(|passed| *size > passed)) {
                 match self.send(size) {
-                    // An interface of this host takes less.
+                    // The packet exceeds the MTU of a local interface.
                     Err(error) if error.raw_os_error() == Some(Errno::EMSGSIZE as i32) => {}
                     sent => sent?,
                 }
@@ -108,7 +112,7 @@ impl Pinger {
         Ok(echo)
     }
 
-    /// Sends a packet of `size` bytes, which is its sequence number, too.
+    /// Sends an echo request of `size` bytes. The size also serves as the sequence number.
     fn send(&self, size: u16) -> io::Result<()> {
         let mut packet = Vec::with_capacity(size.into());
         let payload = |headers| vec![0; usize::from(size).saturating_sub(headers)];
@@ -131,7 +135,8 @@ impl Pinger {
         self.socket.send_to(&packet, SocketAddr::new(self.target, 0)).map(drop)
     }
 
-    /// The next answer, and whose it is; nothing if another packet comes, or none in time.
+    /// Receives one packet and returns its sender and meaning. Returns `None` on timeout or for an
+    /// unrelated packet.
     fn receive(&self, patience: Duration) -> io::Result<Option<(IpAddr, Answer)>> {
         let mut buffer = [0; 512];
         self.socket.set_read_timeout(Some(patience))?;
@@ -148,7 +153,8 @@ impl Pinger {
     }
 }
 
-/// Reads what a raw socket gives: of IPv4 with the IP header, of IPv6 without.
+/// Parses a packet from the raw socket. IPv4 packets include the IP header, and IPv6 packets do
+/// not.
 fn answer(packet: &[u8], target: IpAddr, identifier: u16) -> Option<Answer> {
     let behind_ipv4 = |packet: &[u8]| Some(usize::from(*packet.first()? & 0x0f) * 4);
     let number =
@@ -160,7 +166,7 @@ fn answer(packet: &[u8], target: IpAddr, identifier: u16) -> Option<Answer> {
         (true, [0, _]) | (false, [129, _]) if is_ours(message) => {
             Some(Answer::Echo(number(message, 6)?))
         }
-        // Both errors hold the packet that they are about, from the ninth byte on.
+        // Both ICMP errors quote the original packet after their 8-byte header.
         (true, [3, 4]) => {
             let sent = message.get(8..)?;
             let is_ours = is_ours(sent.get(behind_ipv4(sent)?..)?);
@@ -173,13 +179,14 @@ fn answer(packet: &[u8], target: IpAddr, identifier: u16) -> Option<Answer> {
     }
 }
 
-/// What packets are tried with, besides the largest: what common tunnels and links leave.
+/// The packet sizes to try in addition to the largest. They match the MTUs of common tunnels and
+/// links.
 const SIZES: [u16; 14] =
     [100, 576, 1000, 1200, 1280, 1350, 1400, 1420, 1450, 1480, 1492, 1500, 4000, 8900];
 const ROUNDS: usize = 3;
 const PATIENCE: Duration = Duration::from_millis(500);
 const HOPS: u8 = 64;
-/// A port (RFC 863) to which nothing is sent.
+/// The discard port (RFC 863), used only for a route lookup. No packet is sent to it.
 const DISCARD: u16 = 9;
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! What a host needs, whether or not its agent runs: kernel, ports, firewall, resolvers, underlay.
+//! Checks the host's kernel, ports, firewall, underlay and DNS servers. These checks do not need a
+//! running agent.
 
 use std::{
     collections::BTreeSet,
@@ -18,8 +19,8 @@ use crate::config::{AGENT_PORT, Config};
 
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Looks at this host. Blocks for up to some seconds. `running` says that its agent runs, which then has
-/// the ports.
+/// Runs all host checks, blocking for up to a few seconds. If the agent is `running`, it holds the
+/// UDP ports, so the port check is skipped.
 pub fn examine(steps: &mut Steps, config: &Config, running: bool) {
     let missing = probe();
     for what in &missing {
@@ -43,7 +44,7 @@ pub fn examine(steps: &mut Steps, config: &Config, running: bool) {
     resolvers(steps);
 }
 
-/// Whether other processes have the ports.
+/// Checks that no other process is using the UDP ports.
 fn free(steps: &mut Steps, ports: &[u16]) {
     let bound = |port: &u16| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, *port));
     let taken: Vec<String> =
@@ -58,7 +59,7 @@ fn free(steps: &mut Steps, ports: &[u16]) {
     }
 }
 
-/// Whether packets are dropped that no rule lets in. Which rules there are is not judged.
+/// Reports input chains whose policy is `drop`. The rules in those chains are not evaluated.
 fn firewall(steps: &mut Steps, ports: &[u16]) {
     let listed = Command::new("nft").args(["--json", "list", "chains"]).output();
     let listed = listed.ok().filter(|output| output.status.success());
@@ -79,7 +80,7 @@ fn firewall(steps: &mut Steps, ports: &[u16]) {
     }
 }
 
-/// The input chains with the policy `drop`, in what `nft --json list chains` prints.
+/// Returns the input chains with policy `drop` from the output of `nft --json list chains`.
 fn closed_chains(listed: &Value) -> BTreeSet<String> {
     let objects = listed["nftables"].as_array().into_iter().flatten();
     let chains = objects.map(|object| &object["chain"]);
@@ -91,7 +92,7 @@ fn closed_chains(listed: &Value) -> BTreeSet<String> {
     closed.map(name).collect()
 }
 
-/// Whether there is an address by which others reach this host.
+/// Checks that this host has an underlay address to advertise.
 fn underlay(steps: &mut Steps, config: &Config) {
     let found = Namespace::current().map_err(|error| Chain(&error).to_string()).and_then(|host| {
         let vtep = match config.advertise {
@@ -114,7 +115,8 @@ fn underlay(steps: &mut Steps, config: &Config) {
     }
 }
 
-/// Whether the servers answer that containers' other queries go to.
+/// Checks that the host's DNS servers respond. Containers' queries for external names are forwarded
+/// to them.
 fn resolvers(steps: &mut Steps) {
     let text = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let index_of = |name: &str| nix::net::if_::if_nametoindex(name).ok();
@@ -132,7 +134,7 @@ fn resolvers(steps: &mut Steps) {
 
 fn ask(steps: &mut Steps, server: SocketAddr) {
     let ip: IpAddr = server.ip();
-    // Any answer will do, and a server need not ask others for this one (RFC 6761 §6.3).
+    // Any response is enough. A server can answer `localhost` without recursion (RFC 6761 §6.3).
     match ask_server(server, "localhost", PATIENCE) {
         Ok(_) => steps.passed("resolvers", format!("{ip} answers")),
         Err(error) => steps.failed(

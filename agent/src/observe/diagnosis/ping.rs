@@ -1,4 +1,5 @@
-//! How far packets get on the way to a host or a container: agent, underlay, networks, container.
+//! `weft ping`: tests the path to a host or container, one layer at a time (agent, underlay,
+//! network, container).
 
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use weft_control::{
@@ -16,18 +17,20 @@ use crate::api::{
     types::{Status, Step, VxlanPath},
 };
 
-/// How many networks, or containers of one name, are looked at.
+/// The maximum number of shared networks, or of containers with the same name, to test.
 const MOST: usize = 4;
 
-/// By how much clocks may differ. Certificates are valid from an hour before they are made.
+/// The largest clock difference between hosts that passes the check. Certificates tolerate up to an
+/// hour, because they are backdated by that much.
 const CLOCK_ERROR: time::Duration = time::Duration::minutes(5);
 
 impl Diagnosis {
-    /// Looks how far packets get to a host or container, from a container called `from` if one is named.
+    /// Tests the path to a host or container. If `from` is given, the test starts in that
+    /// container.
     ///
     /// # Errors
     ///
-    /// There is no such host or container.
+    /// Fails if no host or container has the given name.
     pub async fn ping(&self, target: &str, from: Option<&str>) -> Result<Vec<Step>, Refusal> {
         let snapshot = self.report.snapshot();
         let mut steps = self.steps(&snapshot);
@@ -64,7 +67,7 @@ impl Diagnosis {
         Ok(steps.into_inner())
     }
 
-    /// The agent of another host and the way there, in both directions.
+    /// Tests a peer's agent, and the underlay path to the peer in both directions.
     pub(super) async fn ping_node(&self, steps: &mut Steps, snapshot: &Snapshot, node: NodeId) {
         let name = snapshot.cluster.node_name(node);
         let status = self.read::<Status>(snapshot, node, "/v1/status").await;
@@ -101,7 +104,7 @@ impl Diagnosis {
         self.vxlan(steps, node);
     }
 
-    /// What probes have found of the way of plain networks to a host.
+    /// Reports the state of the VXLAN path to a peer, as measured by the background probes.
     fn vxlan(&self, steps: &mut Steps, node: NodeId) {
         let nodes = self.report.nodes();
         let known = nodes.into_iter().find(|its| its.id == node);
@@ -123,11 +126,12 @@ impl Diagnosis {
         }
     }
 
-    /// The way from this host to another, for packets as large as both interfaces take.
+    /// Pings a peer's underlay address with packets up to the smaller of the two hosts' MTUs. An
+    /// unknown node gives an inconclusive step.
     ///
     /// # Errors
     ///
-    /// The node has not been heard.
+    /// Currently never fails.
     pub async fn underlay(&self, node: NodeId) -> Result<Vec<Step>, Refusal> {
         let snapshot = self.report.snapshot();
         let mut steps = self.steps(&snapshot);
@@ -177,7 +181,8 @@ impl Diagnosis {
         }
     }
 
-    /// The networks that this host shares with another: a packet from one of its containers to one there.
+    /// Tests each network that this host shares with a peer, by pinging from a local container to a
+    /// container on the peer.
     async fn ping_networks(&self, steps: &mut Steps, snapshot: &Snapshot, node: NodeId) {
         let shared = snapshot.cluster.networks().filter_map(|network| {
             let mut there = snapshot.cluster.endpoints(network.id);
@@ -222,7 +227,8 @@ impl Diagnosis {
         }
     }
 
-    /// An endpoint of this host from which a network can be tried: one of a name, if that is given.
+    /// Returns a local endpoint on `network` to send test packets from. If `name` is given, the
+    /// endpoint must have that name.
     pub(super) fn start<'a>(
         &self,
         snapshot: &'a Snapshot,
@@ -236,7 +242,7 @@ impl Diagnosis {
         })
     }
 
-    /// Sends packets as large as the network takes from one container to another.
+    /// Pings one container from another with packets up to the network's MTU.
     pub(super) async fn cross(
         &self,
         steps: &mut Steps,
@@ -285,7 +291,7 @@ impl Diagnosis {
         }
     }
 
-    /// What must be open between hosts for a network.
+    /// Returns a remedy that names the UDP port that `network` needs between hosts.
     pub(super) fn open(&self, network: &Network) -> String {
         let port = match network.encrypted {
             true => self.report.encryption().sockets.first().map_or(0, |socket| socket.port()),

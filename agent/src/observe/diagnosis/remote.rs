@@ -1,4 +1,4 @@
-//! What members read of each other.
+//! Read-only access to the API of another node, over the QUIC connection between the agents.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -12,7 +12,7 @@ use weft_model::{Chain, NodeId};
 use super::Diagnosis;
 use crate::api::client::Client;
 
-/// What another member may read of this agent's API: what tells, and nothing that changes.
+/// The API paths that other members may request. None of them changes state.
 const READABLE: [&str; 11] = [
     "/v1/status",
     "/v1/nodes",
@@ -27,7 +27,7 @@ const READABLE: [&str; 11] = [
     "/v1/traffic",
 ];
 
-/// Answers what other members read, by the agent's own API.
+/// Returns a handler that serves other members' read requests from the local API socket.
 pub fn reader(socket: PathBuf) -> Read {
     Arc::new(move |path: String| -> Reading {
         let client = Client::new(&socket);
@@ -43,11 +43,11 @@ pub fn reader(socket: PathBuf) -> Read {
 }
 
 impl Diagnosis {
-    /// Reads what the API of another node, or of this one, tells at `path`.
+    /// Sends a `GET` request for `path` to the API of `node`.
     ///
     /// # Errors
     ///
-    /// The node is not reached, or refuses; then in words.
+    /// Fails if the node is unreachable, rejects the request, or sends an invalid response.
     pub async fn read<T: DeserializeOwned>(
         &self,
         snapshot: &Snapshot,
@@ -67,7 +67,8 @@ impl Diagnosis {
     }
 }
 
-/// Takes control characters out of what another member says: it ends up in a terminal.
+/// Removes control characters from the strings in a peer's response, which will be printed to a
+/// terminal.
 fn printable(value: Value) -> Value {
     match value {
         Value::String(text) => Value::String(text.chars().filter(|c| !c.is_control()).collect()),

@@ -1,5 +1,5 @@
-//! The way of a connection, hop by hop: name, virtual address, backend, forwarding entry, host,
-//! interface, socket; and then the connection itself.
+//! `weft trace`: follows a connection through DNS, service VIP, backend, FDB entry, host, interface
+//! and socket, and then attempts the connection.
 
 use std::{
     io,
@@ -24,21 +24,22 @@ use super::{
 };
 use crate::api::{client::encode, types::Step};
 
-/// How many addresses of a name, and backends of a service, are followed.
+/// The maximum number of addresses per name, and of backends per service, to follow.
 const MOST: usize = 4;
-/// How long a resolver, or a connection, may take.
+/// The timeout of a DNS query or TCP connection attempt.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// Bytes of a packet that passes everywhere.
+/// The size in bytes of a ping that fits any MTU.
 const SMALL: u16 = 100;
-/// What a target needs for connections of its own, and not to be reached.
+/// The container checks that matter only for outgoing connections, and are omitted for the
+/// destination.
 const NOT_ON_THE_WAY: [&str; 2] = ["route", "resolver"];
 
 impl Diagnosis {
-    /// Follows a connection from a container to a name or address.
+    /// Traces a connection from a container to a name or address.
     ///
     /// # Errors
     ///
-    /// There is no such container.
+    /// Fails if the source container does not exist.
     pub async fn trace(
         &self,
         from: &str,
@@ -74,18 +75,18 @@ impl Diagnosis {
     }
 }
 
-/// A connection of a container of this host.
+/// The state of a trace that starts in a local container.
 struct Trace<'a> {
     diagnosis: &'a Diagnosis,
     snapshot: &'a Snapshot,
-    /// Who connects: one of its endpoints.
+    /// The source container's endpoint.
     local: &'a LocalEndpoint,
     sandbox: Namespace,
     steps: Steps,
 }
 
 impl Trace<'_> {
-    /// Asks the resolver that the container asks.
+    /// Resolves `name` from inside the container, using its weft DNS server.
     async fn resolve(&mut self, name: &str) -> Vec<IpAddr> {
         let (report, from) = (&self.diagnosis.report, &self.local.endpoint.name);
         let attached = report.attached(self.local.endpoint.id);
@@ -128,7 +129,7 @@ impl Trace<'_> {
         Vec::new()
     }
 
-    /// What the state says of the way to an address, and what packets find on it.
+    /// Checks each hop to `ip`, using both the cluster state and probe packets.
     async fn follow(&mut self, ip: IpAddr, port: Option<Port>) {
         let cluster = &self.snapshot.cluster;
         let from = &self.local.endpoint.name;
@@ -275,7 +276,8 @@ impl Trace<'_> {
         }
     }
 
-    /// Whether the target's host is heard, and what this host's kernel has of the way there.
+    /// Checks that the target's node is alive, and that this host has an FDB entry for the target.
+    /// Returns `false` if the node is unreachable.
     fn forwarding(&mut self, network: &Network, target: Placed<'_>) -> bool {
         let cluster = &self.snapshot.cluster;
         let (name, mac) = (&target.endpoint.name, target.endpoint.mac);
@@ -318,7 +320,7 @@ impl Trace<'_> {
         true
     }
 
-    /// Makes the connection that all this is about.
+    /// Attempts the traced connection: a TCP handshake if a TCP port is given, otherwise a ping.
     async fn connect(&mut self, ip: IpAddr, port: Option<Port>) {
         let from = &self.local.endpoint.name;
         let Some((Protocol::Tcp, port)) = port else {
@@ -361,7 +363,8 @@ impl Trace<'_> {
     }
 }
 
-/// A port as policies name it; none for what has none.
+/// Converts a port to the form that policies use. Returns `None` if there is no port or the port is
+/// 0.
 fn policy_port(port: Option<Port>) -> Option<PolicyPort> {
     let (protocol, port) = port?;
     Some(PolicyPort { protocol, port: port.try_into().ok()? })

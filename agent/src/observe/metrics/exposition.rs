@@ -1,4 +1,5 @@
-//! The two forms of Prometheus' text: who does not say that it reads OpenMetrics gets the older one.
+//! Negotiates the exposition format: OpenMetrics if the client accepts it, otherwise Prometheus
+//! text.
 
 use axum::http::HeaderValue;
 use prometheus_client::{
@@ -6,16 +7,16 @@ use prometheus_client::{
     registry::Registry,
 };
 
-/// A form of text.
+/// A metrics exposition format.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Format {
     OpenMetrics,
-    /// Version 0.0.4, which every collector reads.
+    /// Prometheus text format 0.0.4, which all collectors support.
     Classic,
 }
 
 impl Format {
-    /// What a client likes best that says `accept`.
+    /// Returns the format that the client's `Accept` header prefers.
     pub(super) fn accepted(accept: Option<&HeaderValue>) -> Self {
         let text = accept.and_then(|value| value.to_str().ok()).unwrap_or_default();
         let (mut open, mut classic) = (0.0, 0.0_f32);

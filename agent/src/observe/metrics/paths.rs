@@ -5,7 +5,7 @@ use weft_vxlan::{VxlanPath, VxlanPathState, VxlanPaths};
 
 use super::Writer;
 
-/// The paths of plain networks, by the names of the other nodes.
+/// The VXLAN path to each peer, with the peer's name.
 #[derive(Debug)]
 pub(super) struct Reading(Vec<(String, VxlanPath)>);
 

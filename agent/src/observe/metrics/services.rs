@@ -1,4 +1,4 @@
-//! Services as Prometheus sees them: backends by state, traffic, what is in force in the kernel.
+//! Service metrics: backend states, traffic, and the state of the load-balancing rules.
 
 use std::{
     collections::BTreeMap,
@@ -13,34 +13,35 @@ use weft_vxlan::DataPlane;
 use super::{NO_LABELS, Writer};
 use weft_control::cluster::Cluster;
 
-/// A service of a network. Ports of containers that serve no service are one service without a name.
+/// A network and a service name. The published ports of containers without a service share the
+/// empty name.
 type Key = (NetworkId, String);
 
-/// What there is to say about services, as one moment showed it.
+/// A point-in-time sample of the service metrics.
 #[derive(Debug)]
 pub(super) struct Reading {
-    /// How many backends are in each state.
+    /// The number of backends in each state, by service.
     backends: BTreeMap<Key, BTreeMap<&'static str, usize>>,
-    /// By way of this host.
+    /// The traffic that this host has load-balanced, by service.
     traffic: BTreeMap<Key, Counters>,
     status: ServicesStatus,
 }
 
-/// What has come to services since the agent runs, whatever frontends they had.
+/// Per-service traffic totals since the agent started. They persist when frontends are removed.
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
-    /// What each frontend had counted when it was last read.
+    /// The counters of each frontend at the previous scrape.
     last: BTreeMap<(NetworkId, Frontend), Counters>,
     sums: BTreeMap<Key, Counters>,
 }
 
 impl Traffic {
-    /// Takes in what all frontends have counted by now, each with its service.
+    /// Adds the increase of each frontend's counters to its service's totals.
     fn count(&mut self, now: BTreeMap<(NetworkId, Frontend), (Key, Counters)>) {
         let mut last = std::mem::take(&mut self.last);
         for (at, (key, counters)) in now {
             let before = last.remove(&at).unwrap_or_default();
-            // One that is less than before is another one.
+            // A counter that decreased belongs to a recreated frontend, which started from zero.
             let is_same = counters.connections >= before.connections
                 && counters.requests.packets >= before.requests.packets
                 && counters.answers.packets >= before.answers.packets;
@@ -58,7 +59,7 @@ impl Traffic {
         }
     }
 
-    /// Of the services that there are; containers' own ports are of none.
+    /// Returns the totals, after discarding those of services that `is_known` rejects.
     fn of(&mut self, is_known: impl Fn(&Key) -> bool) -> BTreeMap<Key, Counters> {
         self.sums.retain(|key, _| is_known(key));
         self.sums.clone()
@@ -75,7 +76,7 @@ impl Reading {
         let mut counted = BTreeMap::new();
         for (id, network) in &status.networks {
             let Some(applied) = network.applied.as_ref() else { continue };
-            // A network that went a moment ago has no counters any more.
+            // A network that was just removed no longer has counters.
             let Ok(counters) = plane.counters(*id).await else { continue };
             for (frontend, counters) in counters {
                 let Some(pool) = applied.frontends.get(&frontend) else { continue };
@@ -92,7 +93,8 @@ impl Reading {
         Self { backends, traffic, status }
     }
 
-    /// Writes all of it. `label` is the label of a network, if it is still there.
+    /// Writes all service metrics. `label` returns a network's metric label, or `None` if the
+    /// network has been removed.
     pub(super) fn encode(
         &self,
         out: &mut Writer<'_, '_>,
@@ -162,7 +164,8 @@ impl Reading {
     }
 }
 
-/// Every state, so that a row does not go when the last backend leaves it.
+/// Counts each service's backends by state. Empty states are included, so that their series do not
+/// disappear.
 fn backends(cluster: &Cluster) -> BTreeMap<Key, BTreeMap<&'static str, usize>> {
     let mut all = BTreeMap::new();
     for network in cluster.networks() {
@@ -179,7 +182,8 @@ fn backends(cluster: &Cluster) -> BTreeMap<Key, BTreeMap<&'static str, usize>> {
 
 const STATES: [&str; 5] = ["ready", "starting", "unhealthy", "draining", "unreachable"];
 
-/// A pool may be that of one container's own port, and containers are no labels.
+/// Returns the metric key of a backend pool. A pool for a single container's port gets the empty
+/// name, because container names must not become labels.
 fn key(cluster: &Cluster, network: NetworkId, name: &Label) -> Key {
     let known = cluster.service(network, name).map(|service| service.name.to_string());
     (network, known.unwrap_or_default())
@@ -212,7 +216,7 @@ mod tests {
         assert_eq!(connections(&[(80, 5)]), 5);
         assert_eq!(connections(&[(80, 6), (81, 2)]), 8);
         assert_eq!(connections(&[(81, 3)]), 9);
-        // The same port comes again, and counts anew.
+        // The frontend on port 80 is recreated, and its counters restart from zero.
         assert_eq!(connections(&[(80, 1), (81, 3)]), 10);
         assert_eq!(connections(&[(80, 0), (81, 1)]), 11);
         assert_eq!(connections(&[]), 11);

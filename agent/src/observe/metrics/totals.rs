@@ -1,36 +1,37 @@
-//! Counters that never go down while the agent runs, made of ones that do.
+//! Makes counters monotonic for the lifetime of the agent.
 //!
-//! What the kernel and the tasks count begins anew with a rule, a network or a task that is another. A
-//! count that is less than it was would look like a restart, and the next rate like a burst.
+//! The underlying kernel and task counters reset when a rule, network or task is recreated.
+//! Prometheus would read such a decrease as a process restart, and compute a false spike in the
+//! rate.
 
 use std::collections::BTreeMap;
 
-/// How far counters have come.
+/// The accumulated value of each counter series.
 #[derive(Debug, Default)]
 pub(super) struct Totals {
     counts: BTreeMap<String, Count>,
-    /// How often all was read.
+    /// The number of scrapes so far.
     readings: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Count {
-    /// Of those before the present one.
+    /// The sum of the counter's values before each of its resets.
     before: u64,
     last: u64,
-    /// The reading in which it was last seen.
+    /// The number of the last scrape that included the counter.
     seen: u64,
 }
 
 impl Totals {
-    /// Begins another reading. What none has told of for long is forgotten.
+    /// Starts a new scrape, and discards the counters that have been absent for a long time.
     pub(super) fn begin(&mut self) {
         self.readings += 1;
         let readings = self.readings;
         self.counts.retain(|_, count| readings - count.seen < FORGOTTEN_AFTER);
     }
 
-    /// What a counter has come to that says `now`.
+    /// Returns the monotonic total of the counter `name`, whose raw value is `now`.
     pub(super) fn total(&mut self, name: String, now: u64) -> u64 {
         let count = self.counts.entry(name).or_default();
         if now < count.last {
@@ -41,7 +42,8 @@ impl Totals {
     }
 }
 
-/// Readings: a day, if somebody reads every ten seconds.
+/// The number of scrapes after which an absent counter is discarded: one day at a 10-second
+/// interval.
 const FORGOTTEN_AFTER: u64 = 8_640;
 
 #[cfg(test)]

@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_differs_between_two_readings_has_happened() {
+    fn snapshot_differences_become_events() {
         let app = network(1, "app");
         let cluster = || Builder::default().node(1).node(2).network(1, &app);
         let said = |before: Builder, after: Builder| -> Vec<String> {
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_events_go_and_numbers_go_on() {
+    fn full_log_drops_oldest_events() {
         let mut events = VecDeque::new();
         let change = || Change { kind: "node", subject: "h2".into(), state: "alive".into() };
         for _ in 0..KEPT + 5 {

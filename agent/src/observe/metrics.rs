@@ -440,7 +440,7 @@ mod tests {
     use weft_control::fixture::{Builder, network};
 
     #[test]
-    fn two_networks_with_one_name_have_different_labels() {
+    fn networks_with_same_name_get_distinct_labels() {
         let (first, second) = (network(1, "app"), network(2, "app"));
         let cluster = Builder::default().node(1).network(1, &first).network(1, &second).build();
         let expected = [(first.id, "app".to_owned()), (second.id, second.id.short())];
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn alerts_and_dashboard_name_metrics_that_the_documentation_lists() {
+    fn alerts_and_dashboard_use_documented_metrics() {
         let documented = include_str!("../../../docs/operations.md");
         let rules = include_str!("../../../deploy/monitoring/rules.yml");
         let dashboard = include_str!("../../../deploy/monitoring/grafana.json");

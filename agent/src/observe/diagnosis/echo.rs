@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn loopback_answers_the_largest_at_once() {
+    async fn loopback_replies_to_largest_size() {
         let here = Namespace::current().unwrap();
         for target in ["127.0.0.1", "::1"] {
             let found = echo(&here, target.parse().unwrap(), 9000).await.unwrap();
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_router_that_takes_less_is_told_if_it_speaks_of_our_packet() {
+    fn fragmentation_needed_is_matched_by_identifier() {
         let target = IpAddr::from(Ipv4Addr::new(192, 0, 2, 2));
         let sent = PacketBuilder::ipv4([192, 0, 2, 1], [192, 0, 2, 2], HOPS);
         let mut packet = vec![0x45; 20];

@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chain_that_drops_by_policy_is_found() {
+    fn input_chain_with_drop_policy_is_found() {
         let listed = serde_json::json!({"nftables": [
             {"metainfo": {"version": "1.0.9"}},
             {"chain": {"family": "inet", "table": "fw", "name": "in", "hook": "input", "policy": "drop"}},

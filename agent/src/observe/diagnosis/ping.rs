@@ -330,7 +330,7 @@ mod tests {
     use crate::api::types::Outcome;
 
     #[test]
-    fn a_clock_that_is_off_by_more_than_minutes_is_told() {
+    fn large_clock_skew_is_reported() {
         let now = datetime!(2026-12-18 12:00 UTC);
         let outcomes = |theirs: &str| -> Vec<Outcome> {
             let mut steps = Steps::new("h1".parse().unwrap());

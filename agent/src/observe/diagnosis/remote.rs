@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn members_read_what_tells_and_nothing_else() {
+    async fn peers_can_read_only_allowed_paths() {
         let read = reader("/nonexistent/weft.sock".into());
         for path in ["/v1/tokens", "/v1/status/../tokens", "http://h/v1/status", "\n", ""] {
             let refused = read(path.to_owned()).await.unwrap_err();
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_say_cannot_write_to_a_terminal() {
+    fn control_characters_are_removed() {
         let said = serde_json::json!({"a": ["\u{1b}[31mred\n"]});
         assert_eq!(printable(said), serde_json::json!({"a": ["[31mred"]}));
     }

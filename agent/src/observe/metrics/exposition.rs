@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_does_not_ask_for_openmetrics_gets_what_everybody_reads() {
+    fn openmetrics_is_used_only_when_accepted() {
         let accepted = |text: &str| Format::accepted(Some(&HeaderValue::from_str(text).unwrap()));
         let prometheus = "application/openmetrics-text;version=1.0.0;q=0.5,\
                           application/openmetrics-text;version=0.0.1;q=0.4,\

@@ -198,7 +198,7 @@ mod tests {
     use weft_model::Protocol;
 
     #[test]
-    fn what_a_frontend_has_counted_stays_when_it_goes() {
+    fn totals_survive_frontend_removal() {
         let app = network(1, "app").id;
         let mut traffic = Traffic::default();
         let mut connections = |counted: &[(u16, u64)]| {
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn every_state_of_a_services_backends_has_a_row_and_containers_have_none() {
+    fn all_backend_states_have_series() {
         let app = network(1, "app");
         let cluster = Builder::default()
             .node(1)

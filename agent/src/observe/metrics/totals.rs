@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_counter_that_begins_anew_goes_on() {
+    fn total_keeps_growing_after_reset() {
         let mut totals = Totals::default();
         let mut read = |counts: &[u64]| -> Vec<u64> {
             let total = |now: &u64| {

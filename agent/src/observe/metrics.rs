@@ -76,7 +76,7 @@ impl Sources {
         reading.totals.lock().unwrap_or_else(PoisonError::into_inner).begin();
         let mut registry = Registry::with_prefix("weft");
         let build = Info::new([("version", crate::VERSION)]);
-        registry.register("build", "The agent's version", build);
+        registry.register("build", "Version of the weft agent", build);
         registry.register_collector(Box::new(reading));
         registry
     }
@@ -183,7 +183,11 @@ impl Reading {
             let severity = id.severity().as_str().to_owned();
             ([("id", id.as_str().to_owned()), ("severity", severity)], *n)
         });
-        out.gauges("finding", "What weft status tells to look at, by id", findings)?;
+        out.gauges(
+            "finding",
+            "Current problems that weft status reports, by finding ID and severity",
+            findings,
+        )?;
         let nodes = self.nodes.iter().map(|(state, n)| {
             let state = match state {
                 NodeLiveness::Alive => "alive",
@@ -192,17 +196,17 @@ impl Reading {
             };
             ([("state", state.to_owned())], *n)
         });
-        out.gauges("gossip_nodes", "Nodes of the cluster by state", nodes)?;
-        out.gauge("networks", "Networks of the cluster", self.names.len())?;
+        out.gauges("gossip_nodes", "Nodes in the cluster, by liveness state", nodes)?;
+        out.gauge("networks", "Networks known to this node", self.names.len())?;
         let here = self.endpoints.iter();
         let here = here.filter_map(|(id, (here, _))| Some(([self.network(*id)?], *here)));
-        out.gauges("endpoints_local", "Endpoints on this host", here)?;
+        out.gauges("endpoints_local", "Endpoints on this host, by network", here)?;
         let all = self.endpoints.iter();
         let all = all.filter_map(|(id, (_, all))| Some(([self.network(*id)?], *all)));
-        out.gauges("endpoints", "Endpoints on all hosts", all)?;
+        out.gauges("endpoints", "Endpoints in the whole cluster, by network", all)?;
         out.gauge(
             "certificate_expiry_timestamp_seconds",
-            "When this node's certificate ends",
+            "Expiry time of this node's certificate, in seconds since the Unix epoch",
             self.expires,
         )
     }
@@ -224,15 +228,23 @@ impl Reading {
         let each = |read: fn(&weft_vxlan::TableStatus) -> u64| {
             rows.iter().map(move |(labels, status)| (labels.clone(), read(status)))
         };
-        out.counters("reconcile_ops", "Operations applied to kernel tables", each(|s| s.applied))?;
-        out.counters("reconcile_drift", "Repairs of foreign changes", each(|s| s.drift))?;
-        out.counters("reconcile_failures", "Operations that failed", each(|s| s.failed))?;
+        out.counters(
+            "reconcile_ops",
+            "Netlink and nftables operations applied, by kernel table",
+            each(|s| s.applied),
+        )?;
+        out.counters(
+            "reconcile_drift",
+            "Kernel operations that repaired a change made outside weft",
+            each(|s| s.drift),
+        )?;
+        out.counters("reconcile_failures", "Kernel operations that failed", each(|s| s.failed))?;
         let lag = rows
             .iter()
             .filter_map(|(labels, status)| Some((labels.clone(), status.lag?.as_secs_f64())));
         out.float_gauges(
             "reconcile_lag_seconds",
-            "From the last change to its being in the kernel",
+            "Time taken to apply the last desired state change to the kernel table",
             lag,
         )
     }
@@ -253,23 +265,51 @@ impl Reading {
             })
         };
         let bytes = each(|f| [("received", f.received_bytes), ("sent", f.sent_bytes)]);
-        out.counters("gossip_bytes", "Bytes of messages between agents", bytes)?;
+        out.counters(
+            "gossip_bytes",
+            "Bytes of gossip messages exchanged with other agents",
+            bytes,
+        )?;
         let messages = each(|f| [("received", f.received_messages), ("sent", f.sent_messages)]);
-        out.counters("gossip_messages", "Messages between agents", messages)?;
+        out.counters("gossip_messages", "Gossip messages exchanged with other agents", messages)?;
         let plain = |n: u64| [(NO_LABELS, n)];
-        out.counters("gossip_rounds", "Rounds of anti-entropy", plain(gossip.rounds))?;
-        out.counters("gossip_pushes", "Changes pushed to members", plain(gossip.pushes))?;
-        out.counters("gossip_suspicions", "Peers that became suspect", plain(gossip.suspicions))?;
-        out.counters("gossip_frozen", "Times that verdicts were withheld", plain(gossip.frozen))?;
-        out.counters("gossip_rejected", "Messages that could not be read", plain(gossip.rejected))?;
+        out.counters("gossip_rounds", "Gossip anti-entropy rounds started", plain(gossip.rounds))?;
+        out.counters("gossip_pushes", "Local changes pushed to peers", plain(gossip.pushes))?;
+        out.counters(
+            "gossip_suspicions",
+            "Times that a peer was marked as suspect",
+            plain(gossip.suspicions),
+        )?;
+        out.counters(
+            "gossip_frozen",
+            "Times that failure detection was paused because this agent stalled",
+            plain(gossip.frozen),
+        )?;
+        out.counters(
+            "gossip_rejected",
+            "Gossip messages rejected because they could not be decoded",
+            plain(gossip.rejected),
+        )?;
         out.counters(
             "gossip_forged",
-            "Records that their node did not sign",
+            "Gossip records rejected because their signature was invalid",
             plain(gossip.forged),
         )?;
-        out.gauge("gossip_unknown_keys", "Keys of newer versions", gossip.unknown_keys)?;
-        out.gauge("gossip_undecodable", "Values that cannot be read", gossip.undecodable)?;
-        out.gauge("gossip_digest_bytes", "Size of the exchange's digest", gossip.digest_bytes)
+        out.gauge(
+            "gossip_unknown_keys",
+            "Gossip keys that this version does not recognise, usually from newer agents",
+            gossip.unknown_keys,
+        )?;
+        out.gauge(
+            "gossip_undecodable",
+            "Gossip values that this version cannot decode",
+            gossip.undecodable,
+        )?;
+        out.gauge(
+            "gossip_digest_bytes",
+            "Uncompressed size of the gossip digest for the whole cluster",
+            gossip.digest_bytes,
+        )
     }
 
     fn dns(&self, out: &mut Writer<'_, '_>) -> fmt::Result {
@@ -288,7 +328,7 @@ impl Reading {
             ]
             .map(|(result, n)| ([network.clone(), ("result", result.to_owned())], n))
         });
-        out.counters("dns_queries", "DNS queries by what became of them", queries)?;
+        out.counters("dns_queries", "DNS queries from containers, by result", queries)?;
         let known = self.dns.networks.iter();
         let known = known.filter_map(|(id, counts)| Some((self.network(*id)?, counts)));
         let limited = known.flat_map(|(network, counts)| {
@@ -304,7 +344,11 @@ impl Reading {
                 ([network.clone(), kind, result], n)
             })
         });
-        out.counters("dns_limited", "Queries and connections beyond a port's share", limited)?;
+        out.counters(
+            "dns_limited",
+            "DNS queries and connections delayed or refused by the per-container rate limit",
+            limited,
+        )?;
         let upstream = &self.dns.upstream;
         let attempts = [
             ("reply", upstream.replies),
@@ -314,7 +358,11 @@ impl Reading {
             ("without_server", upstream.without_server),
         ]
         .map(|(result, n)| ([("result", result.to_owned())], n));
-        out.counters("dns_upstream", "Attempts at upstream resolvers", attempts)
+        out.counters(
+            "dns_upstream",
+            "Queries forwarded to upstream DNS servers, by result",
+            attempts,
+        )
     }
 
     fn space(&self, out: &mut Writer<'_, '_>) -> fmt::Result {
@@ -330,9 +378,21 @@ impl Reading {
                 ([network.clone(), family], read(row))
             })
         };
-        out.gauges("ipam_owned_addresses", "Addresses this node may give out", each(|r| r.owned))?;
-        out.gauges("ipam_free_addresses", "Of these, the free ones", each(|r| r.free))?;
-        out.gauges("ipam_leased_addresses", "Of these, those in use", each(|r| r.leased))
+        out.gauges(
+            "ipam_owned_addresses",
+            "Addresses in the blocks that this node can allocate from",
+            each(|r| r.owned),
+        )?;
+        out.gauges(
+            "ipam_free_addresses",
+            "Addresses that are free in this node's blocks",
+            each(|r| r.free),
+        )?;
+        out.gauges(
+            "ipam_leased_addresses",
+            "Addresses that are allocated from this node's blocks",
+            each(|r| r.leased),
+        )
     }
 
     /// Returns the `network` label of a network, or `None` if the network has been removed.
@@ -461,6 +521,6 @@ mod tests {
                 named += 1;
             }
         }
-        assert!(named > 20, "only {named} are named");
+        assert!(named > 20, "found only {named} metric names");
     }
 }

@@ -41,7 +41,7 @@ pub(super) async fn echo(
 pub(super) enum EchoError {
     #[error(transparent)]
     Namespace(#[from] NamespaceError),
-    #[error("cannot send there")]
+    #[error("cannot send an ICMP echo request")]
     Socket(#[from] io::Error),
 }
 

@@ -31,7 +31,7 @@ pub fn examine(steps: &mut Steps, config: &Config, running: bool) {
         );
     }
     if missing.is_empty() {
-        steps.passed("kernel", "it has all that networks need");
+        steps.passed("kernel", "the kernel supports all required features");
     }
     let agent = config.listen.map_or(AGENT_PORT, |listen| listen.port());
     let mut ports = vec![agent, config.vxlan_port];
@@ -53,8 +53,9 @@ fn free(steps: &mut Steps, ports: &[u16]) {
         true => steps.passed("ports", format!("UDP ports {} are free", list(ports))),
         false => steps.failed(
             "ports",
-            format!("UDP ports cannot be had: {}", taken.join(", ")),
-            "stop who has them (ss -lunp), or set others in the configuration, alike on all hosts",
+            format!("cannot bind UDP ports: {}", taken.join(", ")),
+            "run `ss -lunp` to find the process that uses them and stop it, or configure the \
+             same alternative ports on all hosts",
         ),
     }
 }
@@ -64,15 +65,15 @@ fn firewall(steps: &mut Steps, ports: &[u16]) {
     let listed = Command::new("nft").args(["--json", "list", "chains"]).output();
     let listed = listed.ok().filter(|output| output.status.success());
     let Some(listed) = listed.and_then(|output| serde_json::from_slice(&output.stdout).ok()) else {
-        return steps.unknown("firewall", "nft does not list the chains");
+        return steps.unknown("firewall", "cannot list the firewall chains with `nft list chains`");
     };
     let closed = closed_chains(&listed);
     match closed.is_empty() {
-        true => steps.passed("firewall", "no chain drops what it has no rule for"),
+        true => steps.passed("firewall", "no input chain has a drop policy"),
         false => steps.unknown(
             "firewall",
             format!(
-                "{} drops what no rule lets in: see that UDP ports {} are let in from the other hosts",
+                "drop policy in {}; make sure that UDP ports {} are allowed from the other hosts",
                 closed.into_iter().collect::<Vec<_>>().join(", "),
                 list(ports)
             ),
@@ -106,11 +107,11 @@ fn underlay(steps: &mut Steps, config: &Config) {
         Ok((vtep, underlay)) => {
             steps.passed(
                 "underlay",
-                format!("others reach this host at {vtep}, MTU {}", underlay.mtu),
+                format!("this host's underlay address is {vtep}, MTU {}", underlay.mtu),
             );
         }
         Err(why) => {
-            steps.failed("underlay", why, "give an address that this host has: --advertise")
+            steps.failed("underlay", why, "pass one of this host's addresses with --advertise")
         }
     }
 }
@@ -124,7 +125,7 @@ fn resolvers(steps: &mut Steps) {
     if servers.is_empty() {
         return steps.unknown(
             "resolvers",
-            "/etc/resolv.conf names none: containers resolve the cluster's names alone",
+            "/etc/resolv.conf lists no DNS server, so containers can resolve only cluster names",
         );
     }
     for server in servers {
@@ -136,11 +137,12 @@ fn ask(steps: &mut Steps, server: SocketAddr) {
     let ip: IpAddr = server.ip();
     // Any response is enough. A server can answer `localhost` without recursion (RFC 6761 §6.3).
     match ask_server(server, "localhost", PATIENCE) {
-        Ok(_) => steps.passed("resolvers", format!("{ip} answers")),
+        Ok(_) => steps.passed("resolvers", format!("DNS server {ip} responds")),
         Err(error) => steps.failed(
             "resolvers",
-            format!("{ip} of /etc/resolv.conf does not answer: {error}"),
-            "containers wait for it when they ask for other names than the cluster's: take it out, or start it",
+            format!("DNS server {ip} from /etc/resolv.conf does not respond: {error}"),
+            "start the server or remove it from /etc/resolv.conf; until then, it delays \
+             containers' queries for external names",
         ),
     }
 }

@@ -48,7 +48,7 @@ impl Diagnosis {
         };
         if let Some(member) = snapshot.cluster.members().find(named) {
             if member.id == snapshot.me {
-                let why = format!("{target} is this host: weft check looks at it");
+                let why = format!("{target} is this host; run `weft check` to test it");
                 return Err(Refusal::new(RefusalKind::Invalid, why));
             }
             self.ping_node(&mut steps, &snapshot, member.id).await;
@@ -76,7 +76,10 @@ impl Diagnosis {
                 let nodes = self.report.nodes();
                 let time = nodes.iter().find(|its| its.id == node).and_then(|node| node.rtt_ms);
                 let time = time.map_or_else(String::new, |ms| format!(" in {ms:.2} ms"));
-                steps.passed("agent", format!("{name} at {} answers{time}", status.node.address));
+                steps.passed(
+                    "agent",
+                    format!("the agent on {name} ({}) responds{time}", status.node.address),
+                );
                 clock(steps, &name, &status.clock, OffsetDateTime::now_utc());
             }
             Err(refusal) => {
@@ -86,10 +89,13 @@ impl Diagnosis {
                 steps.failed(
                     "agent",
                     match left {
-                        true => format!("the agent of {name} was stopped: {}", refusal.message),
+                        true => format!("the agent on {name} was stopped: {}", refusal.message),
                         false => refusal.message.clone(),
                     },
-                    format!("start its agent, and let UDP port {port} in on both hosts"),
+                    format!(
+                        "run `systemctl start weft` on that host, and allow UDP port {port} in \
+                     the firewalls of both hosts"
+                    ),
                 );
             }
         }
@@ -115,13 +121,18 @@ impl Diagnosis {
         match state.as_str() {
             "works" => steps.passed(
                 "vxlan",
-                format!("packets of {path_mtu} bytes pass to {name} and back since {since}, {loss_percent} % are lost"),
+                format!(
+                    "VXLAN to {name} has worked in both directions since {since}, with path MTU \
+                 {path_mtu} and {loss_percent}% loss"
+                ),
             ),
-            "unknown" => steps.unknown("vxlan", format!("the way to {name} is not probed yet")),
+            "unknown" => {
+                steps.unknown("vxlan", format!("the VXLAN path to {name} has not been probed yet"))
+            }
             _ => steps.failed(
                 "vxlan",
-                format!("packets to and from {name} are {state} since {since}"),
-                format!("let UDP port {} in on both hosts", self.config.vxlan_port),
+                format!("the VXLAN path to {name} has been down since {since} (packets {state})"),
+                format!("allow UDP port {} in the firewalls of both hosts", self.config.vxlan_port),
             ),
         }
     }
@@ -142,41 +153,50 @@ impl Diagnosis {
     pub(super) async fn ping_underlay(&self, steps: &mut Steps, snapshot: &Snapshot, node: NodeId) {
         let Snapshot { cluster, me, .. } = snapshot;
         let Some((own, peer)) = cluster.node(*me).zip(cluster.node(node)) else {
-            return steps.unknown("underlay", format!("node {} has not been heard", node.short()));
+            return steps.unknown(
+                "underlay",
+                format!("no record has been received from node {}", node.short()),
+            );
         };
         let (to, name) = (peer.vtep.ip(), &peer.name);
         let full = own.underlay_mtu.min(peer.underlay_mtu);
         match echo(&self.host, to, full).await {
             Ok(echo) if echo.largest == Some(full) => {
                 let time = echo.round_trip.map(milliseconds).unwrap_or_default();
-                steps.passed("underlay", format!("{to} ({name}) answers {full} bytes in {time}"));
+                steps.passed(
+                    "underlay",
+                    format!("{to} ({name}) replies to a {full}-byte ping in {time}"),
+                );
             }
             Ok(echo) => match echo.largest {
                 Some(largest) => {
                     let by = echo.narrow.map_or_else(String::new, |(by, takes)| {
-                        format!(": {by} says that it takes {takes}")
+                        format!("; router {by} reports MTU {takes}")
                     });
                     steps.failed(
                         "underlay",
                         format!(
-                            "{to} ({name}) answers {largest} bytes and not {full}, which both interfaces take{by}"
+                            "{to} ({name}) replies to pings of up to {largest} bytes, but \
+                             both interfaces allow {full}{by}"
                         ),
                         format!(
-                            "raise the MTU of what is between, or set both interfaces to {largest}: networks follow"
+                            "raise the MTU of the links between the hosts, or set the MTU of \
+                             both interfaces to {largest}; weft then adjusts its networks"
                         ),
                     );
                 }
                 None => steps.unknown(
                     "underlay",
                     format!(
-                        "{to} ({name}) answers no ICMP echo: it is off, or a firewall drops them"
+                        "{to} ({name}) does not reply to pings; the host is down, or a \
+                         firewall drops ICMP"
                     ),
                 ),
             },
             Err(error) => steps.failed(
                 "underlay",
-                format!("this host has no way to {to} ({name}): {}", Chain(&error)),
-                "see ip route and the interface's state",
+                format!("this host cannot send to {to} ({name}): {}", Chain(&error)),
+                "check the route and the interface with `ip route` and `ip link`",
             ),
         }
     }
@@ -192,7 +212,10 @@ impl Diagnosis {
         let shared: Vec<_> = shared.take(MOST).collect();
         if shared.is_empty() {
             let name = snapshot.cluster.node_name(node);
-            steps.unknown("network", format!("no network has containers here and on {name}"));
+            steps.unknown(
+                "network",
+                format!("no network has containers on both this host and {name}"),
+            );
         }
         for (network, start, there) in shared {
             self.cross(steps, snapshot, network, start, there).await;
@@ -220,7 +243,8 @@ impl Diagnosis {
             None => steps.unknown(
                 "network",
                 format!(
-                    "no other container of this host is in network {}: name one anywhere with --from",
+                    "no other container on this host is on network {}; use --from to ping \
+                     from a container on any host",
                     network.name
                 ),
             ),
@@ -256,7 +280,7 @@ impl Diagnosis {
         let host = snapshot.cluster.node_name(target.node);
         let ends = (&start.endpoint, target.endpoint);
         if let Some(policy) = refusing(&snapshot.cluster, network, ends, None) {
-            let evidence = format!("policy {policy} lets no ICMP echo pass from {from} to {to}");
+            let evidence = format!("policy {policy} blocks pings from {from} to {to}");
             return steps.unknown("network", evidence);
         }
         let sandbox = match sandbox_of(snapshot, start.endpoint.id) {
@@ -264,27 +288,31 @@ impl Diagnosis {
             Err(refusal) => return steps.unknown("network", refusal.message),
         };
         for ip in target.endpoint.ips() {
-            let way = format!("{from} to {to} ({ip}) on {host} by network {}", network.name);
+            let way = format!("{from} to {to} ({ip} on {host}, network {})", network.name);
             let (evidence, remedy) = match echo(&sandbox, ip, mtu).await {
                 Ok(echo) if echo.largest == Some(mtu) => {
                     let time = echo.round_trip.map(milliseconds).unwrap_or_default();
-                    steps.passed("network", format!("{way}: {mtu} bytes in {time}"));
+                    steps.passed("network", format!("{way}: {mtu}-byte ping in {time}"));
                     continue;
                 }
                 Ok(echo) => match echo.largest {
                     Some(largest) => (
-                        format!("{way}: {largest} bytes get through, {mtu} do not"),
-                        "a hop between the hosts takes less than their interfaces: raise its MTU"
+                        format!(
+                            "{way}: pings of {largest} bytes succeed, but pings of {mtu} bytes are lost"
+                        ),
+                        "a link between the hosts has a lower MTU than their interfaces; \
+                         raise its MTU"
                             .into(),
                     ),
-                    None if target.node == snapshot.me => {
-                        (format!("{way}: no answer"), format!("see firewall rules inside {to}"))
-                    }
-                    None => (format!("{way}: no answer"), self.open(network)),
+                    None if target.node == snapshot.me => (
+                        format!("{way}: no reply"),
+                        format!("check the firewall rules inside {to}"),
+                    ),
+                    None => (format!("{way}: no reply"), self.open(network)),
                 },
                 Err(error) => (
                     format!("{way}: {}", Chain(&error)),
-                    format!("see the routes inside {from}: ip route"),
+                    format!("run `ip route` inside {from} to check its routes"),
                 ),
             };
             steps.failed("network", evidence, remedy);
@@ -297,7 +325,10 @@ impl Diagnosis {
             true => self.report.encryption().sockets.first().map_or(0, |socket| socket.port()),
             false => self.config.vxlan_port,
         };
-        format!("let UDP port {port} in on both hosts, and see firewall rules inside the container")
+        format!(
+            "allow UDP port {port} in the firewalls of both hosts, and check the firewall rules \
+         inside the container"
+        )
     }
 }
 
@@ -308,17 +339,18 @@ fn clock(steps: &mut Steps, name: &str, theirs: &str, now: OffsetDateTime) {
         steps.failed(
             "clock",
             format!(
-                "the clock of {name} is off from this host's by {} s",
+                "the clock on {name} differs from this host's by {} s",
                 difference.whole_seconds()
             ),
-            "set the clock that is wrong: certificates are refused when they differ by an hour",
+            "correct the wrong clock (check with `timedatectl`); hosts can reject each \
+             other's certificates if their clocks differ by an hour",
         );
     }
 }
 
 pub(super) fn nobody(name: &str) -> Refusal {
     Refusal::missing(format!(
-        "there is no host and no container {name}: weft nodes and weft ps list them"
+        "no host or container named {name}; run `weft nodes` or `weft ps` to list them"
     ))
 }
 

@@ -32,9 +32,9 @@ pub fn reader(socket: PathBuf) -> Read {
     Arc::new(move |path: String| -> Reading {
         let client = Client::new(&socket);
         Box::pin(async move {
-            let uri: Uri = path.parse().map_err(|_| "this is no path".to_owned())?;
+            let uri: Uri = path.parse().map_err(|_| "invalid request path".to_owned())?;
             if !READABLE.contains(&uri.path()) || uri.authority().is_some() {
-                return Err(format!("{} is not for other members", uri.path()));
+                return Err(format!("{} is not available to other nodes", uri.path()));
             }
             let read = client.get::<Value>(&path).await;
             read.map(|value| value.to_string()).map_err(|error| Chain(&error).to_string())
@@ -57,13 +57,19 @@ impl Diagnosis {
         let name = snapshot.cluster.node_name(node);
         let failed = |why: String| Refusal::new(RefusalKind::Unavailable, why);
         let known = snapshot.cluster.node(node);
-        let known = known.ok_or_else(|| failed(format!("node {name} has not been heard")))?;
+        let known =
+            known.ok_or_else(|| failed(format!("no record has been received from node {name}")))?;
         let read = self.carrier.read(node, known.address, path).await;
-        let text = read.map_err(|why| failed(format!("{name} at {}: {why}", known.address)))?;
+        let text = read.map_err(|why| {
+            failed(format!("request to the agent on {name} ({}) failed: {why}", known.address))
+        })?;
         let understood = serde_json::from_str(&text).map(printable);
         let understood = understood.and_then(serde_json::from_value);
-        understood
-            .map_err(|_| failed(format!("{name} answers what this version does not understand")))
+        understood.map_err(|_| {
+            failed(format!(
+                "cannot parse the response from {name}; the agents may be different versions"
+            ))
+        })
     }
 }
 
@@ -89,7 +95,10 @@ mod tests {
         let read = reader("/nonexistent/weft.sock".into());
         for path in ["/v1/tokens", "/v1/status/../tokens", "http://h/v1/status", "\n", ""] {
             let refused = read(path.to_owned()).await.unwrap_err();
-            assert!(refused.contains("other members") || refused.contains("no path"), "{refused}");
+            assert!(
+                refused.contains("other nodes") || refused.contains("invalid request path"),
+                "{refused}"
+            );
         }
         let tried = read("/v1/status?a=b".to_owned()).await.unwrap_err();
         assert!(tried.contains("weft.sock") || tried.contains("cluster"), "{tried}");

@@ -92,7 +92,7 @@ impl Trace<'_> {
         let attached = report.attached(self.local.endpoint.id);
         let Some(server) = attached.ok().and_then(|attached| attached.resolvers.first().copied())
         else {
-            self.steps.unknown("name", format!("{from} has no resolver of weft's"));
+            self.steps.unknown("name", format!("{from} has no weft DNS server"));
             return Vec::new();
         };
         let (asked, at) = (name.to_owned(), SocketAddr::new(server, 53));
@@ -100,29 +100,36 @@ impl Trace<'_> {
         match self.sandbox.run_async(ask).await {
             Ok(Ok(said)) if !said.addresses.is_empty() => {
                 let all: Vec<String> = said.addresses.iter().map(ToString::to_string).collect();
-                self.steps
-                    .passed("name", format!("{server} answers {name} with {}", all.join(", ")));
+                self.steps.passed(
+                    "name",
+                    format!("DNS server {server} resolves {name} to {}", all.join(", ")),
+                );
                 return said.addresses;
             }
             Ok(Ok(said)) => {
                 let records = report.why(name).map(|why| why.records).unwrap_or_default();
                 let hidden = records.into_iter().find_map(|record| {
                     Some(format!(
-                        ": {} on {} is hidden, {}",
+                        "; {} on {} is hidden: {}",
                         record.owner, record.node, record.hidden?
                     ))
                 });
                 let hidden = hidden.unwrap_or_default();
                 self.steps.failed(
                     "name",
-                    format!("{server} answers {name} {} and no address{hidden}", said.code),
-                    format!("weft why {name} shows who has the name, and in which network"),
+                    format!(
+                        "DNS server {server} returns no address for {name} ({}){hidden}",
+                        said.code
+                    ),
+                    format!(
+                        "run `weft why {name}` to see which containers and networks have this name"
+                    ),
                 );
             }
             Ok(Err(error)) => self.steps.failed(
                 "name",
-                format!("{server} does not answer {from}: {error}"),
-                "see firewall rules inside the container, and weft status",
+                format!("DNS server {server} does not respond to {from}: {error}"),
+                "check the firewall rules inside the container, then run `weft status`",
             ),
             Err(error) => self.steps.unknown("name", Chain(&error).to_string()),
         }
@@ -142,15 +149,18 @@ impl Trace<'_> {
             return match networks.find(|network| network.pool_of(ip).is_some()) {
                 Some(network) => self.steps.failed(
                     "network",
-                    format!("{ip} is of network {0}, and {from} is not on {0}", network.name),
                     format!(
-                        "weft attach container:{from} --network {} --name {from}",
+                        "{ip} belongs to network {0}, but {from} is not attached to {0}",
+                        network.name
+                    ),
+                    format!(
+                        "run `weft attach container:{from} --network {} --name {from}`",
                         network.name
                     ),
                 ),
                 None => self.steps.unknown(
                     "network",
-                    format!("{ip} is of no network: {from} goes there by its default route"),
+                    format!("{ip} is outside all weft networks, so {from} uses its default route"),
                 ),
             };
         };
@@ -159,8 +169,13 @@ impl Trace<'_> {
             let (name, own, other) = (&network.name, network.id.short(), other.id.short());
             return self.steps.failed(
                 "network",
-                format!("network {name} is disabled: {other} has its name or VNI"),
-                format!("weft network rm {own} or {other}"),
+                format!(
+                    "network {name} is disabled because network {other} has the same name or VNI"
+                ),
+                format!(
+                    "remove one of the networks with `weft network rm {own}` or `weft network rm \
+                 {other}`"
+                ),
             );
         }
         self.steps.passed("network", format!("{from} and {ip} are on network {}", network.name));
@@ -172,8 +187,8 @@ impl Trace<'_> {
             Some(target) => self.follow_endpoint(network, target, port).await,
             None => self.steps.failed(
                 "address",
-                format!("nobody has {ip} in network {}", network.name),
-                "weft ps lists who has which address",
+                format!("no container or service has address {ip} on network {}", network.name),
+                "run `weft ps` to list the containers' addresses",
             ),
         }
     }
@@ -195,8 +210,10 @@ impl Trace<'_> {
                 let all: Vec<String> = all.collect();
                 return self.steps.failed(
                     "service",
-                    format!("{ip} is service {name}, which has no port {number}/{protocol}"),
-                    format!("use one that it has: {}", all.join(", ")),
+                    format!(
+                        "{ip} is the VIP of service {name}, which has no port {number}/{protocol}"
+                    ),
+                    format!("use one of the service's ports: {}", all.join(", ")),
                 );
             };
             target = Some((protocol, own.target.get()));
@@ -209,8 +226,8 @@ impl Trace<'_> {
             let error = error.map_or_else(String::new, |error| format!(": {error}"));
             return self.steps.failed(
                 "service",
-                format!("this host's kernel does not translate {ip} of service {name}{error}"),
-                "weft status --details shows the table services; it is tried again",
+                format!("this host has no load-balancing rule for VIP {ip} of service {name}{error}"),
+                "run `weft status --details` and check the services table; the agent keeps retrying",
             );
         }
         let backends = || service.backends().filter(|backend| backend.state.is_ready());
@@ -223,16 +240,18 @@ impl Trace<'_> {
             return self.steps.failed(
                 "backend",
                 match states.is_empty() {
-                    true => format!("service {name} has no backend"),
+                    true => format!("service {name} has no backends"),
                     false => {
-                        format!("no backend of service {name} is ready: {}", states.join(", "))
+                        format!("service {name} has no ready backend: {}", states.join(", "))
                     }
                 },
-                format!("weft service inspect {name} shows why"),
+                format!("run `weft service inspect {name}` to see the state of its backends"),
             );
         }
-        self.steps
-            .passed("service", format!("{ip} is service {name}, with {ready} ready backends"));
+        self.steps.passed(
+            "service",
+            format!("{ip} is the VIP of service {name}; ready backends: {ready}"),
+        );
         for backend in backends().take(MOST) {
             let placed = Placed { node: backend.node, endpoint: backend.endpoint, alive: true };
             self.follow_endpoint(network, placed, target).await;
@@ -247,11 +266,12 @@ impl Trace<'_> {
             return self.steps.failed(
                 "policy",
                 format!(
-                    "policy {policy} of network {} lets {} not connect to {name}",
+                    "policy {policy} on network {} denies connections from {} to {name}",
                     network.name, local.endpoint.name
                 ),
                 format!(
-                    "weft policy ls shows it; weft policy allow {} makes an exception",
+                    "run `weft policy ls` to review the policy, and add an exception with \
+                     `weft policy allow {}`",
                     network.name
                 ),
             );
@@ -285,8 +305,8 @@ impl Trace<'_> {
         if cluster.member(target.node).map(|member| member.liveness) != Some(Liveness::Alive) {
             self.steps.failed(
                 "host",
-                format!("{name} is on {node}, which is not heard"),
-                format!("weft ping {node} shows how far packets get"),
+                format!("{name} is on node {node}, which is unreachable"),
+                format!("run `weft ping {node}` to find where packets are lost"),
             );
             return false;
         }
@@ -296,15 +316,21 @@ impl Trace<'_> {
         let found = overlay.and_then(|its| its.remotes.get(&mac)).map(|entry| entry.vtep);
         match found {
             Some(vtep) if cluster.node(target.node).is_some_and(|node| node.vtep == vtep) => {
-                self.steps.passed("fdb", format!("{mac} of {name} leads to {node} at {vtep}"));
+                self.steps.passed(
+                    "fdb",
+                    format!("the FDB entry for {mac} ({name}) points to {node} at {vtep}"),
+                );
             }
             found => self.steps.failed(
                 "fdb",
                 match found {
-                    Some(vtep) => format!("{mac} of {name} leads to {vtep}, which is not {node}"),
-                    None => format!("this host's kernel has no entry for {name} on {node}"),
+                    Some(vtep) => format!(
+                        "the FDB entry for {mac} ({name}) points to {vtep}, which is not the \
+                     address of {node}"
+                    ),
+                    None => format!("this host has no FDB entry for {name} on {node}"),
                 },
-                "weft status --details shows the table fdb; it is tried again",
+                "run `weft status --details` and check the fdb table; the agent keeps retrying",
             ),
         }
         let peers = self.diagnosis.report.encryption().peers;
@@ -313,7 +339,7 @@ impl Trace<'_> {
             let open = self.diagnosis.open(network);
             self.steps.failed(
                 "encryption",
-                format!("no sealed packets go to {node}: {fault}"),
+                format!("the encrypted tunnel to {node} is down: {fault}"),
                 open,
             );
         }
@@ -328,16 +354,19 @@ impl Trace<'_> {
                 Ok(echo) if echo.largest.is_some() => {
                     let time = echo.round_trip.map(milliseconds).unwrap_or_default();
                     self.steps
-                        .passed("probe", format!("{ip} answers an ICMP echo of {from} in {time}"));
+                        .passed("probe", format!("{ip} replies to a ping from {from} in {time}"));
                 }
                 Ok(_) => self.steps.unknown(
                     "probe",
-                    format!("{ip} answers no ICMP echo of {from}: give :PORT to try a connection"),
+                    format!(
+                        "{ip} does not reply to pings from {from}; append :PORT to test a TCP \
+                     connection"
+                    ),
                 ),
                 Err(error) => self.steps.failed(
                     "probe",
                     format!("{from} cannot send to {ip}: {}", Chain(&error)),
-                    "see the routes inside it: ip route",
+                    "run `ip route` inside the container to check its routes",
                 ),
             };
         };
@@ -352,10 +381,12 @@ impl Trace<'_> {
             }
             Ok(Err(error)) => {
                 let remedy = match self.steps.has_failed() {
-                    true => "see the first step that has failed",
-                    false => "all else is in order: see firewall rules inside both containers",
+                    true => "fix the first failed step above",
+                    false => {
+                        "no other step failed; check the firewall rules inside both containers"
+                    }
                 };
-                let evidence = format!("{from} gets no connection to {target}: {error}");
+                let evidence = format!("{from} cannot connect to {target}: {error}");
                 self.steps.failed("probe", evidence, remedy);
             }
             Err(error) => self.steps.unknown("probe", Chain(&error).to_string()),

@@ -19,11 +19,23 @@ impl Reading {
         let works = |path: &VxlanPath| i64::from(path.state == VxlanPathState::Works);
         let known = self.0.iter().filter(|(_, path)| path.state != VxlanPathState::Unknown);
         let up = known.map(|(peer, path)| (label(peer), works(path)));
-        out.gauges("vxlan_path_works", "Whether VXLAN packets pass to the peer and back", up)?;
+        out.gauges(
+            "vxlan_path_works",
+            "Whether VXLAN packets reach the peer and return (1) or not (0)",
+            up,
+        )?;
         let rtt = self.0.iter();
         let rtt = rtt.filter_map(|(peer, path)| Some((label(peer), path.rtt?.as_secs_f64())));
-        out.float_gauges("vxlan_peer_rtt_seconds", "Round-trip time of VXLAN probes", rtt)?;
+        out.float_gauges(
+            "vxlan_peer_rtt_seconds",
+            "Round-trip time of VXLAN probes to the peer",
+            rtt,
+        )?;
         let mtu = self.0.iter().map(|(peer, path)| (label(peer), i64::from(path.path_mtu)));
-        out.gauges("vxlan_path_mtu_bytes", "Path MTU to the peer, as measured by probes", mtu)
+        out.gauges(
+            "vxlan_path_mtu_bytes",
+            "Path MTU of VXLAN traffic to the peer, as measured by probes",
+            mtu,
+        )
     }
 }

@@ -107,18 +107,26 @@ impl Reading {
                 ([network.clone(), service.clone(), ("state", (*state).to_owned())], *n)
             })
         });
-        out.gauges("service_backends", "Backends of services on all hosts by state", backends)?;
+        out.gauges(
+            "service_backends",
+            "Service backends in the whole cluster, by state",
+            backends,
+        )?;
         let traffic: Vec<_> =
             self.traffic.iter().filter_map(|(key, n)| Some((of(key)?, n))).collect();
         let connections = traffic.iter().map(|(labels, n)| (labels.clone(), n.connections));
-        let help = "New connections to services by way of this host";
+        let help = "New connections to a service that this host load-balanced";
         out.counters("service_connections", help, connections)?;
         let bytes = traffic.iter().flat_map(|([network, service], n)| {
             [("request", n.requests.bytes), ("answer", n.answers.bytes)].map(|(direction, n)| {
                 ([network.clone(), service.clone(), ("direction", direction.to_owned())], n)
             })
         });
-        out.counters("service_bytes", "Bytes to and from services by way of this host", bytes)?;
+        out.counters(
+            "service_bytes",
+            "Bytes of service traffic that this host load-balanced",
+            bytes,
+        )?;
         self.kernel(out, label)
     }
 
@@ -137,28 +145,44 @@ impl Reading {
         let each = |read: fn(&NetworkServicesStatus) -> u64| {
             rows.iter().map(move |(labels, status)| (labels.clone(), read(status)))
         };
-        out.counters("service_changes", "Changes of services in the kernel", each(|s| s.changes))?;
+        out.counters(
+            "service_changes",
+            "Updates applied to the load-balancing rules",
+            each(|s| s.changes),
+        )?;
         let repairs = each(|s| s.repairs).chain([(host.0.clone(), host.1.repairs)]);
-        out.counters("service_repairs", "Foreign changes of rules that were undone", repairs)?;
+        out.counters(
+            "service_repairs",
+            "Repairs of load-balancing or published port rules that were changed outside weft",
+            repairs,
+        )?;
         let failures = each(|s| s.failures).chain([(host.0, host.1.failures)]);
-        out.counters("service_failures", "Passes over rules that failed", failures)?;
-        let help = "UDP flows to backends that are none any more, ended";
+        out.counters(
+            "service_failures",
+            "Failed attempts to apply load-balancing or published port rules",
+            failures,
+        )?;
+        let help = "UDP conntrack entries deleted because their backend was removed";
         out.counters("service_forgotten_flows", help, each(|s| s.forgotten))?;
         let lag = rows
             .iter()
             .filter_map(|(labels, status)| Some((labels.clone(), status.lag?.as_secs_f64())));
         out.float_gauges(
             "service_lag_seconds",
-            "From the last change of services to its being in the kernel",
+            "Time taken to apply the last service change to the kernel",
             lag,
         )?;
         let ports = [("open", host.1.open.len()), ("taken", host.1.taken.len())];
         let ports = ports.map(|(state, n)| ([("state", state.to_owned())], n));
-        out.gauges("published_ports", "Ports of this host that lead to services", ports)?;
+        out.gauges(
+            "published_ports",
+            "Published ports on this host, by state (open, or taken by another process)",
+            ports,
+        )?;
         let applied = i64::from(host.1.error.is_none());
         out.gauges(
             "published_in_force",
-            "Whether they are as they should be",
+            "Whether this host's published port rules are applied (1) or failed (0)",
             [(NO_LABELS, applied)],
         )
     }

@@ -48,14 +48,14 @@ use crate::{
 };
 use weft_control::refusal::{Refusal, RefusalKind};
 
-/// What the API's handlers work with.
+/// The shared state of the API handlers.
 #[derive(Clone)]
 pub struct Api {
     pub control: Control,
     pub tokens: Arc<Tokens>,
     pub decisions: Arc<Decisions>,
     pub report: Report,
-    /// Absent where Docker is switched off.
+    /// `None` if the Docker plugin is disabled.
     pub docker: Option<Handle>,
     pub drains: Drains,
     pub diagnosis: Diagnosis,
@@ -64,7 +64,7 @@ pub struct Api {
 
 type Answer<T> = Result<Json<T>, Refused>;
 
-/// All that the agent's socket answers, but for metrics.
+/// Returns the router for all routes on the agent's socket except `/metrics`.
 pub fn router(api: Api) -> Router {
     let discovery = discovery::routes().with_state(api.report.clone());
     routes()
@@ -107,7 +107,7 @@ pub(super) fn describe_all(description: &mut openapi::Description) {
     }
 }
 
-/// The API in OpenAPI 3.1: a test writes the file, see `openapi.rs`.
+/// Serves the OpenAPI 3.1 document, which a test in `openapi.rs` generates.
 async fn description() -> impl IntoResponse {
     ([(CONTENT_TYPE, "application/json")], include_str!("../../docs/openapi.json"))
 }
@@ -198,10 +198,11 @@ async fn remove_network(
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Selection {
-    /// Those of this host alone, also those that come or go at this moment.
+    /// Returns only the endpoints of this host, including those that are being attached or
+    /// detached.
     #[serde(default)]
     here: bool,
-    /// `KEY` or `KEY=VALUE`.
+    /// Returns only the endpoints with this label, given as `KEY` or `KEY=VALUE`.
     label: Option<String>,
 }
 

@@ -13,23 +13,23 @@ use weft_model::{Endpoint, EndpointId, Label, Labels, Liveness, Network, Network
 
 use weft_control::cluster::{Cluster, Placed};
 
-/// Targets with the same labels, as Prometheus reads them.
+/// A target group in the Prometheus HTTP service discovery format.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 pub struct TargetGroup {
-    /// `ADDRESS:PORT`; there is always one.
+    /// The scrape address as `ADDRESS:PORT`. The list always has exactly one entry.
     pub targets: Vec<String>,
     pub labels: BTreeMap<String, String>,
 }
 
-/// Which targets are wanted.
+/// A filter for scrape targets.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Selection {
-    /// The containers of this network alone.
+    /// Restricts the targets to containers on this network.
     pub network: Option<NetworkId>,
     pub role: Option<Role>,
 }
 
-/// What a target is.
+/// The type of a scrape target.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
@@ -37,9 +37,11 @@ pub enum Role {
     Container,
 }
 
-/// The agents that can be scraped, by name; then the containers that ask for it, by network and
-/// name. What is on a node that is not heard is among them, as long as the node is known: who scrapes
-/// it finds out by itself, and an alert about it needs a target that is down.
+/// Returns the scrape targets: agents sorted by name, then opted-in containers sorted by network
+/// and name.
+///
+/// Targets on unreachable nodes stay in the list until the node leaves, because an alert on `up ==
+/// 0` needs the target to exist.
 pub fn targets(cluster: &Cluster, selection: Selection) -> Vec<TargetGroup> {
     let mut groups = Vec::new();
     if selection.role != Some(Role::Container) && selection.network.is_none() {
@@ -136,7 +138,8 @@ fn host_state(is_alive: bool) -> &'static str {
     if is_alive { "alive" } else { "suspect" }
 }
 
-/// The container's own labels. Where two have one name for Prometheus, the first has it.
+/// Converts a container's labels to Prometheus meta labels. If two keys map to the same name, the
+/// first wins.
 fn container_labels(endpoint: &Endpoint) -> BTreeMap<String, String> {
     let mut labels = BTreeMap::new();
     for (key, value) in &endpoint.labels {
@@ -146,20 +149,20 @@ fn container_labels(endpoint: &Endpoint) -> BTreeMap<String, String> {
     labels
 }
 
-/// What a container's labels ask for.
+/// The scrape settings in a container's labels.
 #[derive(Clone, Debug, Eq, PartialEq)]
 struct ScrapeSettings {
-    /// At least one.
+    /// The ports to scrape. Never empty.
     ports: BTreeSet<u16>,
     path: String,
-    /// What stands behind the path, as labels: Prometheus escapes a question mark in a path.
+    /// The query string as `__param_*` labels, because Prometheus would escape a `?` in the path.
     parameters: BTreeMap<String, String>,
     scheme: &'static str,
 }
 
 impl ScrapeSettings {
-    /// Reads `prometheus.io/scrape` and its kin, or `weft.scrape` and its. Nothing if they do not ask
-    /// to be scraped, or for what cannot be.
+    /// Parses the `prometheus.io/*` or `weft.scrape.*` labels. Returns `None` if scraping is not
+    /// enabled or a setting is invalid.
     fn read(labels: &Labels) -> Option<Self> {
         let said = |name: &str| {
             let weft = || labels.get(&format!("weft.scrape.{name}"));
@@ -190,8 +193,10 @@ impl ScrapeSettings {
     }
 }
 
-/// The labels by which Prometheus asks with `query`. It has one value for each name, the first; and a
-/// name that no label can have would have it refuse the whole list.
+/// Converts a query string to `__param_*` labels, keeping the first value of each name.
+///
+/// Names that are not valid label names are skipped, because Prometheus would reject the whole
+/// target list.
 fn parameters(query: &str) -> BTreeMap<String, String> {
     let mut parameters = BTreeMap::new();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -204,7 +209,7 @@ fn parameters(query: &str) -> BTreeMap<String, String> {
     parameters
 }
 
-/// Undoes the escapes of a query. What is none stays as it is.
+/// Decodes a percent-encoded query component. Invalid escapes are kept unchanged.
 fn decoded(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -229,7 +234,7 @@ fn meta(name: &str, value: &str) -> (String, String) {
     (format!("__meta_weft_{name}"), value.to_owned())
 }
 
-/// As much of a label's name as Prometheus takes: letters, digits and underscores.
+/// Replaces the characters that are invalid in a Prometheus label name with underscores.
 fn sanitized(name: &str) -> String {
     name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect()
 }
@@ -291,7 +296,7 @@ mod tests {
         let cluster = built(Liveness::Alive);
         let all = targets(&cluster, Selection::default());
         insta::assert_snapshot!(serde_json::to_string_pretty(&all).unwrap());
-        // In the same order each time.
+        // The order is deterministic.
         assert_eq!(targets(&built(Liveness::Alive), Selection::default()), all);
 
         let chosen = |network: Option<&str>, role| -> Vec<String> {
@@ -354,7 +359,7 @@ mod tests {
             labels("a?x=1%2f2+3&x=4&flag&y=%"),
             "/a __param_flag=\"\" __param_x=\"1/2 3\" __param_y=\"%\""
         );
-        // Prometheus 2 refuses all targets for the sake of one such label.
+        // Prometheus 2 rejects the whole target list if one label name is invalid.
         assert_eq!(labels("/m?match[]=up"), "/m");
     }
 

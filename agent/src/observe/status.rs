@@ -1,4 +1,4 @@
-//! What the API tells: pure readings of the core's snapshot and the reconcilers' status.
+//! Builds the API's status responses from the core's snapshot and the reconcilers' status.
 
 mod findings;
 mod paths;
@@ -39,7 +39,7 @@ use weft_control::{
     state::LocalEndpoint,
 };
 
-/// Answers what is asked about the cluster and this node. Cheap to clone.
+/// A handle for read-only queries about the cluster and this node. Cheap to clone.
 #[derive(Clone)]
 pub struct Report {
     pub(crate) control: Control,
@@ -50,9 +50,9 @@ pub struct Report {
     pub(crate) encryption: Encryption,
     pub(crate) parents: Parents,
     pub(crate) listeners: Listeners,
-    /// Absent where Docker is switched off.
+    /// `None` if the Docker plugin is disabled.
     pub(crate) docker: Option<Handle>,
-    /// What names are answered from.
+    /// The directory from which the DNS server answers queries.
     pub(crate) names: watch::Receiver<Arc<Directory>>,
     pub(crate) domain: DnsName,
 }
@@ -62,7 +62,7 @@ impl Report {
         Arc::clone(&self.snapshots.borrow())
     }
 
-    /// What spreads connections over services on this host.
+    /// Returns this host's data plane.
     pub fn data_plane(&self) -> &DataPlane {
         &self.plane
     }
@@ -121,12 +121,13 @@ impl Report {
         networks.flat_map(|network| endpoints_of(&snapshot, network)).collect()
     }
 
-    /// The endpoints of this host, in whatever state; `reachable` where they are attached.
+    /// Returns the local endpoints in every lifecycle state. Only attached endpoints are marked
+    /// `reachable`.
     pub fn endpoints_here(&self) -> Vec<EndpointStatus> {
         self.endpoints_here_if(|_| true)
     }
 
-    /// The host's own, in whatever state.
+    /// Returns the host's own endpoints (`weft expose`) in every lifecycle state.
     pub fn exposures(&self) -> Vec<EndpointStatus> {
         self.endpoints_here_if(|local| local.sandbox == Sandbox::Host)
     }
@@ -136,7 +137,7 @@ impl Report {
         let known = snapshot.state.endpoints.by_id.values().filter(|local| wanted(local));
         let known = known.filter_map(|local| {
             let id = local.endpoint.network;
-            // A network that was removed a moment ago is still in the state.
+            // A network that was just removed from the cluster is still in the local state.
             let network = snapshot.cluster.network(id).map(AsRef::as_ref);
             let network = network.or_else(|| snapshot.state.networks.by_id.get(&id))?;
             let attached = local.state == EndpointState::Attached;
@@ -145,7 +146,7 @@ impl Report {
         known.collect()
     }
 
-    /// What the sandbox of an endpoint of this host needs to know.
+    /// Returns a local endpoint together with its container's routing and DNS settings.
     pub fn attached(&self, id: EndpointId) -> Result<Attached, Refusal> {
         let snapshot = self.snapshot();
         let gone = || Refusal::missing(format!("endpoint {} is gone already", id.short()));
@@ -189,7 +190,8 @@ impl Report {
         }
     }
 
-    /// The MTU of a network; where nobody has said it, that of the interface that it is on.
+    /// Returns a network's MTU. A macvlan network without an explicit MTU uses that of its parent
+    /// interface.
     pub fn mtu(&self, network: &Network, cluster: &Cluster) -> u16 {
         let unsaid = network.options.macvlan.filter(|_| network.options.mtu.is_none());
         let parent = unsaid.and_then(|macvlan| macvlan.parent);
@@ -198,7 +200,8 @@ impl Report {
         found.unwrap_or_else(|| projection::mtu(network, cluster))
     }
 
-    /// Looks a name up as a container of `network` would; of any network without one.
+    /// Resolves a name as a container on `network` would, or on all networks if `network` is
+    /// `None`.
     pub fn resolve(&self, name: &str, network: Option<&str>) -> Result<Resolved, Refusal> {
         let snapshot = self.snapshot();
         let cluster = &snapshot.cluster;
@@ -226,7 +229,7 @@ impl Report {
         self.carrier.identity().certificate().validity().until
     }
 
-    /// How this node takes part in encrypted networks.
+    /// Returns the status of encrypted networks on this node.
     pub fn encryption(&self) -> EncryptionStatus {
         let tunnel = self.encryption.status();
         let readings = Readings {
@@ -266,7 +269,7 @@ impl Report {
         }
     }
 
-    /// How the kernel's tables stand.
+    /// Returns the reconciliation status of each kernel table.
     fn tables(&self) -> Vec<TableStatus> {
         let plane = self.plane.status().borrow().clone();
         let cluster = &self.snapshot().cluster;
@@ -275,7 +278,7 @@ impl Report {
             let is_probed = *id == PROBE_NETWORK;
             let name = cluster.network(*id).map(|network| network.name.clone());
             let name = name.or_else(|| is_probed.then(|| "probes".parse().expect("it is a label")));
-            // Nobody made the one that paths are probed in: it is of interest when it fails.
+            // The internal probe network is not a user's network, so list only its failed tables.
             let tables =
                 network.tables.iter().filter(move |(_, its)| !is_probed || its.error.is_some());
             tables.map(move |(table, status)| (name.clone(), table, status))
@@ -319,7 +322,7 @@ fn find<'a>(cluster: &'a Cluster, text: &str) -> Result<&'a Arc<Network>, Refusa
     })
 }
 
-/// What a node says of itself.
+/// Builds a node's status from its gossip record, without the locally measured fields.
 fn node_status(member: &Member, me: NodeId) -> Option<NodeStatus> {
     let node = member.node.as_ref()?;
     Some(NodeStatus {
@@ -367,7 +370,7 @@ fn endpoint_status(
         mac: endpoint.mac,
         addresses: endpoint.ips().map(prefix).collect(),
         ifname: local
-            // What an engine calls it inside, the engine does not tell.
+            // Docker does not report the interface's name inside the container.
             .filter(|local| node == snapshot.me && !matches!(local.sandbox, Sandbox::Engine(_)))
             .and_then(|local| local.ifname.clone()),
         ports: local
@@ -383,12 +386,12 @@ fn endpoint_status(
     }
 }
 
-/// A node's name; its short id, which is a label too, where it has not been heard.
+/// Returns a node's name, or its short ID if its record has not been received.
 pub(crate) fn label(cluster: &Cluster, node: NodeId) -> Label {
     cluster.node_name(node).parse().expect("names and short ids are labels")
 }
 
-/// What of `asked` is left once the cluster's domain and the network's name are taken off.
+/// Strips the cluster domain and the network name from the end of `asked`.
 fn asked_below<'a>(asked: &'a DnsName, network: &Network, domain: &DnsName) -> &'a str {
     let strip = |text: &'a str, suffix: &str| text.strip_suffix(suffix)?.strip_suffix('.');
     let text = asked.as_str();
@@ -396,8 +399,10 @@ fn asked_below<'a>(asked: &'a DnsName, network: &Network, domain: &DnsName) -> &
     strip(inside, network.name.as_str()).unwrap_or(inside)
 }
 
-/// What `name` stands for in a network: a declared service, whose name hides endpoints'; else its
-/// endpoints and the ready members of the service that they imply.
+/// Returns the addresses of `name` on a network.
+///
+/// A declared service takes precedence over endpoints with the same name. Otherwise the result has
+/// the matching endpoints and the ready backends of an implied service.
 fn answers_to(cluster: &Cluster, network: &Network, name: &str) -> Vec<ResolvedAddress> {
     let service = |name: &str| cluster.service(network.id, &name.parse().ok()?);
     let own = service(name);

@@ -1,4 +1,4 @@
-//! What an operator should look at.
+//! Computes this node's findings: the problems that `weft status` reports, each with a remedy.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
@@ -23,14 +23,14 @@ use crate::{
     membership::tokens::rfc3339,
 };
 
-/// How long a refusal counts after the last one.
+/// The time for which a connection failure keeps producing a finding.
 const LATELY: time::Duration = time::Duration::minutes(2);
 
-/// A certificate that is valid for less than this has failed to renew itself several times.
+/// The remaining certificate lifetime below which renewal must have failed repeatedly.
 const RENEWAL_FAILED: time::Duration = time::Duration::days(3);
 
 impl Report {
-    /// Everything that this node has found, the worst first.
+    /// Returns all findings of this node, most severe first.
     pub fn findings(&self, encryption: &EncryptionStatus) -> Vec<Finding> {
         let snapshot = self.snapshot();
         let Snapshot { me, cluster, .. } = snapshot.as_ref();
@@ -82,7 +82,7 @@ impl Report {
         findings
     }
 
-    /// Whether the others have removed this node.
+    /// Reports that this node has been removed from the cluster.
     fn removal(&self, me: NodeId, failures: &BTreeMap<SocketAddr, LastFailure>) -> Option<Found> {
         let decided = self.gossip.statements().borrow().removed().contains_key(&me);
         let refused = failures.values().any(|last| {
@@ -99,7 +99,8 @@ impl Report {
         })
     }
 
-    /// Records that cannot be what they say: this node's that it did not write, and too many of others.
+    /// Reports gossip anomalies: records under this node's ID that it did not write, and peers that
+    /// exceed their record budget.
     fn gossip(&self) -> Vec<Found> {
         let twice = (self.gossip.counters().conflicts > 0).then(|| {
             found(
@@ -121,7 +122,7 @@ impl Report {
         twice.into_iter().chain(refused).collect()
     }
 
-    /// Ports of this host that services and containers are published at, and others have.
+    /// Reports published ports that another process on this host is using.
     fn published_ports(&self) -> Vec<Found> {
         let status = self.plane.status().borrow().services.clone();
         let taken = status.host.taken.iter().map(|(port, owner)| {
@@ -135,11 +136,11 @@ impl Report {
         taken.collect()
     }
 
-    /// Networks with containers here whose gateway answers no names.
+    /// Reports networks with local containers whose DNS listener is not running.
     fn unanswered(&self, cluster: &Cluster) -> Vec<Found> {
         let faults = self.listeners.faults().into_iter().filter_map(|(id, fault)| {
             let network = cluster.network(id)?;
-            // It may have been served since, when a container was attached.
+            // Attaching a container may have started the listener since the failure.
             let silent = !self.listeners.is_serving(id, &gateway_ips(network));
             silent.then(|| {
                 found(
@@ -159,7 +160,7 @@ impl Report {
         faults.collect()
     }
 
-    /// Hosts that plain networks do not reach, or not with packets of full size.
+    /// Reports peers that VXLAN packets cannot reach, or can reach only below the interface MTU.
     fn vxlan_paths(&self, snapshot: &Snapshot) -> Vec<Found> {
         let paths = Arc::clone(&self.plane.paths().borrow());
         let peers = self.carrier.peers().into_iter().filter(|peer| !peer.relayed);
@@ -169,7 +170,7 @@ impl Report {
         readings.findings().collect()
     }
 
-    /// Interfaces that macvlan networks are on and that do not work.
+    /// Reports macvlan networks whose parent interface is missing or down.
     fn parents(&self, cluster: &Cluster) -> Vec<Found> {
         let networks = cluster.networks().filter_map(|network| {
             let parent = network.options.macvlan?.parent?;
@@ -206,7 +207,7 @@ fn certificate(expires: OffsetDateTime, now: OffsetDateTime) -> Option<Found> {
     })
 }
 
-/// Clocks that differ: certificates are valid here and not there, or the other way round.
+/// Reports clock skew, detected from certificates that one host accepts and the other rejects.
 fn clock(failures: &BTreeMap<SocketAddr, LastFailure>, now: OffsetDateTime) -> Option<Found> {
     let mut refused = failures.iter().filter(|(_, last)| {
         last.failure.reason == FailureReason::Clock && (now - last.at).abs() < LATELY
@@ -224,7 +225,7 @@ fn clock(failures: &BTreeMap<SocketAddr, LastFailure>, now: OffsetDateTime) -> O
     ))
 }
 
-/// Hosts that run with the identity of another, or with this one's.
+/// Reports hosts that use the identity of another node, or of this node.
 fn copied(failures: &BTreeMap<SocketAddr, LastFailure>, now: OffsetDateTime) -> Vec<Found> {
     let reasons = [FailureReason::Copied, FailureReason::OwnIdentity];
     let copies = failures.iter().filter(|(_, last)| {
@@ -284,7 +285,7 @@ fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
     all
 }
 
-/// Hosts that are up, and whose agents this one does not reach, be it by a relay.
+/// Reports live nodes whose agent this node cannot connect to, either directly or through a relay.
 fn agents(
     cluster: &Cluster,
     me: NodeId,
@@ -296,7 +297,8 @@ fn agents(
     let others = others.filter(|member| member.liveness == Liveness::Alive);
     let unreached = others.filter_map(|member| {
         let node = member.node.as_ref()?;
-        // One attempt may fail by chance, and the next one may have no occasion.
+        // Require repeated failures, because a single attempt can fail at random and may not be
+        // retried soon.
         let lately = |last: &&LastFailure| last.count > 1 && (now - last.at).abs() < LATELY;
         let last = failures.get(&node.address).filter(lately)?;
         let silent = [FailureReason::Timeout, FailureReason::Unreachable, FailureReason::Closed];
@@ -337,7 +339,7 @@ fn networks(cluster: &Cluster) -> Vec<Found> {
     cluster.networks().filter_map(|network| conflict(network)).collect()
 }
 
-/// Members that ask for more addresses than one host may have unused.
+/// Reports nodes that request more address space while holding too many unused addresses.
 fn greedy(cluster: &Cluster) -> Vec<Found> {
     let refused = |network: &Network| {
         let refused = cluster.refused(network);
@@ -358,7 +360,7 @@ fn greedy(cluster: &Cluster) -> Vec<Found> {
     cluster.networks().flat_map(|network| refused(network)).collect()
 }
 
-/// Containers that an earlier identity of this host has attached.
+/// Reports containers that were attached before this host lost its state directory.
 fn orphans(snapshot: &Snapshot) -> Vec<Found> {
     let orphans = snapshot.state.endpoints.orphans.values();
     let finding = |orphan: &Orphan| {
@@ -383,7 +385,8 @@ fn orphans(snapshot: &Snapshot) -> Vec<Found> {
     orphans.map(finding).collect()
 }
 
-/// Containers of engines, which take any name, by whose name nobody can ask.
+/// Reports containers whose name clients never send to DNS, for example because it parses as an IP
+/// address. Container engines accept such names.
 fn names(snapshot: &Snapshot) -> Vec<Found> {
     let endpoints = snapshot.state.endpoints.by_id.values().map(|local| &local.endpoint);
     let unfit = endpoints.filter_map(|endpoint| {
@@ -398,7 +401,7 @@ fn names(snapshot: &Snapshot) -> Vec<Found> {
     unfit.collect()
 }
 
-/// Running containers that have lost their interface and cannot get it back.
+/// Reports running containers whose interface was deleted and cannot be recreated.
 fn disconnected(snapshot: &Snapshot) -> Vec<Found> {
     let lost = snapshot.disconnected.iter().filter_map(|(id, why)| {
         let name = &snapshot.state.endpoints.get(*id)?.endpoint.name;
@@ -414,7 +417,8 @@ fn disconnected(snapshot: &Snapshot) -> Vec<Found> {
     lost.collect()
 }
 
-/// Containers that route for others, or take addresses by themselves, without the label for it.
+/// Reports containers that send from source addresses that are not theirs, without the label that
+/// permits it.
 fn refused_sources(snapshot: &Snapshot, plane: &weft_vxlan::Status) -> Vec<Found> {
     let foreign = plane.networks.values().flat_map(|network| &network.seen.foreign);
     let refused = foreign.filter_map(|(id, ip)| {
@@ -422,7 +426,7 @@ fn refused_sources(snapshot: &Snapshot, plane: &weft_vxlan::Status) -> Vec<Found
         let network = snapshot.cluster.network(endpoint.network)?;
         let label = match network.pool_of(*ip) {
             Some(pool) if pool.is_auxiliary(*ip) => format!("weft.floating={ip}"),
-            // It had the address a while ago, or has it in another network.
+            // The container probably had this address recently, or has it on another network.
             _ if snapshot.cluster.networks().any(|any| any.pool_of(*ip).is_some()) => return None,
             _ => "weft.forward=true".to_owned(),
         };
@@ -440,7 +444,7 @@ fn refused_sources(snapshot: &Snapshot, plane: &weft_vxlan::Status) -> Vec<Found
     refused.collect()
 }
 
-/// Tables of the kernel that are not as they shall be.
+/// Reports kernel tables that failed to reconcile.
 fn kernel(tables: &[TableStatus]) -> Vec<Found> {
     let failed = tables.iter().filter_map(|table| {
         let error = table.error.as_ref()?;

@@ -1,4 +1,4 @@
-//! What probes have found of the way of plain networks between hosts.
+//! Status and findings for the VXLAN paths between hosts, as measured by probes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,16 +28,17 @@ pub(super) fn status(path: &VxlanPath) -> types::VxlanPath {
     }
 }
 
-/// What the findings come from.
+/// The inputs from which VXLAN path findings are computed.
 pub(super) struct Readings<'a> {
     pub(super) me: NodeId,
     pub(super) cluster: &'a Cluster,
     pub(super) paths: &'a VxlanPaths,
-    /// Where the packets of other agents come from: not from their own addresses behind a NAT.
+    /// The source address of each peer's QUIC packets. It differs from the peer's advertised
+    /// address behind a NAT.
     pub(super) seen: BTreeMap<NodeId, IpAddr>,
 }
 
-/// Hosts with the same fault are one finding.
+/// A type of VXLAN path fault. All hosts with the same fault are reported in one finding.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 enum Fault {
     BehindNat,
@@ -49,7 +50,7 @@ enum Fault {
 impl Readings<'_> {
     pub(super) fn findings(&self) -> impl Iterator<Item = Found> {
         let mut faults: BTreeMap<Fault, Vec<(NodeId, VxlanPath)>> = BTreeMap::new();
-        // A host that is not heard at all is a finding of its own.
+        // Unreachable nodes have their own finding.
         for (&node, path) in self.paths.iter().filter(|(node, _)| self.cluster.is_alive(**node)) {
             if let Some(fault) = self.fault(node, path) {
                 faults.entry(fault).or_default().push((node, *path));
@@ -130,7 +131,8 @@ impl Readings<'_> {
         found(id, format!("node {names}"), problem, remedy)
     }
 
-    /// The plain networks that this node shares with some of `nodes`, as the subject of "not".
+    /// Returns a phrase, such as `network app`, that names the unencrypted networks that this node
+    /// shares with any of `nodes`.
     fn networks(&self, nodes: &BTreeSet<NodeId>) -> String {
         let plain = self.cluster.networks().filter(|n| !n.encrypted && !n.driver.is_local());
         let shared = plain.filter(|network| {
@@ -145,7 +147,7 @@ impl Readings<'_> {
     }
 }
 
-/// The first few of `items`, and how many more there are.
+/// Formats the first few `items` as an English list, followed by the number of omitted items.
 fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
     let mut items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
     let more = items.len().saturating_sub(MOST_NAMED);
@@ -160,7 +162,7 @@ fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
     }
 }
 
-/// How many hosts or networks a finding names.
+/// The maximum number of hosts or networks that one finding lists by name.
 const MOST_NAMED: usize = 5;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What is told of policies.
+//! The status of network policies.
 
 use std::sync::Arc;
 
@@ -9,7 +9,8 @@ use super::{Report, find};
 use crate::api::types::PolicyStatus;
 
 impl Report {
-    /// The policies of one network or of all, with what each has refused on this host.
+    /// Returns the policies of one network or of all networks, each with the number of packets it
+    /// has rejected on this host.
     pub async fn policies(&self, network: Option<&str>) -> Result<Vec<PolicyStatus>, Refusal> {
         let snapshot = self.snapshot();
         let mut networks: Vec<&Arc<Network>> = match network {
@@ -23,7 +24,8 @@ impl Report {
             if policies.is_empty() {
                 continue;
             }
-            // Where the kernel cannot be read, the findings say so.
+            // Ignore a failure to read the counters, because kernel errors are reported as
+            // findings.
             let refused = self.plane.denied(network.id).await.unwrap_or_default();
             found.extend(policies.into_iter().map(|(name, policy)| PolicyStatus {
                 refused: refused.get(&name).copied().unwrap_or_default(),

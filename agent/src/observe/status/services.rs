@@ -1,4 +1,4 @@
-//! What is told of services.
+//! The status and findings of services and published ports.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
@@ -22,7 +22,7 @@ use weft_control::{
 };
 
 impl Report {
-    /// The services of every network, by network and name.
+    /// Returns the services of all networks, sorted by network and name.
     pub fn services(&self) -> Vec<ServiceStatus> {
         let snapshot = self.snapshot();
         let balance = self.plane.status().borrow().services.clone();
@@ -36,15 +36,16 @@ impl Report {
         networks.into_iter().flat_map(|network| of_network(network.id)).collect()
     }
 
-    /// One service, of `network` or of the only network that has one of that name, with the
-    /// connections that its backends have.
+    /// Returns a service like [`service`](Self::service), adding each backend's current connection
+    /// count.
     pub async fn service_with_connections(
         &self,
         name: &Label,
         network: Option<&str>,
     ) -> Result<ServiceStatus, Refusal> {
         let mut service = self.service(name, network)?;
-        // Where the kernel has none of its frontends, or cannot be read, nothing is known.
+        // The counts stay unknown if this host has no frontends for the network, or conntrack
+        // cannot be read.
         let Ok(connections) = self.plane.connections(service.network_id).await else {
             return Ok(service);
         };
@@ -67,7 +68,7 @@ impl Report {
         Ok(service)
     }
 
-    /// One service, of `network` or of the only network that has one of that name.
+    /// Returns the service `name`. Without `network`, the name must be unique across networks.
     pub fn service(&self, name: &Label, network: Option<&str>) -> Result<ServiceStatus, Refusal> {
         let snapshot = self.snapshot();
         let cluster = &snapshot.cluster;
@@ -94,7 +95,7 @@ impl Report {
         }
     }
 
-    /// How the kernel's tables of services and published ports stand.
+    /// Returns the reconciliation status of the load-balancing and published port rules.
     pub(super) fn service_tables(&self) -> Vec<TableStatus> {
         let status = self.plane.status().borrow().services.clone();
         let cluster = &self.snapshot().cluster;
@@ -119,13 +120,13 @@ impl Report {
         networks.chain(is_used.then_some(published)).collect()
     }
 
-    /// What an operator should look at of services.
+    /// Returns the status of the service that `key` identifies.
     pub fn service_of(&self, key: &ServiceKey) -> Result<ServiceStatus, Refusal> {
         self.service(&key.name, Some(&key.network.to_string()))
     }
 
-    /// The ports of this host that lead to its endpoints of one name, and those at which services
-    /// with such a backend are published.
+    /// Returns the host ports that are forwarded to the local endpoints matching `endpoint`,
+    /// including the published ports of services that those endpoints back.
     pub fn ports(&self, endpoint: &str) -> Result<Vec<PublishedPort>, Refusal> {
         let snapshot = self.snapshot();
         let is_meant = |id: EndpointId, name: &Label| {
@@ -143,8 +144,8 @@ impl Report {
         let taken = self.plane.status().borrow().services.host.taken.clone();
         let mut ports = Vec::new();
         for local in here {
-            // A port that leads nowhere is none: that of a family which the network does not have, or one
-            // of another program.
+            // Omit ports that forward nothing: those of an address family that the network lacks,
+            // and those that another process is using.
             let network = snapshot.cluster.network(local.endpoint.network);
             let is_open = |at: &HostPort| {
                 network.is_some_and(|network| network.pool(at.family).is_some())
@@ -176,7 +177,7 @@ impl Report {
     }
 }
 
-/// What services are read from.
+/// The inputs from which service status is computed.
 #[derive(Clone, Copy)]
 struct Reading<'a> {
     snapshot: &'a Snapshot,
@@ -242,7 +243,7 @@ impl Reading<'_> {
         PublicationStatus { publication: *its, in_force, reason, here: self.here(service, its) }
     }
 
-    /// Whether the port is open on this host.
+    /// Describes whether a published port is open on this host, and if not, why.
     fn here(&self, service: &ServiceView<'_>, its: &Publication) -> String {
         let host = &self.balance.host;
         let ports: Vec<HostPort> = host_ports(its.host_ip, its.protocol, its.port.get()).collect();
@@ -263,7 +264,7 @@ impl Reading<'_> {
     }
 }
 
-/// Services that nobody can use, or not by their addresses.
+/// Reports services that have no ready backend or an unconfirmed VIP.
 pub(super) fn services(cluster: &Cluster) -> Vec<Found> {
     let mut all = Vec::new();
     for network in cluster.networks() {
@@ -303,7 +304,7 @@ pub(super) fn services(cluster: &Cluster) -> Vec<Found> {
     all
 }
 
-/// Why the first backend that says so is not healthy.
+/// Returns the failure reason of the first unhealthy backend, formatted as a message suffix.
 fn first(states: &[&BackendState]) -> String {
     let reason = states.iter().find_map(|state| match state {
         BackendState::Unhealthy(reason) => Some(reason),

@@ -1,16 +1,17 @@
-//! What is told of the containers' traffic.
+//! Per-container traffic counters.
 
 use super::Report;
 use crate::api::types::ContainerTraffic;
 
 impl Report {
-    /// What each container of this host has received and sent, by network.
+    /// Returns the traffic counters of each local container, per network.
     pub async fn traffic(&self) -> Vec<ContainerTraffic> {
         let snapshot = self.snapshot();
         let mut found = Vec::new();
         for id in snapshot.state.endpoints.networks() {
             let Some(network) = snapshot.cluster.network(id) else { continue };
-            // Where the kernel cannot be read, the findings say so.
+            // Ignore a failure to read the counters, because kernel errors are reported as
+            // findings.
             let ports = self.plane.traffic(id).await.unwrap_or_default();
             found.extend(ports.into_iter().filter_map(|(id, traffic)| {
                 Some(ContainerTraffic {

@@ -1,4 +1,5 @@
-//! Why a name is answered as it is: who has it, what hides it, what containers get.
+//! `weft why`: lists the records of a DNS name, the reason why any is hidden, and the answer on
+//! each network.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +11,11 @@ use super::{Report, asked_below, label};
 use crate::api::types::{NameRecord, NetworkAnswer, Why};
 
 impl Report {
-    /// Says who has a name, and why it is answered or not.
+    /// Explains how `name` resolves on each network.
     ///
     /// # Errors
     ///
-    /// It is no name.
+    /// Fails if `name` is not a valid DNS name.
     pub fn why(&self, name: &str) -> Result<Why, Refusal> {
         let asked: DnsName =
             name.parse().map_err(|error| Refusal::field("name", format!("{error}")))?;
@@ -45,7 +46,8 @@ fn answer(network: &Network, Said { code, addresses }: Said) -> NetworkAnswer {
     NetworkAnswer { network: network.name.clone(), addresses, instead: instead.map(str::to_owned) }
 }
 
-/// Everything in a network that has the name, whether or not it counts.
+/// Returns every service and container on `network` that has `name`, including those hidden from
+/// DNS.
 fn records(
     snapshot: &Snapshot,
     directory: &Directory,
@@ -108,7 +110,8 @@ fn records(
     found
 }
 
-/// Why a record does not count at all.
+/// Returns the reason why an endpoint is excluded from the cluster view: a network conflict, an
+/// unreachable node or an unconfirmed address.
 fn unheard(
     snapshot: &Snapshot,
     network: &Network,
@@ -140,7 +143,8 @@ fn unready(state: Option<&BackendState>) -> Option<String> {
     }
 }
 
-/// Whether this host's kernel has no way there yet.
+/// Returns a reason if DNS withholds the endpoint because this host has no forwarding entry for it
+/// yet.
 fn unreachable(directory: &Directory, network: &Network, endpoint: &Endpoint) -> Option<String> {
     let own = endpoint.id.short();
     let said = would_answer(
@@ -164,7 +168,7 @@ mod tests {
 
     use super::*;
 
-    /// What hides each record of `name` in network app, by its node.
+    /// Returns the node and the hiding reason of each record of `name` on network `app`.
     fn hidden(cluster: Builder, name: &str) -> Vec<(String, Option<String>)> {
         let snapshot = Snapshot {
             me: node_id(1),
@@ -198,7 +202,7 @@ mod tests {
         assert_eq!(found[0], nothing("h1"));
         assert_eq!(found[1].1.as_deref(), Some("node h2 is not heard"));
 
-        // The lender has lent the addresses to somebody else since.
+        // The block owner has since delegated the addresses to another node.
         let lent = cluster().change(1, |member| {
             let registers = member.loans.values_mut();
             registers

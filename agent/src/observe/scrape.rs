@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn agents_and_the_containers_that_ask_are_told_with_all_that_is_known_of_them() {
+    fn targets_include_agents_and_labelled_containers() {
         let cluster = built(Liveness::Alive);
         let all = targets(&cluster, Selection::default());
         insta::assert_snapshot!(serde_json::to_string_pretty(&all).unwrap());
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_on_a_node_that_is_not_heard_stays_a_target_until_the_node_has_left() {
+    fn suspect_node_keeps_targets_until_it_leaves() {
         let found = |liveness| {
             let found = targets(&built(liveness), Selection::default()).into_iter();
             let state = |group: &TargetGroup| group.labels["__meta_weft_host_state"].clone();
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn each_port_of_a_container_is_a_target_of_its_own() {
+    fn each_port_is_a_separate_target() {
         let app = network(1, "app");
         let labels = [("weft.scrape", "true"), ("weft.scrape.port", "9100, 9200"), ("ü.a", "x")];
         let cluster = Builder::default()
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_behind_a_path_is_asked_as_prometheus_can() {
+    fn query_string_becomes_param_labels() {
         let labels = |path: &str| {
             let pairs = [("weft.scrape", "true"), ("weft.scrape.path", path)];
             let pairs = pairs.map(|(key, value)| (key.to_owned(), value.to_owned()));
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_have_defaults_and_those_that_make_no_sense_are_passed_over() {
+    fn settings_apply_defaults_and_reject_invalid_values() {
         let read = |pairs: &[(&str, &str)]| {
             let settings = ScrapeSettings::read(
                 &pairs.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect(),

@@ -471,7 +471,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_that_was_not_renewed_is_found_days_before_it_ends() {
+    fn unrenewed_certificate_is_reported_before_expiry() {
         let now = datetime!(2026-12-17 12:00 UTC);
         assert!(certificate(now + time::Duration::days(4), now).is_none());
         let found = certificate(now + time::Duration::days(2), now).unwrap();
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_that_does_not_answer_on_a_host_that_is_up_is_found() {
+    fn unreachable_agent_on_live_node_is_reported() {
         let cluster = Builder::default().node(1).node(2).build();
         let now = datetime!(2026-12-17 12:00 UTC);
         let failure = Failure { reason: FailureReason::Timeout, text: "no answer".into() };
@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_member_and_two_networks_of_one_name_are_found_and_a_healthy_cluster_has_nothing() {
+    fn member_and_network_faults_are_reported() {
         let app = network(1, "app");
         let healthy = || Builder::default().node(1).node(2).network(1, &app);
         let found = |cluster: &Cluster| {

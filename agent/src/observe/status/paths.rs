@@ -201,13 +201,13 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_works_is_no_finding_and_nor_is_one_that_is_not_known_yet() {
+    fn working_or_unprobed_path_has_no_finding() {
         let paths = [path(2, VxlanPathState::Works), path(3, VxlanPathState::Unknown)].into();
         assert_eq!(findings(&paths, &[]), []);
     }
 
     #[test]
-    fn a_host_that_is_not_reached_is_named_with_the_direction_and_the_port() {
+    fn unreachable_host_finding_names_direction_and_port() {
         for (state, problem, remedy) in [
             (
                 VxlanPathState::NotReceived,
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_behind_a_nat_is_told_to_encrypt() {
+    fn nat_finding_recommends_encryption() {
         let paths = [path(2, VxlanPathState::NotReceived)].into();
         let found = findings(&paths, &[(2, [198, 51, 100, 7])]);
         assert!(found[0].0.contains("is a NAT (packets come from 198.51.100.7)"), "{found:?}");
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn many_hosts_with_one_fault_are_one_finding() {
+    fn hosts_with_same_fault_share_one_finding() {
         let paths = (2..=9).map(|n| path(n, VxlanPathState::NotReceived)).collect();
         let found = findings(&paths, &[]);
         assert_eq!(found.len(), 1);
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_narrow_hop_is_told_with_both_sizes() {
+    fn low_path_mtu_is_reported() {
         let (node, wide) = path(2, VxlanPathState::Works);
         let of = |path_mtu| [(node, VxlanPath { path_mtu, narrow: true, ..wide })].into();
         assert!(findings(&of(1500), &[])[0].0.contains("is being measured"));

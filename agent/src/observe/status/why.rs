@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn each_record_of_a_name_says_what_hides_it() {
+    fn hidden_records_have_a_reason() {
         let app = network(1, "app");
         let cluster = || {
             let both = Builder::default().node(1).node(2).network(1, &app);

@@ -166,13 +166,15 @@ async fn create_docker_network(
 ) -> Result<Created<NetworkStatus>, Refused> {
     let docker = api.docker.as_ref().ok_or_else(|| {
         Refusal::missing(
-            "this agent does not serve Docker: set docker = true, or ask the agent of a host with Docker",
+            "the Docker plugin is disabled on this agent; set docker = true in its \
+             configuration, or run the command on a host with Docker",
         )
     })?;
     if request.driver.is_local() {
         let driver = request.driver;
         let message = format!(
-            "a network with driver {driver} is of one host alone, and this makes one in every host's Docker: docker network create -d {driver} makes one of Docker's own"
+            "a {driver} network is local to one host, so it cannot be created in Docker on \
+             every host; run `docker network create -d {driver}` instead"
         );
         return Err(Refusal::field("driver", message).into());
     }
@@ -229,7 +231,10 @@ async fn endpoint(State(api): State<Api>, Path(endpoint): Path<String>) -> Answe
 
 fn endpoint_id(text: &str) -> Result<EndpointId, Refusal> {
     text.parse().map_err(|error| {
-        Refusal::new(RefusalKind::Invalid, format!("{error}: weft ps --format json shows ids"))
+        Refusal::new(
+            RefusalKind::Invalid,
+            format!("{error}; run `weft ps --format json` to list endpoint IDs"),
+        )
     })
 }
 
@@ -241,11 +246,14 @@ async fn attach(
         Sandbox::Pid(_) | Sandbox::Path(_) => {}
         Sandbox::Engine(path) => {
             let path = path.display();
-            let why = format!("engine {path} is for container engines alone: give pid or path");
+            let why = format!(
+                "sandbox type `engine` ({path}) is reserved for container engines; use `pid` or `path`"
+            );
             return Err(Refusal::field("sandbox", why).into());
         }
         Sandbox::Host => {
-            let why = "the host is put on a network by POST /v1/exposures: give pid or path";
+            let why = "sandbox type `host` cannot be attached here; use `pid` or `path`, or connect \
+             the host with POST /v1/exposures";
             return Err(Refusal::field("sandbox", why).into());
         }
     }
@@ -332,11 +340,16 @@ async fn remove_token(State(api): State<Api>, Path(token): Path<String>) -> Answ
 }
 
 async fn no_such_path(uri: Uri) -> Refused {
-    Refusal::missing(format!("there is nothing at {}: see docs/api.md", uri.path())).into()
+    Refusal::missing(format!(
+        "unknown API path {}; GET /v1/openapi.json describes the API",
+        uri.path()
+    ))
+    .into()
 }
 
 async fn no_such_method(uri: Uri) -> Response {
-    let error = format!("{} does not take this method: see docs/api.md", uri.path());
+    let error =
+        format!("method not allowed for {}; GET /v1/openapi.json describes the API", uri.path());
     let problem = Problem { error, field: None };
     (StatusCode::METHOD_NOT_ALLOWED, Json(problem)).into_response()
 }

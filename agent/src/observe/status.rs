@@ -149,7 +149,7 @@ impl Report {
     /// Returns a local endpoint together with its container's routing and DNS settings.
     pub fn attached(&self, id: EndpointId) -> Result<Attached, Refusal> {
         let snapshot = self.snapshot();
-        let gone = || Refusal::missing(format!("endpoint {} is gone already", id.short()));
+        let gone = || Refusal::missing(format!("endpoint {} not found on this host", id.short()));
         let local = snapshot.state.endpoints.by_id.get(&id).ok_or_else(gone)?;
         let network = snapshot.cluster.network(local.endpoint.network).ok_or_else(gone)?;
         Ok(Attached {
@@ -219,8 +219,8 @@ impl Report {
         match answers.is_empty() {
             false => Ok(Resolved { name: name.to_owned(), answers }),
             true => Err(Refusal::missing(match network {
-                Some(network) => format!("{name} has no address in network {network}"),
-                None => format!("{name} has no address in any network"),
+                Some(network) => format!("{name} does not resolve on network {network}"),
+                None => format!("{name} does not resolve on any network"),
             })),
         }
     }
@@ -256,7 +256,11 @@ impl Report {
             version: crate::VERSION.into(),
             clock: rfc3339(OffsetDateTime::now_utc()),
             cluster: self.carrier.identity().cluster(),
-            node: nodes.iter().find(|node| node.this).cloned().expect("this node is a member"),
+            node: nodes
+                .iter()
+                .find(|node| node.this)
+                .cloned()
+                .expect("the cluster includes this node"),
             nodes: states,
             networks: snapshot.cluster.networks().count(),
             endpoints: snapshot.cluster.endpoint_count(),
@@ -277,7 +281,9 @@ impl Report {
         let networks = plane.networks.iter().flat_map(|(id, network)| {
             let is_probed = *id == PROBE_NETWORK;
             let name = cluster.network(*id).map(|network| network.name.clone());
-            let name = name.or_else(|| is_probed.then(|| "probes".parse().expect("it is a label")));
+            let name = name.or_else(|| {
+                is_probed.then(|| "probes".parse().expect("`probes` is a valid label"))
+            });
             // The internal probe network is not a user's network, so list only its failed tables.
             let tables =
                 network.tables.iter().filter(move |(_, its)| !is_probed || its.error.is_some());
@@ -318,7 +324,9 @@ fn endpoints_of(snapshot: &Snapshot, network: &Network) -> Vec<EndpointStatus> {
 
 fn find<'a>(cluster: &'a Cluster, text: &str) -> Result<&'a Arc<Network>, Refusal> {
     cluster.find_network(text).ok_or_else(|| {
-        Refusal::missing(format!("there is no network {text}: weft network ls lists them"))
+        Refusal::missing(format!(
+            "network {text} not found; run `weft network ls` to list networks"
+        ))
     })
 }
 
@@ -356,7 +364,7 @@ fn endpoint_status(
 ) -> EndpointStatus {
     let prefix = |ip| {
         let length = network.pool_of(ip).map_or(32, |pool| pool.subnet.prefix_len());
-        IpNet::new(ip, length).expect("the length is of the address's own subnet")
+        IpNet::new(ip, length).expect("the prefix length comes from the address's subnet")
     };
     let local = snapshot.state.endpoints.by_id.get(&endpoint.id);
     EndpointStatus {
@@ -388,7 +396,7 @@ fn endpoint_status(
 
 /// Returns a node's name, or its short ID if its record has not been received.
 pub(crate) fn label(cluster: &Cluster, node: NodeId) -> Label {
-    cluster.node_name(node).parse().expect("names and short ids are labels")
+    cluster.node_name(node).parse().expect("node names and short IDs are valid labels")
 }
 
 /// Strips the cluster domain and the network name from the end of `asked`.

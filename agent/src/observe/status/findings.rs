@@ -63,8 +63,11 @@ impl Report {
             all.push(found(
                 FindingId::HostDrained,
                 "this host",
-                "this host is drained: its containers get no new connections",
-                format!("weft drain {} --undo when it shall serve again", cluster.node_name(*me)),
+                "this host is drained, so services send no new connections to its containers",
+                format!(
+                    "run `weft drain {} --undo` to put the host back in service",
+                    cluster.node_name(*me)
+                ),
             ));
         }
         let node = label(cluster, *me);
@@ -94,7 +97,8 @@ impl Report {
                 FindingId::NodeRemoved,
                 "this host",
                 "this node has been removed from the cluster",
-                "to join again, stop the agent, remove its state directory and run weft join",
+                "to rejoin, run `systemctl stop weft`, remove the state directory, and run \
+                 `weft join` with a new token",
             )
         })
     }
@@ -106,8 +110,10 @@ impl Report {
             found(
                 FindingId::IdentityCopied,
                 "this host",
-                "another agent runs with this node's identity, or its state directory was restored",
-                "remove the state directory of a copied host and join it anew, then restart this agent",
+                "another agent is running with this node's identity, or this node's state \
+                 directory was restored from a backup",
+                "on the cloned or restored host, remove the state directory and run `weft \
+                 join`; then run `systemctl restart weft` on this host",
             )
         });
         let refused = self.gossip.over_budget().borrow().clone();
@@ -116,7 +122,8 @@ impl Report {
                 FindingId::NodeOverBudget,
                 format!("node {}", member.node),
                 member.to_string(),
-                "see what runs there, or spread it over more hosts",
+                "run `weft ps` to see the containers on that node, and move some of them to \
+                 other hosts",
             )
         });
         twice.into_iter().chain(refused).collect()
@@ -129,8 +136,10 @@ impl Report {
             found(
                 FindingId::PortTaken,
                 format!("port {port}"),
-                format!("published port {port} is not open on this host: {owner} has it"),
-                "stop that process, or publish another port",
+                format!(
+                    "published port {port} is not open on this host because {owner} is using it"
+                ),
+                "stop that process (`ss -lntup` lists listeners), or publish a different port",
             )
         });
         taken.collect()
@@ -146,12 +155,10 @@ impl Report {
                 found(
                     FindingId::NamesUnanswered,
                     format!("network {}", network.name),
+                    format!("DNS for network {} is down on this host: {fault}", network.name),
                     format!(
-                        "network {}: names are not answered on this host: {fault}",
-                        network.name
-                    ),
-                    format!(
-                        "it is tried again; if that is of no use, see who has port 53: ip netns exec {} ss -lunp",
+                        "the agent keeps retrying; if the problem persists, run `ip netns \
+                         exec {} ss -lunp` to see which process uses port 53",
                         weft_vxlan::namespace_name(id)
                     ),
                 )
@@ -179,7 +186,10 @@ impl Report {
                 FindingId::NetworkParent,
                 format!("network {}", network.name),
                 format!("network {}: {fault}", network.name),
-                format!("see to {parent}, or remove the network"),
+                format!(
+                    "restore interface {parent} and bring it up, or remove the network with \
+                 `weft network rm`"
+                ),
             ))
         });
         networks.collect()
@@ -191,8 +201,9 @@ fn disk(snapshot: &Snapshot) -> Option<Found> {
     Some(found(
         FindingId::StateUnwritable,
         "this host",
-        format!("the agent's state cannot be written: {reason}"),
-        "free space, or make the directory writable; until then changes on this host are refused",
+        format!("the agent cannot write its state file: {reason}"),
+        "free disk space or make the state directory writable; until then, this host rejects \
+         changes",
     ))
 }
 
@@ -201,8 +212,12 @@ fn certificate(expires: OffsetDateTime, now: OffsetDateTime) -> Option<Found> {
         found(
             FindingId::CertificateNotRenewed,
             "this host",
-            format!("this node's certificate ends at {} and was not renewed", rfc3339(expires)),
-            "see that a node with the authority's key (the one that ran weft init) can be reached",
+            format!(
+                "this node's certificate expires at {} and has not been renewed",
+                rfc3339(expires)
+            ),
+            "run `weft nodes` and check that the host that ran `weft init`, or a node listed \
+             by `weft issuer ls`, is alive",
         )
     })
 }
@@ -221,7 +236,8 @@ fn clock(failures: &BTreeMap<SocketAddr, LastFailure>, now: OffsetDateTime) -> O
         FindingId::ClockDiffers,
         "this host",
         format!("the clocks of this host and {address}{more} differ: {}", last.failure),
-        "set the clock that is wrong: the certificate is renewed by itself",
+        "correct the wrong clock (check with `timedatectl`); the certificate is then renewed \
+         automatically",
     ))
 }
 
@@ -235,8 +251,13 @@ fn copied(failures: &BTreeMap<SocketAddr, LastFailure>, now: OffsetDateTime) -> 
         found(
             FindingId::IdentityCopied,
             address.to_string(),
-            format!("two hosts run with one identity: {address} was refused ({})", last.failure),
-            "on the copied host, stop the agent, remove its state directory and run weft join",
+            format!(
+                "two hosts are using the same node identity; the connection with {address} was \
+             rejected ({})",
+                last.failure
+            ),
+            "on the cloned host, run `systemctl stop weft`, remove the state directory, and \
+             run `weft join`",
         )
     };
     copies.map(finding).collect()
@@ -251,9 +272,10 @@ fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
             all.push(found(
                 FindingId::NodeSilent,
                 &subject,
-                format!("node {} ({}) is not heard", node.name, node.address),
+                format!("node {} ({}) is unreachable", node.name, node.address),
                 format!(
-                    "check its agent and the path to it: weft ping {} shows how far it goes",
+                    "check that its agent is running, and run `weft ping {}` to find where \
+                     packets are lost",
                     node.name
                 ),
             ));
@@ -263,10 +285,12 @@ fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
                 FindingId::NodeMtu,
                 &subject,
                 format!(
-                    "node {} says that its underlay takes {} bytes: networks assume {LEAST_UNDERLAY_MTU}",
+                    "node {} has an underlay MTU of {} bytes, but networks need at least \
+                     {LEAST_UNDERLAY_MTU}",
                     node.name, node.underlay_mtu
                 ),
-                "raise the MTU of its interface; until then large packets to it are lost",
+                "raise the MTU of that node's underlay interface; until then, large packets \
+                 to the node are lost",
             ));
         }
         let unknown = member.unknown_keys + member.undecodable;
@@ -275,10 +299,10 @@ fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
                 FindingId::NodeNewer,
                 &subject,
                 format!(
-                    "node {} says {unknown} things that this version does not understand",
+                    "node {} publishes {unknown} records that this version of weft cannot decode",
                     node.name
                 ),
-                "upgrade this agent",
+                "upgrade weft on this host; `weft nodes` shows each node's version",
             ));
         }
     }
@@ -307,11 +331,13 @@ fn agents(
                 FindingId::AgentUnreachable,
                 format!("node {}", node.name),
                 format!(
-                    "the agent of {} is not reached at {}: {}; its containers go on, and news of them is missing",
+                    "cannot connect to the agent on {} at {}: {}; its containers keep \
+                     running, but this host may miss updates about them",
                     node.name, node.address, last.failure
                 ),
                 format!(
-                    "start it, and let UDP port {} in on both hosts",
+                    "run `systemctl start weft` on that host, and allow UDP port {} in the \
+                     firewalls of both hosts",
                     node.address.port()
                 ),
             )
@@ -327,13 +353,17 @@ fn networks(cluster: &Cluster) -> Vec<Found> {
             FindingId::NetworkDisabled,
             format!("network {}", network.id.short()),
             format!(
-                "network {} ({}) is disabled, because {} ({}) has its name or VNI",
+                "network {} ({}) is disabled because network {} ({}) has the same name or VNI",
                 network.name,
                 network.id.short(),
                 other.name,
                 other.id.short()
             ),
-            format!("weft network rm {} or {}", network.id.short(), other.id.short()),
+            format!(
+                "remove one of the networks with `weft network rm {}` or `weft network rm {}`",
+                network.id.short(),
+                other.id.short()
+            ),
         ))
     };
     cluster.networks().filter_map(|network| conflict(network)).collect()
@@ -350,10 +380,11 @@ fn greedy(cluster: &Cluster) -> Vec<Found> {
                 FindingId::NodeOverBudget,
                 format!("node {name}"),
                 format!(
-                    "node {name} leaves unused what it has of network {network}, and asks for {count} more \
-                     blocks and addresses: refused"
+                    "node {name} requested {count} more address blocks or addresses on \
+                     network {network} without using those it holds; the requests were \
+                     denied"
                 ),
-                "see what runs there; weft node rm removes it",
+                "check the containers on that node, or remove the node with `weft node rm`",
             )
         })
     };
@@ -373,13 +404,14 @@ fn orphans(snapshot: &Snapshot) -> Vec<Found> {
             FindingId::ContainerUnknown,
             format!("container {}", orphan.container),
             format!(
-                "a container runs at {} in network {network} ({}) that was attached before this node's \
-                 state was lost: its name is lost, too",
+                "the container at {} on network {network} ({}) was attached before this node \
+                 lost its state, so its name no longer resolves",
                 ips.join(" and "),
                 orphan.container
             ),
-            "remove this host's earlier identity (weft node rm), then attach the container again (weft \
-             attach) or restart it; until then it goes on, and its address is kept for it",
+            "remove this host's old node with `weft node rm`, then reattach the container \
+             with `weft attach` or restart it; until then, it keeps running and its address \
+             stays reserved",
         )
     };
     orphans.map(finding).collect()
@@ -394,8 +426,8 @@ fn names(snapshot: &Snapshot) -> Vec<Found> {
         Some(found(
             FindingId::NameNeverAsked,
             format!("container {}", endpoint.name),
-            format!("container {} is not found by its name: {why}", endpoint.name),
-            "give it another name, or an alias in its network",
+            format!("container {} cannot be resolved by name: {why}", endpoint.name),
+            "rename the container, or give it a network alias",
         ))
     });
     unfit.collect()
@@ -409,9 +441,10 @@ fn disconnected(snapshot: &Snapshot) -> Vec<Found> {
             FindingId::ContainerDisconnected,
             format!("container {name}"),
             format!(
-                "container {name} runs without its interface, which cannot be made again: {why}"
+                "container {name} has lost its network interface, and weft cannot recreate \
+                 it: {why}"
             ),
-            "it is tried again every 10 s; restart the container if the reason stays",
+            "the agent retries every 10 s; restart the container if the problem persists",
         ))
     });
     lost.collect()
@@ -435,10 +468,11 @@ fn refused_sources(snapshot: &Snapshot, plane: &weft_vxlan::Status) -> Vec<Found
             FindingId::SourceRefused,
             format!("container {name}"),
             format!(
-                "packets of container {name} from {ip} are dropped in network {}: it is not its own",
+                "packets from container {name} with source address {ip} are dropped on \
+                 network {}, because the address is not assigned to the container",
                 network.name
             ),
-            format!("if it is to send from there, start it with the label {label}"),
+            format!("to allow this source address, start the container with the label {label}"),
         ))
     });
     refused.collect()
@@ -455,8 +489,9 @@ fn kernel(tables: &[TableStatus]) -> Vec<Found> {
         Some(found(
             FindingId::KernelTable,
             format!("{} of {place}", table.table),
-            format!("{place}: the kernel's {} are not as they shall be: {error}", table.table),
-            "it is tried again; see what else changes them, or what the kernel lacks",
+            format!("{place}: failed to update the {} table in the kernel: {error}", table.table),
+            "the agent keeps retrying; run `weft check` to test for missing kernel features, \
+             and look for other software that changes this table",
         ))
     });
     failed.collect()
@@ -510,7 +545,7 @@ mod tests {
         let silent = healthy().change(2, |member| member.liveness = Liveness::Suspect).build();
         assert!(found(&silent)[0].problem.starts_with("node h2"));
         let narrow = healthy().change_node(2, |node| node.underlay_mtu = 600).build();
-        assert!(found(&narrow)[0].problem.starts_with("node h2 says"));
+        assert!(found(&narrow)[0].problem.starts_with("node h2 has an underlay MTU"));
         let mut twin = network(2, "app");
         twin.vni = 7000.try_into().unwrap();
         let double = found(&healthy().network(2, &twin).build());

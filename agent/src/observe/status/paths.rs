@@ -83,48 +83,56 @@ impl Readings<'_> {
         let port = hosts.first().map_or(0, |(_, path)| path.port);
         let own = self.cluster.node(self.me).map(|node| node.vtep.to_string());
         let own = own.unwrap_or_else(|| "this host".into());
-        let unreached = format!("{} not reach {names}", self.networks(&nodes));
+        let unreached = format!("{} cannot reach {names}", self.networks(&nodes));
         let (id, problem, remedy) = match fault {
             Fault::BehindNat => {
                 let seen = list(hosts.iter().filter_map(|(node, _)| self.seen.get(node)));
                 (
                     FindingId::VxlanNat,
                     format!(
-                        "{unreached}: between {own} and {addresses} is a NAT (packets come from {seen})"
+                        "{unreached}: there is a NAT between {own} and {addresses} (packets \
+                         arrive from {seen})"
                     ),
-                    "encrypted networks work through a NAT: create the network with --encrypted"
+                    "VXLAN does not work through a NAT, but encrypted networks do; recreate \
+                     the network with `weft network create --encrypted`"
                         .into(),
                 )
             }
             Fault::NotReceived => (
                 FindingId::VxlanUnreachable,
-                format!("{unreached}: no VXLAN packet from {addresses} arrives at this host"),
+                format!("{unreached}: no VXLAN packets from {addresses} arrive at this host"),
                 format!(
-                    "let UDP port {port} in from {addresses}, here and at firewalls between the hosts; \
-                     if there is a NAT between them, create the network with --encrypted"
+                    "allow UDP port {port} from {addresses} on this host and on any firewall \
+                     between the hosts; if there is a NAT between them, recreate the network \
+                     with `weft network create --encrypted`"
                 ),
             ),
             Fault::NotDelivered => (
                 FindingId::VxlanUnreachable,
                 format!(
-                    "{unreached}: VXLAN packets from this host do not arrive at {addresses}, while those from there arrive here"
+                    "{unreached}: VXLAN packets from this host do not arrive at {addresses}, \
+                     although the reverse direction works"
                 ),
                 format!(
-                    "let UDP port {port} in from {own}, on {names} and at firewalls between the hosts"
+                    "allow UDP port {port} from {own} on {names} and on any firewall between \
+                     the hosts"
                 ),
             ),
             Fault::Narrow { link_mtu, path_mtu } => (
                 FindingId::VxlanNarrow,
                 match path_mtu < link_mtu {
                     true => format!(
-                        "the path to {names} takes packets of {path_mtu} bytes, and the interfaces {link_mtu}: networks follow the path"
+                        "the path MTU to {names} is {path_mtu} bytes, below the interface \
+                         MTU of {link_mtu}; networks use the lower value"
                     ),
                     false => format!(
-                        "packets of {link_mtu} bytes to {names} are lost on the way: the path is being measured"
+                        "packets of {link_mtu} bytes to {names} are being lost; the path MTU \
+                         is being measured"
                     ),
                 },
                 format!(
-                    "have every hop between the hosts take {link_mtu} bytes, or set the MTU of the interfaces to what the path takes"
+                    "raise the MTU of every link between the hosts to {link_mtu} bytes, or \
+                     lower the MTU of the interfaces to the path MTU"
                 ),
             ),
         };
@@ -141,8 +149,8 @@ impl Readings<'_> {
         });
         let names: Vec<_> = shared.map(|network| network.name.to_string()).collect();
         match names.len() {
-            1 => format!("network {} does", names[0]),
-            _ => format!("networks {} do", list(names)),
+            1 => format!("network {}", names[0]),
+            _ => format!("networks {}", list(names)),
         }
     }
 }
@@ -211,13 +219,14 @@ mod tests {
         for (state, problem, remedy) in [
             (
                 VxlanPathState::NotReceived,
-                "network app does not reach h2: no VXLAN packet from 192.0.2.2 arrives",
-                "let UDP port 4789 in from 192.0.2.2",
+                "network app cannot reach h2: no VXLAN packets from 192.0.2.2 arrive",
+                "allow UDP port 4789 from 192.0.2.2",
             ),
             (
                 VxlanPathState::NotDelivered,
-                "network app does not reach h2: VXLAN packets from this host do not arrive at 192.0.2.2",
-                "let UDP port 4789 in from 192.0.2.1, on h2",
+                "network app cannot reach h2: VXLAN packets from this host do not arrive at \
+                 192.0.2.2",
+                "allow UDP port 4789 from 192.0.2.1 on h2",
             ),
         ] {
             let found = findings(&[path(2, state)].into(), &[(2, [192, 0, 2, 2])]);
@@ -229,7 +238,12 @@ mod tests {
     fn nat_finding_recommends_encryption() {
         let paths = [path(2, VxlanPathState::NotReceived)].into();
         let found = findings(&paths, &[(2, [198, 51, 100, 7])]);
-        assert!(found[0].0.contains("is a NAT (packets come from 198.51.100.7)"), "{found:?}");
+        assert!(
+            found[0]
+                .0
+                .contains("NAT between 192.0.2.1 and 192.0.2.2 (packets arrive from 198.51.100.7)"),
+            "{found:?}"
+        );
         assert!(found[0].1.contains("--encrypted"), "{found:?}");
     }
 
@@ -246,6 +260,6 @@ mod tests {
         let (node, wide) = path(2, VxlanPathState::Works);
         let of = |path_mtu| [(node, VxlanPath { path_mtu, narrow: true, ..wide })].into();
         assert!(findings(&of(1500), &[])[0].0.contains("is being measured"));
-        assert!(findings(&of(1400), &[])[0].0.contains("takes packets of 1400 bytes"));
+        assert!(findings(&of(1400), &[])[0].0.contains("is 1400 bytes"));
     }
 }

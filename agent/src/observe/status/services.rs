@@ -81,15 +81,18 @@ impl Report {
         match found.as_slice() {
             [service] => Ok(reading.service(service)),
             [] => Err(Refusal::missing(format!(
-                "there is no service {name}{}: weft service ls lists them",
-                network.map(|network| format!(" in network {network}")).unwrap_or_default()
+                "service {name} not found{}; run `weft service ls` to list services",
+                network.map(|network| format!(" on network {network}")).unwrap_or_default()
             ))),
             several => {
                 let names = several.iter().filter_map(|service| cluster.network(service.network));
                 let names: Vec<_> = names.map(|network| network.name.to_string()).collect();
                 Err(Refusal::conflict(
                     "network",
-                    format!("service {name} is in {}: name one with --network", names.join(", ")),
+                    format!(
+                        "service {name} exists on several networks ({}); select one with --network",
+                        names.join(", ")
+                    ),
                 ))
             }
         }
@@ -138,7 +141,7 @@ impl Report {
             here.filter(|local| is_meant(local.endpoint.id, &local.endpoint.name)).collect();
         if here.is_empty() {
             return Err(Refusal::missing(format!(
-                "there is no endpoint {endpoint} on this host: weft ps lists them"
+                "endpoint {endpoint} not found on this host; run `weft ps` to list endpoints"
             )));
         }
         let taken = self.plane.status().borrow().services.host.taken.clone();
@@ -187,7 +190,8 @@ struct Reading<'a> {
 impl Reading<'_> {
     fn service(&self, service: &ServiceView<'_>) -> ServiceStatus {
         let cluster = &self.snapshot.cluster;
-        let network = cluster.network(service.network).expect("services are of known networks");
+        let network =
+            cluster.network(service.network).expect("a service belongs to a known network");
         let definition = service.definition();
         let published = definition.map_or(&[][..], |definition| &definition.published);
         ServiceStatus {
@@ -226,7 +230,7 @@ impl Reading<'_> {
             reason: match backend.state {
                 BackendState::Unhealthy(reason) => Some(reason.clone()),
                 BackendState::Ready if share < 100 => {
-                    Some(format!("slow start, {share} % of its share"))
+                    Some(format!("slow start, at {share}% of its weight"))
                 }
                 BackendState::Ready
                 | BackendState::Starting
@@ -250,7 +254,7 @@ impl Reading<'_> {
         if let Some((port, owner)) =
             ports.iter().find_map(|port| Some((port, host.taken.get(port)?)))
         {
-            return format!("{port} is taken by {owner}");
+            return format!("{port} is in use by {owner}");
         }
         let is_backed = service.backends().any(|backend| backend.node == self.snapshot.me);
         match ports.iter().any(|port| host.open.contains(port)) {
@@ -275,9 +279,13 @@ pub(super) fn services(cluster: &Cluster) -> Vec<Found> {
                 all.push(found(
                     FindingId::ServiceAddress,
                     &name,
-                    format!("{name}: its lender does not confirm a virtual address, or another has it"),
                     format!(
-                        "weft service update {0} --vip none, then weft service update {0} --vip auto",
+                        "{name}: a VIP is not confirmed by the owner of its address block, or is \
+                     in use elsewhere"
+                    ),
+                    format!(
+                        "allocate a new VIP with `weft service update {0} --vip none`, then \
+                         `weft service update {0} --vip auto`",
                         service.name
                     ),
                 ));
@@ -296,7 +304,10 @@ pub(super) fn services(cluster: &Cluster) -> Vec<Found> {
                         states.len(),
                         first(&states)
                     ),
-                    format!("weft service inspect {} shows each of them", service.name),
+                    format!(
+                        "run `weft service inspect {}` to see the state of each backend",
+                        service.name
+                    ),
                 ));
             }
         }

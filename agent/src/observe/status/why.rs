@@ -37,10 +37,10 @@ impl Report {
 fn answer(network: &Network, Said { code, addresses }: Said) -> NetworkAnswer {
     let instead = match code.as_str() {
         _ if !addresses.is_empty() => None,
-        "NOERROR" => Some("the name exists and has no address (NOERROR)"),
-        "NXDOMAIN" => Some("there is no such name (NXDOMAIN)"),
-        "forwarded" => Some("it is not the cluster's: the host's resolvers are asked"),
-        "waits" => Some("the answer waits until more is known"),
+        "NOERROR" => Some("the name exists but has no address (NOERROR)"),
+        "NXDOMAIN" => Some("the name does not exist (NXDOMAIN)"),
+        "forwarded" => Some("not a cluster name; forwarded to the upstream DNS servers"),
+        "waits" => Some("the query is held until the agent has more information"),
         _ => Some("refused"),
     };
     NetworkAnswer { network: network.name.clone(), addresses, instead: instead.map(str::to_owned) }
@@ -73,7 +73,7 @@ fn records(
             node: label(cluster, writer),
             addresses: definition.vips.iter().map(|grant| grant.ip).collect(),
             hidden: missing.then(|| {
-                "its lender does not confirm its virtual address, or another has it".to_owned()
+                "its VIP is not confirmed by the owner of the address block, or is in use elsewhere".to_owned()
             }),
         });
     }
@@ -93,8 +93,9 @@ fn records(
                 .or_else(|| unready(state))
                 .or_else(|| {
                     let taken = own_name && definition.is_some() && bare == name;
-                    taken
-                        .then(|| format!("service {bare} was declared and has the name for itself"))
+                    taken.then(|| {
+                        format!("the declared service {bare} takes precedence for this name")
+                    })
                 })
                 .or_else(|| unreachable(directory, network, endpoint));
             found.push(NameRecord {
@@ -121,25 +122,29 @@ fn unheard(
     let cluster = &snapshot.cluster;
     let node = cluster.node_name(member.id);
     if let Some(other) = cluster.conflict(network.id) {
-        return Some(format!("its network is disabled: {} has its name or VNI", other.id.short()));
+        return Some(format!(
+            "its network is disabled because network {} has the same name or VNI",
+            other.id.short()
+        ));
     }
     match member.liveness {
         Liveness::Alive => {}
-        Liveness::Suspect => return Some(format!("node {node} is not heard")),
-        Liveness::Left => return Some(format!("node {node} has left")),
+        Liveness::Suspect => return Some(format!("node {node} is unreachable")),
+        Liveness::Left => return Some(format!("node {node} has left the cluster")),
     }
     let mut confirmed = cluster.endpoints(network.id);
     let counts = confirmed.any(|its| its.node == member.id && its.endpoint.id == endpoint.id);
-    (!counts).then(|| format!("the lender of its address has not lent it to {node}"))
+    (!counts)
+        .then(|| format!("the owner of its address block has not delegated the address to {node}"))
 }
 
 fn unready(state: Option<&BackendState>) -> Option<String> {
     match state? {
         BackendState::Ready => None,
-        BackendState::Unhealthy(reason) => Some(format!("its check fails: {reason}")),
-        BackendState::Starting => Some("its check has not passed yet".into()),
-        BackendState::Draining => Some("it is drained".into()),
-        BackendState::Unreachable => Some("its node is not heard".into()),
+        BackendState::Unhealthy(reason) => Some(format!("its health check is failing: {reason}")),
+        BackendState::Starting => Some("its health check has not passed yet".into()),
+        BackendState::Draining => Some("the container is drained".into()),
+        BackendState::Unreachable => Some("its node is unreachable".into()),
     }
 }
 
@@ -153,7 +158,9 @@ fn unreachable(directory: &Directory, network: &Network, endpoint: &Endpoint) ->
         &format!("{own}.{}.{}", network.name, directory.domain()),
     );
     let answered = said.is_ok_and(|said| !said.addresses.is_empty());
-    (!answered).then(|| "this host's kernel has no way there yet: weft status tells why".to_owned())
+    (!answered).then(|| {
+        "this host has no forwarding entry for it yet; run `weft status` for the cause".to_owned()
+    })
 }
 
 #[cfg(test)]
@@ -200,7 +207,7 @@ mod tests {
         let silent = cluster().change(2, |member| member.liveness = Liveness::Suspect);
         let found = hidden(silent, "web");
         assert_eq!(found[0], nothing("h1"));
-        assert_eq!(found[1].1.as_deref(), Some("node h2 is not heard"));
+        assert_eq!(found[1].1.as_deref(), Some("node h2 is unreachable"));
 
         // The block owner has since delegated the addresses to another node.
         let lent = cluster().change(1, |member| {

@@ -1,4 +1,4 @@
-//! Bodies of requests to the agent's socket that no command sends.
+//! Fuzzes the parsing and validation of API request bodies.
 
 use serde_json::json;
 use weft_agent::api::types::{Attach, CreateNetwork, CreateService, Drain, Expose};

@@ -1,8 +1,8 @@
-//! The state directory of an agent of version 0.1, as it was on disk, with this version.
+//! Tests that this version opens a state directory written by version 0.1.
 //!
-//! It was recorded on a host with the networks `app`, `secret` (encrypted) and `bridge1` (of that host
-//! alone), the containers `web`, `api` (drained) and `vault`, the host itself on `app`, a published
-//! service `web`, and a network that had been removed.
+//! The fixture was recorded on a host with the networks `app`, `secret` (encrypted) and `bridge1`
+//! (host-local), the containers `web`, `api` (drained) and `vault`, the host itself on `app`, a
+//! published service `web`, and one removed network.
 
 use std::{collections::BTreeSet, fs, io, path::Path};
 
@@ -43,7 +43,7 @@ fn endpoints_networks_services_and_the_identity_are_kept() {
     assert_eq!(state.endpoints.draining.len(), 1);
     let services = state.services.records.values().flatten().map(|(name, _)| name.to_string());
     assert_eq!(services.collect::<Vec<_>>(), ["web"]);
-    // Each address is still this node's.
+    // The node still has address space on every network that has an endpoint.
     for local in state.endpoints.by_id.values() {
         assert!(state.spaces.contains_key(&local.endpoint.network), "{local:?}");
     }
@@ -65,7 +65,7 @@ fn endpoints_networks_services_and_the_identity_are_kept() {
 fn an_agent_of_that_version_does_not_begin_anew_beside_the_new_state() {
     let directory = copied().unwrap();
     StateFile::open(directory.path()).unwrap();
-    // It reads `book.json` of version 1, and refuses every other.
+    // Version 0.1 reads `book.json` and refuses any format version other than 1.
     let left = fs::read_to_string(directory.path().join("book.json")).unwrap();
     assert_eq!(left, r#"{"version":2,"moved_to":"state.json"}"#);
 }

@@ -1,4 +1,4 @@
-//! What finds faults: `weft ping`, `trace`, `why`, `check`, `events`, `bundle`.
+//! The API routes behind `weft ping`, `trace`, `why`, `check`, `events` and `bundle`.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::{
     server::{extract::Params, routes::routes},
 };
 
-/// How long a request may wait for an event.
+/// The maximum time in seconds that a request may wait for an event.
 const LONGEST_WAIT: u64 = 60;
 
 routes! { Api;
@@ -112,7 +112,7 @@ async fn underlay(State(api): State<Api>, Params(Way { node }): Params<Way>) -> 
 struct Since {
     #[serde(default)]
     after: u64,
-    /// Seconds.
+    /// Seconds to wait if there is no newer event yet, at most 60.
     #[serde(default)]
     wait: u64,
 }
@@ -125,7 +125,7 @@ async fn events(
     Json(api.events.since(after, patience).await)
 }
 
-/// What the API of another node tells at `/v1/PATH`.
+/// Forwards `GET /v1/PATH` to another node's API and returns its response.
 async fn ask_node(
     State(api): State<Api>,
     Path((node, path)): Path<(String, String)>,

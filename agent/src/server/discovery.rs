@@ -35,10 +35,12 @@ struct Asked {
     role: Option<Role>,
 }
 
-/// An answer that is not known to be right is an error: Prometheus then keeps the targets that it
-/// has, where it would drop those that are missing from a list. An agent that is cut off from the
-/// others has the list of before, which is better than none for a Prometheus that has just started; it
-/// says so in a header.
+/// Returns the scrape targets.
+///
+/// Fails during warm-up, because Prometheus keeps its targets after an error but drops any that are
+/// missing from a list. An agent that is cut off from all peers returns its last known list and
+/// sets the `weft-uncertain` header, because a newly started Prometheus would otherwise have no
+/// targets.
 async fn discover(
     State(report): State<Report>,
     Params(Asked { network, role }): Params<Asked>,
@@ -67,12 +69,12 @@ async fn discover(
     Ok((headers, Json(targets(&snapshot.cluster, Selection { network, role }))))
 }
 
-/// Whether there are other nodes and none of them is heard.
+/// Returns whether this node has peers and all of them are unreachable.
 fn is_cut_off(snapshot: &Snapshot) -> bool {
     let others = snapshot.cluster.members().filter(|member| member.id != snapshot.me);
     let mut present = others.filter(|member| member.liveness != Liveness::Left).peekable();
     present.peek().is_some() && present.all(|member| member.liveness == Liveness::Suspect)
 }
 
-/// Stands in the answer if the list may be old, with the reason.
+/// The response header that is set, with a reason, if the target list may be out of date.
 const UNCERTAIN: HeaderName = HeaderName::from_static("weft-uncertain");

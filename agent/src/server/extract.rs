@@ -1,4 +1,4 @@
-//! Reading requests and writing refusals, so that every bad input is answered alike.
+//! Request extractors and error responses that report all invalid input in the same JSON format.
 
 use axum::{
     Json,
@@ -11,7 +11,7 @@ use weft_control::refusal::{Refusal, RefusalKind};
 
 use crate::api::types::Problem;
 
-/// A JSON body; one that does not fit is refused with the place and the reason.
+/// A JSON request body. An invalid body is rejected with the field's path and the reason.
 pub(super) struct Body<T>(pub(super) T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
@@ -39,7 +39,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
     }
 }
 
-/// The answer to a request that has made something.
+/// A JSON response with status 201 Created.
 pub(super) struct Created<T>(pub(super) T);
 
 impl<T: Serialize> IntoResponse for Created<T> {
@@ -48,7 +48,7 @@ impl<T: Serialize> IntoResponse for Created<T> {
     }
 }
 
-/// Refuses a body, and names the field that does not fit.
+/// Returns a 400 response that names the invalid field of a request body.
 fn misfit(error: &serde_path_to_error::Error<serde_json::Error>) -> Response {
     let why = error.inner();
     let field = Some(error.path().to_string()).filter(|path| path != ".");
@@ -63,7 +63,7 @@ fn invalid(error: String) -> Response {
     (StatusCode::BAD_REQUEST, Json(Problem { error, field: None })).into_response()
 }
 
-/// A refusal as an answer of the API.
+/// Converts a [`Refusal`] into an HTTP error response.
 pub(crate) struct Refused(Refusal);
 
 impl From<Refusal> for Refused {

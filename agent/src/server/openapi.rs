@@ -1,5 +1,7 @@
-//! Writes `docs/openapi.json`, the API in OpenAPI 3.1: operations from the tables of routes, schemas from the
-//! types that the handlers take and answer, and the words about answers from `docs/api.md`.
+//! Generates `docs/openapi.json`, the OpenAPI 3.1 description of the API.
+//!
+//! Operations come from the route tables, schemas from the handlers' argument and return types, and
+//! response descriptions from `docs/reference/api.md`.
 
 use std::{collections::BTreeMap, env, fs};
 
@@ -33,16 +35,17 @@ fn the_document_says_what_the_handlers_take_and_answer() {
     );
 }
 
-/// The document while it is put together.
+/// A builder for the OpenAPI document.
 pub(crate) struct Description {
     schemas: SchemaGenerator,
     paths: BTreeMap<String, BTreeMap<&'static str, Value>>,
-    /// What `METHOD PATH` answers, in words.
+    /// The response description of each operation, keyed by `METHOD PATH`.
     answers: BTreeMap<String, String>,
 }
 
 impl Description {
-    /// `page` has a table of which the rows begin with the method and the path, and end with the answer.
+    /// Creates a builder from the Markdown `page`. Each table row must start with the method and
+    /// path, and end with the response description.
     fn new(page: &str) -> Self {
         let settings = SchemaSettings::draft2020_12();
         let settings = settings.with(|its| its.definitions_path = "/components/schemas".into());
@@ -112,7 +115,8 @@ impl Description {
     }
 }
 
-/// Links lead from one page of the documentation to another: what remains is their text.
+/// Replaces Markdown links with their text, because relative links do not work in the OpenAPI
+/// document.
 fn without_links(text: &str) -> String {
     match text.split_once("](") {
         Some((before, rest)) => {
@@ -127,7 +131,7 @@ fn content(schema: &Schema) -> Value {
     json!({"application/json": {"schema": schema}})
 }
 
-/// A function that answers requests, by the types of its arguments.
+/// An axum handler whose argument and return types can be described in OpenAPI.
 pub(crate) trait Handler<Arguments> {
     type Answer: Answer;
 
@@ -156,9 +160,10 @@ handler!(A B);
 handler!(A B C);
 handler!(A B C D);
 
-/// What a handler takes.
+/// An axum extractor that can describe its part of an operation.
 pub(crate) trait Argument {
-    /// Most say nothing: what is in the path has been said.
+    /// Adds the extractor's parameters or body to `operation`. The default adds nothing, because
+    /// path parameters are taken from the route.
     fn describe(_: &mut SchemaGenerator, _operation: &mut Value) {}
 }
 
@@ -186,7 +191,7 @@ impl<T: JsonSchema> Argument for Body<T> {
     }
 }
 
-/// What a handler answers if it does not refuse.
+/// A handler's success response: its status code and schema.
 pub(crate) trait Answer {
     const STATUS: &str;
 

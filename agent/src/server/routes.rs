@@ -1,5 +1,5 @@
-/// Makes a table of paths, methods and handlers into a router for state of a type, and into what
-/// `docs/openapi.json` says of them.
+/// Generates an axum router, and in tests its OpenAPI description, from a table of paths, methods
+/// and handlers.
 macro_rules! routes {
     ($state:ty; $($path:literal: $($method:ident $handler:ident),+;)+) => {
         pub(crate) fn routes() -> axum::Router<$state> {

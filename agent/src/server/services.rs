@@ -101,7 +101,8 @@ async fn publish(
 struct Withdrawal {
     network: Option<String>,
     target: u16,
-    /// Every port of hosts that leads to the target where absent.
+    /// The host port to unpublish. If absent, all host ports that forward to `target` are
+    /// unpublished.
     port: Option<u16>,
     #[serde(default)]
     protocol: Protocol,

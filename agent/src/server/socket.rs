@@ -7,13 +7,14 @@ use std::{
 use nix::unistd::{Group, chown};
 use tokio::net::{UnixListener, UnixStream};
 
-/// Listens on the unix socket at `path`, mode 0660, owned by `group` if one is named.
+/// Listens on the Unix socket at `path`, with mode 0660 and owned by `group` if one is given.
 ///
-/// A socket that nobody answers at is left from a killed agent and is replaced.
+/// A stale socket left by a killed agent is replaced.
 ///
 /// # Errors
 ///
-/// Another agent answers there, the group is unknown, or the socket cannot be made.
+/// Fails if another agent is listening there, the group does not exist, or the socket cannot be
+/// created.
 pub async fn bind(path: &Path, group: Option<&str>) -> Result<UnixListener, SocketError> {
     let failed = |source| SocketError::Unusable { path: path.into(), source };
     if UnixStream::connect(path).await.is_ok() {

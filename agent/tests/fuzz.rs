@@ -8,7 +8,7 @@ fn read<T: serde::de::DeserializeOwned>(input: &[u8]) -> Option<T> {
 }
 
 #[test]
-fn fuzz_requests_are_read_and_checked_or_refused() {
+fn fuzz_request_bodies() {
     let seeds = [
         json!({"network": "app", "name": "web", "sandbox": {"pid": 4711}, "aliases": ["www"],
             "addresses": ["10.1.0.8", "fd00::8"], "mac": "02:00:00:00:00:07",

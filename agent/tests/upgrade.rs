@@ -25,7 +25,7 @@ fn copied() -> io::Result<tempfile::TempDir> {
 }
 
 #[test]
-fn endpoints_networks_services_and_the_identity_are_kept() {
+fn version_0_1_state_loads_completely() {
     let directory = copied().unwrap();
     let (_, state) = StateFile::open(directory.path()).unwrap();
     let networks = state.networks.by_id.values().map(|network| network.name.to_string());
@@ -62,7 +62,7 @@ fn endpoints_networks_services_and_the_identity_are_kept() {
 }
 
 #[test]
-fn an_agent_of_that_version_does_not_begin_anew_beside_the_new_state() {
+fn migration_locks_out_version_0_1() {
     let directory = copied().unwrap();
     StateFile::open(directory.path()).unwrap();
     // Version 0.1 reads `book.json` and refuses any format version other than 1.

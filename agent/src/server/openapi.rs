@@ -17,7 +17,7 @@ use super::extract::{Body, Created, Params, Refused};
 use crate::api::types::Problem;
 
 #[test]
-fn the_document_says_what_the_handlers_take_and_answer() {
+fn openapi_document_is_up_to_date() {
     let mut description = Description::new(include_str!("../../../docs/api.md"));
     super::describe_all(&mut description);
     super::discovery::describe(&mut description);

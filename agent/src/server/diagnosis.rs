@@ -136,10 +136,12 @@ async fn ask_node(
     let named = |name: &str, id: NodeId| name == node || id.to_string() == node;
     let found = nodes.iter().find(|its| named(its.name.as_str(), its.id));
     let found = found.ok_or_else(|| {
-        Refusal::missing(format!("there is no node {node}: weft nodes lists them"))
+        Refusal::missing(format!("node {node} not found; run `weft nodes` to list nodes"))
     })?;
     if found.this {
-        return Err(Refusal::missing(format!("{node} is this node: ask it at /v1/{path}")).into());
+        return Err(
+            Refusal::missing(format!("{node} is this node; request /v1/{path} directly")).into()
+        );
     }
     let query = query.map_or_else(String::new, |query| format!("?{query}"));
     Ok(Json(api.diagnosis.read(&snapshot, found.id, &format!("/v1/{path}{query}")).await?))

@@ -49,7 +49,7 @@ async fn discover(
     if snapshot.warming_up {
         return Err(Refusal::new(
             RefusalKind::Unavailable,
-            "this agent has just started and does not know all nodes yet: ask again in some seconds",
+            "the agent has just started and has not contacted all nodes yet; retry in a few seconds",
         )
         .into());
     }
@@ -57,13 +57,15 @@ async fn discover(
         None => None,
         Some(text) => {
             Some(snapshot.cluster.find_network(text).map(|found| found.id).ok_or_else(|| {
-                Refusal::missing(format!("there is no network {text}: weft network ls lists them"))
+                Refusal::missing(format!(
+                    "network {text} not found; run `weft network ls` to list networks"
+                ))
             })?)
         }
     };
     let mut headers = HeaderMap::new();
     if is_cut_off(&snapshot) {
-        let why = "this agent hears no other node: the list is as it was before";
+        let why = "this agent cannot reach any other node; the list may be out of date";
         headers.insert(UNCERTAIN, HeaderValue::from_static(why));
     }
     Ok((headers, Json(targets(&snapshot.cluster, Selection { network, role }))))

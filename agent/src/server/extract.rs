@@ -35,7 +35,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Response> {
         Query::try_from_uri(&parts.uri)
             .map(|Query(params)| Self(params))
-            .map_err(|error| invalid(format!("the request's parameters do not fit: {error}")))
+            .map_err(|error| invalid(format!("invalid query parameters: {error}")))
     }
 }
 
@@ -53,8 +53,8 @@ fn misfit(error: &serde_path_to_error::Error<serde_json::Error>) -> Response {
     let why = error.inner();
     let field = Some(error.path().to_string()).filter(|path| path != ".");
     let error = match &field {
-        Some(field) => format!("{field} does not fit: {why}"),
-        None => format!("the request's body does not fit: {why}"),
+        Some(field) => format!("invalid field {field}: {why}"),
+        None => format!("invalid request body: {why}"),
     };
     (StatusCode::BAD_REQUEST, Json(Problem { error, field })).into_response()
 }

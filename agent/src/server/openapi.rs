@@ -31,7 +31,7 @@ fn openapi_document_is_up_to_date() {
     let changed = text.lines().zip(written.lines()).find(|(now, then)| now != then);
     assert!(
         written == text,
-        "make openapi writes docs/openapi.json anew; it differs in {changed:?}"
+        "docs/openapi.json is out of date; run `make openapi`. First difference: {changed:?}"
     );
 }
 
@@ -74,7 +74,10 @@ impl Description {
         for name in &named {
             row = row.replace(&format!("{{{name}}}"), &name.to_uppercase());
         }
-        let answer = self.answers.remove(&row).unwrap_or_else(|| panic!("docs/api.md lacks {row}"));
+        let answer = self
+            .answers
+            .remove(&row)
+            .unwrap_or_else(|| panic!("the API reference page has no row for {row}"));
 
         let in_path = |name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}});
         let mut operation = json!({
@@ -90,24 +93,28 @@ impl Description {
         });
         H::describe_arguments(&mut self.schemas, &mut operation);
         let other = self.paths.entry(path).or_default().insert(method, operation);
-        assert!(other.is_none(), "{row} is there twice");
+        assert!(other.is_none(), "duplicate route {row}");
     }
 
     fn finish(mut self) -> String {
-        assert!(self.answers.is_empty(), "docs/api.md has what is not served: {:?}", self.answers);
+        assert!(
+            self.answers.is_empty(),
+            "the API reference page lists routes that do not exist: {:?}",
+            self.answers
+        );
         let problem = self.schemas.subschema_for::<Problem>();
         let document = json!({
             "openapi": "3.1.0",
             "info": {
                 "title": "weft",
                 "version": "1",
-                "description": "The API of weft's agent, at the unix socket /run/weft/weft.sock.",
+                "description": "The API of the weft agent, served on the Unix socket /run/weft/weft.sock.",
                 "license": {"name": "Apache 2.0", "identifier": "Apache-2.0"},
             },
             "servers": [{"url": "http://weft"}],
             "paths": self.paths,
             "components": {
-                "responses": {"Refused": {"description": "why not, and what to do", "content": content(&problem)}},
+                "responses": {"Refused": {"description": "The request failed. The body gives the reason and, where possible, a remedy.", "content": content(&problem)}},
                 "schemas": self.schemas.take_definitions(true),
             },
         });

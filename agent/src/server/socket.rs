@@ -39,9 +39,9 @@ pub async fn bind(path: &Path, group: Option<&str>) -> Result<UnixListener, Sock
 
 #[derive(Debug, thiserror::Error)]
 pub enum SocketError {
-    #[error("another agent answers at {}: stop it, or name another socket", path.display())]
+    #[error("another agent is listening on {}; stop that agent, or select another path with --socket", path.display())]
     InUse { path: PathBuf },
-    #[error("there is no group {name}: create it, or change socket_group")]
+    #[error("group {name} does not exist; create it, or change socket_group in the configuration")]
     NoGroup { name: String },
     #[error("cannot listen on {}", path.display())]
     Unusable { path: PathBuf, source: io::Error },

@@ -9,7 +9,7 @@ use weft_testbed::{Capture, Container, Host, Lab, NetworkView, eventually, repor
 
 use crate::benches::converge::{Course, milliseconds};
 
-/// Plays the main job, as a person would type it.
+/// Runs the demo, printing each command and its output. With `keep`, the lab stays up afterwards.
 pub(crate) fn run(keep: bool) -> anyhow::Result<()> {
     let start = Instant::now();
     let lab = Lab::builder().hosts(3).build()?;
@@ -136,7 +136,7 @@ fn stay_apart(lab: &Lab, containers: &[Container]) -> anyhow::Result<()> {
         show(&ran.stderr);
         ensure!(format!("{ran}").contains(word), "the networks are not apart: {ran}");
     }
-    // The same address answers inside its own network.
+    // The same address is reachable from its own network.
     weft(lab.host(1), &format!("run --network vault --name insider -- ping -c 1 {address}"))
         .map(drop)
 }
@@ -199,13 +199,13 @@ fn show_encryption(lab: &Lab, plain: &[Container]) -> anyhow::Result<()> {
     }
     let status = lab.host(1).weft("status --details")?.ok()?;
     line("h1# weft status --details");
-    // Offloads, peers and encrypted networks stand at its end.
+    // The tables of offloads, peers and encrypted networks come last in the output.
     let rest = status.lines().skip_while(|text| !text.starts_with("OFFLOAD"));
     rest.for_each(|text| line(&format!("   {text}")));
     Ok(())
 }
 
-/// Shows the beginning of what a UDP packet carries.
+/// Prints the start of a UDP payload as a hex dump.
 fn dump(payload: &[u8]) {
     for row in payload.chunks(16).take(9) {
         let hex: String = row.iter().map(|byte| format!("{byte:02x} ")).collect();
@@ -255,7 +255,7 @@ fn host_ps(host: &Host) -> anyhow::Result<usize> {
     Ok(host.weft_json("ps")?.as_array().map_or(0, Vec::len))
 }
 
-/// Types `weft ARGS` on a host, shows what it says, and returns that.
+/// Runs `weft ARGS` on a host, prints the command and its output, and returns the output.
 fn weft(host: &Host, args: &str) -> anyhow::Result<String> {
     let words: Vec<&str> = args.split_whitespace().collect();
     typed(host, &[&["weft"], &words[..]].concat())
@@ -272,7 +272,7 @@ fn show(text: &str) {
     text.lines().for_each(|output| line(&format!("   {}", shortened(output))));
 }
 
-/// A token is long, and this one is used up when it is read.
+/// Truncates words longer than 60 characters, such as join tokens, for display.
 fn shortened(text: &str) -> String {
     let shorten = |word: &str| match word.char_indices().nth(60) {
         Some((end, _)) => format!("{}…", &word[..end]),
@@ -291,5 +291,5 @@ fn line(text: &str) {
     println!("{text}");
 }
 
-/// What the echoes of the encrypted part say.
+/// The ping payload that the encryption step searches for in the captures.
 const WORDS: &[u8; 16] = b"meet me at dawn!";

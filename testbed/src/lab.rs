@@ -36,11 +36,11 @@ use crate::{
     lab::{holder::pid_of, nat::Nat, underlay::Underlay},
 };
 
-/// Hosts on one underlay. Dropping it takes everything down; logs are printed unless
-/// [`finish`](Self::finish) was called first.
+/// A set of hosts on one underlay. Dropping the lab removes it, and prints the agents' logs unless
+/// [`finish`](Self::finish) was called.
 #[derive(Debug)]
 pub struct Lab {
-    // Dropped in this order: the underlay removes the directory when all else is gone.
+    // Field order matters: dropping the underlay deletes the lab directory, so the hosts go first.
     hosts: Vec<Arc<Host>>,
     mtus: BTreeMap<u8, u16>,
     nats: BTreeMap<u8, Nat>,
@@ -49,7 +49,7 @@ pub struct Lab {
     finished: bool,
 }
 
-/// What a lab is made of.
+/// A builder for a [`Lab`].
 #[derive(Debug, Default)]
 pub struct Builder {
     hosts: u8,
@@ -70,7 +70,7 @@ impl Builder {
         Self { family: Family::V6, ..self }
     }
 
-    /// Gives host `index`, counted from 1, an underlay MTU other than 1500 bytes.
+    /// Sets the underlay MTU of host `index`, counted from 1. The default is 1500 bytes.
     pub fn mtu(mut self, index: u8, bytes: u16) -> Self {
         self.mtus.insert(index, bytes);
         self
@@ -80,26 +80,29 @@ impl Builder {
         Self { wire, ..self }
     }
 
-    /// Links the two hosts of the lab by one cable, with no switch between that costs CPU.
+    /// Links the lab's two hosts directly, which saves the CPU cost of the bridge.
     pub fn direct(self) -> Self {
         Self { direct: true, ..self }
     }
 
-    /// Puts host `index` behind a router that translates addresses and ports, lets in nothing but
-    /// answers, and forgets a UDP flow that pauses for `patience`. IPv4 only.
+    /// Puts host `index` behind an IPv4 NAT router that rewrites addresses and ports and admits
+    /// only replies. Idle UDP mappings expire after `patience`.
     pub fn behind_nat(mut self, index: u8, patience: Duration) -> Self {
         self.nats.insert(index, patience);
         self
     }
 
-    /// Makes the lab's directory below `dir`, where [`sweep`] looks only when told to.
+    /// Creates the lab directory in `dir` instead of the temporary directory, which keeps it out of
+    /// reach of the default [`sweep`].
     pub fn below(self, dir: PathBuf) -> Self {
         Self { below: Some(dir), ..self }
     }
 
+    /// Creates the underlay and boots the hosts.
+    ///
     /// # Errors
     ///
-    /// The caller is not root, or the `weft` binary was not built.
+    /// Fails if the caller is not root or the `weft` binary has not been built.
     pub fn build(self) -> anyhow::Result<Lab> {
         anyhow::ensure!(nix::unistd::geteuid().is_root(), "a lab makes namespaces: run it as root");
         let weft = weft_binary()?;
@@ -133,22 +136,22 @@ impl Lab {
         Builder::default()
     }
 
-    /// A cluster of `hosts` hosts on an IPv4 underlay of 1500 bytes.
+    /// Builds a cluster of `hosts` hosts on an IPv4 underlay with an MTU of 1500 bytes.
     ///
     /// # Errors
     ///
-    /// As [`Builder::build`] and [`form_cluster`](Self::form_cluster).
+    /// See [`Builder::build`] and [`form_cluster`](Self::form_cluster).
     pub fn cluster(hosts: u8) -> anyhow::Result<Self> {
         let lab = Self::builder().hosts(hosts).build()?;
         lab.form_cluster()?;
         Ok(lab)
     }
 
-    /// Host `index`, counted from 1.
+    /// Returns host `index`, counted from 1.
     ///
     /// # Panics
     ///
-    /// There is no such host.
+    /// Panics if the host does not exist.
     pub fn host(&self, index: u8) -> &Arc<Host> {
         &self.hosts[usize::from(index) - 1]
     }
@@ -161,20 +164,21 @@ impl Lab {
         &self.dir
     }
 
-    /// Makes one cluster of all hosts, as a person would, and waits until each sees all.
+    /// Joins all hosts into one cluster through the CLI, and waits until each sees all nodes alive.
     ///
     /// # Errors
     ///
-    /// A command fails, or the nodes do not find each other within 15 s.
+    /// Fails if a command fails or membership does not converge within 60 s.
     pub fn form_cluster(&self) -> anyhow::Result<()> {
         self.form_cluster_of(u8::try_from(self.hosts.len())?)
     }
 
-    /// Makes a cluster of the first `hosts` hosts; others can [`join`](Self::join) later.
+    /// Forms a cluster of the first `hosts` hosts. The remaining hosts can [`join`](Self::join)
+    /// later.
     ///
     /// # Errors
     ///
-    /// As [`form_cluster`](Self::form_cluster).
+    /// See [`form_cluster`](Self::form_cluster).
     pub fn form_cluster_of(&self, hosts: u8) -> anyhow::Result<()> {
         let first = self.host(1);
         first.weft(&format!("init --name h1 --advertise {}", first.address()))?.ok()?;
@@ -183,11 +187,11 @@ impl Lab {
         Self::wait_alive(&self.hosts[..usize::from(hosts)], Duration::from_secs(60))
     }
 
-    /// Lets host `index` join the cluster of the first host, and starts its agent.
+    /// Joins host `index` to the cluster of host 1 and starts its agent.
     ///
     /// # Errors
     ///
-    /// A command fails.
+    /// Fails if a command fails.
     pub fn join(&self, index: u8) -> anyhow::Result<()> {
         let token = self.host(1).weft("token create")?.ok()?;
         let host = self.host(index);
@@ -196,11 +200,11 @@ impl Lab {
         host.start_agent()
     }
 
-    /// Runs `weft network create ARGS` on the first host, and waits until all know the network.
+    /// Runs `weft network create ARGS` on host 1 and waits until every host has the network.
     ///
     /// # Errors
     ///
-    /// The command fails, or a host does not hear of it within 5 s.
+    /// Fails if the command fails or the network does not reach a host within 20 s.
     pub fn create_network(&self, args: &str) -> anyhow::Result<NetworkView> {
         self.host(1).weft(&format!("network create {args}"))?.ok()?;
         let name = args.split_whitespace().next().context("a network has a name")?;
@@ -212,11 +216,11 @@ impl Lab {
         NetworkView::read(self.host(1), name)
     }
 
-    /// Waits until every host's agent sees every node alive.
+    /// Waits until every agent sees every node as alive.
     ///
     /// # Errors
     ///
-    /// One does not within `deadline`.
+    /// Times out after `deadline` per host.
     pub fn wait_all_alive(&self, deadline: Duration) -> anyhow::Result<()> {
         Self::wait_alive(&self.hosts, deadline)
     }
@@ -233,71 +237,72 @@ impl Lab {
         Ok(())
     }
 
-    /// The states of all nodes by name, as host `index` sees them.
+    /// Returns the state of each node by name, as seen from host `index`.
     ///
     /// # Errors
     ///
-    /// Its agent does not answer.
+    /// Fails if the host's agent does not respond.
     pub fn node_states(&self, index: u8) -> anyhow::Result<BTreeMap<String, String>> {
         Ok(states(&self.host(index).weft_json("nodes")?))
     }
 
-    /// Pulls the cable of host `index`.
+    /// Takes down the underlay link of host `index`.
     ///
     /// # Errors
     ///
-    /// The host is off.
+    /// Fails if the host is powered off.
     pub fn cut(&self, index: u8) -> anyhow::Result<()> {
         self.underlay().set_link(index, false)
     }
 
-    /// Plugs the cable of host `index` in again.
+    /// Restores the underlay link of host `index`.
     ///
     /// # Errors
     ///
-    /// The host is off.
+    /// Fails if the host is powered off.
     pub fn mend(&self, index: u8) -> anyhow::Result<()> {
         self.underlay().set_link(index, true)
     }
 
-    /// Keeps the hosts of `one` from those of `other`, both ways; all links stay up.
+    /// Drops all traffic between the hosts in `one` and the hosts in `other`. Links stay up.
     ///
     /// # Errors
     ///
-    /// nft refuses the rules.
+    /// Fails if nft rejects the rules.
     pub fn partition(&self, one: &[u8], other: &[u8]) -> anyhow::Result<()> {
         self.underlay().separate(one, other)
     }
 
-    /// Loses `percent` of what host `index` sends.
+    /// Drops `percent` of the packets that host `index` sends.
     ///
     /// # Errors
     ///
-    /// nft refuses the rules.
+    /// Fails if nft rejects the rules.
     pub fn lose(&self, index: u8, percent: u8) -> anyhow::Result<()> {
         self.underlay().set_loss(index, percent)
     }
 
-    /// Ends all partitions, losses and narrow places.
+    /// Removes all partitions, packet loss and MTU black holes.
     ///
     /// # Errors
     ///
-    /// nft refuses the rules.
+    /// Fails if nft rejects the rules.
     pub fn heal(&self) -> anyhow::Result<()> {
         self.underlay().heal()
     }
 
-    /// Boots host `index`, with the disk it had before.
+    /// Boots host `index`, keeping the contents of its disk.
     ///
     /// # Errors
     ///
-    /// Its namespaces cannot be made.
+    /// Fails if the host's namespaces cannot be created.
     pub fn power_on(&self, index: u8) -> anyhow::Result<()> {
         let (pid, mtu) = (self.host(index).boot()?, self.mtu(index));
         let Some(nat) = self.nats.get(&index) else {
             return self.underlay().plug(index, pid, mtu);
         };
-        // The router stays when its host is off, and is plugged in once.
+        // The NAT router keeps running while its host is off, so connect it to the underlay only
+        // once.
         if nat.sh("ip link show eth0").is_err() {
             self.underlay().plug(index, nat.pid(), mtu)?;
         }
@@ -312,51 +317,51 @@ impl Lab {
     ///
     /// # Errors
     ///
-    /// The host is off.
+    /// Fails if the host is powered off.
     pub fn set_mtu(&self, index: u8, bytes: u16) -> anyhow::Result<()> {
         self.host(index).sh(&format!("ip link set eth0 mtu {bytes}")).map(drop)
     }
 
-    /// Drops IP packets of more than `bytes` to and from host `index` without a word to anybody:
-    /// a path with a smaller MTU in its middle. `None` ends that.
+    /// Creates an MTU black hole: silently drops IP packets larger than `bytes` to and from host
+    /// `index`. `None` removes the limit.
     ///
     /// # Errors
     ///
-    /// nft refuses the rules.
+    /// Fails if nft rejects the rules.
     pub fn narrow(&self, index: u8, bytes: Option<u16>) -> anyhow::Result<()> {
         self.underlay().narrow(index, bytes)
     }
 
-    /// The network namespace of the underlay; host N is on its interface `pN`.
+    /// Returns the underlay's network namespace, in which interface `pN` connects to host N.
     pub fn underlay_namespace(&self) -> PathBuf {
         self.underlay().namespace()
     }
 
-    /// Runs a shell script in the underlay's namespace and returns what it printed.
+    /// Runs a shell script in the underlay's namespace and returns its stdout.
     ///
     /// # Errors
     ///
-    /// The script failed.
+    /// Fails if the script fails.
     pub fn underlay_sh(&self, script: &str) -> anyhow::Result<String> {
         self.underlay().sh(script)
     }
 
-    /// Where hosts send what is not on the underlay.
+    /// Returns the address of the hosts' default gateway.
     pub fn router(&self) -> IpAddr {
         let family = if self.host(1).address().is_ipv4() { Family::V4 } else { Family::V6 };
         family.address(0)
     }
 
-    /// Says that all went well: no logs are printed.
+    /// Marks the test as passed and removes the lab without printing logs.
     pub fn finish(mut self) {
         self.finished = true;
     }
 
-    /// Leaves the lab as it is when this process ends; [`sweep`] takes it down.
+    /// Leaves the lab running after this process exits. [`sweep`] removes it later.
     ///
     /// # Errors
     ///
-    /// A holder has ended.
+    /// Fails if a namespace holder process has exited.
     pub fn keep(mut self) -> anyhow::Result<()> {
         self.write_holders()?;
         self.hosts.iter().try_for_each(|host| host.keep())?;
@@ -367,7 +372,8 @@ impl Lab {
         Ok(())
     }
 
-    /// Notes the holders with their start times, by which [`sweep`] knows them.
+    /// Records the PID and start time of each namespace holder, so that [`sweep`] can identify
+    /// them.
     fn write_holders(&self) -> anyhow::Result<()> {
         let mut pids = vec![self.underlay().pid()];
         pids.extend(self.nats.values().map(Nat::pid));
@@ -394,13 +400,13 @@ impl Drop for Lab {
     }
 }
 
-/// Takes down what labs below `dir` left whose process has ended, and returns their directories.
+/// Removes the labs in `dir` whose owning process has exited, and returns their directories.
 ///
-/// That includes labs that were kept on purpose.
+/// This includes labs left running by [`Lab::keep`].
 ///
 /// # Errors
 ///
-/// A directory cannot be removed.
+/// Fails if a directory cannot be removed.
 pub fn sweep(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut swept = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -438,12 +444,12 @@ fn print_logs(hosts: &[Arc<Host>]) {
     }
 }
 
-/// A directory below `below` of which the name holds this process's id, and a count.
+/// Creates a lab directory in `below`, named with this process's PID and a counter.
 fn fresh_dir(below: &Path) -> anyhow::Result<PathBuf> {
     static COUNT: AtomicU32 = AtomicU32::new(1);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
     let dir = below.join(format!("{PREFIX}{}-{count}", std::process::id()));
-    // A dead process with the same id may have left one.
+    // An earlier process with the same PID may have left this directory behind.
     let _ = fs::remove_dir_all(&dir);
     fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
     Ok(dir)
@@ -453,14 +459,15 @@ fn owner(name: &str) -> Option<u32> {
     name.strip_prefix(PREFIX)?.split_once('-')?.0.parse().ok()
 }
 
-/// When a process started, in clock ticks since boot (proc(5), field 22 of `stat`).
+/// Returns a process's start time in clock ticks since boot (proc(5), field 22 of `stat`).
 fn start_time(pid: u32) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let after_name = stat.rsplit_once(')')?.1;
     after_name.split_whitespace().nth(19).map(str::to_owned)
 }
 
-/// The binary under test: `WEFT_BIN`, or the one beside the program that runs.
+/// Returns the binary under test: `WEFT_BIN`, or the `weft` in the current executable's build
+/// directory.
 fn weft_binary() -> anyhow::Result<PathBuf> {
     if let Some(path) = std::env::var_os("WEFT_BIN") {
         return Ok(path.into());

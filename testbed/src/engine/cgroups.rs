@@ -1,10 +1,11 @@
-//! The control groups that engines leave: they are of the machine, not of a host of the lab.
+//! Removes the cgroups that container engines leave behind. All lab hosts share one cgroup
+//! hierarchy.
 
 use std::{fs, path::Path};
 
 use anyhow::Context as _;
 
-/// Removes what the daemons of labs whose process has died left of control groups.
+/// Removes the cgroups of labs whose process no longer exists.
 pub(super) fn sweep() {
     let _ = remove(|name| {
         let pid = name.strip_prefix("weft-lab-").and_then(|rest| rest.split('-').next());
@@ -12,7 +13,7 @@ pub(super) fn sweep() {
     });
 }
 
-/// Removes the top control groups that `chosen` names, in every hierarchy.
+/// Removes the top-level cgroups whose name matches `chosen`, in every hierarchy.
 pub(crate) fn remove(chosen: impl Fn(&str) -> bool) -> anyhow::Result<()> {
     let root = Path::new("/sys/fs/cgroup");
     let hierarchies = fs::read_dir(root)?.flatten().map(|entry| entry.path());
@@ -26,7 +27,7 @@ pub(crate) fn remove(chosen: impl Fn(&str) -> bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Only directories can be removed in it, the inner ones first.
+/// Removes a cgroup and its children, depth first. cgroupfs allows only `rmdir`.
 fn remove_group(path: &Path) -> anyhow::Result<()> {
     for entry in fs::read_dir(path)?.flatten() {
         if entry.file_type()?.is_dir() {

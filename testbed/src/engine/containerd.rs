@@ -1,4 +1,4 @@
-//! Containerd on a host of the lab, with its own client and CNI.
+//! Runs containerd on a lab host, controlled with `ctr` and networked through CNI.
 
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
@@ -7,22 +7,21 @@ use anyhow::Context as _;
 use super::image;
 use crate::{Container, Daemon, Host, Lab, eventually};
 
-/// A containerd with a network of CNI. Dropping it powers its host off.
+/// A containerd daemon with one CNI network. Dropping it powers off its host.
 #[derive(Debug)]
 pub struct Containerd {
     host: Arc<Host>,
-    /// The file system that all its containers have.
+    /// The root file system shared by all containers.
     root: PathBuf,
     _daemon: Daemon,
 }
 
 impl Containerd {
-    /// Starts containerd on host `index` of `lab`, and gives it a network of CNI where it looks for
-    /// one.
+    /// Starts containerd on host `index` of `lab`, and installs `conflist` as its CNI network.
     ///
     /// # Errors
     ///
-    /// Containerd is not installed, or does not answer within 15 s.
+    /// Fails if containerd is not installed or does not respond within 15 s.
     pub fn start(lab: &Lab, index: u8, conflist: &str) -> anyhow::Result<Self> {
         let host = Arc::clone(lab.host(index));
         let dir = host.dir().display().to_string();
@@ -46,20 +45,20 @@ impl Containerd {
         &self.host
     }
 
-    /// Runs `ctr ARGS` on the host and returns what it printed.
+    /// Runs `ctr ARGS` on the host and returns its stdout.
     ///
     /// # Errors
     ///
-    /// The command fails.
+    /// Fails if the command fails.
     pub fn ctr(&self, args: &[&str]) -> anyhow::Result<String> {
         self.host.exec(&[&["ctr"], args].concat())?.ok()
     }
 
-    /// Starts a container that waits, on the network of CNI, with the name server `resolver`.
+    /// Starts an idle container on the CNI network, with `resolver` as its DNS server.
     ///
     /// # Errors
     ///
-    /// The command fails.
+    /// Fails if `ctr` fails.
     pub fn container(&self, id: &str, resolver: &str) -> anyhow::Result<Container> {
         let root = self.root.display().to_string();
         let resolv_conf = self.host.dir().join(format!("{id}.resolv"));
@@ -80,11 +79,11 @@ impl Containerd {
         Ok(Container::running(&self.host, id, pid))
     }
 
-    /// Ends a container and removes it.
+    /// Kills and removes a container.
     ///
     /// # Errors
     ///
-    /// A command fails.
+    /// Fails if `ctr` fails.
     pub fn remove(&self, id: &str) -> anyhow::Result<()> {
         self.ctr(&["task", "rm", "-f", id])?;
         self.ctr(&["container", "rm", id]).map(drop)
@@ -93,15 +92,15 @@ impl Containerd {
 
 impl Drop for Containerd {
     fn drop(&mut self) {
-        // Containers are no children of the daemon; they end with the host's first process.
+        // Containers are not children of the daemon. They exit when the host's PID 1 is killed.
         self.host.kill_all();
     }
 }
 
-/// The part for Kubernetes has networks of its own.
+/// Disables the CRI plugin, which manages its own networks.
 const CONFIG: &str = "version = 2\ndisabled_plugins = [\"io.containerd.grpc.v1.cri\"]\n";
 
-/// Where containerd's client looks for networks and plugins: these are the host's own.
+/// Script that gives the host private CNI configuration and plugin directories for `ctr`.
 const PLACES: &str = r#"
 mount -t tmpfs tmpfs /etc/cni
 mount -t tmpfs tmpfs /opt

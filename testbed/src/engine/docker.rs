@@ -1,4 +1,4 @@
-//! Docker's daemon on a host of the lab.
+//! Runs the Docker daemon on a lab host.
 
 use std::{
     fs,
@@ -16,24 +16,24 @@ use anyhow::Context as _;
 use super::{Engine, IMAGE, cgroups, image, tree};
 use crate::{Container, Host, Lab, eventually, lab::command::Ran};
 
-/// A daemon with an image, and everything that it starts. Dropping it powers its host off.
+/// A Docker daemon with the test image loaded. Dropping it powers off its host.
 #[derive(Debug)]
 pub struct Docker {
     host: Arc<Host>,
-    /// The parent of all control groups of its containers.
+    /// The parent cgroup of all containers of this daemon.
     cgroup: String,
-    /// Another system's tree, from which daemon and client are taken.
+    /// The root file system of another distribution that provides the daemon and the client.
     tree: Option<PathBuf>,
     entered: Mutex<Option<Child>>,
 }
 
 impl Docker {
-    /// Starts a daemon on host `index` of `lab`, and gives it the image. Where `WEFT_ENGINES_TREE`
-    /// names the tree of another system, it is that one's Docker.
+    /// Starts a daemon on host `index` of `lab` and imports the test image. If `WEFT_ENGINES_TREE`
+    /// names another distribution's root file system, Docker runs from there.
     ///
     /// # Errors
     ///
-    /// Docker is not installed, or does not start within 30 s.
+    /// Fails if Docker is not installed or does not start within 60 s.
     pub fn start(lab: &Lab, index: u8) -> anyhow::Result<Self> {
         cgroups::sweep();
         let host = Arc::clone(lab.host(index));
@@ -47,11 +47,11 @@ impl Docker {
         Ok(docker)
     }
 
-    /// Makes a cluster of `hosts` hosts, each with a daemon; the agents were there before them.
+    /// Builds a cluster of `hosts` hosts, then starts a Docker daemon on each.
     ///
     /// # Errors
     ///
-    /// As [`Lab::cluster`] and [`start`](Self::start).
+    /// See [`Lab::cluster`] and [`start`](Self::start).
     pub fn on_cluster(hosts: u8) -> anyhow::Result<(Lab, Vec<Self>)> {
         let lab = Lab::cluster(hosts)?;
         let dockers = (1..=hosts).map(|index| Self::start(&lab, index));
@@ -59,11 +59,11 @@ impl Docker {
         Ok((lab, dockers))
     }
 
-    /// Starts the daemon (again) and waits until it answers.
+    /// Starts or restarts the daemon and waits until it responds.
     ///
     /// # Errors
     ///
-    /// It ends instead, or does not answer within 30 s.
+    /// Fails if the daemon does not respond within 60 s.
     pub fn start_daemon(&self, options: &[&str]) -> anyhow::Result<()> {
         let log = OpenOptions::new().create(true).append(true).open(self.log_path())?;
         if let Some(tree) = &self.tree {
@@ -75,7 +75,7 @@ impl Docker {
             .args(["sh", "-ec", r#"echo $$ >/run/dockerd.pid; exec "$@""#, "dockerd"])
             .args(self.within(&["dockerd"]))
             .args(["--cgroup-parent", &format!("/{}", self.cgroup), "--pidfile", "/run/docker.pid"])
-            // A lab has no resolver beyond its hosts: nobody shall wait long for one.
+            // A lab has no upstream DNS server, so keep lookup timeouts short.
             .args(["--dns-opt", "timeout:1", "--dns-opt", "attempts:1"])
             .args(options)
             .stdin(Stdio::null())
@@ -91,11 +91,11 @@ impl Docker {
             .with_context(|| self.log_tail(20))
     }
 
-    /// Sends the daemon a signal and waits until it has ended; containers may go on.
+    /// Sends `signal` to the daemon and waits until it exits. Containers may keep running.
     ///
     /// # Errors
     ///
-    /// It does not end within 30 s.
+    /// Fails if the daemon does not exit within 60 s.
     pub fn stop_daemon(&self, signal: &str) -> anyhow::Result<()> {
         self.host.sh(&format!("kill -{signal} $(cat /run/dockerd.pid); rm -f /run/docker.pid"))?;
         let mut entered = self.entered().take().context("no daemon runs")?;
@@ -106,84 +106,84 @@ impl Docker {
         })
     }
 
-    /// Makes one of weft's networks, as users of Docker do.
+    /// Creates a weft network with `docker network create`.
     ///
     /// # Errors
     ///
-    /// The command fails.
+    /// Fails if the command fails.
     pub fn create_network(&self, args: &str) -> anyhow::Result<()> {
         self.run(&format!("network create -d weft --ipam-driver weft {args}")).map(drop)
     }
 
-    /// Starts a container that waits, with `options` of `docker run`.
+    /// Starts an idle container, passing `options` to `docker run`.
     ///
     /// # Errors
     ///
-    /// The command fails.
+    /// Fails if the command fails.
     pub fn container(&self, name: &str, options: &str) -> anyhow::Result<()> {
         self.run(&format!("run -d --init --name {name} {options} {IMAGE} sleep 1000000")).map(drop)
     }
 
-    /// Runs `docker-compose ARGS`, split at white space, for a project of the files in `dir`, and
-    /// returns what it printed.
+    /// Runs `docker-compose ARGS` with all files in `dir` and returns its stdout. `args` is split
+    /// at whitespace.
     ///
     /// # Errors
     ///
-    /// It is not installed, or fails.
+    /// Fails if docker-compose is not installed or the command fails.
     pub fn compose(&self, project: &str, dir: &Path, args: &str) -> anyhow::Result<String> {
         let files = fs::read_dir(dir)?.map(|entry| Ok(entry?.path().display().to_string()));
         let mut files = files.collect::<anyhow::Result<Vec<_>>>()?;
-        // What overrides comes after what it overrides.
+        // Sorting puts override files after their base file.
         files.sort();
         let files = files.iter().flat_map(|file| ["-f", file]);
         let command = ["docker-compose", "-p", project].into_iter().chain(files);
         self.try_within(&command.chain(args.split_whitespace()).collect::<Vec<_>>())?.ok()
     }
 
-    /// Runs a shell script of the host's in the network namespace of a container.
+    /// Runs a shell script in a container's network namespace, using the host's tools.
     ///
     /// # Errors
     ///
-    /// The script fails.
+    /// Fails if the script fails.
     pub fn sandbox_sh(&self, container: &str, script: &str) -> anyhow::Result<String> {
         let namespace = format!("--net=/proc/{}/ns/net", self.pid(container)?);
         self.host.exec(&["nsenter", &namespace, "sh", "-ec", script])?.ok()
     }
 
-    /// A container that runs, for what takes those of the lab.
+    /// Returns a running Docker container as a [`Container`], for use with the traffic generators.
     ///
     /// # Errors
     ///
-    /// There is none of that name.
+    /// Fails if the container does not exist.
     pub fn process(&self, container: &str) -> anyhow::Result<Container> {
         Ok(Container::running(&self.host, container, self.pid(container)?))
     }
 
-    /// Of its first process, as its host sees it.
+    /// Returns the PID of a container's init process in the host's PID namespace.
     fn pid(&self, container: &str) -> anyhow::Result<u32> {
         let text = self.run_args(&["inspect", "-f", "{{.State.Pid}}", container])?;
         text.parse().with_context(|| format!("{container} has the pid {text:?}"))
     }
 
-    /// The address of a container in a network, as Docker shows it.
+    /// Returns a container's address on `network`, as reported by `docker inspect`.
     ///
     /// # Errors
     ///
-    /// It has none.
+    /// Fails if the container has no address on that network.
     pub fn address(&self, container: &str, network: &str) -> anyhow::Result<IpAddr> {
         let template = format!("{{{{(index .NetworkSettings.Networks \"{network}\").IPAddress}}}}");
         let text = self.run_args(&["inspect", "-f", &template, container])?;
         text.parse().with_context(|| format!("{container} has the address {text:?} in {network}"))
     }
 
-    /// The last lines of the daemon's log.
+    /// Returns the last `lines` lines of the daemon's log.
     pub fn log_tail(&self, lines: usize) -> String {
         let log = fs::read_to_string(self.log_path()).unwrap_or_default();
         let all: Vec<_> = log.lines().collect();
         all[all.len().saturating_sub(lines)..].join("\n")
     }
 
-    /// A command, run in the other system's tree if there is one.
+    /// Prefixes `command` so that it runs in the alternative root file system, if one is set.
     fn within(&self, command: &[&str]) -> Vec<String> {
         let prefix = self.tree.iter().flat_map(|_| tree::WITHIN);
         prefix.chain(command.iter().copied()).map(str::to_owned).collect()
@@ -209,7 +209,7 @@ impl Engine for Docker {
     }
 
     fn try_run_args(&self, args: &[&str]) -> anyhow::Result<Ran> {
-        // The daemon's own client, where there are several.
+        // Prefer the client that was installed with the daemon.
         let own = "/usr/bin/docker";
         let client = if Path::new(own).exists() { own } else { "docker" };
         self.try_within(&[&[client], args].concat())
@@ -218,13 +218,13 @@ impl Engine for Docker {
 
 impl Drop for Docker {
     fn drop(&mut self) {
-        // Containers are no children of the daemon; they end with the host's first process.
+        // Containers are not children of the daemon. They exit when the host's PID 1 is killed.
         self.host.kill_all();
         if let Some(mut entered) = self.entered().take() {
             let _ = entered.kill();
             let _ = entered.wait();
         }
-        // The last processes are still being reaped.
+        // A cgroup cannot be removed until its last processes have been reaped.
         let _ = eventually(Duration::from_secs(5), "the control groups go", || {
             cgroups::remove(|name| name == self.cgroup)
         });

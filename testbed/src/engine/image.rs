@@ -1,4 +1,4 @@
-//! The image that engines are given: a registry is not asked.
+//! Builds the test image from local files, so that no registry is needed.
 
 use std::{
     path::{Path, PathBuf},
@@ -7,15 +7,16 @@ use std::{
 
 use crate::lab::command::Ran;
 
-/// The image that every engine is given.
+/// The name of the test image in every engine.
 pub const IMAGE: &str = "weft-test";
 
-/// Makes the image's file system, once for a lab: a static shell, and the tools that use the system's
-/// resolver library with the libraries that they need. Returns its archive, `image.tar` in `dir`.
+/// Builds the image's root file system once per lab, and returns the path of its archive,
+/// `image.tar` in `dir`. The image holds BusyBox, and a few glibc-linked tools with their
+/// libraries.
 ///
 /// # Errors
 ///
-/// A tool is missing.
+/// Fails if one of the tools is not installed.
 pub fn make(dir: &Path) -> anyhow::Result<PathBuf> {
     let tar = dir.join("image.tar");
     if !tar.exists() {

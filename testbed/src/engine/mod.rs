@@ -1,4 +1,7 @@
-//! Container engines on hosts of the lab.
+//! Runs Docker, Podman and containerd on lab hosts.
+//!
+//! Engine tests drive weft's plugins through these engines, as a user would. The [`Engine`] trait
+//! holds the commands and checks that Docker and Podman have in common.
 
 mod cgroups;
 mod containerd;
@@ -19,52 +22,53 @@ pub use docker::Docker;
 pub use image::{IMAGE, make as make_image};
 pub use podman::Podman;
 
-/// How long a name may take to come or go, and what an engine removed to be gone.
+/// Timeout for DNS changes, and for cleanup after an engine removes a container.
 const SOON: Duration = Duration::from_secs(20);
 
-/// An engine on one host, of which the commands are those of Docker.
+/// A container engine with a Docker-compatible CLI, running on one host.
 pub trait Engine {
     fn host(&self) -> &Arc<Host>;
 
-    /// Runs the engine's client with `args`, and returns what became of it.
+    /// Runs the engine's client with `args` and returns the result, whatever the exit code.
     ///
     /// # Errors
     ///
-    /// The host is off.
+    /// Fails if the host is powered off.
     fn try_run_args(&self, args: &[&str]) -> anyhow::Result<Ran>;
 
-    /// Runs the client with `args`, and returns what it printed.
+    /// Runs the client with `args` and returns its stdout.
     ///
     /// # Errors
     ///
-    /// The command fails.
+    /// Fails if the command fails.
     fn run_args(&self, args: &[&str]) -> anyhow::Result<String> {
         self.try_run_args(args)?.ok()
     }
 
-    /// Runs the client with `line`, split at white space, and returns what became of it.
+    /// Runs the client with `line`, split at whitespace, and returns the result, whatever the exit
+    /// code.
     ///
     /// # Errors
     ///
-    /// The host is off.
+    /// Fails if the host is powered off.
     fn try_run(&self, line: &str) -> anyhow::Result<Ran> {
         self.try_run_args(&line.split_whitespace().collect::<Vec<_>>())
     }
 
-    /// Runs the client with `line`, split at white space, and returns what it printed.
+    /// Runs the client with `line`, split at whitespace, and returns its stdout.
     ///
     /// # Errors
     ///
-    /// The command fails.
+    /// Fails if the command fails.
     fn run(&self, line: &str) -> anyhow::Result<String> {
         self.try_run(line)?.ok()
     }
 
-    /// Runs the client with `line`, which the engine must refuse with all of `words` in the reason.
+    /// Runs the client with `line` and checks that it fails with all of `words` in stderr.
     ///
     /// # Errors
     ///
-    /// The command succeeds, or a word is missing.
+    /// Fails if the command succeeds or a word is missing.
     fn refuses(&self, line: &str, words: &[&str]) -> anyhow::Result<()> {
         let ran = self.try_run(line)?;
         ensure!(ran.code != 0, "{ran}");
@@ -74,20 +78,20 @@ pub trait Engine {
         Ok(())
     }
 
-    /// Runs a shell script in a container and returns what it printed.
+    /// Runs a shell script in a container and returns its stdout.
     ///
     /// # Errors
     ///
-    /// The script fails.
+    /// Fails if the script fails.
     fn sh(&self, container: &str, script: &str) -> anyhow::Result<String> {
         self.run_args(&["exec", container, "sh", "-ec", script])
     }
 
-    /// What the container's own resolver library answers for `name`, sorted.
+    /// Resolves `name` with the container's libc and returns the sorted addresses.
     ///
     /// # Errors
     ///
-    /// It finds no address.
+    /// Fails if the name does not resolve.
     fn resolve(&self, container: &str, name: &str) -> anyhow::Result<Vec<IpAddr>> {
         let text = self.run_args(&["exec", container, "getent", "ahosts", name])?;
         let mut found = Vec::new();
@@ -103,16 +107,16 @@ pub trait Engine {
     ///
     /// # Errors
     ///
-    /// There is no answer within a second.
+    /// Fails if no reply arrives within a second.
     fn ping(&self, container: &str, target: &str) -> anyhow::Result<()> {
         self.run_args(&["exec", container, "ping", "-n", "-c", "1", "-W", "1", target]).map(drop)
     }
 
-    /// Waits until `container` resolves `name` to just `expected`.
+    /// Waits until `container` resolves `name` to exactly the `expected` addresses.
     ///
     /// # Errors
     ///
-    /// It does not within 5 s.
+    /// Times out after 20 s.
     fn finds(&self, container: &str, name: &str, expected: &[IpAddr]) -> anyhow::Result<()> {
         let mut expected = expected.to_vec();
         expected.sort();
@@ -124,11 +128,11 @@ pub trait Engine {
         })
     }
 
-    /// Sees that `container` does not resolve `name`, at this moment.
+    /// Checks once that `container` cannot resolve `name`.
     ///
     /// # Errors
     ///
-    /// It does.
+    /// Fails if the name resolves.
     fn misses(&self, container: &str, name: &str) -> anyhow::Result<()> {
         match self.resolve(container, name) {
             Ok(found) => anyhow::bail!("{container} finds {name}: {found:?}"),
@@ -136,22 +140,22 @@ pub trait Engine {
         }
     }
 
-    /// Waits until `container` resolves `name` no more.
+    /// Waits until `container` no longer resolves `name`.
     ///
     /// # Errors
     ///
-    /// It still does after 5 s.
+    /// Times out after 20 s.
     fn loses(&self, container: &str, name: &str) -> anyhow::Result<()> {
         let what = format!("{container} on {} finds {name} no more", self.host().name());
         eventually(SOON, &what, || self.misses(container, name))
     }
 
-    /// Waits until no endpoint, interface or namespace of weft's is left on a host without
-    /// containers.
+    /// Waits until weft has removed all its endpoints, interfaces and namespaces from a host that
+    /// has no containers left.
     ///
     /// # Errors
     ///
-    /// There is one after 5 s.
+    /// Times out after 20 s.
     fn leaves_nothing(&self) -> anyhow::Result<()> {
         let host = self.host();
         eventually(SOON, &format!("nothing is left on {}", host.name()), || {

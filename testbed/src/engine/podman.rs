@@ -1,4 +1,4 @@
-//! Podman on a host of the lab, with CNI or netavark as its network back end.
+//! Runs Podman on a lab host, with CNI or netavark as its network backend.
 
 use std::{
     fs,
@@ -12,30 +12,31 @@ use anyhow::Context as _;
 use super::{Engine, IMAGE, cgroups, image, tree};
 use crate::{Host, Lab, eventually, lab::command::Ran};
 
-/// A podman with an image and networks of its own. Dropping it powers its host off.
+/// A Podman installation with its own storage and networks. Dropping it powers off its host.
 #[derive(Debug)]
 pub struct Podman {
     host: Arc<Host>,
-    /// The parent of all control groups of its containers.
+    /// The parent cgroup of all containers of this installation.
     cgroup: String,
     backend: Backend,
 }
 
-/// What makes podman's networks.
+/// Podman's network backend.
 #[derive(Clone, Copy, Debug)]
 enum Backend {
     Cni,
-    /// In the tree of another system, because this one's netavark has no drivers from outside.
+    /// Runs from another distribution's root file system, because the locally installed netavark
+    /// does not support plugins.
     Netavark,
 }
 
 impl Podman {
-    /// Furnishes podman on host `index` of `lab` with the image, and with networks of CNI: each the
-    /// name of a file and a list of plugins for it.
+    /// Sets up Podman with the CNI backend and the test image on host `index` of `lab`. Each entry
+    /// of `conflists` is the file name and content of one CNI network.
     ///
     /// # Errors
     ///
-    /// Podman is not installed, or cannot import the image.
+    /// Fails if Podman is not installed or cannot import the image.
     pub fn start(lab: &Lab, index: u8, conflists: &[(&str, &str)]) -> anyhow::Result<Self> {
         let podman = Self::new(lab, index, Backend::Cni)?;
         let bin = podman.host.dir().join("bin");
@@ -52,17 +53,18 @@ impl Podman {
         Ok(podman)
     }
 
-    /// Furnishes the podman of another system's tree with the image and the network driver `weft`.
+    /// Sets up Podman from the root file system `tree`, with the test image and weft's netavark
+    /// plugin.
     ///
     /// # Errors
     ///
-    /// There is no such tree, or its podman cannot import the image.
+    /// Fails if `tree` does not exist or Podman cannot import the image.
     pub fn start_in(tree: &Path, lab: &Lab, index: u8) -> anyhow::Result<Self> {
         let podman = Self::new(lab, index, Backend::Netavark)?;
         let host = podman.host.dir();
         let drivers = host.join("bin/netavark");
         fs::create_dir_all(&drivers)?;
-        // The link that the host has leads out of the tree.
+        // Copy the binary, because the host's symlink points outside the root file system.
         fs::copy(host.join("bin/weft"), drivers.join("weft"))?;
         tree::plant(tree, &podman.host, lab.dir())?;
         let drivers = drivers.display();
@@ -79,10 +81,10 @@ impl Podman {
         Ok(podman)
     }
 
-    /// Writes the configuration and imports the image.
+    /// Writes Podman's configuration and imports the test image.
     fn furnish(&self, lab: &Lab, network: &str) -> anyhow::Result<()> {
-        // Locks in files: those in shared memory would be of all hosts, and outlive them. Ports are
-        // kept from others by weft, where it publishes them.
+        // Use file locks, because shared-memory locks would be shared by all hosts and outlive
+        // them. Port reservation is off, because weft reserves the ports that it publishes.
         let conf = format!(
             "[containers]\nlog_driver = \"k8s-file\"\n\
              [engine]\nlock_type = \"file\"\nenable_port_reservation = false\n\
@@ -98,37 +100,37 @@ impl Podman {
         self.run_args(&import).map(drop)
     }
 
-    /// Starts a container that runs `command`, with `options` of `podman run`.
+    /// Starts a container that runs `command`, passing `options` to `podman run`.
     ///
     /// # Errors
     ///
-    /// The host is off.
+    /// Fails if the host is powered off.
     pub fn try_container(&self, name: &str, options: &str, command: &str) -> anyhow::Result<Ran> {
         let parent = &self.cgroup;
-        // A lab has no resolver beyond its hosts: nobody shall wait long for one.
+        // A lab has no upstream DNS server, so keep lookup timeouts short.
         let dns = "--dns-option timeout:1 --dns-option attempts:1";
         let all = format!("--cgroup-parent /{parent} --cap-add NET_RAW {dns} {options}");
         self.try_run(&format!("run -d --name {name} {all} {IMAGE} {command}"))
     }
 
-    /// Starts a container that waits.
+    /// Starts an idle container.
     ///
     /// # Errors
     ///
-    /// The command fails.
+    /// Fails if `podman run` fails.
     pub fn container(&self, name: &str, options: &str) -> anyhow::Result<()> {
         self.try_container(name, options, "sleep 1000000")?.ok().map(drop)
     }
 
-    /// Lets the programs of the host run this podman by its name alone, as where it is installed with
-    /// its configuration in its usual places.
+    /// Installs a `podman` wrapper in the host's `PATH`, so that other programs can run this
+    /// installation without extra options.
     ///
     /// # Errors
     ///
-    /// The host is off.
+    /// Fails if the host is powered off.
     pub fn install(&self) -> anyhow::Result<()> {
         let quoted: Vec<String> = self.words().iter().map(|word| format!("'{word}'")).collect();
-        // Its own place comes last, so that it finds the podman that it stands for.
+        // The wrapper's `PATH` omits its own directory, so that it runs the real `podman`.
         let path = "PATH=/usr/sbin:/usr/bin:/sbin:/bin:/usr/local/bin";
         let script = format!("#!/bin/sh\n{path} exec {} \"$@\"\n", quoted.join(" "));
         let file = self.dir().join("podman");
@@ -141,7 +143,7 @@ impl Podman {
         self.host.sh(&place).map(drop)
     }
 
-    /// What stands before the arguments of each of its commands.
+    /// Returns the command prefix that runs this Podman installation.
     fn words(&self) -> Vec<String> {
         let dir = self.dir().display().to_string();
         let (backend, within) = match self.backend {
@@ -184,7 +186,7 @@ impl Engine for Podman {
 impl Drop for Podman {
     fn drop(&mut self) {
         self.host.kill_all();
-        // The last processes are still being reaped.
+        // A cgroup cannot be removed until its last processes have been reaped.
         let _ = eventually(Duration::from_secs(5), "the control groups go", || {
             cgroups::remove(|name| name == self.cgroup)
         });

@@ -1,24 +1,24 @@
-//! Engines of another system, in the tree that `testbed/engines-tree` makes.
+//! Runs engines from another distribution's root file system, built by `testbed/engines-tree`.
 
 use std::path::Path;
 
 use crate::Host;
 
-/// Puts a tree into a host of the lab in `lab`, unless it is there: the processes of [`WITHIN`] see
-/// it as their root.
+/// Mounts the root file system `tree` on `host`, unless it is already mounted. Commands prefixed
+/// with [`WITHIN`] then run inside it.
 pub(super) fn plant(tree: &Path, host: &Host, lab: &Path) -> anyhow::Result<()> {
     let paths = [tree, host.dir(), lab].map(|path| path.display().to_string());
     let [tree, dir, lab] = paths.each_ref().map(String::as_str);
     host.exec(&["sh", "-ec", SCRIPT, "tree", tree, dir, lab])?.ok().map(drop)
 }
 
-/// What stands before a command that runs in the tree.
+/// The command prefix that enters the mounted root file system.
 pub(super) const WITHIN: [&str; 4] =
     ["sh", "-c", r#"exec nsenter --mount=/proc/$(cat /run/tree.pid)/ns/mnt "$@""#, "tree"];
 
-/// Makes another system's tree the root of a mount namespace of its own, which outlives daemons, with
-/// the host's own /run and /var/lib in it. What is mounted below /run on one side shows on the other:
-/// namespaces of sandboxes, above all.
+/// Script that makes the tree the root of a new mount namespace, which outlives daemon restarts.
+/// The host's /run and /var/lib are bound into it. Mounts below /run propagate both ways, so that
+/// the agent sees the containers' network namespaces.
 const SCRIPT: &str = r#"
 [ ! -e /run/tree.pid ] || exit 0
 tree=$1 dir=$2 lab=$3 root=$2/root

@@ -9,28 +9,28 @@ use serde_json::Value;
 
 use crate::Host;
 
-/// What the agent's API answered.
+/// An HTTP response from the agent.
 #[derive(Clone, Debug)]
 pub struct ApiAnswer {
     pub status: u16,
-    /// `null` where there was none.
+    /// The JSON body, or `null` if the body was empty.
     pub body: Value,
 }
 
-/// Sends one request to the API socket of `host`, without the command line between.
+/// Sends one request directly to the API socket of `host`.
 ///
 /// # Errors
 ///
-/// Nobody listens, or what answers does not speak HTTP and JSON.
+/// Fails if the connection fails or the response is not HTTP with a JSON body.
 pub fn api_call(host: &Host, method: &str, path: &str, body: &str) -> anyhow::Result<ApiAnswer> {
     exchange(host, "/run/weft/weft.sock", method, path, body)
 }
 
-/// Calls the agent's plugin as Docker does.
+/// Sends one request to the agent's Docker plugin socket.
 ///
 /// # Errors
 ///
-/// As [`api_call`].
+/// See [`api_call`].
 pub fn plugin_call(host: &Host, method: &str, body: &str) -> anyhow::Result<ApiAnswer> {
     exchange(host, "/run/docker/plugins/weft.sock", "POST", &format!("/{method}"), body)
 }

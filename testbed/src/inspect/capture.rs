@@ -20,38 +20,40 @@ pub struct Capture {
     process: Child,
     said: BufReader<ChildStderr>,
     file: PathBuf,
-    /// Packets that came before the kernel had the filter: counted as received, never captured.
+    /// Packets that arrived before the filter was attached. tcpdump counts them as received but
+    /// never captures them.
     early: u64,
 }
 
-/// What tcpdump prints upon SIGUSR1: `N packets captured, M packets received by filter, ...`.
+/// The counters that tcpdump prints on SIGUSR1: `N packets captured, M packets received by filter`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 struct Counts {
     captured: u64,
-    /// Those that the kernel dropped included.
+    /// Includes packets that the kernel dropped.
     received: u64,
 }
 
 impl Capture {
-    /// Captures what passes `interface` of the network namespace at `namespace` and matches
-    /// `filter` (pcap-filter(7)); returns when tcpdump listens.
+    /// Starts capturing packets that match `filter` (pcap-filter(7)) on `interface` in the network
+    /// namespace at `namespace`. Returns once tcpdump is listening.
     ///
     /// # Errors
     ///
-    /// tcpdump is not installed, or refuses.
+    /// Fails if tcpdump is not installed or exits with an error.
     pub fn start(
         namespace: &Path,
         interface: &str,
         filter: &str,
         file: PathBuf,
     ) -> anyhow::Result<Self> {
-        // Of a tunnel it gets all that a stream sends while tcpdump waits for a processor.
+        // A broad filter matches bulk tunnel traffic, which must be buffered while tcpdump waits
+        // for a CPU.
         let kibibytes = if matches!(filter, "" | "udp") { "262144" } else { "32768" };
         let mut process = Command::new("nsenter")
             .arg(format!("--net={}", namespace.display()))
             .args(["--", "tcpdump", "-Z", "root", "-U", "--immediate-mode"])
-            // In this mode each packet takes a slot for the largest there may be, which is a
-            // super-packet: some 500 of them in 32 MiB.
+            // In immediate mode, each packet takes a buffer slot of the snapshot length, which must
+            // fit a GSO packet. 32 MiB holds about 500 slots.
             .args(["--snapshot-length", "66000", "--buffer-size", kibibytes])
             .args(["-i", interface])
             .arg("-w")
@@ -79,11 +81,12 @@ impl Capture {
         anyhow::bail!("tcpdump does not listen on {interface}: {complaints}")
     }
 
-    /// Stops it, and returns what it captured, printed by `tcpdump -r`, a line a packet.
+    /// Stops the capture and returns the packets that match `filter`, as lines of `tcpdump -r`
+    /// output.
     ///
     /// # Errors
     ///
-    /// The file cannot be read.
+    /// Fails if the capture file cannot be read.
     pub fn stop(mut self, filter: &str) -> anyhow::Result<Vec<String>> {
         self.end()?;
         let mut command = Command::new("tcpdump");
@@ -93,21 +96,21 @@ impl Capture {
         Ok(text.lines().map(str::to_owned).collect())
     }
 
-    /// Stops it, and returns the packets that it captured.
+    /// Stops the capture and returns the raw packets.
     ///
     /// # Errors
     ///
-    /// The file cannot be read.
+    /// Fails if the capture file cannot be read.
     pub fn record(mut self) -> anyhow::Result<Recording> {
         self.end()?;
         Recording::read(&self.file)
     }
 
-    /// Waits until tcpdump has written all that the kernel has for it, and ends it.
+    /// Waits until tcpdump has written all buffered packets, then stops it.
     fn end(&mut self) -> anyhow::Result<()> {
         eventually(Duration::from_secs(20), "tcpdump has written what passed", || {
             let counts = self.settled()?;
-            // A capture with holes proves nothing.
+            // An incomplete capture cannot prove that a packet was absent.
             anyhow::ensure!(counts.captured + self.early >= counts.received, "{counts:?}");
             anyhow::Ok(())
         })?;
@@ -117,7 +120,7 @@ impl Capture {
         Ok(())
     }
 
-    /// Its counts, when they are the same twice.
+    /// Polls tcpdump's counters until two consecutive readings are equal.
     fn settled(&mut self) -> anyhow::Result<Counts> {
         let mut last = None;
         eventually(Duration::from_secs(20), "tcpdump's counts settle", || {

@@ -2,30 +2,33 @@ use std::{fs, time::Instant};
 
 use anyhow::Context as _;
 
-/// What the machine's CPUs have done until one moment.
+/// A snapshot of the machine's cumulative CPU time.
 #[derive(Clone, Copy, Debug)]
 pub struct CpuTime {
     at: Instant,
-    /// All but idling, and what a hypervisor took away.
+    /// Clock ticks spent busy, excluding idle, I/O wait and steal time.
     busy: u64,
-    /// Of that, the processes of other sessions.
+    /// The part of `busy` that processes of other sessions used.
     others: u64,
 }
 
-/// What they did between two moments, in seconds.
+/// The CPU time used between two snapshots, in seconds.
 #[derive(Clone, Copy, Debug)]
 pub struct CpuSpent {
-    /// By this session, which has all hosts of a lab in it, and by the kernel, interrupts included.
+    /// Time used by this session, which includes all lab hosts, and by the kernel, including
+    /// interrupts.
     pub ours: f64,
-    /// By other sessions.
+    /// Time used by other sessions.
     pub others: f64,
     pub wall: f64,
 }
 
 impl CpuTime {
+    /// Takes a snapshot.
+    ///
     /// # Errors
     ///
-    /// `/proc` cannot be read.
+    /// Fails if `/proc` cannot be read.
     pub fn now() -> anyhow::Result<Self> {
         let stat = fs::read_to_string("/proc/stat").context("cannot read /proc/stat")?;
         let busy = busy(&stat).with_context(|| format!("no CPU times in {stat:?}"))?;
@@ -37,7 +40,7 @@ impl CpuTime {
             if !name.as_encoded_bytes().iter().all(u8::is_ascii_digit) {
                 continue;
             }
-            // It may have ended in between.
+            // The process may have exited since the directory was listed.
             let stat = fs::read_to_string(format!("/proc/{}/stat", name.display()));
             if let Some((session, ticks)) = stat.ok().as_deref().and_then(process)
                 && ![own, KERNEL].contains(&session)
@@ -59,7 +62,7 @@ impl CpuTime {
     }
 }
 
-/// The first line of `/proc/stat` (proc(5)), in clock ticks.
+/// Returns the busy time in clock ticks from the first line of `/proc/stat` (proc(5)).
 fn busy(stat: &str) -> Option<u64> {
     let times = stat.lines().next()?.strip_prefix("cpu ")?;
     let times: Vec<u64> = times.split_whitespace().map_while(|t| t.parse().ok()).collect();
@@ -67,7 +70,7 @@ fn busy(stat: &str) -> Option<u64> {
     Some(user + nice + system + irq + softirq)
 }
 
-/// The session of a process and its clock ticks, with those of its children that have ended
+/// Returns a process's session id and its CPU time in clock ticks, including exited children
 /// (proc(5), fields 6 and 14 to 17 of `stat`).
 fn process(stat: &str) -> Option<(i32, u64)> {
     let (_, after_name) = stat.rsplit_once(')')?;
@@ -76,10 +79,10 @@ fn process(stat: &str) -> Option<(i32, u64)> {
     Some((fields.get(3)?.parse().ok()?, ticks))
 }
 
-/// The session of the kernel's threads.
+/// The session id of kernel threads.
 const KERNEL: i32 = 0;
 
-/// The same on every architecture that Linux shows to user space (USER_HZ).
+/// USER_HZ, the tick rate that Linux reports to user space.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 #[cfg(test)]

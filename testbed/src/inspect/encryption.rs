@@ -3,47 +3,51 @@ use serde_json::Value;
 
 use crate::Host;
 
-/// How a host takes part in encrypted networks, as `weft status` shows it.
+/// A host's encryption state, as reported by `weft status`.
 #[derive(Clone, Debug)]
 pub struct SealingView {
     status: Value,
 }
 
-/// How it reaches one other host.
+/// The state of the encrypted path from a host to one peer.
 #[derive(Clone, Debug)]
 pub struct PeerView {
-    /// `direct`, `observed`, `relay` or `down`.
+    /// The path type: `direct`, `observed`, `relay` or `down`.
     pub path: String,
-    /// The host that relays.
+    /// The relay node, if the path is relayed.
     pub via: Option<String>,
     pub confirmed: bool,
-    /// Bytes of the largest packet that the underlay carries there.
+    /// The path MTU to the peer in bytes.
     pub path_mtu: Option<u64>,
     pub fault: Option<String>,
 }
 
 impl SealingView {
+    /// Reads the state from the host's agent.
+    ///
     /// # Errors
     ///
-    /// The host's agent does not answer.
+    /// Fails if the agent does not respond.
     pub fn read(host: &Host) -> anyhow::Result<Self> {
         Ok(Self { status: host.status()? })
     }
 
-    /// Why it takes no part, if it does not.
+    /// Returns the reason why encrypted networks are unavailable on the host, if they are.
     pub fn reason(&self) -> Option<String> {
         text(&self.status["encryption"]["reason"])
     }
 
-    /// What an operator should look at.
+    /// Returns the problem text of each finding.
     pub fn findings(&self) -> Vec<String> {
         let findings = self.status["findings"].as_array();
         findings.into_iter().flatten().filter_map(|found| text(&found["problem"])).collect()
     }
 
+    /// Returns the state of the path to the peer `name`.
+    ///
     /// # Errors
     ///
-    /// The host knows no peer of that name yet.
+    /// Fails if the host does not list that peer yet.
     pub fn peer(&self, name: &str) -> anyhow::Result<PeerView> {
         let peers = self.status["encryption"]["peers"].as_array();
         let peer = peers.into_iter().flatten().find(|peer| peer["node"] == name);
@@ -58,11 +62,11 @@ impl SealingView {
         })
     }
 
-    /// Whether an encrypted network is carried to other hosts; what is wrong, if it is not.
+    /// Returns `Ok` if the encrypted network `name` is connected to other hosts, or else its fault.
     ///
     /// # Errors
     ///
-    /// The host has no endpoints in such a network.
+    /// Fails if the host has no endpoints on that network.
     pub fn network(&self, name: &str) -> anyhow::Result<Result<(), String>> {
         let networks = self.status["encryption"]["networks"].as_array();
         let network = networks.into_iter().flatten().find(|network| network["network"] == name);

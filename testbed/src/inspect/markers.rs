@@ -4,7 +4,8 @@ use anyhow::Context as _;
 
 use crate::{Attachment, Recording};
 
-/// Bytes that packets of a network hold, and that must not be seen outside an encrypted one.
+/// A byte sequence from overlay traffic that must not appear on the underlay if the network is
+/// encrypted.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Marker {
     what: String,
@@ -12,21 +13,23 @@ pub struct Marker {
 }
 
 impl Marker {
+    /// Creates a marker, with `what` as its description in error messages.
+    ///
     /// # Panics
     ///
-    /// There are so few `bytes` that chance would make them.
+    /// Panics if `bytes` is shorter than four bytes, because it would match at random.
     pub fn new(what: impl Into<String>, bytes: impl Into<Vec<u8>>) -> Self {
         let marker = Self { what: what.into(), bytes: bytes.into() };
         assert!(marker.bytes.len() >= 4, "{marker} is too short to be looked for");
         marker
     }
 
-    /// What packets between two containers have in their headers, and what names them: MAC
-    /// addresses, addresses in binary, name and DNS label.
+    /// Returns the markers for traffic between two containers: their MAC addresses, binary IP
+    /// addresses, names and DNS labels.
     ///
     /// # Errors
     ///
-    /// A MAC address of an attachment is none.
+    /// Fails if an attachment has an invalid MAC address.
     pub fn between(one: &Attachment, other: &Attachment) -> anyhow::Result<Vec<Self>> {
         let mut markers = Vec::new();
         for (near, far) in [(one, other), (other, one)] {
@@ -44,26 +47,28 @@ impl Marker {
         Ok(markers)
     }
 
-    /// How many packets of `recording` hold it.
+    /// Returns the number of packets in `recording` that contain the marker.
     pub fn found_in(&self, recording: &Recording) -> usize {
         recording.holding(&self.bytes)
     }
 
+    /// Checks that the marker does not appear in `recording`.
+    ///
     /// # Errors
     ///
-    /// More packets of `recording` hold it than chance puts there.
+    /// Fails if more packets contain the marker than random matches can explain.
     pub fn absent_from(&self, recording: &Recording) -> anyhow::Result<()> {
         let (found, chance) = (self.found_in(recording), self.chance(recording));
         anyhow::ensure!(found <= chance, "{found} packets hold {self}; chance makes {chance}");
         Ok(())
     }
 
-    /// How many packets of random bytes may hold it by chance: what happens in one of a million
-    /// recordings is no proof of anything. Only four bytes, an IPv4 address, are so few.
+    /// Returns the number of random matches that is exceeded in only one of a million recordings of
+    /// this size. In practice it is non-zero only for four-byte markers, which are IPv4 addresses.
     fn chance(&self, recording: &Recording) -> usize {
         let bytes: usize = recording.packets().iter().map(Vec::len).sum();
         let mean = bytes as f64 / 256_f64.powi(i32::try_from(self.bytes.len()).unwrap_or(i32::MAX));
-        // The tail of a Poisson distribution.
+        // Random matches follow a Poisson distribution. Find where its tail falls below 1e-6.
         let (mut count, mut term, mut tail) = (0, (-mean).exp(), 1.0);
         while tail - term > 1e-6 {
             tail -= term;

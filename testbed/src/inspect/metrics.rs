@@ -1,10 +1,9 @@
-/// What an agent's `/metrics` said at one moment.
+/// One scrape of an agent's `/metrics` endpoint.
 #[derive(Clone, Debug)]
 pub struct Metrics(pub(crate) String);
 
 impl Metrics {
-    /// The sum of all samples of metric `name` of which the labels hold each of `labels`, such as
-    /// `reason="replay"`.
+    /// Sums the samples of metric `name` that have all of `labels`, such as `reason="replay"`.
     pub fn sum(&self, name: &str, labels: &[&str]) -> f64 {
         let sample = |line: &str| {
             let (series, value) = line.rsplit_once(' ')?;

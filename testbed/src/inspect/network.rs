@@ -3,7 +3,7 @@ use serde_json::Value;
 
 use crate::Host;
 
-/// A network as `weft network inspect` shows it on one host.
+/// A network as reported by `weft network inspect` on one host.
 #[derive(Clone, Debug)]
 pub struct NetworkView {
     pub id: String,
@@ -11,14 +11,16 @@ pub struct NetworkView {
     pub vni: u32,
     pub mtu_bytes: u16,
     pub subnets: Vec<String>,
-    /// The names of its endpoints on all hosts.
+    /// The names of the network's endpoints on all hosts.
     pub endpoints: Vec<String>,
 }
 
 impl NetworkView {
+    /// Reads the network `name` from the agent on `host`.
+    ///
     /// # Errors
     ///
-    /// The host knows no such network, or its answer lacks a field.
+    /// Fails if the network does not exist on the host or the response lacks a field.
     pub fn read(host: &Host, name: &str) -> anyhow::Result<Self> {
         let answer = host.weft_json(&format!("network inspect {name}"))?;
         let network = answer.get(0).and_then(|shown| shown.get("Weft"));
@@ -44,16 +46,16 @@ impl NetworkView {
         })
     }
 
-    /// The name of its namespace on each host that uses it, as `ip netns` lists it.
+    /// Returns the name of the network's namespace, as listed by `ip netns` on hosts that use it.
     pub fn namespace(&self) -> String {
         format!("weft-{}", self.id.chars().take(12).collect::<String>())
     }
 
-    /// Runs a shell script in its namespace on `host`.
+    /// Runs a shell script in the network's namespace on `host`.
     ///
     /// # Errors
     ///
-    /// The host does not use the network, or the script failed.
+    /// Fails if the host does not use the network or the script fails.
     pub fn sh(&self, host: &Host, script: &str) -> anyhow::Result<String> {
         host.exec(&["ip", "netns", "exec", &self.namespace(), "sh", "-ec", script])?.ok()
     }

@@ -4,13 +4,13 @@ use anyhow::Context as _;
 use etherparse::{NetSlice, SlicedPacket, TransportSlice};
 use memchr::memmem::Finder;
 
-/// A capture that has ended: its packets from their Ethernet headers on, in order.
+/// A finished packet capture: whole Ethernet frames in order of arrival.
 #[derive(Debug)]
 pub struct Recording {
     packets: Vec<Vec<u8>>,
 }
 
-/// A UDP datagram that was recorded.
+/// A captured UDP datagram.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Datagram {
     pub source: SocketAddr,
@@ -29,14 +29,14 @@ impl Recording {
         &self.packets
     }
 
-    /// How many packets hold `bytes`.
+    /// Returns the number of packets that contain `bytes`.
     pub fn holding(&self, bytes: &[u8]) -> usize {
         let finder = Finder::new(bytes);
         self.packets.iter().filter(|packet| finder.find(packet).is_some()).count()
     }
 
-    /// The UDP datagrams of which the source or the destination has `port`. A super-packet that
-    /// the kernel made of several counts as one.
+    /// Returns the UDP datagrams with `port` as their source or destination port. A GSO or GRO
+    /// packet counts as one datagram.
     pub fn datagrams(&self, port: u16) -> Vec<Datagram> {
         let datagrams = self.packets.iter().filter_map(|packet| datagram(packet));
         datagrams
@@ -47,8 +47,8 @@ impl Recording {
     }
 }
 
-/// The records of a capture file as tcpdump writes it: of this machine's byte order, with a header
-/// of 24 bytes for the file and of 16 for each packet (pcap-savefile(5)).
+/// Splits a pcap file into packets. The file is in native byte order, with a 24-byte file header
+/// and a 16-byte header per packet (pcap-savefile(5)).
 fn packets(mut file: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut packets = Vec::new();
     file = file.get(24..)?;

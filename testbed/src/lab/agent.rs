@@ -10,21 +10,21 @@ use anyhow::Context as _;
 
 use crate::{Host, eventually};
 
-/// How an agent is ended.
+/// The signal that stops an agent.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Stop {
-    /// SIGTERM: it says good-bye.
+    /// SIGTERM: the agent notifies its peers and shuts down cleanly.
     Gracefully,
-    /// SIGKILL: it can do nothing any more.
+    /// SIGKILL: the agent exits without any cleanup.
     Killed,
 }
 
 /// A running `weft agent`.
 #[derive(Debug)]
 pub(crate) struct Agent {
-    /// The process that entered the host's namespaces and waits for the agent.
+    /// The `nsenter` process that is the agent's parent.
     entered: Child,
-    /// Inside the host's pid namespace.
+    /// The agent's PID in the host's PID namespace.
     pid: String,
     kept: bool,
 }
@@ -100,7 +100,7 @@ impl Drop for Agent {
     }
 }
 
-/// Whether the service manager's end of the socket has heard `READY=1` (sd_notify(3)).
+/// Returns whether the next message on the notification socket is `READY=1` (sd_notify(3)).
 fn said_ready(socket: &UnixDatagram) -> anyhow::Result<bool> {
     let mut message = [0; 4096];
     match socket.recv(&mut message) {

@@ -6,12 +6,12 @@ use std::{
 
 use anyhow::Context as _;
 
-/// A command that has ended, whatever its exit code.
+/// The result of a finished command, whether it succeeded or not.
 #[derive(Clone, Debug)]
 pub struct Ran {
-    /// As a person would type it.
+    /// The command line, for error messages.
     pub line: String,
-    /// The exit code; 128 and the signal's number when a signal ended it.
+    /// The exit code, or 128 plus the signal number if the command was killed.
     pub code: i32,
     pub stdout: String,
     pub stderr: String,
@@ -19,11 +19,11 @@ pub struct Ran {
 }
 
 impl Ran {
-    /// Runs `command` to its end; `line` is what errors call it.
+    /// Runs `command` to completion. `line` describes the command in error messages.
     ///
     /// # Errors
     ///
-    /// It cannot be started.
+    /// Fails if the command cannot be started.
     pub(crate) fn run(mut command: Command, line: String) -> anyhow::Result<Self> {
         let start = Instant::now();
         let output = command
@@ -39,21 +39,21 @@ impl Ran {
         })
     }
 
-    /// What it wrote to standard output, without the final line break.
+    /// Returns the command's stdout without trailing whitespace.
     ///
     /// # Errors
     ///
-    /// Its exit code was not 0; the error holds the command and what it wrote.
+    /// Fails if the exit code is not 0. The error includes the command line and its output.
     pub fn ok(self) -> anyhow::Result<String> {
         anyhow::ensure!(self.code == 0, "{self}");
         Ok(self.stdout.trim_end().to_owned())
     }
 
-    /// What it wrote to standard error, when it refused with exit code `code`.
+    /// Checks that the command failed with exit code `code`, and returns its stderr.
     ///
     /// # Errors
     ///
-    /// It ended with another code, or its error text lacks one of `words`.
+    /// Fails if the exit code differs or stderr lacks one of `words`.
     pub fn refused(self, code: i32, words: &[&str]) -> anyhow::Result<String> {
         anyhow::ensure!(self.code == code, "expected exit code {code}: {self}");
         for word in words {

@@ -486,14 +486,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_names_the_process_that_owns_it() {
+    fn owner_pid_is_parsed_from_directory_name() {
         assert_eq!(owner("weft-lab-4711-2"), Some(4711));
         assert_eq!(owner("weft-lab-x-2"), None);
         assert_eq!(owner("other-4711-2"), None);
     }
 
     #[test]
-    fn a_start_time_is_read_though_the_process_has_spaces_in_its_name() {
+    fn own_start_time_is_numeric() {
         assert!(start_time(std::process::id()).is_some_and(|time| time.parse::<u64>().is_ok()));
     }
 }

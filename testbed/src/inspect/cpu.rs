@@ -90,20 +90,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn busy_time_is_all_but_idle_waiting_and_stolen_time() {
+    fn busy_time_excludes_idle_iowait_and_steal() {
         let stat = "cpu  100 20 30 9000 500 4 6 77 8 9\ncpu0 1 2 3\n";
         assert_eq!(busy(stat), Some(160));
         assert_eq!(busy("intr 1 2"), None);
     }
 
     #[test]
-    fn the_time_of_a_process_has_that_of_its_ended_children_in_it() {
+    fn process_time_includes_exited_children() {
         let stat = "7 (a ) b) S 1 7 5 0 -1 4194560 1 2 3 4 100 20 3000 400 20 0 1 0 55";
         assert_eq!(process(stat), Some((5, 3520)));
     }
 
     #[test]
-    fn work_of_this_session_is_ours() {
+    fn own_session_time_is_counted() {
         let before = CpuTime::now().unwrap();
         let mut spent = before.since(before);
         while spent.wall < 10.0 && spent.ours < 0.05 {

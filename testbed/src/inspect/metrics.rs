@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn samples_are_summed_by_their_exact_name_and_their_labels() {
+    fn sum_matches_exact_name_and_labels() {
         let text = "# TYPE drops counter\ndrops_total{reason=\"a\",n=\"x\"} 2\n\
                     drops_total{reason=\"a\",n=\"y\"} 3\ndrops_total{reason=\"b\"} 4\nup 1\n";
         let metrics = Metrics(text.to_owned());

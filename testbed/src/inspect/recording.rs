@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_read_to_its_last_packet_and_a_cut_one_is_refused() {
+    fn pcap_is_parsed_and_truncation_rejected() {
         let mut frame = Vec::new();
         PacketBuilder::ethernet2([1; 6], [2; 6])
             .ipv4([10, 0, 0, 1], [10, 0, 0, 2], 64)

@@ -13,12 +13,12 @@ use crate::benches::converge::{Course, milliseconds};
 pub(crate) fn run(keep: bool) -> anyhow::Result<()> {
     let start = Instant::now();
     let lab = Lab::builder().hosts(3).build()?;
-    let mut timings: Vec<(&str, Duration)> = vec![("three hosts", start.elapsed())];
+    let mut timings: Vec<(&str, Duration)> = vec![("create three hosts", start.elapsed())];
 
     let mark = Instant::now();
     show_hosts(&lab)?;
     make_cluster(&lab)?;
-    timings.push(("a cluster of three", mark.elapsed()));
+    timings.push(("form the cluster", mark.elapsed()));
 
     let mark = Instant::now();
     let app = make_networks(&lab)?;
@@ -28,13 +28,13 @@ pub(crate) fn run(keep: bool) -> anyhow::Result<()> {
     let mark = Instant::now();
     reach_by_name(&lab)?;
     stay_apart(&lab, &containers)?;
-    timings.push(("pings by name, and none across", mark.elapsed()));
+    timings.push(("DNS and isolation checks", mark.elapsed()));
 
     show_kernel(&lab, &app)?;
     show_wire(&lab, &app, &containers)?;
     let mark = Instant::now();
     show_encryption(&lab, &containers)?;
-    timings.push(("an encrypted network", mark.elapsed()));
+    timings.push(("encrypted network", mark.elapsed()));
     show_convergence(&lab)?;
 
     title("Timings");
@@ -49,7 +49,7 @@ pub(crate) fn run(keep: bool) -> anyhow::Result<()> {
 }
 
 fn show_hosts(lab: &Lab) -> anyhow::Result<()> {
-    title("Three hosts, network namespaces on one underlay");
+    title("Three hosts: network namespaces on a shared underlay");
     for host in lab.hosts() {
         typed(host, &["ip", "-br", "address", "show", "eth0"])?;
     }
@@ -57,7 +57,7 @@ fn show_hosts(lab: &Lab) -> anyhow::Result<()> {
 }
 
 fn make_cluster(lab: &Lab) -> anyhow::Result<()> {
-    title("A cluster: one host makes it, the others join with a token");
+    title("Create a cluster on h1, then join h2 and h3 with tokens");
     let first = lab.host(1);
     weft(first, &format!("init --name h1 --advertise {}", first.address()))?;
     start_agent(first)?;
@@ -72,12 +72,12 @@ fn make_cluster(lab: &Lab) -> anyhow::Result<()> {
 }
 
 fn make_networks(lab: &Lab) -> anyhow::Result<NetworkView> {
-    title("Two networks, known to every host");
-    weft(lab.host(1), "network create app --ipv6")?;
+    title("Create two networks, which replicate to every host");
+    weft(lab.host(1), "network create appnet --ipv6")?;
     weft(lab.host(3), "network create vault --internal")?;
     for host in lab.hosts() {
-        eventually(Duration::from_secs(5), "every host knows both networks", || {
-            host.weft("network inspect app vault")?.ok()
+        eventually(Duration::from_secs(5), "every host lists both networks", || {
+            host.weft("network inspect appnet vault")?.ok()
         })?;
     }
     weft(lab.host(2), "network ls")?;
@@ -85,7 +85,7 @@ fn make_networks(lab: &Lab) -> anyhow::Result<NetworkView> {
 }
 
 fn start_containers(lab: &Lab) -> anyhow::Result<Vec<Container>> {
-    title("Containers on all hosts: namespaces with a process in them");
+    title("Start containers on all three hosts");
     let mut containers = Vec::new();
     for (index, network, name) in [
         (1, "app", "web"),
@@ -97,9 +97,13 @@ fn start_containers(lab: &Lab) -> anyhow::Result<Vec<Container>> {
         let host = lab.host(index);
         let run = format!("run --network {network} --name {name} -d -- sleep 3600");
         let pid = weft(host, &run)?;
-        containers.push(Container::running(host, name, pid.parse().context("a process id")?));
+        containers.push(Container::running(
+            host,
+            name,
+            pid.parse().context("`weft run -d` did not print a pid")?,
+        ));
     }
-    eventually(Duration::from_secs(5), "h2 knows all five containers", || {
+    eventually(Duration::from_secs(5), "h2 lists all five containers", || {
         let ps = host_ps(lab.host(2))?;
         ensure!(ps == 5, "{ps} endpoints");
         Ok(())
@@ -109,24 +113,30 @@ fn start_containers(lab: &Lab) -> anyhow::Result<Vec<Container>> {
 }
 
 fn reach_by_name(lab: &Lab) -> anyhow::Result<()> {
-    title("By name across hosts, IPv4 and IPv6");
+    title("Ping containers on other hosts by name, over IPv4 and IPv6");
     let here = lab.host(2);
-    weft(here, "run --network app --name guest4 -- ping -4 -c 2 -i 0.2 web")?;
-    weft(here, "run --network app --name guest6 -- ping -6 -c 2 -i 0.2 cache.app.weft.internal")?;
-    weft(here, "resolve web --network app").map(drop)
+    weft(here, "run --network appnet --name guest4 -- ping -4 -c 2 -i 0.2 web")?;
+    weft(
+        here,
+        "run --network appnet --name guest6 -- ping -6 -c 2 -i 0.2 cache.appnet.weft.internal",
+    )?;
+    weft(here, "resolve web --network appnet").map(drop)
 }
 
 fn stay_apart(lab: &Lab, containers: &[Container]) -> anyhow::Result<()> {
-    title("The other network: no name, no packet");
+    title("Networks are isolated: appnet can neither resolve nor reach a container on vault");
     let here = lab.host(2);
-    let store = containers.iter().find(|c| c.name() == "store").context("there is a store")?;
+    let store = containers
+        .iter()
+        .find(|c| c.name() == "store")
+        .context("container `store` was not started")?;
     let address = store.sh("ip -4 -o address show dev eth0")?;
     let address = address.split_whitespace().nth(3).and_then(|cidr| cidr.split('/').next());
-    let address = address.context("store has an address")?;
+    let address = address.context("container `store` has no IPv4 address")?;
     for (command, word) in [
-        ("run --network app --name asker -- ping -c 1 -W 1 store".to_owned(), "ping: store:"),
+        ("run --network appnet --name by-name -- ping -c 1 -W 1 store".to_owned(), "ping: store:"),
         (
-            format!("run --network app --name stranger -- ping -c 2 -i 0.2 -W 1 {address}"),
+            format!("run --network appnet --name by-address -- ping -c 2 -i 0.2 -W 1 {address}"),
             "100% packet loss",
         ),
     ] {
@@ -134,7 +144,7 @@ fn stay_apart(lab: &Lab, containers: &[Container]) -> anyhow::Result<()> {
         line(&format!("h2# weft {command}"));
         show(&ran.stdout);
         show(&ran.stderr);
-        ensure!(format!("{ran}").contains(word), "the networks are not apart: {ran}");
+        ensure!(format!("{ran}").contains(word), "the networks are not isolated: {ran}");
     }
     // The same address is reachable from its own network.
     weft(lab.host(1), &format!("run --network vault --name insider -- ping -c 1 {address}"))
@@ -142,7 +152,7 @@ fn stay_apart(lab: &Lab, containers: &[Container]) -> anyhow::Result<()> {
 }
 
 fn show_kernel(lab: &Lab, app: &NetworkView) -> anyhow::Result<()> {
-    title("What the kernel of h1 was told");
+    title("The FDB and neighbour entries that weft programmed on h1");
     let host = lab.host(1);
     let namespace = app.namespace();
     let inside = ["ip", "netns", "exec", &namespace];
@@ -152,8 +162,9 @@ fn show_kernel(lab: &Lab, app: &NetworkView) -> anyhow::Result<()> {
 }
 
 fn show_wire(lab: &Lab, app: &NetworkView, containers: &[Container]) -> anyhow::Result<()> {
-    title("One ping on the underlay, decoded by tcpdump");
-    let web = containers.iter().find(|c| c.name() == "web").context("there is a web")?;
+    title("A ping on the underlay, decoded by tcpdump");
+    let web =
+        containers.iter().find(|c| c.name() == "web").context("container `web` was not started")?;
     let file = lab.dir().join("demo.pcap");
     let capture = Capture::start(&lab.underlay_namespace(), "p1", "udp port 4789", file)?;
     web.ping("worker")?;
@@ -165,18 +176,23 @@ fn show_wire(lab: &Lab, app: &NetworkView, containers: &[Container]) -> anyhow::
 }
 
 fn show_encryption(lab: &Lab, plain: &[Container]) -> anyhow::Result<()> {
-    title("An encrypted network: the same ping, and what the underlay sees of it");
+    title("Compare the underlay traffic of a plain and an encrypted network");
     weft(lab.host(1), "network create secret --encrypted")?;
     let mut sealed = Vec::new();
     for (index, name) in [(1, "north"), (2, "south")] {
         let host = lab.host(index);
-        eventually(Duration::from_secs(5), "every host knows the network", || {
+        eventually(Duration::from_secs(5), "every host lists the encrypted network", || {
             host.weft("network inspect secret")?.ok()
         })?;
         let pid = weft(host, &format!("run --network secret --name {name} -d -- sleep 3600"))?;
-        sealed.push(Container::running(host, name, pid.parse().context("a process id")?));
+        sealed.push(Container::running(
+            host,
+            name,
+            pid.parse().context("`weft run -d` did not print a pid")?,
+        ));
     }
-    let web = plain.iter().find(|c| c.name() == "web").context("there is a web")?;
+    let web =
+        plain.iter().find(|c| c.name() == "web").context("container `web` was not started")?;
     weft(lab.host(1), "run --network secret --name guest -- ping -c 2 -i 0.2 -W 1 south")?;
     for (from, to, network, clear) in
         [(web, "worker", "app", true), (&sealed[0], "south", "secret", false)]
@@ -192,10 +208,15 @@ fn show_encryption(lab: &Lab, plain: &[Container]) -> anyhow::Result<()> {
         let recording = capture.record()?;
         let (found, all) = (recording.holding(WORDS), recording.packets().len());
         let words = String::from_utf8_lossy(WORDS);
-        line(&format!("{network}: {words:?} is in {found} of {all} packets between the hosts"));
-        ensure!((found > 0) == clear && all > 0, "{network} is not what it should be");
-        let last = recording.packets().last().context("a packet")?;
-        dump(last.get(42..).context("a packet has headers")?);
+        line(&format!(
+            "{network}: the ping payload {words:?} is readable in {found} of {all} underlay packets"
+        ));
+        ensure!(
+            (found > 0) == clear && all > 0,
+            "{network}: the capture does not match the network's encryption setting"
+        );
+        let last = recording.packets().last().context("the capture is empty")?;
+        dump(last.get(42..).context("the captured packet is shorter than its headers")?);
     }
     let status = lab.host(1).weft("status --details")?.ok()?;
     line("h1# weft status --details");
@@ -216,12 +237,12 @@ fn dump(payload: &[u8]) {
 }
 
 fn show_convergence(lab: &Lab) -> anyhow::Result<()> {
-    title("From attach on one host to seen on another, 20 times");
+    title("Time until a new container is reachable from another host (20 runs)");
     let mut course = Course::new(lab)?;
     let samples = (0..20).map(|_| course.measure()).collect::<anyhow::Result<Vec<_>>>()?;
     let resolved = milliseconds(&samples, |sample| sample.resolved);
     let reached = milliseconds(&samples, |sample| sample.reached);
-    for (what, values) in [("name resolved", resolved), ("first ping answered", reached)] {
+    for (what, values) in [("name resolved", resolved), ("first ping reply", reached)] {
         let (median, slowest) = (percentile(&values, 50.0), percentile(&values, 100.0));
         line(&format!("{what:<34} median {median:.1} ms, slowest {slowest:.1} ms"));
     }
@@ -229,20 +250,20 @@ fn show_convergence(lab: &Lab) -> anyhow::Result<()> {
 }
 
 fn leave(lab: Lab) -> anyhow::Result<()> {
-    title("The lab stays");
+    title("The lab is still running");
     for host in lab.hosts() {
-        line(&format!("enter {}:   {}", host.name(), host.enter_script().display()));
+        line(&format!("open a shell on {}:  {}", host.name(), host.enter_script().display()));
     }
-    line("   then:     weft ps, weft nodes, weft network inspect app, ip netns");
-    line("take down:   make clean");
+    line("commands to try:     weft ps, weft nodes, weft network inspect appnet, ip netns");
+    line("remove the lab:      make sweep");
     lab.keep()
 }
 
 fn take_down(lab: Lab) -> anyhow::Result<()> {
     let dir: PathBuf = lab.dir().to_owned();
     lab.finish();
-    ensure!(!dir.exists(), "{} is left", dir.display());
-    title("Done; nothing is left behind");
+    ensure!(!dir.exists(), "failed to remove {}", dir.display());
+    title("Done. The lab has been removed");
     Ok(())
 }
 
@@ -286,7 +307,7 @@ fn title(text: &str) {
     line(&format!("== {text}"));
 }
 
-#[expect(clippy::print_stdout, reason = "a demonstration speaks")]
+#[expect(clippy::print_stdout, reason = "the demo prints to the terminal")]
 fn line(text: &str) {
     println!("{text}");
 }

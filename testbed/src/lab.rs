@@ -104,7 +104,10 @@ impl Builder {
     ///
     /// Fails if the caller is not root or the `weft` binary has not been built.
     pub fn build(self) -> anyhow::Result<Lab> {
-        anyhow::ensure!(nix::unistd::geteuid().is_root(), "a lab makes namespaces: run it as root");
+        anyhow::ensure!(
+            nix::unistd::geteuid().is_root(),
+            "cannot create a lab: namespaces require root"
+        );
         let weft = weft_binary()?;
         let dir = fresh_dir(&self.below.unwrap_or_else(std::env::temp_dir))?;
         let underlay = Mutex::new(Underlay::build(&dir, self.family, self.wire)?);
@@ -122,7 +125,9 @@ impl Builder {
             lab.power_on(index)?;
         }
         if self.direct {
-            let [one, other] = &lab.hosts[..] else { anyhow::bail!("one cable links two hosts") };
+            let [one, other] = &lab.hosts[..] else {
+                anyhow::bail!("a direct link requires exactly two hosts")
+            };
             let (one, other) = ((1, one.pid()?), (2, other.pid()?));
             lab.underlay().link_directly(one, other, lab.mtu(1))?;
         }
@@ -207,11 +212,16 @@ impl Lab {
     /// Fails if the command fails or the network does not reach a host within 20 s.
     pub fn create_network(&self, args: &str) -> anyhow::Result<NetworkView> {
         self.host(1).weft(&format!("network create {args}"))?.ok()?;
-        let name = args.split_whitespace().next().context("a network has a name")?;
+        let name = args
+            .split_whitespace()
+            .next()
+            .context("the arguments must start with the network name")?;
         for host in &self.hosts {
-            eventually(Duration::from_secs(20), &format!("{} knows {name}", host.name()), || {
-                host.weft(&format!("network inspect {name}"))?.ok()
-            })?;
+            eventually(
+                Duration::from_secs(20),
+                &format!("{} has network {name}", host.name()),
+                || host.weft(&format!("network inspect {name}"))?.ok(),
+            )?;
         }
         NetworkView::read(self.host(1), name)
     }
@@ -417,12 +427,12 @@ pub fn sweep(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
         }
         let holders = fs::read_to_string(path.join("holders")).unwrap_or_default();
         for (pid, start) in holders.lines().filter_map(|line| line.split_once(' ')) {
-            let pid: u32 = pid.parse().with_context(|| format!("{pid:?} is no pid"))?;
+            let pid: u32 = pid.parse().with_context(|| format!("invalid pid {pid:?}"))?;
             if start_time(pid).as_deref() == Some(start) {
                 let _ = nix::sys::signal::kill(pid_of(pid), nix::sys::signal::SIGKILL);
             }
         }
-        eventually(Duration::from_secs(20), "the lab's directory goes", || {
+        eventually(Duration::from_secs(20), "the lab directory is removed", || {
             fs::remove_dir_all(&path)
         })?;
         swept.push(path);
@@ -437,10 +447,10 @@ fn states(nodes: &Value) -> BTreeMap<String, String> {
     nodes.iter().map(|node| (text(node, "name"), text(node, "state"))).collect()
 }
 
-#[expect(clippy::print_stderr, reason = "a failed test shows what the agents said")]
+#[expect(clippy::print_stderr, reason = "a failed test prints the agents' logs")]
 fn print_logs(hosts: &[Arc<Host>]) {
     for host in hosts {
-        eprintln!("---- the agent's log on {}, its end\n{}", host.name(), host.log_tail(60));
+        eprintln!("---- end of the agent log on {}\n{}", host.name(), host.log_tail(60));
     }
 }
 
@@ -451,7 +461,7 @@ fn fresh_dir(below: &Path) -> anyhow::Result<PathBuf> {
     let dir = below.join(format!("{PREFIX}{}-{count}", std::process::id()));
     // An earlier process with the same PID may have left this directory behind.
     let _ = fs::remove_dir_all(&dir);
-    fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     Ok(dir)
 }
 
@@ -475,7 +485,7 @@ fn weft_binary() -> anyhow::Result<PathBuf> {
     let program = std::env::current_exe()?;
     let beside = program.ancestors().skip(1).take(2).map(|dir| dir.join("weft"));
     beside.into_iter().find(|path| path.is_file()).with_context(|| {
-        format!("no weft beside {}: run `cargo build -p weft-agent` first", program.display())
+        format!("no weft binary found near {}: run `make build` first", program.display())
     })
 }
 

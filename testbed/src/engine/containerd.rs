@@ -37,7 +37,9 @@ impl Containerd {
         let config = config.display().to_string();
         let daemon = Daemon::start(&host, "containerd", &["containerd", "--config", &config])?;
         let containerd = Self { host, root, _daemon: daemon };
-        eventually(Duration::from_secs(15), "containerd answers", || containerd.ctr(&["version"]))?;
+        eventually(Duration::from_secs(15), "containerd responds", || {
+            containerd.ctr(&["version"])
+        })?;
         Ok(containerd)
     }
 
@@ -75,7 +77,7 @@ impl Containerd {
             let mut fields = line.split_whitespace();
             (fields.next()? == id).then(|| fields.next()?.parse().ok())?
         });
-        let pid = pid.with_context(|| format!("{id} has no process: {tasks}"))?;
+        let pid = pid.with_context(|| format!("container {id} has no task: {tasks}"))?;
         Ok(Container::running(&self.host, id, pid))
     }
 

@@ -37,7 +37,11 @@ impl Docker {
     pub fn start(lab: &Lab, index: u8) -> anyhow::Result<Self> {
         cgroups::sweep();
         let host = Arc::clone(lab.host(index));
-        let name = lab.dir().file_name().and_then(|name| name.to_str()).context("no name")?;
+        let name = lab
+            .dir()
+            .file_name()
+            .and_then(|name| name.to_str())
+            .context("the lab directory has no UTF-8 name")?;
         let cgroup = format!("{name}-{}", host.name());
         let tree = std::env::var_os("WEFT_ENGINES_TREE").map(PathBuf::from);
         let docker = Self { host, cgroup, tree, entered: Mutex::default() };
@@ -67,7 +71,7 @@ impl Docker {
     pub fn start_daemon(&self, options: &[&str]) -> anyhow::Result<()> {
         let log = OpenOptions::new().create(true).append(true).open(self.log_path())?;
         if let Some(tree) = &self.tree {
-            let lab = self.host.dir().parent().context("a host is in a lab")?;
+            let lab = self.host.dir().parent().context("the host directory has no parent")?;
             tree::plant(tree, &self.host, lab)?;
         }
         let mut entered = self.host.enter()?;
@@ -83,9 +87,9 @@ impl Docker {
             .stderr(log)
             .process_group(0)
             .spawn()
-            .context("cannot start Docker's daemon")?;
+            .context("cannot start dockerd")?;
         *self.entered() = Some(entered);
-        let what = format!("Docker answers on {}", self.host.name());
+        let what = format!("Docker responds on {}", self.host.name());
         eventually(Duration::from_secs(60), &what, || self.run("version"))
             .map(drop)
             .with_context(|| self.log_tail(20))
@@ -98,10 +102,10 @@ impl Docker {
     /// Fails if the daemon does not exit within 60 s.
     pub fn stop_daemon(&self, signal: &str) -> anyhow::Result<()> {
         self.host.sh(&format!("kill -{signal} $(cat /run/dockerd.pid); rm -f /run/docker.pid"))?;
-        let mut entered = self.entered().take().context("no daemon runs")?;
-        eventually(Duration::from_secs(60), "Docker's daemon ends", || match entered.try_wait() {
+        let mut entered = self.entered().take().context("dockerd is not running")?;
+        eventually(Duration::from_secs(60), "dockerd exits", || match entered.try_wait() {
             Ok(Some(_)) => Ok(()),
-            Ok(None) => Err("it still runs".to_owned()),
+            Ok(None) => Err("still running".to_owned()),
             Err(error) => Err(error.to_string()),
         })
     }
@@ -162,7 +166,7 @@ impl Docker {
     /// Returns the PID of a container's init process in the host's PID namespace.
     fn pid(&self, container: &str) -> anyhow::Result<u32> {
         let text = self.run_args(&["inspect", "-f", "{{.State.Pid}}", container])?;
-        text.parse().with_context(|| format!("{container} has the pid {text:?}"))
+        text.parse().with_context(|| format!("invalid pid {text:?} for container {container}"))
     }
 
     /// Returns a container's address on `network`, as reported by `docker inspect`.
@@ -173,7 +177,9 @@ impl Docker {
     pub fn address(&self, container: &str, network: &str) -> anyhow::Result<IpAddr> {
         let template = format!("{{{{(index .NetworkSettings.Networks \"{network}\").IPAddress}}}}");
         let text = self.run_args(&["inspect", "-f", &template, container])?;
-        text.parse().with_context(|| format!("{container} has the address {text:?} in {network}"))
+        text.parse().with_context(|| {
+            format!("invalid address {text:?} for container {container} on network {network}")
+        })
     }
 
     /// Returns the last `lines` lines of the daemon's log.
@@ -225,7 +231,7 @@ impl Drop for Docker {
             let _ = entered.wait();
         }
         // A cgroup cannot be removed until its last processes have been reaped.
-        let _ = eventually(Duration::from_secs(5), "the control groups go", || {
+        let _ = eventually(Duration::from_secs(5), "the cgroups are removed", || {
             cgroups::remove(|name| name == self.cgroup)
         });
     }

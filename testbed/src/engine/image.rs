@@ -22,7 +22,7 @@ pub fn make(dir: &Path) -> anyhow::Result<PathBuf> {
     if !tar.exists() {
         let mut command = Command::new("bash");
         command.args(["-ec", SCRIPT, "image"]).arg(dir.join("image")).arg(&tar);
-        Ran::run(command, "make the image".into())?.ok()?;
+        Ran::run(command, "build the test image".into())?.ok()?;
     }
     Ok(tar)
 }

@@ -73,7 +73,7 @@ pub trait Engine {
         let ran = self.try_run(line)?;
         ensure!(ran.code != 0, "{ran}");
         for word in words {
-            ensure!(ran.stderr.contains(word), "the error lacks {word:?}: {ran}");
+            ensure!(ran.stderr.contains(word), "stderr does not contain {word:?}: {ran}");
         }
         Ok(())
     }
@@ -96,7 +96,9 @@ pub trait Engine {
         let text = self.run_args(&["exec", container, "getent", "ahosts", name])?;
         let mut found = Vec::new();
         for line in text.lines() {
-            found.push(line.split_whitespace().next().context("an empty line")?.parse()?);
+            found.push(
+                line.split_whitespace().next().context("getent printed an empty line")?.parse()?,
+            );
         }
         found.sort();
         found.dedup();
@@ -120,10 +122,10 @@ pub trait Engine {
     fn finds(&self, container: &str, name: &str, expected: &[IpAddr]) -> anyhow::Result<()> {
         let mut expected = expected.to_vec();
         expected.sort();
-        let what = format!("{container} on {} finds {name}", self.host().name());
+        let what = format!("{container} on {} resolves {name}", self.host().name());
         eventually(SOON, &what, || {
             let found = self.resolve(container, name)?;
-            ensure!(found == expected, "{found:?}, not {expected:?}");
+            ensure!(found == expected, "got {found:?}, expected {expected:?}");
             Ok(())
         })
     }
@@ -135,7 +137,7 @@ pub trait Engine {
     /// Fails if the name resolves.
     fn misses(&self, container: &str, name: &str) -> anyhow::Result<()> {
         match self.resolve(container, name) {
-            Ok(found) => anyhow::bail!("{container} finds {name}: {found:?}"),
+            Ok(found) => anyhow::bail!("{container} unexpectedly resolves {name} to {found:?}"),
             Err(_) => Ok(()),
         }
     }
@@ -146,7 +148,7 @@ pub trait Engine {
     ///
     /// Times out after 20 s.
     fn loses(&self, container: &str, name: &str) -> anyhow::Result<()> {
-        let what = format!("{container} on {} finds {name} no more", self.host().name());
+        let what = format!("{container} on {} no longer resolves {name}", self.host().name());
         eventually(SOON, &what, || self.misses(container, name))
     }
 
@@ -158,7 +160,7 @@ pub trait Engine {
     /// Times out after 20 s.
     fn leaves_nothing(&self) -> anyhow::Result<()> {
         let host = self.host();
-        eventually(SOON, &format!("nothing is left on {}", host.name()), || {
+        eventually(SOON, &format!("weft has cleaned up on {}", host.name()), || {
             let endpoints = host.weft_json("ps")?;
             let name = host.name();
             let own =

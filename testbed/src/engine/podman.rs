@@ -75,7 +75,11 @@ impl Podman {
     fn new(lab: &Lab, index: u8, backend: Backend) -> anyhow::Result<Self> {
         cgroups::sweep();
         let host = Arc::clone(lab.host(index));
-        let name = lab.dir().file_name().and_then(|name| name.to_str()).context("no name")?;
+        let name = lab
+            .dir()
+            .file_name()
+            .and_then(|name| name.to_str())
+            .context("the lab directory has no UTF-8 name")?;
         let podman = Self { cgroup: format!("{name}-{}-podman", host.name()), host, backend };
         fs::create_dir_all(podman.dir())?;
         Ok(podman)
@@ -187,7 +191,7 @@ impl Drop for Podman {
     fn drop(&mut self) {
         self.host.kill_all();
         // A cgroup cannot be removed until its last processes have been reaped.
-        let _ = eventually(Duration::from_secs(5), "the control groups go", || {
+        let _ = eventually(Duration::from_secs(5), "the cgroups are removed", || {
             cgroups::remove(|name| name == self.cgroup)
         });
     }

@@ -43,7 +43,8 @@ fn exchange(
     body: &str,
 ) -> anyhow::Result<ApiAnswer> {
     let socket = format!("/proc/{}/root{socket}", host.pid()?);
-    let mut stream = UnixStream::connect(&socket).with_context(|| format!("nobody at {socket}"))?;
+    let mut stream =
+        UnixStream::connect(&socket).with_context(|| format!("cannot connect to {socket}"))?;
     stream.set_read_timeout(Some(Duration::from_secs(60)))?;
     let length = body.len();
     write!(
@@ -57,7 +58,8 @@ fn exchange(
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
     let body = match body.trim() {
         "" => Value::Null,
-        text => serde_json::from_str(text).with_context(|| format!("no JSON: {text:?}"))?,
+        text => serde_json::from_str(text)
+            .with_context(|| format!("the response body is not JSON: {text:?}"))?,
     };
-    Ok(ApiAnswer { status: status.with_context(|| format!("no status in {head:?}"))?, body })
+    Ok(ApiAnswer { status: status.with_context(|| format!("no HTTP status in {head:?}"))?, body })
 }

@@ -64,7 +64,7 @@ impl Capture {
             .stderr(Stdio::piped())
             .spawn()
             .context("cannot start tcpdump")?;
-        let stderr = process.stderr.take().context("tcpdump has no error output")?;
+        let stderr = process.stderr.take().context("tcpdump's stderr is not piped")?;
         let mut said = BufReader::new(stderr);
         let mut complaints = String::new();
         let mut line = String::new();
@@ -78,7 +78,7 @@ impl Capture {
             complaints.push_str(&line);
             line.clear();
         }
-        anyhow::bail!("tcpdump does not listen on {interface}: {complaints}")
+        anyhow::bail!("tcpdump failed to listen on {interface}: {complaints}")
     }
 
     /// Stops the capture and returns the packets that match `filter`, as lines of `tcpdump -r`
@@ -108,7 +108,7 @@ impl Capture {
 
     /// Waits until tcpdump has written all buffered packets, then stops it.
     fn end(&mut self) -> anyhow::Result<()> {
-        eventually(Duration::from_secs(20), "tcpdump has written what passed", || {
+        eventually(Duration::from_secs(20), "tcpdump has written all received packets", || {
             let counts = self.settled()?;
             // An incomplete capture cannot prove that a packet was absent.
             anyhow::ensure!(counts.captured + self.early >= counts.received, "{counts:?}");
@@ -123,7 +123,7 @@ impl Capture {
     /// Polls tcpdump's counters until two consecutive readings are equal.
     fn settled(&mut self) -> anyhow::Result<Counts> {
         let mut last = None;
-        eventually(Duration::from_secs(20), "tcpdump's counts settle", || {
+        eventually(Duration::from_secs(20), "tcpdump's counters stop changing", || {
             let counts = self.counts()?;
             anyhow::ensure!(last.replace(counts) == Some(counts), "{counts:?}");
             Ok(counts)
@@ -135,7 +135,9 @@ impl Capture {
         let mut line = String::new();
         self.said.read_line(&mut line)?;
         let numbers: Vec<u64> = line.split(' ').filter_map(|word| word.parse().ok()).collect();
-        let [captured, received, ..] = numbers[..] else { anyhow::bail!("no counts in {line:?}") };
+        let [captured, received, ..] = numbers[..] else {
+            anyhow::bail!("no packet counters in {line:?}")
+        };
         Ok(Counts { captured, received })
     }
 }

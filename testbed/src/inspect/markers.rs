@@ -20,7 +20,7 @@ impl Marker {
     /// Panics if `bytes` is shorter than four bytes, because it would match at random.
     pub fn new(what: impl Into<String>, bytes: impl Into<Vec<u8>>) -> Self {
         let marker = Self { what: what.into(), bytes: bytes.into() };
-        assert!(marker.bytes.len() >= 4, "{marker} is too short to be looked for");
+        assert!(marker.bytes.len() >= 4, "{marker} is too short to search for");
         marker
     }
 
@@ -41,7 +41,7 @@ impl Marker {
             for (source, destination) in near.ips().zip(far.ips()) {
                 markers.push(Self::new(format!("the address {source}"), octets(source)));
                 let both = [octets(source), octets(destination)].concat();
-                markers.push(Self::new(format!("{source} and {destination} in a row"), both));
+                markers.push(Self::new(format!("the address pair {source}, {destination}"), both));
             }
         }
         Ok(markers)
@@ -59,7 +59,10 @@ impl Marker {
     /// Fails if more packets contain the marker than random matches can explain.
     pub fn absent_from(&self, recording: &Recording) -> anyhow::Result<()> {
         let (found, chance) = (self.found_in(recording), self.chance(recording));
-        anyhow::ensure!(found <= chance, "{found} packets hold {self}; chance makes {chance}");
+        anyhow::ensure!(
+            found <= chance,
+            "{found} packets contain {self}; random matches explain at most {chance}"
+        );
         Ok(())
     }
 
@@ -97,5 +100,5 @@ fn mac(text: &str) -> anyhow::Result<Vec<u8>> {
     text.split(':')
         .map(|pair| u8::from_str_radix(pair, 16))
         .collect::<Result<_, _>>()
-        .with_context(|| format!("{text} is no MAC address"))
+        .with_context(|| format!("invalid MAC address {text}"))
 }

@@ -21,7 +21,8 @@ pub struct Datagram {
 impl Recording {
     pub(crate) fn read(file: &Path) -> anyhow::Result<Self> {
         let bytes = fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
-        let packets = packets(&bytes).with_context(|| format!("{} is cut", file.display()))?;
+        let packets = packets(&bytes)
+            .with_context(|| format!("capture file {} is truncated", file.display()))?;
         Ok(Self { packets })
     }
 

@@ -54,16 +54,16 @@ impl Agent {
             .stderr(log)
             .process_group(0)
             .spawn()
-            .context("cannot start an agent")?;
+            .context("cannot start the agent")?;
 
         let deadline = Instant::now() + Duration::from_secs(60);
         while !said_ready(&ready)? {
             let ended = entered.try_wait()?;
             anyhow::ensure!(
                 ended.is_none() && Instant::now() < deadline,
-                "the agent of {} does not get ready ({}); its log ends with:\n{}",
+                "the agent on {} did not become ready ({}); end of its log:\n{}",
                 host.name(),
-                ended.map_or_else(|| "it still runs".to_owned(), |status| status.to_string()),
+                ended.map_or_else(|| "still running".to_owned(), |status| status.to_string()),
                 host.log_tail(30),
             );
         }
@@ -77,7 +77,7 @@ impl Agent {
             Stop::Killed => "-KILL",
         };
         host.exec(&["kill", signal, &self.pid])?.ok()?;
-        eventually(Duration::from_secs(60), &format!("the agent of {} ends", host.name()), || {
+        eventually(Duration::from_secs(60), &format!("the agent on {} exits", host.name()), || {
             match self.entered.try_wait() {
                 Ok(Some(_)) => Ok(()),
                 Ok(None) => Err(host.log_tail(10)),

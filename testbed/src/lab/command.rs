@@ -57,7 +57,7 @@ impl Ran {
     pub fn refused(self, code: i32, words: &[&str]) -> anyhow::Result<String> {
         anyhow::ensure!(self.code == code, "expected exit code {code}: {self}");
         for word in words {
-            anyhow::ensure!(self.stderr.contains(word), "the error lacks {word:?}: {self}");
+            anyhow::ensure!(self.stderr.contains(word), "stderr does not contain {word:?}: {self}");
         }
         Ok(self.stderr)
     }
@@ -66,7 +66,7 @@ impl Ran {
 impl fmt::Display for Ran {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { line, code, stdout, stderr, took } = self;
-        write!(f, "`{line}` ended with {code} after {took:.1?}")?;
+        write!(f, "`{line}` exited with code {code} after {took:.1?}")?;
         for (stream, text) in [("stdout", stdout), ("stderr", stderr)] {
             if !text.trim().is_empty() {
                 write!(f, "\n  {stream}: {}", text.trim_end().replace('\n', "\n          "))?;

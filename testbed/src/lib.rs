@@ -1,4 +1,7 @@
-//! Several hosts on one machine: real kernel, real agents, nothing mocked.
+//! Runs multi-host weft clusters on one machine, with the real kernel and real agents.
+//!
+//! The end-to-end tests, the benchmarks and the demo build a [`Lab`], send traffic through it and
+//! inspect the result.
 //!
 //! ```text
 //!   lab directory /tmp/weft-lab-PID-N             (logs, state of each host, captures)
@@ -18,11 +21,12 @@
 //!    └────────────────┘    └────────────────┘    └────────────────┘
 //! ```
 //!
-//! Everything hangs from pipes that the lab's process holds: when it ends, in whatever way, the
-//! holders read the end of file, and the kernel takes down what they held. No namespace has a
-//! name outside the lab, so nothing can be left behind, and two labs cannot collide.
+//! Each set of namespaces is kept alive by a holder process, which reads from a pipe to the lab's
+//! process. When the lab's process exits for any reason, the holders see end of file and exit, and
+//! the kernel frees the namespaces. No namespace has a name outside the lab, so nothing leaks and
+//! labs can run in parallel.
 //!
-//! Everything here needs root and says so when it is missing.
+//! Building a lab requires root, and fails with an error otherwise.
 
 pub mod baseline;
 mod engine;

@@ -1,4 +1,4 @@
-//! `weft-testbed`: the demonstration, the benchmarks and the clean-up.
+//! The `weft-testbed` binary, which runs the demo and the benchmarks and removes leftover labs.
 
 mod benches;
 mod demo;
@@ -8,26 +8,26 @@ use std::process::ExitCode;
 use clap::Parser;
 use weft_testbed::sweep;
 
-/// Several hosts on one machine, with real kernels' namespaces and real agents
+/// Run weft clusters in network namespaces on this machine
 #[derive(Debug, Parser)]
 enum Command {
-    /// Three hosts, networks, names and pings
+    /// Run a three-host demo of networks, DNS, isolation and encryption
     Demo {
-        /// Leave the lab up
+        /// Leave the lab running after the demo
         #[arg(long)]
         keep: bool,
     },
     Bench(benches::all::Options),
     BenchAgent(benches::agent::Options),
-    /// From attach on one host to resolved and reached on another
+    /// Measure the time from an attach until another host resolves and reaches the container
     BenchConverge,
-    /// Docker's containers on weft against its own overlay in swarm mode
+    /// Compare weft with Docker Swarm's overlay network
     BenchDocker,
     BenchIngress(benches::ingress::Options),
-    /// Throughput against the same topology made by hand
+    /// Compare throughput with a hand-configured VXLAN overlay
     BenchPlain,
     BenchSealed(benches::sealed::Options),
-    /// Take down labs whose process has ended
+    /// Remove labs whose process has exited
     Sweep,
 }
 

@@ -1,38 +1,38 @@
-//! What pages of the documentation tell people to type.
+//! Extracts the code blocks from Markdown pages, so that tests can run the documented commands.
 
 use std::{fs, path::Path};
 
 use anyhow::{Context as _, ensure};
 
-/// What stands in a Markdown file between lines of three backticks.
+/// A fenced code block in a Markdown file.
 #[derive(Debug)]
 pub struct Block {
-    /// Where it begins in the file, counted from 1.
+    /// The line number of the opening fence, counted from 1.
     pub line: usize,
-    /// What stands behind the first backticks: `sh` for commands.
+    /// The info string after the opening fence: `sh` for commands.
     pub language: String,
     pub text: String,
-    /// The comments right before it, which readers of the page do not see.
+    /// The annotations in HTML comments directly above the block.
     pub notes: Vec<Note>,
 }
 
-/// What a comment tells the tests of a block.
+/// An annotation that controls how the tests run a block.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Note {
-    /// `<!-- not run: REASON -->`
+    /// `<!-- not run: REASON -->`: skips the block.
     NotRun(String),
-    /// `<!-- first: SCRIPT -->`: what the page takes for granted.
+    /// `<!-- first: SCRIPT -->`: runs the script before the block, to set up its prerequisites.
     First(String),
-    /// `<!-- where WORD: SCRIPT -->`: the word is an example, and stands for what the script prints.
+    /// `<!-- where WORD: SCRIPT -->`: replaces the example value WORD with the script's output.
     Where(String, String),
 }
 
 impl Block {
-    /// Reads the blocks of a page, in their order.
+    /// Returns the code blocks of a page in order.
     ///
     /// # Errors
     ///
-    /// There is no such page, or a comment belongs to no block.
+    /// Fails if the page cannot be read or an annotation is not directly above a block.
     pub fn read(page: &Path) -> anyhow::Result<Vec<Self>> {
         let text = fs::read_to_string(page).with_context(|| page.display().to_string())?;
         let (mut blocks, mut notes) = (Vec::new(), Vec::new());
@@ -55,7 +55,7 @@ impl Block {
         Ok(blocks)
     }
 
-    /// The commands, each with the host that its prompt names (`h2# `), or the first one.
+    /// Returns each command with the host index from its prompt (`h2# `). The default is host 1.
     pub fn commands(&self) -> Vec<(u8, String)> {
         let text = self.text.replace("\\\n", " ");
         let commands = text.lines().filter(|line| !line.trim().is_empty()).map(|line| {

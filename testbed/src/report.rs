@@ -1,15 +1,16 @@
-//! Figures for people and for scripts: `RESULT name value unit target cmp value met|missed`.
+//! Formats benchmark results as `RESULT name value unit target cmp value met|missed`, a line that
+//! both people and scripts read.
 
 use std::fmt;
 
-/// What a figure should be.
+/// The bound that a benchmark result should meet.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Target {
     AtLeast(f64),
     AtMost(f64),
 }
 
-/// One measured figure and its target.
+/// One benchmark result and its target.
 #[derive(Clone, Debug)]
 pub struct Figure {
     pub name: &'static str,
@@ -39,11 +40,11 @@ impl fmt::Display for Figure {
     }
 }
 
-/// The value below which `percent` of `values` lie (nearest rank).
+/// Returns the `percent`th percentile of `values`, using the nearest-rank method.
 ///
 /// # Panics
 ///
-/// There are no values.
+/// Panics if `values` is empty.
 pub fn percentile(values: &[f64], percent: f64) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);

@@ -19,19 +19,19 @@ use crate::{
     },
 };
 
-/// A container on a host: its namespaces, and the process in them.
+/// A container on a lab host: a process in its own network, mount and UTS namespaces.
 #[derive(Debug)]
 pub struct Container {
     name: String,
     host: Arc<Host>,
-    /// As seen inside the host.
+    /// The PID in the host's PID namespace.
     pid: u32,
-    /// Only where the lab started it; `weft run -d` starts the others.
+    /// The process that holds the namespaces, or `None` if the lab did not start the container.
     holder: RefCell<Option<Holder>>,
     attachments: RefCell<Vec<Attachment>>,
 }
 
-/// What `weft attach` answered.
+/// The parsed output of `weft attach`.
 #[derive(Clone, Debug)]
 pub struct Attachment {
     pub network: String,
@@ -42,9 +42,9 @@ pub struct Attachment {
     pub ifname: String,
     pub mtu_bytes: u16,
     pub gateways: Vec<IpAddr>,
-    /// Where the container's resolver library asks.
+    /// The DNS servers for the container's resolv.conf.
     pub resolvers: Vec<IpAddr>,
-    /// How long the command took, from its start to its end.
+    /// The duration of the command.
     pub took: Duration,
 }
 
@@ -54,9 +54,11 @@ impl Attachment {
         v4.into_iter().chain(self.ip6.map(IpAddr::V6))
     }
 
+    /// Parses the output of `weft attach --format json`.
+    ///
     /// # Errors
     ///
-    /// `json` lacks a field that `weft attach --format json` must print.
+    /// Fails if a required field is missing.
     fn parse(json: &Value, took: Duration) -> anyhow::Result<Self> {
         let text = |field: &str| {
             let value = json.get(field).and_then(Value::as_str);
@@ -110,7 +112,7 @@ impl Container {
         Ok(Self { name: name.to_owned(), host, pid, holder, attachments })
     }
 
-    /// Takes a process that runs on `host` already, such as one of `weft run -d`.
+    /// Wraps a process that is already running on `host`, such as one started by `weft run -d`.
     pub fn running(host: &Arc<Host>, name: &str, pid: u32) -> Self {
         let (holder, attachments) = (RefCell::new(None), RefCell::default());
         Self { name: name.to_owned(), host: Arc::clone(host), pid, holder, attachments }
@@ -124,26 +126,26 @@ impl Container {
         &self.host
     }
 
-    /// The process id inside the host, as `weft attach` takes it.
+    /// Returns the PID in the host's PID namespace, which `weft attach` expects.
     pub fn pid(&self) -> u32 {
         self.pid
     }
 
-    /// Runs `weft attach PID --network NETWORK --name NAME OPTIONS`, and lets the container ask for
-    /// names where that says.
+    /// Runs `weft attach PID --network NETWORK --name NAME OPTIONS` and writes the returned DNS
+    /// servers to the container's resolv.conf.
     ///
     /// # Errors
     ///
-    /// The command fails.
+    /// Fails if the command fails.
     pub fn attach(&self, network: &str, options: &str) -> anyhow::Result<Attachment> {
         self.note(self.try_attach(network, options)?)
     }
 
-    /// Takes what [`try_attach`](Self::try_attach) did for an attachment of this container.
+    /// Records the result of [`try_attach`](Self::try_attach) as an attachment of this container.
     ///
     /// # Errors
     ///
-    /// It failed.
+    /// Fails if the attach command failed.
     pub fn note(&self, ran: Ran) -> anyhow::Result<Attachment> {
         let took = ran.took;
         let json: Value = serde_json::from_str(&ran.ok()?)?;
@@ -153,11 +155,11 @@ impl Container {
         Ok(attachment)
     }
 
-    /// The same, but returns what the command did, whatever it was.
+    /// Runs `weft attach` and returns the result, whatever the exit code.
     ///
     /// # Errors
     ///
-    /// The host is off.
+    /// Fails if the host is powered off.
     pub fn try_attach(&self, network: &str, options: &str) -> anyhow::Result<Ran> {
         let Self { pid, name, .. } = self;
         let json = "--format json";
@@ -168,40 +170,41 @@ impl Container {
     ///
     /// # Errors
     ///
-    /// The command fails.
+    /// Fails if the command fails.
     pub fn detach(&self, network: &str) -> anyhow::Result<()> {
         self.host.weft(&format!("detach {} --network {network}", self.name))?.ok()?;
         self.attachments.borrow_mut().retain(|attachment| attachment.network != network);
         self.write_resolvers()
     }
 
-    /// What it is attached to, oldest first.
+    /// Returns the container's attachments, oldest first.
     pub fn attachments(&self) -> Vec<Attachment> {
         self.attachments.borrow().clone()
     }
 
-    /// Its attachment to `network`.
+    /// Returns the container's attachment to `network`.
     ///
     /// # Errors
     ///
-    /// There is none.
+    /// Fails if the container is not attached to that network.
     pub fn on(&self, network: &str) -> anyhow::Result<Attachment> {
         let attachments = self.attachments.borrow();
         let found = attachments.iter().find(|attachment| attachment.network == network);
         found.cloned().with_context(|| format!("{} is not on {network}", self.name))
     }
 
-    /// Runs a command in the container, at most a minute.
+    /// Runs a command in the container with a timeout of one minute.
     ///
     /// # Errors
     ///
-    /// The container is gone. A command that fails is a value: see [`Ran::ok`].
+    /// Fails if the command cannot be started. A non-zero exit code is not an error: see
+    /// [`Ran::ok`].
     pub fn exec(&self, argv: &[&str]) -> anyhow::Result<Ran> {
         let line = format!("{}/{}# {}", self.host.name(), self.name, argv.join(" "));
         Ran::run(self.command(argv)?, line)
     }
 
-    /// A command that enters the container first, and ends within a minute.
+    /// Builds a command that runs in the container with a timeout of one minute.
     pub(crate) fn command(&self, argv: &[&str]) -> anyhow::Result<Command> {
         let mut command = Command::new("nsenter");
         for kind in ["net", "mnt", "uts"] {
@@ -212,39 +215,39 @@ impl Container {
         Ok(command)
     }
 
-    /// Runs a shell script in the container and returns what it printed.
+    /// Runs a shell script in the container and returns its stdout.
     ///
     /// # Errors
     ///
-    /// The container is gone, or the script failed.
+    /// Fails if the container has exited or the script fails.
     pub fn sh(&self, script: &str) -> anyhow::Result<String> {
         self.exec(&["sh", "-ec", script])?.ok()
     }
 
-    /// Pings a name or an address once with the real `ping`, and waits a second for the answer.
+    /// Runs `ping` once against a name or an address.
     ///
     /// # Errors
     ///
-    /// There is no answer.
+    /// Fails if no reply arrives within a second.
     pub fn ping(&self, target: &str) -> anyhow::Result<String> {
         self.exec(&["ping", "-n", "-c", "1", "-W", "1", target])?.ok()
     }
 
-    /// Pings until there is an answer.
+    /// Pings `target` until it replies.
     ///
     /// # Errors
     ///
-    /// There is none within `deadline`.
+    /// Times out after `deadline`.
     pub fn reaches(&self, target: &str, deadline: Duration) -> anyhow::Result<()> {
         let what = format!("{}/{} reaches {target}", self.host.name(), self.name);
         eventually(deadline, &what, || self.ping(target)).map(drop)
     }
 
-    /// What the container's own resolver library answers for `name`.
+    /// Resolves `name` with the container's libc.
     ///
     /// # Errors
     ///
-    /// The library finds no address.
+    /// Fails if the name does not resolve.
     pub fn resolve(&self, name: &str) -> anyhow::Result<Vec<IpAddr>> {
         let text = self.exec(&["getent", "ahosts", name])?.ok()?;
         let mut found: Vec<IpAddr> = Vec::new();
@@ -257,20 +260,20 @@ impl Container {
         Ok(found)
     }
 
-    /// Its network namespace, as a path for [`in_network_namespace`].
+    /// Returns the path of the container's network namespace, for [`in_network_namespace`].
     ///
     /// # Errors
     ///
-    /// The host is off.
+    /// Fails if the host is powered off.
     pub fn namespace(&self) -> anyhow::Result<PathBuf> {
         self.namespace_of("net")
     }
 
-    /// Opens something, a socket mostly, inside the container's network namespace.
+    /// Runs `open` in the container's network namespace, typically to create a socket.
     ///
     /// # Errors
     ///
-    /// The container is gone, or `open` fails.
+    /// Fails if the container has exited or `open` fails.
     pub fn inside<T: Send>(
         &self,
         open: impl FnOnce() -> anyhow::Result<T> + Send,
@@ -278,7 +281,7 @@ impl Container {
         in_network_namespace(&self.namespace()?, open)
     }
 
-    /// Ends the container's process, without telling the agent.
+    /// Stops the container's process without detaching it first.
     pub fn kill(&self) {
         match self.holder.borrow_mut().take() {
             Some(mut holder) => holder.end(),
@@ -288,17 +291,17 @@ impl Container {
         }
     }
 
-    /// Lets it outlive this process.
+    /// Leaves the container running after this process exits.
     ///
     /// # Errors
     ///
-    /// It has ended.
+    /// Fails if the container has exited.
     pub fn keep(&self) -> anyhow::Result<()> {
         self.holder.borrow_mut().as_mut().map_or(Ok(()), Holder::keep)
     }
 
     fn namespace_of(&self, kind: &str) -> anyhow::Result<PathBuf> {
-        // The pid is one of the host's pid namespace, so it is looked up in the host's own /proc.
+        // The PID belongs to the host's PID namespace, so look it up in the host's own /proc.
         Ok(format!("/proc/{}/root/proc/{}/ns/{kind}", self.host.pid()?, self.pid).into())
     }
 

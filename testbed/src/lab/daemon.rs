@@ -10,23 +10,23 @@ use anyhow::Context as _;
 
 use crate::{Host, eventually};
 
-/// A program that runs on a host until it is dropped.
+/// A background process on a lab host. Dropping it kills the process.
 #[derive(Debug)]
 pub struct Daemon {
     host: Arc<Host>,
     name: String,
-    /// The process that entered the host's namespaces and waits for the program.
+    /// The `nsenter` process that is the daemon's parent.
     entered: Child,
-    /// Inside the host's pid namespace.
+    /// The daemon's PID in the host's PID namespace.
     pid: String,
 }
 
 impl Daemon {
-    /// Starts `argv` on `host`; what it says goes to the file `NAME.log` of the host.
+    /// Starts `argv` on `host`, with its output redirected to `NAME.log` in the host's directory.
     ///
     /// # Errors
     ///
-    /// The host is off, or there is no such program.
+    /// Fails if the host is powered off or the program cannot be started.
     pub fn start(host: &Arc<Host>, name: &str, argv: &[&str]) -> anyhow::Result<Self> {
         let (pid, log) = (host.dir().join(format!("{name}.pid")), Self::log_of(host, name));
         let _ = fs::remove_file(&pid);
@@ -53,7 +53,7 @@ impl Daemon {
         Ok(Self { host, name, entered, pid })
     }
 
-    /// What it has said.
+    /// Returns the daemon's output so far.
     pub fn log(&self) -> String {
         fs::read_to_string(Self::log_of(&self.host, &self.name)).unwrap_or_default()
     }
@@ -65,7 +65,7 @@ impl Daemon {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        // It may have ended by itself, and its host may be off.
+        // Errors are expected if the daemon has already exited or its host is off.
         let _ = self.host.exec(&["kill", "-KILL", &self.pid]);
         let _ = self.entered.kill();
         let _ = self.entered.wait();

@@ -10,10 +10,10 @@ use std::{
 use anyhow::Context as _;
 use nix::sched::{CloneFlags, setns};
 
-/// A process that keeps namespaces alive for as long as this value, or this process, lives.
+/// A process that keeps namespaces alive until this value is dropped or the lab's process exits.
 ///
-/// It reads its standard input and ends at the end of file. In a process group of its own, so that
-/// Ctrl-C in a terminal reaches only the lab's process.
+/// The holder exits when its stdin is closed. It has its own process group, so that Ctrl-C in a
+/// terminal reaches only the lab's process.
 #[derive(Debug)]
 pub(crate) struct Holder {
     process: Child,
@@ -22,8 +22,8 @@ pub(crate) struct Holder {
 }
 
 impl Holder {
-    /// Starts `command`, whose script must print `ready PID` once its namespaces are furnished and
-    /// then run [`HOLD`]. What the script complains of goes to the file `log`.
+    /// Starts `command` with its stderr redirected to `log`. The command must set up its
+    /// namespaces, print `ready PID` and then run [`HOLD`].
     pub(crate) fn start(mut command: Command, log: &Path) -> anyhow::Result<Self> {
         let mut process = command
             .stdin(Stdio::piped())
@@ -48,24 +48,24 @@ impl Holder {
         }
     }
 
-    /// The process id that the script printed.
+    /// Returns the PID that the holder's script printed.
     pub(crate) fn pid(&self) -> u32 {
         self.pid
     }
 
-    /// Takes the namespaces down, and every process in its pid namespace with them.
+    /// Kills the holder, which also kills every process in its PID namespace.
     pub(crate) fn kill(&mut self) {
         let _ = nix::sys::signal::kill(pid_of(self.pid), nix::sys::signal::SIGKILL);
         self.end();
     }
 
-    /// Lets the script end by itself.
+    /// Closes the holder's stdin and waits until it exits.
     pub(crate) fn end(&mut self) {
         self.input = None;
         let _ = self.process.wait();
     }
 
-    /// Lets it outlive this process.
+    /// Leaves the holder running after this process exits.
     pub(crate) fn keep(&mut self) -> anyhow::Result<()> {
         self.input.take().context("it was let go already")?.write_all(b"keep\n")?;
         Ok(())
@@ -74,25 +74,25 @@ impl Holder {
 
 impl Drop for Holder {
     fn drop(&mut self) {
-        // One that was kept has no input any more and is left alone.
+        // Do not wait for a holder that `keep` has released.
         if self.input.take().is_some() {
             let _ = self.process.wait();
         }
     }
 }
 
-/// The end of every holder's script. `wait` reaps what was orphaned inside a pid namespace.
+/// The final part of every holder script. `wait` reaps orphaned processes in the PID namespace.
 pub(crate) const HOLD: &str = r#"
 if read -r word && [ "$word" = keep ]; then while :; do sleep 3600 & wait; done; fi
 "#;
 
-/// Runs `work` on a thread of its own inside the network namespace at `path`.
+/// Runs `work` on a new thread in the network namespace at `path`.
 ///
-/// A socket stays in the namespace where it was made, so `work` need do no more than open one.
+/// A socket stays in the namespace in which it was created, so `work` only needs to open it.
 ///
 /// # Errors
 ///
-/// The namespace is gone, or `work` fails.
+/// Fails if the namespace no longer exists or `work` fails.
 pub fn in_network_namespace<T: Send>(
     path: &Path,
     work: impl FnOnce() -> anyhow::Result<T> + Send,

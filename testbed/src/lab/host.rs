@@ -20,9 +20,9 @@ use crate::{
     },
 };
 
-/// A machine: network, mount, uts and pid namespaces with a private `/run` and `/var/lib`.
+/// A simulated host: network, mount, UTS and PID namespaces with a private `/run` and `/var/lib`.
 ///
-/// What is under `/var/lib` survives a power-off, as on a disk.
+/// The contents of `/var/lib` survive a power-off, like a disk.
 #[derive(Debug)]
 pub struct Host {
     name: String,
@@ -33,7 +33,7 @@ pub struct Host {
 }
 
 impl Host {
-    /// Makes the host's files below `dir`; `weft` becomes a command of the host.
+    /// Creates the host's files in `dir` and adds the binary `weft` to the host's `PATH`.
     pub(crate) fn new(
         dir: PathBuf,
         name: &str,
@@ -52,48 +52,48 @@ impl Host {
         &self.name
     }
 
-    /// The underlay address.
+    /// Returns the host's underlay address.
     pub fn address(&self) -> IpAddr {
         self.address
     }
 
-    /// Where the host's files and logs are.
+    /// Returns the directory that holds the host's files and logs.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The network namespace of the host.
+    /// Returns the path of the host's network namespace.
     ///
     /// # Errors
     ///
-    /// The host is off.
+    /// Fails if the host is powered off.
     pub fn namespace(&self) -> anyhow::Result<PathBuf> {
         Ok(network_namespace_of(self.pid()?))
     }
 
-    /// Runs a command in the host, at most a minute.
+    /// Runs a command on the host with a timeout of one minute.
     ///
     /// # Errors
     ///
-    /// The host is off. A command that fails is a value: see [`Ran::ok`].
+    /// Fails if the host is powered off. A non-zero exit code is not an error: see [`Ran::ok`].
     pub fn exec(&self, argv: &[&str]) -> anyhow::Result<Ran> {
         Ran::run(self.command(argv)?, format!("{}# {}", self.name, argv.join(" ")))
     }
 
-    /// Runs a shell script in the host and returns what it printed.
+    /// Runs a shell script on the host and returns its stdout.
     ///
     /// # Errors
     ///
-    /// The host is off, or the script failed.
+    /// Fails if the host is powered off or the script fails.
     pub fn sh(&self, script: &str) -> anyhow::Result<String> {
         self.exec(&["sh", "-ec", script])?.ok()
     }
 
-    /// Opens something, a socket mostly, inside the host's network namespace.
+    /// Runs `open` in the host's network namespace, typically to create a socket.
     ///
     /// # Errors
     ///
-    /// The host is off, or `open` fails.
+    /// Fails if the host is powered off or `open` fails.
     pub fn inside<T: Send>(
         &self,
         open: impl FnOnce() -> anyhow::Result<T> + Send,
@@ -101,124 +101,125 @@ impl Host {
         in_network_namespace(&self.namespace()?, open)
     }
 
-    /// Runs `weft` with `args`, split at white space.
+    /// Runs `weft` with `args`, split at whitespace.
     ///
     /// # Errors
     ///
-    /// The host is off.
+    /// Fails if the host is powered off.
     pub fn weft(&self, args: &str) -> anyhow::Result<Ran> {
         self.weft_args(&args.split_whitespace().collect::<Vec<_>>())
     }
 
-    /// Runs `weft` with arguments that may be empty or hold spaces.
+    /// Runs `weft` with arguments that may be empty or contain spaces.
     ///
     /// # Errors
     ///
-    /// The host is off.
+    /// Fails if the host is powered off.
     pub fn weft_args(&self, args: &[&str]) -> anyhow::Result<Ran> {
         self.exec(&[&["weft"], args].concat())
     }
 
-    /// Runs `weft ARGS --format json` and returns what it printed.
+    /// Runs `weft ARGS --format json` and returns the parsed output.
     ///
     /// # Errors
     ///
-    /// The host is off, the command failed, or its output is not JSON.
+    /// Fails if the host is powered off, the command fails or the output is not JSON.
     pub fn weft_json(&self, args: &str) -> anyhow::Result<Value> {
         let text = self.weft(&format!("{args} --format json"))?.ok()?;
         serde_json::from_str(&text).with_context(|| format!("`weft {args}` printed {text:?}"))
     }
 
-    /// What `weft status` says, also where not all is well.
+    /// Returns the JSON output of `weft status`, even if it reports findings.
     ///
     /// # Errors
     ///
-    /// The host is off, or no agent answers.
+    /// Fails if the host is powered off or the agent does not respond.
     pub fn status(&self) -> anyhow::Result<Value> {
         let ran = self.weft("status --format json")?;
         let text = if ran.code == NOT_WELL { ran.stdout } else { ran.ok()? };
         serde_json::from_str(&text).with_context(|| format!("`weft status` printed {text:?}"))
     }
 
-    /// Gives the agent a configuration file, which it reads when it starts next.
+    /// Writes the configuration file that the agent reads at its next start.
     ///
     /// # Errors
     ///
-    /// The file cannot be written.
+    /// Fails if the file cannot be written.
     pub fn configure(&self, toml: &str) -> anyhow::Result<()> {
         Ok(fs::write(self.dir.join(CONFIGURATION), toml)?)
     }
 
-    /// What the agent answers to `GET /metrics`.
+    /// Scrapes the agent's `/metrics` endpoint.
     ///
     /// # Errors
     ///
-    /// It does not answer.
+    /// Fails if the agent does not respond.
     pub fn metrics(&self) -> anyhow::Result<Metrics> {
         let ask = "exec 3<>/dev/tcp/127.0.0.1/9480
                    printf 'GET /metrics HTTP/1.0\\r\\n\\r\\n' >&3; cat <&3";
         Ok(Metrics(self.exec(&["bash", "-ec", ask])?.ok()?))
     }
 
-    /// Starts the agent and waits until it says that it is ready.
+    /// Starts the agent and waits until it reports readiness.
     ///
     /// # Errors
     ///
-    /// It ends instead, or is not ready within 15 s.
+    /// Fails if the agent exits or is not ready within 60 s.
     pub fn start_agent(&self) -> anyhow::Result<()> {
         let agent = Agent::start(self)?;
         *locked(&self.agent) = Some(agent);
         Ok(())
     }
 
-    /// Stops the agent, and waits until it is gone.
+    /// Stops the agent and waits until it has exited.
     ///
     /// # Errors
     ///
-    /// None runs, or it is not gone within 15 s.
+    /// Fails if no agent is running or the agent does not exit within 60 s.
     pub fn stop_agent(&self, how: Stop) -> anyhow::Result<()> {
         let agent = locked(&self.agent).take();
         agent.with_context(|| format!("no agent runs on {}", self.name))?.stop(self, how)
     }
 
-    /// The last lines of the agent's log.
+    /// Returns the last `lines` lines of the agent's log.
     pub fn log_tail(&self, lines: usize) -> String {
         let log = fs::read_to_string(self.log_path()).unwrap_or_default();
         let all: Vec<_> = log.lines().collect();
         all[all.len().saturating_sub(lines)..].join("\n")
     }
 
-    /// Starts a container: namespaces of its own with a process that waits.
+    /// Starts a container: an idle process in new namespaces.
     ///
     /// # Errors
     ///
-    /// The host is off.
+    /// Fails if the host is powered off.
     pub fn container(self: &Arc<Self>, name: &str) -> anyhow::Result<Container> {
         Container::start(Arc::clone(self), name)
     }
 
-    /// Lets the host's power fail: it says no goodbye, and answers nothing once this returns.
+    /// Simulates a power failure. The host sends no further packets once this returns.
     ///
     /// # Errors
     ///
-    /// The host is off.
+    /// Fails if the host is already powered off.
     pub fn power_off(&self) -> anyhow::Result<()> {
-        // A network namespace outlives its processes, and would go on answering.
+        // A network namespace outlives its processes for a while, and would keep replying to
+        // packets.
         self.sh("ip link del eth0")?;
         self.kill_all();
         Ok(())
     }
 
-    /// Ends every process of the host. The kernel takes its links down some time later.
+    /// Kills every process on the host. The kernel deletes the host's links some time later.
     pub(crate) fn kill_all(&self) {
         if let Some(mut holder) = locked(&self.holder).take() {
             holder.kill();
         }
-        // Its process died with the host; this only reaps the one that entered it.
+        // The agent died with the host. Dropping the handle reaps its `nsenter` parent.
         *locked(&self.agent) = None;
     }
 
-    /// Makes the host's namespaces, still without a network.
+    /// Creates the host's namespaces, without connecting them to the underlay.
     pub(crate) fn boot(&self) -> anyhow::Result<u32> {
         let mut command = Command::new("unshare");
         command.args(["--net", "--mount", "--uts", "--pid", "--fork", "--kill-child=KILL"]);
@@ -244,7 +245,7 @@ impl Host {
         Ok(())
     }
 
-    /// A script by which a person enters the host: a shell, or the command that is given to it.
+    /// Returns the path of a script that opens a shell on the host, or runs its arguments there.
     pub fn enter_script(&self) -> PathBuf {
         self.dir.join("enter")
     }
@@ -259,14 +260,14 @@ impl Host {
         }
     }
 
-    /// The host's pid 1, as seen from outside.
+    /// Returns the PID of the host's init process, as seen from outside the host.
     pub(crate) fn pid(&self) -> anyhow::Result<u32> {
         let holder = locked(&self.holder);
         let holder = holder.as_ref().with_context(|| format!("{} is off", self.name))?;
         Ok(holder.pid())
     }
 
-    /// The agent's configuration file, if it has one.
+    /// Returns the path of the agent's configuration file, if it exists.
     pub(crate) fn configuration(&self) -> Option<PathBuf> {
         Some(self.dir.join(CONFIGURATION)).filter(|path| path.is_file())
     }
@@ -275,14 +276,14 @@ impl Host {
         self.dir.join("agent.log")
     }
 
-    /// A command that enters the host first, and ends within a minute.
+    /// Builds a command that runs on the host with a timeout of one minute.
     pub(crate) fn command(&self, argv: &[&str]) -> anyhow::Result<Command> {
         let mut command = self.enter()?;
         command.args(["timeout", "--kill-after=2", "60"]).args(argv);
         Ok(command)
     }
 
-    /// The beginning of a command that runs in the host.
+    /// Builds an `nsenter` command for the host. The caller appends the program to run.
     pub(crate) fn enter(&self) -> anyhow::Result<Command> {
         let path = std::env::var("PATH").unwrap_or_default();
         let mut command = Command::new("nsenter");
@@ -294,15 +295,16 @@ impl Host {
 }
 
 const CONFIGURATION: &str = "weft.toml";
-/// The exit code of `weft status` where there are findings.
+/// The exit code of `weft status` when it reports findings.
 const NOT_WELL: i32 = 5;
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The outer pid has to be read before `/proc` is replaced. A fresh sysfs shows this host's links
-/// and not those of the machine; the cgroup mounts below the old one are taken along.
+/// The host's boot script. It reads the outer PID before it replaces `/proc`. It mounts a new
+/// sysfs, which lists this host's links instead of the machine's, and carries the cgroup mounts
+/// over.
 const SCRIPT: &str = r#"
 set -eu
 name=$1 dir=$2

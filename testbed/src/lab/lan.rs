@@ -4,21 +4,22 @@ use anyhow::ensure;
 
 use crate::{Container, Host};
 
-/// A machine on a link of a host, which knows nothing of weft: at the other end of the host's
-/// interface `lan0`. It is the gateway of 10.70.0.0/24 and fd00:70::/64, and has 198.51.100.7 behind
-/// itself.
+/// A machine without weft on a host's LAN, connected to the host's interface `lan0`. It is the
+/// gateway of 10.70.0.0/24 and fd00:70::/64, and also owns the off-link address 198.51.100.7.
 #[derive(Debug)]
 pub struct Lan(Arc<Host>);
 
 impl Lan {
-    /// Makes the macvlan network `lan` on the link.
+    /// The `weft` arguments that create the macvlan network `lan` on this link.
     pub const CREATE: &str = "network create -d macvlan -o parent=lan0 --subnet 10.70.0.0/24 \
         --subnet fd00:70::/64 --gateway 10.70.0.1 --gateway fd00:70::1 --ip-range 10.70.0.64/26 \
         --aux-address nas=10.70.0.65 lan";
 
+    /// Creates the machine and links it to `host`.
+    ///
     /// # Errors
     ///
-    /// The host is off, or has such a link already.
+    /// Fails if the host is powered off or already has a `lan0`.
     pub fn beside(host: &Arc<Host>) -> anyhow::Result<Self> {
         host.sh("ip netns add machine
              ip link add lan0 type veth peer name eth0 netns machine
@@ -31,29 +32,29 @@ impl Lan {
         Ok(Self(Arc::clone(host)))
     }
 
-    /// Runs a command on the machine and returns what it printed.
+    /// Runs a command on the LAN machine and returns its stdout.
     ///
     /// # Errors
     ///
-    /// It fails.
+    /// Fails if the command fails.
     pub fn machine(&self, command: &str) -> anyhow::Result<String> {
         self.0.sh(&format!("ip netns exec machine {command}"))
     }
 
-    /// What the host has of links and namespaces besides its underlay: to be compared.
+    /// Lists the host's namespaces and its links other than the underlay, for leak checks.
     ///
     /// # Errors
     ///
-    /// The host is off.
+    /// Fails if the host is powered off.
     pub fn belongings(&self) -> anyhow::Result<String> {
         self.0.sh("ip -o link | sed 's/ state .*//' | grep -v ' eth0@'; ls /run/netns")
     }
 
-    /// Starts the containers `one` and `two` on `network`.
+    /// Starts the containers `one` and `two` and attaches them to `network`.
     ///
     /// # Errors
     ///
-    /// They cannot be attached.
+    /// Fails if an attach fails.
     pub fn pair(&self, network: &str) -> anyhow::Result<[Container; 2]> {
         let pair = [self.0.container("one")?, self.0.container("two")?];
         for container in &pair {
@@ -62,11 +63,11 @@ impl Lan {
         Ok(pair)
     }
 
-    /// Whether both reach each other at all addresses that they have on `network`.
+    /// Checks that two containers can ping each other at all their addresses on `network`.
     ///
     /// # Errors
     ///
-    /// One does not reach the other.
+    /// Fails if a ping gets no reply.
     pub fn meet(one: &Container, two: &Container, network: &str) -> anyhow::Result<()> {
         for (from, to) in [(one, two), (two, one)] {
             let attachment = to.on(network)?;

@@ -1,4 +1,4 @@
-//! A whole system on a host of a lab: a Debian of its own, with systemd as its first process.
+//! Boots a complete Debian system on a lab host, with systemd as PID 1.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -6,12 +6,12 @@ use anyhow::{Context as _, ensure};
 
 use crate::{Daemon, Host, engine::remove_cgroups, eventually, lab::command::Ran};
 
-/// It is on its host's network, with the host's address. Ends when it is dropped.
+/// A booted system that shares its host's network namespace and address. Dropping it kills it.
 #[derive(Debug)]
 pub struct Machine {
     host: Arc<Host>,
     group: String,
-    /// Of its first process, as the host sees it.
+    /// The PID of systemd in the host's PID namespace.
     pid: String,
     _init: Daemon,
 }
@@ -20,12 +20,12 @@ const BOOT: Duration = Duration::from_secs(60);
 const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 impl Machine {
-    /// Boots the system that `testbed/systemd-tree` has made in `tree`. The files in `given` are in its
-    /// directory /root.
+    /// Boots the root file system that `testbed/systemd-tree` built in `tree`. The files in `given`
+    /// are copied to its /root.
     ///
     /// # Errors
     ///
-    /// It does not come up.
+    /// Fails if the system does not boot.
     pub fn boot(host: &Arc<Host>, tree: &Path, given: &Path) -> anyhow::Result<Self> {
         let lab = host.dir().parent().and_then(Path::file_name).context("a host is in a lab")?;
         let group = format!("{}-{}", lab.to_string_lossy(), host.name());
@@ -45,22 +45,22 @@ impl Machine {
         Ok(machine)
     }
 
-    /// Runs a command there as root, in /root, at most a minute.
+    /// Runs a command in the system as root, in /root, with a timeout of one minute.
     ///
     /// # Errors
     ///
-    /// It is gone. A command that fails is a value: see [`Ran::ok`].
+    /// Fails if the host is powered off. A non-zero exit code is not an error: see [`Ran::ok`].
     pub fn exec(&self, argv: &[&str]) -> anyhow::Result<Ran> {
         let enter = ["nsenter", "--target", &self.pid, "--all", "--wdns=/root", "--"];
         let clean = ["env", "-i", PATH, "HOME=/root", "USER=root", "LANG=C.UTF-8", "TERM=dumb"];
         self.host.exec(&[&enter[..], &clean, argv].concat())
     }
 
-    /// Runs a shell script there; returns what it prints.
+    /// Runs a shell script in the system and returns its stdout.
     ///
     /// # Errors
     ///
-    /// It fails.
+    /// Fails if the script fails.
     pub fn sh(&self, script: &str) -> anyhow::Result<String> {
         self.exec(&["sh", "-ec", script])?.ok()
     }

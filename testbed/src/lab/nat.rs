@@ -10,8 +10,8 @@ use crate::lab::{
     holder::{HOLD, Holder},
 };
 
-/// A router that hides one host: it gives what the host sends its own address and another port,
-/// lets in only answers, and forgets who was spoken to soon.
+/// A NAT router in front of one host. It rewrites source addresses and ports, admits only replies,
+/// and expires idle UDP mappings.
 #[derive(Debug)]
 pub(crate) struct Nat {
     holder: Holder,
@@ -19,7 +19,7 @@ pub(crate) struct Nat {
 }
 
 impl Nat {
-    /// Builds it for host `index`, without a cable; it forgets UDP that pauses for `patience`.
+    /// Creates an unconnected router for host `index`. Idle UDP mappings expire after `patience`.
     pub(crate) fn build(dir: &Path, index: u8, patience: Duration) -> anyhow::Result<Self> {
         let mut command = Command::new("unshare");
         command.args(["--net", "bash", "-c", &format!("{SCRIPT}{HOLD}"), "nat"]);
@@ -28,7 +28,7 @@ impl Nat {
         Ok(Self { holder, index })
     }
 
-    /// The address of host `index` behind its router.
+    /// Returns the private address of host `index` behind its router.
     pub(crate) fn inner_address(index: u8) -> IpAddr {
         Ipv4Addr::new(192, 168, index, 2).into()
     }
@@ -37,14 +37,14 @@ impl Nat {
         self.holder.pid()
     }
 
-    /// Runs a shell script in the router.
+    /// Runs a shell script in the router's namespace.
     pub(crate) fn sh(&self, script: &str) -> anyhow::Result<String> {
         let mut command = Command::new("nsenter");
         command.args(["--target", &self.pid().to_string(), "--net", "--", "sh", "-ec", script]);
         Ran::run(command, script.to_owned())?.ok()
     }
 
-    /// Gives the namespaces of process `pid`, the host's, an `eth0` behind the router.
+    /// Connects the host with init process `pid` to the router, through a new `eth0`.
     pub(crate) fn plug(&self, pid: u32, mtu_bytes: u16) -> anyhow::Result<()> {
         let (index, address) = (self.index, Self::inner_address(self.index));
         self.sh(&format!(
@@ -67,7 +67,8 @@ END"
     }
 }
 
-/// Ports are changed too, as by a router behind which several hosts use the same.
+/// The router's setup script. It also rewrites source ports, as a router shared by several hosts
+/// does.
 const SCRIPT: &str = r#"
 set -eu
 echo 1 >/proc/sys/net/ipv4/ip_forward

@@ -4,23 +4,24 @@ use anyhow::Context as _;
 
 use crate::{Attachment, Container, Lab, eventually};
 
-/// A container on each of two hosts, on one network, which reach each other.
+/// Two containers on different hosts that are attached to the same network and can reach each
+/// other.
 #[derive(Debug)]
 pub struct Pair {
     pub one: Container,
     pub two: Container,
-    /// IPv4, of `one`.
+    /// The IPv4 address of `one`.
     pub near: IpAddr,
-    /// IPv4, of `two`.
+    /// The IPv4 address of `two`.
     pub far: IpAddr,
 }
 
 impl Pair {
-    /// `NAME-one` on the first host, `NAME-two` on the second.
+    /// Attaches `NAME-one` on host 1 and `NAME-two` on host 2, and waits for connectivity.
     ///
     /// # Errors
     ///
-    /// An attach is refused, or they do not reach each other within 10 s.
+    /// Fails if an attach fails or the containers cannot reach each other within 20 s.
     pub fn attach(lab: &Lab, network: &str, name: &str) -> anyhow::Result<Self> {
         let one = lab.host(1).container(&format!("{name}-one"))?;
         let two = lab.host(2).container(&format!("{name}-two"))?;
@@ -30,14 +31,15 @@ impl Pair {
         Ok(pair)
     }
 
-    /// Waits until each reaches the other by name and by all addresses.
+    /// Waits until each container resolves the other's name and can ping all its addresses.
     ///
     /// # Errors
     ///
-    /// One does not within 10 s.
+    /// Fails if a step takes more than 20 s.
     pub fn reach_each_other(&self) -> anyhow::Result<()> {
         for (from, to) in [(&self.one, &self.two), (&self.two, &self.one)] {
-            // A name may be known before the path is there; a lookup that waits would hide that.
+            // Ping by address first. A name can resolve before the data path is ready, and a slow
+            // lookup would hide that.
             for ip in to.attachments().iter().flat_map(Attachment::ips) {
                 from.reaches(&ip.to_string(), SOON)?;
             }

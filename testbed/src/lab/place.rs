@@ -2,7 +2,7 @@ use std::{process::Command, sync::Arc};
 
 use crate::{Container, Host, lab::command::Ran};
 
-/// Where a command runs: on a host itself, or in a container.
+/// The location where a command runs: a host or a container.
 #[derive(Debug)]
 pub enum Place {
     Host(Arc<Host>),
@@ -10,11 +10,11 @@ pub enum Place {
 }
 
 impl Place {
-    /// Runs a command there, at most a minute.
+    /// Runs a command with a timeout of one minute.
     ///
     /// # Errors
     ///
-    /// It is gone. A command that fails is a value: see [`Ran::ok`].
+    /// Fails if the host is powered off. A non-zero exit code is not an error: see [`Ran::ok`].
     pub fn exec(&self, argv: &[&str]) -> anyhow::Result<Ran> {
         match self {
             Self::Host(host) => host.exec(argv),
@@ -22,7 +22,7 @@ impl Place {
         }
     }
 
-    /// A command that enters it first, and ends within a minute.
+    /// Builds a command that runs on the host or in the container, with a timeout of one minute.
     pub(crate) fn command(&self, argv: &[&str]) -> anyhow::Result<Command> {
         match self {
             Self::Host(host) => host.command(argv),

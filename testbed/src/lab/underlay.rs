@@ -14,7 +14,8 @@ use crate::lab::{
     holder::{HOLD, Holder, network_namespace_of},
 };
 
-/// The address family of the underlay; one in a lab, so that nothing can quietly use the other.
+/// The underlay's address family. A lab has only one, so that traffic cannot fall back to the
+/// other.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Family {
     #[default]
@@ -23,7 +24,7 @@ pub enum Family {
 }
 
 impl Family {
-    /// The underlay address of host `index`, counted from 1; 0 is the router's.
+    /// Returns the underlay address of host `index`, counted from 1. Index 0 is the router.
     pub(crate) fn address(self, index: u8) -> IpAddr {
         match (self, index) {
             (Self::V4, 0) => Ipv4Addr::new(10, 99, 0, 1).into(),
@@ -42,7 +43,8 @@ impl Family {
         }
     }
 
-    /// What `ip address add` needs so that the address is usable at once.
+    /// Returns the `ip address add` option that skips duplicate address detection, if one is
+    /// needed.
     fn nodad(self) -> &'static str {
         match self {
             Self::V4 => "",
@@ -51,18 +53,18 @@ impl Family {
     }
 }
 
-/// What the cables of the underlay do with super-packets.
+/// The handling of GSO packets on underlay links.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Wire {
-    /// They pass whole, as a veth passes them: like a network card that offloads everything.
+    /// GSO packets cross the veth unsplit, as with a network card that offloads everything.
     #[default]
     Plain,
-    /// The sender's kernel cuts each into packets of the MTU, and the receiver's may gather them
-    /// again: like a network card without segmentation offloads.
+    /// The sender's kernel splits GSO packets to the MTU, and the receiver may merge them with GRO,
+    /// as with a network card without segmentation offloads.
     Segmenting,
 }
 
-/// One Ethernet segment: a bridge in a namespace of its own, a port for each host.
+/// One Ethernet segment: a bridge in its own namespace, with a port for each host.
 #[derive(Debug)]
 pub(crate) struct Underlay {
     holder: Holder,
@@ -71,17 +73,18 @@ pub(crate) struct Underlay {
     ports: BTreeMap<u8, Port>,
 }
 
-/// What happens to packets that a host sends.
+/// The faults injected into the packets that one host sends.
 #[derive(Debug, Default)]
 struct Port {
     drop_to: BTreeSet<IpAddr>,
     loss_percent: u8,
-    /// Larger IP packets are dropped, by their destination; `None` is every destination.
+    /// Size limits in bytes by destination address, above which IP packets are dropped. The key
+    /// `None` matches every destination.
     largest: BTreeMap<Option<IpAddr>, u16>,
 }
 
 impl Underlay {
-    /// When the lab's process ends, the holder removes `dir` too.
+    /// Creates the bridge. Its holder process deletes `dir` when the lab's process exits.
     pub(crate) fn build(dir: &Path, family: Family, wire: Wire) -> anyhow::Result<Self> {
         let mut command = Command::new("unshare");
         let address = family.address(0);
@@ -105,7 +108,7 @@ impl Underlay {
         Ran::run(self.enter("sh", &["-ec", script]), script.to_owned())?.ok()
     }
 
-    /// Gives the namespaces of process `pid` an `eth0` on the segment, with the same MAC each time.
+    /// Connects the host with init process `pid` to the bridge, through an `eth0` with a fixed MAC.
     pub(crate) fn plug(&mut self, index: u8, pid: u32, mtu_bytes: u16) -> anyhow::Result<()> {
         let router = self.family.address(0);
         let mac = mac(index);
@@ -121,8 +124,8 @@ impl Underlay {
         self.apply()
     }
 
-    /// Takes two hosts, given by index and process id, off the segment and links them directly: a
-    /// switch would spend CPU that the hosts are meant to have.
+    /// Disconnects two hosts, each given as index and PID, from the bridge and links them directly.
+    /// This leaves the CPU time of bridging to the hosts.
     pub(crate) fn link_directly(
         &mut self,
         one: (u8, u32),
@@ -143,7 +146,7 @@ impl Underlay {
         self.furnish(other.0, other.1, "")
     }
 
-    /// Gives the `eth0` of the namespaces of process `pid` its address and its wire.
+    /// Configures the address, routes and offloads of `eth0` on the host with init process `pid`.
     fn furnish(&self, index: u8, pid: u32, routes: &str) -> anyhow::Result<()> {
         let address = self.family.address(index);
         let length = self.family.prefix_len();
@@ -162,8 +165,8 @@ END'",
         .map(drop)
     }
 
-    /// The command that makes an interface an end of the wire. Only a host gathers what it receives:
-    /// a switch that did would send super-packets on.
+    /// Returns the command that sets an interface's offloads for the link type. Only hosts enable
+    /// GRO, because a bridge port with GRO would forward merged packets.
     fn switch_offloads(&self, interface: &str, gro: &str) -> String {
         match self.wire {
             Wire::Plain => String::new(),
@@ -173,19 +176,19 @@ END'",
         }
     }
 
-    /// Pulls or plugs the cable of a host: its interface loses its carrier and keeps its addresses.
+    /// Sets the link state of a host's bridge port. The host loses carrier but keeps its addresses.
     pub(crate) fn set_link(&self, index: u8, up: bool) -> anyhow::Result<()> {
         let state = if up { "up" } else { "down" };
         self.sh(&format!("ip link set p{index} {state}")).map(drop)
     }
 
-    /// Loses `percent` of the packets that a host sends.
+    /// Drops `percent` of the packets that a host sends.
     pub(crate) fn set_loss(&mut self, index: u8, percent: u8) -> anyhow::Result<()> {
         self.ports.entry(index).or_default().loss_percent = percent;
         self.apply()
     }
 
-    /// Drops, in both directions, what the hosts of one side send to those of the other.
+    /// Drops all traffic between the hosts in `one` and the hosts in `other`.
     pub(crate) fn separate(&mut self, one: &[u8], other: &[u8]) -> anyhow::Result<()> {
         for (&a, &b) in one.iter().flat_map(|a| other.iter().map(move |b| (a, b))) {
             let (to_a, to_b) = (self.family.address(a), self.family.address(b));
@@ -195,8 +198,8 @@ END'",
         self.apply()
     }
 
-    /// Drops IP packets of more than `bytes` that a host sends or is sent, and tells nobody: a
-    /// path with a smaller MTU in its middle. `None` ends it.
+    /// Creates an MTU black hole: silently drops IP packets larger than `bytes` to and from a host.
+    /// `None` removes the limit.
     pub(crate) fn narrow(&mut self, index: u8, bytes: Option<u16>) -> anyhow::Result<()> {
         let narrowed = self.family.address(index);
         for (&at, port) in &mut self.ports {
@@ -209,7 +212,7 @@ END'",
         self.apply()
     }
 
-    /// Ends every separation, every loss and every narrow place.
+    /// Removes all partitions, packet loss and MTU black holes.
     pub(crate) fn heal(&mut self) -> anyhow::Result<()> {
         self.ports.values_mut().for_each(|port| *port = Port::default());
         self.apply()
@@ -243,9 +246,10 @@ fn mac(index: u8) -> String {
     format!("02:99:00:00:00:{index:02x}")
 }
 
-/// Renders the whole table; replacing it is one transaction.
+/// Renders an nft script that replaces the whole fault table in one transaction.
 ///
-/// At the ports' ingress, because not every kernel can track or match addresses on a bridge.
+/// The rules use the ports' ingress hooks, because not every kernel can match addresses on a
+/// bridge.
 fn script(ports: &BTreeMap<u8, Port>) -> String {
     let mut script = "table netdev underlay\ndelete table netdev underlay\n".to_owned();
     script.push_str("table netdev underlay {\n");
@@ -263,7 +267,7 @@ fn script(ports: &BTreeMap<u8, Port>) -> String {
             });
             let _ = writeln!(script, "  {}meta length > {bytes} drop", to.unwrap_or_default());
         }
-        // ARP is spared: a neighbour entry that fails would lose all for a while.
+        // Never drop ARP, because a failed neighbour entry would cause total loss for a while.
         match loss_percent {
             0 => {}
             1..100 => {
@@ -278,7 +282,8 @@ fn script(ports: &BTreeMap<u8, Port>) -> String {
     script
 }
 
-/// The bridge's MTU is set by hand, or it would follow that of its lowest port.
+/// The underlay's setup script. The bridge MTU is set explicitly, or it would follow the smallest
+/// port MTU.
 const SCRIPT: &str = r#"
 set -eu
 ip link set lo up
@@ -292,7 +297,7 @@ ip address add "$1" dev br0 $3
 echo "ready $$"
 "#;
 
-/// Hosts that end at the same moment may still write.
+/// Script that deletes the lab directory. It retries, because exiting hosts may still write files.
 const FAREWELL: &str = r#"
 for attempt in 1 2 3 4 5 6 7 8 9 10; do rm -rf "$2" && break; sleep 0.2; done 2>/dev/null
 "#;

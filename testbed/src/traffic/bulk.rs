@@ -13,11 +13,11 @@ use crate::{
     traffic::{flow::connect, ping::joined},
 };
 
-/// What became of many bytes over one TCP connection.
+/// The result of a bulk transfer over one TCP connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Bulk {
     pub took: Duration,
-    /// Segments that the sender's kernel sent again.
+    /// The number of segments that the sender retransmitted.
     pub retransmits: u64,
 }
 
@@ -27,12 +27,13 @@ impl Bulk {
     }
 }
 
-/// Sends `bytes` over one TCP connection, of which no part is like another, and compares the
-/// SHA-256 of both ends.
+/// Sends `bytes` of non-repeating data over one TCP connection and compares the SHA-256 hashes at
+/// both ends.
 ///
 /// # Errors
 ///
-/// The connection cannot be made, breaks or stalls for 30 s, or other bytes arrive than were sent.
+/// Fails if the connection cannot be opened, breaks or stalls for 30 s, or if the data is
+/// corrupted.
 pub fn bulk(from: &Container, to: &Container, address: IpAddr, bytes: u64) -> anyhow::Result<Bulk> {
     let before = retransmits(from)?;
     let (mut client, mut server) = connect(from, to, address)?;
@@ -41,7 +42,8 @@ pub fn bulk(from: &Container, to: &Container, address: IpAddr, bytes: u64) -> an
         let (mut hash, mut block) = (Hash::new(&SHA256), pattern());
         let mut left = bytes;
         while left > 0 {
-            // Each kilobyte says where it is, so that none can stand for another.
+            // Stamp each kilobyte with its position, so that repeated or reordered data changes the
+            // hash.
             for (at, piece) in block.chunks_exact_mut(1024).enumerate() {
                 piece[..8].copy_from_slice(&(left.wrapping_mul(1024) + at as u64).to_be_bytes());
             }
@@ -69,8 +71,8 @@ pub fn bulk(from: &Container, to: &Container, address: IpAddr, bytes: u64) -> an
     Ok(Bulk { took, retransmits: retransmits(from)?.saturating_sub(before) })
 }
 
-/// TCP segments that the kernel of `container` has sent again, of all its connections
-/// (RFC 4022, tcpRetransSegs).
+/// Returns the number of TCP segments retransmitted in the container's network namespace (RFC 4022,
+/// tcpRetransSegs).
 fn retransmits(container: &Container) -> anyhow::Result<u64> {
     let text = container.host().sh(&format!("cat /proc/{}/net/snmp", container.pid()))?;
     let mut lines = text.lines().filter_map(|line| line.strip_prefix("Tcp: "));

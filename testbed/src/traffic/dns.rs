@@ -5,27 +5,27 @@ use std::{
 
 use anyhow::Context as _;
 
-/// What is asked for (RFC 1035 §3.2.2, RFC 3596 §2.1).
+/// A DNS query type (RFC 1035 §3.2.2, RFC 3596 §2.1).
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Question {
     A,
     Aaaa,
 }
 
-/// What a resolver answered.
+/// A parsed DNS response.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct DnsReply {
-    /// 0 no error, 3 no such name (RFC 1035 §4.1.1).
+    /// The response code: 0 is NOERROR and 3 is NXDOMAIN (RFC 1035 §4.1.1).
     pub rcode: u8,
     pub addresses: Vec<IpAddr>,
 }
 
-/// Asks the resolver to which `socket` is connected, once; timings are those of the socket, with
-/// no process started and no resolver library between.
+/// Sends one query to the DNS server that `socket` is connected to. No process or resolver library
+/// is involved, so the call is suitable for timing.
 ///
 /// # Errors
 ///
-/// No answer within `patience`, or none that can be read.
+/// Fails if no response arrives within `patience` or the response is malformed.
 pub fn query(
     socket: &UdpSocket,
     name: &str,
@@ -40,7 +40,7 @@ pub fn query(
     loop {
         let length = socket.recv(&mut buffer).with_context(|| format!("{resolver} is silent"))?;
         let answer = &buffer[..length];
-        // The answer to an earlier question may still be on its way.
+        // Skip late responses to earlier queries.
         if answer.starts_with(&id.to_be_bytes()) && asks_for(answer, name) {
             return parse(answer).with_context(|| format!("{resolver} sent {answer:?}"));
         }
@@ -49,7 +49,7 @@ pub fn query(
 
 fn message(id: u16, name: &str, question: Question) -> Vec<u8> {
     let mut bytes = id.to_be_bytes().to_vec();
-    // Recursion desired, one question.
+    // Header: recursion desired, one question.
     bytes.extend([1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
     bytes.extend(encoded(name));
     let kind: u16 = match question {
@@ -99,7 +99,7 @@ fn parse(bytes: &[u8]) -> Option<DnsReply> {
     Some(DnsReply { rcode, addresses })
 }
 
-/// Where a name ends; a pointer ends it too (RFC 1035 §4.1.4).
+/// Returns the offset after a name, which may end in a compression pointer (RFC 1035 §4.1.4).
 fn after_name(bytes: &[u8], mut at: usize) -> Option<usize> {
     loop {
         match *bytes.get(at)? {

@@ -14,24 +14,24 @@ use anyhow::Context as _;
 
 use crate::{Container, lab::holder::in_network_namespace, traffic::ping::joined};
 
-/// A server in a container that tells every client the container's name and the address that it
-/// sees of the client, at one port, by TCP and UDP, IPv4 and IPv6.
+/// A server in a container that replies with the container's name and the client's source address.
+/// It listens on one port over TCP and UDP, on IPv4 and IPv6.
 #[derive(Debug)]
 pub struct Echo {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<anyhow::Result<()>>>,
 }
 
-/// What an [`Echo`] answered.
+/// The reply of an [`Echo`] server.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct Answer {
-    /// The container's.
+    /// The name of the server's container.
     pub name: String,
-    /// The client's, as the server sees it.
+    /// The client's source address, as seen by the server.
     pub client: IpAddr,
 }
 
-/// How an [`Echo`] is asked.
+/// The transport protocol for a request to an [`Echo`] server.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum By {
     Tcp,
@@ -39,9 +39,11 @@ pub enum By {
 }
 
 impl Echo {
+    /// Starts the server on `port` in `container`.
+    ///
     /// # Errors
     ///
-    /// The port is taken, or the container is gone.
+    /// Fails if the port is in use or the container has exited.
     pub fn start(container: &Container, port: u16) -> anyhow::Result<Self> {
         let at = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
         let open = || Ok((TcpListener::bind(at)?, UdpSocket::bind(at)?));
@@ -75,11 +77,11 @@ impl Drop for Echo {
 }
 
 impl By {
-    /// Asks once from the network namespace at `from`, by a socket of its own.
+    /// Sends one request from a new socket in the network namespace at `from`.
     ///
     /// # Errors
     ///
-    /// There is no answer within a second.
+    /// Fails if no reply arrives within a second.
     pub fn ask(self, from: &Path, target: SocketAddr) -> anyhow::Result<Answer> {
         let text = in_network_namespace(from, || match self {
             Self::Tcp => {
@@ -119,7 +121,7 @@ fn serve_tcp(listener: &TcpListener, name: &str, stop: &AtomicBool) -> anyhow::R
         poll(&mut ready, PollTimeout::try_from(GLANCE)?)?;
         match listener.accept() {
             Ok((mut stream, client)) => {
-                // A client that has gone again is none of our business.
+                // Ignore errors from clients that have already disconnected.
                 let _ = stream.write_all(line(name, client).as_bytes());
                 let _ = stream.shutdown(Shutdown::Write);
             }
@@ -150,6 +152,6 @@ fn is_quiet(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::ConnectionRefused)
 }
 
-/// How often a server looks whether it shall end.
+/// The interval at which a server thread checks its stop flag.
 const GLANCE: Duration = Duration::from_millis(50);
 const PATIENCE: Duration = Duration::from_secs(1);

@@ -14,12 +14,13 @@ use serde_json::Value;
 
 use crate::{Container, eventually, pace, traffic::ping::joined};
 
-/// Sends `bytes` over one TCP connection and checks each at the other end; returns the time it
-/// took.
+/// Sends `bytes` over one TCP connection, verifies every byte at the receiver, and returns the
+/// duration.
 ///
 /// # Errors
 ///
-/// The connection cannot be made, breaks, stalls for 30 s, or a byte is not the one that was sent.
+/// Fails if the connection cannot be opened, breaks or stalls for 30 s, or if the data is
+/// corrupted.
 pub fn transfer(
     from: &Container,
     to: &Container,
@@ -43,7 +44,7 @@ pub fn transfer(
     Ok(took)
 }
 
-/// A TCP connection in the background that carries a numbered block every so often.
+/// A background TCP connection that carries numbered blocks at a fixed interval.
 #[derive(Debug)]
 pub struct Flow {
     stop: Arc<AtomicBool>,
@@ -51,19 +52,21 @@ pub struct Flow {
     receiver: JoinHandle<anyhow::Result<(u64, Duration)>>,
 }
 
-/// What became of a [`Flow`].
+/// The statistics of a finished [`Flow`].
 #[derive(Clone, Copy, Debug)]
 pub struct FlowSummary {
     pub sent_blocks: u64,
     pub received_blocks: u64,
-    /// The longest time between two arrivals; one retransmission makes at least 200 ms of it.
+    /// The longest time between two received blocks. A retransmission timeout adds at least 200 ms.
     pub longest_gap: Duration,
 }
 
 impl Flow {
+    /// Opens the connection and starts sending one block per interval `every`.
+    ///
     /// # Errors
     ///
-    /// The connection cannot be made.
+    /// Fails if the connection cannot be opened.
     pub fn start(
         from: &Container,
         to: &Container,
@@ -106,11 +109,11 @@ impl Flow {
         Ok(Self { stop, sender, receiver })
     }
 
-    /// Ends the connection and counts.
+    /// Closes the connection and returns its statistics.
     ///
     /// # Errors
     ///
-    /// It broke on the way, or a block is missing.
+    /// Fails if the connection broke or a block was missing.
     pub fn stop(self) -> anyhow::Result<FlowSummary> {
         self.stop.store(true, Ordering::Relaxed);
         let sent_blocks = joined(self.sender)?;
@@ -119,18 +122,18 @@ impl Flow {
     }
 }
 
-/// What iperf3 measured.
+/// The result of an iperf3 run.
 #[derive(Clone, Copy, Debug)]
 pub struct Throughput {
     pub gigabits_per_second: f64,
     pub retransmits: u64,
 }
 
-/// Runs iperf3, one TCP flow, between two containers.
+/// Measures one TCP flow between two containers with iperf3.
 ///
 /// # Errors
 ///
-/// iperf3 is not installed or fails.
+/// Fails if iperf3 is not installed or reports an error.
 pub fn throughput(
     from: &Container,
     to: &Container,
@@ -163,7 +166,7 @@ pub fn throughput(
     })
 }
 
-/// A connection from `from` to `to`; the first end is the client's.
+/// Opens a TCP connection from `from` to `to`, and returns the client and server sockets.
 pub(crate) fn connect(
     from: &Container,
     to: &Container,
@@ -183,7 +186,8 @@ pub(crate) fn connect(
     Ok((client, server))
 }
 
-/// A pattern with no period that a lost or repeated segment could hide in.
+/// Returns the test byte for offset `at`. The pattern's long period exposes lost or repeated
+/// segments.
 fn byte_at(at: usize) -> u8 {
     ((at * 31) ^ (at >> 8) ^ (at >> 16)) as u8
 }

@@ -6,27 +6,30 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::{Datagram, Lab};
 
-/// Sends UDP datagrams on the underlay in anybody's name. IPv4 only.
+/// A raw socket that sends IPv4 UDP datagrams with arbitrary source addresses on the lab's
+/// underlay.
 #[derive(Debug)]
 pub struct Forger {
     socket: Socket,
 }
 
 impl Forger {
-    /// On the underlay's router, which is no host of the lab.
+    /// Opens the socket in the underlay's namespace, outside all hosts.
     ///
     /// # Errors
     ///
-    /// The kernel gives no raw socket.
+    /// Fails if a raw socket cannot be created.
     pub fn open(lab: &Lab) -> anyhow::Result<Self> {
         let raw = Protocol::from(RAW);
         let open = || Ok(Socket::new(Domain::IPV4, Type::RAW, Some(raw))?);
         Ok(Self { socket: crate::in_network_namespace(&lab.underlay_namespace(), open)? })
     }
 
+    /// Sends one datagram.
+    ///
     /// # Errors
     ///
-    /// An address is none of IPv4, or the kernel refuses to send.
+    /// Fails if an address is not IPv4 or the send fails.
     pub fn send(&self, datagram: &Datagram) -> anyhow::Result<()> {
         let Datagram { source, destination, payload } = datagram;
         let (IpAddr::V4(from), IpAddr::V4(to)) = (source.ip(), destination.ip()) else {
@@ -44,5 +47,5 @@ impl Forger {
     }
 }
 
-/// The protocol of a socket that takes whole IP packets (raw(7)).
+/// IPPROTO_RAW: the socket sends complete IP packets (raw(7)).
 const RAW: i32 = 255;

@@ -10,49 +10,49 @@ use serde_json::Value;
 
 use crate::{CpuTime, Place, lab::holder::pid_of};
 
-/// Of every TCP flow that is measured, whatever the machine's default is.
+/// The congestion control algorithm for all measured TCP flows, overriding the system default.
 pub const CONGESTION_CONTROL: &str = "cubic";
 
-/// What iperf3 sends.
+/// The traffic that iperf3 generates.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Load {
-    /// So many TCP flows, as fast as they go.
+    /// Parallel TCP flows without a rate limit.
     Tcp { flows: u8 },
-    /// One flow of UDP datagrams with so many bytes of payload, as fast as the sender can.
+    /// One UDP flow with a fixed payload size and no rate limit.
     Udp { payload_bytes: u16 },
 }
 
-/// What arrived, and what it cost.
+/// The throughput and CPU cost of one iperf3 run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Carried {
-    /// Of the payload, at the receiver.
+    /// The payload rate at the receiver.
     pub gigabits_per_second: f64,
-    /// Datagrams that arrived; 0 for TCP.
+    /// The rate of received datagrams, or 0 for TCP.
     pub packets_per_second: f64,
-    /// The share of datagrams that did not arrive, 0 to 1; 0 for TCP.
+    /// The fraction of datagrams lost, from 0 to 1, or 0 for TCP.
     pub loss: f64,
     pub retransmits: u64,
-    /// CPU time that was spent while the load ran: by both hosts with all their processes, by
-    /// iperf3 and by the kernel, less what these take when idle.
+    /// The CPU time used during the run by both hosts, iperf3 and the kernel, minus their idle
+    /// load.
     pub cpu_seconds: f64,
-    /// Payload that arrived in all, in units of 10⁹ bytes.
+    /// The total received payload in units of 10⁹ bytes.
     pub gigabytes: f64,
 }
 
 impl Carried {
-    /// CPU time for 10⁹ bytes of payload that arrived, in seconds.
+    /// Returns the CPU seconds used per 10⁹ bytes of received payload.
     pub fn cpu_seconds_per_gigabyte(&self) -> f64 {
         self.cpu_seconds / self.gigabytes
     }
 }
 
 impl Load {
-    /// Runs iperf3 between two places for `seconds`, TCP after one more that does not count; `idle`
-    /// is how many CPUs are busy without it, of those that [`CpuTime`] takes for ours.
+    /// Runs iperf3 for `seconds`, after one second of warm-up for TCP. `idle` is the idle load of
+    /// the lab in CPUs (see [`CpuTime`]), which is subtracted from the cost.
     ///
     /// # Errors
     ///
-    /// iperf3 is not installed, or nothing arrives.
+    /// Fails if iperf3 is not installed or no traffic arrives.
     pub fn run(
         self,
         from: &Place,
@@ -73,7 +73,8 @@ impl Load {
             }
             Self::Udp { payload_bytes } => {
                 payload = payload_bytes.to_string();
-                // With a second that does not count, iperf3 takes its losses for those of the rest.
+                // No warm-up for UDP: with `--omit`, iperf3 counts the warm-up's losses in the
+                // result.
                 argv.extend(["--udp", "--bitrate", "0", "--length", &payload]);
             }
         }
@@ -102,7 +103,7 @@ impl Load {
                 (per_second * 8.0 / 1e9, per_second / f64::from(payload_bytes), loss, 0)
             }
         };
-        // The second before the count costs CPU as well, so its bytes count there.
+        // The CPU time includes the warm-up second, so the byte count must include it too.
         let intervals = report.get("intervals")?.as_array()?;
         let bytes = |interval: &Value| interval.pointer("/sum/bytes").and_then(Value::as_f64);
         let sent: f64 = intervals.iter().filter_map(bytes).sum();
@@ -119,8 +120,8 @@ impl Load {
     }
 }
 
-/// An iperf3 that serves one client. In this session, not a daemon: the kernel may give each
-/// session the same share of the CPUs, whatever runs in it (sched(7), autogroup).
+/// An iperf3 server for one client. It does not daemonise, because autogroup scheduling would give
+/// a new session its own share of the CPUs (sched(7)).
 #[derive(Debug)]
 struct Server(Child);
 
@@ -138,7 +139,7 @@ impl Server {
         let mut lines = BufReader::new(output).lines();
         let listens = lines.by_ref().map_while(Result::ok).any(|line| line.contains("listening"));
         anyhow::ensure!(listens, "iperf3 does not listen: is it installed?");
-        // What it prints about its client is read by nobody, and must not fill the pipe.
+        // Drain the server's output, so that it does not block on a full pipe.
         std::thread::spawn(move || lines.for_each(drop));
         Ok(server)
     }
@@ -146,7 +147,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // `timeout` passes this on to iperf3, as it could not pass on SIGKILL.
+        // `timeout` forwards SIGTERM to iperf3, but cannot forward SIGKILL.
         let _ = kill(pid_of(self.0.id()), Signal::SIGTERM);
         let _ = self.0.wait();
     }

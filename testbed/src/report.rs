@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_values_that_were_measured() {
+    fn percentile_uses_nearest_rank() {
         let values: Vec<f64> = (1..=200).rev().map(f64::from).collect();
         assert_eq!(percentile(&values, 50.0), 100.0);
         assert_eq!(percentile(&values, 99.0), 198.0);
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn a_figure_says_whether_its_target_is_met() {
+    fn result_line_reports_missed_target() {
         let ratio = Figure { name: "ratio", value: 0.96, unit: "x", target: Target::AtLeast(0.97) };
         assert_eq!(ratio.to_string(), "RESULT ratio 0.960 x target >= 0.97 missed");
     }

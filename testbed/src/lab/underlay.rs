@@ -307,7 +307,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_separated_port_drops_by_address_and_a_lossy_one_by_chance() {
+    fn script_renders_partition_and_loss_rules() {
         let cut = Port { drop_to: [Family::V4.address(2)].into(), ..Port::default() };
         let lossy = Port { loss_percent: 5, ..Port::default() };
         let script = script(&[(1, cut), (2, lossy)].into());

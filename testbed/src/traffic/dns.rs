@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_with_a_pointer_is_read() {
+    fn compressed_response_is_parsed() {
         let mut answer = message(7, "web.app", Question::A);
         answer[2] = 0x85;
         answer[7] = 1;
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_answer_is_none() {
+    fn truncated_response_is_rejected() {
         let mut answer = message(7, "web", Question::A);
         answer[7] = 1;
         assert_eq!(parse(&answer), None);

@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn datagrams_that_were_lost_do_not_count_as_carried() {
+    fn lost_datagrams_are_excluded_from_throughput() {
         let report = json!({
             "intervals": [{"sum": {"bytes": 2e9}}, {"sum": {"bytes": 2e9}}],
             "end": {

@@ -31,7 +31,11 @@ enum Command {
     Sweep,
 }
 
-#[expect(clippy::print_stdout, clippy::print_stderr, reason = "a program for a terminal")]
+#[expect(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "a command-line tool prints to the terminal"
+)]
 fn main() -> ExitCode {
     let done = match Command::parse() {
         Command::Demo { keep } => demo::run(keep),
@@ -44,7 +48,7 @@ fn main() -> ExitCode {
         Command::BenchSealed(options) => benches::sealed::run(&options),
         Command::Sweep => sweep(&std::env::temp_dir()).map(|swept| {
             for dir in swept {
-                println!("took down {}", dir.display());
+                println!("removed {}", dir.display());
             }
         }),
     };

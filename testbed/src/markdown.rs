@@ -49,7 +49,11 @@ impl Block {
             } else if let Some(note) = Note::parse(line) {
                 notes.push(note);
             } else {
-                ensure!(notes.is_empty(), "{}:{number}: {notes:?} is of no block", page.display());
+                ensure!(
+                    notes.is_empty(),
+                    "{}:{number}: {notes:?} is not followed by a code block",
+                    page.display()
+                );
             }
         }
         Ok(blocks)

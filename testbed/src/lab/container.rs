@@ -81,8 +81,8 @@ impl Attachment {
             took,
         };
         for address in list("addresses")? {
-            let text = address.as_str().context("an address is no text")?;
-            let (ip, _length) = text.split_once('/').context("an address has no length")?;
+            let text = address.as_str().context("an address is not a string")?;
+            let (ip, _length) = text.split_once('/').context("an address has no prefix length")?;
             match ip.parse()? {
                 IpAddr::V4(ip) => attachment.ip4 = Some(ip),
                 IpAddr::V6(ip) => attachment.ip6 = Some(ip),
@@ -190,7 +190,7 @@ impl Container {
     pub fn on(&self, network: &str) -> anyhow::Result<Attachment> {
         let attachments = self.attachments.borrow();
         let found = attachments.iter().find(|attachment| attachment.network == network);
-        found.cloned().with_context(|| format!("{} is not on {network}", self.name))
+        found.cloned().with_context(|| format!("{} is not attached to {network}", self.name))
     }
 
     /// Runs a command in the container with a timeout of one minute.
@@ -252,7 +252,8 @@ impl Container {
         let text = self.exec(&["getent", "ahosts", name])?.ok()?;
         let mut found: Vec<IpAddr> = Vec::new();
         for line in text.lines() {
-            let ip = line.split_whitespace().next().context("an empty line")?.parse()?;
+            let ip =
+                line.split_whitespace().next().context("getent printed an empty line")?.parse()?;
             if !found.contains(&ip) {
                 found.push(ip);
             }

@@ -30,7 +30,7 @@ impl Daemon {
     pub fn start(host: &Arc<Host>, name: &str, argv: &[&str]) -> anyhow::Result<Self> {
         let (pid, log) = (host.dir().join(format!("{name}.pid")), Self::log_of(host, name));
         let _ = fs::remove_file(&pid);
-        let log = File::create(&log).with_context(|| format!("cannot make {}", log.display()))?;
+        let log = File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
         let mut entered = host
             .enter()?
             .args(["sh", "-ec", r#"echo $$ >"$0.new"; mv "$0.new" "$0"; exec "$@""#])

@@ -28,10 +28,10 @@ impl Holder {
         let mut process = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(File::create(log).with_context(|| format!("cannot make {}", log.display()))?)
+            .stderr(File::create(log).with_context(|| format!("cannot create {}", log.display()))?)
             .process_group(0)
             .spawn()
-            .with_context(|| format!("cannot start a holder, {command:?}"))?;
+            .with_context(|| format!("cannot start namespace holder {command:?}"))?;
         let input = process.stdin.take();
         let mut line = String::new();
         if let Some(output) = process.stdout.take() {
@@ -43,7 +43,9 @@ impl Holder {
             None => {
                 let status = process.wait()?;
                 let said = std::fs::read_to_string(log).unwrap_or_default();
-                anyhow::bail!("a holder ended at once, {status}: {said}({command:?})")
+                anyhow::bail!(
+                    "the namespace holder exited during setup with {status}: {said}({command:?})"
+                )
             }
         }
     }
@@ -67,7 +69,10 @@ impl Holder {
 
     /// Leaves the holder running after this process exits.
     pub(crate) fn keep(&mut self) -> anyhow::Result<()> {
-        self.input.take().context("it was let go already")?.write_all(b"keep\n")?;
+        self.input
+            .take()
+            .context("the namespace holder was already released")?
+            .write_all(b"keep\n")?;
         Ok(())
     }
 }
@@ -98,7 +103,8 @@ pub fn in_network_namespace<T: Send>(
     work: impl FnOnce() -> anyhow::Result<T> + Send,
 ) -> anyhow::Result<T> {
     let enter = || {
-        let namespace = File::open(path).with_context(|| format!("no {}", path.display()))?;
+        let namespace =
+            File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
         setns(namespace, CloneFlags::CLONE_NEWNET)
             .with_context(|| format!("cannot enter {}", path.display()))?;
         work()

@@ -42,7 +42,7 @@ impl Host {
     ) -> anyhow::Result<Self> {
         fs::create_dir_all(dir.join("lib/weft"))?;
         fs::create_dir_all(dir.join("bin"))?;
-        fs::write(dir.join("resolv.conf"), "# a host of the lab has no resolver\n")?;
+        fs::write(dir.join("resolv.conf"), "# lab hosts have no DNS server\n")?;
         std::os::unix::fs::symlink(weft, dir.join("bin/weft"))?;
         let (holder, agent) = (Mutex::new(None), Mutex::new(None));
         Ok(Self { name: name.to_owned(), address, dir, holder, agent })
@@ -178,7 +178,7 @@ impl Host {
     /// Fails if no agent is running or the agent does not exit within 60 s.
     pub fn stop_agent(&self, how: Stop) -> anyhow::Result<()> {
         let agent = locked(&self.agent).take();
-        agent.with_context(|| format!("no agent runs on {}", self.name))?.stop(self, how)
+        agent.with_context(|| format!("no agent is running on {}", self.name))?.stop(self, how)
     }
 
     /// Returns the last `lines` lines of the agent's log.
@@ -263,7 +263,7 @@ impl Host {
     /// Returns the PID of the host's init process, as seen from outside the host.
     pub(crate) fn pid(&self) -> anyhow::Result<u32> {
         let holder = locked(&self.holder);
-        let holder = holder.as_ref().with_context(|| format!("{} is off", self.name))?;
+        let holder = holder.as_ref().with_context(|| format!("{} is powered off", self.name))?;
         Ok(holder.pid())
     }
 

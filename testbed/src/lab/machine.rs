@@ -27,17 +27,21 @@ impl Machine {
     ///
     /// Fails if the system does not boot.
     pub fn boot(host: &Arc<Host>, tree: &Path, given: &Path) -> anyhow::Result<Self> {
-        let lab = host.dir().parent().and_then(Path::file_name).context("a host is in a lab")?;
+        let lab = host
+            .dir()
+            .parent()
+            .and_then(Path::file_name)
+            .context("the host directory has no parent")?;
         let group = format!("{}-{}", lab.to_string_lossy(), host.name());
         let dir = host.dir().join("machine");
         let paths = [tree, &dir, given].map(|path| path.display().to_string());
         let [tree, dir_text, given] = paths.each_ref().map(String::as_str);
         let argv = ["bash", "-ec", SCRIPT, "boot", tree, dir_text, given, &group, host.name()];
         let init = Daemon::start(host, "systemd", &argv)?;
-        let pid = eventually(BOOT, "a system starts", || std::fs::read_to_string(dir.join("pid")))?;
+        let pid = eventually(BOOT, "systemd starts", || std::fs::read_to_string(dir.join("pid")))?;
         let machine =
             Self { host: Arc::clone(host), group, pid: pid.trim().to_owned(), _init: init };
-        eventually(BOOT, &format!("the system of {} is up", host.name()), || {
+        eventually(BOOT, &format!("the system on {} has booted", host.name()), || {
             let state = machine.exec(&["systemctl", "is-system-running"])?.stdout;
             ensure!(matches!(state.trim(), "running" | "degraded"), "{state}");
             Ok(())
@@ -70,7 +74,7 @@ impl Drop for Machine {
     fn drop(&mut self) {
         let _ = self.host.exec(&["kill", "-KILL", &self.pid]);
         let gone = || remove_cgroups(|name| name == self.group);
-        let _ = eventually(Duration::from_secs(10), "its control groups go", gone);
+        let _ = eventually(Duration::from_secs(10), "the system's cgroups are removed", gone);
     }
 }
 

@@ -229,9 +229,9 @@ END'",
             .spawn()
             .context("cannot start nft")?;
         let script = script(&self.ports);
-        process.stdin.take().context("nft has no input")?.write_all(script.as_bytes())?;
+        process.stdin.take().context("nft's stdin is not piped")?.write_all(script.as_bytes())?;
         let status = process.wait()?;
-        anyhow::ensure!(status.success(), "nft refuses the rules of the underlay:\n{script}");
+        anyhow::ensure!(status.success(), "nft rejected the underlay rules:\n{script}");
         Ok(())
     }
 

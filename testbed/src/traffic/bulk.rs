@@ -49,14 +49,14 @@ pub fn bulk(from: &Container, to: &Container, address: IpAddr, bytes: u64) -> an
             }
             let length = block.len().min(usize::try_from(left).unwrap_or(usize::MAX));
             hash.update(&block[..length]);
-            client.write_all(&block[..length]).context("the sender's connection broke")?;
+            client.write_all(&block[..length]).context("failed to write to the TCP connection")?;
             left -= length as u64;
         }
         Ok(hash.finish())
     });
     let (mut hash, mut received, mut buffer) = (Hash::new(&SHA256), 0_u64, vec![0; BLOCK_BYTES]);
     loop {
-        match server.read(&mut buffer).context("the receiver's connection broke")? {
+        match server.read(&mut buffer).context("failed to read from the TCP connection")? {
             0 => break,
             length => {
                 hash.update(&buffer[..length]);
@@ -67,7 +67,10 @@ pub fn bulk(from: &Container, to: &Container, address: IpAddr, bytes: u64) -> an
     let (took, sent) = (start.elapsed(), joined(sender)?);
     anyhow::ensure!(received == bytes, "{received} of {bytes} bytes arrived");
     let arrived = hash.finish();
-    anyhow::ensure!(arrived.as_ref() == sent.as_ref(), "other bytes arrived than were sent");
+    anyhow::ensure!(
+        arrived.as_ref() == sent.as_ref(),
+        "the received data differs from the sent data"
+    );
     Ok(Bulk { took, retransmits: retransmits(from)?.saturating_sub(before) })
 }
 
@@ -79,7 +82,10 @@ fn retransmits(container: &Container) -> anyhow::Result<u64> {
     let (names, values) = (lines.next().unwrap_or_default(), lines.next().unwrap_or_default());
     let mut pairs = names.split(' ').zip(values.split(' '));
     let value = pairs.find(|(name, _)| *name == "RetransSegs").map(|(_, value)| value);
-    value.with_context(|| format!("no RetransSegs in {text}"))?.parse().context("a count")
+    value
+        .with_context(|| format!("no RetransSegs in {text}"))?
+        .parse()
+        .context("invalid RetransSegs value")
 }
 
 fn pattern() -> Vec<u8> {

@@ -35,14 +35,18 @@ pub fn query(
     let resolver: SocketAddr = socket.peer_addr()?;
     socket.set_read_timeout(Some(patience))?;
     let id = socket.local_addr()?.port();
-    socket.send(&message(id, name, question)).with_context(|| format!("cannot ask {resolver}"))?;
+    socket
+        .send(&message(id, name, question))
+        .with_context(|| format!("cannot send a query to {resolver}"))?;
     let mut buffer = [0; 1500];
     loop {
-        let length = socket.recv(&mut buffer).with_context(|| format!("{resolver} is silent"))?;
+        let length =
+            socket.recv(&mut buffer).with_context(|| format!("no response from {resolver}"))?;
         let answer = &buffer[..length];
         // Skip late responses to earlier queries.
         if answer.starts_with(&id.to_be_bytes()) && asks_for(answer, name) {
-            return parse(answer).with_context(|| format!("{resolver} sent {answer:?}"));
+            return parse(answer)
+                .with_context(|| format!("malformed response from {resolver}: {answer:?}"));
         }
     }
 }
@@ -64,7 +68,8 @@ fn message(id: u16, name: &str, question: Question) -> Vec<u8> {
 fn encoded(name: &str) -> Vec<u8> {
     let mut bytes = Vec::new();
     for label in name.split('.') {
-        bytes.push(u8::try_from(label.len()).expect("a label of a test fits"));
+        bytes
+            .push(u8::try_from(label.len()).expect("test labels should be shorter than 256 bytes"));
         bytes.extend(label.bytes());
     }
     bytes.push(0);

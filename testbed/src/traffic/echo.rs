@@ -48,7 +48,7 @@ impl Echo {
         let at = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
         let open = || Ok((TcpListener::bind(at)?, UdpSocket::bind(at)?));
         let (tcp, udp) =
-            container.inside(open).with_context(|| format!("cannot listen at {at}"))?;
+            container.inside(open).with_context(|| format!("cannot listen on {at}"))?;
         udp.set_read_timeout(Some(GLANCE))?;
         tcp.set_nonblocking(true)?;
         let stop = Arc::new(AtomicBool::new(false));
@@ -105,8 +105,8 @@ impl By {
                 Ok(String::from_utf8_lossy(&buffer[..length]).into_owned())
             }
         });
-        let text = text.with_context(|| format!("{self:?}: {target} does not answer"))?;
-        let (name, client) = text.trim().split_once(' ').context("an answer has two words")?;
+        let text = text.with_context(|| format!("{self:?}: no reply from {target}"))?;
+        let (name, client) = text.trim().split_once(' ').context("malformed echo reply")?;
         Ok(Answer { name: name.to_owned(), client: client.parse()? })
     }
 }

@@ -31,16 +31,16 @@ pub fn transfer(
     let start = Instant::now();
     let sender = thread::spawn(move || -> anyhow::Result<()> {
         let data: Vec<u8> = (0..bytes).map(byte_at).collect();
-        client.write_all(&data).context("the sender's connection broke")?;
+        client.write_all(&data).context("failed to write to the TCP connection")?;
         Ok(())
     });
     let mut received = Vec::with_capacity(bytes);
-    server.read_to_end(&mut received).context("the receiver's connection broke")?;
+    server.read_to_end(&mut received).context("failed to read from the TCP connection")?;
     let took = start.elapsed();
     joined(sender)?;
     anyhow::ensure!(received.len() == bytes, "{} of {bytes} bytes arrived", received.len());
     let wrong = received.iter().enumerate().find(|(at, byte)| **byte != byte_at(*at));
-    anyhow::ensure!(wrong.is_none(), "byte {:?} is not the one that was sent", wrong);
+    anyhow::ensure!(wrong.is_none(), "corrupted byte (offset, value): {:?}", wrong);
     Ok(took)
 }
 
@@ -82,7 +82,7 @@ impl Flow {
             while !stopped.load(Ordering::Relaxed) {
                 let mut block = [0; BLOCK];
                 block[..8].copy_from_slice(&sent.to_be_bytes());
-                client.write_all(&block).context("the sender's connection broke")?;
+                client.write_all(&block).context("failed to write to the TCP connection")?;
                 sent += 1;
                 let due = every.saturating_mul(u32::try_from(sent).unwrap_or(u32::MAX));
                 pace(due.saturating_sub(start.elapsed()));
@@ -98,9 +98,14 @@ impl Flow {
                     Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
                         return Ok((received, longest));
                     }
-                    Err(error) => return Err(error).context("the receiver's connection broke"),
+                    Err(error) => {
+                        return Err(error).context("failed to read from the TCP connection");
+                    }
                 }
-                anyhow::ensure!(block[..8] == u64::to_be_bytes(received), "a block is missing");
+                anyhow::ensure!(
+                    block[..8] == u64::to_be_bytes(received),
+                    "received a block out of sequence"
+                );
                 received += 1;
                 longest = longest.max(last.elapsed());
                 last = Instant::now();
@@ -158,7 +163,10 @@ pub fn throughput(
         .ok()?;
     let report: Value = serde_json::from_str(&text)?;
     let number = |pointer: &str| {
-        report.pointer(pointer).and_then(Value::as_f64).with_context(|| format!("no {pointer}"))
+        report
+            .pointer(pointer)
+            .and_then(Value::as_f64)
+            .with_context(|| format!("no {pointer} in the iperf3 report"))
     };
     Ok(Throughput {
         gigabits_per_second: number("/end/sum_received/bits_per_second")? / 1e9,

@@ -33,7 +33,7 @@ impl Forger {
     pub fn send(&self, datagram: &Datagram) -> anyhow::Result<()> {
         let Datagram { source, destination, payload } = datagram;
         let (IpAddr::V4(from), IpAddr::V4(to)) = (source.ip(), destination.ip()) else {
-            anyhow::bail!("{source} to {destination} is not IPv4")
+            anyhow::bail!("cannot send from {source} to {destination}: only IPv4 is supported")
         };
         let mut packet = Vec::new();
         PacketBuilder::ipv4(from.octets(), to.octets(), 64)

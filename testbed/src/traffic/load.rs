@@ -85,7 +85,7 @@ impl Load {
         server.0.wait()?;
         let report: Value = serde_json::from_str(&text)?;
         self.read(&report, cpu_seconds.max(0.0))
-            .with_context(|| format!("iperf3 to {address} reports {report}"))
+            .with_context(|| format!("unusable iperf3 report for {address}: {report}"))
     }
 
     fn read(self, report: &Value, cpu_seconds: f64) -> Option<Carried> {
@@ -134,11 +134,11 @@ impl Server {
             .stderr(Stdio::null())
             .spawn()
             .context("cannot start iperf3")?;
-        let output = process.stdout.take().context("iperf3 has no output")?;
+        let output = process.stdout.take().context("iperf3's stdout is not piped")?;
         let server = Self(process);
         let mut lines = BufReader::new(output).lines();
         let listens = lines.by_ref().map_while(Result::ok).any(|line| line.contains("listening"));
-        anyhow::ensure!(listens, "iperf3 does not listen: is it installed?");
+        anyhow::ensure!(listens, "the iperf3 server did not start: check that iperf3 is installed");
         // Drain the server's output, so that it does not block on a full pipe.
         std::thread::spawn(move || lines.for_each(drop));
         Ok(server)

@@ -71,8 +71,8 @@ impl Timing {
     }
 }
 
-/// Exponential backoff that doubles from [`INITIAL_BACKOFF`] up to a limit. Jitter shortens each delay by up
-/// to half, so that peers do not all redial a returning node at once.
+/// Exponential backoff that doubles from [`INITIAL_BACKOFF`] up to a limit. Jitter shortens each
+/// delay by up to half, so that peers do not all redial a returning node at once.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct BackOff {
     attempts: u32,

@@ -66,7 +66,7 @@ mod tests {
         assert_eq!(fault(v4, true, true, Some(&last)), None);
         for (found, words) in [
             (fault(Family::V6, true, false, None), ["192.0.2.2", "one family"]),
-            (fault(v4, false, true, Some(&last)), ["h2 has expired", "renew"]),
+            (fault(v4, false, true, Some(&last)), ["h2 has expired", "weft status"]),
             (fault(v4, false, false, Some(&last)), ["192.0.2.2:6790", "no answer"]),
             (fault(v4, false, false, None), ["no connection", "yet"]),
         ] {

@@ -217,7 +217,7 @@ mod tests {
                 .for_each(|loan| loan.to = node_id(3));
         });
         for (_, why) in hidden(lent, "web") {
-            assert!(why.as_ref().is_some_and(|why| why.contains("lender")), "{why:?}");
+            assert!(why.as_ref().is_some_and(|why| why.contains("not delegated")), "{why:?}");
         }
     }
 }

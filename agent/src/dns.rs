@@ -102,6 +102,16 @@ impl Listeners {
 
     /// Calls [`listen`](Self::listen) and records a failure. A repeated error is logged only once.
     pub async fn keep_listening(&self, network: NetworkId, gateways: &[IpAddr]) {
+        self.keep_listening_named(network, &network.short(), gateways).await;
+    }
+
+    /// Implements [`keep_listening`](Self::keep_listening), logging the network as `name`.
+    pub(crate) async fn keep_listening_named(
+        &self,
+        network: NetworkId,
+        name: &str,
+        gateways: &[IpAddr],
+    ) {
         let failed = self.listen(network, gateways).await.err();
         let failed = failed.map(|error| Chain(&error).to_string());
         let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
@@ -110,7 +120,7 @@ impl Listeners {
             None => faults.remove(&network),
         };
         if let Some(error) = failed.filter(|error| before.as_ref() != Some(error)) {
-            tracing::warn!(%network, error, "failed to start the network's DNS listener");
+            tracing::warn!(network = %name, %error, "failed to start the network's DNS listener");
         }
     }
 

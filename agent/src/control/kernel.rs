@@ -18,7 +18,7 @@ use weft_vxlan::{
 use crate::{
     dns::{
         Listeners,
-        sandboxes::{Resident, SandboxListeners, note},
+        sandboxes::{Resident, SandboxListeners},
     },
     engines::{self, netns_state::NetnsState},
     host::{bandwidth::Bandwidth, sandbox::Locate},
@@ -111,7 +111,7 @@ impl Kernel {
             if let Some(resident) = Resident::of(&endpoint)
                 && let Err(error) = self.sandbox_listeners.serve(&resident).await
             {
-                note(&endpoint.sandbox, &error);
+                resident.log_failure(&error);
             }
         };
         let (attached, ()) = tokio::join!(connect(&self.plane, spec), names);
@@ -189,6 +189,7 @@ async fn connect(plane: &DataPlane, mut spec: AttachSpec) -> Result<Attached, Re
 /// Updates a sandbox's default routes. Failures are only logged, because the sandbox may have
 /// exited.
 async fn set_default_route(route: DefaultRoute) {
+    let sandbox = route.sandbox.clone();
     let set = blocking(move || -> Result<(), String> {
         let DefaultRoute { sandbox, id, ifname, gateways, displaced } = route;
         let opened = sandbox.open_if(&id).map_err(|error| Chain(&error).to_string())?;
@@ -199,7 +200,7 @@ async fn set_default_route(route: DefaultRoute) {
             .map_err(|error| Chain(&error).to_string())
     });
     if let Err(error) = set.await {
-        tracing::debug!(%error, "failed to update the default route");
+        tracing::debug!(?sandbox, %error, "failed to update the default route");
     }
 }
 

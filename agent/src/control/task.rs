@@ -273,8 +273,10 @@ impl Task {
                 continue;
             }
             all = false;
-            let listeners = self.outputs.listeners.clone();
-            self.tracker.spawn(async move { listeners.keep_listening(id, &gateways).await });
+            let (listeners, name) = (self.outputs.listeners.clone(), network.name.clone());
+            self.tracker.spawn(async move {
+                listeners.keep_listening_named(id, name.as_str(), &gateways).await
+            });
         }
         all
     }

@@ -30,7 +30,7 @@ use tokio_util::{
 };
 use weft_control::state::{EndpointState, LocalEndpoint, LocalState};
 use weft_dns::Fallback;
-use weft_model::{Chain, Endpoint, NetworkId, SandboxId};
+use weft_model::{Chain, Endpoint, Label, NetworkId, SandboxId};
 use weft_vxlan::{
     DnsRedirect, KernelError, Namespace, NamespaceError, NetlinkError, Process, hold_dns,
     redirect_dns,
@@ -99,6 +99,8 @@ type Sockets = (UdpSocket, TcpListener);
 /// A sandbox that needs a DNS listener.
 pub(crate) struct Resident {
     sandbox: SandboxId,
+    /// The name of the sandbox's first endpoint, for log messages.
+    name: Label,
     reference: Sandbox,
     /// The sandbox's address on each of its networks. One identifies the client, and the others
     /// replace it if the sandbox leaves that network.
@@ -121,6 +123,7 @@ impl Resident {
         let ip = endpoint.ips().next()?;
         Some(Self {
             sandbox: endpoint.sandbox.clone(),
+            name: endpoint.name.clone(),
             reference: local.sandbox.clone(),
             askers: vec![(endpoint.network, ip)],
             resolvers: resolvers(endpoint),
@@ -144,6 +147,18 @@ impl Resident {
     /// because they may be on one of its networks.
     fn resolvers_from(&self, sandbox: &Namespace) -> Vec<Fallback> {
         self.resolvers.iter().map(|server| asked_from(sandbox, *server, *server)).collect()
+    }
+
+    /// Logs a failure to start the sandbox's DNS listener. An exited sandbox is logged only at debug
+    /// level, because its exit is reported elsewhere.
+    pub(crate) fn log_failure(&self, error: &ServeError) {
+        let (container, sandbox) = (&self.name, &self.reference);
+        if matches!(error, ServeError::Ended) {
+            tracing::debug!(%container, ?sandbox, "container exited before its DNS listener started");
+        } else {
+            let error = Chain(error);
+            tracing::warn!(%container, ?sandbox, %error, "failed to start the container's DNS listener");
+        }
     }
 
     fn join(&mut self, other: Self) {
@@ -213,7 +228,7 @@ impl SandboxListeners {
                     continue;
                 }
                 if let Err(error) = self.serve(resident).await {
-                    note(&resident.reference, &error);
+                    resident.log_failure(&error);
                     unserved.insert(resident.sandbox.clone());
                 }
             }
@@ -400,19 +415,6 @@ pub(crate) fn asked_from(sandbox: &Namespace, udp: SocketAddr, tcp: SocketAddr) 
             let namespace = for_tcp.clone();
             Box::pin(async move { namespace.run_async(to_tcp).await.map_err(io::Error::other) })
         }),
-    }
-}
-
-/// Logs a failure to start a sandbox's DNS listener. An exited sandbox is logged only at debug
-/// level, because its exit is reported elsewhere.
-pub(crate) fn note(sandbox: &Sandbox, error: &ServeError) {
-    let ended = matches!(error, ServeError::Ended);
-    let error = Chain(error);
-    match ended {
-        true => {
-            tracing::debug!(?sandbox, %error, "container exited before its DNS listener started")
-        }
-        false => tracing::warn!(?sandbox, %error, "failed to start the container's DNS listener"),
     }
 }
 

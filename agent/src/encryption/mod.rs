@@ -81,7 +81,7 @@ impl Encryption {
         };
         match &tunnel {
             Err(missing) if wanted => {
-                tracing::warn!("encrypted networks are not carried here: {missing}");
+                tracing::warn!(error = %missing, "failed to start the encrypted tunnel");
             }
             Err(_) => tracing::info!("encrypted networks are disabled in the configuration"),
             Ok(tunnel) => tracing::info!(offer = ?tunnel.offer(), "encrypted tunnel started"),

@@ -76,7 +76,8 @@ impl Sessions {
                 match hold(keyring, peer, &session, now) {
                     Ok(session) => live.extend([session]),
                     Err(error) => {
-                        tracing::error!(%peer, error = %Chain(&error), "failed to derive a tunnel key from the TLS session")
+                        let (peer, error) = (cluster.node_name(peer), Chain(&error));
+                        tracing::error!(%peer, %error, "failed to derive a tunnel key from the TLS session");
                     }
                 };
             }

@@ -15,7 +15,7 @@ use super::{
     failure::Failure,
     probe::Prober,
     tally::Tally,
-    targets::{Engine, Subject, Target},
+    targets::{Engine, ProgramContext, Subject, Target},
 };
 use weft_control::Verdicts;
 
@@ -198,7 +198,7 @@ impl<P: Prober> Checker<P> {
             let check = Check { rise: 1, fall: 1, ..running.target.check.clone() };
             running.tally = Tally::new(&check, verdict);
             if running.count(result) {
-                tell(subject, &running.tally);
+                running.log_verdict();
             }
         }
     }
@@ -210,7 +210,7 @@ impl<P: Prober> Checker<P> {
         let Some(running) = running else { return false };
         let changed = running.count(result);
         if changed {
-            tell(&subject, &running.tally);
+            running.log_verdict();
         }
         changed
     }
@@ -259,6 +259,20 @@ impl Running {
         changed
     }
 
+    fn log_verdict(&self) {
+        let ProgramContext { endpoint, network, service, .. } = self.target.program.as_ref();
+        let (container, endpoint) = (&endpoint.name, endpoint.id);
+        match self.tally.verdict() {
+            Some(Verdict::Unhealthy(reason)) => {
+                tracing::info!(%service, %network, %container, %endpoint, %reason, "backend is unhealthy");
+            }
+            Some(Verdict::Healthy | Verdict::Warming(_)) => {
+                tracing::info!(%service, %network, %container, %endpoint, "backend is healthy");
+            }
+            None => {}
+        }
+    }
+
     /// Returns the backend's current slow-start weight in percent and the time of the next
     /// increase. Returns `None` if the backend is unhealthy or has its full weight.
     fn growing(&self, now: Instant) -> Option<(u8, Instant)> {
@@ -284,18 +298,6 @@ async fn reached(time: Option<Instant>) {
 /// Returns whether Docker reports the target's health, so that no probes are needed.
 fn is_told(target: &Target) -> bool {
     target.check.probe == Probe::Engine && target.engine == Some(Engine::Docker)
-}
-
-fn tell(Subject { endpoint, service }: &Subject, tally: &Tally) {
-    match tally.verdict() {
-        Some(Verdict::Unhealthy(why)) => {
-            tracing::info!(%service, %endpoint, %why, "backend is unhealthy");
-        }
-        Some(Verdict::Healthy | Verdict::Warming(_)) => {
-            tracing::info!(%service, %endpoint, "backend is healthy");
-        }
-        None => {}
-    }
 }
 
 /// Probes `target` according to `schedule` until the result channel closes.

@@ -155,12 +155,12 @@ impl Watcher {
                     // The address may be moving between interfaces, so wait until two polls find
                     // the same replacement.
                     if let Some(found) = found.filter(|found| successor == Some(*found)) {
-                        let gone = self.address.ip();
-                        tracing::warn!(%gone, %found, "underlay address changed; restarting the agent");
+                        let old = self.address.ip();
+                        tracing::warn!(%old, new = %found, "underlay address changed; restarting the agent");
                         moved.cancel();
                         return;
                     }
-                    tracing::warn!(address = %self.address.ip(), successor = ?found, "underlay address is no longer on any interface");
+                    tracing::warn!(address = %self.address.ip(), replacement = ?found, "underlay address is no longer on any interface");
                     successor = found;
                 }
                 Err(error) => {

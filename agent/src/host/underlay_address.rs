@@ -72,7 +72,7 @@ pub fn choose(
         Ok(_) => last.ip,
         Err(_) => last.successor(host)?.ok_or(unknown)?,
     };
-    tracing::warn!(%asked, %found, "configured underlay address is no longer on this host; using its replacement");
+    tracing::warn!(configured = %asked, replacement = %found, "configured underlay address is no longer on this host; using its replacement");
     Ok(found)
 }
 

@@ -127,8 +127,12 @@ impl Follower {
                 Ok(certificate) if certificate.authority() == Some(key) => {
                     self.carrier.succeed(certificate)?;
                 }
-                Ok(_) | Err(_) => {
-                    tracing::error!("the certificate of the new cluster CA is invalid");
+                parsed => {
+                    let error = parsed.map_or_else(
+                        |error| error.to_string(),
+                        |_| "its key differs from the announced key".to_owned(),
+                    );
+                    tracing::error!(%error, "the certificate of the new cluster CA is invalid");
                     break;
                 }
             }

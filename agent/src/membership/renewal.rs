@@ -35,11 +35,11 @@ pub async fn keep_valid(carrier: Arc<QuicCarrier>, gossip: Gossip, stop: Cancell
         match renew(&carrier, &identity, &gossip).await {
             Ok(until) => tracing::info!(%until, "node certificate renewed"),
             // After a CA replacement, issuers need a few seconds to get their own new certificates.
-            Err(why) if !is_current && !is_due => {
-                tracing::debug!(why, "no certificate from the new cluster CA is available yet");
+            Err(error) if !is_current && !is_due => {
+                tracing::debug!(%error, "no certificate from the new cluster CA is available yet");
             }
-            Err(why) => {
-                tracing::warn!(why, "failed to renew the node certificate; will retry");
+            Err(error) => {
+                tracing::warn!(%error, "failed to renew the node certificate; will retry");
                 interval.reset_after(RETRY);
             }
         }

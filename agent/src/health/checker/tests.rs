@@ -15,7 +15,7 @@ use crate::{
     api::types::Sandbox,
     health::{
         engine::EngineContainer, exec::Running, probe::EndpointProber,
-        probe_transport::ProbeTransport, targets::ProgramContext,
+        probe_transport::ProbeTransport,
     },
 };
 use weft_control::fixture::{endpoint, network};

@@ -183,21 +183,29 @@ fn same_seed_gives_same_trace() {
     assert_eq!(all.iter().collect::<std::collections::BTreeSet<_>>().len(), 20);
 }
 
+/// Each node runs two rounds per second. A round costs two exchanges of two messages in the small
+/// cluster, and six digest hashes in the large one. A write adds one push per peer.
 #[test]
 fn steady_writes_stay_within_traffic_budget() {
-    for size in [5, 50] {
+    const SECONDS: u8 = 60;
+    for (size, max_messages, max_bytes) in [(5, 10.0, 5000.0), (50, 15.0, 5000.0)] {
         let mut cluster = Cluster::of(size, 1);
-        let began = std::time::Instant::now();
-        for n in 0..60 {
+        let before = cluster.sent();
+        for n in 0..SECONDS {
             let (key, record) = endpoint(1, n, 1);
             cluster.publish(1 + u16::from(n) % size, vec![(key, Some(record))]);
             cluster.run(Duration::from_secs(1));
         }
-        println!("RESULT simulated_minute_{size}_nodes_ms={}", began.elapsed().as_millis());
-        println!(
-            "RESULT simulated_minute_{size}_nodes_messages={}",
-            cluster.network.traffic().messages
-        );
+        let after = cluster.sent();
+        // Low traffic proves nothing unless every write has already arrived.
+        cluster.converge(Duration::ZERO);
+
+        let rate = |total: u64| total as f64 / f64::from(SECONDS) / f64::from(size);
+        let (messages, bytes) = (rate(after.0 - before.0), rate(after.1 - before.1));
+        println!("RESULT steady_writes_{size}_nodes_messages_per_s_and_node={messages:.1}");
+        println!("RESULT steady_writes_{size}_nodes_bytes_per_s_and_node={bytes:.0}");
+        assert!(messages <= max_messages, "{size} nodes: {messages} messages per second and node");
+        assert!(bytes <= max_bytes, "{size} nodes: {bytes} bytes per second and node");
     }
 }
 

@@ -6,7 +6,10 @@ use bytes::Bytes;
 use weft_model::NodeId;
 use weft_replication::Liveness;
 
-use crate::cluster::{Cluster, FIRST_GENERATION, address, endpoint, liveness, node};
+use crate::cluster::{
+    Cluster, FIRST_GENERATION, Packet, address, endpoint, endpoint_key, has_endpoint, liveness,
+    node,
+};
 
 #[test]
 fn invented_nodes_are_ignored() {
@@ -29,7 +32,7 @@ fn forged_versions_do_not_block_updates() {
     for incarnation in [FIRST << 32, (FIRST + 1) << 32, (FIRST << 32) + 1, u64::MAX - 1, u64::MAX] {
         for to in [1, 3] {
             cluster.inject(4, to, syn(&[(node(2), incarnation, (1 << 62) - 1)]));
-            cluster.inject(4, to, ack(node(2), incarnation, (1 << 62) - 1));
+            cluster.inject(4, to, ack(node(2), incarnation, &[], (1 << 62) - 1));
         }
         cluster.run(Duration::from_secs(1));
         let (key, record) = endpoint(1, 7, incarnation);
@@ -57,15 +60,36 @@ fn single_member_cannot_keep_dead_node_alive() {
 
 #[test]
 fn omitted_records_are_refetched() {
-    let mut cluster = Cluster::configured(4, |config| config.push_slice = 0);
-    cluster.start_all(3);
-    for e in 0..5 {
-        let (key, record) = endpoint(1, e, 1);
-        cluster.publish(1, vec![(key, Some(record))]);
-    }
-    // As if node 2 had been told all, of which it has heard nothing.
-    cluster.inject(3, 2, ack(node(1), FIRST << 32, 7));
-    cluster.converge(Duration::from_secs(60));
+    let mut cluster = Cluster::of(3, 4);
+    let endpoints_on_node_2 = |cluster: &Cluster| -> Vec<u8> {
+        (0..5).filter(|&e| has_endpoint(&cluster.view(2), 1, 1, e)).collect()
+    };
+
+    // The test takes the place of node 3, which is the only path from node 1 to node 2.
+    cluster.kill(3);
+    cluster.cut(1, 2);
+    let batch = (0..5).map(|e| endpoint(1, e, 1)).map(|(key, record)| (key, Some(record)));
+    cluster.publish(1, batch.collect());
+    cluster.run(Duration::from_millis(5));
+    let mut values = captured_pushes(&cluster, 1);
+    assert_eq!(values.len(), 5);
+
+    // Relay the signed values with one write missing from the middle.
+    values.retain(|(key, _)| *key != endpoint_key(1, 2).to_string());
+    cluster.inject(3, 2, ack(node(1), FIRST << 32, &values, 7));
+    cluster.run(Duration::from_millis(5));
+    assert_eq!(endpoints_on_node_2(&cluster), [0, 1, 3, 4]);
+
+    // Node 2 now advertises the latest version, so a plain digest exchange cannot find the gap.
+    cluster.network.heal();
+    cluster.run(Duration::from_secs(5));
+    assert_eq!(endpoints_on_node_2(&cluster), [0, 1, 3, 4]);
+
+    // The signed total reveals the gap at the second expiry pass, and passes are 10 s apart.
+    cluster.until(Duration::from_secs(20), |cluster| {
+        let found = endpoints_on_node_2(cluster);
+        (found != [0, 1, 2, 3, 4]).then(|| format!("node 2 has only the endpoints {found:?}"))
+    });
 }
 
 #[test]
@@ -105,11 +129,37 @@ fn syn(nodes: &[(NodeId, u64, u64)]) -> Bytes {
     frame(&body)
 }
 
-/// Builds an ACK with an empty delta, which claims that `node` has no records up to `version`.
-fn ack(node: NodeId, incarnation: u64, version: u64) -> Bytes {
+/// Returns the keys and values that node `from` has pushed to stopped agents.
+fn captured_pushes(cluster: &Cluster, from: u16) -> Vec<(String, String)> {
+    let mut values = Vec::new();
+    for parcel in cluster.undelivered.iter().filter(|parcel| parcel.from == address(from)) {
+        let Packet::Message(message) = &parcel.message else { continue };
+        let Some(packed) = message.strip_prefix(&[2]) else { continue };
+        let body = zstd::bulk::decompress(packed, 1 << 20).unwrap();
+        // Skip the format byte and the ack number.
+        let mut rest = &body[9..];
+        let mut texts = std::iter::from_fn(|| {
+            let (length, after) = rest.split_first_chunk()?;
+            let (text, after) = after.split_at(u32::from_be_bytes(*length) as usize);
+            rest = after;
+            Some(String::from_utf8(text.to_vec()).unwrap())
+        });
+        values.extend(std::iter::from_fn(|| texts.next().zip(texts.next())));
+    }
+    values
+}
+
+/// Builds an ACK which claims that `values` are the only records of `node` up to `version`.
+fn ack(node: NodeId, incarnation: u64, values: &[(String, String)], version: u64) -> Bytes {
     let mut operations = vec![0];
     operations.extend(id(node, incarnation));
     operations.extend([0, 0].map(u64::to_le_bytes).concat());
+    for ((key, value), version) in values.iter().zip(1u64..) {
+        operations.push(1);
+        operations.extend([text(key), text(value)].concat());
+        operations.extend(version.to_le_bytes());
+        operations.push(0);
+    }
     operations.push(2);
     operations.extend(version.to_le_bytes());
     let mut body = 45_139u16.to_le_bytes().to_vec();

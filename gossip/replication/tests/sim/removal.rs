@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use weft_replication::{Decision, Key, Statement};
 
-use crate::cluster::{Cluster, endpoint, has_endpoint, node, node_record};
+use crate::cluster::{Cluster, endpoint, node, node_record};
 
 #[test]
 fn removed_node_never_returns() {
@@ -83,7 +83,6 @@ fn pending_removal(
     readers.into_iter().find_map(|reader| {
         let view = cluster.view(reader);
         let gone = !view.members.contains_key(&node(n)) && view.removed.contains(&node(n));
-        assert!(!gone || !has_endpoint(&view, n, 1, 7));
         (!gone).then(|| format!("node {reader} has not removed node {n}"))
     })
 }

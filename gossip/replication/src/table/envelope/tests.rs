@@ -114,19 +114,21 @@ fn oversized_record_error_names_key_and_limit() {
     let error = encode(key, &wants(60_000), 1).unwrap_err().to_string();
     assert!(error.contains("want/1111") && error.contains("262144"), "{error}");
 
-    // Random addresses do not compress.
-    let mut record = WantRecord::default();
-    for n in 0u128..4000 {
-        let id = NetworkId::from(n.to_be_bytes()).digest(b"ip");
-        let [a, b] =
-            [&id[..16], &id[16..]].map(|half| u128::from_be_bytes(half.try_into().unwrap()));
-        record.addresses.extend(
-            [std::net::Ipv6Addr::from(a).into(), std::net::Ipv6Addr::from(b).into()]
-                .map(|ip: std::net::IpAddr| ip),
-        );
-    }
-    let refused = encode(key, &Record::Want(record.into()), 1);
-    assert!(matches!(refused, Err(EncodeError::TooLong { .. })), "{refused:?}");
+    let refused = encode(key, &incompressible(), 1);
+    assert!(
+        matches!(refused, Err(EncodeError::TooLong { limit: MAX_VALUE_BYTES, .. })),
+        "{refused:?}"
+    );
+}
+
+#[test]
+fn size_check_ignores_write_number() {
+    let (key, record) = (Key::Want(NetworkId::from([0x11; 16])), incompressible());
+    let sizes = [0, 9, 10, 1 << 32, u64::MAX].map(|ver| match encode(key, &record, ver) {
+        Err(EncodeError::TooLong { bytes, limit: MAX_VALUE_BYTES, .. }) => bytes,
+        other => panic!("write number {ver}: {other:?}"),
+    });
+    assert_eq!(sizes, [sizes[0]; 5]);
 }
 
 #[test]
@@ -138,14 +140,6 @@ fn compression_bomb_is_undecodable() {
 }
 
 proptest! {
-    #[test]
-    fn size_check_ignores_write_number(count in 0usize..3000, small in any::<u16>(), large in any::<u64>()) {
-        let key = Key::Want(NetworkId::from([0x11; 16]));
-        let record = wants(count);
-        let small = encode(key, &record, small.into());
-        prop_assert_eq!(small.is_ok(), encode(key, &record, large).is_ok());
-    }
-
     #[test]
     fn arbitrary_value_round_trips_or_fails(
         kind in 0u8..6,
@@ -195,6 +189,18 @@ fn wants(count: usize) -> Record {
     let first = u32::from(std::net::Ipv4Addr::new(10, 32, 0, 0));
     for ip in (first..).take(count) {
         record.addresses.insert(std::net::Ipv4Addr::from(ip).into());
+    }
+    Record::Want(record.into())
+}
+
+/// Returns a record of random addresses that is within [`MAX_RECORD_BYTES`] as JSON but exceeds
+/// [`MAX_VALUE_BYTES`] after compression.
+fn incompressible() -> Record {
+    let mut record = WantRecord::default();
+    for n in 0u128..4000 {
+        let digest = NetworkId::from(n.to_be_bytes()).digest(b"ip");
+        let octets: [u8; 16] = digest[..16].try_into().unwrap();
+        record.addresses.insert(octets.into());
     }
     Record::Want(record.into())
 }

@@ -10,7 +10,7 @@ use std::{
 use crate::{
     Table,
     sys::{
-        nft::{self, Answer, Nft, Request, attribute, attributes, nested, number, text},
+        nft::{self, Nft, Request, Response, attribute, attributes, nested, number, text},
         reconcile::{KernelError, KernelTable},
     },
     tables::uplink::HOST_PREFIX,
@@ -122,7 +122,7 @@ struct FoundChain {
 }
 
 impl FoundChain {
-    fn read(answer: &Answer) -> Option<Self> {
+    fn read(answer: &Response) -> Option<Self> {
         let name = |kind| attribute(&answer.body, kind).map(text);
         let chain = ForeignChain {
             family: answer.family,
@@ -152,7 +152,7 @@ struct FoundRule {
 }
 
 impl FoundRule {
-    fn read(answer: &Answer) -> Option<Self> {
+    fn read(answer: &Response) -> Option<Self> {
         let body = &answer.body;
         let expressions = attribute(body, nft::RULE_EXPRESSIONS).unwrap_or_default();
         let mut drops_all = false;

@@ -53,7 +53,7 @@ impl Underlay {
         let routes = netlink.routes()?;
         let mut used = BTreeSet::new();
         for peer in peers.iter().filter(|peer| **peer != vtep) {
-            used.extend(netlink.link_towards(peer.ip())?);
+            used.extend(netlink.egress_link(peer.ip())?);
         }
         if used.is_empty() {
             used.insert(own.index);
@@ -212,7 +212,7 @@ pub(crate) fn link_mtus(
     let mtus: BTreeMap<u32, u32> = links.into_values().map(|link| (link.index, link.mtu)).collect();
     let mut found = BTreeMap::new();
     for &vtep in vteps {
-        let link = netlink.link_towards(vtep.ip())?;
+        let link = netlink.egress_link(vtep.ip())?;
         if let Some(&mtu) = link.and_then(|link| mtus.get(&link)) {
             found.insert(vtep, u16::try_from(mtu).unwrap_or(u16::MAX));
         }

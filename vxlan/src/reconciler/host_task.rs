@@ -176,7 +176,7 @@ pub(crate) struct HostKernel {
     netlink: Netlink,
     pub(crate) nft: Nft,
     guard: watch::Sender<Guard>,
-    rules: nft::Known,
+    rules: nft::RulesCache,
     published: PublishedPorts,
     /// Those that the rules guard.
     vnis: BTreeSet<Vni>,
@@ -202,7 +202,7 @@ impl HostKernel {
             namespace,
             directory,
             guard,
-            rules: nft::Known::default(),
+            rules: nft::RulesCache::default(),
             vnis: BTreeSet::new(),
             links: UnderlayLinks::default(),
             firewall: None,
@@ -221,8 +221,8 @@ impl HostKernel {
         let mut sysctls = Vec::new();
         let wanted = (v4 || v6).then(|| uplinks.into_iter().cloned().collect::<Vec<_>>());
         if wanted.is_some() && (thorough || self.forwarded != wanted) {
-            let ways_out = self.ways_out();
-            let mut kernel = KernelSettings::of_host(&self.namespace, &ways_out);
+            let egress_links = self.egress_links();
+            let mut kernel = KernelSettings::of_host(&self.namespace, &egress_links);
             let pass = reconcile(&mut kernel, |found| {
                 let ops = sysctl::plan_forwarding(v4, v6, found);
                 sysctls = ops.iter().map(ToString::to_string).collect();
@@ -239,7 +239,7 @@ impl HostKernel {
     }
 
     /// The interfaces by which the host reaches what is outside, and its ends of uplinks.
-    fn ways_out(&mut self) -> BTreeSet<String> {
+    fn egress_links(&mut self) -> BTreeSet<String> {
         let (Ok(routes), Ok(links)) = (self.netlink.default_routes(), self.netlink.links()) else {
             // What is wrong, the next reading says.
             return BTreeSet::new();
@@ -313,7 +313,7 @@ impl HostKernel {
         towards.retain(|vtep, _| !all && host.vteps.contains(vtep));
         for &vtep in &host.vteps {
             if !towards.contains_key(&vtep)
-                && let Ok(Some(link)) = self.netlink.link_towards(vtep.ip())
+                && let Ok(Some(link)) = self.netlink.egress_link(vtep.ip())
             {
                 towards.insert(vtep, link);
             }

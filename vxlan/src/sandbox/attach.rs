@@ -84,26 +84,26 @@ pub enum AttachError {
 
 /// Both ends of an endpoint's link to its network.
 #[derive(Debug)]
-pub(crate) struct Wire {
+pub(crate) struct SandboxLink {
     /// The sandbox's namespace, or the host's if the engine moves the interface itself.
-    pub(crate) far: Namespace,
+    pub(crate) sandbox_ns: Namespace,
     pub(crate) ifname: String,
     pub(crate) host_ifname: String,
     /// Whether this attach created the link.
     pub(crate) new: bool,
-    pub(crate) surface: Surface,
+    pub(crate) segment: SegmentKind,
 }
 
 /// The kind of segment that a sandbox interface connects to.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Surface {
+pub(crate) enum SegmentKind {
     /// A local bridge, which answers ARP and neighbour solicitations for all endpoints.
     Bridge,
     /// A physical LAN shared with machines that weft does not manage.
     Lan,
 }
 
-impl Wire {
+impl SandboxLink {
     /// Finds or creates the endpoint's veth pair.
     ///
     /// One end is labelled, enslaved to the bridge in `namespace` and brought up. The peer is
@@ -112,34 +112,35 @@ impl Wire {
     pub(crate) fn ensure(
         spec: &AttachSpec,
         network: &OverlayNetwork,
-        near: &mut Netlink,
+        network_netlink: &mut Netlink,
         namespace: &Namespace,
         host: &Namespace,
     ) -> Result<Self, AttachError> {
-        let far = open_sandbox(spec, host)?;
+        let sandbox_ns = open_sandbox(spec, host)?;
         let host_ifname = ports::host_name(spec.endpoint);
         let failed = |step| kernel(spec.endpoint, step);
-        let mut there =
-            Netlink::open(&far).map_err(failed("open a netlink socket in the sandbox"))?;
-        let mut links = there.links().map_err(failed("list the sandbox's interfaces"))?;
-        let surface = Surface::Bridge;
+        let mut sandbox_netlink =
+            Netlink::open(&sandbox_ns).map_err(failed("open a netlink socket in the sandbox"))?;
+        let mut links = sandbox_netlink.links().map_err(failed("list the sandbox's interfaces"))?;
+        let segment = SegmentKind::Bridge;
 
-        match near.link(&host_ifname) {
-            Ok(near_end) => {
-                let far_end = links.values().find(|link| is_far_end(link, &near_end, spec.mac));
-                let found = match far_end {
+        match network_netlink.link(&host_ifname) {
+            Ok(bridge_end) => {
+                let sandbox_end =
+                    links.values().find(|link| is_veth_peer(link, &bridge_end, spec.mac));
+                let found = match sandbox_end {
                     Some(link) => Some(link.name.clone()),
                     // The engine has already moved the peer into the container.
                     None if spec.sandbox == Sandbox::Engine => {
-                        Some(spec.ifname.clone().unwrap_or_else(|| waiting_name(spec.endpoint)))
+                        Some(spec.ifname.clone().unwrap_or_else(|| temporary_name(spec.endpoint)))
                     }
                     None => None,
                 };
                 if let Some(ifname) = found {
-                    return Ok(Self { far, ifname, host_ifname, new: false, surface });
+                    return Ok(Self { sandbox_ns, ifname, host_ifname, new: false, segment });
                 }
                 // The endpoint has moved to another sandbox, so the old veth is stale.
-                let deleted = near.delete_link_quickly(namespace, &host_ifname);
+                let deleted = network_netlink.delete_link_quickly(namespace, &host_ifname);
                 deleted.map_err(failed("replace the port"))?;
             }
             Err(NetlinkError::NoInterface { .. }) => {}
@@ -147,20 +148,22 @@ impl Wire {
         }
 
         if spec.sandbox == Sandbox::Host {
-            refuse_overlap(spec, &mut there)?;
+            refuse_overlap(spec, &mut sandbox_netlink)?;
         }
-        let bridge = near.index(BRIDGE).map_err(failed("find the bridge"))?;
+        let bridge = network_netlink.index(BRIDGE).map_err(failed("find the bridge"))?;
         loop {
             let ifname = choose_name(spec, &links)?;
-            match create(spec, network, near, bridge, &host_ifname, &far, &ifname) {
-                Ok(()) => return Ok(Self { far, ifname, host_ifname, new: true, surface }),
+            match create(spec, network, network_netlink, bridge, &host_ifname, &sandbox_ns, &ifname)
+            {
+                Ok(()) => return Ok(Self { sandbox_ns, ifname, host_ifname, new: true, segment }),
                 // Another process took the interface name after the links were listed.
                 Err(error) if error.errno() == Some(Errno::EEXIST) && spec.ifname.is_none() => {
-                    links = there.links().map_err(failed("list the sandbox's interfaces"))?;
+                    links =
+                        sandbox_netlink.links().map_err(failed("list the sandbox's interfaces"))?;
                 }
                 Err(error) => {
                     // The veth pair may exist if a later request in the batch failed.
-                    let _ = near.delete_link(&host_ifname);
+                    let _ = network_netlink.delete_link(&host_ifname);
                     return Err(failed("create the port")(error));
                 }
             }
@@ -172,39 +175,45 @@ impl Wire {
     pub(crate) fn configure(
         &self,
         spec: &AttachSpec,
-        near: &mut Netlink,
+        network_netlink: &mut Netlink,
     ) -> Result<(), AttachError> {
         if spec.sandbox == Sandbox::Engine {
             return Ok(());
         }
-        let inside = || Ok(self.configure_inside(spec, near));
+        let inside = || Ok(self.configure_inside(spec, network_netlink));
         let endpoint = spec.endpoint;
-        self.far.run(inside).map_err(|source| AttachError::Sandbox { endpoint, source })?
+        self.sandbox_ns.run(inside).map_err(|source| AttachError::Sandbox { endpoint, source })?
     }
 
     /// Configures the sandbox interface. The calling thread must be in the sandbox's namespace.
-    fn configure_inside(&self, spec: &AttachSpec, near: &mut Netlink) -> Result<(), AttachError> {
+    fn configure_inside(
+        &self,
+        spec: &AttachSpec,
+        network_netlink: &mut Netlink,
+    ) -> Result<(), AttachError> {
         let failed = |step| kernel(spec.endpoint, step);
-        let mut netlink =
-            Netlink::open(&self.far).map_err(failed("open a netlink socket in the sandbox"))?;
+        let mut netlink = Netlink::open(&self.sandbox_ns)
+            .map_err(failed("open a netlink socket in the sandbox"))?;
         let index = netlink.index(&self.ifname).map_err(failed("find the interface"))?;
         match spec.sandbox {
-            Sandbox::Host => self.keep_to_itself().map_err(|source| AttachError::Kernel {
-                step: "configure the interface",
-                endpoint: spec.endpoint,
-                source,
-            })?,
+            Sandbox::Host => {
+                self.isolate_host_interface().map_err(|source| AttachError::Kernel {
+                    step: "configure the interface",
+                    endpoint: spec.endpoint,
+                    source,
+                })?
+            }
             _ => netlink.set_up("lo").map_err(failed("bring up the loopback interface"))?,
         }
         netlink.set_up(&self.ifname).map_err(failed("bring up the interface"))?;
-        self.await_carrier(near);
+        self.await_carrier(network_netlink);
         // Querying the link makes the kernel process the carrier change (Linux 6.8). An IPv6
         // address added before that would temporarily lack its subnet route.
         netlink.link(&self.ifname).map_err(failed("query the interface"))?;
         // Container engines disable IPv6 in sandboxes that they assign no IPv6 address to.
         if spec.addresses.iter().any(|prefix| prefix.ip.is_ipv6()) {
             let on = [(format!("ipv6/conf/{}/disable_ipv6", self.ifname), "0")];
-            self.far.run(|| write_settings(&on)).map_err(|source| AttachError::Kernel {
+            self.sandbox_ns.run(|| write_settings(&on)).map_err(|source| AttachError::Kernel {
                 step: "enable IPv6",
                 endpoint: spec.endpoint,
                 source,
@@ -232,19 +241,20 @@ impl Wire {
     ///
     /// The bridge learns of the carrier from a kernel worker, which may be delayed. Querying the
     /// link flushes that work (Linux 6.8).
-    fn await_carrier(&self, near: &mut Netlink) {
+    fn await_carrier(&self, network_netlink: &mut Netlink) {
         // A deleted port ends the wait. Later steps report the error.
-        let forwards = || near.link(&self.host_ifname).map_or(true, |link| link.forwards());
-        if !holds_in_time(forwards) {
+        let forwards =
+            || network_netlink.link(&self.host_ifname).map_or(true, |link| link.forwards());
+        if !poll_until(forwards) {
             tracing::warn!(port = %self.host_ifname, "timed out waiting for the bridge port to start forwarding");
         }
     }
 
     /// Waits until the sandbox has local routes for its addresses. For IPv6, a kernel worker adds
     /// them asynchronously.
-    fn await_addresses(&self, spec: &AttachSpec, far: &mut Netlink) {
+    fn await_addresses(&self, spec: &AttachSpec, sandbox_ns: &mut Netlink) {
         for prefix in &spec.addresses {
-            if !holds_in_time(|| far.takes_in(prefix.ip).unwrap_or(true)) {
+            if !poll_until(|| sandbox_ns.has_local_route(prefix.ip).unwrap_or(true)) {
                 let port = &self.host_ifname;
                 tracing::warn!(%port, ip = %prefix.ip, "timed out waiting for the sandbox address to become usable");
             }
@@ -253,8 +263,8 @@ impl Wire {
 
     /// Stops the host from revealing its other addresses to the network by ARP, and from learning
     /// addresses or routes from router advertisements.
-    fn keep_to_itself(&self) -> Result<(), KernelError> {
-        self.far.run(|| write_settings(&host_settings(&self.ifname)))
+    fn isolate_host_interface(&self) -> Result<(), KernelError> {
+        self.sandbox_ns.run(|| write_settings(&host_settings(&self.ifname)))
     }
 
     /// Sends gratuitous ARP and unsolicited neighbour advertisements, so that local neighbours
@@ -263,7 +273,7 @@ impl Wire {
     /// With `arp_notify` and `ndisc_notify` set, the kernel sends them whenever the MAC address is
     /// set, even to its current value.
     fn announce(&self, spec: &AttachSpec, netlink: &mut Netlink) -> Result<(), KernelError> {
-        self.far.run(|| write_settings(&sandbox_settings(&self.ifname, self.surface)))?;
+        self.sandbox_ns.run(|| write_settings(&sandbox_settings(&self.ifname, self.segment)))?;
         let mac = LinkAttribute::Address(spec.mac.octets().to_vec());
         Ok(netlink.change_link(&self.ifname, vec![mac])?)
     }
@@ -317,26 +327,26 @@ fn host_settings(ifname: &str) -> [(String, &'static str); 4] {
 /// On a bridge, ARP requests and neighbour solicitations are retried every 50 ms instead of every
 /// second, for the default total of three seconds. Retries are cheap because the local host answers
 /// them, and the host may not yet know an endpoint that was just attached elsewhere.
-fn sandbox_settings(ifname: &str, surface: Surface) -> Vec<(String, &'static str)> {
-    let asking = [
+fn sandbox_settings(ifname: &str, segment: SegmentKind) -> Vec<(String, &'static str)> {
+    let fast_retries = [
         (format!("ipv4/neigh/{ifname}/retrans_time_ms"), "50"),
         (format!("ipv4/neigh/{ifname}/mcast_solicit"), "60"),
         (format!("ipv6/neigh/{ifname}/retrans_time_ms"), "50"),
         (format!("ipv6/neigh/{ifname}/mcast_solicit"), "60"),
     ];
-    let telling = [
+    let notify = [
         (format!("ipv4/conf/{ifname}/arp_notify"), "1"),
         (format!("ipv6/conf/{ifname}/ndisc_notify"), "1"),
     ];
-    match surface {
-        Surface::Bridge => asking.into_iter().chain(telling).collect(),
-        Surface::Lan => telling.into(),
+    match segment {
+        SegmentKind::Bridge => fast_retries.into_iter().chain(notify).collect(),
+        SegmentKind::Lan => notify.into(),
     }
 }
 
 /// Polls `condition` until it holds, and returns `false` on timeout. Polling is needed because no
 /// netlink event for these conditions is sent by all kernel versions.
-pub(crate) fn holds_in_time(mut condition: impl FnMut() -> bool) -> bool {
+pub(crate) fn poll_until(mut condition: impl FnMut() -> bool) -> bool {
     let start = Instant::now();
     let mut pause = Duration::from_micros(100);
     while start.elapsed() < WORKER_TIMEOUT {
@@ -359,10 +369,11 @@ pub(crate) fn open_sandbox(spec: &AttachSpec, host: &Namespace) -> Result<Namesp
         Sandbox::Pid(pid) => Namespace::of_process(*pid),
         Sandbox::Path(path) => Namespace::open(path),
     };
-    let far = opened.map_err(|source| AttachError::Sandbox { endpoint: spec.endpoint, source })?;
-    match far.is(host) {
+    let sandbox_ns =
+        opened.map_err(|source| AttachError::Sandbox { endpoint: spec.endpoint, source })?;
+    match sandbox_ns.is(host) {
         true => Err(AttachError::HostSandbox { sandbox: spec.sandbox.clone() }),
-        false => Ok(far),
+        false => Ok(sandbox_ns),
     }
 }
 
@@ -384,10 +395,12 @@ fn refuse_overlap(spec: &AttachSpec, host: &mut Netlink) -> Result<(), AttachErr
     Ok(())
 }
 
-/// Returns whether `link` is the veth peer of `near`. Also compares the MAC address, because
+/// Returns whether `link` is the veth peer of `network_netlink`. Also compares the MAC address, because
 /// interface indexes can coincide across namespaces.
-fn is_far_end(link: &Link, near: &Link, mac: MacAddr) -> bool {
-    near.peer == Some(link.index) && link.peer == Some(near.index) && link.mac == mac.octets()
+fn is_veth_peer(link: &Link, network_netlink: &Link, mac: MacAddr) -> bool {
+    network_netlink.peer == Some(link.index)
+        && link.peer == Some(network_netlink.index)
+        && link.mac == mac.octets()
 }
 
 pub(crate) fn choose_name(
@@ -397,7 +410,7 @@ pub(crate) fn choose_name(
     let wanted = match (&spec.ifname, &spec.sandbox) {
         (_, Sandbox::Host) => exposed_name(spec.network),
         (Some(name), _) => name.clone(),
-        (None, Sandbox::Engine) => waiting_name(spec.endpoint),
+        (None, Sandbox::Engine) => temporary_name(spec.endpoint),
         (None, _) => {
             let free = (0u32..).map(|n| format!("eth{n}")).find(|name| !taken.contains_key(name));
             return Ok(free.expect("some ethN name is free"));
@@ -419,7 +432,7 @@ pub(crate) fn choose_name(
 }
 
 /// Returns the temporary name of the veth peer, used until the engine renames it.
-fn waiting_name(endpoint: EndpointId) -> String {
+fn temporary_name(endpoint: EndpointId) -> String {
     format!("wfp{}", endpoint.short())
 }
 
@@ -427,17 +440,17 @@ fn waiting_name(endpoint: EndpointId) -> String {
 fn create(
     spec: &AttachSpec,
     network: &OverlayNetwork,
-    near: &mut Netlink,
+    network_netlink: &mut Netlink,
     bridge: u32,
     host_ifname: &str,
-    far: &Namespace,
+    sandbox_ns: &Namespace,
     ifname: &str,
 ) -> Result<(), NetlinkError> {
     let mtu = spec.mtu.unwrap_or(network.mtu).into();
     let mut peer = link::named(ifname);
     peer.attributes.extend([
         LinkAttribute::Address(spec.mac.octets().to_vec()),
-        LinkAttribute::NetNsFd(far.file().as_raw_fd()),
+        LinkAttribute::NetNsFd(sandbox_ns.file().as_raw_fd()),
     ]);
     peer.attributes.extend(mtu::far_end(mtu, network.transport));
     let mut pair = link::veth(host_ifname, peer);
@@ -446,7 +459,7 @@ fn create(
         Port { mac: spec.mac, ips: spec.addresses.iter().map(|p: &Prefix| p.ip).collect() };
     let label = Label { endpoint: spec.endpoint, identity, mtu: spec.mtu };
     let mut settings = link::named(host_ifname);
-    let has_v6 = mtu >= link::LEAST_MTU_V6.into();
+    let has_v6 = mtu >= link::MIN_MTU_V6.into();
     settings.attributes.extend(has_v6.then(link::no_address_generation));
     settings.attributes.extend([
         LinkAttribute::IfAlias(label.to_string()),
@@ -454,7 +467,7 @@ fn create(
     ]);
     let request =
         |message, flags| Request { message: RouteNetlinkMessage::NewLink(message), flags };
-    let results = near.batch(&[
+    let results = network_netlink.batch(&[
         request(pair, NLM_F_CREATE | NLM_F_EXCL),
         request(settings, 0),
         request(link::up(host_ifname), 0),

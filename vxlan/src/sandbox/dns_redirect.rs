@@ -79,8 +79,8 @@ pub fn redirect_dns(
     udp: u16,
     tcp: u16,
 ) -> Result<DnsRedirect, KernelError> {
-    let rules = redirecting(resolver, udp, tcp);
-    let (owner, _) = sandbox.run(|| make(REDIRECT, rules))?;
+    let rules = redirect_rules(resolver, udp, tcp);
+    let (owner, _) = sandbox.run(|| replace_table(REDIRECT, rules))?;
     Ok(DnsRedirect { owner: Some(owner) })
 }
 
@@ -93,8 +93,8 @@ pub fn redirect_dns(
 ///
 /// Fails if the sandbox no longer exists or the kernel rejects the rules.
 pub fn hold_dns(sandbox: &Namespace, resolver: Ipv4Addr) -> Result<(), KernelError> {
-    let (_, was_held) = sandbox.run(|| make(HELD, holding(resolver)))?;
-    if was_held && let Err(error) = forget_dropped(sandbox, resolver) {
+    let (_, was_held) = sandbox.run(|| replace_table(HELD, hold_rules(resolver)))?;
+    if was_held && let Err(error) = flush_dropped_queries(sandbox, resolver) {
         let error = Chain(&error);
         tracing::debug!(%error, "failed to flush conntrack entries of dropped DNS queries; their retries will time out");
     }
@@ -103,12 +103,12 @@ pub fn hold_dns(sandbox: &Namespace, resolver: Ipv4Addr) -> Result<(), KernelErr
 
 /// Deletes the conntrack entries of dropped queries, so that retries are redirected. NAT is decided
 /// by a connection's first packet, and clients retry from the same source port.
-fn forget_dropped(sandbox: &Namespace, resolver: Ipv4Addr) -> Result<(), KernelError> {
+fn flush_dropped_queries(sandbox: &Namespace, resolver: Ipv4Addr) -> Result<(), KernelError> {
     let mut netfilter = Netfilter::open(sandbox)?;
     let mut connections = conntrack::read(&mut netfilter)?;
-    let asked = SocketAddr::from((resolver, DNS_PORT));
-    connections.retain(|connection| connection.to == asked && !connection.is_translated());
-    conntrack::forget(&mut netfilter, &connections.iter().collect::<Vec<_>>())?;
+    let dns_server = SocketAddr::from((resolver, DNS_PORT));
+    connections.retain(|connection| connection.to == dns_server && !connection.is_translated());
+    conntrack::delete(&mut netfilter, &connections.iter().collect::<Vec<_>>())?;
     Ok(())
 }
 
@@ -130,7 +130,7 @@ pub fn refuse_dns(sandbox: &Namespace) -> Result<(), KernelError> {
 ///
 /// The old table is deleted only after `EEXIST`. After a deletion, closing the socket blocks for
 /// about 15 ms until no CPU uses the old rules, and new sandboxes should not pay that cost.
-fn make(table: &str, changes: Vec<Vec<u8>>) -> Result<(Socket, bool), NetlinkError> {
+fn replace_table(table: &str, changes: Vec<Vec<u8>>) -> Result<(Socket, bool), NetlinkError> {
     match transact(changes.clone()) {
         Err(NetlinkError::Refused { errno: Errno::EEXIST, .. }) => {
             Ok((transact([vec![delete_table(table)], changes].concat())?, true))
@@ -149,16 +149,16 @@ fn transact(mut changes: Vec<Vec<u8>>) -> Result<Socket, NetlinkError> {
     let last = changes.pop().map(acknowledged);
     changes.extend(last);
     socket.send_to(&batch(&changes), &netlink_sys::SocketAddr::new(0, 0), 0)?;
-    let mut answer = Vec::with_capacity(4096);
-    socket.recv_from(&mut answer, 0)?;
-    accepted(&answer)?;
+    let mut response = Vec::with_capacity(4096);
+    socket.recv_from(&mut response, 0)?;
+    accepted(&response)?;
     Ok(socket)
 }
 
 /// Builds `ip daddr RESOLVER udp dport 53 dnat to RESOLVER:PORT` and the same rule for TCP.
-fn redirecting(resolver: Ipv4Addr, udp: u16, tcp: u16) -> Vec<Vec<u8>> {
+fn redirect_rules(resolver: Ipv4Addr, udp: u16, tcp: u16) -> Vec<Vec<u8>> {
     let rule = |protocol, port| {
-        add_rule(REDIRECT, "output", &[asks(resolver, protocol), translate(resolver, port)])
+        add_rule(REDIRECT, "output", &[dns_query(resolver, protocol), translate(resolver, port)])
     };
     vec![
         add_owned_table(REDIRECT),
@@ -169,8 +169,8 @@ fn redirecting(resolver: Ipv4Addr, udp: u16, tcp: u16) -> Vec<Vec<u8>> {
 }
 
 /// Builds rules that drop DNS queries and the ICMP port-unreachable errors they would cause.
-fn holding(resolver: Ipv4Addr) -> Vec<Vec<u8>> {
-    let rule = |protocol| add_rule(HELD, "input", &[asks(resolver, protocol), drop_packet()]);
+fn hold_rules(resolver: Ipv4Addr) -> Vec<Vec<u8>> {
+    let rule = |protocol| add_rule(HELD, "input", &[dns_query(resolver, protocol), drop_packet()]);
     let unreachable = [
         source(resolver),
         of_protocol(IPPROTO_ICMP),
@@ -188,7 +188,7 @@ fn holding(resolver: Ipv4Addr) -> Vec<Vec<u8>> {
 }
 
 /// Matches `ip daddr RESOLVER PROTOCOL dport 53`.
-fn asks(resolver: Ipv4Addr, protocol: u8) -> Vec<u8> {
+fn dns_query(resolver: Ipv4Addr, protocol: u8) -> Vec<u8> {
     [destination(resolver), of_protocol(protocol), transport(2, &DNS_PORT.to_be_bytes())].concat()
 }
 

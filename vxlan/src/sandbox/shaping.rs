@@ -36,10 +36,10 @@ pub fn limit_port(
     sent: Option<TokenBucket>,
 ) -> Result<(), NetlinkError> {
     let name = ports::host_name(endpoint);
-    let mut near = Netlink::open(network)?;
-    let link = near.link(&name)?;
+    let mut netlink = Netlink::open(network)?;
+    let link = netlink.link(&name)?;
     if let Some(bucket) = received {
-        near.limit(link.index, bucket)?;
+        netlink.limit(link.index, bucket)?;
     }
     if let Some(bucket) = sent {
         let peer = link.peer.ok_or(NetlinkError::NoInterface { name })?;
@@ -65,9 +65,9 @@ impl TokenBucket {
     /// Encodes `struct tc_tbf_qopt` and the 64-bit rate and burst attributes
     /// (`include/uapi/linux/pkt_sched.h`).
     fn options(self) -> [DefaultNla; 3] {
-        let burst = self.burst.max(LEAST_BURST);
-        let waiting = self.bytes_per_second / WAITING_SHARE;
-        let limit = u32::try_from(waiting).unwrap_or(u32::MAX).saturating_add(burst);
+        let burst = self.burst.max(MIN_BURST);
+        let queued = self.bytes_per_second / QUEUE_LATENCY_DIVISOR;
+        let limit = u32::try_from(queued).unwrap_or(u32::MAX).saturating_add(burst);
         let rate = u32::try_from(self.bytes_per_second).unwrap_or(u32::MAX);
         let mut parameters = [0; 36];
         // Without a link layer type, the kernel requires a rate table.
@@ -85,10 +85,10 @@ impl TokenBucket {
 
 /// Minimum burst in bytes. Packets larger than the bucket never pass, and jumbo frames have 9,000
 /// bytes.
-const LEAST_BURST: u32 = 16 << 10;
+const MIN_BURST: u32 = 16 << 10;
 /// The queue holds 1/20 s of traffic at the configured rate, plus the burst. Excess packets are
 /// dropped.
-const WAITING_SHARE: u64 = 20;
+const QUEUE_LATENCY_DIVISOR: u64 = 20;
 const LINK_LAYER_ETHERNET: u8 = 1;
 const TCA_TBF_PARMS: u16 = 1;
 const TCA_TBF_RATE64: u16 = 4;

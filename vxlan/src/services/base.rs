@@ -7,7 +7,7 @@ use weft_model::{Family, MacAddr, Spread};
 
 use super::{
     BRIDGE, INET,
-    set::{Data, Key, Lasting, PARTS, Set},
+    set::{Data, Expiry, Key, SHARDS, Set},
     slots::Class,
 };
 use crate::{
@@ -18,11 +18,11 @@ use crate::{
 /// Returns the load balancer's ruleset, which does not depend on the configured services.
 pub(crate) fn rules(gateway_mac: MacAddr, gateways: &BTreeSet<IpAddr>, seed: u32) -> Ruleset {
     let mut chains = vec![refuse()];
-    chains.extend(choices(seed));
+    chains.extend(backend_selection(seed));
     chains.extend(translate(gateways));
-    chains.extend([dispatch(), requests(), lost(), answers()]);
-    chains.extend(lift(gateway_mac));
-    Ruleset::new(Set::all().map(declaration).collect(), chains).along_with(USER)
+    chains.extend([dispatch(), requests(), reset_dead_connections(), answers()]);
+    chains.extend(redirect_replies(gateway_mac));
+    Ruleset::new(Set::all().map(declaration).collect(), chains).with_extra_script(USER)
 }
 
 /// The table for users' own rules. weft creates it if it is missing and never modifies it.
@@ -62,7 +62,7 @@ fn dispatch() -> Chain {
 }
 
 /// Builds the backend selection chains, which use slot maps shared by all frontends.
-fn choices(seed: u32) -> impl Iterator<Item = Chain> {
+fn backend_selection(seed: u32) -> impl Iterator<Item = Chain> {
     let kinds = [
         ("ip", "ports4", "port-affinity4", "port-slots4", " . th dport"),
         ("ip6", "ports6", "port-affinity6", "port-slots6", " . th dport"),
@@ -77,7 +77,7 @@ fn choices(seed: u32) -> impl Iterator<Item = Chain> {
             hook: None,
             rules,
         };
-        let mut chains: Vec<_> = (0..PARTS)
+        let mut chains: Vec<_> = (0..SHARDS)
             .map(|part| {
                 let rules = Class::all().map(|Class { spread, size, first }| {
                     let slot = match spread {
@@ -92,8 +92,8 @@ fn choices(seed: u32) -> impl Iterator<Item = Chain> {
             })
             .collect();
         let parts: Vec<_> =
-            (0..PARTS).map(|part| format!("{part} : goto draw-{name}-{part}")).collect();
-        let part = format!("jhash {frontend} mod {PARTS} seed {seed:#x}");
+            (0..SHARDS).map(|part| format!("{part} : goto draw-{name}-{part}")).collect();
+        let part = format!("jhash {frontend} mod {SHARDS} seed {seed:#x}");
         let draw = format!("draw-{name}");
         chains.push(chain(draw.clone(), vec![format!("{part} vmap {{ {} }}", parts.join(", "))]));
         let rules = vec![
@@ -118,7 +118,7 @@ fn choices(seed: u32) -> impl Iterator<Item = Chain> {
 /// SYN has the same sequence number.
 ///
 /// [`conntrack::reset`]: super::conntrack::reset
-fn lost() -> Chain {
+fn reset_dead_connections() -> Chain {
     let marked = format!("ct mark & {:#x} == {RESET:#x}", ROUTER_BIT | RESET);
     let request = "tcp dport . tcp ackseq";
     let rules = vec![
@@ -197,7 +197,7 @@ fn answers() -> Chain {
 
 /// Builds the bridge chains that redirect backend replies for local clients to the gateway. The
 /// bridge would deliver them directly, but only the gateway can reverse the DNAT.
-fn lift(gateway_mac: MacAddr) -> Vec<Chain> {
+fn redirect_replies(gateway_mac: MacAddr) -> Vec<Chain> {
     let mut rules = vec![
         format!("ether daddr {gateway_mac} goto to-gateway"),
         // Every client of a service has sent a frame to the gateway, so its MAC is in `@clients`.
@@ -217,9 +217,9 @@ fn lift(gateway_mac: MacAddr) -> Vec<Chain> {
     let table = BRIDGE;
     let up = vec![format!("ether daddr set {gateway_mac} meta pkttype set host")];
     // Frames from other hosts to the gateway are ingress traffic, not local clients.
-    let noted = vec![format!("{HERE} update @clients {{ ether saddr }}")];
+    let noted = vec![format!("{FROM_LOCAL_ENDPOINT} update @clients {{ ether saddr }}")];
     let mut chains = vec![Chain::new(table, "lift", up), Chain::new(table, "to-gateway", noted)];
-    chains.extend(lift_requests());
+    chains.extend(redirect_requests());
     chains.push(Chain { table, name: "prerouting".into(), hook: Some(hook.into()), rules });
     chains
 }
@@ -229,7 +229,7 @@ fn lift(gateway_mac: MacAddr) -> Vec<Chain> {
 ///
 /// Otherwise conntrack could mistake their replies for those of a VIP connection from the same
 /// source port. When conntrack sees both connections, it remaps the port of the later one.
-fn lift_requests() -> [Chain; 4] {
+fn redirect_requests() -> [Chain; 4] {
     let [v4, v6] = FRAGMENTS.map(|(ip, n, fragment)| {
         let address = format!("{ip} daddr . meta l4proto");
         vec![
@@ -239,8 +239,9 @@ fn lift_requests() -> [Chain; 4] {
         ]
     });
     // Traffic to non-backends costs only one set lookup.
-    let asked = FAMILIES
-        .map(|(ip, n)| format!("{HERE} {ip} daddr . meta l4proto @fragments{n} goto requests{n}"));
+    let asked = FAMILIES.map(|(ip, n)| {
+        format!("{FROM_LOCAL_ENDPOINT} {ip} daddr . meta l4proto @fragments{n} goto requests{n}")
+    });
     // Record the client, so that the replies also pass through the gateway.
     let noted = vec!["update @clients { ether saddr }".into(), "goto lift".into()];
     let chain = |name, rules| Chain { table: BRIDGE, name: Cow::Borrowed(name), hook: None, rules };
@@ -279,12 +280,12 @@ fn declaration(set: Set) -> Declaration {
     };
     let counter = if set.is_counted() { "\t\tcounter\n" } else { "" };
     let written = "\t\tsize 65536\n\t\tflags dynamic,timeout\n\t\ttimeout";
-    let learnt = match set.learnt() {
+    let expiry = match set.expiry() {
         None => String::new(),
-        Some(Lasting::Seconds(seconds)) => format!("{written} {seconds}s\n"),
-        Some(Lasting::Days(days)) => format!("{written} {days}d\n\t\tgc-interval 1h\n"),
+        Some(Expiry::Seconds(seconds)) => format!("{written} {seconds}s\n"),
+        Some(Expiry::Days(days)) => format!("{written} {days}d\n\t\tgc-interval 1h\n"),
     };
-    let definition = format!("\t\t{key}{value}\n{learnt}{counter}");
+    let definition = format!("\t\t{key}{value}\n{expiry}{counter}");
     Declaration {
         table: set.table(),
         name: set.to_string().into(),
@@ -298,7 +299,7 @@ const FAMILIES: [(&str, u8); 2] = [("ip", 4), ("ip6", 6)];
 const FRAGMENTS: [(&str, u8, &str); 2] =
     [("ip", 4, "ip frag-off & 0x3fff != 0"), ("ip6", 6, "exthdr frag exists")];
 /// Matches frames from a local endpoint, as opposed to a tunnel device.
-const HERE: &str = "iifname != { \"vx0\", \"tap0\" }";
+const FROM_LOCAL_ENDPOINT: &str = "iifname != { \"vx0\", \"tap0\" }";
 
 #[cfg(test)]
 mod tests {

@@ -29,7 +29,7 @@ pub(crate) struct Connection {
     /// Whether the TCP state is `ESTABLISHED`. For UDP, whether a reply was seen.
     pub(crate) established: bool,
     /// Whether conntrack has seen a reply packet.
-    pub(crate) answered: bool,
+    pub(crate) replied: bool,
     pub(crate) mark: u32,
     /// Packet counts in the original and reply directions.
     pub(crate) packets: (u64, u64),
@@ -62,22 +62,22 @@ pub(crate) fn read(netfilter: &mut Netfilter) -> Result<Vec<Connection>, Netfilt
 ///
 /// A TCP entry is deleted only if it is still unreplied. A reply may have arrived since the dump,
 /// and both ends then depend on the entry.
-pub(crate) fn forget(
+pub(crate) fn delete(
     netfilter: &mut Netfilter,
     connections: &[&Connection],
 ) -> Result<u64, NetfilterError> {
     let (tcp, udp): (Vec<&Connection>, Vec<_>) =
         connections.iter().partition(|connection| connection.protocol == Protocol::Tcp);
     let requests: Vec<_> = udp.iter().map(|connection| connection.request(DELETE)).collect();
-    let mut forgotten = netfilter.each(&requests, Errno::ENOENT)?;
+    let mut deleted = netfilter.each(&requests, Errno::ENOENT)?;
     for connection in tcp {
         // Conntrack has no conditional delete, so a very short race remains between the check and
         // the delete.
-        if is_unanswered(netfilter, connection)? {
-            forgotten += netfilter.each(&[connection.request(DELETE)], Errno::ENOENT)?;
+        if is_unreplied(netfilter, connection)? {
+            deleted += netfilter.each(&[connection.request(DELETE)], Errno::ENOENT)?;
         }
     }
-    Ok(forgotten)
+    Ok(deleted)
 }
 
 /// Marks TCP `connections` so that the next packet from either end is rejected with a RST. Returns
@@ -95,12 +95,12 @@ pub(crate) fn reset(
     netfilter.each(&connections.iter().map(marked).collect::<Vec<_>>(), Errno::ENOENT)
 }
 
-fn is_unanswered(
+fn is_unreplied(
     netfilter: &mut Netfilter,
     connection: &Connection,
 ) -> Result<bool, NetfilterError> {
-    match netfilter.ask(&connection.request(GET)) {
-        Ok(answer) => Ok(parse(&answer.body).is_some_and(|found| !found.answered)),
+    match netfilter.get(&connection.request(GET)) {
+        Ok(answer) => Ok(parse(&answer.body).is_some_and(|found| !found.replied)),
         Err(NetfilterError::Refused { errno: Errno::ENOENT, .. }) => Ok(false),
         Err(error) => Err(error),
     }
@@ -113,7 +113,7 @@ fn is_unanswered(
 /// expiry. For TCP it applies only to unreplied entries, which would misdirect SYNs from the same
 /// source port for two minutes.
 pub(crate) fn is_stale(connection: &Connection, balance: &NetworkBalance) -> bool {
-    if connection.protocol == Protocol::Tcp && connection.answered {
+    if connection.protocol == Protocol::Tcp && connection.replied {
         return false;
     }
     let Some((frontend, pool)) = frontend(balance, connection.protocol, connection.to) else {
@@ -131,7 +131,7 @@ pub(crate) fn is_stale(connection: &Connection, balance: &NetworkBalance) -> boo
 
 /// Returns whether a UDP entry is still translated for a frontend in `gone` that no current
 /// frontend replaces.
-pub(crate) fn is_left_over(
+pub(crate) fn is_orphaned(
     connection: &Connection,
     frontends: &BTreeMap<Frontend, Arc<Pool>>,
     gone: &BTreeSet<Frontend>,
@@ -157,12 +157,12 @@ pub(crate) fn is_misdirected(
     let Connection { protocol, to, from, .. } = *connection;
     let (family, port) = (Family::of(to.ip()), to.port());
     let keys = [Some(to.ip()), None].map(|ip| HostPort { ip, family, protocol, port });
-    let lead = |ports: &BTreeMap<_, _>| keys.iter().find_map(|key| ports.get(key).copied());
+    let target_in = |ports: &BTreeMap<_, _>| keys.iter().find_map(|key| ports.get(key).copied());
     protocol == Protocol::Udp
         && is_local(to.ip())
-        && match lead(ports) {
+        && match target_in(ports) {
             Some(wanted) => wanted != from,
-            None => lead(gone) == Some(from),
+            None => target_in(gone) == Some(from),
         }
 }
 
@@ -216,9 +216,9 @@ fn parse(body: &[u8]) -> Option<Connection> {
         _ => return None,
     };
     let status = attribute(body, STATUS).and_then(nft::number)?;
-    let answered = status & SEEN_REPLY != 0;
+    let replied = status & SEEN_REPLY != 0;
     let established = match protocol {
-        Protocol::Udp => answered,
+        Protocol::Udp => replied,
         Protocol::Tcp => {
             nested(body, &[PROTOCOL_INFO, INFO_TCP, TCP_STATE]) == Some(&[TCP_ESTABLISHED])
         }
@@ -237,7 +237,7 @@ fn parse(body: &[u8]) -> Option<Connection> {
         to: end(original, [IP_V4_DESTINATION, IP_V6_DESTINATION], DESTINATION_PORT)?,
         from: end(reply, [IP_V4_SOURCE, IP_V6_SOURCE], SOURCE_PORT)?,
         established,
-        answered,
+        replied,
         mark: attribute(body, MARK).and_then(nft::number).unwrap_or_default(),
         packets: (
             packets(COUNTERS_ORIGINAL).unwrap_or_default(),
@@ -313,7 +313,7 @@ mod tests {
             to: to.parse().unwrap(),
             from: from.parse().unwrap(),
             established: false,
-            answered: false,
+            replied: false,
             mark: 0,
             packets: (0, 0),
             identity: Vec::new(),
@@ -384,16 +384,16 @@ mod tests {
             source: weft_model::Source::Preserve,
         });
         let gone = BTreeSet::from([frontend(Some(53))]);
-        let left_over = |to: &str, from: &str, now: Option<Option<u16>>| {
+        let orphaned = |to: &str, from: &str, now: Option<Option<u16>>| {
             let now = now.into_iter().map(|port| (frontend(port), Arc::clone(&pool))).collect();
-            is_left_over(&udp(to, from), &now, &gone)
+            is_orphaned(&udp(to, from), &now, &gone)
         };
         let (vip, backend) = ("10.1.0.200:53", "10.1.0.7:53");
-        assert!(left_over(vip, backend, None));
-        assert!(left_over(vip, backend, Some(Some(54))));
-        assert!(!left_over(vip, backend, Some(None)));
-        assert!(!left_over(vip, vip, None));
-        assert!(!left_over("10.1.0.200:54", backend, None));
+        assert!(orphaned(vip, backend, None));
+        assert!(orphaned(vip, backend, Some(Some(54))));
+        assert!(!orphaned(vip, backend, Some(None)));
+        assert!(!orphaned(vip, vip, None));
+        assert!(!orphaned("10.1.0.200:54", backend, None));
     }
 
     #[test]
@@ -417,14 +417,14 @@ mod tests {
             // Simulate a dump taken while both connections were unreplied.
             let earlier: Vec<_> = connections
                 .into_iter()
-                .map(|connection| Connection { answered: false, ..connection })
+                .map(|connection| Connection { replied: false, ..connection })
                 .collect();
-            let forgotten = forget(&mut netfilter, &earlier.iter().collect::<Vec<_>>());
-            assert_eq!(forgotten.unwrap(), 1);
+            let deleted = delete(&mut netfilter, &earlier.iter().collect::<Vec<_>>());
+            assert_eq!(deleted.unwrap(), 1);
             let left = read(&mut netfilter).unwrap();
             assert_eq!(left.len(), 1, "{left:?}");
             assert_eq!(left[0].to, listener.local_addr().unwrap());
-            assert_eq!(forget(&mut netfilter, &earlier.iter().collect::<Vec<_>>()).unwrap(), 0);
+            assert_eq!(delete(&mut netfilter, &earlier.iter().collect::<Vec<_>>()).unwrap(), 0);
         };
         thread::spawn(test).join().unwrap();
     }

@@ -17,12 +17,12 @@ use crate::{
 
 /// The subnets of a network and the addresses in use on it.
 #[derive(Debug)]
-pub(crate) struct Members {
+pub(crate) struct AddressesInUse {
     subnets: Vec<IpNet>,
     ips: BTreeSet<IpAddr>,
 }
 
-impl Members {
+impl AddressesInUse {
     /// Returns the addresses of `network`, or `None` while its endpoint list may be incomplete.
     pub(crate) fn of(network: &OverlayNetwork) -> Option<Self> {
         let here = network.ports.values().flat_map(|port| &port.ips);
@@ -35,18 +35,18 @@ impl Members {
     }
 
     /// Returns whether `ip` is in one of the network's subnets but is not in use.
-    fn lack(&self, ip: IpAddr) -> bool {
+    fn is_unused(&self, ip: IpAddr) -> bool {
         self.subnets.iter().any(|subnet| subnet.contains(&ip)) && !self.ips.contains(&ip)
     }
 }
 
 /// Connections whose backend may be dead, tracked across conntrack polls.
 #[derive(Debug, Default)]
-pub(crate) struct Waiting(BTreeMap<Identity, Wait>);
+pub(crate) struct Suspects(BTreeMap<Identity, Suspect>);
 
 /// The packet counts last recorded for a suspect connection.
 #[derive(Clone, Copy, Debug)]
-struct Wait {
+struct Suspect {
     requests: u64,
     answers: u64,
     /// When an unanswered client packet was first noticed.
@@ -55,14 +55,14 @@ struct Wait {
 
 /// The result of checking connections for dead backends.
 #[derive(Debug, Eq, PartialEq)]
-pub(crate) struct Lost<'a> {
+pub(crate) struct ResetPlan<'a> {
     /// The connections to reset.
     pub(crate) reset: Vec<&'a Connection>,
     /// Whether other suspect connections need another check soon.
-    pub(crate) unsure: bool,
+    pub(crate) needs_recheck: bool,
 }
 
-impl Waiting {
+impl Suspects {
     /// Selects connections to removed backends, and connections to backends on unreachable hosts
     /// that have gone unanswered for the timeout given in `silent`.
     ///
@@ -71,35 +71,36 @@ impl Waiting {
     pub(crate) fn pick<'a>(
         &mut self,
         connections: &'a [Connection],
-        members: Option<&Members>,
+        members: Option<&AddressesInUse>,
         silent: &BTreeMap<IpAddr, Duration>,
         now: Instant,
-    ) -> Lost<'a> {
-        let mut lost = Lost { reset: Vec::new(), unsure: false };
-        let mut waiting = BTreeMap::new();
+    ) -> ResetPlan<'a> {
+        let mut lost = ResetPlan { reset: Vec::new(), needs_recheck: false };
+        let mut suspects = BTreeMap::new();
         for connection in connections.iter().filter(|connection| may_be_reset(connection)) {
             let ip = connection.from.ip();
-            let is_gone = members.is_some_and(|members| members.lack(ip));
-            let Some(patience) = silent.get(&ip).copied().or_else(|| is_gone.then_some(GONE))
+            let is_gone = members.is_some_and(|members| members.is_unused(ip));
+            let Some(timeout) =
+                silent.get(&ip).copied().or_else(|| is_gone.then_some(REMOVAL_GRACE))
             else {
                 continue;
             };
             let (requests, answers) = connection.packets;
-            let first = Wait { requests, answers, since: is_gone.then_some(now) };
+            let first = Suspect { requests, answers, since: is_gone.then_some(now) };
             let mut wait = self.0.get(&connection.identity).copied().unwrap_or(first);
             if wait.answers != answers && !is_gone {
                 wait = first;
             } else if wait.requests != requests {
                 wait.since = wait.since.or(Some(now));
             }
-            if wait.since.is_some_and(|since| now - since >= patience) {
+            if wait.since.is_some_and(|since| now - since >= timeout) {
                 lost.reset.push(connection);
             } else {
-                lost.unsure = true;
-                waiting.insert(connection.identity.clone(), wait);
+                lost.needs_recheck = true;
+                suspects.insert(connection.identity.clone(), wait);
             }
         }
-        self.0 = waiting;
+        self.0 = suspects;
         lost
     }
 }
@@ -116,7 +117,7 @@ fn may_be_reset(connection: &Connection) -> bool {
 
 /// How long a backend's address must be unused before its connections are reset. Reattaching an
 /// endpoint that lost its port takes less time.
-const GONE: Duration = Duration::from_secs(1);
+const REMOVAL_GRACE: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
@@ -130,7 +131,7 @@ mod tests {
             to: "10.1.0.200:80".parse().unwrap(),
             from: format!("{ip}:80").parse().unwrap(),
             established: true,
-            answered: true,
+            replied: true,
             mark: 0,
             packets: (requests, answers),
             identity: ip.as_bytes().to_vec(),
@@ -140,27 +141,27 @@ mod tests {
     /// Polls once per simulated second and returns the second at which the connection is reset.
     fn reset_after(
         silent: &[(&str, u64)],
-        members: Option<&Members>,
+        members: Option<&AddressesInUse>,
         packets: impl Fn(u64) -> (u64, u64),
     ) -> Option<u64> {
         let silent = silent.iter().map(|(ip, s)| (ip.parse().unwrap(), Duration::from_secs(*s)));
-        let (silent, mut waiting) = (silent.collect(), Waiting::default());
+        let (silent, mut suspects) = (silent.collect(), Suspects::default());
         let start = Instant::now();
         (0..60).find(|&second| {
             let (requests, answers) = packets(second);
             let now = start + Duration::from_secs(second);
             let connections = [to("10.1.0.7", requests, answers)];
-            !waiting.pick(&connections, members, &silent, now).reset.is_empty()
+            !suspects.pick(&connections, members, &silent, now).reset.is_empty()
         })
     }
 
-    fn members(ips: &[&str]) -> Option<Members> {
+    fn members(ips: &[&str]) -> Option<AddressesInUse> {
         let port = |ip: &str| Port {
             mac: "02:00:00:00:00:07".parse().unwrap(),
             ips: [ip.parse().unwrap()].into(),
         };
         let ports = (1..).zip(ips).map(|(n, ip)| (weft_model::EndpointId::from([n; 16]), port(ip)));
-        Members::of(&OverlayNetwork {
+        AddressesInUse::of(&OverlayNetwork {
             gateways: vec![Prefix { ip: "10.1.0.254".parse().unwrap(), len: 24 }],
             ports: ports.collect(),
             ..network(false)
@@ -184,7 +185,7 @@ mod tests {
         assert_eq!(reset_after(&[], with.as_ref(), |_| (10, 9)), None);
         assert_eq!(reset_after(&[], None, |_| (10, 9)), None);
         let provisional = OverlayNetwork { provisional: true, ..network(false) };
-        assert!(Members::of(&provisional).is_none());
+        assert!(AddressesInUse::of(&provisional).is_none());
     }
 
     #[test]
@@ -192,13 +193,13 @@ mod tests {
         let members = members(&[]).unwrap();
         for (mark, counts) in [(0, true), (2, true), (0x8000_0000, true), (0x4000_0123, false)] {
             let connections = [Connection { mark, ..to("10.1.0.7", 1, 1) }];
-            let lost = Waiting::default().pick(
+            let lost = Suspects::default().pick(
                 &connections,
                 Some(&members),
                 &BTreeMap::new(),
                 Instant::now(),
             );
-            assert_eq!(lost.unsure, counts, "{mark:#x}");
+            assert_eq!(lost.needs_recheck, counts, "{mark:#x}");
         }
     }
 }

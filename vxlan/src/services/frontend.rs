@@ -12,13 +12,13 @@ use weft_model::{Family, Source, Spread};
 use super::{
     expression::{Expressions, Register},
     set::{Element, Kind, octets},
-    slots::{Target, memory, own, target, targets},
+    slots::{Target, affinity_timeout, family_backends, target, targets},
 };
 use crate::sys::nft::Writer;
 
 /// The nftables objects of one frontend, except for its slot table.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub(crate) struct Parts {
+pub(crate) struct FrontendObjects {
     /// The session affinity objects, if the frontend has affinity.
     pub(crate) affinity: Option<Affinity>,
     /// Set elements, which may be shared with other frontends.
@@ -34,7 +34,7 @@ pub(crate) struct Affinity {
     /// The verdict map key that points to the last element of `chains`.
     pub(crate) entry: Element,
     pub(crate) chains: Vec<Chain>,
-    pub(crate) collections: Vec<Collection>,
+    pub(crate) collections: Vec<FrontendSet>,
 }
 
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -46,7 +46,7 @@ pub(crate) struct Chain {
 
 /// A per-frontend set or map, as opposed to those that the base ruleset declares.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) struct Collection {
+pub(crate) struct FrontendSet {
     pub(crate) name: String,
     pub(crate) shape: Shape,
 }
@@ -61,7 +61,7 @@ pub(crate) enum Shape {
 
 impl Affinity {
     /// Returns the name of the frontend's entry chain.
-    pub(crate) fn lead(&self) -> &str {
+    pub(crate) fn entry_chain(&self) -> &str {
         self.chains
             .last()
             .map(|chain| chain.name.as_str())
@@ -69,7 +69,7 @@ impl Affinity {
     }
 }
 
-impl Parts {
+impl FrontendObjects {
     /// Computes the objects of `frontend`, ignoring backends of another address family.
     ///
     /// `gateway` is whether the network has a gateway in the frontend's family, which SNAT
@@ -77,7 +77,7 @@ impl Parts {
     pub(crate) fn of(frontend: Frontend, pool: &Pool, seed: u32, gateway: bool) -> Self {
         let mut elements: BTreeSet<_> = counters(frontend).into();
         // Includes backends with weight zero, which may still have open connections.
-        for (_, backend) in own(frontend, pool) {
+        for (_, backend) in family_backends(frontend, pool) {
             let Target { ip, port } = target(frontend, backend);
             let element =
                 |kind| Element::new(kind, ip, frontend.protocol, port.unwrap_or_default());
@@ -90,16 +90,21 @@ impl Parts {
                 elements.insert(element(Kind::Hairpins));
             }
             if gateway && backend.local && pool.source == Source::Snat {
-                elements.insert(element(Kind::Near));
+                elements.insert(element(Kind::LocalSnatBackends));
             }
         }
         if let Some(port) = frontend.port.filter(|_| gateway && pool.source == Source::Snat) {
-            elements.insert(Element::new(Kind::Masked, frontend.ip, frontend.protocol, port));
+            elements.insert(Element::new(
+                Kind::SnatFrontends,
+                frontend.ip,
+                frontend.protocol,
+                port,
+            ));
         }
-        let affinity = memory(pool).and_then(|timeout| {
+        let affinity = affinity_timeout(pool).and_then(|timeout| {
             let slots = targets(frontend, pool, seed);
             let choice = Choice { frontend, pool, slots, seed };
-            (!choice.slots.is_empty()).then(|| choice.remembering(timeout))
+            (!choice.slots.is_empty()).then(|| choice.build_affinity(timeout))
         });
         Self { affinity, elements }
     }
@@ -130,7 +135,7 @@ impl Choice<'_> {
     ///
     /// A single client-to-backend map would need only one lookup, but nft 1.0 cannot list such
     /// rules.
-    fn remembering(&self, timeout: Duration) -> Affinity {
+    fn build_affinity(&self, timeout: Duration) -> Affinity {
         let (family, client) = (self.family(), Register::ONE);
         let mut chains: BTreeMap<Target, Chain> = BTreeMap::new();
         let (mut collections, mut rules) = (Vec::new(), Vec::new());
@@ -141,31 +146,31 @@ impl Choice<'_> {
             let Target { ip, port } = target;
             let of = format!("{} {ip} {port:?} {timeout:?}", self.frontend);
             let clients = format!("clients-{}", digest([of.as_bytes()].into_iter()));
-            let mut noting = self.begun();
+            let mut noting = self.new_rule();
             noting.source_address(family, client).remember(&clients, client);
             self.put(&mut noting, target);
             self.send(&mut noting);
             // Fallback rule for when the client set is full.
-            let mut passing = self.begun();
+            let mut passing = self.new_rule();
             self.put(&mut passing, target);
             self.send(&mut passing);
             let chain = self.chain("at", vec![noting, passing]);
 
-            let mut known = self.begun();
+            let mut known = self.new_rule();
             known.source_address(family, client).contained(&clients, client).goto(&chain.name);
             rules.push(known);
             let shape = Shape::Clients { family, timeout };
-            collections.push(Collection { name: clients, shape });
+            collections.push(FrontendSet { name: clients, shape });
             chains.insert(target, chain);
         }
-        let mut new = self.begun();
+        let mut new = self.new_rule();
         match &*self.slots {
             [only] => drop(new.goto(&chains[only].name)),
             slots => {
                 let slots: Vec<_> = slots.iter().map(|slot| chains[slot].name.clone()).collect();
                 let name = format!("slots-{}", digest(slots.iter().map(|name| name.as_bytes())));
                 self.draw(&mut new).dispatched(&name, Register::ONE);
-                collections.push(Collection { name, shape: Shape::Chains { slots } });
+                collections.push(FrontendSet { name, shape: Shape::Chains { slots } });
             }
         }
         rules.push(new);
@@ -188,7 +193,7 @@ impl Choice<'_> {
         Chain { name: format!("{prefix}-{}-{content}", self.pool.service), rules }
     }
 
-    fn begun(&self) -> Expressions {
+    fn new_rule(&self) -> Expressions {
         let mut rule = Expressions::default();
         rule.only(self.family(), self.frontend.protocol);
         rule

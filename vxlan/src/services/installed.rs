@@ -11,7 +11,7 @@ use weft_model::{Family, MacAddr};
 
 use super::{
     INET,
-    frontend::{Chain, Collection, Parts},
+    frontend::{Chain, FrontendObjects, FrontendSet},
     kernel::{Actual, Change, rule_label},
     set::{Element, Kind, Set},
     slots::{SlotDiff, Slots, slots},
@@ -24,7 +24,7 @@ use crate::sys::nft::{Ruleset, Table};
 /// use.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Installed {
-    frontends: BTreeMap<Frontend, (Arc<Pool>, Parts)>,
+    frontends: BTreeMap<Frontend, (Arc<Pool>, FrontendObjects)>,
     elements: BTreeMap<Element, u32>,
     collections: BTreeMap<String, u32>,
     chains: BTreeMap<String, u32>,
@@ -40,13 +40,13 @@ impl Installed {
     }
 
     /// Updates the tracked state to `desired` and returns the kernel changes that this requires.
-    pub(crate) fn follow(&mut self, desired: &NetworkBalance) -> Change {
+    pub(crate) fn update(&mut self, desired: &NetworkBalance) -> Change {
         // SNAT elements depend on the gateways, so a gateway change rebuilds every frontend.
-        let anew = self.gateways != desired.gateways;
+        let rebuild_all = self.gateways != desired.gateways;
         self.gateways.clone_from(&desired.gateways);
         let mut counts = Counts::default();
         let mut change = Change::default();
-        let (gone, changed) = self.differing(desired, anew);
+        let (gone, changed) = self.differing(desired, rebuild_all);
         for frontend in gone {
             if let Some((pool, parts)) = self.frontends.remove(&frontend) {
                 counts.sub(&parts);
@@ -59,60 +59,62 @@ impl Installed {
         for (frontend, pool) in changed {
             let gateway =
                 desired.gateways.iter().any(|ip| Family::of(*ip) == Family::of(frontend.ip));
-            let parts = Parts::of(frontend, pool, self.seed, gateway);
+            let parts = FrontendObjects::of(frontend, pool, self.seed, gateway);
             counts.add(&parts);
             let after = slots(frontend, pool, self.seed);
-            let held = self.frontends.insert(frontend, (Arc::clone(pool), parts.clone()));
-            let before = held.as_ref().map(|(pool, _)| slots(frontend, pool, self.seed));
+            let current = self.frontends.insert(frontend, (Arc::clone(pool), parts.clone()));
+            let before = current.as_ref().map(|(pool, _)| slots(frontend, pool, self.seed));
             let slot_diff = SlotDiff::new(frontend, &before.unwrap_or_default(), &after);
             change.slot_diffs.push(slot_diff);
-            let before = held.map(|(_, parts)| parts);
+            let before = current.map(|(_, parts)| parts);
             if let Some(before) = &before {
                 counts.sub(before);
             }
-            let lead = |parts: &Parts| {
+            let entry_chain = |parts: &FrontendObjects| {
                 let affinity = parts.affinity.as_ref();
-                affinity.map(|affinity| (affinity.entry.clone(), affinity.lead().to_owned()))
+                affinity.map(|affinity| (affinity.entry.clone(), affinity.entry_chain().to_owned()))
             };
-            let (before, after) = (before.as_ref().and_then(lead), lead(&parts));
+            let (before, after) = (before.as_ref().and_then(entry_chain), entry_chain(&parts));
             if before != after {
                 change.gone_elements.extend(before.map(|(entry, _)| entry));
-                change.new_elements.extend(after.map(|(entry, lead)| (entry, Some(lead))));
+                change
+                    .new_elements
+                    .extend(after.map(|(entry, entry_chain)| (entry, Some(entry_chain))));
             }
         }
         change.slot_diffs.retain(|slot_diff| !slot_diff.is_empty());
-        self.settle(counts, &mut change);
+        self.apply_counts(counts, &mut change);
         change
     }
 
-    /// Returns the removed frontends and the new or changed frontends. With `anew`, every frontend
+    /// Returns the removed frontends and the new or changed frontends. With `rebuild_all`, every frontend
     /// counts as changed.
     ///
     /// Merges both sorted maps in one pass, because there may be tens of thousands of frontends.
     fn differing<'a>(
         &self,
         desired: &'a NetworkBalance,
-        anew: bool,
+        rebuild_all: bool,
     ) -> (Vec<Frontend>, Vec<(Frontend, &'a Arc<Pool>)>) {
         let (mut gone, mut changed) = (Vec::new(), Vec::new());
-        let mut held = self.frontends.iter().peekable();
+        let mut current = self.frontends.iter().peekable();
         for (&frontend, pool) in &desired.frontends {
-            while let Some((before, _)) = held.next_if(|(before, _)| **before < frontend) {
+            while let Some((before, _)) = current.next_if(|(before, _)| **before < frontend) {
                 gone.push(*before);
             }
-            let same = held
+            let same = current
                 .next_if(|(before, _)| **before == frontend)
-                .is_some_and(|(_, (held, _))| Arc::ptr_eq(held, pool) || **held == **pool);
-            if anew || !same {
+                .is_some_and(|(_, (current, _))| Arc::ptr_eq(current, pool) || **current == **pool);
+            if rebuild_all || !same {
                 changed.push((frontend, pool));
             }
         }
-        gone.extend(held.map(|(frontend, _)| *frontend));
+        gone.extend(current.map(|(frontend, _)| *frontend));
         (gone, changed)
     }
 
     /// Applies reference count deltas, and records objects to create or delete in `change`.
-    fn settle(&mut self, counts: Counts, change: &mut Change) {
+    fn apply_counts(&mut self, counts: Counts, change: &mut Change) {
         let Counts { elements, chains, rules, collections, shapes } = counts;
         for (element, delta) in elements {
             match recount(&mut self.elements, &element, delta) {
@@ -156,7 +158,7 @@ impl Installed {
         let mut entries = BTreeMap::new();
         let mut shapes = BTreeMap::new();
         for affinity in self.frontends.values().filter_map(|(_, parts)| parts.affinity.as_ref()) {
-            entries.insert(&affinity.entry, affinity.lead());
+            entries.insert(&affinity.entry, affinity.entry_chain());
             chains.extend(affinity.chains.iter().map(|chain| (chain.name.as_str(), chain)));
             shapes.extend(affinity.collections.iter().map(|c| (c.name.as_str(), c)));
         }
@@ -169,7 +171,7 @@ impl Installed {
             };
             let rules = (0..wanted.rules.len()).map(|index| Some(rule_label(name, index)));
             if !rules.eq(labels.iter().cloned()) {
-                change.mended_chains.push((*wanted).clone());
+                change.repaired_chains.push((*wanted).clone());
             }
         }
         let present = |name: &str| actual.chains.contains_key(&(INET, name.to_owned()));
@@ -185,9 +187,9 @@ impl Installed {
         change.gone_collections.extend(actual.collections.iter().filter(foreign).cloned());
 
         self.lingering.clear();
-        for (element, lead) in &actual.elements {
+        for (element, entry_chain) in &actual.elements {
             match (entries.get(element), self.elements.contains_key(element)) {
-                (Some(wanted), _) if lead.as_deref() == Some(*wanted) => {}
+                (Some(wanted), _) if entry_chain.as_deref() == Some(*wanted) => {}
                 (None, true) => {}
                 (None, false) if element.set.lingers() => {
                     self.lingering.insert(element.clone());
@@ -206,19 +208,19 @@ impl Installed {
         let missing = self.elements.keys().filter(|e| !actual.elements.contains_key(e));
         change.new_elements.extend(missing.map(|element| (element.clone(), None)));
 
-        let (none, nobodys) = (Slots::new(), |frontend| !self.frontends.contains_key(frontend));
-        let foreign = actual.slots.iter().filter(|(frontend, _)| nobodys(frontend));
+        let (none, is_unknown) = (Slots::new(), |frontend| !self.frontends.contains_key(frontend));
+        let foreign = actual.slots.iter().filter(|(frontend, _)| is_unknown(frontend));
         let gone = foreign.map(|(frontend, found)| SlotDiff::new(*frontend, found, &none));
-        let mended = self.frontends.iter().map(|(frontend, (pool, _))| {
+        let repaired = self.frontends.iter().map(|(frontend, (pool, _))| {
             let found = actual.slots.get(frontend).unwrap_or(&none);
             SlotDiff::new(*frontend, found, &slots(*frontend, pool, self.seed))
         });
-        change.slot_diffs.extend(gone.chain(mended).filter(|slot_diff| !slot_diff.is_empty()));
+        change.slot_diffs.extend(gone.chain(repaired).filter(|slot_diff| !slot_diff.is_empty()));
         Some(change)
     }
 
     /// Returns a change that deletes the lingering elements that are not in `used`.
-    pub(crate) fn let_go(&mut self, used: &BTreeSet<Element>) -> Change {
+    pub(crate) fn release_lingering(&mut self, used: &BTreeSet<Element>) -> Change {
         let gone: Vec<_> = self.lingering.difference(used).cloned().collect();
         self.lingering.retain(|element| used.contains(element));
         Change { gone_elements: gone, ..Change::default() }
@@ -243,13 +245,13 @@ fn has_base(actual: &Actual, base: &Ruleset) -> bool {
 
 /// Adds `delta` to a reference count and returns the old and new values.
 fn recount<K: Clone + Ord>(counts: &mut BTreeMap<K, u32>, key: &K, delta: i32) -> (u32, u32) {
-    let held = counts.get(key).copied().unwrap_or_default();
-    let count = held.saturating_add_signed(delta);
+    let current = counts.get(key).copied().unwrap_or_default();
+    let count = current.saturating_add_signed(delta);
     match count {
         0 => counts.remove(key),
         _ => counts.insert(key.clone(), count),
     };
-    (held, count)
+    (current, count)
 }
 
 /// Reference count deltas for shared objects.
@@ -259,11 +261,11 @@ struct Counts {
     chains: BTreeMap<String, i32>,
     rules: BTreeMap<String, Chain>,
     collections: BTreeMap<String, i32>,
-    shapes: BTreeMap<String, Collection>,
+    shapes: BTreeMap<String, FrontendSet>,
 }
 
 impl Counts {
-    fn add(&mut self, parts: &Parts) {
+    fn add(&mut self, parts: &FrontendObjects) {
         for element in &parts.elements {
             *self.elements.entry(element.clone()).or_default() += 1;
         }
@@ -277,7 +279,7 @@ impl Counts {
         }
     }
 
-    fn sub(&mut self, parts: &Parts) {
+    fn sub(&mut self, parts: &FrontendObjects) {
         for element in &parts.elements {
             *self.elements.entry(element.clone()).or_default() -= 1;
         }
@@ -347,18 +349,18 @@ mod tests {
             for collection in &change.new_collections {
                 assert!(actual.collections.insert(key(&collection.name)), "{collection:?}");
             }
-            for chain in change.new_chains.iter().chain(&change.mended_chains) {
+            for chain in change.new_chains.iter().chain(&change.repaired_chains) {
                 let labels = (0..chain.rules.len()).map(|n| Some(rule_label(&chain.name, n)));
                 actual.chains.insert(key(&chain.name), labels.collect());
             }
             for element in &change.gone_elements {
                 assert!(actual.elements.remove(element).is_some(), "{element:?}");
             }
-            for (element, lead) in &change.new_elements {
-                if let Some(lead) = lead {
-                    assert!(actual.chains.contains_key(&key(lead)), "{lead}");
+            for (element, entry_chain) in &change.new_elements {
+                if let Some(entry_chain) = entry_chain {
+                    assert!(actual.chains.contains_key(&key(entry_chain)), "{entry_chain}");
                 }
-                let before = actual.elements.insert(element.clone(), lead.clone());
+                let before = actual.elements.insert(element.clone(), entry_chain.clone());
                 assert!(before.is_none(), "{element:?}");
             }
             for SlotDiff { frontend, gone, new } in &change.slot_diffs {
@@ -375,7 +377,8 @@ mod tests {
             actual.slots.retain(|_, table| !table.is_empty());
             for chain in &change.gone_chains {
                 assert!(actual.chains.remove(chain).is_some(), "{chain:?}");
-                let led = actual.elements.values().flatten().any(|lead| *lead == chain.1);
+                let led =
+                    actual.elements.values().flatten().any(|entry_chain| *entry_chain == chain.1);
                 assert!(!led, "{chain:?}");
             }
             for name in &change.gone_collections {
@@ -392,11 +395,11 @@ mod tests {
             let base = rules(steps[0].gateway_mac, &BTreeSet::new(), 1);
             let (mut kernel, mut installed) = (Fake::with(&base), Installed::new(1));
             for balance in &steps {
-                let change = installed.follow(balance);
+                let change = installed.update(balance);
                 kernel.apply(&change);
                 // A restarted agent finds nothing to change, even with lingering elements.
                 let mut successor = Installed::new(1);
-                let whole = successor.follow(balance);
+                let whole = successor.update(balance);
                 let change = successor.compare(&kernel.0, &base).unwrap();
                 prop_assert!(change.is_empty(), "{change:?}");
                 prop_assert_eq!(&successor.lingering, &installed.lingering);
@@ -405,10 +408,10 @@ mod tests {
                 empty.apply(&whole);
                 prop_assert!(successor.compare(&empty.0, &base).unwrap().is_empty());
             }
-            kernel.apply(&installed.let_go(&BTreeSet::new()));
+            kernel.apply(&installed.release_lingering(&BTreeSet::new()));
             let last = steps.last().unwrap();
             let mut fresh = Fake::with(&base);
-            fresh.apply(&Installed::new(1).follow(last));
+            fresh.apply(&Installed::new(1).update(last));
             prop_assert_eq!(&kernel.0, &fresh.0);
         }
 
@@ -419,9 +422,9 @@ mod tests {
         ) {
             let base = rules(after.gateway_mac, &BTreeSet::new(), 1);
             let mut kernel = Fake::with(&base);
-            kernel.apply(&Installed::new(1).follow(&before));
+            kernel.apply(&Installed::new(1).update(&before));
             let mut installed = Installed::new(1);
-            installed.follow(&after);
+            installed.update(&after);
             let change = installed.compare(&kernel.0, &base).unwrap();
             kernel.apply(&change);
             prop_assert!(installed.compare(&kernel.0, &base).unwrap().is_empty());
@@ -436,7 +439,7 @@ mod tests {
         ) {
             let base = rules(balance.gateway_mac, &BTreeSet::new(), 1);
             let (mut kernel, mut installed) = (Fake::with(&base), Installed::new(1));
-            kernel.apply(&installed.follow(&balance));
+            kernel.apply(&installed.update(&balance));
             let right = kernel.clone();
             prop_assume!(!kernel.0.slots.is_empty());
             let number = number.index(kernel.0.slots.len());

@@ -6,12 +6,12 @@ use weft_desired::Frontend;
 
 use super::{
     BRIDGE, INET,
-    frontend::{Chain, Collection, counters},
+    frontend::{Chain, FrontendSet, counters},
     messages::{
         drop_chain, drop_collection, empty_chain, fill_chain, fill_collection, make_chain,
         make_collection,
     },
-    set::{Element, Lasting, Set},
+    set::{Element, Expiry, Set},
     slots::{self, SlotDiff, Slots},
 };
 use crate::sys::{
@@ -40,10 +40,10 @@ pub(crate) struct Actual {
 /// Changes to the service tables, with fields in the order in which they are applied.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Change {
-    pub(crate) new_collections: Vec<Collection>,
+    pub(crate) new_collections: Vec<FrontendSet>,
     pub(crate) new_chains: Vec<Chain>,
     /// Chains to refill because another program modified their rules.
-    pub(crate) mended_chains: Vec<Chain>,
+    pub(crate) repaired_chains: Vec<Chain>,
     pub(crate) gone_elements: Vec<Element>,
     /// Elements to add, with the target chain for verdict maps.
     pub(crate) new_elements: Vec<(Element, Option<String>)>,
@@ -56,7 +56,7 @@ pub(crate) struct Change {
 
 /// The packet and byte counter of a set element.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub(crate) struct Tally {
+pub(crate) struct Counter {
     pub(crate) packets: u64,
     pub(crate) bytes: u64,
 }
@@ -65,7 +65,7 @@ pub(crate) struct Tally {
 struct Found {
     key: Vec<u8>,
     chain: Option<String>,
-    tally: Tally,
+    element_counter: Counter,
 }
 
 /// A short-lived handle for reading and updating the service tables.
@@ -127,7 +127,7 @@ impl Kernel<'_> {
                     actual.sets.insert(set);
                     if set.has_slots() {
                         self.read_slots(set, actual)?;
-                    } else if !matches!(set.learnt(), Some(Lasting::Seconds(_))) {
+                    } else if !matches!(set.expiry(), Some(Expiry::Seconds(_))) {
                         for Found { key, chain, .. } in self.read_elements(set)? {
                             actual.elements.insert(Element { set, key }, chain);
                         }
@@ -146,7 +146,7 @@ impl Kernel<'_> {
             found.extend(elements(body).filter_map(|element| {
                 let key = nested(element, &[ELEMENT_KEY, DATA_VALUE])?.to_vec();
                 let chain = nested(element, &[ELEMENT_DATA, 2, 2]).map(nft::text);
-                Some(Found { key, chain, tally: tally(element) })
+                Some(Found { key, chain, element_counter: element_counter(element) })
             }));
         };
         Ok(self.nft.socket.gather(&all_of(set), gather)?)
@@ -157,7 +157,7 @@ impl Kernel<'_> {
         // messages.
         let seed = self.seed;
         type Read = (BTreeMap<Frontend, Slots>, Vec<Vec<u8>>);
-        let gather = |(slots, strange): &mut Read, body: &[u8]| {
+        let gather = |(slots, malformed): &mut Read, body: &[u8]| {
             for element in elements(body) {
                 let part = |kind| nested(element, &[kind, DATA_VALUE]);
                 let Some(key) = part(ELEMENT_KEY) else { continue };
@@ -165,12 +165,12 @@ impl Kernel<'_> {
                     Some((frontend, slot, target)) if slots::base(frontend, seed).set == set => {
                         slots.entry(frontend).or_default().push((slot, target));
                     }
-                    _ => strange.push(key.to_vec()),
+                    _ => malformed.push(key.to_vec()),
                 }
             }
         };
-        let (slots, strange) = self.nft.socket.gather(&all_of(set), gather)?;
-        actual.elements.extend(strange.into_iter().map(|key| (Element { set, key }, None)));
+        let (slots, malformed) = self.nft.socket.gather(&all_of(set), gather)?;
+        actual.elements.extend(malformed.into_iter().map(|key| (Element { set, key }, None)));
         actual.slots.extend(slots.into_iter().map(|(frontend, mut slots)| {
             slots.sort_unstable();
             (frontend, slots)
@@ -179,9 +179,12 @@ impl Kernel<'_> {
     }
 
     /// Reads the counter of each element of `set`.
-    pub(crate) fn tallies(&mut self, set: Set) -> Result<BTreeMap<Vec<u8>, Tally>, KernelError> {
+    pub(crate) fn element_counters(
+        &mut self,
+        set: Set,
+    ) -> Result<BTreeMap<Vec<u8>, Counter>, KernelError> {
         let elements = self.read_elements(set)?;
-        Ok(elements.into_iter().map(|found| (found.key, found.tally)).collect())
+        Ok(elements.into_iter().map(|found| (found.key, found.element_counter)).collect())
     }
 
     /// Applies `change` in one transaction. A very large change is split into several, but never
@@ -193,17 +196,17 @@ impl Kernel<'_> {
         batch.requests.extend(change.new_collections.iter().map(make_collection));
         batch.requests.extend(change.new_chains.iter().map(make_chain));
         batch.requests.extend(change.new_collections.iter().flat_map(fill_collection));
-        let mended = change.mended_chains.iter();
-        batch.requests.extend(mended.map(|chain| empty_chain(INET, &chain.name)));
-        let chains = change.new_chains.iter().chain(&change.mended_chains);
+        let repaired = change.repaired_chains.iter();
+        batch.requests.extend(repaired.map(|chain| empty_chain(INET, &chain.name)));
+        let chains = change.new_chains.iter().chain(&change.repaired_chains);
         batch.requests.extend(chains.flat_map(fill_chain));
 
         // A frontend receives traffic as soon as its connection counter exists, so add its slots
         // first.
         let (mut heads, other): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            edits(change).into_iter().partition(|((set, _), edit)| set.is_head() && !edit.gone);
+            edits(change).into_iter().partition(|((set, _), edit)| set.is_dispatch() && !edit.gone);
         self.edit(&mut batch, other)?;
-        for slot_diffs in change.slot_diffs.chunks(TABLES_EACH) {
+        for slot_diffs in change.slot_diffs.chunks(FRONTENDS_PER_CHUNK) {
             self.replace_slots(&mut batch, slot_diffs)?;
             let frontends = slot_diffs.iter().map(|slot_diff| counters(slot_diff.frontend));
             let now = frontends.filter_map(|[head, ..]| heads.remove_entry(&(head.set, head.key)));
@@ -245,7 +248,7 @@ impl Kernel<'_> {
         edits: BTreeMap<Place, Edit<'_>>,
     ) -> Result<(), KernelError> {
         let edits: Vec<_> = edits.into_iter().collect();
-        for edits in edits.chunks(AT_ONCE) {
+        for edits in edits.chunks(MAX_BATCH_ELEMENTS) {
             let (mut gone, mut new) = (Items::new(), Items::new());
             for ((set, key), edit) in edits {
                 if edit.gone {
@@ -262,7 +265,7 @@ impl Kernel<'_> {
 
     fn add(&mut self, batch: &mut Batch, steps: &[(u16, Items<'_>)]) -> Result<(), KernelError> {
         let elements: usize = steps.iter().flat_map(|(_, sets)| sets.values()).map(Vec::len).sum();
-        if batch.elements > 0 && batch.elements + elements > AT_ONCE {
+        if batch.elements > 0 && batch.elements + elements > MAX_BATCH_ELEMENTS {
             self.commit(batch)?;
         }
         batch.elements += elements;
@@ -305,8 +308,8 @@ fn edits(change: &Change) -> BTreeMap<Place, Edit<'_>> {
     for Element { set, key } in &change.gone_elements {
         edits.entry((*set, key.clone())).or_default().gone = true;
     }
-    for (Element { set, key }, lead) in &change.new_elements {
-        let value = lead.as_deref().map_or(Value::None, Value::Chain);
+    for (Element { set, key }, entry_chain) in &change.new_elements {
+        let value = entry_chain.as_deref().map_or(Value::None, Value::Chain);
         edits.entry((*set, key.clone())).or_default().new = Some(value);
     }
     edits
@@ -323,18 +326,18 @@ pub(crate) fn rule_label(chain: &str, index: usize) -> String {
 }
 
 /// Parses the counter of a set element.
-pub(crate) fn tally(element: &[u8]) -> Tally {
+pub(crate) fn element_counter(element: &[u8]) -> Counter {
     // Older kernels send a single expression, newer kernels a list.
     let counter = nested(element, &[ELEMENT_EXPRESSION, 2])
         .or_else(|| nested(element, &[ELEMENT_EXPRESSIONS, LIST_ELEMENT, 2]));
     let count = |kind| counter.and_then(|data| attribute(data, kind)).and_then(nft::long);
-    Tally { bytes: count(1).unwrap_or_default(), packets: count(2).unwrap_or_default() }
+    Counter { bytes: count(1).unwrap_or_default(), packets: count(2).unwrap_or_default() }
 }
 
 const TABLES: [Table; 2] = [INET, BRIDGE];
 /// Maximum number of elements changed per transaction. The kernel holds a 4 KiB notification for
 /// each element until the transaction ends.
-const AT_ONCE: usize = 16_384;
+const MAX_BATCH_ELEMENTS: usize = 16_384;
 /// Number of frontends whose slot tables are always changed in the same transaction. The largest
 /// table has 65,521 slots.
-const TABLES_EACH: usize = 16;
+const FRONTENDS_PER_CHUNK: usize = 16;

@@ -19,30 +19,30 @@ use weft_model::EndpointId;
 /// 30. Most clients move only when the table size changes, which first happens between 4 and 5
 /// backends.
 pub fn maglev(weights: &BTreeMap<EndpointId, u16>, seed: u32) -> Vec<EndpointId> {
-    let mut contenders: Vec<Contender> = weights
+    let mut permutations: Vec<Permutation> = weights
         .iter()
         .filter(|(_, weight)| **weight > 0)
-        .map(|(&id, &weight)| Contender::new(id, weight, seed))
+        .map(|(&id, &weight)| Permutation::new(id, weight, seed))
         .collect();
-    let size = table_size(contenders.iter().map(|contender| contender.weight));
+    let size = table_size(permutations.iter().map(|permutation| permutation.weight));
     // Sainte-Laguë apportionment: the next slot goes to the backend with the lowest share relative
     // to its weight.
-    let turn = |contender: &Contender| {
-        Reverse(((2 * contender.taken + 1) << 20) / u64::from(contender.weight))
+    let turn = |permutation: &Permutation| {
+        Reverse(((2 * permutation.taken + 1) << 20) / u64::from(permutation.weight))
     };
-    let mut turns: BinaryHeap<_> = contenders
+    let mut turns: BinaryHeap<_> = permutations
         .iter()
         .enumerate()
-        .map(|(index, contender)| (turn(contender), Reverse(index)))
+        .map(|(index, permutation)| (turn(permutation), Reverse(index)))
         .collect();
     let mut table: Vec<Option<EndpointId>> = vec![None; size];
     for _ in 0..size {
         let (_, index) = turns.pop().expect("a non-empty table has backends");
-        let contender = &mut contenders[index.0];
-        let slot = contender.next_free(&table);
-        table[slot] = Some(contender.id);
-        contender.taken += 1;
-        turns.push((turn(contender), index));
+        let permutation = &mut permutations[index.0];
+        let slot = permutation.next_free(&table);
+        table[slot] = Some(permutation.id);
+        permutation.taken += 1;
+        turns.push((turn(permutation), index));
     }
     table.into_iter().map(|slot| slot.expect("every slot is filled")).collect()
 }
@@ -73,7 +73,7 @@ fn table_size(weights: impl Iterator<Item = u16> + Clone) -> usize {
 pub(crate) const SIZES: [u32; 6] = [1, 61, 251, 1_021, 8_191, 65_521];
 
 /// A backend and its position in its Maglev permutation of the slots.
-struct Contender {
+struct Permutation {
     id: EndpointId,
     weight: u16,
     /// The number of slots assigned to the backend so far.
@@ -84,7 +84,7 @@ struct Contender {
     tried: u64,
 }
 
-impl Contender {
+impl Permutation {
     fn new(id: EndpointId, weight: u16, seed: u32) -> Self {
         let (high, low) = id.as_bytes().split_at(8);
         let half = |bytes: &[u8]| {

@@ -6,7 +6,7 @@ use weft_model::Family;
 
 use super::{
     INET,
-    frontend::{Chain, Collection, Shape, address_length},
+    frontend::{Chain, FrontendSet, Shape, address_length},
     kernel::rule_label,
     slots::tail,
 };
@@ -42,7 +42,7 @@ pub(crate) fn empty_chain(table: Table, name: &str) -> Request {
     request(DELETE_RULE, Some(table), body)
 }
 
-pub(crate) fn make_collection(Collection { name, shape }: &Collection) -> Request {
+pub(crate) fn make_collection(FrontendSet { name, shape }: &FrontendSet) -> Request {
     let mut body = Writer::default();
     body.text(TABLE, INET.name);
     body.text(SET_NAME, name);
@@ -61,7 +61,7 @@ pub(crate) fn make_collection(Collection { name, shape }: &Collection) -> Reques
             body.number(SET_KEY_TYPE, address_type(*family));
             body.number(SET_KEY_LENGTH, address_length(*family));
             body.bytes(SET_TIMEOUT_MS, &milliseconds(*timeout).to_be_bytes());
-            MOST_CLIENTS
+            MAX_CLIENTS
         }
     };
     body.nest(SET_DESCRIPTION, |description| description.number(1, size));
@@ -69,11 +69,14 @@ pub(crate) fn make_collection(Collection { name, shape }: &Collection) -> Reques
 }
 
 /// Returns the requests that fill a constant map. Dynamic sets need none.
-pub(crate) fn fill_collection(Collection { name, shape }: &Collection) -> Vec<Request> {
+pub(crate) fn fill_collection(FrontendSet { name, shape }: &FrontendSet) -> Vec<Request> {
     let slots: Vec<Item<'_>> = match shape {
         Shape::Chains { slots } => {
             let leads = slots.iter().map(|chain| Value::Chain(chain));
-            (0u32..).zip(leads).map(|(slot, lead)| (tail(slot).to_vec(), lead)).collect()
+            (0u32..)
+                .zip(leads)
+                .map(|(slot, entry_chain)| (tail(slot).to_vec(), entry_chain))
+                .collect()
         }
         Shape::Clients { .. } => Vec::new(),
     };
@@ -105,4 +108,4 @@ fn milliseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-pub(crate) const MOST_CLIENTS: u32 = 65_536;
+pub(crate) const MAX_CLIENTS: u32 = 65_536;

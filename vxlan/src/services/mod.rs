@@ -31,12 +31,12 @@ pub use maglev::maglev;
 use weft_desired::{Counters, Frontend, NetworkBalance, Traffic};
 use weft_model::{MacAddr, Protocol};
 
-pub(crate) use self::{base::USER, dead_backends::Members, kernel::tally};
+pub(crate) use self::{base::USER, dead_backends::AddressesInUse, kernel::element_counter};
 use self::{
     conntrack::{Connection, Identity},
-    dead_backends::Waiting,
+    dead_backends::Suspects,
     installed::{Installed, endpoints},
-    kernel::{Change, Kernel, Tally},
+    kernel::{Change, Counter, Kernel},
     set::{Element, Kind, Set},
 };
 use crate::sys::{
@@ -63,9 +63,9 @@ pub(crate) struct Services {
     gone: BTreeSet<Frontend>,
     /// Stale, unreplied TCP entries and when each was first seen. Deletion is delayed because a
     /// reply may be in flight, and the client would then be sent to another backend.
-    unanswered: BTreeMap<Identity, Instant>,
+    unreplied: BTreeMap<Identity, Instant>,
     /// Established TCP connections whose backend may be dead.
-    waiting: Waiting,
+    suspects: Suspects,
 }
 
 /// The result of a reconcile or conntrack sweep.
@@ -74,13 +74,13 @@ pub(crate) struct Outcome {
     /// The number of nftables transactions applied.
     pub(crate) applied: u64,
     /// Whether all frontend counters restarted from zero.
-    pub(crate) counts_anew: bool,
+    pub(crate) counters_reset: bool,
     /// The number of conntrack entries deleted.
-    pub(crate) forgotten: u64,
+    pub(crate) deleted: u64,
     /// The number of TCP connections marked for reset.
     pub(crate) reset: u64,
     /// The delay until the next conntrack sweep, if one is needed soon.
-    pub(crate) again: Option<Duration>,
+    pub(crate) next_sweep: Option<Duration>,
 }
 
 impl Services {
@@ -91,8 +91,8 @@ impl Services {
             known: None,
             foreign: None,
             gone: BTreeSet::new(),
-            unanswered: BTreeMap::new(),
-            waiting: Waiting::default(),
+            unreplied: BTreeMap::new(),
+            suspects: Suspects::default(),
         }
     }
 
@@ -106,21 +106,21 @@ impl Services {
         self.foreign.is_some() && nft.foreign_transactions().ok() == self.foreign
     }
 
-    /// Applies `desired` incrementally. With `thorough`, reads the kernel first and repairs any
+    /// Applies `desired` incrementally. With `full_resync`, reads the kernel first and repairs any
     /// drift. `macs` are the MAC addresses of the local endpoints.
     pub(crate) fn reconcile(
         &mut self,
         nft: &mut Nft,
         desired: &Arc<NetworkBalance>,
         macs: &BTreeSet<MacAddr>,
-        thorough: bool,
+        full_resync: bool,
     ) -> Result<Outcome, KernelError> {
         let base = |balance: &NetworkBalance| (balance.gateway_mac, balance.gateways.clone());
         let known = self.known.take();
-        let changes = self.installed.follow(desired);
+        let changes = self.installed.update(desired);
         self.gone.extend(&changes.gone_frontends);
         self.gone.retain(|frontend| !desired.frontends.contains_key(frontend));
-        if known.as_ref().is_some_and(|known| base(known) == base(desired)) && !thorough {
+        if known.as_ref().is_some_and(|known| base(known) == base(desired)) && !full_resync {
             let applied = u64::from(!changes.is_empty());
             let mut kernel = Kernel { nft, seed: self.seed };
             if changes.is_empty() || kernel.apply(&changes).is_ok() {
@@ -154,7 +154,7 @@ impl Services {
                 outcome.applied += 1;
                 continue;
             };
-            outcome.counts_anew = !actual.elements.keys().any(|it| it.set.is_counted());
+            outcome.counters_reset = !actual.elements.keys().any(|it| it.set.is_counted());
             let seeds = endpoints(macs, &actual);
             let new_elements = change.new_elements.into_iter().chain(seeds).collect();
             let change = Change { new_elements, ..change };
@@ -185,7 +185,7 @@ impl Services {
     pub(crate) fn sweep(
         &mut self,
         nft: &mut Nft,
-        members: Option<&Members>,
+        members: Option<&AddressesInUse>,
     ) -> Result<Outcome, KernelError> {
         let Some(balance) = self.known.clone() else { return Ok(Outcome::default()) };
         let connections = conntrack::read(&mut nft.socket)?;
@@ -193,37 +193,37 @@ impl Services {
             .iter()
             .filter(|connection| {
                 conntrack::is_stale(connection, &balance)
-                    || conntrack::is_left_over(connection, &balance.frontends, &self.gone)
+                    || conntrack::is_orphaned(connection, &balance.frontends, &self.gone)
             })
             .collect();
-        let (known, now) = (std::mem::take(&mut self.unanswered), Instant::now());
+        let (known, now) = (std::mem::take(&mut self.unreplied), Instant::now());
         let mut certain = Vec::new();
         for connection in stale {
             let since = known.get(&connection.identity).copied().unwrap_or(now);
             // The backend's host has already been unreachable for longer than the reply timeout.
             let is_silent = balance.silent.contains_key(&connection.from.ip());
-            if connection.protocol == Protocol::Udp || is_silent || now - since >= SILENCE {
+            if connection.protocol == Protocol::Udp || is_silent || now - since >= REPLY_TIMEOUT {
                 certain.push(connection);
             } else {
-                self.unanswered.insert(connection.identity.clone(), since);
+                self.unreplied.insert(connection.identity.clone(), since);
             }
         }
         let mut outcome = Outcome::default();
         if !certain.is_empty() {
-            outcome.forgotten = conntrack::forget(&mut nft.socket, &certain)?;
+            outcome.deleted = conntrack::delete(&mut nft.socket, &certain)?;
         }
-        let lost = self.waiting.pick(&connections, members, &balance.silent, now);
+        let lost = self.suspects.pick(&connections, members, &balance.silent, now);
         if !lost.reset.is_empty() {
             outcome.reset = conntrack::reset(&mut nft.socket, &lost.reset)?;
         }
-        outcome.again = match (self.unanswered.is_empty(), lost.unsure) {
-            (false, _) => Some(SILENCE),
-            (true, true) => Some(LOOK),
+        outcome.next_sweep = match (self.unreplied.is_empty(), lost.needs_recheck) {
+            (false, _) => Some(REPLY_TIMEOUT),
+            (true, true) => Some(RECHECK_INTERVAL),
             (true, false) => None,
         };
         self.gone.clear();
         if !self.installed.lingering.is_empty() {
-            let gone = self.installed.let_go(&conntrack::used(&connections));
+            let gone = self.installed.release_lingering(&conntrack::used(&connections));
             let mut kernel = Kernel { nft, seed: self.seed };
             if !gone.is_empty() && kernel.apply(&gone).is_err() {
                 self.known = None;
@@ -238,20 +238,22 @@ impl Services {
         nft: &mut Nft,
     ) -> Result<BTreeMap<Frontend, Counters>, KernelError> {
         let Some(balance) = self.known.clone() else { return Ok(BTreeMap::new()) };
-        let mut tallies: BTreeMap<(Set, Vec<u8>), Tally> = BTreeMap::new();
+        let mut element_counters: BTreeMap<(Set, Vec<u8>), Counter> = BTreeMap::new();
         for set in Set::all().filter(|set| set.is_counted()) {
-            let found = Kernel { nft, seed: self.seed }.tallies(set)?;
-            tallies.extend(found.into_iter().map(|(key, tally)| ((set, key), tally)));
+            let found = Kernel { nft, seed: self.seed }.element_counters(set)?;
+            element_counters.extend(
+                found.into_iter().map(|(key, element_counter)| ((set, key), element_counter)),
+            );
         }
-        let tally = |Element { set, key }: Element| {
-            let tally = tallies.get(&(set, key)).copied().unwrap_or_default();
-            Traffic { packets: tally.packets, bytes: tally.bytes }
+        let element_counter = |Element { set, key }: Element| {
+            let element_counter = element_counters.get(&(set, key)).copied().unwrap_or_default();
+            Traffic { packets: element_counter.packets, bytes: element_counter.bytes }
         };
         let counters = |frontend: &Frontend| {
             let Frontend { ip, protocol, port } = *frontend;
             let of = |with, without| {
                 let kind = if port.is_some() { with } else { without };
-                tally(Element::new(kind, ip, protocol, port.unwrap_or_default()))
+                element_counter(Element::new(kind, ip, protocol, port.unwrap_or_default()))
             };
             Counters {
                 connections: of(Kind::PortConnections, Kind::AddressConnections).packets,
@@ -279,18 +281,18 @@ impl Services {
         }
         self.installed = Installed::new(self.seed);
         Kernel { nft, seed: self.seed }.clear()?;
-        self.forget_gone(nft)
+        self.flush_removed_frontends(nft)
     }
 
     /// Deletes the UDP conntrack entries of removed frontends. Assumes that no frontends remain.
-    fn forget_gone(&mut self, nft: &mut Nft) -> Result<(), KernelError> {
+    fn flush_removed_frontends(&mut self, nft: &mut Nft) -> Result<(), KernelError> {
         if self.gone.iter().any(|frontend| frontend.protocol == Protocol::Udp) {
             let connections = conntrack::read(&mut nft.socket)?;
             let of_gone = |connection: &&Connection| {
-                conntrack::is_left_over(connection, &BTreeMap::new(), &self.gone)
+                conntrack::is_orphaned(connection, &BTreeMap::new(), &self.gone)
             };
-            let left_over: Vec<&Connection> = connections.iter().filter(of_gone).collect();
-            conntrack::forget(&mut nft.socket, &left_over)?;
+            let orphaned: Vec<&Connection> = connections.iter().filter(of_gone).collect();
+            conntrack::delete(&mut nft.socket, &orphaned)?;
         }
         self.gone.clear();
         Ok(())
@@ -300,6 +302,6 @@ impl Services {
 const ATTEMPTS: u32 = 3;
 /// How long to wait for a reply before deleting a stale TCP entry. Shorter than the client's
 /// initial SYN retransmission timeout of one second (RFC 6298 §2.1).
-const SILENCE: Duration = Duration::from_millis(400);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(400);
 /// Interval between checks of connections to unreachable hosts.
-const LOOK: Duration = Duration::from_secs(1);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -38,9 +38,9 @@ pub(crate) enum Kind {
     /// Pairs of a backend's address with itself, which match hairpin connections.
     Hairpins,
     /// Frontends that SNAT external clients to the gateway address.
-    Masked,
+    SnatFrontends,
     /// The local backends of frontends that use SNAT.
-    Near,
+    LocalSnatBackends,
     /// Backend address, protocol and port of replies that need reverse NAT.
     Replies,
     /// Backend address and protocol of replies that need reverse NAT, for all-ports services.
@@ -82,7 +82,7 @@ pub(crate) enum Data {
 
 /// The timeout of elements that rules add to a dynamic set.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Lasting {
+pub(crate) enum Expiry {
     Seconds(u32),
     Days(u32),
 }
@@ -92,7 +92,7 @@ impl Set {
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         let both = |kind| [Family::V4, Family::V6].map(|family| Self { kind, family });
         let one = |kind: &Kind| Self { kind: *kind, family: Family::V4 };
-        let slots = (0..PARTS).flat_map(|part| [Kind::PortSlots(part), Kind::AddressSlots(part)]);
+        let slots = (0..SHARDS).flat_map(|part| [Kind::PortSlots(part), Kind::AddressSlots(part)]);
         KINDS.iter().copied().chain(slots).flat_map(both).chain(SINGLE.iter().map(one))
     }
 
@@ -121,12 +121,12 @@ impl Set {
     }
 
     /// Returns the element timeout, if this is a dynamic set that rules add to.
-    pub(crate) fn learnt(self) -> Option<Lasting> {
+    pub(crate) fn expiry(self) -> Option<Expiry> {
         match self.kind {
             // Longer than conntrack's five-day timeout for idle established connections.
-            Kind::Clients => Some(Lasting::Days(6)),
+            Kind::Clients => Some(Expiry::Days(6)),
             // Long enough for the client's first SYN retransmission.
-            Kind::Refused => Some(Lasting::Seconds(2)),
+            Kind::Refused => Some(Expiry::Seconds(2)),
             _ => None,
         }
     }
@@ -137,7 +137,7 @@ impl Set {
     }
 
     /// Returns whether this set dispatches new connections to frontends.
-    pub(crate) fn is_head(self) -> bool {
+    pub(crate) fn is_dispatch(self) -> bool {
         matches!(self.kind, Kind::PortConnections | Kind::AddressConnections)
     }
 
@@ -165,7 +165,7 @@ impl Set {
             | Kind::PortConnections
             | Kind::PortRequests
             | Kind::PortAnswers
-            | Kind::Masked
+            | Kind::SnatFrontends
             | Kind::Replies => Key::AddressProtocolPort,
             Kind::AddressAffinity
             | Kind::AddressConnections
@@ -176,7 +176,7 @@ impl Set {
             Kind::PortSlots(_) => Key::AddressProtocolPortSlot,
             Kind::AddressSlots(_) => Key::AddressProtocolSlot,
             Kind::Hairpins => Key::AddressAddress,
-            Kind::Near => Key::Address,
+            Kind::LocalSnatBackends => Key::Address,
             Kind::Clients => Key::Mac,
             Kind::Refused => Key::Request,
         }
@@ -197,8 +197,8 @@ impl fmt::Display for Set {
             Kind::PortAnswers => "port-answers",
             Kind::AddressAnswers => "address-answers",
             Kind::Hairpins => "hairpins",
-            Kind::Masked => "masked",
-            Kind::Near => "near",
+            Kind::SnatFrontends => "masked",
+            Kind::LocalSnatBackends => "near",
             Kind::Replies => "port-replies",
             Kind::AddressReplies => "address-replies",
             Kind::Fragments => "fragments",
@@ -252,7 +252,7 @@ pub(crate) fn octets(ip: IpAddr) -> Vec<u8> {
 }
 
 /// The number of shards of each slot map.
-pub(crate) const PARTS: u8 = 8;
+pub(crate) const SHARDS: u8 = 8;
 /// The set kinds that exist once per address family, excluding the slot maps.
 const KINDS: &[Kind] = &[
     Kind::PortAffinity,
@@ -264,8 +264,8 @@ const KINDS: &[Kind] = &[
     Kind::PortAnswers,
     Kind::AddressAnswers,
     Kind::Hairpins,
-    Kind::Masked,
-    Kind::Near,
+    Kind::SnatFrontends,
+    Kind::LocalSnatBackends,
     Kind::Replies,
     Kind::AddressReplies,
     Kind::Fragments,

@@ -9,7 +9,7 @@ use super::{
     expression::protocol_of,
     jhash::jhash,
     maglev::{SIZES, maglev},
-    set::{Element, Key, Kind, PARTS, Set, octets},
+    set::{Element, Key, Kind, SHARDS, Set, octets},
 };
 
 /// A combination of slot table size and selection method, with its own range of slot numbers.
@@ -82,12 +82,12 @@ impl SlotDiff {
                 (None, None) => return Self { frontend, gone, new },
                 (Some(_), None) => Ordering::Less,
                 (None, Some(_)) => Ordering::Greater,
-                (Some((held, _)), Some((wanted, _))) => held.cmp(wanted),
+                (Some((current, _)), Some((wanted, _))) => current.cmp(wanted),
             };
-            let held = if order.is_le() { left.next() } else { None };
+            let current = if order.is_le() { left.next() } else { None };
             let wanted = if order.is_ge() { right.next() } else { None };
-            if held != wanted {
-                gone.extend(held.map(|(slot, _)| *slot));
+            if current != wanted {
+                gone.extend(current.map(|(slot, _)| *slot));
                 new.extend(wanted.copied());
             }
         }
@@ -99,14 +99,14 @@ impl SlotDiff {
 }
 
 /// Returns the pool's session affinity timeout, if affinity is enabled.
-pub(crate) fn memory(pool: &Pool) -> Option<Duration> {
+pub(crate) fn affinity_timeout(pool: &Pool) -> Option<Duration> {
     pool.affinity.filter(|timeout| !timeout.is_zero())
 }
 
 /// Returns the slot table of a frontend. It is empty with session affinity, which uses per-frontend
 /// chains instead.
 pub(crate) fn slots(frontend: Frontend, pool: &Pool, seed: u32) -> Slots {
-    if memory(pool).is_some() {
+    if affinity_timeout(pool).is_some() {
         return Slots::new();
     }
     let targets = targets(frontend, pool, seed);
@@ -119,13 +119,16 @@ pub(crate) fn slots(frontend: Frontend, pool: &Pool, seed: u32) -> Slots {
 /// Returns the backend of each slot of a frontend, ignoring backends of another address family.
 pub(crate) fn targets(frontend: Frontend, pool: &Pool, seed: u32) -> Vec<Target> {
     let weights: BTreeMap<EndpointId, u16> =
-        own(frontend, pool).map(|(id, backend)| (id, backend.weight)).collect();
+        family_backends(frontend, pool).map(|(id, backend)| (id, backend.weight)).collect();
     let table = maglev(&weights, seed);
     table.iter().map(|id| target(frontend, &pool.backends[id])).collect()
 }
 
 /// Returns the backends in the frontend's address family.
-pub(crate) fn own(frontend: Frontend, pool: &Pool) -> impl Iterator<Item = (EndpointId, &Backend)> {
+pub(crate) fn family_backends(
+    frontend: Frontend,
+    pool: &Pool,
+) -> impl Iterator<Item = (EndpointId, &Backend)> {
     let family = Family::of(frontend.ip);
     let backends = pool.backends.iter().map(|(id, backend)| (*id, backend));
     backends.filter(move |(_, backend)| Family::of(backend.ip) == family)
@@ -142,7 +145,7 @@ pub(crate) fn base(frontend: Frontend, seed: u32) -> Element {
     let Frontend { ip, protocol, port } = frontend;
     let kind = if port.is_some() { Kind::PortSlots } else { Kind::AddressSlots };
     let element = Element::new(kind(0), ip, protocol, port.unwrap_or_default());
-    let part = jhash(&element.key, PARTS.into(), seed) as u8;
+    let part = jhash(&element.key, SHARDS.into(), seed) as u8;
     let set = Set { kind: kind(part), ..element.set };
     Element { set, ..element }
 }

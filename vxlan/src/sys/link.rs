@@ -236,7 +236,7 @@ pub(crate) fn no_address_generation() -> LinkAttribute {
 
 /// The minimum IPv6 MTU in bytes (RFC 8200 §5). The kernel disables IPv6 on links with a smaller
 /// MTU.
-pub(crate) const LEAST_MTU_V6: u16 = 1280;
+pub(crate) const MIN_MTU_V6: u16 = 1280;
 
 /// Wraps bridge port settings in a link attribute.
 pub(crate) fn port_settings(data: Vec<InfoBridgePort>) -> LinkAttribute {
@@ -337,7 +337,7 @@ impl Netlink {
     pub(crate) fn set_mtu(&mut self, name: &str, mtu: u32) -> Result<(), NetlinkError> {
         self.change_link(name, vec![LinkAttribute::Mtu(mtu)])?;
         // Use two requests, because a link whose MTU was below 1280 only now has IPv6 settings.
-        match mtu >= LEAST_MTU_V6.into() {
+        match mtu >= MIN_MTU_V6.into() {
             true => self.change_link(name, vec![no_address_generation()]),
             false => Ok(()),
         }
@@ -363,7 +363,7 @@ impl Netlink {
         name: &str,
     ) -> Result<(), NetlinkError> {
         let (namespace, doomed) = (namespace.clone(), name.to_owned());
-        let (result, answer) = mpsc::channel();
+        let (result, response) = mpsc::channel();
         thread::spawn(move || {
             let enter = || Ok(namespace.enter()?);
             let deleted = enter().and_then(|()| Self::here()?.delete_link(&doomed));
@@ -376,7 +376,7 @@ impl Netlink {
                 Err(error) => return Err(error),
                 Ok(_) => {}
             }
-            match answer.recv_timeout(LOOK_AGAIN) {
+            match response.recv_timeout(DELETE_POLL_INTERVAL) {
                 Ok(deleted) => return deleted,
                 Err(mpsc::RecvTimeoutError::Timeout) => {}
                 Err(mpsc::RecvTimeoutError::Disconnected) => return self.delete_link(name),
@@ -401,4 +401,4 @@ fn address_generation(family: &AfSpecUnspec) -> Option<In6AddrGenMode> {
 }
 
 /// Interval between checks for a link that is being deleted.
-const LOOK_AGAIN: Duration = Duration::from_micros(100);
+const DELETE_POLL_INTERVAL: Duration = Duration::from_micros(100);

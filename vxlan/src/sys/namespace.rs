@@ -112,10 +112,10 @@ impl Namespace {
         T: Send + 'static,
         E: Send + From<NamespaceError> + 'static,
     {
-        let (answer, result) = oneshot::channel();
+        let (response, result) = oneshot::channel();
         let namespace = self.clone();
         thread::spawn(move || {
-            let _ = answer.send(namespace.enter().map_err(E::from).and_then(|()| f()));
+            let _ = response.send(namespace.enter().map_err(E::from).and_then(|()| f()));
         });
         match result.await {
             Ok(result) => result,

@@ -122,7 +122,7 @@ impl Netlink {
                 }
                 match payload {
                     NetlinkPayload::InnerMessage(message) => return Ok(message),
-                    NetlinkPayload::Error(error) => refusal(&header, &error)?,
+                    NetlinkPayload::Error(error) => ack_result(&header, &error)?,
                     _ => {}
                 }
             }
@@ -143,8 +143,8 @@ impl Netlink {
 
         let mut pending = requests.len();
         while pending > 0 {
-            let answers = match self.receive::<RouteNetlinkMessage>() {
-                Ok(answers) => answers,
+            let responses = match self.receive::<RouteNetlinkMessage>() {
+                Ok(responses) => responses,
                 Err(error) => {
                     let unanswered =
                         |r: &&mut Result<_, _>| matches!(r, Err(NetlinkError::Unanswered));
@@ -154,12 +154,12 @@ impl Netlink {
                     return results;
                 }
             };
-            for NetlinkMessage { header, payload, .. } in answers {
+            for NetlinkMessage { header, payload, .. } in responses {
                 let NetlinkPayload::Error(error) = payload else { continue };
                 // Late responses to an earlier, abandoned request fall outside the range.
                 let index = header.sequence_number.wrapping_sub(first) as usize;
                 if let Some(slot) = results.get_mut(index) {
-                    *slot = refusal(&header, &error);
+                    *slot = ack_result(&header, &error);
                     pending -= 1;
                 }
             }
@@ -185,7 +185,7 @@ impl Netlink {
                 match payload {
                     NetlinkPayload::InnerMessage(message) => found.push(message),
                     NetlinkPayload::Error(error) => {
-                        return refusal(&header, &error).map(|()| found);
+                        return ack_result(&header, &error).map(|()| found);
                     }
                     NetlinkPayload::Done(_) if interrupted => {
                         return Err(NetlinkError::Interrupted);
@@ -260,19 +260,19 @@ pub(crate) fn enlarge(socket: &Socket) {
 }
 
 /// Converts an `NLMSG_ERROR` message to a result, including any extended error text.
-fn refusal(header: &NetlinkHeader, error: &ErrorMessage) -> Result<(), NetlinkError> {
+fn ack_result(header: &NetlinkHeader, error: &ErrorMessage) -> Result<(), NetlinkError> {
     match error.code {
         None => Ok(()),
         Some(code) => Err(NetlinkError::Refused {
             errno: Errno::from_raw(code.get().abs()),
-            text: explanation(header.flags, &error.header),
+            text: extended_ack_text(header.flags, &error.header),
         }),
     }
 }
 
 /// Extracts the text of an extended acknowledgement (`NLMSGERR_ATTR_MSG`), which follows the header
 /// of the failed request.
-fn explanation(flags: u16, payload: &[u8]) -> Option<String> {
+fn extended_ack_text(flags: u16, payload: &[u8]) -> Option<String> {
     if flags & NLM_F_ACK_TLVS == 0 {
         return None;
     }
@@ -356,8 +356,8 @@ mod tests {
         payload.extend([8, 0, 2, 0, 1, 2, 3, 4]);
         payload.extend([9, 0, 1, 0]);
         payload.extend(b"oops\0\0\0\0");
-        assert_eq!(explanation(NLM_F_ACK_TLVS, &payload).as_deref(), Some("oops"));
-        assert_eq!(explanation(0, &payload), None);
-        assert_eq!(explanation(NLM_F_ACK_TLVS, &payload[..HEADER_SIZE + 10]), None);
+        assert_eq!(extended_ack_text(NLM_F_ACK_TLVS, &payload).as_deref(), Some("oops"));
+        assert_eq!(extended_ack_text(0, &payload), None);
+        assert_eq!(extended_ack_text(NLM_F_ACK_TLVS, &payload[..HEADER_SIZE + 10]), None);
     }
 }

@@ -38,9 +38,9 @@ impl Netlink {
     pub(crate) fn nsid(&mut self, other: &Namespace) -> Result<Option<i32>, NetlinkError> {
         let mut message = NsidMessage::default();
         message.attributes.push(NsidAttribute::Fd(other.file().as_raw_fd().cast_unsigned()));
-        let answer = self.get(RouteNetlinkMessage::GetNsId(message))?;
-        let RouteNetlinkMessage::NewNsId(answer) = answer else { return Ok(None) };
-        Ok(answer.attributes.iter().find_map(|attribute| match attribute {
+        let response = self.get(RouteNetlinkMessage::GetNsId(message))?;
+        let RouteNetlinkMessage::NewNsId(response) = response else { return Ok(None) };
+        Ok(response.attributes.iter().find_map(|attribute| match attribute {
             NsidAttribute::Id(nsid) if *nsid >= 0 => Some(*nsid),
             _ => None,
         }))
@@ -48,18 +48,18 @@ impl Netlink {
 
     /// Returns the id of `other`, assigning one if needed. The id is stable while both namespaces
     /// exist.
-    pub(crate) fn number(&mut self, other: &Namespace) -> Result<i32, NetlinkError> {
+    pub(crate) fn assign_nsid(&mut self, other: &Namespace) -> Result<i32, NetlinkError> {
         let mut message = NsidMessage::default();
         // -1 requests any free id (`alloc_netid()`).
         message.attributes.push(NsidAttribute::Id(-1));
         message.attributes.push(NsidAttribute::Fd(other.file().as_raw_fd().cast_unsigned()));
         ignore_existing(self.request(RouteNetlinkMessage::NewNsId(message), 0))?;
-        let number = self.nsid(other)?;
-        number.ok_or_else(|| NetlinkError::NoInterface { name: other.path().display().to_string() })
+        let nsid = self.nsid(other)?;
+        nsid.ok_or_else(|| NetlinkError::NoInterface { name: other.path().display().to_string() })
     }
 
     /// Lists the ids that the socket's namespace has assigned to other namespaces.
-    pub(crate) fn numbers(&mut self) -> Result<Vec<i32>, NetlinkError> {
+    pub(crate) fn nsids(&mut self) -> Result<Vec<i32>, NetlinkError> {
         let all = RouteNetlinkMessage::GetNsId(NsidMessage::default());
         let found = self.dump(&all)?.into_iter().filter_map(|message| match message {
             RouteNetlinkMessage::NewNsId(message) => {

@@ -20,9 +20,9 @@ impl ReceiveBuffer {
     /// Takes the thread's cached buffer, or allocates one if it is in use. The contents are
     /// unspecified.
     pub(crate) fn take() -> Self {
-        let mut room = FREE.take();
-        room.resize(SIZE, 0);
-        Self(room)
+        let mut buffer = FREE.take();
+        buffer.resize(SIZE, 0);
+        Self(buffer)
     }
 }
 

@@ -45,7 +45,7 @@ pub fn add_route(
 
 impl Netlink {
     /// Returns the index of the egress interface for `ip`, or `None` if there is no route.
-    pub(crate) fn link_towards(&mut self, ip: IpAddr) -> Result<Option<u32>, NetlinkError> {
+    pub(crate) fn egress_link(&mut self, ip: IpAddr) -> Result<Option<u32>, NetlinkError> {
         let mut message = RouteMessage::default();
         message.header.address_family = family(ip);
         message.header.destination_prefix_length = if ip.is_ipv4() { 32 } else { 128 };
@@ -68,7 +68,7 @@ impl Netlink {
     }
 
     /// Returns whether `ip` has a local route, so that packets to it are delivered locally.
-    pub(crate) fn takes_in(&mut self, ip: IpAddr) -> Result<bool, NetlinkError> {
+    pub(crate) fn has_local_route(&mut self, ip: IpAddr) -> Result<bool, NetlinkError> {
         let mut all = RouteMessage::default();
         all.header.address_family = family(ip);
         let routes = self.dump(&RouteNetlinkMessage::GetRoute(all))?;

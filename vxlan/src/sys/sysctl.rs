@@ -110,9 +110,9 @@ impl<'a> KernelSettings<'a> {
 
     /// Selects the global forwarding sysctls, those of the egress interfaces, and every interface's
     /// `accept_ra`.
-    pub(crate) fn of_host(namespace: &'a Namespace, ways_out: &BTreeSet<String>) -> Self {
+    pub(crate) fn of_host(namespace: &'a Namespace, egress_links: &BTreeSet<String>) -> Self {
         let own = ["ipv4", "ipv6"].into_iter().flat_map(|family| {
-            ways_out.iter().map(move |link| format!("net/{family}/conf/{link}/forwarding"))
+            egress_links.iter().map(move |link| format!("net/{family}/conf/{link}/forwarding"))
         });
         let general = ["net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"].map(String::from);
         Self { namespace, paths: general.into_iter().chain(own).collect(), interfaces: true }

@@ -47,7 +47,7 @@ impl Links {
     pub(crate) fn of(network: &OverlayNetwork, connected: bool) -> Self {
         let vips = network.vips.iter().copied().map(Prefix::of_host);
         // A link that is narrower has no IPv6 at all (RFC 8200 §5).
-        let router = (network.mtu >= link::LEAST_MTU_V6).then_some(ROUTER);
+        let router = (network.mtu >= link::MIN_MTU_V6).then_some(ROUTER);
         Self {
             loopback_up: true,
             bridge: Some(Bridge::of(network)),

@@ -20,7 +20,7 @@ use crate::{
     Namespace,
     services::conntrack::{self, Connection},
     sys::{
-        nft::{self, Elements, KernelRules, Known, NetfilterError, Nft, Ruleset},
+        nft::{self, Elements, KernelRules, NetfilterError, Nft, RulesCache, Ruleset},
         reconcile::{Pass, reconcile},
     },
 };
@@ -32,7 +32,7 @@ pub(crate) struct PublishedPorts {
     holder: Holder,
     ranges: Ranges,
     rules: Ruleset,
-    known: Known,
+    known: RulesCache,
     /// Where ports led whose connections have not been looked at since.
     gone: Ports,
     /// Whether connections have to be looked at.
@@ -58,7 +58,7 @@ impl PublishedPorts {
             holder: Holder::new(claims),
             ranges: Ranges::new(),
             rules: table::rules(&Ranges::new()),
-            known: Known::default(),
+            known: RulesCache::default(),
             gone: Ports::new(),
             owed: false,
         }
@@ -138,7 +138,7 @@ impl PublishedPorts {
             conntrack::is_misdirected(connection, ports, &self.gone, is_local)
         };
         let misdirected: Vec<&Connection> = connections.iter().filter(misdirected).collect();
-        conntrack::forget(&mut nft.socket, &misdirected).map(drop)
+        conntrack::delete(&mut nft.socket, &misdirected).map(drop)
     }
 }
 

@@ -11,7 +11,9 @@ use weft_model::{Family, Protocol};
 
 use crate::{
     services::USER,
-    sys::nft::{Chain, Declaration, Elements, Field, Held, Ruleset, SetId, Table, protocol_number},
+    sys::nft::{
+        ActualRules, Chain, Declaration, Elements, Field, Ruleset, SetId, Table, protocol_number,
+    },
     tables::uplink::HOST_PREFIX,
 };
 
@@ -74,7 +76,7 @@ pub(super) fn rules(ranges: &Ranges) -> Ruleset {
         Chain::hooked(TABLE, "output", ["nat", "output", "-105"], vec![jump]),
         Chain::hooked(TABLE, "postrouting", ["nat", "postrouting", "srcnat - 5"], postrouting),
     ];
-    Ruleset::new(sets.into(), chains).along_with(USER)
+    Ruleset::new(sets.into(), chains).with_extra_script(USER)
 }
 
 /// The elements by which `ports` lead where they shall.
@@ -91,7 +93,7 @@ pub(super) fn elements(ports: &Ports) -> Elements {
 }
 
 /// The ports that `held` leads somewhere.
-pub(super) fn ports(held: &Held) -> Ports {
+pub(super) fn ports(held: &ActualRules) -> Ports {
     let mut ports = Ports::new();
     for (set, family, bound) in SETS {
         for (key, value) in held.contents(set) {

@@ -16,7 +16,7 @@ use crate::{
         status::ServicesPass,
         supervisor::QueryError,
     },
-    services::Members,
+    services::AddressesInUse,
 };
 
 impl NetworkKernel {
@@ -46,7 +46,7 @@ impl NetworkKernel {
             match self.services.reconcile(&mut self.nft, desired, &macs, repaired) {
                 Ok(outcome) => {
                     pass.applied = outcome.applied;
-                    if outcome.counts_anew {
+                    if outcome.counters_reset {
                         self.flow_cache.reset_counters();
                     }
                 }
@@ -58,13 +58,13 @@ impl NetworkKernel {
             idle = false;
         }
         if look.connections {
-            let members = target.network.as_deref().and_then(Members::of);
+            let members = target.network.as_deref().and_then(AddressesInUse::of);
             match self.services.sweep(&mut self.nft, members.as_ref()) {
                 Ok(outcome) => {
                     if outcome.reset > 0 {
                         tracing::info!(network = %self.id, connections = outcome.reset, "reset connections to backends that do not answer any more");
                     }
-                    (pass.forgotten, again) = (outcome.forgotten, outcome.again);
+                    (pass.forgotten, again) = (outcome.deleted, outcome.next_sweep);
                 }
                 Err(error) => pass.error = Some(Chain(&error).to_string()),
             }

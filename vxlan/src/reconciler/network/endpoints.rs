@@ -10,7 +10,7 @@ use crate::{
     AttachSpec, Attached, OverlayNetwork, Parents, Table, Transport,
     reconciler::supervisor::QueryError,
     sandbox::{
-        attach::{self, AttachError, Wire},
+        attach::{self, AttachError, SandboxLink},
         macvlan,
     },
     sys::{
@@ -33,11 +33,11 @@ impl NetworkKernel {
                     before.iter().filter(|(id, _)| !self.present.contains_key(id)).collect();
                 if !gone.is_empty() {
                     // The kernel takes a number back before it removes what is in the sandbox.
-                    let numbers = self.inside.numbers().unwrap_or_default();
+                    let nsids = self.inside.nsids().unwrap_or_default();
                     let host = self.inside.nsid(&self.host_namespace).ok().flatten();
                     let state = |nsid: &Option<i32>| match nsid {
                         // In the host's namespace it waited for an engine, and nobody was connected.
-                        Some(nsid) if numbers.contains(nsid) && host != Some(*nsid) => {
+                        Some(nsid) if nsids.contains(nsid) && host != Some(*nsid) => {
                             SandboxState::Running
                         }
                         _ => SandboxState::Ended,
@@ -117,22 +117,23 @@ impl NetworkKernel {
             let reason = Chain(error).to_string();
             return (Err(AttachError::NotReady { network: self.id, reason }), ready);
         }
-        let wire = Wire::ensure(
+        let sandbox_link = SandboxLink::ensure(
             spec,
             goal.network,
             &mut self.inside,
             &self.namespace,
             &self.host_namespace,
         );
-        let wire = match wire {
-            Ok(wire) => wire,
+        let sandbox_link = match sandbox_link {
+            Ok(sandbox_link) => sandbox_link,
             // The pass is due all the same: the goal may be a new one.
             Err(error) => {
                 self.known.ports = None;
                 return (Err(error), merge(ready, self.reconcile(goal)));
             }
         };
-        if ports::learn(&mut self.known.ports, &wire.host_ifname, &mut self.inside).is_err() {
+        if ports::learn(&mut self.known.ports, &sandbox_link.host_ifname, &mut self.inside).is_err()
+        {
             self.known.ports = None;
         }
         let mut passes = self.reconcile(goal);
@@ -146,18 +147,18 @@ impl NetworkKernel {
             .map(|error| AttachError::NotReady { network: self.id, reason: error.to_string() });
         let result = match unprotected {
             Some(error) => Err(error),
-            None => wire.configure(spec, &mut self.inside),
+            None => sandbox_link.configure(spec, &mut self.inside),
         };
         let passes = merge(ready, passes);
         match result {
             Ok(()) => {
-                let Wire { ifname, host_ifname, .. } = wire;
+                let SandboxLink { ifname, host_ifname, .. } = sandbox_link;
                 (Ok(Attached { ifname, host_ifname }), passes)
             }
             Err(error) => {
-                if wire.new {
+                if sandbox_link.new {
                     if let Err(error) = self.detach(spec.endpoint) {
-                        let port = &wire.host_ifname;
+                        let port = &sandbox_link.host_ifname;
                         tracing::warn!(%port, error = %Chain(&error), "a port was left behind");
                     }
                     let passes = merge(passes, self.reconcile(goal));

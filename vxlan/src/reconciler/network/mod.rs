@@ -72,7 +72,7 @@ pub(crate) struct NetworkKernel {
     host: Netlink,
     pub(crate) nft: Nft,
     tunnel: TunnelPort,
-    rules: nft::Known,
+    rules: nft::RulesCache,
     services: Services,
     /// Whether something of services may be here: it is looked for once.
     has_services: bool,
@@ -131,7 +131,7 @@ impl NetworkKernel {
             namespace,
             host_namespace: host.clone(),
             tunnel: TunnelPort::new(id, tunnel.clone()),
-            rules: nft::Known::default(),
+            rules: nft::RulesCache::default(),
             services: Services::new(*seed),
             has_services: true,
             flow_cache: FlowCache::default(),

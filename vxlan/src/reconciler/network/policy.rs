@@ -9,7 +9,7 @@ use crate::{
     NetworkPolicy,
     reconciler::supervisor::QueryError,
     rules::{COUNTED, denied_set, key},
-    services::tally,
+    services::element_counter,
     sys::{
         nft::{DATA_VALUE, ELEMENT_KEY, bytes, elements, elements_of, nested},
         reconcile::KernelError,
@@ -31,7 +31,7 @@ impl NetworkKernel {
             let gather = |found: &mut BTreeMap<_, _>, body: &[u8]| {
                 found.extend(elements(body).filter_map(|element| {
                     let key = nested(element, &[ELEMENT_KEY, DATA_VALUE])?.to_vec();
-                    Some((key, tally(element).packets))
+                    Some((key, element_counter(element).packets))
                 }));
             };
             let found = self.nft.socket.gather(&elements_of(table, name), gather);

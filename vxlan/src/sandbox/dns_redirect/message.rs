@@ -153,9 +153,9 @@ fn text(kind: u16, value: &str) -> Vec<u8> {
 }
 
 /// Parses the kernel's first response, which is an error if any message in the batch failed.
-pub(super) fn accepted(answer: &[u8]) -> Result<(), NetlinkError> {
-    let kind = answer.get(4..).and_then(|rest| rest.first_chunk());
-    let code = answer.get(HEADER..).and_then(|rest| rest.first_chunk());
+pub(super) fn accepted(response: &[u8]) -> Result<(), NetlinkError> {
+    let kind = response.get(4..).and_then(|rest| rest.first_chunk());
+    let code = response.get(HEADER..).and_then(|rest| rest.first_chunk());
     match (kind.map(|kind| u16::from_ne_bytes(*kind)), code.map(|code| i32::from_ne_bytes(*code))) {
         (Some(NLMSG_ERROR), Some(0)) => Ok(()),
         (Some(NLMSG_ERROR), Some(code)) => {

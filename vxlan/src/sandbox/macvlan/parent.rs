@@ -100,10 +100,11 @@ impl Parents {
         mode: MacvlanMode,
         mtu: Option<u16>,
     ) -> Result<Vec<IpAddr>, ParentError> {
-        let there = look(&mut self.open()?, name)?.is_some();
-        let tried = self.find_fitting(name, mtu).and_then(|parent| self.divide(name, parent, mode));
+        let existed = find_link(&mut self.open()?, name)?.is_some();
+        let tried =
+            self.find_fitting(name, mtu).and_then(|parent| self.probe_macvlan(name, parent, mode));
         if tried.is_err()
-            && !there
+            && !existed
             && let Err(error) = self.open().and_then(|mut netlink| remove(&mut netlink, name))
         {
             tracing::warn!(%name, error = %Chain(&error), "failed to delete unused VLAN interface");
@@ -139,7 +140,7 @@ impl Parents {
     /// Returns a problem description and remedy if `name` is missing or down. A missing VLAN is not
     /// a problem, because it is recreated on demand.
     pub fn fault(&self, name: InterfaceName) -> Option<String> {
-        match look(&mut self.open().ok()?, name).ok()? {
+        match find_link(&mut self.open().ok()?, name).ok()? {
             Some(link) if link.up => None,
             Some(_) => {
                 Some(format!("parent interface {name} is down: run `ip link set {name} up`"))
@@ -172,7 +173,7 @@ impl Parents {
             return Err(ParentError::Loopback { name });
         }
         let mut netlink = self.open()?;
-        let found = match look(&mut netlink, name)? {
+        let found = match find_link(&mut netlink, name)? {
             Some(found) => found,
             None => make_vlan(&mut netlink, name)?,
         };
@@ -184,7 +185,7 @@ impl Parents {
     }
 
     /// Creates and deletes a test macvlan in a temporary namespace. Returns the parent's addresses.
-    fn divide(
+    fn probe_macvlan(
         &self,
         name: InterfaceName,
         mut parent: ParentLink,
@@ -196,8 +197,8 @@ impl Parents {
                     |source| ParentError::Kernel { step: "create a test macvlan on", name, source };
                 unshare(CloneFlags::CLONE_NEWNET)
                     .map_err(|errno| failed(NetlinkError::Socket(errno.into()).into()))?;
-                let aside = Namespace::current().map_err(|error| failed(error.into()))?;
-                let message = link::macvlan("probe0", parent.index, mode, &aside);
+                let scratch = Namespace::current().map_err(|error| failed(error.into()))?;
+                let message = link::macvlan("probe0", parent.index, mode, &scratch);
                 // The macvlans of a network that was just removed may still hold the parent.
                 let busy = |error: &NetlinkError| {
                     matches!(error.errno(), Some(Errno::EINVAL | Errno::EBUSY))
@@ -208,7 +209,7 @@ impl Parents {
                     _ => ParentError::Unusable { name, mode, reason },
                 })?;
                 let deleted =
-                    Netlink::open(&aside).and_then(|mut inside| inside.delete_link("probe0"));
+                    Netlink::open(&scratch).and_then(|mut inside| inside.delete_link("probe0"));
                 deleted.map_err(|error| failed(error.into()))?;
                 let own = parent.netlink.addresses(parent.index);
                 let own = own.map_err(|error| failed(error.into()))?;
@@ -223,21 +224,22 @@ impl Parents {
     }
 }
 
-fn look(netlink: &mut Netlink, name: InterfaceName) -> Result<Option<Link>, ParentError> {
+fn find_link(netlink: &mut Netlink, name: InterfaceName) -> Result<Option<Link>, ParentError> {
     netlink.find_link(name.as_str()).map_err(kernel("query interface", name))
 }
 
 /// Creates the VLAN interface `name`, marks it with weft's alias and brings it up.
 fn make_vlan(netlink: &mut Netlink, name: InterfaceName) -> Result<Link, ParentError> {
     let Some((lower, id)) = name.vlan() else { return Err(ParentError::Missing { name }) };
-    let below = look(netlink, lower)?.ok_or(ParentError::MissingLower { name, lower })?;
+    let below = find_link(netlink, lower)?.ok_or(ParentError::MissingLower { name, lower })?;
     if !below.up {
         return Err(ParentError::LowerDown { name, lower });
     }
     match netlink.create_link(link::vlan(name.as_str(), below.index, id)) {
         Ok(()) => {}
         // A concurrent attach to another network created the VLAN first.
-        Err(error) if error.errno() == Some(Errno::EEXIST) && look(netlink, name)?.is_some() => {}
+        Err(error)
+            if error.errno() == Some(Errno::EEXIST) && find_link(netlink, name)?.is_some() => {}
         Err(source) if source.errno() == Some(Errno::EOPNOTSUPP) => {
             return Err(ParentError::NoVlans { name, reason: source });
         }
@@ -251,11 +253,11 @@ fn make_vlan(netlink: &mut Netlink, name: InterfaceName) -> Result<Link, ParentE
         return Err(kernel("bring up VLAN", name)(source));
     }
     tracing::info!(%name, %lower, id, "created VLAN interface");
-    look(netlink, name)?.ok_or(ParentError::Missing { name })
+    find_link(netlink, name)?.ok_or(ParentError::Missing { name })
 }
 
 fn remove(netlink: &mut Netlink, name: InterfaceName) -> Result<(), ParentError> {
-    let Some(link) = look(netlink, name)? else { return Ok(()) };
+    let Some(link) = find_link(netlink, name)? else { return Ok(()) };
     if is_ours(&link) {
         netlink.delete_link(name.as_str()).map_err(kernel("delete VLAN", name))?;
         tracing::info!(%name, "deleted VLAN interface");
@@ -302,8 +304,8 @@ mod tests {
             ("IFLA_IFNAME", attribute(3, b"lan0.50\0")),
             ("IFLA_INFO_DATA", attribute(2, &id)),
         ] {
-            let there = attributes.windows(wanted.len()).any(|window| window == wanted);
-            assert!(there, "no {what} {wanted:?} in {attributes:?}");
+            let existed = attributes.windows(wanted.len()).any(|window| window == wanted);
+            assert!(existed, "no {what} {wanted:?} in {attributes:?}");
         }
     }
 }

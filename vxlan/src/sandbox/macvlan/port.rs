@@ -7,7 +7,7 @@ use weft_model::{Chain, EndpointId, MacvlanMode};
 use super::ParentLink;
 use crate::{
     AttachSpec, Attached, Port, Sandbox,
-    sandbox::attach::{self, AttachError, Surface, Wire, holds_in_time, kernel},
+    sandbox::attach::{self, AttachError, SandboxLink, SegmentKind, kernel, poll_until},
     sys::{
         link::{self, Link},
         namespace::Namespace,
@@ -44,47 +44,54 @@ pub(crate) fn ensure(mut attachment: Attachment<'_>) -> Result<Attached, AttachE
     if spec.sandbox == Sandbox::Engine {
         return Err(AttachError::Unmovable { endpoint: spec.endpoint });
     }
-    let far = attach::open_sandbox(spec, attachment.host)?;
+    let sandbox_ns = attach::open_sandbox(spec, attachment.host)?;
     let failed = |step| kernel(spec.endpoint, step);
-    let nsid =
-        attachment.inside.number(&far).map_err(failed("assign a namespace id to the sandbox"))?;
+    let nsid = attachment
+        .inside
+        .assign_nsid(&sandbox_ns)
+        .map_err(failed("assign a namespace id to the sandbox"))?;
     let mut found = read(attachment.inside).map_err(failed("list existing macvlan ports"))?;
     let host_ifname = ports::host_name(spec.endpoint);
-    let wire = match found.remove(&spec.endpoint) {
-        Some(port) if port.nsid == nsid => {
-            Wire { far, ifname: port.name, host_ifname, new: false, surface: Surface::Lan }
-        }
+    let sandbox_link = match found.remove(&spec.endpoint) {
+        Some(port) if port.nsid == nsid => SandboxLink {
+            sandbox_ns,
+            ifname: port.name,
+            host_ifname,
+            new: false,
+            segment: SegmentKind::Lan,
+        },
         other => {
             // The endpoint has moved to another sandbox, so the old macvlan is stale.
             if let Some(MacvlanPort { nsid, index, .. }) = other {
                 let deleted = attachment.inside.delete_link_in(nsid, index);
                 deleted.map_err(failed("replace the port"))?;
             }
-            let ifname = create(&mut attachment, &far)?;
-            Wire { far, ifname, host_ifname, new: true, surface: Surface::Lan }
+            let ifname = create(&mut attachment, &sandbox_ns)?;
+            SandboxLink { sandbox_ns, ifname, host_ifname, new: true, segment: SegmentKind::Lan }
         }
     };
-    let configured =
-        prepare(&attachment, &wire).and_then(|()| wire.configure(spec, attachment.inside));
+    let configured = prepare(&attachment, &sandbox_link)
+        .and_then(|()| sandbox_link.configure(spec, attachment.inside));
     if configured.is_err()
-        && wire.new
+        && sandbox_link.new
         && let Err(error) = delete(attachment.inside, spec.endpoint)
     {
-        tracing::warn!(port = %wire.ifname, error = %Chain(&error), "failed to delete macvlan port after a failed attach");
+        tracing::warn!(port = %sandbox_link.ifname, error = %Chain(&error), "failed to delete macvlan port after a failed attach");
     }
-    configured.map(|()| Attached { ifname: wire.ifname, host_ifname: wire.host_ifname })
+    configured
+        .map(|()| Attached { ifname: sandbox_link.ifname, host_ifname: sandbox_link.host_ifname })
 }
 
 /// Creates the macvlan, labels it, moves it into the sandbox and returns its name there.
 ///
 /// The link starts in the network's namespace, so that the next agent can find it after a crash.
-fn create(attachment: &mut Attachment<'_>, far: &Namespace) -> Result<String, AttachError> {
+fn create(attachment: &mut Attachment<'_>, sandbox_ns: &Namespace) -> Result<String, AttachError> {
     let Attachment { spec, mode, mtu, parent, namespace, inside, .. } = attachment;
     let failed = |step| kernel(spec.endpoint, step);
-    let waiting = ports::host_name(spec.endpoint);
-    inside.delete_link(&waiting).map_err(failed("delete the stale port"))?;
+    let temporary_name = ports::host_name(spec.endpoint);
+    inside.delete_link(&temporary_name).map_err(failed("delete the stale port"))?;
     let mtu = spec.mtu.or(*mtu).map_or(parent.mtu, u32::from);
-    let mut message = link::macvlan(&waiting, parent.index, *mode, namespace);
+    let mut message = link::macvlan(&temporary_name, parent.index, *mode, namespace);
     message.attributes.push(LinkAttribute::Address(spec.mac.octets().to_vec()));
     message.attributes.push(LinkAttribute::Mtu(mtu));
     // In passthru mode, a previous macvlan that is still being deleted may hold the parent.
@@ -97,13 +104,14 @@ fn create(attachment: &mut Attachment<'_>, far: &Namespace) -> Result<String, At
     let identity = Port { mac: spec.mac, ips: spec.addresses.iter().map(|p| p.ip).collect() };
     let label = Label { endpoint: spec.endpoint, identity, mtu: spec.mtu }.to_string();
     let moved = inside
-        .change_link(&waiting, vec![LinkAttribute::IfAlias(label)])
+        .change_link(&temporary_name, vec![LinkAttribute::IfAlias(label)])
         .map_err(failed("label the port"))
-        .and_then(|()| move_to_sandbox(spec, inside, &waiting, far));
+        .and_then(|()| move_to_sandbox(spec, inside, &temporary_name, sandbox_ns));
     if moved.is_err() {
         // The link still has its temporary name, but may be in either namespace.
-        let _ = inside.delete_link(&waiting);
-        let _ = Netlink::open(far).and_then(|mut far| far.delete_link(&waiting));
+        let _ = inside.delete_link(&temporary_name);
+        let _ =
+            Netlink::open(sandbox_ns).and_then(|mut netlink| netlink.delete_link(&temporary_name));
     }
     moved
 }
@@ -112,32 +120,34 @@ fn create(attachment: &mut Attachment<'_>, far: &Namespace) -> Result<String, At
 fn move_to_sandbox(
     spec: &AttachSpec,
     inside: &mut Netlink,
-    waiting: &str,
-    far: &Namespace,
+    temporary_name: &str,
+    sandbox_ns: &Namespace,
 ) -> Result<String, AttachError> {
     let failed = |step| kernel(spec.endpoint, step);
-    let index = inside.index(waiting).map_err(failed("find the port"))?;
-    let mut there = Netlink::open(far).map_err(failed("open a netlink socket in the sandbox"))?;
-    let links = there.links().map_err(failed("list the sandbox's interfaces"))?;
+    let index = inside.index(temporary_name).map_err(failed("find the port"))?;
+    let mut sandbox_netlink =
+        Netlink::open(sandbox_ns).map_err(failed("open a netlink socket in the sandbox"))?;
+    let links = sandbox_netlink.links().map_err(failed("list the sandbox's interfaces"))?;
     let ifname = attach::choose_name(spec, &links)?;
-    let namespace = LinkAttribute::NetNsFd(far.file().as_raw_fd());
+    let namespace = LinkAttribute::NetNsFd(sandbox_ns.file().as_raw_fd());
     let named = vec![namespace, LinkAttribute::IfName(ifname.clone())];
     inside.change_link_at(index, named).map_err(failed("move the port into the sandbox"))?;
     Ok(ifname)
 }
 
 /// Sets the IPv6 sysctls and MAC address that the macvlan needs on a shared LAN, then brings it up.
-fn prepare(attachment: &Attachment<'_>, wire: &Wire) -> Result<(), AttachError> {
+fn prepare(attachment: &Attachment<'_>, sandbox_link: &SandboxLink) -> Result<(), AttachError> {
     let Attachment { spec, mode, .. } = attachment;
     let failed = |step| kernel(spec.endpoint, step);
     let with_v6 = spec.addresses.iter().any(|prefix| prefix.ip.is_ipv6());
     // An endpoint without an IPv6 address must not autoconfigure one from the LAN's routers.
     let disabled = if with_v6 { "0" } else { "1" };
     let settings = [("accept_ra", "0"), ("disable_ipv6", disabled)];
-    wire.far
+    sandbox_link
+        .sandbox_ns
         .run(|| {
             for (key, value) in settings {
-                let path = format!("/proc/sys/net/ipv6/conf/{}/{key}", wire.ifname);
+                let path = format!("/proc/sys/net/ipv6/conf/{}/{key}", sandbox_link.ifname);
                 match fs::write(&path, value) {
                     // The kernel has no IPv6 support.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -152,18 +162,20 @@ fn prepare(attachment: &Attachment<'_>, wire: &Wire) -> Result<(), AttachError> 
             endpoint: spec.endpoint,
             source,
         })?;
-    let mut netlink =
-        Netlink::open(&wire.far).map_err(failed("open a netlink socket in the sandbox"))?;
+    let mut netlink = Netlink::open(&sandbox_link.sandbox_ns)
+        .map_err(failed("open a netlink socket in the sandbox"))?;
     if *mode == MacvlanMode::Passthru {
         // A passthru macvlan inherits the parent's MAC address. Setting it also changes the
         // parent's.
         let mac = LinkAttribute::Address(spec.mac.octets().to_vec());
-        netlink.change_link(&wire.ifname, vec![mac]).map_err(failed("set the MAC address"))?;
+        netlink
+            .change_link(&sandbox_link.ifname, vec![mac])
+            .map_err(failed("set the MAC address"))?;
     }
     // A previous endpoint with the same MAC address may still be being deleted.
     let busy =
         |error: &NetlinkError| matches!(error.errno(), Some(Errno::EADDRINUSE | Errno::EBUSY));
-    retry(busy, || netlink.set_up(&wire.ifname)).map_err(|error| match busy(&error) {
+    retry(busy, || netlink.set_up(&sandbox_link.ifname)).map_err(|error| match busy(&error) {
         true => AttachError::MacTaken { endpoint: spec.endpoint, mac: spec.mac },
         false => failed("bring up the interface")(error),
     })
@@ -171,13 +183,13 @@ fn prepare(attachment: &Attachment<'_>, wire: &Wire) -> Result<(), AttachError> 
 
 /// Retries `action` for a limited time while it fails with a transient error.
 pub(super) fn retry(
-    passes: impl Fn(&NetlinkError) -> bool,
+    is_transient: impl Fn(&NetlinkError) -> bool,
     mut action: impl FnMut() -> Result<(), NetlinkError>,
 ) -> Result<(), NetlinkError> {
     let mut last = Ok(());
-    holds_in_time(|| {
+    poll_until(|| {
         last = action();
-        !last.as_ref().is_err_and(&passes)
+        !last.as_ref().is_err_and(&is_transient)
     });
     last
 }
@@ -207,7 +219,7 @@ pub(crate) fn delete_all(inside: &mut Netlink) -> Result<(), NetlinkError> {
 /// Finds weft's macvlans in every sandbox that has an id in the network's namespace.
 fn read(inside: &mut Netlink) -> Result<BTreeMap<EndpointId, MacvlanPort>, NetlinkError> {
     let mut found = BTreeMap::new();
-    for nsid in inside.numbers()? {
+    for nsid in inside.nsids()? {
         let links = match inside.links_in(nsid) {
             Ok(links) => links,
             // The sandbox was destroyed after the ids were listed.

@@ -21,8 +21,8 @@ pub(crate) use ruleset::{
     Chain, Declaration, Elements, Field, Ruleset, SetId, bytes, protocol_number, removal,
 };
 pub use socket::NetfilterError;
-pub(crate) use socket::{Answer, NLM_F_APPEND, NLM_F_CREATE, Netfilter, Request};
-pub(crate) use tables::{Held, KernelRules, Known, keys, plan};
+pub(crate) use socket::{NLM_F_APPEND, NLM_F_CREATE, Netfilter, Request, Response};
+pub(crate) use tables::{ActualRules, KernelRules, RulesCache, keys, plan};
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -120,9 +120,9 @@ impl Nft {
 
     /// Returns the namespace's ruleset generation, which every transaction advances.
     fn generation(&mut self) -> Result<u32, NetfilterError> {
-        let answer = self.socket.ask(&request(GET_GENERATION, None, Writer::default()))?;
+        let response = self.socket.get(&request(GET_GENERATION, None, Writer::default()))?;
         // The kernel never uses generation zero.
-        Ok(attribute(&answer.body, GENERATION).and_then(number).unwrap_or_default())
+        Ok(attribute(&response.body, GENERATION).and_then(number).unwrap_or_default())
     }
 
     /// Returns the subset of `tables` that exists in the kernel.
@@ -130,10 +130,10 @@ impl Nft {
         &mut self,
         tables: &BTreeSet<Table>,
     ) -> Result<BTreeSet<Table>, NetfilterError> {
-        let answers = self.socket.dump(&request(GET_TABLE, None, Writer::default()))?;
-        let found: BTreeSet<_> = answers
+        let responses = self.socket.dump(&request(GET_TABLE, None, Writer::default()))?;
+        let found: BTreeSet<_> = responses
             .iter()
-            .filter_map(|answer| Some((answer.family, text(attribute(&answer.body, TABLE)?))))
+            .filter_map(|response| Some((response.family, text(attribute(&response.body, TABLE)?))))
             .collect();
         let is_there = |table: &&Table| found.contains(&(table.number(), table.name.to_owned()));
         Ok(tables.iter().filter(is_there).copied().collect())
@@ -142,13 +142,13 @@ impl Nft {
     /// Reads the chains of `table` and the labels of their rules.
     pub(crate) fn chains(&mut self, table: Table) -> Result<ChainLabels, NetfilterError> {
         let mut chains = ChainLabels::new();
-        let answers = self.socket.dump(&request(GET_CHAIN, Some(table), Writer::default()))?;
-        for answer in answers {
-            let name = |kind| attribute(&answer.body, kind).map(text);
+        let responses = self.socket.dump(&request(GET_CHAIN, Some(table), Writer::default()))?;
+        for response in responses {
+            let name = |kind| attribute(&response.body, kind).map(text);
             if name(TABLE).as_deref() != Some(table.name) {
                 continue;
             }
-            let policy = attribute(&answer.body, CHAIN_POLICY).and_then(number);
+            let policy = attribute(&response.body, CHAIN_POLICY).and_then(number);
             // weft's chains all have policy `accept`. Report any other policy as an unlabelled
             // rule.
             let foreign = policy.filter(|policy| *policy != ACCEPT).map(|_| None);
@@ -169,18 +169,18 @@ impl Nft {
     ) -> Result<Vec<(String, Option<String>)>, NetfilterError> {
         let mut body = Writer::default();
         body.text(TABLE, table);
-        let answers = self.socket.dump(&Request { family, ..request(GET_RULE, None, body) })?;
-        let rules = answers.iter().filter_map(|answer| {
-            let chain = attribute(&answer.body, RULE_CHAIN).map(text)?;
-            Some((chain, attribute(&answer.body, RULE_USERDATA).and_then(comment)))
+        let responses = self.socket.dump(&Request { family, ..request(GET_RULE, None, body) })?;
+        let rules = responses.iter().filter_map(|response| {
+            let chain = attribute(&response.body, RULE_CHAIN).map(text)?;
+            Some((chain, attribute(&response.body, RULE_USERDATA).and_then(comment)))
         });
         Ok(rules.collect())
     }
 
     /// Returns the name of a table that has rules and is not managed by weft, if there is one.
     pub(crate) fn table_with_foreign_rules(&mut self) -> Result<Option<String>, NetfilterError> {
-        let answers = self.socket.dump(&request(GET_RULE, None, Writer::default()))?;
-        let mut tables = answers.iter().filter_map(|rule| attribute(&rule.body, TABLE).map(text));
+        let responses = self.socket.dump(&request(GET_RULE, None, Writer::default()))?;
+        let mut tables = responses.iter().filter_map(|rule| attribute(&rule.body, TABLE).map(text));
         Ok(tables
             .find(|table| !["weft", "weft_dns_pause", SERVICES_TABLE].contains(&table.as_str())))
     }
@@ -189,10 +189,10 @@ impl Nft {
     pub(crate) fn sets(&mut self, table: Table) -> Result<BTreeMap<String, u32>, NetfilterError> {
         let mut body = Writer::default();
         body.text(TABLE, table.name);
-        let answers = self.socket.dump(&request(GET_SET, Some(table), body))?;
-        let sets = answers.iter().filter_map(|answer| {
-            let flags = attribute(&answer.body, SET_FLAGS).and_then(number).unwrap_or(0);
-            let name = attribute(&answer.body, SET_NAME).map(text)?;
+        let responses = self.socket.dump(&request(GET_SET, Some(table), body))?;
+        let sets = responses.iter().filter_map(|response| {
+            let flags = attribute(&response.body, SET_FLAGS).and_then(number).unwrap_or(0);
+            let name = attribute(&response.body, SET_NAME).map(text)?;
             // Anonymous sets belong to a rule and are deleted with it.
             (flags & SET_ANONYMOUS == 0).then_some((name, flags))
         });

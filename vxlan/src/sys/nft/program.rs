@@ -16,7 +16,7 @@ pub fn load(namespace: &Namespace, script: &str) -> Result<(), KernelError> {
     let output = namespace.run(|| run(&["-f", "-"], script))?;
     match output.status.success() {
         true => Ok(()),
-        false => Err(KernelError::NftRefused { message: complaint(&output) }),
+        false => Err(KernelError::NftRefused { message: stderr_text(&output) }),
     }
 }
 
@@ -46,6 +46,6 @@ fn run(arguments: &[&str], input: &str) -> Result<Output, KernelError> {
     child.wait_with_output().map_err(missing)
 }
 
-fn complaint(output: &Output) -> String {
+fn stderr_text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).trim().to_owned()
 }

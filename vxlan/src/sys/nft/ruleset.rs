@@ -21,7 +21,7 @@ pub(crate) struct Ruleset {
     /// A hash of the ruleset, included in every rule's label to detect outdated rules.
     digest: String,
     /// An extra script that is loaded with the ruleset but never compared with the kernel.
-    companion: &'static str,
+    extra_script: &'static str,
 }
 
 /// An nftables chain with its rules in `nft` syntax.
@@ -83,19 +83,19 @@ impl Ruleset {
             sets,
             chains,
             digest: format!("{:08x}", u32::from_be_bytes([a, b, c, d])),
-            companion: "",
+            extra_script: "",
         }
     }
 
     /// Adds a `script` that is loaded whenever the ruleset is.
-    pub(crate) fn along_with(self, script: &'static str) -> Self {
-        Self { companion: script, ..self }
+    pub(crate) fn with_extra_script(self, script: &'static str) -> Self {
+        Self { extra_script: script, ..self }
     }
 
     /// Returns an `nft -f` script that creates missing objects and replaces the rules of each
     /// chain. Existing set elements are kept.
     pub(crate) fn script(&self) -> String {
-        self.tables().into_iter().fold(self.companion.to_owned(), |mut script, table| {
+        self.tables().into_iter().fold(self.extra_script.to_owned(), |mut script, table| {
             let _ = writeln!(script, "table {table} {{");
             for set in self.sets.iter().filter(|set| set.table == table) {
                 let _ = writeln!(script, "\t{} {{\n{}\t}}", set.kind(), set.definition);

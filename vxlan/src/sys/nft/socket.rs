@@ -39,12 +39,12 @@ pub(crate) struct Request {
 
 /// An nfnetlink response.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     pub(crate) family: u8,
     pub(crate) body: Vec<u8>,
 }
 
-impl Answer {
+impl Response {
     fn of(body: &[u8]) -> Self {
         Self {
             family: body.first().copied().unwrap_or_default(),
@@ -57,7 +57,7 @@ impl Answer {
 pub(crate) struct Netfilter {
     socket: OwnedFd,
     sequence: u32,
-    room: usize,
+    send_buffer_size: usize,
 }
 
 impl Netfilter {
@@ -65,7 +65,7 @@ impl Netfilter {
         let socket = open(namespace, SockFlag::SOCK_CLOEXEC, 0)?;
         let timeout = TimeVal::milliseconds(TIMEOUT.as_millis() as i64);
         setsockopt(&socket, sockopt::ReceiveTimeout, &timeout).map_err(io::Error::from)?;
-        Ok(Self { socket, sequence: 0, room: 0 })
+        Ok(Self { socket, sequence: 0, send_buffer_size: 0 })
     }
 
     /// Returns the socket's netlink port id, which appears in notifications of its changes.
@@ -83,7 +83,7 @@ impl Netfilter {
             self.append(&mut bytes, *kind, NLM_F_REQUEST | flags, *family, 0, &body.0);
         }
         self.append(&mut bytes, NFNL_MSG_BATCH_END, NLM_F_REQUEST, 0, NFTABLES, &[]);
-        self.make_room(bytes.len());
+        self.grow_send_buffer(bytes.len());
         self.send(&bytes)?;
         // The kernel executes the batch during `send` and responds only with errors.
         let (mut refused, mut buffer) = (None, ReceiveBuffer::take());
@@ -140,7 +140,7 @@ impl Netfilter {
     }
 
     /// Requests a single object.
-    pub(crate) fn ask(&mut self, request: &Request) -> Result<Answer, NetfilterError> {
+    pub(crate) fn get(&mut self, request: &Request) -> Result<Response, NetfilterError> {
         let Request { kind, flags, family, body } = request;
         let mut bytes = Vec::new();
         self.append(&mut bytes, *kind, NLM_F_REQUEST | flags, *family, 0, &body.0);
@@ -155,15 +155,15 @@ impl Netfilter {
                 let error = (header.kind == NLMSG_ERROR).then(|| errno(body)).flatten();
                 return match error {
                     Some(errno) => Err(NetfilterError::Refused { errno, kind: kind & 0xff }),
-                    None => Ok(Answer::of(body)),
+                    None => Ok(Response::of(body)),
                 };
             }
         }
     }
 
     /// Dumps all objects that match `request`.
-    pub(crate) fn dump(&mut self, request: &Request) -> Result<Vec<Answer>, NetfilterError> {
-        self.attempt(request, |answers: &mut Vec<_>, body| answers.push(Answer::of(body)))
+    pub(crate) fn dump(&mut self, request: &Request) -> Result<Vec<Response>, NetfilterError> {
+        self.attempt(request, |responses: &mut Vec<_>, body| responses.push(Response::of(body)))
     }
 
     /// Like [`dump`](Self::dump), but folds each response into an accumulator with `keep`.
@@ -252,22 +252,22 @@ impl Netfilter {
     }
 
     /// Grows the send buffer to fit `length` bytes, because a transaction must be one datagram.
-    fn make_room(&mut self, length: usize) {
-        if self.room < length {
-            self.room = length + SEND_MARGIN;
-            let _ = setsockopt(&self.socket, sockopt::SndBufForce, &self.room);
+    fn grow_send_buffer(&mut self, length: usize) {
+        if self.send_buffer_size < length {
+            self.send_buffer_size = length + SEND_MARGIN;
+            let _ = setsockopt(&self.socket, sockopt::SndBufForce, &self.send_buffer_size);
         }
     }
 
     fn send(&self, bytes: &[u8]) -> Result<(), NetfilterError> {
         let kernel = NetlinkAddr::new(0, 0);
         let send = || sendto(self.socket.as_raw_fd(), bytes, &kernel, MsgFlags::empty());
-        uninterrupted(send).map_err(io::Error::from)?;
+        retry_on_eintr(send).map_err(io::Error::from)?;
         Ok(())
     }
 
     fn receive(&self, buffer: &mut [u8]) -> Result<usize, NetfilterError> {
-        match uninterrupted(|| recv(self.socket.as_raw_fd(), buffer, MsgFlags::empty())) {
+        match retry_on_eintr(|| recv(self.socket.as_raw_fd(), buffer, MsgFlags::empty())) {
             Ok(length) => Ok(length),
             Err(Errno::EAGAIN) => Err(NetfilterError::Unanswered),
             Err(Errno::ENOBUFS) => Err(NetfilterError::Interrupted),
@@ -276,7 +276,7 @@ impl Netfilter {
     }
 
     fn receive_now(&self, buffer: &mut [u8]) -> Result<Option<usize>, NetfilterError> {
-        match uninterrupted(|| recv(self.socket.as_raw_fd(), buffer, MsgFlags::MSG_DONTWAIT)) {
+        match retry_on_eintr(|| recv(self.socket.as_raw_fd(), buffer, MsgFlags::MSG_DONTWAIT)) {
             Ok(length) => Ok(Some(length)),
             Err(Errno::EAGAIN) => Ok(None),
             Err(errno) => Err(io::Error::from(errno).into()),
@@ -285,7 +285,7 @@ impl Netfilter {
 }
 
 /// Retries `call` on `EINTR`.
-fn uninterrupted<T>(mut call: impl FnMut() -> nix::Result<T>) -> nix::Result<T> {
+fn retry_on_eintr<T>(mut call: impl FnMut() -> nix::Result<T>) -> nix::Result<T> {
     loop {
         match call() {
             Err(Errno::EINTR) => {}

@@ -19,11 +19,11 @@ use crate::{
 /// The table contents after the last pass. Valid while the stored count of other programs'
 /// transactions is unchanged.
 #[derive(Debug, Default)]
-pub(crate) struct Known(Option<(u32, Held)>);
+pub(crate) struct RulesCache(Option<(u32, ActualRules)>);
 
 /// The contents of weft's nftables tables in the kernel.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub(crate) struct Held {
+pub(crate) struct ActualRules {
     tables: BTreeSet<Table>,
     chains: ChainLabels,
     sets: BTreeSet<(Table, String)>,
@@ -33,7 +33,7 @@ pub(crate) struct Held {
 /// The keys and values of a set, in the kernel's encoding.
 type Contents = BTreeMap<Vec<u8>, Vec<u8>>;
 
-impl Held {
+impl ActualRules {
     /// Returns whether none of the tables exists.
     pub(crate) fn is_absent(&self) -> bool {
         self.tables.is_empty()
@@ -64,24 +64,24 @@ pub(crate) struct SetChange {
     new: Contents,
 }
 
-/// Returns the operations that turn `held` into `desired`. `None` deletes the tables. Surplus
+/// Returns the operations that turn `actual` into `desired`. `None` deletes the tables. Surplus
 /// elements of the sets in `keep` are left in place.
 pub(crate) fn plan(
     desired: Option<(&Ruleset, &Elements)>,
-    held: &Held,
+    actual: &ActualRules,
     keep: &[SetId],
 ) -> Vec<RulesOp> {
     let Some((ruleset, elements)) = desired else {
-        return if held.tables.is_empty() { Vec::new() } else { vec![RulesOp::Delete] };
+        return if actual.tables.is_empty() { Vec::new() } else { vec![RulesOp::Delete] };
     };
-    let sets = held.sets.iter().map(|(table, name)| (*table, name.as_str()));
-    if held.chains != ruleset.labels() || !sets.eq(ruleset.set_names()) {
+    let sets = actual.sets.iter().map(|(table, name)| (*table, name.as_str()));
+    if actual.chains != ruleset.labels() || !sets.eq(ruleset.set_names()) {
         return vec![RulesOp::Load { digest: ruleset.digest().to_owned() }];
     }
     let none = Contents::new();
     let differences = elements.iter().filter_map(|(set, wanted)| {
         let wanted = encode(wanted);
-        let found = held.elements.get(set).unwrap_or(&none);
+        let found = actual.elements.get(set).unwrap_or(&none);
         let missing = |(key, value): &(&Vec<u8>, &Vec<u8>)| found.get(*key) != Some(value);
         let new: Contents = wanted
             .iter()
@@ -105,7 +105,7 @@ pub(crate) fn plan(
 /// The [`KernelTable`] for the nftables rules of one namespace.
 pub(crate) struct KernelRules<'a> {
     pub(crate) nft: &'a mut Nft,
-    pub(crate) known: &'a mut Known,
+    pub(crate) known: &'a mut RulesCache,
     /// Every table that weft may have created in the namespace.
     pub(crate) tables: BTreeSet<Table>,
     pub(crate) desired: Option<(&'a Ruleset, &'a Elements)>,
@@ -113,28 +113,30 @@ pub(crate) struct KernelRules<'a> {
 
 impl KernelTable for KernelRules<'_> {
     const TABLE: Reconciled = Reconciled::Rules;
-    type State = Held;
+    type State = ActualRules;
     type Op = RulesOp;
 
-    fn read(&mut self) -> Result<Held, KernelError> {
+    fn read(&mut self) -> Result<ActualRules, KernelError> {
         // Read the count first, so that the next pass detects changes made during this read.
         let foreign = self.nft.foreign_transactions()?;
-        if let Some((since, held)) = &self.known.0
+        if let Some((since, actual)) = &self.known.0
             && *since == foreign
         {
-            return Ok(held.clone());
+            return Ok(actual.clone());
         }
-        let mut held = Held { tables: self.nft.present(&self.tables)?, ..Held::default() };
-        for &table in &held.tables {
-            held.chains.extend(self.nft.chains(table)?);
-            held.sets.extend(self.nft.sets(table)?.into_keys().map(|name| (table, name)));
+        let mut actual =
+            ActualRules { tables: self.nft.present(&self.tables)?, ..ActualRules::default() };
+        for &table in &actual.tables {
+            actual.chains.extend(self.nft.chains(table)?);
+            actual.sets.extend(self.nft.sets(table)?.into_keys().map(|name| (table, name)));
         }
         let sets = self.desired.iter().flat_map(|(_, elements)| elements.keys());
-        for set in sets.filter(|(table, name)| held.sets.contains(&(*table, (*name).to_owned()))) {
-            held.elements.insert(*set, contents(self.nft, *set)?);
+        for set in sets.filter(|(table, name)| actual.sets.contains(&(*table, (*name).to_owned())))
+        {
+            actual.elements.insert(*set, contents(self.nft, *set)?);
         }
-        self.known.0 = Some((foreign, held.clone()));
-        Ok(held)
+        self.known.0 = Some((foreign, actual.clone()));
+        Ok(actual)
     }
 
     fn apply(&mut self, ops: &[RulesOp]) -> Vec<Result<(), KernelError>> {
@@ -145,12 +147,12 @@ impl KernelTable for KernelRules<'_> {
 impl KernelRules<'_> {
     fn apply_one(&mut self, op: &RulesOp) -> Result<(), KernelError> {
         // Taking the cache forces the next pass to reread the kernel if this operation fails.
-        let Some((foreign, mut held)) = self.known.0.take() else { return Ok(()) };
+        let Some((foreign, mut actual)) = self.known.0.take() else { return Ok(()) };
         match (op, self.desired) {
             (RulesOp::Load { .. }, Some((ruleset, elements))) => {
                 self.nft.load(&(removal(&self.tables) + &ruleset.replacement(elements)))?;
                 let sets = ruleset.set_names().into_iter();
-                held = Held {
+                actual = ActualRules {
                     tables: ruleset.tables(),
                     chains: ruleset.labels(),
                     sets: sets.map(|(table, name)| (table, name.to_owned())).collect(),
@@ -175,17 +177,17 @@ impl KernelRules<'_> {
                 let new = requests(NEW_ELEMENT, |change| &change.new);
                 self.nft.commit(&gone.chain(new).collect::<Vec<_>>())?;
                 for SetChange { set, gone, new } in changes {
-                    let contents = held.elements.entry(*set).or_default();
+                    let contents = actual.elements.entry(*set).or_default();
                     contents.retain(|key, _| !gone.contains_key(key));
                     contents.extend(new.clone());
                 }
             }
             (RulesOp::Delete | RulesOp::Load { .. }, _) => {
-                self.nft.load(&removal(&held.tables))?;
-                held = Held::default();
+                self.nft.load(&removal(&actual.tables))?;
+                actual = ActualRules::default();
             }
         }
-        self.known.0 = Some((foreign, held));
+        self.known.0 = Some((foreign, actual));
         Ok(())
     }
 }

@@ -9,7 +9,7 @@ use crate::{
 
 /// Run the agent in the foreground
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft agent --config /etc/weft/weft.toml")]
 pub(super) struct Agent {
     /// Configuration file (default: /etc/weft/weft.toml, if it exists)

@@ -16,11 +16,11 @@ use weft_control::request::SERVICE_LABEL;
 /// Adds an interface with an IP address to the namespace. Containers on every host can then resolve
 /// its name.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   ip netns add box
-  weft attach /run/netns/box --network app --name box --alias db
-  weft attach 4711 --network app --name worker --ip 10.32.0.77
-  weft attach container:worker --network db --name worker")]
+  weft attach /run/netns/box --network appnet --name box --alias db
+  weft attach 4711 --network appnet --name worker --ip 10.32.0.77
+  weft attach container:worker --network dbnet --name worker")]
 pub(super) struct Attach {
     /// Process ID, path of a network namespace, or container:NAME for a local container that is
     /// already on another network

@@ -20,12 +20,12 @@ enum Command {
     /// Run this command on the host that has the CA key. Nodes trust both CAs and renew their
     /// certificates within seconds. The old CA is retired once every node has renewed. Existing
     /// join tokens stop working. Create a new backup afterwards.
-    #[command(after_help = "Example:
+    #[command(after_help = "Examples:
   weft authority replace
   weft backup > weft-backup.json")]
     Replace,
     /// List trusted CAs and the nodes that still depend on an old CA
-    #[command(after_help = "Example:
+    #[command(after_help = "Examples:
   weft authority ls")]
     Ls,
 }

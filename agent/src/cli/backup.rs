@@ -16,7 +16,7 @@ use crate::{
 /// The backup contains the CA private key, which can add nodes to the cluster, so keep it secret.
 /// It does not contain networks, containers or addresses, because the other nodes hold that state.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft backup > /media/usb/cluster.backup")]
 pub(super) struct Backup {
     /// Directory that holds the node's identity

@@ -15,7 +15,7 @@ use crate::api::types::{NodeLiveness, NodeStatus};
 /// Writes a tar archive with each agent's status, nodes, networks, endpoints, services and events.
 /// The archive contains no keys or tokens. Label values and health check commands are redacted.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft bundle
   weft bundle - | ssh workstation 'cat > weft.tar'")]
 pub(super) struct Bundle {

@@ -14,7 +14,7 @@ use crate::{
 /// Checks the kernel, ports, firewall, DNS servers, underlay, peers and containers. You can run it
 /// before the host joins a cluster. Exits with status 5 if a check fails.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft check
   weft check --format json")]
 pub(super) struct Check {

@@ -5,7 +5,7 @@ use clap_complete::Shell;
 
 /// Generate a shell completion script
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft completion bash > /etc/bash_completion.d/weft")]
 pub(super) struct Completion {
     shell: Shell,

@@ -24,7 +24,7 @@ use super::Client;
 /// Listens on 127.0.0.1 until you press Ctrl-C. The printed URL contains a single-use key, so other
 /// users of this host cannot open the dashboard.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft dashboard
   ssh -t -L 8480:127.0.0.1:8480 root@h1 weft dashboard --port 8480")]
 pub(super) struct Dashboard {

@@ -6,8 +6,8 @@ use super::{Client, client::encode};
 
 /// Detach a local container from a network
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
-  weft detach box --network app")]
+#[command(after_help = "Examples:
+  weft detach box --network appnet")]
 pub(super) struct Detach {
     /// Endpoint name or ID
     #[arg(value_name = "NAME")]

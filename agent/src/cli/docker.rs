@@ -34,9 +34,9 @@ enum NetworkCommand {
     ///
     /// Prints the network ID. Hosts that join later also get the network. `weft network rm` removes
     /// it from Docker on every host.
-    #[command(after_help = "Example:
-  weft docker network create app --subnet 10.40.0.0/24
-  docker run --network app --name web nginx")]
+    #[command(after_help = "Examples:
+  weft docker network create appnet --subnet 10.40.0.0/24
+  docker run --network appnet --name web nginx")]
     Create(Create),
 }
 
@@ -45,7 +45,7 @@ enum NetworkCommand {
 /// This is the entry point of the Swarm plugin that `weft docker setup` installs. You do not need
 /// to run it yourself.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft docker relay --listen /run/docker/plugins/weft.sock --to /run/weft/swarm.sock")]
 struct Relay {
     /// Socket that Docker connects to

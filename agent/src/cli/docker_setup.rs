@@ -12,9 +12,9 @@ use super::output::Output;
 /// managed plugin for Swarm-scoped networks from this binary and enables it. It is safe to run this
 /// command again.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft docker setup
-  docker network create -d weft --ipam-driver weft app")]
+  docker network create -d weft --ipam-driver weft appnet")]
 pub(super) struct Setup {
     /// Install the Swarm plugin even if this host is not in a swarm yet
     #[arg(long)]

@@ -26,7 +26,7 @@ use crate::api::types::{self, DrainStatus};
 ///
 /// Exits with status 4 if connections remain open or a node has not acknowledged the drain.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft drain web-1 --stop
   weft drain web-1 --timeout 2m && docker stop web-1
   weft drain h2

@@ -14,7 +14,7 @@ use crate::api::types::Event;
 /// agent keeps the last 1,000 events since it started. State that it receives in the first seconds
 /// after starting produces no events.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft events
   weft events --watch --format json | jq .subject")]
 pub(super) struct Events {

@@ -15,9 +15,9 @@ use crate::api::types::{self, Attached};
 /// traffic is forwarded. The connection persists across restarts and reboots until you run `weft
 /// hide`.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
-  weft expose app
-  weft expose app --ip 10.32.0.5
+#[command(after_help = "Examples:
+  weft expose appnet
+  weft expose appnet --ip 10.32.0.5
   curl http://10.32.0.7/metrics")]
 pub(super) struct Expose {
     /// Network names or IDs
@@ -52,8 +52,8 @@ impl Expose {
 ///
 /// Reverses `weft expose`. Succeeds even if the host is not connected.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
-  weft hide app")]
+#[command(after_help = "Examples:
+  weft hide appnet")]
 pub(super) struct Hide {
     /// Network names or IDs
     #[arg(value_name = "NETWORK", required = true)]

@@ -16,7 +16,7 @@ use super::{
 /// Writes the cluster CA and this node's identity to the state directory. The agent does not need
 /// to be running. Start it afterwards, or use `weft up` to do both.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft init --advertise 192.0.2.11
   weft init --restore cluster.backup --name h9
   systemctl start weft")]

@@ -18,7 +18,7 @@ use super::completion;
 /// file is kept. A running agent is restarted without interrupting containers. To start the agent
 /// for the first time, run `weft up`.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   ./weft install
   scp weft root@h2: && ssh root@h2 ./weft install")]
 pub(super) struct Install {
@@ -31,7 +31,7 @@ pub(super) struct Install {
 /// Removes the files that `weft install` created. Networks and state are kept and containers keep
 /// running, unless you pass --purge.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft uninstall --purge")]
 pub(super) struct Uninstall {
     /// Also delete this host's networks, identity, tokens and configuration. Stop all containers

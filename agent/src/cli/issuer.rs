@@ -20,16 +20,16 @@ enum Command {
     /// Requires the CA key, which is stored in identity/ca.key in the state directory of the host
     /// that created the cluster. Once the cluster has one or two issuers, you can move that file
     /// offline.
-    #[command(after_help = "Example:
+    #[command(after_help = "Examples:
   weft issuer add h2
   weft issuer add h2 --authority-key /media/usb/ca.key")]
     Add(Choice),
     /// List issuers
-    #[command(after_help = "Example:
+    #[command(after_help = "Examples:
   weft issuer ls")]
     Ls,
     /// Permanently revoke a node's issuer role, keeping it in the cluster
-    #[command(after_help = "Example:
+    #[command(after_help = "Examples:
   weft issuer rm h2")]
     Rm(Choice),
 }

@@ -18,7 +18,7 @@ use crate::{api::progress, config, host::advertise::Advertise, membership::join}
 /// state directory. The agent does not need to be running. Start it afterwards, or use `weft up` to
 /// do both.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   ssh h1 weft token create | weft join - --advertise 192.0.2.12
   weft join --token-file /run/secrets/weft-token
   systemctl start weft")]

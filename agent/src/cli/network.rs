@@ -24,7 +24,7 @@ pub(super) struct Network {
 enum Command {
     Create(Create),
     /// List cluster-wide, host-local and predefined networks
-    #[command(after_help = "Example:
+    #[command(after_help = "Examples:
   weft network ls")]
     Ls,
     /// Show details of one or more networks
@@ -32,9 +32,9 @@ enum Command {
     /// Prints JSON in the format of `docker network inspect`. As in Docker, `Containers` lists only
     /// the containers on this host. The `Weft` key holds weft's own status, including the endpoints
     /// on all hosts.
-    #[command(after_help = "Example:
-  weft network inspect app
-  weft network inspect --verbose app")]
+    #[command(after_help = "Examples:
+  weft network inspect appnet
+  weft network inspect --verbose appnet")]
     Inspect {
         /// Add Docker's `Peers` and `Services` fields, which cover all hosts
         #[arg(long, short)]
@@ -43,8 +43,8 @@ enum Command {
         networks: Vec<String>,
     },
     /// Remove one or more networks
-    #[command(after_help = "Example:
-  weft network rm --force app")]
+    #[command(after_help = "Examples:
+  weft network rm --force appnet")]
     Rm {
         #[arg(required = true, value_name = "NETWORK")]
         networks: Vec<String>,
@@ -56,9 +56,9 @@ enum Command {
 
 /// Create a network and print its ID
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
-  weft network create app
-  weft network create db --subnet 10.40.0.0/24 --gateway 10.40.0.254 --internal
+#[command(after_help = "Examples:
+  weft network create appnet
+  weft network create dbnet --subnet 10.40.0.0/24 --gateway 10.40.0.254 --internal
   weft network create dual --subnet 10.41.0.0/24 --subnet fd00:41::/64
   weft network create secret --encrypted
   weft network create -d bridge local --icc=false

@@ -22,7 +22,7 @@ use crate::{
 /// until it is reachable. A host that has the weft package keeps that version. A host that is
 /// already in a cluster stays in it.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft node add root@192.0.2.12 root@192.0.2.13")]
 pub(super) struct Add {
     /// SSH destinations. Installation requires root

@@ -7,7 +7,7 @@ use crate::api::types::{NodeLiveness, NodeStatus};
 
 /// List nodes (same as `weft node ls`)
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft nodes --format json")]
 pub(super) struct Nodes {}
 
@@ -28,7 +28,7 @@ pub(super) struct Node {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// List nodes
-    #[command(after_help = "Example:
+    #[command(after_help = "Examples:
   weft node ls")]
     Ls,
     Add(node_add::Add),
@@ -38,7 +38,7 @@ enum Command {
     /// addresses. A removed host can only rejoin as a new node. Run this command on an issuer (see
     /// `weft issuer ls`) or on the host that has the CA key, which by default is the host that
     /// created the cluster.
-    #[command(after_help = "Example:
+    #[command(after_help = "Examples:
   weft node rm h3")]
     Rm {
         /// Node names or IDs, as shown by `weft node ls`

@@ -8,7 +8,7 @@ use crate::api::types::Step;
 /// Checks the node's agent, the underlay in both directions with full-size packets, the networks
 /// that both nodes share, and the container itself. Exits with status 5 if a check fails.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft ping h2
   weft ping web --from db")]
 pub(super) struct Ping {

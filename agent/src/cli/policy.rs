@@ -25,26 +25,26 @@ pub(super) struct Policy {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Allow connections that would otherwise be denied
-    #[command(after_help = "Example:
-  weft policy deny app --to role=db
-  weft policy allow app --from role=api --to role=db --port 5432")]
+    #[command(after_help = "Examples:
+  weft policy deny appnet --to role=db
+  weft policy allow appnet --from role=api --to role=db --port 5432")]
     Allow(Rule),
     /// Deny connections, unless an allow policy matches them
-    #[command(after_help = "Example:
-  weft policy deny app --from web --to db
-  weft policy deny app    # deny all connections, like --icc=false")]
+    #[command(after_help = "Examples:
+  weft policy deny appnet --from web --to db
+  weft policy deny appnet    # deny all connections, like --icc=false")]
     Deny(Rule),
     /// List policies and the packets that each has denied on this host
-    #[command(after_help = "Example:
+    #[command(after_help = "Examples:
   weft policy ls
-  weft policy ls app")]
+  weft policy ls appnet")]
     Ls {
         /// Network name or ID (default: all networks)
         network: Option<String>,
     },
     /// Remove one or more policies
-    #[command(after_help = "Example:
-  weft policy rm app deny-1b9d2c07")]
+    #[command(after_help = "Examples:
+  weft policy rm appnet deny-1b9d2c07")]
     Rm {
         network: String,
         /// Policy names, as shown by `weft policy ls`

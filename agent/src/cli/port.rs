@@ -9,7 +9,7 @@ use weft_control::projection::host_ports;
 
 /// List a container's published ports
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft port web
   weft port web 80/tcp")]
 pub(super) struct Port {

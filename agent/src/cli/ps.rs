@@ -16,8 +16,8 @@ use crate::api::types::{EndpointStatus, NodeStatus};
 /// Shows one row per endpoint. Also lists local commands started by `weft run` with --network host,
 /// none or container:NAME.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
-  weft ps --network app")]
+#[command(after_help = "Examples:
+  weft ps --network appnet")]
 pub(super) struct Ps {
     /// Filter by network name or ID
     #[arg(long, value_name = "NETWORK")]

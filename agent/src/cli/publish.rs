@@ -14,7 +14,7 @@ use crate::api::types::ServiceStatus;
 
 /// Publish a service's port on the hosts
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft publish web 80 --port 8080
   weft publish dns 53 --protocol udp --mode host
   weft publish web 443 --source snat --host-ip 192.0.2.10")]
@@ -52,7 +52,7 @@ pub(super) struct Publish {
 
 /// Stop publishing a service's port
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft unpublish web 80
   weft unpublish web 80 --port 8080")]
 pub(super) struct Unpublish {

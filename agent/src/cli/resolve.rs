@@ -11,8 +11,8 @@ use crate::api::types::{Resolved, ResolvedAddress};
 ///
 /// Exits with status 1 if the name has no address.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
-  weft resolve web --network app")]
+#[command(after_help = "Examples:
+  weft resolve web --network appnet")]
 pub(super) struct Resolve {
     /// Container name, alias, service name or short ID
     name: String,

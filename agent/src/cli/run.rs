@@ -34,9 +34,9 @@ use crate::{
 /// --network also accepts `host` for the host's network, `none` for no network, and
 /// `container:NAME` to share the namespace of a local container.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
-  weft run --network app --name web -d -- python3 -m http.server 80
-  weft run --network app --network db --name worker -- ./worker
+#[command(after_help = "Examples:
+  weft run --network appnet --name web -d -- python3 -m http.server 80
+  weft run --network appnet --network dbnet --name worker -- ./worker
   weft run --network container:web --name debug -- tcpdump -i eth0")]
 pub(super) struct Run {
     /// Attach to a network. Static addresses apply to the first network. The network with the

@@ -29,8 +29,8 @@ pub(super) struct Service {
 enum Command {
     Create(Box<Create>),
     /// List services, including those implied by container labels
-    #[command(after_help = "Example:
-  weft service ls --network app")]
+    #[command(after_help = "Examples:
+  weft service ls --network appnet")]
     Ls {
         /// Filter by network name or ID
         #[arg(long, value_name = "NETWORK")]
@@ -40,9 +40,9 @@ enum Command {
     ///
     /// For each published port, shows which source address backends see and why. For each backend,
     /// shows its node, health, weight and connection count.
-    #[command(after_help = "Example:
+    #[command(after_help = "Examples:
   weft service inspect web
-  weft service inspect web --network app --format json")]
+  weft service inspect web --network appnet --format json")]
     Inspect {
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<Label>,
@@ -55,7 +55,7 @@ enum Command {
     ///
     /// The containers keep running, and the service name resolves directly to their addresses
     /// again.
-    #[command(after_help = "Example:
+    #[command(after_help = "Examples:
   weft service rm web")]
     Rm {
         #[arg(required = true, value_name = "SERVICE")]
@@ -74,11 +74,11 @@ enum Command {
 ///
 /// If the service already exists, the command updates only the settings that you specify.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
-  weft service create web --network app
-  weft service create web --network app --port 80:8080 --check http:8080/health
-  weft service create db --network app --vip none
-  weft service create dns --network app --port 53/udp --port 53 --affinity 10m")]
+#[command(after_help = "Examples:
+  weft service create web --network appnet
+  weft service create web --network appnet --port 80:8080 --check http:8080/health
+  weft service create db --network appnet --vip none
+  weft service create dns --network appnet --port 53/udp --port 53 --affinity 10m")]
 struct Create {
     /// Service name: letters, digits, hyphens and underscores, starting with a letter or digit
     name: Label,
@@ -116,7 +116,7 @@ struct Create {
 ///
 /// Settings that you do not specify keep their current values.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft service update web --check tcp:8080 --check-interval 2s
   weft service update web --vip none
   weft service update web --publish-add 8443:443 --label-rm canary")]

@@ -20,7 +20,7 @@ use crate::api::{
 /// Exits with status 0 if there are no findings, and with status 5 if there is any error or
 /// warning.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft status
   weft status --wait 30s && deploy.sh
   weft status --details")]

@@ -17,7 +17,7 @@ enum Command {
     /// Create a join token
     ///
     /// The token is printed once and cannot be shown again.
-    #[command(after_help = "Example:
+    #[command(after_help = "Examples:
   weft token create --ttl 30m --uses 3")]
     Create {
         /// Lifetime of the token, such as 30m, 12h or 7d
@@ -28,11 +28,11 @@ enum Command {
         uses: u32,
     },
     /// List valid join tokens
-    #[command(after_help = "Example:
+    #[command(after_help = "Examples:
   weft token ls")]
     Ls,
     /// Revoke one or more join tokens
-    #[command(after_help = "Example:
+    #[command(after_help = "Examples:
   weft token rm 5f2c09aa41d87be3")]
     Rm {
         #[arg(required = true, value_name = "ID")]

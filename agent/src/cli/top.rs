@@ -32,7 +32,7 @@ use crate::api::types::{ContainerTraffic, NodeLiveness, NodeStatus, Status};
 /// keys. If the output is not a terminal, the table is printed once. Containers on macvlan networks
 /// are not listed, because their traffic bypasses weft.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft top
   weft top --once --format json")]
 pub(super) struct Top {

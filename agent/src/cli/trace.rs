@@ -11,7 +11,7 @@ use crate::api::types::Step;
 /// Checks the DNS name, VIP, backend, FDB entry, node, interface and listening socket, then
 /// attempts the connection. Exits with status 5 if a check fails.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft trace web db:5432
   weft trace web 10.32.0.9:53/udp")]
 pub(super) struct Trace {

@@ -23,7 +23,7 @@ use crate::api::types::Status;
 /// this host is already in a cluster, only starts the agent, so it is safe to run this command
 /// again.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   h1# weft up
   h2# ssh h1 weft token create | weft up --token-file -")]
 pub(super) struct Up {

@@ -14,7 +14,7 @@ use crate::api::types::{self, NameRecord, NetworkAnswer};
 /// Lists every record with the name, the reason why any record is excluded from DNS answers, and
 /// the answer that containers on each network receive.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
   weft why web
   weft why db.appnet")]
 pub(super) struct Why {

@@ -1,20 +1,20 @@
-// The page of `weft dashboard`: shows what the agent's API says, and changes nothing.
+// The `weft dashboard` page: a read-only view of the agent's API.
 import { html, render, useEffect, useState } from "./preact.js";
 
-const EVERY = 2000; // milliseconds between looks
-const PARTS = ["status", "nodes", "networks", "endpoints", "services"];
+const POLL_INTERVAL_MS = 2000;
+const RESOURCES = ["status", "nodes", "networks", "endpoints", "services"];
 
 async function get(path) {
-  const answer = await fetch(path);
-  if (!answer.ok) throw new Error(answer.status === 401 ? "expired" : (await answer.json()).error);
-  return answer.json();
+  const response = await fetch(path);
+  if (!response.ok) throw new Error(response.status === 401 ? "expired" : (await response.json()).error);
+  return response.json();
 }
 
-/** Reads all of it, and what services have carried by this host since the last look. */
-async function look(before) {
-  const found = await Promise.all(PARTS.map((part) => get(`/v1/${part}`)));
-  const state = Object.fromEntries(PARTS.map((part, at) => [part, found[at]]));
-  const text = await fetch("/metrics").then((answer) => answer.text());
+/** Fetches the cluster state and each service's traffic rate on this host since the previous poll. */
+async function poll(before) {
+  const found = await Promise.all(RESOURCES.map((part) => get(`/v1/${part}`)));
+  const state = Object.fromEntries(RESOURCES.map((part, at) => [part, found[at]]));
+  const text = await fetch("/metrics").then((response) => response.text());
   state.at = performance.now();
   state.bytes = new Map();
   for (const line of text.matchAll(/^weft_service_bytes_total\{(.*)\} (\d+)/gm)) {
@@ -29,8 +29,8 @@ async function look(before) {
   return state;
 }
 
-/** What the address says behind #: nothing, or a kind and an id. */
-function place() {
+/** Parses the URL fragment, which is either empty or `#/kind/id`. */
+function route() {
   const [kind, ...id] = location.hash.replace(/^#\/?/, "").split("/").map(decodeURIComponent);
   return { kind, id: id.join("/") };
 }
@@ -47,7 +47,7 @@ function size(bytes) {
   return `${(bytes / 1000 ** at).toFixed(at ? 1 : 0)} ${units[at]}/s`;
 }
 
-/** Ready ones and all of them, for people. */
+/** Renders the number of ready backends out of the total. */
 function health(service) {
   const ready = service.backends.filter((backend) => backend.state === "ready").length;
   const all = service.backends.length;
@@ -66,7 +66,7 @@ function Findings({ findings }) {
   </section>`;
 }
 
-/** A container, and what its service says of it unless that is that it is ready. */
+/** A link to a container, with its backend state unless it is ready. */
 function Chip({ state, endpoint }) {
   const service = endpoint.service && state.services.find((one) => one.network === endpoint.network && one.name === endpoint.service);
   const backend = service?.backends.find((backend) => backend.id === endpoint.id);
@@ -86,7 +86,7 @@ function Hosts({ state, matches, network }) {
     <div class="hosts">
       ${hosts.filter(({ node, own }) => own.length || matches(node)).map(({ node, own }) => html`<article class=${`host ${node.state}`}>
         <h3><a href=${link("host", node.id)}>${node.name}</a><small class=${node.state === "alive" ? "good" : "bad"}>${node.state}</small></h3>
-        <p class="soft">${node.address.replace(/:\d+$/, "")}${node.this ? ", this host" : node.rtt_ms ? `, ${ms(node.rtt_ms)} away` : ""}</p>
+        <p class="soft">${node.address.replace(/:\d+$/, "")}${node.this ? ", this host" : node.rtt_ms ? `, RTT ${ms(node.rtt_ms)}` : ""}</p>
         ${node.vxlan?.state.startsWith("not") && html`<p class="bad">VXLAN ${node.vxlan.state}</p>`}
         <ul class="chips">${own.slice(0, 60).map((endpoint) => html`<${Chip} state=${state} endpoint=${endpoint} />`)}
           ${own.length > 60 && html`<li class="soft">and ${own.length - 60} more</li>`}</ul>
@@ -105,11 +105,11 @@ function Table({ title, headings, children }) {
 
 function Services({ state, matches, network }) {
   const services = state.services.filter((service) => (!network || service.network === network) && matches(service));
-  return html`<${Table} title="Services" headings=${["Name", "Network", "Addresses", "Published", "Backends", ">By this host"]}>
+  return html`<${Table} title="Services" headings=${["Name", "Network", "VIP", "Published ports", "Backends", ">Local traffic"]}>
     ${services.map((service) => html`<tr>
       <td><a href=${link("service", `${service.network}/${service.name}`)}>${service.name}</a></td>
       <td>${service.network}</td>
-      <td>${service.vips.join(", ") || "those of its backends"}</td>
+      <td>${service.vips.join(", ") || "none"}</td>
       <td>${service.published.map((port) => `${port.port}/${port.protocol}`).join(", ")}</td>
       <td>${health(service)}</td>
       <td class="number">${size(state.rate(`${service.network}/${service.name}`))}</td>
@@ -118,7 +118,7 @@ function Services({ state, matches, network }) {
 }
 
 function Networks({ state, matches }) {
-  return html`<${Table} title="Networks" headings=${["Name", "Subnets", "Carried by", ">MTU", ">Containers"]}>
+  return html`<${Table} title="Networks" headings=${["Name", "Subnets", "Transport", ">MTU", ">Containers"]}>
     ${state.networks.filter(matches).map((network) => html`<tr>
       <td><a href=${link("network", network.id ?? network.name)}>${network.name}</a></td>
       <td>${(network.pools ?? []).map((pool) => pool.subnet).join(", ")}</td>
@@ -129,21 +129,21 @@ function Networks({ state, matches }) {
   </${Table}>`;
 }
 
-/** Rows of a name and a value; those without a value are left out. */
+/** A list of name-value rows. Omits rows without a value. */
 const Facts = ({ rows }) => html`<dl>
   ${rows.filter(([, value]) => value && value.length !== 0).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}
 </dl>`;
 
-/** How packets get from the host that answers to another one. */
+/** Describes the gossip, VXLAN and encrypted paths from this host to `node`. */
 function path(state, node) {
-  if (node.this) return "on this host";
+  if (node.this) return "local";
   const sealed = state.status.encryption.peers.find((peer) => peer.node_id === node.id);
-  const plain = node.vxlan && `VXLAN ${node.vxlan.state}, ${ms(node.vxlan.rtt_ms)}, takes ${node.vxlan.path_mtu} bytes`;
+  const plain = node.vxlan && `VXLAN ${node.vxlan.state}, ${ms(node.vxlan.rtt_ms)}, path MTU ${node.vxlan.path_mtu}`;
   const encrypted = sealed && `encrypted ${sealed.fault ?? sealed.path}, ${ms(sealed.rtt_ms)}`;
   return [`agent ${node.state}, ${ms(node.rtt_ms)}`, plain, encrypted].filter(Boolean).map((line) => html`<div>${line}</div>`);
 }
 
-/** What a container that asks for a name is told. */
+/** The DNS answer that containers on `network` receive for `name`. */
 function Answers({ name, network }) {
   const [answers, setAnswers] = useState();
   useEffect(() => {
@@ -162,11 +162,11 @@ function ContainerDetails({ state, id }) {
     ["Host", html`<a href=${link("host", endpoint.node_id)}>${endpoint.node}</a>`],
     ["Addresses", endpoint.addresses.join(", ")],
     ["MAC", endpoint.mac],
-    ["Also called", endpoint.aliases.join(", ")],
+    ["Aliases", endpoint.aliases.join(", ")],
     ["Service", endpoint.service && html`<a href=${link("service", `${endpoint.network}/${endpoint.service}`)}>${endpoint.service}</a>`],
     ["Ports", (endpoint.ports ?? []).map((port) => `${port.host_port} to ${port.container_port}/${port.protocol}`).join(", ")],
-    ["Answered with", html`<${Answers} name=${endpoint.name} network=${endpoint.network} />`],
-    ["Way there", node && path(state, node)],
+    ["DNS answer", html`<${Answers} name=${endpoint.name} network=${endpoint.network} />`],
+    ["Path", node && path(state, node)],
     ["Labels", Object.entries(endpoint.labels ?? {}).map(([key, value]) => html`<div><code>${key}=${value}</code></div>`)],
   ]} />`;
 }
@@ -176,9 +176,9 @@ function ServiceDetails({ state, id }) {
   if (!service) return null;
   return html`<${Facts} rows=${[
     ["Network", html`<a href=${link("network", service.network_id)}>${service.network}</a>`],
-    ["Answered with", html`<${Answers} name=${service.name} network=${service.network} />`],
+    ["DNS answer", html`<${Answers} name=${service.name} network=${service.network} />`],
     ["Ports", service.ports.map((port) => `${port.port} to ${port.target}/${port.protocol}`).join(", ")],
-    ["Published", service.published.map((port) => html`<div>${port.port}/${port.protocol} to ${port.target}: ${port.here}</div>`)],
+    ["Published ports", service.published.map((port) => html`<div>${port.port}/${port.protocol} to ${port.target}: ${port.here}</div>`)],
   ]} />
   <${Table} title="Backends" headings=${["Name", "Host", "State"]}>
     ${service.backends.map((backend) => html`<tr>
@@ -195,9 +195,9 @@ function HostDetails({ state, id }) {
   return html`<${Facts} rows=${[
     ["State", node.state],
     ["Address", node.address],
-    ["VXLAN from", node.vtep],
-    ["Way there", path(state, node)],
-    ["Largest packet", `${node.underlay_mtu} bytes`],
+    ["VTEP", node.vtep],
+    ["Path", path(state, node)],
+    ["Underlay MTU", `${node.underlay_mtu} bytes`],
     ["Version", node.version],
     ["Containers", String(node.endpoints)],
   ]} />
@@ -209,12 +209,12 @@ function NetworkDetails({ state, id }) {
   if (!network) return null;
   return html`<${Facts} rows=${[
     ["State", network.state],
-    ["Id", network.id],
+    ["ID", network.id],
     ["Gateways", (network.pools ?? []).map((pool) => pool.gateway).join(", ")],
     ["VNI", network.vni && String(network.vni)],
     ["MTU", network.mtu && `${network.mtu} bytes`],
-    ["Leads out", network.internal ? "no" : "yes"],
-    ["Free here", network.addresses.map((space) => html`<div>${space.free} of ${space.owned} ${space.family}</div>`)],
+    ["Internal", network.internal ? "yes" : "no"],
+    ["Free addresses on this host", network.addresses.map((space) => html`<div>${space.free} of ${space.owned} ${space.family}</div>`)],
   ]} />
   <ul class="chips">${network.endpoints.map((endpoint) => html`<${Chip} state=${state} endpoint=${endpoint} />`)}</ul>`;
 }
@@ -229,7 +229,7 @@ function title(state, { kind, id }) {
 function Details({ state, at }) {
   const Kind = DETAILS[at.kind];
   return html`<aside aria-label="Details">
-    <h2><span>${title(state, at)} <small>${at.kind}</small></span><a href="#/" aria-label="Close">close</a></h2>
+    <h2><span>${title(state, at)} <small>${at.kind}</small></span><a href="#/" aria-label="Close">Close</a></h2>
     <${Kind} state=${state} id=${at.id} />
   </aside>`;
 }
@@ -237,7 +237,7 @@ function Details({ state, at }) {
 function Summary({ findings }) {
   const count = (severity) => findings.filter((finding) => finding.severity === severity).length;
   const [errors, warnings] = [count("error"), count("warning")];
-  if (!findings.length) return html`<strong class="good">All is well</strong>`;
+  if (!findings.length) return html`<strong class="good">No problems found</strong>`;
   const parts = [errors && plural(errors, "error"), warnings && plural(warnings, "warning")].filter(Boolean);
   return html`<strong class=${errors ? "bad" : "warn"}>${parts.join(", ")}</strong>`;
 }
@@ -245,29 +245,29 @@ function Summary({ findings }) {
 function App() {
   const [state, setState] = useState();
   const [fault, setFault] = useState();
-  const [at, setAt] = useState(place());
-  const [sought, setSought] = useState("");
+  const [at, setAt] = useState(route());
+  const [search, setSearch] = useState("");
   const [network, setNetwork] = useState();
   useEffect(() => {
     let last, timer;
-    const again = async () => {
+    const refresh = async () => {
       try {
-        last = await look(last);
+        last = await poll(last);
         setState(last);
         setFault(undefined);
       } catch (error) {
-        setFault(error.message === "expired" ? "This page's key is used up: run weft dashboard again." : `The agent does not answer: ${error.message}`);
+        setFault(error.message === "expired" ? "The session has expired. Run weft dashboard again." : `Cannot reach the agent: ${error.message}`);
       }
-      timer = setTimeout(again, EVERY);
+      timer = setTimeout(refresh, POLL_INTERVAL_MS);
     };
-    again();
-    const moved = () => setAt(place());
+    refresh();
+    const moved = () => setAt(route());
     addEventListener("hashchange", moved);
     return () => (clearTimeout(timer), removeEventListener("hashchange", moved));
   }, []);
 
-  if (!state) return html`<main><p role="status">${fault ?? "Asking the agent…"}</p></main>`;
-  const words = sought.toLowerCase().split(/\s+/).filter(Boolean);
+  if (!state) return html`<main><p role="status">${fault ?? "Loading…"}</p></main>`;
+  const words = search.toLowerCase().split(/\s+/).filter(Boolean);
   const matches = (object) => {
     const text = words.length && JSON.stringify(object).toLowerCase();
     return words.every((word) => text.includes(word));
@@ -279,12 +279,12 @@ function App() {
       <h1><a href="#/">weft</a></h1>
       <span role="status">${fault ? html`<strong class="bad">${fault}</strong>` : html`<${Summary} findings=${status.findings} />`}</span>
       <span class="soft">${plural(state.nodes.length, "host")}, ${plural(state.endpoints.length, "container")}, as seen by ${status.node.name}</span>
-      <input type="search" placeholder="Name, address, label" aria-label="Search" value=${sought} onInput=${(event) => setSought(event.target.value)} />
+      <input type="search" placeholder="Search by name, address or label" aria-label="Search" value=${search} onInput=${(event) => setSearch(event.target.value)} />
     </header>
     <main class=${open ? "split" : ""}>
       <div>
         <${Findings} findings=${status.findings} />
-        ${state.networks.length > 1 && html`<section aria-label="Show one network"><div class="chips">
+        ${state.networks.length > 1 && html`<section aria-label="Filter by network"><div class="chips">
           ${state.networks.filter((each) => each.endpoints.length).map((each) => html`<button class="chip" style=${`--hue:${hue(each.name)}`}
             aria-pressed=${network === each.name} onClick=${() => setNetwork(network === each.name ? undefined : each.name)}>${each.name}</button>`)}
         </div></section>`}

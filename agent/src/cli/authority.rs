@@ -37,10 +37,10 @@ impl Authority {
         }
         let authorities: Vec<AuthorityStatus> = agent.get("/v1/authorities").await?;
         let row = |status: &AuthorityStatus| {
-            let state = if status.present { "present" } else { "former" };
+            let state = if status.present { "current" } else { "retiring" };
             let needed_by = output::list(&status.needed_by);
             [status.fingerprint.short(), status.since.clone(), state.to_owned(), needed_by]
         };
-        Ok(out.show_all(&authorities, ["KEY", "SINCE", "STATE", "NEEDED BY"], row)?)
+        Ok(out.show_all(&authorities, ["FINGERPRINT", "SINCE", "STATE", "NEEDED BY"], row)?)
     }
 }

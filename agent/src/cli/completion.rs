@@ -8,6 +8,7 @@ use clap_complete::Shell;
 #[command(after_help = "Examples:
   weft completion bash > /etc/bash_completion.d/weft")]
 pub(super) struct Completion {
+    /// Shell to generate the script for
     shell: Shell,
 }
 

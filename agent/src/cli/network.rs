@@ -39,6 +39,7 @@ enum Command {
         /// Add Docker's `Peers` and `Services` fields, which cover all hosts
         #[arg(long, short)]
         verbose: bool,
+        /// Network names or IDs
         #[arg(required = true, value_name = "NETWORK")]
         networks: Vec<String>,
     },
@@ -46,6 +47,7 @@ enum Command {
     #[command(after_help = "Examples:
   weft network rm --force appnet")]
     Rm {
+        /// Network names or IDs
         #[arg(required = true, value_name = "NETWORK")]
         networks: Vec<String>,
         /// Detach all endpoints on all hosts first

@@ -70,7 +70,7 @@ fn row(node: &NodeStatus) -> [String; 9] {
     [
         node.id.short(),
         format!("{}{}", node.name, if node.this { " *" } else { "" }),
-        format!("{}{}", state(node.state), if node.draining { ", drains" } else { "" }),
+        format!("{}{}", state(node.state), if node.draining { ", draining" } else { "" }),
         node.address.to_string(),
         node.vtep.to_string(),
         node.rtt_ms.map_or_else(

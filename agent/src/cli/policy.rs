@@ -46,6 +46,7 @@ enum Command {
     #[command(after_help = "Examples:
   weft policy rm appnet deny-1b9d2c07")]
     Rm {
+        /// Network name or ID
         network: String,
         /// Policy names, as shown by `weft policy ls`
         #[arg(required = true, value_name = "POLICY")]
@@ -78,7 +79,7 @@ impl Policy {
                 let network = network.map(|network| format!("?network={}", encode(&network)));
                 let path = format!("/v1/policies{}", network.unwrap_or_default());
                 let policies: Vec<PolicyStatus> = agent.get(&path).await?;
-                let headings = ["POLICY", "NETWORK", "ACTION", "FROM", "TO", "PORTS", "REFUSED"];
+                let headings = ["POLICY", "NETWORK", "ACTION", "FROM", "TO", "PORTS", "DENIED"];
                 return Ok(out.show_all(&policies, headings, row)?);
             }
             Command::Rm { network, policies } => {

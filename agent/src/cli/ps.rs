@@ -72,7 +72,7 @@ fn row(endpoint: &EndpointStatus) -> [String; 7] {
         endpoint.node.to_string(),
         match (endpoint.reachable, endpoint.draining) {
             (false, _) => "hidden",
-            (true, true) => "drains",
+            (true, true) => "draining",
             (true, false) => "up",
         }
         .into(),

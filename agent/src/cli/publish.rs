@@ -31,6 +31,7 @@ pub(super) struct Publish {
     /// Network name or ID. Required if the service exists on several networks
     #[arg(long, value_name = "NETWORK")]
     network: Option<String>,
+    /// Transport protocol
     #[arg(long, value_name = "tcp|udp", default_value = "tcp", value_parser = grammar::protocol)]
     protocol: Protocol,
     /// Publish mode. `ingress` listens on every host and routes to all backends. `host` listens
@@ -56,6 +57,7 @@ pub(super) struct Publish {
   weft unpublish web 80
   weft unpublish web 80 --port 8080")]
 pub(super) struct Unpublish {
+    /// Service name
     #[arg(value_name = "SERVICE")]
     service: Label,
     /// Container port
@@ -67,6 +69,7 @@ pub(super) struct Unpublish {
     /// Network name or ID. Required if the service exists on several networks
     #[arg(long, value_name = "NETWORK")]
     network: Option<String>,
+    /// Transport protocol
     #[arg(long, value_name = "tcp|udp", default_value = "tcp", value_parser = grammar::protocol)]
     protocol: Protocol,
 }

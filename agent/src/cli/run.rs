@@ -60,6 +60,7 @@ pub(super) struct Run {
     /// Internal: run as the background process of `--detach`
     #[arg(long, hide = true)]
     background: bool,
+    /// Command to run, with its arguments
     #[arg(required = true, last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }

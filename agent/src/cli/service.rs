@@ -44,6 +44,7 @@ enum Command {
   weft service inspect web
   weft service inspect web --network appnet --format json")]
     Inspect {
+        /// Service names
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<Label>,
         /// Network name or ID. Required if the service exists on several networks
@@ -58,6 +59,7 @@ enum Command {
     #[command(after_help = "Examples:
   weft service rm web")]
     Rm {
+        /// Service names
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<Label>,
         /// Network name or ID. Required if the service exists on several networks
@@ -82,6 +84,7 @@ enum Command {
 struct Create {
     /// Service name: letters, digits, hyphens and underscores, starting with a letter or digit
     name: Label,
+    /// Network name or ID
     #[arg(long, value_name = "NETWORK")]
     network: String,
     /// Virtual IP address: auto, none, or one address per family (default: auto). With none, the
@@ -121,6 +124,7 @@ struct Create {
   weft service update web --vip none
   weft service update web --publish-add 8443:443 --label-rm canary")]
 struct Update {
+    /// Service name
     name: Label,
     /// Network name or ID. Required if the service exists on several networks
     #[arg(long, value_name = "NETWORK")]
@@ -134,6 +138,7 @@ struct Update {
     /// Forward all TCP and UDP ports, unchanged
     #[arg(long)]
     every_port: bool,
+    /// Load balancing method
     #[arg(long, value_name = "hash|random", value_parser = grammar::spread)]
     spread: Option<Spread>,
     /// Keep a client address on the same backend for this long after its last connection, or 0 to
@@ -149,13 +154,16 @@ struct Update {
     /// Remove the health check and treat every backend as healthy
     #[arg(long, conflicts_with = "check")]
     no_check: bool,
+    /// Publish a port on the hosts: [PORT:]TARGET[/udp] or published=…,target=…,mode=host,…
     #[arg(long, value_name = "PORT", value_parser = grammar::publication)]
     publish_add: Vec<Publication>,
     /// Stop publishing this container port
     #[arg(long, value_name = "TARGET[/udp]", value_parser = grammar::service_port)]
     publish_rm: Vec<ServicePort>,
+    /// Add or update a label
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
     label_add: Vec<(String, String)>,
+    /// Remove a label
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
 }
@@ -398,7 +406,7 @@ fn describe(status: &ServiceStatus, out: &mut Output<'_>) -> io::Result<()> {
     if !status.published.is_empty() {
         writeln!(out)?;
         out.table(
-            ["PUBLISHED", "SOURCE", "WHY", "HERE"],
+            ["PUBLISHED", "SOURCE", "REASON", "LOCAL STATE"],
             status.published.iter().map(publication_row),
         )?;
     }

@@ -142,14 +142,14 @@ fn encryption(encryption: &EncryptionStatus, out: &mut Output<'_>) -> io::Result
     if !encryption.peers.is_empty() {
         writeln!(out)?;
         out.table(
-            ["PEER", "SESSION", "PATH", "RTT", "PATH MTU", "REKEYS", "FAULT"],
+            ["PEER", "SESSION", "PATH", "RTT", "PATH MTU", "REKEYS", "ERROR"],
             encryption.peers.iter().map(peer),
         )?;
     }
     if !encryption.networks.is_empty() {
         writeln!(out)?;
         out.table(
-            ["ENCRYPTED NETWORK", "STATE", "SEALED", "OPENED", "DROPPED", "FAULT"],
+            ["ENCRYPTED NETWORK", "STATE", "ENCRYPTED", "DECRYPTED", "DROPPED", "ERROR"],
             encryption.networks.iter().map(network),
         )?;
     }
@@ -191,7 +191,7 @@ fn peer(peer: &SealedPeer) -> [String; 7] {
 fn network(network: &SealedNetwork) -> [String; 6] {
     [
         network.network.to_string(),
-        if network.carried { "carried" } else { "failed closed" }.into(),
+        if network.carried { "active" } else { "failed closed" }.into(),
         network.sealed_packets.to_string(),
         network.opened_packets.to_string(),
         output::list(network.drops.iter().map(|(why, n)| format!("{n} {why}"))),

@@ -10,7 +10,7 @@ use crate::api::types::{Outcome, Step};
 /// Returns [`Unwell`] if any step failed.
 pub(super) fn show(steps: &[Step], out: &mut Output<'_>) -> anyhow::Result<()> {
     out.show(&steps, |out| {
-        out.table(["RESULT", "CHECK", "BY", "FOUND"], steps.iter().flat_map(rows))
+        out.table(["RESULT", "CHECK", "NODE", "DETAILS"], steps.iter().flat_map(rows))
     })?;
     let failed = steps.iter().filter(|step| step.outcome == Outcome::Failed).count();
     match failed {

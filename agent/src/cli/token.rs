@@ -35,6 +35,7 @@ enum Command {
     #[command(after_help = "Examples:
   weft token rm 5f2c09aa41d87be3")]
     Rm {
+        /// Token IDs, as shown by `weft token ls`
         #[arg(required = true, value_name = "ID")]
         ids: Vec<String>,
     },

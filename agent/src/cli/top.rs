@@ -137,7 +137,7 @@ async fn read(agent: &Client) -> anyhow::Result<Reading> {
     Ok(Reading { at, status, nodes, traffic })
 }
 
-const HEADINGS: [&str; 6] = ["CONTAINER", "NETWORK", "HOST", "RECEIVES", "SENDS", "PACKETS/S"];
+const HEADINGS: [&str; 6] = ["CONTAINER", "NETWORK", "HOST", "RX", "TX", "PACKETS/S"];
 
 fn row(of: &Rate) -> [String; 6] {
     [

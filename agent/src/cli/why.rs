@@ -30,7 +30,7 @@ impl Why {
             match why.records.is_empty() {
                 true => writeln!(out, "No container, alias or service is named {}.", why.name)?,
                 false => out.table(
-                    ["NETWORK", "KIND", "OWNER", "NODE", "ADDRESS", "ANSWERED"],
+                    ["NETWORK", "KIND", "OWNER", "NODE", "ADDRESS", "IN DNS"],
                     why.records.iter().map(record),
                 )?,
             }

@@ -80,7 +80,7 @@ impl Screen {
             .row_highlight_style(Modifier::REVERSED);
         frame.render_stateful_widget(table, third, &mut self.table);
 
-        let keys = [("q", "ends"), ("t", "traffic"), ("n", "name"), ("h", "host")];
+        let keys = [("q", "quit"), ("t", "traffic"), ("n", "name"), ("h", "host")];
         let keys = keys.into_iter().flat_map(|(key, what)| {
             [Span::styled(key, Modifier::BOLD), Span::raw(format!(" {what}   "))]
         });

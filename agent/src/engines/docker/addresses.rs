@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use weft_ipam::Ask;
-use weft_model::{Network, NetworkId};
+use weft_model::Network;
 
 use super::{
     driver::Driver,
@@ -76,17 +76,6 @@ impl Driver {
             self.forget_endpoint(&endpoint).await?;
         }
         self.release_reservation(network, asked.address).await
-    }
-
-    pub(super) async fn release_reservation(
-        &self,
-        network: NetworkId,
-        ip: IpAddr,
-    ) -> Result<(), Refusal> {
-        match self.take_reservation(network, ip) {
-            Some(reservation) => self.control.release(reservation).await,
-            None => Ok(()),
-        }
     }
 
     async fn request_gateway(&self, asked: &RequestAddress, pool: &Pool) -> Result<IpNet, Refusal> {

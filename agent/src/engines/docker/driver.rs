@@ -2,7 +2,7 @@
 //! networks.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -147,7 +147,15 @@ impl Driver {
             )
         });
         let unsynced = self.unsynced.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        unusable.chain(unsynced).chain(self.namesakes()).collect()
+        let listed = self.listed.lock().unwrap_or_else(PoisonError::into_inner);
+        unusable.chain(unsynced).chain(listed.namesakes(&self.snapshot().cluster)).collect()
+    }
+
+    /// Returns the weft networks that are bound to a local Docker network.
+    pub(super) async fn bound(&self) -> BTreeSet<NetworkId> {
+        self.registry
+            .read(|known| known.networks.values().filter_map(|n| n.network).collect())
+            .await
     }
 
     pub(super) fn forget_finding(&self, network: &EngineId) {
@@ -361,6 +369,18 @@ impl Driver {
 
     pub(super) fn take_reservation(&self, network: NetworkId, ip: IpAddr) -> Option<EndpointId> {
         self.reserved_mut().remove(&(network, ip)).map(|reserved| reserved.id)
+    }
+
+    /// Releases the reservation of `ip`, if there is one.
+    pub(super) async fn release_reservation(
+        &self,
+        network: NetworkId,
+        ip: IpAddr,
+    ) -> Result<(), Refusal> {
+        match self.take_reservation(network, ip) {
+            Some(reservation) => self.control.release(reservation).await,
+            None => Ok(()),
+        }
     }
 
     pub(super) fn reservation(&self, network: NetworkId, ip: IpAddr) -> Option<EndpointId> {

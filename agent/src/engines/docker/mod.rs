@@ -11,6 +11,7 @@ mod desired;
 mod driver;
 mod endpoints;
 mod gateway_bridge;
+mod identifiers;
 mod name_conflicts;
 mod names;
 mod network_sync;
@@ -37,12 +38,13 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_model::{Chain, NetworkId};
 
-pub use self::registry::RegistryError;
+pub use self::{identifiers::DOCKER_LABEL, registry::RegistryError};
 
-use self::{client::Client, driver::Driver, plugin::Scope, registry::Registry};
+use self::{
+    client::Client, driver::Driver, identifiers::PLUGIN, plugin::Scope, registry::Registry,
+};
 use crate::{
     api::{
-        self,
         findings::Found,
         types::{CreateNetwork, Finding},
     },
@@ -50,20 +52,12 @@ use crate::{
     control::{Control, Snapshots},
     dns::Listeners,
     health::EngineContainers,
-    server::SocketError,
+    server::{self, SocketError},
 };
 use weft_control::refusal::{Refusal, RefusalKind};
 
-/// The name of both the network driver and the IPAM driver.
-const PLUGIN: &str = "weft";
-/// The name of the managed plugin for Swarm.
-const SWARM_PLUGIN: &str = "weft-swarm";
-/// The IPAM address space of all pools.
-const ADDRESS_SPACE: &str = "weft";
 /// The file name of the Swarm driver socket, in the same directory as the API socket.
 pub const SWARM_SOCKET: &str = "swarm.sock";
-/// The label that marks a network to be created in Docker on every host.
-pub const DOCKER_LABEL: &str = "weft.docker";
 
 /// The paths that the Docker integration uses.
 #[derive(Clone, Debug)]
@@ -178,7 +172,7 @@ impl Docker {
         let handle = Handle { driver: Arc::clone(&driver) };
         let (stop_calls, calls) = (stop.child_token(), TaskTracker::new());
         for (socket, scope) in [(&local, Scope::Local), (&places.swarm_socket, Scope::Swarm)] {
-            let listener = api::bind(socket, None)
+            let listener = server::bind(socket, None)
                 .await
                 .map_err(|source| StartError::Socket { socket: socket.clone(), source })?;
             let router = plugin::router(Arc::clone(&driver), scope);

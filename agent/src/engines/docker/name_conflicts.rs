@@ -1,12 +1,15 @@
 //! Detects Docker networks that have the name of a weft network but use another driver. Containers
 //! started on such a network are not on the weft network.
 
-use std::{collections::BTreeSet, sync::PoisonError};
+use std::collections::BTreeSet;
 
 use weft_control::cluster::Cluster;
-use weft_model::{Chain, Driver as NetworkDriver, Label, NetworkId};
+use weft_model::{Driver, Label, NetworkId};
 
-use super::{client::NetworkInspect, driver::Driver, network_sync::is_marked, watcher::is_ours};
+use super::{
+    client::NetworkInspect,
+    identifiers::{is_marked, is_ours},
+};
 use crate::api::{
     findings::{Found, found},
     types::FindingId,
@@ -24,37 +27,23 @@ pub(super) struct Listed {
 /// Docker's built-in networks, which cannot be removed.
 const PREDEFINED: [&str; 3] = ["bridge", "host", "none"];
 
-impl Driver {
-    /// Refreshes the list of Docker networks with other drivers. Returns whether Docker responded.
-    pub(super) async fn list_plain(&self) -> bool {
-        let mut plain = match self.client.networks().await {
-            Ok(networks) => networks,
-            Err(error) => {
-                tracing::debug!(error = %Chain(&error), "failed to list Docker networks");
-                return false;
-            }
-        };
-        plain.retain(|network| {
+impl Listed {
+    /// Replaces the cached Docker networks, ignoring built-in networks and weft's own.
+    pub(super) fn update(&mut self, mut networks: Vec<NetworkInspect>) {
+        networks.retain(|network| {
             !is_ours(&network.driver) && !PREDEFINED.contains(&network.name.as_str())
         });
-        self.listed.lock().unwrap_or_else(PoisonError::into_inner).plain = plain;
-        true
+        self.plain = networks;
     }
 
-    pub(super) fn namesakes(&self) -> Vec<Found> {
-        let listed = self.listed.lock().unwrap_or_else(PoisonError::into_inner);
-        listed.namesakes(&self.snapshot().cluster)
-    }
-}
-
-impl Listed {
-    fn namesakes(&self, cluster: &Cluster) -> Vec<Found> {
+    /// Returns a finding for each Docker network that has the name of an unbound weft network.
+    pub(super) fn namesakes(&self, cluster: &Cluster) -> Vec<Found> {
         let hiding = self.plain.iter().filter(|plain| {
             let name = Label::standing_for(&plain.name);
             cluster.find_network(name.as_str()).is_some_and(|network| {
                 // A synced network gets its own finding when Docker refuses to create it.
                 let is_missing = !self.bound.contains(&network.id) && !is_marked(network);
-                is_missing && network.name == name && network.driver == NetworkDriver::Overlay
+                is_missing && network.name == name && network.driver == Driver::Overlay
             })
         });
         hiding.map(namesake).collect()

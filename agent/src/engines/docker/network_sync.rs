@@ -11,7 +11,12 @@ use serde_json::{Value, json};
 use tokio::time;
 use weft_model::{Chain, Family, Network, NetworkId};
 
-use super::{DOCKER_LABEL, PLUGIN, client::ClientError, driver::Driver, protocol::EngineId};
+use super::{
+    client::ClientError,
+    driver::Driver,
+    identifiers::{DOCKER_LABEL, PLUGIN, is_marked},
+    protocol::EngineId,
+};
 use crate::api::{
     findings::{Found, found},
     types::{CreateNetwork, FindingId},
@@ -28,10 +33,6 @@ const PATIENCE: Duration = Duration::from_secs(10);
 pub(super) fn marked(cluster: &Cluster) -> BTreeSet<NetworkId> {
     let wanted = cluster.networks().filter(|network| is_marked(network));
     wanted.filter(|n| cluster.conflict(n.id).is_none()).map(|network| network.id).collect()
-}
-
-pub(super) fn is_marked(network: &Network) -> bool {
-    network.labels.get(DOCKER_LABEL).is_some_and(|value| value == "true")
 }
 
 /// Network operations that Docker rejected, which are not retried immediately.
@@ -118,6 +119,20 @@ impl Driver {
         self.listed.lock().unwrap_or_else(PoisonError::into_inner).bound = bound;
         let findings = refused.creations.values().chain(refused.removals.values());
         *self.unsynced.lock().unwrap_or_else(PoisonError::into_inner) = findings.cloned().collect();
+    }
+
+    /// Refreshes the list of Docker networks with other drivers. Returns whether Docker responded.
+    async fn list_plain(&self) -> bool {
+        match self.client.networks().await {
+            Ok(networks) => {
+                self.listed.lock().unwrap_or_else(PoisonError::into_inner).update(networks);
+                true
+            }
+            Err(error) => {
+                tracing::debug!(error = %Chain(&error), "failed to list Docker networks");
+                false
+            }
+        }
     }
 }
 

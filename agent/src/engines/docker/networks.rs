@@ -6,9 +6,9 @@ use serde_json::json;
 use weft_model::{Family, Label, Subnet};
 
 use super::{
-    ADDRESS_SPACE,
     desired::{DesiredNetwork, GENERIC, Range},
     driver::Driver,
+    identifiers::ADDRESS_SPACE,
     protocol::{AllocateNetwork, CreateNetwork, DeleteNetwork, EngineId, IpamData},
     registry::{DockerNetwork, Known},
 };

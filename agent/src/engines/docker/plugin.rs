@@ -18,8 +18,8 @@ use serde_json::{Value, json};
 use tokio::time;
 
 use super::{
-    ADDRESS_SPACE,
     driver::Driver,
+    identifiers::ADDRESS_SPACE,
     protocol::{
         AllocateNetwork, CreateEndpoint, CreateNetwork, DeleteNetwork, EndpointNamed, Join,
         ProgramExternalConnectivity, ReleaseAddress, ReleasePool, RequestAddress, RequestPool,

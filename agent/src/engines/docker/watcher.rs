@@ -17,9 +17,9 @@ use weft_model::{Chain, Endpoint, EndpointId, Labels, NetworkId};
 use weft_vxlan::Namespace;
 
 use super::{
-    PLUGIN, SWARM_PLUGIN,
     client::{ClientError, Event, Events, NetworkInspect},
     driver::Driver,
+    identifiers::is_ours,
     names,
     network_sync::Refused,
     protocol::EngineId,
@@ -473,21 +473,6 @@ impl Driver {
     fn forget_container(&self, id: &str) {
         self.note_container(id, &BTreeSet::new(), EngineHealth::Unchecked);
     }
-
-    /// Returns the weft networks that are bound to a local Docker network.
-    pub(super) async fn bound(&self) -> BTreeSet<NetworkId> {
-        self.registry
-            .read(|known| known.networks.values().filter_map(|n| n.network).collect())
-            .await
-    }
-}
-
-/// Returns whether `driver` names a weft driver. A managed plugin's name may include a registry
-/// prefix and a tag.
-pub(super) fn is_ours(driver: &str) -> bool {
-    let image = driver.rsplit('/').next().unwrap_or(driver);
-    let name = image.split(':').next().unwrap_or(image);
-    [PLUGIN, SWARM_PLUGIN].contains(&name)
 }
 
 fn age(since: u64) -> Duration {

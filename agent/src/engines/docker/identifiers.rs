@@ -1,0 +1,25 @@
+//! The names and labels that identify weft's drivers and networks in Docker.
+
+use weft_model::Network;
+
+/// The name of both the network driver and the IPAM driver.
+pub(super) const PLUGIN: &str = "weft";
+/// The name of the managed plugin for Swarm.
+const SWARM_PLUGIN: &str = "weft-swarm";
+/// The IPAM address space of all pools.
+pub(super) const ADDRESS_SPACE: &str = "weft";
+/// The label that marks a network to be created in Docker on every host.
+pub const DOCKER_LABEL: &str = "weft.docker";
+
+/// Returns whether `driver` names a weft driver. A managed plugin's name may include a registry
+/// prefix and a tag.
+pub(super) fn is_ours(driver: &str) -> bool {
+    let image = driver.rsplit('/').next().unwrap_or(driver);
+    let name = image.split(':').next().unwrap_or(image);
+    [PLUGIN, SWARM_PLUGIN].contains(&name)
+}
+
+/// Returns whether `network` must exist in Docker on every host.
+pub(super) fn is_marked(network: &Network) -> bool {
+    network.labels.get(DOCKER_LABEL).is_some_and(|value| value == "true")
+}

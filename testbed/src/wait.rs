@@ -4,11 +4,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Polls `probe` until it succeeds, and returns what it found.
+/// Polls `probe` until it succeeds and returns its value.
 ///
 /// # Errors
 ///
-/// It still fails when `deadline` has passed; the error holds `what` and the last state seen.
+/// Times out after `deadline`. The error includes the condition `what` and the probe's last error.
 pub fn eventually<T, E: Display>(
     deadline: Duration,
     what: &str,
@@ -27,11 +27,11 @@ pub fn eventually<T, E: Display>(
     }
 }
 
-/// Polls `probe` for the whole of `span`: for what must not happen.
+/// Polls `probe` throughout `span`, to check that a condition stays true.
 ///
 /// # Errors
 ///
-/// The first failure of `probe`, with `what` and when it was.
+/// Returns the probe's first error, with the condition `what` and the elapsed time.
 pub fn holds_for<E: Display>(
     span: Duration,
     what: &str,
@@ -47,14 +47,14 @@ pub fn holds_for<E: Display>(
     Ok(())
 }
 
-/// Lets `span` pass: the rhythm of a poll or of a sender, never a guess at when something is done.
+/// Sleeps for `span` to pace a poll or a sender. To wait for a condition, use [`eventually`].
 #[expect(clippy::disallowed_methods, reason = "the one place that keeps a rhythm")]
 pub fn pace(span: Duration) {
     thread::sleep(span);
 }
 
-/// The rhythm of a sender. What a busy machine made it miss by much it does not catch up with: a
-/// burst fills buffers that one packet at a time does not.
+/// A fixed-interval timer for a sender. After a long stall it skips the missed ticks, because a
+/// burst of packets could overflow buffers.
 #[derive(Debug)]
 pub(crate) struct Rhythm {
     every: Duration,
@@ -66,7 +66,7 @@ impl Rhythm {
         Self { every, due: Instant::now() }
     }
 
-    /// Waits until the next is due.
+    /// Sleeps until the next tick.
     pub(crate) fn wait(&mut self) {
         let now = Instant::now();
         self.due = (self.due + self.every).max(now.checked_sub(CAUGHT_UP).unwrap_or(now));
@@ -74,7 +74,7 @@ impl Rhythm {
     }
 }
 
-/// By how much a sender may be late and still send all that it has not.
+/// The longest delay that a sender makes up for by sending the missed packets.
 const CAUGHT_UP: Duration = Duration::from_millis(10);
 
 #[cfg(test)]

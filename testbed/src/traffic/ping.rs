@@ -16,7 +16,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::{Container, wait::Rhythm};
 
-/// A raw ICMP socket in a container (RFC 792, RFC 4443 §4): echoes without a process each.
+/// A raw ICMP socket in a container, for pinging without starting a process (RFC 792, RFC 4443 §4).
 #[derive(Debug)]
 pub struct Pinger {
     socket: Socket,
@@ -25,9 +25,11 @@ pub struct Pinger {
 }
 
 impl Pinger {
+    /// Opens a socket in `from` for pinging `target`.
+    ///
     /// # Errors
     ///
-    /// The container is gone, or has no address of the target's family.
+    /// Fails if the container has exited or has no route to `target`.
     pub fn open(from: &Container, target: IpAddr) -> anyhow::Result<Self> {
         let (domain, protocol) = match target {
             IpAddr::V4(_) => (Domain::IPV4, Protocol::ICMPV4),
@@ -41,11 +43,11 @@ impl Pinger {
         Ok(Self { socket, target, identifier })
     }
 
-    /// Sends echo `sequence` and waits for its answer; `None` when there is none in time.
+    /// Sends echo request `sequence` and returns the round-trip time, or `None` on a timeout.
     ///
     /// # Errors
     ///
-    /// The kernel refuses to send; a host that cannot be reached counts as no answer.
+    /// Fails on a socket error. An unreachable target counts as a timeout.
     pub fn echo(&self, sequence: u16, patience: Duration) -> anyhow::Result<Option<Duration>> {
         let start = Instant::now();
         self.send(sequence)?;
@@ -67,7 +69,8 @@ impl Pinger {
         }
     }
 
-    /// The sequence number of the next answer, or `None` when none comes in time.
+    /// Returns the sequence number of the next echo reply, or `None` on a timeout or another ICMP
+    /// message.
     fn receive(&self, patience: Duration) -> anyhow::Result<Option<u16>> {
         self.socket.set_read_timeout(Some(patience))?;
         let mut buffer = [0; 2048];
@@ -79,7 +82,7 @@ impl Pinger {
     }
 
     fn answered(&self, packet: &[u8]) -> Option<u16> {
-        // IPv4 hands the packet over with its header, IPv6 without.
+        // A raw IPv4 socket delivers the IP header too, whereas a raw IPv6 socket does not.
         let (message, reply) = match self.target {
             IpAddr::V4(_) => (packet.get(usize::from(packet.first()? & 0x0f) * 4..)?, 0),
             IpAddr::V6(_) => (packet, 129),
@@ -90,24 +93,25 @@ impl Pinger {
     }
 }
 
-/// A ping in the background, an echo every so often.
+/// A background ping that sends echo requests at a fixed interval.
 #[derive(Debug)]
 pub struct PingStream {
     stop: Arc<AtomicBool>,
-    /// How many echoes were sent, once that is known.
+    /// The total number of requests, set when the sender stops.
     all: Arc<OnceLock<u64>>,
     sender: JoinHandle<anyhow::Result<u64>>,
     receiver: JoinHandle<anyhow::Result<PingSummary>>,
 }
 
-/// What became of a [`PingStream`].
+/// The statistics of a finished [`PingStream`].
 #[derive(Clone, Debug, Default)]
 pub struct PingSummary {
     pub sent: u64,
     pub received: u64,
-    /// The longest time between two answers.
+    /// The longest time between two replies.
     pub longest_gap: Duration,
-    /// Where answers were missing: when the next one came, and how many were not there.
+    /// The gaps in the reply sequence, each as the time at which it ended and the number of missing
+    /// replies.
     pub holes: Vec<(Duration, u16)>,
 }
 
@@ -118,9 +122,11 @@ impl PingSummary {
 }
 
 impl PingStream {
+    /// Starts sending one echo request per interval `every`.
+    ///
     /// # Errors
     ///
-    /// As [`Pinger::open`].
+    /// See [`Pinger::open`].
     pub fn start(from: &Container, target: IpAddr, every: Duration) -> anyhow::Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let outgoing = Pinger::open(from, target)?;
@@ -142,7 +148,7 @@ impl PingStream {
         let receiver = thread::spawn(move || {
             let (start, mut last) = (Instant::now(), Instant::now());
             let (mut summary, mut expected) = (PingSummary::default(), 0_u16);
-            // What has not come two seconds after the last is lost.
+            // Once the sender has stopped, two seconds without a reply mean that the rest are lost.
             while told.get().is_none_or(|all| summary.received < *all && last.elapsed() < LOST) {
                 let Some(sequence) = incoming.receive(Duration::from_millis(100))? else {
                     continue;
@@ -161,23 +167,23 @@ impl PingStream {
         Ok(Self { stop, all, sender, receiver })
     }
 
-    /// Stops sending, waits for the last answers and counts.
+    /// Stops sending, waits for outstanding replies and returns the statistics.
     ///
     /// # Errors
     ///
-    /// A socket failed on the way.
+    /// Fails if the sender or the receiver hit a socket error.
     pub fn stop(self) -> anyhow::Result<PingSummary> {
         self.stop.store(true, Ordering::Relaxed);
         let sent = joined(self.sender);
-        // Whatever the sender has done, the receiver is to end.
+        // Set the total even if the sender failed, so that the receiver thread exits.
         let _ = self.all.set(*sent.as_ref().unwrap_or(&0));
         let sent = sent?;
         Ok(PingSummary { sent, ..joined(self.receiver)? })
     }
 }
 
-/// Makes room for what comes while a busy machine lets the receiver wait: what does not fit is lost
-/// to it, but was not lost on the way. As root, whatever the host's limit is (socket(7)).
+/// Enlarges a socket's receive buffer, so that overflow on a busy machine is not mistaken for
+/// network loss. SO_RCVBUFFORCE lets root exceed `rmem_max` (socket(7)).
 pub(crate) fn widen(socket: &impl AsFd) -> anyhow::Result<()> {
     setsockopt(socket, RcvBufForce, &RECEIVED_BYTES).context("no larger receive buffer")
 }
@@ -192,7 +198,7 @@ fn echo_request(target: IpAddr, identifier: u16, sequence: u16) -> Vec<u8> {
     message.extend(identifier.to_be_bytes());
     message.extend(sequence.to_be_bytes());
     message.extend([0; 48]);
-    // The kernel fills the checksum in for ICMPv6, which covers a pseudo-header.
+    // For ICMPv6 the kernel computes the checksum, because it covers a pseudo-header.
     if target.is_ipv4() {
         let sum = checksum(&message);
         message[2..4].copy_from_slice(&sum.to_be_bytes());
@@ -200,7 +206,7 @@ fn echo_request(target: IpAddr, identifier: u16, sequence: u16) -> Vec<u8> {
     message
 }
 
-/// The Internet checksum of an even number of bytes (RFC 1071).
+/// Returns the Internet checksum of an even number of bytes (RFC 1071).
 fn checksum(bytes: &[u8]) -> u16 {
     let words = bytes.chunks_exact(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]])));
     let mut sum: u32 = words.sum();

@@ -17,32 +17,32 @@ use crate::{
     wait::Rhythm,
 };
 
-/// Numbered UDP datagrams in the background, one every so often.
+/// A background stream of numbered UDP datagrams, sent at a fixed interval.
 #[derive(Debug)]
 pub struct Sequence {
     stop: Arc<AtomicBool>,
-    /// How many were sent, once that is known.
+    /// The total number of datagrams, set when the sender stops.
     all: Arc<OnceLock<u64>>,
     sender: JoinHandle<anyhow::Result<u64>>,
     receiver: JoinHandle<anyhow::Result<Arrived>>,
 }
 
-/// What became of a [`Sequence`].
+/// The statistics of a finished [`Sequence`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SequenceSummary {
     pub sent: u64,
     pub arrived: Arrived,
 }
 
-/// What the receiver saw.
+/// The receiver's statistics for a [`Sequence`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Arrived {
-    /// Each counts once.
+    /// The number of distinct datagrams received.
     pub datagrams: u64,
-    /// Came after one with a higher number.
+    /// The number of datagrams received out of order.
     pub late: u64,
     pub twice: u64,
-    /// The longest time between two arrivals.
+    /// The longest time between two received datagrams.
     pub longest_gap: Duration,
 }
 
@@ -53,9 +53,11 @@ impl SequenceSummary {
 }
 
 impl Sequence {
+    /// Starts sending one datagram per interval `every`.
+    ///
     /// # Errors
     ///
-    /// A container is gone.
+    /// Fails if a container has exited.
     pub fn start(
         from: &Container,
         to: &Container,
@@ -88,23 +90,23 @@ impl Sequence {
         Ok(Self { stop, all, sender, receiver })
     }
 
-    /// Stops sending, waits for what is still on its way, and counts.
+    /// Stops sending, waits for datagrams in flight and returns the statistics.
     ///
     /// # Errors
     ///
-    /// A socket failed.
+    /// Fails if the sender or the receiver hit a socket error.
     pub fn stop(self) -> anyhow::Result<SequenceSummary> {
         self.stop.store(true, Ordering::Relaxed);
         let sent = joined(self.sender);
-        // Whatever the sender has done, the receiver is to end.
+        // Set the total even if the sender failed, so that the receiver thread exits.
         let _ = self.all.set(*sent.as_ref().unwrap_or(&0));
         let sent = sent?;
         Ok(SequenceSummary { sent, arrived: joined(self.receiver)? })
     }
 }
 
-/// Counts until it is told how many were sent and has all of them, or those that it lacks have had
-/// their time; and in any case until nothing has come for the length of the socket's patience.
+/// Counts datagrams until the sender has stopped and all have arrived, or the missing ones have
+/// timed out. It returns only after a read timeout, so that trailing duplicates are counted.
 fn receive(socket: &UdpSocket, all: &OnceLock<u64>) -> anyhow::Result<Arrived> {
     let (mut arrived, mut seen, mut highest) = (Arrived::default(), Vec::new(), None);
     let (mut last, mut buffer) = (Instant::now(), [0; 65536]);
@@ -136,5 +138,5 @@ fn receive(socket: &UdpSocket, all: &OnceLock<u64>) -> anyhow::Result<Arrived> {
     }
 }
 
-/// How long after the last arrival one that is missing may still come.
+/// The time after the last received datagram at which missing datagrams count as lost.
 const STRAGGLERS: Duration = Duration::from_secs(2);

@@ -4,27 +4,27 @@ use anyhow::{Context as _, ensure};
 
 use crate::{Container, Daemon, Place, eventually};
 
-/// nginx in a container: answers every request at port 80 with the container's name.
+/// An nginx server in a container that responds on port 80 with the container's name.
 #[derive(Debug)]
 pub struct WebServer {
     _processes: Vec<Daemon>,
 }
 
 impl WebServer {
-    /// Serves with one process.
+    /// Starts the server with one process.
     ///
     /// # Errors
     ///
-    /// nginx is not installed, or does not listen within 5 s.
+    /// Fails if nginx is not installed or does not listen within 5 s.
     pub fn start(container: &Container) -> anyhow::Result<Self> {
         Self::start_processes(container, 1)
     }
 
-    /// Serves with so many processes, among which the kernel divides the connections.
+    /// Starts the server with `count` processes, which share the port through SO_REUSEPORT.
     ///
     /// # Errors
     ///
-    /// As [`start`](Self::start).
+    /// See [`start`](Self::start).
     pub fn start_processes(container: &Container, count: u16) -> anyhow::Result<Self> {
         let start = |number| start_nginx(container, number);
         let processes = (1..=count).map(start).collect::<anyhow::Result<Vec<_>>>()?;
@@ -42,7 +42,7 @@ impl WebServer {
     }
 }
 
-/// Starts one process, as master and worker in one: nothing of it outlives it.
+/// Starts nginx in single-process mode, so that killing it leaves no workers behind.
 fn start_nginx(container: &Container, number: u16) -> anyhow::Result<Daemon> {
     let (host, name) = (container.host(), container.name());
     let dir = host.dir().join(format!("{name}.nginx{number}"));
@@ -55,35 +55,35 @@ fn start_nginx(container: &Container, number: u16) -> anyhow::Result<Daemon> {
     Daemon::start(host, &format!("nginx-{name}-{number}"), &argv)
 }
 
-/// What a client of a [`WebServer`] does.
+/// The connection reuse mode of the HTTP load generator.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Requests {
-    /// Request after request on each connection.
+    /// Keep-alive: many requests per connection.
     Kept,
-    /// A connection for each request.
+    /// One connection per request.
     Single,
 }
 
-/// How hard clients press.
+/// The concurrency of the HTTP load generator.
 #[derive(Clone, Copy, Debug)]
 pub struct Pressure {
-    /// Connections at a time.
+    /// The number of concurrent connections.
     pub connections: u16,
-    /// Threads of wrk. What one alone can send may leave a part of the machine idle.
+    /// The number of wrk threads. A single thread may not saturate the machine.
     pub threads: u16,
 }
 
-/// What wrk measured.
+/// The result of a wrk run.
 #[derive(Clone, Copy, Debug)]
 pub struct Served {
     pub per_second: f64,
-    /// Milliseconds.
+    /// The median latency in milliseconds.
     pub median: f64,
-    /// Milliseconds.
+    /// The 99th percentile latency in milliseconds.
     pub p99: f64,
-    /// Connections and requests that failed, late answers among them.
+    /// The number of failed connections and requests, including timeouts.
     pub failed: u64,
-    /// Answers that took longer than 5 s.
+    /// The number of requests that timed out after 5 s.
     pub late: u64,
 }
 
@@ -92,7 +92,7 @@ impl Requests {
     ///
     /// # Errors
     ///
-    /// wrk is not installed, or nothing is served.
+    /// Fails if wrk is not installed or no request succeeds.
     pub fn run(
         self,
         from: &Place,
@@ -125,7 +125,7 @@ impl Requests {
     }
 }
 
-/// Reads the report of wrk 4.
+/// Parses the report of wrk 4.
 fn read(text: &str) -> Option<Served> {
     let line = |start: &str| text.lines().find_map(|line| line.trim().strip_prefix(start));
     let per_second: f64 = line("Requests/sec:")?.trim().parse().ok()?;
@@ -147,7 +147,7 @@ fn numbers(text: &str) -> u64 {
     words.filter_map(|word| word.parse::<u64>().ok()).sum()
 }
 
-/// wrk prints `us`, `ms` and `s`.
+/// Converts a wrk duration in `us`, `ms` or `s` to milliseconds.
 fn milliseconds(text: &str) -> Option<f64> {
     let (number, unit) = text.split_at(text.find(|c: char| c.is_ascii_alphabetic())?);
     let factor = match unit {
@@ -159,7 +159,7 @@ fn milliseconds(text: &str) -> Option<f64> {
     Some(number.parse::<f64>().ok()? * factor)
 }
 
-/// As few system calls as nginx makes.
+/// An nginx configuration that minimises system calls per request.
 const CONFIG: &str = "
 daemon off;
 master_process off;

@@ -1,4 +1,4 @@
-//! What happens to containers when agents, hosts and links fail.
+//! The effect of agent, host and link failures on containers.
 
 use std::{
     collections::BTreeSet,
@@ -63,7 +63,7 @@ fn a_restarted_agent_rewrites_nothing() -> anyhow::Result<()> {
 
     let host = lab.host(1);
     let links = app.sh(host, "ip -o link show")?;
-    // With handles: a table that was loaded anew has another one.
+    // Include the handles, which change if a table is reloaded.
     let rules = "nft -a list ruleset | sed 's/counter packets [0-9]* bytes [0-9]*//'";
     let rules_before = app.sh(host, rules)? + &host.sh(rules)?;
     for how in [Stop::Killed, Stop::Gracefully] {
@@ -81,7 +81,7 @@ fn a_restarted_agent_rewrites_nothing() -> anyhow::Result<()> {
         two.reaches("c1", SOON)?;
         host.sh(&format!("kill {watcher}"))?;
         let rewritten = std::fs::read_to_string(&events)?;
-        // The bridge's and the sandbox's own neighbour states come and go with traffic.
+        // Ignore dynamic neighbour entries, whose state changes with traffic.
         let ours: Vec<_> = rewritten
             .lines()
             .filter(|line| line.contains("PERMANENT") || !line.contains("lladdr"))
@@ -105,7 +105,7 @@ fn names_of_a_lost_host_vanish_and_return() -> anyhow::Result<()> {
     let one = attached(lab.host(1), "c1", "")?;
     let two = attached(lab.host(2), "c2", "")?;
     let three = attached(lab.host(3), "c3", "--ip 10.40.0.77")?;
-    // One in each third of the subnet: each of the three hosts lends one third.
+    // One address from each third of the subnet. Each of the three hosts owns one third.
     let thirds = ["10.40.0.40", "10.40.0.120", "10.40.0.200"];
     let mut moving = Vec::new();
     for ip in thirds {
@@ -127,10 +127,10 @@ fn names_of_a_lost_host_vanish_and_return() -> anyhow::Result<()> {
     report("cut to names gone on both other hosts", vanished);
     ensure!(vanished <= SOON, "gone after {vanished:?}");
 
-    // What the lost host holds is not given out twice.
+    // An address that is in use on the unreachable host is not allocated again.
     let thief = lab.host(1).container("thief")?;
     thief.try_attach("app", "--ip 10.40.0.77")?.refused(1, &["10.40.0.77", "h3"])?;
-    // What the others lend may move while it is away; what it lends may not.
+    // An address can move only if the owner of its block is reachable.
     let mut moved = Vec::new();
     for (old, ip) in moving.iter().zip(thirds) {
         old.detach("app")?;
@@ -181,7 +181,8 @@ fn an_agent_that_starts_again_denies_no_name_that_there_is() -> anyhow::Result<(
     let socket = resolver_of(&one)?;
     let ask = |name: &str| query(&socket, name, Question::A, Duration::from_millis(200));
 
-    // What no agent answers is asked again by every resolver library, so silence is no denial.
+    // Resolver libraries retry after a timeout, so a missing response is acceptable during a
+    // restart.
     let host = lab.host(1);
     for _ in 0..3 {
         let start = std::thread::scope(|scope| {
@@ -201,7 +202,7 @@ fn an_agent_that_starts_again_denies_no_name_that_there_is() -> anyhow::Result<(
         ensure!(start.answered > 100, "{start:?}");
     }
 
-    // A host that hears nobody: it knows what it knew, until that is too long ago.
+    // An agent that starts without reachable peers serves its saved records until they expire.
     host.stop_agent(Stop::Killed)?;
     lab.cut(1)?;
     host.start_agent()?;
@@ -211,7 +212,8 @@ fn an_agent_that_starts_again_denies_no_name_that_there_is() -> anyhow::Result<(
         for (name, ip) in known {
             asked.note(name, ip, ask(name).ok())?;
         }
-        // The answer waits until all are known, or nearly until the client gives up.
+        // For unknown names, the agent delays its response until it has synced or the client is
+        // about to time out. It must not return NXDOMAIN yet.
         for unknown in ["new.app", "new.weft.internal"] {
             let reply = query(&socket, unknown, Question::A, Duration::from_millis(5));
             let denied = reply.as_ref().is_ok_and(|reply| reply.rcode != 2);
@@ -250,7 +252,7 @@ fn names_of_a_host_without_power_vanish_and_it_comes_back_clean() -> anyhow::Res
     lab.power_on(3)?;
     lab.host(3).start_agent()?;
     lab.wait_all_alive(SOON)?;
-    // Its container is gone with its power, and its name must not come back.
+    // The power failure killed c3, so its name must not return with the host.
     eventually(SOON, "c3 is gone for good", || {
         let app = NetworkView::read(lab.host(1), "app")?;
         ensure!(app.endpoints == ["c1"], "{app:?}");
@@ -293,7 +295,7 @@ fn a_released_address_is_reachable_at_once_on_its_new_host() -> anyhow::Result<(
         container.detach("app")?;
     }
     report("attach to reachable from all three hosts, slowest of 6", slowest);
-    // Long before a kernel forgets by itself where the address was.
+    // The limit is well below the time in which a stale neighbour entry would expire.
     ensure!(slowest < Duration::from_secs(10), "reachable after {slowest:?}");
     lab.finish();
     Ok(())
@@ -305,7 +307,7 @@ fn a_node_that_runs_out_of_addresses_says_where_they_are_and_what_helps() -> any
     lab.create_network("app --subnet 10.40.0.0/26")?;
     let other = attached(lab.host(1), "other", "")?;
 
-    // What the other side lends cannot be had; what is here can, to the last address.
+    // During the partition, h2 can allocate all addresses of its own blocks but none of h1's.
     lab.partition(&[1], &[2])?;
     let (attached, refusal) = fill(lab.host(2), "lost")?;
     ensure!(!attached.is_empty(), "a host that is cut off has nothing to give: {refusal}");
@@ -313,7 +315,7 @@ fn a_node_that_runs_out_of_addresses_says_where_they_are_and_what_helps() -> any
         ensure!(refusal.contains(word), "the error lacks {word:?}: {refusal}");
     }
 
-    // All of the subnet but its first, its last and the gateway's address is used in the end.
+    // After the partition heals, allocation continues until the subnet is exhausted.
     lab.heal()?;
     lab.wait_all_alive(3 * SOON)?;
     let (more, refusal) = fill(lab.host(2), "healed")?;
@@ -342,14 +344,14 @@ fn a_lossy_link_does_not_make_a_node_suspect() -> anyhow::Result<()> {
         }
         Ok(())
     })?;
-    // News still arrives.
+    // New records still replicate despite the loss.
     let two = attached(lab.host(2), "c2", "")?;
     resolves_to(&one, "c2", &[&address(&two)?.to_string()], SOON)?;
     lab.finish();
     Ok(())
 }
 
-/// Attaches to `app` until that is refused; returns what was attached, and the refusal.
+/// Attaches containers to `app` until an attach fails. Returns the containers and the error text.
 fn fill(host: &std::sync::Arc<Host>, name: &str) -> anyhow::Result<(Vec<Container>, String)> {
     let mut containers = Vec::new();
     for number in 0..64 {
@@ -374,7 +376,7 @@ fn address(container: &Container) -> anyhow::Result<IpAddr> {
     Ok(container.on("app")?.ip4.context("no IPv4 address")?.into())
 }
 
-/// What was answered while an agent started.
+/// Counts the DNS responses received while an agent starts.
 #[derive(Debug)]
 struct Asked {
     since: Instant,
@@ -389,7 +391,7 @@ impl Default for Asked {
 }
 
 impl Asked {
-    /// Takes silence and the right address, and nothing else.
+    /// Records a response. Anything other than a timeout or the expected address is an error.
     fn note(&mut self, name: &str, ip: &str, reply: Option<DnsReply>) -> anyhow::Result<()> {
         let Some(reply) = reply else { return Ok(()) };
         let right = reply.rcode == 0 && reply.addresses == [ip.parse::<IpAddr>()?];
@@ -399,7 +401,7 @@ impl Asked {
     }
 }
 
-/// A socket to the gateway that answers a container's names.
+/// Returns a socket connected to the DNS server on the container's gateway.
 fn resolver_of(from: &Container) -> anyhow::Result<UdpSocket> {
     let gateway = *from.on("app")?.gateways.first().context("no gateway")?;
     from.inside(|| {
@@ -409,7 +411,7 @@ fn resolver_of(from: &Container) -> anyhow::Result<UdpSocket> {
     })
 }
 
-/// Asks the gateway itself until it answers `addresses`, an empty list being "no such name".
+/// Queries the gateway's DNS server until `name` resolves to `addresses`, which may be empty.
 fn resolves_to(
     from: &Container,
     name: &str,

@@ -1,4 +1,4 @@
-//! The testbed keeps its own promises; no agent takes part.
+//! Tests of the lab itself, without any weft agent.
 
 use std::{
     fs::File,
@@ -43,7 +43,7 @@ fn hosts_reach_each_other_until_cut_partitioned_or_powered_off() -> anyhow::Resu
     lab.heal()?;
 
     lab.host(2).sh("echo kept >/var/lib/weft/file; echo gone >/run/file")?;
-    // A busy kernel takes a namespace down late; one that is held open, not at all.
+    // Hold the namespace open, to imitate a busy kernel that is slow to delete it.
     let _lingers = File::open(lab.host(2).namespace()?)?;
     lab.host(2).power_off()?;
     ensure!(ping(1, 2).is_err(), "h2 answers without power");
@@ -182,7 +182,8 @@ fn a_router_before_a_host_lets_in_answers_alone_and_changes_ports() -> anyhow::R
     seen.send_to(b"answer", from)?;
     ensure!(asks.recv(&mut buffer)? == b"answer".len(), "an answer comes back");
 
-    // From another port, and to the port that the host has: nobody asked for it.
+    // Unsolicited packets are dropped, whether from another port or to the host's untranslated
+    // port.
     let stranger = open.inside(|| Ok(UdpSocket::bind("0.0.0.0:7001")?))?;
     stranger.send_to(b"stranger", from)?;
     seen.send_to(b"stranger", ("10.99.0.12", 7000))?;
@@ -211,7 +212,7 @@ fn a_narrow_path_swallows_large_packets_both_ways_and_nothing_else() -> anyhow::
     ping(1, 2, "1400")?;
     lab.narrow(2, Some(1400))?;
     for (from, to) in [(1, 2), (2, 1), (3, 2)] {
-        // 28 bytes of headers on top.
+        // The IP and ICMP headers add 28 bytes.
         ping(from, to, "1372")?;
         ensure!(ping(from, to, "1373").is_err(), "h{from} to h{to}: 1401 bytes pass");
     }
@@ -237,7 +238,7 @@ fn a_lab_leaves_nothing_behind() -> anyhow::Result<()> {
 
 #[test]
 fn sweeping_takes_labs_of_dead_processes_and_nothing_else() -> anyhow::Result<()> {
-    // In a directory of its own: elsewhere there may be a lab that somebody kept.
+    // Use a private directory, so that the sweep cannot remove a lab that a developer left running.
     let outer = Lab::builder().hosts(1).build()?;
     let below = outer.dir().join("labs");
     std::fs::create_dir(&below)?;
@@ -251,7 +252,8 @@ fn sweeping_takes_labs_of_dead_processes_and_nothing_else() -> anyhow::Result<()
     let start = stat.split(' ').nth(21).context("a process has a start time")?;
     let dead = below.join(format!("weft-lab-{}-1", owner.id()));
     std::fs::create_dir(&dead)?;
-    // The stranger has the id of a holder that ended long ago, as its start time tells.
+    // `stranger` imitates PID reuse: its PID is listed as a holder, but with a different start
+    // time.
     let holders = format!("{} {start}\n{} 1", holder.id(), stranger.id());
     std::fs::write(dead.join("holders"), holders)?;
 

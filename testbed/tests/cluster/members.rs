@@ -1,4 +1,4 @@
-//! What members can do to each other, and how one is removed.
+//! Node removal, CA recovery, cloned hosts, and the limits on what a container can do to its host.
 
 use std::{
     fs,
@@ -51,7 +51,7 @@ fn a_removed_node_is_gone_within_seconds_and_does_not_return() -> anyhow::Result
         Ok(())
     })?;
 
-    // Neither the removed node nor one that was off meanwhile brings it back.
+    // Restarting the removed node or the remaining nodes does not bring h4 back.
     for index in [4, 2, 1] {
         lab.host(index).stop_agent(Stop::Killed)?;
         lab.host(index).start_agent()?;
@@ -59,7 +59,7 @@ fn a_removed_node_is_gone_within_seconds_and_does_not_return() -> anyhow::Result
     holds_for(Duration::from_secs(8), "h4 stays away", || (1..=3).try_for_each(gone))?;
     drop(far);
 
-    // A successor has the name at once.
+    // A new host can reuse the node name immediately.
     let (successor, token) = (lab.host(5), lab.host(1).weft("token create")?.ok()?);
     let address = successor.address();
     successor.weft(&format!("join {token} --name h4 --advertise {address}"))?.ok()?;
@@ -106,7 +106,7 @@ fn a_cluster_outlives_its_first_host_by_an_issuer_or_a_backup() -> anyhow::Resul
     };
     sees(3, &["h2", "h3", "h4"])?;
 
-    // The authority goes on at another host, and takes the issuer's office back.
+    // Restore the cluster CA on another host, which then revokes the issuer role of h2.
     let (heir, file) = (lab.host(5), lab.dir().join("backup"));
     fs::write(&file, backup)?;
     let (file, address) = (file.display(), heir.address());
@@ -216,7 +216,8 @@ fn containers_outlive_the_state_of_their_host_and_the_authority_of_their_cluster
     ensure!(status.contains(&second.to_string()) && status.contains("state was lost"), "{status}");
     two.reaches(&first.context("no IPv4")?.to_string(), SOON)?;
 
-    // Others get another address, and the container has its own when it is attached again.
+    // The orphaned address stays reserved: a new container gets another, and c2 regains it on
+    // attach.
     let third = host.container("c3")?;
     let other = eventually(SOON, "another one is attached", || third.attach("app", ""))?;
     ensure!(other.ip4 != Some(second), "{other:?}");
@@ -237,7 +238,7 @@ fn a_container_speaks_for_nobody_else_and_leaves_the_host_its_connections() -> a
     let [host, other] = [1, 2].map(|index| lab.host(index).address());
     container.ping(&other.to_string())?;
 
-    // "Your packets to the other host are too big", and an answer to nothing.
+    // Send a forged "fragmentation needed" error to the host, and an unsolicited echo reply.
     let file = lab.dir().join("echo.pcap");
     let capture = Capture::start(&lab.host(2).namespace()?, "eth0", "icmp[0] == 0", file)?;
     let mut quoted = vec![0x45, 0, 0, 28, 0, 0, 0, 0, 64, 17, 0, 0];
@@ -260,7 +261,7 @@ fn a_container_speaks_for_nobody_else_and_leaves_the_host_its_connections() -> a
     container.inside(|| {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
         for port in 10_000..32_000 {
-            // What is refused is what this is about.
+            // Sends are expected to fail once the container reaches its connection limit.
             let _ = socket.send_to(b"x", SocketAddr::new(lab.router(), port));
         }
         Ok(())
@@ -278,7 +279,7 @@ fn octets(ip: IpAddr) -> anyhow::Result<[u8; 4]> {
     }
 }
 
-/// Sends an ICMP message with anything in it (RFC 792).
+/// Sends an ICMP message with an arbitrary type, code and body (RFC 792).
 fn send_icmp(
     from: &Container,
     to: IpAddr,

@@ -1,11 +1,11 @@
-//! The network of the hosts changes under the cluster.
+//! Changes to the underlay while the cluster is running.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Lab, eventually};
 
-/// How long the hosts may take to find out.
+/// Timeout for the hosts to detect a change.
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
@@ -24,7 +24,7 @@ fn a_host_with_another_address_is_followed_and_a_closed_port_is_found() -> anyho
         far.push(container);
     }
 
-    // Host 2 was told to advertise the address that it loses.
+    // Replace the address that h2 was configured to advertise.
     two.sh("ip addr flush dev eth0; ip addr add 10.99.0.62/24 dev eth0")?;
     for (client, address) in &pairs {
         client.reaches(address, SOON)?;
@@ -32,7 +32,7 @@ fn a_host_with_another_address_is_followed_and_a_closed_port_is_found() -> anyho
     let nodes = one.weft_json("nodes")?.to_string();
     ensure!(nodes.contains("10.99.0.62") && !nodes.contains("10.99.0.12"), "{nodes}");
 
-    // A firewall between the hosts that lets the agents through.
+    // A firewall between the hosts blocks VXLAN but allows the control plane.
     lab.underlay_sh(
         "nft add table bridge fw
          nft add chain bridge fw through '{ type filter hook forward priority 0; }'

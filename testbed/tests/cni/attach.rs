@@ -1,4 +1,4 @@
-//! What ADD, CHECK and DEL do in each version, and what ADD refuses.
+//! ADD, CHECK and DEL in each CNI version, and the errors of ADD.
 
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
@@ -71,7 +71,7 @@ fn what_is_asked_for_in_any_way_is_given_and_what_cannot_be_is_named() -> anyhow
     client.attach("app", "--ip 10.40.0.200")?;
     host.sh("ip netns add a; ip netns add b; ip netns add c; ip netns add d")?;
 
-    // As podman says it, and as a runtime that knows the capabilities does.
+    // Request a static address and MAC through CNI_ARGS, as Podman does, then through capabilities.
     let plain = conf("1.0.0", "app");
     let args = "IgnoreUnknown=1;K8S_POD_NAME=fixed;MAC=02:11:22:33:44:55;IP=10.40.0.77";
     let result = Call::new(host, "ADD", &plain, "a").args(args).ok()?;
@@ -89,7 +89,7 @@ fn what_is_asked_for_in_any_way_is_given_and_what_cannot_be_is_named() -> anyhow
     for name in ["fixed", "first", "second"] {
         client.reaches(name, SOON)?;
     }
-    // Nomad's: by its group, and by group and job.
+    // A Nomad allocation resolves by its group name, and by group and job.
     let args = "IgnoreUnknown=true;NOMAD_ALLOC_ID=c;NOMAD_GROUP_NAME=web;NOMAD_JOB_ID=shop";
     let args = args.replace("=c;", "=1a2b3c4d-0000-1111-2222-333344445555;");
     Call::new(host, "ADD", &plain, "c").args(&args).ok()?;
@@ -97,7 +97,7 @@ fn what_is_asked_for_in_any_way_is_given_and_what_cannot_be_is_named() -> anyhow
         client.reaches(name, SOON)?;
     }
 
-    // Another engine of the host may have a container of that name.
+    // Names need not be unique, because another engine on the host may use the same container name.
     host.sh("ip netns add e")?;
     let limited = json!({"bandwidth": {"IngressRate": 8_000_000, "EgressRate": 2_000_000}});
     let mut second = plain.clone();

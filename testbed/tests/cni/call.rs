@@ -1,15 +1,15 @@
-//! One call of the plugin, and what it did.
+//! Helpers that invoke the CNI plugin and check its result.
 
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use weft_testbed::{Host, Lab};
 
-/// One call, and what the plugin did.
+/// A builder for one invocation of the CNI plugin.
 pub(crate) struct Call<'a> {
     host: &'a Host,
     verb: &'a str,
     conf: Value,
-    /// The container's id, and its namespace unless it is gone.
+    /// The container id, and the name of its network namespace if it has one.
     container: (&'a str, Option<&'a str>),
     ifname: &'a str,
     args: &'a str,
@@ -38,7 +38,7 @@ impl<'a> Call<'a> {
         self
     }
 
-    /// Runs the plugin; what it printed must be one JSON value or nothing.
+    /// Runs the plugin and returns its exit code and its JSON output, which is `null` if empty.
     pub(crate) fn run(self) -> anyhow::Result<(i32, Value)> {
         let (id, netns) = self.container;
         let netns = netns.map_or_else(String::new, |name| format!("/run/netns/{name}"));
@@ -54,7 +54,7 @@ impl<'a> Call<'a> {
         run(self.host, &env, &self.conf.to_string(), "weft-cni")
     }
 
-    /// Runs what must succeed.
+    /// Runs the plugin, checks that it succeeds and returns its output.
     pub(crate) fn ok(self) -> anyhow::Result<Value> {
         let what = format!("{} {} on {}", self.verb, self.container.0, self.host.name());
         let (code, answer) = self.run()?;
@@ -62,7 +62,7 @@ impl<'a> Call<'a> {
         Ok(answer)
     }
 
-    /// Runs what must fail under `code`, with a message that holds `word`.
+    /// Runs the plugin and checks that it fails with CNI error `code` and `word` in its message.
     pub(crate) fn refused(self, code: u64, word: &str) -> anyhow::Result<()> {
         let what = format!("{} {}", self.verb, self.conf);
         let version = self.conf["cniVersion"].clone();
@@ -104,7 +104,7 @@ pub(crate) fn failed_with(
     Ok(())
 }
 
-/// A cluster whose hosts have the plugin by its name.
+/// Builds a cluster with `weft-cni` in the `PATH` of each host.
 pub(crate) fn cluster(hosts: u8) -> anyhow::Result<Lab> {
     let lab = Lab::cluster(hosts)?;
     for host in lab.hosts() {
@@ -117,7 +117,7 @@ pub(crate) fn conf(version: &str, network: &str) -> Value {
     json!({"cniVersion": version, "name": network, "type": "weft-cni"})
 }
 
-/// How many endpoints `host` has.
+/// Returns the number of endpoints on `host`.
 pub(crate) fn own(host: &Host) -> anyhow::Result<usize> {
     let endpoints = host.weft_json("ps")?;
     let name = host.name();

@@ -1,4 +1,4 @@
-//! The plugin beside others in one list.
+//! The CNI plugin chained with other plugins in one configuration list.
 
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
@@ -9,8 +9,8 @@ use crate::{
     call::{Call, cluster, conf, in_namespace, own, run},
 };
 
-/// Ports need an interface that leads to the host, as Docker's own networks do: the bridge plugin
-/// makes it, and weft adds its own beside it.
+/// `portmap` needs an interface that is routed to the host. The `bridge` plugin creates that
+/// interface, and weft adds a second one.
 #[test]
 fn in_a_chain_ports_are_published_and_names_found() -> anyhow::Result<()> {
     let lab = cluster(2)?;
@@ -71,11 +71,11 @@ fn in_a_chain_ports_are_published_and_names_found() -> anyhow::Result<()> {
     ensure!(result["dns"]["nameservers"] == json!(["127.0.0.11", "10.40.0.1"]), "{result}");
     let routes = in_namespace(host, "a", "ip route")?;
     ensure!(routes.contains("default via 172.26.0.1"), "{routes}");
-    // The bridge plugin takes all addresses for its own, and portmap misses IPv6 rules that it did
-    // not make: a chain with them needs disableCheck.
+    // Run CHECK only for weft. `bridge` expects every address on its own interface, and `portmap`
+    // expects IPv6 rules that it never created, so such a chain needs `disableCheck`.
     call("CHECK", &chain[2], &result)?;
 
-    // It ends with its host.
+    // The web server exits when the host is powered off.
     in_namespace(host, "a", "setsid busybox httpd -f -p 80 -h /etc </dev/null >/dev/null 2>&1 &")?;
     let ask = "exec 3<>/dev/tcp/10.99.0.11/8088
                printf 'GET /hostname HTTP/1.0\r\n\r\n' >&3; cat <&3";
@@ -97,7 +97,7 @@ fn in_a_chain_ports_are_published_and_names_found() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The stock plugin `tuning`, as runtimes chain it behind others.
+/// Imitates the standard `tuning` plugin, which changes the MAC address and MTU after weft's ADD.
 #[test]
 fn a_container_is_reached_at_the_mac_address_that_a_later_plugin_gave_it() -> anyhow::Result<()> {
     let lab = cluster(2)?;

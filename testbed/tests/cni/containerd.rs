@@ -1,4 +1,4 @@
-//! Real containerds whose client calls the CNI plugin, an agent beside each.
+//! The CNI plugin called by containerd's client, with an agent on each host.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ fn containerds_containers_find_and_reach_each_other_across_hosts() -> anyhow::Re
     let two = Containerd::start(&lab, 2, CONFLIST)?;
     let web = one.container("web", "10.40.0.1")?;
     let client = two.container("client", "10.40.0.1")?;
-    // Containerd tells no name but its own for the container.
+    // containerd passes only its container id, `NAMESPACE-NAME`, which becomes the DNS name.
     client.reaches("default-web", SOON)?;
     web.reaches("default-client", SOON)?;
     web.reaches("default-client.app", SOON)?;
@@ -24,7 +24,7 @@ fn containerds_containers_find_and_reach_each_other_across_hosts() -> anyhow::Re
     ensure!(routes.contains("default via 10.40.0.1 dev eth0"), "{routes}");
     web.ping(&lab.router().to_string())?;
 
-    // A container that is removed is gone, whether its namespace is still there or not.
+    // Removing a container removes its endpoint, even if its namespace still exists.
     one.remove("web")?;
     eventually(SOON, "the name is gone", || match client.resolve("default-web") {
         Ok(found) => anyhow::bail!("{found:?}"),
@@ -34,12 +34,12 @@ fn containerds_containers_find_and_reach_each_other_across_hosts() -> anyhow::Re
     client.reaches("default-web", SOON)?;
     again.reaches("default-client", SOON)?;
 
-    // Without an agent nothing is attached; what runs goes on.
+    // While the agent is down, running containers stay connected and new ones fail to start.
     lab.host(1).stop_agent(Stop::Killed)?;
     let address = again.sh("ip -o -4 addr show eth0 | awk '{print $4}' | cut -d/ -f1")?;
     client.ping(&address)?;
     ensure!(one.container("late", "10.40.0.1").is_err(), "it was attached to nothing");
-    // One that ends before the agent has looked at it is missed by nobody.
+    // A container that exits right after the agent restarts is still cleaned up.
     lab.host(1).start_agent()?;
     one.remove("web")?;
     two.remove("client")?;

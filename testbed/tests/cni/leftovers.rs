@@ -1,4 +1,4 @@
-//! Calls that are cut off, come twice, or find no agent.
+//! CNI calls that are interrupted, repeated or made while the agent is down.
 
 use std::thread;
 
@@ -20,13 +20,13 @@ fn nothing_of_a_container_outlives_it_whatever_was_cut_off() -> anyhow::Result<(
     let (app, db) = (conf("1.1.0", "app"), conf("1.1.0", "db"));
     host.sh("ip netns add a; ip netns add b; ip netns add c")?;
 
-    // An ADD whose answer was lost is answered again.
+    // ADD is idempotent, because the runtime may retry after losing the result.
     let first = Call::new(host, "ADD", &app, "a").ok()?;
     let again = Call::new(host, "ADD", &app, "a").ok()?;
     ensure!(first == again, "{first} {again}");
     ensure!(own(host)? == 1, "an attachment was made twice");
 
-    // A container that comes back under its id, in another namespace.
+    // A container restarts with the same id in a new namespace.
     host.sh("ip netns delete a; ip netns add a")?;
     let result = Call::new(host, "ADD", &app, "a").ok()?;
     Call::new(host, "CHECK", &app, "a").prev(&result).ok()?;
@@ -35,7 +35,7 @@ fn nothing_of_a_container_outlives_it_whatever_was_cut_off() -> anyhow::Result<(
         n => Err(anyhow::anyhow!("{n}")),
     })?;
 
-    // CHECK tells what is no longer so.
+    // CHECK reports differences between `prevResult` and the actual state.
     let mut other = result.clone();
     other["ips"][0]["address"] = json!("10.40.0.99/24");
     Call::new(host, "CHECK", &app, "a").prev(&other).refused(101, "10.40.0.99")?;
@@ -46,12 +46,12 @@ fn nothing_of_a_container_outlives_it_whatever_was_cut_off() -> anyhow::Result<(
     host.sh("ip -n a address flush dev eth0")?;
     Call::new(host, "CHECK", &app, "a").prev(&result).refused(101, "lost")?;
 
-    // The namespace is gone and so is its name, as containerd does it.
+    // containerd calls DEL after deleting the namespace, with an empty CNI_NETNS.
     host.sh("ip netns delete a")?;
     Call::new(host, "DEL", &app, "a").without_namespace().ok()?;
     ensure!(own(host)? == 0, "an endpoint is left");
 
-    // GC knows its own network, its own attachments, and what the runtime still has.
+    // GC removes only CNI attachments of its own network that the runtime does not list as valid.
     host.weft("attach /run/netns/c --network app --name mine")?.ok()?;
     Call::new(host, "ADD", &app, "a").refused(3, "/run/netns/a")?;
     host.sh("ip netns add a")?;
@@ -70,14 +70,14 @@ fn nothing_of_a_container_outlives_it_whatever_was_cut_off() -> anyhow::Result<(
     ensure!(in_namespace(host, "a", "ip -o link")?.contains("eth1"), "GC took another network's");
     ensure!(!in_namespace(host, "a", "ip -o link")?.contains("eth0"), "GC left eth0");
 
-    // Without an agent.
+    // STATUS and DEL with and without a running agent.
     Call::new(host, "STATUS", &app, "").ok()?;
     Call::new(host, "STATUS", &conf("1.1.0", "nowhere"), "").refused(50, "nowhere")?;
     host.stop_agent(Stop::Killed)?;
     Call::new(host, "STATUS", &app, "").refused(50, "no agent")?;
     host.sh("ip netns delete b")?;
     Call::new(host, "DEL", &app, "b").ok()?;
-    // Whoever comes while the agent is away waits for it.
+    // Calls made while the agent is down wait for it to start.
     thread::scope(|scope| {
         let add = scope.spawn(|| Call::new(host, "ADD", &app, "a").ok());
         let del = scope.spawn(|| Call::new(host, "DEL", &db, "a").ifname("eth1").ok());

@@ -1,4 +1,4 @@
-//! Containers of LXC, with the configuration that docs/recipes.md has for them.
+//! LXC containers, using the configuration from the documentation.
 
 use std::{path::Path, time::Duration};
 
@@ -19,7 +19,8 @@ fn a_container_of_lxc_is_attached_as_it_starts_and_detached_as_it_ends() -> anyh
     let recipe = Block::read(&recipes)?.into_iter().find(|block| block.text.contains("lxc.hook"));
     let recipe = recipe.context("the recipes have no configuration for LXC")?.text;
     let image = make_image(lab.dir())?.display().to_string();
-    // Below a control group of the lab's, which goes with it.
+    // Name the container's cgroup after the lab, so that it is removed with the lab's other
+    // cgroups.
     let group = lab.dir().file_name().context("a lab has a name")?.to_string_lossy().into_owned();
     host.sh(&format!(
         "mkdir -p /var/lib/lxc/box/rootfs
@@ -39,7 +40,8 @@ lxc.init.cmd = /bin/sleep 1000000\nEND
         ensure!(!known.contains("box"), "{known}");
         Ok(())
     })?;
-    // They stay empty; after a failure the next lab with an engine removes them.
+    // LXC leaves empty cgroups behind. If the test fails earlier, the next engine test removes
+    // them.
     let groups =
         format!("find /sys/fs/cgroup -depth -type d -path '*/{group}-lxc*' -exec rmdir {{}} +");
     host.sh(&groups)?;

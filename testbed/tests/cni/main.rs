@@ -1,4 +1,4 @@
-//! `weft-cni` called as a container runtime calls it, with a real agent behind it.
+//! Calls `weft-cni` as a container runtime would, against real agents.
 
 mod attach;
 mod call;

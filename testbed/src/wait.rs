@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missed_deadline_tells_the_last_state() {
+    fn timeout_reports_condition_and_last_error() {
         let error = eventually(Duration::ZERO, "the door opens", || Err::<(), _>("it is shut"))
             .unwrap_err()
             .to_string();
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn what_becomes_true_in_time_is_returned() {
+    fn eventually_returns_first_success() {
         let mut left = 3;
         let found = eventually(Duration::from_secs(5), "it counts down", || {
             left -= 1;

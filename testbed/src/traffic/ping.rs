@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_checksum_of_a_checked_message_is_zero() {
+    fn echo_request_has_valid_checksum() {
         let message = echo_request(IpAddr::from([10, 0, 0, 1]), 77, 3);
         assert_eq!(checksum(&message), 0);
     }

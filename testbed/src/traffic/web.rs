@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_of_wrk_is_understood() {
+    fn wrk_report_is_parsed() {
         let report = "Running 2s test @ http://10.0.0.1/\n  1 threads and 10 connections\n  \
                       Thread Stats   Avg      Stdev     Max   +/- Stdev\n    \
                       Latency   273.20us  334.62us   9.29ms   93.58%\n  \

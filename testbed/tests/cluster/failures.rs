@@ -16,7 +16,7 @@ const SOON: Duration = Duration::from_secs(20);
 const MILLISECOND: Duration = Duration::from_millis(1);
 
 #[test]
-fn an_agent_that_is_killed_for_30_s_costs_no_packet() -> anyhow::Result<()> {
+fn agent_outage_drops_no_packets() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let one = attached(lab.host(1), "c1", "")?;
@@ -54,7 +54,7 @@ fn an_agent_that_is_killed_for_30_s_costs_no_packet() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_restarted_agent_rewrites_nothing() -> anyhow::Result<()> {
+fn agent_restart_leaves_kernel_state_unchanged() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let app = lab.create_network("app --subnet 10.40.0.0/24 --subnet fd00:40::/64")?;
     let one = attached(lab.host(1), "c1", "")?;
@@ -99,7 +99,7 @@ fn a_restarted_agent_rewrites_nothing() -> anyhow::Result<()> {
 }
 
 #[test]
-fn names_of_a_lost_host_vanish_and_return() -> anyhow::Result<()> {
+fn unreachable_host_names_expire_and_return() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let one = attached(lab.host(1), "c1", "")?;
@@ -168,7 +168,7 @@ fn names_of_a_lost_host_vanish_and_return() -> anyhow::Result<()> {
 }
 
 #[test]
-fn an_agent_that_starts_again_denies_no_name_that_there_is() -> anyhow::Result<()> {
+fn restarting_agent_never_denies_existing_names() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let one = attached(lab.host(1), "c1", "")?;
@@ -239,7 +239,7 @@ fn an_agent_that_starts_again_denies_no_name_that_there_is() -> anyhow::Result<(
 }
 
 #[test]
-fn names_of_a_host_without_power_vanish_and_it_comes_back_clean() -> anyhow::Result<()> {
+fn power_failure_removes_stale_endpoints() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let one = attached(lab.host(1), "c1", "")?;
@@ -266,7 +266,7 @@ fn names_of_a_host_without_power_vanish_and_it_comes_back_clean() -> anyhow::Res
 }
 
 #[test]
-fn a_released_address_is_reachable_at_once_on_its_new_host() -> anyhow::Result<()> {
+fn moved_address_is_reachable_promptly() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let mut askers = Vec::new();
@@ -302,7 +302,7 @@ fn a_released_address_is_reachable_at_once_on_its_new_host() -> anyhow::Result<(
 }
 
 #[test]
-fn a_node_that_runs_out_of_addresses_says_where_they_are_and_what_helps() -> anyhow::Result<()> {
+fn address_exhaustion_error_names_cause_and_fix() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/26")?;
     let other = attached(lab.host(1), "other", "")?;
@@ -330,7 +330,7 @@ fn a_node_that_runs_out_of_addresses_says_where_they_are_and_what_helps() -> any
 }
 
 #[test]
-fn a_lossy_link_does_not_make_a_node_suspect() -> anyhow::Result<()> {
+fn packet_loss_keeps_nodes_alive() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let one = attached(lab.host(1), "c1", "")?;

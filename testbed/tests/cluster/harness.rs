@@ -19,7 +19,7 @@ use weft_testbed::{
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
-fn hosts_reach_each_other_until_cut_partitioned_or_powered_off() -> anyhow::Result<()> {
+fn injected_faults_interrupt_connectivity() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
     let ping = |from: u8, to: u8| {
         let target = lab.host(to).address().to_string();
@@ -57,7 +57,7 @@ fn hosts_reach_each_other_until_cut_partitioned_or_powered_off() -> anyhow::Resu
 }
 
 #[test]
-fn a_host_sees_its_own_links_and_reaps_its_orphans() -> anyhow::Result<()> {
+fn host_is_isolated_and_reaps_orphans() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(1).mtu(1, 1400).build()?;
     let host = lab.host(1);
     ensure!(host.sh("hostname")? == "h1", "a host has its name");
@@ -74,7 +74,7 @@ fn a_host_sees_its_own_links_and_reaps_its_orphans() -> anyhow::Result<()> {
 }
 
 #[test]
-fn an_ipv6_underlay_has_no_ipv4_address() -> anyhow::Result<()> {
+fn ipv6_underlay_has_no_ipv4_address() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).underlay_v6().build()?;
     let other = lab.host(2).address().to_string();
     lab.host(1).exec(&["ping", "-n", "-c1", "-W1", &other])?.ok()?;
@@ -84,7 +84,7 @@ fn an_ipv6_underlay_has_no_ipv4_address() -> anyhow::Result<()> {
 }
 
 #[test]
-fn the_hand_made_overlay_carries_ping_tcp_and_nothing_in_the_clear() -> anyhow::Result<()> {
+fn baseline_overlay_carries_traffic_inside_vxlan() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).build()?;
     let file = lab.dir().join("underlay.pcap");
     let capture =
@@ -122,7 +122,7 @@ fn the_hand_made_overlay_carries_ping_tcp_and_nothing_in_the_clear() -> anyhow::
 }
 
 #[test]
-fn a_forged_datagram_arrives_in_the_name_it_was_given() -> anyhow::Result<()> {
+fn forged_datagram_keeps_source_address() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).build()?;
     let receiver = lab.host(1).inside(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
     receiver.set_read_timeout(Some(SOON))?;
@@ -141,7 +141,7 @@ fn a_forged_datagram_arrives_in_the_name_it_was_given() -> anyhow::Result<()> {
 }
 
 #[test]
-fn super_packets_cross_a_plain_wire_and_not_one_that_segments() -> anyhow::Result<()> {
+fn gso_packets_cross_only_plain_links() -> anyhow::Result<()> {
     for (wire, direct) in [(Wire::Plain, true), (Wire::Segmenting, true), (Wire::Segmenting, false)]
     {
         let lab = Lab::builder().hosts(2).wire(wire);
@@ -165,7 +165,7 @@ fn super_packets_cross_a_plain_wire_and_not_one_that_segments() -> anyhow::Resul
 }
 
 #[test]
-fn a_router_before_a_host_lets_in_answers_alone_and_changes_ports() -> anyhow::Result<()> {
+fn nat_rewrites_ports_and_admits_only_replies() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).behind_nat(2, Duration::from_secs(30)).build()?;
     let (open, hidden) = (lab.host(1), lab.host(2));
     ensure!(hidden.address().to_string() == "192.168.2.2", "{}", hidden.address());
@@ -202,7 +202,7 @@ fn a_router_before_a_host_lets_in_answers_alone_and_changes_ports() -> anyhow::R
 }
 
 #[test]
-fn a_narrow_path_swallows_large_packets_both_ways_and_nothing_else() -> anyhow::Result<()> {
+fn mtu_black_hole_drops_large_packets() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
     let ping = |from: u8, to: u8, payload: &str| {
         let target = lab.host(to).address().to_string();
@@ -224,7 +224,7 @@ fn a_narrow_path_swallows_large_packets_both_ways_and_nothing_else() -> anyhow::
 }
 
 #[test]
-fn a_lab_leaves_nothing_behind() -> anyhow::Result<()> {
+fn finished_lab_is_removed() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).build()?;
     let container = lab.host(1).container("c")?;
     let dir = lab.dir().to_owned();
@@ -237,7 +237,7 @@ fn a_lab_leaves_nothing_behind() -> anyhow::Result<()> {
 }
 
 #[test]
-fn sweeping_takes_labs_of_dead_processes_and_nothing_else() -> anyhow::Result<()> {
+fn sweep_removes_only_dead_labs() -> anyhow::Result<()> {
     // Use a private directory, so that the sweep cannot remove a lab that a developer left running.
     let outer = Lab::builder().hosts(1).build()?;
     let below = outer.dir().join("labs");

@@ -13,7 +13,7 @@ use weft_testbed::{Capture, Container, Lab, Stop, eventually, holds_for};
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
-fn a_removed_node_is_gone_within_seconds_and_does_not_return() -> anyhow::Result<()> {
+fn removed_node_stays_removed() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(5).build()?;
     lab.form_cluster_of(4)?;
     for network in ["app --subnet 10.40.0.0/24", "vault --encrypted"] {
@@ -77,7 +77,7 @@ fn a_removed_node_is_gone_within_seconds_and_does_not_return() -> anyhow::Result
 }
 
 #[test]
-fn a_cluster_outlives_its_first_host_by_an_issuer_or_a_backup() -> anyhow::Result<()> {
+fn issuer_or_backup_replaces_first_host() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(6).build()?;
     lab.form_cluster_of(3)?;
     let backup = lab.host(1).weft("backup")?.ok()?;
@@ -130,7 +130,7 @@ fn a_cluster_outlives_its_first_host_by_an_issuer_or_a_backup() -> anyhow::Resul
 }
 
 #[test]
-fn a_copy_of_a_host_ends_and_harms_nobody() -> anyhow::Result<()> {
+fn cloned_host_exits_without_disruption() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(4).build()?;
     lab.form_cluster_of(3)?;
     lab.host(1).weft("network create app --subnet 10.40.0.0/24")?.ok()?;
@@ -161,7 +161,7 @@ fn a_copy_of_a_host_ends_and_harms_nobody() -> anyhow::Result<()> {
 }
 
 #[test]
-fn an_old_copy_of_a_hosts_state_is_not_used() -> anyhow::Result<()> {
+fn agent_rejects_outdated_state_copy() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let (host, copy) = (lab.host(2), lab.dir().join("copy"));
@@ -185,8 +185,7 @@ fn an_old_copy_of_a_hosts_state_is_not_used() -> anyhow::Result<()> {
 }
 
 #[test]
-fn containers_outlive_the_state_of_their_host_and_the_authority_of_their_cluster()
--> anyhow::Result<()> {
+fn containers_survive_ca_rotation_and_state_loss() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let [one, two] = [1, 2].map(|index| lab.host(index).container(&format!("c{index}")));
@@ -230,7 +229,7 @@ fn containers_outlive_the_state_of_their_host_and_the_authority_of_their_cluster
 }
 
 #[test]
-fn a_container_speaks_for_nobody_else_and_leaves_the_host_its_connections() -> anyhow::Result<()> {
+fn container_cannot_spoof_icmp_or_exhaust_conntrack() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let container = lab.host(1).container("c1")?;

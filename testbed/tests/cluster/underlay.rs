@@ -9,7 +9,7 @@ use weft_testbed::{Lab, eventually};
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
-fn a_host_with_another_address_is_followed_and_a_closed_port_is_found() -> anyhow::Result<()> {
+fn address_change_and_blocked_port_are_detected() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let (one, two) = (lab.host(1), lab.host(2));
     let (mut pairs, mut far) = (Vec::new(), Vec::new());

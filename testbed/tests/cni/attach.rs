@@ -12,7 +12,7 @@ use crate::{
 const VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
 #[test]
-fn a_container_of_any_version_is_reached_by_name_from_another_host() -> anyhow::Result<()> {
+fn every_cni_version_attaches_and_detaches() -> anyhow::Result<()> {
     let lab = cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24 --subnet fd00:40::/64")?;
     let host = lab.host(1);
@@ -63,7 +63,7 @@ fn a_container_of_any_version_is_reached_by_name_from_another_host() -> anyhow::
 }
 
 #[test]
-fn what_is_asked_for_in_any_way_is_given_and_what_cannot_be_is_named() -> anyhow::Result<()> {
+fn add_applies_options_and_rejects_invalid_ones() -> anyhow::Result<()> {
     let lab = cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let (host, other) = (lab.host(1), lab.host(2));

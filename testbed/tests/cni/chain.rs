@@ -12,7 +12,7 @@ use crate::{
 /// `portmap` needs an interface that is routed to the host. The `bridge` plugin creates that
 /// interface, and weft adds a second one.
 #[test]
-fn in_a_chain_ports_are_published_and_names_found() -> anyhow::Result<()> {
+fn chain_supports_portmap_and_dns() -> anyhow::Result<()> {
     let lab = cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let host = lab.host(1);
@@ -99,7 +99,7 @@ fn in_a_chain_ports_are_published_and_names_found() -> anyhow::Result<()> {
 
 /// Imitates the standard `tuning` plugin, which changes the MAC address and MTU after weft's ADD.
 #[test]
-fn a_container_is_reached_at_the_mac_address_that_a_later_plugin_gave_it() -> anyhow::Result<()> {
+fn mac_change_by_later_plugin_is_followed() -> anyhow::Result<()> {
     let lab = cluster(2)?;
     lab.create_network("app")?;
     let host = lab.host(1);

@@ -9,7 +9,7 @@ const SOON: Duration = Duration::from_secs(20);
 const CONFLIST: &str = include_str!("../../../deploy/cni/weft.conflist");
 
 #[test]
-fn containerds_containers_find_and_reach_each_other_across_hosts() -> anyhow::Result<()> {
+fn containerd_containers_connect_across_hosts() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let one = Containerd::start(&lab, 1, CONFLIST)?;

@@ -12,7 +12,7 @@ use crate::{
 };
 
 #[test]
-fn nothing_of_a_container_outlives_it_whatever_was_cut_off() -> anyhow::Result<()> {
+fn interrupted_calls_leak_no_endpoints() -> anyhow::Result<()> {
     let lab = cluster(1)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     lab.create_network("db --subnet 10.41.0.0/24")?;

@@ -8,7 +8,7 @@ use weft_testbed::{Block, Lab, eventually, make_image};
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
-fn a_container_of_lxc_is_attached_as_it_starts_and_detached_as_it_ends() -> anyhow::Result<()> {
+fn lxc_hooks_attach_and_detach() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let host = lab.host(1);
     host.weft("network create app")?.ok()?;

@@ -21,7 +21,9 @@ pub fn eventually<T, E: Display>(
             Err(state) => state,
         };
         if start.elapsed() > deadline {
-            anyhow::bail!("{what}: not within {deadline:?}; last seen: {state:#}");
+            anyhow::bail!(
+                "timed out after {deadline:?} waiting until {what}; last error: {state:#}"
+            );
         }
         pace(Duration::from_millis(5));
     }
@@ -40,7 +42,10 @@ pub fn holds_for<E: Display>(
     let start = Instant::now();
     while start.elapsed() < span {
         if let Err(state) = probe() {
-            anyhow::bail!("{what}: broken after {:?}: {state:#}", start.elapsed());
+            anyhow::bail!(
+                "condition \"{what}\" stopped holding after {:?}: {state:#}",
+                start.elapsed()
+            );
         }
         pace(Duration::from_millis(20));
     }
@@ -48,7 +53,7 @@ pub fn holds_for<E: Display>(
 }
 
 /// Sleeps for `span` to pace a poll or a sender. To wait for a condition, use [`eventually`].
-#[expect(clippy::disallowed_methods, reason = "the one place that keeps a rhythm")]
+#[expect(clippy::disallowed_methods, reason = "all pacing goes through this function")]
 pub fn pace(span: Duration) {
     thread::sleep(span);
 }
@@ -83,16 +88,20 @@ mod tests {
 
     #[test]
     fn timeout_reports_condition_and_last_error() {
-        let error = eventually(Duration::ZERO, "the door opens", || Err::<(), _>("it is shut"))
-            .unwrap_err()
-            .to_string();
-        assert!(error.contains("the door opens") && error.contains("it is shut"), "{error}");
+        let error =
+            eventually(Duration::ZERO, "the port opens", || Err::<(), _>("connection refused"))
+                .unwrap_err()
+                .to_string();
+        assert!(
+            error.contains("the port opens") && error.contains("connection refused"),
+            "{error}"
+        );
     }
 
     #[test]
     fn eventually_returns_first_success() {
         let mut left = 3;
-        let found = eventually(Duration::from_secs(5), "it counts down", || {
+        let found = eventually(Duration::from_secs(5), "the counter reaches zero", || {
             left -= 1;
             if left == 0 { Ok("done") } else { Err(left) }
         });

@@ -38,7 +38,7 @@ impl Pinger {
         let socket = from.inside(|| Ok(Socket::new(domain, Type::RAW, Some(protocol))?))?;
         socket
             .connect(&SocketAddr::new(target, 0).into())
-            .with_context(|| format!("{} has no way to {target}", from.name()))?;
+            .with_context(|| format!("{} has no route to {target}", from.name()))?;
         let identifier = (std::process::id() & 0xffff) as u16;
         Ok(Self { socket, target, identifier })
     }
@@ -77,7 +77,7 @@ impl Pinger {
         match (&self.socket).read(&mut buffer) {
             Ok(length) => Ok(self.answered(&buffer[..length])),
             Err(error) if is_unreachable(&error) => Ok(None),
-            Err(error) => Err(error).context("cannot read a raw socket"),
+            Err(error) => Err(error).context("cannot read from the raw socket"),
         }
     }
 
@@ -185,7 +185,7 @@ impl PingStream {
 /// Enlarges a socket's receive buffer, so that overflow on a busy machine is not mistaken for
 /// network loss. SO_RCVBUFFORCE lets root exceed `rmem_max` (socket(7)).
 pub(crate) fn widen(socket: &impl AsFd) -> anyhow::Result<()> {
-    setsockopt(socket, RcvBufForce, &RECEIVED_BYTES).context("no larger receive buffer")
+    setsockopt(socket, RcvBufForce, &RECEIVED_BYTES).context("cannot enlarge the receive buffer")
 }
 
 pub(crate) fn joined<T>(thread: JoinHandle<anyhow::Result<T>>) -> anyhow::Result<T> {

@@ -70,7 +70,7 @@ impl Sequence {
         let target = receiver.local_addr()?;
         let unspecified = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let sender = from.inside(|| Ok(UdpSocket::bind(unspecified)?))?;
-        sender.connect(target).with_context(|| format!("no way to {target}"))?;
+        sender.connect(target).with_context(|| format!("no route to {target}"))?;
         receiver.set_read_timeout(Some(Duration::from_millis(50)))?;
         let stop = Arc::new(AtomicBool::new(false));
         let all: Arc<OnceLock<u64>> = Arc::default();
@@ -122,7 +122,8 @@ fn receive(socket: &UdpSocket, all: &OnceLock<u64>) -> anyhow::Result<Arrived> {
             }
             Err(error) => return Err(error).context("cannot receive a datagram"),
         };
-        let number = buffer[..length].first_chunk().copied().context("a datagram is cut")?;
+        let number =
+            buffer[..length].first_chunk().copied().context("received a truncated datagram")?;
         let number = usize::try_from(u64::from_be_bytes(number))?;
         if seen.len() <= number {
             seen.resize(number + 1, false);

@@ -46,7 +46,7 @@ impl WebServer {
 fn start_nginx(container: &Container, number: u16) -> anyhow::Result<Daemon> {
     let (host, name) = (container.host(), container.name());
     let dir = host.dir().join(format!("{name}.nginx{number}"));
-    fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let dir = dir.display().to_string();
     let config = format!("{dir}/nginx.conf");
     fs::write(&config, CONFIG.replace("DIR", &dir).replace("NAME", name))?;
@@ -121,7 +121,7 @@ impl Requests {
         }
         argv.push(&url);
         let text = from.exec(&argv)?.ok()?;
-        read(&text).with_context(|| format!("wrk at {target} reports {text}"))
+        read(&text).with_context(|| format!("unusable wrk report for {target}: {text}"))
     }
 }
 

@@ -30,19 +30,26 @@ fn agent_outage_drops_no_packets() -> anyhow::Result<()> {
     lab.host(1).stop_agent(Stop::Killed)?;
     let dead = Instant::now();
     let three = attached(lab.host(3), "c3", "")?;
-    holds_for(Duration::from_secs(30).saturating_sub(dead.elapsed()), "h1 has no agent", || {
-        ensure!(lab.host(1).weft("status")?.code == 3, "an agent answers");
-        two.ping(&address(&one)?.to_string()).map(drop)
-    })?;
+    holds_for(
+        Duration::from_secs(30).saturating_sub(dead.elapsed()),
+        "c2 reaches c1 while the agent on h1 is down",
+        || {
+            ensure!(lab.host(1).weft("status")?.code == 3, "the agent on h1 still responds");
+            two.ping(&address(&one)?.to_string()).map(drop)
+        },
+    )?;
 
     let restart = Instant::now();
     lab.host(1).start_agent()?;
     let ready = restart.elapsed();
     one.reaches("c3", SOON)?;
     let reached = restart.elapsed();
-    ensure!(reached < Duration::from_secs(10), "c3 after {reached:?}, ready after {ready:?}");
+    ensure!(
+        reached < Duration::from_secs(10),
+        "c3 was reachable only after {reached:?}; the agent was ready after {ready:?}"
+    );
     three.reaches("c1", SOON)?;
-    report("restart to a container attached meanwhile", reached);
+    report("agent restart until a container attached during the outage is reachable", reached);
 
     let (pings, flow, back) = (pings.stop()?, flow.stop()?, back.stop()?);
     ensure!(pings.sent > 5000 && pings.lost() == 0, "{pings:?}");
@@ -124,8 +131,8 @@ fn unreachable_host_names_expire_and_return() -> anyhow::Result<()> {
         resolves_to(from, "c3", &[], SOON)?;
     }
     let vanished = lost.elapsed();
-    report("cut to names gone on both other hosts", vanished);
-    ensure!(vanished <= SOON, "gone after {vanished:?}");
+    report("link down until both other hosts drop the name", vanished);
+    ensure!(vanished <= SOON, "the name was removed only after {vanished:?}");
 
     // An address that is in use on the unreachable host is not allocated again.
     let thief = lab.host(1).container("thief")?;
@@ -141,7 +148,10 @@ fn unreachable_host_names_expire_and_return() -> anyhow::Result<()> {
             _ => ran.refused(1, &["h3"]).map(drop)?,
         }
     }
-    ensure!(moved.len() == 2, "two of three thirds are lent by hosts that are there: {moved:?}");
+    ensure!(
+        moved.len() == 2,
+        "expected the two addresses with a reachable owner to move: {moved:?}"
+    );
     for (new, ip) in &moved {
         resolves_to(&one, new.name(), &[ip], SOON)?;
     }
@@ -156,11 +166,12 @@ fn unreachable_host_names_expire_and_return() -> anyhow::Result<()> {
         resolves_to(&three, new.name(), &[ip], SOON)?;
     }
     let seen = healed.elapsed();
-    report("mend to names back on both other hosts", returned);
-    report("mend to the lost host's knowledge of a moved address", seen);
-    ensure!(returned <= SOON, "back after {returned:?}");
+    report("link up until both other hosts resolve the name", returned);
+    report("link up until the returning host resolves a moved address", seen);
+    ensure!(returned <= SOON, "the name returned only after {returned:?}");
     for (new, ip) in &moved {
-        transfer(&three, new, ip.parse()?, 100_000).context("to the right host")?;
+        transfer(&three, new, ip.parse()?, 100_000)
+            .context("traffic did not reach the address's new host")?;
     }
     one.reaches("c3", SOON)?;
     lab.finish();
@@ -223,12 +234,12 @@ fn restarting_agent_never_denies_existing_names() -> anyhow::Result<()> {
     }
     ensure!(asked.answered > 100 && asked.undenied > 100, "{asked:?}");
     resolves_to(&one, "c2", &[], Duration::from_secs(20))?;
-    eventually(SOON, "a name that was never there is denied", || {
+    eventually(SOON, "an unknown name returns NXDOMAIN", || {
         let reply = ask("new.weft.internal")?;
         ensure!(reply.rcode == 3, "{reply:?}");
         Ok::<_, anyhow::Error>(())
     })?;
-    report("start without anybody to names gone", started.elapsed());
+    report("isolated start until remote names expire", started.elapsed());
     lab.mend(1)?;
     for (name, ip) in known {
         resolves_to(&one, name, &[ip], Duration::from_secs(20))?;
@@ -253,7 +264,7 @@ fn power_failure_removes_stale_endpoints() -> anyhow::Result<()> {
     lab.host(3).start_agent()?;
     lab.wait_all_alive(SOON)?;
     // The power failure killed c3, so its name must not return with the host.
-    eventually(SOON, "c3 is gone for good", || {
+    eventually(SOON, "endpoint c3 is removed", || {
         let app = NetworkView::read(lab.host(1), "app")?;
         ensure!(app.endpoints == ["c1"], "{app:?}");
         Ok(())
@@ -291,12 +302,13 @@ fn moved_address_is_reachable_promptly() -> anyhow::Result<()> {
             })?;
         }
         slowest = slowest.max(start.elapsed());
-        transfer(&askers[0], &container, target, 10_000).context("to the right host")?;
+        transfer(&askers[0], &container, target, 10_000)
+            .context("traffic did not reach the address's new host")?;
         container.detach("app")?;
     }
-    report("attach to reachable from all three hosts, slowest of 6", slowest);
+    report("attach until reachable from all three hosts, slowest of 6", slowest);
     // The limit is well below the time in which a stale neighbour entry would expire.
-    ensure!(slowest < Duration::from_secs(10), "reachable after {slowest:?}");
+    ensure!(slowest < Duration::from_secs(10), "the address was reachable only after {slowest:?}");
     lab.finish();
     Ok(())
 }
@@ -310,9 +322,9 @@ fn address_exhaustion_error_names_cause_and_fix() -> anyhow::Result<()> {
     // During the partition, h2 can allocate all addresses of its own blocks but none of h1's.
     lab.partition(&[1], &[2])?;
     let (attached, refusal) = fill(lab.host(2), "lost")?;
-    ensure!(!attached.is_empty(), "a host that is cut off has nothing to give: {refusal}");
+    ensure!(!attached.is_empty(), "the partitioned host could not allocate any address: {refusal}");
     for word in ["app", "h1", "reached", "leased", "release"] {
-        ensure!(refusal.contains(word), "the error lacks {word:?}: {refusal}");
+        ensure!(refusal.contains(word), "the error does not contain {word:?}: {refusal}");
     }
 
     // After the partition heals, allocation continues until the subnet is exhausted.
@@ -320,7 +332,7 @@ fn address_exhaustion_error_names_cause_and_fix() -> anyhow::Result<()> {
     lab.wait_all_alive(3 * SOON)?;
     let (more, refusal) = fill(lab.host(2), "healed")?;
     for word in ["app", "10.40.0.0/26", "h1", "release", "larger subnet"] {
-        ensure!(refusal.contains(word), "the error lacks {word:?}: {refusal}");
+        ensure!(refusal.contains(word), "the error does not contain {word:?}: {refusal}");
     }
     let all = attached.iter().chain(&more).chain([&other]);
     let addresses: BTreeSet<_> = all.map(address).collect::<Result<_, _>>()?;
@@ -337,7 +349,7 @@ fn packet_loss_keeps_nodes_alive() -> anyhow::Result<()> {
     for index in 1..=3 {
         lab.lose(index, 10)?;
     }
-    holds_for(Duration::from_secs(15), "all are alive at 10 % loss", || {
+    holds_for(Duration::from_secs(15), "all nodes are alive at 10 % packet loss", || {
         for index in 1..=3 {
             let states = lab.node_states(index)?;
             ensure!(states.values().all(|state| state == "alive"), "h{index} sees {states:?}");
@@ -428,7 +440,7 @@ fn resolves_to(
     })
 }
 
-#[expect(clippy::print_stdout, reason = "a figure that --nocapture shows")]
+#[expect(clippy::print_stdout, reason = "prints a measurement for --nocapture")]
 fn report(what: &str, took: Duration) {
     println!("FIGURE {what}: {:.3} s", took.as_secs_f64());
 }

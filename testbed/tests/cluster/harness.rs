@@ -29,9 +29,9 @@ fn injected_faults_interrupt_connectivity() -> anyhow::Result<()> {
     ping(2, 3)?;
 
     lab.cut(3)?;
-    ensure!(ping(1, 3).is_err() && ping(1, 2).is_ok(), "the cut of h3 cuts h3 alone");
+    ensure!(ping(1, 3).is_err() && ping(1, 2).is_ok(), "the link failure should affect only h3");
     lab.mend(3)?;
-    eventually(SOON, "h3 is back", || ping(1, 3))?;
+    eventually(SOON, "h3 is reachable again", || ping(1, 3))?;
 
     lab.partition(&[1], &[2, 3])?;
     ensure!(ping(1, 2).is_err() && ping(3, 1).is_err() && ping(2, 3).is_ok(), "1 | 2 3");
@@ -39,18 +39,21 @@ fn injected_faults_interrupt_connectivity() -> anyhow::Result<()> {
     ping(1, 2)?;
 
     lab.lose(1, 100)?;
-    ensure!(ping(1, 2).is_err(), "all is lost");
+    ensure!(ping(1, 2).is_err(), "a ping succeeded at 100 % loss");
     lab.heal()?;
 
     lab.host(2).sh("echo kept >/var/lib/weft/file; echo gone >/run/file")?;
     // Hold the namespace open, to imitate a busy kernel that is slow to delete it.
     let _lingers = File::open(lab.host(2).namespace()?)?;
     lab.host(2).power_off()?;
-    ensure!(ping(1, 2).is_err(), "h2 answers without power");
-    ensure!(lab.host(2).namespace().is_err(), "h2 can be entered without power");
+    ensure!(ping(1, 2).is_err(), "h2 replies while powered off");
+    ensure!(lab.host(2).namespace().is_err(), "h2 still has a namespace while powered off");
     lab.power_on(2)?;
-    eventually(SOON, "h2 is back", || ping(1, 2))?;
-    ensure!(lab.host(2).sh("cat /var/lib/weft/file")? == "kept", "a disk outlives the power");
+    eventually(SOON, "h2 is reachable again", || ping(1, 2))?;
+    ensure!(
+        lab.host(2).sh("cat /var/lib/weft/file")? == "kept",
+        "/var/lib did not survive the power-off"
+    );
     lab.host(2).sh("test ! -e /run/file")?;
     lab.finish();
     Ok(())
@@ -60,11 +63,14 @@ fn injected_faults_interrupt_connectivity() -> anyhow::Result<()> {
 fn host_is_isolated_and_reaps_orphans() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(1).mtu(1, 1400).build()?;
     let host = lab.host(1);
-    ensure!(host.sh("hostname")? == "h1", "a host has its name");
-    ensure!(host.sh("ls /sys/class/net | sort | xargs")? == "eth0 lo", "a host has its links");
-    ensure!(host.sh("cat /sys/class/net/eth0/mtu")? == "1400", "a host has its MTU");
+    ensure!(host.sh("hostname")? == "h1", "wrong hostname");
+    ensure!(
+        host.sh("ls /sys/class/net | sort | xargs")? == "eth0 lo",
+        "unexpected links on the host"
+    );
+    ensure!(host.sh("cat /sys/class/net/eth0/mtu")? == "1400", "wrong underlay MTU");
     host.sh("sh -c '(exit 3) & exit 0'")?;
-    eventually(SOON, "no zombie is left", || {
+    eventually(SOON, "all zombies are reaped", || {
         let states = host.sh("ps -e -o stat=")?;
         ensure!(!states.contains('Z'), "{states}");
         Ok(())
@@ -78,7 +84,7 @@ fn ipv6_underlay_has_no_ipv4_address() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).underlay_v6().build()?;
     let other = lab.host(2).address().to_string();
     lab.host(1).exec(&["ping", "-n", "-c1", "-W1", &other])?.ok()?;
-    ensure!(lab.host(1).sh("ip -4 -o address show eth0")?.is_empty(), "eth0 has IPv4");
+    ensure!(lab.host(1).sh("ip -4 -o address show eth0")?.is_empty(), "eth0 has an IPv4 address");
     lab.finish();
     Ok(())
 }
@@ -92,7 +98,7 @@ fn baseline_overlay_carries_traffic_inside_vxlan() -> anyhow::Result<()> {
     let made = Baseline::build(&lab, 1450)?;
 
     let round = Pinger::open(&made.one, made.address_of_other)?.echo(1, SOON)?;
-    ensure!(round.is_some(), "a raw echo is answered");
+    ensure!(round.is_some(), "no echo reply");
     transfer(&made.one, &made.other, made.address_of_other, 1 << 20)?;
     let pings = PingStream::start(&made.one, made.address_of_other, Duration::from_millis(1))?;
     let flow =
@@ -130,12 +136,15 @@ fn forged_datagram_keeps_source_address() -> anyhow::Result<()> {
     let capture = Capture::start(&lab.underlay_namespace(), "p1", "udp", file)?;
     let destination = (lab.host(1).address(), receiver.local_addr()?.port()).into();
     let source = (lab.host(2).address(), 4711).into();
-    let forged = Datagram { source, destination, payload: b"not of h2".to_vec() };
+    let forged = Datagram { source, destination, payload: b"forged payload".to_vec() };
     Forger::open(&lab)?.send(&forged)?;
     let mut buffer = [0; 32];
     let (length, from) = receiver.recv_from(&mut buffer)?;
-    ensure!(from == source && buffer[..length] == forged.payload, "{length} bytes of {from}");
-    ensure!(capture.record()?.datagrams(4711) == [forged], "the capture has another one");
+    ensure!(
+        from == source && buffer[..length] == forged.payload,
+        "received {length} bytes from {from}"
+    );
+    ensure!(capture.record()?.datagrams(4711) == [forged], "the captured datagram differs");
     lab.finish();
     Ok(())
 }
@@ -158,7 +167,7 @@ fn gso_packets_cross_only_plain_links() -> anyhow::Result<()> {
         server.read_to_end(&mut Vec::new())?;
         sender.join().map_err(|_| anyhow::anyhow!("the sender panicked"))??;
         let large = capture.stop("")?.len();
-        ensure!((large > 0) == (wire == Wire::Plain), "{wire:?}: {large} super-packets");
+        ensure!((large > 0) == (wire == Wire::Plain), "{wire:?}: {large} packets exceeded the MTU");
         lab.finish();
     }
     Ok(())
@@ -178,9 +187,12 @@ fn nat_rewrites_ports_and_admits_only_replies() -> anyhow::Result<()> {
     asks.set_read_timeout(Some(SOON))?;
     let mut buffer = [0; 16];
     let (_, from) = seen.recv_from(&mut buffer)?;
-    ensure!(from.ip().to_string() == "10.99.0.12" && from.port() >= 40000, "from {from}");
+    ensure!(
+        from.ip().to_string() == "10.99.0.12" && from.port() >= 40000,
+        "unexpected source address {from}"
+    );
     seen.send_to(b"answer", from)?;
-    ensure!(asks.recv(&mut buffer)? == b"answer".len(), "an answer comes back");
+    ensure!(asks.recv(&mut buffer)? == b"answer".len(), "the reply has the wrong length");
 
     // Unsolicited packets are dropped, whether from another port or to the host's untranslated
     // port.
@@ -189,12 +201,12 @@ fn nat_rewrites_ports_and_admits_only_replies() -> anyhow::Result<()> {
     seen.send_to(b"stranger", ("10.99.0.12", 7000))?;
     seen.send_to(b"last", from)?;
     let length = asks.recv(&mut buffer)?;
-    ensure!(&buffer[..length] == b"last", "{:?} came in", &buffer[..length]);
+    ensure!(&buffer[..length] == b"last", "the NAT admitted {:?}", &buffer[..length]);
 
     let _lingers = File::open(hidden.namespace()?)?;
     hidden.power_off()?;
     lab.power_on(2)?;
-    eventually(SOON, "h2 is back behind its router", || {
+    eventually(SOON, "h2 is online behind its NAT again", || {
         hidden.exec(&["ping", "-n", "-c1", "-W1", &open.address().to_string()])?.ok()
     })?;
     lab.finish();
@@ -214,7 +226,10 @@ fn mtu_black_hole_drops_large_packets() -> anyhow::Result<()> {
     for (from, to) in [(1, 2), (2, 1), (3, 2)] {
         // The IP and ICMP headers add 28 bytes.
         ping(from, to, "1372")?;
-        ensure!(ping(from, to, "1373").is_err(), "h{from} to h{to}: 1401 bytes pass");
+        ensure!(
+            ping(from, to, "1373").is_err(),
+            "h{from} to h{to}: a 1401-byte packet was delivered"
+        );
     }
     ping(1, 3, "1400")?;
     lab.narrow(2, None)?;
@@ -229,9 +244,12 @@ fn finished_lab_is_removed() -> anyhow::Result<()> {
     let container = lab.host(1).container("c")?;
     let dir = lab.dir().to_owned();
     let namespace = container.namespace()?;
-    ensure!(dir.exists() && namespace.exists(), "the lab stands");
+    ensure!(dir.exists() && namespace.exists(), "the running lab lacks its directory or namespace");
     lab.finish();
-    ensure!(!dir.exists() && !namespace.exists(), "the lab is gone");
+    ensure!(
+        !dir.exists() && !namespace.exists(),
+        "the lab's directory or namespace was not removed"
+    );
     drop(container);
     Ok(())
 }
@@ -249,7 +267,7 @@ fn sweep_removes_only_dead_labs() -> anyhow::Result<()> {
     let mut holder = Command::new("tail").args(["-f", "/dev/null"]).spawn()?;
     let mut stranger = Command::new("tail").args(["-f", "/dev/null"]).spawn()?;
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", holder.id()))?;
-    let start = stat.split(' ').nth(21).context("a process has a start time")?;
+    let start = stat.split(' ').nth(21).context("no start time in the process's stat file")?;
     let dead = below.join(format!("weft-lab-{}-1", owner.id()));
     std::fs::create_dir(&dead)?;
     // `stranger` imitates PID reuse: its PID is listed as a holder, but with a different start
@@ -261,12 +279,16 @@ fn sweep_removes_only_dead_labs() -> anyhow::Result<()> {
     let spared = stranger.try_wait()?.is_none();
     stranger.kill()?;
     stranger.wait()?;
-    let taken = eventually(SOON, "the holder has ended", || holder.try_wait()?.context("it runs"));
+    let taken =
+        eventually(SOON, "the holder has exited", || holder.try_wait()?.context("still running"));
     holder.kill()?;
     holder.wait()?;
-    ensure!(swept? == [dead.clone()] && !dead.exists(), "not exactly the dead lab was swept");
-    ensure!(taken?.signal() == Some(9) && spared, "not exactly the holder was ended");
-    living.host(1).sh("true").context("a living lab was swept")?;
+    ensure!(
+        swept? == [dead.clone()] && !dead.exists(),
+        "the sweep should remove only the dead lab"
+    );
+    ensure!(taken?.signal() == Some(9) && spared, "the sweep should kill only the holder");
+    living.host(1).sh("true").context("the sweep removed a running lab")?;
     living.finish();
     outer.finish();
     Ok(())

@@ -21,7 +21,7 @@ fn removed_node_stays_removed() -> anyhow::Result<()> {
     }
     let attach = |host: u8, network: &str| {
         let container = lab.host(host).container(&format!("{network}h{host}"))?;
-        eventually(SOON, "it is attached", || container.attach(network, ""))?;
+        eventually(SOON, "the attach succeeds", || container.attach(network, ""))?;
         anyhow::Ok(container)
     };
     let near = [attach(2, "app")?, attach(2, "vault")?];
@@ -35,12 +35,18 @@ fn removed_node_stays_removed() -> anyhow::Result<()> {
     let gone = |index: u8| {
         let host = lab.host(index);
         let nodes = host.weft("node ls")?.ok()?;
-        ensure!(!nodes.contains(" h4 "), "{} lists it: {nodes}", host.name());
+        ensure!(!nodes.contains(" h4 "), "{} still lists h4: {nodes}", host.name());
         let endpoints = host.weft("ps")?.ok()?;
-        ensure!(!endpoints.contains("h4"), "{} has its endpoints: {endpoints}", host.name());
+        ensure!(
+            !endpoints.contains("h4"),
+            "{} still lists endpoints of h4: {endpoints}",
+            host.name()
+        );
         anyhow::Ok(())
     };
-    eventually(Duration::from_secs(5), "h4 is gone on all others", || (1..=3).try_for_each(gone))?;
+    eventually(Duration::from_secs(5), "all other nodes have removed h4", || {
+        (1..=3).try_for_each(gone)
+    })?;
     for container in &near {
         ensure!(container.ping("apph4").is_err() && container.ping("vaulth4").is_err());
     }
@@ -56,7 +62,7 @@ fn removed_node_stays_removed() -> anyhow::Result<()> {
         lab.host(index).stop_agent(Stop::Killed)?;
         lab.host(index).start_agent()?;
     }
-    holds_for(Duration::from_secs(8), "h4 stays away", || (1..=3).try_for_each(gone))?;
+    holds_for(Duration::from_secs(8), "h4 stays removed", || (1..=3).try_for_each(gone))?;
     drop(far);
 
     // A new host can reuse the node name immediately.
@@ -64,7 +70,7 @@ fn removed_node_stays_removed() -> anyhow::Result<()> {
     let address = successor.address();
     successor.weft(&format!("join {token} --name h4 --advertise {address}"))?.ok()?;
     successor.start_agent()?;
-    eventually(SOON, "the successor is a member", || {
+    eventually(SOON, "the new h4 is alive", || {
         let nodes = lab.host(2).weft("nodes")?.ok()?;
         ensure!(
             nodes.lines().any(|line| line.contains(" h4 ") && line.contains("alive")),
@@ -81,7 +87,10 @@ fn issuer_or_backup_replaces_first_host() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(6).build()?;
     lab.form_cluster_of(3)?;
     let backup = lab.host(1).weft("backup")?.ok()?;
-    ensure!(lab.host(2).weft("token create")?.code == 1, "it is no issuer yet");
+    ensure!(
+        lab.host(2).weft("token create")?.code == 1,
+        "h2 created a token without being an issuer"
+    );
     lab.host(1).weft("issuer add h2")?.ok()?;
     let token = eventually(SOON, "h2 is an issuer", || lab.host(2).weft("token create")?.ok())?;
     lab.host(1).power_off()?;
@@ -97,7 +106,7 @@ fn issuer_or_backup_replaces_first_host() -> anyhow::Result<()> {
     let sees = |index: u8, names: &[&str]| {
         eventually(SOON, &format!("h{index} sees {names:?}"), || {
             let nodes = lab.host(index).weft_json("node ls")?;
-            let nodes = nodes.as_array().context("no list")?;
+            let nodes = nodes.as_array().context("the node list is not an array")?;
             let alive = nodes.iter().filter(|node| node["state"] == "alive");
             let alive: Vec<_> = alive.filter_map(|node| node["name"].as_str()).collect();
             ensure!(alive == names && nodes.len() == names.len(), "{nodes:?}");
@@ -114,7 +123,7 @@ fn issuer_or_backup_replaces_first_host() -> anyhow::Result<()> {
     heir.start_agent()?;
     sees(3, &["h1", "h2", "h3", "h4"])?;
     heir.weft("issuer rm h2")?.ok()?;
-    eventually(SOON, "h2 is no issuer", || {
+    eventually(SOON, "h2 is no longer an issuer", || {
         let ran = lab.host(2).weft("token create")?;
         ensure!(ran.code == 1, "{ran:?}");
         Ok(())
@@ -136,7 +145,7 @@ fn cloned_host_exits_without_disruption() -> anyhow::Result<()> {
     lab.host(1).weft("network create app --subnet 10.40.0.0/24")?.ok()?;
     let attached = |index: u8| {
         let container = lab.host(index).container(&format!("c{index}"))?;
-        eventually(SOON, "it is attached", || container.attach("app", ""))?;
+        eventually(SOON, "the attach succeeds", || container.attach("app", ""))?;
         anyhow::Ok(container)
     };
     let (one, _two) = (attached(1)?, attached(2)?);
@@ -179,7 +188,7 @@ fn agent_rejects_outdated_state_copy() -> anyhow::Result<()> {
     host.sh(&format!("rm -rf /var/lib/weft/*; cp -a {copy}/. /var/lib/weft/"))?;
     let ended = host.exec(&["timeout", "20", "weft", "agent"])?;
     ensure!(ended.code == 6 && ended.stderr.contains("old copy"), "{ended:?}");
-    one.ping(&two.on("app")?.ip4.context("no IPv4")?.to_string())?;
+    one.ping(&two.on("app")?.ip4.context("no IPv4 address")?.to_string())?;
     lab.finish();
     Ok(())
 }
@@ -191,11 +200,11 @@ fn containers_survive_ca_rotation_and_state_loss() -> anyhow::Result<()> {
     let [one, two] = [1, 2].map(|index| lab.host(index).container(&format!("c{index}")));
     let (one, two) = (one?, two?);
     let first = one.attach("app", "")?.ip4;
-    let second = two.attach("app", "")?.ip4.context("no IPv4")?;
+    let second = two.attach("app", "")?.ip4.context("no IPv4 address")?;
     one.reaches("c2", SOON)?;
 
     lab.host(1).weft("authority replace")?.ok()?;
-    eventually(Duration::from_secs(40), "the former authority ends everywhere", || {
+    eventually(Duration::from_secs(40), "every node has retired the old CA", || {
         for index in 1..=3 {
             let listed = lab.host(index).weft("authority ls")?.ok()?;
             ensure!(listed.lines().count() == 2, "h{index}: {listed}");
@@ -213,14 +222,14 @@ fn containers_survive_ca_rotation_and_state_loss() -> anyhow::Result<()> {
     host.start_agent()?;
     let status = host.weft("status")?.stdout;
     ensure!(status.contains(&second.to_string()) && status.contains("state was lost"), "{status}");
-    two.reaches(&first.context("no IPv4")?.to_string(), SOON)?;
+    two.reaches(&first.context("no IPv4 address")?.to_string(), SOON)?;
 
     // The orphaned address stays reserved: a new container gets another, and c2 regains it on
     // attach.
     let third = host.container("c3")?;
-    let other = eventually(SOON, "another one is attached", || third.attach("app", ""))?;
+    let other = eventually(SOON, "a new container attaches", || third.attach("app", ""))?;
     ensure!(other.ip4 != Some(second), "{other:?}");
-    let again = eventually(SOON, "the container is attached again", || two.attach("app", ""))?;
+    let again = eventually(SOON, "c2 attaches again", || two.attach("app", ""))?;
     ensure!(again.ip4 == Some(second), "{again:?}");
     one.reaches("c2", SOON)?;
     ensure!(!host.weft("status")?.stdout.contains("state was lost"));
@@ -249,9 +258,12 @@ fn container_cannot_spoof_icmp_or_exhaust_conntrack() -> anyhow::Result<()> {
     let route = lab.host(1).sh(&format!("ip route get {other}"))?;
     ensure!(!route.contains("mtu"), "{route}");
     container.ping(&other.to_string())?;
-    let own = container.on("app")?.ip4.context("no IPv4")?.to_string();
+    let own = container.on("app")?.ip4.context("no IPv4 address")?.to_string();
     let seen = capture.stop("")?;
-    ensure!(seen.iter().all(|line| !line.contains(&own)), "{own} left the host: {seen:#?}");
+    ensure!(
+        seen.iter().all(|line| !line.contains(&own)),
+        "container address {own} leaked onto the underlay: {seen:#?}"
+    );
 
     let entries = || -> anyhow::Result<u32> {
         Ok(lab.host(1).sh("cat /proc/sys/net/netfilter/nf_conntrack_count")?.trim().parse()?)
@@ -266,7 +278,10 @@ fn container_cannot_spoof_icmp_or_exhaust_conntrack() -> anyhow::Result<()> {
         Ok(())
     })?;
     let taken = entries()? - before;
-    ensure!((16_000..17_000).contains(&taken), "{taken} entries of the host's table");
+    ensure!(
+        (16_000..17_000).contains(&taken),
+        "the container created {taken} conntrack entries on the host"
+    );
     lab.finish();
     Ok(())
 }
@@ -274,7 +289,7 @@ fn container_cannot_spoof_icmp_or_exhaust_conntrack() -> anyhow::Result<()> {
 fn octets(ip: IpAddr) -> anyhow::Result<[u8; 4]> {
     match ip {
         IpAddr::V4(ip) => Ok(ip.octets()),
-        IpAddr::V6(_) => anyhow::bail!("{ip} is not IPv4"),
+        IpAddr::V6(_) => anyhow::bail!("{ip} is not an IPv4 address"),
     }
 }
 

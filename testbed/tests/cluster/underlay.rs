@@ -16,7 +16,8 @@ fn address_change_and_blocked_port_are_detected() -> anyhow::Result<()> {
     for (network, options) in [("app", ""), ("secret", " --encrypted")] {
         lab.create_network(&format!("{network}{options}"))?;
         let container = two.container(&format!("{network}2"))?;
-        let address = container.attach(network, "")?.ips().next().context("it has an address")?;
+        let address =
+            container.attach(network, "")?.ips().next().context("the container has no address")?;
         let client = one.container(&format!("{network}1"))?;
         client.attach(network, "")?;
         client.reaches(&address.to_string(), SOON)?;
@@ -39,7 +40,7 @@ fn address_change_and_blocked_port_are_detected() -> anyhow::Result<()> {
          nft add rule bridge fw through ether type ip udp dport 4789 drop",
     )?;
     for host in [one, two] {
-        eventually(SOON, "the closed port is a finding", || {
+        eventually(SOON, "a finding reports the blocked port", || {
             let findings = host.status()?["findings"].to_string();
             let named = ["network app does not reach", "UDP port 4789"];
             ensure!(named.iter().all(|words| findings.contains(words)), "{findings}");

@@ -43,7 +43,8 @@ fn every_cni_version_attaches_and_detaches() -> anyhow::Result<()> {
         finds(&client, &name)?;
         client.reaches(&name, SOON)?;
         let link = in_namespace(host, &id, "ip -o link show eth0; ip route; ip -6 route")?;
-        let mac = result["interfaces"][0]["mac"].as_str().context("no mac")?;
+        let mac =
+            result["interfaces"][0]["mac"].as_str().context("the result has no MAC address")?;
         ensure!(link.contains(mac) && link.contains("default via 10.40.0.1"), "{link}");
         ensure!(link.contains("default via fd00:40::1"), "{link}");
 
@@ -54,10 +55,13 @@ fn every_cni_version_attaches_and_detaches() -> anyhow::Result<()> {
             let nothing = Call::new(host, "DEL", &conf, &id).prev(&result).ok()?;
             ensure!(nothing.is_null(), "{nothing}");
         }
-        ensure!(in_namespace(host, &id, "ip -o link")?.lines().count() == 1, "eth0 is left");
+        ensure!(
+            in_namespace(host, &id, "ip -o link")?.lines().count() == 1,
+            "eth0 was not removed"
+        );
         misses(&client, &name)?;
     }
-    ensure!(own(host)? == 0, "an endpoint is left");
+    ensure!(own(host)? == 0, "an endpoint was not removed");
     lab.finish();
     Ok(())
 }
@@ -103,7 +107,7 @@ fn add_applies_options_and_rejects_invalid_ones() -> anyhow::Result<()> {
     let mut second = plain.clone();
     second["runtimeConfig"] = limited;
     Call::new(host, "ADD", &second, "e").args("K8S_POD_NAME=fixed").ok()?;
-    eventually(SOON, "both are found", || {
+    eventually(SOON, "the name resolves to both containers", || {
         let found = client.resolve("fixed")?;
         ensure!(found.len() == 2, "{found:?}");
         Ok(())
@@ -148,7 +152,12 @@ fn add_applies_options_and_rejects_invalid_ones() -> anyhow::Result<()> {
             call.refused(*code, word).err().map(|error| format!("{args}: {error:#}"))
         })
         .collect();
-    ensure!(wrong.is_empty(), "{} answers are wrong:\n{}", wrong.len(), wrong.join("\n"));
+    ensure!(
+        wrong.is_empty(),
+        "{} calls returned the wrong result:\n{}",
+        wrong.len(),
+        wrong.join("\n")
+    );
     Call::new(host, "ADD", &plain, "nobody").refused(3, "/run/netns/nobody")?;
     Call::new(host, "ADD", &plain, "d").ifname("no/slash").refused(4, "CNI_IFNAME")?;
     Call::new(host, "ADD", &plain, "d").ifname("lo").refused(4, "CNI_IFNAME")?;
@@ -157,8 +166,11 @@ fn add_applies_options_and_rejects_invalid_ones() -> anyhow::Result<()> {
     host.sh("ip -n d link add eth0 type bridge")?;
     Call::new(host, "ADD", &plain, "d").refused(4, "eth0")?;
     refused_before_the_agent_is_asked(host)?;
-    ensure!(own(host)? == before, "a refused call left an endpoint: {}", host.weft("ps")?);
-    ensure!(in_namespace(host, "d", "ip -o link")?.lines().count() == 2, "a link is left");
+    ensure!(own(host)? == before, "a failed call left an endpoint: {}", host.weft("ps")?);
+    ensure!(
+        in_namespace(host, "d", "ip -o link")?.lines().count() == 2,
+        "a failed call left a link"
+    );
     lab.finish();
     Ok(())
 }
@@ -197,13 +209,13 @@ fn refused_before_the_agent_is_asked(host: &Host) -> anyhow::Result<()> {
 }
 
 fn finds(container: &Container, name: &str) -> anyhow::Result<()> {
-    let what = format!("{} finds {name}", container.name());
+    let what = format!("{} resolves {name}", container.name());
     eventually(SOON, &what, || container.resolve(name)).map(drop)
 }
 
 fn misses(container: &Container, name: &str) -> anyhow::Result<()> {
-    eventually(SOON, &format!("{name} is gone"), || match container.resolve(name) {
-        Ok(found) => anyhow::bail!("{name} is {found:?}"),
+    eventually(SOON, &format!("{name} no longer resolves"), || match container.resolve(name) {
+        Ok(found) => anyhow::bail!("{name} resolves to {found:?}"),
         Err(_) => Ok(()),
     })
 }

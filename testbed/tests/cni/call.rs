@@ -86,7 +86,9 @@ pub(crate) fn run(
     let ran = host.exec(&command)?;
     let answer = match ran.stdout.trim() {
         "" => Value::Null,
-        text => serde_json::from_str(text).with_context(|| format!("no JSON: {ran}"))?,
+        text => {
+            serde_json::from_str(text).with_context(|| format!("the output is not JSON: {ran}"))?
+        }
     };
     Ok((ran.code, answer))
 }
@@ -97,9 +99,9 @@ pub(crate) fn failed_with(
     word: &str,
 ) -> anyhow::Result<()> {
     ensure!(exit == 1, "exit code {exit}: {answer}");
-    ensure!(answer["code"] == code, "not code {code}: {answer}");
-    let message = answer["msg"].as_str().context("no msg")?;
-    ensure!(message.contains(word), "the message lacks {word:?}: {answer}");
+    ensure!(answer["code"] == code, "expected CNI error code {code}: {answer}");
+    let message = answer["msg"].as_str().context("the error has no `msg` field")?;
+    ensure!(message.contains(word), "the message does not contain {word:?}: {answer}");
     ensure!(answer["details"].is_string() && answer["cniVersion"].is_string(), "{answer}");
     Ok(())
 }

@@ -49,7 +49,7 @@ fn chain_supports_portmap_and_dns() -> anyhow::Result<()> {
         if !prev.is_null() {
             conf["prevResult"] = prev.clone();
         }
-        let program = match plugin["type"].as_str().context("no type")? {
+        let program = match plugin["type"].as_str().context("the plugin has no `type`")? {
             "weft-cni" => "weft-cni".to_owned(),
             stock => format!("/usr/lib/cni/{stock}"),
         };
@@ -80,7 +80,7 @@ fn chain_supports_portmap_and_dns() -> anyhow::Result<()> {
     let ask = "exec 3<>/dev/tcp/10.99.0.11/8088
                printf 'GET /hostname HTTP/1.0\r\n\r\n' >&3; cat <&3";
     for from in [lab.host(2), host] {
-        eventually(SOON, &format!("port 8088 answers to {}", from.name()), || {
+        eventually(SOON, &format!("port 8088 responds to {}", from.name()), || {
             let said = from.exec(&["timeout", "1", "bash", "-ec", ask])?.ok()?;
             ensure!(said.contains("200 OK"), "{said}");
             Ok(())
@@ -91,8 +91,11 @@ fn chain_supports_portmap_and_dns() -> anyhow::Result<()> {
     for plugin in chain.iter().rev() {
         call("DEL", plugin, &result)?;
     }
-    ensure!(own(host)? == 0, "an endpoint is left");
-    ensure!(in_namespace(host, "a", "ip -o link")?.lines().count() == 1, "an interface is left");
+    ensure!(own(host)? == 0, "an endpoint was not removed");
+    ensure!(
+        in_namespace(host, "a", "ip -o link")?.lines().count() == 1,
+        "an interface was not removed"
+    );
     lab.finish();
     Ok(())
 }
@@ -111,7 +114,7 @@ fn mac_change_by_later_plugin_is_followed() -> anyhow::Result<()> {
     in_namespace(host, "a", "ip link set eth0 address 02:11:22:33:44:55 mtu 1300")?;
     client.reaches("a", SOON)?;
     result["interfaces"][0]["mac"] = json!("02:11:22:33:44:55");
-    eventually(SOON, "the plugin agrees", || {
+    eventually(SOON, "CHECK accepts the new MAC address", || {
         Call::new(host, "CHECK", &conf("1.0.0", "app"), "a").prev(&result).ok()
     })?;
     let shown = in_namespace(host, "a", "ip link show eth0")?;

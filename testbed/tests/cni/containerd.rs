@@ -26,7 +26,7 @@ fn containerd_containers_connect_across_hosts() -> anyhow::Result<()> {
 
     // Removing a container removes its endpoint, even if its namespace still exists.
     one.remove("web")?;
-    eventually(SOON, "the name is gone", || match client.resolve("default-web") {
+    eventually(SOON, "the name no longer resolves", || match client.resolve("default-web") {
         Ok(found) => anyhow::bail!("{found:?}"),
         Err(_) => Ok(()),
     })?;
@@ -38,13 +38,16 @@ fn containerd_containers_connect_across_hosts() -> anyhow::Result<()> {
     lab.host(1).stop_agent(Stop::Killed)?;
     let address = again.sh("ip -o -4 addr show eth0 | awk '{print $4}' | cut -d/ -f1")?;
     client.ping(&address)?;
-    ensure!(one.container("late", "10.40.0.1").is_err(), "it was attached to nothing");
+    ensure!(
+        one.container("late", "10.40.0.1").is_err(),
+        "a container started while the agent was down"
+    );
     // A container that exits right after the agent restarts is still cleaned up.
     lab.host(1).start_agent()?;
     one.remove("web")?;
     two.remove("client")?;
     for host in lab.hosts() {
-        eventually(SOON, &format!("nothing is left on {}", host.name()), || {
+        eventually(SOON, &format!("{} lists no endpoints", host.name()), || {
             let endpoints = host.weft_json("ps")?;
             ensure!(endpoints.as_array().is_some_and(Vec::is_empty), "{endpoints}");
             Ok(())

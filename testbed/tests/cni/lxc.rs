@@ -17,11 +17,16 @@ fn lxc_hooks_attach_and_detach() -> anyhow::Result<()> {
 
     let recipes = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/recipes.md");
     let recipe = Block::read(&recipes)?.into_iter().find(|block| block.text.contains("lxc.hook"));
-    let recipe = recipe.context("the recipes have no configuration for LXC")?.text;
+    let recipe = recipe.context("the page has no LXC configuration block")?.text;
     let image = make_image(lab.dir())?.display().to_string();
     // Name the container's cgroup after the lab, so that it is removed with the lab's other
     // cgroups.
-    let group = lab.dir().file_name().context("a lab has a name")?.to_string_lossy().into_owned();
+    let group = lab
+        .dir()
+        .file_name()
+        .context("the lab directory has no name")?
+        .to_string_lossy()
+        .into_owned();
     host.sh(&format!(
         "mkdir -p /var/lib/lxc/box/rootfs
          cd /var/lib/lxc/box
@@ -32,7 +37,9 @@ lxc.cgroup.dir = {group}-lxc
 lxc.init.cmd = /bin/sleep 1000000\nEND
          lxc-start -n box"
     ))?;
-    eventually(SOON, "web finds the container", || web.exec(&["ping", "-c1", "-W1", "box"])?.ok())?;
+    eventually(SOON, "web reaches the LXC container by name", || {
+        web.exec(&["ping", "-c1", "-W1", "box"])?.ok()
+    })?;
     host.sh("lxc-attach -n box -- ping -c 1 -W 5 web")?;
     host.sh("lxc-stop --kill -n box")?;
     eventually(SOON, "the container is detached", || {

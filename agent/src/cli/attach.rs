@@ -4,9 +4,10 @@ use clap::Args;
 use weft_model::{DnsName, Label, MacAddr};
 
 use super::{
-    Client, container, grammar,
+    Client, container,
     network::{parse_pair, unique},
     output::{self, Output},
+    parse,
 };
 use crate::api::types::{self, Attached, PortRequest, Sandbox};
 use weft_control::request::SERVICE_LABEL;
@@ -70,7 +71,7 @@ pub(super) struct EndpointOptions {
     pub(super) service: Option<Label>,
     /// Publish a container port on this host:
     /// [IP:][HOSTPORT[-HOSTPORT]:]CONTAINERPORT[-CONTAINERPORT][/udp]
-    #[arg(long, short, value_name = "PORT", value_parser = grammar::port_requests)]
+    #[arg(long, short, value_name = "PORT", value_parser = parse::port_requests)]
     pub(super) publish: Vec<Vec<PortRequest>>,
     /// Set a label on the container
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]

@@ -32,7 +32,7 @@ impl Events {
         if !self.watch {
             return Ok(out.show_all(&events, ["TIME", "KIND", "SUBJECT", "STATE"], row)?);
         }
-        let (agent, mut last) = (agent.patient(), 0);
+        let (agent, mut last) = (agent.without_progress(), 0);
         loop {
             for event in &events {
                 match out.format {

@@ -4,7 +4,7 @@ use anyhow::bail;
 use clap::Args;
 use weft_model::{Check, HttpProbe, Probe};
 
-use super::{duration, grammar};
+use super::{duration, parse};
 
 /// Flags that configure a service's health check.
 #[derive(Args, Debug)]
@@ -12,7 +12,7 @@ pub(super) struct CheckOptions {
     /// Health check: tcp:PORT, http:PORT/PATH, https:PORT/PATH, exec:PROGRAM or engine. `exec` runs
     /// a program from the host's health check directory in the container's network namespace.
     /// `engine` uses the container engine's health status
-    #[arg(long, value_name = "CHECK", value_parser = grammar::probe)]
+    #[arg(long, value_name = "CHECK", value_parser = parse::probe)]
     check: Option<Probe>,
     /// Time between health checks (default: 2s)
     #[arg(long, value_name = "TIME", value_parser = duration::milliseconds)]
@@ -29,7 +29,7 @@ pub(super) struct CheckOptions {
     check_fall: Option<u16>,
     /// Add a header to HTTP checks. A Host header replaces the default, which is the backend's
     /// address
-    #[arg(long, value_name = "NAME:VALUE", value_parser = grammar::header)]
+    #[arg(long, value_name = "NAME:VALUE", value_parser = parse::header)]
     check_header: Vec<(String, String)>,
     /// Expected status code of HTTP checks (default: any from 200 to 399)
     #[arg(long, value_name = "STATUS")]

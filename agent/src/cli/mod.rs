@@ -20,7 +20,6 @@ mod drain;
 mod duration;
 mod events;
 mod expose;
-mod grammar;
 mod health_options;
 mod init;
 mod inspect;
@@ -32,6 +31,7 @@ mod network_mode;
 mod node_add;
 mod nodes;
 mod output;
+mod parse;
 mod ping;
 mod policy;
 mod port;
@@ -175,7 +175,7 @@ impl Cli {
 
     fn dispatch(self) -> anyhow::Result<()> {
         let Global { socket, format } = self.global;
-        let client = Client::new(&socket).watched();
+        let client = Client::new(&socket).with_progress();
         let stdout = &mut io::stdout().lock();
         let out = &mut Output::new(format, stdout);
         match self.command {

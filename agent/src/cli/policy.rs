@@ -6,8 +6,8 @@ use weft_model::{Label, Labels, PolicyAction, PolicyPort, Selector};
 use super::{
     Client,
     client::encode,
-    grammar,
     output::{self, Output},
+    parse,
 };
 use crate::api::types::PolicyStatus;
 
@@ -132,7 +132,7 @@ fn selector(option: &str, texts: &[String]) -> anyhow::Result<Selector> {
 }
 
 fn port(text: &str) -> Result<PolicyPort, String> {
-    let port = grammar::service_port(text)?;
+    let port = parse::service_port(text)?;
     match port.port == port.target {
         true => Ok(PolicyPort { protocol: port.protocol, port: port.port }),
         false => Err("expected a single port, such as 80 or 53/udp".into()),

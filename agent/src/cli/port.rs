@@ -3,7 +3,7 @@ use std::{io::Write, net::SocketAddr};
 use clap::Args;
 use weft_model::ServicePort;
 
-use super::{Client, Format, client::encode, grammar, output::Output};
+use super::{Client, Format, client::encode, output::Output, parse};
 use crate::api::types::PublishedPort;
 use weft_control::projection::host_ports;
 
@@ -17,7 +17,7 @@ pub(super) struct Port {
     #[arg(value_name = "CONTAINER")]
     container: String,
     /// Show only the mappings of this container port
-    #[arg(value_name = "PORT[/udp]", value_parser = grammar::service_port)]
+    #[arg(value_name = "PORT[/udp]", value_parser = parse::service_port)]
     port: Option<ServicePort>,
 }
 

@@ -6,8 +6,8 @@ use weft_model::{Label, Protocol, Publication, PublishMode, Source};
 use super::{
     Client,
     client::encode,
-    grammar,
     output::Output,
+    parse,
     service::{acknowledge, path},
 };
 use crate::api::types::ServiceStatus;
@@ -23,31 +23,31 @@ pub(super) struct Publish {
     #[arg(value_name = "SERVICE")]
     service: Label,
     /// Container port
-    #[arg(value_name = "TARGET", value_parser = grammar::number)]
+    #[arg(value_name = "TARGET", value_parser = parse::number)]
     target: NonZeroU16,
     /// Host port (default: the container port)
-    #[arg(long, value_name = "PORT", value_parser = grammar::number)]
+    #[arg(long, value_name = "PORT", value_parser = parse::number)]
     port: Option<NonZeroU16>,
     /// Network name or ID. Required if the service exists on several networks
     #[arg(long, value_name = "NETWORK")]
     network: Option<String>,
     /// Transport protocol
-    #[arg(long, value_name = "tcp|udp", default_value = "tcp", value_parser = grammar::protocol)]
+    #[arg(long, value_name = "tcp|udp", default_value = "tcp", value_parser = parse::protocol)]
     protocol: Protocol,
     /// Publish mode. `ingress` listens on every host and routes to all backends. `host` listens
     /// only on hosts with a backend and routes to local backends
-    #[arg(long, value_name = "ingress|host", default_value = "ingress", value_parser = grammar::mode)]
+    #[arg(long, value_name = "ingress|host", default_value = "ingress", value_parser = parse::mode)]
     mode: PublishMode,
     /// Host address to listen on. 0.0.0.0 and :: select all addresses of one family
-    #[arg(long, value_name = "IP", value_parser = grammar::address)]
+    #[arg(long, value_name = "IP", value_parser = parse::address)]
     host_ip: Option<IpAddr>,
     /// Source address that backends see. `preserve` keeps the client's address. `snat` uses the
     /// gateway's address. `local` keeps the client's address and accepts connections only on hosts
     /// with a backend
-    #[arg(long, value_name = "preserve|snat|local", default_value = "preserve", value_parser = grammar::source)]
+    #[arg(long, value_name = "preserve|snat|local", default_value = "preserve", value_parser = parse::source)]
     source: Source,
     /// Send the client's address to backends in a PROXY protocol header
-    #[arg(long, value_name = "v2", value_parser = grammar::proxy_protocol)]
+    #[arg(long, value_name = "v2", value_parser = parse::proxy_protocol)]
     proxy_protocol: Option<bool>,
 }
 
@@ -61,16 +61,16 @@ pub(super) struct Unpublish {
     #[arg(value_name = "SERVICE")]
     service: Label,
     /// Container port
-    #[arg(value_name = "TARGET", value_parser = grammar::number)]
+    #[arg(value_name = "TARGET", value_parser = parse::number)]
     target: NonZeroU16,
     /// Unpublish only this host port
-    #[arg(long, value_name = "PORT", value_parser = grammar::number)]
+    #[arg(long, value_name = "PORT", value_parser = parse::number)]
     port: Option<NonZeroU16>,
     /// Network name or ID. Required if the service exists on several networks
     #[arg(long, value_name = "NETWORK")]
     network: Option<String>,
     /// Transport protocol
-    #[arg(long, value_name = "tcp|udp", default_value = "tcp", value_parser = grammar::protocol)]
+    #[arg(long, value_name = "tcp|udp", default_value = "tcp", value_parser = parse::protocol)]
     protocol: Protocol,
 }
 

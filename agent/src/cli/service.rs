@@ -6,10 +6,11 @@ use weft_model::{Label, Publication, PublishMode, RESET_AFTER, ServicePort, Spre
 use super::{
     Client,
     client::encode,
-    duration, grammar,
+    duration,
     health_options::{self, CheckOptions},
     network::{parse_pair, unique},
     output::{self, Output},
+    parse,
 };
 use crate::api::types::{
     BackendStatus, CreateService, PublicationStatus, ServiceMode, ServiceStatus, UpdateService, Vip,
@@ -89,14 +90,14 @@ struct Create {
     network: String,
     /// Virtual IP address: auto, none, or one address per family (default: auto). With none, the
     /// name resolves directly to the backends
-    #[arg(long, value_name = "auto|none|IP[,IP]", value_parser = grammar::vip)]
+    #[arg(long, value_name = "auto|none|IP[,IP]", value_parser = parse::vip)]
     vip: Option<Vip>,
     /// Forward a VIP port to a backend port (default: all TCP and UDP ports, unchanged)
-    #[arg(long, value_name = "PORT[:TARGET][/udp]", value_parser = grammar::service_port)]
+    #[arg(long, value_name = "PORT[:TARGET][/udp]", value_parser = parse::service_port)]
     port: Vec<ServicePort>,
     /// Load balancing method (default: hash). With hash, every host picks the same backend for a
     /// connection
-    #[arg(long, value_name = "hash|random", value_parser = grammar::spread)]
+    #[arg(long, value_name = "hash|random", value_parser = parse::spread)]
     spread: Option<Spread>,
     /// Keep a client address on the same backend for this long after its last connection
     #[arg(long, value_name = "TIME", value_parser = duration::seconds)]
@@ -108,7 +109,7 @@ struct Create {
     #[arg(long, value_name = "TIME", value_parser = duration::seconds)]
     reset_after: Option<u32>,
     /// Publish a port on the hosts: [PORT:]TARGET[/udp] or published=…,target=…,mode=host,…
-    #[arg(long, short, value_name = "PORT", value_parser = grammar::publication)]
+    #[arg(long, short, value_name = "PORT", value_parser = parse::publication)]
     publish: Vec<Publication>,
     /// Set a label on the service
     #[arg(long, short, value_name = "KEY=VALUE", value_parser = parse_pair)]
@@ -130,16 +131,16 @@ struct Update {
     #[arg(long, value_name = "NETWORK")]
     network: Option<String>,
     /// Virtual IP address: auto, none, or one address per family
-    #[arg(long, value_name = "auto|none|IP[,IP]", value_parser = grammar::vip)]
+    #[arg(long, value_name = "auto|none|IP[,IP]", value_parser = parse::vip)]
     vip: Option<Vip>,
     /// Replace the list of forwarded VIP ports
-    #[arg(long, value_name = "PORT[:TARGET][/udp]", value_parser = grammar::service_port, conflicts_with = "every_port")]
+    #[arg(long, value_name = "PORT[:TARGET][/udp]", value_parser = parse::service_port, conflicts_with = "every_port")]
     port: Vec<ServicePort>,
     /// Forward all TCP and UDP ports, unchanged
     #[arg(long)]
     every_port: bool,
     /// Load balancing method
-    #[arg(long, value_name = "hash|random", value_parser = grammar::spread)]
+    #[arg(long, value_name = "hash|random", value_parser = parse::spread)]
     spread: Option<Spread>,
     /// Keep a client address on the same backend for this long after its last connection, or 0 to
     /// disable affinity
@@ -155,10 +156,10 @@ struct Update {
     #[arg(long, conflicts_with = "check")]
     no_check: bool,
     /// Publish a port on the hosts: [PORT:]TARGET[/udp] or published=…,target=…,mode=host,…
-    #[arg(long, value_name = "PORT", value_parser = grammar::publication)]
+    #[arg(long, value_name = "PORT", value_parser = parse::publication)]
     publish_add: Vec<Publication>,
     /// Stop publishing this container port
-    #[arg(long, value_name = "TARGET[/udp]", value_parser = grammar::service_port)]
+    #[arg(long, value_name = "TARGET[/udp]", value_parser = parse::service_port)]
     publish_rm: Vec<ServicePort>,
     /// Add or update a label
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]

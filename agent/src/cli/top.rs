@@ -64,7 +64,7 @@ impl Top {
         }
         let mut terminal = ratatui::try_init()?;
         // Use a client without progress messages, which would overwrite the screen.
-        let shown = live(&agent.patient(), interval, before, &mut terminal).await;
+        let shown = live(&agent.without_progress(), interval, before, &mut terminal).await;
         ratatui::restore();
         shown
     }
@@ -125,7 +125,7 @@ async fn read(agent: &Client) -> anyhow::Result<Reading> {
     let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
     let mut asked = JoinSet::new();
     for node in nodes.iter().filter(|node| node.state == NodeLiveness::Alive) {
-        let (agent, name) = (agent.patient(), node.name.clone());
+        let (agent, name) = (agent.without_progress(), node.name.clone());
         let path = match node.this {
             true => "/v1/traffic".to_owned(),
             false => format!("/v1/nodes/{}/traffic", encode(&node.id.to_string())),

@@ -3,7 +3,7 @@ use std::{net::IpAddr, str::FromStr};
 use clap::Args;
 use weft_model::Protocol;
 
-use super::{Client, client::encode, grammar, output::Output, steps};
+use super::{Client, client::encode, output::Output, parse, steps};
 use crate::api::types::Step;
 
 /// Trace a connection hop by hop to find where it fails
@@ -50,13 +50,13 @@ impl FromStr for Target {
             return Ok(bare(text));
         }
         let (rest, protocol) = match text.rsplit_once('/') {
-            Some((rest, name)) => (rest, grammar::protocol(name)?),
+            Some((rest, name)) => (rest, parse::protocol(name)?),
             None => (text, Protocol::Tcp),
         };
         let Some((host, port)) = rest.rsplit_once(':').filter(|_| !rest.ends_with(']')) else {
             return Ok(bare(rest.trim_matches(['[', ']'])));
         };
-        let port = Some((grammar::number(port)?.get(), protocol));
+        let port = Some((parse::number(port)?.get(), protocol));
         Ok(Self { host: host.trim_matches(['[', ']']).to_owned(), port })
     }
 }

@@ -1,4 +1,4 @@
-//! Networks that the plugin makes, and which of them leads out.
+//! Networks created by the CNI plugin, and the choice of the default route.
 
 use anyhow::{Context as _, ensure};
 use serde_json::json;
@@ -42,7 +42,7 @@ fn networks_are_made_if_wanted_and_the_first_has_the_default_route() -> anyhow::
     Call::new(host, "ADD", &second, "b").ifname("net1").refused(100, "isDefaultGateway")?;
     ensure!(!in_namespace(host, "b", "ip -o link")?.contains("net1"), "net1 is left");
 
-    // On the other host it is there already.
+    // On the second host, ADD reuses the existing network.
     let other = lab.host(2);
     other.sh("ip netns add a")?;
     eventually(SOON, "the network is known", || other.weft("network inspect made")?.ok())?;
@@ -60,7 +60,7 @@ fn networks_are_made_if_wanted_and_the_first_has_the_default_route() -> anyhow::
     Ok(())
 }
 
-/// Whoever says so has the default route, and not whoever comes first.
+/// An explicit priority decides the default route, regardless of the order of attachment.
 #[test]
 fn the_default_route_leads_through_the_network_of_the_highest_priority() -> anyhow::Result<()> {
     let lab = cluster(1)?;

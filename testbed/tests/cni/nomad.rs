@@ -1,4 +1,4 @@
-//! The calls that Nomad's client makes for an allocation, by the library that it makes them with.
+//! Replays the CNI calls of a Nomad allocation through go-cni, the library that Nomad uses.
 
 use std::{net::IpAddr, process::Command};
 
@@ -17,7 +17,7 @@ fn an_allocation_of_nomads_is_set_up_checked_and_torn_down() -> anyhow::Result<(
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cni/nomad.go");
     let built = Command::new("go")
         .args(["build", "-o", &program, source])
-        // Debian's packages have the library's source.
+        // Debian installs the go-cni source under /usr/share/gocode.
         .envs([("GO111MODULE", "off"), ("GOPATH", "/usr/share/gocode")])
         .env("GOCACHE", lab.dir().join("go-cache"))
         .status()
@@ -46,7 +46,7 @@ fn an_allocation_of_nomads_is_set_up_checked_and_torn_down() -> anyhow::Result<(
     }
     let ports = || host.weft("port web-6f1af7f3");
     ensure!(ports()?.ok()?.contains("8080"), "{}", ports()?);
-    // It is called once more where the first attempt was cut off.
+    // Teardown must be idempotent, because Nomad retries it after an interruption.
     for _ in 0..2 {
         call("teardown")?;
     }

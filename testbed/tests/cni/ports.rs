@@ -1,4 +1,4 @@
-//! Ports of the host that a runtime has the plugin publish.
+//! Host ports published through the CNI `portMappings` capability.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener},
@@ -14,17 +14,17 @@ use crate::{
     call::{Call, cluster, conf, own},
 };
 
-/// Where the containers serve.
+/// The port on which the containers listen.
 const TARGET: u16 = 7000;
 
-/// A container of the lab's that the plugin is to attach, by its name.
+/// Starts a container and links its namespace as `/run/netns/NAME`, for the plugin to attach.
 fn container(lab: &Lab, index: u8, name: &str) -> anyhow::Result<Container> {
     let container = lab.host(index).container(name)?;
     lab.host(index).sh(&format!("ip netns attach {name} {}", container.pid()))?;
     Ok(container)
 }
 
-/// The configuration of a network, as a runtime that publishes ports hands it over.
+/// Returns a network configuration with port mappings, as a runtime passes it to the plugin.
 fn with_ports(network: &str, mappings: &Value) -> Value {
     let mut conf = conf("1.1.0", network);
     conf["capabilities"] = json!({"portMappings": true});
@@ -32,8 +32,8 @@ fn with_ports(network: &str, mappings: &Value) -> Value {
     conf
 }
 
-/// Waits until `container` answers at a port of a host; returns which client it sees of one that is
-/// on no host.
+/// Waits until `container` replies at the host address `at` to a client outside the cluster.
+/// Returns the client address that the container sees.
 fn reached(lab: &Lab, by: By, at: SocketAddr, container: &str) -> anyhow::Result<IpAddr> {
     eventually(SOON, &format!("{container} answers at {at}"), || {
         let answer = by.ask(&lab.underlay_namespace(), at)?;
@@ -42,7 +42,7 @@ fn reached(lab: &Lab, by: By, at: SocketAddr, container: &str) -> anyhow::Result
     })
 }
 
-/// Waits until a process could have a port of a host.
+/// Waits until `port` can be bound on `host`.
 fn is_free(host: &Host, port: u16) -> anyhow::Result<()> {
     let bind = || host.inside(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))?));
     eventually(SOON, &format!("port {port} is free"), bind).map(drop)
@@ -83,14 +83,14 @@ fn a_mapped_port_leads_to_its_container_until_del() -> anyhow::Result<()> {
     let outer = SocketAddr::new(host.address(), 8081);
     ensure!(By::Tcp.ask(&lab.underlay_namespace(), outer).is_err(), "reached from outside");
 
-    // The same call again finds all as it is; so does CHECK, until a port is another's wish.
+    // A repeated ADD returns the same result. CHECK passes, unless it lists an unpublished port.
     let again = Call::new(host, "ADD", &mapped, "web").ok()?;
     ensure!(again == result, "{again}");
     Call::new(host, "CHECK", &mapped, "web").prev(&result).ok()?;
     let more = with_ports("app", &json!([{"hostPort": 8099, "containerPort": TARGET}]));
     Call::new(host, "CHECK", &more, "web").prev(&result).refused(101, "8099/tcp")?;
 
-    // An agent that ends takes nothing along.
+    // Published ports keep working while the agent is down.
     for how in [Stop::Killed, Stop::Gracefully] {
         host.stop_agent(how)?;
         By::Tcp.ask(&lab.underlay_namespace(), at).context("while the agent is away")?;
@@ -98,7 +98,7 @@ fn a_mapped_port_leads_to_its_container_until_del() -> anyhow::Result<()> {
         reached(&lab, By::Tcp, at, "web")?;
     }
 
-    // What is taken is refused with who has it, and nothing is left of the call.
+    // If a port is in use, ADD fails with an error that names the port's user, and rolls back.
     let process = Daemon::start(host, "listener", &["socat", "TCP-LISTEN:8082,fork", "PIPE"])?;
     eventually(SOON, "the process listens", || host.sh("ss -tlnH 'sport = 8082' | grep -q 8082"))?;
     for (port, word) in [(8080, "container web of network app"), (8082, "socat")] {
@@ -129,7 +129,7 @@ fn ports_are_published_once_and_only_where_something_comes_in() -> anyhow::Resul
     lab.create_network("inner --subnet 10.42.0.0/24 --internal")?;
     let web = container(&lab, 1, "web")?;
     let mapping = json!([{"hostPort": 8080, "containerPort": TARGET, "protocol": "tcp"}]);
-    // Runtimes tell each of a container's networks of all its ports.
+    // Runtimes pass all of a container's port mappings to each of its networks.
     let (app, db) = (with_ports("app", &mapping), with_ports("db", &mapping));
     Call::new(host, "ADD", &app, "web").ok()?;
     for _ in 0..2 {
@@ -140,7 +140,7 @@ fn ports_are_published_once_and_only_where_something_comes_in() -> anyhow::Resul
     ensure!(reached(&lab, By::Tcp, at, "web")? == lab.router(), "the client is hidden");
     let shown = host.weft("port web")?.ok()?;
     ensure!(shown.trim() == "7000/tcp -> 0.0.0.0:8080", "{shown}");
-    // They go with the network that they came with.
+    // The ports are released with the network that first published them.
     Call::new(host, "DEL", &app, "web").ok()?;
     is_free(host, 8080)?;
     Call::new(host, "DEL", &db, "web").ifname("eth1").ok()?;
@@ -156,7 +156,7 @@ fn ports_are_published_once_and_only_where_something_comes_in() -> anyhow::Resul
     Ok(())
 }
 
-/// A host that boots, or a job with many tasks.
+/// Imitates a host boot, or a job that starts many tasks.
 #[test]
 fn forty_containers_with_ports_on_two_networks_are_attached_at_once() -> anyhow::Result<()> {
     let lab = cluster(2)?;

@@ -1,5 +1,5 @@
-//! Who finds what: hosts on networks, scraping by the real Prometheus, proxies that follow DNS.
-//! `deploy/deps.sh web` installs the programs.
+//! Service discovery: hosts attached with `weft expose`, Prometheus scraping, and proxies that find
+//! backends through DNS. `deploy/deps.sh web` installs the required programs.
 
 use std::{
     collections::BTreeSet,
@@ -40,7 +40,7 @@ fn a_host_is_on_a_network_until_it_is_taken_off_whatever_ends_meanwhile() -> any
                 })?;
             }
             container.reaches(&own, SOON).with_context(|| what.to_owned())?;
-            // By its node's name.
+            // The host's DNS name is its node name.
             eventually(SOON, &format!("{what}: its name"), || {
                 let ips = container.resolve("h1")?;
                 ensure!(ips.iter().any(|ip| ip.to_string() == own), "{ips:?}");
@@ -58,7 +58,7 @@ fn a_host_is_on_a_network_until_it_is_taken_off_whatever_ends_meanwhile() -> any
     one.start_agent()?;
     check("after the agent's crash", &[&far, &near])?;
 
-    // Somebody deletes its interface.
+    // The agent recreates the host's overlay interface after an external deletion.
     one.sh("for link in $(ls /sys/class/net | grep wfx); do ip link del $link; done")?;
     check("after the loss of its interface", &[&far, &near])?;
 
@@ -75,7 +75,7 @@ fn a_host_is_on_a_network_until_it_is_taken_off_whatever_ends_meanwhile() -> any
     one.weft("hide db nope")?.refused(1, &["nope"])?;
     ensure!(!one.sh("ls /sys/class/net")?.contains("wfx"));
 
-    // What the host routes elsewhere is refused by name.
+    // `weft expose` rejects a subnet that overlaps a host route, and names that route.
     one.sh("ip route add 10.41.0.0/16 via $(ip -4 route show dev eth0 | grep -o 'src [0-9.]*' | cut -d' ' -f2)")?;
     one.weft("expose db")?.refused(1, &["10.41.0.0/24", "10.41.0.0/16", "eth0"])?;
     ensure!(!one.weft("ps --node h1")?.ok()?.contains("db"));
@@ -120,7 +120,7 @@ fn prometheus_scrapes_the_containers_of_all_hosts_and_follows_them() -> anyhow::
     let gone = exporters.remove(1);
     let start = Instant::now();
     gone.container.kill();
-    // Its server would keep the namespace.
+    // Stop the container's nginx too, because it would keep the namespace alive.
     drop(gone);
     let mut expected = all.clone();
     expected.remove("c2");
@@ -133,7 +133,7 @@ fn prometheus_scrapes_the_containers_of_all_hosts_and_follows_them() -> anyhow::
     prometheus.sees(&expected)?;
     println!("a new container is scraped after {:?}", start.elapsed());
 
-    // What is on a host without power stays a target that is down: an alert needs one.
+    // The targets on a failed host stay listed as down, so that an alert can fire.
     let start = Instant::now();
     lab.host(3).power_off()?;
     let down: BTreeSet<String> = ["c3", "c4", "h3"].map(str::to_owned).into();
@@ -163,7 +163,7 @@ fn haproxy_and_nginx_follow_new_and_removed_backends_by_dns() -> anyhow::Result<
     let haproxy = Daemon::start(host, "haproxy", &["haproxy", "-db", "-f", &text(&haproxy)])?;
     let nginx = example("nginx/nginx.conf");
     let prefix = text(host.dir());
-    // As its package makes it.
+    // Create the directory that the nginx package would create.
     host.sh("mkdir -p /var/lib/nginx")?;
     let nginx = Daemon::start(host, "nginx", &["nginx", "-p", &prefix, "-c", &text(&nginx)])?;
 
@@ -233,7 +233,8 @@ fn the_name_of_a_service_is_its_address_and_srv_records_are_its_ready_backends()
         Ok(())
     };
     is("tasks.web", &own)?;
-    // Whoever looks it up gets some that serve, in time each of them.
+    // Without a VIP, each lookup returns some ready backends, and repeated lookups cover all of
+    // them.
     let mut seen = BTreeSet::new();
     eventually(SOON, "every backend is answered for web", || {
         seen.extend(ips("web")?);
@@ -255,7 +256,7 @@ fn the_name_of_a_service_is_its_address_and_srv_records_are_its_ready_backends()
     let first: BTreeSet<String> = members[0].on("app")?.ips().map(|ip| ip.to_string()).collect();
     is("tasks.web", &first)?;
     is("web", &vips)?;
-    // Its own name stays.
+    // A draining container still resolves by its own name.
     ensure!(ips("web2")?.len() == 2);
 
     let one = lab.host(1);
@@ -277,7 +278,7 @@ fn the_name_of_a_service_is_its_address_and_srv_records_are_its_ready_backends()
     Ok(())
 }
 
-/// nginx as an exporter of metrics, in a container that asks to be scraped.
+/// A container with Prometheus scrape labels, in which nginx serves one metric.
 struct Exporter {
     container: Container,
     _nginx: Daemon,
@@ -321,7 +322,7 @@ http {
 }
 ";
 
-/// The real Prometheus, with the example's configuration, made to hurry.
+/// A Prometheus server that uses the example configuration with shorter intervals.
 struct Prometheus {
     host: Arc<Host>,
     daemon: Daemon,
@@ -351,12 +352,12 @@ impl Prometheus {
         serde_json::from_str(&body).with_context(|| format!("{path}: {body}"))
     }
 
-    /// Waits until these targets are the ones there are, and all of them are up.
+    /// Waits until the targets are exactly `expected` and all of them are up.
     fn sees(&self, expected: &BTreeSet<String>) -> anyhow::Result<()> {
         self.sees_down(expected, &BTreeSet::new())
     }
 
-    /// Waits until these targets are the ones there are, and those that are `down` are.
+    /// Waits until the targets are exactly `expected` and the failing targets are exactly `down`.
     fn sees_down(
         &self,
         expected: &BTreeSet<String>,
@@ -389,7 +390,7 @@ fn web(host: &Arc<Host>, name: &str) -> anyhow::Result<(Container, WebServer)> {
     Ok((container, server))
 }
 
-/// The host's IPv4 address on a network.
+/// Returns the IPv4 address of an exposed host on `network`.
 fn address(host: &Host, network: &str) -> anyhow::Result<String> {
     let found = host.weft_json(&format!("ps --node {} --network {network}", host.name()))?;
     let own = found.as_array().into_iter().flatten().find(|e| e["name"] == host.name());
@@ -397,7 +398,7 @@ fn address(host: &Host, network: &str) -> anyhow::Result<String> {
     Ok(text.split('/').next().unwrap_or(text).to_owned())
 }
 
-/// Asks a server at the host's loopback; the body of its answer.
+/// Sends a GET request to a loopback port on `host` and returns the response body.
 fn http_get(host: &Host, port: u16, path: &str) -> anyhow::Result<String> {
     let ask = format!(
         "exec 3<>/dev/tcp/127.0.0.1/{port}

@@ -1,5 +1,4 @@
-//! Names as programs look them up: by each of the usual clients, with each of the usual options, and
-//! whatever others say of them.
+//! DNS lookups from containers: common resolver libraries, DNS options and upstream servers.
 
 use std::{
     fs,
@@ -14,14 +13,14 @@ use anyhow::{Context as _, ensure};
 use weft_testbed::{Daemon, Docker, Engine as _, Host, Lab, Question, Stop, eventually, query};
 
 const SOON: Duration = Duration::from_secs(20);
-/// Where [`Upstream`] answers.
+/// The address of the [`Upstream`] servers.
 const UPSTREAM: &str = "10.99.0.12";
 
-/// A server for names of the world on the second host.
+/// An upstream DNS server (dnsmasq) on host 2.
 struct Upstream(Daemon);
 
 impl Upstream {
-    /// Has `address` for all names in `domain`; `#` is every domain.
+    /// Starts a server that resolves every name in `domain` to `address`. `#` matches all domains.
     fn start(host: &Arc<Host>, port: u16, domain: &str, address: &str) -> anyhow::Result<Self> {
         let (port, answer) = (format!("--port={port}"), format!("--address=/{domain}/{address}"));
         let argv = ["dnsmasq", "-k", "--conf-file=", "--no-hosts", "--no-resolv", "--user=root"];
@@ -34,7 +33,7 @@ impl Upstream {
     }
 }
 
-/// What a program under `weft run` finds, with `options`.
+/// Resolves `name` in a container started by `weft run OPTIONS` and returns the first address.
 fn found(host: &Host, options: &str, name: &str) -> anyhow::Result<String> {
     let ran = host.weft(&format!("run --name q {options} -- getent ahostsv4 {name}"))?.ok()?;
     Ok(ran.split_whitespace().next().unwrap_or_default().to_owned())
@@ -47,7 +46,7 @@ fn the_world_is_asked_as_the_options_say_and_never_for_what_is_ours() -> anyhow:
     let conf = format!("search corp.example\nnameserver {UPSTREAM}\n");
     fs::write(one.dir().join("resolv.conf"), conf)?;
     one.configure(&format!("dns_domains = {{ \"lab.example\" = [\"{UPSTREAM}:5353\"] }}\n"))?;
-    // One that has an address for whatever it is asked, as some providers' have.
+    // This upstream resolves every name, as the DNS servers of some ISPs do.
     let all = Upstream::start(two, 53, "#", "192.0.2.66")?;
     let of_lab = Upstream::start(two, 5353, "lab.example", "192.0.2.80")?;
     lab.form_cluster()?;
@@ -73,7 +72,7 @@ fn the_world_is_asked_as_the_options_say_and_never_for_what_is_ours() -> anyhow:
     }
     ensure!(!all.was_asked("nas.lab.example") && of_lab.was_asked("nas.lab.example"));
 
-    // The host of `db` is lost: it has no address then, in no search domain either.
+    // After its host fails, `db` must not resolve at all, even through a search domain.
     three.power_off()?;
     let own = one.container("own")?;
     own.attach("app", "")?;
@@ -148,7 +147,7 @@ fn dockers_options_for_names_mean_on_wefts_networks_what_they_mean_on_its_own() 
             })?;
         }
     }
-    // Docker takes any name.
+    // Docker accepts a container name that resolver libraries parse as an IP address.
     docker.container("1234", "--network app")?;
     eventually(SOON, "the status tells of a name that nobody can ask for", || {
         let findings = docker.host().status()?["findings"].to_string();
@@ -159,13 +158,13 @@ fn dockers_options_for_names_mean_on_wefts_networks_what_they_mean_on_its_own() 
     Ok(())
 }
 
-/// A program that looks a name up, given as its last argument, and prints addresses.
+/// A program that resolves the name in its last argument and prints the addresses.
 struct Client {
     name: &'static str,
     argv: Vec<String>,
 }
 
-/// Prints the table of `docs/discovery.md`.
+/// Also prints the client compatibility table for the DNS documentation.
 #[expect(clippy::print_stdout, reason = "the table that --nocapture shows")]
 #[test]
 #[ignore = "make test-clients installs the clients, and runs it"]
@@ -210,7 +209,7 @@ fn every_client_finds_every_form_of_a_name() -> anyhow::Result<()> {
 
 const FORMS: [&str; 5] = ["web", "web.app", "web.app.weft.internal", "web.weft.internal", "nosuch"];
 
-/// Builds those that need it in `dir`.
+/// Returns the client programs, after compiling those that need it into `dir`.
 fn clients(dir: &Path) -> anyhow::Result<Vec<Client>> {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients");
     let source = |name: &str| sources.join(name).display().to_string();

@@ -1,4 +1,4 @@
-//! Real daemons of Docker, an agent beside each.
+//! Basic networking with Docker, using a real daemon and an agent on each host.
 
 use std::time::Duration;
 
@@ -7,8 +7,8 @@ use weft_testbed::{Docker, Engine as _, Lab, eventually};
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// The exercise of Docker's documentation: of four containers, three are on one network and one of
-/// these on a second one with the fourth.
+/// Follows the scenario of Docker's networking tutorial. Three of four containers share one
+/// network, and one of the three also shares a second network with the fourth.
 #[test]
 fn names_reach_as_far_as_their_network_on_one_host_and_across_three() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(3)?;
@@ -17,7 +17,7 @@ fn names_reach_as_far_as_their_network_on_one_host_and_across_three() -> anyhow:
         docker.create_network("alpine-net")?;
         docker.create_network("--subnet 10.77.0.0/24 other-net")?;
     }
-    // What Docker does to bridges in the host's own namespace does not reach weft's.
+    // Docker's FORWARD policy and bridge filtering are active, and must not affect weft's bridges.
     let guarded = "iptables -S FORWARD; cat /proc/sys/net/bridge/bridge-nf-call-iptables";
     let guarded = one.host().sh(guarded)?;
     ensure!(guarded.contains("-P FORWARD DROP") && guarded.ends_with('1'), "{guarded}");
@@ -28,7 +28,7 @@ fn names_reach_as_far_as_their_network_on_one_host_and_across_three() -> anyhow:
     Ok(())
 }
 
-/// Takes the exercise through with a container on each of the hosts `placed`.
+/// Runs the scenario with one container on each of the daemons in `placed`.
 fn tell_networks_apart(lab: &Lab, placed: [&Docker; 4]) -> anyhow::Result<()> {
     let [one, two, three, four] = placed;
     one.container("alpine1", "--network alpine-net")?;
@@ -52,7 +52,7 @@ fn tell_networks_apart(lab: &Lab, placed: [&Docker; 4]) -> anyhow::Result<()> {
             docker.finds(container, name, &[*address])?;
             docker.ping(container, name)?;
         }
-        // Each has a way out.
+        // Each container has egress to the underlay.
         docker.ping(container, &router)?;
     }
     for (docker, container, name) in
@@ -65,14 +65,14 @@ fn tell_networks_apart(lab: &Lab, placed: [&Docker; 4]) -> anyhow::Result<()> {
     let mac = four.sh("alpine4", "ip link show eth0")?;
     ensure!(mac.contains("02:42:0a:00:00:44"), "{mac}");
 
-    // Live: the interface and the names go, and the rest stays.
+    // Disconnecting a running container removes only that network's interface and names.
     four.run("network disconnect other-net alpine4")?;
     three.loses("alpine3", "both")?;
     four.finds("alpine4", "alpine1", &[a1])?;
     ensure!(four.ping("alpine4", &a3.to_string()).is_err(), "still connected");
     four.ping("alpine4", "alpine2")?;
 
-    // A name follows its container.
+    // Renaming a container updates DNS.
     two.run("rename alpine2 renamed")?;
     one.finds("alpine1", "renamed", &[a2])?;
     one.loses("alpine1", "alpine2")?;
@@ -106,7 +106,7 @@ fn a_name_goes_with_its_container_and_comes_back_with_it() -> anyhow::Result<()>
     one.run("restart -t 0 web")?;
     two.finds("client", "www", &[one.address("web", "app")?])?;
     two.ping("client", "web")?;
-    // A container that ends by itself is none that was stopped.
+    // A container that exits on its own also loses its name.
     one.run("run --rm --name once --network app weft-test true")?;
     two.loses("client", "once")?;
     lab.finish();

@@ -1,4 +1,4 @@
-//! The program compose on real daemons, with the example of `deploy/examples/compose`.
+//! Docker Compose on real daemons, using the example in `deploy/examples/compose`.
 
 use std::{
     collections::BTreeMap,
@@ -12,10 +12,10 @@ use weft_testbed::{Docker, Engine as _, IMAGE, Lab};
 
 const SHOP: &str = include_str!("../../../deploy/examples/compose/compose.yaml");
 
-/// The networks of a project's file, for a network that is there already.
+/// The `networks` section of a Compose file that uses an existing network.
 const EXTERNAL: &str = "networks: {default: {name: blog, external: true}}";
 
-/// A container of a project.
+/// A container of a Compose project.
 struct Replica<'a> {
     docker: &'a Docker,
     name: String,
@@ -51,7 +51,7 @@ fn every_replica_is_found_by_its_service_on_all_hosts_and_in_no_other_project() 
         docker.finds(name, "tasks.api", &of_shop["api"])?;
         docker.finds(name, "db.shop_default", &of_shop["db"])?;
     }
-    // Each replica answers for itself, whoever asks it.
+    // Each web replica's address reaches that replica, from every other service.
     for asker in shops.iter().filter(|replica| replica.service != "web") {
         for web in shops.iter().filter(|replica| replica.service == "web") {
             let page = format!("wget -qO- http://{}/", web.address);
@@ -59,7 +59,8 @@ fn every_replica_is_found_by_its_service_on_all_hosts_and_in_no_other_project() 
             ensure!(said == web.docker.sh(&web.name, "hostname")?, "{} is {said}", web.name);
         }
     }
-    // Both hosts count from one: a name that several have is answered with all of them.
+    // Each host numbers its replicas from 1. A name shared by several containers resolves to all of
+    // their addresses.
     let first: Vec<_> =
         shops.iter().filter(|r| r.name == shops[0].name).map(|r| r.address).collect();
     ensure!(first.len() == 2, "{} is a name of one host", shops[0].name);
@@ -67,7 +68,7 @@ fn every_replica_is_found_by_its_service_on_all_hosts_and_in_no_other_project() 
         docker.finds(&shops[0].name, &shops[0].name, &first)?;
     }
 
-    // The other project has a service of the same name, and nothing of this one.
+    // The blog project has its own `web` service, and can neither resolve nor reach the shop.
     let of_blog = by_service(&blogs);
     ensure!(of_blog["web"].len() == 2, "{of_blog:?}");
     for Replica { docker, name, .. } in &blogs {
@@ -80,7 +81,7 @@ fn every_replica_is_found_by_its_service_on_all_hosts_and_in_no_other_project() 
     }
     one.misses(&shops[0].name, "web.blog")?;
 
-    // What was killed or scaled down is answered no more.
+    // Killed and scaled-down replicas are removed from DNS.
     two.compose("shop", &shop, "up -d --scale web=1 --scale api=2 --scale db=0")?;
     one.run(&format!("kill {}", shops[0].name))?;
     let shops = replicas(&dockers, "shop", "shop_default")?;
@@ -101,7 +102,7 @@ fn every_replica_is_found_by_its_service_on_all_hosts_and_in_no_other_project() 
     Ok(())
 }
 
-/// Writes the files of a project: `compose`, with the image that the daemons have.
+/// Writes a project's Compose file, and an override file that selects the test image.
 fn project(lab: &Lab, name: &str, compose: &str) -> anyhow::Result<PathBuf> {
     let dir: PathBuf = Path::new(lab.dir()).join(name);
     fs::create_dir(&dir)?;
@@ -131,7 +132,7 @@ fn replicas<'a>(
             found.push(Replica { docker, name, service, address });
         }
     }
-    // The one whose name both hosts have.
+    // Put the first web replica, whose name exists on both hosts, at the front.
     found.sort_by_key(|replica| !(replica.service == "web" && replica.name.ends_with('1')));
     Ok(found)
 }

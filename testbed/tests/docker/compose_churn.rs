@@ -1,21 +1,21 @@
-//! A night of an integration server: compose brings projects up and takes them down.
+//! Imitates a CI server on which Compose keeps creating and removing projects.
 
 use std::{fs, path::Path, thread, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Docker, Engine as _, IMAGE, eventually};
 
-/// How many projects of each host come and go at a time.
+/// The number of concurrent projects per host.
 const AT_ONCE: usize = 4;
-/// How many do in all, unless `WEFT_PROJECTS` says it.
+/// The total number of projects, unless `WEFT_PROJECTS` is set.
 const PROJECTS: usize = 16;
 
-/// How long a network may outlive its last Docker.
+/// Timeout for the removal of a network after the last Docker daemon has removed it.
 const KEPT: Duration = Duration::from_secs(60);
-/// How long its removal is told, for hosts that were away.
+/// Timeout for the expiry of a network's tombstone, which is kept for unreachable hosts.
 const TOLD: Duration = Duration::from_secs(100);
 
-/// Each host builds projects that have the names of the other one's, at the same time.
+/// Both hosts use the same project names at the same time.
 #[test]
 fn projects_that_come_and_go_on_two_hosts_leave_nothing() -> anyhow::Result<()> {
     let projects = std::env::var("WEFT_PROJECTS").ok();
@@ -61,7 +61,7 @@ fn projects_that_come_and_go_on_two_hosts_leave_nothing() -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Brings a project up, sees that its container finds itself, and takes it down.
+/// Starts a project, checks that its container resolves its own name, and removes the project.
 fn build(docker: &Docker, project: &str, dir: &Path) -> anyhow::Result<()> {
     docker.compose(project, dir, "up -d")?;
     let container = format!("{project}-web");

@@ -1,4 +1,4 @@
-//! Daemons, agents and hosts that end before they should, with Docker's containers on them.
+//! Crashes of Docker daemons, agents and hosts while containers are running.
 
 use std::{net::IpAddr, thread, time::Duration};
 
@@ -30,7 +30,8 @@ fn what_a_killed_daemon_lost_is_collected_and_its_containers_come_back() -> anyh
         Ok(())
     })?;
 
-    // The agent too: containers go on, and what Docker asks for meanwhile is done afterwards.
+    // Containers stay connected through an agent crash, and the restarted agent serves Docker
+    // again.
     lab.host(1).stop_agent(Stop::Killed)?;
     two.ping("client", &one.address("web", "app")?.to_string())?;
     lab.host(1).start_agent()?;
@@ -38,7 +39,7 @@ fn what_a_killed_daemon_lost_is_collected_and_its_containers_come_back() -> anyh
     one.container("late", "--network app")?;
     two.ping("client", "late")?;
     lab.host(1).stop_agent(Stop::Gracefully)?;
-    // Docker's own resolver has the sandbox again.
+    // With the agent stopped, Docker's embedded DNS server answers the container's queries.
     ensure!(one.resolve("web", "late")?.len() == 1, "no resolver is left");
     lab.host(1).start_agent()?;
     one.finds("web", "client", &[two.address("client", "app")?])?;
@@ -116,7 +117,7 @@ fn without_its_agent_a_host_has_dockers_own_names_at_once() -> anyhow::Result<()
     for how in [Stop::Killed, Stop::Gracefully] {
         one.finds("web", "far", &[far])?;
         lab.host(1).stop_agent(how)?;
-        // The rules went with the process: there is nothing to wait for.
+        // The kernel deletes the DNS redirect rules when the agent exits, so no wait is needed.
         for name in ["near", "neighbour"] {
             let found = one.resolve("web", name)?;
             ensure!(found == [near], "{name} is {found:?}");
@@ -180,7 +181,7 @@ fn docker_waits_for_an_agent_that_comes_back_and_packets_never_do() -> anyhow::R
         ensure!(left == matches!(how, Stop::Killed), "after {how:?}: {sockets}");
         let vain = || one.log_tail(1000).matches("Unable to connect to plugin").count();
         let before = vain();
-        // Docker has asked in vain when the agent comes.
+        // Start the agent only after Docker has failed to connect to the plugin at least once.
         thread::scope(|scope| -> anyhow::Result<()> {
             let started = scope.spawn(|| one.container(name, "--network app"));
             eventually(SOON, "Docker asks", || {
@@ -196,7 +197,7 @@ fn docker_waits_for_an_agent_that_comes_back_and_packets_never_do() -> anyhow::R
     let summary = pings.stop()?;
     ensure!(summary.lost() == 0, "{summary:?}");
 
-    // For longer Docker does not wait. Nothing is left of what it gave up.
+    // During a longer outage, Docker times out. The failed container must leave no state behind.
     host.stop_agent(Stop::Killed)?;
     one.try_run("run --name never --network app weft-test true")?.refused(125, &["weft"])?;
     host.start_agent()?;

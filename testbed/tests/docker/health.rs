@@ -1,4 +1,4 @@
-//! Health and draining of Docker's containers.
+//! Health checks and draining for Docker containers.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ fn docker_tells_of_health_and_of_the_end() -> anyhow::Result<()> {
     lab.host(1).weft("drain web --stop")?.ok()?;
     let state = one.run_args(&["inspect", "-f", "{{.State.Running}}", "web"])?;
     ensure!(state == "false", "{state}");
-    // What Docker is about to stop gets nothing new; this one goes on all the same.
+    // A stop signal drains the backend. This container ignores SIGTERM and keeps running.
     two.run_args(&["kill", "-s", "TERM", "bare"])?;
     is(lab.host(1), "bare", "draining", "")?;
     let id = two.run_args(&["inspect", "-f", "{{.Id}}", "bare"])?;
@@ -52,7 +52,7 @@ fn start(docker: &Docker, name: &str, options: &[&str]) -> anyhow::Result<()> {
     docker.run_args(&[&run[..], options, often, &end].concat()).map(drop)
 }
 
-/// Waits until `host` sees a backend in `state`, for a reason with `words` in it.
+/// Waits until `host` reports the backend `name` in `state`, with `words` in its reason.
 fn is(host: &Host, name: &str, state: &str, words: &str) -> anyhow::Result<()> {
     eventually(SOON, &format!("{} sees {name} {state}", host.name()), || {
         let answer = api_call(host, "GET", "/v1/services/web?network=app", "")?;

@@ -1,4 +1,4 @@
-//! Docker's networks as people call them, place them and let them go.
+//! Names, lifetime, subnets and bandwidth limits of networks created through Docker.
 
 use std::time::Duration;
 
@@ -6,15 +6,15 @@ use anyhow::ensure;
 use weft_testbed::{Docker, Engine as _, Host, Lab, eventually};
 
 const SOON: Duration = Duration::from_secs(20);
-/// How long a network may outlive its last Docker.
+/// Timeout for the removal of a network after the last Docker daemon has removed it.
 const KEPT: Duration = Duration::from_secs(60);
 
-/// Whether the cluster has a network, as `host` sees it.
+/// Returns whether `network` exists according to the agent on `host`.
 fn has(host: &Host, network: &str) -> anyhow::Result<bool> {
     Ok(host.weft(&format!("network inspect {network}"))?.code == 0)
 }
 
-/// Waits until the cluster has a network no more.
+/// Waits until `network` has been removed from the cluster.
 fn ends(host: &Host, network: &str) -> anyhow::Result<()> {
     eventually(KEPT, &format!("{network} ends"), || {
         ensure!(!has(host, network)?, "it is there");
@@ -36,7 +36,7 @@ fn whatever_docker_lets_be_called_works_on_all_hosts() -> anyhow::Result<()> {
         one.container(&runner, &format!("--network {network} --hostname runner"))?;
         two.container("client", &format!("--network {network}"))?;
         two.finds("client", "job-", &[one.address("job-", network)?])?;
-        // Of a long name what a query can hold.
+        // A long name is truncated to the 63 bytes of a DNS label.
         two.finds("client", &runner[..63], &[one.address(&runner, network)?])?;
         two.ping("client", "job-")?;
         ensure!(has(lab.host(2), network)?, "weft does not know {network}");
@@ -44,7 +44,7 @@ fn whatever_docker_lets_be_called_works_on_all_hosts() -> anyhow::Result<()> {
             docker.run(&format!("rm -f {name}"))?;
         }
     }
-    // Docker tells upper case from lower case, and knows nothing of what others call so.
+    // Docker's names are case-sensitive, and may also collide with containers outside Docker.
     one.create_network("app")?;
     let other = lab.host(1).container("web")?;
     other.attach("app", "")?;
@@ -74,7 +74,7 @@ fn a_network_ends_with_the_last_docker_that_uses_it_and_comes_back_with_the_next
     one.run("network rm app kept")?;
     ensure!(has(lab.host(1), "app")?, "two still uses it");
     two.run("stop -t 0 web")?;
-    // Two has the network still, and no container that runs.
+    // Docker on h2 still lists the network, but has no running container on it.
     one.create_network("app")?;
     one.run("run --rm --network app weft-test true")?;
     one.run("network rm app")?;
@@ -89,7 +89,7 @@ fn a_network_ends_with_the_last_docker_that_uses_it_and_comes_back_with_the_next
         docker.run(&format!("rm -f {name}"))?;
         docker.run("network rm app")?;
     }
-    // Another one of that name need not wait for its end.
+    // A new network can reuse the name before the old network has expired.
     two.create_network("--subnet 10.78.0.0/24 app")?;
     two.run("run --rm --network app weft-test true")?;
     two.run("network rm app")?;
@@ -103,7 +103,7 @@ fn docker_leads_containers_out_beside_the_clusters_subnets() -> anyhow::Result<(
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     for (docker, name) in [(one, "aa"), (two, "bb")] {
-        // Docker's own choice for its gateway bridge.
+        // Use the subnet that Docker would choose for docker_gwbridge by default.
         docker.create_network("--subnet 172.18.0.0/16 first")?;
         docker.container(name, "--network first")?;
         docker.ping(name, &lab.router().to_string())?;

@@ -1,4 +1,4 @@
-//! What users of Docker give to `network create` and `run` means here what it means there.
+//! The options of `docker network create` and `docker run` behave as on Docker's own networks.
 
 use std::{
     collections::BTreeSet,
@@ -13,7 +13,7 @@ use weft_testbed::{Docker, Engine as _, Host, eventually, in_network_namespace};
 const SOON: Duration = Duration::from_secs(20);
 const CREATE: &str = "network create -d weft --ipam-driver weft";
 
-/// What `docker inspect` says of a container in `network`.
+/// Returns the field `name` of a container's settings on `network`, from `docker inspect`.
 fn field(docker: &Docker, container: &str, network: &str, name: &str) -> anyhow::Result<String> {
     let template = format!("{{{{(index .NetworkSettings.Networks \"{network}\").{name}}}}}");
     docker.run_args(&["inspect", "-f", &template, container])
@@ -52,7 +52,7 @@ fn what_differs_from_the_clusters_network_is_refused_with_what_to_give() -> anyh
         two.refuses(&format!("{create} {options}"), words)?;
     }
 
-    // Docker does not tell the driver a network's name: what does not fit is seen a moment later.
+    // Docker does not pass the network name to the driver, so this mismatch is detected only later.
     lab.create_network("other --subnet 10.86.0.0/24")?;
     two.create_network("--subnet 10.87.0.0/24 other")?;
     eventually(SOON, "the status says so", || {
@@ -78,7 +78,7 @@ fn addresses_come_from_the_range_and_never_from_what_is_reserved() -> anyhow::Re
     for docker in &dockers {
         docker.create_network(&format!("{span} {aux} {mtu} app"))?;
     }
-    // The range has seven addresses for containers of all hosts, and no eighth.
+    // The range holds exactly seven usable addresses, shared by all hosts.
     let mut left: BTreeSet<IpAddr> =
         [128, 130, 131, 132, 133, 134, 135].map(|n| IpAddr::from([10, 78, 0, n])).into();
     for n in 0..7 {
@@ -95,7 +95,7 @@ fn addresses_come_from_the_range_and_never_from_what_is_reserved() -> anyhow::Re
             docker.refuses(&line, &[reserved])?;
         }
     }
-    // By number they come from the whole subnet.
+    // A static address can come from anywhere in the subnet.
     two.container("outside", "--network app --ip 10.78.0.77")?;
     one.finds("c0", "outside", &[IpAddr::from([10, 78, 0, 77])])?;
     one.ping("c0", "c1")?;
@@ -111,13 +111,13 @@ fn addresses_come_from_the_range_and_never_from_what_is_reserved() -> anyhow::Re
     Ok(())
 }
 
-/// Docker asks for another subnet, without an end, while what it gets overlaps a route of its host.
+/// Docker requests subnets in an endless loop while each offer overlaps a host route.
 #[test]
 fn a_subnet_that_the_host_routes_elsewhere_ends_in_another_or_in_an_error() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     lab.create_network("app --subnet 10.40.0.0/24")?;
-    // Docker is offered the only network of the cluster, and finds its subnet in use here.
+    // weft first offers the subnet of the cluster's only network, which overlaps this route.
     one.host().sh("ip route add 10.40.0.0/24 dev eth0")?;
     let ran = one.try_run(&format!("{CREATE} app"))?;
     ensure!(ran.code == 0 && ran.took < Duration::from_secs(5), "{ran}");
@@ -125,14 +125,14 @@ fn a_subnet_that_the_host_routes_elsewhere_ends_in_another_or_in_an_error() -> a
     for docker in &dockers {
         let name = docker.host().name();
         docker.container(name, "--network app")?;
-        // Whatever Docker shows of the network, addresses are those of the cluster's.
+        // Addresses come from the cluster network's subnet, whichever subnet Docker displays.
         let address = docker.address(name, "app")?.to_string();
         ensure!(address.starts_with("10.40.0."), "{address}");
     }
     two.finds("h2", "h1", &[one.address("h1", "app")?])?;
     eventually(SOON, "the other host is reached", || two.ping("h2", "h1"))?;
 
-    // Where every address leads elsewhere there is nothing to offer.
+    // If host routes cover the whole address pool, the command fails quickly.
     one.host().sh("ip route add 10.0.0.0/8 dev eth0")?;
     let ran = one.try_run(&format!("{CREATE} more"))?;
     ensure!(ran.took < Duration::from_secs(10), "{ran}");
@@ -172,14 +172,14 @@ fn chosen_addresses_of_both_families_are_given_or_refused_with_who_has_them() ->
             docker.refuses(&line, &["both"])?;
         }
     }
-    // A restart keeps what was chosen; a container that runs joins with a choice, too.
+    // Static addresses survive a restart, and also work with `docker network connect`.
     one.run("restart -t 0 both")?;
     two.finds("any", "both", &[v4, v6])?;
     two.container("late", "--network app")?;
     two.run("network connect --ip 10.80.0.99 --ip6 fd00:80::99 dual late")?;
     one.finds("both", "late", &["10.80.0.99".parse()?, "fd00:80::99".parse()?])?;
     eventually(SOON, "late is reached", || one.ping("both", "fd00:80::99"))?;
-    // What was given back is free again.
+    // A released address can be allocated again.
     one.run("rm -f both")?;
     eventually(SOON, "the address is free again", || {
         two.run(&format!("run --rm --network dual --ip6 {v6} weft-test true"))
@@ -246,7 +246,7 @@ fn an_internal_network_leads_to_its_hosts_and_nowhere_else() -> anyhow::Result<(
     Ok(())
 }
 
-/// Fetches a page from within a host.
+/// Fetches `/x` from `server`, connecting from the network namespace of `host`.
 fn fetch(host: &Host, server: SocketAddr) -> anyhow::Result<String> {
     in_network_namespace(&host.namespace()?, || {
         let mut stream = TcpStream::connect_timeout(&server, SOON)?;

@@ -10,7 +10,7 @@ use crate::{
 };
 
 #[test]
-fn networks_are_made_if_wanted_and_the_first_has_the_default_route() -> anyhow::Result<()> {
+fn create_option_and_default_route_selection() -> anyhow::Result<()> {
     let lab = cluster(2)?;
     let host = lab.host(1);
     host.sh("ip netns add a; ip netns add b")?;
@@ -62,7 +62,7 @@ fn networks_are_made_if_wanted_and_the_first_has_the_default_route() -> anyhow::
 
 /// An explicit priority decides the default route, regardless of the order of attachment.
 #[test]
-fn the_default_route_leads_through_the_network_of_the_highest_priority() -> anyhow::Result<()> {
+fn default_route_follows_gateway_priority() -> anyhow::Result<()> {
     let lab = cluster(1)?;
     let host = lab.host(1);
     host.sh("ip netns add a")?;

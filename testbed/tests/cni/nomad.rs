@@ -11,7 +11,7 @@ const ALLOCATION: &str = "6f1af7f3-a2c1-4f0e-8d7b-2f3c4d5e6f70";
 
 #[test]
 #[ignore = "needs Go and its library go-cni: make test-clients"]
-fn an_allocation_of_nomads_is_set_up_checked_and_torn_down() -> anyhow::Result<()> {
+fn nomad_allocation_lifecycle() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let program = lab.dir().join("nomad").display().to_string();
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cni/nomad.go");

@@ -49,7 +49,7 @@ fn is_free(host: &Host, port: u16) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_mapped_port_leads_to_its_container_until_del() -> anyhow::Result<()> {
+fn port_mapping_works_until_del() -> anyhow::Result<()> {
     let lab = cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24 --subnet fd00:40::/64")?;
     lab.underlay_sh("ip address add fd98::1/64 dev br0 nodad")?;
@@ -121,7 +121,7 @@ fn a_mapped_port_leads_to_its_container_until_del() -> anyhow::Result<()> {
 }
 
 #[test]
-fn ports_are_published_once_and_only_where_something_comes_in() -> anyhow::Result<()> {
+fn ports_publish_once_and_reject_invalid_mappings() -> anyhow::Result<()> {
     let lab = cluster(1)?;
     let host = lab.host(1);
     lab.create_network("app --subnet 10.40.0.0/24")?;
@@ -158,7 +158,7 @@ fn ports_are_published_once_and_only_where_something_comes_in() -> anyhow::Resul
 
 /// Imitates a host boot, or a job that starts many tasks.
 #[test]
-fn forty_containers_with_ports_on_two_networks_are_attached_at_once() -> anyhow::Result<()> {
+fn forty_concurrent_adds_with_ports_succeed() -> anyhow::Result<()> {
     let lab = cluster(2)?;
     let host = lab.host(1);
     for network in ["app", "db"] {

@@ -16,7 +16,7 @@ use weft_testbed::{Container, Daemon, Host, Lab, Stop, WebServer, eventually, ho
 const SOON: Duration = Duration::from_secs(10);
 
 #[test]
-fn a_host_is_on_a_network_until_it_is_taken_off_whatever_ends_meanwhile() -> anyhow::Result<()> {
+fn exposed_host_persists_until_hidden() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24 --subnet fd00:40::/64")?;
     lab.create_network("db --subnet 10.41.0.0/24")?;
@@ -85,7 +85,7 @@ fn a_host_is_on_a_network_until_it_is_taken_off_whatever_ends_meanwhile() -> any
 
 #[expect(clippy::print_stdout, reason = "figures that --nocapture shows")]
 #[test]
-fn prometheus_scrapes_the_containers_of_all_hosts_and_follows_them() -> anyhow::Result<()> {
+fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
     for host in lab.hosts() {
         host.configure("metrics = \"0.0.0.0:9480\"\n")?;
@@ -149,7 +149,7 @@ fn prometheus_scrapes_the_containers_of_all_hosts_and_follows_them() -> anyhow::
 
 #[expect(clippy::print_stdout, reason = "figures that --nocapture shows")]
 #[test]
-fn haproxy_and_nginx_follow_new_and_removed_backends_by_dns() -> anyhow::Result<()> {
+fn haproxy_and_nginx_track_backends_by_dns() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let mut backends = Vec::new();
@@ -202,8 +202,7 @@ fn haproxy_and_nginx_follow_new_and_removed_backends_by_dns() -> anyhow::Result<
 }
 
 #[test]
-fn the_name_of_a_service_is_its_address_and_srv_records_are_its_ready_backends()
--> anyhow::Result<()> {
+fn service_resolves_to_vip_and_tasks_to_backends() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24 --subnet fd00:40::/64")?;
     let client = lab.host(1).container("client")?;

@@ -40,7 +40,7 @@ fn found(host: &Host, options: &str, name: &str) -> anyhow::Result<String> {
 }
 
 #[test]
-fn the_world_is_asked_as_the_options_say_and_never_for_what_is_ours() -> anyhow::Result<()> {
+fn upstream_honours_options_and_sees_no_overlay_names() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
     let [one, two, three] = lab.hosts() else { unreachable!() };
     let conf = format!("search corp.example\nnameserver {UPSTREAM}\n");
@@ -93,7 +93,7 @@ fn the_world_is_asked_as_the_options_say_and_never_for_what_is_ours() -> anyhow:
 }
 
 #[test]
-fn while_the_agent_is_away_questions_wait_at_the_gateway_too() -> anyhow::Result<()> {
+fn gateway_dns_times_out_during_agent_outage() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let host = lab.host(1);
@@ -119,8 +119,7 @@ fn while_the_agent_is_away_questions_wait_at_the_gateway_too() -> anyhow::Result
 }
 
 #[test]
-fn dockers_options_for_names_mean_on_wefts_networks_what_they_mean_on_its_own() -> anyhow::Result<()>
-{
+fn docker_dns_options_match_bridge_networks() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let docker = &dockers[0];
     let _upstream = Upstream::start(lab.host(2), 53, "corp.example", "192.0.2.80")?;
@@ -168,7 +167,7 @@ struct Client {
 #[expect(clippy::print_stdout, reason = "the table that --nocapture shows")]
 #[test]
 #[ignore = "make test-clients installs the clients, and runs it"]
-fn every_client_finds_every_form_of_a_name() -> anyhow::Result<()> {
+fn every_client_resolves_every_name_form() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     lab.host(2).weft("run --network app --name web --ip 10.40.0.77 -d -- sleep 1000")?.ok()?;

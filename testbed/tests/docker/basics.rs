@@ -10,7 +10,7 @@ const SOON: Duration = Duration::from_secs(20);
 /// Follows the scenario of Docker's networking tutorial. Three of four containers share one
 /// network, and one of the three also shares a second network with the fourth.
 #[test]
-fn names_reach_as_far_as_their_network_on_one_host_and_across_three() -> anyhow::Result<()> {
+fn names_and_traffic_are_scoped_to_networks() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(3)?;
     let [one, two, three] = &dockers[..] else { unreachable!() };
     for docker in &dockers {
@@ -84,7 +84,7 @@ fn tell_networks_apart(lab: &Lab, placed: [&Docker; 4]) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_name_goes_with_its_container_and_comes_back_with_it() -> anyhow::Result<()> {
+fn names_follow_container_stop_and_start() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     for docker in &dockers {
@@ -114,7 +114,7 @@ fn a_name_goes_with_its_container_and_comes_back_with_it() -> anyhow::Result<()>
 }
 
 #[test]
-fn one_command_makes_a_network_in_every_docker_and_one_removes_it() -> anyhow::Result<()> {
+fn network_is_created_and_removed_in_every_daemon() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     lab.host(1).weft("docker network create app --subnet 10.84.0.0/24 --internal")?.ok()?;

@@ -24,8 +24,7 @@ struct Replica<'a> {
 }
 
 #[test]
-fn every_replica_is_found_by_its_service_on_all_hosts_and_in_no_other_project() -> anyhow::Result<()>
-{
+fn services_resolve_across_hosts_within_their_project() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     let shop = project(&lab, "shop", SHOP)?;

@@ -17,7 +17,7 @@ const TOLD: Duration = Duration::from_secs(100);
 
 /// Both hosts use the same project names at the same time.
 #[test]
-fn projects_that_come_and_go_on_two_hosts_leave_nothing() -> anyhow::Result<()> {
+fn project_churn_leaks_no_state() -> anyhow::Result<()> {
     let projects = std::env::var("WEFT_PROJECTS").ok();
     let projects: usize = projects.map_or(Ok(PROJECTS), |number| number.parse())?;
     let (lab, dockers) = Docker::on_cluster(2)?;

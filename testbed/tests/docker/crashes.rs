@@ -8,7 +8,7 @@ use weft_testbed::{Docker, Engine as _, PingStream, Stop, eventually};
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
-fn what_a_killed_daemon_lost_is_collected_and_its_containers_come_back() -> anyhow::Result<()> {
+fn daemon_crash_recovers_and_removes_stale_endpoints() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     for docker in &dockers {
@@ -48,7 +48,7 @@ fn what_a_killed_daemon_lost_is_collected_and_its_containers_come_back() -> anyh
 }
 
 #[test]
-fn containers_that_outlive_their_daemon_keep_their_names() -> anyhow::Result<()> {
+fn live_restore_keeps_names() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(1)?;
     let [docker] = &dockers[..] else { unreachable!() };
     docker.stop_daemon("TERM")?;
@@ -79,7 +79,7 @@ fn containers_that_outlive_their_daemon_keep_their_names() -> anyhow::Result<()>
 }
 
 #[test]
-fn a_host_that_lost_its_power_comes_back_with_its_containers() -> anyhow::Result<()> {
+fn containers_return_after_power_failure() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     for docker in &dockers {
@@ -104,7 +104,7 @@ fn a_host_that_lost_its_power_comes_back_with_its_containers() -> anyhow::Result
 }
 
 #[test]
-fn without_its_agent_a_host_has_dockers_own_names_at_once() -> anyhow::Result<()> {
+fn docker_dns_takes_over_when_agent_stops() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     for docker in &dockers {
@@ -135,8 +135,7 @@ fn without_its_agent_a_host_has_dockers_own_names_at_once() -> anyhow::Result<()
 }
 
 #[test]
-fn a_daemon_that_is_restarted_has_its_networks_and_gives_its_containers_back() -> anyhow::Result<()>
-{
+fn daemon_restart_restores_networks_and_containers() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     for docker in &dockers {
@@ -162,7 +161,7 @@ fn a_daemon_that_is_restarted_has_its_networks_and_gives_its_containers_back() -
 }
 
 #[test]
-fn docker_waits_for_an_agent_that_comes_back_and_packets_never_do() -> anyhow::Result<()> {
+fn agent_restart_delays_docker_but_not_traffic() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     for docker in &dockers {

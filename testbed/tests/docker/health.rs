@@ -9,7 +9,7 @@ use weft_testbed::{Docker, Engine as _, Host, IMAGE, api_call, eventually};
 const SOON: Duration = Duration::from_secs(10);
 
 #[test]
-fn docker_tells_of_health_and_of_the_end() -> anyhow::Result<()> {
+fn backend_state_follows_docker_events() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     for docker in [one, two] {

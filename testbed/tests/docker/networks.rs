@@ -23,7 +23,7 @@ fn ends(host: &Host, network: &str) -> anyhow::Result<()> {
 }
 
 #[test]
-fn whatever_docker_lets_be_called_works_on_all_hosts() -> anyhow::Result<()> {
+fn unusual_docker_names_work_across_hosts() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     let long = "x".repeat(60);
@@ -60,8 +60,7 @@ fn whatever_docker_lets_be_called_works_on_all_hosts() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_network_ends_with_the_last_docker_that_uses_it_and_comes_back_with_the_next()
--> anyhow::Result<()> {
+fn network_lifetime_follows_docker_daemons() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     for docker in &dockers {
@@ -99,7 +98,7 @@ fn a_network_ends_with_the_last_docker_that_uses_it_and_comes_back_with_the_next
 }
 
 #[test]
-fn docker_leads_containers_out_beside_the_clusters_subnets() -> anyhow::Result<()> {
+fn docker_gwbridge_avoids_cluster_subnets() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     for (docker, name) in [(one, "aa"), (two, "bb")] {
@@ -117,7 +116,7 @@ fn docker_leads_containers_out_beside_the_clusters_subnets() -> anyhow::Result<(
 }
 
 #[test]
-fn a_plain_network_of_the_clusters_name_is_a_finding_on_both_hosts() -> anyhow::Result<()> {
+fn local_network_name_conflict_is_reported() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     two.run("network create shop")?;
@@ -144,7 +143,7 @@ fn a_plain_network_of_the_clusters_name_is_a_finding_on_both_hosts() -> anyhow::
 }
 
 #[test]
-fn containers_are_held_to_the_bandwidth_of_their_network_or_their_own() -> anyhow::Result<()> {
+fn bandwidth_limits_apply_per_network_and_container() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let docker = Docker::start(&lab, 1)?;
     docker.create_network("-o weft.bandwidth=in=8mbit,out=2mbit app")?;

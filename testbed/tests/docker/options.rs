@@ -20,7 +20,7 @@ fn field(docker: &Docker, container: &str, network: &str, name: &str) -> anyhow:
 }
 
 #[test]
-fn what_differs_from_the_clusters_network_is_refused_with_what_to_give() -> anyhow::Result<()> {
+fn mismatched_options_are_rejected_with_hint() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     one.create_network("--subnet 10.78.0.0/24 --ip-range 10.78.0.128/29 -o weft.network=app ours")?;
@@ -69,7 +69,7 @@ fn what_differs_from_the_clusters_network_is_refused_with_what_to_give() -> anyh
 }
 
 #[test]
-fn addresses_come_from_the_range_and_never_from_what_is_reserved() -> anyhow::Result<()> {
+fn allocation_respects_ip_range_and_aux_addresses() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     let span = "--subnet 10.78.0.0/24 --gateway 10.78.0.254 --ip-range 10.78.0.128/29";
@@ -113,7 +113,7 @@ fn addresses_come_from_the_range_and_never_from_what_is_reserved() -> anyhow::Re
 
 /// Docker requests subnets in an endless loop while each offer overlaps a host route.
 #[test]
-fn a_subnet_that_the_host_routes_elsewhere_ends_in_another_or_in_an_error() -> anyhow::Result<()> {
+fn subnet_overlapping_host_route_does_not_hang() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     lab.create_network("app --subnet 10.40.0.0/24")?;
@@ -144,8 +144,7 @@ fn a_subnet_that_the_host_routes_elsewhere_ends_in_another_or_in_an_error() -> a
 }
 
 #[test]
-fn chosen_addresses_of_both_families_are_given_or_refused_with_who_has_them() -> anyhow::Result<()>
-{
+fn static_addresses_are_assigned_or_conflict_reported() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     for docker in &dockers {
@@ -189,7 +188,7 @@ fn chosen_addresses_of_both_families_are_given_or_refused_with_who_has_them() ->
 }
 
 #[test]
-fn docker_publishes_ports_and_leads_out_unless_wefts_gateway_is_asked_for() -> anyhow::Result<()> {
+fn egress_uses_docker_unless_weft_gateway_is_set() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     for docker in &dockers {
@@ -221,7 +220,7 @@ fn docker_publishes_ports_and_leads_out_unless_wefts_gateway_is_asked_for() -> a
 }
 
 #[test]
-fn an_internal_network_leads_to_its_hosts_and_nowhere_else() -> anyhow::Result<()> {
+fn internal_and_encrypted_options_apply() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     for docker in &dockers {

@@ -37,18 +37,18 @@ fn create_option_and_default_route_selection() -> anyhow::Result<()> {
     none["isDefaultGateway"] = json!(false);
     let result = Call::new(host, "ADD", &none, "b").ok()?;
     ensure!(result["routes"] == json!([]), "{result}");
-    ensure!(!in_namespace(host, "b", "ip route")?.contains("default"), "there is a default route");
+    ensure!(!in_namespace(host, "b", "ip route")?.contains("default"), "unexpected default route");
     second["isDefaultGateway"] = json!(true);
     Call::new(host, "ADD", &second, "b").ifname("net1").refused(100, "isDefaultGateway")?;
-    ensure!(!in_namespace(host, "b", "ip -o link")?.contains("net1"), "net1 is left");
+    ensure!(!in_namespace(host, "b", "ip -o link")?.contains("net1"), "net1 was not removed");
 
     // On the second host, ADD reuses the existing network.
     let other = lab.host(2);
     other.sh("ip netns add a")?;
-    eventually(SOON, "the network is known", || other.weft("network inspect made")?.ok())?;
+    eventually(SOON, "h2 has the network", || other.weft("network inspect made")?.ok())?;
     Call::new(other, "ADD", &made, "a").ok()?;
     let target = first["ips"][0]["address"].as_str().and_then(|a| a.split('/').next());
-    let target = target.context("no address")?.to_owned();
+    let target = target.context("the result has no address")?.to_owned();
     eventually(SOON, "the containers reach each other", || {
         in_namespace(other, "a", &format!("ping -n -c 1 -W 1 {target}"))
     })?;
@@ -83,7 +83,7 @@ fn default_route_follows_gateway_priority() -> anyhow::Result<()> {
     };
     let add = |n: usize| Call::new(host, "ADD", &confs[n - 1], "a").ifname(IFNAMES[n - 1]);
     let via = |n: u8| json!([{"dst": "0.0.0.0/0", "gw": format!("10.5{n}.0.1")}]);
-    ensure!(add(1).ok()?["routes"] == via(1), "the first does not lead out");
+    ensure!(add(1).ok()?["routes"] == via(1), "the first network did not get the default route");
     leads(1)?;
     let second = add(2).ok()?;
     ensure!(second["routes"] == via(2), "{second}");

@@ -10,7 +10,7 @@ use crate::SOON;
 const ALLOCATION: &str = "6f1af7f3-a2c1-4f0e-8d7b-2f3c4d5e6f70";
 
 #[test]
-#[ignore = "needs Go and its library go-cni: make test-clients"]
+#[ignore = "needs Go and go-cni: run `make test-clients`"]
 fn nomad_allocation_lifecycle() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let program = lab.dir().join("nomad").display().to_string();
@@ -21,8 +21,8 @@ fn nomad_allocation_lifecycle() -> anyhow::Result<()> {
         .envs([("GO111MODULE", "off"), ("GOPATH", "/usr/share/gocode")])
         .env("GOCACHE", lab.dir().join("go-cache"))
         .status()
-        .context("cannot run go: make test-clients")?;
-    ensure!(built.success(), "{source} cannot be built");
+        .context("cannot start go: run `make test-clients` to install it")?;
+    ensure!(built.success(), "failed to build {source}");
 
     let host = lab.host(1);
     let plugins = host.dir().join("bin").display().to_string();
@@ -38,9 +38,9 @@ fn nomad_allocation_lifecycle() -> anyhow::Result<()> {
     let client = lab.host(2).container("client")?;
     client.attach("app", "")?;
     for name in ["web", "web.shop"] {
-        eventually(SOON, &format!("{name} is the allocation"), || {
+        eventually(SOON, &format!("{name} resolves to the allocation"), || {
             let found = client.resolve(name)?;
-            ensure!(found == [address], "{found:?}, not {address}");
+            ensure!(found == [address], "got {found:?}, expected {address}");
             Ok(())
         })?;
     }

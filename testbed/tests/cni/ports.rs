@@ -35,7 +35,7 @@ fn with_ports(network: &str, mappings: &Value) -> Value {
 /// Waits until `container` replies at the host address `at` to a client outside the cluster.
 /// Returns the client address that the container sees.
 fn reached(lab: &Lab, by: By, at: SocketAddr, container: &str) -> anyhow::Result<IpAddr> {
-    eventually(SOON, &format!("{container} answers at {at}"), || {
+    eventually(SOON, &format!("{container} replies at {at}"), || {
         let answer = by.ask(&lab.underlay_namespace(), at)?;
         ensure!(answer.name == container, "{answer:?}");
         Ok(answer.client)
@@ -71,17 +71,25 @@ fn port_mapping_works_until_del() -> anyhow::Result<()> {
     for (at, client) in [(at, lab.router()), (v6, "fd98::1".parse()?)] {
         for by in [By::Tcp, By::Udp] {
             let seen = reached(&lab, by, at, "web")?;
-            ensure!(seen == client, "{by:?} {at}: {seen}, not {client}");
+            ensure!(seen == client, "{by:?} {at}: the client address is {seen}, expected {client}");
         }
     }
     let answer = By::Tcp.ask(&other.namespace()?, at)?;
     ensure!(answer.client == other.address(), "{answer:?}");
     let elsewhere = SocketAddr::new(other.address(), 8080);
-    ensure!(By::Tcp.ask(&lab.underlay_namespace(), elsewhere).is_err(), "h2 has the port too");
+    ensure!(
+        By::Tcp.ask(&lab.underlay_namespace(), elsewhere).is_err(),
+        "the port is also published on h2"
+    );
     let local = SocketAddr::from(([127, 0, 0, 1], 8081));
-    eventually(SOON, "the host reaches it", || By::Tcp.ask(&host.namespace()?, local))?;
+    eventually(SOON, "the host reaches the loopback port", || {
+        By::Tcp.ask(&host.namespace()?, local)
+    })?;
     let outer = SocketAddr::new(host.address(), 8081);
-    ensure!(By::Tcp.ask(&lab.underlay_namespace(), outer).is_err(), "reached from outside");
+    ensure!(
+        By::Tcp.ask(&lab.underlay_namespace(), outer).is_err(),
+        "the loopback port is reachable from outside the host"
+    );
 
     // A repeated ADD returns the same result. CHECK passes, unless it lists an unpublished port.
     let again = Call::new(host, "ADD", &mapped, "web").ok()?;
@@ -93,14 +101,16 @@ fn port_mapping_works_until_del() -> anyhow::Result<()> {
     // Published ports keep working while the agent is down.
     for how in [Stop::Killed, Stop::Gracefully] {
         host.stop_agent(how)?;
-        By::Tcp.ask(&lab.underlay_namespace(), at).context("while the agent is away")?;
+        By::Tcp
+            .ask(&lab.underlay_namespace(), at)
+            .context("the port stopped working while the agent was down")?;
         host.start_agent()?;
         reached(&lab, By::Tcp, at, "web")?;
     }
 
     // If a port is in use, ADD fails with an error that names the port's user, and rolls back.
     let process = Daemon::start(host, "listener", &["socat", "TCP-LISTEN:8082,fork", "PIPE"])?;
-    eventually(SOON, "the process listens", || host.sh("ss -tlnH 'sport = 8082' | grep -q 8082"))?;
+    eventually(SOON, "socat listens", || host.sh("ss -tlnH 'sport = 8082' | grep -q 8082"))?;
     for (port, word) in [(8080, "container web of network app"), (8082, "socat")] {
         let mapping = json!([
             {"hostPort": 8090, "containerPort": TARGET},
@@ -108,7 +118,7 @@ fn port_mapping_works_until_del() -> anyhow::Result<()> {
         ]);
         let taken = with_ports("app", &mapping);
         Call::new(host, "ADD", &taken, "late").refused(100, word)?;
-        ensure!(own(host)? == 1, "a refused call left an endpoint");
+        ensure!(own(host)? == 1, "a failed call left an endpoint");
     }
     drop(process);
     Call::new(host, "DEL", &mapped, "web").ok()?;
@@ -137,7 +147,10 @@ fn ports_publish_once_and_reject_invalid_mappings() -> anyhow::Result<()> {
     }
     let _served = Echo::start(&web, TARGET)?;
     let at = SocketAddr::new(host.address(), 8080);
-    ensure!(reached(&lab, By::Tcp, at, "web")? == lab.router(), "the client is hidden");
+    ensure!(
+        reached(&lab, By::Tcp, at, "web")? == lab.router(),
+        "the client's source address was not preserved"
+    );
     let shown = host.weft("port web")?.ok()?;
     ensure!(shown.trim() == "7000/tcp -> 0.0.0.0:8080", "{shown}");
     // The ports are released with the network that first published them.
@@ -151,7 +164,7 @@ fn ports_publish_once_and_reject_invalid_mappings() -> anyhow::Result<()> {
     Call::new(host, "ADD", &with_ports("app", &sctp), "web").refused(2, "7000/sctp")?;
     let none = json!([{"hostPort": 0, "containerPort": TARGET}]);
     Call::new(host, "ADD", &with_ports("app", &none), "web").refused(7, "port 0")?;
-    ensure!(own(host)? == 0, "an endpoint is left");
+    ensure!(own(host)? == 0, "an endpoint was not removed");
     lab.finish();
     Ok(())
 }
@@ -174,9 +187,10 @@ fn forty_concurrent_adds_with_ports_succeed() -> anyhow::Result<()> {
             })
         });
         let adds: Vec<_> = adds.collect();
-        adds.into_iter().try_for_each(|add| add.join().expect("it does not panic").map(drop))
+        adds.into_iter()
+            .try_for_each(|add| add.join().expect("the ADD thread should not panic").map(drop))
     })?;
-    ensure!(own(host)? == 40, "{} are attached", own(host)?);
+    ensure!(own(host)? == 40, "only {} containers are attached", own(host)?);
     lab.finish();
     Ok(())
 }

@@ -35,32 +35,38 @@ fn exposed_host_persists_until_hidden() -> anyhow::Result<()> {
         for container in containers {
             for ip in container.on("app")?.ips() {
                 let ip = ip.to_string();
-                eventually(SOON, &format!("{what}: host to {}", container.name()), || {
-                    one.exec(&["ping", "-n", "-c1", "-W1", &ip])?.ok()
-                })?;
+                eventually(
+                    SOON,
+                    &format!("{what}: the host reaches {}", container.name()),
+                    || one.exec(&["ping", "-n", "-c1", "-W1", &ip])?.ok(),
+                )?;
             }
             container.reaches(&own, SOON).with_context(|| what.to_owned())?;
             // The host's DNS name is its node name.
-            eventually(SOON, &format!("{what}: its name"), || {
-                let ips = container.resolve("h1")?;
-                ensure!(ips.iter().any(|ip| ip.to_string() == own), "{ips:?}");
-                Ok::<_, anyhow::Error>(())
-            })?;
+            eventually(
+                SOON,
+                &format!("{what}: h1 resolves to the host's overlay address"),
+                || {
+                    let ips = container.resolve("h1")?;
+                    ensure!(ips.iter().any(|ip| ip.to_string() == own), "{ips:?}");
+                    Ok::<_, anyhow::Error>(())
+                },
+            )?;
         }
         Ok(())
     };
-    check("at first", &[&far, &near])?;
+    check("after `weft expose`", &[&far, &near])?;
     let defaults = one.sh("ip route show default")?;
     ensure!(!defaults.contains("wfx"), "{defaults}");
 
     one.stop_agent(Stop::Killed)?;
     one.exec(&["ping", "-n", "-c1", "-W1", &own])?.ok()?;
     one.start_agent()?;
-    check("after the agent's crash", &[&far, &near])?;
+    check("after an agent crash", &[&far, &near])?;
 
     // The agent recreates the host's overlay interface after an external deletion.
     one.sh("for link in $(ls /sys/class/net | grep wfx); do ip link del $link; done")?;
-    check("after the loss of its interface", &[&far, &near])?;
+    check("after deleting the interface", &[&far, &near])?;
 
     one.power_off()?;
     lab.power_on(1)?;
@@ -83,7 +89,7 @@ fn exposed_host_persists_until_hidden() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[expect(clippy::print_stdout, reason = "figures that --nocapture shows")]
+#[expect(clippy::print_stdout, reason = "prints measurements for --nocapture")]
 #[test]
 fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
@@ -106,7 +112,7 @@ fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
         ["c1", "c2", "c3", "h1", "h2", "h3"].into_iter().map(str::to_owned).collect();
     let start = Instant::now();
     prometheus.sees(&all)?;
-    println!("all of 3 containers and 3 agents are up after {:?}", start.elapsed());
+    println!("3 containers and 3 agents were up after {:?}", start.elapsed());
     for name in ["c1", "c2", "c3"] {
         let found =
             prometheus.get(&format!("query?query=weft_example%7Binstance%3D%22{name}%22%7D"))?;
@@ -125,21 +131,23 @@ fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
     let mut expected = all.clone();
     expected.remove("c2");
     prometheus.sees(&expected)?;
-    println!("a killed container is no target after {:?}", start.elapsed());
+    println!("the killed container's target was removed after {:?}", start.elapsed());
 
     let start = Instant::now();
     exporters.push(Exporter::start(lab.host(3), "c4")?);
     expected.insert("c4".into());
     prometheus.sees(&expected)?;
-    println!("a new container is scraped after {:?}", start.elapsed());
+    println!("the new container was scraped after {:?}", start.elapsed());
 
     // The targets on a failed host stay listed as down, so that an alert can fire.
     let start = Instant::now();
     lab.host(3).power_off()?;
     let down: BTreeSet<String> = ["c3", "c4", "h3"].map(str::to_owned).into();
     prometheus.sees_down(&expected, &down)?;
-    println!("a host without power is down after {:?}", start.elapsed());
-    holds_for(Duration::from_secs(5), "it stays a target", || prometheus.look(&expected, &down))?;
+    println!("the powered-off host's targets were down after {:?}", start.elapsed());
+    holds_for(Duration::from_secs(5), "the failed host's targets stay listed", || {
+        prometheus.look(&expected, &down)
+    })?;
     scraper.weft("node rm h3")?.ok()?;
     prometheus.sees(&expected.difference(&down).cloned().collect())?;
     drop(prometheus);
@@ -147,7 +155,7 @@ fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[expect(clippy::print_stdout, reason = "figures that --nocapture shows")]
+#[expect(clippy::print_stdout, reason = "prints measurements for --nocapture")]
 #[test]
 fn haproxy_and_nginx_track_backends_by_dns() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
@@ -171,7 +179,7 @@ fn haproxy_and_nginx_track_backends_by_dns() -> anyhow::Result<()> {
         let start = Instant::now();
         let expected: BTreeSet<String> = expected.iter().map(|name| (*name).to_owned()).collect();
         let log = || format!("{} {}", haproxy.log(), nginx.log());
-        eventually(SOON, &format!("{proxy} answers from {expected:?}"), || {
+        eventually(SOON, &format!("{proxy} balances across {expected:?}"), || {
             let mut seen = BTreeSet::new();
             for _ in 0..12 {
                 seen.insert(http_get(host, port, "/")?.trim().to_owned());
@@ -184,18 +192,18 @@ fn haproxy_and_nginx_track_backends_by_dns() -> anyhow::Result<()> {
     let both = |what: &str, expected: &[&str]| -> anyhow::Result<()> {
         let haproxy = answers("HAProxy", 8083, expected)?;
         let nginx = answers("nginx", 8081, expected)?;
-        println!("{what}: HAProxy after {haproxy:?}, nginx {nginx:?} later at most");
+        println!("{what}: HAProxy updated after {haproxy:?}, nginx at most {nginx:?} later");
         Ok(())
     };
     both("two backends", &["web1", "web2"])?;
     backends.push(web(lab.host(3), "web3")?);
-    both("a third backend", &["web1", "web2", "web3"])?;
+    both("web3 added", &["web1", "web2", "web3"])?;
     let (first, server) = backends.remove(0);
     first.kill();
     drop(server);
-    both("the first one killed", &["web2", "web3"])?;
+    both("web1 killed", &["web2", "web3"])?;
     lab.host(2).weft("drain web2")?.ok()?;
-    both("the second one drained", &["web3"])?;
+    both("web2 drained", &["web3"])?;
     drop((haproxy, nginx));
     lab.finish();
     Ok(())
@@ -224,7 +232,7 @@ fn service_resolves_to_vip_and_tasks_to_backends() -> anyhow::Result<()> {
         .flatten()
         .collect();
     let is = |name: &str, expected: &BTreeSet<String>| -> anyhow::Result<()> {
-        eventually(SOON, &format!("{name} is {expected:?}"), || {
+        eventually(SOON, &format!("{name} resolves to {expected:?}"), || {
             let found = ips(name)?;
             ensure!(found == *expected, "{found:?}");
             Ok::<_, anyhow::Error>(())
@@ -235,13 +243,13 @@ fn service_resolves_to_vip_and_tasks_to_backends() -> anyhow::Result<()> {
     // Without a VIP, each lookup returns some ready backends, and repeated lookups cover all of
     // them.
     let mut seen = BTreeSet::new();
-    eventually(SOON, "every backend is answered for web", || {
+    eventually(SOON, "lookups of web have returned every backend", || {
         seen.extend(ips("web")?);
         ensure!(seen == own, "{seen:?}");
         Ok::<_, anyhow::Error>(())
     })?;
     lab.host(2).weft("service create web --network app --port 80:8080")?.ok()?;
-    let vips: BTreeSet<String> = eventually(SOON, "the virtual addresses are known", || {
+    let vips: BTreeSet<String> = eventually(SOON, "web resolves to its VIPs", || {
         let found = ips("web.app.weft.internal")?;
         ensure!(found.is_disjoint(&own) && found.len() == 2, "{found:?}");
         Ok::<_, anyhow::Error>(found)
@@ -267,7 +275,7 @@ fn service_resolves_to_vip_and_tasks_to_backends() -> anyhow::Result<()> {
     ensure!(one.metrics()?.sum("weft_service_changes_total", &["network=\"app\""]) > 0.0);
     ensure!(one.metrics()?.sum("weft_dns_queries_total", &["network=\"app\""]) > 0.0);
     one.weft("network rm app --force")?.ok()?;
-    eventually(SOON, "no row of the removed network is left", || {
+    eventually(SOON, "the removed network's metrics are deleted", || {
         let text = one.metrics()?.text().to_owned();
         let left: Vec<_> = text.lines().filter(|line| line.contains("network=\"app\"")).collect();
         ensure!(left.is_empty() && !text.contains("service=\"web\""), "{left:?}");
@@ -362,13 +370,14 @@ impl Prometheus {
         expected: &BTreeSet<String>,
         down: &BTreeSet<String>,
     ) -> anyhow::Result<()> {
-        let what = format!("Prometheus scrapes {expected:?}, without an answer of {down:?}");
+        let what = format!("Prometheus has the targets {expected:?}, with {down:?} down");
         eventually(Duration::from_secs(20), &what, || self.look(expected, down))
     }
 
     fn look(&self, expected: &BTreeSet<String>, down: &BTreeSet<String>) -> anyhow::Result<()> {
         let found = self.get("targets?state=active")?;
-        let targets = found["data"]["activeTargets"].as_array().context("no list")?;
+        let targets =
+            found["data"]["activeTargets"].as_array().context("`activeTargets` is not an array")?;
         let named = |target: &Value| target["labels"]["instance"].as_str().map(str::to_owned);
         let names: BTreeSet<String> = targets.iter().filter_map(named).collect();
         let silent = targets.iter().filter(|target| target["health"] != "up");
@@ -393,7 +402,9 @@ fn web(host: &Arc<Host>, name: &str) -> anyhow::Result<(Container, WebServer)> {
 fn address(host: &Host, network: &str) -> anyhow::Result<String> {
     let found = host.weft_json(&format!("ps --node {} --network {network}", host.name()))?;
     let own = found.as_array().into_iter().flatten().find(|e| e["name"] == host.name());
-    let text = own.and_then(|own| own["addresses"][0].as_str()).context("not exposed")?;
+    let text = own
+        .and_then(|own| own["addresses"][0].as_str())
+        .context("the host is not exposed on the network")?;
     Ok(text.split('/').next().unwrap_or(text).to_owned())
 }
 
@@ -405,7 +416,7 @@ fn http_get(host: &Host, port: u16, path: &str) -> anyhow::Result<String> {
         path.replace('%', "%%")
     );
     let answer = host.exec(&["bash", "-ec", &ask])?.ok()?;
-    let (head, body) = answer.split_once("\r\n\r\n").context("no HTTP")?;
+    let (head, body) = answer.split_once("\r\n\r\n").context("malformed HTTP response")?;
     ensure!(head.contains(" 200 "), "{answer}");
     Ok(body.to_owned())
 }

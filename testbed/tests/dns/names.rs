@@ -55,7 +55,7 @@ fn upstream_honours_options_and_sees_no_overlay_names() -> anyhow::Result<()> {
 
     let is = |options: &str, name: &str, expected: &str| {
         let options = format!("--network app {options}");
-        eventually(SOON, &format!("{name} with {options} is {expected}"), || {
+        eventually(SOON, &format!("{name} with {options} resolves to {expected}"), || {
             let found = found(one, &options, name)?;
             ensure!(found == expected, "{found}");
             Ok::<_, anyhow::Error>(())
@@ -83,9 +83,13 @@ fn upstream_honours_options_and_sees_no_overlay_names() -> anyhow::Result<()> {
     })?;
     for name in ["db", "db.app", "db.weft.internal"] {
         let ran = one.weft(&format!("run --network app --name q -- getent ahostsv4 {name}"))?;
-        ensure!(ran.code != 0, "{name} is not ours: {ran}");
+        ensure!(ran.code != 0, "{name} resolved although its host is down: {ran}");
         for asked in [name.to_owned(), format!("{name}.corp.example")] {
-            ensure!(!all.was_asked(&asked), "{asked} was asked of the world:\n{}", all.0.log());
+            ensure!(
+                !all.was_asked(&asked),
+                "the query for {asked} leaked to the upstream server:\n{}",
+                all.0.log()
+            );
         }
     }
     lab.finish();
@@ -105,15 +109,17 @@ fn gateway_dns_times_out_during_agent_outage() -> anyhow::Result<()> {
         Ok(socket)
     })?;
     let ask = |patience| query(&socket, "web", Question::A, patience);
-    let reply = eventually(SOON, "the gateway answers", || ask(Duration::from_secs(1)))?;
+    let reply = eventually(SOON, "the gateway answers the query", || ask(Duration::from_secs(1)))?;
     ensure!(reply.addresses == container.on("app")?.ips().collect::<Vec<_>>(), "{reply:?}");
 
     host.stop_agent(Stop::Killed)?;
-    let error = ask(Duration::from_millis(500)).err().context("somebody answers")?;
+    let error = ask(Duration::from_millis(500))
+        .err()
+        .context("the query was answered although the agent is down")?;
     let kind = error.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
-    ensure!(kind == Some(std::io::ErrorKind::WouldBlock), "refused: {error:#}");
+    ensure!(kind == Some(std::io::ErrorKind::WouldBlock), "expected a timeout, got: {error:#}");
     host.start_agent()?;
-    eventually(SOON, "the gateway answers again", || ask(Duration::from_secs(1)))?;
+    eventually(SOON, "the gateway answers the query again", || ask(Duration::from_secs(1)))?;
     lab.finish();
     Ok(())
 }
@@ -139,7 +145,7 @@ fn docker_dns_options_match_bridge_networks() -> anyhow::Result<()> {
             ("nas", "192.0.2.9".parse()?),
             ("box", own),
         ] {
-            eventually(SOON, &format!("{name} on {network} is {expected}"), || {
+            eventually(SOON, &format!("{name} on {network} resolves to {expected}"), || {
                 let found: Vec<IpAddr> = docker.resolve(&client, name)?;
                 ensure!(found == [expected], "{found:?}");
                 Ok::<_, anyhow::Error>(())
@@ -148,7 +154,7 @@ fn docker_dns_options_match_bridge_networks() -> anyhow::Result<()> {
     }
     // Docker accepts a container name that resolver libraries parse as an IP address.
     docker.container("1234", "--network app")?;
-    eventually(SOON, "the status tells of a name that nobody can ask for", || {
+    eventually(SOON, "a finding reports the unresolvable container name", || {
         let findings = docker.host().status()?["findings"].to_string();
         ensure!(findings.contains("container 1234 is not found by its name"), "{findings}");
         Ok::<_, anyhow::Error>(())
@@ -164,15 +170,15 @@ struct Client {
 }
 
 /// Also prints the client compatibility table for the DNS documentation.
-#[expect(clippy::print_stdout, reason = "the table that --nocapture shows")]
+#[expect(clippy::print_stdout, reason = "prints a table for --nocapture")]
 #[test]
-#[ignore = "make test-clients installs the clients, and runs it"]
+#[ignore = "needs extra DNS clients: run `make test-clients`"]
 fn every_client_resolves_every_name_form() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     lab.host(2).weft("run --network app --name web --ip 10.40.0.77 -d -- sleep 1000")?.ok()?;
     let host = lab.host(1);
-    eventually(SOON, "the name is known", || {
+    eventually(SOON, "web resolves on h1", || {
         ensure!(found(host, "--network app", "web")? == "10.40.0.77");
         Ok::<_, anyhow::Error>(())
     })?;
@@ -215,14 +221,22 @@ fn clients(dir: &Path) -> anyhow::Result<Vec<Client>> {
     let at = |name: &str| dir.join(name).display().to_string();
     let build = |argv: &[&str]| -> anyhow::Result<()> {
         let built = Command::new(argv[0]).args(&argv[1..]).env("CGO_ENABLED", "0").status();
-        ensure!(built.with_context(|| format!("no {}: make test-clients", argv[0]))?.success());
+        ensure!(
+            built
+                .with_context(|| format!(
+                    "cannot start {}: run `make test-clients` to install it",
+                    argv[0]
+                ))?
+                .success()
+        );
         Ok(())
     };
     build(&["gcc", "-o", &at("glibc"), &source("look.c")])?;
     build(&["musl-gcc", "-static", "-o", &at("musl"), &source("look.c")])?;
     build(&["go", "build", "-o", &at("go"), &source("look.go")])?;
     build(&["javac", "-d", &at("java"), &source("Look.java")])?;
-    let tree = std::env::var_os("WEFT_RESOLVED_TREE").context("no WEFT_RESOLVED_TREE")?;
+    let tree = std::env::var_os("WEFT_RESOLVED_TREE")
+        .context("WEFT_RESOLVED_TREE is not set: run `make test-clients`")?;
     let tree = PathBuf::from(tree).display().to_string();
     let (js, py) = (source("look.js"), source("look.py"));
     let list: [(&'static str, Vec<String>); 8] = [

@@ -60,8 +60,8 @@ fn tell_networks_apart(lab: &Lab, placed: [&Docker; 4]) -> anyhow::Result<()> {
     {
         docker.misses(container, name)?;
     }
-    ensure!(one.ping("alpine1", &a3.to_string()).is_err(), "networks are not apart");
-    ensure!(three.ping("alpine3", &a1.to_string()).is_err(), "networks are not apart");
+    ensure!(one.ping("alpine1", &a3.to_string()).is_err(), "the networks are not isolated");
+    ensure!(three.ping("alpine3", &a1.to_string()).is_err(), "the networks are not isolated");
     let mac = four.sh("alpine4", "ip link show eth0")?;
     ensure!(mac.contains("02:42:0a:00:00:44"), "{mac}");
 
@@ -69,7 +69,10 @@ fn tell_networks_apart(lab: &Lab, placed: [&Docker; 4]) -> anyhow::Result<()> {
     four.run("network disconnect other-net alpine4")?;
     three.loses("alpine3", "both")?;
     four.finds("alpine4", "alpine1", &[a1])?;
-    ensure!(four.ping("alpine4", &a3.to_string()).is_err(), "still connected");
+    ensure!(
+        four.ping("alpine4", &a3.to_string()).is_err(),
+        "alpine4 still reaches the disconnected network"
+    );
     four.ping("alpine4", "alpine2")?;
 
     // Renaming a container updates DNS.
@@ -119,7 +122,7 @@ fn network_is_created_and_removed_in_every_daemon() -> anyhow::Result<()> {
     let [one, two] = &dockers[..] else { unreachable!() };
     lab.host(1).weft("docker network create app --subnet 10.84.0.0/24 --internal")?.ok()?;
     one.container("web", "--network app")?;
-    eventually(SOON, "the other host has it", || two.run("network inspect app"))?;
+    eventually(SOON, "Docker on h2 has the network", || two.run("network inspect app"))?;
     let shown = two.run("network inspect app")?;
     ensure!(shown.contains("10.84.0.0/24") && shown.contains("\"Internal\": true"), "{shown}");
     two.container("client", "--network app")?;
@@ -128,9 +131,11 @@ fn network_is_created_and_removed_in_every_daemon() -> anyhow::Result<()> {
     for (docker, name) in [(one, "web"), (two, "client")] {
         docker.run(&format!("rm -f {name}"))?;
     }
-    eventually(SOON, "no container is left", || lab.host(2).weft("network rm app")?.ok())?;
+    eventually(SOON, "the unused network can be removed", || {
+        lab.host(2).weft("network rm app")?.ok()
+    })?;
     for docker in &dockers {
-        eventually(SOON, "Docker has it no more", || {
+        eventually(SOON, "Docker has removed the network", || {
             let networks = docker.run("network ls --format {{.Name}}")?;
             ensure!(!networks.lines().any(|name| name == "app"), "{networks}");
             Ok(())

@@ -55,14 +55,18 @@ fn services_resolve_across_hosts_within_their_project() -> anyhow::Result<()> {
         for web in shops.iter().filter(|replica| replica.service == "web") {
             let page = format!("wget -qO- http://{}/", web.address);
             let said = asker.docker.sh(&asker.name, &page)?;
-            ensure!(said == web.docker.sh(&web.name, "hostname")?, "{} is {said}", web.name);
+            ensure!(
+                said == web.docker.sh(&web.name, "hostname")?,
+                "the response for {} came from {said}",
+                web.name
+            );
         }
     }
     // Each host numbers its replicas from 1. A name shared by several containers resolves to all of
     // their addresses.
     let first: Vec<_> =
         shops.iter().filter(|r| r.name == shops[0].name).map(|r| r.address).collect();
-    ensure!(first.len() == 2, "{} is a name of one host", shops[0].name);
+    ensure!(first.len() == 2, "expected a container named {} on both hosts", shops[0].name);
     for docker in &dockers {
         docker.finds(&shops[0].name, &shops[0].name, &first)?;
     }

@@ -41,17 +41,19 @@ fn project_churn_leaks_no_state() -> anyhow::Result<()> {
                 }));
             }
         }
-        workers.into_iter().try_for_each(|worker| worker.join().expect("it does not panic"))
+        workers
+            .into_iter()
+            .try_for_each(|worker| worker.join().expect("the build thread should not panic"))
     })?;
     for docker in &dockers {
         docker.leaves_nothing()?;
         let host = docker.host();
-        eventually(KEPT, "no network is left", || {
+        eventually(KEPT, "all project networks are removed", || {
             let networks = host.weft("network ls")?.ok()?;
             ensure!(!networks.contains("ci-"), "{networks}");
             Ok(())
         })?;
-        eventually(TOLD, "the disk has nothing", || {
+        eventually(TOLD, "the state files no longer mention the projects", || {
             let state = host.sh("cat /var/lib/weft/state.json /var/lib/weft/docker.json")?;
             ensure!(!state.contains("ci-") && state.len() < 2000, "{state}");
             Ok(())

@@ -21,9 +21,11 @@ fn daemon_crash_recovers_and_removes_stale_endpoints() -> anyhow::Result<()> {
 
     one.stop_daemon("KILL")?;
     one.start_daemon(&[])?;
-    eventually(Duration::from_secs(20), "web is back", || two.ping("client", "web"))?;
-    eventually(Duration::from_secs(20), "gone is gone", || two.misses("client", "gone"))?;
-    eventually(SOON, "one endpoint is left", || {
+    eventually(Duration::from_secs(20), "web is reachable again", || two.ping("client", "web"))?;
+    eventually(Duration::from_secs(20), "the container `gone` no longer resolves", || {
+        two.misses("client", "gone")
+    })?;
+    eventually(SOON, "only one endpoint remains on h1", || {
         let endpoints = lab.host(1).weft_json("ps")?;
         let own = endpoints.as_array().into_iter().flatten().filter(|e| e["node"] == "h1").count();
         ensure!(own == 1, "{endpoints}");
@@ -40,7 +42,7 @@ fn daemon_crash_recovers_and_removes_stale_endpoints() -> anyhow::Result<()> {
     two.ping("client", "late")?;
     lab.host(1).stop_agent(Stop::Gracefully)?;
     // With the agent stopped, Docker's embedded DNS server answers the container's queries.
-    ensure!(one.resolve("web", "late")?.len() == 1, "no resolver is left");
+    ensure!(one.resolve("web", "late")?.len() == 1, "Docker's DNS server did not take over");
     lab.host(1).start_agent()?;
     one.finds("web", "client", &[two.address("client", "app")?])?;
     lab.finish();
@@ -91,11 +93,11 @@ fn containers_return_after_power_failure() -> anyhow::Result<()> {
     two.finds("client", "www", &[one.address("web", "app")?])?;
 
     lab.host(1).power_off()?;
-    eventually(SOON, "its names are withheld", || two.misses("client", "www"))?;
+    eventually(SOON, "the failed host's names no longer resolve", || two.misses("client", "www"))?;
     lab.power_on(1)?;
     lab.host(1).start_agent()?;
     one.start_daemon(&[])?;
-    let web = eventually(SOON, "web runs", || one.address("web", "app"))?;
+    let web = eventually(SOON, "web is running", || one.address("web", "app"))?;
     two.finds("client", "www", &[web])?;
     two.ping("client", "web")?;
     two.misses("client", "gone")?;
@@ -120,7 +122,7 @@ fn docker_dns_takes_over_when_agent_stops() -> anyhow::Result<()> {
         // The kernel deletes the DNS redirect rules when the agent exits, so no wait is needed.
         for name in ["near", "neighbour"] {
             let found = one.resolve("web", name)?;
-            ensure!(found == [near], "{name} is {found:?}");
+            ensure!(found == [near], "{name} resolves to {found:?}");
         }
         one.misses("web", "far")?;
         let rules = one.sandbox_sh("web", "nft list tables")?;
@@ -152,7 +154,7 @@ fn daemon_restart_restores_networks_and_containers() -> anyhow::Result<()> {
     }
     one.start_daemon(&[])?;
     two.finds("client", "www", &[web])?;
-    eventually(SOON, "web answers", || two.ping("client", "web"))?;
+    eventually(SOON, "web is reachable", || two.ping("client", "web"))?;
     two.misses("client", "gone")?;
     one.run("start gone")?;
     two.finds("client", "gone", &[one.address("gone", "app")?])?;
@@ -170,7 +172,7 @@ fn agent_restart_delays_docker_but_not_traffic() -> anyhow::Result<()> {
     one.container("web", "--network app")?;
     two.container("client", "--network app")?;
     let web = one.address("web", "app")?;
-    eventually(SOON, "web is reached", || two.ping("client", "web"))?;
+    eventually(SOON, "web is reachable", || two.ping("client", "web"))?;
     let pings = PingStream::start(&two.process("client")?, web, Duration::from_millis(5))?;
     let host = one.host();
     for (how, name) in [(Stop::Killed, "late1"), (Stop::Gracefully, "late2")] {
@@ -183,8 +185,8 @@ fn agent_restart_delays_docker_but_not_traffic() -> anyhow::Result<()> {
         // Start the agent only after Docker has failed to connect to the plugin at least once.
         thread::scope(|scope| -> anyhow::Result<()> {
             let started = scope.spawn(|| one.container(name, "--network app"));
-            eventually(SOON, "Docker asks", || {
-                ensure!(vain() > before, "not yet");
+            eventually(SOON, "Docker tries to connect to the plugin", || {
+                ensure!(vain() > before, "no new attempt in Docker's log");
                 Ok(())
             })?;
             host.start_agent()?;

@@ -54,11 +54,11 @@ fn start(docker: &Docker, name: &str, options: &[&str]) -> anyhow::Result<()> {
 
 /// Waits until `host` reports the backend `name` in `state`, with `words` in its reason.
 fn is(host: &Host, name: &str, state: &str, words: &str) -> anyhow::Result<()> {
-    eventually(SOON, &format!("{} sees {name} {state}", host.name()), || {
+    eventually(SOON, &format!("{} reports {name} as {state}", host.name()), || {
         let answer = api_call(host, "GET", "/v1/services/web?network=app", "")?;
         let backends = answer.body["backends"].as_array().context("backends")?;
         let backend = backends.iter().find(|backend| backend["name"] == name);
-        let backend = backend.with_context(|| format!("no {name}: {}", answer.body))?;
+        let backend = backend.with_context(|| format!("no backend {name} in {}", answer.body))?;
         let reason = backend.get("reason").and_then(Value::as_str).unwrap_or_default();
         ensure!(backend["state"] == state && reason.contains(words), "{backend}");
         Ok(())

@@ -16,8 +16,8 @@ fn has(host: &Host, network: &str) -> anyhow::Result<bool> {
 
 /// Waits until `network` has been removed from the cluster.
 fn ends(host: &Host, network: &str) -> anyhow::Result<()> {
-    eventually(KEPT, &format!("{network} ends"), || {
-        ensure!(!has(host, network)?, "it is there");
+    eventually(KEPT, &format!("{network} is removed"), || {
+        ensure!(!has(host, network)?, "the network still exists");
         Ok(())
     })
 }
@@ -39,7 +39,7 @@ fn unusual_docker_names_work_across_hosts() -> anyhow::Result<()> {
         // A long name is truncated to the 63 bytes of a DNS label.
         two.finds("client", &runner[..63], &[one.address(&runner, network)?])?;
         two.ping("client", "job-")?;
-        ensure!(has(lab.host(2), network)?, "weft does not know {network}");
+        ensure!(has(lab.host(2), network)?, "network {network} does not exist on h2");
         for (docker, name) in [(one, "job-"), (one, &*runner), (two, "client")] {
             docker.run(&format!("rm -f {name}"))?;
         }
@@ -50,7 +50,7 @@ fn unusual_docker_names_work_across_hosts() -> anyhow::Result<()> {
     other.attach("app", "")?;
     one.container("web", "--network app")?;
     one.container("Web", "--network app")?;
-    eventually(SOON, "all three are found", || {
+    eventually(SOON, "web resolves to all three containers", || {
         let found = one.resolve("Web", "web")?;
         ensure!(found.len() == 3, "{found:?} {}", lab.host(1).weft_json("ps")?);
         Ok(())
@@ -71,14 +71,14 @@ fn network_lifetime_follows_docker_daemons() -> anyhow::Result<()> {
     one.run("run --rm --network kept weft-test true")?;
     one.run("rm -f web")?;
     one.run("network rm app kept")?;
-    ensure!(has(lab.host(1), "app")?, "two still uses it");
+    ensure!(has(lab.host(1), "app")?, "the network was removed while h2 still uses it");
     two.run("stop -t 0 web")?;
     // Docker on h2 still lists the network, but has no running container on it.
     one.create_network("app")?;
     one.run("run --rm --network app weft-test true")?;
     one.run("network rm app")?;
     ends(lab.host(1), "app")?;
-    ensure!(has(lab.host(1), "kept")?, "one that is to be kept has ended");
+    ensure!(has(lab.host(1), "kept")?, "a network with weft.keep=true was removed");
     two.run("start web")?;
     one.create_network("app")?;
     one.container("client", "--network app")?;
@@ -123,7 +123,7 @@ fn local_network_name_conflict_is_reported() -> anyhow::Result<()> {
     one.create_network("shop")?;
     let said = |host: &Host| anyhow::Ok(host.weft("status")?.stdout);
     for host in [lab.host(2), lab.host(1)] {
-        eventually(SOON, &format!("{} tells of it", host.name()), || {
+        eventually(SOON, &format!("{} reports the name conflict", host.name()), || {
             let status = said(host)?;
             let is_told = status.contains("Docker on this host has a network shop of its own");
             ensure!(is_told && status.contains("docker network rm shop"), "{status}");
@@ -132,7 +132,7 @@ fn local_network_name_conflict_is_reported() -> anyhow::Result<()> {
     }
     two.run("network rm shop")?;
     for host in [lab.host(2), lab.host(1)] {
-        eventually(SOON, &format!("{} is well again", host.name()), || {
+        eventually(SOON, &format!("{} no longer reports the name conflict", host.name()), || {
             let status = said(host)?;
             ensure!(!status.contains("network shop"), "{status}");
             Ok(())
@@ -151,7 +151,7 @@ fn bandwidth_limits_apply_per_network_and_container() -> anyhow::Result<()> {
     docker.container("own", "--network app --label weft.bandwidth=5mbit")?;
     let inside = lab.host(1).sh("ls /run/netns")?;
     for (container, received, sent) in [("web", "8Mbit", "2Mbit"), ("own", "5Mbit", "5Mbit")] {
-        eventually(SOON, &format!("{container} has a limit"), || {
+        eventually(SOON, &format!("{container} has a bandwidth limit"), || {
             let shown = docker.sandbox_sh(container, "tc qdisc show dev eth0")?;
             ensure!(shown.contains(&format!("rate {sent}")), "{shown}");
             let shown = lab.host(1).sh(&format!("ip netns exec {inside} tc qdisc show"))?;

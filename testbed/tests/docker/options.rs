@@ -28,7 +28,7 @@ fn mismatched_options_are_rejected_with_hint() -> anyhow::Result<()> {
     one.create_network("--ipv6 --subnet 10.80.0.0/24 --subnet fd00:80::/64 dual")?;
     for name in ["app", "inner", "dual"] {
         let inspect = format!("network inspect {name}");
-        eventually(SOON, &format!("{name} is known"), || lab.host(2).weft(&inspect)?.ok())?;
+        eventually(SOON, &format!("h2 has network {name}"), || lab.host(2).weft(&inspect)?.ok())?;
     }
     for (options, words) in [
         ("-d weft bare", &["--ipam-driver weft"][..]),
@@ -55,7 +55,7 @@ fn mismatched_options_are_rejected_with_hint() -> anyhow::Result<()> {
     // Docker does not pass the network name to the driver, so this mismatch is detected only later.
     lab.create_network("other --subnet 10.86.0.0/24")?;
     two.create_network("--subnet 10.87.0.0/24 other")?;
-    eventually(SOON, "the status says so", || {
+    eventually(SOON, "a finding reports the subnet mismatch", || {
         let status = lab.host(2).status()?["findings"].to_string();
         ensure!(status.contains("--subnet 10.86.0.0/24"), "{status}");
         Ok(())
@@ -86,7 +86,7 @@ fn allocation_respects_ip_range_and_aux_addresses() -> anyhow::Result<()> {
         let name = format!("c{n}");
         docker.container(&name, "--network app")?;
         let ip = docker.address(&name, "app")?;
-        ensure!(left.remove(&ip), "{name} has {ip}; {left:?} were left");
+        ensure!(left.remove(&ip), "{name} got {ip}, expected one of {left:?}");
     }
     two.refuses("run --rm --network app weft-test true", &["app", "no free address"])?;
     for reserved in ["10.78.0.129", "10.78.0.9"] {
@@ -130,7 +130,7 @@ fn subnet_overlapping_host_route_does_not_hang() -> anyhow::Result<()> {
         ensure!(address.starts_with("10.40.0."), "{address}");
     }
     two.finds("h2", "h1", &[one.address("h1", "app")?])?;
-    eventually(SOON, "the other host is reached", || two.ping("h2", "h1"))?;
+    eventually(SOON, "the container on h1 is reachable", || two.ping("h2", "h1"))?;
 
     // If host routes cover the whole address pool, the command fails quickly.
     one.host().sh("ip route add 10.0.0.0/8 dev eth0")?;
@@ -160,10 +160,10 @@ fn static_addresses_are_assigned_or_conflict_reported() -> anyhow::Result<()> {
     two.finds("any", "both", &[v4, v6])?;
     one.finds("both", "any", &[two.address("any", "dual")?, any])?;
     for address in [v4.to_string(), v6.to_string()] {
-        eventually(SOON, &format!("{address} is reached"), || two.ping("any", &address))?;
+        eventually(SOON, &format!("{address} is reachable"), || two.ping("any", &address))?;
     }
     for address in [any.to_string(), "fd00:80::1234".into()] {
-        eventually(SOON, &format!("{address} is reached"), || one.ping("both", &address))?;
+        eventually(SOON, &format!("{address} is reachable"), || one.ping("both", &address))?;
     }
     for address in [format!("--ip {v4}"), format!("--ip6 {v6}")] {
         for docker in &dockers {
@@ -177,7 +177,7 @@ fn static_addresses_are_assigned_or_conflict_reported() -> anyhow::Result<()> {
     two.container("late", "--network app")?;
     two.run("network connect --ip 10.80.0.99 --ip6 fd00:80::99 dual late")?;
     one.finds("both", "late", &["10.80.0.99".parse()?, "fd00:80::99".parse()?])?;
-    eventually(SOON, "late is reached", || one.ping("both", "fd00:80::99"))?;
+    eventually(SOON, "the container `late` is reachable", || one.ping("both", "fd00:80::99"))?;
     // A released address can be allocated again.
     one.run("rm -f both")?;
     eventually(SOON, "the address is free again", || {
@@ -200,7 +200,7 @@ fn egress_uses_docker_unless_weft_gateway_is_set() -> anyhow::Result<()> {
     one.run_args(&["exec", "-d", "web", "sh", "-c", serve])?;
     let published = SocketAddr::new(one.host().address(), 8090);
     for from in [two.host(), one.host()] {
-        eventually(SOON, &format!("the port answers to {}", from.name()), || {
+        eventually(SOON, &format!("the published port responds to {}", from.name()), || {
             let said = fetch(from, published)?;
             ensure!(said.contains("hello"), "{said}");
             Ok(())
@@ -235,11 +235,15 @@ fn internal_and_encrypted_options_apply() -> anyhow::Result<()> {
     let routes = one.sh("i-h1", "ip route")?;
     ensure!(!routes.contains("default"), "{routes}");
     for beyond in [lab.router(), two.host().address()] {
-        ensure!(one.ping("i-h1", &beyond.to_string()).is_err(), "it leads to {beyond}");
+        ensure!(
+            one.ping("i-h1", &beyond.to_string()).is_err(),
+            "the internal network reaches {beyond}"
+        );
     }
-    eventually(SOON, "the sealed network carries", || one.ping("s-h1", "s-h2"))?;
+    eventually(SOON, "the encrypted network carries traffic", || one.ping("s-h1", "s-h2"))?;
     let sealed = lab.host(1).weft_json("network inspect sealed")?;
-    let encrypted = sealed.pointer("/0/Weft/encrypted").context("no word of encryption")?;
+    let encrypted =
+        sealed.pointer("/0/Weft/encrypted").context("the output has no `encrypted` field")?;
     ensure!(encrypted == true, "{sealed}");
     lab.finish();
     Ok(())

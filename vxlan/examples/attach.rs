@@ -1,10 +1,10 @@
-//! How long an attach and a detach take, with no other containers on the host and with fifty:
+//! Benchmarks attach and detach latency with 0 and 50 other containers on the host.
 //!
 //! ```sh
 //! cargo run --release -p weft-vxlan --example attach
 //! ```
 //!
-//! Needs root. Works in namespaces of its own, which go with it.
+//! Requires root. Runs in temporary namespaces that are deleted on exit.
 
 #![expect(clippy::print_stdout, reason = "the figures are what it is for")]
 
@@ -71,7 +71,7 @@ async fn measure(dir: &Path) -> Outcome<()> {
     Ok(())
 }
 
-/// A host with one network, whose desired state follows what is attached as an agent's does.
+/// A host with one network. Like the agent, it updates the desired state on each attach and detach.
 struct Host {
     plane: DataPlane,
     desired: watch::Sender<Option<Arc<Desired>>>,
@@ -162,7 +162,7 @@ fn network() -> Outcome<OverlayNetwork> {
     })
 }
 
-/// A bare namespace, mounted under `dir`.
+/// Creates an empty network namespace, mounted under `dir`.
 fn namespace(dir: &Path, name: &str) -> Outcome<Namespace> {
     let path = dir.join(name);
     File::create(&path)?;

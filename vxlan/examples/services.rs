@@ -1,11 +1,11 @@
-//! How long a change takes, and what a connection costs, with 10, 1,000 and 10,000 services:
+//! Benchmarks update latency and connection cost with 10, 1,000 and 10,000 services.
 //!
 //! ```sh
 //! cargo run --release -p weft-vxlan --example services
 //! ```
 //!
-//! Needs root. Works in namespaces of its own, which go with it. Three backends a service, IPv4,
-//! one TCP and one UDP port.
+//! Requires root. Runs in temporary namespaces that are deleted on exit. Each service has three
+//! IPv4 backends, one TCP port and one UDP port.
 
 #![expect(clippy::print_stdout, reason = "the figures are what it is for")]
 
@@ -74,7 +74,7 @@ async fn measure(dir: &Path) -> Outcome<()> {
         }
         news.sort();
 
-        // Somebody's slot, for which everything is read.
+        // An unexpected slot forces the reconciler to reread all service tables.
         let slot = "{ 10.9.9.9 . tcp . 80 . 7 : 10.1.0.66 . 6666 }";
         let mend =
             site.heal(&["add", "element", "inet", "weft-services", "port-slots4-0", slot]).await?;
@@ -144,7 +144,7 @@ impl Site {
         Ok(Self { plane, desired, client })
     }
 
-    /// Brings `balance` into force, and tells how long it took.
+    /// Applies `balance` and returns how long that took.
     async fn apply(&self, balance: &NetworkBalance) -> Outcome<Duration> {
         let balance = Arc::new(balance.clone());
         let mut status = self.plane.status();
@@ -167,8 +167,7 @@ impl Site {
         }
     }
 
-    /// Replaces a backend of a service, again and again; tells how long it took each time, the best
-    /// first.
+    /// Repeatedly replaces a backend of `service` and returns the latencies in ascending order.
     async fn change(&self, balance: &mut NetworkBalance, service: u16) -> Outcome<Vec<Duration>> {
         let mut times = Vec::new();
         for round in 0..21u8 {
@@ -184,7 +183,7 @@ impl Site {
         Ok(times)
     }
 
-    /// Has `nft` do something to our tables, and waits until it is undone.
+    /// Modifies weft's tables with `nft` and returns how long the repair takes.
     async fn heal(&self, edit: &[&str]) -> Outcome<Duration> {
         let repairs = |status: &weft_vxlan::Status| {
             status.services.networks.get(&net()).map(|network| network.repairs).unwrap_or_default()
@@ -203,7 +202,7 @@ impl Site {
         Ok(since.elapsed())
     }
 
-    /// The first packet of a flow and its answer, on average.
+    /// Returns the mean round-trip time of the first packet of a new UDP flow.
     fn flow(&self) -> Outcome<Duration> {
         let to = SocketAddr::from((vip(7), 80));
         let time = self.client.run(|| {
@@ -247,7 +246,7 @@ fn frontends(number: u16) -> [Frontend; 2] {
 
 fn pool(number: u16) -> Arc<Pool> {
     let backends = (0..3u8).map(|n| {
-        // The service that is asked has backends that answer.
+        // Service 7 receives the test traffic, so its backends point to the echo server.
         let ip = if number == 7 { 2 } else { 10 + n };
         (endpoint(u32::from(number) * 3 + u32::from(n)), backend(ip))
     });
@@ -343,16 +342,16 @@ fn namespace(dir: &Path, name: &str) -> Outcome<Namespace> {
     Ok(Namespace::open(path)?)
 }
 
-/// What this process has used of processors, in the kernel and out of it.
+/// Returns the user and system CPU time of this process.
 fn processor_time() -> Outcome<Duration> {
     let table = fs::read_to_string("/proc/self/stat")?;
-    // Behind the name, in hundredths of a second (`proc_pid_stat(5)`).
+    // The fields follow the process name and count hundredths of a second (`proc_pid_stat(5)`).
     let fields: Vec<&str> = table.rsplit(')').next().unwrap_or_default().split(' ').collect();
     let ticks = fields[12].parse::<u64>()? + fields[13].parse::<u64>()?;
     Ok(Duration::from_millis(ticks * 10))
 }
 
-/// Bytes of the kernel's slab that cannot be given back.
+/// Returns the size of the kernel's unreclaimable slab memory in bytes.
 fn kernel_memory() -> Outcome<u64> {
     let table = fs::read_to_string("/proc/meminfo")?;
     let line = table.lines().find_map(|line| line.strip_prefix("SUnreclaim:"));

@@ -1,4 +1,4 @@
-//! The commands of bpf(2) that the flow cache needs.
+//! Minimal bpf(2) wrappers for the flow cache.
 
 #![expect(unsafe_code, reason = "the C library has no wrapper of bpf(2)")]
 
@@ -10,21 +10,21 @@ use std::{
 
 use aya_obj::generated::{bpf_attr, bpf_cmd, bpf_insn, bpf_map_info, bpf_prog_info, bpf_prog_type};
 
-/// A classifier of tc in the kernel.
+/// A loaded tc classifier program.
 #[derive(Debug)]
 pub(super) struct Program {
     fd: OwnedFd,
     pub(super) id: u32,
 }
 
-/// A map in the kernel.
+/// An open BPF map.
 #[derive(Debug)]
 pub(super) struct Map {
     fd: OwnedFd,
     shape: Shape,
 }
 
-/// All that a map is made with.
+/// The creation parameters of a BPF map.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Shape {
     name: Name,
@@ -39,7 +39,8 @@ type Name = [libc::c_char; 16];
 
 impl Program {
     pub(super) fn load(name: &str, instructions: &[bpf_insn]) -> io::Result<Self> {
-        // SAFETY: the kernel reads so many instructions, and a string.
+        // SAFETY: `insns` points to `insn_cnt` instructions, and `license` is a NUL-terminated
+        // string.
         unsafe {
             let fd = open(bpf_cmd::BPF_PROG_LOAD, |attr| {
                 let load = &mut attr.__bindgen_anon_3;
@@ -57,7 +58,7 @@ impl Program {
 
 impl Map {
     pub(super) fn create(shape: Shape) -> io::Result<Self> {
-        // SAFETY: there is no pointer in it.
+        // SAFETY: these attributes contain no pointers.
         let fd = unsafe {
             open(bpf_cmd::BPF_MAP_CREATE, |attr| {
                 let map = &mut attr.__bindgen_anon_1;
@@ -69,10 +70,12 @@ impl Map {
         Ok(Self { fd, shape })
     }
 
-    /// The map of that `shape` that the program with the id `program` uses, if it has one.
+    /// Opens the map with parameters `shape` that the program with id `program` uses, if there is
+    /// one.
     pub(super) fn of_program(program: u32, shape: Shape) -> Option<Self> {
         let mut ids = [0u32; 8];
-        // SAFETY: the one pointer is to `ids`, with their number. Zeros are a value of both descriptions.
+        // SAFETY: the only pointer is to `ids`, passed with its length. All zeros is a valid value
+        // of both info structs.
         unsafe {
             let by_id = |command, id| {
                 open(command, |attr| attr.__bindgen_anon_6.__bindgen_anon_1.start_id = id).ok()
@@ -119,7 +122,7 @@ impl Map {
         }
     }
 
-    /// Carries out a command for one element of a hash table; returns its value or the next key.
+    /// Runs an element command on a hash map, and returns the value or the next key.
     fn element(&self, command: bpf_cmd, key: Option<&[u8]>) -> io::Result<Vec<u8>> {
         let Shape { kind, key_bytes, value_bytes, .. } = self.shape;
         assert!(kind == HASH && key.is_none_or(|key| key.len() == key_bytes as usize));
@@ -128,7 +131,7 @@ impl Map {
             bpf_cmd::BPF_MAP_GET_NEXT_KEY => vec![0; key_bytes as usize],
             _ => vec![0; value_bytes as usize],
         };
-        // SAFETY: key and room have the sizes that the kernel knows of this map.
+        // SAFETY: the key and the output buffer have the sizes that the map was created with.
         unsafe {
             call(command, |attr| {
                 let element = &mut attr.__bindgen_anon_2;
@@ -174,9 +177,10 @@ fn kernel_name(name: &str) -> Name {
 
 /// # Safety
 ///
-/// `T` is the kernel's description of what `fd` is, and its pointers are null or valid.
+/// `T` must be the kernel's info struct for the object behind `fd`, and its pointers must be null
+/// or valid.
 unsafe fn describe<T>(fd: &OwnedFd, mut description: T) -> io::Result<T> {
-    // SAFETY: the kernel writes no more than the length given.
+    // SAFETY: the kernel writes at most `info_len` bytes.
     unsafe {
         call(bpf_cmd::BPF_OBJ_GET_INFO_BY_FD, |attr| {
             attr.info.bpf_fd = fd.as_raw_fd().cast_unsigned();
@@ -189,26 +193,26 @@ unsafe fn describe<T>(fd: &OwnedFd, mut description: T) -> io::Result<T> {
 
 /// # Safety
 ///
-/// As [`call`], and `command` returns a new descriptor.
+/// The requirements of [`call`] apply, and `command` must return a new descriptor.
 unsafe fn open(command: bpf_cmd, fill: impl FnOnce(&mut bpf_attr)) -> io::Result<OwnedFd> {
-    // SAFETY: the caller's.
+    // SAFETY: guaranteed by the caller.
     unsafe { Ok(OwnedFd::from_raw_fd(call(command, fill)?)) }
 }
 
 /// # Safety
 ///
-/// The pointers that `fill` writes are valid for what `command` does with them.
+/// The pointers that `fill` stores must be valid for the accesses that `command` makes.
 unsafe fn call(command: bpf_cmd, fill: impl FnOnce(&mut bpf_attr)) -> io::Result<RawFd> {
-    // SAFETY: it is plain data, and the kernel wants zeros where nothing is said.
+    // SAFETY: `bpf_attr` is plain data. The kernel requires unused fields to be zero.
     let mut attr: bpf_attr = unsafe { zeroed() };
     fill(&mut attr);
     loop {
-        // SAFETY: the caller's.
+        // SAFETY: the caller guarantees that the pointers in `attr` are valid.
         let returned = unsafe {
             libc::syscall(libc::SYS_bpf, command as u32, &raw mut attr, size_of::<bpf_attr>())
         };
         match nix::errno::Errno::result(returned) {
-            // A signal has interrupted the verifier.
+            // A signal interrupted the verifier, so retry.
             Err(nix::errno::Errno::EAGAIN) => {}
             outcome => return Ok(outcome? as RawFd),
         }

@@ -1,4 +1,5 @@
-//! The traffic of frontends that the flow cache forwards: the counters of nftables do not see it.
+//! Per-frontend counters for packets that the flow cache forwards, which bypass the nftables
+//! counters.
 
 use std::{collections::BTreeSet, io, net::IpAddr};
 
@@ -7,11 +8,11 @@ use weft_desired::{Counters, Frontend, Traffic};
 use super::bpf::Map;
 use crate::sys::nft::protocol_number;
 
-/// The map `frontends` of `program.c`.
+/// A handle to the `frontends` map in `program.c`.
 #[derive(Debug)]
 pub(super) struct FrontendCounters {
     map: Map,
-    /// Whom it counts for, in order, once that is known.
+    /// The frontends in the map, sorted. `None` until the first successful reconcile.
     frontends: Option<Vec<Frontend>>,
 }
 
@@ -20,7 +21,7 @@ impl FrontendCounters {
         Self { map, frontends: None }
     }
 
-    /// Counts for `frontends`, and for no others. Those that were counted go on.
+    /// Makes the map contain exactly `frontends`. Existing counters keep their values.
     pub(super) fn reconcile<'a>(
         &mut self,
         frontends: impl Iterator<Item = &'a Frontend> + Clone,
@@ -41,12 +42,12 @@ impl FrontendCounters {
 
     pub(super) fn reset(&self) {
         for frontend in self.frontends.iter().flatten() {
-            // It fails for want of memory alone, and counts on then.
+            // This fails only when memory is exhausted. The counter then keeps its old value.
             let _ = self.map.insert_zeros(&key(frontend));
         }
     }
 
-    /// Adds what was counted for `frontend`, if anything was.
+    /// Adds the cached traffic of `frontend` to `counters`.
     pub(super) fn add_to(&self, frontend: &Frontend, counters: &mut Counters) {
         let Ok(value) = self.map.get(&key(frontend)) else { return };
         let word = |at: usize| u64::from_ne_bytes(value.as_chunks().0[at]);
@@ -55,7 +56,7 @@ impl FrontendCounters {
     }
 }
 
-/// `struct frontend`.
+/// Encodes a map key as `struct frontend` in `program.c`.
 fn key(&Frontend { ip, protocol, port }: &Frontend) -> Vec<u8> {
     let mut key = match ip {
         IpAddr::V4(ip) => [&ip.octets()[..], &[0; 12]].concat(),

@@ -1,4 +1,5 @@
-//! The flow cache: packets of busy flows skip a network's bridge, rules, routes and connection tracking.
+//! The eBPF flow cache, which lets packets of busy flows bypass a network's bridge, nftables,
+//! routing and conntrack.
 //!
 //! ```text
 //!                          ┌─ bridge, nftables, routes, conntrack ─┐   the slow path
@@ -6,10 +7,10 @@
 //!                          └─ the same headers, the same link ─────┘   a hit
 //! ```
 //!
-//! It knows nothing of endpoints, services or policies, and decides nothing. `program.c` sees how a packet
-//! comes in and how the slow path sends it out, and does the same to the flow's next packets for 100 ms.
-//! Then one takes the slow path again. So nobody has to tell it of a change, and a network without it
-//! does the same, more slowly.
+//! The cache has no knowledge of endpoints, services or policies. `program.c` observes how the slow
+//! path rewrites and forwards a packet, and repeats that for the flow's packets for 100 ms. The
+//! next packet then takes the slow path again. The cache therefore needs no invalidation, and a
+//! network without it behaves the same but is slower.
 
 mod bpf;
 mod counters;
@@ -39,9 +40,9 @@ use crate::sys::{
 #[derive(Debug, Default)]
 pub(crate) struct FlowCache {
     loaded: Option<Loaded>,
-    /// The indexes of the links on which it is known to run.
+    /// The indexes of the links that are known to have the cache's filter blocks.
     links: BTreeSet<u32>,
-    /// How many transactions others had made in nftables when it was last looked at, and a table in which
+    /// The count of other programs' nftables transactions at the last check, and a table in which
     /// they had rules.
     foreign: Option<(u32, Option<String>)>,
     off: Option<Off>,
@@ -54,7 +55,7 @@ struct Loaded {
     counters: FrontendCounters,
 }
 
-/// Why all packets of a network take the slow path.
+/// The reason that the flow cache is disabled on a network.
 #[derive(Debug, thiserror::Error)]
 enum Off {
     #[error("the rules in table {table} shall see every packet")]
@@ -72,8 +73,8 @@ enum Off {
 }
 
 impl FlowCache {
-    /// Runs the cache between `links`, by their indexes, or turns it off and notes why. A `thorough` pass
-    /// reads what is known, too, and tries again what has failed.
+    /// Enables the cache on `links` (interface indexes), or disables it and records the reason.
+    /// With `thorough`, also rereads the kernel state and retries after an earlier failure.
     pub(crate) fn reconcile(
         &mut self,
         (netlink, nft): (&mut Netlink, &mut Nft),
@@ -97,12 +98,12 @@ impl FlowCache {
         }
     }
 
-    /// Why it is off, if it is.
+    /// Returns the reason that the cache is disabled, or `None` if it is not.
     pub(crate) fn off(&self) -> Option<String> {
         self.off.as_ref().map(|off| Chain(off).to_string())
     }
 
-    /// Adds the traffic that it has forwarded.
+    /// Adds the traffic forwarded by the cache to each frontend's counters.
     pub(crate) fn add_to(&self, frontends: &mut BTreeMap<Frontend, Counters>) {
         let Some(loaded) = &self.loaded else { return };
         for (frontend, counters) in frontends {
@@ -110,7 +111,8 @@ impl FlowCache {
         }
     }
 
-    /// Has all counters begin at zero: a sum that falls only in part would be taken for new traffic.
+    /// Resets the cache's counters. They must reset together with the nftables counters, because a
+    /// partial drop in the sum would be mistaken for new traffic.
     pub(crate) fn reset_counters(&self) {
         self.loaded.iter().for_each(|loaded| loaded.counters.reset());
     }
@@ -129,12 +131,13 @@ impl FlowCache {
         let frontends = services.iter().flat_map(|services| services.frontends.keys());
         loaded.counters.reconcile(frontends).map_err(Off::Count)?;
 
-        // Blocks go with their last link, and filters with them.
+        // The kernel deletes a shared block and its filters together with the block's last link.
         let is_unknown = self.links.is_disjoint(&links);
         if is_unknown {
             self.links = netlink.links_with_blocks()?;
         }
-        // Also where it stays off for now: later the links are in use.
+        // Add the blocks even if the cache stays off. Adding them later would interrupt live
+        // traffic.
         links.difference(&self.links).try_for_each(|link| netlink.add_blocks(*link))?;
         self.links = links;
 
@@ -154,10 +157,10 @@ impl FlowCache {
 }
 
 impl Loaded {
-    /// Loads the programs with maps of their own, but for the counters of the program with the id
-    /// `predecessor`: those go on.
+    /// Loads the programs with new maps. The counter map is adopted from the program with id
+    /// `predecessor`, so that counters survive an agent restart.
     fn new(predecessor: Option<u32>) -> io::Result<Self> {
-        // On the heap it is aligned.
+        // Copy to the heap, because the ELF parser needs aligned data.
         let mut object = Object::parse(&Vec::from(OBJECT)).map_err(io::Error::other)?;
         let definitions: BTreeMap<_, _> = object.maps.drain().collect();
         let mut maps = BTreeMap::new();
@@ -181,7 +184,8 @@ impl Loaded {
     }
 }
 
-/// `program.c`, compiled for little-endian machines. It is kept so that building weft takes no clang.
+/// `program.c`, compiled for little-endian machines. The object is committed so that building weft
+/// does not require clang.
 const OBJECT: &[u8] = include_bytes!("program.o");
 const COUNTERS: &str = "frontends";
 

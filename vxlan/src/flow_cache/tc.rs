@@ -1,5 +1,7 @@
-//! Where the programs run: each link has a qdisc `clsact`, and all of these share two blocks of filters
-//! (tc(8), `ingress_block`). So a new port costs one request, and nothing depends on the agent's life.
+//! Attaches the flow cache programs with tc.
+//!
+//! Each link has a `clsact` qdisc, and all qdiscs share two filter blocks (tc(8), `ingress_block`).
+//! A new port therefore costs one request, and the filters keep running when the agent stops.
 
 use std::{collections::BTreeSet, os::fd::AsRawFd as _};
 
@@ -13,7 +15,7 @@ use nix::errno::Errno;
 use super::bpf::Program;
 use crate::sys::netlink::{Netlink, NetlinkError};
 
-/// A block of filters, with its index.
+/// A shared tc filter block. The discriminant is the block index.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Block {
     Ingress = 6790,
@@ -21,7 +23,7 @@ pub(super) enum Block {
 }
 
 impl Block {
-    /// The name of its function in `program.c`.
+    /// Returns the name of the function in `program.c` that the block runs.
     pub(super) fn program(self) -> &'static str {
         match self {
             Self::Ingress => "weft_forward",
@@ -37,7 +39,7 @@ impl Block {
         TcAttribute::Other(DefaultNla::new(kind, (self as u32).to_ne_bytes().into()))
     }
 
-    /// Names our filter in it.
+    /// Builds a message that identifies weft's filter in the block.
     fn filter(self) -> TcMessage {
         let mut message = TcMessage::with_index(TcHeader::TCM_IFINDEX_MAGIC_BLOCK.cast_signed());
         message.header.parent = (self as u32).into();
@@ -49,7 +51,7 @@ impl Block {
 }
 
 impl Netlink {
-    /// The indexes of the links that have the blocks.
+    /// Returns the indexes of the links that use the shared blocks.
     pub(super) fn links_with_blocks(&mut self) -> Result<BTreeSet<u32>, NetlinkError> {
         let all = self.dump(&RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default()))?;
         let ours = Block::Ingress.attribute();
@@ -62,7 +64,8 @@ impl Netlink {
         Ok(links.collect())
     }
 
-    /// Gives a link the blocks, unless it has gone. The kernel stops the link for that moment.
+    /// Adds the shared blocks to a link, which briefly pauses its traffic. Succeeds if the link no
+    /// longer exists.
     pub(super) fn add_blocks(&mut self, link: u32) -> Result<(), NetlinkError> {
         let mut message = TcMessage::with_index(link.cast_signed());
         message.header.parent = TcHandle::CLSACT;
@@ -78,7 +81,7 @@ impl Netlink {
         }
     }
 
-    /// The id of the program that our filter in `block` runs, if it is there.
+    /// Returns the id of the program in weft's filter in `block`, if the filter exists.
     pub(super) fn filter(&mut self, block: Block) -> Result<Option<u32>, NetlinkError> {
         let all = self.dump(&RouteNetlinkMessage::GetTrafficFilter(block.filter()))?;
         let attributes = all.into_iter().flat_map(|message| match message {
@@ -95,7 +98,7 @@ impl Netlink {
         }))
     }
 
-    /// Has `block` run `program`, in the place of an earlier one.
+    /// Installs `program` in `block`, replacing any previous program.
     pub(super) fn set_filter(
         &mut self,
         block: Block,
@@ -114,7 +117,7 @@ impl Netlink {
         self.request(RouteNetlinkMessage::NewTrafficFilter(message), NLM_F_CREATE | NLM_F_REPLACE)
     }
 
-    /// Succeeds if the filter has gone already.
+    /// Deletes weft's filter from `block`. Succeeds if the filter does not exist.
     pub(super) fn remove_filter(&mut self, block: Block) -> Result<(), NetlinkError> {
         match self.filter(block)? {
             Some(_) => self.request(RouteNetlinkMessage::DelTrafficFilter(block.filter()), 0),
@@ -123,8 +126,8 @@ impl Netlink {
     }
 }
 
-/// Behind the filters that others add without saying where, which get 49152 and less.
+/// Filter priority. Runs after filters added without an explicit priority, which get 49152 or less.
 const PRIORITY: u32 = 50_000;
-/// `include/uapi/linux/rtnetlink.h`.
+/// From `include/uapi/linux/rtnetlink.h`.
 const TCA_INGRESS_BLOCK: u16 = 13;
 const TCA_EGRESS_BLOCK: u16 = 14;

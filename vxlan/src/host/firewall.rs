@@ -1,6 +1,8 @@
-//! Others' firewalls on the host: an `accept` of ours does not overrule a drop of somebody else's. So
-//! each of their forward chains that drops what it does not know gets exceptions for our uplinks, with
-//! our mark. Docker offers the chain `DOCKER-USER` for that.
+//! Exceptions for weft's uplinks in other firewalls on the host.
+//!
+//! An `accept` in one nftables chain does not override a `drop` in another. Each foreign forward
+//! chain that drops by default therefore gets accept rules for the uplinks, marked with a comment.
+//! Where Docker's `DOCKER-USER` chain exists, the rules go there.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,17 +18,16 @@ use crate::{
     tables::uplink::HOST_PREFIX,
 };
 
-/// A chain of somebody else's.
+/// An nftables chain that weft does not own.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct ForeignChain {
-    /// `NFPROTO_*`.
+    /// The address family (`NFPROTO_*`).
     family: u8,
     table: String,
     name: String,
 }
 
-/// The chains that would drop what our uplinks forward, or have exceptions of ours: whether they would,
-/// and the handles of these.
+/// The foreign chains that would drop uplink traffic or already contain weft's exceptions.
 pub(crate) type Firewall = BTreeMap<ForeignChain, Exceptions>;
 
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -35,15 +36,15 @@ pub(crate) struct Exceptions {
     handles: BTreeSet<u64>,
 }
 
-/// One change; prints as `nft` commands.
+/// One change to a foreign chain. Displays as `nft` commands.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum FirewallOp {
     Except(ForeignChain),
     Remove(ForeignChain, u64),
 }
 
-/// Lists what lets our uplinks pass if there are any (`wanted`), and what removes exceptions that
-/// nothing needs.
+/// Returns the operations that add missing exceptions and delete unneeded ones. `wanted` is whether
+/// the host has any uplinks.
 pub(crate) fn plan(wanted: bool, actual: &Firewall) -> Vec<FirewallOp> {
     let mut ops = Vec::new();
     for (chain, Exceptions { needed, handles }) in actual {
@@ -58,7 +59,7 @@ pub(crate) fn plan(wanted: bool, actual: &Firewall) -> Vec<FirewallOp> {
     ops
 }
 
-/// The firewall of the host's namespace.
+/// The [`KernelTable`] for foreign firewall chains in the host's namespace.
 pub(crate) struct KernelFirewall<'a>(pub(crate) &'a mut Nft);
 
 impl KernelTable for KernelFirewall<'_> {
@@ -115,9 +116,9 @@ impl KernelFirewall<'_> {
 
 struct FoundChain {
     chain: ForeignChain,
-    /// Whether it sees what the host forwards.
+    /// Whether the chain is on the IP forward hook.
     forwards: bool,
-    /// Whether it drops what none of its rules accepts.
+    /// Whether the chain's policy is `drop`.
     drops: bool,
 }
 
@@ -145,9 +146,9 @@ impl FoundChain {
 struct FoundRule {
     chain: String,
     handle: u64,
-    /// Whether it is ours.
+    /// Whether the rule has weft's comment.
     marked: bool,
-    /// Whether it drops or rejects whatever comes to it.
+    /// Whether the rule drops or rejects unconditionally.
     drops_all: bool,
 }
 
@@ -164,7 +165,7 @@ impl FoundRule {
                     let verdict = nested(expression, &VERDICT).and_then(number);
                     drops_all = verdict == Some(DROP);
                 }
-                // It has a condition.
+                // Any other expression makes the rule conditional.
                 _ => {
                     drops_all = false;
                     break;
@@ -184,7 +185,8 @@ impl FoundRule {
 impl fmt::Display for FirewallOp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            // iptables lists only rules that count. What may not pass, our own table drops before.
+            // iptables can list only rules that have a counter. weft's own table has already
+            // dropped forbidden traffic.
             Self::Except(chain) => {
                 let rules = SIDES.map(|side| {
                     format!("insert rule {chain} {side} \"{HOST_PREFIX}*\" counter accept comment \"{MARK}\"")
@@ -210,7 +212,7 @@ impl fmt::Display for ForeignChain {
 const DOCKER: &str = "DOCKER-USER";
 const MARK: &str = "weft";
 const SIDES: [&str; 2] = ["iifname", "oifname"];
-/// `include/uapi/linux/netfilter.h`, `include/uapi/linux/netfilter/nf_tables.h`.
+/// From `include/uapi/linux/netfilter.h` and `include/uapi/linux/netfilter/nf_tables.h`.
 const INET: u8 = 1;
 const IPV4: u8 = 2;
 const IPV6: u8 = 10;
@@ -220,7 +222,7 @@ const CHAIN_HOOK: u16 = 4;
 const HOOK_NUMBER: u16 = 1;
 const RULE_HANDLE: u16 = 3;
 const EXPRESSION_NAME: u16 = 1;
-/// From an expression to the code of its verdict.
+/// The attribute path from an `immediate` expression to its verdict code.
 const VERDICT: [u16; 4] = [2, 2, 2, 1];
 
 #[cfg(test)]

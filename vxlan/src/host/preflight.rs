@@ -1,4 +1,4 @@
-//! Finds out what the kernel and the system lack, by trying it where it does no harm.
+//! Checks for required kernel and system features by trying them in a temporary namespace.
 
 use std::{fmt, net::Ipv4Addr, thread};
 
@@ -8,21 +8,21 @@ use weft_model::Chain;
 
 use crate::sys::{link, namespace::Namespace, netlink::Netlink, nft, reconcile::KernelError};
 
-/// Something that the data plane cannot do without, and does not find.
+/// A feature that the data plane requires and the host lacks.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Missing {
-    /// What is missing, such as `VXLAN devices`.
+    /// The name of the feature, such as `VXLAN devices`.
     pub feature: &'static str,
-    /// What to do about it.
+    /// Instructions for enabling the feature.
     pub remedy: &'static str,
-    /// What the system said.
+    /// The error from trying to use the feature.
     pub reason: String,
 }
 
-/// Tries everything that the data plane needs, in a namespace that vanishes afterwards. Empty if
-/// nothing is missing. Blocks for some 50 ms.
+/// Tests every feature that the data plane requires, in a temporary namespace, and returns the
+/// missing ones. Blocks for about 50 ms.
 pub fn probe() -> Vec<Missing> {
-    // A thread of its own, whose namespace ends with it.
+    // Use a dedicated thread, so that the namespace is destroyed when the thread exits.
     thread::scope(|scope| {
         scope.spawn(attempts).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
@@ -72,7 +72,7 @@ fn attempts() -> Vec<Missing> {
     missing
 }
 
-/// What our rules use beyond the plainest, each tried by itself.
+/// The optional nftables features that weft's rules use, each with a remedy and a test ruleset.
 const RULES: [(&str, &str, &str); 5] = [
     (
         "nftables for bridges",

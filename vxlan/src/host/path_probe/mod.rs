@@ -1,9 +1,10 @@
-//! Proves how VXLAN passes between this host and those that it shares plain networks with.
+//! Probes VXLAN reachability and path MTU to the hosts that share unencrypted networks with this
+//! host.
 //!
-//! The probes are pings in a network of their own, which is carried as all plain ones are: by a VXLAN
-//! device of the kernel, from and to the same port. The other host's kernel answers, so its agent may
-//! be busy or gone. An operator can do the same by hand:
-//! `ip netns exec weft-776566742d70 ping fd77:6566:7402::…`.
+//! Probes are ICMPv6 pings on a dedicated network, which uses a kernel VXLAN device and the same
+//! UDP port as other unencrypted networks. The remote kernel replies, so probes work while the
+//! remote agent is busy or stopped. To probe by hand, run `ip netns exec weft-776566742d70 ping
+//! fd77:6566:7402::…`.
 
 mod prober;
 mod socket;
@@ -29,7 +30,7 @@ use crate::{
     sys::namespace::{Directory, Namespace, namespace_name},
 };
 
-/// Probes the hosts of the probe network as long as it is desired.
+/// The task that probes the hosts on the probe network and publishes the results.
 pub(crate) struct ProbeTask {
     pub(crate) directory: Directory,
     pub(crate) host: Namespace,
@@ -37,7 +38,7 @@ pub(crate) struct ProbeTask {
     pub(crate) paths: watch::Sender<Arc<VxlanPaths>>,
 }
 
-/// The probe network's namespace, and a socket in it.
+/// The probe network's namespace and the ping socket in it.
 struct Opened {
     namespace: Namespace,
     socket: PingSocket,
@@ -66,14 +67,15 @@ impl ProbeTask {
                     false => self.opened(opened).await,
                 };
                 if opened.is_none() {
-                    // It is being made.
+                    // The probe network may not have been created yet, so retry soon.
                     look = Instant::now() + if targets.is_empty() { LOOK } else { RETRY };
                 }
                 let targets = if opened.is_some() { &targets } else { &BTreeMap::new() };
                 prober.set_targets(Instant::now().into_std(), targets);
             }
             if let Some(Opened { socket, .. }) = &mut opened {
-                // What has arrived is taken first: a busy host must not find others silent.
+                // Read pending replies first, so that an overloaded host does not report its peers
+                // as unreachable.
                 let now = Instant::now().into_std();
                 while let Some(ping) = socket.receive() {
                     match ping {
@@ -96,7 +98,7 @@ impl ProbeTask {
                     None => std::future::pending().await,
                 }
             };
-            // Every arm is cancel-safe and none awaits in its body.
+            // Every branch is cancel-safe, and no handler awaits.
             tokio::select! {
                 () = stop.cancelled() => return,
                 changed = self.desired.changed() => match changed {
@@ -119,7 +121,7 @@ impl ProbeTask {
         });
     }
 
-    /// The hosts to probe, with what the interfaces on both sides take.
+    /// Returns the hosts to probe, each with the smaller of the local and remote interface MTUs.
     async fn targets(&self, hosts: &BTreeMap<NodeId, ProbedHost>) -> BTreeMap<NodeId, Target> {
         let vteps: Vec<_> = hosts.values().map(|host| host.vtep).collect();
         let host = self.host.clone();
@@ -139,7 +141,7 @@ impl ProbeTask {
         hosts.iter().map(target).collect()
     }
 
-    /// The namespace and a socket in it: those that are open, or new ones if somebody has removed them.
+    /// Returns the open namespace and socket, reopening them if the namespace was recreated.
     async fn opened(&self, opened: Option<Opened>) -> Option<Opened> {
         let now = self.directory.open(&namespace_name(PROBE_NETWORK)).ok()?;
         if let Some(opened) = opened.filter(|opened| opened.namespace.is(&now)) {
@@ -164,12 +166,13 @@ enum OpenError {
     Socket(#[from] io::Error),
 }
 
-/// How often the interfaces that lead to the hosts are looked at if the kernel has told of a change,
-/// and if it has not.
+/// Interval between checks for underlay changes. Without a change, interface MTUs are reread at the
+/// longer interval below.
 const LOOK: Duration = Duration::from_secs(5);
 const THOROUGH: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_millis(200);
-/// How often at most the findings are told while answers come in: every answer brings a new round-trip time.
+/// Minimum interval between published results while replies are arriving. Each reply changes the
+/// round-trip time.
 const TELL: Duration = Duration::from_millis(200);
-/// Bytes, where no route is known.
+/// The MTU in bytes assumed for a host without a known route.
 const USUAL_MTU: u16 = 1500;

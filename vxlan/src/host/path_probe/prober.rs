@@ -1,4 +1,5 @@
-//! Which probes are sent to other hosts, and what their answers mean. No IO, no clock.
+//! The path probe state machine: schedules probes and interprets replies. Does no I/O and reads no
+//! clock.
 
 use std::{
     collections::BTreeMap,
@@ -14,30 +15,30 @@ use weft_seal::path::Mtu;
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Target {
     pub(super) vtep: VtepAddr,
-    /// Of VXLAN.
+    /// The VXLAN UDP port.
     pub(super) port: u16,
-    /// Bytes: what the interfaces of both hosts take.
+    /// The smaller of the two hosts' interface MTUs, in bytes.
     pub(super) link_mtu: u16,
 }
 
-/// A ping to send.
+/// An echo request to send.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Probe {
     pub(super) to: Ipv6Addr,
     pub(super) sequence: u16,
-    /// Bytes of the IPv6 packet.
+    /// The size of the IPv6 packet in bytes.
     pub(super) size: u16,
 }
 
-/// All hosts that are probed.
+/// The probe state of all peers.
 #[derive(Debug, Default)]
 pub(super) struct Prober {
     peers: BTreeMap<Ipv6Addr, Peer>,
-    /// From when the moments are counted in which probes are sent.
+    /// The origin of the time grid that probes are aligned to.
     epoch: Option<Instant>,
 }
 
-/// When the next probes follow those that are sent now, where all is well.
+/// The delays until the next small and full-size probes on a healthy path.
 #[derive(Clone, Copy, Debug)]
 struct Pace {
     small: Duration,
@@ -49,19 +50,19 @@ struct Peer {
     node: NodeId,
     target: Target,
     sequence: u16,
-    /// When the next small probe is due.
+    /// The time at which the next small probe is due.
     next: Instant,
-    /// Small probes that may still be answered, the oldest first, and when they were sent.
+    /// The sequence numbers and send times of outstanding small probes, oldest first.
     pending: Vec<(u16, Instant)>,
-    /// When the first probe was sent that nothing has answered since.
+    /// The send time of the first probe since the last reply.
     silent: Option<Instant>,
-    /// Small probes in a row that were not answered in time.
+    /// The number of consecutive small probes that timed out.
     lost: u32,
-    /// When the last packet of the other host's arrived that answers nothing.
+    /// The arrival time of the peer's most recent echo request.
     heard: Option<Instant>,
     answered: Option<Instant>,
     rtt: Option<Duration>,
-    /// The last small probes, the latest in the lowest bit: set if it was lost.
+    /// A bitmap of recent small probes, newest in the lowest bit. A set bit is a lost probe.
     history: u32,
     counted: u32,
     state: VxlanPathState,
@@ -70,7 +71,7 @@ struct Peer {
 }
 
 impl Prober {
-    /// Replaces the hosts that are probed. What is known of those that stay is kept.
+    /// Replaces the set of probed hosts. Hosts whose target is unchanged keep their state.
     pub(super) fn set_targets(&mut self, now: Instant, targets: &BTreeMap<NodeId, Target>) {
         let kept = |peer: &Peer| targets.get(&peer.node).is_some_and(|new| *new == peer.target);
         self.peers.retain(|_, peer| kept(peer));
@@ -79,22 +80,22 @@ impl Prober {
         }
     }
 
-    /// Takes an answer to a probe.
+    /// Records an echo reply.
     pub(super) fn replied(&mut self, now: Instant, from: Ipv6Addr, sequence: u16) {
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.replied(now, sequence);
         }
     }
 
-    /// Takes note of another host's own probe.
+    /// Records an echo request from a peer.
     pub(super) fn heard(&mut self, now: Instant, from: Ipv6Addr) {
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.heard = Some(now);
         }
     }
 
-    /// Judges what was not answered in time, and lists the probes that are due. All answers that have
-    /// arrived must have been taken before.
+    /// Expires timed-out probes and returns the probes to send. The caller must first record all
+    /// replies that have arrived.
     pub(super) fn due(&mut self, now: Instant) -> Vec<Probe> {
         let pace = self.pace(now);
         let mut probes = Vec::new();
@@ -105,8 +106,8 @@ impl Prober {
         probes
     }
 
-    /// Has probes come up to a second early, so that many leave in the same moment: to wake up costs
-    /// more than to send them.
+    /// Shortens probe intervals by up to a second so that probes are sent in batches. A wakeup
+    /// costs more than sending a probe.
     fn pace(&mut self, now: Instant) -> Pace {
         let peers = u32::try_from(self.peers.len()).unwrap_or(u32::MAX);
         let step = Duration::from_secs(1) / peers.div_ceil(TOGETHER).next_power_of_two();
@@ -114,22 +115,23 @@ impl Prober {
         let aligned = |span: Duration| {
             span - Duration::from_nanos(((age + span).as_nanos() % step.as_nanos()) as u64)
         };
-        // However many hosts there are, full-size probes take no more than so much.
+        // Limit the total rate of full-size probes, regardless of the number of hosts.
         let full_size = FULL_SIZE_INTERVAL.max(FULL_SIZE_PACE.saturating_mul(peers));
         Pace { small: aligned(INTERVAL), full_size: aligned(full_size) }
     }
 
-    /// Whether a small probe may still be answered.
+    /// Returns whether any small probe is outstanding.
     pub(super) fn is_waiting(&self) -> bool {
         self.peers.values().any(|peer| !peer.pending.is_empty())
     }
 
-    /// Whether it matters who is [`heard`](Self::heard): only of a path that has lost a probe.
+    /// Returns whether any path has lost a probe. Only then do the peers' own requests
+    /// ([`heard`](Self::heard)) matter.
     pub(super) fn is_in_doubt(&self) -> bool {
         self.peers.values().any(|peer| peer.lost > 0)
     }
 
-    /// When [`due`](Self::due) has something to do; never without a host.
+    /// Returns the time at which [`due`](Self::due) should next be called, or `None` without peers.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.peers.values().map(Peer::deadline).min()
     }
@@ -144,7 +146,7 @@ impl Peer {
         let overhead = overhead(target.vtep);
         let floor = if target.vtep.ip().is_ipv4() { LEAST_V4 } else { LEAST_V6 };
         let ceiling = target.link_mtu.max(floor).saturating_sub(overhead).min(PROBE_MTU);
-        // Not all hosts in the same moment.
+        // Stagger the first probes across peers.
         let spread = INTERVAL * u32::from(node.as_bytes()[15]) / 1024;
         Self {
             node,
@@ -200,7 +202,7 @@ impl Peer {
                 self.sequence = self.sequence.wrapping_add(1);
                 self.mtu.sent(now, self.sequence.into(), size, self.rtt);
                 full = Some((self.sequence, size));
-                // One beside it tells whether it is the size or the path.
+                // Send a small probe too, to distinguish an MTU problem from a dead path.
                 self.next = now;
             }
         }
@@ -227,7 +229,8 @@ impl Peer {
             self.next = self.next.min(now + RETRY);
             return;
         }
-        // It probes as often as this host does.
+        // The peer probes at the same interval, so a recent request shows that the inbound path
+        // works.
         let heard = self.heard.is_some_and(|at| at > silent && now < at + 2 * INTERVAL);
         self.enter(
             now,
@@ -275,33 +278,36 @@ impl Peer {
     }
 }
 
-/// Bytes around a packet of a network: Ethernet 14, VXLAN 8, UDP 8 and the outer IP header.
+/// Returns the VXLAN overhead in bytes: Ethernet 14, VXLAN 8, UDP 8, and the outer IP header.
 fn overhead(vtep: VtepAddr) -> u16 {
     if vtep.ip().is_ipv4() { 50 } else { 70 }
 }
 
-/// Between the small probes of a host.
+/// Interval between small probes to one host.
 const INTERVAL: Duration = Duration::from_secs(3);
-/// The same, when some were not answered.
+/// Interval between small probes after a loss.
 const RETRY: Duration = Duration::from_millis(500);
-/// How long an answer may take.
+/// Timeout for the reply to a small probe.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// A path fails when so many probes in a row were lost, and nothing was answered for so long.
+/// A path fails after this many consecutive lost probes and [`SILENCE`] without a reply.
 const TRIES: u32 = 4;
 const SILENCE: Duration = Duration::from_secs(4);
-/// The same for a host that has never answered: it may be about to make the probe network.
+/// The failure timeout for a host that has never replied, which may still be creating the probe
+/// network.
 const FIRST_SILENCE: Duration = Duration::from_secs(7);
-/// Between the probes of a host that are as large as its path carries.
+/// Interval between full-size probes to one host.
 const FULL_SIZE_INTERVAL: Duration = Duration::from_secs(5);
-/// The same between any two of them, to whatever hosts.
+/// Minimum average interval between full-size probes, across all hosts.
 const FULL_SIZE_PACE: Duration = Duration::from_millis(100);
-/// About so many hosts are probed in one moment; their answers fit a socket's buffer.
+/// Approximate number of hosts probed in one batch, chosen so that the replies fit in the socket
+/// buffer.
 const TOGETHER: u32 = 40;
-/// How many probes the loss is of.
+/// The number of recent probes over which loss is computed.
 const COUNTED: u32 = 20;
-/// An IPv6 header and that of an echo request.
+/// Size of a small probe in bytes: an IPv6 header and an echo request header.
 const SMALL: u16 = 48;
-/// The least MTU of a link: what IPv4 hosts may send unasked (RFC 791), and RFC 8200 §5.
+/// The minimum packet sizes in bytes that IPv4 hosts (RFC 791) and IPv6 links (RFC 8200 §5) must
+/// accept.
 const LEAST_V4: u16 = 576;
 const LEAST_V6: u16 = 1280;
 
@@ -311,13 +317,13 @@ mod tests {
 
     const PEER: NodeId = NodeId::new([2; 16]);
 
-    /// Two hosts' path in virtual time: what this host sends, and what becomes of it.
+    /// A simulated path between two hosts, in virtual time.
     struct World {
         prober: Prober,
         now: Instant,
-        /// Bytes of the largest underlay packet that gets there.
+        /// The path MTU of the underlay in bytes.
         carried: u16,
-        /// Whether this host's packets arrive there, and the other's here.
+        /// Whether packets are delivered outbound (`out`) and inbound (`back`).
         out: bool,
         back: bool,
         sent: u64,
@@ -331,7 +337,7 @@ mod tests {
             Self { prober, now, carried: 1500, out: true, back: true, sent: 0 }
         }
 
-        /// Lets time pass until `condition` holds; tells how long that took.
+        /// Advances time until `condition` holds, and returns the elapsed time.
         fn until(&mut self, most: u64, condition: impl Fn(&VxlanPath) -> bool) -> Duration {
             let start = self.now;
             while !condition(&self.path()) {
@@ -344,7 +350,7 @@ mod tests {
         fn step(&mut self) {
             self.now = self.now.max(self.prober.deadline().unwrap());
             let address = probe_address(PEER);
-            // The other host probes, too.
+            // The peer sends its own probes.
             if self.back && self.prober.is_in_doubt() {
                 self.prober.heard(self.now, address);
             }
@@ -377,7 +383,7 @@ mod tests {
         assert_eq!((path.state, path.loss_percent), (VxlanPathState::Works, 0));
         assert_eq!((path.path_mtu, path.narrow), (1500, false));
         assert!(world.now - path.since > Duration::from_secs(3590));
-        // Bytes a minute, answers and headers left out.
+        // Bytes per minute, excluding replies and encapsulation.
         assert!(world.sent / 60 < 20_000, "{}", world.sent / 60);
     }
 
@@ -417,7 +423,7 @@ mod tests {
         for _ in 0..100 {
             let sent = world.prober.due(world.now);
             world.now += Duration::from_secs(20);
-            // The answers have waited in the socket.
+            // The replies were queued in the socket during the stall.
             for probe in sent {
                 world.prober.replied(world.now, probe_address(PEER), probe.sequence);
             }
@@ -451,7 +457,7 @@ mod tests {
         assert!(most <= Some(100), "{most:?}");
     }
 
-    /// What is sent to `hosts` that answer, moment by moment, in 100 seconds after they were met.
+    /// Returns the probe batches sent to `hosts` healthy peers during 100 seconds, after a warm-up.
     fn moments(hosts: u64) -> Vec<Vec<Probe>> {
         let (mut prober, start) = (Prober::default(), Instant::now());
         let vtep = "192.0.2.2".parse().unwrap();

@@ -1,7 +1,7 @@
-//! Ports that programs of the host had a moment ago: they are left to them.
+//! Leaves recently used ports to the host processes that had them.
 //!
-//! A server that is restarted lets go of its port for some seconds, and after a boot it may be started
-//! later than this agent. Whoever held the port then would keep it from coming back.
+//! A restarting server releases its port for a few seconds, and after a reboot it may start later
+//! than the agent. If weft bound the port in that window, the server could not start.
 
 use std::{
     collections::BTreeMap,
@@ -16,29 +16,29 @@ use super::{
     owner::{self, PortUse},
 };
 
-/// Who had which ports lately.
+/// The host ports that other processes have used recently.
 #[derive(Clone, Debug)]
 pub(crate) struct Claims {
-    /// How long a port must have been nobody's before it is taken.
+    /// How long a port must be unused before weft binds it.
     patience: Duration,
     seen: BTreeMap<HostPort, Claim>,
-    /// Whether what an earlier agent saw has been taken over.
+    /// Whether the previous agent's claims have been imported.
     inherited: bool,
 }
 
-/// Who has a port, or had it.
+/// The current or most recent owner of a port.
 #[derive(Clone, Debug)]
 struct Claim {
     owner: Option<Owner>,
     last_seen: Instant,
-    /// Whether an earlier agent saw him.
+    /// Whether the claim was imported from the previous agent.
     inherited: bool,
 }
 
-/// What became of ports that were to be opened.
+/// The result of trying to bind a list of ports.
 pub(super) struct Tried<S> {
     pub(super) attempts: Vec<Attempt<S>>,
-    /// Those that were left alone.
+    /// The ports that were skipped because another process has a claim.
     pub(super) left: BTreeMap<HostPort, Taken>,
 }
 
@@ -47,9 +47,11 @@ impl Claims {
         Self { patience, seen: BTreeMap::new(), inherited: false }
     }
 
-    /// Forgets claims that have lasted long enough, and those to ports that are not to be published any
-    /// more: whoever asks for one again means to have it now. Takes over, once, which ports were others'
-    /// when an earlier agent looked; who wants those may be heard of later.
+    /// Drops expired claims, and claims on ports that are no longer published, so that publishing a
+    /// port again takes effect immediately.
+    ///
+    /// The first call imports the previous agent's claims. These are kept even for unpublished
+    /// ports, because the services that publish them may not be known yet.
     pub(super) fn renew(&mut self, wanted: &HostPublish, now: Instant) {
         if !std::mem::replace(&mut self.inherited, true) {
             let claim = Claim { owner: None, last_seen: now, inherited: true };
@@ -61,9 +63,10 @@ impl Claims {
         });
     }
 
-    /// Tries to `open` a socket at each port, in the calling thread's namespace, but at those that a
-    /// program of the host has or had lately: these are looked at from afar, since for as long as
-    /// somebody tries a port nobody else gets it.
+    /// Calls `open` for each unclaimed port, in the calling thread's namespace.
+    ///
+    /// Claimed ports are checked through `/proc` instead, because even a brief bind could make the
+    /// owner's own bind fail.
     pub(super) fn attempt<S>(
         &mut self,
         ports: &[HostPort],

@@ -1,5 +1,5 @@
-//! Holds published ports, so that no other process takes them, and says who has those that are
-//! taken.
+//! Binds published ports so that no other process can take them, and reports the owners of ports
+//! that are in use.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +21,7 @@ use crate::{
     sys::namespace::{Namespace, NamespaceError},
 };
 
-/// The ports of the host, for whoever wants to publish one.
+/// A handle for checking whether host ports are free to publish.
 #[derive(Clone, Debug)]
 pub struct HostPorts {
     namespace: Namespace,
@@ -33,15 +33,15 @@ impl HostPorts {
         Self { namespace, status }
     }
 
-    /// Those of `ports` that could not be published now, as far as other processes go: two services
-    /// that want the same port are no matter of the kernel's.
+    /// Returns the `ports` that other processes are using. Conflicts between weft services are not
+    /// detected here.
     ///
-    /// Blocks: for some 10 us a port, and once, if one is taken, for as long as it takes to look
-    /// through all processes, milliseconds to seconds.
+    /// Blocks for about 10 µs per port. If any port is in use, also scans all processes once, which
+    /// takes milliseconds to seconds.
     ///
     /// # Errors
     ///
-    /// The host's namespace cannot be entered.
+    /// Fails if the host's namespace cannot be entered.
     pub fn scan(
         &self,
         ports: &BTreeSet<HostPort>,
@@ -56,7 +56,7 @@ impl HostPorts {
             (Some(PortUse::Serving(owner)), _) => Some((port, in_use(port, owner))),
             (Some(PortUse::Silent), _) => Some((port, in_use(port, None))),
             (Some(PortUse::Connections), _) => None,
-            // An address that is not this host's, for one.
+            // For example, the address does not belong to this host.
             (None, error) => {
                 tracing::debug!(%port, %error, "cannot look at a port");
                 None
@@ -70,31 +70,32 @@ fn in_use(port: HostPort, owner: Option<Owner>) -> Taken {
     Taken { port, owner, left_for: None }
 }
 
-/// The sockets that keep ports from others.
+/// The placeholder sockets that reserve published ports.
 #[derive(Debug)]
 pub(crate) struct Holder {
     held: BTreeMap<HostPort, Socket>,
     claims: Claims,
 }
 
-/// What became of ports that were to be held.
+/// The result of reserving published ports.
 #[derive(Debug, Default)]
 pub(crate) struct Held {
-    /// Those of somebody else.
+    /// The ports that other processes own.
     pub(crate) taken: BTreeMap<HostPort, Taken>,
-    /// Whether there are some that are free, but cannot be held yet, or that cannot be held at all.
+    /// Whether some port has no other owner but could not be bound.
     pub(crate) pending: bool,
 }
 
 impl Held {
-    /// Takes note of a port that was not opened, and why.
+    /// Records a port that could not be bound, and the reason.
     pub(super) fn refuse(&mut self, port: HostPort, why: &(Option<PortUse>, io::Error)) {
         match why {
             (Some(PortUse::Serving(owner)), _) => {
                 self.taken.insert(port, in_use(port, owner.clone()));
             }
             (Some(PortUse::Silent), _) => drop(self.taken.insert(port, in_use(port, None))),
-            // Nobody serves there: the port leads where it shall, held or not.
+            // No process listens on the port, so it can be forwarded even though it is not yet
+            // reserved.
             (Some(PortUse::Connections), _) => self.pending = true,
             (None, error) => {
                 tracing::debug!(%port, %error, "a published port is not held");
@@ -103,12 +104,12 @@ impl Held {
         }
     }
 
-    /// Whether some are not held that may be free later.
+    /// Returns whether some ports are not reserved and should be retried.
     pub(crate) fn is_incomplete(&self) -> bool {
         self.pending || !self.taken.is_empty()
     }
 
-    /// Adds what became of other ports.
+    /// Merges in the result for other ports.
     pub(crate) fn join(&mut self, other: Self) {
         self.taken.extend(other.taken);
         self.pending |= other.pending;
@@ -120,7 +121,7 @@ impl Holder {
         Self { held: BTreeMap::new(), claims }
     }
 
-    /// Holds the ports of `wanted`, and no other.
+    /// Reserves exactly the ports in `wanted`.
     pub(crate) fn follow(
         &mut self,
         namespace: &Namespace,
@@ -148,11 +149,11 @@ impl Holder {
     }
 }
 
-/// A port, and the socket that it was given; else why not, and who has it where it is in use.
+/// A port with either its new socket, or the bind error and the port's current user.
 pub(super) type Attempt<S> = (HostPort, Result<S, (Option<PortUse>, io::Error)>);
 
-/// Tries to `open` a socket at each port, in the calling thread's namespace, and looks once for who
-/// has those that are in use.
+/// Calls `open` for each port in the calling thread's namespace, then finds the owners of all busy
+/// ports in one scan.
 pub(super) fn attempt<S>(
     ports: &[HostPort],
     open: impl Fn(&HostPort) -> io::Result<S>,
@@ -169,32 +170,31 @@ pub(super) fn attempt<S>(
         .collect()
 }
 
-/// Binds a socket to the port, and does no more: nobody else gets it, and nobody who asks there is
-/// answered by it.
+/// Binds a socket to the port without listening, which reserves the port but serves no clients.
 fn bind(port: &HostPort) -> io::Result<Socket> {
     let address = address_of(port);
     let kind = match port.protocol {
         Protocol::Tcp => Type::STREAM,
         Protocol::Udp => Type::DGRAM,
     };
-    // Without SO_REUSEADDR: two sockets that have it, and of which none listens, share a port.
+    // No `SO_REUSEADDR`: two sockets with that option can share a port while neither listens.
     let socket = Socket::new(Domain::for_address(address), kind, None)?;
     if port.family == Family::V6 {
         socket.set_only_v6(true)?;
         socket.set_freebind_v6(true)?;
     } else {
-        // The host may get the address later.
+        // Allow binding to an address that the host does not have yet.
         socket.set_freebind_v4(true)?;
     }
     if port.protocol == Protocol::Udp {
-        // Nobody reads it.
+        // The socket is never read, so keep its queue minimal.
         socket.set_recv_buffer_size(0)?;
     }
     socket.bind(&address.into())?;
     Ok(socket)
 }
 
-/// What a socket is bound to that shall have the port.
+/// Returns the socket address to bind for `port`.
 pub(crate) fn address_of(port: &HostPort) -> SocketAddr {
     SocketAddr::new(port.address(), port.port)
 }

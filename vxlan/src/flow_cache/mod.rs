@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_object_was_compiled_from_the_source_beside_it() {
+    fn object_matches_source_digest() {
         let digest = Sha256::digest(include_bytes!("program.c"));
         let digest: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
         assert!(String::from_utf8_lossy(OBJECT).contains(&digest), "run `make bpf`");

@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn uplinks_pass_chains_that_drop_and_leave_nothing_in_them_when_they_go() {
+    fn exceptions_follow_uplinks() {
         let chain =
             |name: &str| ForeignChain { family: IPV4, table: "filter".into(), name: name.into() };
         let exceptions = |needed, handles: &[u64]| Exceptions {

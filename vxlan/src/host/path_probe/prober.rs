@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_healthy_path_works_at_once_and_stays_so() {
+    fn healthy_path_stays_up() {
         let mut world = World::new();
         world.until(1, |path| path.state == VxlanPathState::Works);
         world.pass(3600);
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_fails_is_found_within_8_seconds_with_its_direction() {
+    fn failure_and_direction_detected_within_8s() {
         for (out, back, expected) in [
             (false, false, VxlanPathState::NotReceived),
             (true, false, VxlanPathState::NotReceived),
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_never_answers_is_found_within_10_seconds() {
+    fn unreachable_host_detected_within_10s() {
         let mut world = World::new();
         world.out = false;
         world.back = false;
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn time_in_which_this_agent_did_not_run_is_not_held_against_others() {
+    fn local_stall_does_not_fail_paths() {
         let mut world = World::new();
         world.pass(60);
         for _ in 0..100 {
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hop_that_takes_less_is_found_within_10_seconds_and_its_mtu_follows_both_ways() {
+    fn path_mtu_tracks_narrow_hop() {
         let mut world = World::new();
         world.pass(60);
         world.carried = 1400;
@@ -445,13 +445,13 @@ mod tests {
     }
 
     #[test]
-    fn many_hosts_share_one_budget_of_full_size_probes() {
+    fn full_size_probes_share_rate_limit() {
         let large = moments(500).into_iter().flatten().filter(|probe| probe.size > SMALL).count();
         assert!(large <= 100 * 10, "{large} in 100 s");
     }
 
     #[test]
-    fn probes_leave_together_but_not_all_at_once() {
+    fn probes_are_sent_in_bounded_batches() {
         assert!(moments(40).len() <= 100, "{}", moments(40).len());
         let most = moments(500).iter().map(Vec::len).max();
         assert!(most <= Some(100), "{most:?}");

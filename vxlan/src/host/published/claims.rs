@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_is_left_to_its_program_for_a_while_after_it_has_ended() {
+    fn released_port_is_reserved_until_timeout() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let at = listener.local_addr().unwrap();
         let (ip, family, protocol) = (Some(at.ip()), Family::V4, Protocol::Tcp);
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_asks_for_a_port_again_after_its_program_has_ended_gets_it() {
+    fn republishing_clears_claim() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let at = listener.local_addr().unwrap();
         let (ip, family, protocol) = (Some(at.ip()), Family::V4, Protocol::Tcp);
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_earlier_agent_saw_counts_from_the_start_on_and_once() {
+    fn inherited_claims_expire_from_startup() {
         let (family, protocol) = (Family::V4, Protocol::Tcp);
         let port = HostPort { ip: None, family, protocol, port: 9 };
         let wanted = HostPublish { claimed: [port].into(), ..HostPublish::default() };

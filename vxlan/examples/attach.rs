@@ -6,7 +6,7 @@
 //!
 //! Requires root. Runs in temporary namespaces that are deleted on exit.
 
-#![expect(clippy::print_stdout, reason = "the figures are what it is for")]
+#![expect(clippy::print_stdout, reason = "the benchmark prints its results")]
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -122,8 +122,10 @@ impl Host {
 
     fn change(&self, change: impl FnOnce(&mut BTreeMap<EndpointId, Port>)) {
         self.desired.send_modify(|desired| {
-            let desired = Arc::make_mut(desired.as_mut().expect("it was set at the start"));
-            let network = desired.networks.get_mut(&network_id()).expect("the one network");
+            let desired =
+                Arc::make_mut(desired.as_mut().expect("the desired state is set at startup"));
+            let network =
+                desired.networks.get_mut(&network_id()).expect("the benchmark network exists");
             change(&mut Arc::make_mut(network).ports);
         });
     }
@@ -172,7 +174,7 @@ fn namespace(dir: &Path, name: &str) -> Outcome<Namespace> {
             let none = None::<&str>;
             mount(Some("/proc/thread-self/ns/net"), &path, none, MsFlags::MS_BIND, none)
         });
-        made.join().expect("nothing here panics")
+        made.join().expect("the namespace thread does not panic")
     })?;
     Ok(Namespace::open(path)?)
 }
@@ -186,7 +188,7 @@ fn endpoint(n: u8) -> EndpointId {
 }
 
 fn mac(n: u8) -> MacAddr {
-    MacAddr::try_from([2, 0, 0, 0, 0, n]).expect("no multicast address")
+    MacAddr::try_from([2, 0, 0, 0, 0, n]).expect("the MAC address is unicast")
 }
 
 fn address(n: u8) -> IpAddr {

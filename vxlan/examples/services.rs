@@ -7,7 +7,7 @@
 //! Requires root. Runs in temporary namespaces that are deleted on exit. Each service has three
 //! IPv4 backends, one TCP port and one UDP port.
 
-#![expect(clippy::print_stdout, reason = "the figures are what it is for")]
+#![expect(clippy::print_stdout, reason = "the benchmark prints its results")]
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -150,7 +150,8 @@ impl Site {
         let mut status = self.plane.status();
         let since = Instant::now();
         self.desired.send_modify(|desired| {
-            let desired = Arc::make_mut(desired.as_mut().expect("it was set at the start"));
+            let desired =
+                Arc::make_mut(desired.as_mut().expect("the desired state is set at startup"));
             desired.services.networks.insert(net(), Arc::clone(&balance));
         });
         loop {
@@ -251,7 +252,7 @@ fn pool(number: u16) -> Arc<Pool> {
         (endpoint(u32::from(number) * 3 + u32::from(n)), backend(ip))
     });
     Arc::new(Pool {
-        service: "web".parse().expect("a name"),
+        service: "web".parse().expect("the service name is valid"),
         backends: backends.collect(),
         spread: Spread::Hash,
         affinity: None,
@@ -266,7 +267,7 @@ fn network() -> OverlayNetwork {
     };
     OverlayNetwork {
         id: net(),
-        name: "scale".parse().expect("a name"),
+        name: "scale".parse().expect("the network name is valid"),
         transport: Transport::Local,
         mtu: 1500,
         gateway_mac: MacAddr::for_gateway(net()),

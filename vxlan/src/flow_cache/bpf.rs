@@ -1,6 +1,6 @@
 //! Minimal bpf(2) wrappers for the flow cache.
 
-#![expect(unsafe_code, reason = "the C library has no wrapper of bpf(2)")]
+#![expect(unsafe_code, reason = "libc has no wrapper for bpf(2)")]
 
 use std::{
     io,

@@ -58,17 +58,20 @@ struct Loaded {
 /// The reason that the flow cache is disabled on a network.
 #[derive(Debug, thiserror::Error)]
 enum Off {
-    #[error("the rules in table {table} shall see every packet")]
+    #[error("nftables table {table} has custom rules, which must see every packet")]
     ForeignRules { table: String },
-    #[error("cannot load it, which takes Linux 5.11 with CONFIG_BPF_SYSCALL, and the host's root")]
+    #[error(
+        "failed to load the eBPF program (requires Linux 5.11, CONFIG_BPF_SYSCALL and root on the host)"
+    )]
     Load(#[source] io::Error),
     #[error(
-        "cannot attach it, which takes cls_bpf, sch_ingress, and links without an ingress qdisc"
+        "failed to attach the eBPF program (requires cls_bpf, sch_ingress and interfaces \
+         without an ingress qdisc)"
     )]
     Attach(#[from] NetlinkError),
-    #[error("cannot count the traffic of so many frontends")]
+    #[error("failed to create eBPF traffic counters for all service frontends")]
     Count(#[source] io::Error),
-    #[error("cannot look for the rules of others")]
+    #[error("failed to check for custom nftables rules")]
     Rules(#[from] NetfilterError),
 }
 
@@ -179,7 +182,9 @@ impl Loaded {
         Ok(Self {
             forward: load(Block::Ingress)?,
             learn: load(Block::Egress)?,
-            counters: FrontendCounters::new(maps.remove(COUNTERS).expect("program.c has this map")),
+            counters: FrontendCounters::new(
+                maps.remove(COUNTERS).expect("program.c defines the frontends map"),
+            ),
         })
     }
 }

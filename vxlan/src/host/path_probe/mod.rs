@@ -128,7 +128,7 @@ impl ProbeTask {
         let mtus = match spawn_blocking(move || link_mtus(&host, &vteps)).await {
             Ok(Ok(mtus)) => mtus,
             Ok(Err(error)) => {
-                tracing::warn!(error = %Chain(&error), "the interfaces that lead to other hosts are not known");
+                tracing::warn!(error = %Chain(&error), "failed to read the MTUs of the underlay interfaces");
                 BTreeMap::new()
             }
             Err(_) => BTreeMap::new(),
@@ -151,7 +151,7 @@ impl ProbeTask {
         match made.and_then(|socket| Ok(PingSocket::new(socket)?)) {
             Ok(socket) => Some(Opened { namespace: now, socket }),
             Err(error) => {
-                tracing::warn!(error = %Chain(&error), "paths of plain networks are not probed");
+                tracing::warn!(error = %Chain(&error), "cannot probe VXLAN paths to other hosts");
                 None
             }
         }
@@ -162,7 +162,7 @@ impl ProbeTask {
 enum OpenError {
     #[error(transparent)]
     Namespace(#[from] NamespaceError),
-    #[error("failed to make a raw ICMPv6 socket")]
+    #[error("failed to open a raw ICMPv6 socket")]
     Socket(#[from] io::Error),
 }
 

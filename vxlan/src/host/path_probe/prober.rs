@@ -404,7 +404,7 @@ mod tests {
             assert_eq!(world.path().state, expected);
             (world.out, world.back) = (true, true);
             world.until(4, |path| path.state == VxlanPathState::Works);
-            assert!(!world.path().narrow, "a dead path says nothing of sizes");
+            assert!(!world.path().narrow, "an outage must not lower the path MTU");
         }
     }
 

@@ -51,7 +51,7 @@ impl PingSocket {
         };
         match changed {
             Ok(()) => self.hears_requests = wanted,
-            Err(error) => tracing::debug!(%error, "the filter of probes was not changed"),
+            Err(error) => tracing::debug!(%error, "failed to update the probe socket filter"),
         }
     }
 
@@ -86,7 +86,7 @@ impl PingSocket {
         message[4..6].copy_from_slice(&IDENTIFIER);
         message[6..8].copy_from_slice(&sequence.to_be_bytes());
         if let Err(error) = self.socket.try_send_to(&message, SocketAddr::new(to.into(), 0)) {
-            tracing::debug!(%to, %error, "a probe was not sent");
+            tracing::debug!(%to, %error, "failed to send path probe");
         }
     }
 }

@@ -58,7 +58,7 @@ impl HostPorts {
             (Some(PortUse::Connections), _) => None,
             // For example, the address does not belong to this host.
             (None, error) => {
-                tracing::debug!(%port, %error, "cannot look at a port");
+                tracing::debug!(%port, %error, "failed to check whether host port is free");
                 None
             }
         });
@@ -98,7 +98,7 @@ impl Held {
             // reserved.
             (Some(PortUse::Connections), _) => self.pending = true,
             (None, error) => {
-                tracing::debug!(%port, %error, "a published port is not held");
+                tracing::debug!(%port, %error, "failed to reserve published port");
                 self.pending = true;
             }
         }

@@ -1,13 +1,25 @@
-//! The data plane of one host: namespaces, links, FDB, neighbours, ports, uplinks, rules, services and
-//! published ports.
+//! The data plane of one host: namespaces, links, FDB and neighbour entries, ports, uplinks,
+//! firewall rules, services and published ports.
 //!
-//! State flows one way. The owner publishes a whole [`Desired`] state on a `watch` channel; one task
-//! per network and one for the host read the kernel, plan the difference (pure functions), apply
-//! it, and publish a [`Status`]. Everything in the kernel that is ours carries our mark, so that a
-//! restarted agent adopts what its predecessor left and writes only what differs.
+//! State flows in one direction. The agent publishes the complete [`Desired`] state on a `watch`
+//! channel. One task per network and one for the host read the kernel, compute the difference with
+//! pure functions, apply it, and publish a [`Status`]. Every kernel object that weft creates is
+//! marked, so a restarted agent adopts the existing objects and changes only what differs.
 //!
-//! Plain networks are carried by the kernel. Encrypted ones are carried by the tunnel of weft-seal,
-//! which gets of each a TAP and a snapshot of what it forwards; all else is the same for both.
+//! Unencrypted networks use the kernel's VXLAN devices. Encrypted networks use the `weft-seal`
+//! tunnel, which receives a TAP device and a forwarding table for each network. Everything else is
+//! the same for both.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `reconciler` | Tasks that apply the desired state and report status |
+//! | `tables` | Plans and applies changes to links, FDB, neighbours and routes |
+//! | `rules` | Generates the nftables firewall rules |
+//! | `services` | The service load balancer |
+//! | `flow_cache` | The eBPF fast path |
+//! | `sandbox` | Changes inside container namespaces |
+//! | `host` | Published ports, host firewall, underlay and path probes |
+//! | `sys` | Wrappers for netlink, nftables, namespaces and sysctls |
 
 mod compat;
 mod flow_cache;

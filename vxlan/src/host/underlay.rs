@@ -1,4 +1,4 @@
-//! What the host's own network looks like: the ground that the overlay stands on.
+//! Inspects the underlay: the host's own interfaces, addresses and routes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,26 +22,26 @@ use crate::{
     tables::{uplink::HOST_PREFIX, vtep::is_tap},
 };
 
-/// The interface that a VTEP address lives on.
+/// The underlay interface that has a VTEP address, and the host's related routing state.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Underlay {
     pub ifname: String,
-    /// The address's own.
+    /// The subnet of the VTEP address.
     pub subnet: IpNet,
-    /// Bytes: the least MTU of the interfaces by which packets to other hosts leave. The address may be
-    /// on another one, such as `lo`.
+    /// The smallest MTU, in bytes, of the egress interfaces towards other hosts. The VTEP address
+    /// may be on another interface, such as `lo`.
     pub mtu: u32,
-    /// The destinations of all routes of the host, default routes left out: subnets that a new
-    /// network had better not overlap. Without those to our own networks.
+    /// The destinations of the host's routes, which a new network should not overlap. Excludes
+    /// default routes and routes to weft's networks.
     pub routes: Vec<IpNet>,
 }
 
 impl Underlay {
-    /// Looks up where `vtep` lives in `host`, and how packets to `peers` leave.
+    /// Finds the interface in `host` that has `vtep`, and the egress interfaces towards `peers`.
     ///
     /// # Errors
     ///
-    /// No interface has the address, or the kernel refuses to tell.
+    /// Fails if no interface has the address or a netlink request fails.
     pub fn of(vtep: VtepAddr, peers: &[VtepAddr], host: &Namespace) -> Result<Self, UnderlayError> {
         let mut netlink = Netlink::open(host)?;
         let links = netlink.links()?;
@@ -71,15 +71,15 @@ impl Underlay {
     }
 }
 
-/// What the kernel tells of the host's interfaces, addresses and routes.
+/// A subscription to changes of the host's interfaces, addresses and routes.
 pub struct UnderlayChanges(Socket);
 
 impl UnderlayChanges {
-    /// Notes changes in `host` from now on.
+    /// Subscribes to changes in `host`.
     ///
     /// # Errors
     ///
-    /// There is no socket to be had.
+    /// Fails if the netlink socket cannot be opened.
     pub fn follow(host: &Namespace) -> Result<Self, NetlinkError> {
         host.run(|| {
             let mut socket = Socket::new(NETLINK_ROUTE)?;
@@ -91,30 +91,32 @@ impl UnderlayChanges {
         })
     }
 
-    /// Whether there were any since the last call.
+    /// Returns whether any change occurred since the last call.
     pub fn have_come(&self) -> bool {
         let (mut found, mut buffer) = (false, ReceiveBuffer::take());
         loop {
             match self.0.recv_from(&mut &mut buffer[..], libc::MSG_DONTWAIT) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return found,
                 Ok(_) => found = true,
-                // There were too many to keep.
+                // The receive buffer overflowed, so changes did occur.
                 Err(_) => return true,
             }
         }
     }
 }
 
-/// `RTNLGRP_LINK`, `_IPV4_IFADDR`, `_IPV4_ROUTE`, `_IPV6_IFADDR` and `_IPV6_ROUTE` of
+/// `RTNLGRP_LINK`, `_IPV4_IFADDR`, `_IPV4_ROUTE`, `_IPV6_IFADDR` and `_IPV6_ROUTE` from
 /// `include/uapi/linux/rtnetlink.h`.
 const CHANGES: [u32; 5] = [1, 5, 7, 9, 11];
 
-/// The address to advertise to peers if the operator names none: the one that the default route
-/// leaves with, IPv4 before IPv6; else the first global one.
+/// Returns the address to advertise to peers when none is configured.
+///
+/// This is the source address of the default route, preferring IPv4, or else the first global
+/// address.
 ///
 /// # Errors
 ///
-/// There is none, or the kernel refuses to tell.
+/// Fails if the host has no such address or a netlink request fails.
 pub fn advertise_address(host: &Namespace) -> Result<VtepAddr, UnderlayError> {
     let mut netlink = Netlink::open(host)?;
     let links = netlink.links()?;
@@ -131,13 +133,14 @@ pub fn advertise_address(host: &Namespace) -> Result<VtepAddr, UnderlayError> {
     Err(UnderlayError::NoAddress)
 }
 
-/// The address that the host has instead of one that was on `ifname` in `subnet` and has gone: one of the
-/// same subnet, else of the same interface, else the one that the default route leaves with. None if
-/// the host has none of that family at the moment.
+/// Finds a replacement for an address in `subnet` that was removed from `ifname`.
+///
+/// Prefers an address in the same subnet, then one on the same interface, then the source address
+/// of the default route. Returns `None` if the host currently has no address of that family.
 ///
 /// # Errors
 ///
-/// The kernel refuses to tell.
+/// Fails if a netlink request fails.
 pub fn successor(
     ifname: &str,
     subnet: IpNet,
@@ -157,7 +160,7 @@ pub fn successor(
     Ok(found.or_else(|| by_default_route(&routes, &addresses, fits)).map(VtepAddr::from))
 }
 
-/// The address that the best default route leaves with, of those that fit.
+/// Returns the source address of the best default route whose source satisfies `fits`.
 fn by_default_route(
     routes: &[RouteMessage],
     addresses: &[(u32, Prefix)],
@@ -170,7 +173,7 @@ fn by_default_route(
     })
 }
 
-/// A default route; the best one is the least.
+/// A default route, ordered so that the preferred route sorts first.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 struct DefaultRoute {
     v6: bool,
@@ -201,8 +204,8 @@ fn is_loopback(links: &BTreeMap<String, Link>, index: u32) -> bool {
     links.get("lo").is_some_and(|lo| lo.index == index)
 }
 
-/// The MTU of the interface by which packets to each of `vteps` leave, in bytes; nothing where no
-/// route leads.
+/// Returns the MTU in bytes of the egress interface towards each of `vteps`. Unroutable VTEPs are
+/// omitted.
 pub(crate) fn link_mtus(
     host: &Namespace,
     vteps: &[VtepAddr],
@@ -220,16 +223,17 @@ pub(crate) fn link_mtus(
     Ok(found)
 }
 
-/// The interfaces by which packets of other hosts may come.
+/// The interfaces on which packets from other hosts may arrive.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct UnderlayLinks {
-    /// By its index, the one through which the route to each peer leads, as far as it is known.
+    /// The index of the egress interface towards each peer, where known.
     pub(crate) towards: BTreeMap<VtepAddr, u32>,
-    /// All that do not lead to workloads of this host.
+    /// The indexes of all interfaces that do not connect to local workloads.
     pub(crate) all: BTreeSet<u32>,
 }
 
-/// The interfaces of the host that do not lead to containers or virtual machines.
+/// Returns the indexes of the host's interfaces that do not connect to containers or virtual
+/// machines.
 pub(crate) fn links(netlink: &mut Netlink) -> Result<BTreeSet<u32>, NetlinkError> {
     let links = netlink.links()?;
     let addresses = netlink.all_addresses()?;
@@ -237,9 +241,11 @@ pub(crate) fn links(netlink: &mut Netlink) -> Result<BTreeSet<u32>, NetlinkError
     Ok(outer.map(|link| link.index).collect())
 }
 
-/// Whether an interface is one that engines make: a bridge whose ports are all veths or TAPs, or such a
-/// port itself. A host may be a container, too: then its own interface is a veth with an address in a
-/// subnet.
+/// Returns whether an interface connects to local workloads: a veth or TAP, or a bridge with only
+/// such ports.
+///
+/// A standalone veth with a subnet address does not count, because the host may itself be a
+/// container.
 fn leads_to_workloads(
     link: &Link,
     links: &BTreeMap<String, Link>,
@@ -267,8 +273,8 @@ fn destinations(routes: &[RouteMessage], links: &BTreeMap<String, Link>) -> Vec<
     nets
 }
 
-/// Where the host's routes lead, and by which interface; default routes and those to our own
-/// networks left out.
+/// Returns the destination and interface of each host route, excluding default routes and routes to
+/// weft's networks.
 pub(crate) fn foreign_routes<'a>(
     routes: &'a [RouteMessage],
     links: &'a BTreeMap<String, Link>,
@@ -280,7 +286,7 @@ pub(crate) fn foreign_routes<'a>(
     foreign.filter(|(net, _)| net.prefix_len() > 0 && !is_link_local(net.addr()))
 }
 
-/// Whether it leads to a network of ours.
+/// Returns whether the interface connects the host to a weft network.
 fn is_ours(link: &Link) -> bool {
     [HOST_PREFIX, EXPOSED_PREFIX].iter().any(|prefix| link.name.starts_with(prefix))
 }
@@ -316,10 +322,10 @@ fn is_link_local(ip: IpAddr) -> bool {
     }
 }
 
-/// Bytes, where nothing leads anywhere.
+/// The MTU in bytes assumed when no egress interface is known.
 const USUAL_MTU: u32 = 1500;
 
-/// Why the underlay is not known.
+/// An error inspecting the host's underlay network.
 #[derive(Debug, thiserror::Error)]
 pub enum UnderlayError {
     #[error("no interface of this host has the address {vtep}: advertise one that it has")]

@@ -1,4 +1,4 @@
-//! What wakes the reconcilers: changes that the kernel tells of.
+//! The kernel notifications that wake the reconcilers.
 
 use std::{
     collections::BTreeSet,
@@ -24,27 +24,28 @@ use crate::{
     tables::neighbours::pair,
 };
 
-/// The notifications of one namespace.
+/// The netlink and nftables subscriptions of one namespace.
 pub(crate) struct Events {
     route: TokioSocket,
     rules: RuleEvents,
-    /// Of the host's namespace, for a network whose ports are parts of links there.
+    /// A subscription to links in the host's namespace, for macvlan networks whose parent is there.
     parents: Option<TokioSocket>,
-    /// Addresses of which it matters who announces them.
+    /// The floating IPs whose neighbour updates should wake the reconciler.
     floating: BTreeSet<IpAddr>,
 }
 
-/// What has changed.
+/// The kind of kernel state that changed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Change {
     Links,
     Rules,
-    /// The rules of services.
+    /// The service tables.
     Services,
 }
 
 impl Events {
-    /// Must be called inside a tokio runtime. Of rules, what `own` changes is not told.
+    /// Subscribes to notifications, except for rule changes made through `own`. Must be called
+    /// inside a tokio runtime.
     pub(crate) fn open(namespace: &Namespace, own: &Netfilter) -> Result<Self, KernelError> {
         Ok(Self {
             route: open(namespace, &ROUTE_GROUPS)?,
@@ -54,7 +55,7 @@ impl Events {
         })
     }
 
-    /// Listens from now on for links that are removed from the host's namespace, too.
+    /// Also subscribes to link deletions in the host's namespace.
     pub(crate) fn follow_parents(&mut self, host: &Namespace) -> Result<(), NetlinkError> {
         if self.parents.is_none() {
             self.parents = Some(open(host, &[RTNLGRP_LINK])?);
@@ -62,13 +63,13 @@ impl Events {
         Ok(())
     }
 
-    /// Tells from now on when somebody else has announced one of `addresses`.
+    /// Sets the floating IPs for which a new neighbour entry counts as a change.
     pub(crate) fn follow_floating<'a>(&mut self, addresses: impl Iterator<Item = &'a IpAddr>) {
         self.floating = addresses.copied().collect();
     }
 
-    /// Waits for a change, and reads all that has been told. Cancel-safe: what was read and not
-    /// reported is of no interest.
+    /// Waits for a change and drains pending notifications. Cancel-safe: only irrelevant
+    /// notifications are ever consumed without being reported.
     pub(crate) async fn changed(&mut self) -> Change {
         loop {
             let is_news = |datagram: &_| is_news(datagram, &self.floating);
@@ -108,7 +109,7 @@ fn open(namespace: &Namespace, groups: &[u32]) -> Result<TokioSocket, NetlinkErr
     })
 }
 
-/// Waits for a datagram, for ever where nobody listens; tells whether it is of interest.
+/// Waits for a datagram and returns whether it is relevant. Never completes if `socket` is `None`.
 async fn receive(socket: Option<&TokioSocket>, is_interesting: impl Fn(&[u8]) -> bool) -> bool {
     poll_fn(|context| {
         let Some(socket) = socket else { return Poll::Pending };
@@ -117,18 +118,18 @@ async fn receive(socket: Option<&TokioSocket>, is_interesting: impl Fn(&[u8]) ->
         let read = ready!(socket.poll_recv_from(context, &mut free));
         let free = free.len();
         let datagram = &buffer[..buffer.len() - free];
-        // An error is ENOBUFS: some were dropped, and they may have been of interest.
+        // An error is `ENOBUFS`: notifications were dropped and may have been relevant.
         Poll::Ready(read.is_err() || is_interesting(datagram))
     })
     .await
 }
 
-/// Whether a link has gone.
+/// Returns whether a datagram reports a deleted link.
 fn is_removal(datagram: &[u8]) -> bool {
     split(datagram).any(|(kind, _)| kind == libc::RTM_DELLINK)
 }
 
-/// Reads all that is there; tells whether any of it is of interest.
+/// Reads all queued datagrams and returns whether any is relevant.
 fn drain(socket: &TokioSocket, is_interesting: impl Fn(&[u8]) -> bool) -> bool {
     let (mut found, mut buffer) = (false, ReceiveBuffer::take());
     loop {
@@ -140,8 +141,9 @@ fn drain(socket: &TokioSocket, is_interesting: impl Fn(&[u8]) -> bool) -> bool {
     }
 }
 
-/// Whether a link, a neighbour entry or a sandbox has gone, a link has changed, or one of the `floating`
-/// addresses is somebody else's. Other additions of neighbours are the reconcilers' own.
+/// Returns whether a datagram needs a reconcile: a link change, a deleted neighbour, routing rule
+/// or sandbox, or a new neighbour entry for a `floating` address. Other new neighbour entries come
+/// from the reconciler itself.
 fn is_news(datagram: &[u8], floating: &BTreeSet<IpAddr>) -> bool {
     split(datagram).any(|(kind, message)| match kind {
         libc::RTM_NEWNEIGH if !floating.is_empty() => {
@@ -156,7 +158,7 @@ fn is_news(datagram: &[u8], floating: &BTreeSet<IpAddr>) -> bool {
     })
 }
 
-/// The address of a new neighbour entry.
+/// Returns the IP address in an `RTM_NEWNEIGH` message.
 fn announced(message: &[u8]) -> Option<IpAddr> {
     match decode(message)?.payload {
         NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNeighbour(entry)) => {
@@ -166,7 +168,7 @@ fn announced(message: &[u8]) -> Option<IpAddr> {
     }
 }
 
-/// `include/uapi/linux/rtnetlink.h`.
+/// From `include/uapi/linux/rtnetlink.h`.
 const RTNLGRP_LINK: u32 = 1;
 const RTNLGRP_NEIGH: u32 = 3;
 const RTNLGRP_NSID: u32 = 28;

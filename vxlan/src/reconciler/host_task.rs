@@ -1,4 +1,5 @@
-//! The task of the host's namespace: its rules, its forwarding switches and its published ports.
+//! The task that reconciles the host's namespace: firewall rules, forwarding sysctls and published
+//! ports.
 
 use std::{
     collections::BTreeSet,
@@ -45,12 +46,12 @@ pub(crate) struct HostTask {
     pub(crate) desired: watch::Receiver<Option<Arc<Desired>>>,
     pub(crate) status: StatusWriter,
     pub(crate) resync: time::Duration,
-    /// Of the proxies' connections.
+    /// Tracks the tasks of proxied connections.
     pub(crate) tracker: TaskTracker,
     pub(crate) claims: Claims,
 }
 
-/// What ends a wait.
+/// The event that interrupted the task's wait.
 enum Event {
     Stopped,
     Pass(Wake),
@@ -67,7 +68,8 @@ impl HostTask {
         let mut noticed = None;
         let mut failures = 0u32;
         loop {
-            // As for a network: what the newest state asks for is no repair.
+            // As in the network task, changes caused by a new desired state do not count as
+            // repairs.
             if desired.has_changed().unwrap_or(false) {
                 changed = Some(Instant::now());
                 if matches!(wake, Wake::KernelChanged | Wake::Resync) {
@@ -117,7 +119,7 @@ impl HostTask {
             let resync_at = Instant::now() + pause;
             wake = loop {
                 let due = noticed.unwrap_or(resync_at).min(resync_at);
-                // Every arm is cancel-safe and none awaits in its body.
+                // Every branch is cancel-safe, and no handler awaits.
                 let event = tokio::select! {
                     () = stop.cancelled() => Event::Stopped,
                     more = desired.changed() => match more {
@@ -125,7 +127,7 @@ impl HostTask {
                         Err(_) => Event::Stopped,
                     },
                     change = events.changed() => match change {
-                        // Other people's links are their own affair.
+                        // This task does not manage the host's links.
                         Change::Links => continue,
                         Change::Rules | Change::Services => Event::Noticed,
                     },
@@ -137,7 +139,7 @@ impl HostTask {
                 match event {
                     Event::Stopped => return,
                     Event::Pass(wake) => break wake,
-                    // A change seldom comes alone.
+                    // Debounce, because changes usually come in bursts.
                     Event::Noticed => {
                         noticed.get_or_insert_with(|| Instant::now() + DEBOUNCE);
                     }
@@ -168,23 +170,23 @@ fn write_published(
     status.published(desired, now, repaired);
 }
 
-/// The host's namespace, and what is remembered of it between passes.
+/// The host's namespace and the state cached between passes.
 pub(crate) struct HostKernel {
     pub(crate) namespace: Namespace,
-    /// Of the networks' namespaces.
+    /// The directory of the networks' namespaces.
     directory: Directory,
     netlink: Netlink,
     pub(crate) nft: Nft,
     guard: watch::Sender<Guard>,
     rules: nft::RulesCache,
     published: PublishedPorts,
-    /// Those that the rules guard.
+    /// The VNIs that the host's firewall rules protect.
     vnis: BTreeSet<Vni>,
     links: UnderlayLinks,
-    /// How many transactions others had made when their chains were last in good order, and whether
-    /// there were uplinks.
+    /// The count of other programs' nftables transactions and whether uplinks existed, at the last
+    /// successful firewall pass.
     firewall: Option<(u32, bool)>,
-    /// The uplinks that the host's settings were last found to forward.
+    /// The uplinks at the last successful pass over the forwarding sysctls.
     forwarded: Option<Vec<Uplink>>,
 }
 
@@ -212,7 +214,7 @@ impl HostKernel {
 
     fn reconcile(&mut self, desired: &Desired, thorough: bool) -> (Passes, Vec<String>) {
         let mut passes = Passes::new();
-        // Before forwarding is switched on.
+        // Install the firewall rules before enabling forwarding.
         passes.insert(Table::Rules, self.reconcile_rules(desired, thorough));
         let uplinks = desired.networks.values().filter(|network| !network.internal);
         let uplinks: Vec<_> = uplinks.filter_map(|network| network.uplink.as_ref()).collect();
@@ -238,10 +240,10 @@ impl HostKernel {
         (passes, sysctls)
     }
 
-    /// The interfaces by which the host reaches what is outside, and its ends of uplinks.
+    /// Returns the interfaces that have a default route, and the host ends of the uplinks.
     fn egress_links(&mut self) -> BTreeSet<String> {
         let (Ok(routes), Ok(links)) = (self.netlink.default_routes(), self.netlink.links()) else {
-            // What is wrong, the next reading says.
+            // The next kernel read reports the error.
             return BTreeSet::new();
         };
         let links = links.into_values().filter(|link| {
@@ -250,8 +252,8 @@ impl HostKernel {
         links.map(|link| link.name).collect()
     }
 
-    /// Lets uplinks pass others' firewalls, if there are any uplinks. Looks only if somebody has changed
-    /// a rule.
+    /// Maintains the uplink exceptions in other firewalls. Unless `thorough`, does nothing while no
+    /// other program has changed a rule.
     fn reconcile_firewall(&mut self, uplinks: bool, thorough: bool, passes: &mut Passes) {
         let changes = self.nft.foreign_transactions().ok().map(|count| (count, uplinks));
         if !thorough && changes.is_some() && self.firewall == changes {
@@ -263,18 +265,17 @@ impl HostKernel {
         passes.insert(Table::Firewall, pass);
     }
 
-    /// Brings the published ports into force.
     fn reconcile_published(&mut self, desired: &Desired) -> published::Outcome {
         let publish = &desired.services.host;
         self.published.reconcile(&mut self.nft, publish, ranges(desired))
     }
 
-    /// Brings the rules up to date, and tells the networks' tasks how that went.
+    /// Reconciles the host's firewall rules and publishes the protected VNIs to the network tasks.
     fn reconcile_rules(&mut self, desired: &Desired, thorough: bool) -> Pass {
         let wanted = desired.networks.values().filter_map(|network| network.transport.vni());
         let mut unread = None;
         if thorough {
-            // A network that is no longer desired is guarded as long as it is there.
+            // A removed network stays protected for as long as its VXLAN device exists.
             match network::present_vnis(&self.directory) {
                 Ok(present) => self.vnis = present,
                 Err(source) => {
@@ -298,8 +299,8 @@ impl HostKernel {
         pass
     }
 
-    /// Asks by which interfaces peers are reached: of new ones, or of all. What is not known, or not
-    /// so any more, costs their packets a few more rules.
+    /// Looks up the egress interface of new peers, or of all peers if `all` is set. A missing or
+    /// stale entry only makes the peer's packets traverse a few more rules.
     fn look_for_links(&mut self, host: &HostRules, all: bool) {
         if all || self.links.all.is_empty() {
             match underlay::links(&mut self.netlink) {
@@ -330,7 +331,7 @@ impl HostKernel {
     }
 }
 
-/// The subnets of the networks that published ports lead to.
+/// Returns the subnets of the networks that published ports forward to.
 fn ranges(desired: &Desired) -> Ranges {
     let ports = &desired.services.host.ports;
     let ends: BTreeSet<IpAddr> = ports.values().map(SocketAddr::ip).collect();

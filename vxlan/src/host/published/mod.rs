@@ -1,5 +1,5 @@
-//! The published ports of the host: held, so that nobody else takes them, and led to the services'
-//! networks.
+//! Published host ports. Each port is reserved with a socket and forwarded to its service's network
+//! by DNAT or by a proxy.
 
 mod claims;
 mod holder;
@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-/// What is known of the published ports in the host's namespace.
+/// The state of the published ports in the host's namespace.
 #[derive(Debug)]
 pub(crate) struct PublishedPorts {
     namespace: Namespace,
@@ -33,21 +33,21 @@ pub(crate) struct PublishedPorts {
     ranges: Ranges,
     rules: Ruleset,
     known: RulesCache,
-    /// Where ports led whose connections have not been looked at since.
+    /// Previous port mappings whose conntrack entries have not been flushed yet.
     gone: Ports,
-    /// Whether connections have to be looked at.
+    /// Whether a conntrack flush is pending.
     owed: bool,
 }
 
-/// What a pass came to.
+/// The result of reconciling the published ports.
 pub(crate) struct Outcome {
     pub(crate) held: Held,
-    /// The ports that lead where they shall.
+    /// The ports that are being forwarded.
     pub(crate) open: BTreeSet<HostPort>,
-    /// Changes of the table.
+    /// The number of changes applied to the nftables table.
     pub(crate) applied: u64,
     pub(crate) error: Option<String>,
-    /// Whether something is left to do that may work soon.
+    /// Whether unfinished work should be retried soon.
     pub(crate) pending: bool,
 }
 
@@ -64,7 +64,7 @@ impl PublishedPorts {
         }
     }
 
-    /// Has `desired` in force, whose ports lead to networks of these `ranges`.
+    /// Applies `desired`. `ranges` holds the subnets of the networks that its ports forward to.
     pub(crate) fn reconcile(
         &mut self,
         nft: &mut Nft,
@@ -113,7 +113,7 @@ impl PublishedPorts {
         let pass = reconcile(&mut kernel, |held| {
             before = table::ports(held);
             match held.is_absent() && open.is_empty() {
-                // A host that publishes nothing, and never did, needs no table.
+                // Do not create the table until the host publishes a port.
                 true => Vec::new(),
                 false => nft::plan(wanted, held, &[]),
             }
@@ -124,8 +124,8 @@ impl PublishedPorts {
         pass
     }
 
-    /// Has the kernel forget the UDP connections that keep their clients from where `ports` lead
-    /// now: it translates by what it knows of a connection, as long as its client goes on sending.
+    /// Deletes UDP conntrack entries that disagree with `ports`. An entry keeps its original NAT
+    /// mapping for as long as the client keeps sending.
     fn forget_misdirected(&self, nft: &mut Nft, ports: &Ports) -> Result<(), NetfilterError> {
         let udp = |port: &HostPort| port.protocol == Protocol::Udp;
         if !ports.keys().chain(self.gone.keys()).any(udp) {
@@ -142,7 +142,7 @@ impl PublishedPorts {
     }
 }
 
-/// The addresses of the calling thread's namespace.
+/// Returns the interface addresses in the calling thread's namespace.
 fn own_addresses() -> Result<BTreeSet<IpAddr>, NetfilterError> {
     let all = getifaddrs().map_err(io::Error::from)?;
     let addresses = all.filter_map(|interface| {

@@ -1,4 +1,4 @@
-//! Who has a port of the host: found in `/proc`, for people.
+//! Finds the process that owns a host port by reading `/proc`, for use in error messages.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,20 +10,19 @@ use std::{
 use weft_desired::{HostPort, Owner};
 use weft_model::{Family, Protocol};
 
-/// What has a port, as far as can be told.
+/// The way in which a busy port is being used.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) enum PortUse {
-    /// A socket that takes what is sent to the port.
+    /// A listening TCP socket or an unconnected UDP socket, with its process if known.
     Serving(Option<Owner>),
-    /// Connections only, and those that have ended a moment ago: nobody serves there.
+    /// Only open or recently closed connections, with no listener.
     Connections,
-    /// A socket that is in no table of the kernel: bound, and nothing else.
+    /// A socket that is bound but not listening, which does not appear in `/proc/net`.
     Silent,
 }
 
-/// Looks for what keeps the calling thread's namespace from giving `ports` to anybody else. Each table
-/// of the kernel is read once at most, and so is what each process has open: on a large host that is
-/// dear.
+/// Finds the users of `ports` in the calling thread's namespace. Reads each socket table and each
+/// process's descriptors at most once, because this is slow on a large host.
 pub(super) fn find(ports: &BTreeSet<HostPort>) -> BTreeMap<HostPort, PortUse> {
     let mut tables = BTreeMap::new();
     let mut found = BTreeMap::new();
@@ -56,7 +55,7 @@ pub(super) fn find(ports: &BTreeSet<HostPort>) -> BTreeMap<HostPort, PortUse> {
     found.into_iter().map(|(port, found)| (port, port_use(found))).collect()
 }
 
-/// A line of `/proc/net/tcp` and its like (`proc_net_tcp.txt` of the kernel).
+/// An entry in `/proc/net/tcp` or a similar table (`proc_net_tcp.txt` in the kernel documentation).
 #[derive(Debug, Eq, PartialEq)]
 struct Socket {
     ip: IpAddr,
@@ -66,7 +65,7 @@ struct Socket {
 }
 
 impl Socket {
-    /// The sockets of a table of the calling thread's namespace, by their ports.
+    /// Reads one socket table of the calling thread's namespace, grouped by local port.
     fn table(file: &str) -> BTreeMap<u16, Vec<Self>> {
         let text = fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap_or_default();
         let mut by_port: BTreeMap<u16, Vec<Self>> = BTreeMap::new();
@@ -84,14 +83,14 @@ impl Socket {
         Some(Self {
             ip: address(ip)?,
             port: u16::from_str_radix(port, 16).ok()?,
-            // A listener of TCP; UDP knows none, but `CLOSE` is what it calls the unconnected.
+            // UDP has no listening state. Its unconnected sockets are reported as `CLOSE`.
             serves: state == LISTEN || (state == CLOSE && unconnected),
             inode: inode.parse().ok()?,
         })
     }
 }
 
-/// Words of 32 bits, each in the order of the host.
+/// Parses a hexadecimal address made of 32-bit words in host byte order.
 fn address(text: &str) -> Option<IpAddr> {
     let words = text.as_bytes().chunks(8).map(|word| {
         let word = std::str::from_utf8(word).ok()?;
@@ -105,7 +104,7 @@ fn address(text: &str) -> Option<IpAddr> {
     }
 }
 
-/// Who has which sockets open.
+/// Maps socket inodes to the processes that have them open.
 fn owners(inodes: &BTreeSet<u64>) -> BTreeMap<u64, Owner> {
     let mut holders: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
     if inodes.is_empty() {
@@ -126,12 +125,12 @@ fn owners(inodes: &BTreeSet<u64>) -> BTreeMap<u64, Owner> {
     owned.filter_map(|(inode, holders)| Some((inode, first(&holders)?))).collect()
 }
 
-/// The inode of `socket:[INODE]`.
+/// Parses the inode from a `socket:[INODE]` link target.
 fn inode(link: &Path) -> Option<u64> {
     link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
 }
 
-/// Of the processes that have a socket open the one that the others have it from.
+/// Returns the process from which the other holders of a socket inherited it.
 fn first(holders: &[u32]) -> Option<Owner> {
     let read = |pid: u32, file: &str| {
         fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default()
@@ -147,12 +146,13 @@ fn first(holders: &[u32]) -> Option<Owner> {
     })
 }
 
-/// The parent in `/proc/PID/stat`: the second field behind the name, which may contain anything.
+/// Parses the parent PID from `/proc/PID/stat`. It is the second field after the process name,
+/// which may contain any character.
 fn parent(stat: &str) -> Option<u32> {
     stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
 }
 
-/// The container whose id, of 64 hexadecimal digits, a control group is named by.
+/// Extracts the short container id from a cgroup path that contains a 64-digit hexadecimal id.
 fn container(cgroup: &str) -> Option<String> {
     let words = cgroup.split(|c: char| !c.is_ascii_alphanumeric());
     let mut ids = words.filter(|word| {
@@ -161,7 +161,7 @@ fn container(cgroup: &str) -> Option<String> {
     ids.next_back().map(|id| id[..12].to_owned())
 }
 
-/// `include/net/tcp_states.h`.
+/// From `include/net/tcp_states.h`.
 const LISTEN: &str = "0A";
 const CLOSE: &str = "07";
 

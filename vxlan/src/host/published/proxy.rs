@@ -1,8 +1,8 @@
-//! Ports whose connections this process makes itself, and tells the backend of each who its client
-//! is: PROXY protocol, version 2 (HAProxy's `doc/proxy-protocol.txt`, §2.2).
+//! A TCP proxy for published ports that passes the client's address to the backend with PROXY
+//! protocol version 2 (HAProxy's `doc/proxy-protocol.txt`, §2.2).
 //!
-//! A connection goes on to where the kernel's translation would lead it, so the choice of a backend,
-//! its health and its drain are what they are for every other.
+//! The proxy connects to the same target that DNAT would use, so backend selection, health checks
+//! and draining work as they do for other ports.
 
 use std::{
     collections::BTreeMap,
@@ -29,11 +29,11 @@ use super::{
 };
 use crate::sys::namespace::{Namespace, NamespaceError};
 
-/// The ports that are proxied now.
+/// The proxy listeners of all proxied ports.
 #[derive(Debug)]
 pub(crate) struct Proxies {
     namespace: Namespace,
-    /// Whether the threads of this process are in the namespace anyway.
+    /// Whether the agent already runs in the host's namespace.
     is_own: bool,
     tracker: TaskTracker,
     stop: CancellationToken,
@@ -43,17 +43,18 @@ pub(crate) struct Proxies {
     threads: Threads,
 }
 
-/// The threads that carry connections: busy ones delay nothing else of this process.
+/// A separate runtime for proxied connections, so that heavy traffic does not delay the rest of the
+/// agent.
 #[derive(Debug, Default)]
 struct Threads(Option<Runtime>);
 
-/// One port. Its connections go on when it is dropped; no new ones come.
+/// A handle to one port's listener. Dropping it stops new connections and keeps existing ones open.
 #[derive(Debug)]
 struct Listening {
     to: watch::Sender<SocketAddr>,
 }
 
-/// What every connection of a port needs.
+/// The state shared by all connections of a proxied port.
 #[derive(Clone, Debug)]
 struct Context {
     namespace: Namespace,
@@ -82,7 +83,7 @@ impl Proxies {
         }
     }
 
-    /// Proxies those of `wanted`, and no other.
+    /// Proxies exactly the ports in `wanted`.
     pub(crate) async fn follow(&mut self, wanted: &HostPublish) -> Result<Held, NamespaceError> {
         let now = Instant::now();
         self.claims.renew(wanted, now);
@@ -119,7 +120,7 @@ impl Proxies {
         Ok(held)
     }
 
-    /// The ports that are listened at.
+    /// Returns the ports that have a listener.
     pub(crate) fn open(&self) -> impl Iterator<Item = HostPort> {
         self.listeners.keys().copied()
     }
@@ -147,7 +148,7 @@ impl Proxies {
 }
 
 impl Threads {
-    /// Starts them if there are none yet.
+    /// Returns a handle to the proxy runtime, starting it on first use.
     fn handle(&mut self) -> io::Result<Handle> {
         let runtime = match self.0.take() {
             Some(runtime) => runtime,
@@ -165,7 +166,7 @@ impl Drop for Threads {
     }
 }
 
-/// Accepts connections until nobody wants them any more.
+/// Accepts connections until the port is unpublished or the agent stops.
 async fn accept(
     listener: TcpListener,
     mut to: watch::Receiver<SocketAddr>,
@@ -174,7 +175,7 @@ async fn accept(
     stop: CancellationToken,
 ) {
     loop {
-        // Whoever comes while there are too many waits in the listener's queue.
+        // At the connection limit, new clients wait in the listen backlog.
         let Ok(room) = Arc::clone(&context.room).acquire_owned().await else { return };
         let accepted = tokio::select! {
             () = stop.cancelled() => return,
@@ -184,7 +185,8 @@ async fn accept(
         let (client, peer) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                // Its client has gone, or files have run out: in either case others may fare better.
+                // The client aborted or the process is out of file descriptors. Later accepts may
+                // succeed.
                 tracing::debug!(%error, "a connection to a proxied port was not accepted");
                 time::sleep(PAUSE).await;
                 continue;
@@ -205,12 +207,12 @@ async fn accept(
     }
 }
 
-/// Waits until the port is not wanted any more.
+/// Waits until the port is no longer proxied.
 async fn gone(to: &mut watch::Receiver<SocketAddr>) {
     while to.changed().await.is_ok() {}
 }
 
-/// Connects a client with its backend until both have said all.
+/// Connects to the backend, sends the PROXY header, and copies data until both sides close.
 async fn carry(
     mut client: TcpStream,
     peer: SocketAddr,
@@ -230,7 +232,7 @@ async fn carry(
     let mut backend = match connected {
         Ok(backend) => backend,
         Err(error) => {
-            // As if the client had been refused, which is what has happened.
+            // Reset the client's connection, which is the closest match to a refused connection.
             client.set_zero_linger()?;
             return Err(error);
         }
@@ -242,7 +244,7 @@ async fn carry(
 }
 
 impl Context {
-    /// A socket in the host's namespace.
+    /// Creates a TCP socket in the host's namespace.
     async fn socket(&self, to: SocketAddr) -> io::Result<TcpSocket> {
         let new = move || if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
         match self.is_own {
@@ -259,7 +261,7 @@ fn listen(port: &HostPort) -> io::Result<std::net::TcpListener> {
     let address = address_of(port);
     let domain = Domain::for_address(address);
     let socket = Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
-    // Connections of a predecessor that have ended a moment ago do not keep the port.
+    // Allow binding while a previous agent's connections are in `TIME_WAIT`.
     socket.set_reuse_address(true)?;
     match domain {
         Domain::IPV6 => {
@@ -274,7 +276,7 @@ fn listen(port: &HostPort) -> io::Result<std::net::TcpListener> {
     Ok(socket.into())
 }
 
-/// What is said in front of what the client says: that it is `client`, and has come to `at`.
+/// Encodes the PROXY protocol header for a connection from `client` to `at`.
 fn header(client: SocketAddr, at: SocketAddr) -> Vec<u8> {
     let mut header = Vec::from(SIGNATURE);
     header.push(VERSION_2_PROXY);
@@ -302,7 +304,7 @@ const VERSION_2_PROXY: u8 = 0x21;
 const TCP_OVER_IPV4: u8 = 0x11;
 const TCP_OVER_IPV6: u8 = 0x21;
 
-/// Of all ports together; each takes two files and two buffers.
+/// Maximum number of connections across all ports. Each uses two file descriptors and two buffers.
 const MOST_CONNECTIONS: usize = 8192;
 const BACKLOG: i32 = 1024;
 const BUFFER: usize = 32 << 10;

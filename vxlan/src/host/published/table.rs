@@ -1,4 +1,4 @@
-//! The table `inet weft-publish` of the host's namespace: where published ports lead to.
+//! The host's `inet weft-publish` table, which DNATs published ports to their networks.
 
 use std::{
     collections::BTreeMap,
@@ -17,22 +17,23 @@ use crate::{
     tables::uplink::HOST_PREFIX,
 };
 
-/// Ports of the host, and where each leads to.
+/// The DNAT target of each published host port.
 pub(crate) type Ports = BTreeMap<HostPort, SocketAddr>;
 
-/// The subnets of the networks that ports lead to, by the names of their uplinks.
+/// The subnets of the networks that published ports forward to, by uplink name.
 pub(crate) type Ranges = BTreeMap<String, Vec<IpNet>>;
 
 pub(crate) const TABLE: Table = Table::inet("weft-publish");
 
-/// All but the elements.
+/// Builds the table's rules, without map elements.
 ///
-/// A port is published at addresses of this host alone: what another host's address is named for
-/// would otherwise be taken from that host, or from anybody outside. Loopback addresses are no
-/// destination of what comes from outside, whatever it says; the kernel would notice only after the
-/// translation. What the host itself sends, and what comes by one uplink and leaves by another or the
-/// same, gets an address that its answers find back to. So do clients outside whose addresses the
-/// network behind an uplink uses itself: in there, answers to them would be somebody else's.
+/// DNAT applies only to this host's own addresses. Otherwise a port published on another address
+/// would hijack traffic to that address. External packets to loopback addresses are exempt, because
+/// the kernel checks for martians only after DNAT.
+///
+/// Three kinds of traffic are masqueraded so that replies return through the host: connections from
+/// the host itself, connections from one uplink to the same or another uplink, and external clients
+/// whose address lies in the target network's subnet.
 pub(super) fn rules(ranges: &Ranges) -> Ruleset {
     let key = |family: Family| match family {
         Family::V4 => "ipv4_addr",
@@ -79,7 +80,7 @@ pub(super) fn rules(ranges: &Ranges) -> Ruleset {
     Ruleset::new(sets.into(), chains).with_extra_script(USER)
 }
 
-/// The elements by which `ports` lead where they shall.
+/// Returns the map elements that forward `ports`.
 pub(super) fn elements(ports: &Ports) -> Elements {
     let mut elements: Elements = SETS.iter().map(|(set, ..)| (*set, BTreeMap::new())).collect();
     for (port, to) in ports {
@@ -92,7 +93,7 @@ pub(super) fn elements(ports: &Ports) -> Elements {
     elements
 }
 
-/// The ports that `held` leads somewhere.
+/// Decodes the port mappings that are installed in the kernel.
 pub(super) fn ports(held: &ActualRules) -> Ports {
     let mut ports = Ports::new();
     for (set, family, bound) in SETS {
@@ -128,7 +129,8 @@ fn set(family: Family, bound: bool) -> SetId {
     found.map(|(set, ..)| *set).expect("there is one of each family and kind")
 }
 
-/// The maps: of which family, and whether a port is at one address alone. Those go first.
+/// The DNAT maps, each with its family and whether it matches a specific host address.
+/// Address-specific maps are checked first.
 const SETS: [(SetId, Family, bool); 4] = [
     ((TABLE, "bound4"), Family::V4, true),
     ((TABLE, "bound6"), Family::V6, true),

@@ -1,4 +1,4 @@
-//! The services of a network, as a part of its pass.
+//! The service step of a network's reconcile pass.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,8 +20,8 @@ use crate::{
 };
 
 impl NetworkKernel {
-    /// Brings the tables of services to what `target` says of them. Tells what that came to, if there
-    /// was anything to do, and when connections have to be looked at again, if before long.
+    /// Reconciles the service tables with `target`. Returns the result, if there was any work, and
+    /// the delay until the next conntrack sweep, if one is needed soon.
     pub(crate) fn reconcile_services(
         &mut self,
         target: &Target,
@@ -73,14 +73,14 @@ impl NetworkKernel {
         ((!idle).then_some(pass), again)
     }
 
-    /// What the traffic of the network's frontends has come to.
+    /// Returns the traffic counters of the network's frontends, including flow cache hits.
     pub(crate) fn counters(&mut self) -> Result<BTreeMap<Frontend, Counters>, QueryError> {
         let mut counters = self.services.counters(&mut self.nft)?;
         self.flow_cache.add_to(&mut counters);
         Ok(counters)
     }
 
-    /// The connections that clients of this host have now, by frontend and backend.
+    /// Counts the established connections of local clients, by frontend and backend.
     pub(crate) fn connections(
         &mut self,
     ) -> Result<BTreeMap<Frontend, BTreeMap<SocketAddr, u64>>, QueryError> {

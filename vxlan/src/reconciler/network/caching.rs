@@ -1,12 +1,13 @@
-//! The flow cache of a network, as a part of its pass.
+//! The flow cache step of a network's reconcile pass.
 
 use super::{Goal, NetworkKernel};
 use crate::tables::{ports::Ports, uplink::UPLINK, vtep::device};
 
 impl NetworkKernel {
-    /// Its failure is none of the pass: the network works without it.
+    /// Updates the flow cache. A failure does not fail the pass, because the network works without
+    /// the cache.
     pub(super) fn reconcile_flow_cache(&mut self, goal: &Goal<'_>, ports: &Ports) {
-        // Such a network forwards nothing: that of the path probes, for one.
+        // A network without ports or an uplink, such as the probe network, forwards nothing.
         if ports.is_empty() && goal.network.uplink.is_none() {
             return;
         }

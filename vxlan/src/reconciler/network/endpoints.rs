@@ -1,4 +1,4 @@
-//! The ports of a network: attached, detached, lost and left over.
+//! Attaches and detaches a network's ports, and detects lost and orphaned ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,8 @@ use crate::{
 };
 
 impl NetworkKernel {
-    /// The ports that are there, and those that have gone since the last pass without being detached.
+    /// Returns the existing ports, and the ports that disappeared since the last pass without a
+    /// detach.
     pub(crate) fn compare_ports(
         &mut self,
     ) -> (BTreeSet<EndpointId>, Vec<(EndpointId, SandboxState)>) {
@@ -32,11 +33,13 @@ impl NetworkKernel {
                 let gone: Vec<_> =
                     before.iter().filter(|(id, _)| !self.present.contains_key(id)).collect();
                 if !gone.is_empty() {
-                    // The kernel takes a number back before it removes what is in the sandbox.
+                    // The kernel releases a sandbox's nsid before deleting its links, so a missing
+                    // nsid means that the sandbox exited.
                     let nsids = self.inside.nsids().unwrap_or_default();
                     let host = self.inside.nsid(&self.host_namespace).ok().flatten();
                     let state = |nsid: &Option<i32>| match nsid {
-                        // In the host's namespace it waited for an engine, and nobody was connected.
+                        // A peer in the host's namespace was still waiting for the engine, so no
+                        // container was attached.
                         Some(nsid) if nsids.contains(nsid) && host != Some(*nsid) => {
                             SandboxState::Running
                         }
@@ -52,7 +55,7 @@ impl NetworkKernel {
         (self.present.keys().copied().collect(), lost)
     }
 
-    /// What the containers have received and sent.
+    /// Returns the traffic counters of each local endpoint.
     pub(crate) fn traffic(&mut self) -> Result<BTreeMap<EndpointId, PortTraffic>, QueryError> {
         let links = self.inside.links_with_traffic().map_err(KernelError::from)?;
         let port = |link: &Link| Some((ports::port(link, None)?.0, link.peer_traffic));
@@ -72,13 +75,13 @@ impl NetworkKernel {
         KernelPorts { netlink: &mut self.inside, known: &mut self.known.ports }.read()
     }
 
-    /// Removes the ports that nobody has wanted since it was last called: an agent that was killed
-    /// may have left them.
+    /// Deletes ports that are unwanted in two consecutive calls. A killed agent may have left them
+    /// behind.
     pub(crate) fn remove_strays(&mut self, network: Option<&OverlayNetwork>) {
         let wanted = |id: &EndpointId| {
             network.is_some_and(|network| network.provisional || network.ports.contains_key(id))
         };
-        // If they cannot be read, the next pass says why.
+        // The next pass reports the read error.
         let Ok(present) = self.read_present() else { return };
         let strays = present.into_keys().filter(|id| !wanted(id)).collect();
         let before = std::mem::replace(&mut self.strays, strays);
@@ -94,7 +97,8 @@ impl NetworkKernel {
         }
     }
 
-    /// Connects a sandbox. Runs the passes that protect the port before the sandbox can send.
+    /// Attaches a sandbox. The port's FDB entries and firewall rules are applied before the sandbox
+    /// can send.
     pub(crate) fn attach(
         &mut self,
         goal: &Goal<'_>,
@@ -111,7 +115,8 @@ impl NetworkKernel {
             };
             return (result, passes);
         }
-        // After a pass that left nothing to do, the links are there, or the next pass sees to them.
+        // After a clean pass the links exist. If they were deleted since, the next pass recreates
+        // them.
         let ready = if self.settled { Passes::new() } else { self.reconcile(goal) };
         if let Some(error) = ready.get(&Table::Links).and_then(|pass| pass.errors.first()) {
             let reason = Chain(error).to_string();
@@ -126,7 +131,8 @@ impl NetworkKernel {
         );
         let sandbox_link = match sandbox_link {
             Ok(sandbox_link) => sandbox_link,
-            // The pass is due all the same: the goal may be a new one.
+            // Run the pass even though the attach failed, because the desired state may have
+            // changed.
             Err(error) => {
                 self.known.ports = None;
                 return (Err(error), merge(ready, self.reconcile(goal)));
@@ -138,8 +144,8 @@ impl NetworkKernel {
         }
         let mut passes = self.reconcile(goal);
         if unprotected(&passes).is_some() {
-            // Another sandbox that ends in the middle of a pass takes its port along, and what the
-            // pass meant for it fails.
+            // Retry once: another sandbox that exits during a pass takes its port with it, which
+            // makes the operations on that port fail.
             self.known.ports = None;
             passes = merge(passes, self.reconcile(goal));
         }
@@ -192,7 +198,7 @@ impl NetworkKernel {
         })
     }
 
-    /// Removes a port, both ends. Succeeds if it has gone already.
+    /// Deletes both ends of an endpoint's port. Succeeds if the port does not exist.
     pub(crate) fn detach(&mut self, endpoint: EndpointId) -> Result<(), KernelError> {
         match self.macvlan {
             true => macvlan::delete(&mut self.inside, endpoint)?,
@@ -209,13 +215,14 @@ impl NetworkKernel {
     }
 }
 
-/// What keeps a new port from being protected.
+/// Returns the first error in the tables that must be applied before a new port may send.
 fn unprotected(passes: &Passes) -> Option<Chain<'_>> {
     let tables = [Table::Links, Table::Ports, Table::Fdb, Table::Rules];
     tables.iter().find_map(|table| passes.get(table)?.errors.first()).map(|error| Chain(error))
 }
 
-/// Adds up what two rounds of passes did; the later one's errors stand.
+/// Merges two rounds of passes. Operation counts add up, and the later round's errors replace the
+/// earlier ones.
 pub(crate) fn merge(mut earlier: Passes, later: Passes) -> Passes {
     for (table, pass) in later {
         let entry = earlier.entry(table).or_default();

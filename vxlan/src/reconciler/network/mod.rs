@@ -1,4 +1,4 @@
-//! One network's namespace: everything in it, brought to the desired state.
+//! Reconciles everything inside one network's namespace. All methods block.
 
 mod balancing;
 mod caching;
@@ -47,22 +47,22 @@ use crate::{
     },
 };
 
-/// What a pass needs to know.
+/// The inputs of one reconcile pass.
 #[derive(Clone, Debug)]
 pub(crate) struct Goal<'a> {
     pub(crate) network: &'a OverlayNetwork,
     pub(crate) pools: &'a [IpNet],
     pub(crate) services: Option<&'a NetworkBalance>,
-    /// Read what is known, too: somebody may have changed it.
+    /// Whether to discard cached kernel state, because another program may have changed it.
     pub(crate) reread: bool,
-    /// Read also what seldom changes: settings, and the MTUs in sandboxes.
+    /// Whether to also reread state that rarely changes: sysctls and the MTUs inside sandboxes.
     pub(crate) thorough: bool,
 }
 
-/// The passes over a network's tables.
+/// The result of a reconcile pass for each table.
 pub(crate) type Passes = BTreeMap<Table, Pass>;
 
-/// The namespace of one network and the sockets into it.
+/// One network's namespace, with its sockets and cached kernel state.
 #[derive(Debug)]
 pub(crate) struct NetworkKernel {
     pub(crate) id: NetworkId,
@@ -74,27 +74,27 @@ pub(crate) struct NetworkKernel {
     tunnel: TunnelPort,
     rules: nft::RulesCache,
     services: Services,
-    /// Whether something of services may be here: it is looked for once.
+    /// Whether service tables may exist. Starts as `true`, so that leftovers are checked once.
     has_services: bool,
     pub(crate) flow_cache: FlowCache,
     known: Known,
-    /// Whether something of routes to other hosts' routers may be here: it is looked for once.
+    /// Whether ingress routes may exist. Starts as `true`, so that leftovers are checked once.
     has_ingress: bool,
     settled: bool,
-    /// The network's, when all ports were last seen to have it.
+    /// The network MTU at the last pass that verified it on all ports.
     mtu: Option<u16>,
-    /// Whether the ports are macvlan interfaces in the sandboxes, not veths on the bridge.
+    /// Whether the ports are macvlan interfaces in the sandboxes instead of veths on the bridge.
     macvlan: bool,
-    /// The ports that were there after the last pass, with the numbers of their sandboxes.
+    /// The ports that existed after the last pass, with the nsids of their sandboxes.
     present: BTreeMap<EndpointId, Option<i32>>,
-    /// Those of them that nobody wanted when they were last looked for.
+    /// The ports that were unwanted at the last check for orphans.
     strays: BTreeSet<EndpointId>,
     owners: Owners,
     seen: Seen,
 }
 
-/// What is in the kernel, as far as is known without asking it: what was read, and changed since. Of
-/// some tables it is the desired state that they had reached.
+/// Cached kernel state: the last read, updated with later changes. For some tables, this is the
+/// last successfully applied desired state.
 #[derive(Debug, Default)]
 struct Known {
     links: Option<Links>,
@@ -104,12 +104,12 @@ struct Known {
     sysctls: bool,
     ingress: Option<Policy>,
     uplink: Option<UplinkState>,
-    /// The indexes of carrier and uplink.
+    /// The interface indexes of the VTEP device and the uplink.
     trunks: Option<Vec<u32>>,
 }
 
 impl NetworkKernel {
-    /// Opens the network's namespace, or makes it if it is `wanted`.
+    /// Opens the network's namespace. If `wanted`, a missing namespace is created.
     pub(crate) fn open(
         id: NetworkId,
         context: &Context,
@@ -146,8 +146,8 @@ impl NetworkKernel {
         })
     }
 
-    /// One pass over all tables, in the order in which they build on each other. Costs what differs,
-    /// unless the goal says to read.
+    /// Runs one pass over all tables in dependency order. Unless `goal` requests a reread, the cost
+    /// is proportional to the changes.
     pub(crate) fn reconcile(&mut self, goal: &Goal<'_>) -> Passes {
         let Goal { network, pools, reread, thorough, .. } = *goal;
         let thorough = thorough || !self.settled;
@@ -158,16 +158,16 @@ impl NetworkKernel {
         let mut passes = Passes::new();
         self.macvlan = matches!(network.transport, Transport::Macvlan { .. });
         if self.macvlan {
-            // Nothing is here but what says whose the namespace is.
+            // A macvlan network's namespace only holds the links that identify the network.
             self.reconcile_links(network, &mut passes);
             self.settled = passes.values().all(|pass| pass.errors.is_empty());
             return passes;
         }
 
-        // Of no concern to a pass that nothing but other changes has woken.
+        // Check MTUs only on a full resync or when the network's MTU has changed.
         let mtus = thorough || self.mtu != Some(network.mtu);
         if mtus {
-            // Nothing precedes the end of what must not carry the network.
+            // First delete tunnel devices that must no longer carry the network.
             let wanted = Links::of(network, self.is_connected(network));
             let plan = |found: &_| devices::removals(&wanted, found);
             passes.insert(Table::Links, reconcile(&mut self.links(), plan));
@@ -189,7 +189,7 @@ impl NetworkKernel {
             passes.insert(Table::Sysctls, pass);
         }
 
-        // Before the uplink: a way out that nothing guards must not exist.
+        // Apply the rules before creating the uplink, so that egress is never unfiltered.
         self.reconcile_rules(network, pools, &ports, &mut passes);
         self.reconcile_ingress(network, &mut passes);
         self.reconcile_uplink(network, &mut passes);
@@ -226,7 +226,7 @@ impl NetworkKernel {
         }
     }
 
-    /// Whether there is something to carry `network` to other hosts.
+    /// Returns whether `network` has a working transport to other hosts.
     fn is_connected(&self, network: &OverlayNetwork) -> bool {
         match network.transport {
             Transport::Vxlan { .. } => true,
@@ -241,7 +241,7 @@ impl NetworkKernel {
         if self.known.links.as_ref() != Some(&wanted) {
             pass = reconcile(&mut self.links(), |found| devices::plan(&wanted, found));
             if pass.applied > 0 {
-                // What belonged to links that were replaced has gone with them.
+                // Replacing a link deletes its dependent entries, so the cache is stale.
                 let sysctls = self.known.sysctls;
                 self.known = Known { sysctls, ..Known::default() };
             }
@@ -251,7 +251,8 @@ impl NetworkKernel {
         passes.entry(Table::Links).or_default().join(pass);
     }
 
-    /// Opens for the tunnel what `links` have left in good order, if it is to carry `network`.
+    /// Opens the TAP queues for an encrypted network if the `links` pass succeeded. Removes any
+    /// other network from the tunnel.
     fn prepare(&mut self, network: &OverlayNetwork, links: &Pass) -> Result<(), TableError> {
         let outcome = match (network.transport, self.tunnel.missing()) {
             (Transport::Sealed, None) if links.errors.is_empty() => {
@@ -274,7 +275,7 @@ impl NetworkKernel {
         })
     }
 
-    /// Brings the ports that are there into good order, and lists them; none if they cannot be read.
+    /// Reconciles the existing ports and returns them, or `None` if they cannot be read.
     fn reconcile_ports(&mut self, network: &OverlayNetwork, passes: &mut Passes) -> Option<Ports> {
         let mut kernel = KernelPorts { netlink: &mut self.inside, known: &mut self.known.ports };
         let pass = reconcile(&mut kernel, |found| ports::plan(&network.ports, found));
@@ -282,7 +283,7 @@ impl NetworkKernel {
         passes.insert(Table::Ports, pass);
         ports
             .map_err(|source| {
-                // Without them nothing else is safe to plan: it would take the ports for gone.
+                // Planning other tables without the port list would treat every port as deleted.
                 let reason = format!("the ports are not known: {}", Chain(&source));
                 let error = TableError::Read { table: Table::Ports.as_str(), source };
                 passes.entry(Table::Ports).or_default().errors.push(error);
@@ -334,8 +335,8 @@ impl NetworkKernel {
         }
     }
 
-    /// Tells the containers here whose address has another MAC by now: they would go on sending to the
-    /// one before for as long as their neighbour entries live.
+    /// Announces addresses that moved to another MAC to the local containers, which would otherwise
+    /// use the old MAC until their neighbour entries expire.
     fn announce(&mut self, network: &OverlayNetwork, ports: &Ports) {
         let moved = self.owners.renew(network, ports);
         if let Err(error) = announce::announce(&moved, &self.namespace, &mut self.inside) {
@@ -397,8 +398,8 @@ impl NetworkKernel {
         passes.insert(Table::Uplink, pass);
     }
 
-    /// What the containers show by what they send. Who sends from a foreign address is asked for by a
-    /// `thorough` look only.
+    /// Returns the floating IPs and foreign source addresses observed in the containers' traffic.
+    /// Foreign addresses are refreshed only if `thorough` is set.
     pub(crate) fn look_at_ports(
         &mut self,
         network: Option<&OverlayNetwork>,
@@ -419,8 +420,8 @@ impl NetworkKernel {
         self.seen.clone()
     }
 
-    /// What carries the network between hosts, as far as it is known: `network` is absent if it is
-    /// not desired.
+    /// Returns the transport that carries the network between hosts, if known. `network` is `None`
+    /// if the network is no longer desired.
     pub(crate) fn carriage(&self, network: Option<&OverlayNetwork>) -> Option<Carriage> {
         let served = self.tunnel.is_served();
         match network.map(|network| network.transport) {
@@ -432,15 +433,16 @@ impl NetworkKernel {
         }
     }
 
-    /// Whether the ports are parts of a link that is somewhere else.
+    /// Returns whether this is a macvlan network.
     pub(crate) fn is_on_parent(&self) -> bool {
         self.macvlan
     }
 
-    /// Removes what would be in the way of a successor, from a namespace that somebody else has
-    /// unmounted: the VNI is free at once, not when the kernel gets round to the namespace.
+    /// Cleans up a namespace that another program has unmounted, and returns the endpoints that had
+    /// ports in it.
     ///
-    /// Tells which endpoints had ports there.
+    /// Deleting the uplink and VTEP device frees their name and VNI for a replacement immediately,
+    /// without waiting for the kernel to destroy the namespace.
     pub(crate) fn abandon(mut self) -> Vec<EndpointId> {
         self.tunnel.withdraw();
         let delete = |netlink: &mut Netlink, name: &str| {
@@ -455,10 +457,10 @@ impl NetworkKernel {
         self.present.into_keys().collect()
     }
 
-    /// Removes the namespace and all that is in it.
+    /// Deletes the namespace and its contents.
     ///
-    /// The links go first, one by one: a socket or a process that still holds the namespace would
-    /// keep them, and the VNI with them.
+    /// The links are deleted first, because a socket or process that still holds the namespace
+    /// would keep them and their VNI alive.
     pub(crate) fn destroy(mut self, directory: &Directory) -> Result<(), KernelError> {
         self.host.delete_link(&uplink::host_name(self.id))?;
         for port in self.ports()?.into_values() {

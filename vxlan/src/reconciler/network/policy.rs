@@ -1,4 +1,4 @@
-//! What policies have refused.
+//! Reads the counters of packets that policies denied.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::{
 };
 
 impl NetworkKernel {
-    /// The packets of refused connections, by policy, since the rules were last loaded.
+    /// Returns the number of denied packets per policy since the rules were last loaded.
     pub(crate) fn denied(
         &mut self,
         policy: &NetworkPolicy,

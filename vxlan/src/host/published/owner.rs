@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_of_the_kernels_table_is_understood() {
+    fn parses_proc_net_tcp_line() {
         let line = "   0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000     \
                     0        0 23456 1 0000000000000000 100 0 0 10 0";
         let socket = Socket::parse(line).unwrap();
@@ -183,12 +183,12 @@ mod tests {
     }
 
     #[test]
-    fn a_parent_is_known_whatever_its_child_is_called() {
+    fn parses_parent_pid_after_odd_name() {
         assert_eq!(parent("77 (a) b) S 42 77 77 0"), Some(42));
     }
 
     #[test]
-    fn a_container_is_known_by_its_control_group() {
+    fn parses_container_id_from_cgroup() {
         let id = "4f".repeat(32);
         for cgroup in [
             format!("0::/system.slice/docker-{id}.scope\n"),

@@ -316,7 +316,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_header_is_as_the_protocol_has_it() {
+    fn header_matches_proxy_protocol_v2() {
         let header =
             |client: &str, at: &str| hex(&header(client.parse().unwrap(), at.parse().unwrap()));
         assert_eq!(

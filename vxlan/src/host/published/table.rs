@@ -144,7 +144,7 @@ mod tests {
     use crate::sys::nft::bytes;
 
     #[test]
-    fn what_is_written_is_read_again() {
+    fn map_elements_round_trip() {
         let port = |ip: Option<&str>, family| HostPort {
             ip: ip.map(|ip| ip.parse().unwrap()),
             family,

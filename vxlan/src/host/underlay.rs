@@ -328,10 +328,12 @@ const USUAL_MTU: u32 = 1500;
 /// An error inspecting the host's underlay network.
 #[derive(Debug, thiserror::Error)]
 pub enum UnderlayError {
-    #[error("no interface of this host has the address {vtep}: advertise one that it has")]
+    #[error(
+        "no interface on this host has the address {vtep}: advertise one of the host's own addresses"
+    )]
     NoSuchAddress { vtep: VtepAddr },
-    #[error("this host has no address to advertise: give one")]
+    #[error("cannot detect an address to advertise to other hosts: set one with --advertise")]
     NoAddress,
-    #[error("failed to look at the host's interfaces")]
+    #[error("failed to read the host's interfaces and routes")]
     Netlink(#[from] NetlinkError),
 }

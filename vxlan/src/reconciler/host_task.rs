@@ -87,7 +87,7 @@ impl HostTask {
                     (kernel, made, published)
                 });
                 let Ok((returned, (passes, sysctls), mut published)) = pass.await else {
-                    tracing::error!("a pass over the host's tables panicked");
+                    tracing::error!("host reconcile pass panicked");
                     return;
                 };
                 kernel = returned;
@@ -159,10 +159,10 @@ fn write_published(
     repaired: bool,
 ) {
     if repaired {
-        tracing::warn!("put back the rules of published ports that somebody had changed");
+        tracing::warn!("restored published port rules that another program changed");
     }
     if let Some(error) = &outcome.error {
-        tracing::warn!(%error, "failed to bring the published ports into force");
+        tracing::warn!(%error, "failed to apply published ports");
     }
     let published::Outcome { held, open, error, .. } = outcome;
     let taken = held.taken.iter().map(|(port, taken)| (*port, taken.holder())).collect();
@@ -231,7 +231,7 @@ impl HostKernel {
                 ops
             });
             if !sysctls.is_empty() {
-                tracing::info!(settings = ?sysctls, "changed kernel settings, so that networks reach outside");
+                tracing::info!(settings = ?sysctls, "changed sysctls to enable egress from networks");
             }
             self.forwarded = wanted.filter(|_| pass.errors.is_empty());
             passes.insert(Table::Sysctls, pass);
@@ -306,7 +306,7 @@ impl HostKernel {
             match underlay::links(&mut self.netlink) {
                 Ok(found) => self.links.all = found,
                 Err(error) => {
-                    tracing::warn!(error = %Chain(&error), "failed to tell the interfaces that lead to other hosts");
+                    tracing::warn!(error = %Chain(&error), "failed to list the underlay interfaces");
                 }
             }
         }

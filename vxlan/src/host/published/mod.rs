@@ -91,7 +91,7 @@ impl PublishedPorts {
             match self.forget_misdirected(nft, &open) {
                 Ok(()) => (self.owed, self.gone) = (false, Ports::new()),
                 Err(error) => {
-                    tracing::warn!(error = %Chain(&error), "cannot look at the host's connections");
+                    tracing::warn!(error = %Chain(&error), "failed to flush stale conntrack entries of published ports");
                 }
             }
         }

@@ -187,7 +187,7 @@ async fn accept(
             Err(error) => {
                 // The client aborted or the process is out of file descriptors. Later accepts may
                 // succeed.
-                tracing::debug!(%error, "a connection to a proxied port was not accepted");
+                tracing::debug!(%error, "failed to accept connection on proxied port");
                 time::sleep(PAUSE).await;
                 continue;
             }
@@ -200,7 +200,7 @@ async fn accept(
                 outcome = carried => outcome,
             };
             if let Err(error) = outcome {
-                tracing::debug!(%error, "a proxied connection ended early");
+                tracing::debug!(%error, "proxied connection failed");
             }
             drop(room);
         });

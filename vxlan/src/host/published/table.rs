@@ -126,7 +126,7 @@ fn address(family: Family, bytes: &[u8]) -> Option<(IpAddr, &[u8])> {
 
 fn set(family: Family, bound: bool) -> SetId {
     let found = SETS.iter().find(|(_, of, to)| (*of, *to) == (family, bound));
-    found.map(|(set, ..)| *set).expect("there is one of each family and kind")
+    found.map(|(set, ..)| *set).expect("SETS covers every family and binding")
 }
 
 /// The DNAT maps, each with its family and whether it matches a specific host address.

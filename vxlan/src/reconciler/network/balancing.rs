@@ -62,7 +62,7 @@ impl NetworkKernel {
             match self.services.sweep(&mut self.nft, members.as_ref()) {
                 Ok(outcome) => {
                     if outcome.reset > 0 {
-                        tracing::info!(network = %self.id, connections = outcome.reset, "reset connections to backends that do not answer any more");
+                        tracing::info!(network = %self.id, connections = outcome.reset, "reset connections to dead backends");
                     }
                     (pass.forgotten, again) = (outcome.deleted, outcome.next_sweep);
                 }

@@ -21,8 +21,8 @@ impl NetworkKernel {
         self.flow_cache.reconcile(kernel, links, goal.services, goal.thorough);
         match self.flow_cache.off() {
             after if after == before => {}
-            Some(reason) => tracing::info!(network = %self.id, reason, "the flow cache is off"),
-            None => tracing::info!(network = %self.id, "the flow cache is on again"),
+            Some(reason) => tracing::info!(network = %self.id, reason, "flow cache disabled"),
+            None => tracing::info!(network = %self.id, "flow cache enabled again"),
         }
     }
 }

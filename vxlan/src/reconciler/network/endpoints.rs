@@ -49,7 +49,7 @@ impl NetworkKernel {
                 }
             }
             Err(error) => {
-                tracing::warn!(network = %self.id, error = %Chain(&error), "failed to list the ports");
+                tracing::warn!(network = %self.id, error = %Chain(&error), "failed to list the network's ports");
             }
         }
         (self.present.keys().copied().collect(), lost)
@@ -88,10 +88,10 @@ impl NetworkKernel {
         for endpoint in before.intersection(&self.strays.clone()).copied() {
             match self.detach(endpoint) {
                 Ok(()) => {
-                    tracing::warn!(network = %self.id, %endpoint, "removed a port that belongs to no endpoint of this host");
+                    tracing::warn!(network = %self.id, %endpoint, "deleted orphaned port that belongs to no local endpoint");
                 }
                 Err(error) => {
-                    tracing::warn!(network = %self.id, %endpoint, error = %Chain(&error), "failed to remove a port that belongs to no endpoint of this host");
+                    tracing::warn!(network = %self.id, %endpoint, error = %Chain(&error), "failed to delete orphaned port");
                 }
             }
         }
@@ -165,7 +165,7 @@ impl NetworkKernel {
                 if sandbox_link.new {
                     if let Err(error) = self.detach(spec.endpoint) {
                         let port = &sandbox_link.host_ifname;
-                        tracing::warn!(%port, error = %Chain(&error), "a port was left behind");
+                        tracing::warn!(%port, error = %Chain(&error), "failed to delete port after a failed attach");
                     }
                     let passes = merge(passes, self.reconcile(goal));
                     return (Err(error), passes);
@@ -185,7 +185,7 @@ impl NetworkKernel {
         let parent = match parent {
             Some(name) => Parents::new(self.host_namespace.clone()).find_fitting(name, mtu)?,
             None => macvlan::ensure_segment(&self.namespace, mtu)
-                .map_err(attach::kernel(spec.endpoint, "make the network's own segment"))?,
+                .map_err(attach::kernel(spec.endpoint, "create the substitute macvlan parent"))?,
         };
         macvlan::ensure(macvlan::Attachment {
             spec,

@@ -284,7 +284,7 @@ impl NetworkKernel {
         ports
             .map_err(|source| {
                 // Planning other tables without the port list would treat every port as deleted.
-                let reason = format!("the ports are not known: {}", Chain(&source));
+                let reason = format!("failed to list the network's ports: {}", Chain(&source));
                 let error = TableError::Read { table: Table::Ports.as_str(), source };
                 passes.entry(Table::Ports).or_default().errors.push(error);
                 let source = KernelError::Unplanned { reason };
@@ -340,7 +340,7 @@ impl NetworkKernel {
     fn announce(&mut self, network: &OverlayNetwork, ports: &Ports) {
         let moved = self.owners.renew(network, ports);
         if let Err(error) = announce::announce(&moved, &self.namespace, &mut self.inside) {
-            tracing::warn!(network = %self.id, error = %Chain(&error), "containers are not told that addresses have other MACs");
+            tracing::warn!(network = %self.id, error = %Chain(&error), "failed to announce moved addresses to containers");
         }
     }
 
@@ -415,7 +415,7 @@ impl NetworkKernel {
             Ok(())
         });
         if let Err(error) = looked {
-            tracing::debug!(network = %self.id, error = %Chain(&error), "cannot see what ports send");
+            tracing::debug!(network = %self.id, error = %Chain(&error), "failed to read addresses observed on ports");
         }
         self.seen.clone()
     }
@@ -447,7 +447,7 @@ impl NetworkKernel {
         self.tunnel.withdraw();
         let delete = |netlink: &mut Netlink, name: &str| {
             if let Err(error) = netlink.delete_link(name) {
-                tracing::warn!(%name, error = %Chain(&error), "a lost namespace keeps its link");
+                tracing::warn!(%name, error = %Chain(&error), "failed to delete link of unmounted namespace");
             }
         };
         delete(&mut self.host, &uplink::host_name(self.id));

@@ -1,5 +1,5 @@
-//! Docker's plugin protocol without Docker: what its daemons 20.10 and 26.1 sent, sent again; and
-//! what they send when something goes wrong.
+//! Tests Docker's plugin protocol without a daemon, by replaying calls recorded from Docker 20.10
+//! and 26.1 and by sending malformed or interrupted sequences.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +19,7 @@ const NETWORK: &str = "4d4a39a0dace29a88d4294102af9bb61688e5d961682d7ae234081915
 const ENDPOINT: &str = "6ba33e5566275fef82b6f9e08c0e0313b551cc33e74a8d4216323d6757c1f609";
 const SANDBOX: &str = "/run/docker/netns/8940ce25c163";
 
-/// Makes a call that must succeed.
+/// Sends a plugin request, checks that it succeeds and returns the response body.
 fn call(host: &Host, method: &str, body: &Value) -> anyhow::Result<Value> {
     let answer = plugin_call(host, method, &body.to_string())?;
     ensure!(answer.status == 200, "{method} {body}: {answer:?}");
@@ -27,7 +27,7 @@ fn call(host: &Host, method: &str, body: &Value) -> anyhow::Result<Value> {
     Ok(answer.body)
 }
 
-/// Makes a call that must be refused, in words that hold `words`.
+/// Sends a plugin request and checks that it fails with all of `words` in the error.
 fn refused(host: &Host, method: &str, body: &str, words: &[&str]) -> anyhow::Result<()> {
     let answer = plugin_call(host, method, body)?;
     let error =
@@ -38,13 +38,13 @@ fn refused(host: &Host, method: &str, body: &str, words: &[&str]) -> anyhow::Res
     Ok(())
 }
 
-/// How many endpoints the cluster has, as `host` sees it.
+/// Returns the number of endpoints in the cluster, as seen from `host`.
 fn endpoints(host: &Host) -> anyhow::Result<usize> {
     Ok(host.weft_json("ps")?.as_array().map_or(0, Vec::len))
 }
 
-/// What an answer of the recording became in the replay: the same text in later requests means the
-/// new one.
+/// The state of a replay. It maps recorded pool ids and addresses to the ones that the agent
+/// returned, and substitutes them in later requests.
 #[derive(Default)]
 struct Replay {
     renamed: BTreeMap<String, String>,
@@ -77,7 +77,7 @@ impl Replay {
         serde_json::from_str(&text).expect("only texts were replaced")
     }
 
-    /// The answer has the recorded one's fields; what they hold is of our choice.
+    /// Checks a response against the recorded one. Ids, addresses and link names may differ.
     fn compare(
         &mut self,
         host: &Host,
@@ -124,7 +124,7 @@ fn what_docker_20_and_26_sent_is_answered_as_they_expect_also_when_sent_twice() 
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
     Replay::default().run(host, DOCKER_20, false)?;
-    // The recording ends with its network still there.
+    // The Docker 20.10 recording ends without removing its network.
     let remaining = endpoints(host)?;
     Replay::default().run(host, DOCKER_26, true)?;
     ensure!(endpoints(host)? == remaining, "endpoints are left");
@@ -132,7 +132,7 @@ fn what_docker_20_and_26_sent_is_answered_as_they_expect_also_when_sent_twice() 
     Ok(())
 }
 
-/// A network on the cluster's network `app`, with one endpoint that has an address.
+/// The pool id and endpoint address of a Docker network that maps to the cluster network `app`.
 struct Made {
     pool: Value,
     address: String,
@@ -148,7 +148,7 @@ fn make(host: &Host) -> anyhow::Result<Made> {
     Ok(Made { pool, address: address.to_owned() })
 }
 
-/// Makes one of Docker's networks on the cluster's network `app`, and returns its pool.
+/// Creates a Docker network that maps to the cluster network `app`, and returns its pool id.
 fn make_network(host: &Host) -> anyhow::Result<Value> {
     let asked =
         json!({"AddressSpace": "weft", "Pool": "", "SubPool": "", "Options": {}, "V6": false});
@@ -195,7 +195,7 @@ fn an_agent_that_was_killed_between_two_calls_goes_on_with_the_next() -> anyhow:
     restart(Stop::Gracefully)?;
     ensure!(call(host, "NetworkDriver.Join", &join())? == joined, "another interface");
 
-    // A daemon that was killed says of its endpoints only that their addresses are free.
+    // After a daemon crash, Docker calls only ReleaseAddress for its stale endpoints.
     let release = json!({"PoolID": made.pool, "Address": made.address});
     call(host, "IpamDriver.ReleaseAddress", &release)?;
     ensure!(endpoints(host)? == 0, "the endpoint stays");
@@ -216,7 +216,7 @@ fn an_agent_that_was_killed_between_two_calls_goes_on_with_the_next() -> anyhow:
         ensure!(!links.contains("wfp"), "{links}");
         Ok(())
     })?;
-    // Docker made the cluster's network, and nothing else used it.
+    // Docker created the cluster network and was its only user, so the network expires.
     eventually(Duration::from_secs(60), "the network has ended", || match networks(host)? {
         0 => Ok(()),
         n => Err(anyhow::anyhow!("{n}")),
@@ -281,7 +281,8 @@ fn empty_cut_and_wrong_bodies_are_refused_and_nothing_comes_of_them() -> anyhow:
     )?;
     ensure!(networks(host)? == 0, "a network came of it");
 
-    // Docker asks for ever while an answer does not please it.
+    // Docker repeats RequestPool endlessly while it dislikes the result, so the driver sets a
+    // limit.
     let any =
         json!({"AddressSpace": "weft", "Pool": "", "SubPool": "", "Options": {}, "V6": false});
     let mut pools = BTreeMap::new();
@@ -326,7 +327,7 @@ fn a_network_that_differs_from_the_clusters_is_refused_on_every_host() -> anyhow
     )?;
     refused(host, method, &create("10.60.0.0/24", open)?, &["app", "--internal"])?;
     refused(host, method, &create("10.60.0.0/24", typo)?, &["weft.netwrok", "weft.network"])?;
-    // Without a subnet of its own it takes what is there.
+    // Without `--subnet`, the driver offers the existing network's subnet.
     let body = create("", internal)?;
     ensure!(body.contains("10.60.0.0/24"), "{body}");
     call(host, method, &serde_json::from_str(&body)?)?;
@@ -338,7 +339,7 @@ fn a_network_that_differs_from_the_clusters_is_refused_on_every_host() -> anyhow
 fn a_docker_that_does_not_answer_delays_a_container_by_little() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
-    // Takes connections and says nothing.
+    // A Docker socket that accepts connections but never responds.
     let namespace = host.namespace()?;
     let process = namespace.ancestors().nth(2).context("no process")?;
     let silent = UnixListener::bind(process.join("root/run/docker.sock"))?;
@@ -352,8 +353,8 @@ fn a_docker_that_does_not_answer_delays_a_container_by_little() -> anyhow::Resul
     Ok(())
 }
 
-/// Two hosts that do not hear each other create a network of one name; so may two that do, in the
-/// same moment.
+/// Two partitioned hosts each create a network with the same name. The same race can occur between
+/// connected hosts.
 #[test]
 fn a_network_created_on_two_hosts_at_once_becomes_one() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
@@ -379,7 +380,7 @@ fn a_network_created_on_two_hosts_at_once_becomes_one() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How many networks there are, but for those that are predefined.
+/// Returns the number of networks, excluding the predefined ones.
 fn networks(host: &Host) -> anyhow::Result<usize> {
     let networks = host.weft_json("network ls")?;
     Ok(networks.as_array().into_iter().flatten().filter(|one| one["id"].is_string()).count())

@@ -1,4 +1,4 @@
-//! Ports that Docker is asked to publish for containers whose way out is weft's gateway.
+//! `docker run -p` for containers whose default route goes through weft's gateway.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -10,10 +10,11 @@ use anyhow::{Context as _, ensure};
 use weft_testbed::{By, Daemon, Docker, Echo, Engine as _, Lab, Stop, eventually};
 
 const SOON: Duration = Duration::from_secs(20);
-/// Where the containers serve.
+/// The port on which the containers listen.
 const TARGET: u16 = 7000;
 
-/// Hosts with Docker, the network `out` of weft's gateway and of both families in each.
+/// Builds a cluster with Docker on each host and the dual-stack network `out`, which uses weft's
+/// gateway.
 fn hosts(count: u8) -> anyhow::Result<(Lab, Vec<Docker>)> {
     let (lab, dockers) = Docker::on_cluster(count)?;
     lab.underlay_sh("ip address add fd98::1/64 dev br0 nodad")?;
@@ -25,13 +26,13 @@ fn hosts(count: u8) -> anyhow::Result<(Lab, Vec<Docker>)> {
     Ok((lab, dockers))
 }
 
-/// A server in one of Docker's containers.
+/// Starts an echo server in a Docker container.
 fn echo(docker: &Docker, container: &str) -> anyhow::Result<Echo> {
     Echo::start(&docker.process(container)?, TARGET)
 }
 
-/// Waits until `container` answers at a port of a host; returns which client it sees of one that is
-/// on no host.
+/// Waits until `container` replies at the host address `at` to a client outside the cluster.
+/// Returns the client address that the container sees.
 fn reached(lab: &Lab, by: By, at: SocketAddr, container: &str) -> anyhow::Result<IpAddr> {
     eventually(SOON, &format!("{container} answers at {at}"), || {
         let answer = by.ask(&lab.underlay_namespace(), at)?;
@@ -40,7 +41,7 @@ fn reached(lab: &Lab, by: By, at: SocketAddr, container: &str) -> anyhow::Result
     })
 }
 
-/// Sees that Docker itself publishes nothing on a host, nor holds `port` there.
+/// Checks that Docker has no NAT rule for `port` and runs no docker-proxy on its host.
 fn left_to_weft(docker: &Docker, port: u16) -> anyhow::Result<()> {
     let script = format!(
         "iptables -t nat -S | grep -w {port} || true; ps -eo args= | grep '[d]ocker-proxy' || true"
@@ -66,7 +67,7 @@ fn a_port_leads_to_its_container_which_sees_who_asks_until_it_stops() -> anyhow:
     }
     left_to_weft(one, 8080)?;
 
-    // The other host is a client as others are, and so are its containers; it has no such port.
+    // h2 and its containers can connect to the port on h1, but h2 does not publish the port itself.
     let at = SocketAddr::new(v4, 8080);
     let answer = By::Tcp.ask(&two.host().namespace()?, at)?;
     ensure!(answer.client == two.host().address(), "{answer:?}");
@@ -75,7 +76,7 @@ fn a_port_leads_to_its_container_which_sees_who_asks_until_it_stops() -> anyhow:
     let elsewhere = SocketAddr::new(two.host().address(), 8080);
     ensure!(By::Tcp.ask(&lab.underlay_namespace(), elsewhere).is_err(), "h2 has the port too");
 
-    // One is for the host alone, and one has the number that was free.
+    // Port 8081 is bound to loopback only, and `-p 7000` gets an ephemeral host port.
     let here = one.host().namespace()?;
     By::Tcp.ask(&here, SocketAddr::from(([127, 0, 0, 1], 8081)))?;
     let local = SocketAddr::new(v4, 8081);
@@ -90,14 +91,14 @@ fn a_port_leads_to_its_container_which_sees_who_asks_until_it_stops() -> anyhow:
     let [any] = any[..] else { anyhow::bail!("{shown}") };
     reached(&lab, By::Tcp, SocketAddr::new(v4, any), "web")?;
 
-    // A restart is another sandbox, and the same ports.
+    // A restart creates a new network namespace with the same published ports.
     drop(served);
     one.run("restart -t 0 web")?;
     let served = echo(one, "web")?;
     reached(&lab, By::Tcp, at, "web")?;
     drop(served);
     one.run("stop -t 0 web")?;
-    // Docker's own way may have them now, at once.
+    // After the container stops, Docker's bridge driver can use the ports immediately.
     let own = "--network bridge -p 8080:7000 -p 8080:7000/udp";
     one.container("next", own)?;
     let _served = echo(one, "next")?;
@@ -141,14 +142,15 @@ fn a_port_that_is_taken_is_refused_with_who_has_it_and_nothing_starts() -> anyho
         ensure!(!endpoints.contains("late"), "{options}: {endpoints}");
         docker.run("rm late")?;
     }
-    // None of two that were asked for together was opened.
+    // Port 8084 is free, because the failed request that included it was rolled back.
     docker.container("late", "--network out -p 8084:7000 -p 8086:7000 -p 8080-8089:7001")?;
     let _served = echo(docker, "late")?;
     reached(&lab, By::Tcp, SocketAddr::new(host.address(), 8084), "late")?;
-    // Of a range the first that nobody has, nor the container itself.
+    // From a range, weft picks the first port that is neither in use nor requested by the
+    // container.
     let shown = host.weft("port late 7001")?.ok()?;
     ensure!(shown.starts_with("0.0.0.0:8085"), "{shown}");
-    // A container that was refused starts when the port is free.
+    // A container that failed to start succeeds once the port is free.
     docker.run("create --init --name waits --network out -p 8080:7000 weft-test sleep 1000000")?;
     docker.refuses("start waits", &["container web of network out"])?;
     docker.run("rm -f web")?;
@@ -178,7 +180,7 @@ fn ports_outlive_the_agent_and_end_with_what_a_killed_daemon_lost() -> anyhow::R
         docker.refuses(line, &["container web of network out"])?;
     }
 
-    // Docker says goodbye to nobody then.
+    // A killed daemon does not notify the plugin, but the lost container's port must be released.
     drop(served);
     docker.stop_daemon("KILL")?;
     docker.start_daemon(&[])?;
@@ -194,7 +196,7 @@ fn ports_outlive_the_agent_and_end_with_what_a_killed_daemon_lost() -> anyhow::R
     let _served = echo(docker, "web")?;
     reached(&lab, By::Tcp, at(8080), "web")?;
 
-    // One that is removed while no agent runs waits for it.
+    // `docker rm` waits for a stopped agent, which then releases the port.
     host.stop_agent(Stop::Killed)?;
     thread::scope(|scope| {
         let removed = scope.spawn(|| docker.run("rm -f next"));
@@ -243,7 +245,7 @@ fn ports_follow_the_network_that_leads_out() -> anyhow::Result<()> {
     docker.container("web", "--network app -p 8080:7000")?;
     let _served = echo(docker, "web")?;
     let outside = lab.router();
-    // Docker's own way first, then weft's, and back.
+    // Publishing moves from Docker to weft when `out` is connected, and back on disconnect.
     reached(&lab, By::Tcp, at, "web")?;
     ensure!(left_to_weft(docker, 8080).is_err(), "Docker does not publish");
     docker.run("network connect out web")?;
@@ -253,7 +255,7 @@ fn ports_follow_the_network_that_leads_out() -> anyhow::Result<()> {
     reached(&lab, By::Tcp, at, "web")?;
     ensure!(left_to_weft(docker, 8080).is_err(), "Docker does not publish again");
 
-    // Of two that could lead out Docker takes one, and the ports are there.
+    // With two gateway networks, the port works through whichever one Docker selects.
     docker.create_network("--subnet 10.82.0.0/24 -o weft.gateway=true beyond")?;
     for network in ["out", "beyond"] {
         docker.run(&format!("network connect {network} web"))?;
@@ -267,7 +269,8 @@ fn ports_follow_the_network_that_leads_out() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What comes to a published service goes back by the container's default route.
+/// Replies from a published service follow the container's default route, whether it goes through
+/// Docker's bridge or weft's gateway.
 #[test]
 fn a_service_is_reached_whatever_leads_its_containers_out() -> anyhow::Result<()> {
     let (lab, dockers) = hosts(1)?;

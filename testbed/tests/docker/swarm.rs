@@ -1,4 +1,4 @@
-//! Docker in swarm mode, with the plugin that it runs itself.
+//! Docker in swarm mode, with weft as a managed plugin.
 
 use std::{fs, net::IpAddr, time::Duration};
 
@@ -6,10 +6,10 @@ use anyhow::ensure;
 use weft_testbed::{Docker, Engine as _, IMAGE, Lab, eventually};
 
 const SOON: Duration = Duration::from_secs(20);
-/// For what swarm does by its own pace.
+/// Timeout for swarm operations, which are asynchronous and slow.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// In a swarm Docker gives out addresses and names; the packets go by weft.
+/// In a swarm, Docker allocates the addresses and serves DNS, and weft carries the traffic.
 #[test]
 fn a_network_of_a_swarm_reaches_all_its_nodes() -> anyhow::Result<()> {
     let (lab, dockers) = swarm(2)?;
@@ -38,11 +38,11 @@ fn a_network_of_a_swarm_reaches_all_its_nodes() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A swarm, of which each node has the plugin; the first manages it.
+/// Builds a swarm with the plugin on every node and host 1 as the manager.
 fn swarm(hosts: u8) -> anyhow::Result<(Lab, Vec<Docker>)> {
     let (lab, dockers) = Docker::on_cluster(hosts)?;
     for docker in &dockers {
-        // The second time it finds all done.
+        // `weft docker setup` is idempotent.
         for _ in 0..2 {
             let said = docker.host().weft("docker setup --swarm")?.ok()?;
             ensure!(said.contains("weft-swarm") && said.contains("--ipam-driver weft"), "{said}");
@@ -58,7 +58,7 @@ fn swarm(hosts: u8) -> anyhow::Result<(Lab, Vec<Docker>)> {
     Ok((lab, dockers))
 }
 
-/// Whatever the mode, and although this kernel may have no IPVS for virtual addresses.
+/// Covers both endpoint modes, and must also pass on kernels without IPVS.
 #[test]
 fn services_and_stacks_of_a_swarm_are_found_with_all_their_tasks() -> anyhow::Result<()> {
     let (lab, dockers) = swarm(2)?;
@@ -91,7 +91,7 @@ fn services_and_stacks_of_a_swarm_are_found_with_all_their_tasks() -> anyhow::Re
             }
         }
     }
-    // A port of each task's own host.
+    // Host-mode publishing exposes each task on its own host.
     let publish = "--publish mode=host,published=8093,target=80";
     one.run(&format!(
         "service create --detach --init --no-resolve-image --name port --mode global --network far {publish} {IMAGE} httpd -f -p 80 -h /etc"
@@ -127,7 +127,7 @@ services:
 networks: {default: {name: far, external: true}}
 ";
 
-/// The addresses in `network` of a service's tasks, when there are `replicas` that run.
+/// Waits until `service` has `replicas` running tasks, and returns their addresses on `network`.
 fn tasks(
     dockers: &[Docker],
     service: &str,

@@ -1,4 +1,4 @@
-//! What others see of an encrypted network: nothing.
+//! Checks that an encrypted network reveals no payload, address or name on the underlay.
 
 use std::{
     io::{Read as _, Write as _},
@@ -13,7 +13,7 @@ use weft_testbed::{
 };
 
 const SOON: Duration = Duration::from_secs(20);
-/// Of queue 0, the only one here.
+/// The data port of queue 0, the only queue in these tests.
 const SEALED_PORT: u16 = 6791;
 
 #[test]
@@ -23,7 +23,7 @@ fn nothing_of_an_encrypted_network_crosses_in_the_clear_whatever_becomes_of_its_
     for host in lab.hosts() {
         host.configure("sealed_rekey_bytes = 2000000\nsealed_queues = 1\n")?;
     }
-    // From before the first agent of the cluster starts.
+    // Start capturing before the first agent starts.
     let capture = everything(&lab, "first")?;
     lab.form_cluster()?;
     lab.create_network("secret --encrypted --subnet 10.213.77.0/24 --subnet fd5e:a1ed::/64")?;
@@ -32,7 +32,7 @@ fn nothing_of_an_encrypted_network_crosses_in_the_clear_whatever_becomes_of_its_
     speak(one, two, "secret")?;
     speak(two, one, "secret")?;
 
-    // Keys are replaced under traffic.
+    // Force several rekeys during a transfer.
     let rekeys = || anyhow::Ok(lab.host(1).metrics()?.sum("weft_sealed_rekeys_total", &[]));
     let before = rekeys()?;
     bulk(one, two, *far, 12_000_000)?;
@@ -113,7 +113,7 @@ fn an_encrypted_network_has_no_vxlan_and_lives_beside_a_plain_one() -> anyhow::R
     let Pair { one: four, two: five, .. } = &Pair::attach(&lab, "open", "otter")?;
     four.reaches(five.name(), SOON)?;
     ensure!(open.sh(lab.host(1), "ip -d -o link show")?.contains("vxlan"), "open has no VXLAN");
-    // The same subnet, and neither sees the other.
+    // The two networks share a subnet, but neither resolves the other's names.
     one.reaches(two.name(), SOON)?;
     ensure!(four.resolve(two.name()).is_err(), "{} resolves {}", four.name(), two.name());
     ensure!(one.resolve(five.name()).is_err(), "{} resolves {}", one.name(), five.name());
@@ -159,7 +159,7 @@ fn packets_of_every_size_and_groups_cross_an_encrypted_network() -> anyhow::Resu
     let own = two.on("secret")?.ip4.context("no IPv4")?;
     member.join_multicast_v4(&group, &own)?;
     member.set_read_timeout(Some(Duration::from_millis(200)))?;
-    // By the source address the kernel knows the interface.
+    // Binding to the source address selects the outgoing interface for multicast.
     let from = one.on("secret")?.ip4.context("no IPv4")?;
     let speaker = one.inside(|| Ok(UdpSocket::bind((from, 0))?))?;
     let target = SocketAddr::new(group.into(), member.local_addr()?.port());
@@ -174,7 +174,7 @@ fn packets_of_every_size_and_groups_cross_an_encrypted_network() -> anyhow::Resu
     Ok(())
 }
 
-/// The control: what `holds_none` looks for is there to be found when it crosses in the clear.
+/// Positive control: checks that every marker does appear in a capture of an unencrypted network.
 fn the_same_is_seen_on_a_plain_network(lab: &Lab) -> anyhow::Result<()> {
     lab.create_network("open --subnet 10.214.77.0/24 --subnet fd5e:c1ea::/64")?;
     let Pair { one, two, .. } = &Pair::attach(lab, "open", "otter")?;
@@ -205,12 +205,12 @@ fn markers(one: &Container, two: &Container, network: &str) -> anyhow::Result<Ve
     Ok(markers)
 }
 
-/// Sends what [`markers`] names from one container to the other: echoes, a stream, datagrams of
-/// both families, and a DNS question.
+/// Sends traffic that contains all [`markers`] to each address of `to`: pings, a TCP stream, UDP
+/// datagrams and a DNS query.
 ///
 /// # Errors
 ///
-/// An echo or the stream did not get there.
+/// Fails if a ping or the TCP stream is not delivered.
 fn speak(from: &Container, to: &Container, network: &str) -> anyhow::Result<()> {
     speak_within(SOON, from, to, network)
 }
@@ -232,7 +232,7 @@ fn speak_within(
         let unspecified = if ip.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let socket = from.inside(|| Ok(UdpSocket::bind(unspecified)?))?;
         for _ in 0..5 {
-            // Nobody listens: the answer is an error of the socket, or none.
+            // The port is closed, so ignore the errors caused by ICMP port unreachable messages.
             let _ = socket.send_to(&DATAGRAM.repeat(4), SocketAddr::new(ip, 9));
         }
         let asker = from.inside(|| Ok(UdpSocket::bind(unspecified)?))?;
@@ -259,7 +259,7 @@ fn stream(from: &Container, to: &Container, ip: IpAddr, patience: Duration) -> a
     Ok(())
 }
 
-/// Every packet of the first host, of whatever protocol.
+/// Starts capturing all underlay traffic of host 1.
 fn everything(lab: &Lab, name: &str) -> anyhow::Result<Capture> {
     let file = lab.dir().join(format!("{name}.pcap"));
     Capture::start(&lab.underlay_namespace(), "p1", "", file)

@@ -1,4 +1,4 @@
-//! The data port and those who have no business there.
+//! Forged, corrupted and replayed packets sent to the encrypted data port.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -12,9 +12,9 @@ const PORT: u16 = 6791;
 
 #[test]
 fn what_is_not_sealed_for_a_host_is_dropped_and_counted_and_never_answered() -> anyhow::Result<()> {
-    // Packets of the size that they have on a wire: a super-packet could not be sent again whole.
+    // Use a segmenting link, because captured GSO packets would be too large to replay.
     let lab = Lab::builder().hosts(3).wire(Wire::Segmenting).build()?;
-    // All packets on one port, to be captured and forged.
+    // Use one queue, so that all traffic is on a single port.
     for host in lab.hosts() {
         host.configure("sealed_queues = 1\n")?;
     }
@@ -55,7 +55,7 @@ fn what_is_not_sealed_for_a_host_is_dropped_and_counted_and_never_answered() -> 
         sent_in_all += datagrams.len();
     }
 
-    // Whoever is not known gets no word at all, and nobody gets more than he sends.
+    // Unknown sources get no reply, and forged packets cause no traffic amplification.
     let answers = answers.record()?;
     let all = answers.datagrams(PORT);
     let to_router: Vec<_> = all.iter().filter(|d| d.destination.ip() == router.ip()).collect();
@@ -72,7 +72,7 @@ fn what_is_not_sealed_for_a_host_is_dropped_and_counted_and_never_answered() -> 
     Ok(())
 }
 
-/// Sends what must not be let in, and waits until each has been counted as a drop.
+/// Sends invalid datagrams and waits until the receiver has counted each as a drop.
 fn dropped_and_counted(
     forger: &Forger,
     victim: &Host,
@@ -82,7 +82,7 @@ fn dropped_and_counted(
     let before = refused(victim)?;
     for datagram in datagrams {
         forger.send(datagram)?;
-        // No faster than a receive buffer holds: what it loses is not the agent's to count.
+        // Pace the packets, because the agent cannot count those lost to a full receive buffer.
         pace(Duration::from_micros(200));
     }
     let sent = datagrams.len() as f64;
@@ -93,7 +93,7 @@ fn dropped_and_counted(
     })
 }
 
-/// Drops of packets that could not be opened.
+/// Returns the number of packets that `host` dropped because it could not authenticate them.
 fn refused(host: &Host) -> anyhow::Result<f64> {
     let metrics = host.metrics()?;
     let reasons = ["replay", "auth", "unknown-peer", "no-key", "malformed", "epoch", "expired"];
@@ -114,7 +114,8 @@ fn random(source: SocketAddr, destination: SocketAddr) -> Vec<Datagram> {
     all.enumerate()
         .map(|(count, &length)| {
             let mut payload: Vec<u8> = (0..length).map(|_| byte()).collect();
-            // Half of them begin as a sealed packet does: version 1, with each of the suites.
+            // Half of the payloads start with a valid first byte: version 1 and one of the cipher
+            // suites.
             if count % 2 == 0 {
                 payload[0] = 0x11 + (count / 2 % 3) as u8;
             }
@@ -123,7 +124,7 @@ fn random(source: SocketAddr, destination: SocketAddr) -> Vec<Datagram> {
         .collect()
 }
 
-/// One packet cut at each of its lengths, down to none.
+/// Returns the longest packet truncated to every shorter length, including zero.
 fn cut(packets: &[Datagram]) -> Vec<Datagram> {
     let longest = packets.iter().max_by_key(|d| d.payload.len()).into_iter();
     longest
@@ -131,7 +132,7 @@ fn cut(packets: &[Datagram]) -> Vec<Datagram> {
         .collect()
 }
 
-/// Each packet with one bit flipped: of its header at first, then all over.
+/// Returns packets with one flipped bit each: first every header bit, then bits throughout.
 fn flipped(packets: &[Datagram]) -> Vec<Datagram> {
     let flip = |(count, datagram): (usize, &Datagram)| {
         let mut payload = datagram.payload.clone();

@@ -1,4 +1,4 @@
-//! What established flows notice of new keys and of an agent that is gone for a moment.
+//! The effect of rekeying and agent restarts on established flows.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -7,11 +7,11 @@ use weft_testbed::{
     Bulk, Capture, Flow, Host, Lab, Pair, PingStream, Sequence, Stop, bulk, eventually, pace,
 };
 
-/// Of queue 0.
+/// The data port of queue 0.
 const PORT: u16 = 6791;
 const MILLISECOND: Duration = Duration::from_millis(1);
 
-/// What TCP carries across new keys: `WEFT_SEALED_BYTES`, or enough for four of them.
+/// The size of the TCP transfer, enough for four rekeys. `WEFT_SEALED_BYTES` overrides it.
 const BYTES: u64 = 450_000_000;
 const REKEY_BYTES: u64 = 100_000_000;
 
@@ -31,7 +31,8 @@ fn a_stream_across_new_keys_arrives_whole_and_loses_nothing_to_them() -> anyhow:
     let (without, none) = measured(&lab, &pair, bytes)?;
     ensure!(none <= 1, "{none} new keys in {bytes} bytes, with no limit");
     rekey(REKEY_BYTES)?;
-    // One that still ran would try the keys of a session that the others know no more.
+    // Stop all agents before starting any. A running agent would keep using session keys that its
+    // restarted peer no longer has.
     lab.hosts().iter().try_for_each(|host| host.stop_agent(Stop::Gracefully))?;
     lab.hosts().iter().try_for_each(|host| host.start_agent())?;
     lab.wait_all_alive(Duration::from_secs(60))?;
@@ -141,9 +142,10 @@ fn a_stream_survives_a_restart_of_its_agent_and_a_kill() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Sends `bytes`, and returns what became of them and how many new keys were taken on the way.
+/// Transfers `bytes` and checks that no packet fails to decrypt. Returns the transfer's result and
+/// the number of rekeys.
 fn measured(lab: &Lab, pair: &Pair, bytes: u64) -> anyhow::Result<(Bulk, u64)> {
-    // Two that have just met may have keys that only one of them knows.
+    // Right after connecting, one peer may still use a key that the other lacks.
     let mut before = None;
     let refused = eventually(Duration::from_secs(60), "nothing is refused any more", || {
         let now = refused(lab)?;
@@ -153,13 +155,13 @@ fn measured(lab: &Lab, pair: &Pair, bytes: u64) -> anyhow::Result<(Bulk, u64)> {
     })?;
     let keys = rekeys(lab.host(1))?;
     let run = bulk(&pair.one, &pair.two, pair.far, bytes)?;
-    // What a new key loses is a packet that cannot be opened.
+    // A packet lost to rekeying would show up as a decryption failure.
     let after = self::refused(lab)?;
     ensure!(after == refused, "packets could not be opened: {refused:?}, then {after:?}");
     Ok((run, rekeys(lab.host(1))? - keys))
 }
 
-/// Drops for want of the right key, a line for each host.
+/// Returns the counters of key-related drops, for each host and reason.
 fn refused(lab: &Lab) -> anyhow::Result<Vec<f64>> {
     let drops = |host: &Host, reason: &str| {
         let label = format!("reason=\"{reason}\"");
@@ -174,7 +176,7 @@ fn refused(lab: &Lab) -> anyhow::Result<Vec<f64>> {
     Ok(all)
 }
 
-/// How often a host has taken a new key to seal with.
+/// Returns the number of times that `host` has replaced a sending key.
 fn rekeys(host: &Host) -> anyhow::Result<u64> {
     Ok(host.metrics()?.sum("weft_sealed_rekeys_total", &[]) as u64)
 }

@@ -1,4 +1,4 @@
-//! Encrypted networks.
+//! Encrypted networks: confidentiality, rekeying, path selection and fail-closed behaviour.
 
 mod confidentiality;
 mod data_port;

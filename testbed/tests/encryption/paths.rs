@@ -1,5 +1,4 @@
-//! Encrypted networks over paths that are not straight: a router that translates, no direct way,
-//! a narrow place.
+//! Encrypted networks over difficult paths: NAT, relays and MTU black holes.
 
 use std::time::Duration;
 
@@ -22,8 +21,7 @@ fn a_host_behind_a_router_that_translates_is_reached_and_stays_reached() -> anyh
     transfer(&pair.one, &pair.two, pair.far, 3_000_000)?;
     transfer(&pair.two, &pair.one, pair.near, 3_000_000)?;
 
-    // Nothing is said inside for longer than the router remembers; the first word comes from
-    // outside.
+    // Leave the containers idle for longer than the NAT timeout, then send from outside the NAT.
     holds_for(forgets + Duration::from_secs(5), "h2 is reached, though nobody speaks", || {
         let view = SealingView::read(lab.host(1))?.peer("h2")?;
         ensure!(view.path == "observed", "{view:?}");
@@ -88,14 +86,14 @@ fn two_hosts_that_never_had_a_direct_path_share_keys_all_the_same() -> anyhow::R
 
 #[test]
 fn a_path_that_gets_narrow_is_found_out_and_told_to_senders() -> anyhow::Result<()> {
-    // A super-packet has no size that could be too large for a path.
+    // Use a segmenting link, because a size limit cannot be applied to unsplit GSO packets.
     let lab = Lab::builder().hosts(2).wire(Wire::Segmenting).build()?;
     lab.form_cluster()?;
     lab.create_network("secret --encrypted --subnet 10.213.77.0/24 --subnet fd5e:a1ed::/64")?;
     let pair = Pair::attach(&lab, "secret", "walrus")?;
     let far = pair.far.to_string();
     let far6 = pair.two.on("secret")?.ip6.context("no IPv6")?.to_string();
-    // 28 bytes of headers on top: the MTU of the network.
+    // A 1390-byte payload and 28 bytes of headers fill the network's MTU.
     let large = |target: &str, payload: &str| {
         pair.one.exec(&["ping", "-n", "-c1", "-W1", "-M", "do", "-s", payload, target])
     };
@@ -108,7 +106,7 @@ fn a_path_that_gets_narrow_is_found_out_and_told_to_senders() -> anyhow::Result<
         ensure!(mtu.is_some_and(|mtu| (1280..=1400).contains(&mtu)), "the path has {mtu:?}");
         Ok(())
     })?;
-    // Too large for the path: the sender's kernel is told so, with the size that fits.
+    // An oversized packet triggers an ICMP error that carries the usable MTU.
     for (target, payload) in [(&far, "1390"), (&far6, "1370")] {
         let what = format!("{} hears that {payload} bytes are too many", pair.one.name());
         eventually(Duration::from_secs(20), &what, || {

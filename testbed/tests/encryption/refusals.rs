@@ -1,4 +1,4 @@
-//! Hosts that cannot take part in an encrypted network: it fails closed there, and says so.
+//! On a host that cannot encrypt, encrypted networks fail closed and the agent reports why.
 
 use std::time::Duration;
 
@@ -104,7 +104,7 @@ fn a_network_whose_host_gives_up_encryption_fails_closed_there() -> anyhow::Resu
         marker.absent_from(&recording)?;
     }
 
-    // All is well again when encryption is.
+    // Enabling encryption again restores connectivity.
     lab.host(2).stop_agent(Stop::Gracefully)?;
     lab.host(2).configure("")?;
     lab.host(2).start_agent()?;

@@ -1,4 +1,4 @@
-//! What an operator gets to hear: refusals, joins, removals.
+//! CLI and API behaviour for operators: input validation, joining and network removal.
 
 use std::time::Duration;
 
@@ -244,19 +244,20 @@ fn a_token_that_is_used_expired_or_foreign_lets_nobody_in() -> anyhow::Result<()
     join(third, &removed)?.refused(1, &[])?;
     nothing_half_joined(third)?;
 
-    // A token of the right form for a cluster whose agent is out of reach.
+    // A valid token whose issuer is unreachable.
     let token = first.weft("token create")?.ok()?;
     lab.cut(1)?;
     let unreachable = join(third, &token)?;
     ensure!(unreachable.took < Duration::from_secs(60), "{unreachable}");
     unreachable.refused(1, &["10.99.0.11"])?;
-    // Nobody answered, so the token may be used up: the key that can fetch the answer stays.
+    // Without a response, the token may already be spent. The join key is kept so that a retry can
+    // fetch the certificate.
     let files = third.sh("find /var/lib/weft -type f")?;
     let key = files.strip_prefix("/var/lib/weft/.join-").context(files.clone())?;
     ensure!(key.ends_with(".key") && key.lines().count() == 1, "a join cut short left {files}");
     lab.mend(1)?;
 
-    // One character is wrong: the token's own check finds it before anybody is asked.
+    // The token's checksum detects a changed character before any request is sent.
     let mut forged = token.clone().into_bytes();
     let last = forged.last_mut().context("a token has characters")?;
     *last = if *last == b'A' { b'B' } else { b'A' };
@@ -284,7 +285,7 @@ fn a_second_node_of_the_same_name_is_refused() -> anyhow::Result<()> {
     let join = second.weft(&format!("join {token} --name twin --advertise 10.99.0.12"))?;
     join.refused(1, &["twin"])?;
     nothing_half_joined(second)?;
-    // The refusal did not use the token up.
+    // The rejected join did not consume the token.
     second.weft(&format!("join {token} --name other --advertise 10.99.0.12"))?.ok()?;
     lab.finish();
     Ok(())
@@ -307,7 +308,7 @@ fn a_network_in_use_is_removed_only_by_force_and_then_everywhere() -> anyhow::Re
     for host in lab.hosts() {
         eventually(SOON, &format!("app is gone from {}", host.name()), || {
             let listed = host.weft_json("network ls")?;
-            // Those that are predefined have none.
+            // Only the predefined networks remain, and they have no id.
             ensure!(!listed.to_string().contains("\"id\""), "{listed}");
             let namespaces = host.sh("ip netns list")?;
             ensure!(!namespaces.contains(&app.namespace()), "{namespaces}");
@@ -321,7 +322,7 @@ fn a_network_in_use_is_removed_only_by_force_and_then_everywhere() -> anyhow::Re
         ensure!(links.lines().count() == 1, "more than lo: {links}");
     }
 
-    // The name is free again.
+    // The network name can be reused.
     lab.create_network("app --subnet 10.44.0.0/24")?;
     one.attach("app", "")?;
     two.attach("app", "")?;
@@ -415,7 +416,7 @@ fn metrics_are_served_and_count_what_is_there() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What no refused command may change.
+/// Returns a snapshot of the state that a rejected command must leave unchanged.
 fn state(host: &Host) -> anyhow::Result<[String; 4]> {
     Ok([
         host.weft("network ls")?.ok()?,

@@ -1,4 +1,4 @@
-//! The page of `weft dashboard` in a real browser: `make test-dashboard`.
+//! Loads `weft dashboard` in Chromium. Run with `make test-dashboard`.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ fn a_browser_shows_the_cluster_to_who_has_the_key_and_to_nobody_else() -> anyhow
         ensure!(code("", &format!("{page}{hidden}"))? == "401", "{hidden:?} is shown to everybody");
     }
 
-    // What the browser has made of the page after some seconds of its own time.
+    // Dump the DOM after five seconds of the browser's virtual time.
     let endpoints = host.weft_json("ps")?;
     let id = endpoints[0]["id"].as_str().context("an endpoint has an id")?;
     let url = format!("{address}#/container/{id}");

@@ -119,8 +119,7 @@ impl Replay {
 }
 
 #[test]
-fn what_docker_20_and_26_sent_is_answered_as_they_expect_also_when_sent_twice() -> anyhow::Result<()>
-{
+fn recorded_calls_replay_idempotently() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
     Replay::default().run(host, DOCKER_20, false)?;
@@ -176,7 +175,7 @@ fn join() -> Value {
 }
 
 #[test]
-fn an_agent_that_was_killed_between_two_calls_goes_on_with_the_next() -> anyhow::Result<()> {
+fn call_sequence_survives_agent_restarts() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
     let made = make(host)?;
@@ -226,7 +225,7 @@ fn an_agent_that_was_killed_between_two_calls_goes_on_with_the_next() -> anyhow:
 }
 
 #[test]
-fn empty_cut_and_wrong_bodies_are_refused_and_nothing_comes_of_them() -> anyhow::Result<()> {
+fn malformed_requests_are_rejected() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
     for method in [
@@ -303,7 +302,7 @@ fn empty_cut_and_wrong_bodies_are_refused_and_nothing_comes_of_them() -> anyhow:
 }
 
 #[test]
-fn a_network_that_differs_from_the_clusters_is_refused_on_every_host() -> anyhow::Result<()> {
+fn mismatched_network_is_rejected() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.60.0.0/24 --gateway 10.60.0.254 --internal")?;
     let host = lab.host(2);
@@ -336,7 +335,7 @@ fn a_network_that_differs_from_the_clusters_is_refused_on_every_host() -> anyhow
 }
 
 #[test]
-fn a_docker_that_does_not_answer_delays_a_container_by_little() -> anyhow::Result<()> {
+fn unresponsive_daemon_does_not_block_join() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
     // A Docker socket that accepts connections but never responds.
@@ -356,7 +355,7 @@ fn a_docker_that_does_not_answer_delays_a_container_by_little() -> anyhow::Resul
 /// Two partitioned hosts each create a network with the same name. The same race can occur between
 /// connected hosts.
 #[test]
-fn a_network_created_on_two_hosts_at_once_becomes_one() -> anyhow::Result<()> {
+fn concurrent_network_creates_converge() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.partition(&[1], &[2])?;
     let mut pools = Vec::new();

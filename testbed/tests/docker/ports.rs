@@ -52,7 +52,7 @@ fn left_to_weft(docker: &Docker, port: u16) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_port_leads_to_its_container_which_sees_who_asks_until_it_stops() -> anyhow::Result<()> {
+fn published_port_preserves_client_address_until_stop() -> anyhow::Result<()> {
     let (lab, dockers) = hosts(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     let ports = "-p 8080:7000 -p 8080:7000/udp -p 127.0.0.1:8081:7000 -p 7000";
@@ -113,7 +113,7 @@ fn a_port_leads_to_its_container_which_sees_who_asks_until_it_stops() -> anyhow:
 }
 
 #[test]
-fn a_port_that_is_taken_is_refused_with_who_has_it_and_nothing_starts() -> anyhow::Result<()> {
+fn port_conflict_names_owner_and_rolls_back() -> anyhow::Result<()> {
     let (lab, dockers) = hosts(1)?;
     let [docker] = &dockers[..] else { unreachable!() };
     let host = docker.host();
@@ -162,7 +162,7 @@ fn a_port_that_is_taken_is_refused_with_who_has_it_and_nothing_starts() -> anyho
 }
 
 #[test]
-fn ports_outlive_the_agent_and_end_with_what_a_killed_daemon_lost() -> anyhow::Result<()> {
+fn ports_survive_agent_and_daemon_crashes() -> anyhow::Result<()> {
     let (lab, dockers) = hosts(1)?;
     let [docker] = &dockers[..] else { unreachable!() };
     let host = docker.host();
@@ -211,7 +211,7 @@ fn ports_outlive_the_agent_and_end_with_what_a_killed_daemon_lost() -> anyhow::R
 }
 
 #[test]
-fn ports_of_containers_that_outlive_their_daemon_stay_and_end_with_them() -> anyhow::Result<()> {
+fn ports_survive_live_restore() -> anyhow::Result<()> {
     let (lab, dockers) = hosts(1)?;
     let [docker] = &dockers[..] else { unreachable!() };
     let at = SocketAddr::new(docker.host().address(), 8080);
@@ -237,7 +237,7 @@ fn ports_of_containers_that_outlive_their_daemon_stay_and_end_with_them() -> any
 }
 
 #[test]
-fn ports_follow_the_network_that_leads_out() -> anyhow::Result<()> {
+fn ports_follow_gateway_network() -> anyhow::Result<()> {
     let (lab, dockers) = hosts(1)?;
     let [docker] = &dockers[..] else { unreachable!() };
     let at = SocketAddr::new(docker.host().address(), 8080);
@@ -272,7 +272,7 @@ fn ports_follow_the_network_that_leads_out() -> anyhow::Result<()> {
 /// Replies from a published service follow the container's default route, whether it goes through
 /// Docker's bridge or weft's gateway.
 #[test]
-fn a_service_is_reached_whatever_leads_its_containers_out() -> anyhow::Result<()> {
+fn published_service_works_with_either_gateway() -> anyhow::Result<()> {
     let (lab, dockers) = hosts(1)?;
     let [docker] = &dockers[..] else { unreachable!() };
     docker.create_network("--subnet 10.78.0.0/24 app")?;

@@ -11,7 +11,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 
 /// In a swarm, Docker allocates the addresses and serves DNS, and weft carries the traffic.
 #[test]
-fn a_network_of_a_swarm_reaches_all_its_nodes() -> anyhow::Result<()> {
+fn swarm_network_spans_all_nodes() -> anyhow::Result<()> {
     let (lab, dockers) = swarm(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     one.run("network create -d weft-swarm:latest --attachable --subnet 10.85.0.0/24 far")?;
@@ -60,7 +60,7 @@ fn swarm(hosts: u8) -> anyhow::Result<(Lab, Vec<Docker>)> {
 
 /// Covers both endpoint modes, and must also pass on kernels without IPVS.
 #[test]
-fn services_and_stacks_of_a_swarm_are_found_with_all_their_tasks() -> anyhow::Result<()> {
+fn swarm_services_resolve_to_all_tasks() -> anyhow::Result<()> {
     let (lab, dockers) = swarm(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     one.run("network create -d weft-swarm:latest --attachable --subnet 10.85.0.0/24 far")?;

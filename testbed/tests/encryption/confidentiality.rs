@@ -17,8 +17,7 @@ const SOON: Duration = Duration::from_secs(20);
 const SEALED_PORT: u16 = 6791;
 
 #[test]
-fn nothing_of_an_encrypted_network_crosses_in_the_clear_whatever_becomes_of_its_agents()
--> anyhow::Result<()> {
+fn no_plaintext_across_rekeys_and_restarts() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).build()?;
     for host in lab.hosts() {
         host.configure("sealed_rekey_bytes = 2000000\nsealed_queues = 1\n")?;
@@ -66,7 +65,7 @@ fn nothing_of_an_encrypted_network_crosses_in_the_clear_whatever_becomes_of_its_
 }
 
 #[test]
-fn nothing_of_an_encrypted_network_crosses_an_ipv6_underlay_in_the_clear() -> anyhow::Result<()> {
+fn no_plaintext_on_ipv6_underlay() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).underlay_v6().build()?;
     for host in lab.hosts() {
         host.configure("sealed_queues = 1\n")?;
@@ -91,7 +90,7 @@ fn nothing_of_an_encrypted_network_crosses_an_ipv6_underlay_in_the_clear() -> an
 }
 
 #[test]
-fn an_encrypted_network_has_no_vxlan_and_lives_beside_a_plain_one() -> anyhow::Result<()> {
+fn encrypted_network_is_separate_from_vxlan() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     let secret = lab.create_network("secret --encrypted --subnet 10.213.77.0/24")?;
     ensure!(secret.mtu_bytes == 1418, "1500 less 82 of sealing over IPv4: {secret:?}");
@@ -122,7 +121,7 @@ fn an_encrypted_network_has_no_vxlan_and_lives_beside_a_plain_one() -> anyhow::R
 }
 
 #[test]
-fn packets_of_every_size_and_groups_cross_an_encrypted_network() -> anyhow::Result<()> {
+fn all_packet_sizes_and_multicast_are_delivered() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).mtu(2, 1400).build()?;
     lab.form_cluster()?;
     let secret = lab.create_network(

@@ -11,7 +11,7 @@ use weft_testbed::{Capture, Datagram, Forger, Host, Lab, Pair, Wire, eventually,
 const PORT: u16 = 6791;
 
 #[test]
-fn what_is_not_sealed_for_a_host_is_dropped_and_counted_and_never_answered() -> anyhow::Result<()> {
+fn invalid_packets_are_dropped_and_counted() -> anyhow::Result<()> {
     // Use a segmenting link, because captured GSO packets would be too large to replay.
     let lab = Lab::builder().hosts(3).wire(Wire::Segmenting).build()?;
     // Use one queue, so that all traffic is on a single port.

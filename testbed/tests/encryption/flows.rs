@@ -16,7 +16,7 @@ const BYTES: u64 = 450_000_000;
 const REKEY_BYTES: u64 = 100_000_000;
 
 #[test]
-fn a_stream_across_new_keys_arrives_whole_and_loses_nothing_to_them() -> anyhow::Result<()> {
+fn tcp_stream_survives_rekeys_without_drops() -> anyhow::Result<()> {
     let bytes = match std::env::var("WEFT_SEALED_BYTES") {
         Ok(text) => text.parse()?,
         Err(_) => BYTES,
@@ -49,7 +49,7 @@ fn a_stream_across_new_keys_arrives_whole_and_loses_nothing_to_them() -> anyhow:
 }
 
 #[test]
-fn datagrams_across_new_keys_arrive_once_and_in_order() -> anyhow::Result<()> {
+fn udp_stays_ordered_across_rekeys() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).build()?;
     for host in lab.hosts() {
         configure(host, 1_000_000)?;
@@ -75,7 +75,7 @@ fn datagrams_across_new_keys_arrive_once_and_in_order() -> anyhow::Result<()> {
 }
 
 #[test]
-fn flows_spread_over_lanes_stay_in_order_and_hosts_may_differ_in_lanes() -> anyhow::Result<()> {
+fn flows_stay_ordered_with_unequal_queue_counts() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).build()?;
     for (index, queues) in [(1, 4), (2, 3)] {
         lab.host(index).configure(&format!("sealed_queues = {queues}\n"))?;
@@ -113,7 +113,7 @@ fn flows_spread_over_lanes_stay_in_order_and_hosts_may_differ_in_lanes() -> anyh
 }
 
 #[test]
-fn a_stream_survives_a_restart_of_its_agent_and_a_kill() -> anyhow::Result<()> {
+fn tcp_stream_survives_agent_restart() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("secret --encrypted --subnet 10.213.77.0/24")?;
     let pair = Pair::attach(&lab, "secret", "walrus")?;

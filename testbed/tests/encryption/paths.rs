@@ -11,7 +11,7 @@ const SEALED_PORT: u16 = 6791;
 const MILLISECOND: Duration = Duration::from_millis(1);
 
 #[test]
-fn a_host_behind_a_router_that_translates_is_reached_and_stays_reached() -> anyhow::Result<()> {
+fn host_behind_nat_stays_reachable() -> anyhow::Result<()> {
     let forgets = Duration::from_secs(25);
     let lab = Lab::builder().hosts(3).behind_nat(2, forgets).build()?;
     lab.form_cluster()?;
@@ -33,7 +33,7 @@ fn a_host_behind_a_router_that_translates_is_reached_and_stays_reached() -> anyh
 }
 
 #[test]
-fn two_hosts_without_a_direct_path_meet_over_a_third_that_reads_nothing() -> anyhow::Result<()> {
+fn relay_forwards_without_seeing_plaintext() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("secret --encrypted --subnet 10.213.77.0/24")?;
     let pair = Pair::attach(&lab, "secret", "walrus")?;
@@ -69,7 +69,7 @@ fn two_hosts_without_a_direct_path_meet_over_a_third_that_reads_nothing() -> any
 }
 
 #[test]
-fn two_hosts_that_never_had_a_direct_path_share_keys_all_the_same() -> anyhow::Result<()> {
+fn keys_are_exchanged_without_direct_path() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
     lab.partition(&[2], &[3])?;
     lab.form_cluster()?;
@@ -85,7 +85,7 @@ fn two_hosts_that_never_had_a_direct_path_share_keys_all_the_same() -> anyhow::R
 }
 
 #[test]
-fn a_path_that_gets_narrow_is_found_out_and_told_to_senders() -> anyhow::Result<()> {
+fn path_mtu_drop_is_reported_to_senders() -> anyhow::Result<()> {
     // Use a segmenting link, because a size limit cannot be applied to unsplit GSO packets.
     let lab = Lab::builder().hosts(2).wire(Wire::Segmenting).build()?;
     lab.form_cluster()?;

@@ -8,8 +8,7 @@ use weft_testbed::{Capture, Lab, Marker, Pair, SealingView, Stop, eventually};
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
-fn a_host_without_a_tun_device_carries_plain_networks_and_refuses_encrypted_ones()
--> anyhow::Result<()> {
+fn missing_tun_device_disables_only_encryption() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).build()?;
     lab.host(2).sh("mount -t tmpfs tmpfs /dev/net")?;
     lab.form_cluster()?;
@@ -29,7 +28,7 @@ fn a_host_without_a_tun_device_carries_plain_networks_and_refuses_encrypted_ones
 }
 
 #[test]
-fn a_peer_without_encryption_is_not_reached_and_all_are_told() -> anyhow::Result<()> {
+fn peer_with_encryption_disabled_is_reported() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
     lab.host(2).configure("encryption = false\n")?;
     let file = lab.dir().join("closed.pcap");
@@ -61,7 +60,7 @@ fn a_peer_without_encryption_is_not_reached_and_all_are_told() -> anyhow::Result
 }
 
 #[test]
-fn a_network_whose_host_gives_up_encryption_fails_closed_there() -> anyhow::Result<()> {
+fn disabling_encryption_fails_closed() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("secret --encrypted --subnet 10.213.77.0/24")?;
     let pair = Pair::attach(&lab, "secret", "walrus")?;

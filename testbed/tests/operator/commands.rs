@@ -8,7 +8,7 @@ use weft_testbed::{Host, Lab, NetworkView, Stop, api_call, eventually, holds_for
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
-fn wrong_arguments_are_refused_by_value_and_change_nothing() -> anyhow::Result<()> {
+fn invalid_arguments_are_named_and_change_nothing() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
     lab.create_network(
@@ -124,7 +124,7 @@ fn wrong_arguments_are_refused_by_value_and_change_nothing() -> anyhow::Result<(
 }
 
 #[test]
-fn wrong_api_fields_are_refused_by_name_and_change_nothing() -> anyhow::Result<()> {
+fn invalid_api_fields_are_named_and_change_nothing() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
     lab.create_network("app --subnet 10.40.0.0/24")?;
@@ -214,7 +214,7 @@ fn wrong_api_fields_are_refused_by_name_and_change_nothing() -> anyhow::Result<(
 }
 
 #[test]
-fn a_token_that_is_used_expired_or_foreign_lets_nobody_in() -> anyhow::Result<()> {
+fn invalid_tokens_cannot_join() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
     let (first, second, third) = (lab.host(1), lab.host(2), lab.host(3));
     let join = |host: &Host, token: &str| {
@@ -276,7 +276,7 @@ fn a_token_that_is_used_expired_or_foreign_lets_nobody_in() -> anyhow::Result<()
 }
 
 #[test]
-fn a_second_node_of_the_same_name_is_refused() -> anyhow::Result<()> {
+fn duplicate_node_name_is_rejected() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).build()?;
     let (first, second) = (lab.host(1), lab.host(2));
     first.weft("init --name twin --advertise 10.99.0.11")?.ok()?;
@@ -292,7 +292,7 @@ fn a_second_node_of_the_same_name_is_refused() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_network_in_use_is_removed_only_by_force_and_then_everywhere() -> anyhow::Result<()> {
+fn removing_used_network_requires_force() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     let app = lab.create_network("app --subnet 10.40.0.0/24")?;
     let one = lab.host(1).container("c1")?;
@@ -332,7 +332,7 @@ fn a_network_in_use_is_removed_only_by_force_and_then_everywhere() -> anyhow::Re
 }
 
 #[test]
-fn a_subnet_that_a_host_routes_or_asks_for_names_is_refused_or_avoided() -> anyhow::Result<()> {
+fn subnets_avoid_host_routes_and_dns_servers() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).build()?;
     let second = lab.host(2);
     second
@@ -353,8 +353,7 @@ fn a_subnet_that_a_host_routes_or_asks_for_names_is_refused_or_avoided() -> anyh
 }
 
 #[test]
-fn an_agent_that_stops_keeps_its_containers_connected_and_without_any_says_good_bye()
--> anyhow::Result<()> {
+fn graceful_stop_keeps_containers_connected() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let one = lab.host(1).container("c1")?;
@@ -384,7 +383,7 @@ fn an_agent_that_stops_keeps_its_containers_connected_and_without_any_says_good_
 }
 
 #[test]
-fn metrics_are_served_and_count_what_is_there() -> anyhow::Result<()> {
+fn metrics_endpoint_serves_core_series() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
     lab.create_network("app --subnet 10.40.0.0/24")?;
@@ -433,7 +432,7 @@ fn nothing_half_joined(host: &Host) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_network_is_known_by_its_id_too() -> anyhow::Result<()> {
+fn network_id_works_as_name() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let app = lab.create_network("app --subnet 10.40.0.0/24")?;
     let by_id = NetworkView::read(lab.host(1), &app.id)?;

@@ -9,7 +9,7 @@ const SOON: Duration = Duration::from_secs(30);
 
 #[test]
 #[ignore = "needs Chromium: make test-dashboard"]
-fn a_browser_shows_the_cluster_to_who_has_the_key_and_to_nobody_else() -> anyhow::Result<()> {
+fn dashboard_renders_only_with_key() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("shop --subnet 10.40.0.0/24")?;
     let web = lab.host(2).container("web-on-h2")?;

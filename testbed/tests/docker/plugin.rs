@@ -33,7 +33,10 @@ fn refused(host: &Host, method: &str, body: &str, words: &[&str]) -> anyhow::Res
     let error =
         answer.body["Err"].as_str().with_context(|| format!("{method} {body}: {answer:?}"))?;
     for word in words {
-        ensure!(error.contains(word), "{method} {body}: the error lacks {word:?}: {error}");
+        ensure!(
+            error.contains(word),
+            "{method} {body}: the error does not contain {word:?}: {error}"
+        );
     }
     Ok(())
 }
@@ -60,12 +63,12 @@ impl Replay {
             let answer = call(host, method, &request).with_context(|| line.to_string())?;
             if twice && !method.starts_with("IpamDriver.Request") {
                 let again = call(host, method, &request)?;
-                ensure!(again == answer, "{method} twice: {again}, {answer}");
+                ensure!(again == answer, "{method} is not idempotent: {again} after {answer}");
             }
             self.compare(host, method, &line["answer"], &answer)?;
             calls += 1;
         }
-        ensure!(calls > 40, "only {calls} calls");
+        ensure!(calls > 40, "the recording has only {calls} calls");
         Ok(())
     }
 
@@ -74,7 +77,7 @@ impl Replay {
         for (old, new) in &self.renamed {
             text = text.replace(&format!("\"{old}"), &format!("\"{new}"));
         }
-        serde_json::from_str(&text).expect("only texts were replaced")
+        serde_json::from_str(&text).expect("replacing strings should keep the JSON valid")
     }
 
     /// Checks a response against the recorded one. Ids, addresses and link names may differ.
@@ -126,7 +129,7 @@ fn recorded_calls_replay_idempotently() -> anyhow::Result<()> {
     // The Docker 20.10 recording ends without removing its network.
     let remaining = endpoints(host)?;
     Replay::default().run(host, DOCKER_26, true)?;
-    ensure!(endpoints(host)? == remaining, "endpoints are left");
+    ensure!(endpoints(host)? == remaining, "the replay leaked endpoints");
     lab.finish();
     Ok(())
 }
@@ -143,7 +146,7 @@ fn make(host: &Host) -> anyhow::Result<Made> {
     let interface = json!({"Address": address, "AddressIPv6": "", "MacAddress": ""});
     let endpoint = json!({"NetworkID": NETWORK, "EndpointID": ENDPOINT, "Interface": interface, "Options": {}});
     call(host, "NetworkDriver.CreateEndpoint", &endpoint)?;
-    let (address, _) = address.split_once('/').context("no length")?;
+    let (address, _) = address.split_once('/').context("the address has no prefix length")?;
     Ok(Made { pool, address: address.to_owned() })
 }
 
@@ -167,7 +170,7 @@ fn make_network(host: &Host) -> anyhow::Result<Value> {
 fn request_address(host: &Host, pool: &Value) -> anyhow::Result<String> {
     let asked = json!({"PoolID": pool, "Address": "", "Options": null});
     let given = call(host, "IpamDriver.RequestAddress", &asked)?;
-    Ok(given["Address"].as_str().context("no address")?.to_owned())
+    Ok(given["Address"].as_str().context("the response has no address")?.to_owned())
 }
 
 fn join() -> Value {
@@ -182,7 +185,7 @@ fn call_sequence_survives_agent_restarts() -> anyhow::Result<()> {
     let restart = |how| -> anyhow::Result<()> {
         host.stop_agent(how)?;
         let socket = host.sh("ls /run/docker/plugins")?;
-        ensure!(how == Stop::Killed || socket.is_empty(), "{socket} is left");
+        ensure!(how == Stop::Killed || socket.is_empty(), "{socket} was not removed on shutdown");
         host.start_agent()
     };
     restart(Stop::Killed)?;
@@ -192,12 +195,15 @@ fn call_sequence_survives_agent_restarts() -> anyhow::Result<()> {
     let found = host.weft_json(&format!("resolve {}", &ENDPOINT[..12]))?;
     ensure!(found.to_string().contains(&made.address), "{found}");
     restart(Stop::Gracefully)?;
-    ensure!(call(host, "NetworkDriver.Join", &join())? == joined, "another interface");
+    ensure!(
+        call(host, "NetworkDriver.Join", &join())? == joined,
+        "Join returned a different interface after the restart"
+    );
 
     // After a daemon crash, Docker calls only ReleaseAddress for its stale endpoints.
     let release = json!({"PoolID": made.pool, "Address": made.address});
     call(host, "IpamDriver.ReleaseAddress", &release)?;
-    ensure!(endpoints(host)? == 0, "the endpoint stays");
+    ensure!(endpoints(host)? == 0, "ReleaseAddress did not remove the endpoint");
     let again = json!({"PoolID": made.pool, "Address": made.address, "Options": null});
     call(host, "IpamDriver.RequestAddress", &again)?;
     for (method, body) in [
@@ -210,13 +216,13 @@ fn call_sequence_survives_agent_restarts() -> anyhow::Result<()> {
         call(host, method, &body)?;
         call(host, method, &body)?;
     }
-    eventually(SOON, "no interface is left", || {
+    eventually(SOON, "the endpoint's interface is removed", || {
         let links = host.sh("ip -o link")?;
         ensure!(!links.contains("wfp"), "{links}");
         Ok(())
     })?;
     // Docker created the cluster network and was its only user, so the network expires.
-    eventually(Duration::from_secs(60), "the network has ended", || match networks(host)? {
+    eventually(Duration::from_secs(60), "the network is removed", || match networks(host)? {
         0 => Ok(()),
         n => Err(anyhow::anyhow!("{n}")),
     })?;
@@ -278,7 +284,7 @@ fn malformed_requests_are_rejected() -> anyhow::Result<()> {
         &join().to_string(),
         &["4d4a39a0dace", "docker network rm"],
     )?;
-    ensure!(networks(host)? == 0, "a network came of it");
+    ensure!(networks(host)? == 0, "a rejected request created a network");
 
     // Docker repeats RequestPool endlessly while it dislikes the result, so the driver sets a
     // limit.
@@ -289,7 +295,7 @@ fn malformed_requests_are_rejected() -> anyhow::Result<()> {
         let given = call(host, "IpamDriver.RequestPool", &any)?;
         ensure!(
             pools.insert(given["Pool"].to_string(), given["PoolID"].clone()).is_none(),
-            "{given} twice"
+            "pool {given} was offered twice"
         );
     }
     refused(host, "IpamDriver.RequestPool", &any.to_string(), &["64", "--subnet"])?;
@@ -340,7 +346,7 @@ fn unresponsive_daemon_does_not_block_join() -> anyhow::Result<()> {
     let host = lab.host(1);
     // A Docker socket that accepts connections but never responds.
     let namespace = host.namespace()?;
-    let process = namespace.ancestors().nth(2).context("no process")?;
+    let process = namespace.ancestors().nth(2).context("unexpected namespace path")?;
     let silent = UnixListener::bind(process.join("root/run/docker.sock"))?;
     make(host)?;
     let start = Instant::now();
@@ -365,11 +371,12 @@ fn concurrent_network_creates_converge() -> anyhow::Result<()> {
     lab.heal()?;
     let mut addresses = Vec::new();
     for (host, pool) in lab.hosts().iter().zip(&pools) {
-        addresses.push(eventually(SOON, "an address", || request_address(host, pool))?);
+        addresses
+            .push(eventually(SOON, "an address is allocated", || request_address(host, pool))?);
     }
     ensure!(addresses[0] != addresses[1], "{addresses:?}");
     for host in lab.hosts() {
-        eventually(SOON, "one network is left", || {
+        eventually(SOON, "only one network remains", || {
             let networks = networks(host)?;
             ensure!(networks == 1, "{networks}");
             Ok(())

@@ -34,7 +34,7 @@ fn echo(docker: &Docker, container: &str) -> anyhow::Result<Echo> {
 /// Waits until `container` replies at the host address `at` to a client outside the cluster.
 /// Returns the client address that the container sees.
 fn reached(lab: &Lab, by: By, at: SocketAddr, container: &str) -> anyhow::Result<IpAddr> {
-    eventually(SOON, &format!("{container} answers at {at}"), || {
+    eventually(SOON, &format!("{container} replies at {at}"), || {
         let answer = by.ask(&lab.underlay_namespace(), at)?;
         ensure!(answer.name == container, "{answer:?}");
         Ok(answer.client)
@@ -47,7 +47,7 @@ fn left_to_weft(docker: &Docker, port: u16) -> anyhow::Result<()> {
         "iptables -t nat -S | grep -w {port} || true; ps -eo args= | grep '[d]ocker-proxy' || true"
     );
     let found = docker.host().sh(&script)?;
-    ensure!(found.is_empty(), "Docker has {port} as well: {found}");
+    ensure!(found.is_empty(), "Docker also publishes port {port}: {found}");
     Ok(())
 }
 
@@ -62,7 +62,7 @@ fn published_port_preserves_client_address_until_stop() -> anyhow::Result<()> {
     for (ip, client) in [(v4, lab.router()), (v6, "fd98::1".parse()?)] {
         for by in [By::Tcp, By::Udp] {
             let seen = reached(&lab, by, SocketAddr::new(ip, 8080), "web")?;
-            ensure!(seen == client, "{by:?} {ip}: {seen}, not {client}");
+            ensure!(seen == client, "{by:?} {ip}: the client address is {seen}, expected {client}");
         }
     }
     left_to_weft(one, 8080)?;
@@ -72,15 +72,23 @@ fn published_port_preserves_client_address_until_stop() -> anyhow::Result<()> {
     let answer = By::Tcp.ask(&two.host().namespace()?, at)?;
     ensure!(answer.client == two.host().address(), "{answer:?}");
     two.container("client", "--network out")?;
-    By::Tcp.ask(&two.process("client")?.namespace()?, at).context("from a container")?;
+    By::Tcp
+        .ask(&two.process("client")?.namespace()?, at)
+        .context("the port is unreachable from a container on h2")?;
     let elsewhere = SocketAddr::new(two.host().address(), 8080);
-    ensure!(By::Tcp.ask(&lab.underlay_namespace(), elsewhere).is_err(), "h2 has the port too");
+    ensure!(
+        By::Tcp.ask(&lab.underlay_namespace(), elsewhere).is_err(),
+        "the port is also published on h2"
+    );
 
     // Port 8081 is bound to loopback only, and `-p 7000` gets an ephemeral host port.
     let here = one.host().namespace()?;
     By::Tcp.ask(&here, SocketAddr::from(([127, 0, 0, 1], 8081)))?;
     let local = SocketAddr::new(v4, 8081);
-    ensure!(By::Tcp.ask(&lab.underlay_namespace(), local).is_err(), "reached from outside");
+    ensure!(
+        By::Tcp.ask(&lab.underlay_namespace(), local).is_err(),
+        "the loopback port is reachable from outside the host"
+    );
     let shown = one.host().weft("port web 7000/tcp")?.ok()?;
     let any: Vec<u16> = shown
         .lines()
@@ -121,7 +129,7 @@ fn port_conflict_names_owner_and_rolls_back() -> anyhow::Result<()> {
     host.weft("service create shop --network out --vip none")?.ok()?;
     host.weft("publish shop 7000 --port 8081")?.ok()?;
     let _process = Daemon::start(host, "listener", &["socat", "TCP-LISTEN:8082,fork", "PIPE"])?;
-    eventually(SOON, "the process listens", || host.sh("ss -tlnH 'sport = 8082' | grep -q 8082"))?;
+    eventually(SOON, "socat listens", || host.sh("ss -tlnH 'sport = 8082' | grep -q 8082"))?;
     docker.container("own", "--network bridge -p 8083:7000")?;
     for (options, words) in [
         ("-p 8080:7000", ["port 0.0.0.0:8080/tcp", "container web of network out"]),
@@ -173,7 +181,9 @@ fn ports_survive_agent_and_daemon_crashes() -> anyhow::Result<()> {
     reached(&lab, By::Tcp, at(8080), "web")?;
     for how in [Stop::Killed, Stop::Gracefully] {
         host.stop_agent(how)?;
-        By::Tcp.ask(&lab.underlay_namespace(), at(8080)).context("while the agent is away")?;
+        By::Tcp
+            .ask(&lab.underlay_namespace(), at(8080))
+            .context("the port stopped working while the agent was down")?;
         host.start_agent()?;
         reached(&lab, By::Tcp, at(8080), "web")?;
         let line = "run --rm --network out -p 8080:7000 weft-test true";
@@ -188,7 +198,7 @@ fn ports_survive_agent_and_daemon_crashes() -> anyhow::Result<()> {
     let _next = echo(docker, "next")?;
     reached(&lab, By::Tcp, at(8081), "next")?;
     let running = || docker.run("inspect -f {{.State.Running}} web");
-    eventually(SOON, "web is back", || {
+    eventually(SOON, "web is running again", || {
         let running = running()?;
         ensure!(running == "true", "{running}");
         Ok(())
@@ -201,7 +211,7 @@ fn ports_survive_agent_and_daemon_crashes() -> anyhow::Result<()> {
     thread::scope(|scope| {
         let removed = scope.spawn(|| docker.run("rm -f next"));
         host.start_agent()?;
-        removed.join().expect("no panic")
+        removed.join().expect("the `docker rm` thread should not panic")
     })?;
     docker.container("last", "--network out -p 8081:7000")?;
     let _last = echo(docker, "last")?;
@@ -221,11 +231,16 @@ fn ports_survive_live_restore() -> anyhow::Result<()> {
     let served = echo(docker, "web")?;
     reached(&lab, By::Tcp, at, "web")?;
     docker.stop_daemon("KILL")?;
-    By::Tcp.ask(&lab.underlay_namespace(), at).context("while the daemon is away")?;
+    By::Tcp
+        .ask(&lab.underlay_namespace(), at)
+        .context("the port stopped working while dockerd was down")?;
     docker.host().stop_agent(Stop::Killed)?;
     docker.host().start_agent()?;
     docker.start_daemon(&["--live-restore"])?;
-    ensure!(reached(&lab, By::Tcp, at, "web")? == lab.router(), "the client is hidden");
+    ensure!(
+        reached(&lab, By::Tcp, at, "web")? == lab.router(),
+        "the client's source address was not preserved"
+    );
     docker.refuses("run --rm --network out -p 8080:7000 weft-test true", &["container web"])?;
     drop(served);
     docker.run("rm -f web")?;
@@ -247,13 +262,16 @@ fn ports_follow_gateway_network() -> anyhow::Result<()> {
     let outside = lab.router();
     // Publishing moves from Docker to weft when `out` is connected, and back on disconnect.
     reached(&lab, By::Tcp, at, "web")?;
-    ensure!(left_to_weft(docker, 8080).is_err(), "Docker does not publish");
+    ensure!(left_to_weft(docker, 8080).is_err(), "Docker does not publish the port");
     docker.run("network connect out web")?;
-    ensure!(reached(&lab, By::Tcp, at, "web")? == outside, "the client is hidden");
+    ensure!(
+        reached(&lab, By::Tcp, at, "web")? == outside,
+        "the client's source address was not preserved"
+    );
     left_to_weft(docker, 8080)?;
     docker.run("network disconnect out web")?;
     reached(&lab, By::Tcp, at, "web")?;
-    ensure!(left_to_weft(docker, 8080).is_err(), "Docker does not publish again");
+    ensure!(left_to_weft(docker, 8080).is_err(), "Docker did not resume publishing the port");
 
     // With two gateway networks, the port works through whichever one Docker selects.
     docker.create_network("--subnet 10.82.0.0/24 -o weft.gateway=true beyond")?;
@@ -261,7 +279,10 @@ fn ports_follow_gateway_network() -> anyhow::Result<()> {
         docker.run(&format!("network connect {network} web"))?;
     }
     for network in ["out", "beyond"] {
-        ensure!(reached(&lab, By::Tcp, at, "web")? == outside, "the client is hidden");
+        ensure!(
+            reached(&lab, By::Tcp, at, "web")? == outside,
+            "the client's source address was not preserved"
+        );
         left_to_weft(docker, 8080)?;
         docker.run(&format!("network disconnect {network} web"))?;
     }

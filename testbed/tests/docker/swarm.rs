@@ -18,7 +18,7 @@ fn swarm_network_spans_all_nodes() -> anyhow::Result<()> {
     one.container("web", "--network far --network-alias www")?;
     two.container("client", "--network far")?;
     two.finds("client", "www", &[one.address("web", "far")?])?;
-    eventually(SOON, "web is reached", || two.ping("client", "web"))?;
+    eventually(SOON, "web is reachable", || two.ping("client", "web"))?;
     one.ping("web", "client")?;
     let shown = lab.host(2).weft("ps")?.ok()?;
     ensure!(shown.contains("web") && shown.contains("swarm-"), "{shown}");
@@ -26,7 +26,7 @@ fn swarm_network_spans_all_nodes() -> anyhow::Result<()> {
     one.run("rm -f web")?;
     two.run("rm -f client")?;
     eventually(SOON, "the network can be removed", || one.run("network rm far"))?;
-    eventually(SOON, "the cluster's network goes too", || {
+    eventually(SOON, "the cluster network is removed too", || {
         let networks = lab.host(2).weft("network ls")?.ok()?;
         ensure!(!networks.contains("swarm-"), "{networks}");
         Ok(())
@@ -98,13 +98,16 @@ fn swarm_services_resolve_to_all_tasks() -> anyhow::Result<()> {
     ))?;
     for asked in &dockers {
         let page = format!("wget -qO- http://{}:8093/nsswitch.conf", asked.host().address());
-        eventually(PATIENCE, "the port answers", || two.sh("far-client", &page))?;
+        eventually(PATIENCE, "the published port responds", || two.sh("far-client", &page))?;
     }
 
     let vip = tasks(&dockers, "vip", "far", 4)?;
     one.run("service scale --detach vip=2")?;
     let fewer = tasks(&dockers, "vip", "far", 2)?;
-    ensure!(fewer.iter().all(|task| vip.contains(task)), "{fewer:?} of {vip:?}");
+    ensure!(
+        fewer.iter().all(|task| vip.contains(task)),
+        "the remaining tasks {fewer:?} are not a subset of {vip:?}"
+    );
     two.finds("far-client", "vip", &fewer)?;
 
     one.run("stack rm shop")?;
@@ -113,7 +116,7 @@ fn swarm_services_resolve_to_all_tasks() -> anyhow::Result<()> {
     two.run("rm -f far-client")?;
     eventually(PATIENCE, "the network can be removed", || one.run("network rm far"))?;
     for docker in &dockers {
-        eventually(PATIENCE, "the tasks go", || docker.leaves_nothing())?;
+        eventually(PATIENCE, "all tasks are cleaned up", || docker.leaves_nothing())?;
     }
     lab.finish();
     Ok(())

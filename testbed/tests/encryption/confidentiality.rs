@@ -36,14 +36,14 @@ fn no_plaintext_across_rekeys_and_restarts() -> anyhow::Result<()> {
     let before = rekeys()?;
     bulk(one, two, *far, 12_000_000)?;
     let taken = rekeys()? - before;
-    ensure!(taken >= 3.0, "{taken} new keys in 12 megabytes");
+    ensure!(taken >= 3.0, "only {taken} rekeys in 12 MB");
     speak(one, two, "secret")?;
 
     for how in [Stop::Gracefully, Stop::Killed] {
         lab.host(1).stop_agent(how)?;
         for (from, to) in [(one, two), (two, one)] {
             let spoken = speak_within(Duration::from_millis(500), from, to, "secret");
-            ensure!(spoken.is_err(), "{how:?}: traffic without an agent");
+            ensure!(spoken.is_err(), "{how:?}: traffic passed while the agent was down");
         }
         lab.host(1).start_agent()?;
         pair.reach_each_other()?;
@@ -57,7 +57,10 @@ fn no_plaintext_across_rekeys_and_restarts() -> anyhow::Result<()> {
 
     let recording = capture.record()?;
     let sealed = recording.datagrams(SEALED_PORT).len();
-    ensure!(sealed > 100, "{sealed} sealed packets crossed: something else carried the traffic");
+    ensure!(
+        sealed > 100,
+        "only {sealed} encrypted packets were captured, so the traffic took another path"
+    );
     holds_none(&recording, one, two, "secret")?;
     the_same_is_seen_on_a_plain_network(&lab)?;
     lab.finish();
@@ -74,7 +77,7 @@ fn no_plaintext_on_ipv6_underlay() -> anyhow::Result<()> {
     lab.form_cluster()?;
     let secret =
         lab.create_network("secret --encrypted --subnet 10.213.77.0/24 --subnet fd5e:a1ed::/64")?;
-    ensure!(secret.mtu_bytes == 1398, "1500 less 102 of sealing over IPv6: {secret:?}");
+    ensure!(secret.mtu_bytes == 1398, "expected 1500 minus 102 bytes of IPv6 overhead: {secret:?}");
     let pair = Pair::attach(&lab, "secret", "walrus")?;
     let Pair { one, two, far, .. } = &pair;
     speak(one, two, "secret")?;
@@ -83,7 +86,10 @@ fn no_plaintext_on_ipv6_underlay() -> anyhow::Result<()> {
 
     let recording = capture.record()?;
     let sealed = recording.datagrams(SEALED_PORT).len();
-    ensure!(sealed > 50, "{sealed} sealed packets crossed: something else carried the traffic");
+    ensure!(
+        sealed > 50,
+        "only {sealed} encrypted packets were captured, so the traffic took another path"
+    );
     holds_none(&recording, one, two, "secret")?;
     lab.finish();
     Ok(())
@@ -93,7 +99,7 @@ fn no_plaintext_on_ipv6_underlay() -> anyhow::Result<()> {
 fn encrypted_network_is_separate_from_vxlan() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     let secret = lab.create_network("secret --encrypted --subnet 10.213.77.0/24")?;
-    ensure!(secret.mtu_bytes == 1418, "1500 less 82 of sealing over IPv4: {secret:?}");
+    ensure!(secret.mtu_bytes == 1418, "expected 1500 minus 82 bytes of IPv4 overhead: {secret:?}");
     let Pair { one, two, .. } = &Pair::attach(&lab, "secret", "walrus")?;
     let three = lab.host(3).container("walrus-three")?;
     three.attach("secret", "")?;
@@ -102,16 +108,19 @@ fn encrypted_network_is_separate_from_vxlan() -> anyhow::Result<()> {
     }
     for host in lab.hosts() {
         let links = secret.sh(host, "ip -d -o link show")?;
-        ensure!(!links.contains("vxlan"), "{} has VXLAN: {links}", host.name());
-        ensure!(links.contains("tap0"), "{} has no TAP: {links}", host.name());
+        ensure!(!links.contains("vxlan"), "{} has a VXLAN device: {links}", host.name());
+        ensure!(links.contains("tap0"), "{} has no TAP device: {links}", host.name());
         let sockets = host.sh("ss -ulnH 'sport = 4789'")?;
-        ensure!(sockets.is_empty(), "{} listens to VXLAN: {sockets}", host.name());
+        ensure!(sockets.is_empty(), "{} listens on the VXLAN port: {sockets}", host.name());
     }
 
     let open = lab.create_network("open --subnet 10.213.77.0/24")?;
     let Pair { one: four, two: five, .. } = &Pair::attach(&lab, "open", "otter")?;
     four.reaches(five.name(), SOON)?;
-    ensure!(open.sh(lab.host(1), "ip -d -o link show")?.contains("vxlan"), "open has no VXLAN");
+    ensure!(
+        open.sh(lab.host(1), "ip -d -o link show")?.contains("vxlan"),
+        "the plain network has no VXLAN device"
+    );
     // The two networks share a subnet, but neither resolves the other's names.
     one.reaches(two.name(), SOON)?;
     ensure!(four.resolve(two.name()).is_err(), "{} resolves {}", four.name(), two.name());
@@ -127,7 +136,7 @@ fn all_packet_sizes_and_multicast_are_delivered() -> anyhow::Result<()> {
     let secret = lab.create_network(
         "secret --encrypted --subnet 10.213.77.0/24 --subnet fd5e:a1ed::/64 --opt multicast=true",
     )?;
-    ensure!(secret.mtu_bytes == 1318, "1400 less 82 of sealing over IPv4: {secret:?}");
+    ensure!(secret.mtu_bytes == 1318, "expected 1400 minus 82 bytes of IPv4 overhead: {secret:?}");
     let Pair { one, two, .. } = &Pair::attach(&lab, "secret", "walrus")?;
     let file = lab.dir().join("fragments.pcap");
     let fragments = Capture::start(&lab.underlay_namespace(), "p1", "ip[6:2] & 0x3fff != 0", file)?;
@@ -144,25 +153,28 @@ fn all_packet_sizes_and_multicast_are_delivered() -> anyhow::Result<()> {
                 let payload: Vec<u8> = (0..length).map(|at| (at * 7 + length) as u8).collect();
                 sender.send(&payload)?;
                 let received = receiver.recv(&mut buffer).with_context(|| {
-                    format!("{length} bytes of {} do not arrive at {ip}", from.name())
+                    format!("a {length}-byte datagram from {} did not arrive at {ip}", from.name())
                 })?;
-                ensure!(buffer[..received] == payload, "{length} bytes arrive as {received}");
+                ensure!(
+                    buffer[..received] == payload,
+                    "a {length}-byte datagram arrived corrupted, with {received} bytes"
+                );
             }
         }
     }
     let cut = fragments.stop("")?;
-    ensure!(cut.is_empty(), "{} sealed packets were cut: {:?}", cut.len(), cut.first());
+    ensure!(cut.is_empty(), "{} encrypted packets were fragmented: {:?}", cut.len(), cut.first());
 
     let group: Ipv4Addr = "239.77.1.2".parse()?;
     let member = two.inside(|| Ok(UdpSocket::bind((group, 0))?))?;
-    let own = two.on("secret")?.ip4.context("no IPv4")?;
+    let own = two.on("secret")?.ip4.context("no IPv4 address")?;
     member.join_multicast_v4(&group, &own)?;
     member.set_read_timeout(Some(Duration::from_millis(200)))?;
     // Binding to the source address selects the outgoing interface for multicast.
-    let from = one.on("secret")?.ip4.context("no IPv4")?;
+    let from = one.on("secret")?.ip4.context("no IPv4 address")?;
     let speaker = one.inside(|| Ok(UdpSocket::bind((from, 0))?))?;
     let target = SocketAddr::new(group.into(), member.local_addr()?.port());
-    eventually(SOON, "a group hears what is said to it", || {
+    eventually(SOON, "the group member receives the multicast datagram", || {
         speaker.send_to(DATAGRAM, target)?;
         let mut buffer = [0; 64];
         let length = member.recv(&mut buffer)?;
@@ -182,7 +194,10 @@ fn the_same_is_seen_on_a_plain_network(lab: &Lab) -> anyhow::Result<()> {
     speak(two, one, "open")?;
     let recording = capture.record()?;
     for marker in markers(one, two, "open")? {
-        ensure!(marker.found_in(&recording) > 0, "a plain network does not show {marker}");
+        ensure!(
+            marker.found_in(&recording) > 0,
+            "the capture of the plain network does not contain {marker}"
+        );
     }
     Ok(())
 }
@@ -198,7 +213,7 @@ fn holds_none(
 
 fn markers(one: &Container, two: &Container, network: &str) -> anyhow::Result<Vec<Marker>> {
     let payloads = [("ICMP", ECHO), ("TCP", STREAM), ("UDP", DATAGRAM)];
-    let payloads = payloads.map(|(of, bytes)| Marker::new(format!("the payload of {of}"), bytes));
+    let payloads = payloads.map(|(of, bytes)| Marker::new(format!("the {of} payload"), bytes));
     let mut markers = Marker::between(&one.on(network)?, &two.on(network)?)?;
     markers.extend(payloads);
     Ok(markers)
@@ -247,14 +262,14 @@ fn stream(from: &Container, to: &Container, ip: IpAddr, patience: Duration) -> a
     let target = listener.local_addr()?;
     let mut client = from
         .inside(|| Ok(TcpStream::connect_timeout(&target, patience)?))
-        .with_context(|| format!("no connection to {target}"))?;
+        .with_context(|| format!("cannot connect to {target}"))?;
     let (mut server, _) = listener.accept()?;
     client.write_all(&STREAM.repeat(500))?;
     drop(client);
     server.set_read_timeout(Some(SOON))?;
     let mut received = Vec::new();
     server.read_to_end(&mut received)?;
-    ensure!(received.len() == STREAM.len() * 500, "{} bytes arrived", received.len());
+    ensure!(received.len() == STREAM.len() * 500, "only {} bytes arrived", received.len());
     Ok(())
 }
 

@@ -32,7 +32,12 @@ fn invalid_packets_are_dropped_and_counted() -> anyhow::Result<()> {
         real.iter().filter(|d| d.source.ip() == from).cloned().collect::<Vec<_>>()
     };
     let (sent, received) = (of(lab.host(1)), of(lab.host(2)));
-    ensure!(sent.len() > 60 && received.len() > 60, "{} and {}", sent.len(), received.len());
+    ensure!(
+        sent.len() > 60 && received.len() > 60,
+        "too few packets captured: {} sent and {} received",
+        sent.len(),
+        received.len()
+    );
 
     let file = lab.dir().join("answers.pcap");
     let answers = Capture::start(&lab.underlay_namespace(), "p1", "", file)?;
@@ -42,11 +47,11 @@ fn invalid_packets_are_dropped_and_counted() -> anyhow::Result<()> {
     let mut sent_in_all = 0;
     for (what, datagrams) in [
         ("random bytes", random(router, first)),
-        ("random bytes in the name of h2", random(second, first)),
-        ("cut packets", cut(&received)),
+        ("random bytes with the source address of h2", random(second, first)),
+        ("truncated packets", cut(&received)),
         ("packets with a flipped bit", flipped(&received)),
         ("replayed packets", received.clone()),
-        ("replayed packets in the name of h3", readdressed(&received, third, first)),
+        ("replayed packets with the source address of h3", readdressed(&received, third, first)),
         ("reflected packets", readdressed(&sent, second, first)),
         ("packets for another host", readdressed(&sent, first, third)),
     ] {
@@ -59,9 +64,12 @@ fn invalid_packets_are_dropped_and_counted() -> anyhow::Result<()> {
     let answers = answers.record()?;
     let all = answers.datagrams(PORT);
     let to_router: Vec<_> = all.iter().filter(|d| d.destination.ip() == router.ip()).collect();
-    ensure!(to_router.is_empty(), "h1 answers strangers: {to_router:?}");
+    ensure!(to_router.is_empty(), "h1 replied to an unknown source: {to_router:?}");
     let outgoing = all.iter().filter(|d| d.source.ip() == first.ip()).count();
-    ensure!(outgoing * 10 < sent_in_all, "{outgoing} packets for {sent_in_all} forged ones");
+    ensure!(
+        outgoing * 10 < sent_in_all,
+        "h1 sent {outgoing} packets in response to {sent_in_all} forged packets"
+    );
 
     for host in lab.hosts() {
         host.status()?;
@@ -88,7 +96,7 @@ fn dropped_and_counted(
     let sent = datagrams.len() as f64;
     eventually(Duration::from_secs(20), &format!("{what}: {sent} drops are counted"), || {
         let counted = refused(victim)? - before;
-        ensure!(counted == sent, "{counted} of {sent} are counted");
+        ensure!(counted == sent, "{counted} of {sent} drops were counted");
         Ok(())
     })
 }

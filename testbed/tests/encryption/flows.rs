@@ -29,7 +29,7 @@ fn tcp_stream_survives_rekeys_without_drops() -> anyhow::Result<()> {
     let pair = Pair::attach(&lab, "secret", "walrus")?;
 
     let (without, none) = measured(&lab, &pair, bytes)?;
-    ensure!(none <= 1, "{none} new keys in {bytes} bytes, with no limit");
+    ensure!(none <= 1, "{none} rekeys in {bytes} bytes without a byte limit");
     rekey(REKEY_BYTES)?;
     // Stop all agents before starting any. A running agent would keep using session keys that its
     // restarted peer no longer has.
@@ -38,12 +38,12 @@ fn tcp_stream_survives_rekeys_without_drops() -> anyhow::Result<()> {
     lab.wait_all_alive(Duration::from_secs(60))?;
     pair.reach_each_other()?;
     let (with, keys) = measured(&lab, &pair, bytes)?;
-    ensure!(keys >= bytes / REKEY_BYTES - 1, "{keys} new keys in {bytes} bytes");
-    for (what, run) in [("one key", without), ("new keys", with)] {
+    ensure!(keys >= bytes / REKEY_BYTES - 1, "only {keys} rekeys in {bytes} bytes");
+    for (what, run) in [("a single key", without), ("rekeying", with)] {
         let (rate, retransmits) = (run.gigabits_per_second(bytes), run.retransmits);
         report(&format!("{bytes} bytes with {what}: {rate:.2} Gbit/s, {retransmits} retransmits"));
     }
-    report(&format!("new keys on the way: {keys}"));
+    report(&format!("rekeys during the transfer: {keys}"));
     lab.finish();
     Ok(())
 }
@@ -60,9 +60,9 @@ fn udp_stays_ordered_across_rekeys() -> anyhow::Result<()> {
     let before = rekeys(lab.host(1))?;
     let there = Sequence::start(&pair.one, &pair.two, pair.far, 1200, MILLISECOND / 4)?;
     let back = Sequence::start(&pair.two, &pair.one, pair.near, 100, MILLISECOND)?;
-    eventually(Duration::from_secs(60), "ten new keys were taken", || {
+    eventually(Duration::from_secs(60), "ten rekeys have happened", || {
         let taken = rekeys(lab.host(1))? - before;
-        ensure!(taken >= 10, "{taken} new keys");
+        ensure!(taken >= 10, "only {taken} rekeys");
         Ok(())
     })?;
     for (direction, numbers) in [("there", there.stop()?), ("back", back.stop()?)] {
@@ -132,7 +132,7 @@ fn tcp_stream_survives_agent_restart() -> anyhow::Result<()> {
         }
         let seconds = |span: Duration| span.as_secs_f64();
         report(&format!(
-            "{how:?} and started again: a stream pauses {:.3} s and {:.3} s, echoes {:.3} s",
+            "restart ({how:?}): the TCP streams paused for {:.3} s and {:.3} s, pings for {:.3} s",
             seconds(there.longest_gap),
             seconds(back.longest_gap),
             seconds(echoes.longest_gap),
@@ -147,7 +147,7 @@ fn tcp_stream_survives_agent_restart() -> anyhow::Result<()> {
 fn measured(lab: &Lab, pair: &Pair, bytes: u64) -> anyhow::Result<(Bulk, u64)> {
     // Right after connecting, one peer may still use a key that the other lacks.
     let mut before = None;
-    let refused = eventually(Duration::from_secs(60), "nothing is refused any more", || {
+    let refused = eventually(Duration::from_secs(60), "the drop counters stop changing", || {
         let now = refused(lab)?;
         pace(Duration::from_secs(2));
         ensure!(before.replace(now.clone()).as_ref() == Some(&now), "{now:?}");
@@ -157,7 +157,10 @@ fn measured(lab: &Lab, pair: &Pair, bytes: u64) -> anyhow::Result<(Bulk, u64)> {
     let run = bulk(&pair.one, &pair.two, pair.far, bytes)?;
     // A packet lost to rekeying would show up as a decryption failure.
     let after = self::refused(lab)?;
-    ensure!(after == refused, "packets could not be opened: {refused:?}, then {after:?}");
+    ensure!(
+        after == refused,
+        "packets failed to decrypt: the drop counters went from {refused:?} to {after:?}"
+    );
     Ok((run, rekeys(lab.host(1))? - keys))
 }
 
@@ -185,7 +188,7 @@ fn configure(host: &std::sync::Arc<Host>, rekey_bytes: u64) -> anyhow::Result<()
     host.configure(&format!("sealed_rekey_bytes = {rekey_bytes}\n"))
 }
 
-#[expect(clippy::print_stdout, reason = "a figure that --nocapture shows")]
+#[expect(clippy::print_stdout, reason = "prints a measurement for --nocapture")]
 fn report(figure: &str) {
     println!("FIGURE {figure}");
 }

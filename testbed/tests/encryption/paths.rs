@@ -22,12 +22,12 @@ fn host_behind_nat_stays_reachable() -> anyhow::Result<()> {
     transfer(&pair.two, &pair.one, pair.near, 3_000_000)?;
 
     // Leave the containers idle for longer than the NAT timeout, then send from outside the NAT.
-    holds_for(forgets + Duration::from_secs(5), "h2 is reached, though nobody speaks", || {
+    holds_for(forgets + Duration::from_secs(5), "the path to h2 stays up while idle", || {
         let view = SealingView::read(lab.host(1))?.peer("h2")?;
         ensure!(view.path == "observed", "{view:?}");
         Ok(())
     })?;
-    pair.one.ping(&pair.far.to_string()).context("the router has forgotten the path")?;
+    pair.one.ping(&pair.far.to_string()).context("the NAT mapping has expired")?;
     lab.finish();
     Ok(())
 }
@@ -46,17 +46,17 @@ fn relay_forwards_without_seeing_plaintext() -> anyhow::Result<()> {
     for (host, peer) in [(1, "h2"), (2, "h1")] {
         path_is(lab.host(host), peer, "relay")?;
         let via = SealingView::read(lab.host(host))?.peer(peer)?.via;
-        ensure!(via.as_deref() == Some("h3"), "by way of {via:?}");
+        ensure!(via.as_deref() == Some("h3"), "unexpected relay {via:?}");
     }
     pair.reach_each_other()?;
     transfer(&pair.one, &pair.two, pair.far, 1_000_000)?;
     let there = there.stop()?;
     ensure!(there.sent_blocks == there.received_blocks, "{there:?}");
-    report("the direct path is gone: a stream pauses", there.longest_gap);
+    report("TCP stream pause on failover to a relay", there.longest_gap);
 
     let recording = capture.record()?;
     let relayed = recording.datagrams(SEALED_PORT).len();
-    ensure!(relayed > 100, "{relayed} sealed packets crossed the relay");
+    ensure!(relayed > 100, "only {relayed} encrypted packets crossed the relay");
     for marker in Marker::between(&pair.one.on("secret")?, &pair.two.on("secret")?)? {
         marker.absent_from(&recording)?;
     }
@@ -76,7 +76,7 @@ fn keys_are_exchanged_without_direct_path() -> anyhow::Result<()> {
     lab.create_network("secret --encrypted --subnet 10.213.77.0/24")?;
     let two = lab.host(2).container("walrus-two")?;
     let three = lab.host(3).container("walrus-three")?;
-    let far = three.attach("secret", "")?.ip4.context("no IPv4")?;
+    let far = three.attach("secret", "")?.ip4.context("no IPv4 address")?;
     two.attach("secret", "")?;
     two.reaches(&far.to_string(), Duration::from_secs(30))?;
     transfer(&two, &three, far.into(), 1_000_000)?;
@@ -92,7 +92,7 @@ fn path_mtu_drop_is_reported_to_senders() -> anyhow::Result<()> {
     lab.create_network("secret --encrypted --subnet 10.213.77.0/24 --subnet fd5e:a1ed::/64")?;
     let pair = Pair::attach(&lab, "secret", "walrus")?;
     let far = pair.far.to_string();
-    let far6 = pair.two.on("secret")?.ip6.context("no IPv6")?.to_string();
+    let far6 = pair.two.on("secret")?.ip6.context("no IPv6 address")?.to_string();
     // A 1390-byte payload and 28 bytes of headers fill the network's MTU.
     let large = |target: &str, payload: &str| {
         pair.one.exec(&["ping", "-n", "-c1", "-W1", "-M", "do", "-s", payload, target])
@@ -101,14 +101,14 @@ fn path_mtu_drop_is_reported_to_senders() -> anyhow::Result<()> {
 
     let flow = Flow::start(&pair.one, &pair.two, pair.far, MILLISECOND * 2)?;
     lab.narrow(2, Some(1400))?;
-    eventually(Duration::from_secs(30), "h1 has found the narrow place", || {
+    eventually(Duration::from_secs(30), "h1 has detected the smaller path MTU", || {
         let mtu = SealingView::read(lab.host(1))?.peer("h2")?.path_mtu;
-        ensure!(mtu.is_some_and(|mtu| (1280..=1400).contains(&mtu)), "the path has {mtu:?}");
+        ensure!(mtu.is_some_and(|mtu| (1280..=1400).contains(&mtu)), "the path MTU is {mtu:?}");
         Ok(())
     })?;
     // An oversized packet triggers an ICMP error that carries the usable MTU.
     for (target, payload) in [(&far, "1390"), (&far6, "1370")] {
-        let what = format!("{} hears that {payload} bytes are too many", pair.one.name());
+        let what = format!("{} gets an MTU error for a {payload}-byte payload", pair.one.name());
         eventually(Duration::from_secs(20), &what, || {
             let ran = large(target, payload)?;
             let told = ["Frag needed", "Packet too big", "essage too long"];
@@ -122,13 +122,13 @@ fn path_mtu_drop_is_reported_to_senders() -> anyhow::Result<()> {
     transfer(&pair.one, &pair.two, far6.parse()?, 1_000_000)?;
     let flow = flow.stop()?;
     ensure!(flow.sent_blocks == flow.received_blocks, "{flow:?}");
-    report("the path gets narrow: a stream pauses", flow.longest_gap);
+    report("TCP stream pause after the path MTU drops", flow.longest_gap);
     lab.finish();
     Ok(())
 }
 
 fn path_is(host: &Host, peer: &str, kind: &str) -> anyhow::Result<()> {
-    let what = format!("{} reaches {peer} by a path that is {kind}", host.name());
+    let what = format!("{} has a confirmed {kind} path to {peer}", host.name());
     eventually(Duration::from_secs(30), &what, || {
         let view = SealingView::read(host)?.peer(peer)?;
         ensure!(view.path == kind && view.confirmed, "{view:?}");
@@ -136,7 +136,7 @@ fn path_is(host: &Host, peer: &str, kind: &str) -> anyhow::Result<()> {
     })
 }
 
-#[expect(clippy::print_stdout, reason = "a figure that --nocapture shows")]
+#[expect(clippy::print_stdout, reason = "prints a measurement for --nocapture")]
 fn report(what: &str, took: Duration) {
     println!("FIGURE {what}: {:.3} s", took.as_secs_f64());
 }

@@ -18,11 +18,14 @@ fn missing_tun_device_disables_only_encryption() -> anyhow::Result<()> {
 
     let walrus = lab.host(2).container("walrus")?;
     walrus.try_attach("secret", "")?.refused(1, &["secret", "/dev/net/tun", "module `tun`"])?;
-    let reason = SealingView::read(lab.host(2))?.reason().context("no reason in the status")?;
+    let reason = SealingView::read(lab.host(2))?.reason().context("the status gives no reason")?;
     ensure!(reason.contains("/dev/net/tun"), "{reason}");
-    ensure!(lab.host(2).log_tail(200).contains("/dev/net/tun"), "no word in the log");
+    ensure!(
+        lab.host(2).log_tail(200).contains("/dev/net/tun"),
+        "the log does not mention /dev/net/tun"
+    );
     let available = lab.host(2).metrics()?.sum("weft_sealed_available", &[]);
-    ensure!(available == 0.0, "the metric says {available}");
+    ensure!(available == 0.0, "weft_sealed_available is {available}");
     lab.finish();
     Ok(())
 }
@@ -44,17 +47,17 @@ fn peer_with_encryption_disabled_is_reported() -> anyhow::Result<()> {
 
     let two = lab.host(2).container("walrus-two")?;
     two.try_attach("secret", "")?.refused(1, &["secret", "encryption"])?;
-    let reason = SealingView::read(lab.host(2))?.reason().context("no reason in the status")?;
+    let reason = SealingView::read(lab.host(2))?.reason().context("the status gives no reason")?;
     ensure!(reason.contains("encryption"), "{reason}");
-    eventually(SOON, "h1 says why it does not reach h2", || {
+    eventually(SOON, "h1 reports why h2 is unreachable", || {
         let fault = SealingView::read(lab.host(1))?.peer("h2")?.fault.unwrap_or_default();
         ensure!(fault.contains("h2") && fault.contains("takes no part"), "{fault:?}");
         Ok(())
     })?;
     let sealed = capture.record()?.datagrams(6791);
-    ensure!(sealed.is_empty(), "{} sealed packets went to or from h2", sealed.len());
+    ensure!(sealed.is_empty(), "h2 sent or received {} encrypted packets", sealed.len());
     let available = lab.host(2).metrics()?.sum("weft_sealed_available", &[]);
-    ensure!(available == 0.0, "the metric says {available}");
+    ensure!(available == 0.0, "weft_sealed_available is {available}");
     lab.finish();
     Ok(())
 }
@@ -71,18 +74,21 @@ fn disabling_encryption_fails_closed() -> anyhow::Result<()> {
     lab.host(2).configure("encryption = false\n")?;
     lab.host(2).start_agent()?;
     lab.wait_all_alive(SOON)?;
-    eventually(SOON, "h2 says that the network is not carried", || {
+    eventually(SOON, "h2 reports the network as disconnected", || {
         let view = SealingView::read(lab.host(2))?;
-        let fault = view.network("secret")?.err().context("it says that all is well")?;
+        let fault = view.network("secret")?.err().context("the network has no fault")?;
         ensure!(fault.contains("encryption"), "{fault}");
         let findings = view.findings().join("\n");
         ensure!(findings.contains("secret") && findings.contains("closed"), "{findings}");
         let carried = lab.host(2).metrics()?.sum("weft_sealed_network_carried", &[]);
-        ensure!(carried == 0.0, "the metric says {carried}");
+        ensure!(carried == 0.0, "weft_sealed_network_carried is {carried}");
         Ok(())
     })?;
-    ensure!(lab.host(2).log_tail(200).contains("encryption"), "no word in the log of h2");
-    eventually(SOON, "h1 says that its network does not reach h2", || {
+    ensure!(
+        lab.host(2).log_tail(200).contains("encryption"),
+        "the log of h2 does not mention encryption"
+    );
+    eventually(SOON, "h1 reports that the network cannot reach h2", || {
         let findings = SealingView::read(lab.host(1))?.findings().join("\n");
         ensure!(findings.contains("secret") && findings.contains("h2"), "{findings}");
         Ok(())
@@ -97,7 +103,7 @@ fn disabling_encryption_fails_closed() -> anyhow::Result<()> {
         ensure!(from.ping(&to.to_string()).is_err(), "{} still reaches {to}", from.name());
     }
     let after = refused("no-offer")?;
-    ensure!(after > before, "{before} drops for want of an offer, then {after}");
+    ensure!(after > before, "the no-offer drop counter went from {before} to {after}");
     let recording = capture.record()?;
     for marker in Marker::between(&pair.one.on("secret")?, &pair.two.on("secret")?)? {
         marker.absent_from(&recording)?;

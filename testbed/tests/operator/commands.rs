@@ -114,11 +114,19 @@ fn invalid_arguments_are_named_and_change_nothing() -> anyhow::Result<()> {
             refused.err().map(|error| format!("{error:#}"))
         })
         .collect();
-    ensure!(wrong.is_empty(), "{} answers are wrong:\n{}", wrong.len(), wrong.join("\n"));
+    ensure!(
+        wrong.is_empty(),
+        "{} commands returned the wrong result:\n{}",
+        wrong.len(),
+        wrong.join("\n")
+    );
 
     host.weft_args(&["network", "create", ""])?.refused(2, &["name"])?;
-    ensure!(state(host)? == before, "a refused command changed something");
-    ensure!(free.sh("ls /sys/class/net >/dev/null; ip -o link | wc -l")? == "1", "a link is left");
+    ensure!(state(host)? == before, "a rejected command changed the state");
+    ensure!(
+        free.sh("ls /sys/class/net >/dev/null; ip -o link | wc -l")? == "1",
+        "a rejected attach left a link"
+    );
     lab.finish();
     Ok(())
 }
@@ -202,13 +210,18 @@ fn invalid_api_fields_are_named_and_change_nothing() -> anyhow::Result<()> {
         let has_error = answer.body.get("error").is_some_and(serde_json::Value::is_string);
         if !statuses.contains(&answer.status) || !has_error || !text.contains(word) {
             wrong.push(format!(
-                "{method} {path} {body}: {} {text}, wanted {statuses:?} with {word:?}",
+                "{method} {path} {body}: got {} {text}, expected {statuses:?} with {word:?}",
                 answer.status
             ));
         }
     }
-    ensure!(wrong.is_empty(), "{} answers are wrong:\n{}", wrong.len(), wrong.join("\n"));
-    ensure!(state(host)? == before, "a refused request changed something");
+    ensure!(
+        wrong.is_empty(),
+        "{} requests got the wrong response:\n{}",
+        wrong.len(),
+        wrong.join("\n")
+    );
+    ensure!(state(host)? == before, "a rejected request changed the state");
     lab.finish();
     Ok(())
 }
@@ -229,7 +242,7 @@ fn invalid_tokens_cannot_join() -> anyhow::Result<()> {
     nothing_half_joined(third)?;
 
     let short = first.weft("token create --ttl 1s")?.ok()?;
-    eventually(SOON, "a token of one second expires", || {
+    eventually(SOON, "the one-second token expires", || {
         let listed = first.weft("token ls --format json")?.ok()?;
         ensure!(listed.trim() == "[]", "{listed}");
         Ok(())
@@ -239,7 +252,7 @@ fn invalid_tokens_cannot_join() -> anyhow::Result<()> {
 
     let removed = first.weft("token create")?.ok()?;
     let listed = first.weft_json("token ls")?;
-    let id = listed[0]["id"].as_str().context("a token has an id")?.to_owned();
+    let id = listed[0]["id"].as_str().context("the token has no id")?.to_owned();
     first.weft(&format!("token rm {id}"))?.ok()?;
     join(third, &removed)?.refused(1, &[])?;
     nothing_half_joined(third)?;
@@ -254,19 +267,25 @@ fn invalid_tokens_cannot_join() -> anyhow::Result<()> {
     // fetch the certificate.
     let files = third.sh("find /var/lib/weft -type f")?;
     let key = files.strip_prefix("/var/lib/weft/.join-").context(files.clone())?;
-    ensure!(key.ends_with(".key") && key.lines().count() == 1, "a join cut short left {files}");
+    ensure!(
+        key.ends_with(".key") && key.lines().count() == 1,
+        "expected only the join key after an interrupted join: {files}"
+    );
     lab.mend(1)?;
 
     // The token's checksum detects a changed character before any request is sent.
     let mut forged = token.clone().into_bytes();
-    let last = forged.last_mut().context("a token has characters")?;
+    let last = forged.last_mut().context("the token is empty")?;
     *last = if *last == b'A' { b'B' } else { b'A' };
     join(third, &String::from_utf8(forged)?)?.refused(2, &["token"])?;
-    ensure!(third.sh("find /var/lib/weft -type f")? == files, "a forged token changed something");
+    ensure!(
+        third.sh("find /var/lib/weft -type f")? == files,
+        "a corrupted token changed the state directory"
+    );
 
     join(third, &token)?.ok()?;
     let keys = third.sh("find /var/lib/weft -name '.join-*'")?;
-    ensure!(keys.is_empty(), "a join that succeeded left {keys}");
+    ensure!(keys.is_empty(), "a successful join left {keys}");
     join(third, &token)?.refused(1, &["/var/lib/weft"])?;
     second.start_agent()?;
     third.start_agent()?;
@@ -306,20 +325,20 @@ fn removing_used_network_requires_force() -> anyhow::Result<()> {
 
     lab.host(3).weft("network rm --force app")?.ok()?;
     for host in lab.hosts() {
-        eventually(SOON, &format!("app is gone from {}", host.name()), || {
+        eventually(SOON, &format!("app is removed from {}", host.name()), || {
             let listed = host.weft_json("network ls")?;
             // Only the predefined networks remain, and they have no id.
             ensure!(!listed.to_string().contains("\"id\""), "{listed}");
             let namespaces = host.sh("ip netns list")?;
             ensure!(!namespaces.contains(&app.namespace()), "{namespaces}");
             let links = host.sh("ip -o link show")?;
-            ensure!(links.lines().count() == 2, "more than lo and eth0: {links}");
+            ensure!(links.lines().count() == 2, "expected only lo and eth0: {links}");
             Ok(())
         })?;
     }
     for container in [&one, &two] {
         let links = container.sh("ip -o link show")?;
-        ensure!(links.lines().count() == 1, "more than lo: {links}");
+        ensure!(links.lines().count() == 1, "expected only lo: {links}");
     }
 
     // The network name can be reused.
@@ -347,7 +366,10 @@ fn subnets_avoid_host_routes_and_dns_servers() -> anyhow::Result<()> {
     create("10.99.0.0/16")?.refused(1, &["10.99.0.0/16", "10.99.0.0/24"])?;
 
     let picked = lab.create_network("x")?;
-    ensure!(!picked.subnets[0].starts_with("10.32."), "the route of h2 is avoided: {picked:?}");
+    ensure!(
+        !picked.subnets[0].starts_with("10.32."),
+        "the chosen subnet overlaps a route of h2: {picked:?}"
+    );
     lab.finish();
     Ok(())
 }
@@ -359,18 +381,18 @@ fn graceful_stop_keeps_containers_connected() -> anyhow::Result<()> {
     let one = lab.host(1).container("c1")?;
     let two = lab.host(2).container("c2")?;
     one.attach("app", "")?;
-    let far = two.attach("app", "")?.ip4.context("no IPv4")?.to_string();
+    let far = two.attach("app", "")?.ip4.context("no IPv4 address")?.to_string();
     one.reaches("c2", SOON)?;
 
     lab.host(3).stop_agent(Stop::Gracefully)?;
-    eventually(SOON, "h1 heard the good-bye of h3", || {
+    eventually(SOON, "h1 sees that h3 has left", || {
         let states = lab.node_states(1)?;
         ensure!(states.get("h3").is_none_or(|state| state == "left"), "{states:?}");
         Ok(())
     })?;
 
     lab.host(2).stop_agent(Stop::Gracefully)?;
-    holds_for(Duration::from_secs(3), "c2 goes on without an agent", || {
+    holds_for(Duration::from_secs(3), "c2 stays connected without its agent", || {
         one.ping(&far)?;
         two.ping("10.40.0.1").map(drop)
     })?;
@@ -427,7 +449,7 @@ fn state(host: &Host) -> anyhow::Result<[String; 4]> {
 
 fn nothing_half_joined(host: &Host) -> anyhow::Result<()> {
     let files = host.sh("find /var/lib/weft -type f")?;
-    ensure!(files.is_empty(), "a refused join left {files}");
+    ensure!(files.is_empty(), "a rejected join left {files}");
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use weft_testbed::{Daemon, Lab, eventually};
 const SOON: Duration = Duration::from_secs(30);
 
 #[test]
-#[ignore = "needs Chromium: make test-dashboard"]
+#[ignore = "needs Chromium: run `make test-dashboard`"]
 fn dashboard_renders_only_with_key() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("shop --subnet 10.40.0.0/24")?;
@@ -17,8 +17,8 @@ fn dashboard_renders_only_with_key() -> anyhow::Result<()> {
     let host = lab.host(1);
 
     let dashboard = Daemon::start(host, "dashboard", &["weft", "dashboard"])?;
-    let address = eventually(SOON, "the dashboard has an address", || {
-        dashboard.log().lines().next().map(str::to_owned).context("it says nothing")
+    let address = eventually(SOON, "the dashboard prints its URL", || {
+        dashboard.log().lines().next().map(str::to_owned).context("no output yet")
     })?;
     let (page, _) = address.split_once('?').context(address.clone())?;
     let code = |options: &str, url: &str| {
@@ -26,12 +26,15 @@ fn dashboard_renders_only_with_key() -> anyhow::Result<()> {
         host.sh(&get)
     };
     for hidden in ["", "app.js", "v1/status", "metrics", "?key=0"] {
-        ensure!(code("", &format!("{page}{hidden}"))? == "401", "{hidden:?} is shown to everybody");
+        ensure!(
+            code("", &format!("{page}{hidden}"))? == "401",
+            "{hidden:?} is served without the key"
+        );
     }
 
     // Dump the DOM after five seconds of the browser's virtual time.
     let endpoints = host.weft_json("ps")?;
-    let id = endpoints[0]["id"].as_str().context("an endpoint has an id")?;
+    let id = endpoints[0]["id"].as_str().context("the endpoint has no id")?;
     let url = format!("{address}#/container/{id}");
     let profile = host.dir().join("browser").display().to_string();
     let options = "--headless --no-sandbox --disable-gpu --disable-quic --no-first-run \
@@ -42,10 +45,10 @@ fn dashboard_renders_only_with_key() -> anyhow::Result<()> {
     for text in
         ["All is well", "h2", "web-on-h2", "storefront", "10.40.0.0/24", "tier=front", "Way there"]
     {
-        ensure!(shown.contains(text), "the page has no {text:?}: {shown}");
+        ensure!(shown.contains(text), "the page does not contain {text:?}: {shown}");
     }
 
-    ensure!(code("", &address)? == "401", "the key opens twice");
+    ensure!(code("", &address)? == "401", "the one-time key was accepted twice");
     lab.finish();
     Ok(())
 }

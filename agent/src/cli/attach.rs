@@ -80,12 +80,12 @@ pub(super) struct EndpointOptions {
 
 impl EndpointOptions {
     /// Returns whether the container is a service backend.
-    pub(super) fn serves(&self) -> bool {
+    pub(super) fn is_backend(&self) -> bool {
         self.service.is_some() || self.label.iter().any(|(key, _)| key == SERVICE_LABEL)
     }
 
     /// Returns the first supplied flag that requires a network.
-    pub(super) fn first_of_network(&self) -> Option<&'static str> {
+    pub(super) fn first_network_flag(&self) -> Option<&'static str> {
         let given = [
             ("--alias", !self.alias.is_empty()),
             ("--ip", self.ip.is_some()),

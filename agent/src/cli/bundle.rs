@@ -25,20 +25,20 @@ pub(super) struct Bundle {
 }
 
 /// The API resources that the bundle collects from each agent.
-const PARTS: [&str; 6] = ["status", "nodes", "networks", "endpoints", "services", "events"];
+const RESOURCES: [&str; 6] = ["status", "nodes", "networks", "endpoints", "services", "events"];
 
 impl Bundle {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
         let mut archive = tar::Builder::new(Vec::new());
         for node in nodes.iter().filter(|node| node.state != NodeLiveness::Left) {
-            for part in PARTS {
+            for part in RESOURCES {
                 let path = match node.this {
                     true => format!("/v1/{part}"),
                     false => format!("/v1/nodes/{}/{part}", encode(&node.id.to_string())),
                 };
                 let (kind, text) = match agent.get::<Value>(&path).await {
-                    Ok(value) => ("json", serde_json::to_string_pretty(&without_secrets(value))?),
+                    Ok(value) => ("json", serde_json::to_string_pretty(&redact_secrets(value))?),
                     Err(error) => ("error", error.to_string()),
                 };
                 append(&mut archive, &format!("weft/{}/{part}.{kind}", node.name), &text)?;
@@ -67,24 +67,24 @@ fn append(archive: &mut tar::Builder<Vec<u8>>, path: &str, text: &str) -> io::Re
 }
 
 /// Redacts label values and health check commands in an API response.
-fn without_secrets(value: Value) -> Value {
+fn redact_secrets(value: Value) -> Value {
     match value {
         Value::Object(fields) => {
             let fields = fields.into_iter().map(|(key, value)| {
                 let value = match key.as_str() {
-                    "labels" | "exec" => hidden(value),
-                    _ => without_secrets(value),
+                    "labels" | "exec" => redacted(value),
+                    _ => redact_secrets(value),
                 };
                 (key, value)
             });
             Value::Object(fields.collect())
         }
-        Value::Array(values) => Value::Array(values.into_iter().map(without_secrets).collect()),
+        Value::Array(values) => Value::Array(values.into_iter().map(redact_secrets).collect()),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => value,
     }
 }
 
-fn hidden(value: Value) -> Value {
+fn redacted(value: Value) -> Value {
     match value {
         Value::Object(fields) => {
             Value::Object(fields.into_iter().map(|(key, _)| (key, "…".into())).collect())
@@ -99,11 +99,11 @@ mod tests {
 
     #[test]
     fn labels_and_check_commands_are_redacted() {
-        let told = serde_json::json!([{
+        let response = serde_json::json!([{
             "name": "web", "labels": {"token": "secret"},
             "check": {"probe": {"exec": {"command": ["up", "--password", "secret"]}}},
         }]);
-        let text = without_secrets(told).to_string();
+        let text = redact_secrets(response).to_string();
         assert!(
             !text.contains("secret") && text.contains("token") && text.contains("web"),
             "{text}"

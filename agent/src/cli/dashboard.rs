@@ -53,7 +53,7 @@ impl Dashboard {
 
 /// The credentials that grant access to the dashboard.
 #[derive(Debug)]
-struct Gate {
+struct Auth {
     /// The login key in the URL. It is single-use because URLs remain in the browser history.
     key: Mutex<Option<String>>,
     /// The session cookie, as `name=value`. The name includes the port because browsers share
@@ -63,7 +63,7 @@ struct Gate {
 
 fn router(agent: Client, port: u16, key: String) -> Router {
     let cookie = format!("weft-{port}={}", secret());
-    let gate = Arc::new(Gate { key: Mutex::new(Some(key)), cookie });
+    let auth = Arc::new(Auth { key: Mutex::new(Some(key)), cookie });
     let file = |kind: &'static str, text: &'static str| {
         get(async move || ([(header::CONTENT_TYPE, kind)], text))
     };
@@ -73,14 +73,14 @@ fn router(agent: Client, port: u16, key: String) -> Router {
         .route("/style.css", file("text/css; charset=utf-8", include_str!("dashboard/style.css")))
         .route("/app.js", file(script, include_str!("dashboard/app.js")))
         .route("/preact.js", file(script, include_str!("dashboard/preact.js")))
-        .route("/metrics", get(ask))
-        .route("/v1/{*path}", get(ask))
+        .route("/metrics", get(proxy))
+        .route("/v1/{*path}", get(proxy))
         .with_state(Arc::new(agent))
-        .layer(middleware::from_fn_with_state(gate, admit))
+        .layer(middleware::from_fn_with_state(auth, authenticate))
 }
 
 /// Proxies a request to the agent's API. The router passes only `GET` requests.
-async fn ask(State(agent): State<Arc<Client>>, uri: Uri) -> Response {
+async fn proxy(State(agent): State<Arc<Client>>, uri: Uri) -> Response {
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     match agent.forward(path).await {
         Ok((status, kind, body)) => (status, [(header::CONTENT_TYPE, kind)], body).into_response(),
@@ -92,22 +92,22 @@ async fn ask(State(agent): State<Arc<Client>>, uri: Uri) -> Response {
 }
 
 #[derive(Deserialize)]
-struct Entry {
+struct LoginQuery {
     key: Option<String>,
 }
 
-async fn admit(
-    State(gate): State<Arc<Gate>>,
-    Query(Entry { key }): Query<Entry>,
+async fn authenticate(
+    State(auth): State<Arc<Auth>>,
+    Query(LoginQuery { key }): Query<LoginQuery>,
     request: Request,
     next: Next,
 ) -> Response {
-    let mut answer = match gate.is_known(request.headers()) {
+    let mut response = match auth.has_session(request.headers()) {
         // Redirect to remove the key from the address bar.
         true if key.is_some() => Redirect::to("/").into_response(),
         true => next.run(request).await,
-        false if key.is_some_and(|key| gate.open(&key)) => {
-            let cookie = format!("{}; Path=/; HttpOnly; SameSite=Strict", gate.cookie);
+        false if key.is_some_and(|key| auth.redeem_key(&key)) => {
+            let cookie = format!("{}; Path=/; HttpOnly; SameSite=Strict", auth.cookie);
             ([(header::SET_COOKIE, cookie)], Redirect::to("/")).into_response()
         }
         false => (
@@ -116,20 +116,20 @@ async fn admit(
         )
             .into_response(),
     };
-    for (name, value) in GUARDS {
-        answer.headers_mut().insert(name, HeaderValue::from_static(value));
+    for (name, value) in SECURITY_HEADERS {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
     }
-    answer
+    response
 }
 
-impl Gate {
-    fn is_known(&self, headers: &HeaderMap) -> bool {
+impl Auth {
+    fn has_session(&self, headers: &HeaderMap) -> bool {
         let cookies =
             headers.get_all(header::COOKIE).iter().filter_map(|value| value.to_str().ok());
         cookies.flat_map(|line| line.split(';')).any(|cookie| cookie.trim() == self.cookie)
     }
 
-    fn open(&self, key: &str) -> bool {
+    fn redeem_key(&self, key: &str) -> bool {
         let mut own = self.key.lock().unwrap_or_else(PoisonError::into_inner);
         own.take_if(|own| own == key).is_some()
     }
@@ -141,7 +141,7 @@ fn secret() -> String {
 }
 
 /// Response headers that block third-party content, framing, referrers and caching.
-const GUARDS: [(header::HeaderName, &str); 4] = [
+const SECURITY_HEADERS: [(header::HeaderName, &str); 4] = [
     (header::CONTENT_SECURITY_POLICY, "default-src 'self'; style-src-attr 'unsafe-inline'"),
     (header::X_FRAME_OPTIONS, "DENY"),
     (header::REFERRER_POLICY, "no-referrer"),
@@ -154,12 +154,12 @@ mod tests {
 
     #[test]
     fn key_is_single_use_and_cookie_persists() {
-        let gate = Gate { key: Mutex::new(Some("k".into())), cookie: "weft-1=secret".into() };
-        assert!(!gate.open("x") && gate.open("k") && !gate.open("k"));
+        let auth = Auth { key: Mutex::new(Some("k".into())), cookie: "weft-1=secret".into() };
+        assert!(!auth.redeem_key("x") && auth.redeem_key("k") && !auth.redeem_key("k"));
         let with = |cookies: &'static str| {
             HeaderMap::from_iter([(header::COOKIE, HeaderValue::from_static(cookies))])
         };
-        assert!(gate.is_known(&with("other=1; weft-1=secret")));
-        assert!(!gate.is_known(&with("weft-1=secre")) && !gate.is_known(&HeaderMap::new()));
+        assert!(auth.has_session(&with("other=1; weft-1=secret")));
+        assert!(!auth.has_session(&with("weft-1=secre")) && !auth.has_session(&HeaderMap::new()));
     }
 }

@@ -38,7 +38,7 @@ const SWARM_PLUGIN_CONFIG: &str = r#"{
 }"#;
 
 /// The hint printed after setup. Docker uses its own IPAM unless each network selects weft's.
-const ADDRESSES: &str = "Docker cannot set a default IPAM driver, so select it for each network:
+const IPAM_HINT: &str = "Docker cannot set a default IPAM driver, so select it for each network:
   docker network create -d weft --ipam-driver weft appnet
 In a Compose file:
   networks: {default: {driver: weft, ipam: {driver: weft}}}
@@ -47,7 +47,7 @@ Or create the network in Docker on all hosts at once:
 
 /// The result of `weft docker setup`.
 #[derive(Serialize)]
-struct Done {
+struct SetupResult {
     docker: String,
     driver: &'static str,
     swarm_plugin: Option<&'static str>,
@@ -68,7 +68,7 @@ impl Setup {
             install_swarm_plugin()?;
         }
         let swarm_plugin = needs_plugin.then_some(SWARM_PLUGIN);
-        let done = Done { docker: version, driver: "weft", swarm_plugin };
+        let done = SetupResult { docker: version, driver: "weft", swarm_plugin };
         out.show(&done, |out| {
             writeln!(
                 out,
@@ -78,7 +78,7 @@ impl Setup {
             if let Some(plugin) = done.swarm_plugin {
                 writeln!(out, "The {plugin} plugin is enabled for Swarm services and stacks.")?;
             }
-            writeln!(out, "{ADDRESSES}")
+            writeln!(out, "{IPAM_HINT}")
         })?;
         Ok(())
     }
@@ -92,11 +92,11 @@ fn install_swarm_plugin() -> anyhow::Result<()> {
         let files = env::temp_dir().join(format!("{SWARM_PLUGIN}-{:032x}", rand::random::<u128>()));
         fs::create_dir(&files)
             .with_context(|| format!("cannot create directory {}", files.display()))?;
-        let made = write_plugin(&files).and_then(|()| {
+        let created = write_plugin(&files).and_then(|()| {
             docker(&["plugin", "create", SWARM_PLUGIN, &files.display().to_string()])
         });
         let _ = fs::remove_dir_all(&files);
-        made?;
+        created?;
     }
     if enabled.is_ok_and(|enabled| enabled == "true") {
         return Ok(());
@@ -134,9 +134,9 @@ fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
 
 /// Runs the Docker CLI and returns its trimmed standard output.
 fn docker(args: &[&str]) -> anyhow::Result<String> {
-    let ran = Command::new("docker").args(args).output();
-    let ran = ran.context("cannot run docker (is Docker installed on this host?)")?;
-    let said = String::from_utf8_lossy(&ran.stderr);
-    ensure!(ran.status.success(), "`docker {}` failed: {}", args.join(" "), said.trim());
-    Ok(String::from_utf8_lossy(&ran.stdout).trim().to_owned())
+    let output = Command::new("docker").args(args).output();
+    let output = output.context("cannot run docker (is Docker installed on this host?)")?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "`docker {}` failed: {}", args.join(" "), stderr.trim());
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

@@ -53,11 +53,11 @@ pub(super) struct Drain {
 /// The error for a drain that timed out, with one message per unfinished endpoint.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", .0.join("; "))]
-pub(super) struct Undrained(Vec<String>);
+pub(super) struct DrainIncomplete(Vec<String>);
 
 /// A progress report for one draining endpoint.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize)]
-pub(super) struct Step<'a> {
+pub(super) struct Progress<'a> {
     #[serde(flatten)]
     status: &'a DrainStatus,
     /// Whether the endpoint has finished draining.
@@ -75,8 +75,10 @@ impl Drain {
         }
         let begun: Vec<DrainStatus> = agent.post("/v1/drain", &body).await?;
         let ids: BTreeSet<EndpointId> = begun.iter().map(|endpoint| endpoint.id).collect();
-        let mut told = BTreeMap::new();
-        let left = wait(agent, &ids, timeout, |step| tell(&step, &mut told, out)).await?;
+        let mut printed = BTreeMap::new();
+        let left =
+            wait(agent, &ids, timeout, |progress| print_progress(&progress, &mut printed, out))
+                .await?;
         if stop {
             match agent.post("/v1/drain/stop", &body).await {
                 // The container has already exited.
@@ -89,7 +91,7 @@ impl Drain {
         }
         match left.is_empty() {
             true => Ok(()),
-            false => Err(Undrained(left.iter().map(what_is_left).collect()).into()),
+            false => Err(DrainIncomplete(left.iter().map(describe_pending).collect()).into()),
         }
     }
 }
@@ -100,7 +102,7 @@ pub(super) async fn wait(
     agent: &Client,
     endpoints: &BTreeSet<EndpointId>,
     limit: Duration,
-    mut report: impl FnMut(Step<'_>) -> std::io::Result<()>,
+    mut report: impl FnMut(Progress<'_>) -> std::io::Result<()>,
 ) -> anyhow::Result<Vec<DrainStatus>> {
     let started = Instant::now();
     let mut quiet_since: BTreeMap<EndpointId, Instant> = BTreeMap::new();
@@ -115,9 +117,9 @@ pub(super) async fn wait(
             }
             // A SYN may still be in flight when the last node acknowledges the drain.
             let since = *quiet_since.entry(status.id).or_insert(now);
-            let drained = quiet && now.duration_since(since) >= STRAGGLERS;
+            let drained = quiet && now.duration_since(since) >= QUIET_PERIOD;
             let elapsed_ms = started.elapsed().as_millis();
-            report(Step { status: &status, drained, elapsed_ms })?;
+            report(Progress { status: &status, drained, elapsed_ms })?;
             if !drained {
                 left.push(status);
             }
@@ -125,36 +127,36 @@ pub(super) async fn wait(
         if left.is_empty() || started.elapsed() >= limit {
             return Ok(left);
         }
-        time::sleep(INTERVAL).await;
+        time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Prints a progress report, unless it repeats the endpoint's previous report.
-fn tell(
-    step: &Step<'_>,
-    told: &mut BTreeMap<EndpointId, (DrainStatus, bool)>,
+fn print_progress(
+    progress: &Progress<'_>,
+    printed: &mut BTreeMap<EndpointId, (DrainStatus, bool)>,
     out: &mut Output<'_>,
 ) -> std::io::Result<()> {
-    let now = (step.status.clone(), step.drained);
-    if told.get(&step.status.id) == Some(&now) {
+    let now = (progress.status.clone(), progress.drained);
+    if printed.get(&progress.status.id) == Some(&now) {
         return Ok(());
     }
-    told.insert(step.status.id, now);
+    printed.insert(progress.status.id, now);
     match out.format {
         Format::Json => {
-            serde_json::to_writer(&mut *out, step)?;
+            serde_json::to_writer(&mut *out, progress)?;
             writeln!(out)
         }
-        Format::Table if step.drained => {
-            let DrainStatus { name, network, .. } = step.status;
-            writeln!(out, "{name} on {network}: drained after {} ms", step.elapsed_ms)
+        Format::Table if progress.drained => {
+            let DrainStatus { name, network, .. } = progress.status;
+            writeln!(out, "{name} on {network}: drained after {} ms", progress.elapsed_ms)
         }
-        Format::Table => writeln!(out, "{}", what_is_left(step.status)),
+        Format::Table => writeln!(out, "{}", describe_pending(progress.status)),
     }?;
     out.flush()
 }
 
-fn what_is_left(status: &DrainStatus) -> String {
+fn describe_pending(status: &DrainStatus) -> String {
     let DrainStatus { name, network, waits_for, connections, .. } = status;
     let hosts = output::list(waits_for.iter().map(|waited| &waited.node));
     match (waits_for.is_empty(), connections) {
@@ -186,11 +188,11 @@ pub(super) async fn begin(
 }
 
 /// The interval between polls of the drain status.
-const INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time for which an endpoint must stay idle to count as drained. A connection opened before
 /// the drain is already assigned to the endpoint, and a lost SYN is retransmitted after one second
 /// (RFC 6298 §2).
-const STRAGGLERS: Duration = Duration::from_millis(1500);
+const QUIET_PERIOD: Duration = Duration::from_millis(1500);
 
 #[cfg(test)]
 mod tests {
@@ -201,7 +203,7 @@ mod tests {
     #[test]
     fn repeated_progress_is_printed_once() {
         let mut out = Vec::new();
-        let mut told = BTreeMap::new();
+        let mut printed = BTreeMap::new();
         let waited = WaitedFor { node: "h2".into(), node_id: node_id(2) };
         for (waits_for, connections, drained) in [
             (vec![waited.clone()], 7, false),
@@ -217,8 +219,9 @@ mod tests {
                 waits_for,
                 connections,
             };
-            let step = Step { status: &status, drained, elapsed_ms: 412 };
-            tell(&step, &mut told, &mut Output::new(Format::Table, &mut out)).unwrap();
+            let progress = Progress { status: &status, drained, elapsed_ms: 412 };
+            print_progress(&progress, &mut printed, &mut Output::new(Format::Table, &mut out))
+                .unwrap();
         }
         insta::assert_snapshot!(String::from_utf8(out).unwrap(), @r"
         web-1 on app: waiting for h2; 7 connections are open

@@ -49,17 +49,17 @@ impl CheckOptions {
     ///
     /// Fails if there is no check to modify, or if an HTTP flag is used with another type of check.
     pub(super) fn apply(self, before: Option<Check>) -> anyhow::Result<Option<Check>> {
-        let says = self.check.is_some()
+        let any_flag = self.check.is_some()
             || self.check_interval.is_some()
             || self.check_timeout.is_some()
             || self.check_rise.is_some()
             || self.check_fall.is_some()
             || self.slow_start.is_some()
-            || self.asks_http();
-        if !says {
+            || self.has_http_flags();
+        if !any_flag {
             return Ok(None);
         }
-        let asks_http = self.asks_http();
+        let has_http_flags = self.has_http_flags();
         let mut check = match (self.check, before) {
             (Some(probe), Some(before)) => Check { probe, ..before },
             (Some(probe), None) => default_check(probe),
@@ -81,7 +81,7 @@ impl CheckOptions {
                     *headers = self.check_header.into_iter().collect();
                 }
             }
-            Probe::Tcp { .. } | Probe::Exec { .. } | Probe::Engine if asks_http => {
+            Probe::Tcp { .. } | Probe::Exec { .. } | Probe::Engine if has_http_flags => {
                 bail!(
                     "--check-header, --check-status and --check-body require an http or https check"
                 )
@@ -91,18 +91,25 @@ impl CheckOptions {
         Ok(Some(check))
     }
 
-    fn asks_http(&self) -> bool {
+    fn has_http_flags(&self) -> bool {
         self.check_status.is_some() || self.check_body.is_some() || !self.check_header.is_empty()
     }
 }
 
 fn default_check(probe: Probe) -> Check {
-    Check { probe, interval: INTERVAL, timeout: TIMEOUT, rise: 1, fall: 3, slow_start: 0 }
+    Check {
+        probe,
+        interval: DEFAULT_INTERVAL_MS,
+        timeout: DEFAULT_TIMEOUT_MS,
+        rise: 1,
+        fall: 3,
+        slow_start: 0,
+    }
 }
 
 /// The default check interval, in milliseconds.
-const INTERVAL: u32 = 2_000;
-const TIMEOUT: u32 = 1_000;
+const DEFAULT_INTERVAL_MS: u32 = 2_000;
+const DEFAULT_TIMEOUT_MS: u32 = 1_000;
 
 /// Formats a health check on one line.
 pub(super) fn describe(check: &Check) -> String {
@@ -137,8 +144,8 @@ mod tests {
 
     #[test]
     fn update_keeps_unspecified_settings() {
-        let asked = "--check https:443/up --check-header Host:web.example --check-status 204";
-        let first = options(asked).apply(None).unwrap().unwrap();
+        let flags = "--check https:443/up --check-header Host:web.example --check-status 204";
+        let first = options(flags).apply(None).unwrap().unwrap();
         assert_eq!(
             describe(&first),
             "https:443/up host:web.example every 2000 ms, timeout 1000 ms, rise 1, fall 3"

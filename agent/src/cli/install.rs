@@ -23,7 +23,7 @@ use super::completion;
   scp weft root@h2: && ssh root@h2 ./weft install")]
 pub(super) struct Install {
     #[command(flatten)]
-    place: Place,
+    layout: Layout,
 }
 
 /// Uninstall weft from this host
@@ -39,12 +39,12 @@ pub(super) struct Uninstall {
     #[arg(long, conflicts_with = "root")]
     purge: bool,
     #[command(flatten)]
-    place: Place,
+    layout: Layout,
 }
 
 /// The installation directories.
 #[derive(Args, Debug)]
-struct Place {
+struct Layout {
     /// Installation prefix. Use /usr only when building a package
     #[arg(long, value_name = "DIR", default_value = "/usr/local")]
     prefix: PathBuf,
@@ -60,28 +60,28 @@ const CONFIGURATION: &str = "/etc/weft/weft.toml";
 
 impl Install {
     pub(super) fn run(self, out: &mut impl Write) -> anyhow::Result<()> {
-        let Self { place } = self;
-        let binary = place.binary();
-        if place.root.is_none() {
-            refuse_without_root()?;
-            place.refuse_beside_package()?;
-            need_programs()?;
+        let Self { layout } = self;
+        let binary = layout.binary();
+        if layout.root.is_none() {
+            require_root()?;
+            layout.ensure_not_packaged()?;
+            require_tools()?;
         }
         // The binary is replaced by a rename, so a running weft process is unaffected.
         let own = env::current_exe().context("cannot locate the weft binary")?;
         let program = fs::read(&own).with_context(|| format!("cannot read {}", own.display()))?;
-        place.write(&binary, &program, 0o755)?;
-        for (path, text) in place.files() {
-            place.write(&path, &text, 0o644)?;
+        layout.write(&binary, &program, 0o755)?;
+        for (path, text) in layout.files() {
+            layout.write(&path, &text, 0o644)?;
         }
-        for link in place.links() {
-            place.link(&link, &binary)?;
+        for link in layout.links() {
+            layout.link(&link, &binary)?;
         }
-        let configuration = place.below_root(Path::new(CONFIGURATION));
+        let configuration = layout.under_root(Path::new(CONFIGURATION));
         if !configuration.exists() {
-            place.write(Path::new(CONFIGURATION), SAMPLE.as_bytes(), 0o644)?;
+            layout.write(Path::new(CONFIGURATION), SAMPLE.as_bytes(), 0o644)?;
         }
-        if place.root.is_none() {
+        if layout.root.is_none() {
             systemctl(&["daemon-reload"])?;
             systemctl(&["try-restart", "weft.service"])?;
             writeln!(out, "Installed weft {} at {}.", crate::VERSION, binary.display())?;
@@ -96,18 +96,18 @@ impl Install {
 
 impl Uninstall {
     pub(super) fn run(self, out: &mut impl Write) -> anyhow::Result<()> {
-        let Self { purge, place } = self;
-        if place.root.is_none() {
-            refuse_without_root()?;
-            place.refuse_beside_package()?;
+        let Self { purge, layout } = self;
+        if layout.root.is_none() {
+            require_root()?;
+            layout.ensure_not_packaged()?;
             // Ignore failure: if the unit does not exist, there is nothing to stop.
             let _ = systemctl(&["disable", "--now", "weft.service"]);
         }
-        let files = place.files().into_iter().map(|(path, _)| path);
-        for path in files.chain(place.links()).chain([place.binary()]) {
-            remove(&place.below_root(&path))?;
+        let files = layout.files().into_iter().map(|(path, _)| path);
+        for path in files.chain(layout.links()).chain([layout.binary()]) {
+            remove(&layout.under_root(&path))?;
         }
-        if place.root.is_none() {
+        if layout.root.is_none() {
             systemctl(&["daemon-reload"])?;
         }
         match purge {
@@ -117,7 +117,7 @@ impl Uninstall {
     }
 }
 
-impl Place {
+impl Layout {
     fn binary(&self) -> PathBuf {
         self.prefix.join("bin/weft")
     }
@@ -152,7 +152,9 @@ impl Place {
         let mut command = super::Cli::command();
         command.build();
         files.extend(
-            manual(&command).into_iter().map(|(page, text)| (share("man/man1").join(page), text)),
+            man_pages(&command)
+                .into_iter()
+                .map(|(page, text)| (share("man/man1").join(page), text)),
         );
         files
     }
@@ -165,7 +167,7 @@ impl Place {
         [Path::new(cni).join("weft-cni"), netavark.join("weft"), netavark.join("weft-netavark")]
     }
 
-    fn below_root(&self, path: &Path) -> PathBuf {
+    fn under_root(&self, path: &Path) -> PathBuf {
         match (&self.root, path.strip_prefix("/")) {
             (Some(root), Ok(path)) => root.join(path),
             _ => path.to_owned(),
@@ -173,9 +175,9 @@ impl Place {
     }
 
     fn write(&self, path: &Path, content: &[u8], mode: u32) -> anyhow::Result<()> {
-        let path = self.below_root(path);
+        let path = self.under_root(path);
         let new = path.with_extension("weft-new");
-        let written = make_room(&path)
+        let written = create_parent_dir(&path)
             .and_then(|()| fs::write(&new, content))
             .and_then(|()| fs::set_permissions(&new, fs::Permissions::from_mode(mode)))
             .and_then(|()| fs::rename(&new, &path));
@@ -183,13 +185,13 @@ impl Place {
     }
 
     fn link(&self, path: &Path, to: &Path) -> anyhow::Result<()> {
-        let path = self.below_root(path);
+        let path = self.under_root(path);
         remove(&path)?;
-        let linked = make_room(&path).and_then(|()| symlink(to, &path));
+        let linked = create_parent_dir(&path).and_then(|()| symlink(to, &path));
         linked.with_context(|| format!("cannot create symlink {}", path.display()))
     }
 
-    fn refuse_beside_package(&self) -> anyhow::Result<()> {
+    fn ensure_not_packaged(&self) -> anyhow::Result<()> {
         let packaged = Path::new("/usr/bin/weft").exists() && !self.is_package();
         ensure!(
             !packaged,
@@ -200,7 +202,7 @@ impl Place {
     }
 }
 
-fn make_room(path: &Path) -> io::Result<()> {
+fn create_parent_dir(path: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)
 }
 
@@ -215,23 +217,23 @@ fn remove(path: &Path) -> anyhow::Result<()> {
 
 /// Renders the man pages of a built command and all its subcommands, as pairs of file name and
 /// content.
-fn manual(command: &clap::Command) -> Vec<(String, Vec<u8>)> {
+fn man_pages(command: &clap::Command) -> Vec<(String, Vec<u8>)> {
     let below = command.get_subcommands().filter(|sub| sub.get_name() != "help");
-    let mut pages: Vec<_> = below.flat_map(manual).collect();
-    let page = clap_mangen::Man::new(command.clone()).manual("weft");
+    let mut pages: Vec<_> = below.flat_map(man_pages).collect();
+    let page = clap_mangen::Man::new(command.clone()).man_pages("weft");
     let mut text = Vec::new();
     page.render(&mut text).expect("writing to a Vec cannot fail");
     pages.push((page.get_filename(), text));
     pages
 }
 
-fn refuse_without_root() -> anyhow::Result<()> {
+fn require_root() -> anyhow::Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this command requires root; use sudo or --root DIR");
     Ok(())
 }
 
 /// Checks that `ip` and `nft`, which the agent runs, are on `PATH`.
-fn need_programs() -> anyhow::Result<()> {
+fn require_tools() -> anyhow::Result<()> {
     let path = env::var_os("PATH").unwrap_or_default();
     let has = |program: &str| env::split_paths(&path).any(|dir| dir.join(program).exists());
     let missing: Vec<_> = ["ip", "nft"].into_iter().filter(|program| !has(program)).collect();
@@ -302,19 +304,19 @@ mod tests {
     fn uninstall_removes_all_but_configuration() {
         let root = tempfile::tempdir().unwrap();
         for prefix in ["/usr/local", "/usr"] {
-            let place = || Place { prefix: prefix.into(), root: Some(root.path().into()) };
-            let configuration = place().below_root(Path::new(CONFIGURATION));
-            Install { place: place() }.run(&mut io::sink()).unwrap();
+            let layout = || Layout { prefix: prefix.into(), root: Some(root.path().into()) };
+            let configuration = layout().under_root(Path::new(CONFIGURATION));
+            Install { layout: layout() }.run(&mut io::sink()).unwrap();
             fs::write(&configuration, "domain = \"mine\"\n").unwrap();
-            Install { place: place() }.run(&mut io::sink()).unwrap();
-            let unit = place().files().remove(0);
-            let unit = fs::read_to_string(place().below_root(&unit.0)).unwrap();
+            Install { layout: layout() }.run(&mut io::sink()).unwrap();
+            let unit = layout().files().remove(0);
+            let unit = fs::read_to_string(layout().under_root(&unit.0)).unwrap();
             assert!(unit.contains(&format!("ExecStart={prefix}/bin/weft agent")), "{unit}");
-            let manual = place().below_root(&Path::new(prefix).join("share/man/man1"));
-            let pages = fs::read_dir(&manual).unwrap().count();
-            assert!(pages > 30 && manual.join("weft-network-create.1").exists(), "{pages}");
+            let man_pages = layout().under_root(&Path::new(prefix).join("share/man/man1"));
+            let pages = fs::read_dir(&man_pages).unwrap().count();
+            assert!(pages > 30 && man_pages.join("weft-network-create.1").exists(), "{pages}");
 
-            Uninstall { purge: false, place: place() }.run(&mut io::sink()).unwrap();
+            Uninstall { purge: false, layout: layout() }.run(&mut io::sink()).unwrap();
             assert_eq!(below(root.path()), [configuration.display().to_string()]);
             assert_eq!(fs::read_to_string(&configuration).unwrap(), "domain = \"mine\"\n");
         }

@@ -23,7 +23,7 @@ enum Command {
     #[command(after_help = "Examples:
   weft issuer add h2
   weft issuer add h2 --authority-key /media/usb/ca.key")]
-    Add(Choice),
+    Add(IssuerArgs),
     /// List issuers
     #[command(after_help = "Examples:
   weft issuer ls")]
@@ -31,11 +31,11 @@ enum Command {
     /// Permanently revoke a node's issuer role, keeping it in the cluster
     #[command(after_help = "Examples:
   weft issuer rm h2")]
-    Rm(Choice),
+    Rm(IssuerArgs),
 }
 
 #[derive(Args, Debug)]
-struct Choice {
+struct IssuerArgs {
     /// Node name or ID, as shown by `weft node ls`
     #[arg(value_name = "NODE")]
     node: String,
@@ -46,7 +46,7 @@ struct Choice {
 
 impl Issuer {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let (path, choice) = match self.command {
+        let (path, args) = match self.command {
             Command::Ls => {
                 let issuers: Vec<IssuerStatus> = agent.get("/v1/issuers").await?;
                 let row = |issuer: &IssuerStatus| {
@@ -55,15 +55,14 @@ impl Issuer {
                 };
                 return Ok(out.show_all(&issuers, ["NODE", "NAME", "CERTIFICATE"], row)?);
             }
-            Command::Add(choice) => ("/v1/issuers", choice),
-            Command::Rm(choice) => ("/v1/issuers/dismiss", choice),
+            Command::Add(args) => ("/v1/issuers", args),
+            Command::Rm(args) => ("/v1/issuers/dismiss", args),
         };
-        let authority_key = choice.authority_key.map(|path| {
+        let authority_key = args.authority_key.map(|path| {
             read_input(&path)
                 .with_context(|| format!("cannot read the CA key from {}", path.display()))
         });
-        let request =
-            IssuerRequest { node: choice.node, authority_key: authority_key.transpose()? };
+        let request = IssuerRequest { node: args.node, authority_key: authority_key.transpose()? };
         let () = agent.post(path, &request).await?;
         writeln!(out, "{}", request.node)?;
         Ok(())

@@ -157,7 +157,7 @@ impl Cli {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) if is_broken_pipe(&error) => ExitCode::SUCCESS,
             // The command has already printed the findings.
-            Err(error) if error.is::<status::Unwell>() => ExitCode::from(5),
+            Err(error) if error.is::<status::Unhealthy>() => ExitCode::from(5),
             Err(error) => {
                 #[expect(clippy::print_stderr, reason = "command errors go to standard error")]
                 {
@@ -165,7 +165,7 @@ impl Cli {
                 }
                 match error.downcast_ref() {
                     Some(error) if ClientError::is_unreachable(error) => ExitCode::from(3),
-                    _ if error.is::<drain::Undrained>() => ExitCode::from(4),
+                    _ if error.is::<drain::DrainIncomplete>() => ExitCode::from(4),
                     _ if error.is::<StaleState>() => ExitCode::from(6),
                     _ => ExitCode::FAILURE,
                 }

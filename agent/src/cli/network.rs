@@ -116,9 +116,9 @@ impl Network {
             Command::Ls => {
                 let networks: Vec<NetworkStatus> = agent.get("/v1/networks").await?;
                 let predefined = || predefined(&networks);
-                let made = networks.iter().map(|status| json!(status));
+                let existing = networks.iter().map(|status| json!(status));
                 let all: Vec<_> =
-                    made.chain(predefined().map(inspect::predefined_status)).collect();
+                    existing.chain(predefined().map(inspect::predefined_status)).collect();
                 let rows = networks.iter().map(row).chain(predefined().map(row_of_predefined));
                 out.show(&all, |out| out.table(HEADINGS, rows))?;
             }
@@ -159,7 +159,7 @@ impl Create {
         out: &mut Output<'_>,
     ) -> anyhow::Result<()> {
         let created: NetworkStatus = agent.post(path, &self.into_request()?).await?;
-        note_public_domain(&created.network.name);
+        warn_if_top_level_domain(&created.network.name);
         Ok(out.show_line(&created, created.network.id)?)
     }
 
@@ -187,8 +187,8 @@ const HEADINGS: [&str; 9] =
 /// Returns the predefined networks missing from `networks`. The agent creates `bridge` on first
 /// use.
 fn predefined(networks: &[NetworkStatus]) -> impl Iterator<Item = &'static str> {
-    let is_made = |name: &str| networks.iter().any(|status| status.network.name.as_str() == name);
-    ["bridge", "host", "none"].into_iter().filter(move |name| !is_made(name))
+    let exists = |name: &str| networks.iter().any(|status| status.network.name.as_str() == name);
+    ["bridge", "host", "none"].into_iter().filter(move |name| !exists(name))
 }
 
 fn row_of_predefined(name: &str) -> [String; 9] {
@@ -269,7 +269,7 @@ fn parse_aux(text: &str) -> Result<(String, IpAddr), String> {
 
 /// Warns if the network name is a top-level domain, because container names can then shadow public
 /// domains.
-fn note_public_domain(name: &Label) {
+fn warn_if_top_level_domain(name: &Label) {
     if !weft_dns::is_top_level_domain(name.as_str()) {
         return;
     }

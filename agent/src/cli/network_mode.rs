@@ -6,9 +6,9 @@ use super::{attach::EndpointOptions, container};
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) enum NetworkMode {
     /// A new namespace attached to these networks. Static addresses apply to the first network.
-    Networks(Vec<Membership>),
+    Networks(Vec<NetworkAttachment>),
     /// A new namespace without any network.
-    Nothing,
+    Isolated,
     /// The host's network namespace.
     Host,
     /// The network namespace of a local container.
@@ -17,13 +17,13 @@ pub(super) enum NetworkMode {
 
 /// A network to attach to.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(super) struct Membership {
+pub(super) struct NetworkAttachment {
     /// The network name or ID.
     pub(super) network: String,
     pub(super) gateway_priority: i32,
 }
 
-impl Membership {
+impl NetworkAttachment {
     /// Parses `NETWORK` or `NETWORK,gw-priority=N`, with Docker's optional `name=` prefix.
     fn read(value: &str) -> anyhow::Result<Self> {
         let (network, priority) = match value.split_once(',') {
@@ -53,7 +53,7 @@ impl NetworkMode {
     pub(super) fn read(values: &[String], options: &EndpointOptions) -> anyhow::Result<Self> {
         let other = values.iter().find_map(|value| Some((value, special(value)?)));
         let Some((value, other)) = other else {
-            let networks = values.iter().map(|value| Membership::read(value));
+            let networks = values.iter().map(|value| NetworkAttachment::read(value));
             return Ok(Self::Networks(networks.collect::<Result<_, _>>()?));
         };
         let other = other.map_err(|why| anyhow::anyhow!("--network: {why}"))?;
@@ -61,7 +61,7 @@ impl NetworkMode {
             values.len() == 1,
             "--network {value} cannot be combined with other networks"
         );
-        if let Some(option) = options.first_of_network() {
+        if let Some(option) = options.first_network_flag() {
             anyhow::bail!("{option} cannot be used with --network {value}");
         }
         Ok(other)
@@ -71,7 +71,7 @@ impl NetworkMode {
 fn special(value: &str) -> Option<Result<NetworkMode, String>> {
     match value {
         "host" => Some(Ok(NetworkMode::Host)),
-        "none" => Some(Ok(NetworkMode::Nothing)),
+        "none" => Some(Ok(NetworkMode::Isolated)),
         _ => Some(container::parse(value)?.map(NetworkMode::Container)),
     }
 }
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn special_modes_reject_networks_and_endpoint_options() {
-        let network = |name: &str, gateway_priority| Membership {
+        let network = |name: &str, gateway_priority| NetworkAttachment {
             network: name.to_owned(),
             gateway_priority,
         };
@@ -113,7 +113,7 @@ mod tests {
         }
         for (value, wanted) in [
             ("host", NetworkMode::Host),
-            ("none", NetworkMode::Nothing),
+            ("none", NetworkMode::Isolated),
             ("container:db", NetworkMode::Container("db".parse().unwrap())),
         ] {
             assert_eq!(read(&[value], &options()).unwrap(), wanted);

@@ -40,13 +40,13 @@ pub(super) struct Add {
 }
 
 /// The maximum time to wait for a new node to become alive.
-const HEARD: Duration = Duration::from_secs(30);
-const LOOK: Duration = Duration::from_millis(200);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The script that runs on the remote host. Its standard input carries the token on one line,
 /// followed by the binary, so the token never appears in a process list or a file. `read` consumes
 /// only the first line.
-const REMOTE: &str = r#"set -eu
+const REMOTE_SCRIPT: &str = r#"set -eu
 PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 IFS= read -r token
 if [ -e /usr/bin/weft ]; then
@@ -80,22 +80,22 @@ impl Add {
         let own = env::current_exe().context("cannot locate the weft binary")?;
         let program = fs::read(&own).with_context(|| format!("cannot read {}", own.display()))?;
         writeln!(out, "{target}: copying weft, {} MB", program.len() / 1_000_000)?;
-        let said = self.over_ssh(target, &[token.token.as_bytes(), b"\n", &program].concat())?;
-        let nodes: Vec<NodeStatus> = serde_json::from_slice(&said)
+        let stdout = self.over_ssh(target, &[token.token.as_bytes(), b"\n", &program].concat())?;
+        let nodes: Vec<NodeStatus> = serde_json::from_slice(&stdout)
             .context("cannot parse the node list from the remote host")?;
         let node = nodes
             .iter()
             .find(|node| node.this)
             .context("the remote host is missing from its own node list")?;
 
-        let deadline = Instant::now() + HEARD;
+        let deadline = Instant::now() + JOIN_TIMEOUT;
         loop {
             let known: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
-            let heard = known.iter().find(|known| known.id == node.id);
-            if let Some(heard) = heard.filter(|heard| heard.state == NodeLiveness::Alive) {
-                let rtt = heard.rtt_ms.map(|ms| format!(", RTT {ms:.1} ms"));
+            let peer = known.iter().find(|known| known.id == node.id);
+            if let Some(peer) = peer.filter(|peer| peer.state == NodeLiveness::Alive) {
+                let rtt = peer.rtt_ms.map(|ms| format!(", RTT {ms:.1} ms"));
                 let rtt = rtt.unwrap_or_default();
-                writeln!(out, "{}: joined the cluster at {}{rtt}", heard.name, heard.address)?;
+                writeln!(out, "{}: joined the cluster at {}{rtt}", peer.name, peer.address)?;
                 return Ok(());
             }
             ensure!(
@@ -105,7 +105,7 @@ impl Add {
                 node.name,
                 node.address.port()
             );
-            time::sleep(LOOK).await;
+            time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -134,7 +134,7 @@ impl Add {
     /// Builds the command line for the remote shell. Node names and addresses contain no shell
     /// metacharacters, so they need no quoting.
     fn remote_command(&self) -> String {
-        let quoted = REMOTE.replace('\'', r"'\''");
+        let quoted = REMOTE_SCRIPT.replace('\'', r"'\''");
         let mut command = format!("sh -c '{quoted}' weft");
         if let Some(name) = &self.name {
             command.push_str(&format!(" --name {name}"));

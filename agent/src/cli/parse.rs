@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     /// Parses `text` and formats each request as `IP HOST-LAST CONTAINER/PROTOCOL`.
-    fn asked(text: &str) -> Result<Vec<String>, String> {
+    fn requests_of(text: &str) -> Result<Vec<String>, String> {
         let shown = |request: PortRequest| {
             let ip = request.host_ip.map_or_else(|| "*".into(), |ip| ip.to_string());
             let host = request.host_port.map_or_else(|| "?".into(), |port| port.to_string());
@@ -284,7 +284,7 @@ mod tests {
             ("80-81/udp", &["* ? 80/udp", "* ? 81/udp"]),
         ] {
             assert_eq!(
-                asked(text).as_deref(),
+                requests_of(text).as_deref(),
                 Ok(&expected.iter().map(|s| s.to_string()).collect::<Vec<_>>()[..]),
                 "{text}"
             );
@@ -292,19 +292,19 @@ mod tests {
         for bad in
             ["", ":", "0", "65536", "80/sctp", "81-80", "1-3:1-2", "::1:80:80", "host:80:80", "80:"]
         {
-            assert!(asked(bad).is_err(), "{bad}: {:?}", asked(bad));
+            assert!(requests_of(bad).is_err(), "{bad}: {:?}", requests_of(bad));
         }
-        assert_eq!(asked("1-1024:1-1024").map(|requests| requests.len()), Ok(1024));
-        let refused = asked("1-65535").unwrap_err();
+        assert_eq!(requests_of("1-1024:1-1024").map(|requests| requests.len()), Ok(1024));
+        let refused = requests_of("1-65535").unwrap_err();
         assert!(refused.contains("65535") && refused.contains("at most 1024"), "{refused}");
     }
 
     #[test]
     fn publication_parses_short_and_long_form() {
         let read = |text: &str| {
-            publication(text).map(|its| {
-                let Publication { protocol, port, target, mode, source, .. } = its;
-                format!("{port}:{target}/{protocol} {mode:?} {source:?} {:?}", its.host_ip)
+            publication(text).map(|publication| {
+                let Publication { protocol, port, target, mode, source, .. } = publication;
+                format!("{port}:{target}/{protocol} {mode:?} {source:?} {:?}", publication.host_ip)
             })
         };
         assert_eq!(read("8080:80").unwrap(), "8080:80/tcp Ingress Preserve None");

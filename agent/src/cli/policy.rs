@@ -147,7 +147,7 @@ fn row(status: &PolicyStatus) -> [String; 7] {
         action.as_str().into(),
         group(from),
         group(to),
-        output::list(ports.iter().map(|its| format!("{}/{}", its.port, its.protocol))),
+        output::list(ports.iter().map(|item| format!("{}/{}", item.port, item.protocol))),
         match action {
             PolicyAction::Allow => "-".into(),
             PolicyAction::Deny => status.refused.to_string(),

@@ -8,7 +8,7 @@ use super::{
     client::encode,
     output::Output,
     parse,
-    service::{acknowledge, path},
+    service::{path, print_summary},
 };
 use crate::api::types::ServiceStatus;
 
@@ -89,7 +89,7 @@ impl Publish {
         let path =
             format!("{}/publications{}", path(&self.service, None), network.unwrap_or_default());
         let status: ServiceStatus = agent.post(&path, &publication).await?;
-        acknowledge(&status, out)
+        print_summary(&status, out)
     }
 }
 
@@ -108,6 +108,6 @@ impl Unpublish {
             path.push_str(&format!("&network={}", encode(network)));
         }
         let status: ServiceStatus = agent.delete(&path).await?;
-        acknowledge(&status, out)
+        print_summary(&status, out)
     }
 }

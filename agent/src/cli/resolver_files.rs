@@ -29,7 +29,7 @@ pub(super) struct ResolverOptions {
     dns_search: Vec<String>,
     /// Add an entry to /etc/hosts. Use host-gateway as the IP for this host's address
     #[arg(long, value_name = "NAME:IP")]
-    add_host: Vec<KnownHost>,
+    add_host: Vec<HostEntry>,
     /// Container hostname (default: the value of --name)
     #[arg(long, value_name = "NAME")]
     hostname: Option<DnsName>,
@@ -41,7 +41,7 @@ impl ResolverOptions {
     }
 
     /// Returns the first supplied flag that requires a network.
-    pub(super) fn first_of_network(&self) -> Option<&'static str> {
+    pub(super) fn first_network_flag(&self) -> Option<&'static str> {
         let given = [
             ("--dns", !self.dns.is_empty()),
             ("--dns-search", !self.dns_search.is_empty()),
@@ -111,7 +111,7 @@ impl ResolverOptions {
                 text.push_str(&format!("{}\t{}\n", address.addr(), names.join(" ")));
             }
         }
-        for KnownHost { name, address } in &self.add_host {
+        for HostEntry { name, address } in &self.add_host {
             if let Some(ip) = address.or(gateway) {
                 text.push_str(&format!("{ip}\t{name}\n"));
             }
@@ -136,13 +136,13 @@ impl HostFiles {
 
 /// A value of `--add-host`: `NAME:IP`, `NAME=IP` or `NAME:host-gateway`.
 #[derive(Clone, Debug, Eq, PartialEq)]
-struct KnownHost {
+struct HostEntry {
     name: DnsName,
     /// The address, or `None` for `host-gateway`.
     address: Option<IpAddr>,
 }
 
-impl FromStr for KnownHost {
+impl FromStr for HostEntry {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -209,7 +209,7 @@ mod tests {
              10.0.0.9\tfiles\nfd00::9\tsix\n192.0.2.1\thost\n"
         );
         for wrong in ["files", "files:10.0.0", "no name:10.0.0.9"] {
-            assert!(wrong.parse::<KnownHost>().is_err(), "{wrong}");
+            assert!(wrong.parse::<HostEntry>().is_err(), "{wrong}");
         }
     }
 

@@ -16,7 +16,7 @@ use super::{
     attach::EndpointOptions,
     client::encode,
     container, duration,
-    network_mode::{Membership, NetworkMode},
+    network_mode::{NetworkAttachment, NetworkMode},
     resolver_files::{HostFiles, ResolverOptions},
     supervisor::{self, Supervised},
     unattached::Unattached,
@@ -67,24 +67,24 @@ pub(super) struct Run {
 
 impl Run {
     pub(super) fn run(self, agent: &Client, out: &mut impl Write) -> anyhow::Result<()> {
-        refuse_missing(&self.command)?;
+        ensure_executable(&self.command)?;
         match (self.supervised_by, self.detach) {
-            (Some(parent), _) => supervisor::become_supervised(parent, &self.command),
+            (Some(parent), _) => supervisor::exec_supervised(parent, &self.command),
             (None, true) => start_in_background(out),
-            (None, false) => self.become_command(agent),
+            (None, false) => self.exec_command(agent),
         }
     }
 
     /// Sets up the namespace and executes the command in place of this process. Returns only on
     /// failure.
-    fn become_command(mut self, agent: &Client) -> anyhow::Result<()> {
+    fn exec_command(mut self, agent: &Client) -> anyhow::Result<()> {
         let name = self.endpoint.name.clone();
         let hostname = self.resolver.hostname(&name);
-        let usual = if self.endpoint.serves() { DRAIN_TIMEOUT } else { Duration::ZERO };
+        let usual = if self.endpoint.is_backend() { DRAIN_TIMEOUT } else { Duration::ZERO };
         let drain_timeout = self.drain_timeout.unwrap_or(usual);
         let mode = NetworkMode::read(&self.network, &self.endpoint)?;
-        if let (NetworkMode::Nothing | NetworkMode::Host, Some(option)) =
-            (&mode, self.resolver.first_of_network())
+        if let (NetworkMode::Isolated | NetworkMode::Host, Some(option)) =
+            (&mode, self.resolver.first_network_flag())
         {
             anyhow::bail!("{option} cannot be used with --network host or --network none");
         }
@@ -93,12 +93,12 @@ impl Run {
         if self.background {
             nix::unistd::setsid().context("cannot detach from the terminal session")?;
         }
-        let notes = agent.directory().join(UNATTACHED);
-        let note = match &mode {
+        let records = agent.directory().join(UNATTACHED);
+        let record = match &mode {
             NetworkMode::Networks(_) => None,
-            NetworkMode::Nothing | NetworkMode::Host | NetworkMode::Container(_) => {
+            NetworkMode::Isolated | NetworkMode::Host | NetworkMode::Container(_) => {
                 let name = self.endpoint.name.clone();
-                Some(Unattached::note(&notes, name, self.network[0].clone())?)
+                Some(Unattached::record(&records, name, self.network[0].clone())?)
             }
         };
         let attached = match mode {
@@ -111,7 +111,7 @@ impl Run {
                 }
                 attached
             }
-            NetworkMode::Nothing => {
+            NetworkMode::Isolated => {
                 sandbox::enter_new(&hostname)?;
                 Vec::new()
             }
@@ -146,8 +146,8 @@ impl Run {
         let (program, arguments) = self.command.split_first().expect("clap requires a command");
         let error = Command::new(program).args(arguments).exec();
         super::wait(detach_all(agent, &attached))?;
-        if let Some(note) = note {
-            note.forget(&notes)?;
+        if let Some(record) = record {
+            record.delete(&records)?;
         }
         Err(error).with_context(|| format!("cannot run {}", program.display()))
     }
@@ -155,7 +155,7 @@ impl Run {
 
 /// Checks that the executable exists before creating any endpoint. With `--detach`, a later `exec`
 /// failure could not be reported.
-fn refuse_missing(command: &[OsString]) -> anyhow::Result<()> {
+fn ensure_executable(command: &[OsString]) -> anyhow::Result<()> {
     let program = Path::new(command.first().expect("clap requires a command"));
     let is_program = |path: &Path| access(path, AccessFlags::X_OK).is_ok() && path.is_file();
     let found = match program.components().count() {
@@ -197,9 +197,9 @@ fn start_in_background(out: &mut impl Write) -> anyhow::Result<()> {
         .stdout(Stdio::piped())
         .spawn()
         .context("cannot start the background process")?;
-    let mut said = Vec::new();
-    child.stdout.take().expect("stdout is piped").read_to_end(&mut said)?;
-    if said != ATTACHED {
+    let mut message = Vec::new();
+    child.stdout.take().expect("stdout is piped").read_to_end(&mut message)?;
+    if message != ATTACHED {
         std::process::exit(child.wait()?.code().unwrap_or(1));
     }
     Ok(writeln!(out, "{}", child.id())?)
@@ -207,13 +207,13 @@ fn start_in_background(out: &mut impl Write) -> anyhow::Result<()> {
 
 async fn attach_all(
     agent: &Client,
-    networks: Vec<Membership>,
+    networks: Vec<NetworkAttachment>,
     endpoint: EndpointOptions,
 ) -> anyhow::Result<Vec<Attached>> {
     let sandbox = Sandbox::Pid(std::process::id());
     let mut networks = networks.into_iter();
     let first = networks.next().expect("clap requires a network");
-    let Membership { network, gateway_priority } = first;
+    let NetworkAttachment { network, gateway_priority } = first;
     let mut request = endpoint.into_request(network, sandbox, None, gateway_priority)?;
     let mut attached = Vec::new();
     loop {

@@ -213,7 +213,7 @@ impl Create {
             return Update::from(self).change(&before, agent, out).await;
         }
         let created: ServiceStatus = agent.post("/v1/services", &self.into_request()?).await?;
-        acknowledge(&created, out)
+        print_summary(&created, out)
     }
 
     fn into_request(self) -> anyhow::Result<CreateService> {
@@ -268,15 +268,15 @@ impl Update {
         let path = path(&self.name, self.network.as_deref());
         let update = self.into_request(before)?;
         let updated: ServiceStatus = agent.patch(&path, &update).await?;
-        acknowledge(&updated, out)
+        print_summary(&updated, out)
     }
 
     fn into_request(self, before: &ServiceStatus) -> anyhow::Result<UpdateService> {
-        let published = before.published.iter().map(|its| its.publication);
+        let published = before.published.iter().map(|item| item.publication);
         let mut kept: Vec<Publication> = published.collect();
         for gone in &self.publish_rm {
             let count = kept.len();
-            kept.retain(|its| (its.target, its.protocol) != (gone.target, gone.protocol));
+            kept.retain(|item| (item.target, item.protocol) != (gone.target, gone.protocol));
             anyhow::ensure!(
                 kept.len() < count,
                 "port {}/{} of service {} is not published",
@@ -288,7 +288,7 @@ impl Update {
         let published_changes = !(self.publish_rm.is_empty() && self.publish_add.is_empty());
         // Adding a port that is already published with identical settings is a no-op.
         let known = kept.clone();
-        kept.extend(self.publish_add.iter().filter(|its| !known.contains(its)));
+        kept.extend(self.publish_add.iter().filter(|item| !known.contains(item)));
         let mut labels = before.labels.clone();
         for key in &self.label_rm {
             anyhow::ensure!(
@@ -326,7 +326,7 @@ pub(super) fn path(service: &Label, network: Option<&str>) -> String {
 }
 
 /// Prints a service's name, network and VIPs after a change.
-pub(super) fn acknowledge(status: &ServiceStatus, out: &mut Output<'_>) -> anyhow::Result<()> {
+pub(super) fn print_summary(status: &ServiceStatus, out: &mut Output<'_>) -> anyhow::Result<()> {
     let addresses = status.vips.iter().map(|ip| format!(" {ip}")).collect::<String>();
     Ok(out.show_line(status, format_args!("{} on {}{addresses}", status.name, status.network))?)
 }
@@ -340,7 +340,7 @@ fn row(status: &ServiceStatus) -> [String; 7] {
         output::list(&status.vips),
         output::list(status.ports.iter().map(port)),
         format!("{ready}/{}", status.backends.len()),
-        output::list(status.published.iter().map(|its| published(&its.publication))),
+        output::list(status.published.iter().map(|item| published(&item.publication))),
     ]
 }
 
@@ -360,13 +360,13 @@ fn port(port: &ServicePort) -> String {
 }
 
 /// Formats a published port as Docker does: `*:8080->80/tcp`.
-fn published(its: &Publication) -> String {
-    let ip = its.host_ip.map_or_else(|| "*".into(), |ip| ip.to_string());
-    let mode = match its.mode {
+fn published(item: &Publication) -> String {
+    let ip = item.host_ip.map_or_else(|| "*".into(), |ip| ip.to_string());
+    let mode = match item.mode {
         PublishMode::Ingress => "",
         PublishMode::Host => " (host)",
     };
-    format!("{ip}:{}->{}/{}{mode}", its.port, its.target, its.protocol)
+    format!("{ip}:{}->{}/{}{mode}", item.port, item.target, item.protocol)
 }
 
 fn describe(status: &ServiceStatus, out: &mut Output<'_>) -> io::Result<()> {
@@ -419,12 +419,12 @@ fn describe(status: &ServiceStatus, out: &mut Output<'_>) -> io::Result<()> {
     Ok(())
 }
 
-fn publication_row(its: &PublicationStatus) -> [String; 4] {
+fn publication_row(item: &PublicationStatus) -> [String; 4] {
     [
-        published(&its.publication),
-        format!("{:?}", its.in_force).to_lowercase(),
-        its.reason.clone(),
-        its.here.clone(),
+        published(&item.publication),
+        format!("{:?}", item.in_force).to_lowercase(),
+        item.reason.clone(),
+        item.here.clone(),
     ]
 }
 

@@ -37,10 +37,10 @@ pub(super) struct Status {
 /// 5.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Unwell(pub(super) String);
+pub(super) struct Unhealthy(pub(super) String);
 
 /// The interval between status polls with `--wait`.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Status {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
@@ -49,7 +49,7 @@ impl Status {
         out.show(&status, |out| show(&status, self.details, out))?;
         match status.findings.is_empty() {
             true => Ok(()),
-            false => Err(Unwell(summary(&status.findings)).into()),
+            false => Err(Unhealthy(summary(&status.findings)).into()),
         }
     }
 
@@ -58,11 +58,11 @@ impl Status {
         let deadline = self.wait.map(|limit| Instant::now() + limit);
         loop {
             let status = agent.get::<types::Status>("/v1/status").await;
-            let is_well = status.as_ref().is_ok_and(|status| status.findings.is_empty());
-            if is_well || deadline.is_none_or(|deadline| deadline <= Instant::now()) {
+            let is_healthy = status.as_ref().is_ok_and(|status| status.findings.is_empty());
+            if is_healthy || deadline.is_none_or(|deadline| deadline <= Instant::now()) {
                 return Ok(status?);
             }
-            time::sleep(LOOK).await;
+            time::sleep(POLL_INTERVAL).await;
         }
     }
 }

@@ -1,13 +1,13 @@
 //! Prints the diagnostic steps of `weft ping`, `weft trace` and `weft check`.
 
-use super::{output::Output, status::Unwell};
+use super::{output::Output, status::Unhealthy};
 use crate::api::types::{Outcome, Step};
 
 /// Prints the result of each step.
 ///
 /// # Errors
 ///
-/// Returns [`Unwell`] if any step failed.
+/// Returns [`Unhealthy`] if any step failed.
 pub(super) fn show(steps: &[Step], out: &mut Output<'_>) -> anyhow::Result<()> {
     out.show(&steps, |out| {
         out.table(["RESULT", "CHECK", "NODE", "DETAILS"], steps.iter().flat_map(rows))
@@ -15,7 +15,7 @@ pub(super) fn show(steps: &[Step], out: &mut Output<'_>) -> anyhow::Result<()> {
     let failed = steps.iter().filter(|step| step.outcome == Outcome::Failed).count();
     match failed {
         0 => Ok(()),
-        _ => Err(Unwell(format!("failed checks: {failed}")).into()),
+        _ => Err(Unhealthy(format!("failed checks: {failed}")).into()),
     }
 }
 
@@ -53,7 +53,7 @@ mod tests {
         show(&steps, &mut Output::new(Format::Table, &mut text)).unwrap();
         steps.push(step(Outcome::Failed, "no answer", Some("plug it in")));
         let failed = show(&steps, &mut Output::new(Format::Table, &mut text)).unwrap_err();
-        assert!(failed.is::<Unwell>());
+        assert!(failed.is::<Unhealthy>());
         insta::assert_snapshot!(String::from_utf8(text).unwrap(), @r"
         RESULT   CHECK      NODE   DETAILS
         ok       underlay   h1     1500 bytes

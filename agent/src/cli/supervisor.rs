@@ -44,7 +44,7 @@ pub(super) fn supervise(
         // Install the signal handlers before spawning the command, so that no signal is missed.
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
-        let mut others = Others::new()?;
+        let mut others = ForwardedSignals::new()?;
         let mut child = tokio::process::Command::from(command.start()?)
             .spawn()
             .context("cannot start the command")?;
@@ -54,7 +54,7 @@ pub(super) fn supervise(
             let ending = tokio::select! {
                 status = child.wait() => return Ok(code(status?)),
                 other = others.next() => {
-                    pass_on(pid, other);
+                    forward(pid, other);
                     continue;
                 }
                 _ = terminate.recv() => Signal::SIGTERM,
@@ -63,25 +63,25 @@ pub(super) fn supervise(
             let drains = Cell::new(false);
             tokio::select! {
                 status = child.wait() => return Ok(code(status?)),
-                () = drained(agent, endpoints, limit, &drains) => pass_on(pid, ending),
-                _ = terminate.recv() => pass_on(pid, Signal::SIGTERM),
-                _ = interrupt.recv() => pass_on(pid, Signal::SIGINT),
+                () = drained(agent, endpoints, limit, &drains) => forward(pid, ending),
+                _ = terminate.recv() => forward(pid, Signal::SIGTERM),
+                _ = interrupt.recv() => forward(pid, Signal::SIGINT),
             }
             // Forward further signals immediately, because the command may have its own shutdown
             // sequence. If the command survives the signal, undo the drain so that it receives
             // connections again.
-            let patience = tokio::time::sleep(limit.max(LONGEST_END));
-            tokio::pin!(patience);
+            let exit_timeout = tokio::time::sleep(limit.max(EXIT_TIMEOUT));
+            tokio::pin!(exit_timeout);
             loop {
                 tokio::select! {
                     status = child.wait() => return Ok(code(status?)),
-                    () = &mut patience, if drains.get() => {
+                    () = &mut exit_timeout, if drains.get() => {
                         drains.set(false);
-                        serve_again(agent, endpoints).await;
+                        undo_drain(agent, endpoints).await;
                     }
-                    other = others.next() => pass_on(pid, other),
-                    _ = terminate.recv() => pass_on(pid, Signal::SIGTERM),
-                    _ = interrupt.recv() => pass_on(pid, Signal::SIGINT),
+                    other = others.next() => forward(pid, other),
+                    _ = terminate.recv() => forward(pid, Signal::SIGTERM),
+                    _ = interrupt.recv() => forward(pid, Signal::SIGINT),
                 }
             }
         }
@@ -108,7 +108,7 @@ impl Supervised<'_> {
 
 /// Executes the command in place of this process, arranging for it to be killed when `parent`
 /// exits. Returns only on failure.
-pub(super) fn become_supervised(parent: u32, command: &[OsString]) -> anyhow::Result<()> {
+pub(super) fn exec_supervised(parent: u32, command: &[OsString]) -> anyhow::Result<()> {
     prctl::set_pdeathsig(Signal::SIGKILL).context("cannot set the parent-death signal")?;
     // The parent may have exited before the parent-death signal was set.
     anyhow::ensure!(parent_id() == parent, "the supervising `weft run` process has exited");
@@ -148,7 +148,7 @@ async fn drained(
 }
 
 /// Undoes the drain of a command that survived its termination signal.
-async fn serve_again(agent: &Client, endpoints: &BTreeSet<EndpointId>) {
+async fn undo_drain(agent: &Client, endpoints: &BTreeSet<EndpointId>) {
     for id in endpoints {
         let body = types::Drain { target: id.to_string(), network: None, to_stop: false };
         let undone: Result<BTreeSet<EndpointId>, _> = agent.post("/v1/drain/undo", &body).await;
@@ -165,10 +165,10 @@ async fn serve_again(agent: &Client, endpoints: &BTreeSet<EndpointId>) {
 
 /// The time that a command gets to exit after a signal before its drain is undone. Matches the
 /// default timeout of `docker stop`.
-const LONGEST_END: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Listeners for the signals that are forwarded to the command without draining.
-struct Others {
+struct ForwardedSignals {
     hangup: tokio::signal::unix::Signal,
     quit: tokio::signal::unix::Signal,
     first: tokio::signal::unix::Signal,
@@ -176,7 +176,7 @@ struct Others {
     window: tokio::signal::unix::Signal,
 }
 
-impl Others {
+impl ForwardedSignals {
     fn new() -> std::io::Result<Self> {
         Ok(Self {
             hangup: signal(SignalKind::hangup())?,
@@ -199,7 +199,7 @@ impl Others {
     }
 }
 
-fn pass_on(pid: Pid, signal: Signal) {
+fn forward(pid: Pid, signal: Signal) {
     // Ignore failure: the command may have just exited, and the caller reaps it next.
     let _ = kill(pid, signal);
 }

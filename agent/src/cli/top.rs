@@ -55,7 +55,7 @@ struct Reading {
 
 impl Top {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let interval = self.interval.max(SHORTEST);
+        let interval = self.interval.max(MIN_INTERVAL);
         let before = read(agent).await?;
         if self.once || out.format == Format::Json || !io::stdout().is_terminal() {
             tokio::time::sleep(interval).await;
@@ -85,7 +85,7 @@ async fn live(
         let due = latest.at + interval;
         let pressed = spawn_blocking(move || key_until(due)).await??;
         match pressed {
-            Some(key) if ends(&key) => return Ok(()),
+            Some(key) if is_quit(&key) => return Ok(()),
             Some(key) => screen.press(key.code),
             None => {
                 let reading = read(agent).await?;
@@ -112,7 +112,7 @@ fn key_until(due: Instant) -> io::Result<Option<KeyEvent>> {
     }
 }
 
-fn ends(key: &KeyEvent) -> bool {
+fn is_quit(key: &KeyEvent) -> bool {
     let interrupts =
         key.modifiers.contains(KeyModifiers::CONTROL) && key.code == KeyCode::Char('c');
     interrupts || matches!(key.code, KeyCode::Char('q') | KeyCode::Esc)
@@ -123,17 +123,17 @@ fn ends(key: &KeyEvent) -> bool {
 async fn read(agent: &Client) -> anyhow::Result<Reading> {
     let status: Status = agent.get("/v1/status").await?;
     let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
-    let mut asked = JoinSet::new();
+    let mut requests = JoinSet::new();
     for node in nodes.iter().filter(|node| node.state == NodeLiveness::Alive) {
         let (agent, name) = (agent.without_progress(), node.name.clone());
         let path = match node.this {
             true => "/v1/traffic".to_owned(),
             false => format!("/v1/nodes/{}/traffic", encode(&node.id.to_string())),
         };
-        asked.spawn(async move { Some((name, agent.get(&path).await.ok()?)) });
+        requests.spawn(async move { Some((name, agent.get(&path).await.ok()?)) });
     }
     let at = Instant::now();
-    let traffic = asked.join_all().await.into_iter().flatten().collect();
+    let traffic = requests.join_all().await.into_iter().flatten().collect();
     Ok(Reading { at, status, nodes, traffic })
 }
 
@@ -150,4 +150,4 @@ fn row(of: &Rate) -> [String; 6] {
     ]
 }
 
-const SHORTEST: Duration = Duration::from_millis(200);
+const MIN_INTERVAL: Duration = Duration::from_millis(200);

@@ -25,7 +25,7 @@ pub(super) struct Unattached {
 
 /// An error from recording an unattached command.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum NoteError {
+pub(super) enum RecordError {
     #[error(
         "container name {} is already in use on this host (--network {}, process {}); choose \
          another name",
@@ -42,9 +42,9 @@ impl Unattached {
     /// # Errors
     ///
     /// Fails if a running command has the same name, or if the record cannot be written.
-    pub(super) fn note(dir: &Path, name: Label, network: String) -> Result<Self, NoteError> {
+    pub(super) fn record(dir: &Path, name: Label, network: String) -> Result<Self, RecordError> {
         let pid = std::process::id();
-        let unwritable = |source| NoteError::Unwritable { path: dir.into(), source };
+        let unwritable = |source| RecordError::Unwritable { path: dir.into(), source };
         let started = started(pid).ok_or_else(|| unwritable(io::ErrorKind::NotFound.into()))?;
         let own = Self { name, network, pid, started };
         let path = own.path(dir);
@@ -52,25 +52,25 @@ impl Unattached {
         let draft = dir.join(format!(".{pid}"));
         fs::create_dir_all(dir).map_err(unwritable)?;
         fs::write(&draft, written).map_err(unwritable)?;
-        let noted = loop {
+        let recorded = loop {
             // Linking fails if the record exists, which makes claiming the name atomic.
             match fs::hard_link(&draft, &path) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 other => break other.map_err(unwritable),
             }
-            match read(&path).filter(Self::runs) {
-                Some(other) => break Err(NoteError::Taken { other: Box::new(other) }),
+            match read(&path).filter(Self::is_running) {
+                Some(other) => break Err(RecordError::Taken { other: Box::new(other) }),
                 None => remove(&path).map_err(unwritable)?,
             }
         };
         remove(&draft).map_err(unwritable)?;
-        noted.map(|()| own)
+        recorded.map(|()| own)
     }
 
     /// Deletes the record file.
-    pub(super) fn forget(&self, dir: &Path) -> Result<(), NoteError> {
+    pub(super) fn delete(&self, dir: &Path) -> Result<(), RecordError> {
         let path = self.path(dir);
-        remove(&path).map_err(|source| NoteError::Unwritable { path, source })
+        remove(&path).map_err(|source| RecordError::Unwritable { path, source })
     }
 
     /// Returns the running commands, sorted by name. Deletes stale records if permissions allow.
@@ -81,7 +81,7 @@ impl Unattached {
         });
         let mut running: Vec<Self> = paths
             .filter_map(|path| {
-                let found = read(&path).filter(Self::runs);
+                let found = read(&path).filter(Self::is_running);
                 if found.is_none() {
                     let _ = remove(&path);
                 }
@@ -92,7 +92,7 @@ impl Unattached {
         running
     }
 
-    fn runs(&self) -> bool {
+    fn is_running(&self) -> bool {
         started(self.pid) == Some(self.started)
     }
 
@@ -126,8 +126,8 @@ fn started(pid: u32) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn note(dir: &Path, name: &str, network: &str) -> Result<Unattached, NoteError> {
-        Unattached::note(dir, name.parse().unwrap(), network.into())
+    fn record(dir: &Path, name: &str, network: &str) -> Result<Unattached, RecordError> {
+        Unattached::record(dir, name.parse().unwrap(), network.into())
     }
 
     #[test]
@@ -135,17 +135,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().join("run");
         assert_eq!(Unattached::all(&dir), []);
-        let tool = note(&dir, "tool", "host").unwrap();
-        let batch = note(&dir, "batch", "none").unwrap();
+        let tool = record(&dir, "tool", "host").unwrap();
+        let batch = record(&dir, "batch", "none").unwrap();
         assert_eq!(Unattached::all(&dir), [batch.clone(), tool.clone()]);
-        let taken = note(&dir, "tool", "none").unwrap_err().to_string();
+        let taken = record(&dir, "tool", "none").unwrap_err().to_string();
         assert!(taken.contains("tool") && taken.contains("--network host"), "{taken}");
 
         // Simulate PID reuse.
         let ended = Unattached { started: batch.started - 1, ..batch };
         fs::write(ended.path(&dir), serde_json::to_vec(&ended).unwrap()).unwrap();
         assert_eq!(Unattached::all(&dir), std::slice::from_ref(&tool));
-        note(&dir, "batch", "host").unwrap().forget(&dir).unwrap();
+        record(&dir, "batch", "host").unwrap().delete(&dir).unwrap();
         fs::write(dir.join("broken"), "{").unwrap();
         assert_eq!(Unattached::all(&dir), [tool]);
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);

@@ -35,14 +35,14 @@ pub(super) struct Up {
 }
 
 /// The maximum time to wait for the agent to start.
-const START: Duration = Duration::from_secs(30);
-const LOOK: Duration = Duration::from_millis(100);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Up {
     pub(super) async fn run(self, agent: &Client, out: &mut impl Write) -> anyhow::Result<()> {
-        let runs = agent.get::<Status>("/v1/status").await.is_ok();
+        let is_running = agent.get::<Status>("/v1/status").await.is_ok();
         anyhow::ensure!(
-            runs || Path::new(SYSTEMD).is_dir(),
+            is_running || Path::new(SYSTEMD).is_dir(),
             "cannot start the agent: this host does not run systemd; run `weft init` or \
              `weft join`, then start `weft agent` from your service manager"
         );
@@ -52,7 +52,7 @@ impl Up {
             (false, Some(file)) => Join::with_token_file(file, self.node).join(out).await?,
             (false, None) => Init::new(self.node).create(out)?,
         }
-        if !runs {
+        if !is_running {
             let enabled = Command::new("systemctl").args(["enable", "--now", "weft"]).status();
             let enabled = enabled.context("cannot run systemctl")?;
             anyhow::ensure!(
@@ -60,12 +60,12 @@ impl Up {
                 "cannot start the agent; run `journalctl -u weft` for details"
             );
         }
-        let deadline = Instant::now() + START;
+        let deadline = Instant::now() + START_TIMEOUT;
         let status = loop {
             match agent.get::<Status>("/v1/status").await {
                 Ok(status) => break status,
                 Err(error) if deadline <= Instant::now() => return Err(error.into()),
-                Err(_) => time::sleep(LOOK).await,
+                Err(_) => time::sleep(POLL_INTERVAL).await,
             }
         };
         let nodes: usize = status.nodes.values().sum();

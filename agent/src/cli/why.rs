@@ -52,6 +52,6 @@ fn record(record: &NameRecord) -> [String; 6] {
 }
 
 fn answer(answer: &NetworkAnswer) -> [String; 2] {
-    let said = answer.instead.clone().unwrap_or_else(|| output::list(&answer.addresses));
-    [answer.network.to_string(), said]
+    let text = answer.instead.clone().unwrap_or_else(|| output::list(&answer.addresses));
+    [answer.network.to_string(), text]
 }

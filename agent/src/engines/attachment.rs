@@ -51,7 +51,7 @@ impl AttachmentKey {
     ///
     /// Fails if the agent is unreachable.
     pub(crate) async fn find(&self, agent: &Client) -> Result<Vec<EndpointStatus>, ClientError> {
-        let mut found = here(agent, CONTAINER, &self.container).await?;
+        let mut found = local_endpoints_with_label(agent, CONTAINER, &self.container).await?;
         found.retain(|endpoint| self.is_of(&endpoint.labels));
         Ok(found)
     }
@@ -61,8 +61,11 @@ impl AttachmentKey {
     /// # Errors
     ///
     /// Fails if the agent is unreachable.
-    pub(crate) async fn beside(&self, agent: &Client) -> Result<Vec<EndpointStatus>, ClientError> {
-        let mut found = here(agent, CONTAINER, &self.container).await?;
+    pub(crate) async fn siblings(
+        &self,
+        agent: &Client,
+    ) -> Result<Vec<EndpointStatus>, ClientError> {
+        let mut found = local_endpoints_with_label(agent, CONTAINER, &self.container).await?;
         found.retain(|endpoint| {
             let engine = endpoint.labels.get(ENGINE).is_some_and(|engine| engine == self.engine);
             engine && !self.is_of(&endpoint.labels)
@@ -120,11 +123,13 @@ pub(crate) async fn attachments_of(
     network: &str,
 ) -> Result<Vec<(EndpointStatus, String, String)>, ClientError> {
     let own = |labels: &Labels| labels.get(ENGINE).is_some_and(|own| own == engine);
-    let found = here(agent, NETWORK, network).await?.into_iter().filter_map(|endpoint| {
-        let container = endpoint.labels.get(CONTAINER)?.clone();
-        let ifname = endpoint.labels.get(IFNAME)?.clone();
-        own(&endpoint.labels).then_some((endpoint, container, ifname))
-    });
+    let found = local_endpoints_with_label(agent, NETWORK, network).await?.into_iter().filter_map(
+        |endpoint| {
+            let container = endpoint.labels.get(CONTAINER)?.clone();
+            let ifname = endpoint.labels.get(IFNAME)?.clone();
+            own(&endpoint.labels).then_some((endpoint, container, ifname))
+        },
+    );
     Ok(found.collect())
 }
 
@@ -140,7 +145,11 @@ pub(crate) async fn detach(agent: &Client, endpoint: &EndpointStatus) -> Result<
     }
 }
 
-async fn here(agent: &Client, key: &str, value: &str) -> Result<Vec<EndpointStatus>, ClientError> {
+async fn local_endpoints_with_label(
+    agent: &Client,
+    key: &str,
+    value: &str,
+) -> Result<Vec<EndpointStatus>, ClientError> {
     agent.get(&format!("/v1/endpoints?here=true&label={}", encode(&format!("{key}={value}")))).await
 }
 

@@ -20,14 +20,14 @@ use weft_vxlan::{Namespace, NamespaceError};
 pub(crate) struct NetnsState {
     /// The agent's ID for the sandbox, which is the namespace cookie.
     pub(crate) sandbox: SandboxId,
-    pub(crate) interfaces: BTreeMap<String, Inside>,
+    pub(crate) interfaces: BTreeMap<String, InterfaceState>,
     /// The address family and interface of each default route.
     pub(crate) default_routes: BTreeSet<(Family, String)>,
 }
 
 /// The addresses of one interface in a namespace.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub(crate) struct Inside {
+pub(crate) struct InterfaceState {
     pub(crate) mac: Option<[u8; 6]>,
     pub(crate) addresses: BTreeSet<IpNet>,
 }
@@ -65,8 +65,10 @@ impl NetnsState {
     }
 }
 
-fn interfaces(addresses: impl Iterator<Item = InterfaceAddress>) -> BTreeMap<String, Inside> {
-    let mut interfaces: BTreeMap<String, Inside> = BTreeMap::new();
+fn interfaces(
+    addresses: impl Iterator<Item = InterfaceAddress>,
+) -> BTreeMap<String, InterfaceState> {
+    let mut interfaces: BTreeMap<String, InterfaceState> = BTreeMap::new();
     for entry in addresses {
         let inside = interfaces.entry(entry.interface_name.clone()).or_default();
         let Some(address) = entry.address else { continue };

@@ -17,17 +17,17 @@ use crate::{
 };
 
 /// The directory in which Podman stores one file per network.
-const PODMAN: &str = "/etc/containers/networks";
+const PODMAN_NETWORK_DIR: &str = "/etc/containers/networks";
 /// The interval between checks for networks that Docker has released.
-const LOOK: Duration = Duration::from_secs(1);
-const LOOK_AT_ALL: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// The grace period before a network released by Docker is deleted. A new Compose project may reuse
 /// the name, possibly on another host, where Docker reserves an address some seconds before it
 /// attaches the container.
-const KEPT: Duration = Duration::from_secs(30);
+const RELEASE_GRACE: Duration = Duration::from_secs(30);
 /// The minimum age of a network for cleanup, in seconds. The engine may not have recorded a newer
 /// network yet.
-const SETTLED: u64 = 30;
+const MIN_AGE_SECS: u64 = 30;
 
 /// Runs until `stop`, deleting unused networks that a local engine created and has since removed.
 pub async fn follow(
@@ -36,16 +36,16 @@ pub async fn follow(
     docker: Option<docker::Handle>,
     stop: CancellationToken,
 ) {
-    let mut look = clock::every(LOOK);
-    let mut all_at = Instant::now();
-    while stop.run_until_cancelled(look.tick()).await.is_some() {
+    let mut poll = clock::every(POLL_INTERVAL);
+    let mut next_full_scan = Instant::now();
+    while stop.run_until_cancelled(poll.tick()).await.is_some() {
         let snapshot = Arc::clone(&snapshots.borrow());
-        let released = docker.iter().flat_map(|docker| docker.take_released(KEPT));
+        let released = docker.iter().flat_map(|docker| docker.take_released(RELEASE_GRACE));
         let released = released.filter_map(|id| snapshot.cluster.network(id));
         let mut unused: Vec<_> =
             released.map(|network| (network.id, network.name.clone())).collect();
-        if all_at <= Instant::now() {
-            all_at = Instant::now() + LOOK_AT_ALL;
+        if next_full_scan <= Instant::now() {
+            next_full_scan = Instant::now() + FULL_SCAN_INTERVAL;
             unused.extend(self::unused(&snapshot, clock::unix_seconds()));
         }
         if unused.is_empty() {
@@ -55,7 +55,7 @@ pub async fn follow(
             Some(docker) => docker.bound().await,
             None => BTreeSet::new(),
         };
-        let of_podman = spawn_blocking(|| podman_networks(Path::new(PODMAN))).await;
+        let of_podman = spawn_blocking(|| podman_networks(Path::new(PODMAN_NETWORK_DIR))).await;
         // If Podman's directory is unreadable, its networks may still exist, so delete nothing.
         let Ok(Ok(of_podman)) = of_podman else { continue };
         for (id, name) in unused {
@@ -77,7 +77,7 @@ fn unused(snapshot: &Snapshot, now: u64) -> Vec<(NetworkId, Label)> {
         !snapshot.warming_up
             && network.options.transient
             && network.creator == snapshot.me
-            && network.created.saturating_add(SETTLED) < now
+            && network.created.saturating_add(MIN_AGE_SECS) < now
             && cluster.endpoints(network.id).next().is_none()
     });
     networks.map(|network| (network.id, network.name.clone())).collect()

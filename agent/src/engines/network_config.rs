@@ -43,7 +43,7 @@ pub(crate) enum DesiredNetworkError {
 
 impl DesiredNetwork {
     /// Returns whether the configuration specifies only the network's name.
-    pub(crate) fn is_only_named(&self) -> bool {
+    pub(crate) fn has_only_name(&self) -> bool {
         let name = self.name.clone();
         *self == Self { name, ..Self::default() }
     }

@@ -70,7 +70,7 @@ impl PortMapping {
 
 /// Returns the requests in `wanted` that none of the container's other endpoints already publishes.
 /// Runtimes pass all of a container's ports to each of its networks.
-pub(crate) fn without_those_of(
+pub(crate) fn not_yet_published(
     wanted: Vec<PortRequest>,
     others: &[EndpointStatus],
 ) -> Vec<PortRequest> {

@@ -11,18 +11,18 @@ use super::network_config::DesiredNetworkError;
 use crate::api::client::ClientError;
 
 /// The maximum time to keep retrying. It covers an agent restart, an upgrade or a host boot.
-const AWAY: Duration = Duration::from_secs(30);
+const RETRY_WINDOW: Duration = Duration::from_secs(30);
 /// The total timeout of one plugin call.
 pub(super) const DEADLINE: Duration = Duration::from_secs(120);
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Classifies errors as transient, and so worth retrying, or permanent.
-pub(super) trait MayPass {
-    fn may_pass(&self) -> bool;
+pub(super) trait Transient {
+    fn is_transient(&self) -> bool;
 }
 
-impl MayPass for ClientError {
-    fn may_pass(&self) -> bool {
+impl Transient for ClientError {
+    fn is_transient(&self) -> bool {
         match self {
             Self::Unreachable { .. } | Self::Broken(_) => true,
             Self::Refused { status, problem } => status.as_u16() == 503 && problem.field.is_none(),
@@ -33,17 +33,17 @@ impl MayPass for ClientError {
     }
 }
 
-impl MayPass for Refusal {
+impl Transient for Refusal {
     /// Returns `false` if the error blames a request field, because a retry would fail again.
-    fn may_pass(&self) -> bool {
+    fn is_transient(&self) -> bool {
         self.kind == RefusalKind::Unavailable && self.field.is_none()
     }
 }
 
-impl MayPass for DesiredNetworkError {
-    fn may_pass(&self) -> bool {
+impl Transient for DesiredNetworkError {
+    fn is_transient(&self) -> bool {
         match self {
-            Self::Agent(error) => error.may_pass(),
+            Self::Agent(error) => error.is_transient(),
             Self::Missing { .. } | Self::Differs { .. } => false,
         }
     }
@@ -54,14 +54,14 @@ impl MayPass for DesiredNetworkError {
 /// # Errors
 ///
 /// Returns the first permanent error, or the last transient error once the retry window expires.
-pub(super) async fn insist<T, E: MayPass, F: Future<Output = Result<T, E>>>(
+pub(super) async fn with_retry<T, E: Transient, F: Future<Output = Result<T, E>>>(
     call: impl Fn() -> F,
 ) -> Result<T, E> {
     let start = Instant::now();
     loop {
         match call().await {
-            Err(error) if error.may_pass() && start.elapsed() < AWAY => {
-                time::sleep(RETRY).await;
+            Err(error) if error.is_transient() && start.elapsed() < RETRY_WINDOW => {
+                time::sleep(RETRY_INTERVAL).await;
             }
             outcome => return outcome,
         }
@@ -75,10 +75,10 @@ mod tests {
     use super::*;
 
     #[derive(Debug, PartialEq)]
-    struct Trouble(bool);
+    struct TestError(bool);
 
-    impl MayPass for Trouble {
-        fn may_pass(&self) -> bool {
+    impl Transient for TestError {
+        fn is_transient(&self) -> bool {
             self.0
         }
     }
@@ -86,18 +86,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn transient_errors_retry_until_timeout() {
         let calls = &Cell::new(0);
-        let until = |back: u32, may_pass: bool| {
+        let until = |back: u32, is_transient: bool| {
             calls.set(0);
-            insist(move || {
+            with_retry(move || {
                 calls.set(calls.get() + 1);
-                let answer = if calls.get() < back { Err(Trouble(may_pass)) } else { Ok(()) };
+                let answer = if calls.get() < back { Err(TestError(is_transient)) } else { Ok(()) };
                 async move { answer }
             })
         };
         assert_eq!(until(50, true).await, Ok(()));
-        assert_eq!(until(u32::MAX, true).await, Err(Trouble(true)));
+        assert_eq!(until(u32::MAX, true).await, Err(TestError(true)));
         assert!(calls.get() > 200, "{calls:?}");
-        assert_eq!(until(50, false).await, Err(Trouble(false)));
+        assert_eq!(until(50, false).await, Err(TestError(false)));
         assert_eq!(calls.get(), 1);
     }
 }

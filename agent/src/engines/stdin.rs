@@ -9,16 +9,16 @@ use std::{
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 /// The maximum input size, in bytes.
-const MOST: usize = 1 << 20;
+const MAX_INPUT_BYTES: usize = 1 << 20;
 /// The maximum time that the engine may take to write the input.
-const PATIENCE: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InputError {
-    #[error("standard input is longer than {MOST} bytes")]
+    #[error("standard input is longer than {MAX_INPUT_BYTES} bytes")]
     TooLong,
-    #[error("timed out after {} s waiting for the end of standard input", PATIENCE.as_secs())]
-    Late,
+    #[error("timed out after {} s waiting for the end of standard input", READ_TIMEOUT.as_secs())]
+    TimedOut,
     #[error("cannot read standard input")]
     Unreadable(#[from] io::Error),
 }
@@ -29,28 +29,28 @@ pub(crate) enum InputError {
 ///
 /// Fails if the input exceeds the size limit or the timeout.
 pub(crate) fn read(source: &mut (impl Read + AsFd)) -> Result<Vec<u8>, InputError> {
-    read_within(source, MOST, PATIENCE)
+    read_within(source, MAX_INPUT_BYTES, READ_TIMEOUT)
 }
 
 fn read_within(
     source: &mut (impl Read + AsFd),
-    most: usize,
-    patience: Duration,
+    max_bytes: usize,
+    limit: Duration,
 ) -> Result<Vec<u8>, InputError> {
     let start = Instant::now();
     let (mut input, mut chunk) = (Vec::new(), [0; 8192]);
     loop {
-        let left = patience.saturating_sub(start.elapsed());
+        let left = limit.saturating_sub(start.elapsed());
         let timeout = PollTimeout::try_from(left).unwrap_or(PollTimeout::ZERO);
         let mut ready = [PollFd::new(source.as_fd(), PollFlags::POLLIN)];
         if poll(&mut ready, timeout).map_err(io::Error::from)? == 0 {
-            return Err(InputError::Late);
+            return Err(InputError::TimedOut);
         }
         match source.read(&mut chunk)? {
             0 => return Ok(input),
             length => input.extend_from_slice(&chunk[..length]),
         }
-        if input.len() > most {
+        if input.len() > max_bytes {
             return Err(InputError::TooLong);
         }
     }
@@ -80,7 +80,7 @@ mod tests {
         let (mut reader, mut writer) = pipe();
         writer.write_all(&[b' '; 100]).unwrap();
         let late = read_within(&mut reader, 1000, Duration::from_millis(20));
-        assert!(matches!(late, Err(InputError::Late)), "{late:?}");
+        assert!(matches!(late, Err(InputError::TimedOut)), "{late:?}");
         writer.write_all(&[b' '; 100]).unwrap();
         let long = read_within(&mut reader, 50, Duration::from_secs(5));
         assert!(matches!(long, Err(InputError::TooLong)), "{long:?}");

@@ -55,11 +55,11 @@ impl Screen {
             };
             Line::styled(format!("! {}", finding.problem), colour)
         });
-        let mut top: Vec<Line<'_>> = findings.take(MOST_FINDINGS).collect();
+        let mut top: Vec<Line<'_>> = findings.take(MAX_FINDINGS).collect();
         if top.is_empty() {
             top.push(Line::styled("No problems found.", Color::Green));
         }
-        let shown = hosts.len().min(MOST_HOSTS);
+        let shown = hosts.len().min(MAX_HOSTS);
         let areas = [
             Constraint::Length(top.len() as u16 + 1),
             Constraint::Length(shown as u16 + 2),
@@ -120,8 +120,8 @@ pub(super) fn rate(bytes: f64) -> String {
 const HEADING: Style = Style::new().add_modifier(Modifier::BOLD);
 /// The number of rows that Page Up and Page Down scroll.
 const PAGE: u16 = 10;
-const MOST_FINDINGS: usize = 3;
-const MOST_HOSTS: usize = 12;
+const MAX_FINDINGS: usize = 3;
+const MAX_HOSTS: usize = 12;
 
 #[cfg(test)]
 mod tests {

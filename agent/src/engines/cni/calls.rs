@@ -13,7 +13,7 @@ use weft_model::{EndpointId, Family, Label};
 use super::{
     ENGINE,
     conf::Conf,
-    environment::{Args, Container, is_there},
+    environment::{Args, Container, netns_exists},
     failure::{Code, Failure},
     result::CniResult,
 };
@@ -28,7 +28,7 @@ use crate::{
         naming::Names,
         netns_state::NetnsState,
         network_config::DesiredNetworkError,
-        port_mapping::without_those_of,
+        port_mapping::not_yet_published,
     },
     host::bandwidth::BANDWIDTH_LABEL,
 };
@@ -60,7 +60,7 @@ impl Plugin {
         let netns_state = NetnsState::read(&netns)?;
         let request = self.request(&container, &netns, &args).await?;
         let ifname = self.ifname(&container);
-        let attached = match self.left_behind(&container, &netns_state, &request).await? {
+        let attached = match self.reusable_endpoint(&container, &netns_state, &request).await? {
             Some(attached) => attached,
             None if netns_state.interfaces.contains_key(ifname) => {
                 return Err(Failure::new(
@@ -102,7 +102,7 @@ impl Plugin {
         match self.key(&container).detach(&self.agent).await {
             Ok(()) => Ok(()),
             // When the agent starts, it removes endpoints whose namespace is gone.
-            Err(error) if error.is_unreachable() && !is_there(netns.as_deref()) => Ok(()),
+            Err(error) if error.is_unreachable() && !netns_exists(netns.as_deref()) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
@@ -127,7 +127,7 @@ impl Plugin {
         })?;
         compare(&prev, &attached, &netns_state, self.ifname(&container)).map_err(changed)?;
         let wanted = self.ports(&container).await?;
-        match without_those_of(wanted, slice::from_ref(endpoint)).first() {
+        match not_yet_published(wanted, slice::from_ref(endpoint)).first() {
             None => Ok(()),
             Some(PortRequest { host_port, container_port, protocol, .. }) => {
                 let host_port = host_port.unwrap_or_default();
@@ -179,7 +179,7 @@ impl Plugin {
             }
             Err(error) => return Err(unavailable(Failure::from(error).message)),
         };
-        match limits(&network, &status) {
+        match connectivity_problem(&network, &status) {
             None => Ok(()),
             Some(limit) => Err(Failure::new(Code::LimitedConnectivity, limit)),
         }
@@ -239,13 +239,13 @@ impl Plugin {
         if self.conf.ports.is_empty() {
             return Ok(Vec::new());
         }
-        let beside = self.key(container).beside(&self.agent).await?;
-        Ok(without_those_of(self.conf.ports.clone(), &beside))
+        let siblings = self.key(container).siblings(&self.agent).await?;
+        Ok(not_yet_published(self.conf.ports.clone(), &siblings))
     }
 
     /// Returns the endpoint from an earlier ADD if it matches `request`. Detaches earlier endpoints
     /// that are unreachable or in another namespace.
-    async fn left_behind(
+    async fn reusable_endpoint(
         &self,
         container: &Container,
         netns_state: &NetnsState,
@@ -257,7 +257,7 @@ impl Plugin {
                 && endpoint.reachable
                 && attached.sandbox == netns_state.sandbox
             {
-                if is_asked_for(&attached, request, netns_state) {
+                if satisfies(&attached, request, netns_state) {
                     return Ok(Some(attached));
                 }
                 continue;
@@ -268,7 +268,7 @@ impl Plugin {
     }
 
     async fn attach(&self, request: Attach, container: &str) -> Result<Attached, Failure> {
-        if !self.conf.network.is_only_named() {
+        if !self.conf.network.has_only_name() {
             self.conf.network.ensure(&self.agent, REMEDY).await?;
         }
         let name = request.network.clone();
@@ -312,7 +312,7 @@ fn names(conf: &Conf, container: &Container, args: &Args) -> Result<Names, Failu
 }
 
 /// Returns whether an existing endpoint satisfies `request`.
-fn is_asked_for(attached: &Attached, request: &Attach, netns_state: &NetnsState) -> bool {
+fn satisfies(attached: &Attached, request: &Attach, netns_state: &NetnsState) -> bool {
     let endpoint = &attached.endpoint;
     let has = |ip: &IpAddr| endpoint.addresses.iter().any(|net| net.addr() == *ip);
     endpoint.ifname == request.ifname
@@ -322,7 +322,7 @@ fn is_asked_for(attached: &Attached, request: &Attach, netns_state: &NetnsState)
         && request.addresses.iter().all(has)
         && request.mac.is_none_or(|mac| mac == endpoint.mac)
         && request.ports.len() == endpoint.ports.len()
-        && without_those_of(request.ports.clone(), slice::from_ref(endpoint)).is_empty()
+        && not_yet_published(request.ports.clone(), slice::from_ref(endpoint)).is_empty()
 }
 
 /// Returns the address families whose default route uses this endpoint.
@@ -339,7 +339,7 @@ fn compare(
     netns_state: &NetnsState,
     ifname: &str,
 ) -> Result<(), String> {
-    let Some((answered, ips)) = prev.inside(ifname) else {
+    let Some((reported, ips)) = prev.inside(ifname) else {
         return Err(format!("prevResult has no interface {ifname} in a sandbox"));
     };
     let endpoint = &attached.endpoint;
@@ -355,10 +355,10 @@ fn compare(
         ));
     }
     let mac = endpoint.mac.to_string();
-    if answered.mac.as_ref().is_some_and(|old| !old.eq_ignore_ascii_case(&mac)) {
+    if reported.mac.as_ref().is_some_and(|old| !old.eq_ignore_ascii_case(&mac)) {
         return Err(format!(
             "interface {ifname} has MAC address {mac}, but prevResult lists {:?}",
-            answered.mac
+            reported.mac
         ));
     }
     let Some(inside) = netns_state.interfaces.get(ifname) else {
@@ -386,7 +386,7 @@ fn list(nets: &BTreeSet<ipnet::IpNet>) -> String {
 }
 
 /// Returns the reason why containers on `network` have limited connectivity, if any.
-fn limits(network: &NetworkStatus, status: &Status) -> Option<String> {
+fn connectivity_problem(network: &NetworkStatus, status: &Status) -> Option<String> {
     let name = &network.network.name;
     if network.state == NetworkState::Conflict {
         return Some(format!(

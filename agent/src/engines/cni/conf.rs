@@ -9,7 +9,7 @@ use weft_model::{MacAddr, Subnet};
 use super::{
     environment::{address, interface_name, is_name},
     failure::{Code, Failure},
-    keys::{self, VALID, is_empty, refuse_foreign, unsupported},
+    keys::{self, VALID, is_empty, reject_unsupported, unsupported},
     result::Dns,
     version::SpecVersion,
 };
@@ -57,7 +57,7 @@ pub(super) struct Conf {
 /// The network configuration as it appears in JSON, before validation.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Raw {
+struct RawConf {
     network: Option<String>,
     #[serde(rename = "agent_socket")]
     agent_socket: Option<PathBuf>,
@@ -187,21 +187,21 @@ impl Conf {
             })?;
         let name = text("name").to_owned();
         if !is_name(&name) {
-            return Err(wrong(format!(
+            return Err(invalid(format!(
                 "invalid network name {name:?}: it must start with a letter or digit and \
                  contain only letters, digits, dots, hyphens and underscores"
             )));
         }
-        refuse_foreign(&json)?;
+        reject_unsupported(&json)?;
         let valid = json.get(VALID).map(valid_attachments).transpose()?;
         let prev_result = json.get("prevResult").filter(|prev| !prev.is_null()).cloned();
-        let raw: Raw = serde_path_to_error::deserialize(Value::Object(json))
-            .map_err(|error| wrong(format!("invalid {}: {}", error.path(), error.inner())))?;
+        let raw: RawConf = serde_path_to_error::deserialize(Value::Object(json))
+            .map_err(|error| invalid(format!("invalid {}: {}", error.path(), error.inner())))?;
         raw.into_conf(version, name, prev_result, valid)
     }
 }
 
-impl Raw {
+impl RawConf {
     fn into_conf(
         self,
         version: SpecVersion,
@@ -217,12 +217,12 @@ impl Raw {
             ports.extend(mapped.requests()?);
         }
         let ifname = self.ifname.map(|name| interface_name("ifname", name)).transpose();
-        let ifname = ifname.map_err(|Failure { message, .. }| wrong(message))?;
-        let asked = [("runtimeConfig.ips", ips), ("args.cni.ips", self.args.cni.ips)];
+        let ifname = ifname.map_err(|Failure { message, .. }| invalid(message))?;
+        let requested = [("runtimeConfig.ips", ips), ("args.cni.ips", self.args.cni.ips)];
         let mut addresses: Vec<IpAddr> = Vec::new();
-        for (key, texts) in asked {
+        for (key, texts) in requested {
             for text in texts {
-                let ip = address(key, &text).map_err(|Failure { message, .. }| wrong(message))?;
+                let ip = address(key, &text).map_err(|Failure { message, .. }| invalid(message))?;
                 if !addresses.contains(&ip) {
                     addresses.push(ip);
                 }
@@ -272,7 +272,7 @@ fn with_runtime(mut dns: Dns, runtime: RuntimeDns) -> Result<Dns, Failure> {
     dns.options.extend(runtime.options.unwrap_or_default());
     match dns.nameservers.iter().find(|server| server_address(server).is_none()) {
         None => Ok(dns),
-        Some(server) => Err(wrong(format!("dns: name server {server:?} is not an IP address"))),
+        Some(server) => Err(invalid(format!("dns: name server {server:?} is not an IP address"))),
     }
 }
 
@@ -299,7 +299,7 @@ impl PortMapped {
             let message = format!("runtimeConfig.portMappings: {error}");
             match error {
                 MappingError::Protocol { .. } => unsupported(message),
-                MappingError::Address(_) | MappingError::Beyond { .. } => wrong(message),
+                MappingError::Address(_) | MappingError::Beyond { .. } => invalid(message),
             }
         })
     }
@@ -307,7 +307,7 @@ impl PortMapped {
 
 fn valid_attachments(value: &Value) -> Result<Vec<(String, String)>, Failure> {
     let list: Option<Vec<ValidAttachment>> = serde_path_to_error::deserialize(value.clone())
-        .map_err(|error| wrong(format!("invalid {VALID}{}: {}", error.path(), error.inner())))?;
+        .map_err(|error| invalid(format!("invalid {VALID}{}: {}", error.path(), error.inner())))?;
     Ok(list.unwrap_or_default().into_iter().map(|valid| (valid.container, valid.ifname)).collect())
 }
 
@@ -320,7 +320,7 @@ fn one_or_many<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Subnet>
     subnets.into_iter().map(parse).collect()
 }
 
-fn wrong(message: String) -> Failure {
+fn invalid(message: String) -> Failure {
     Failure::new(Code::Configuration, message)
 }
 
@@ -357,7 +357,7 @@ mod tests {
     fn minimal_configuration_uses_defaults() {
         let conf = with(json!({})).unwrap();
         assert_eq!(conf.network.name, "app");
-        assert!(conf.network.is_only_named());
+        assert!(conf.network.has_only_name());
         assert_eq!(conf.socket, PathBuf::from(config::DEFAULT_SOCKET));
         assert_eq!(conf.valid, None);
     }

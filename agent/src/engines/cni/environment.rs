@@ -60,7 +60,7 @@ impl Call {
                 names.iter().copied().filter(|name| value(name).is_none()).collect();
             match missing.is_empty() {
                 true => Ok(()),
-                false => wrong(format!("{} must be set", missing.join(", "))),
+                false => invalid(format!("{} must be set", missing.join(", "))),
             }
         };
         let container = || {
@@ -89,10 +89,10 @@ impl Call {
             "GC" => Ok(Self::Gc),
             "STATUS" => Ok(Self::Status),
             "VERSION" => Ok(Self::Version),
-            "" => wrong(
+            "" => invalid(
                 "CNI_COMMAND must be set: this CNI plugin is meant to be run by a container runtime",
             ),
-            other => wrong(format!(
+            other => invalid(format!(
                 "invalid CNI_COMMAND {other:?}: expected ADD, CHECK, DEL, GC, STATUS or VERSION"
             )),
         }
@@ -106,7 +106,7 @@ impl Args {
         let (mut unknown, mut ignore, mut pod) = (Vec::new(), false, None);
         for pair in text.split(';').filter(|pair| !pair.is_empty()) {
             let Some((key, value)) = pair.split_once('=') else {
-                return wrong(format!("CNI_ARGS: invalid argument {pair:?}: expected KEY=VALUE"));
+                return invalid(format!("CNI_ARGS: invalid argument {pair:?}: expected KEY=VALUE"));
             };
             let some = || Some(value.to_owned()).filter(|value| !value.is_empty());
             match key {
@@ -134,7 +134,7 @@ impl Args {
         args.name = args.name.or(pod);
         match unknown.is_empty() || ignore {
             true => Ok(args),
-            false => wrong(format!(
+            false => invalid(format!(
                 "CNI_ARGS: unknown keys {}; remove them or add IgnoreUnknown=1",
                 unknown.join(", ")
             )),
@@ -156,7 +156,7 @@ pub(super) fn address(of: &str, text: &str) -> Result<IpAddr, Failure> {
 fn container_id(id: String) -> Result<String, Failure> {
     match is_name(&id) {
         true => Ok(id),
-        false => wrong(format!(
+        false => invalid(format!(
             "invalid CNI_CONTAINERID {id:?}: it must start with a letter or digit and \
              contain only letters, digits, dots, hyphens and underscores"
         )),
@@ -180,7 +180,7 @@ pub(super) fn interface_name(of: &str, name: String) -> Result<String, Failure> 
         || matches!(name.as_str(), "." | ".." | "lo")
     {
         false => Ok(name),
-        true => wrong(format!(
+        true => invalid(format!(
             "invalid {of} {name:?}: it must have 1 to 15 characters, contain no spaces, \
              slashes or colons, and not be lo"
         )),
@@ -191,12 +191,12 @@ fn absolute(path: Option<PathBuf>) -> Result<PathBuf, Failure> {
     let path = path.unwrap_or_default();
     match path.is_absolute() {
         true => Ok(path),
-        false => wrong(format!("invalid CNI_NETNS {path:?}: expected an absolute path")),
+        false => invalid(format!("invalid CNI_NETNS {path:?}: expected an absolute path")),
     }
 }
 
 /// Returns whether the namespace path still exists.
-pub(super) fn is_there(netns: Option<&Path>) -> bool {
+pub(super) fn netns_exists(netns: Option<&Path>) -> bool {
     netns.is_some_and(Path::exists)
 }
 
@@ -204,7 +204,7 @@ fn failed(message: impl Into<String>) -> Failure {
     Failure::new(Code::Environment, message)
 }
 
-fn wrong<T>(message: impl Into<String>) -> Result<T, Failure> {
+fn invalid<T>(message: impl Into<String>) -> Result<T, Failure> {
     Err(failed(message))
 }
 

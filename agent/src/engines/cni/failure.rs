@@ -5,7 +5,9 @@ use weft_model::Chain;
 
 use crate::{
     api::client::ClientError,
-    engines::{netns_state::NetnsStateError, network_config::DesiredNetworkError, retry::MayPass},
+    engines::{
+        netns_state::NetnsStateError, network_config::DesiredNetworkError, retry::Transient,
+    },
 };
 
 /// A failed CNI operation.
@@ -17,7 +19,7 @@ pub(super) struct Failure {
     /// The `details` field of the CNI error. May be empty.
     pub(super) details: String,
     /// Whether the agent was unreachable or busy, so that a retry may succeed.
-    pub(super) may_pass: bool,
+    pub(super) is_transient: bool,
 }
 
 /// The error codes of CNI 1.1 (section *Error*). Codes from 100 are specific to weft.
@@ -41,7 +43,7 @@ pub(super) enum Code {
 
 impl Failure {
     pub(super) fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), details: String::new(), may_pass: false }
+        Self { code, message: message.into(), details: String::new(), is_transient: false }
     }
 
     pub(super) fn to_json(&self, version: &str) -> Value {
@@ -67,13 +69,13 @@ impl From<ClientError> for Failure {
                 (_, _) => Code::Io,
             },
         };
-        Self { may_pass: error.may_pass(), ..Self::new(code, Chain(&error).to_string()) }
+        Self { is_transient: error.is_transient(), ..Self::new(code, Chain(&error).to_string()) }
     }
 }
 
-impl MayPass for Failure {
-    fn may_pass(&self) -> bool {
-        self.may_pass
+impl Transient for Failure {
+    fn is_transient(&self) -> bool {
+        self.is_transient
     }
 }
 

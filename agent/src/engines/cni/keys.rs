@@ -40,7 +40,7 @@ const KEYS: [&str; 23] = [
 const RUNTIME_KEYS: [&str; 6] = ["aliases", "ips", "mac", "portMappings", "bandwidth", "dns"];
 
 /// The known keys of each nested object, by JSON pointer (RFC 6901).
-const PLACES: [(&str, &[&str]); 9] = [
+const KEYS_BY_POINTER: [(&str, &[&str]); 9] = [
     ("", &KEYS),
     ("/runtimeConfig", &RUNTIME_KEYS),
     ("/runtimeConfig/portMappings", &["hostPort", "containerPort", "protocol", "hostIP"]),
@@ -63,9 +63,9 @@ pub(super) fn read(input: &[u8]) -> Result<Map<String, Value>, Failure> {
     };
     let mut json: Value =
         serde_json::from_slice(input).map_err(|error| no_json(format!(": {error}")))?;
-    for (place, known) in PLACES {
+    for (place, known) in KEYS_BY_POINTER {
         if let Some(value) = json.pointer_mut(place) {
-            spell(value, known);
+            normalise_case(value, known);
         }
     }
     match json {
@@ -76,9 +76,9 @@ pub(super) fn read(input: &[u8]) -> Result<Map<String, Value>, Failure> {
 
 /// Converts the keys of an object, or of each object in an array, to the case used in `known`. If
 /// the canonical key is already present, other spellings are left unchanged.
-fn spell(value: &mut Value, known: &[&str]) {
+fn normalise_case(value: &mut Value, known: &[&str]) {
     match value {
-        Value::Array(items) => items.iter_mut().for_each(|item| spell(item, known)),
+        Value::Array(items) => items.iter_mut().for_each(|item| normalise_case(item, known)),
         Value::Object(fields) => {
             for key in known.iter().filter(|key| !fields.contains_key(**key)).collect::<Vec<_>>() {
                 let other = fields.keys().find(|other| other.eq_ignore_ascii_case(key)).cloned();
@@ -96,7 +96,7 @@ fn spell(value: &mut Value, known: &[&str]) {
 /// # Errors
 ///
 /// Fails on an unknown key, an unsupported capability or a non-empty `ipam` section.
-pub(super) fn refuse_foreign(json: &Map<String, Value>) -> Result<(), Failure> {
+pub(super) fn reject_unsupported(json: &Map<String, Value>) -> Result<(), Failure> {
     let foreign = |key: &&String| !KEYS.contains(&key.as_str()) && !key.contains(['.', '/']);
     if let Some(key) = json.keys().find(foreign) {
         return Err(unsupported(format!(

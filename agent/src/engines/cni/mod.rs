@@ -26,7 +26,7 @@ use self::{
     version::SpecVersion,
 };
 use super::{
-    retry::{DEADLINE, insist},
+    retry::{DEADLINE, with_retry},
     stdin::{self, InputError},
 };
 
@@ -37,17 +37,17 @@ pub(super) const ENGINE: &str = "cni";
 /// output.
 pub fn run() -> ExitCode {
     let lookup = |name: &str| std::env::var(name).ok();
-    let (version, answer) = match stdin::read(&mut std::io::stdin()) {
+    let (version, respond) = match stdin::read(&mut std::io::stdin()) {
         Ok(input) => {
             let version = conf::version_in(&input);
-            (version, answer(lookup, &input))
+            (version, respond(lookup, &input))
         }
         // Report environment errors first, so that a user who runs the plugin by hand sees what it
         // is for.
         Err(error) => (None, Call::read(lookup).and_then(|_| Err(unreadable(&error)))),
     };
     let version = version.unwrap_or_else(|| SpecVersion::NEWEST.as_str().to_owned());
-    let (text, code) = match answer {
+    let (text, code) = match respond {
         Ok(None) => return ExitCode::SUCCESS,
         Ok(Some(json)) => (json, ExitCode::SUCCESS),
         Err(failure) => (failure.to_json(&version), ExitCode::FAILURE),
@@ -58,7 +58,10 @@ pub fn run() -> ExitCode {
     }
 }
 
-fn answer(lookup: impl Fn(&str) -> Option<String>, input: &[u8]) -> Result<Option<Value>, Failure> {
+fn respond(
+    lookup: impl Fn(&str) -> Option<String>,
+    input: &[u8],
+) -> Result<Option<Value>, Failure> {
     let call = Call::read(lookup)?;
     if call == Call::Version {
         return Ok(Some(versions(input)));
@@ -73,11 +76,11 @@ fn answer(lookup: impl Fn(&str) -> Option<String>, input: &[u8]) -> Result<Optio
     let runtime = runtime.map_err(|error| Failure::new(Code::Io, error.to_string()))?;
     runtime.block_on(async {
         let plugin = Plugin::new(conf);
-        let carried_out = || call.clone().carry_out(&plugin);
+        let attempt = || call.clone().execute(&plugin);
         let done = match call {
             // STATUS reports the current state, so it is not retried.
-            Call::Status => tokio::time::timeout(deadline, carried_out()).await,
-            _ => tokio::time::timeout(deadline, insist(carried_out)).await,
+            Call::Status => tokio::time::timeout(deadline, attempt()).await,
+            _ => tokio::time::timeout(deadline, with_retry(attempt)).await,
         };
         done.unwrap_or_else(|_| {
             Err(Failure::new(
@@ -118,7 +121,7 @@ impl Call {
         }
     }
 
-    async fn carry_out(self, plugin: &Plugin) -> Result<Option<Value>, Failure> {
+    async fn execute(self, plugin: &Plugin) -> Result<Option<Value>, Failure> {
         match self {
             Self::Add(container, netns, args) => plugin.add(container, netns, args).await.map(Some),
             Self::Check(container, netns) => plugin.check(container, netns).await.map(|()| None),
@@ -132,10 +135,10 @@ impl Call {
 
 /// Handles VERSION. The response echoes the requested `cniVersion`.
 fn versions(input: &[u8]) -> Value {
-    let asked = conf::version_in(input);
-    let asked = asked.unwrap_or_else(|| SpecVersion::NEWEST.as_str().to_owned());
+    let requested = conf::version_in(input);
+    let requested = requested.unwrap_or_else(|| SpecVersion::NEWEST.as_str().to_owned());
     json!({
-        "cniVersion": asked,
+        "cniVersion": requested,
         "supportedVersions": SpecVersion::ALL.map(SpecVersion::as_str),
     })
 }
@@ -143,7 +146,7 @@ fn versions(input: &[u8]) -> Value {
 fn unreadable(error: &InputError) -> Failure {
     let code = match error {
         InputError::TooLong => Code::Decode,
-        InputError::Late | InputError::Unreadable(_) => Code::Io,
+        InputError::TimedOut | InputError::Unreadable(_) => Code::Io,
     };
     Failure::new(code, Chain(error).to_string())
 }
@@ -163,19 +166,19 @@ mod tests {
             };
             Some(value.to_owned())
         };
-        answer(lookup, input.as_bytes())
+        respond(lookup, input.as_bytes())
     }
 
     #[test]
     fn version_lists_supported_versions() {
-        let spoken = json!(["0.3.1", "0.4.0", "1.0.0", "1.1.0"]);
+        let supported = json!(["0.3.1", "0.4.0", "1.0.0", "1.1.0"]);
         for (input, version) in [
             ("{\"cniVersion\":\"1.0.0\"}", "1.0.0"),
             ("", "1.1.0"),
             ("{\"cniVersion\":\"9\"}", "9"),
         ] {
-            let answer = call("VERSION", input).unwrap().unwrap();
-            assert_eq!(answer, json!({"cniVersion": version, "supportedVersions": spoken}));
+            let respond = call("VERSION", input).unwrap().unwrap();
+            assert_eq!(respond, json!({"cniVersion": version, "supportedVersions": supported}));
         }
     }
 

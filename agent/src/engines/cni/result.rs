@@ -83,13 +83,13 @@ impl CniResult {
     ///
     /// Fails if the value is not a valid CNI result.
     pub(super) fn parse(prev: &Value) -> Result<Self, Failure> {
-        let wrong = |why: String| Failure::new(Code::Configuration, why);
+        let invalid = |why: String| Failure::new(Code::Configuration, why);
         // serde would otherwise accept an array as a sequence of struct fields.
         if !prev.is_object() {
-            return Err(wrong(format!("invalid prevResult {prev}: expected an object")));
+            return Err(invalid(format!("invalid prevResult {prev}: expected an object")));
         }
         serde_path_to_error::deserialize(prev.clone()).map_err(|error| {
-            wrong(format!("invalid prevResult.{}: {}", error.path(), error.inner()))
+            invalid(format!("invalid prevResult.{}: {}", error.path(), error.inner()))
         })
     }
 

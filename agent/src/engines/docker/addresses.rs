@@ -9,78 +9,79 @@ use weft_model::Network;
 use super::{
     driver::Driver,
     pools,
-    protocol::{AddressGiven, PoolGiven, ReleaseAddress, ReleasePool, RequestAddress, RequestPool},
+    protocol::{
+        AddressResponse, PoolResponse, ReleaseAddress, ReleasePool, RequestAddress, RequestPool,
+    },
     registry::Pool,
 };
-use crate::{engines::retry::insist, host::clock};
+use crate::{engines::retry::with_retry, host::clock};
 use weft_control::refusal::{Refusal, RefusalKind};
 
 impl Driver {
     /// Handles `RequestPool`, which allocates a subnet for a network that Docker is about to
     /// create.
-    pub(super) async fn request_pool(&self, asked: RequestPool) -> Result<PoolGiven, Refusal> {
+    pub(super) async fn request_pool(&self, req: RequestPool) -> Result<PoolResponse, Refusal> {
         let snapshot = self.snapshot();
         let (random, now) = (rand::random(), clock::unix_seconds());
-        let granted = self
-            .change(|known| pools::grant(known, &snapshot.cluster, &asked, random, now))
-            .await?;
+        let granted =
+            self.change(|known| pools::grant(known, &snapshot.cluster, &req, random, now)).await?;
         let (pool_id, subnet) = granted?;
-        Ok(PoolGiven { pool_id, pool: subnet.net(), data: Default::default() })
+        Ok(PoolResponse { pool_id, pool: subnet.net(), data: Default::default() })
     }
 
     /// Handles `ReleasePool`. Succeeds if the pool does not exist.
-    pub(super) async fn release_pool(&self, asked: ReleasePool) -> Result<(), Refusal> {
-        self.change(|known| known.pools.remove(&asked.pool_id)).await.map(drop)
+    pub(super) async fn release_pool(&self, req: ReleasePool) -> Result<(), Refusal> {
+        self.change(|known| known.pools.remove(&req.pool_id)).await.map(drop)
     }
 
     /// Handles `RequestAddress` for a gateway, an auxiliary address or a container.
     pub(super) async fn request_address(
         &self,
-        asked: RequestAddress,
-    ) -> Result<AddressGiven, Refusal> {
-        let pool = self.pool(&asked.pool_id).await?;
+        req: RequestAddress,
+    ) -> Result<AddressResponse, Refusal> {
+        let pool = self.pool(&req.pool_id).await?;
         let answer =
-            |net: IpNet| AddressGiven { address: net.to_string(), data: Default::default() };
-        if asked.is_gateway() {
-            return self.request_gateway(&asked, &pool).await.map(answer);
+            |net: IpNet| AddressResponse { address: net.to_string(), data: Default::default() };
+        if req.is_gateway() {
+            return self.request_gateway(&req, &pool).await.map(answer);
         }
         let Some(network) = &pool.network else {
-            return self.request_auxiliary(&asked, &pool).map(answer);
+            return self.request_auxiliary(&req, &pool).map(answer);
         };
         let network = self.bind(network).await?;
         let family = pool.range.subnet.family();
-        let ask = asked.address.map_or(Ask::Any(family), Ask::Fixed);
-        let reservation = insist(|| self.control.reserve(network.id, ask)).await?;
+        let ask = req.address.map_or(Ask::Any(family), Ask::Fixed);
+        let reservation = with_retry(|| self.control.reserve(network.id, ask)).await?;
         self.keep_reservation(network.id, reservation.ip, reservation.id);
         within(&network, reservation.ip).map(answer)
     }
 
     /// Handles `ReleaseAddress`. An endpoint that still holds the address is removed, because
     /// Docker never reported its deletion.
-    pub(super) async fn release_address(&self, asked: ReleaseAddress) -> Result<(), Refusal> {
+    pub(super) async fn release_address(&self, req: ReleaseAddress) -> Result<(), Refusal> {
         let holder = self
             .registry
             .read(|known| {
-                let docker = known.pools.get(&asked.pool_id)?.network.clone()?;
+                let docker = known.pools.get(&req.pool_id)?.network.clone()?;
                 let network = known.networks.get(&docker)?.network?;
                 let endpoint = known
                     .endpoints_of(&docker)
-                    .find(|(_, endpoint)| endpoint.addresses.contains(&asked.address))
+                    .find(|(_, endpoint)| endpoint.addresses.contains(&req.address))
                     .map(|(id, _)| id.clone());
                 Some((network, endpoint))
             })
             .await;
         let Some((network, endpoint)) = holder else { return Ok(()) };
         if let Some(endpoint) = endpoint {
-            tracing::info!(%endpoint, address = %asked.address, "removing endpoint because Docker released its address");
+            tracing::info!(%endpoint, address = %req.address, "removing endpoint because Docker released its address");
             self.forget_endpoint(&endpoint).await?;
         }
-        self.release_reservation(network, asked.address).await
+        self.release_reservation(network, req.address).await
     }
 
-    async fn request_gateway(&self, asked: &RequestAddress, pool: &Pool) -> Result<IpNet, Refusal> {
+    async fn request_gateway(&self, req: &RequestAddress, pool: &Pool) -> Result<IpNet, Refusal> {
         let range = &pool.range;
-        let Some(ip) = asked.address else {
+        let Some(ip) = req.address else {
             let snapshot = self.snapshot();
             let named = pool.name.as_ref().and_then(|name| pools::by_name(&snapshot.cluster, name));
             let offered = snapshot.cluster.networks().find(|network| {
@@ -93,7 +94,7 @@ impl Driver {
         };
         let net = inside(pool, ip)?;
         self.change(|known| {
-            if let Some(pool) = known.pools.get_mut(&asked.pool_id) {
+            if let Some(pool) = known.pools.get_mut(&req.pool_id) {
                 pool.range.gateway = Some(ip);
             }
         })
@@ -103,13 +104,13 @@ impl Driver {
 
     /// Grants an auxiliary address, which Docker requests while creating a network. The address's
     /// name arrives later, in `CreateNetwork`.
-    fn request_auxiliary(&self, asked: &RequestAddress, pool: &Pool) -> Result<IpNet, Refusal> {
-        let ip = asked.address.ok_or_else(|| {
+    fn request_auxiliary(&self, req: &RequestAddress, pool: &Pool) -> Result<IpNet, Refusal> {
+        let ip = req.address.ok_or_else(|| {
             Refusal::new(
                 RefusalKind::Unavailable,
                 format!(
                     "pool {} does not belong to a network; recreate the Docker network",
-                    asked.pool_id
+                    req.pool_id
                 ),
             )
         })?;

@@ -165,7 +165,7 @@ impl Client {
     /// Checks that the Docker daemon responds.
     pub(super) async fn ping(&self) -> Result<(), ClientError> {
         let connected = time::timeout(DEADLINE, self.connect()).await;
-        connected.map_err(|_| ClientError::Late { path: "/_ping".into() })?.map(drop)
+        connected.map_err(|_| ClientError::TimedOut { path: "/_ping".into() })?.map(drop)
     }
 
     pub(super) async fn network(&self, id: &EngineId) -> Result<NetworkInspect, ClientError> {
@@ -197,11 +197,11 @@ impl Client {
         let path = format!("/networks/{name}");
         time::timeout(DEADLINE, async {
             let mut connection = self.connect().await?;
-            let answer = connection.exchange(Method::DELETE, &path, None).await?;
-            accept(answer).await.map(drop)
+            let response = connection.exchange(Method::DELETE, &path, None).await?;
+            success_body(response).await.map(drop)
         })
         .await
-        .map_err(|_| ClientError::Late { path: path.clone() })?
+        .map_err(|_| ClientError::TimedOut { path: path.clone() })?
     }
 
     /// Stops a container with its configured stop signal and timeout. Succeeds if it is already
@@ -210,14 +210,14 @@ impl Client {
         let path = format!("/containers/{id}/stop");
         time::timeout(STOP_DEADLINE, async {
             let mut connection = self.connect().await?;
-            let answer = connection.exchange(Method::POST, &path, None).await?;
-            match answer.status() {
+            let response = connection.exchange(Method::POST, &path, None).await?;
+            match response.status() {
                 StatusCode::NOT_MODIFIED => Ok(()),
-                _ => accept(answer).await.map(drop),
+                _ => success_body(response).await.map(drop),
             }
         })
         .await
-        .map_err(|_| ClientError::Late { path: path.clone() })?
+        .map_err(|_| ClientError::TimedOut { path: path.clone() })?
     }
 
     /// Subscribes to future container and network events.
@@ -226,12 +226,12 @@ impl Client {
         let path = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";
         let connected = time::timeout(DEADLINE, async {
             let mut connection = self.connect().await?;
-            let answer = connection.exchange(Method::GET, path, None).await?;
-            Ok((accept_head(answer).await?, connection))
+            let response = connection.exchange(Method::GET, path, None).await?;
+            Ok((check_status(response).await?, connection))
         });
-        let (answer, connection) =
-            connected.await.map_err(|_| ClientError::Late { path: path.into() })??;
-        Ok(Events { body: answer.into_body(), pending: BytesMut::new(), _connection: connection })
+        let (response, connection) =
+            connected.await.map_err(|_| ClientError::TimedOut { path: path.into() })??;
+        Ok(Events { body: response.into_body(), pending: BytesMut::new(), _connection: connection })
     }
 
     async fn call<A: DeserializeOwned>(
@@ -240,14 +240,14 @@ impl Client {
         path: &str,
         body: Option<Bytes>,
     ) -> Result<A, ClientError> {
-        let answered = time::timeout(DEADLINE, async {
+        let result = time::timeout(DEADLINE, async {
             let mut connection = self.connect().await?;
-            let answer = connection.exchange(method, path, body).await?;
-            accept(answer).await
+            let response = connection.exchange(method, path, body).await?;
+            success_body(response).await
         });
-        let bytes = answered.await.map_err(|_| ClientError::Late { path: path.into() })??;
+        let bytes = result.await.map_err(|_| ClientError::TimedOut { path: path.into() })??;
         serde_json::from_slice(&bytes)
-            .map_err(|source| ClientError::Answer { path: path.into(), source })
+            .map_err(|source| ClientError::InvalidResponse { path: path.into(), source })
     }
 
     /// Connects and negotiates the API version, because Docker rejects versions that are too old or
@@ -279,7 +279,7 @@ fn negotiate(daemon: &str) -> &str {
         let (major, minor) = text.split_once('.')?;
         Some((major.parse().ok()?, minor.parse().ok()?))
     };
-    if number(daemon) > number(NEWEST) { NEWEST } else { daemon }
+    if number(daemon) > number(MAX_API_VERSION) { MAX_API_VERSION } else { daemon }
 }
 
 /// An HTTP connection to the Docker daemon.
@@ -338,17 +338,17 @@ impl Events {
     }
 }
 
-async fn accept(answer: Response<Incoming>) -> Result<Bytes, ClientError> {
-    let answer = accept_head(answer).await?;
-    Ok(answer.into_body().collect().await.map_err(ClientError::Broken)?.to_bytes())
+async fn success_body(response: Response<Incoming>) -> Result<Bytes, ClientError> {
+    let response = check_status(response).await?;
+    Ok(response.into_body().collect().await.map_err(ClientError::Broken)?.to_bytes())
 }
 
-async fn accept_head(answer: Response<Incoming>) -> Result<Response<Incoming>, ClientError> {
-    let status = answer.status();
+async fn check_status(response: Response<Incoming>) -> Result<Response<Incoming>, ClientError> {
+    let status = response.status();
     if status.is_success() {
-        return Ok(answer);
+        return Ok(response);
     }
-    let body = answer.into_body().collect().await.map_err(ClientError::Broken)?.to_bytes();
+    let body = response.into_body().collect().await.map_err(ClientError::Broken)?.to_bytes();
     let message = serde_json::from_slice::<Problem>(&body).map_or_else(
         |_| String::from_utf8_lossy(&body).trim().to_owned(),
         |problem| problem.message,
@@ -371,13 +371,13 @@ pub(super) enum ClientError {
     #[error("Docker rejected the request ({status}): {message}")]
     Refused { status: StatusCode, message: String },
     #[error("Docker API request {path} timed out")]
-    Late { path: String },
+    TimedOut { path: String },
     #[error("the connection to Docker was interrupted")]
     Broken(#[source] hyper::Error),
     #[error("Docker closed the event stream")]
     Ended,
     #[error("cannot parse Docker's response to {path}")]
-    Answer { path: String, source: serde_json::Error },
+    InvalidResponse { path: String, source: serde_json::Error },
 }
 
 impl ClientError {
@@ -388,7 +388,7 @@ impl ClientError {
 }
 
 /// The newest Docker API version that this client has been tested with.
-const NEWEST: &str = "1.45";
+const MAX_API_VERSION: &str = "1.45";
 /// The timeout of one Docker API request. Inspecting a container blocks until it has finished
 /// starting.
 const DEADLINE: Duration = Duration::from_secs(10);
@@ -401,10 +401,10 @@ mod tests {
 
     #[test]
     fn negotiation_picks_lower_api_version() {
-        for (daemon, spoken) in
+        for (daemon, expected) in
             [("1.41", "1.41"), ("1.45", "1.45"), ("1.52", "1.45"), ("2.0", "1.45")]
         {
-            assert_eq!(negotiate(daemon), spoken);
+            assert_eq!(negotiate(daemon), expected);
         }
     }
 }

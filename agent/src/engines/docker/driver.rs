@@ -18,7 +18,7 @@ use weft_vxlan::DataPlane;
 use super::{
     client::Client,
     desired::DesiredNetwork,
-    name_conflicts::Listed,
+    name_conflicts::DockerNetworks,
     pools,
     protocol::EngineId,
     registry::{DockerNetwork, Registry, RegistryError},
@@ -54,7 +54,7 @@ pub(super) struct Driver {
     /// Findings for synced networks that the local Docker daemon failed to create or remove.
     pub(super) unsynced: Mutex<Vec<Found>>,
     /// Docker networks with other drivers, cached to detect name conflicts with weft networks.
-    pub(super) listed: Mutex<Listed>,
+    pub(super) listed: Mutex<DockerNetworks>,
     /// Other nodes' findings about weft networks that the local Docker daemon uses.
     pub(super) peer_findings: Mutex<BTreeMap<NodeId, Vec<Finding>>>,
     /// Serialises finding or creating a weft network, because Docker's calls run concurrently.
@@ -109,7 +109,7 @@ impl Driver {
     }
 
     /// Returns a snapshot that reflects every request already sent to the control task.
-    async fn newest(&self) -> Result<Arc<Snapshot>, Refusal> {
+    async fn latest_snapshot(&self) -> Result<Arc<Snapshot>, Refusal> {
         self.control.usage().await?;
         Ok(self.snapshot())
     }
@@ -148,7 +148,7 @@ impl Driver {
         });
         let unsynced = self.unsynced.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let listed = self.listed.lock().unwrap_or_else(PoisonError::into_inner);
-        unusable.chain(unsynced).chain(listed.namesakes(&self.snapshot().cluster)).collect()
+        unusable.chain(unsynced).chain(listed.conflicts(&self.snapshot().cluster)).collect()
     }
 
     /// Returns the weft networks that are bound to a local Docker network.
@@ -186,7 +186,7 @@ impl Driver {
                 None => self.docker_name(id).await?,
             };
             let network = self.find_or_create(&docker.wanted, name).await?;
-            if !self.note_binding(id, network.id).await? {
+            if !self.record_binding(id, network.id).await? {
                 // Docker removed its network during the lookup, before there was a weft network to
                 // release.
                 self.release_network(network.id).await;
@@ -199,7 +199,7 @@ impl Driver {
             // name.
             Some(other) if other.name == network.name && self.is_unused(bound) => {
                 docker.wanted.check_same(other)?;
-                self.note_binding(id, other.id).await?;
+                self.record_binding(id, other.id).await?;
                 self.remove_superseded(bound).await;
                 Ok(Arc::clone(other))
             }
@@ -215,7 +215,7 @@ impl Driver {
         name: Label,
     ) -> Result<Arc<Network>, Refusal> {
         for _ in 0..3 {
-            let snapshot = self.newest().await?;
+            let snapshot = self.latest_snapshot().await?;
             if let Some(network) = pools::by_name(&snapshot.cluster, &name) {
                 match wanted.check_same(network) {
                     Ok(()) => return Ok(Arc::clone(network)),
@@ -231,14 +231,14 @@ impl Driver {
             if snapshot.warming_up {
                 // The network may exist on peers that this agent has not synced with since it
                 // started.
-                let heard = |snapshot: &Arc<Snapshot>| !snapshot.warming_up;
-                let _ = self.snapshots().wait_for(heard).await;
+                let warmed_up = |snapshot: &Arc<Snapshot>| !snapshot.warming_up;
+                let _ = self.snapshots().wait_for(warmed_up).await;
                 continue;
             }
             let wanted = self.with_free_subnets(wanted, &snapshot.cluster).await?;
             match self.control.create_network(wanted.definition(name.clone())).await {
                 Ok(id) => {
-                    let snapshot = self.newest().await?;
+                    let snapshot = self.latest_snapshot().await?;
                     if let Some(network) = snapshot.cluster.network(id) {
                         return Ok(Arc::clone(network));
                     }
@@ -280,7 +280,7 @@ impl Driver {
     }
 
     async fn docker_name(&self, id: &EngineId) -> Result<Label, Refusal> {
-        let asked = time::timeout(QUICK, self.client.network(id)).await;
+        let response = time::timeout(API_TIMEOUT, self.client.network(id)).await;
         let unknown = |why: String| {
             Refusal::new(
                 RefusalKind::Unavailable,
@@ -290,7 +290,7 @@ impl Driver {
                 ),
             )
         };
-        match asked {
+        match response {
             Ok(Ok(network)) => Ok(Label::standing_for(&network.name)),
             Ok(Err(error)) => Err(unknown(Chain(&error).to_string())),
             Err(_) => Err(unknown("request timed out".into())),
@@ -299,7 +299,7 @@ impl Driver {
 
     /// Records the binding of a Docker network to a weft network. Returns `false` if Docker has
     /// removed its network.
-    async fn note_binding(&self, id: &EngineId, network: NetworkId) -> Result<bool, Refusal> {
+    async fn record_binding(&self, id: &EngineId, network: NetworkId) -> Result<bool, Refusal> {
         self.change(|known| match known.networks.get_mut(id) {
             Some(docker) => {
                 docker.network = Some(network);
@@ -323,7 +323,7 @@ impl Driver {
     /// Updates the registry and notifies subscribers.
     pub(super) async fn change<T>(
         &self,
-        change: impl FnOnce(&mut super::registry::Known) -> T,
+        change: impl FnOnce(&mut super::registry::RegistryState) -> T,
     ) -> Result<T, Refusal> {
         let changed = self.registry.change(change).await.map_err(|error| unwritable(&error))?;
         self.changed.send_replace(());
@@ -405,4 +405,4 @@ fn unwritable(error: &RegistryError) -> Refusal {
 
 /// The timeout for Docker API requests that do not wait on a container, with headroom for a busy
 /// host.
-pub(super) const QUICK: Duration = Duration::from_secs(5);
+pub(super) const API_TIMEOUT: Duration = Duration::from_secs(5);

@@ -7,17 +7,17 @@ use weft_model::{Chain, EndpointId, Family, Label, MacAddr, Network};
 
 use super::{
     client::NetworkInspect,
-    driver::{Driver, QUICK},
+    driver::{API_TIMEOUT, Driver},
     names, ports,
     protocol::{
-        CreateEndpoint, EndpointCreated, EndpointNamed, EngineId, InterfaceGiven, InterfaceName,
+        CreateEndpoint, EndpointCreated, EndpointRef, EngineId, InterfaceName, InterfaceResponse,
         Join, Joined, ProgramExternalConnectivity,
     },
-    registry::{DockerEndpoint, DockerNetwork, JoinedAs, Known},
+    registry::{DockerEndpoint, DockerNetwork, RegistryState, SandboxAttachment},
 };
 use crate::{
     api::types::{Attach, PublishedPort, Sandbox},
-    engines::{naming::use_id, retry::insist},
+    engines::{naming::use_id, retry::with_retry},
     host::clock,
 };
 use weft_control::refusal::{Refusal, RefusalKind, refuse};
@@ -26,45 +26,44 @@ impl Driver {
     /// Handles `CreateEndpoint`. Docker has already reserved the endpoint's addresses through IPAM.
     pub(super) async fn create_endpoint(
         &self,
-        asked: CreateEndpoint,
+        req: CreateEndpoint,
     ) -> Result<EndpointCreated, Refusal> {
-        let network = self.bind(&asked.network_id).await?;
-        let addresses: Vec<IpAddr> = [asked.interface.address, asked.interface.address_v6]
+        let network = self.bind(&req.network_id).await?;
+        let addresses: Vec<IpAddr> = [req.interface.address, req.interface.address_v6]
             .into_iter()
             .flatten()
             .map(|net| net.addr())
             .collect();
         check_addresses(&network, &addresses)?;
-        let given = asked.interface.mac_address;
+        let given = req.interface.mac_address;
         let mac = given.unwrap_or_else(|| MacAddr::for_address(network.id, addresses[0]));
         let endpoint = DockerEndpoint {
-            network: asked.network_id,
+            network: req.network_id,
             addresses,
             mac,
             joined: None,
             since: clock::unix_seconds(),
         };
-        self.change(|known| known.endpoints.entry(asked.endpoint_id).or_insert(endpoint).mac)
-            .await?;
+        self.change(|known| known.endpoints.entry(req.endpoint_id).or_insert(endpoint).mac).await?;
         let mac_address = given.is_none().then_some(mac);
-        Ok(EndpointCreated { interface: InterfaceGiven { mac_address } })
+        Ok(EndpointCreated { interface: InterfaceResponse { mac_address } })
     }
 
     /// Handles `Join` by creating the interface, which Docker moves into the sandbox, and
     /// publishing the container's name.
-    pub(super) async fn join(&self, asked: Join) -> Result<Joined, Refusal> {
-        let id = &asked.endpoint_id;
-        let docker = self.docker_network(&asked.network_id).await?;
-        let mut network = self.bind(&asked.network_id).await?;
+    pub(super) async fn join(&self, req: Join) -> Result<Joined, Refusal> {
+        let id = &req.endpoint_id;
+        let docker = self.docker_network(&req.network_id).await?;
+        let mut network = self.bind(&req.network_id).await?;
         let endpoint = self.registry.read(|known| known.endpoints.get(id).cloned()).await;
         let endpoint = endpoint.ok_or_else(|| {
             Refusal::missing(format!("endpoint {id} is unknown to weft; restart the container"))
         })?;
-        let sandbox = Path::new(&asked.sandbox_key);
+        let sandbox = Path::new(&req.sandbox_key);
         if !sandbox.is_absolute() {
             return refuse(
                 "sandbox",
-                format!("invalid sandbox path {:?}: expected an absolute path", asked.sandbox_key),
+                format!("invalid sandbox path {:?}: expected an absolute path", req.sandbox_key),
             );
         }
         let before = endpoint.joined.as_ref();
@@ -72,11 +71,11 @@ impl Driver {
             Some(before) if self.ifname(before.endpoint).is_some() => before.endpoint,
             _ => {
                 self.leave_sandbox(id).await?;
-                match self.attach(&asked, &docker, &network, &endpoint).await {
+                match self.attach(&req, &docker, &network, &endpoint).await {
                     // The weft network was deleted as unused during the attach, so recreate it.
                     Err(_) if self.snapshot().cluster.network(network.id).is_none() => {
-                        network = self.bind(&asked.network_id).await?;
-                        self.attach(&asked, &docker, &network, &endpoint).await?
+                        network = self.bind(&req.network_id).await?;
+                        self.attach(&req, &docker, &network, &endpoint).await?
                     }
                     outcome => outcome?,
                 }
@@ -99,28 +98,28 @@ impl Driver {
     }
 
     /// Handles `Leave` by withdrawing the endpoint's names and removing its interface. Idempotent.
-    pub(super) async fn leave(&self, asked: EndpointNamed) -> Result<(), Refusal> {
-        self.leave_sandbox(&asked.endpoint_id).await
+    pub(super) async fn leave(&self, req: EndpointRef) -> Result<(), Refusal> {
+        self.leave_sandbox(&req.endpoint_id).await
     }
 
     /// Handles `DeleteEndpoint`. Idempotent.
-    pub(super) async fn delete_endpoint(&self, asked: EndpointNamed) -> Result<(), Refusal> {
-        self.forget_endpoint(&asked.endpoint_id).await
+    pub(super) async fn delete_endpoint(&self, req: EndpointRef) -> Result<(), Refusal> {
+        self.forget_endpoint(&req.endpoint_id).await
     }
 
     /// Handles `ProgramExternalConnectivity` by publishing the ports of a container whose default
     /// route uses this endpoint.
     pub(super) async fn program_ports(
         &self,
-        asked: ProgramExternalConnectivity,
+        req: ProgramExternalConnectivity,
     ) -> Result<(), Refusal> {
-        let docker = self.docker_network(&asked.network_id).await?;
+        let docker = self.docker_network(&req.network_id).await?;
         if !docker.wanted.gateway {
             // Docker publishes the ports itself, through `docker_gwbridge`.
             return Ok(());
         }
-        let requests = ports::requests(&asked.options)?;
-        let id = &asked.endpoint_id;
+        let requests = ports::requests(&req.options)?;
+        let id = &req.endpoint_id;
         let endpoint = self.joined(id).await.ok_or_else(|| {
             Refusal::missing(format!(
                 "endpoint {id} is not attached to a sandbox; restart the container"
@@ -135,8 +134,8 @@ impl Driver {
 
     /// Handles `RevokeExternalConnectivity`, which Docker sends when the container stops or its
     /// default route moves to another network. Idempotent.
-    pub(super) async fn revoke_ports(&self, asked: EndpointNamed) -> Result<(), Refusal> {
-        match self.joined(&asked.endpoint_id).await {
+    pub(super) async fn revoke_ports(&self, req: EndpointRef) -> Result<(), Refusal> {
+        match self.joined(&req.endpoint_id).await {
             Some(endpoint) => self.control.close_ports(endpoint).await,
             None => Ok(()),
         }
@@ -144,7 +143,8 @@ impl Driver {
 
     /// Returns the weft endpoint ID of a Docker endpoint that has joined a sandbox.
     async fn joined(&self, id: &EngineId) -> Option<EndpointId> {
-        let joined = |known: &Known| known.endpoints.get(id)?.joined.as_ref().map(|j| j.endpoint);
+        let joined =
+            |known: &RegistryState| known.endpoints.get(id)?.joined.as_ref().map(|j| j.endpoint);
         self.registry.read(joined).await
     }
 
@@ -191,16 +191,16 @@ impl Driver {
 
     async fn attach(
         &self,
-        asked: &Join,
+        req: &Join,
         docker: &DockerNetwork,
         network: &Network,
         endpoint: &DockerEndpoint,
     ) -> Result<EndpointId, Refusal> {
-        let id = &asked.endpoint_id;
-        let is_led_out_by_docker = !docker.wanted.gateway && !network.internal;
+        let id = &req.endpoint_id;
+        let uses_gateway_bridge = !docker.wanted.gateway && !network.internal;
         let (listed, ()) =
-            tokio::join!(time::timeout(QUICK, self.client.network(&asked.network_id)), async {
-                if is_led_out_by_docker {
+            tokio::join!(time::timeout(API_TIMEOUT, self.client.network(&req.network_id)), async {
+                if uses_gateway_bridge {
                     self.prepare_gateway_bridge().await;
                 }
             });
@@ -216,12 +216,12 @@ impl Driver {
         let name = members.clone().find(|member| member.endpoint_id == *id);
         let description = names::at_join(name.map(|member| member.name.as_str()), id);
         if let Some(listing) = &listing {
-            self.make_way(&asked.network_id, listing, &description.name).await?;
+            self.remove_stale_endpoints(&req.network_id, listing, &description.name).await?;
         }
         let mut request = Attach {
             network: network.id.to_string(),
             name: description.name,
-            sandbox: Sandbox::Engine(asked.sandbox_key.clone().into()),
+            sandbox: Sandbox::Engine(req.sandbox_key.clone().into()),
             aliases: description.aliases,
             addresses: endpoint.addresses.clone(),
             mac: Some(endpoint.mac),
@@ -234,26 +234,27 @@ impl Driver {
         };
         let reserved = endpoint.addresses.iter().filter_map(|ip| self.reservation(network.id, *ip));
         let reserved: Vec<EndpointId> = reserved.collect();
-        let attached = match self.attach_patiently(&request, &reserved).await {
+        let attached = match self.attach_with_retry(&request, &reserved).await {
             Err(Refusal { kind: RefusalKind::Conflict, field: Some("name"), .. }) => {
                 use_id(&mut request.name, &mut request.aliases, id.short());
-                self.attach_patiently(&request, &reserved).await?
+                self.attach_with_retry(&request, &reserved).await?
             }
             outcome => outcome?,
         };
         for ip in &endpoint.addresses {
             self.take_reservation(network.id, *ip);
         }
-        let joined = JoinedAs { sandbox: asked.sandbox_key.clone().into(), endpoint: attached };
+        let joined =
+            SandboxAttachment { sandbox: req.sandbox_key.clone().into(), endpoint: attached };
         let since = clock::unix_seconds();
-        let noted = self
+        let recorded = self
             .change(|known| {
                 let endpoint = known.endpoints.get_mut(id)?;
                 (endpoint.joined, endpoint.since) = (Some(joined), since);
                 Some(())
             })
             .await;
-        match noted {
+        match recorded {
             Ok(Some(())) => Ok(attached),
             // Roll back: an endpoint that is missing from the registry would never be detached.
             Ok(None) => {
@@ -269,17 +270,17 @@ impl Driver {
         }
     }
 
-    async fn attach_patiently(
+    async fn attach_with_retry(
         &self,
         request: &Attach,
         reserved: &[EndpointId],
     ) -> Result<EndpointId, Refusal> {
-        insist(|| self.control.attach_reserved(request.clone(), reserved.to_vec())).await
+        with_retry(|| self.control.attach_reserved(request.clone(), reserved.to_vec())).await
     }
 
     /// Removes stale endpoints named `name` that Docker no longer lists, as happens after its
     /// daemon is killed.
-    async fn make_way(
+    async fn remove_stale_endpoints(
         &self,
         network: &EngineId,
         listing: &NetworkInspect,

@@ -13,7 +13,7 @@ use weft_model::Chain;
 
 use super::{
     client::ClientError,
-    driver::{Driver, QUICK},
+    driver::{API_TIMEOUT, Driver},
 };
 use weft_control::refusal::{Refusal, RefusalKind};
 
@@ -28,7 +28,7 @@ impl Driver {
     pub(super) async fn prepare_gateway_bridge(&self) {
         // Containers that start together call this concurrently.
         let _one = self.bridging.lock().await;
-        match time::timeout(QUICK, self.client.network_named(NAME)).await {
+        match time::timeout(API_TIMEOUT, self.client.network_named(NAME)).await {
             Ok(Err(error)) if error.is_missing() => {}
             Ok(_) | Err(_) => return,
         }

@@ -13,13 +13,13 @@ pub const DOCKER_LABEL: &str = "weft.docker";
 
 /// Returns whether `driver` names a weft driver. A managed plugin's name may include a registry
 /// prefix and a tag.
-pub(super) fn is_ours(driver: &str) -> bool {
+pub(super) fn is_weft_driver(driver: &str) -> bool {
     let image = driver.rsplit('/').next().unwrap_or(driver);
     let name = image.split(':').next().unwrap_or(image);
     [PLUGIN, SWARM_PLUGIN].contains(&name)
 }
 
 /// Returns whether `network` must exist in Docker on every host.
-pub(super) fn is_marked(network: &Network) -> bool {
+pub(super) fn is_synced(network: &Network) -> bool {
     network.labels.get(DOCKER_LABEL).is_some_and(|value| value == "true")
 }

@@ -8,7 +8,7 @@ use weft_model::{Driver, Label, NetworkId};
 
 use super::{
     client::NetworkInspect,
-    identifiers::{is_marked, is_ours},
+    identifiers::{is_synced, is_weft_driver},
 };
 use crate::api::{
     findings::{Found, found},
@@ -17,9 +17,9 @@ use crate::api::{
 
 /// The local Docker daemon's networks, as of the last listing.
 #[derive(Default)]
-pub(super) struct Listed {
+pub(super) struct DockerNetworks {
     /// The Docker networks that use other drivers.
-    plain: Vec<NetworkInspect>,
+    foreign: Vec<NetworkInspect>,
     /// The weft networks that are bound to a local Docker network, under any name.
     pub(super) bound: BTreeSet<NetworkId>,
 }
@@ -27,31 +27,31 @@ pub(super) struct Listed {
 /// Docker's built-in networks, which cannot be removed.
 const PREDEFINED: [&str; 3] = ["bridge", "host", "none"];
 
-impl Listed {
+impl DockerNetworks {
     /// Replaces the cached Docker networks, ignoring built-in networks and weft's own.
     pub(super) fn update(&mut self, mut networks: Vec<NetworkInspect>) {
         networks.retain(|network| {
-            !is_ours(&network.driver) && !PREDEFINED.contains(&network.name.as_str())
+            !is_weft_driver(&network.driver) && !PREDEFINED.contains(&network.name.as_str())
         });
-        self.plain = networks;
+        self.foreign = networks;
     }
 
     /// Returns a finding for each Docker network that has the name of an unbound weft network.
-    pub(super) fn namesakes(&self, cluster: &Cluster) -> Vec<Found> {
-        let hiding = self.plain.iter().filter(|plain| {
-            let name = Label::standing_for(&plain.name);
+    pub(super) fn conflicts(&self, cluster: &Cluster) -> Vec<Found> {
+        let conflicting = self.foreign.iter().filter(|foreign| {
+            let name = Label::standing_for(&foreign.name);
             cluster.find_network(name.as_str()).is_some_and(|network| {
                 // A synced network gets its own finding when Docker refuses to create it.
-                let is_missing = !self.bound.contains(&network.id) && !is_marked(network);
+                let is_missing = !self.bound.contains(&network.id) && !is_synced(network);
                 is_missing && network.name == name && network.driver == Driver::Overlay
             })
         });
-        hiding.map(namesake).collect()
+        conflicting.map(conflict_finding).collect()
     }
 }
 
-fn namesake(plain: &NetworkInspect) -> Found {
-    let NetworkInspect { name, driver, .. } = plain;
+fn conflict_finding(foreign: &NetworkInspect) -> Found {
+    let NetworkInspect { name, driver, .. } = foreign;
     found(
         FindingId::DockerNetwork,
         format!("network {name}"),
@@ -78,14 +78,14 @@ mod tests {
     fn same_named_docker_network_is_reported() {
         let app = network(1, "app");
         let cluster = Builder::default().node(1).network(1, &app).build();
-        let plain = ["app", "blog"]
+        let foreign = ["app", "blog"]
             .map(|name| serde_json::from_value(json!({"Name": name, "Driver": "bridge"})).unwrap());
-        let mut listed = Listed { plain: plain.into(), bound: BTreeSet::new() };
-        let found = listed.namesakes(&cluster);
+        let mut listed = DockerNetworks { foreign: foreign.into(), bound: BTreeSet::new() };
+        let found = listed.conflicts(&cluster);
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found[0].remedy.contains("docker network rm app"), "{found:?}");
         // Bind the weft network under another Docker name, as `-o weft.network=app` does.
         listed.bound.insert(app.id);
-        assert_eq!(listed.namesakes(&cluster), []);
+        assert_eq!(listed.conflicts(&cluster), []);
     }
 }

@@ -22,7 +22,7 @@ const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
 /// labels.
 const OWN_SERVICE: &str = "weft.service";
 /// The labels that determine a container's service.
-const OF_SERVICES: [&str; 5] = [PROJECT, SERVICE, STACK, SWARM_SERVICE, OWN_SERVICE];
+const SERVICE_LABELS: [&str; 5] = [PROJECT, SERVICE, STACK, SWARM_SERVICE, OWN_SERVICE];
 
 /// Describes an endpoint at `Join` time, when only the container name is known.
 pub(super) fn at_join(name: Option<&str>, endpoint: &EngineId) -> Description {
@@ -57,7 +57,7 @@ pub(super) fn description(
             aliases.push(alias);
         }
     }
-    Description { name, aliases, service, labels: fitting(labels) }
+    Description { name, aliases, service, labels: trim_labels(labels) }
 }
 
 /// A container's service membership.
@@ -99,12 +99,12 @@ fn container_name(name: Option<&str>, short_id: &str) -> Names {
 
 /// Trims labels to the record size limit. First keeps only service, `weft.*` and `prometheus.io/*`
 /// labels, then only service labels, then none.
-pub(super) fn fitting(mut labels: Labels) -> Labels {
-    let is_of_service = |key: &str| OF_SERVICES.contains(&key);
-    let is_asked_for =
+pub(super) fn trim_labels(mut labels: Labels) -> Labels {
+    let is_of_service = |key: &str| SERVICE_LABELS.contains(&key);
+    let is_discovery_label =
         |key: &str| ["weft.", "prometheus.io/"].iter().any(|own| key.starts_with(own));
     if label_bytes(&labels) > MOST {
-        labels.retain(|key, _| is_of_service(key) || is_asked_for(key));
+        labels.retain(|key, _| is_of_service(key) || is_discovery_label(key));
     }
     if label_bytes(&labels) > MOST {
         labels.retain(|key, _| is_of_service(key));

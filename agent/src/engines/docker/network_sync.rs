@@ -14,7 +14,7 @@ use weft_model::{Chain, Family, Network, NetworkId};
 use super::{
     client::ClientError,
     driver::Driver,
-    identifiers::{DOCKER_LABEL, PLUGIN, is_marked},
+    identifiers::{DOCKER_LABEL, PLUGIN, is_synced},
     protocol::EngineId,
 };
 use crate::api::{
@@ -27,11 +27,11 @@ use weft_control::{
 };
 
 /// The maximum time to wait for the local Docker daemon to create a synced network.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the conflict-free networks that must exist in Docker on every host.
-pub(super) fn marked(cluster: &Cluster) -> BTreeSet<NetworkId> {
-    let wanted = cluster.networks().filter(|network| is_marked(network));
+pub(super) fn synced_networks(cluster: &Cluster) -> BTreeSet<NetworkId> {
+    let wanted = cluster.networks().filter(|network| is_synced(network));
     wanted.filter(|n| cluster.conflict(n.id).is_none()).map(|network| network.id).collect()
 }
 
@@ -41,7 +41,7 @@ pub(super) struct Refused {
     creations: BTreeMap<NetworkId, Found>,
     removals: BTreeMap<EngineId, Found>,
     /// Whether the cached list of Docker networks with other drivers is current.
-    plain_listed: bool,
+    foreign_listed: bool,
 }
 
 impl Driver {
@@ -55,7 +55,7 @@ impl Driver {
         request.labels.insert(DOCKER_LABEL.into(), "true".into());
         let id = self.control.create_network(request).await?;
         let mut changed = self.changed.subscribe();
-        let made = time::timeout(PATIENCE, async {
+        let made = time::timeout(CREATE_TIMEOUT, async {
             // The watcher task creates the Docker network, here as on every other host.
             while !self.bound().await.contains(&id) {
                 changed.changed().await.expect("the driver owns the sender");
@@ -64,7 +64,7 @@ impl Driver {
         made.await.map_err(|_| {
             unavailable(format!(
                 "the weft network was created, but the local Docker daemon did not add it \
-                 within {PATIENCE:?}; run `journalctl -u weft` for details"
+                 within {CREATE_TIMEOUT:?}; run `journalctl -u weft` for details"
             ))
         })?;
         Ok(id)
@@ -72,11 +72,12 @@ impl Driver {
 
     /// Creates missing synced networks in the local Docker daemon, and removes those whose weft
     /// network was deleted. Skips the operations in `refused` and adds new failures to it.
-    pub(super) async fn fulfil(&self, refused: &mut Refused) {
+    pub(super) async fn sync_networks(&self, refused: &mut Refused) {
         let snapshot = self.snapshot();
         let cluster = &snapshot.cluster;
         let bound = self.bound().await;
-        let due: BTreeSet<NetworkId> = marked(cluster).difference(&bound).copied().collect();
+        let due: BTreeSet<NetworkId> =
+            synced_networks(cluster).difference(&bound).copied().collect();
         for id in &due {
             if refused.creations.contains_key(id) {
                 continue;
@@ -85,7 +86,7 @@ impl Driver {
             match self.client.create_network(&creation(network)).await {
                 Ok(()) => tracing::info!(network = %network.name, "created Docker network"),
                 Err(error) => {
-                    refused.creations.insert(*id, hidden(network, &error));
+                    refused.creations.insert(*id, creation_finding(network, &error));
                     tracing::warn!(network = %network.name, error = %Chain(&error), "failed to create Docker network");
                 }
             }
@@ -106,15 +107,15 @@ impl Driver {
             match self.client.remove_network(id.as_str()).await {
                 Ok(()) => tracing::info!(network = %id, "removed Docker network"),
                 Err(error) => {
-                    refused.removals.insert(id.clone(), left(id, &error));
+                    refused.removals.insert(id.clone(), removal_finding(id, &error));
                     tracing::warn!(network = %id, error = %Chain(&error), "failed to remove Docker network");
                 }
             }
         }
         refused.creations.retain(|id, _| due.contains(id));
         refused.removals.retain(|id, _| ended.contains(id));
-        if !refused.plain_listed {
-            refused.plain_listed = self.list_plain().await;
+        if !refused.foreign_listed {
+            refused.foreign_listed = self.list_foreign_networks().await;
         }
         self.listed.lock().unwrap_or_else(PoisonError::into_inner).bound = bound;
         let findings = refused.creations.values().chain(refused.removals.values());
@@ -122,7 +123,7 @@ impl Driver {
     }
 
     /// Refreshes the list of Docker networks with other drivers. Returns whether Docker responded.
-    async fn list_plain(&self) -> bool {
+    async fn list_foreign_networks(&self) -> bool {
         match self.client.networks().await {
             Ok(networks) => {
                 self.listed.lock().unwrap_or_else(PoisonError::into_inner).update(networks);
@@ -138,7 +139,7 @@ impl Driver {
 
 /// Builds the finding for a synced network that Docker refused to create, usually because of a name
 /// conflict.
-fn hidden(network: &Network, error: &ClientError) -> Found {
+fn creation_finding(network: &Network, error: &ClientError) -> Found {
     let name = &network.name;
     found(
         FindingId::DockerNetwork,
@@ -156,7 +157,7 @@ fn hidden(network: &Network, error: &ClientError) -> Found {
 }
 
 /// Builds the finding for a deleted network that Docker refused to remove.
-fn left(id: &EngineId, error: &ClientError) -> Found {
+fn removal_finding(id: &EngineId, error: &ClientError) -> Found {
     found(
         FindingId::DockerNetwork,
         format!("Docker's network {id}"),

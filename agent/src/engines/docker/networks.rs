@@ -10,7 +10,7 @@ use super::{
     driver::Driver,
     identifiers::ADDRESS_SPACE,
     protocol::{AllocateNetwork, CreateNetwork, DeleteNetwork, EngineId, IpamData},
-    registry::{DockerNetwork, Known},
+    registry::{DockerNetwork, RegistryState},
 };
 use crate::host::clock;
 use weft_control::refusal::{Refusal, RefusalKind, refuse};
@@ -23,60 +23,60 @@ impl Driver {
     ///
     /// Fails if an option is invalid, the IPAM driver is not weft, or the weft network exists with
     /// different settings.
-    pub(super) async fn create_network(&self, asked: CreateNetwork) -> Result<(), Refusal> {
-        let id = &asked.network_id;
+    pub(super) async fn create_network(&self, req: CreateNetwork) -> Result<(), Refusal> {
+        let id = &req.network_id;
         if self.registry.read(|known| known.networks.contains_key(id)).await {
             return Ok(());
         }
-        let data: Vec<&IpamData> = asked.ipv4.iter().chain(&asked.ipv6).collect();
+        let data: Vec<&IpamData> = req.ipv4.iter().chain(&req.ipv6).collect();
         let pools = self.registry.read(|known| pools_of(known, &data)).await?;
         let ranges = pools.values().cloned().collect();
-        let wanted = DesiredNetwork::read(&asked.options, ranges)?;
-        self.take_up(id, wanted, pools.into_keys().collect()).await
+        let wanted = DesiredNetwork::read(&req.options, ranges)?;
+        self.register_network(id, wanted, pools.into_keys().collect()).await
     }
 
     /// Handles `CreateNetwork` for a Swarm-scoped network, which has the same ID on every node.
-    pub(super) async fn create_swarm_network(&self, asked: CreateNetwork) -> Result<(), Refusal> {
-        let id = &asked.network_id;
+    pub(super) async fn create_swarm_network(&self, req: CreateNetwork) -> Result<(), Refusal> {
+        let id = &req.network_id;
         if self.registry.read(|known| known.networks.contains_key(id)).await {
             return Ok(());
         }
-        let ranges = swarm_ranges(asked.ipv4.iter().chain(&asked.ipv6))?;
-        let mut wanted = DesiredNetwork::read(&asked.options, ranges)?;
+        let ranges = swarm_ranges(req.ipv4.iter().chain(&req.ipv6))?;
+        let mut wanted = DesiredNetwork::read(&req.options, ranges)?;
         (wanted.name, wanted.keep) = (Some(swarm_name(wanted.name, id)), true);
-        self.take_up(id, wanted, Vec::new()).await
+        self.register_network(id, wanted, Vec::new()).await
     }
 
     /// Handles `AllocateNetwork` on a Swarm manager by creating the weft network before any node
     /// uses it. Returns the options that Swarm passes to the nodes.
     pub(super) async fn allocate_network(
         &self,
-        asked: AllocateNetwork,
+        req: AllocateNetwork,
     ) -> Result<BTreeMap<String, String>, Refusal> {
-        let generic = BTreeMap::from([(GENERIC.to_owned(), json!(asked.options))]);
-        let ranges = swarm_ranges(asked.ipv4.iter().chain(&asked.ipv6))?;
+        let generic = BTreeMap::from([(GENERIC.to_owned(), json!(req.options))]);
+        let ranges = swarm_ranges(req.ipv4.iter().chain(&req.ipv6))?;
         // `FreeNetwork` deletes the weft network, so it must not be cleaned up as unused.
         let wanted = DesiredNetwork { keep: true, ..DesiredNetwork::read(&generic, ranges)? };
-        let name = swarm_name(wanted.name.clone(), &asked.network_id);
+        let name = swarm_name(wanted.name.clone(), &req.network_id);
         self.find_or_create(&wanted, name.clone()).await?;
         // Pass the weft network name to the nodes, because it may differ from the Swarm network
         // name.
-        let mut options = asked.options;
+        let mut options = req.options;
         options.insert("weft.network".into(), name.to_string());
         Ok(options)
     }
 
     /// Handles `FreeNetwork` by removing the weft network, unless the user named it with `-o
     /// weft.network`.
-    pub(super) async fn free_network(&self, asked: DeleteNetwork) -> Result<(), Refusal> {
-        let name = swarm_name(None, &asked.network_id);
+    pub(super) async fn free_network(&self, req: DeleteNetwork) -> Result<(), Refusal> {
+        let name = swarm_name(None, &req.network_id);
         match self.control.remove_network(name.to_string(), false).await {
             Err(refusal) if refusal.kind == RefusalKind::Missing => Ok(()),
             other => other,
         }
     }
 
-    async fn take_up(
+    async fn register_network(
         &self,
         id: &EngineId,
         wanted: DesiredNetwork,
@@ -147,7 +147,7 @@ fn swarm_ranges<'a>(data: impl Iterator<Item = &'a IpamData>) -> Result<Vec<Rang
 }
 
 /// Matches a new network's IPAM data to unused pools. Returns each pool's ID and address range.
-fn pools_of(known: &Known, data: &[&IpamData]) -> Result<BTreeMap<String, Range>, Refusal> {
+fn pools_of(known: &RegistryState, data: &[&IpamData]) -> Result<BTreeMap<String, Range>, Refusal> {
     let mut pools = BTreeMap::new();
     let mut families = BTreeSet::new();
     for data in data {

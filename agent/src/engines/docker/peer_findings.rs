@@ -15,39 +15,39 @@ use crate::{
 };
 
 /// The interval between polls of other nodes.
-const LOOK: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of nodes polled per round, in rotation, so that the cost does not grow with the
 /// cluster.
-const AT_A_TIME: usize = 8;
+const BATCH_SIZE: usize = 8;
 
 /// Polls other nodes' findings until `stop`. Sends no requests while the local Docker daemon has no
 /// weft network.
 pub(crate) async fn follow(docker: Handle, diagnosis: Diagnosis, stop: CancellationToken) {
     let mut last = None;
-    while stop.run_until_cancelled(time::sleep(LOOK)).await.is_some() {
-        if stop.run_until_cancelled(look(&docker, &diagnosis, &mut last)).await.is_none() {
+    while stop.run_until_cancelled(time::sleep(POLL_INTERVAL)).await.is_some() {
+        if stop.run_until_cancelled(poll(&docker, &diagnosis, &mut last)).await.is_none() {
             return;
         }
     }
 }
 
-async fn look(docker: &Handle, diagnosis: &Diagnosis, last: &mut Option<NodeId>) {
+async fn poll(docker: &Handle, diagnosis: &Diagnosis, last: &mut Option<NodeId>) {
     let snapshot = diagnosis.report.snapshot();
     let bound = docker.bound().await;
     let known = bound.iter().filter_map(|id| snapshot.cluster.network(*id));
     let known: Vec<Label> = known.map(|network| network.name.clone()).collect();
-    let asked = match known.is_empty() {
+    let polled = match known.is_empty() {
         true => Vec::new(),
         false => next(&snapshot.cluster, snapshot.me, *last),
     };
     let mut read = BTreeMap::new();
-    for node in &asked {
+    for node in &polled {
         // Ignore errors: an unreachable node has its own finding.
         if let Ok(status) = diagnosis.read::<Status>(&snapshot, *node, "/v1/status").await {
             read.insert(*node, about(status, &snapshot.cluster.node_name(*node), &known));
         }
     }
-    *last = asked.last().copied().or(*last);
+    *last = polled.last().copied().or(*last);
     let mut peers = docker.driver.peer_findings.lock().unwrap_or_else(PoisonError::into_inner);
     peers.extend(read);
     peers.retain(|node, found| {
@@ -61,7 +61,7 @@ fn next(cluster: &Cluster, me: NodeId, last: Option<NodeId>) -> Vec<NodeId> {
     let others = cluster.members().filter(|m| m.id != me && m.liveness == Liveness::Alive);
     let mut others: Vec<NodeId> = others.map(|member| member.id).collect();
     others.sort_by_key(|id| (last.is_some_and(|last| *id <= last), *id));
-    others.truncate(AT_A_TIME);
+    others.truncate(BATCH_SIZE);
     others
 }
 
@@ -87,15 +87,15 @@ mod tests {
     fn rotation_polls_every_peer() {
         let many = (1..=20).fold(Builder::default(), Builder::node).build();
         let mut last = None;
-        let mut asked = Vec::new();
+        let mut polled = Vec::new();
         for _ in 0..3 {
             let turn = next(&many, node_id(3), last);
-            assert_eq!(turn.len(), AT_A_TIME);
+            assert_eq!(turn.len(), BATCH_SIZE);
             last = turn.last().copied();
-            asked.extend(turn);
+            polled.extend(turn);
         }
-        asked.sort();
-        asked.dedup();
-        assert_eq!(asked.len(), 19);
+        polled.sort();
+        polled.dedup();
+        assert_eq!(polled.len(), 19);
     }
 }

@@ -21,7 +21,7 @@ use super::{
     driver::Driver,
     identifiers::ADDRESS_SPACE,
     protocol::{
-        AllocateNetwork, CreateEndpoint, CreateNetwork, DeleteNetwork, EndpointNamed, Join,
+        AllocateNetwork, CreateEndpoint, CreateNetwork, DeleteNetwork, EndpointRef, Join,
         ProgramExternalConnectivity, ReleaseAddress, ReleasePool, RequestAddress, RequestPool,
     },
 };
@@ -53,8 +53,8 @@ async fn call(
     Path(method): Path<String>,
     body: Bytes,
 ) -> Response {
-    let answered = time::timeout(DEADLINE, answer(&driver, scope, &method, &body)).await;
-    let refusal = match answered {
+    let result = time::timeout(DEADLINE, dispatch(&driver, scope, &method, &body)).await;
+    let refusal = match result {
         Ok(Ok(Some(value))) => return Json(value).into_response(),
         Ok(Ok(None)) => return unimplemented(&method),
         Ok(Err(refusal)) => refusal,
@@ -80,7 +80,7 @@ fn unimplemented(method: &str) -> Response {
 }
 
 /// Dispatches one plugin call. Returns `None` for an unknown method.
-async fn answer(
+async fn dispatch(
     driver: &Driver,
     scope: Scope,
     method: &str,
@@ -88,20 +88,20 @@ async fn answer(
 ) -> Result<Option<Value>, Refusal> {
     match method {
         "Plugin.Activate" if scope == Scope::Swarm => {
-            written(json!({"Implements": ["NetworkDriver"]}))
+            json_response(json!({"Implements": ["NetworkDriver"]}))
         }
-        "Plugin.Activate" => written(json!({"Implements": ["NetworkDriver", "IpamDriver"]})),
+        "Plugin.Activate" => json_response(json!({"Implements": ["NetworkDriver", "IpamDriver"]})),
 
         "NetworkDriver.GetCapabilities" => {
             let reach = if scope == Scope::Local { "local" } else { "global" };
-            written(json!({"Scope": reach, "ConnectivityScope": "global"}))
+            json_response(json!({"Scope": reach, "ConnectivityScope": "global"}))
         }
         "NetworkDriver.CreateNetwork" if scope == Scope::Swarm => {
             done(driver.create_swarm_network(read::<CreateNetwork>(method, body)?).await)
         }
         "NetworkDriver.AllocateNetwork" if scope == Scope::Swarm => {
             let options = driver.allocate_network(read::<AllocateNetwork>(method, body)?).await?;
-            written(json!({"Options": options}))
+            json_response(json!({"Options": options}))
         }
         "NetworkDriver.FreeNetwork" if scope == Scope::Swarm => {
             done(driver.free_network(read::<DeleteNetwork>(method, body)?).await)
@@ -110,8 +110,8 @@ async fn answer(
             done(driver.create_network(read::<CreateNetwork>(method, body)?).await)
         }
         "NetworkDriver.DeleteNetwork" => {
-            let asked = read::<DeleteNetwork>(method, body)?;
-            done(driver.forget_network(&asked.network_id).await)
+            let req = read::<DeleteNetwork>(method, body)?;
+            done(driver.forget_network(&req.network_id).await)
         }
         "NetworkDriver.AllocateNetwork" | "NetworkDriver.FreeNetwork" => Err(Refusal::new(
             RefusalKind::Invalid,
@@ -119,42 +119,44 @@ async fn answer(
              networks span all hosts anyway",
         )),
         "NetworkDriver.CreateEndpoint" => {
-            written(driver.create_endpoint(read::<CreateEndpoint>(method, body)?).await?)
+            json_response(driver.create_endpoint(read::<CreateEndpoint>(method, body)?).await?)
         }
         "NetworkDriver.DeleteEndpoint" => {
-            done(driver.delete_endpoint(read::<EndpointNamed>(method, body)?).await)
+            done(driver.delete_endpoint(read::<EndpointRef>(method, body)?).await)
         }
         "NetworkDriver.EndpointOperInfo" => {
-            read::<EndpointNamed>(method, body)?;
-            written(json!({"Value": {}}))
+            read::<EndpointRef>(method, body)?;
+            json_response(json!({"Value": {}}))
         }
-        "NetworkDriver.Join" => written(driver.join(read::<Join>(method, body)?).await?),
-        "NetworkDriver.Leave" => done(driver.leave(read::<EndpointNamed>(method, body)?).await),
+        "NetworkDriver.Join" => json_response(driver.join(read::<Join>(method, body)?).await?),
+        "NetworkDriver.Leave" => done(driver.leave(read::<EndpointRef>(method, body)?).await),
         "NetworkDriver.ProgramExternalConnectivity" => {
             done(driver.program_ports(read::<ProgramExternalConnectivity>(method, body)?).await)
         }
         "NetworkDriver.RevokeExternalConnectivity" => {
-            done(driver.revoke_ports(read::<EndpointNamed>(method, body)?).await)
+            done(driver.revoke_ports(read::<EndpointRef>(method, body)?).await)
         }
         // Ignore Swarm's node discovery, because weft tracks its own members.
-        "NetworkDriver.DiscoverNew" | "NetworkDriver.DiscoverDelete" => written(json!({})),
-        "NetworkDriver.GwAllocCheck" => written(json!({"SkipIPv4": false, "SkipIPv6": false})),
+        "NetworkDriver.DiscoverNew" | "NetworkDriver.DiscoverDelete" => json_response(json!({})),
+        "NetworkDriver.GwAllocCheck" => {
+            json_response(json!({"SkipIPv4": false, "SkipIPv6": false}))
+        }
 
         "IpamDriver.GetCapabilities" => {
-            written(json!({"RequiresMACAddress": false, "RequiresRequestReplay": false}))
+            json_response(json!({"RequiresMACAddress": false, "RequiresRequestReplay": false}))
         }
-        "IpamDriver.GetDefaultAddressSpaces" => written(json!({
+        "IpamDriver.GetDefaultAddressSpaces" => json_response(json!({
             "LocalDefaultAddressSpace": ADDRESS_SPACE,
             "GlobalDefaultAddressSpace": ADDRESS_SPACE,
         })),
         "IpamDriver.RequestPool" => {
-            written(driver.request_pool(read::<RequestPool>(method, body)?).await?)
+            json_response(driver.request_pool(read::<RequestPool>(method, body)?).await?)
         }
         "IpamDriver.ReleasePool" => {
             done(driver.release_pool(read::<ReleasePool>(method, body)?).await)
         }
         "IpamDriver.RequestAddress" => {
-            written(driver.request_address(read::<RequestAddress>(method, body)?).await?)
+            json_response(driver.request_address(read::<RequestAddress>(method, body)?).await?)
         }
         "IpamDriver.ReleaseAddress" => {
             done(driver.release_address(read::<ReleaseAddress>(method, body)?).await)
@@ -174,8 +176,8 @@ fn read<T: DeserializeOwned>(method: &str, body: &[u8]) -> Result<T, Refusal> {
     })
 }
 
-fn written(answer: impl Serialize) -> Result<Option<Value>, Refusal> {
-    Ok(Some(serde_json::to_value(answer).expect("the response is serialisable")))
+fn json_response(dispatch: impl Serialize) -> Result<Option<Value>, Refusal> {
+    Ok(Some(serde_json::to_value(dispatch).expect("the response is serialisable")))
 }
 
 fn done(outcome: Result<(), Refusal>) -> Result<Option<Value>, Refusal> {

@@ -12,7 +12,7 @@ use weft_model::{Driver, Family, Label, Network, NetworkId, Subnet};
 use super::{
     desired::{Range, network_name},
     protocol::RequestPool,
-    registry::{Known, Pool},
+    registry::{Pool, RegistryState},
 };
 use weft_control::{
     cluster::Cluster,
@@ -22,9 +22,9 @@ use weft_control::{
 
 /// The maximum number of pools without a network. Docker keeps requesting pools while the result
 /// overlaps a host route, so each request gets a different subnet and this limit ends the loop.
-const MOST_UNUSED: usize = 64;
+const MAX_UNUSED_POOLS: usize = 64;
 /// The time after which a pool without a network expires, in seconds.
-const UNUSED_FOR: u64 = 600;
+const UNUSED_POOL_TTL_SECS: u64 = 600;
 
 /// Allocates a pool and returns its ID and subnet. `random` must be fresh for each call.
 ///
@@ -32,15 +32,15 @@ const UNUSED_FOR: u64 = 600;
 ///
 /// Fails if the requested subnet is invalid or too many pools are unused.
 pub(super) fn grant(
-    known: &mut Known,
+    known: &mut RegistryState,
     cluster: &Cluster,
-    asked: &RequestPool,
+    req: &RequestPool,
     random: [u8; 16],
     now: u64,
 ) -> Result<(String, Subnet), Refusal> {
-    known.pools.retain(|_, pool| pool.network.is_some() || now < pool.since + UNUSED_FOR);
+    known.pools.retain(|_, pool| pool.network.is_some() || now < pool.since + UNUSED_POOL_TTL_SECS);
     let unused = known.pools.values().filter(|pool| pool.network.is_none()).count();
-    if unused >= MOST_UNUSED {
+    if unused >= MAX_UNUSED_POOLS {
         return Err(Refusal::new(
             RefusalKind::Unavailable,
             format!(
@@ -49,17 +49,17 @@ pub(super) fn grant(
             ),
         ));
     }
-    let name = named_network(&asked.options)?;
-    let range = match asked.pool {
+    let name = named_network(&req.options)?;
+    let range = match req.pool {
         Some(net) => {
             let subnet = Subnet::try_from(net)
                 .map_err(|error| Refusal::field("subnets", error.to_string()))?;
-            range(subnet, false, asked)
+            range(subnet, false, req)
         }
-        None if asked.sub_pool.is_some() => {
+        None if req.sub_pool.is_some() => {
             return refuse("ip_ranges", "--ip-range requires --subnet");
         }
-        None => range(pick(known, cluster, name.as_ref(), asked.v6, random)?, true, asked),
+        None => range(pick(known, cluster, name.as_ref(), req.v6, random)?, true, req),
     };
     let id = format!("weft/{}", NetworkId::from(random).short());
     let subnet = range.subnet;
@@ -77,7 +77,7 @@ pub(super) fn by_name<'a>(
 
 /// Returns a subnet that no weft network or Docker pool uses.
 pub(super) fn fresh(
-    known: &Known,
+    known: &RegistryState,
     cluster: &Cluster,
     family: Family,
     random: [u8; 16],
@@ -89,8 +89,8 @@ pub(super) fn fresh(
     }
 }
 
-fn range(subnet: Subnet, picked: bool, asked: &RequestPool) -> Range {
-    Range { subnet, picked, part: asked.sub_pool, gateway: None, aux: BTreeMap::new() }
+fn range(subnet: Subnet, picked: bool, req: &RequestPool) -> Range {
+    Range { subnet, picked, part: req.sub_pool, gateway: None, aux: BTreeMap::new() }
 }
 
 fn named_network(options: &BTreeMap<String, String>) -> Result<Option<Label>, Refusal> {
@@ -110,7 +110,7 @@ fn named_network(options: &BTreeMap<String, String>) -> Result<Option<Label>, Re
 }
 
 fn pick(
-    known: &Known,
+    known: &RegistryState,
     cluster: &Cluster,
     name: Option<&Label>,
     v6: bool,
@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn repeated_requests_hit_pool_limit() {
         let cluster = Builder::default().node(1).build();
-        let mut known = Known::default();
+        let mut known = RegistryState::default();
         let mut subnets = BTreeSet::new();
         for n in 0..64 {
             let (_, subnet) = grant(&mut known, &cluster, &any(), [n; 16], 100).unwrap();
@@ -178,17 +178,17 @@ mod tests {
         let (app, db) = (network(1, "app"), network(2, "db"));
         let one = Builder::default().node(1).network(1, &app).build();
         let two = Builder::default().node(1).network(1, &app).network(1, &db).build();
-        let mut known = Known::default();
+        let mut known = RegistryState::default();
         let first = grant(&mut known, &one, &any(), [1; 16], 0).unwrap().1;
         assert_eq!(first, app.pools[0].subnet);
         // The subnet is offered only once, because concurrent requests are for different networks.
         let second = grant(&mut known, &one, &any(), [2; 16], 0).unwrap().1;
         assert_ne!(second, first);
-        let unsure = grant(&mut Known::default(), &two, &any(), [3; 16], 0).unwrap().1;
+        let unsure = grant(&mut RegistryState::default(), &two, &any(), [3; 16], 0).unwrap().1;
         assert!(unsure != app.pools[0].subnet && unsure != db.pools[0].subnet);
         let named = ask(serde_json::json!({"Pool": "", "Options": {"weft.network": "db"}}));
-        let told = grant(&mut Known::default(), &two, &named, [4; 16], 0).unwrap().1;
-        assert_eq!(told, db.pools[0].subnet);
+        let offered = grant(&mut RegistryState::default(), &two, &named, [4; 16], 0).unwrap().1;
+        assert_eq!(offered, db.pools[0].subnet);
     }
 
     #[test]
@@ -200,7 +200,7 @@ mod tests {
             (serde_json::json!({"Pool": "", "Options": {"io": "1"}}), "io=1"),
         ] {
             let refusal =
-                grant(&mut Known::default(), &cluster, &ask(json), [1; 16], 0).unwrap_err();
+                grant(&mut RegistryState::default(), &cluster, &ask(json), [1; 16], 0).unwrap_err();
             assert!(refusal.message.contains(word), "{refusal}");
         }
     }

@@ -27,12 +27,12 @@ pub(super) fn requests(options: &BTreeMap<String, Value>) -> Result<Vec<PortRequ
     })?;
     let requests = bindings.unwrap_or_default();
     let mut requests = requests.iter().map(request).collect::<Result<Vec<_>, _>>()?;
-    requests.sort_by_key(choice);
+    requests.sort_by_key(flexibility);
     Ok(requests)
 }
 
 /// Returns the number of alternative host ports that `request` accepts.
-fn choice(request: &PortRequest) -> u16 {
+fn flexibility(request: &PortRequest) -> u16 {
     match request.host_port {
         Some(first) => request.host_port_last.unwrap_or(first).saturating_sub(first),
         None => u16::MAX,
@@ -75,13 +75,13 @@ mod tests {
 
     #[test]
     fn fixed_ports_sort_first() {
-        let asked = read(json!([
+        let parsed = read(json!([
             {"Proto": 6, "IP": "", "Port": 80, "HostIP": "", "HostPort": 8090, "HostPortEnd": 8090},
             {"Proto": 17, "IP": "", "Port": 53, "HostIP": "127.0.0.1", "HostPort": 0, "HostPortEnd": 0},
             {"Proto": 6, "IP": "", "Port": 81, "HostIP": "", "HostPort": 9000, "HostPortEnd": 9009},
         ]))
         .unwrap();
-        let [fixed, range, any] = &asked[..] else { panic!("{asked:?}") };
+        let [fixed, range, any] = &parsed[..] else { panic!("{parsed:?}") };
         assert_eq!((fixed.host_ip, fixed.host_port, fixed.container_port), (None, Some(8090), 80));
         assert_eq!((any.host_ip, any.host_port), (Some([127, 0, 0, 1].into()), None));
         assert_eq!((any.protocol, any.host_port_last), (Protocol::Udp, None));

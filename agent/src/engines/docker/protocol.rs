@@ -66,7 +66,7 @@ pub(super) struct RequestPool {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct PoolGiven {
+pub(super) struct PoolResponse {
     #[serde(rename = "PoolID")]
     pub(super) pool_id: String,
     pub(super) pool: IpNet,
@@ -102,7 +102,7 @@ impl RequestAddress {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct AddressGiven {
+pub(super) struct AddressResponse {
     pub(super) address: String,
     pub(super) data: BTreeMap<String, String>,
 }
@@ -192,12 +192,12 @@ pub(super) struct Interface {
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct EndpointCreated {
-    pub(super) interface: InterfaceGiven,
+    pub(super) interface: InterfaceResponse,
 }
 
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct InterfaceGiven {
+pub(super) struct InterfaceResponse {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) mac_address: Option<MacAddr>,
 }
@@ -205,7 +205,7 @@ pub(super) struct InterfaceGiven {
 /// The request body of `NetworkDriver.DeleteEndpoint`, `Leave`, `EndpointOperInfo` and
 /// `RevokeExternalConnectivity`.
 #[derive(Debug, Deserialize)]
-pub(super) struct EndpointNamed {
+pub(super) struct EndpointRef {
     #[serde(rename = "EndpointID")]
     pub(super) endpoint_id: EngineId,
 }

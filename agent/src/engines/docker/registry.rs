@@ -21,7 +21,7 @@ use super::{
 
 /// The persisted state of the Docker driver.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
-pub(super) struct Known {
+pub(super) struct RegistryState {
     pub(super) pools: BTreeMap<String, Pool>,
     pub(super) networks: BTreeMap<EngineId, DockerNetwork>,
     pub(super) endpoints: BTreeMap<EngineId, DockerEndpoint>,
@@ -55,19 +55,19 @@ pub(super) struct DockerEndpoint {
     pub(super) addresses: Vec<IpAddr>,
     pub(super) mac: MacAddr,
     /// The sandbox attachment, while the endpoint is joined to a sandbox.
-    pub(super) joined: Option<JoinedAs>,
+    pub(super) joined: Option<SandboxAttachment>,
     /// The time of creation or of the last `Join`, in seconds since the Unix epoch.
     pub(super) since: u64,
 }
 
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub(super) struct JoinedAs {
+pub(super) struct SandboxAttachment {
     /// The path at which Docker mounts the sandbox's network namespace.
     pub(super) sandbox: PathBuf,
     pub(super) endpoint: EndpointId,
 }
 
-impl Known {
+impl RegistryState {
     /// Returns the weft network of a Docker endpoint.
     pub(super) fn network_of(&self, endpoint: &DockerEndpoint) -> Option<NetworkId> {
         self.networks.get(&endpoint.network)?.network
@@ -85,7 +85,7 @@ impl Known {
 /// The Docker driver's persistent store. A change becomes visible only after it is written to disk.
 pub(super) struct Registry {
     path: PathBuf,
-    known: Mutex<Known>,
+    known: Mutex<RegistryState>,
 }
 
 impl Registry {
@@ -105,14 +105,14 @@ impl Registry {
                     version => return Err(RegistryError::Version { path, version }),
                 }
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Known::default(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => RegistryState::default(),
             Err(source) => return Err(RegistryError::Unreadable { path, source }),
         };
         Ok(Self { path, known: Mutex::new(known) })
     }
 
     /// Calls `read` with the current state.
-    pub(super) async fn read<T>(&self, read: impl FnOnce(&Known) -> T) -> T {
+    pub(super) async fn read<T>(&self, read: impl FnOnce(&RegistryState) -> T) -> T {
         read(&*self.known.lock().await)
     }
 
@@ -123,7 +123,7 @@ impl Registry {
     /// Fails if the file cannot be written.
     pub(super) async fn change<T>(
         &self,
-        change: impl FnOnce(&mut Known) -> T,
+        change: impl FnOnce(&mut RegistryState) -> T,
     ) -> Result<T, RegistryError> {
         let mut known = self.known.lock().await;
         let mut changed = known.clone();
@@ -145,7 +145,7 @@ const VERSION: u32 = 1;
 struct Versioned {
     version: u32,
     #[serde(flatten)]
-    known: Known,
+    known: RegistryState,
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -19,7 +19,7 @@ use weft_vxlan::{DnsRedirect, KernelError, Namespace, NamespaceError, redirect_d
 
 use super::driver::Driver;
 use crate::{
-    dns::{ListenError, Listeners, sandboxes::asked_from},
+    dns::{ListenError, Listeners, sandboxes::upstream_from},
     host::clock,
 };
 
@@ -27,48 +27,48 @@ use crate::{
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// The poll interval for a sandbox that Docker is still setting up. It is short so that DNS is
 /// ready before the container's first process starts.
-const EAGER: Duration = Duration::from_millis(10);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The time for which a new sandbox is polled at the short interval.
-const EAGER_FOR: Duration = Duration::from_secs(15);
+const FAST_POLL_WINDOW: Duration = Duration::from_secs(15);
 /// The interval between full resyncs of all sandboxes.
 const RESYNC: Duration = Duration::from_secs(5);
 
 /// A sandbox's identity as a DNS client: one of its networks and its address there. The DNS
 /// directory knows the sandbox's other networks.
-type Asker = (NetworkId, IpAddr);
+type DnsClient = (NetworkId, IpAddr);
 
 /// Serves DNS in every sandbox on a weft network until `stop`. Afterwards, queries go directly to
 /// Docker's DNS server again.
 pub(super) async fn serve(driver: Arc<Driver>, listeners: Listeners, stop: CancellationToken) {
     let mut changed = driver.changed.subscribe();
-    let mut resolvers = Resolvers { listeners, served: BTreeMap::new(), awaited: BTreeMap::new() };
+    let mut resolvers = Resolvers { listeners, served: BTreeMap::new(), pending: BTreeMap::new() };
     let mut resync = clock::every(RESYNC);
     loop {
-        resolvers.serve_all(askers(&driver).await).await;
-        let is_eager = resolvers.is_eager();
+        resolvers.serve_all(dns_clients(&driver).await).await;
+        let needs_fast_poll = resolvers.needs_fast_poll();
         tokio::select! {
             () = stop.cancelled() => break,
             Ok(()) = changed.changed() => {}
-            () = time::sleep(EAGER), if is_eager => {}
-            _ = resync.tick() => resolvers.forget_silent().await,
+            () = time::sleep(FAST_POLL_INTERVAL), if needs_fast_poll => {}
+            _ = resync.tick() => resolvers.drop_closed().await,
         }
     }
 }
 
 /// Returns the DNS client identities of each joined sandbox.
-async fn askers(driver: &Driver) -> BTreeMap<PathBuf, Vec<Asker>> {
+async fn dns_clients(driver: &Driver) -> BTreeMap<PathBuf, Vec<DnsClient>> {
     driver
         .registry
         .read(|known| {
-            let mut askers: BTreeMap<PathBuf, Vec<Asker>> = BTreeMap::new();
+            let mut dns_clients: BTreeMap<PathBuf, Vec<DnsClient>> = BTreeMap::new();
             for endpoint in known.endpoints.values() {
                 let network = known.network_of(endpoint);
                 let (Some(joined), Some(network)) = (&endpoint.joined, network) else { continue };
                 if let Some(ip) = endpoint.addresses.first() {
-                    askers.entry(joined.sandbox.clone()).or_default().push((network, *ip));
+                    dns_clients.entry(joined.sandbox.clone()).or_default().push((network, *ip));
                 }
             }
-            askers
+            dns_clients
         })
         .await
 }
@@ -77,37 +77,37 @@ struct Resolvers {
     listeners: Listeners,
     served: BTreeMap<PathBuf, Served>,
     /// Sandboxes in which DNS interception could not be set up yet.
-    awaited: BTreeMap<PathBuf, Awaited>,
+    pending: BTreeMap<PathBuf, PendingSandbox>,
 }
 
-struct Awaited {
+struct PendingSandbox {
     since: Instant,
     reported: bool,
 }
 
 struct Served {
-    asker: Asker,
+    client: DnsClient,
     socket: SocketAddr,
     /// The DNS redirect. Dropping it returns the sandbox's queries to Docker's DNS server.
     _redirect: DnsRedirect,
 }
 
 impl Resolvers {
-    async fn serve_all(&mut self, wanted: BTreeMap<PathBuf, Vec<Asker>>) {
+    async fn serve_all(&mut self, wanted: BTreeMap<PathBuf, Vec<DnsClient>>) {
         let ended: Vec<PathBuf> =
             self.served.keys().filter(|path| !wanted.contains_key(*path)).cloned().collect();
         for path in ended {
-            self.give_back(&path).await;
+            self.stop_serving(&path).await;
         }
-        self.awaited.retain(|path, _| wanted.contains_key(path));
-        for (path, askers) in wanted {
-            if self.served.get(&path).is_some_and(|served| askers.contains(&served.asker)) {
+        self.pending.retain(|path, _| wanted.contains_key(path));
+        for (path, dns_clients) in wanted {
+            if self.served.get(&path).is_some_and(|served| dns_clients.contains(&served.client)) {
                 continue;
             }
-            self.give_back(&path).await;
-            match self.serve(&path, askers[0]).await {
+            self.stop_serving(&path).await;
+            match self.serve(&path, dns_clients[0]).await {
                 Ok(served) => {
-                    self.awaited.remove(&path);
+                    self.pending.remove(&path);
                     self.served.insert(path, served);
                 }
                 Err(error) => self.note_failure(path, &error),
@@ -117,18 +117,18 @@ impl Resolvers {
 
     /// Drops sandboxes whose DNS sockets were closed, so that they are set up again. All sockets of
     /// a network close when its namespace is recreated.
-    async fn forget_silent(&mut self) {
-        let mut silent = Vec::new();
+    async fn drop_closed(&mut self) {
+        let mut closed = Vec::new();
         for (path, served) in &self.served {
-            if !self.listeners.is_answering(served.asker.0, served.socket).await {
-                silent.push(path.clone());
+            if !self.listeners.is_answering(served.client.0, served.socket).await {
+                closed.push(path.clone());
             }
         }
-        self.served.retain(|path, _| !silent.contains(path));
+        self.served.retain(|path, _| !closed.contains(path));
     }
 
     /// Starts intercepting the DNS queries of one sandbox.
-    async fn serve(&self, path: &Path, asker: Asker) -> Result<Served, ServeError> {
+    async fn serve(&self, path: &Path, client: DnsClient) -> Result<Served, ServeError> {
         let namespace = Namespace::open(path)?;
         let inside = namespace.clone();
         let (sockets, docker) = namespace
@@ -140,15 +140,15 @@ impl Resolvers {
             .await?;
         let socket = sockets.0.local_addr()?;
         let (udp, tcp) = (socket.port(), sockets.1.local_addr()?.port());
-        let (network, ip) = asker;
+        let (network, ip) = client;
         let fallback = docker.fallback(&inside);
-        self.listeners.listen_in_sandbox(asker, vec![fallback], sockets).await?;
+        self.listeners.listen_in_sandbox(client, vec![fallback], sockets).await?;
         let redirected =
             tokio::task::spawn_blocking(move || redirect_dns(&inside, RESOLVER, udp, tcp));
         match redirected.await.unwrap_or_else(|p| std::panic::resume_unwind(p.into_panic())) {
             Ok(redirect) => {
                 tracing::debug!(sandbox = %path.display(), address = %ip, "serving DNS in Docker sandbox");
-                Ok(Served { asker, socket, _redirect: redirect })
+                Ok(Served { client, socket, _redirect: redirect })
             }
             Err(error) => {
                 self.listeners.unlisten_in_sandbox(network, ip).await;
@@ -158,8 +158,8 @@ impl Resolvers {
     }
 
     /// Stops intercepting a sandbox's DNS queries, which then go to Docker's DNS server.
-    async fn give_back(&mut self, path: &Path) {
-        let Some(Served { asker: (network, ip), _redirect: redirect, .. }) =
+    async fn stop_serving(&mut self, path: &Path) {
+        let Some(Served { client: (network, ip), _redirect: redirect, .. }) =
             self.served.remove(path)
         else {
             return;
@@ -174,18 +174,20 @@ impl Resolvers {
 
     fn note_failure(&mut self, path: PathBuf, error: &ServeError) {
         let sandbox = path.display().to_string();
-        let new = || Awaited { since: Instant::now(), reported: false };
-        let awaited = self.awaited.entry(path).or_insert_with(new);
+        let new = || PendingSandbox { since: Instant::now(), reported: false };
+        let pending = self.pending.entry(path).or_insert_with(new);
         // Failures are expected while Docker is still setting up the sandbox.
-        if awaited.since.elapsed() > EAGER_FOR && !std::mem::replace(&mut awaited.reported, true) {
+        if pending.since.elapsed() > FAST_POLL_WINDOW
+            && !std::mem::replace(&mut pending.reported, true)
+        {
             let error = Chain(error);
             tracing::warn!(%sandbox, %error, "failed to serve DNS in Docker sandbox; containers on other hosts will not resolve");
         }
     }
 
     /// Returns whether any pending sandbox is new enough for fast polling.
-    fn is_eager(&self) -> bool {
-        self.awaited.values().any(|awaited| awaited.since.elapsed() < EAGER_FOR)
+    fn needs_fast_poll(&self) -> bool {
+        self.pending.values().any(|pending| pending.since.elapsed() < FAST_POLL_WINDOW)
     }
 }
 
@@ -208,7 +210,7 @@ impl Ports {
     }
 
     fn fallback(self, sandbox: &Namespace) -> Fallback {
-        asked_from(sandbox, (RESOLVER, self.udp).into(), (RESOLVER, self.tcp).into())
+        upstream_from(sandbox, (RESOLVER, self.udp).into(), (RESOLVER, self.tcp).into())
     }
 }
 

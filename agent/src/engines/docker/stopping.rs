@@ -34,8 +34,9 @@ impl Driver {
         }
         let drained = self.drain_all(container).await;
         let found = self.inspected(container).await;
-        let patience = found.and_then(|found| found.config.stop_timeout).unwrap_or(STOP_TIMEOUT);
-        time::sleep(Duration::from_secs(patience) + MARGIN).await;
+        let stop_timeout =
+            found.and_then(|found| found.config.stop_timeout).unwrap_or(STOP_TIMEOUT);
+        time::sleep(Duration::from_secs(stop_timeout) + MARGIN).await;
         if !drained.is_empty() && self.inspected(container).await.is_some_and(|c| c.state.running) {
             tracing::info!(%container, signal, "container survived its stop signal, undoing drain");
             for endpoint in drained {

@@ -19,11 +19,11 @@ use weft_vxlan::Namespace;
 use super::{
     client::{ClientError, Event, Events, NetworkInspect},
     driver::Driver,
-    identifiers::is_ours,
+    identifiers::is_weft_driver,
     names,
     network_sync::Refused,
     protocol::EngineId,
-    registry::{JoinedAs, Known},
+    registry::{RegistryState, SandboxAttachment},
 };
 use crate::{
     api::types::Sandbox,
@@ -42,37 +42,37 @@ use weft_control::{
 /// The interval between full resyncs with Docker, regardless of events.
 const RESYNC: Duration = Duration::from_secs(30);
 /// The initial delay before reconnecting to Docker. It doubles after each failure, up to a maximum.
-const RETRY: Duration = Duration::from_secs(2);
-const LONGEST_RETRY: Duration = Duration::from_secs(8);
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
 /// The minimum age at which a joined endpoint that Docker does not list counts as lost. Docker may
 /// still be setting up a newer endpoint.
-const SETTLED: Duration = Duration::from_secs(10);
+const JOINED_GRACE: Duration = Duration::from_secs(10);
 /// The age after which unused address reservations are released, and networks or unjoined endpoints
 /// that Docker does not list are removed.
-const ABANDONED: Duration = Duration::from_secs(60);
+const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 
 /// Watches the Docker daemon until `stop`, reconnecting when it restarts.
 pub(super) async fn follow(driver: Arc<Driver>, tracker: TaskTracker, stop: CancellationToken) {
-    let mut follower = Follower {
+    let mut watcher = Watcher {
         driver,
         tracker,
         stop,
         ours: BTreeSet::new(),
         orphans: BTreeSet::new(),
         failed: Failed::default(),
-        questions: Questions::default(),
+        inspections: Inspections::default(),
     };
-    let stop = follower.stop.clone();
-    let mut changed = follower.driver.changed.subscribe();
-    let (mut reachable, mut pause) = (true, RETRY);
+    let stop = watcher.stop.clone();
+    let mut changed = watcher.driver.changed.subscribe();
+    let (mut reachable, mut pause) = (true, MIN_RETRY_DELAY);
     loop {
-        let connected = stop.run_until_cancelled(follower.driver.client.events()).await;
+        let connected = stop.run_until_cancelled(watcher.driver.client.events()).await;
         let Some(connected) = connected else { return };
         let ended = match connected {
             Ok(events) => {
-                (reachable, pause) = (true, RETRY);
+                (reachable, pause) = (true, MIN_RETRY_DELAY);
                 tracing::info!("watching Docker events");
-                stop.run_until_cancelled(follower.run(events)).await
+                stop.run_until_cancelled(watcher.run(events)).await
             }
             Err(error) => Some(error),
         };
@@ -84,14 +84,14 @@ pub(super) async fn follow(driver: Arc<Driver>, tracker: TaskTracker, stop: Canc
         // Reconnect early after a plugin call: the daemon is up, and its new network's name is
         // needed promptly.
         let called = time::timeout(pause, changed.changed());
-        pause = LONGEST_RETRY.min(pause * 2);
+        pause = MAX_RETRY_DELAY.min(pause * 2);
         if stop.run_until_cancelled(called).await.is_none() {
             return;
         }
     }
 }
 
-struct Follower {
+struct Watcher {
     driver: Arc<Driver>,
     tracker: TaskTracker,
     stop: CancellationToken,
@@ -101,22 +101,22 @@ struct Follower {
     orphans: BTreeSet<EndpointId>,
     /// Failed operations, which are not retried before the next resync.
     failed: Failed,
-    questions: Questions,
+    inspections: Inspections,
 }
 
 /// The maximum number of concurrent container inspections.
-const QUESTIONS: usize = 64;
+const MAX_INSPECTIONS: usize = 64;
 
 /// The queue of container inspections. At most one inspection per container is queued at a time.
 #[derive(Clone)]
-struct Questions {
-    turns: Arc<Semaphore>,
+struct Inspections {
+    permits: Arc<Semaphore>,
     waiting: Arc<Mutex<BTreeSet<String>>>,
 }
 
-impl Default for Questions {
+impl Default for Inspections {
     fn default() -> Self {
-        Self { turns: Arc::new(Semaphore::new(QUESTIONS)), waiting: Arc::default() }
+        Self { permits: Arc::new(Semaphore::new(MAX_INSPECTIONS)), waiting: Arc::default() }
     }
 }
 
@@ -133,52 +133,52 @@ enum Wake {
     Resync,
 }
 
-impl Follower {
+impl Watcher {
     /// Handles events until the connection to Docker is lost.
     async fn run(&mut self, mut events: Events) -> ClientError {
         let mut changed = self.driver.changed.subscribe();
         let mut snapshots = self.driver.snapshots();
         let mut resync = clock::every(RESYNC);
-        let mut marked = BTreeSet::new();
+        let mut synced_networks = BTreeSet::new();
         loop {
             let wake = tokio::select! {
                 event = events.next() => Wake::Event(event),
                 Ok(()) = changed.changed() => Wake::Changed,
                 Ok(()) = snapshots.changed() => {
                     // Ignore cluster changes that do not affect the set of synced networks.
-                    let now = super::network_sync::marked(&snapshots.borrow_and_update().cluster);
-                    if now == marked {
+                    let now = super::network_sync::synced_networks(&snapshots.borrow_and_update().cluster);
+                    if now == synced_networks {
                         continue;
                     }
-                    marked = now;
+                    synced_networks = now;
                     Wake::Changed
                 }
                 _ = resync.tick() => Wake::Resync,
             };
             match wake {
                 Wake::Event(Ok(event)) => {
-                    if self.note(&event) {
-                        self.settle_networks().await;
+                    if self.on_event(&event) {
+                        self.reconcile_networks().await;
                     }
                 }
                 Wake::Event(Err(error)) => return error,
-                Wake::Changed => self.settle_networks().await,
+                Wake::Changed => self.reconcile_networks().await,
                 Wake::Resync => {
                     self.failed = Failed::default();
-                    self.settle_networks().await;
-                    self.compare().await;
+                    self.reconcile_networks().await;
+                    self.full_resync().await;
                 }
             }
         }
     }
 
     /// Handles one Docker event. Returns whether the networks need to be reconciled.
-    fn note(&mut self, event: &Event) -> bool {
+    fn on_event(&mut self, event: &Event) -> bool {
         let attribute = |key: &str| event.actor.attributes.get(key).cloned();
         let id = &event.actor.id;
         match (event.kind.as_str(), event.action.as_str()) {
             ("network", "create" | "destroy") => {
-                let is_plain = attribute("type").is_none_or(|driver| !is_ours(&driver));
+                let is_plain = attribute("type").is_none_or(|driver| !is_weft_driver(&driver));
                 if is_plain {
                     // The change may have taken or freed the name of a weft network, so retry
                     // rejected operations.
@@ -186,7 +186,9 @@ impl Follower {
                 }
                 return is_plain || event.action == "create";
             }
-            ("network", "connect") if attribute("type").is_some_and(|driver| is_ours(&driver)) => {
+            ("network", "connect")
+                if attribute("type").is_some_and(|driver| is_weft_driver(&driver)) =>
+            {
                 if let Some(container) = attribute("container") {
                     self.ours.insert(container.clone());
                     self.describe(container);
@@ -225,14 +227,14 @@ impl Follower {
     /// Inspects a container and updates its endpoints. Runs in a separate task, because Docker
     /// responds only once the container has started.
     fn describe(&self, container: String) {
-        let Questions { turns, waiting } = self.questions.clone();
+        let Inspections { permits, waiting } = self.inspections.clone();
         if !waiting.lock().unwrap_or_else(PoisonError::into_inner).insert(container.clone()) {
             return;
         }
         let (driver, stop) = (Arc::clone(&self.driver), self.stop.clone());
         self.tracker.spawn(async move {
             let described = stop.run_until_cancelled(async {
-                let _turn = turns.acquire().await;
+                let _permit = permits.acquire().await;
                 // From here on, a new event for this container queues another inspection.
                 waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&container);
                 driver.describe(&container).await
@@ -245,7 +247,7 @@ impl Follower {
 
     /// Binds Docker networks that were created without `-o weft.network`, and creates or removes
     /// synced networks in Docker.
-    async fn settle_networks(&mut self) {
+    async fn reconcile_networks(&mut self) {
         let unbound: Vec<EngineId> = self
             .driver
             .registry
@@ -272,12 +274,12 @@ impl Follower {
                 }
             }
         }
-        self.driver.fulfil(&mut self.failed.refused).await;
+        self.driver.sync_networks(&mut self.failed.refused).await;
     }
 
     /// Reconciles the registry with Docker's state, because Docker does not report resources that
     /// it lost in a crash.
-    async fn compare(&mut self) {
+    async fn full_resync(&mut self) {
         let networks: Vec<(EngineId, u64)> = self
             .driver
             .registry
@@ -295,7 +297,7 @@ impl Follower {
                     }
                 }
                 Err(error) if error.is_missing() => {
-                    if age(since) > ABANDONED && !self.is_in_use(&id).await {
+                    if age(since) > ABANDONED_AFTER && !self.is_in_use(&id).await {
                         tracing::info!(network = %id, "removing network that Docker no longer lists");
                         report(self.driver.forget_network(&id).await);
                     }
@@ -305,7 +307,7 @@ impl Follower {
                 }
             }
         }
-        for (network, ip) in self.driver.old_reservations(ABANDONED) {
+        for (network, ip) in self.driver.old_reservations(ABANDONED_AFTER) {
             report(self.driver.release_reservation(network, ip).await);
         }
         self.detach_orphans().await;
@@ -331,8 +333,9 @@ impl Follower {
             .registry
             .read(|known| {
                 let gone = known.endpoints_of(network).filter(|(id, endpoint)| {
-                    let patience = if endpoint.joined.is_some() { SETTLED } else { ABANDONED };
-                    !listing.has(id) && age(endpoint.since) > patience
+                    let grace =
+                        if endpoint.joined.is_some() { JOINED_GRACE } else { ABANDONED_AFTER };
+                    !listing.has(id) && age(endpoint.since) > grace
                 });
                 gone.map(|(id, _)| id.clone()).collect()
             })
@@ -392,7 +395,7 @@ impl Driver {
             if let Some(bandwidth) = self.bandwidth_of(&id).await {
                 let label = description.labels.entry(BANDWIDTH_LABEL.to_owned());
                 label.or_insert_with(|| bandwidth.to_string());
-                description.labels = names::fitting(description.labels);
+                description.labels = names::trim_labels(description.labels);
             }
             let snapshot = self.snapshot();
             let Some(local) = snapshot.state.endpoints.by_id.get(&joined.endpoint) else {
@@ -400,7 +403,8 @@ impl Driver {
             };
             let network = local.endpoint.network;
             self.limit(network, &joined, &description.labels).await;
-            self.call(joined.endpoint, &local.endpoint, description, &inspected.id).await?;
+            self.update_endpoint(joined.endpoint, &local.endpoint, description, &inspected.id)
+                .await?;
         }
         let health = inspected.state.health.as_ref().map(|h| EngineHealth::from_docker(&h.status));
         self.note_container(&inspected.id, &endpoints, health.unwrap_or_default());
@@ -409,7 +413,7 @@ impl Driver {
 
     /// Applies `description` to an endpoint of container `id` if it differs. Falls back to the
     /// container ID if another local container has the name.
-    async fn call(
+    async fn update_endpoint(
         &self,
         endpoint: EndpointId,
         now: &Endpoint,
@@ -433,7 +437,7 @@ impl Driver {
 
     /// Returns the per-container bandwidth limit of the endpoint's Docker network.
     async fn bandwidth_of(&self, endpoint: &EngineId) -> Option<Bandwidth> {
-        let bandwidth = |known: &Known| {
+        let bandwidth = |known: &RegistryState| {
             let endpoint = known.endpoints.get(endpoint)?;
             known.networks.get(&endpoint.network)?.wanted.bandwidth
         };
@@ -442,7 +446,7 @@ impl Driver {
 
     /// Applies the bandwidth limit from a container's labels. This must wait until Docker has moved
     /// the interface into the sandbox.
-    async fn limit(&self, network: NetworkId, joined: &JoinedAs, labels: &Labels) {
+    async fn limit(&self, network: NetworkId, joined: &SandboxAttachment, labels: &Labels) {
         let limited = async {
             let Some(bandwidth) = Bandwidth::of(labels)? else { return Ok(()) };
             let sandbox = Namespace::open(&joined.sandbox)

@@ -23,7 +23,7 @@ use crate::{
 pub(super) struct Network {
     pub(super) name: String,
     #[serde(default)]
-    subnets: Option<Vec<SubnetGiven>>,
+    subnets: Option<Vec<PodmanSubnet>>,
     #[serde(default)]
     internal: bool,
     #[serde(default)]
@@ -51,7 +51,7 @@ pub(super) struct Route {
 }
 
 #[derive(Clone, Debug, Deserialize)]
-struct SubnetGiven {
+struct PodmanSubnet {
     subnet: Subnet,
     #[serde(default)]
     gateway: Option<IpAddr>,
@@ -62,19 +62,19 @@ struct SubnetGiven {
 #[derive(Clone, Debug, Deserialize)]
 pub(super) struct NetworkTeardown {
     pub(super) container_id: String,
-    network: NetworkNamed,
-    network_options: InterfaceNamed,
+    network: NetworkRef,
+    network_options: InterfaceRef,
 }
 
 #[derive(Clone, Debug, Deserialize)]
-struct NetworkNamed {
+struct NetworkRef {
     name: String,
     #[serde(default)]
     options: Value,
 }
 
 #[derive(Clone, Debug, Deserialize)]
-struct InterfaceNamed {
+struct InterfaceRef {
     interface_name: String,
 }
 
@@ -124,17 +124,17 @@ pub(super) struct NetworkOptions {
 pub(super) struct StatusBlock {
     dns_search_domains: Vec<String>,
     dns_server_ips: Vec<IpAddr>,
-    interfaces: BTreeMap<String, InterfaceMade>,
+    interfaces: BTreeMap<String, StatusInterface>,
 }
 
 #[derive(Clone, Debug, Serialize)]
-struct InterfaceMade {
+struct StatusInterface {
     mac_address: MacAddr,
-    subnets: Vec<AddressMade>,
+    subnets: Vec<StatusAddress>,
 }
 
 #[derive(Clone, Debug, Serialize)]
-struct AddressMade {
+struct StatusAddress {
     ipnet: IpNet,
     #[serde(skip_serializing_if = "Option::is_none")]
     gateway: Option<IpAddr>,
@@ -261,7 +261,7 @@ impl Network {
 
     /// Returns whether containers should use weft for DNS. Podman clears `dns_enabled`
     /// automatically when its IPAM driver is `none`, so that case counts as enabled.
-    fn has_names(&self) -> bool {
+    fn uses_weft_dns(&self) -> bool {
         let driver = self.ipam_options.as_ref().and_then(|options| options.get("driver"));
         self.dns_enabled || driver.is_some_and(|driver| driver == "none")
     }
@@ -361,12 +361,13 @@ impl NetworkSetup {
     /// Builds the output of `setup` for the attached endpoint.
     pub(super) fn answer(&self, attached: &Attached) -> StatusBlock {
         let gateway = |family| attached.gateways.iter().find(|ip| Family::of(**ip) == family);
-        let subnets = attached.endpoint.addresses.iter().map(|net| AddressMade {
+        let subnets = attached.endpoint.addresses.iter().map(|net| StatusAddress {
             ipnet: *net,
             gateway: gateway(Family::of(net.addr())).copied(),
         });
-        let made = InterfaceMade { mac_address: attached.endpoint.mac, subnets: subnets.collect() };
-        let (domains, servers) = match self.network.has_names() {
+        let made =
+            StatusInterface { mac_address: attached.endpoint.mac, subnets: subnets.collect() };
+        let (domains, servers) = match self.network.uses_weft_dns() {
             true => (vec![attached.domain.to_string()], attached.name_servers().collect()),
             false => (Vec::new(), self.network.network_dns_servers.clone().unwrap_or_default()),
         };
@@ -441,12 +442,12 @@ mod tests {
         assert_eq!(answer["dns_server_ips"], json!(["10.93.0.1"]));
         assert_eq!(answer["dns_search_domains"], json!(["weft.internal"]));
 
-        let mut silent = setup;
-        silent.network.dns_enabled = false;
-        let answer = serde_json::to_value(silent.answer(&attached)).unwrap();
+        let mut without_dns = setup;
+        without_dns.network.dns_enabled = false;
+        let answer = serde_json::to_value(without_dns.answer(&attached)).unwrap();
         assert_eq!(answer["dns_server_ips"], json!([]));
-        silent.network.ipam_options = Some(BTreeMap::from([("driver".into(), "none".into())]));
-        let answer = serde_json::to_value(silent.answer(&attached)).unwrap();
+        without_dns.network.ipam_options = Some(BTreeMap::from([("driver".into(), "none".into())]));
+        let answer = serde_json::to_value(without_dns.answer(&attached)).unwrap();
         assert_eq!(answer["dns_server_ips"], json!(["10.93.0.1"]));
     }
 

@@ -19,8 +19,8 @@ use super::{
     attachment::attach,
     naming::Names,
     network_config::DesiredNetworkError,
-    port_mapping::without_those_of,
-    retry::{DEADLINE, insist},
+    port_mapping::not_yet_published,
+    retry::{DEADLINE, with_retry},
     stdin,
 };
 use crate::api::{
@@ -85,7 +85,7 @@ fn call(arguments: &[&str]) -> Result<Option<Value>, Failure> {
 async fn create(network: &Network) -> Result<(), Failure> {
     let options = network.options()?;
     let (agent, wanted) = (Client::new(&options.socket), network.wanted(&options));
-    insist(|| wanted.ensure(&agent, "")).await?;
+    with_retry(|| wanted.ensure(&agent, "")).await?;
     Ok(())
 }
 
@@ -96,12 +96,12 @@ async fn set_up(setup: &NetworkSetup, netns: &Path) -> Result<Value, Failure> {
     setup.check()?;
     let agent = Client::new(&options.socket);
     let request = request(setup, &options, netns)?;
-    let connected = insist(|| connect(&agent, setup, &request)).await;
+    let connected = with_retry(|| connect(&agent, setup, &request)).await;
     let connected = match connected {
         // The weft network was deleted as unused while Podman still had it, so recreate it.
         Err(error) if is_network_missing(&error) => {
             create(&setup.network).await?;
-            insist(|| connect(&agent, setup, &request)).await
+            with_retry(|| connect(&agent, setup, &request)).await
         }
         outcome => outcome,
     };
@@ -122,8 +122,8 @@ async fn connect(
 ) -> Result<Attached, ClientError> {
     let (key, mut request) = (setup.key(), request.clone());
     if !request.ports.is_empty() {
-        let beside = key.beside(agent).await?;
-        request.ports = without_those_of(request.ports, &beside);
+        let siblings = key.siblings(agent).await?;
+        request.ports = not_yet_published(request.ports, &siblings);
     }
     // Remove any endpoint left by an interrupted earlier call.
     key.detach(agent).await?;
@@ -151,16 +151,16 @@ fn add(route: &Route, netns: &Path, ifname: &str) -> Result<(), Failure> {
 
 async fn tear_down(teardown: &NetworkTeardown) -> Result<(), Failure> {
     let (agent, key) = (Client::new(&teardown.socket()), teardown.key());
-    Ok(insist(|| key.detach(&agent)).await?)
+    Ok(with_retry(|| key.detach(&agent)).await?)
 }
 
 fn request(setup: &NetworkSetup, options: &Options, netns: &Path) -> Result<Attach, Failure> {
-    let wrong =
+    let invalid =
         |error: weft_model::InvalidName| Failure(format!("invalid container name: {error}"));
     let id = &setup.container_id;
     let given = &setup.network_options;
-    let names = Names::of(setup.container_name.as_deref(), id).map_err(wrong)?;
-    let names = names.with_aliases(given.aliases.iter().flatten(), id).map_err(wrong)?;
+    let names = Names::of(setup.container_name.as_deref(), id).map_err(invalid)?;
+    let names = names.with_aliases(given.aliases.iter().flatten(), id).map_err(invalid)?;
     Ok(Attach {
         network: setup.network.wanted(options).name,
         name: names.name,
@@ -253,8 +253,8 @@ mod tests {
     #[test]
     fn info_succeeds_and_unknown_calls_fail() {
         assert_eq!(call(&["info"]).unwrap().unwrap()["api_version"], "1.0.0");
-        for wrong in [&[][..], &["setup"], &["frob"], &["info", "x"]] {
-            let failure = call(wrong).unwrap_err();
+        for invalid in [&[][..], &["setup"], &["frob"], &["info", "x"]] {
+            let failure = call(invalid).unwrap_err();
             assert!(failure.0.contains("teardown NETNS"), "{failure}");
         }
         assert!(typed::<Network>(&json!([1])).is_err());

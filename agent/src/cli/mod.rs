@@ -21,6 +21,7 @@ mod duration;
 mod events;
 mod expose;
 mod health_options;
+mod help;
 mod init;
 mod inspect;
 mod install;
@@ -73,7 +74,7 @@ use crate::{
 /// weft runs one agent per host and needs no manager node or database. Run `weft up` on each host
 /// to form a cluster, then create networks and attach containers to them.
 #[derive(Debug, Parser)]
-#[command(name = "weft", version = VERSION, max_term_width = 100)]
+#[command(name = "weft", version = VERSION, max_term_width = 100, help_template = help::template())]
 #[command(after_help = "Examples:
   h1# weft up
   h2# ssh h1 weft token create | weft up --token-file -

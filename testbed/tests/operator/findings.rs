@@ -1,13 +1,13 @@
-//! What `weft status` finds by itself when something breaks: on which host, and how soon.
+//! Checks which hosts report an injected fault in `weft status`, and how quickly.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Host, Lab, Stop, eventually};
 
-/// Within this a fault is a finding.
+/// Timeout for a fault to appear as a finding.
 const DETECTION: Duration = Duration::from_secs(10);
-/// Within this a fault that is mended is none any more.
+/// Timeout for findings to clear after a fault is repaired.
 const ALL_CLEAR: Duration = Duration::from_secs(60);
 
 type Act<'a> = &'a dyn Fn() -> anyhow::Result<()>;
@@ -36,7 +36,7 @@ fn each_fault_is_found_within_10_s_and_nothing_is_once_it_is_mended() -> anyhow:
     };
     let open = || two.sh("nft delete table inet t").map(drop);
     let service = "service create shop --network app --port 80 --check tcp:80 --check-interval 1s";
-    // What breaks, how it is planted and mended, and what is found on which hosts.
+    // Each case: description, injection, repair, finding id, and the hosts that report the finding.
     let faults: [(&str, Act<'_>, Act<'_>, &str, &[u8]); 5] = [
         (
             "a hop to h2 takes 1400 bytes",
@@ -75,7 +75,7 @@ fn each_fault_is_found_within_10_s_and_nothing_is_once_it_is_mended() -> anyhow:
         all_clear(&lab).with_context(|| format!("mended: {what}"))?;
     }
 
-    // Agents go round a closed port by another host, and say so.
+    // If the control port is blocked, agents relay through another node and `weft nodes` shows it.
     close("6790")?;
     eventually(ALL_CLEAR, "h2 is reached by a relay", || {
         let nodes = one.weft("nodes")?.ok()?;
@@ -89,7 +89,7 @@ fn each_fault_is_found_within_10_s_and_nothing_is_once_it_is_mended() -> anyhow:
     Ok(())
 }
 
-/// What a host says of the finding `id`.
+/// Returns the problem and the remedy of the finding `id` on `host`.
 fn found(host: &Host, id: &str) -> anyhow::Result<String> {
     let status = host.status()?;
     let findings = status["findings"].as_array().context("there are no findings")?;
@@ -98,7 +98,7 @@ fn found(host: &Host, id: &str) -> anyhow::Result<String> {
     Ok(format!("{} ({})", found["problem"], found["remedy"]))
 }
 
-/// Waits until no host has anything to say.
+/// Waits until no host reports a finding.
 fn all_clear(lab: &Lab) -> anyhow::Result<()> {
     for host in lab.hosts() {
         eventually(ALL_CLEAR, "all is well", || host.weft("status")?.ok())?;

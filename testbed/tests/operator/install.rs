@@ -1,4 +1,4 @@
-//! What `make dist` makes, on hosts that have systemd and nothing of weft: `make test-install`.
+//! Installs the release packages on fresh systemd hosts. Run with `make test-install`.
 
 use std::{
     env, fs,
@@ -20,7 +20,7 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// The Debian package, where it is made.
+/// Returns the path of the Debian package that `make dist` built.
 fn package() -> anyhow::Result<PathBuf> {
     let files = fs::read_dir(path("WEFT_PACKAGES")?)?.map(|entry| Ok(entry?.path()));
     let files = files.collect::<anyhow::Result<Vec<_>>>()?;
@@ -33,7 +33,7 @@ fn machines(lab: &Lab) -> anyhow::Result<Vec<Machine>> {
     lab.hosts().iter().map(|host| Machine::boot(host, &tree, &given)).collect()
 }
 
-/// Gives the first machine a key by which it gets into the others, and tells it their names.
+/// Gives the first machine SSH access to all machines, and adds their names to its /etc/hosts.
 fn open_ssh(lab: &Lab, machines: &[Machine]) -> anyhow::Result<()> {
     let key = machines[0].sh("mkdir -p -m 700 .ssh
         ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519
@@ -62,7 +62,7 @@ fn the_readme_s_five_commands_make_a_network_of_three_hosts_within_a_minute() ->
     let start = Instant::now();
     for (host, command) in &commands {
         let machine = &machines[usize::from(*host) - 1];
-        // The last one asks a server that has just been started.
+        // Retry, because the last command connects to a server that has only just started.
         eventually(Duration::from_secs(10), command, || machine.sh(command))?;
     }
     let took = start.elapsed();
@@ -98,7 +98,7 @@ fn the_ansible_role_makes_a_cluster_and_changes_nothing_when_it_is_run_again() -
         command.arg(root().join("deploy/ansible/site.yml"));
         command.env("ANSIBLE_HOST_KEY_CHECKING", "false").env("ANSIBLE_HOME", lab.dir());
         command.env("ANSIBLE_LOCAL_TEMP", lab.dir().join("ansible"));
-        // Its own would stay for a minute.
+        // Disable SSH connection sharing, whose master process would linger for a minute.
         command.env("ANSIBLE_SSH_ARGS", "-o ControlMaster=no -o UserKnownHostsFile=/dev/null");
         let output = in_network_namespace(&lab.underlay_namespace(), || Ok(command.output()?))?;
         let said = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -127,7 +127,8 @@ fn a_machine_joins_by_cloud_init_at_its_first_boot() -> anyhow::Result<()> {
     let user_data = user_data.replace("content: TOKEN", &format!("content: {token}"));
     let from = format!("http://{}", lab.host(1).address());
     let user_data = user_data.replace("https://files.example", &from);
-    // The network of a lab's host is there already, and its system has no locales.
+    // Turn off cloud-init's network and locale setup: the lab configures the network, and the image
+    // has no locales.
     two.sh(&format!(
         "seed=/var/lib/cloud/seed/nocloud; mkdir -p $seed
          echo 'instance-id: first' >$seed/meta-data
@@ -152,7 +153,7 @@ fn the_image_runs_the_agent_of_a_host_whose_docker_has_loaded_it() -> anyhow::Re
     let lab = Lab::builder().hosts(1).build()?;
     let docker = Docker::start(&lab, 1)?;
     let host = lab.host(1);
-    // As systemd has it.
+    // Make /run a shared mount, as systemd does.
     host.sh("mount --make-rshared /run")?;
     let blocks = Block::read(&root().join("docs/operations.md"))?;
     let block = blocks.iter().find(|block| block.text.contains("docker load"));

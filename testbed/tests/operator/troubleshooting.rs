@@ -1,4 +1,4 @@
-//! What the commands say that find faults.
+//! The diagnostic commands: `weft trace`, `ping`, `check` and `bundle`.
 
 use std::time::Duration;
 
@@ -48,7 +48,8 @@ fn commands_name_the_hop_that_fails_and_nothing_in_a_healthy_cluster() -> anyhow
     let undo = "nft delete table inet t";
     let narrow = |bytes: &str| lab.narrow(2, bytes.parse().ok());
     let nothing = "true";
-    // Where the fault is, how it is planted and mended, what is traced, and the first step that fails.
+    // Each case: where to run the scripts, the injection, the repair, the trace target, and the
+    // first step that should fail.
     type Act<'a> = &'a dyn Fn(&str) -> anyhow::Result<()>;
     let deny = "weft policy deny app --from client --to web >/run/policy";
     let faults: [(Act<'_>, &str, &str, &str, &str); 11] = [
@@ -83,7 +84,7 @@ fn commands_name_the_hop_that_fails_and_nothing_in_a_healthy_cluster() -> anyhow
     Ok(())
 }
 
-/// The parts that have failed, of what a command has looked at.
+/// Runs a diagnostic command and returns the `part` of each failed step.
 fn failed(host: &Host, command: &str) -> anyhow::Result<Vec<String>> {
     let ran = host.weft(&format!("{command} --format json"))?;
     let steps: Vec<Value> =

@@ -1,4 +1,4 @@
-//! Addresses asked for by number: from hosts that hold them, and from hosts that do not.
+//! Static addresses, requested on the host that owns their block and on other hosts.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -8,10 +8,10 @@ use weft_testbed::{Host, Lab, Stop, eventually};
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// Three hosts on one network, each with a block of its own.
+/// Three hosts on one network, each owning an address block.
 struct Site {
     lab: Lab,
-    /// By host, a free address of its block: the one behind that which it gave out first.
+    /// For each host, a free address in its block: the successor of its first allocation.
     free: Vec<IpAddr>,
 }
 
@@ -27,13 +27,13 @@ impl Site {
         Ok(Self { lab, free })
     }
 
-    /// A free address of the block of host `index`.
+    /// Returns a free address from the block of host `index`.
     fn of(&self, index: u8) -> IpAddr {
         self.free[usize::from(index) - 1]
     }
 }
 
-/// Blocks begin at multiples of eight here, so this stays inside.
+/// Returns the next address. Blocks start at multiples of eight here, so it is in the same block.
 fn next(ip: IpAddr) -> IpAddr {
     match ip {
         IpAddr::V4(ip) => IpAddr::V4((u32::from(ip) + 1).into()),
@@ -46,7 +46,7 @@ fn vips(host: &Host, service: &str) -> anyhow::Result<Value> {
     Ok(found[0]["vips"].clone())
 }
 
-/// `host` hears no more of `service`.
+/// Waits until `host` no longer lists `service`.
 fn is_gone(host: &Host, service: &str) -> anyhow::Result<()> {
     eventually(SOON, &format!("{service} is removed at {}", host.name()), || {
         let all = host.weft_json("service ls")?;
@@ -63,7 +63,7 @@ fn an_address_in_the_block_of_another_host_is_had_by_number() -> anyhow::Result<
     let asker = three.container("asker")?;
     asker.attach("app", "")?;
 
-    // Never used, by a container and by a command.
+    // Request unused addresses from other hosts' blocks, through `weft attach` and `weft run`.
     let (of_one, of_two) = (site.of(1), site.of(2));
     let attached = three.container("attached")?;
     let attachment = attached.attach("app", &format!("--ip {of_one}"))?;
@@ -72,7 +72,7 @@ fn an_address_in_the_block_of_another_host_is_had_by_number() -> anyhow::Result<
     let shown = three.weft(&run)?.ok()?;
     ensure!(shown.contains(&of_two.to_string()), "{shown}");
 
-    // Its holder is told who has it, and by no means gives it out.
+    // The block's owner knows which container has the address, and does not allocate it again.
     let thief = one.container("thief")?;
     let refused = thief.try_attach("app", &format!("--ip {of_one}"))?;
     refused.refused(1, &[&of_one.to_string(), "attached", "h3"])?;
@@ -81,8 +81,8 @@ fn an_address_in_the_block_of_another_host_is_had_by_number() -> anyhow::Result<
         ensure!(!attachment.ips().any(|ip| ip == of_one), "given out twice: {attachment:?}");
     }
 
-    // Back again: from the container of h3 to a service of h1, although it rests, and from there to
-    // a container of h2.
+    // A recently released address can be requested explicitly. Move it from the container on h3 to
+    // a service on h1, then to a container on h2.
     attached.detach("app")?;
     let declared = one.weft(&format!("service create web --network app --vip {of_one}"))?;
     declared.ok().context("an address that rests at h3")?;
@@ -99,8 +99,8 @@ fn an_address_in_the_block_of_another_host_is_had_by_number() -> anyhow::Result<
     Ok(())
 }
 
-/// A holder that has just started keeps what it has until it knows the cluster. Who asked meanwhile
-/// gets the address as soon as it is given back.
+/// A restarted agent keeps its addresses until it has synced with the cluster. A request made in
+/// the meantime succeeds once the address is released.
 #[test]
 fn an_address_given_back_goes_to_the_host_that_waits_for_it() -> anyhow::Result<()> {
     let site = Site::build()?;

@@ -1,4 +1,4 @@
-//! What containers see of their networks.
+//! Overlay networks as seen from containers: reachability, isolation, MTU, DNS and egress.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -96,7 +96,7 @@ fn large_packets_pass_at_the_mtu_of_the_smallest_underlay() -> anyhow::Result<()
             transfer(from, to, ip, 5_000_000)?;
         }
     }
-    // No host had to cut an outer packet in pieces.
+    // No VXLAN packet was fragmented on the underlay.
     let fragments = capture.stop("")?;
     ensure!(fragments.is_empty(), "{} outer fragments: {:?}", fragments.len(), fragments.first());
     lab.finish();
@@ -234,8 +234,8 @@ fn the_hosts_port_takes_vxlan_from_members_only() -> anyhow::Result<()> {
     outsider.attach("other", "")?;
     let ip = victim_at.ip4.context("no IPv4")?;
 
-    // A hand-made VXLAN link whose frames carry the victim's VNI and MAC: in a container, and on
-    // the underlay's router, which is no member.
+    // Inject VXLAN frames with the victim's VNI and MAC from a container on another network, and
+    // from the underlay router, which is not a cluster member.
     let file = lab.dir().join("victim.pcap");
     let capture = Capture::start(&victim.namespace()?, "eth0", "icmp or arp", file)?;
     let inject = format!(
@@ -373,7 +373,7 @@ fn three_on_each_host(lab: &Lab, network: &str) -> anyhow::Result<Vec<Container>
     Ok(containers)
 }
 
-/// `c1` on `h1`, and so on.
+/// Attaches one container per host: `c1` on `h1`, `c2` on `h2` and so on.
 fn one_on_each_host(lab: &Lab, network: &str) -> anyhow::Result<Vec<Container>> {
     let mut containers = Vec::new();
     for (host, number) in lab.hosts().iter().zip(1..) {
@@ -389,7 +389,7 @@ fn pairs(containers: &[Container]) -> impl Iterator<Item = (&Container, &Contain
     pairs.filter(|(from, to)| from.name() != to.name())
 }
 
-/// One capture on the interface of each container.
+/// Starts a capture on `eth0` of each container.
 fn captures(lab: &Lab, of: &[Container], filter: &str) -> anyhow::Result<Vec<Capture>> {
     let start = |container: &Container| {
         let file = lab.dir().join(format!("{}.pcap", container.name()));

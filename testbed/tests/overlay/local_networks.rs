@@ -1,4 +1,4 @@
-//! Networks that are not for all hosts: of one host alone, and none at all.
+//! Host-local networking: the bridge driver and the `host`, `none` and `container:` modes.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ fn a_bridge_network_is_of_its_host_alone() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let (here, there) = (lab.host(1), lab.host(2));
-    // Each host has its own of that name, with the same subnet.
+    // Each host creates its own network, with the same name and subnets.
     let create = "network create -d bridge lan --subnet 10.60.0.0/24 --subnet fd00:60::/64";
     for host in [here, there] {
         host.weft(create)?.ok()?;
@@ -38,11 +38,11 @@ fn a_bridge_network_is_of_its_host_alone() -> anyhow::Result<()> {
     one.ping("two")?;
     two.ping("one.lan")?;
     ensure!(one.resolve("far").is_err(), "a name of another host is answered");
-    // The way out leads by the host; nothing leads in.
+    // Egress goes through the host.
     one.ping(&there.address().to_string())?;
     far.attach("app", "--service www")?;
 
-    // A running container joins another network, of another driver, and leaves the first.
+    // A running container joins an overlay network, then leaves the bridge network.
     one.attach("app", "")?;
     one.reaches("far", SOON)?;
     one.ping("two")?;
@@ -72,7 +72,7 @@ fn a_bridge_network_is_of_its_host_alone() -> anyhow::Result<()> {
         ensure!(!namespaces.contains(&id[..12]), "{namespaces}");
         Ok(())
     })?;
-    // Of the one host's removal the other one hears nothing.
+    // Removing the network on h2 does not affect the network on h1.
     one.ping("two")?;
     there.weft(create)?.ok()?;
     lab.finish();
@@ -95,7 +95,7 @@ fn a_bridge_network_outlives_its_agent() -> anyhow::Result<()> {
     eventually(SOON, "names are answered again", || one.ping("two"))?;
     let after = NetworkView::read(host, "lan")?;
     ensure!((&before.id, &before.endpoints) == (&after.id, &after.endpoints), "{after:?}");
-    // Addresses that are in use are known to be.
+    // The restarted agent does not allocate addresses that are in use.
     let three = host.container("three")?;
     let ip = three.attach("lan", "")?.ip4;
     ensure!([&one, &two].iter().all(|other| other.on("lan").unwrap().ip4 != ip), "{ip:?}");
@@ -187,7 +187,8 @@ fn a_command_runs_on_the_hosts_network_on_none_or_in_a_containers() -> anyhow::R
     ensure!(addresses.contains("10.40.0."), "{addresses}");
     ensure!(web_on_app.endpoints == ["far", "web"], "{web_on_app:?}");
     here.weft(&format!("{beside} -- ping -n -c1 -W2 far"))?.ok()?;
-    // The container of a name joins another network; whoever shares its namespace has it too.
+    // When the container joins another network, processes that share its namespace see the
+    // interface.
     here.weft("attach container:web --network db --name web")?.ok()?;
     let links = here.weft(&format!("{beside} -- ip -o -br link"))?.ok()?;
     ensure!(links.contains("eth0") && links.contains("eth1"), "{links}");
@@ -201,7 +202,8 @@ fn a_command_runs_on_the_hosts_network_on_none_or_in_a_containers() -> anyhow::R
         let refusal = here.weft(&format!("run --network {args} --name x -- true"))?;
         refusal.refused(1, &[args.split(' ').next().unwrap_or_default()])?;
     }
-    // It shares the namespace and outlives its maker; then names and addresses go.
+    // The endpoints last until the last process in the namespace exits, even if it is not the
+    // first.
     let keeper = here.weft(&format!("{beside} -d -- sleep 600"))?.ok()?;
     here.sh(&format!("kill -KILL {web}"))?;
     far.ping("web")?;
@@ -237,7 +239,7 @@ fn what_is_on_no_network_of_wefts_is_listed_on_its_host() -> anyhow::Result<()> 
     taken.refused(1, &["tool", "--network host", &pids[0]])?;
     ensure!(there.weft_json("ps")?.as_array().map(Vec::len) == Some(1), "another host lists them");
 
-    // They need no agent, and are listed again when there is one.
+    // These containers survive an agent restart and are listed again afterwards.
     here.stop_agent(Stop::Killed)?;
     here.start_agent()?;
     ensure!(here.weft_json("ps --node h1")?.as_array().map(Vec::len) == Some(4));
@@ -276,7 +278,7 @@ fn the_default_route_follows_the_priorities_of_a_containers_networks() -> anyhow
     box1.attach("app", "")?;
     box1.attach("inner", "--gw-priority 100")?;
     leads_by("10.40.0.1")?;
-    // A running container's route moves when a network of a higher priority is joined.
+    // Attaching a network with a higher priority moves a running container's default route.
     box1.attach("lan", "--gw-priority 7")?;
     leads_by("10.60.0.1")?;
     box1.ping(&outside)?;
@@ -290,7 +292,7 @@ fn the_default_route_follows_the_priorities_of_a_containers_networks() -> anyhow
     box1.detach("app")?;
     eventually(SOON, "lan takes over", || leads_by("10.60.0.1"))?;
     box1.ping(&outside)?;
-    // What somebody else has set is left alone.
+    // A default route that weft did not install is left unchanged.
     box1.sh("ip route replace default via 10.60.0.77")?;
     box1.attach("app", "--gw-priority 9")?;
     leads_by("10.60.0.77")?;

@@ -1,4 +1,4 @@
-//! Networks on an interface of the host: containers beside machines that weft knows nothing of.
+//! Macvlan networks, which put containers on a host's LAN next to machines that do not run weft.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use weft_testbed::{Lab, Lan, eventually};
 
 const SOON: Duration = Duration::from_secs(20);
-/// The kernel ends namespaces one after the other, those of the whole machine.
+/// Timeout for namespace cleanup, which the kernel serialises across the whole machine.
 const ENDED: Duration = Duration::from_secs(60);
 
 #[test]
@@ -24,7 +24,7 @@ fn containers_are_machines_on_their_parents_link() -> anyhow::Result<()> {
         ("/0/Options/parent", "lan0"),
         ("/0/Options/macvlan_mode", "bridge"),
         ("/0/IPAM/Config/0/Gateway", "10.70.0.1"),
-        // An address of the host's own is no container's.
+        // The host's own address is reserved.
         ("/0/IPAM/Config/0/AuxiliaryAddresses/host", "10.70.0.2"),
     ] {
         let found = shown.pointer(pointer).and_then(|found| found.as_str());
@@ -47,7 +47,7 @@ fn containers_are_machines_on_their_parents_link() -> anyhow::Result<()> {
     for container in [&one, &two] {
         container.ping("10.70.0.1")?;
         container.ping("fd00:70::1")?;
-        // By the gateway, which is not weft's.
+        // An off-link address is reached through the LAN's own gateway.
         container.ping("198.51.100.7")?;
     }
     let neighbours = lan.machine("ip neigh show dev eth0")?;
@@ -58,7 +58,7 @@ fn containers_are_machines_on_their_parents_link() -> anyhow::Result<()> {
         }
     }
     lan.machine(&format!("ping -n -c 1 -W 10 {}", two.on("lan")?.ip4.context("no IPv4")?))?;
-    // A name server of the container's own has the port to itself.
+    // Port 53 stays free for a DNS server in the container.
     one.sh("python3 -c 'import socket
 s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.bind((\"0.0.0.0\", 53))'")?;
 
@@ -70,7 +70,7 @@ s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.bind((\"0.0.0.0\", 53))'
     ensure!(said.starts_with("10.70.0.66 "), "{said}");
     ensure!(lan.machine("ip neigh show 10.70.0.9")?.contains(mac));
 
-    // Two of one MAC address cannot be on one link, in whatever network.
+    // MAC addresses must be unique on the parent link, across all networks.
     host.weft("network create -d macvlan -o parent=lan0 --subnet 10.71.0.0/24 more")?.ok()?;
     let taken = two.on("lan")?.mac;
     let three = host.container("three")?;
@@ -110,11 +110,11 @@ fn the_mode_of_a_network_says_whom_its_containers_reach() -> anyhow::Result<()> 
         }
         ensure!(Lan::meet(&one, &two, "lan").is_err(), "they reach each other with {mode}");
         ensure!(Lan::meet(&two, &one, "lan").is_err(), "they reach each other with {mode}");
-        // Names are answered, whoever is reached.
+        // Names resolve even if the containers cannot reach each other.
         ensure!(one.resolve("two")?.contains(&two.on("lan")?.ip4.context("no IPv4")?.into()));
         host.weft("network rm --force lan")?.ok()?;
     }
-    // At the other end of the link is a switch that sends frames back.
+    // Turn the LAN machine into a switch with hairpin mode, which VEPA requires.
     host.sh("ip netns exec machine sh -ec '
          ip link add sw type bridge
          ip link add gw type veth peer name gwport
@@ -189,7 +189,7 @@ fn a_container_is_on_networks_of_several_drivers() -> anyhow::Result<()> {
     eventually(SOON, "the route goes back", || leads_by("10.70.0.1"))?;
     one.ping("198.51.100.7")?;
     one.ping("two")?;
-    // Where the first network of a sandbox is left, names are still answered for the other.
+    // After a container leaves its first network, DNS keeps working for its remaining network.
     two.detach("lan")?;
     ensure!(two.resolve("one").is_err(), "a name of a network that was left is answered");
     one.attach("second", "")?;

@@ -1,4 +1,4 @@
-//! Containers on an interface of the host, from the first to the last, with and without the agent.
+//! The life cycle of macvlan containers, including agent restarts and cleanup.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use anyhow::ensure;
 use weft_testbed::{Lab, Lan, NetworkView, Stop, eventually, holds_for};
 
 const SOON: Duration = Duration::from_secs(20);
-/// The kernel ends namespaces one after the other, those of the whole machine.
+/// Timeout for namespace cleanup, which the kernel serialises across the whole machine.
 const ENDED: Duration = Duration::from_secs(60);
 
 #[test]
@@ -24,7 +24,7 @@ fn containers_go_on_without_the_agent_and_their_end_is_noticed() -> anyhow::Resu
         host.stop_agent(how)?;
         Lan::meet(&one, &two, "lan")?;
         one.ping("10.70.0.1")?;
-        // One ends while nobody looks.
+        // One container exits while the agent is down.
         if let Some(ends) = ends {
             ends.kill();
         }
@@ -38,12 +38,12 @@ fn containers_go_on_without_the_agent_and_their_end_is_noticed() -> anyhow::Resu
             Ok(())
         })?;
     }
-    // An address that is in use is known to be.
+    // The restarted agent does not allocate addresses that are in use.
     let four = host.container("four")?;
     let ip = four.attach("lan", "")?.ip4;
     ensure!([&one, &two].iter().all(|other| other.on("lan").unwrap().ip4 != ip), "{ip:?}");
 
-    // Its namespace outlives its process as long as somebody is in it.
+    // A namespace outlives its first process while another process uses it.
     let web = host.weft("run --network lan --name web -d -- sleep 600")?.ok()?;
     let beside = "run --network container:web --name beside";
     host.weft(&format!("{beside} -- ping -n -c1 -W2 one"))?.ok()?;
@@ -51,7 +51,7 @@ fn containers_go_on_without_the_agent_and_their_end_is_noticed() -> anyhow::Resu
     host.sh(&format!("kill -KILL {web}"))?;
     one.reaches("web", SOON)?;
     holds_for(Duration::from_secs(2), "web stays", || one.ping("web").map(drop))?;
-    // The next agent finds it by whoever is in it.
+    // A restarted agent finds the namespace through the remaining process.
     host.stop_agent(Stop::Killed)?;
     host.start_agent()?;
     let keeper = keeper.trim();
@@ -65,7 +65,7 @@ fn containers_go_on_without_the_agent_and_their_end_is_noticed() -> anyhow::Resu
         ensure!(one.resolve("web").is_err(), "its name is answered");
         Ok(())
     })?;
-    // A bind mount of a namespace is a way in, too.
+    // A bind-mounted namespace can be attached too.
     host.sh("ip netns add box")?;
     host.weft("attach /run/netns/box --network lan --name box")?.ok()?;
     one.reaches("box", SOON)?;
@@ -93,7 +93,8 @@ fn containers_that_come_and_go_leave_nothing_behind() -> anyhow::Result<()> {
     host.weft(Lan::CREATE)?.ok()?;
     let one = host.container("one")?;
     one.attach("lan", "")?;
-    // Sockets, redirections and watches of processes are descriptors.
+    // Each container costs the agent descriptors for DNS sockets, redirect rules and process
+    // watches.
     let descriptors = || -> anyhow::Result<usize> {
         let count = "for p in /proc/[0-9]*; do
                        tr '\\0' ' ' <$p/cmdline 2>/dev/null | grep -q 'weft agent' || continue

@@ -1,4 +1,4 @@
-//! What networks on an interface of the host cannot be, what they need, and who else may use them.
+//! Macvlan networks: invalid configurations, VLAN parents, and use by container runtimes.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use weft_testbed::{Lab, Lan, Stop, eventually, holds_for, plugin_call};
 
 const SOON: Duration = Duration::from_secs(20);
-/// The kernel ends namespaces one after the other, those of the whole machine.
+/// Timeout for namespace cleanup, which the kernel serialises across the whole machine.
 const ENDED: Duration = Duration::from_secs(60);
 const PODMAN_5: &str = include_str!("../../../agent/tests/engines/podman-5.4.jsonl");
 
@@ -43,7 +43,7 @@ fn runtimes_attach_by_cni_and_netavark_and_docker_is_sent_to_its_own_driver() ->
     call("DEL", &conf)?;
     ensure!(one.resolve("box").is_err(), "its name is answered");
 
-    // What podman 5.4 put on standard input, for this network.
+    // Reuse a setup request recorded from Podman 5.4, adapted to this network.
     let lines = PODMAN_5.lines().map(serde_json::from_str::<Value>);
     let recorded = lines.filter_map(Result::ok).find(|line| line["argv"][0] == "setup");
     let mut setup = recorded.context("no setup was recorded")?["stdin"].clone();
@@ -111,7 +111,7 @@ fn what_cannot_be_a_macvlan_network_is_refused_by_name() -> anyhow::Result<()> {
         .refused(1, &["macvlan", "docker network create -d macvlan"])?;
     ensure!(lan.belongings()? == before, "something was left behind");
 
-    // Without a parent: among themselves, and nowhere else.
+    // Without a parent, the network is internal: its containers reach only each other.
     host.weft("network create -d macvlan alone --subnet 10.73.0.0/24")?.ok()?;
     let shown = host.weft_json("network inspect alone")?;
     ensure!(shown.pointer("/0/Internal") == Some(&true.into()), "{shown}");

@@ -1,4 +1,4 @@
-//! Who may connect to whom.
+//! Network policies that allow or deny connections between containers.
 
 use std::{
     net::{IpAddr, SocketAddr, TcpListener, TcpStream},

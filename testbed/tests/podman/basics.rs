@@ -1,4 +1,4 @@
-//! Real podmans with the CNI plugin, an agent beside each.
+//! Basic networking with Podman, using a real installation and an agent on each host.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -27,7 +27,7 @@ fn resolves(podman: &Podman, container: &str, name: &str) -> anyhow::Result<IpAd
     found.first().copied().context("no address")
 }
 
-/// Waits until a web server answers at a port of the first host, to each host.
+/// Waits until every host can fetch a page from `port` on host 1.
 fn answers(lab: &Lab, port: u16) -> anyhow::Result<()> {
     let ask = format!(
         "exec 3<>/dev/tcp/10.99.0.11/{port}
@@ -62,7 +62,7 @@ fn podmans_containers_find_and_reach_each_other_across_hosts() -> anyhow::Result
     let mac = two.sh("c2", "ip link show eth0")?;
     ensure!(mac.contains("02:11:22:33:44:55"), "{mac}");
 
-    // Live, with an alias.
+    // Connect a running container to a second network, with an alias.
     two.run("network connect --alias late db c2")?;
     resolves(two, "d1", "late")?;
     two.ping("d1", "c2")?;
@@ -73,12 +73,12 @@ fn podmans_containers_find_and_reach_each_other_across_hosts() -> anyhow::Result
     two.loses("d1", "late")?;
     one.ping("c1", "c2")?;
 
-    // Again under the same name.
+    // A restarted container keeps its name.
     one.run("restart -t 0 c1")?;
     resolves(two, "c2", "c1")?;
     eventually(SOON, "c1 answers after its restart", || two.ping("c2", "c1"))?;
 
-    // What cannot be done is said, and leaves nothing.
+    // Invalid requests fail with an error that names the offending value.
     for (options, word) in [
         ("--network app -p 8099:80/sctp", "80/sctp"),
         ("--network app --ip 10.40.0.77", "10.40.0.77"),
@@ -128,7 +128,7 @@ fn a_published_port_and_a_name_lead_to_one_container() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Podman 5 of Debian 13, from a tree beside this system: `make test-engines-next`.
+/// Uses Podman 5 from a Debian 13 root file system. Run with `make test-engines-next`.
 #[test]
 #[ignore = "needs WEFT_ENGINES_TREE, which `make test-engines-next` makes"]
 fn netavarks_containers_find_and_reach_each_other_across_hosts() -> anyhow::Result<()> {
@@ -136,7 +136,8 @@ fn netavarks_containers_find_and_reach_each_other_across_hosts() -> anyhow::Resu
     let tree = std::path::PathBuf::from(tree);
     let lab = Lab::cluster(2)?;
     let (one, two) = (Podman::start_in(&tree, &lab, 1)?, Podman::start_in(&tree, &lab, 2)?);
-    // Without a subnet weft gives out the addresses; with one podman does, on each host by itself.
+    // Without `--subnet`, weft allocates the addresses. With it, Podman allocates on each host
+    // independently, so the hosts need separate ranges.
     for (podman, range) in [(&one, "10.93.0.64/26"), (&two, "10.93.0.128/26")] {
         podman.run("network create -d weft app")?;
         podman.run(&format!(
@@ -174,7 +175,7 @@ fn netavarks_containers_find_and_reach_each_other_across_hosts() -> anyhow::Resu
         one.try_container("bad", options, "true")?.refused(126, &[word])?;
         one.run("rm -f bad")?;
     }
-    // Ports are published by whom the network's options say.
+    // The network option `ports=here` makes weft publish the container's ports.
     one.run("network create -d weft -o weft.network=app -o ports=here open")?;
     let serve = "busybox httpd -f -p 80 -h /etc";
     one.try_container("web", "--network open -p 8088:80", serve)?.ok()?;

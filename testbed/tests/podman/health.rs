@@ -1,4 +1,4 @@
-//! Checks of services by what podman itself finds of its containers.
+//! Service health checks that run the container's own Podman health check.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -8,10 +8,11 @@ use weft_testbed::{Engine as _, Host, Lab, Podman, eventually};
 
 const PLAIN: &str = include_str!("../../../deploy/cni/weft.conflist");
 const SOON: Duration = Duration::from_secs(20);
-/// Without systemd podman has no clock of its own for its checks: weft asks at its own.
+/// Without systemd, Podman has no timer for health checks, so weft runs them at its own interval.
 const CHECK: &str = "--health-interval disable --health-cmd";
 
-/// Debian's podman of this system, whose containers are attached as podman's driver leaves them.
+/// Uses the locally installed Podman, and attaches its containers with the labels that weft's
+/// netavark plugin would set.
 #[test]
 fn podmans_own_check_of_a_container_decides() -> anyhow::Result<()> {
     let lab = lab()?;
@@ -30,7 +31,7 @@ fn podmans_own_check_of_a_container_decides() -> anyhow::Result<()> {
     decides(&lab, &podman)
 }
 
-/// Podman 5 of Debian 13, from a tree beside this system: `make test-engines-next`.
+/// Uses Podman 5 from a Debian 13 root file system. Run with `make test-engines-next`.
 #[test]
 #[ignore = "needs WEFT_ENGINES_TREE, which `make test-engines-next` makes"]
 fn netavarks_containers_are_checked_by_podman() -> anyhow::Result<()> {
@@ -52,7 +53,8 @@ fn lab() -> anyhow::Result<Lab> {
     Ok(lab)
 }
 
-/// Both hosts follow what the check of `web` finds; `bare` has none, and gets nothing.
+/// Checks that both hosts follow the health check of `web`. `bare` has no health check and is
+/// unhealthy.
 fn decides(lab: &Lab, podman: &Podman) -> anyhow::Result<()> {
     for host in lab.hosts() {
         is(host, "web", "unhealthy", "ended with")?;
@@ -72,7 +74,7 @@ fn decides(lab: &Lab, podman: &Podman) -> anyhow::Result<()> {
     is(lab.host(2), "web", "ready", "")
 }
 
-/// Waits until `host` sees a backend in `state`, for a reason with `words` in it.
+/// Waits until `host` reports the backend `name` in `state`, with `words` in its reason.
 fn is(host: &Host, name: &str, state: &str, words: &str) -> anyhow::Result<()> {
     eventually(SOON, &format!("{} sees {name} {state}", host.name()), || {
         let found = host.weft_json("service inspect web")?;

@@ -13,7 +13,7 @@ const ALL_CLEAR: Duration = Duration::from_secs(60);
 type Act<'a> = &'a dyn Fn() -> anyhow::Result<()>;
 
 #[test]
-fn each_fault_is_found_within_10_s_and_nothing_is_once_it_is_mended() -> anyhow::Result<()> {
+fn faults_raise_findings_and_repairs_clear_them() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app")?;
     lab.create_network("secret --encrypted")?;

@@ -49,8 +49,7 @@ fn open_ssh(lab: &Lab, machines: &[Machine]) -> anyhow::Result<()> {
 
 #[test]
 #[ignore = "needs packages and a system to boot: make test-install"]
-fn the_readme_s_five_commands_make_a_network_of_three_hosts_within_a_minute() -> anyhow::Result<()>
-{
+fn readme_quick_start_completes_within_a_minute() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
     let machines = machines(&lab)?;
     open_ssh(&lab, &machines)?;
@@ -76,8 +75,7 @@ fn the_readme_s_five_commands_make_a_network_of_three_hosts_within_a_minute() ->
 
 #[test]
 #[ignore = "needs packages and a system to boot: make test-install"]
-fn the_ansible_role_makes_a_cluster_and_changes_nothing_when_it_is_run_again() -> anyhow::Result<()>
-{
+fn ansible_role_is_idempotent() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
     let machines = machines(&lab)?;
     open_ssh(&lab, &machines)?;
@@ -115,7 +113,7 @@ fn the_ansible_role_makes_a_cluster_and_changes_nothing_when_it_is_run_again() -
 
 #[test]
 #[ignore = "needs packages and a system to boot: make test-install"]
-fn a_machine_joins_by_cloud_init_at_its_first_boot() -> anyhow::Result<()> {
+fn cloud_init_joins_at_first_boot() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).build()?;
     let machines = machines(&lab)?;
     let [one, two] = &machines[..] else { unreachable!() };
@@ -149,7 +147,7 @@ fn a_machine_joins_by_cloud_init_at_its_first_boot() -> anyhow::Result<()> {
 
 #[test]
 #[ignore = "needs packages and a system to boot: make test-install"]
-fn the_image_runs_the_agent_of_a_host_whose_docker_has_loaded_it() -> anyhow::Result<()> {
+fn agent_runs_from_container_image() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(1).build()?;
     let docker = Docker::start(&lab, 1)?;
     let host = lab.host(1);
@@ -169,7 +167,7 @@ fn the_image_runs_the_agent_of_a_host_whose_docker_has_loaded_it() -> anyhow::Re
 
 #[test]
 #[ignore = "needs packages and a system to boot: make test-install"]
-fn a_package_is_installed_upgraded_and_purged_under_running_containers() -> anyhow::Result<()> {
+fn package_upgrade_and_removal_keep_networks() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(1).build()?;
     let machines = machines(&lab)?;
     let [machine] = &machines[..] else { unreachable!() };

@@ -9,7 +9,7 @@ use weft_testbed::{Echo, Host, Lab, eventually};
 const SOON: Duration = Duration::from_secs(15);
 
 #[test]
-fn commands_name_the_hop_that_fails_and_nothing_in_a_healthy_cluster() -> anyhow::Result<()> {
+fn diagnostics_name_the_failing_step() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let (one, two) = (lab.host(1), lab.host(2));
     lab.create_network("app --subnet 10.40.0.0/24")?;

@@ -57,7 +57,7 @@ fn is_gone(host: &Host, service: &str) -> anyhow::Result<()> {
 }
 
 #[test]
-fn an_address_in_the_block_of_another_host_is_had_by_number() -> anyhow::Result<()> {
+fn static_address_from_remote_block_is_granted() -> anyhow::Result<()> {
     let site = Site::build()?;
     let (one, three) = (site.lab.host(1), site.lab.host(3));
     let asker = three.container("asker")?;
@@ -102,7 +102,7 @@ fn an_address_in_the_block_of_another_host_is_had_by_number() -> anyhow::Result<
 /// A restarted agent keeps its addresses until it has synced with the cluster. A request made in
 /// the meantime succeeds once the address is released.
 #[test]
-fn an_address_given_back_goes_to_the_host_that_waits_for_it() -> anyhow::Result<()> {
+fn pending_request_gets_released_address() -> anyhow::Result<()> {
     let site = Site::build()?;
     let (one, two, three) = (site.lab.host(1), site.lab.host(2), site.lab.host(3));
     let ip = site.of(1);
@@ -122,8 +122,7 @@ fn an_address_given_back_goes_to_the_host_that_waits_for_it() -> anyhow::Result<
 }
 
 #[test]
-fn an_address_of_a_host_that_is_away_is_refused_by_its_name_until_it_is_back() -> anyhow::Result<()>
-{
+fn unreachable_block_owner_is_named_in_error() -> anyhow::Result<()> {
     let site = Site::build()?;
     let three = site.lab.host(3);
     let ip = site.of(1);

@@ -10,7 +10,7 @@ use weft_testbed::{
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
-fn containers_reach_all_of_their_own_network_and_nothing_of_the_other() -> anyhow::Result<()> {
+fn networks_are_connected_and_isolated() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app --subnet 10.40.0.0/24 --subnet fd00:40::/64")?;
     lab.create_network("db --subnet 10.41.0.0/24 --subnet fd00:41::/64")?;
@@ -49,7 +49,7 @@ fn containers_reach_all_of_their_own_network_and_nothing_of_the_other() -> anyho
 }
 
 #[test]
-fn networks_with_the_same_subnet_do_not_meet() -> anyhow::Result<()> {
+fn networks_with_same_subnet_are_isolated() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("red --subnet 10.42.0.0/24")?;
     lab.create_network("blue --subnet 10.42.0.0/24")?;
@@ -73,7 +73,7 @@ fn networks_with_the_same_subnet_do_not_meet() -> anyhow::Result<()> {
 }
 
 #[test]
-fn large_packets_pass_at_the_mtu_of_the_smallest_underlay() -> anyhow::Result<()> {
+fn mtu_fits_smallest_underlay() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).mtu(2, 1400).build()?;
     lab.form_cluster()?;
     let app = lab.create_network("app --subnet 10.40.0.0/24 --subnet fd00:40::/64")?;
@@ -104,7 +104,7 @@ fn large_packets_pass_at_the_mtu_of_the_smallest_underlay() -> anyhow::Result<()
 }
 
 #[test]
-fn running_containers_follow_the_mtu_of_a_host_that_joins_later() -> anyhow::Result<()> {
+fn mtu_shrinks_when_smaller_host_joins() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).mtu(3, 1400).build()?;
     lab.form_cluster_of(2)?;
     let first = lab.host(1);
@@ -140,7 +140,7 @@ fn running_containers_follow_the_mtu_of_a_host_that_joins_later() -> anyhow::Res
 }
 
 #[test]
-fn standard_tools_read_what_weft_made() -> anyhow::Result<()> {
+fn standard_tools_show_overlay_state() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     let app = lab.create_network("app --subnet 10.40.0.0/24 --subnet fd00:40::/64")?;
     ensure!(app.mtu_bytes == 1450, "1500 less 50 of VXLAN over IPv4: {app:?}");
@@ -182,7 +182,7 @@ fn standard_tools_read_what_weft_made() -> anyhow::Result<()> {
 }
 
 #[test]
-fn an_ipv6_underlay_carries_both_families() -> anyhow::Result<()> {
+fn ipv6_underlay_carries_both_families() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).underlay_v6().build()?;
     lab.form_cluster()?;
     let app = lab.create_network("app --subnet 10.40.0.0/24 --subnet fd00:40::/64")?;
@@ -201,7 +201,7 @@ fn an_ipv6_underlay_carries_both_families() -> anyhow::Result<()> {
 }
 
 #[test]
-fn egress_is_translated_and_an_internal_network_has_none() -> anyhow::Result<()> {
+fn egress_is_masqueraded_unless_internal() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     lab.create_network("vault --subnet 10.41.0.0/24 --internal")?;
@@ -224,7 +224,7 @@ fn egress_is_translated_and_an_internal_network_has_none() -> anyhow::Result<()>
 }
 
 #[test]
-fn the_hosts_port_takes_vxlan_from_members_only() -> anyhow::Result<()> {
+fn vxlan_from_non_members_is_dropped() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let app = lab.create_network("app --subnet 10.40.0.0/24")?;
     let victim = lab.host(1).container("victim")?;
@@ -256,8 +256,7 @@ fn the_hosts_port_takes_vxlan_from_members_only() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_container_of_two_networks_sees_both_and_keeps_the_default_route_it_has() -> anyhow::Result<()>
-{
+fn second_network_keeps_default_route() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     lab.create_network("db --subnet 10.41.0.0/24")?;
@@ -288,7 +287,7 @@ fn a_container_of_two_networks_sees_both_and_keeps_the_default_route_it_has() ->
 }
 
 #[test]
-fn a_container_has_its_name_aliases_and_id_and_its_address_has_the_name() -> anyhow::Result<()> {
+fn names_aliases_and_ids_resolve_both_ways() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24 --subnet fd00:40::/64")?;
     let web = lab.host(1).container("web")?;
@@ -320,7 +319,7 @@ fn a_container_has_its_name_aliases_and_id_and_its_address_has_the_name() -> any
 }
 
 #[test]
-fn a_command_of_weft_run_has_its_names_and_leaves_with_its_end() -> anyhow::Result<()> {
+fn run_attaches_until_command_exits() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let (here, there) = (lab.host(1), lab.host(2));

@@ -8,7 +8,7 @@ use weft_testbed::{Lab, NetworkView, Stop, eventually};
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
-fn a_bridge_network_is_of_its_host_alone() -> anyhow::Result<()> {
+fn bridge_network_is_local_to_its_host() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let (here, there) = (lab.host(1), lab.host(2));
@@ -80,7 +80,7 @@ fn a_bridge_network_is_of_its_host_alone() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_bridge_network_outlives_its_agent() -> anyhow::Result<()> {
+fn bridge_network_survives_agent_crash() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let host = lab.host(1);
     host.weft("network create -d bridge lan --subnet 10.60.0.0/24")?.ok()?;
@@ -104,7 +104,7 @@ fn a_bridge_network_outlives_its_agent() -> anyhow::Result<()> {
 }
 
 #[test]
-fn containers_that_may_not_meet_reach_the_outside_only() -> anyhow::Result<()> {
+fn icc_false_allows_only_egress() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let (host, outside) = (lab.host(1), lab.host(2).address().to_string());
     host.weft("network create -d bridge apart --subnet 10.60.0.0/24 --icc=false")?.ok()?;
@@ -140,7 +140,7 @@ fn containers_that_may_not_meet_reach_the_outside_only() -> anyhow::Result<()> {
 }
 
 #[test]
-fn the_network_called_bridge_is_there_when_it_is_asked_for() -> anyhow::Result<()> {
+fn default_bridge_is_created_on_demand() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let outside = lab.host(2).address();
     for name in ["bridge", "host", "none"] {
@@ -162,7 +162,7 @@ fn the_network_called_bridge_is_there_when_it_is_asked_for() -> anyhow::Result<(
 }
 
 #[test]
-fn a_command_runs_on_the_hosts_network_on_none_or_in_a_containers() -> anyhow::Result<()> {
+fn run_supports_host_none_and_container_modes() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     lab.create_network("db --subnet 10.41.0.0/24")?;
@@ -218,7 +218,7 @@ fn a_command_runs_on_the_hosts_network_on_none_or_in_a_containers() -> anyhow::R
 }
 
 #[test]
-fn what_is_on_no_network_of_wefts_is_listed_on_its_host() -> anyhow::Result<()> {
+fn unattached_containers_are_listed_locally() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let (here, there) = (lab.host(1), lab.host(2));
@@ -260,7 +260,7 @@ fn what_is_on_no_network_of_wefts_is_listed_on_its_host() -> anyhow::Result<()> 
 }
 
 #[test]
-fn the_default_route_follows_the_priorities_of_a_containers_networks() -> anyhow::Result<()> {
+fn default_route_follows_gw_priority() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let (host, outside) = (lab.host(1), lab.host(2).address().to_string());
     lab.create_network("app --subnet 10.40.0.0/24 --subnet fd00:40::/64")?;

@@ -10,7 +10,7 @@ const SOON: Duration = Duration::from_secs(20);
 const ENDED: Duration = Duration::from_secs(60);
 
 #[test]
-fn containers_are_machines_on_their_parents_link() -> anyhow::Result<()> {
+fn containers_appear_on_parent_link() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let (host, other) = (lab.host(1), lab.host(2));
     let lan = Lan::beside(host)?;
@@ -97,7 +97,7 @@ s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.bind((\"0.0.0.0\", 53))'
 }
 
 #[test]
-fn the_mode_of_a_network_says_whom_its_containers_reach() -> anyhow::Result<()> {
+fn macvlan_mode_controls_reachability() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
     let lan = Lan::beside(host)?;
@@ -153,7 +153,7 @@ fn the_mode_of_a_network_says_whom_its_containers_reach() -> anyhow::Result<()> 
 }
 
 #[test]
-fn a_container_is_on_networks_of_several_drivers() -> anyhow::Result<()> {
+fn macvlan_combines_with_other_drivers() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let host = lab.host(1);
     let lan = Lan::beside(host)?;

@@ -10,7 +10,7 @@ const SOON: Duration = Duration::from_secs(20);
 const ENDED: Duration = Duration::from_secs(60);
 
 #[test]
-fn containers_go_on_without_the_agent_and_their_end_is_noticed() -> anyhow::Result<()> {
+fn endpoints_survive_agent_and_end_with_namespace() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
     let lan = Lan::beside(host)?;
@@ -86,7 +86,7 @@ fn containers_go_on_without_the_agent_and_their_end_is_noticed() -> anyhow::Resu
 }
 
 #[test]
-fn containers_that_come_and_go_leave_nothing_behind() -> anyhow::Result<()> {
+fn container_churn_leaks_no_descriptors() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
     let _lan = Lan::beside(host)?;

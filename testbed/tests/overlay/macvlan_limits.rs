@@ -12,8 +12,7 @@ const ENDED: Duration = Duration::from_secs(60);
 const PODMAN_5: &str = include_str!("../../../agent/tests/engines/podman-5.4.jsonl");
 
 #[test]
-fn runtimes_attach_by_cni_and_netavark_and_docker_is_sent_to_its_own_driver() -> anyhow::Result<()>
-{
+fn cni_and_netavark_attach_but_docker_is_rejected() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
     std::os::unix::fs::symlink("weft", host.dir().join("bin/weft-cni"))?;
@@ -80,7 +79,7 @@ fn runtimes_attach_by_cni_and_netavark_and_docker_is_sent_to_its_own_driver() ->
 }
 
 #[test]
-fn what_cannot_be_a_macvlan_network_is_refused_by_name() -> anyhow::Result<()> {
+fn invalid_macvlan_options_are_rejected() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
     let lan = Lan::beside(host)?;
@@ -138,8 +137,7 @@ fn what_cannot_be_a_macvlan_network_is_refused_by_name() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_vlan_is_made_for_a_network_where_the_kernel_can_and_refused_where_it_cannot()
--> anyhow::Result<()> {
+fn vlan_parent_is_created_if_kernel_supports_it() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
     let _lan = Lan::beside(host)?;

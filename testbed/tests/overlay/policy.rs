@@ -18,7 +18,7 @@ fn connect(from: &Container, to: IpAddr, port: u16) -> anyhow::Result<()> {
 }
 
 #[test]
-fn what_one_host_denies_and_allows_holds_on_all_and_is_counted() -> anyhow::Result<()> {
+fn policies_apply_cluster_wide_and_count_drops() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let attached = |host: u8, name: &str| {

@@ -44,7 +44,7 @@ fn answers(lab: &Lab, port: u16) -> anyhow::Result<()> {
 }
 
 #[test]
-fn podmans_containers_find_and_reach_each_other_across_hosts() -> anyhow::Result<()> {
+fn cni_containers_connect_across_hosts() -> anyhow::Result<()> {
     let (lab, podmans) = podmans(2)?;
     let [one, two] = &podmans[..] else { unreachable!() };
     one.container("c1", "--network app --network-alias first")?;
@@ -99,7 +99,7 @@ fn podmans_containers_find_and_reach_each_other_across_hosts() -> anyhow::Result
 }
 
 #[test]
-fn a_published_port_and_a_name_lead_to_one_container() -> anyhow::Result<()> {
+fn published_ports_and_names_work_together() -> anyhow::Result<()> {
     let (lab, podmans) = podmans(2)?;
     let [one, two] = &podmans[..] else { unreachable!() };
     let serve = "busybox httpd -f -p 80 -h /etc";
@@ -131,7 +131,7 @@ fn a_published_port_and_a_name_lead_to_one_container() -> anyhow::Result<()> {
 /// Uses Podman 5 from a Debian 13 root file system. Run with `make test-engines-next`.
 #[test]
 #[ignore = "needs WEFT_ENGINES_TREE, which `make test-engines-next` makes"]
-fn netavarks_containers_find_and_reach_each_other_across_hosts() -> anyhow::Result<()> {
+fn netavark_containers_connect_across_hosts() -> anyhow::Result<()> {
     let tree = std::env::var_os("WEFT_ENGINES_TREE").context("WEFT_ENGINES_TREE is not set")?;
     let tree = std::path::PathBuf::from(tree);
     let lab = Lab::cluster(2)?;

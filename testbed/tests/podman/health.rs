@@ -14,7 +14,7 @@ const CHECK: &str = "--health-interval disable --health-cmd";
 /// Uses the locally installed Podman, and attaches its containers with the labels that weft's
 /// netavark plugin would set.
 #[test]
-fn podmans_own_check_of_a_container_decides() -> anyhow::Result<()> {
+fn podman_health_check_sets_backend_state() -> anyhow::Result<()> {
     let lab = lab()?;
     lab.create_network("db --subnet 10.41.0.0/24")?;
     let db = PLAIN.replace("\"app\"", "\"db\"");
@@ -34,7 +34,7 @@ fn podmans_own_check_of_a_container_decides() -> anyhow::Result<()> {
 /// Uses Podman 5 from a Debian 13 root file system. Run with `make test-engines-next`.
 #[test]
 #[ignore = "needs WEFT_ENGINES_TREE, which `make test-engines-next` makes"]
-fn netavarks_containers_are_checked_by_podman() -> anyhow::Result<()> {
+fn netavark_health_check_sets_backend_state() -> anyhow::Result<()> {
     let tree = std::env::var_os("WEFT_ENGINES_TREE").context("WEFT_ENGINES_TREE is not set")?;
     let lab = lab()?;
     let podman = Podman::start_in(&PathBuf::from(tree), &lab, 1)?;

@@ -39,7 +39,7 @@ fn faults_raise_findings_and_repairs_clear_them() -> anyhow::Result<()> {
     // Each case: description, injection, repair, finding id, and the hosts that report the finding.
     let faults: [(&str, Act<'_>, Act<'_>, &str, &[u8]); 5] = [
         (
-            "a hop to h2 takes 1400 bytes",
+            "the path MTU to h2 is 1400 bytes",
             &|| lab.narrow(2, Some(1400)),
             &|| lab.narrow(2, None),
             "vxlan-narrow",
@@ -47,15 +47,15 @@ fn faults_raise_findings_and_repairs_clear_them() -> anyhow::Result<()> {
         ),
         ("h2 drops VXLAN", &|| close("4789"), &open, "vxlan-unreachable", &[1, 2, 3]),
         (
-            "the agent of h2 is killed",
+            "the agent on h2 is killed",
             &|| two.stop_agent(Stop::Killed),
             &|| two.start_agent(),
             "agent-unreachable",
             &[1, 3],
         ),
-        ("h2 has no network", &|| lab.cut(2), &|| lab.mend(2), "node-silent", &[1, 2, 3]),
+        ("the link of h2 is down", &|| lab.cut(2), &|| lab.mend(2), "node-silent", &[1, 2, 3]),
         (
-            "no backend of a service answers",
+            "all backends of a service are down",
             &|| one.weft(service)?.ok().map(drop),
             &|| one.weft("service rm shop --network app")?.ok().map(drop),
             "service-down",
@@ -68,16 +68,18 @@ fn faults_raise_findings_and_repairs_clear_them() -> anyhow::Result<()> {
         for &place in places {
             let host = lab.host(place);
             let said =
-                eventually(DETECTION, &format!("{what}: {finding}"), || found(host, finding))?;
-            report(&format!("{what}: {} says after {:?}: {said}", host.name(), start.elapsed()));
+                eventually(DETECTION, &format!("the finding {finding} appears ({what})"), || {
+                    found(host, finding)
+                })?;
+            report(&format!("{what}: {} reports after {:?}: {said}", host.name(), start.elapsed()));
         }
         mend()?;
-        all_clear(&lab).with_context(|| format!("mended: {what}"))?;
+        all_clear(&lab).with_context(|| format!("findings remain after the repair of: {what}"))?;
     }
 
     // If the control port is blocked, agents relay through another node and `weft nodes` shows it.
     close("6790")?;
-    eventually(ALL_CLEAR, "h2 is reached by a relay", || {
+    eventually(ALL_CLEAR, "h1 reaches h2 through a relay", || {
         let nodes = one.weft("nodes")?.ok()?;
         ensure!(
             nodes.lines().any(|line| line.contains("h2") && line.contains("by relay")),
@@ -92,21 +94,21 @@ fn faults_raise_findings_and_repairs_clear_them() -> anyhow::Result<()> {
 /// Returns the problem and the remedy of the finding `id` on `host`.
 fn found(host: &Host, id: &str) -> anyhow::Result<String> {
     let status = host.status()?;
-    let findings = status["findings"].as_array().context("there are no findings")?;
+    let findings = status["findings"].as_array().context("the status has no `findings` array")?;
     let found = findings.iter().find(|finding| finding["id"] == id);
-    let found = found.with_context(|| format!("{} has only {findings:?}", host.name()))?;
+    let found = found.with_context(|| format!("{} reports only {findings:?}", host.name()))?;
     Ok(format!("{} ({})", found["problem"], found["remedy"]))
 }
 
 /// Waits until no host reports a finding.
 fn all_clear(lab: &Lab) -> anyhow::Result<()> {
     for host in lab.hosts() {
-        eventually(ALL_CLEAR, "all is well", || host.weft("status")?.ok())?;
+        eventually(ALL_CLEAR, "`weft status` reports no findings", || host.weft("status")?.ok())?;
     }
     Ok(())
 }
 
-#[expect(clippy::print_stdout, reason = "the measurement is part of the test's result")]
+#[expect(clippy::print_stdout, reason = "prints measurements for --nocapture")]
 fn report(what: &str) {
     println!("{what}");
 }

@@ -12,7 +12,8 @@ use anyhow::{Context as _, ensure};
 use weft_testbed::{Block, Docker, Engine as _, Lab, Machine, eventually, in_network_namespace};
 
 fn path(variable: &str) -> anyhow::Result<PathBuf> {
-    let path = env::var_os(variable).with_context(|| format!("no {variable}: use the Makefile"))?;
+    let path = env::var_os(variable)
+        .with_context(|| format!("{variable} is not set: run `make test-install`"))?;
     Ok(path.into())
 }
 
@@ -25,7 +26,7 @@ fn package() -> anyhow::Result<PathBuf> {
     let files = fs::read_dir(path("WEFT_PACKAGES")?)?.map(|entry| Ok(entry?.path()));
     let files = files.collect::<anyhow::Result<Vec<_>>>()?;
     let found = files.into_iter().find(|path| path.extension().is_some_and(|its| its == "deb"));
-    found.context("make dist has made no Debian package")
+    found.context("no Debian package found: run `make dist`")
 }
 
 fn machines(lab: &Lab) -> anyhow::Result<Vec<Machine>> {
@@ -48,14 +49,14 @@ fn open_ssh(lab: &Lab, machines: &[Machine]) -> anyhow::Result<()> {
 }
 
 #[test]
-#[ignore = "needs packages and a system to boot: make test-install"]
+#[ignore = "needs release packages and a systemd image: run `make test-install`"]
 fn readme_quick_start_completes_within_a_minute() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
     let machines = machines(&lab)?;
     open_ssh(&lab, &machines)?;
     let blocks = Block::read(&root().join("README.md"))?;
     let block = blocks.iter().find(|block| block.text.contains("install.sh"));
-    let commands = block.context("README.md does not install weft")?.commands();
+    let commands = block.context("README.md has no code block with install.sh")?.commands();
     ensure!(commands.len() == 5, "{commands:?}");
 
     let start = Instant::now();
@@ -65,16 +66,16 @@ fn readme_quick_start_completes_within_a_minute() -> anyhow::Result<()> {
         eventually(Duration::from_secs(10), command, || machine.sh(command))?;
     }
     let took = start.elapsed();
-    ensure!(took < Duration::from_secs(60), "it took {took:?}");
+    ensure!(took < Duration::from_secs(60), "the quick start took {took:?}");
 
-    ensure!(machines[0].sh("weft nodes | grep -c alive")? == "3", "not all are members");
+    ensure!(machines[0].sh("weft nodes | grep -c alive")? == "3", "expected three alive nodes");
     machines[0].sh("man -w weft-network-create")?;
     lab.finish();
     Ok(())
 }
 
 #[test]
-#[ignore = "needs packages and a system to boot: make test-install"]
+#[ignore = "needs release packages and a systemd image: run `make test-install`"]
 fn ansible_role_is_idempotent() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
     let machines = machines(&lab)?;
@@ -104,7 +105,7 @@ fn ansible_role_is_idempotent() -> anyhow::Result<()> {
         Ok(said)
     };
     play()?;
-    ensure!(machines[2].sh("weft nodes | grep -c alive")? == "3", "not all are members");
+    ensure!(machines[2].sh("weft nodes | grep -c alive")? == "3", "expected three alive nodes");
     let again = play()?;
     ensure!(again.matches(" changed=0 ").count() == 3, "{again}");
     lab.finish();
@@ -112,7 +113,7 @@ fn ansible_role_is_idempotent() -> anyhow::Result<()> {
 }
 
 #[test]
-#[ignore = "needs packages and a system to boot: make test-install"]
+#[ignore = "needs release packages and a systemd image: run `make test-install`"]
 fn cloud_init_joins_at_first_boot() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).build()?;
     let machines = machines(&lab)?;
@@ -136,7 +137,7 @@ fn cloud_init_joins_at_first_boot() -> anyhow::Result<()> {
          cloud-init init --local; cloud-init init; cloud-init modules --mode=config"
     ))?;
     two.sh("cloud-init modules --mode=final")?;
-    eventually(Duration::from_secs(20), "both are members", || {
+    eventually(Duration::from_secs(20), "both nodes are alive", || {
         let alive = one.sh("weft nodes | grep -c alive")?;
         ensure!(alive == "2", "{alive}: {}", two.sh("tail -n 30 /var/log/cloud-init-output.log")?);
         Ok(())
@@ -146,7 +147,7 @@ fn cloud_init_joins_at_first_boot() -> anyhow::Result<()> {
 }
 
 #[test]
-#[ignore = "needs packages and a system to boot: make test-install"]
+#[ignore = "needs release packages and a systemd image: run `make test-install`"]
 fn agent_runs_from_container_image() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(1).build()?;
     let docker = Docker::start(&lab, 1)?;
@@ -155,7 +156,9 @@ fn agent_runs_from_container_image() -> anyhow::Result<()> {
     host.sh("mount --make-rshared /run")?;
     let blocks = Block::read(&root().join("docs/operations.md"))?;
     let block = blocks.iter().find(|block| block.text.contains("docker load"));
-    for (_, command) in block.context("operations.md does not load the image")?.commands() {
+    for (_, command) in
+        block.context("the documentation has no code block with `docker load`")?.commands()
+    {
         host.sh(&format!("cd {}; {command}", path("WEFT_PACKAGES")?.display()))?;
     }
     docker.container("web", "--network app")?;
@@ -166,7 +169,7 @@ fn agent_runs_from_container_image() -> anyhow::Result<()> {
 }
 
 #[test]
-#[ignore = "needs packages and a system to boot: make test-install"]
+#[ignore = "needs release packages and a systemd image: run `make test-install`"]
 fn package_upgrade_and_removal_keep_networks() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(1).build()?;
     let machines = machines(&lab)?;
@@ -178,9 +181,9 @@ fn package_upgrade_and_removal_keep_networks() -> anyhow::Result<()> {
 
     machine.sh("dpkg -r weft")?;
     let networks = "ip netns list | grep -c weft- || true";
-    ensure!(machine.sh(networks)? == "1", "the network went with the package");
+    ensure!(machine.sh(networks)? == "1", "removing the package deleted the network");
     machine.sh("pkill sleep; dpkg --purge weft")?;
-    eventually(Duration::from_secs(10), "nothing is left", || {
+    eventually(Duration::from_secs(10), "the purge has removed all namespaces and files", || {
         let left = machine.sh(&format!(
             "{networks}; ls -d /var/lib/weft /etc/weft 2>&1 | grep -v cannot || true"
         ))?;

@@ -73,11 +73,15 @@ fn diagnostics_name_the_failing_step() -> anyhow::Result<()> {
     ];
     for (act, plant, mend, target, expected) in faults {
         act(plant)?;
-        eventually(SOON, &format!("{plant}: the way to {target} fails at {expected}"), || {
-            let failed = failed(one, &format!("trace client {target}"))?;
-            ensure!(failed.first().is_some_and(|part| part == expected), "{failed:?}");
-            Ok(())
-        })?;
+        eventually(
+            SOON,
+            &format!("{plant}: the trace to {target} fails at step {expected}"),
+            || {
+                let failed = failed(one, &format!("trace client {target}"))?;
+                ensure!(failed.first().is_some_and(|part| part == expected), "{failed:?}");
+                Ok(())
+            },
+        )?;
         act(mend)?;
     }
     lab.finish();
@@ -87,8 +91,8 @@ fn diagnostics_name_the_failing_step() -> anyhow::Result<()> {
 /// Runs a diagnostic command and returns the `part` of each failed step.
 fn failed(host: &Host, command: &str) -> anyhow::Result<Vec<String>> {
     let ran = host.weft(&format!("{command} --format json"))?;
-    let steps: Vec<Value> =
-        serde_json::from_str(&ran.stdout).with_context(|| format!("no steps: {ran}"))?;
+    let steps: Vec<Value> = serde_json::from_str(&ran.stdout)
+        .with_context(|| format!("the output is not a JSON list of steps: {ran}"))?;
     let failed = steps.iter().filter(|step| step["outcome"] == "failed");
     let failed: Vec<String> =
         failed.filter_map(|step| step["part"].as_str().map(str::to_owned)).collect();

@@ -22,7 +22,7 @@ impl Site {
         let mut free = Vec::new();
         for host in lab.hosts() {
             let first = host.container(&format!("first-{}", host.name()))?.attach("app", "")?;
-            free.push(next(first.ips().next().context("no address")?));
+            free.push(next(first.ips().next().context("the container has no address")?));
         }
         Ok(Self { lab, free })
     }
@@ -48,9 +48,13 @@ fn vips(host: &Host, service: &str) -> anyhow::Result<Value> {
 
 /// Waits until `host` no longer lists `service`.
 fn is_gone(host: &Host, service: &str) -> anyhow::Result<()> {
-    eventually(SOON, &format!("{service} is removed at {}", host.name()), || {
+    eventually(SOON, &format!("{service} is removed on {}", host.name()), || {
         let all = host.weft_json("service ls")?;
-        let found = all.as_array().context("no list")?.iter().any(|one| one["name"] == service);
+        let found = all
+            .as_array()
+            .context("the service list is not an array")?
+            .iter()
+            .any(|one| one["name"] == service);
         ensure!(!found, "{all}");
         Ok(())
     })
@@ -78,14 +82,17 @@ fn static_address_from_remote_block_is_granted() -> anyhow::Result<()> {
     refused.refused(1, &[&of_one.to_string(), "attached", "h3"])?;
     for count in 0..8 {
         let attachment = one.container(&format!("any-{count}"))?.attach("app", "")?;
-        ensure!(!attachment.ips().any(|ip| ip == of_one), "given out twice: {attachment:?}");
+        ensure!(
+            !attachment.ips().any(|ip| ip == of_one),
+            "the address was allocated twice: {attachment:?}"
+        );
     }
 
     // A recently released address can be requested explicitly. Move it from the container on h3 to
     // a service on h1, then to a container on h2.
     attached.detach("app")?;
     let declared = one.weft(&format!("service create web --network app --vip {of_one}"))?;
-    declared.ok().context("an address that rests at h3")?;
+    declared.ok().context("failed to claim an address that h3 just released")?;
     ensure!(vips(one, "web")?[0] == of_one.to_string(), "{}", vips(one, "web")?);
     let two = site.lab.host(2);
     two.weft("service rm web")?.ok()?;
@@ -93,7 +100,8 @@ fn static_address_from_remote_block_is_granted() -> anyhow::Result<()> {
         is_gone(host, "web")?;
     }
     let last = two.container("last")?;
-    last.attach("app", &format!("--ip {of_one}")).context("an address that rests at h1")?;
+    last.attach("app", &format!("--ip {of_one}"))
+        .context("failed to claim an address that h1 just released")?;
     asker.reaches(&of_one.to_string(), SOON)?;
     site.lab.finish();
     Ok(())
@@ -107,7 +115,7 @@ fn pending_request_gets_released_address() -> anyhow::Result<()> {
     let (one, two, three) = (site.lab.host(1), site.lab.host(2), site.lab.host(3));
     let ip = site.of(1);
     one.weft(&format!("service create web --network app --vip {ip}"))?.ok()?;
-    eventually(SOON, "h2 has heard of web", || vips(two, "web"))?;
+    eventually(SOON, "h2 has the service web", || vips(two, "web"))?;
     one.stop_agent(Stop::Killed)?;
     two.weft("service rm web")?.ok()?;
     is_gone(three, "web")?;
@@ -128,7 +136,7 @@ fn unreachable_block_owner_is_named_in_error() -> anyhow::Result<()> {
     let ip = site.of(1);
     let container = three.container("asker")?;
     site.lab.cut(1)?;
-    eventually(SOON, "h1 is away", || {
+    eventually(SOON, "h3 no longer sees h1 as alive", || {
         let states = site.lab.node_states(3)?;
         ensure!(states["h1"] != "alive", "{states:?}");
         Ok(())

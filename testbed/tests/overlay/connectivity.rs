@@ -27,7 +27,8 @@ fn networks_are_connected_and_isolated() -> anyhow::Result<()> {
     for (inside, outside) in [(&app, &db), (&db, &app)] {
         let captures = captures(&lab, outside, echoes)?;
         for (from, to) in inside.iter().flat_map(|from| outside.iter().map(move |to| (from, to))) {
-            let network = to.attachments().pop().context("it is attached")?.network;
+            let network =
+                to.attachments().pop().context("the container has no attachment")?.network;
             for name in [to.name().to_owned(), format!("{}.{network}", to.name())] {
                 ensure!(from.resolve(&name).is_err(), "{} resolves {name}", from.name());
             }
@@ -41,7 +42,11 @@ fn networks_are_connected_and_isolated() -> anyhow::Result<()> {
         }
         for (container, capture) in outside.iter().zip(captures) {
             let leaked = capture.stop("")?;
-            ensure!(leaked.is_empty(), "{} got {leaked:#?}", container.name());
+            ensure!(
+                leaked.is_empty(),
+                "{} received packets from the other network: {leaked:#?}",
+                container.name()
+            );
         }
     }
     lab.finish();
@@ -65,7 +70,7 @@ fn networks_with_same_subnet_are_isolated() -> anyhow::Result<()> {
     red[0].reaches("10.42.0.12", SOON)?;
     for capture in captures {
         let strays = capture.stop("")?;
-        ensure!(strays.is_empty(), "blue got an echo of red: {strays:?}");
+        ensure!(strays.is_empty(), "blue received a ping from red: {strays:?}");
     }
     blue[0].reaches("10.42.0.12", SOON)?;
     lab.finish();
@@ -77,7 +82,7 @@ fn mtu_fits_smallest_underlay() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).mtu(2, 1400).build()?;
     lab.form_cluster()?;
     let app = lab.create_network("app --subnet 10.40.0.0/24 --subnet fd00:40::/64")?;
-    ensure!(app.mtu_bytes == 1350, "1400 less 50 of VXLAN over IPv4: {app:?}");
+    ensure!(app.mtu_bytes == 1350, "expected 1400 minus 50 bytes of VXLAN over IPv4: {app:?}");
     let containers = one_on_each_host(&lab, "app")?;
     for container in &containers {
         let mtu = container.sh("cat /sys/class/net/eth0/mtu || ip -o link show eth0")?;
@@ -113,7 +118,10 @@ fn mtu_shrinks_when_smaller_host_joins() -> anyhow::Result<()> {
     let two = lab.host(2).container("c2")?;
     for container in [&one, &two] {
         let attached = container.attach("app", "")?;
-        ensure!(attached.mtu_bytes == 1450, "1500 less 50 of VXLAN over IPv4: {attached:?}");
+        ensure!(
+            attached.mtu_bytes == 1450,
+            "expected 1500 minus 50 bytes of VXLAN over IPv4: {attached:?}"
+        );
     }
     one.reaches("c2", SOON)?;
 
@@ -127,7 +135,10 @@ fn mtu_shrinks_when_smaller_host_joins() -> anyhow::Result<()> {
     }
     let three = lab.host(3).container("c3")?;
     let attached = three.attach("app", "")?;
-    ensure!(attached.mtu_bytes == 1350, "1400 less 50 of VXLAN over IPv4: {attached:?}");
+    ensure!(
+        attached.mtu_bytes == 1350,
+        "expected 1400 minus 50 bytes of VXLAN over IPv4: {attached:?}"
+    );
     for (from, to) in [(&one, &three), (&three, &two), (&two, &one)] {
         from.reaches(to.name(), SOON)?;
         for ip in to.on("app")?.ips() {
@@ -143,11 +154,12 @@ fn mtu_shrinks_when_smaller_host_joins() -> anyhow::Result<()> {
 fn standard_tools_show_overlay_state() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     let app = lab.create_network("app --subnet 10.40.0.0/24 --subnet fd00:40::/64")?;
-    ensure!(app.mtu_bytes == 1450, "1500 less 50 of VXLAN over IPv4: {app:?}");
+    ensure!(app.mtu_bytes == 1450, "expected 1500 minus 50 bytes of VXLAN over IPv4: {app:?}");
     let containers = one_on_each_host(&lab, "app")?;
-    let [one, two, _] = &containers[..] else { anyhow::bail!("three containers") };
+    let [one, two, _] = &containers[..] else { anyhow::bail!("expected three containers") };
     let (near, far) = (one.on("app")?, two.on("app")?);
-    let (near_ip, far_ip) = (near.ip4.context("no IPv4")?, far.ip4.context("no IPv4")?);
+    let (near_ip, far_ip) =
+        (near.ip4.context("no IPv4 address")?, far.ip4.context("no IPv4 address")?);
     one.reaches(&far_ip.to_string(), SOON)?;
 
     let file = lab.dir().join("vxlan.pcap");
@@ -160,7 +172,10 @@ fn standard_tools_show_overlay_state() -> anyhow::Result<()> {
         format!("{near_ip} > {far_ip}: ICMP echo request"),
         format!("{far_ip} > {near_ip}: ICMP echo reply"),
     ] {
-        ensure!(decoded.contains(&word), "tcpdump lacks {word:?}:\n{decoded}");
+        ensure!(
+            decoded.contains(&word),
+            "the tcpdump output does not contain {word:?}:\n{decoded}"
+        );
     }
 
     let host = lab.host(1);
@@ -186,12 +201,12 @@ fn ipv6_underlay_carries_both_families() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).underlay_v6().build()?;
     lab.form_cluster()?;
     let app = lab.create_network("app --subnet 10.40.0.0/24 --subnet fd00:40::/64")?;
-    ensure!(app.mtu_bytes == 1430, "1500 less 70 of VXLAN over IPv6: {app:?}");
+    ensure!(app.mtu_bytes == 1430, "expected 1500 minus 70 bytes of VXLAN over IPv6: {app:?}");
     let containers = one_on_each_host(&lab, "app")?;
     for (from, to) in pairs(&containers) {
         reaches_by_name_and_address(from, to)?;
     }
-    let [one, two, _] = &containers[..] else { anyhow::bail!("three containers") };
+    let [one, two, _] = &containers[..] else { anyhow::bail!("expected three containers") };
     for ip in two.on("app")?.ips() {
         transfer(one, two, ip, 5_000_000)?;
         one.exec(&["ping", "-n", "-c1", "-W2", "-s60000", &ip.to_string()])?.ok()?;
@@ -215,7 +230,7 @@ fn egress_is_masqueraded_unless_internal() -> anyhow::Result<()> {
     let file = lab.dir().join("egress.pcap");
     let capture = Capture::start(&lab.underlay_namespace(), "p1", "icmp", file)?;
     open.ping(&router)?;
-    ensure!(closed.ping(&router).is_err(), "a container of an internal network reaches {router}");
+    ensure!(closed.ping(&router).is_err(), "a container on an internal network reaches {router}");
     let seen = capture.stop("")?;
     let translated = seen.iter().filter(|line| line.contains("10.99.0.11 > 10.99.0.1: ICMP echo"));
     ensure!(translated.count() == 1 && seen.len() == 2, "{seen:#?}");
@@ -232,7 +247,7 @@ fn vxlan_from_non_members_is_dropped() -> anyhow::Result<()> {
     let victim_at = victim.attach("app", "")?;
     lab.create_network("other --subnet 10.41.0.0/24")?;
     outsider.attach("other", "")?;
-    let ip = victim_at.ip4.context("no IPv4")?;
+    let ip = victim_at.ip4.context("no IPv4 address")?;
 
     // Inject VXLAN frames with the victim's VNI and MAC from a container on another network, and
     // from the underlay router, which is not a cluster member.
@@ -295,9 +310,10 @@ fn names_aliases_and_ids_resolve_both_ways() -> anyhow::Result<()> {
     asker.attach("app", "")?;
     let given = web.attach("app", "--alias www --alias static")?;
     let endpoints = lab.host(2).weft_json("ps")?;
-    let endpoints = endpoints.as_array().context("a list")?;
+    let endpoints = endpoints.as_array().context("the endpoint list is not an array")?;
     let shown = endpoints.iter().find(|endpoint| endpoint["name"] == "web").context("web")?;
-    let id: String = shown["id"].as_str().context("an id")?.chars().take(12).collect();
+    let id: String =
+        shown["id"].as_str().context("the endpoint has no id")?.chars().take(12).collect();
     asker.reaches("web", SOON)?;
 
     let mut wanted: Vec<IpAddr> = given.ips().collect();
@@ -307,7 +323,7 @@ fn names_aliases_and_ids_resolve_both_ways() -> anyhow::Result<()> {
         {
             let mut found = asker.resolve(&name)?;
             found.sort();
-            ensure!(found == wanted, "{name} resolves to {found:?}, not {wanted:?}");
+            ensure!(found == wanted, "{name} resolves to {found:?}, expected {wanted:?}");
         }
     }
     for ip in wanted {
@@ -327,14 +343,14 @@ fn run_attaches_until_command_exits() -> anyhow::Result<()> {
     let web = Container::running(here, "web", pid.parse()?);
     there.weft("run --network app --name once -- ping -n -c1 -W2 www.app")?.ok()?;
     let exit = there.weft("run --network app --name twice -- sh -c false")?;
-    ensure!(exit.code == 1, "the exit code of the command is that of weft run: {exit}");
-    eventually(SOON, "what has ended is gone everywhere", || {
+    ensure!(exit.code == 1, "`weft run` did not pass on the command's exit code: {exit}");
+    eventually(SOON, "the endpoints of exited commands are removed", || {
         let app = NetworkView::read(here, "app")?;
         ensure!(app.endpoints == ["web"], "{app:?}");
         Ok(())
     })?;
     web.kill();
-    eventually(SOON, "what was killed is gone everywhere", || {
+    eventually(SOON, "the endpoint of the killed command is removed", || {
         let app = NetworkView::read(there, "app")?;
         ensure!(app.endpoints.is_empty(), "{app:?}");
         Ok(())
@@ -344,7 +360,7 @@ fn run_attaches_until_command_exits() -> anyhow::Result<()> {
 }
 
 fn reaches_by_name_and_address(from: &Container, to: &Container) -> anyhow::Result<()> {
-    let attachment = to.attachments().pop().context("it is attached")?;
+    let attachment = to.attachments().pop().context("the container has no attachment")?;
     from.reaches(to.name(), SOON)?;
     let v6 = ["ping", "-6", "-n", "-c1", "-W1", to.name()];
     from.exec(&v6)?.ok()?;

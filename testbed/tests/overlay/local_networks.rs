@@ -18,7 +18,10 @@ fn bridge_network_is_local_to_its_host() -> anyhow::Result<()> {
         host.weft(create)?.ok()?;
     }
     let lan = NetworkView::read(here, "lan")?;
-    ensure!(lan.mtu_bytes == 1500, "nothing is around its packets: {lan:?}");
+    ensure!(
+        lan.mtu_bytes == 1500,
+        "a bridge network should have no encapsulation overhead: {lan:?}"
+    );
     ensure!(lan.id != NetworkView::read(there, "lan")?.id, "{lan:?}");
     let listed = there.weft("network ls")?.ok()?;
     ensure!(listed.matches(" lan ").count() == 1, "{listed}");
@@ -37,7 +40,7 @@ fn bridge_network_is_local_to_its_host() -> anyhow::Result<()> {
     }
     one.ping("two")?;
     two.ping("one.lan")?;
-    ensure!(one.resolve("far").is_err(), "a name of another host is answered");
+    ensure!(one.resolve("far").is_err(), "a container on another host's bridge network resolves");
     // Egress goes through the host.
     one.ping(&there.address().to_string())?;
     far.attach("app", "--service www")?;
@@ -49,7 +52,7 @@ fn bridge_network_is_local_to_its_host() -> anyhow::Result<()> {
     let shown = here.weft_json("network inspect --verbose app")?;
     let has = |pointer: &str, value: &str| {
         let found = shown.pointer(pointer).and_then(|found| found.as_str());
-        ensure!(found == Some(value), "{pointer} is {found:?}, not {value}: {shown}");
+        ensure!(found == Some(value), "{pointer} is {found:?}, expected {value}: {shown}");
         Ok(())
     };
     has("/0/Peers/0/Name", "h1")?;
@@ -57,7 +60,7 @@ fn bridge_network_is_local_to_its_host() -> anyhow::Result<()> {
     has("/0/Services/www/Tasks/0/Name", "far")?;
     has("/0/Driver", "overlay")?;
     one.detach("lan")?;
-    ensure!(one.ping("10.60.0.3").is_err(), "a network that was left is reached");
+    ensure!(one.ping("10.60.0.3").is_err(), "the detached network is still reachable");
     one.ping("far")?;
     one.attach("lan", "")?;
 
@@ -65,7 +68,7 @@ fn bridge_network_is_local_to_its_host() -> anyhow::Result<()> {
     refusal.refused(1, &["lan", "one on h1", "two on h1"])?;
     let id = NetworkView::read(there, "lan")?.id;
     there.weft("network rm --force lan")?.ok()?;
-    eventually(SOON, "the network is gone", || {
+    eventually(SOON, "the network is removed from h2", || {
         let left = there.weft("network ls")?.ok()?;
         ensure!(!left.contains(" lan "), "{left}");
         let namespaces = there.sh("ip netns list")?;
@@ -90,9 +93,9 @@ fn bridge_network_survives_agent_crash() -> anyhow::Result<()> {
     }
     let before = NetworkView::read(host, "lan")?;
     host.stop_agent(Stop::Killed)?;
-    one.ping(&two.on("lan")?.ip4.expect("an IPv4 network").to_string())?;
+    one.ping(&two.on("lan")?.ip4.expect("the network has an IPv4 subnet").to_string())?;
     host.start_agent()?;
-    eventually(SOON, "names are answered again", || one.ping("two"))?;
+    eventually(SOON, "names resolve again", || one.ping("two"))?;
     let after = NetworkView::read(host, "lan")?;
     ensure!((&before.id, &before.endpoints) == (&after.id, &after.endpoints), "{after:?}");
     // The restarted agent does not allocate addresses that are in use.
@@ -117,7 +120,7 @@ fn icc_false_allows_only_egress() -> anyhow::Result<()> {
             container.ping(&outside)?;
         }
         for (from, to) in [(&one, &two), (&two, &one)] {
-            let ip = to.on(network)?.ip4.expect("an IPv4 network").to_string();
+            let ip = to.on(network)?.ip4.expect("the network has an IPv4 subnet").to_string();
             ensure!(from.ping(&ip).is_err(), "{} reaches {}", from.name(), to.name());
         }
         one.detach(network)?;
@@ -170,9 +173,9 @@ fn run_supports_host_none_and_container_modes() -> anyhow::Result<()> {
     let own = here.sh("readlink /proc/self/ns/net")?;
     let on_host =
         here.weft("run --network host --name tool -- readlink /proc/self/ns/net")?.ok()?;
-    ensure!(on_host == own, "{on_host} is not {own}");
+    ensure!(on_host == own, "the namespace is {on_host}, expected {own}");
     ensure!(here.weft("run --network host --name tool -- hostname")?.ok()?.trim() == "tool");
-    ensure!(here.sh("hostname")?.trim() == here.name(), "the host has another name");
+    ensure!(here.sh("hostname")?.trim() == here.name(), "`weft run` changed the host's hostname");
 
     let links = here.weft("run --network none --name alone -- ip -o -br link")?.ok()?;
     ensure!(links.lines().count() == 1 && links.contains("LOOPBACK,UP"), "{links}");
@@ -208,7 +211,7 @@ fn run_supports_host_none_and_container_modes() -> anyhow::Result<()> {
     here.sh(&format!("kill -KILL {web}"))?;
     far.ping("web")?;
     here.sh(&format!("kill -KILL {keeper}"))?;
-    eventually(SOON, "the endpoints are gone with the last process", || {
+    eventually(SOON, "the endpoints are removed after the last process exits", || {
         let app = NetworkView::read(there, "app")?;
         ensure!(app.endpoints == ["far"], "{app:?}");
         Ok(())
@@ -232,19 +235,22 @@ fn unattached_containers_are_listed_locally() -> anyhow::Result<()> {
         ensure!(row.is_some_and(|row| row.contains(network) && row.contains("h1")), "{shown}");
         let listed = here.weft_json(&format!("ps --network {network}"))?;
         ensure!(listed[0]["name"] == name, "{listed}");
-        ensure!(listed[0]["pid"] == pid.parse::<u32>()?, "{listed} not {pid}");
+        ensure!(listed[0]["pid"] == pid.parse::<u32>()?, "expected pid {pid}: {listed}");
         pids.push(pid);
     }
     let taken = here.weft("run --network none --name tool -- true")?;
     taken.refused(1, &["tool", "--network host", &pids[0]])?;
-    ensure!(there.weft_json("ps")?.as_array().map(Vec::len) == Some(1), "another host lists them");
+    ensure!(
+        there.weft_json("ps")?.as_array().map(Vec::len) == Some(1),
+        "h2 lists containers that are local to h1"
+    );
 
     // These containers survive an agent restart and are listed again afterwards.
     here.stop_agent(Stop::Killed)?;
     here.start_agent()?;
     ensure!(here.weft_json("ps --node h1")?.as_array().map(Vec::len) == Some(4));
     here.sh(&format!("kill -KILL {}", pids.join(" ")))?;
-    eventually(SOON, "what has ended is listed no more", || {
+    eventually(SOON, "the exited containers are no longer listed", || {
         let shown = here.weft_json("ps")?;
         ensure!(shown.as_array().map(Vec::len) == Some(1), "{shown}");
         Ok(())
@@ -272,7 +278,7 @@ fn default_route_follows_gw_priority() -> anyhow::Result<()> {
         let v4: Vec<_> = routes.lines().filter(|line| !line.contains("fd00:")).collect();
         match v4.as_slice() {
             [route] if route.contains(&format!("via {gateway} ")) => Ok(()),
-            _ => anyhow::bail!("not by {gateway} alone: {routes}"),
+            _ => anyhow::bail!("expected a single default route via {gateway}: {routes}"),
         }
     };
     box1.attach("app", "")?;
@@ -283,14 +289,17 @@ fn default_route_follows_gw_priority() -> anyhow::Result<()> {
     leads_by("10.60.0.1")?;
     box1.ping(&outside)?;
     let v6 = box1.sh("ip -6 route show default")?;
-    ensure!(v6.contains("via fd00:40::1 "), "of IPv6 there is no other way: {v6}");
+    ensure!(
+        v6.contains("via fd00:40::1 "),
+        "the IPv6 default route should stay on the only IPv6 network: {v6}"
+    );
     box1.detach("lan")?;
-    eventually(SOON, "the route goes back to app", || leads_by("10.40.0.1"))?;
+    eventually(SOON, "the default route returns to app", || leads_by("10.40.0.1"))?;
     box1.ping(&outside)?;
     box1.attach("lan", "--gw-priority 0")?;
     leads_by("10.40.0.1")?;
     box1.detach("app")?;
-    eventually(SOON, "lan takes over", || leads_by("10.60.0.1"))?;
+    eventually(SOON, "the default route moves to lan", || leads_by("10.60.0.1"))?;
     box1.ping(&outside)?;
     // A default route that weft did not install is left unchanged.
     box1.sh("ip route replace default via 10.60.0.77")?;

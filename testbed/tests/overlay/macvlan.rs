@@ -28,18 +28,27 @@ fn containers_appear_on_parent_link() -> anyhow::Result<()> {
         ("/0/IPAM/Config/0/AuxiliaryAddresses/host", "10.70.0.2"),
     ] {
         let found = shown.pointer(pointer).and_then(|found| found.as_str());
-        ensure!(found == Some(value), "{pointer} is {found:?}, not {value}: {shown}");
+        ensure!(found == Some(value), "{pointer} is {found:?}, expected {value}: {shown}");
     }
     let listed = host.weft("network ls")?.ok()?;
-    let line = listed.lines().find(|line| line.contains(" lan ")).context("not listed")?;
+    let line = listed
+        .lines()
+        .find(|line| line.contains(" lan "))
+        .context("`weft network ls` does not list lan")?;
     ensure!(line.contains(" macvlan ") && line.contains(" local "), "{listed}");
-    ensure!(!other.weft("network ls")?.ok()?.contains(" lan "), "another host knows of it");
+    ensure!(
+        !other.weft("network ls")?.ok()?.contains(" lan "),
+        "h2 lists a network that is local to h1"
+    );
 
     let [one, two] = lan.pair("lan")?;
     let attached = one.on("lan")?;
     ensure!(attached.mtu_bytes == 1400, "{attached:?}");
     ensure!(attached.ip4 == Some("10.70.0.64".parse()?), "{attached:?}");
-    ensure!(two.on("lan")?.ip4 == Some("10.70.0.66".parse()?), "the nas has 10.70.0.65");
+    ensure!(
+        two.on("lan")?.ip4 == Some("10.70.0.66".parse()?),
+        "allocation should skip the reserved 10.70.0.65"
+    );
     ensure!(attached.resolvers == ["127.0.0.11".parse::<std::net::IpAddr>()?], "{attached:?}");
     Lan::meet(&one, &two, "lan")?;
     one.ping("two")?;
@@ -57,7 +66,7 @@ fn containers_appear_on_parent_link() -> anyhow::Result<()> {
             ensure!(neighbours.contains(&wanted), "no {wanted} in {neighbours}");
         }
     }
-    lan.machine(&format!("ping -n -c 1 -W 10 {}", two.on("lan")?.ip4.context("no IPv4")?))?;
+    lan.machine(&format!("ping -n -c 1 -W 10 {}", two.on("lan")?.ip4.context("no IPv4 address")?))?;
     // Port 53 stays free for a DNS server in the container.
     one.sh("python3 -c 'import socket
 s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.bind((\"0.0.0.0\", 53))'")?;
@@ -79,17 +88,20 @@ s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.bind((\"0.0.0.0\", 53))'
     let own = own.split_whitespace().skip_while(|word| *word != "link/ether").nth(1);
     let own = own.context("lan0 has no MAC address")?;
     three.try_attach("more", &format!("--mac {own}"))?.refused(1, &[own, "take another"])?;
-    ensure!(three.sh("ip -o link")?.lines().count() == 1, "the interface stayed");
+    ensure!(three.sh("ip -o link")?.lines().count() == 1, "the failed attach left an interface");
     host.weft("network rm more")?.ok()?;
 
     host.weft("network rm lan")?.refused(1, &["lan", "one on h1", "two on h1"])?;
     one.detach("lan")?;
-    ensure!(one.sh("ip -o link")?.lines().count() == 1, "the interface stayed");
+    ensure!(one.sh("ip -o link")?.lines().count() == 1, "the detach left an interface");
     host.weft("network rm --force lan")?.ok()?;
-    eventually(ENDED, "nothing is left", || {
+    eventually(ENDED, "all interfaces and namespaces are removed", || {
         let left = lan.belongings()?;
-        ensure!(left == before, "{left} is not {before}");
-        ensure!(two.sh("ip -o link")?.lines().count() == 1, "the interface stayed");
+        ensure!(left == before, "got {left}, expected {before}");
+        ensure!(
+            two.sh("ip -o link")?.lines().count() == 1,
+            "the network removal left an interface"
+        );
         Ok(())
     })?;
     lab.finish();
@@ -108,10 +120,18 @@ fn macvlan_mode_controls_reachability() -> anyhow::Result<()> {
         for container in [&one, &two] {
             container.ping("10.70.0.1")?;
         }
-        ensure!(Lan::meet(&one, &two, "lan").is_err(), "they reach each other with {mode}");
-        ensure!(Lan::meet(&two, &one, "lan").is_err(), "they reach each other with {mode}");
+        ensure!(
+            Lan::meet(&one, &two, "lan").is_err(),
+            "the containers reach each other in {mode} mode"
+        );
+        ensure!(
+            Lan::meet(&two, &one, "lan").is_err(),
+            "the containers reach each other in {mode} mode"
+        );
         // Names resolve even if the containers cannot reach each other.
-        ensure!(one.resolve("two")?.contains(&two.on("lan")?.ip4.context("no IPv4")?.into()));
+        ensure!(
+            one.resolve("two")?.contains(&two.on("lan")?.ip4.context("no IPv4 address")?.into())
+        );
         host.weft("network rm --force lan")?.ok()?;
     }
     // Turn the LAN machine into a switch with hairpin mode, which VEPA requires.
@@ -126,28 +146,28 @@ fn macvlan_mode_controls_reachability() -> anyhow::Result<()> {
          bridge link set dev eth0 hairpin on'")?;
     create("vepa")?;
     let [one, two] = lan.pair("lan")?;
-    eventually(SOON, "they meet by way of the switch", || {
-        one.ping(&two.on("lan")?.ip4.context("no IPv4")?.to_string())
+    eventually(SOON, "the containers reach each other through the switch", || {
+        one.ping(&two.on("lan")?.ip4.context("no IPv4 address")?.to_string())
     })?;
     host.weft("network rm --force lan")?.ok()?;
     create("private")?;
     for container in [&one, &two] {
         container.attach("lan", "")?;
-        eventually(SOON, "the gateway is reached", || container.ping("10.70.0.1"))?;
+        eventually(SOON, "the gateway is reachable", || container.ping("10.70.0.1"))?;
     }
-    ensure!(one.ping(&two.on("lan")?.ip4.context("no IPv4")?.to_string()).is_err());
+    ensure!(one.ping(&two.on("lan")?.ip4.context("no IPv4 address")?.to_string()).is_err());
     host.weft("network rm --force lan")?.ok()?;
 
     create("passthru")?;
     let attached = one.attach("lan", "")?;
-    eventually(SOON, "the gateway is reached", || one.ping("10.70.0.1"))?;
+    eventually(SOON, "the gateway is reachable", || one.ping("10.70.0.1"))?;
     ensure!(lan.machine("ip neigh show 10.70.0.64")?.contains(&attached.mac));
     two.try_attach("lan", "")?.refused(1, &["lan0", "one", "passthru"])?;
     host.weft("network create -d macvlan -o parent=lan0 --subnet 10.71.0.0/24 more")?
         .refused(1, &["lan0", "lan", "passthru"])?;
     one.detach("lan")?;
     two.attach("lan", "")?;
-    eventually(SOON, "the gateway is reached", || two.ping("10.70.0.1"))?;
+    eventually(SOON, "the gateway is reachable", || two.ping("10.70.0.1"))?;
     lab.finish();
     Ok(())
 }
@@ -183,17 +203,17 @@ fn macvlan_combines_with_other_drivers() -> anyhow::Result<()> {
     two.attach("second", "")?;
     Lan::meet(&one, &two, "second")?;
     one.detach("second")?;
-    eventually(SOON, "the route goes back", || leads_by("10.40.0.1"))?;
+    eventually(SOON, "the default route returns to app", || leads_by("10.40.0.1"))?;
     one.detach("app")?;
     one.detach("inner")?;
-    eventually(SOON, "the route goes back", || leads_by("10.70.0.1"))?;
+    eventually(SOON, "the default route returns to lan", || leads_by("10.70.0.1"))?;
     one.ping("198.51.100.7")?;
     one.ping("two")?;
     // After a container leaves its first network, DNS keeps working for its remaining network.
     two.detach("lan")?;
-    ensure!(two.resolve("one").is_err(), "a name of a network that was left is answered");
+    ensure!(two.resolve("one").is_err(), "a name on the detached network still resolves");
     one.attach("second", "")?;
-    eventually(SOON, "the other network's names are answered", || two.ping("one"))?;
+    eventually(SOON, "names on the remaining network resolve", || two.ping("one"))?;
     two.detach("second")?;
     ensure!(two.sh("ip -o link")?.lines().count() == 1);
 

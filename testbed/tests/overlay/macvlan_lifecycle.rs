@@ -29,12 +29,12 @@ fn endpoints_survive_agent_and_end_with_namespace() -> anyhow::Result<()> {
             ends.kill();
         }
         host.start_agent()?;
-        eventually(SOON, "names are answered again", || one.ping("two"))?;
+        eventually(SOON, "names resolve again", || one.ping("two"))?;
         let mut left = known.endpoints.clone();
         left.retain(|name| ends.is_none_or(|ended| ended.name() != name));
-        eventually(SOON, "who is there is known", || {
+        eventually(SOON, "the endpoints match the running containers", || {
             let now = NetworkView::read(host, "lan")?;
-            ensure!(now.id == known.id && now.endpoints == left, "{now:?}, not {left:?}");
+            ensure!(now.id == known.id && now.endpoints == left, "got {now:?}, expected {left:?}");
             Ok(())
         })?;
     }
@@ -50,19 +50,19 @@ fn endpoints_survive_agent_and_end_with_namespace() -> anyhow::Result<()> {
     let keeper = host.weft(&format!("{beside} -d -- sleep 600"))?.ok()?;
     host.sh(&format!("kill -KILL {web}"))?;
     one.reaches("web", SOON)?;
-    holds_for(Duration::from_secs(2), "web stays", || one.ping("web").map(drop))?;
+    holds_for(Duration::from_secs(2), "web is reachable", || one.ping("web").map(drop))?;
     // A restarted agent finds the namespace through the remaining process.
     host.stop_agent(Stop::Killed)?;
     host.start_agent()?;
     let keeper = keeper.trim();
     let asks = format!("nsenter --target {keeper} --net --mount -- getent ahostsv4 one");
-    eventually(SOON, "names are answered in it", || host.sh(&asks))?;
+    eventually(SOON, "names resolve in the shared namespace", || host.sh(&asks))?;
     one.reaches("web", SOON)?;
     host.sh(&format!("kill -KILL {keeper}"))?;
-    eventually(ENDED, "web is gone", || {
+    eventually(ENDED, "the endpoint web is removed", || {
         let now = NetworkView::read(host, "lan")?;
         ensure!(!now.endpoints.contains(&"web".to_owned()), "{now:?}");
-        ensure!(one.resolve("web").is_err(), "its name is answered");
+        ensure!(one.resolve("web").is_err(), "web still resolves");
         Ok(())
     })?;
     // A bind-mounted namespace can be attached too.
@@ -73,11 +73,11 @@ fn endpoints_survive_agent_and_end_with_namespace() -> anyhow::Result<()> {
     for container in [one, two, four] {
         container.kill();
     }
-    eventually(ENDED, "all are gone", || {
+    eventually(ENDED, "all endpoints and interfaces are removed", || {
         let now = NetworkView::read(host, "lan")?;
         ensure!(now.endpoints.is_empty(), "{now:?}");
         let left = lan.belongings()?;
-        ensure!(left == before, "{left} is not {before}");
+        ensure!(left == before, "got {left}, expected {before}");
         Ok(())
     })?;
     host.weft("network rm lan")?.ok()?;
@@ -103,7 +103,7 @@ fn container_churn_leaks_no_descriptors() -> anyhow::Result<()> {
         Ok(host.sh(count)?.trim().parse()?)
     };
     let settled = || {
-        eventually(ENDED, "one is left", || {
+        eventually(ENDED, "only the endpoint `one` remains", || {
             let now = NetworkView::read(host, "lan")?;
             ensure!(now.endpoints == ["one"], "{now:?}");
             Ok(())
@@ -121,11 +121,11 @@ fn container_churn_leaks_no_descriptors() -> anyhow::Result<()> {
     };
     round(0)?;
     let before = descriptors()?;
-    ensure!(before > 10, "{before} descriptors of the agent");
+    ensure!(before > 10, "found only {before} descriptors of the agent");
     (1..4).try_for_each(round)?;
-    eventually(SOON, "the agent lets go of all", || {
+    eventually(SOON, "the agent has closed the containers' descriptors", || {
         let now = descriptors()?;
-        ensure!(now <= before, "{now} descriptors, before {before}");
+        ensure!(now <= before, "{now} descriptors, up from {before}");
         Ok(())
     })?;
     for _ in 0..8 {
@@ -134,7 +134,7 @@ fn container_churn_leaks_no_descriptors() -> anyhow::Result<()> {
         one.ping("one")?;
     }
     let now = descriptors()?;
-    ensure!(now <= before + 2, "{now} descriptors, before {before}");
+    ensure!(now <= before + 2, "{now} descriptors, up from {before}");
     lab.finish();
     Ok(())
 }

@@ -33,19 +33,19 @@ fn cni_and_netavark_attach_but_docker_is_rejected() -> anyhow::Result<()> {
     ensure!(added["dns"]["nameservers"] == json!(["127.0.0.11"]), "{added}");
     ensure!(added["ips"][0]["gateway"] == "10.70.0.1", "{added}");
     let again = call("ADD", &conf)?;
-    ensure!(again == added, "{again} is not {added}");
+    ensure!(again == added, "a repeated ADD returned {again}, expected {added}");
     let mut checked = conf.clone();
     checked["prevResult"] = added;
     call("CHECK", &checked)?;
     one.ping("box")?;
     host.sh("ip netns exec box ping -n -c1 -W2 10.70.0.1")?;
     call("DEL", &conf)?;
-    ensure!(one.resolve("box").is_err(), "its name is answered");
+    ensure!(one.resolve("box").is_err(), "the name still resolves after DEL");
 
     // Reuse a setup request recorded from Podman 5.4, adapted to this network.
     let lines = PODMAN_5.lines().map(serde_json::from_str::<Value>);
     let recorded = lines.filter_map(Result::ok).find(|line| line["argv"][0] == "setup");
-    let mut setup = recorded.context("no setup was recorded")?["stdin"].clone();
+    let mut setup = recorded.context("the recording has no setup call")?["stdin"].clone();
     setup["network"]["options"] = json!({"weft.network": "lan"});
     setup["network"]["subnets"] = json!([{"subnet": "10.70.0.0/24", "gateway": "10.70.0.1"}]);
     setup["network_options"]["static_ips"] = Value::Null;
@@ -58,10 +58,11 @@ fn cni_and_netavark_attach_but_docker_is_rejected() -> anyhow::Result<()> {
     };
     let answer: Value = serde_json::from_str(&netavark("setup")?)?;
     ensure!(answer["dns_server_ips"] == json!(["127.0.0.11"]), "{answer}");
-    let name = setup["container_name"].as_str().context("it has no name")?;
+    let name =
+        setup["container_name"].as_str().context("the recorded call has no container name")?;
     one.ping(name)?;
     netavark("teardown")?;
-    ensure!(one.resolve(name).is_err(), "its name is answered");
+    ensure!(one.resolve(name).is_err(), "the name still resolves after teardown");
 
     let pool = json!({"AddressSpace": "weft", "Pool": "10.70.0.0/24", "Options": {}, "V6": false});
     plugin_call(host, "IpamDriver.RequestPool", &pool.to_string())?;
@@ -72,7 +73,7 @@ fn cni_and_netavark_attach_but_docker_is_rejected() -> anyhow::Result<()> {
         "IPv6Data": [],
     });
     let refused = plugin_call(host, "NetworkDriver.CreateNetwork", &network.to_string())?;
-    let error = refused.body["Err"].as_str().context("it was not refused")?;
+    let error = refused.body["Err"].as_str().context("CreateNetwork unexpectedly succeeded")?;
     ensure!(error.contains("lan") && error.contains("docker network create -d macvlan"), "{error}");
     lab.finish();
     Ok(())
@@ -108,7 +109,7 @@ fn invalid_macvlan_options_are_rejected() -> anyhow::Result<()> {
     }
     host.weft("docker network create -d macvlan -o parent=lan0 x")?
         .refused(1, &["macvlan", "docker network create -d macvlan"])?;
-    ensure!(lan.belongings()? == before, "something was left behind");
+    ensure!(lan.belongings()? == before, "a rejected command left a link or namespace");
 
     // Without a parent, the network is internal: its containers reach only each other.
     host.weft("network create -d macvlan alone --subnet 10.73.0.0/24")?.ok()?;
@@ -117,7 +118,10 @@ fn invalid_macvlan_options_are_rejected() -> anyhow::Result<()> {
     let [one, two] = lan.pair("alone")?;
     Lan::meet(&one, &two, "alone")?;
     one.ping("two")?;
-    ensure!(one.sh("ip route show default")?.is_empty(), "something leads out");
+    ensure!(
+        one.sh("ip route show default")?.is_empty(),
+        "the internal network has a default route"
+    );
     one.attach("lan", "")?;
     one.ping("10.70.0.1")?;
     let findings = || Ok::<_, anyhow::Error>(host.status()?["findings"].to_string());
@@ -127,9 +131,9 @@ fn invalid_macvlan_options_are_rejected() -> anyhow::Result<()> {
     host.sh("ip link set lan0 up")?;
     host.weft("network rm --force alone lan")?.ok()?;
     let own = "ip -o link | sed 's/ state .*//' | grep -v ' eth0@'";
-    eventually(ENDED, "nothing is left", || {
+    eventually(ENDED, "all interfaces and namespaces are removed", || {
         let left = lan.belongings()?;
-        ensure!(left == before, "{left} is not {before}: {}", host.sh(own)?);
+        ensure!(left == before, "got {left}, expected {before}: {}", host.sh(own)?);
         Ok(())
     })?;
     lab.finish();
@@ -163,24 +167,28 @@ fn vlan_parent_is_created_if_kernel_supports_it() -> anyhow::Result<()> {
     create(50, "fifty")?.ok()?;
     create(60, "sixty")?.ok()?;
     host.weft("network create -d macvlan -o parent=lan0.50 --subnet 10.51.0.0/24 more")?.ok()?;
-    ensure!(there("lan0.50")?, "the VLAN was not made");
+    ensure!(there("lan0.50")?, "the VLAN interface was not created");
     let one = host.container("one")?;
     one.attach("fifty", "")?;
     one.ping("10.50.0.1")?;
     host.stop_agent(Stop::Killed)?;
     host.start_agent()?;
-    eventually(SOON, "names are answered again", || one.ping("one"))?;
+    eventually(SOON, "names resolve again", || one.ping("one"))?;
     host.weft("network rm --force fifty sixty")?.ok()?;
-    holds_for(Duration::from_secs(1), "another network needs it", || {
-        ensure!(there("lan0.50")?, "the VLAN is gone");
-        Ok(())
-    })?;
+    holds_for(
+        Duration::from_secs(1),
+        "the VLAN interface stays while another network uses it",
+        || {
+            ensure!(there("lan0.50")?, "lan0.50 was deleted");
+            Ok(())
+        },
+    )?;
     host.weft("network rm more")?.ok()?;
-    eventually(SOON, "the VLAN is gone", || {
-        ensure!(!there("lan0.50")?, "it is there");
+    eventually(SOON, "the VLAN interface is deleted", || {
+        ensure!(!there("lan0.50")?, "lan0.50 still exists");
         Ok(())
     })?;
-    ensure!(there("lan0.60")?, "a VLAN of somebody else's is gone");
+    ensure!(there("lan0.60")?, "weft deleted a VLAN interface that it did not create");
     lab.finish();
     Ok(())
 }

@@ -27,29 +27,29 @@ fn policies_apply_cluster_wide_and_count_drops() -> anyhow::Result<()> {
         anyhow::Ok(container)
     };
     let (db, api, cron) = (attached(2, "db")?, attached(1, "api")?, attached(2, "cron")?);
-    let ip = IpAddr::from(db.on("app")?.ip4.context("no IPv4")?);
+    let ip = IpAddr::from(db.on("app")?.ip4.context("no IPv4 address")?);
     let _listeners = db.inside(|| Ok([80, 81].map(|port| TcpListener::bind(("0.0.0.0", port)))))?;
     api.reaches("db", SOON)?;
 
     let host = lab.host(1);
     let denied = host.weft("policy deny app --to role=db")?.ok()?;
     host.weft("policy allow app --from role=api --to db --port 80")?.ok()?;
-    eventually(SOON, "nobody reaches the database", || {
+    eventually(SOON, "the deny rule blocks connections to db", || {
         ensure!(connect(&cron, ip, 80).is_err() && connect(&api, ip, 81).is_err());
         Ok(())
     })?;
-    eventually(SOON, "but the API at its port", || connect(&api, ip, 80))?;
+    eventually(SOON, "the allow rule lets api connect to port 80", || connect(&api, ip, 80))?;
     ensure!(connect(&cron, ip, 80).is_err() && api.ping(&ip.to_string()).is_err());
     db.ping("api")?;
 
     let listed = lab.host(2).weft_json("policy ls app")?;
-    let listed = listed.as_array().context("no list")?;
+    let listed = listed.as_array().context("the policy list is not an array")?;
     let counted = listed.iter().find(|policy| policy["name"] == denied.trim());
     let refused = counted.and_then(|policy| policy["refused"].as_u64());
     ensure!(listed.len() == 2 && refused.is_some_and(|packets| packets > 0), "{listed:?}");
 
     lab.host(2).weft(&format!("policy rm app {denied}"))?.ok()?;
-    eventually(SOON, "all is open again", || connect(&cron, ip, 81))?;
+    eventually(SOON, "connections to db are allowed again", || connect(&cron, ip, 81))?;
     lab.finish();
     Ok(())
 }

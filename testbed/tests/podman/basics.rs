@@ -22,9 +22,9 @@ fn podmans(hosts: u8) -> anyhow::Result<(Lab, Vec<Podman>)> {
 }
 
 fn resolves(podman: &Podman, container: &str, name: &str) -> anyhow::Result<IpAddr> {
-    let what = format!("{container} on {} finds {name}", podman.host().name());
+    let what = format!("{container} on {} resolves {name}", podman.host().name());
     let found = eventually(SOON, &what, || podman.resolve(container, name))?;
-    found.first().copied().context("no address")
+    found.first().copied().context("the name has no address")
 }
 
 /// Waits until every host can fetch a page from `port` on host 1.
@@ -34,7 +34,7 @@ fn answers(lab: &Lab, port: u16) -> anyhow::Result<()> {
          printf 'GET /nsswitch.conf HTTP/1.0\\r\\n\\r\\n' >&3; cat <&3"
     );
     for from in lab.hosts() {
-        eventually(SOON, &format!("port {port} answers to {}", from.name()), || {
+        eventually(SOON, &format!("port {port} responds to {}", from.name()), || {
             let said = from.exec(&["timeout", "1", "bash", "-ec", &ask])?.ok()?;
             ensure!(said.contains("200 OK"), "{said}");
             Ok(())
@@ -52,7 +52,7 @@ fn cni_containers_connect_across_hosts() -> anyhow::Result<()> {
     two.container("d1", "--network db")?;
 
     let c2: IpAddr = "10.40.0.77".parse()?;
-    ensure!(resolves(one, "c1", "c2")? == c2, "c2 has another address");
+    ensure!(resolves(one, "c1", "c2")? == c2, "c2 resolves to the wrong address");
     for name in ["c1", "first", "c1.app"] {
         resolves(two, "c2", name)?;
     }
@@ -76,7 +76,7 @@ fn cni_containers_connect_across_hosts() -> anyhow::Result<()> {
     // A restarted container keeps its name.
     one.run("restart -t 0 c1")?;
     resolves(two, "c2", "c1")?;
-    eventually(SOON, "c1 answers after its restart", || two.ping("c2", "c1"))?;
+    eventually(SOON, "c1 is reachable after its restart", || two.ping("c2", "c1"))?;
 
     // Invalid requests fail with an error that names the offending value.
     for (options, word) in [
@@ -130,7 +130,7 @@ fn published_ports_and_names_work_together() -> anyhow::Result<()> {
 
 /// Uses Podman 5 from a Debian 13 root file system. Run with `make test-engines-next`.
 #[test]
-#[ignore = "needs WEFT_ENGINES_TREE, which `make test-engines-next` makes"]
+#[ignore = "needs WEFT_ENGINES_TREE: run `make test-engines-next`"]
 fn netavark_containers_connect_across_hosts() -> anyhow::Result<()> {
     let tree = std::env::var_os("WEFT_ENGINES_TREE").context("WEFT_ENGINES_TREE is not set")?;
     let tree = std::path::PathBuf::from(tree);
@@ -156,7 +156,10 @@ fn netavark_containers_connect_across_hosts() -> anyhow::Result<()> {
 
     one.container("s1", "--network shop --ip 10.93.0.66")?;
     two.container("s2", "--network shop")?;
-    ensure!(resolves(&two, "s2", "s1")?.to_string() == "10.93.0.66", "s1 has another address");
+    ensure!(
+        resolves(&two, "s2", "s1")?.to_string() == "10.93.0.66",
+        "s1 resolves to the wrong address"
+    );
     two.ping("s2", "s1")?;
     one.loses("c1", "s1")?;
     two.run("network connect --alias late shop c2")?;
@@ -166,7 +169,7 @@ fn netavark_containers_connect_across_hosts() -> anyhow::Result<()> {
     one.loses("s1", "late")?;
     two.ping("c2", "c1")?;
     one.run("restart -t 0 c1")?;
-    eventually(SOON, "c1 answers after its restart", || two.ping("c2", "c1"))?;
+    eventually(SOON, "c1 is reachable after its restart", || two.ping("c2", "c1"))?;
 
     for (options, word) in [
         ("--network app -p 8099:80", "ports=here"),

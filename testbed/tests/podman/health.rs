@@ -23,7 +23,8 @@ fn podman_health_check_sets_backend_state() -> anyhow::Result<()> {
     for (name, options) in [("bare", String::new()), ("web", format!("{CHECK} /check"))] {
         podman.container(name, &format!("--network db {options}"))?;
         let found = podman.run(&format!("inspect -f {{{{.Id}}}}/{{{{.State.Pid}}}} {name}"))?;
-        let (id, pid) = found.trim().split_once('/').context("no id")?;
+        let (id, pid) =
+            found.trim().split_once('/').context("unexpected `podman inspect` output")?;
         let labels = format!("--label weft.engine=podman --label weft.engine.container={id}");
         let options = format!("--network app --name {name} --service web {labels}");
         lab.host(1).weft(&format!("attach {pid} {options}"))?.ok()?;
@@ -33,7 +34,7 @@ fn podman_health_check_sets_backend_state() -> anyhow::Result<()> {
 
 /// Uses Podman 5 from a Debian 13 root file system. Run with `make test-engines-next`.
 #[test]
-#[ignore = "needs WEFT_ENGINES_TREE, which `make test-engines-next` makes"]
+#[ignore = "needs WEFT_ENGINES_TREE: run `make test-engines-next`"]
 fn netavark_health_check_sets_backend_state() -> anyhow::Result<()> {
     let tree = std::env::var_os("WEFT_ENGINES_TREE").context("WEFT_ENGINES_TREE is not set")?;
     let lab = lab()?;
@@ -76,11 +77,12 @@ fn decides(lab: &Lab, podman: &Podman) -> anyhow::Result<()> {
 
 /// Waits until `host` reports the backend `name` in `state`, with `words` in its reason.
 fn is(host: &Host, name: &str, state: &str, words: &str) -> anyhow::Result<()> {
-    eventually(SOON, &format!("{} sees {name} {state}", host.name()), || {
+    eventually(SOON, &format!("{} reports {name} as {state}", host.name()), || {
         let found = host.weft_json("service inspect web")?;
-        let backends = found[0]["backends"].as_array().context("no backends")?;
+        let backends =
+            found[0]["backends"].as_array().context("the service has no `backends` array")?;
         let backend = backends.iter().find(|backend| backend["name"] == name);
-        let backend = backend.with_context(|| format!("no {name}: {found}"))?;
+        let backend = backend.with_context(|| format!("no backend {name} in {found}"))?;
         let reason = backend.get("reason").and_then(Value::as_str).unwrap_or_default();
         ensure!(backend["state"] == state && reason.contains(words), "{backend}");
         Ok::<_, anyhow::Error>(())

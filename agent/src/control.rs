@@ -34,7 +34,7 @@ pub use self::{
 
 use crate::host::sandbox::Locate;
 
-const REQUESTS: usize = 256;
+const REQUEST_CAPACITY: usize = 256;
 
 /// A watch channel with the latest snapshot of the cluster and local state.
 pub type Snapshots = watch::Receiver<Arc<Snapshot>>;
@@ -52,13 +52,13 @@ pub struct Control {
 
 impl Control {
     fn channel() -> (Self, mpsc::Receiver<(Request, Reply)>) {
-        let (requests, inbox) = mpsc::channel(REQUESTS);
+        let (requests, inbox) = mpsc::channel(REQUEST_CAPACITY);
         (Self { requests }, inbox)
     }
 
     /// Creates a network on all hosts.
     pub async fn create_network(&self, request: CreateNetwork) -> Result<NetworkId, Refusal> {
-        match self.ask(Request::CreateNetwork(request)).await? {
+        match self.send(Request::CreateNetwork(request)).await? {
             Answer::Network(id) => Ok(id),
             other => unexpected(&other),
         }
@@ -66,12 +66,12 @@ impl Control {
 
     /// Removes a network from all hosts. With `force`, also detaches its endpoints.
     pub async fn remove_network(&self, network: String, force: bool) -> Result<(), Refusal> {
-        self.ask(Request::RemoveNetwork { network, force }).await.map(drop)
+        self.send(Request::RemoveNetwork { network, force }).await.map(drop)
     }
 
     /// Removes a network that a container engine created, provided that no host still uses it.
     pub async fn end_network(&self, network: NetworkId) -> Result<(), Refusal> {
-        self.ask(Request::EndNetwork(network)).await.map(drop)
+        self.send(Request::EndNetwork(network)).await.map(drop)
     }
 
     /// Attaches a sandbox to a network. On return, its address is reachable and its names resolve.
@@ -93,12 +93,12 @@ impl Control {
             Refusal::field("sandbox", format!("{why}; {remedy}"))
         })?;
         let request = AttachRequest { attach, sandbox, reserved };
-        self.ask_for_endpoint(Request::Attach(request)).await
+        self.send_for_endpoint(Request::Attach(request)).await
     }
 
     /// Reserves an address for an endpoint that will be attached later.
     pub async fn reserve(&self, network: NetworkId, ask: Ask) -> Result<Reservation, Refusal> {
-        match self.ask(Request::Reserve { network, ask }).await? {
+        match self.send(Request::Reserve { network, ask }).await? {
             Answer::Reservation(reservation) => Ok(reservation),
             other => unexpected(&other),
         }
@@ -107,7 +107,7 @@ impl Control {
     /// Releases a reserved address. Succeeds if the address was already released or is used by an
     /// endpoint.
     pub async fn release(&self, reservation: EndpointId) -> Result<(), Refusal> {
-        self.ask(Request::Release(reservation)).await.map(drop)
+        self.send(Request::Release(reservation)).await.map(drop)
     }
 
     /// Updates the names of a local endpoint.
@@ -116,12 +116,12 @@ impl Control {
         endpoint: EndpointId,
         description: Description,
     ) -> Result<(), Refusal> {
-        self.ask(Request::Describe(endpoint, description)).await.map(drop)
+        self.send(Request::Describe(endpoint, description)).await.map(drop)
     }
 
     /// Detaches a local endpoint, given its name or ID.
     pub async fn detach(&self, endpoint: String, network: Option<String>) -> Result<(), Refusal> {
-        self.ask(Request::Detach { endpoint, network }).await.map(drop)
+        self.send(Request::Detach { endpoint, network }).await.map(drop)
     }
 
     /// Records that the container engine uses `endpoint` for the container's default route, and
@@ -133,7 +133,7 @@ impl Control {
         endpoint: EndpointId,
         requests: Vec<PortRequest>,
     ) -> Result<Vec<PublishedPort>, Refusal> {
-        match self.ask(Request::Ports(endpoint, Some(requests))).await? {
+        match self.send(Request::Ports(endpoint, Some(requests))).await? {
             Answer::Ports(ports) => Ok(ports),
             other => unexpected(&other),
         }
@@ -142,13 +142,13 @@ impl Control {
     /// Records that the container's default route no longer uses `endpoint`, and unpublishes the
     /// endpoint's host ports. On return, the ports are free for reuse.
     pub async fn close_ports(&self, endpoint: EndpointId) -> Result<(), Refusal> {
-        self.ask(Request::Ports(endpoint, None)).await.map(drop)
+        self.send(Request::Ports(endpoint, None)).await.map(drop)
     }
 
     /// Creates, updates or removes a service. On return, every reachable node has received the
     /// change.
     pub async fn service(&self, order: ServiceOrder) -> Result<ServiceKey, Refusal> {
-        match self.ask(Request::Service(order)).await? {
+        match self.send(Request::Service(order)).await? {
             Answer::Service(key) => Ok(key),
             other => unexpected(&other),
         }
@@ -156,7 +156,7 @@ impl Control {
 
     /// Adds a policy to a network and returns the policy's name.
     pub async fn add_policy(&self, network: String, policy: Policy) -> Result<Label, Refusal> {
-        match self.ask(Request::AddPolicy { network, policy }).await? {
+        match self.send(Request::AddPolicy { network, policy }).await? {
             Answer::Policy(name) => Ok(name),
             other => unexpected(&other),
         }
@@ -164,7 +164,7 @@ impl Control {
 
     /// Removes a policy from a network.
     pub async fn remove_policy(&self, network: String, name: Label) -> Result<(), Refusal> {
-        self.ask(Request::RemovePolicy { network, name }).await.map(drop)
+        self.send(Request::RemovePolicy { network, name }).await.map(drop)
     }
 
     /// Starts or stops draining local endpoints, and returns their IDs.
@@ -175,7 +175,7 @@ impl Control {
         target: DrainTarget,
         draining: bool,
     ) -> Result<BTreeSet<EndpointId>, Refusal> {
-        match self.ask(Request::Drain { target, draining }).await? {
+        match self.send(Request::Drain { target, draining }).await? {
             Answer::Endpoints(endpoints) => Ok(endpoints),
             other => unexpected(&other),
         }
@@ -188,30 +188,30 @@ impl Control {
         network: String,
         addresses: Vec<IpAddr>,
     ) -> Result<EndpointId, Refusal> {
-        self.ask_for_endpoint(Request::Expose { network, addresses }).await
+        self.send_for_endpoint(Request::Expose { network, addresses }).await
     }
 
     /// Disconnects this host from a network. Succeeds if the host is not connected.
     pub async fn hide(&self, network: String) -> Result<(), Refusal> {
-        self.ask(Request::Hide { network }).await.map(drop)
+        self.send(Request::Hide { network }).await.map(drop)
     }
 
     /// Returns this node's address usage in every network, one entry per address family.
     pub async fn usage(&self) -> Result<SpaceUsage, Refusal> {
-        match self.ask(Request::Usage).await? {
+        match self.send(Request::Usage).await? {
             Answer::Usage(usage) => Ok(usage),
             other => unexpected(&other),
         }
     }
 
-    async fn ask_for_endpoint(&self, request: Request) -> Result<EndpointId, Refusal> {
-        match self.ask(request).await? {
+    async fn send_for_endpoint(&self, request: Request) -> Result<EndpointId, Refusal> {
+        match self.send(request).await? {
             Answer::Endpoint(id) => Ok(id),
             other => unexpected(&other),
         }
     }
 
-    async fn ask(&self, request: Request) -> Result<Answer, Refusal> {
+    async fn send(&self, request: Request) -> Result<Answer, Refusal> {
         let stopping = || {
             Refusal::new(
                 RefusalKind::Unavailable,

@@ -184,7 +184,7 @@ async fn create_docker_network(
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Removal {
+struct RemoveParams {
     #[serde(default)]
     force: bool,
 }
@@ -192,7 +192,7 @@ struct Removal {
 async fn remove_network(
     State(api): State<Api>,
     Path(network): Path<String>,
-    Params(removal): Params<Removal>,
+    Params(removal): Params<RemoveParams>,
 ) -> Answer<()> {
     Ok(Json(api.control.remove_network(network, removal.force).await?))
 }
@@ -263,14 +263,14 @@ async fn attach(
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Detachment {
+struct DetachParams {
     network: Option<String>,
 }
 
 async fn detach(
     State(api): State<Api>,
     Path(endpoint): Path<String>,
-    Params(Detachment { network }): Params<Detachment>,
+    Params(DetachParams { network }): Params<DetachParams>,
 ) -> Answer<()> {
     Ok(Json(api.control.detach(endpoint, network).await?))
 }
@@ -312,14 +312,14 @@ async fn hide(State(api): State<Api>, Path(network): Path<String>) -> Answer<()>
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Question {
+struct ResolveParams {
     name: String,
     network: Option<String>,
 }
 
 async fn resolve(
     State(api): State<Api>,
-    Params(Question { name, network }): Params<Question>,
+    Params(ResolveParams { name, network }): Params<ResolveParams>,
 ) -> Answer<Resolved> {
     Ok(Json(api.report.resolve(&name, network.as_deref())?))
 }

@@ -54,8 +54,8 @@ fn version_0_1_state_loads_completely() {
     assert!(identity.issuer().is_some());
     let peers = peer_cache::load(directory.path());
     assert_ne!(peers, peer_cache::load(tempfile::tempdir().unwrap().path()));
-    let nobody = Default::default();
-    for (before, after) in [(&nobody, &peers), (&peers, &nobody)] {
+    let empty = Default::default();
+    for (before, after) in [(&empty, &peers), (&peers, &empty)] {
         peer_cache::save(directory.path(), before, after).unwrap();
         assert_eq!(&peer_cache::load(directory.path()), after);
     }

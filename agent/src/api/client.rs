@@ -24,22 +24,22 @@ use crate::{api::progress, config::DEFAULT_STATE_DIR};
 pub(crate) struct Client {
     socket: PathBuf,
     /// Whether slow requests show a progress line on the terminal.
-    is_watched: bool,
+    shows_progress: bool,
 }
 
 impl Client {
     pub(crate) fn new(socket: &Path) -> Self {
-        Self { socket: socket.into(), is_watched: false }
+        Self { socket: socket.into(), shows_progress: false }
     }
 
     /// Enables a progress line on the terminal for requests that take longer than a second.
-    pub(crate) fn watched(self) -> Self {
-        Self { is_watched: true, ..self }
+    pub(crate) fn with_progress(self) -> Self {
+        Self { shows_progress: true, ..self }
     }
 
     /// Returns a copy of the client without the progress line, for requests that are expected to be
     /// slow.
-    pub(crate) fn patient(&self) -> Self {
+    pub(crate) fn without_progress(&self) -> Self {
         Self::new(&self.socket)
     }
 
@@ -91,10 +91,10 @@ impl Client {
         path: &str,
         body: Bytes,
     ) -> Result<A, ClientError> {
-        let asked = self.exchange(method, path, body);
-        let (Parts { status, .. }, body) = match self.is_watched {
-            true => progress::show("waiting for the agent", asked).await,
-            false => asked.await,
+        let response = self.exchange(method, path, body);
+        let (Parts { status, .. }, body) = match self.shows_progress {
+            true => progress::show("waiting for the agent", response).await,
+            false => response.await,
         }?;
         if !status.is_success() {
             let problem = serde_json::from_slice(&body).unwrap_or_else(|_| Problem {

@@ -17,8 +17,8 @@ pub(crate) async fn show<T>(what: &str, work: impl Future<Output = T>) -> T {
         return work.await;
     }
     tokio::pin!(work);
-    let begun = Instant::now();
-    let mut seconds = time::interval_at(begun + SECOND, SECOND);
+    let started = Instant::now();
+    let mut seconds = time::interval_at(started + SECOND, SECOND);
     let mut shown = false;
     loop {
         // Ignore write errors: a closed terminal must not abort the command.
@@ -29,7 +29,7 @@ pub(crate) async fn show<T>(what: &str, work: impl Future<Output = T>) -> T {
                 }
                 return done;
             }
-            _ = seconds.tick() => write!(terminal, "\r{what}: {} s ", begun.elapsed().as_secs()),
+            _ = seconds.tick() => write!(terminal, "\r{what}: {} s ", started.elapsed().as_secs()),
         };
         shown = true;
     }

@@ -308,9 +308,9 @@ pub struct SealedPeer {
     /// The size in bytes of the largest underlay packet that reaches the peer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path_mtu: Option<u16>,
-    /// The generation number of the current sending key.
+    /// The highest sending key epoch in the current session.
     pub epoch: u16,
-    /// The number of key rotations, summed over both directions.
+    /// The number of sending key rotations in the current session.
     pub rekeys: u64,
     /// The reason why no traffic can be sent to the peer.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -18,7 +18,7 @@ use weft_vxlan::{
 use crate::{
     dns::{
         Listeners,
-        sandboxes::{Resident, SandboxListeners},
+        sandboxes::{DnsSandbox, SandboxListeners},
     },
     engines::{self, netns_state::NetnsState},
     host::{bandwidth::Bandwidth, sandbox::Locate},
@@ -41,13 +41,13 @@ impl Kernel {
     pub(super) fn begin(&self, work: KernelWork) {
         let kernel = self.clone();
         self.tracker.spawn(async move {
-            if let Some(result) = kernel.carry_out(work).await {
+            if let Some(result) = kernel.execute(work).await {
                 let _ = kernel.results.send(result).await;
             }
         });
     }
 
-    async fn carry_out(&self, work: KernelWork) -> Option<KernelResult> {
+    async fn execute(&self, work: KernelWork) -> Option<KernelResult> {
         Some(match work {
             KernelWork::Attach(work) => {
                 let endpoint = work.spec.endpoint;
@@ -108,15 +108,15 @@ impl Kernel {
         let bandwidth = Bandwidth::of(&endpoint.endpoint.labels)?;
         // A DNS failure does not fail the attach, because the sandbox may have its own resolver.
         let names = async {
-            if let Some(resident) = Resident::of(&endpoint)
-                && let Err(error) = self.sandbox_listeners.serve(&resident).await
+            if let Some(dns_sandbox) = DnsSandbox::of(&endpoint)
+                && let Err(error) = self.sandbox_listeners.serve(&dns_sandbox).await
             {
-                resident.log_failure(&error);
+                dns_sandbox.log_failure(&error);
             }
         };
         let (attached, ()) = tokio::join!(connect(&self.plane, spec), names);
         if attached.is_err() {
-            self.sandbox_listeners.not_connected(&endpoint.endpoint.sandbox).await;
+            self.sandbox_listeners.attach_failed(&endpoint.endpoint.sandbox).await;
         }
         let attached = attached?;
         if let Some(route) = default_route {
@@ -139,7 +139,7 @@ impl Kernel {
             bandwidth.apply(&self.plane, network, endpoint.endpoint.id, sandbox).await?;
         }
         if engines::is_chained(&endpoint.endpoint.labels) {
-            self.follow_mac(&endpoint, attached.ifname.clone());
+            self.poll_mac(&endpoint, attached.ifname.clone());
         }
         Ok(attached)
     }
@@ -148,11 +148,11 @@ impl Kernel {
     ///
     /// CNI plugins that run after weft's may change the MAC address, which would make the container
     /// unreachable.
-    fn follow_mac(&self, local: &LocalEndpoint, ifname: String) {
+    fn poll_mac(&self, local: &LocalEndpoint, ifname: String) {
         let (path, results) = (local.sandbox.path(), self.results.clone());
         let (endpoint, before) = (local.endpoint.id, local.endpoint.mac);
         self.tracker.spawn(async move {
-            for pause in LOOKS {
+            for pause in MAC_POLL_DELAYS_MS {
                 time::sleep(Duration::from_millis(pause)).await;
                 let (path, ifname) = (path.clone(), ifname.clone());
                 let mac = blocking(move || {
@@ -170,7 +170,7 @@ impl Kernel {
 }
 
 /// The delays between successive polls of an interface's MAC address, in milliseconds.
-const LOOKS: [u64; 4] = [50, 200, 1000, 5000];
+const MAC_POLL_DELAYS_MS: [u64; 4] = [50, 200, 1000, 5000];
 
 /// Connects a sandbox to a network, keeping any default route that the sandbox already has.
 async fn connect(plane: &DataPlane, mut spec: AttachSpec) -> Result<Attached, Refusal> {

@@ -62,7 +62,7 @@ pub struct Task {
     data_plane: watch::Receiver<Arc<Status>>,
     requests: mpsc::Receiver<(Request, Reply)>,
     results: mpsc::Receiver<KernelResult>,
-    written: (mpsc::Sender<Written>, mpsc::Receiver<Written>),
+    written: (mpsc::Sender<WriteResult>, mpsc::Receiver<WriteResult>),
     replies: BTreeMap<RequestId, Reply>,
     next_request: u64,
     snapshot: watch::Sender<Arc<Snapshot>>,
@@ -70,7 +70,7 @@ pub struct Task {
 }
 
 /// The result of writing the state file, with the error message on failure.
-type Written = Result<(), String>;
+type WriteResult = Result<(), String>;
 
 /// The reason why the task woke up.
 enum Wake {
@@ -132,7 +132,7 @@ impl Task {
         let mut listening = self.listen();
         let mut tick = clock::every(TICK);
         loop {
-            // Every arm is cancel-safe and none awaits in its body.
+            // Every `select!` branch is cancel-safe, and no branch handler awaits.
             let wake = tokio::select! {
                 () = stop.cancelled() => Wake::Stop,
                 Some(written) = self.written.1.recv() => Wake::Event(Event::Disk(written)),
@@ -168,7 +168,7 @@ impl Task {
                 Wake::Stop => return,
                 Wake::Event(event) => self.step(event).await,
                 Wake::Request(request, reply) => {
-                    let id = self.number();
+                    let id = self.next_request_id();
                     self.replies.insert(id, reply);
                     self.step(Event::Request(id, request)).await;
                 }
@@ -191,7 +191,7 @@ impl Task {
         }
     }
 
-    fn number(&mut self) -> RequestId {
+    fn next_request_id(&mut self) -> RequestId {
         self.next_request += 1;
         RequestId(self.next_request)
     }
@@ -210,17 +210,17 @@ impl Task {
         let mut unwanted = Vec::new();
         let now = Now { uptime: self.started.elapsed(), unix: clock::unix_seconds() };
         for effect in self.core.step(now, event) {
-            unwanted.extend(self.carry_out(effect).await);
+            unwanted.extend(self.execute(effect).await);
         }
         for reservation in unwanted {
-            let id = self.number();
+            let id = self.next_request_id();
             Box::pin(self.step(Event::Request(id, Request::Release(reservation)))).await;
         }
     }
 
     /// Executes one effect. Returns the ID of an address reservation that must be released because
     /// its caller has stopped waiting.
-    async fn carry_out(&mut self, effect: Effect) -> Option<weft_model::EndpointId> {
+    async fn execute(&mut self, effect: Effect) -> Option<weft_model::EndpointId> {
         match effect {
             Effect::Persist(state) => {
                 let (file, written) = (self.outputs.file.clone(), self.written.0.clone());
@@ -262,11 +262,11 @@ impl Task {
     fn listen(&self) -> bool {
         let snapshot = Arc::clone(&self.snapshot.borrow());
         let plane = Arc::clone(&self.data_plane.borrow());
-        let is_carried = |id: &NetworkId| {
+        let is_programmed = |id: &NetworkId| {
             plane.networks.get(id).is_some_and(|network| network.in_force.forwarding.is_some())
         };
         let mut all = true;
-        for id in snapshot.state.endpoints.networks().into_iter().filter(is_carried) {
+        for id in snapshot.state.endpoints.networks().into_iter().filter(is_programmed) {
             let Some(network) = snapshot.cluster.network(id) else { continue };
             let gateways = gateway_ips(network);
             if !network.driver.has_gateway() || self.outputs.listeners.is_serving(id, &gateways) {

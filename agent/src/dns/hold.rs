@@ -16,7 +16,7 @@ use weft_vxlan::{DnsRedirect, Namespace, load_rules, refuse_dns};
 /// Installs rules so that DNS queries to a network's gateways are dropped, not rejected, while the
 /// agent is down. Blocks.
 pub(super) fn prepare_gateways(network: &Namespace, gateways: &[IpAddr]) {
-    if let Err(error) = load_rules(network, &[END, &gateway_rules(gateways)].concat()) {
+    if let Err(error) = load_rules(network, &[DELETE_TABLE, &gateway_rules(gateways)].concat()) {
         let (network, error) = (network.path().display(), Chain(&error));
         tracing::debug!(%network, %error, "failed to install the rules that hold DNS queries during an agent restart");
     }
@@ -26,12 +26,12 @@ pub(super) fn prepare_gateways(network: &Namespace, gateways: &[IpAddr]) {
 ///
 /// The rules are removed after the interface. Removing them locks the sandbox's nftables for about
 /// 15 ms, which would delay the link deletion and every other link operation on the host.
-pub(super) struct Ending {
+pub(super) struct RuleRemoval {
     rules: Option<(DnsRedirect, PathBuf)>,
     removal: Option<JoinHandle<()>>,
 }
 
-impl Ending {
+impl RuleRemoval {
     pub(super) fn new(redirect: DnsRedirect, sandbox: PathBuf) -> Self {
         Self { rules: Some((redirect, sandbox)), removal: None }
     }
@@ -46,7 +46,7 @@ impl Ending {
         }
     }
 
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_finished(&self) -> bool {
         self.removal.as_ref().is_some_and(JoinHandle::is_finished)
     }
 
@@ -72,7 +72,7 @@ fn end(sandbox: &Path) {
 
 /// An nft script that deletes the table. It adds the table first, because deleting a missing table
 /// fails.
-const END: &str = "add table inet weft_dns_pause\ndelete table inet weft_dns_pause\n";
+const DELETE_TABLE: &str = "add table inet weft_dns_pause\ndelete table inet weft_dns_pause\n";
 
 /// Returns nft rules that drop the kernel's replies for a closed port 53 on the gateways: the ICMP
 /// unreachable error for UDP, and the reset for a TCP SYN. Other packets are unaffected.
@@ -111,31 +111,31 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_millis(200);
+    const TIMEOUT: Duration = Duration::from_millis(200);
 
     /// Returns the errors from a UDP query and a TCP connection attempt to `at`.
-    fn ask(at: SocketAddr) -> [ErrorKind; 2] {
+    fn query_errors(at: SocketAddr) -> [ErrorKind; 2] {
         let any = if at.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let socket = UdpSocket::bind(any).unwrap();
         socket.connect(at).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         socket.send(b"query").unwrap();
         let by_udp = socket.recv(&mut [0; 9]).unwrap_err().kind();
-        [by_udp, TcpStream::connect_timeout(&at, PATIENCE).unwrap_err().kind()]
+        [by_udp, TcpStream::connect_timeout(&at, TIMEOUT).unwrap_err().kind()]
     }
 
     #[test]
     fn closed_dns_port_drops_and_other_ports_reject() {
-        let asked = thread::spawn(|| {
+        let errors = thread::spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).expect("run the tests as root");
             let namespace = Namespace::current().unwrap();
             namespace.take_up_loopback().unwrap();
             let gateways = ["127.0.0.1", "::1"].map(|ip| ip.parse::<IpAddr>().unwrap());
-            load_rules(&namespace, &[END, &gateway_rules(&gateways)].concat()).unwrap();
-            gateways.map(|ip| [53, 54].map(|port| ask((ip, port).into())))
+            load_rules(&namespace, &[DELETE_TABLE, &gateway_rules(&gateways)].concat()).unwrap();
+            gateways.map(|ip| [53, 54].map(|port| query_errors((ip, port).into())))
         });
         let waits = [ErrorKind::WouldBlock, ErrorKind::TimedOut];
         let refused = [ErrorKind::ConnectionRefused; 2];
-        assert_eq!(asked.join().unwrap(), [[waits, refused]; 2]);
+        assert_eq!(errors.join().unwrap(), [[waits, refused]; 2]);
     }
 }

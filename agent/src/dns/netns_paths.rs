@@ -19,7 +19,7 @@ pub(super) fn inode(path: &Path) -> Option<Inode> {
 }
 
 /// Returns the path of any bind mount or process that refers to the namespace `wanted`.
-pub(super) fn another_way(wanted: Inode) -> Option<PathBuf> {
+pub(super) fn find_reference(wanted: Inode) -> Option<PathBuf> {
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let mounts: Vec<_> = table.lines().filter_map(namespace_mount).collect();
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| {
@@ -44,9 +44,9 @@ mod tests {
     #[test]
     fn namespace_is_found_by_process_or_mount() {
         let own = inode(Path::new("/proc/self/ns/net")).unwrap();
-        let way = another_way(own).unwrap();
-        assert_eq!(inode(&way), Some(own));
-        assert_eq!(another_way((own.0, 1)), None);
+        let path = find_reference(own).unwrap();
+        assert_eq!(inode(&path), Some(own));
+        assert_eq!(find_reference((own.0, 1)), None);
         let line = "36 35 0:4 net:[4026532281] /run/netns/a\\040b rw shared:9 - nsfs nsfs rw";
         assert_eq!(namespace_mount(line), Some("/run/netns/a b".into()));
         assert_eq!(namespace_mount("36 35 0:4 / /proc rw - proc proc rw"), None);

@@ -38,8 +38,8 @@ use weft_vxlan::{
 
 use super::{
     ListenError, Listeners,
-    hold::Ending,
-    netns_paths::{Inode, another_way, inode},
+    hold::RuleRemoval,
+    netns_paths::{Inode, find_reference, inode},
 };
 use crate::{api::types::Sandbox, control::Snapshots, host::sandbox::Locate as _};
 
@@ -53,16 +53,16 @@ const PORT: u16 = 5311;
 pub const DNS_LABEL: &str = "weft.dns";
 /// The poll interval while any sandbox has no process whose exit can be awaited, or has no DNS
 /// listener.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The poll interval while every sandbox has a watched process. Polling is still needed, because a
 /// process can move to another namespace.
-const REST: Duration = Duration::from_secs(10);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The capacity of the channel that reports exited sandboxes.
-const ENDED: usize = 256;
+const EXIT_CAPACITY: usize = 256;
 
 /// Identifies a sandbox as a DNS client by its address on one network. The directory maps that
 /// address to the sandbox's other networks.
-type Asker = (NetworkId, IpAddr);
+type ClientAddr = (NetworkId, IpAddr);
 
 /// The DNS listeners inside all sandboxes. Clones share the same listeners.
 #[derive(Clone)]
@@ -71,15 +71,15 @@ pub struct SandboxListeners {
     served: Arc<Mutex<BTreeMap<SandboxId, Served>>>,
     /// DNS redirects that are waiting to be removed. A sandbox can have only one redirect at a
     /// time.
-    ending: Arc<Mutex<BTreeMap<SandboxId, Ending>>>,
+    ending: Arc<Mutex<BTreeMap<SandboxId, RuleRemoval>>>,
     /// Notified when a watched process exits, which may mean that its sandbox is gone.
-    doubt: Arc<Notify>,
+    process_exited: Arc<Notify>,
     ended: mpsc::Sender<SandboxId>,
     tracker: TaskTracker,
 }
 
 struct Served {
-    asker: Asker,
+    client: ClientAddr,
     /// Whether the sandbox has appeared in a snapshot. Until then, a snapshot without the sandbox
     /// may simply be older than the attach.
     is_known: bool,
@@ -97,21 +97,21 @@ struct Served {
 type Sockets = (UdpSocket, TcpListener);
 
 /// A sandbox that needs a DNS listener.
-pub(crate) struct Resident {
+pub(crate) struct DnsSandbox {
     sandbox: SandboxId,
     /// The name of the sandbox's first endpoint, for log messages.
     name: Label,
     reference: Sandbox,
     /// The sandbox's address on each of its networks. One identifies the client, and the others
     /// replace it if the sandbox leaves that network.
-    askers: Vec<Asker>,
+    clients: Vec<ClientAddr>,
     /// The upstream DNS servers for external names. If empty, the host's servers are used.
     resolvers: Vec<SocketAddr>,
     /// Whether the sandbox is still being attached. The attach operation then starts the listener.
     pending: bool,
 }
 
-impl Resident {
+impl DnsSandbox {
     /// Returns the sandbox of `local`, or `None` if this module does not serve it. The host uses
     /// its own DNS servers, and the Docker plugin serves Docker's containers.
     pub(crate) fn of(local: &LocalEndpoint) -> Option<Self> {
@@ -125,7 +125,7 @@ impl Resident {
             sandbox: endpoint.sandbox.clone(),
             name: endpoint.name.clone(),
             reference: local.sandbox.clone(),
-            askers: vec![(endpoint.network, ip)],
+            clients: vec![(endpoint.network, ip)],
             resolvers: resolvers(endpoint),
             pending: local.state != EndpointState::Attached,
         })
@@ -146,7 +146,7 @@ impl Resident {
     /// Returns the sandbox's upstream DNS servers. They are queried from inside the sandbox,
     /// because they may be on one of its networks.
     fn resolvers_from(&self, sandbox: &Namespace) -> Vec<Fallback> {
-        self.resolvers.iter().map(|server| asked_from(sandbox, *server, *server)).collect()
+        self.resolvers.iter().map(|server| upstream_from(sandbox, *server, *server)).collect()
     }
 
     /// Logs a failure to start the sandbox's DNS listener. An exited sandbox is logged only at debug
@@ -162,7 +162,7 @@ impl Resident {
     }
 
     fn join(&mut self, other: Self) {
-        self.askers.extend(other.askers);
+        self.clients.extend(other.clients);
         if self.resolvers.is_empty() {
             self.resolvers = other.resolvers;
         }
@@ -183,36 +183,36 @@ pub fn server_address(text: &str) -> Option<SocketAddr> {
 }
 
 /// Returns the sandboxes that need a DNS listener.
-fn residents(state: &LocalState) -> BTreeMap<SandboxId, Resident> {
-    let mut residents: BTreeMap<SandboxId, Resident> = BTreeMap::new();
+fn dns_sandboxes(state: &LocalState) -> BTreeMap<SandboxId, DnsSandbox> {
+    let mut dns_sandboxes: BTreeMap<SandboxId, DnsSandbox> = BTreeMap::new();
     let here =
         state.endpoints.by_id.values().filter(|local| local.state != EndpointState::Detaching);
-    for resident in here.filter_map(Resident::of) {
-        match residents.get_mut(&resident.sandbox) {
-            Some(known) => known.join(resident),
-            None => drop(residents.insert(resident.sandbox.clone(), resident)),
+    for dns_sandbox in here.filter_map(DnsSandbox::of) {
+        match dns_sandboxes.get_mut(&dns_sandbox.sandbox) {
+            Some(known) => known.join(dns_sandbox),
+            None => drop(dns_sandboxes.insert(dns_sandbox.sandbox.clone(), dns_sandbox)),
         }
     }
-    residents
+    dns_sandboxes
 }
 
 impl SandboxListeners {
     /// Creates the listeners, and a channel that reports sandboxes that no process or mount refers
     /// to any more. The kernel also reports the deleted interface, but tens of milliseconds later.
     pub fn new(listeners: Listeners, tracker: TaskTracker) -> (Self, mpsc::Receiver<SandboxId>) {
-        let (ended, told) = mpsc::channel(ENDED);
-        let (served, ending, doubt) = (Arc::default(), Arc::default(), Arc::default());
-        (Self { listeners, served, ending, doubt, ended, tracker }, told)
+        let (ended, exits) = mpsc::channel(EXIT_CAPACITY);
+        let (served, ending, process_exited) = (Arc::default(), Arc::default(), Arc::default());
+        (Self { listeners, served, ending, process_exited, ended, tracker }, exits)
     }
 
     /// Keeps a DNS listener in each sandbox of the latest snapshot until `stop` is cancelled.
     pub async fn keep(self, mut snapshots: Snapshots, stop: CancellationToken) {
-        let mut looked = time::Instant::now();
+        let mut last_poll = time::Instant::now();
         let mut unserved = BTreeSet::new();
         loop {
             let state = Arc::clone(&snapshots.borrow_and_update().state);
-            let residents = residents(&state);
-            self.retain(&residents).await;
+            let dns_sandboxes = dns_sandboxes(&state);
+            self.retain(&dns_sandboxes).await;
             self.ending.lock().await.retain(|sandbox, ending| {
                 let is_leaving = |local: &LocalEndpoint| {
                     local.endpoint.sandbox == *sandbox && local.state == EndpointState::Detaching
@@ -220,33 +220,34 @@ impl SandboxListeners {
                 if !state.endpoints.by_id.values().any(is_leaving) {
                     ending.begin();
                 }
-                !ending.is_over()
+                !ending.is_finished()
             });
-            unserved.retain(|sandbox| residents.contains_key(sandbox));
-            for resident in residents.values().filter(|resident| !resident.pending) {
-                if unserved.contains(&resident.sandbox) {
+            unserved.retain(|sandbox| dns_sandboxes.contains_key(sandbox));
+            for dns_sandbox in dns_sandboxes.values().filter(|dns_sandbox| !dns_sandbox.pending) {
+                if unserved.contains(&dns_sandbox.sandbox) {
                     continue;
                 }
-                if let Err(error) = self.serve(resident).await {
-                    resident.log_failure(&error);
-                    unserved.insert(resident.sandbox.clone());
+                if let Err(error) = self.serve(dns_sandbox).await {
+                    dns_sandbox.log_failure(&error);
+                    unserved.insert(dns_sandbox.sandbox.clone());
                 }
             }
             let is_watched = |served: &Served| served.watch.is_some();
             let all_watched = self.served.lock().await.values().all(is_watched);
-            let pause = if all_watched && unserved.is_empty() { REST } else { LOOK };
+            let pause =
+                if all_watched && unserved.is_empty() { IDLE_POLL_INTERVAL } else { POLL_INTERVAL };
             tokio::select! {
                 () = stop.cancelled() => return,
                 changed = snapshots.changed() => if changed.is_err() { return },
-                () = self.doubt.notified() => unserved.extend(self.let_go_of_ended().await),
-                () = time::sleep_until(looked + pause), if !residents.is_empty() => {
-                    looked = time::Instant::now();
-                    let ended = self.let_go_of_ended().await;
-                    for resident in residents.values() {
-                        if unserved.contains(&resident.sandbox)
-                            && self.serve(resident).await.is_ok()
+                () = self.process_exited.notified() => unserved.extend(self.close_exited().await),
+                () = time::sleep_until(last_poll + pause), if !dns_sandboxes.is_empty() => {
+                    last_poll = time::Instant::now();
+                    let ended = self.close_exited().await;
+                    for dns_sandbox in dns_sandboxes.values() {
+                        if unserved.contains(&dns_sandbox.sandbox)
+                            && self.serve(dns_sandbox).await.is_ok()
                         {
-                            unserved.remove(&resident.sandbox);
+                            unserved.remove(&dns_sandbox.sandbox);
                         }
                     }
                     unserved.extend(ended);
@@ -261,26 +262,26 @@ impl SandboxListeners {
     ///
     /// Fails if the sandbox no longer exists, already has a DNS server at 127.0.0.11, or a socket
     /// or firewall operation fails.
-    pub(crate) async fn serve(&self, resident: &Resident) -> Result<(), ServeError> {
+    pub(crate) async fn serve(&self, dns_sandbox: &DnsSandbox) -> Result<(), ServeError> {
         let mut served = self.served.lock().await;
-        let Some(&asker) = resident.askers.first() else { return Ok(()) };
-        if let Some(found) = served.get_mut(&resident.sandbox) {
-            if resident.askers.contains(&found.asker) {
+        let Some(&client) = dns_sandbox.clients.first() else { return Ok(()) };
+        if let Some(found) = served.get_mut(&dns_sandbox.sandbox) {
+            if dns_sandbox.clients.contains(&found.client) {
                 return Ok(());
             }
             // The sandbox has left the network that identified it, so register it under another
             // address.
             let sockets = (found.sockets.0.try_clone()?, found.sockets.1.try_clone()?);
-            let before = std::mem::replace(&mut found.asker, asker);
+            let before = std::mem::replace(&mut found.client, client);
             self.listeners.unlisten_in_sandbox(before.0, before.1).await;
-            let resolvers = resident.resolvers_from(&Namespace::open(&found.path)?);
-            return Ok(self.listeners.listen_in_sandbox(asker, resolvers, sockets).await?);
+            let resolvers = dns_sandbox.resolvers_from(&Namespace::open(&found.path)?);
+            return Ok(self.listeners.listen_in_sandbox(client, resolvers, sockets).await?);
         }
-        let ending = self.ending.lock().await.remove(&resident.sandbox);
+        let ending = self.ending.lock().await.remove(&dns_sandbox.sandbox);
         if let Some(ending) = ending {
             ending.finish().await;
         }
-        let namespace = resident.open().await?;
+        let namespace = dns_sandbox.open().await?;
         let path = namespace.path().to_owned();
         let inode = inode(&path).ok_or(ServeError::Ended)?;
         let inside = namespace.clone();
@@ -301,10 +302,10 @@ impl SandboxListeners {
         });
         let (redirect, sockets) = opened.await?;
         let kept = (sockets.0.try_clone()?, sockets.1.try_clone()?);
-        let resolvers = resident.resolvers_from(&namespace);
-        self.listeners.listen_in_sandbox(asker, resolvers, sockets).await?;
+        let resolvers = dns_sandbox.resolvers_from(&namespace);
+        self.listeners.listen_in_sandbox(client, resolvers, sockets).await?;
         let entry = Served {
-            asker,
+            client,
             is_known: false,
             inode,
             watch: self.watch(&path),
@@ -312,13 +313,13 @@ impl SandboxListeners {
             sockets: kept,
             redirect,
         };
-        served.insert(resident.sandbox.clone(), entry);
+        served.insert(dns_sandbox.sandbox.clone(), entry);
         Ok(())
     }
 
     /// Records that attaching a sandbox failed, so that its listener is closed once the sandbox is
     /// absent from the state.
-    pub(crate) async fn not_connected(&self, sandbox: &SandboxId) {
+    pub(crate) async fn attach_failed(&self, sandbox: &SandboxId) {
         if let Some(served) = self.served.lock().await.get_mut(sandbox) {
             served.is_known = true;
         }
@@ -328,7 +329,7 @@ impl SandboxListeners {
     /// paths.
     fn watch(&self, path: &Path) -> Option<DropGuard> {
         let pid = path.strip_prefix("/proc").ok()?.iter().next()?.to_str()?.parse().ok()?;
-        let (stop, doubt) = (CancellationToken::new(), Arc::clone(&self.doubt));
+        let (stop, process_exited) = (CancellationToken::new(), Arc::clone(&self.process_exited));
         let stopped = stop.clone();
         self.tracker.spawn(async move {
             // If the process cannot be opened, it has already exited.
@@ -337,27 +338,27 @@ impl SandboxListeners {
             {
                 return;
             }
-            doubt.notify_one();
+            process_exited.notify_one();
         });
         Some(stop.drop_guard())
     }
 
-    /// Closes the listeners of sandboxes that are no longer in `residents`.
-    async fn retain(&self, residents: &BTreeMap<SandboxId, Resident>) {
+    /// Closes the listeners of sandboxes that are no longer in `dns_sandboxes`.
+    async fn retain(&self, dns_sandboxes: &BTreeMap<SandboxId, DnsSandbox>) {
         let mut served = self.served.lock().await;
         let mut left = Vec::new();
         for (sandbox, served) in served.iter_mut() {
-            match residents.contains_key(sandbox) {
+            match dns_sandboxes.contains_key(sandbox) {
                 true => served.is_known = true,
                 false if served.is_known => left.push(sandbox.clone()),
                 false => {}
             }
         }
         for sandbox in left {
-            if let Some(Served { asker: (network, ip), path, redirect, .. }) =
+            if let Some(Served { client: (network, ip), path, redirect, .. }) =
                 served.remove(&sandbox)
             {
-                self.ending.lock().await.insert(sandbox, Ending::new(redirect, path));
+                self.ending.lock().await.insert(sandbox, RuleRemoval::new(redirect, path));
                 self.listeners.unlisten_in_sandbox(network, ip).await;
             }
         }
@@ -365,24 +366,24 @@ impl SandboxListeners {
 
     /// Closes the listeners of sandboxes that no process or mount refers to. Returns their IDs, so
     /// that the caller does not immediately try to reopen them.
-    async fn let_go_of_ended(&self) -> Vec<SandboxId> {
+    async fn close_exited(&self) -> Vec<SandboxId> {
         let mut ended = Vec::new();
         let mut served = self.served.lock().await;
-        let doubtful: Vec<_> = served
+        let stale_paths: Vec<_> = served
             .iter()
             .filter(|(_, served)| inode(&served.path) != Some(served.inode))
             .map(|(sandbox, served)| (sandbox.clone(), served.inode))
             .collect();
-        for (sandbox, wanted) in doubtful {
-            let way = spawn_blocking(move || another_way(wanted)).await;
+        for (sandbox, wanted) in stale_paths {
+            let new_path = spawn_blocking(move || find_reference(wanted)).await;
             let Some(found) = served.get_mut(&sandbox) else { continue };
-            match way.ok().flatten() {
+            match new_path.ok().flatten() {
                 Some(path) => {
                     found.watch = self.watch(&path);
                     found.path = path;
                 }
                 None => {
-                    let (network, ip) = found.asker;
+                    let (network, ip) = found.client;
                     served.remove(&sandbox);
                     // If the channel is full, the kernel's link deletion event reports the exit
                     // shortly afterwards.
@@ -397,7 +398,7 @@ impl SandboxListeners {
 }
 
 /// Returns an upstream DNS server whose sockets are opened inside `sandbox`.
-pub(crate) fn asked_from(sandbox: &Namespace, udp: SocketAddr, tcp: SocketAddr) -> Fallback {
+pub(crate) fn upstream_from(sandbox: &Namespace, udp: SocketAddr, tcp: SocketAddr) -> Fallback {
     let (for_udp, for_tcp) = (sandbox.clone(), sandbox.clone());
     let to_udp = move || -> Result<_, ServeError> {
         let any = if udp.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
@@ -471,7 +472,7 @@ mod tests {
             local.endpoint.sandbox = index.to_string();
             local.sandbox = sandbox;
         }
-        let served: Vec<_> = residents(&state).into_keys().collect();
+        let served: Vec<_> = dns_sandboxes(&state).into_keys().collect();
         assert_eq!(served, ["0", "2"]);
     }
 

@@ -17,7 +17,7 @@ pub(super) type SessionKey = [u8; 16];
 #[derive(Debug, Default)]
 pub(super) struct Keyring {
     /// The root keys of each peer, oldest first.
-    peers: BTreeMap<NodeId, Vec<Held>>,
+    peers: BTreeMap<NodeId, Vec<HeldRoot>>,
     /// The sessions whose root key was discarded, with the time. Deriving the key again from the
     /// same secret would reuse nonces.
     spent: BTreeMap<SessionKey, Instant>,
@@ -26,7 +26,7 @@ pub(super) struct Keyring {
 }
 
 #[derive(Debug)]
-struct Held {
+struct HeldRoot {
     session: SessionKey,
     root: Arc<Root>,
     /// The time at which the session was first seen to be closed.
@@ -46,7 +46,7 @@ impl Keyring {
 
     /// Adds the newest root key of `peer`.
     pub(super) fn add(&mut self, peer: NodeId, session: SessionKey, root: Root) {
-        let held = Held { session, root: Arc::new(root), ended: None, superseded: None };
+        let held = HeldRoot { session, root: Arc::new(root), ended: None, superseded: None };
         self.expired.remove(&peer);
         self.peers.entry(peer).or_default().push(held);
     }
@@ -58,7 +58,7 @@ impl Keyring {
     /// confirmed key, plus [`OVERLAP`]. If the peer never confirmed the key, it stays for
     /// [`OVERLAP`] only, unless it is the last key. Expired keys and the keys of `removed` nodes
     /// are always discarded.
-    pub(super) fn settle(
+    pub(super) fn prune(
         &mut self,
         now: Instant,
         live: &BTreeSet<SessionKey>,
@@ -78,7 +78,7 @@ impl Keyring {
             let mut count = held.len();
             held.retain(|held| {
                 let expired = held.root.expires() <= now;
-                let kept = !expired && !removed.contains(peer) && held.is_of_use(now, count);
+                let kept = !expired && !removed.contains(peer) && held.is_needed(now, count);
                 if !kept {
                     self.spent.insert(held.session, now);
                     count -= 1;
@@ -90,7 +90,8 @@ impl Keyring {
             });
         }
         self.peers.retain(|_, held| !held.is_empty());
-        self.spent.retain(|session, since| live.contains(session) || now < *since + REMEMBERED);
+        self.spent
+            .retain(|session, since| live.contains(session) || now < *since + SPENT_RETENTION);
     }
 
     /// Returns the root keys shared with `peer`, with the preferred key last.
@@ -108,19 +109,19 @@ impl Keyring {
         self.expired.contains(&peer)
     }
 
-    fn held(&self, peer: NodeId) -> &[Held] {
+    fn held(&self, peer: NodeId) -> &[HeldRoot] {
         self.peers.get(&peer).map_or(&[], Vec::as_slice)
     }
 }
 
-impl Held {
+impl HeldRoot {
     /// Returns whether the peer may still encrypt with this key. `count` is the number of root keys
     /// shared with the peer.
-    fn is_of_use(&self, now: Instant, count: usize) -> bool {
+    fn is_needed(&self, now: Instant, count: usize) -> bool {
         let recent = |since: Option<Instant>| since.is_none_or(|since| now < since + OVERLAP);
         match (self.ended, self.root.is_confirmed()) {
             (None, _) => true,
-            (Some(_), true) => recent(self.superseded) && count <= MOST,
+            (Some(_), true) => recent(self.superseded) && count <= MAX_ROOTS_PER_PEER,
             (Some(_), false) => recent(self.ended) || count == 1,
         }
     }
@@ -130,10 +131,10 @@ impl Held {
 const OVERLAP: Duration = Duration::from_secs(30);
 /// The number of root keys per peer above which the keys of closed sessions are discarded
 /// immediately.
-const MOST: usize = 6;
+const MAX_ROOTS_PER_PEER: usize = 6;
 /// The time for which a session ID is remembered after its root key is discarded. It exceeds the
 /// time that a connection hidden by a wrong clock could stay open.
-const REMEMBERED: Duration = Duration::from_secs(24 * 3600);
+const SPENT_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 #[cfg(test)]
 mod tests {
@@ -155,7 +156,7 @@ mod tests {
         for n in 1..=count {
             ring.add(node_id(2), [n; 16], root(n, Role::Dialler, now + LONG));
         }
-        ring.settle(now, &open(1..=count), &BTreeSet::new());
+        ring.prune(now, &open(1..=count), &BTreeSet::new());
         ring
     }
 
@@ -187,12 +188,12 @@ mod tests {
         assert!(!ring.lacks(node_id(2), &[1; 16]));
         assert!(ring.lacks(node_id(2), &[2; 16]));
 
-        ring.settle(now, &open([1]), &BTreeSet::from([node_id(2)]));
+        ring.prune(now, &open([1]), &BTreeSet::from([node_id(2)]));
         assert!(ring.roots(node_id(2)).is_empty());
         assert!(!ring.lacks(node_id(2), &[1; 16]));
-        ring.settle(now + 3 * LONG, &open([1]), &BTreeSet::new());
+        ring.prune(now + 3 * LONG, &open([1]), &BTreeSet::new());
         assert!(!ring.lacks(node_id(2), &[1; 16]));
-        ring.settle(now + 3 * LONG, &open([]), &BTreeSet::new());
+        ring.prune(now + 3 * LONG, &open([]), &BTreeSet::new());
         assert!(ring.lacks(node_id(2), &[1; 16]));
     }
 
@@ -201,7 +202,7 @@ mod tests {
         let now = Instant::now();
         let mut ring = ring(2, now);
         let before = ring.roots(node_id(2));
-        ring.settle(now + OVERLAP, &open([1, 2]), &BTreeSet::new());
+        ring.prune(now + OVERLAP, &open([1, 2]), &BTreeSet::new());
         let after = ring.roots(node_id(2));
         assert!(before.iter().zip(&after).all(|(a, b)| Arc::ptr_eq(a, b)));
     }
@@ -213,10 +214,10 @@ mod tests {
         for n in [1, 2] {
             confirm(&ring, n, now);
         }
-        ring.settle(now, &open([2]), &BTreeSet::new());
-        ring.settle(now + OVERLAP - Duration::from_secs(1), &open([2]), &BTreeSet::new());
+        ring.prune(now, &open([2]), &BTreeSet::new());
+        ring.prune(now + OVERLAP - Duration::from_secs(1), &open([2]), &BTreeSet::new());
         assert_eq!(sessions(&ring), [1, 2]);
-        ring.settle(now + OVERLAP, &open([2]), &BTreeSet::new());
+        ring.prune(now + OVERLAP, &open([2]), &BTreeSet::new());
         assert_eq!(sessions(&ring), [2]);
     }
 
@@ -228,9 +229,9 @@ mod tests {
             ring.roots(node_id(2)).iter().map(|root| root.id()).collect()
         };
         let [first, second] = ids(&ring)[..] else { panic!("expected two root keys") };
-        ring.settle(now, &open([1]), &BTreeSet::new());
+        ring.prune(now, &open([1]), &BTreeSet::new());
         assert_eq!(ids(&ring), [second, first]);
-        ring.settle(now, &open([]), &BTreeSet::new());
+        ring.prune(now, &open([]), &BTreeSet::new());
         assert_eq!(ids(&ring), [first, second]);
     }
 
@@ -244,16 +245,16 @@ mod tests {
         // Sessions 1 and 2 are closed and confirmed, 3 closed without confirmation, and 4 is open
         // but not yet confirmed.
         for at in [now, now + 10 * OVERLAP] {
-            ring.settle(at, &open([4]), &BTreeSet::new());
+            ring.prune(at, &open([4]), &BTreeSet::new());
         }
         assert_eq!(sessions(&ring), [1, 2, 4]);
         confirm(&ring, 4, now);
         let proved = now + 11 * OVERLAP;
         for at in [proved, proved + OVERLAP - Duration::from_secs(1)] {
-            ring.settle(at, &open([4]), &BTreeSet::new());
+            ring.prune(at, &open([4]), &BTreeSet::new());
             assert_eq!(sessions(&ring), [1, 2, 4]);
         }
-        ring.settle(proved + OVERLAP, &open([4]), &BTreeSet::new());
+        ring.prune(proved + OVERLAP, &open([4]), &BTreeSet::new());
         assert_eq!(sessions(&ring), [4]);
     }
 
@@ -264,7 +265,7 @@ mod tests {
         for n in 1..=30 {
             confirm(&ring, n, now);
         }
-        ring.settle(now, &open([]), &BTreeSet::new());
+        ring.prune(now, &open([]), &BTreeSet::new());
         assert_eq!(sessions(&ring), [25, 26, 27, 28, 29, 30]);
     }
 
@@ -273,10 +274,10 @@ mod tests {
         let now = Instant::now();
         let mut ring = ring(1, now);
         for at in [now, now + LONG - Duration::from_secs(1)] {
-            ring.settle(at, &open([]), &BTreeSet::new());
+            ring.prune(at, &open([]), &BTreeSet::new());
         }
         assert_eq!(sessions(&ring), [1]);
-        ring.settle(now + LONG, &open([]), &BTreeSet::new());
+        ring.prune(now + LONG, &open([]), &BTreeSet::new());
         assert!(sessions(&ring).is_empty());
     }
 
@@ -285,7 +286,7 @@ mod tests {
         let now = Instant::now();
         let mut ring = ring(1, now);
         assert!(!ring.has_expired(node_id(2)));
-        ring.settle(now + LONG, &open([1]), &BTreeSet::new());
+        ring.prune(now + LONG, &open([1]), &BTreeSet::new());
         assert!(sessions(&ring).is_empty());
         assert!(!ring.lacks(node_id(2), &[1; 16]));
         assert!(ring.has_expired(node_id(2)));

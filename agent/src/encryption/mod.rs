@@ -74,7 +74,7 @@ impl Encryption {
             relay: config.relay,
         };
         let tunnel = match wanted {
-            false => Err(switched_off()),
+            false => Err(disabled()),
             true => probe().and_then(|()| {
                 Tunnel::start(config, followed, tracker, &stop).map_err(|error| not_started(&error))
             }),
@@ -187,7 +187,7 @@ fn probe() -> Result<(), Missing> {
     })
 }
 
-fn switched_off() -> Missing {
+fn disabled() -> Missing {
     Missing {
         feature: FEATURE,
         remedy: "set encryption = true, then run `systemctl restart weft`",

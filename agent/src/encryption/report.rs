@@ -133,10 +133,10 @@ impl Readings<'_> {
         let Snapshot { me, cluster, .. } = self.snapshot;
         let nodes: BTreeSet<_> = cluster.endpoints(network.id).map(|placed| placed.node).collect();
         let others = nodes.into_iter().filter(|node| node != me);
-        others.filter_map(|node| self.unreached(cluster, node)).collect()
+        others.filter_map(|node| self.unreachable_peer(cluster, node)).collect()
     }
 
-    fn unreached(&self, cluster: &Cluster, node: NodeId) -> Option<(Label, String)> {
+    fn unreachable_peer(&self, cluster: &Cluster, node: NodeId) -> Option<(Label, String)> {
         let name: Label =
             cluster.node_name(node).parse().expect("node names and short IDs are valid labels");
         match self.tunnel.peers.get(&node) {
@@ -191,14 +191,14 @@ fn why(missing: &Missing) -> String {
 }
 
 fn fault(peer: &PeerStatus) -> Option<String> {
-    let silent = || match (peer.confirmed, peer.path) {
+    let path_fault = || match (peer.confirmed, peer.path) {
         (true, PathStatus::Down) => {
             Some(format!("no direct or relayed path to {} works", peer.name))
         }
         (false, _) => Some(format!("{} has not confirmed the session key yet", peer.name)),
         (true, _) => None,
     };
-    peer.fault.clone().or_else(silent)
+    peer.fault.clone().or_else(path_fault)
 }
 
 fn offload(status: &OffloadStatus) -> OffloadReport {
@@ -246,7 +246,7 @@ mod tests {
 
     /// Returns a healthy setup in which nodes 1 and 2 each have an endpoint on one encrypted
     /// network.
-    fn well() -> Case {
+    fn healthy() -> Case {
         let secret = Network { encrypted: true, ..network(1, "secret") };
         let cluster = Builder::default()
             .node(1)
@@ -263,7 +263,7 @@ mod tests {
         let mut tunnel = TunnelStatus::default();
         let carried = CarriedStatus { tap: "tap0".into(), queues: 1, fault: None };
         tunnel.networks.insert(secret.id, carried);
-        tunnel.peers.insert(node_id(2), reached());
+        tunnel.peers.insert(node_id(2), reachable_peer());
         Case {
             snapshot: Snapshot {
                 me: node_id(1),
@@ -280,7 +280,7 @@ mod tests {
         }
     }
 
-    fn reached() -> PeerStatus {
+    fn reachable_peer() -> PeerStatus {
         PeerStatus {
             name: "h2".parse().unwrap(),
             address: [192, 0, 2, 2].into(),
@@ -297,7 +297,7 @@ mod tests {
 
     #[test]
     fn healthy_network_has_no_findings() {
-        let case = well();
+        let case = healthy();
         let status = case.status();
         assert!(status.available && status.networks[0].carried, "{status:?}");
         assert_eq!(status.peers[0].address, Some("192.0.2.2:6791".parse().unwrap()));
@@ -307,13 +307,13 @@ mod tests {
     #[test]
     fn closed_network_reports_its_cause() {
         let missing = Missing { feature: "encryption", remedy: "set it", reason: "off".into() };
-        let off = Case { missing: Some(missing), ..well() };
+        let off = Case { missing: Some(missing), ..healthy() };
 
-        let mut without_tap = well();
+        let mut without_tap = healthy();
         let plane = without_tap.plane.networks.get_mut(&network_id(1)).unwrap();
         plane.carriage = Some(Carriage::Sealed { served: false });
 
-        let mut refused = well();
+        let mut refused = healthy();
         let carried = refused.tunnel.networks.get_mut(&network_id(1)).unwrap();
         carried.fault = Some("another network has the same tag".into());
 
@@ -333,17 +333,17 @@ mod tests {
     #[test]
     fn unreachable_peer_is_reported_with_cause() {
         let peer = |change: fn(&mut PeerStatus)| {
-            let mut case = well();
+            let mut case = healthy();
             change(case.tunnel.peers.get_mut(&node_id(2)).unwrap());
             case
         };
-        let mut unheard = well();
-        unheard.tunnel.peers.clear();
+        let mut unknown_peer = healthy();
+        unknown_peer.tunnel.peers.clear();
         for (case, words) in [
             (peer(|p| p.fault = Some("no session".into())), "no session"),
             (peer(|p| p.path = PathStatus::Down), "no direct or relayed path to h2 works"),
             (peer(|p| p.confirmed = false), "h2 has not confirmed the session key yet"),
-            (unheard, "h2 has not been added to the tunnel yet"),
+            (unknown_peer, "h2 has not been added to the tunnel yet"),
         ] {
             assert!(case.status().networks[0].carried);
             let expected = format!("encrypted network secret cannot reach node h2: {words}");
@@ -353,7 +353,7 @@ mod tests {
 
     #[test]
     fn relayed_peer_names_its_relay() {
-        let mut case = well();
+        let mut case = healthy();
         case.tunnel.peers.get_mut(&node_id(2)).unwrap().path =
             PathStatus::Relay { via: node_id(1) };
         let peer = &case.status().peers[0];

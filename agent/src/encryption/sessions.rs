@@ -41,16 +41,16 @@ impl Sessions {
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let mut changes = self.carrier.changes();
         let mut keyring = Keyring::default();
-        let mut understood = None;
+        let mut last_cluster = None;
         loop {
             let cluster = Arc::clone(&self.snapshots.borrow_and_update().cluster);
-            if !understood.as_ref().is_some_and(|before| Arc::ptr_eq(before, &cluster)) {
-                self.carrier.keep(partners(self.me, &cluster));
+            if !last_cluster.as_ref().is_some_and(|before| Arc::ptr_eq(before, &cluster)) {
+                self.carrier.keep(tunnel_peers(self.me, &cluster));
             }
-            self.look(&mut keyring, &cluster);
-            understood = Some(cluster);
+            self.update(&mut keyring, &cluster);
+            last_cluster = Some(cluster);
             let woken = async {
-                // Every arm is cancel-safe and none awaits in its body.
+                // Every `select!` branch is cancel-safe, and no branch handler awaits.
                 tokio::select! {
                     () = changes.next() => true,
                     changed = self.snapshots.changed() => changed.is_ok(),
@@ -62,18 +62,18 @@ impl Sessions {
                 return;
             }
             // Wait briefly, so that a burst of changes causes a single update.
-            clock::sleep(SETTLE).await;
+            clock::sleep(DEBOUNCE).await;
         }
     }
 
     /// Updates the keyring from the open sessions, and sends the resulting peers to the tunnel.
-    fn look(&mut self, keyring: &mut Keyring, cluster: &Cluster) {
+    fn update(&mut self, keyring: &mut Keyring, cluster: &Cluster) {
         let removed = self.revoked.borrow_and_update().clone();
         let now = Instant::now();
         let mut live = BTreeSet::new();
         for peer in cluster.members().map(|member| member.id).filter(|id| *id != self.me) {
             for session in self.carrier.sessions(peer) {
-                match hold(keyring, peer, &session, now) {
+                match ensure_root(keyring, peer, &session, now) {
                     Ok(session) => live.extend([session]),
                     Err(error) => {
                         let (peer, error) = (cluster.node_name(peer), Chain(&error));
@@ -82,7 +82,7 @@ impl Sessions {
                 };
             }
         }
-        keyring.settle(now, &live, &removed);
+        keyring.prune(now, &live, &removed);
 
         let members = self.members(cluster, keyring);
         self.members.send_if_modified(|current| {
@@ -122,20 +122,20 @@ impl Sessions {
 
 /// Returns the nodes that share an encrypted network with this node. QUIC connections to them stay
 /// open even when gossip is idle.
-fn partners(me: NodeId, cluster: &Cluster) -> BTreeSet<NodeId> {
-    let mut partners = BTreeSet::new();
+fn tunnel_peers(me: NodeId, cluster: &Cluster) -> BTreeSet<NodeId> {
+    let mut tunnel_peers = BTreeSet::new();
     for network in cluster.networks().filter(|network| network.encrypted) {
         let nodes = cluster.carriers(network.id);
         if nodes.contains(&me) {
-            partners.extend(nodes);
+            tunnel_peers.extend(nodes);
         }
     }
-    partners.remove(&me);
-    partners
+    tunnel_peers.remove(&me);
+    tunnel_peers
 }
 
 /// Derives a root key for `session` if it has never had one, and returns the session's ID.
-fn hold(
+fn ensure_root(
     keyring: &mut Keyring,
     peer: NodeId,
     session: &Session,
@@ -171,7 +171,7 @@ fn is_same(one: &Members, other: &Members) -> bool {
 const LABEL: &str = "weft data root";
 /// The interval at which root keys are rechecked. Key expiry and confirmation raise no event.
 const INTERVAL: Duration = Duration::from_secs(5);
-const SETTLE: Duration = Duration::from_millis(20);
+const DEBOUNCE: Duration = Duration::from_millis(20);
 
 #[cfg(test)]
 mod tests {
@@ -194,8 +194,8 @@ mod tests {
             .endpoint(3, &foreign, "e", "10.3.0.8")
             .endpoint(4, &foreign, "f", "10.3.0.9")
             .build();
-        assert_eq!(partners(node_id(1), &cluster), BTreeSet::from([node_id(3)]));
-        assert!(partners(node_id(2), &cluster).is_empty());
+        assert_eq!(tunnel_peers(node_id(1), &cluster), BTreeSet::from([node_id(3)]));
+        assert!(tunnel_peers(node_id(2), &cluster).is_empty());
     }
 
     #[test]

@@ -39,7 +39,7 @@ pub(super) struct Checker<P> {
     /// The number of checks started so far, used to give each run a unique ID.
     runs: u64,
     /// The time of the next weight increase of any backend in slow start.
-    growth: Option<Instant>,
+    next_ramp_step: Option<Instant>,
 }
 
 /// The state of a running health check.
@@ -64,7 +64,7 @@ enum Wake {
     Desired,
     Containers,
     Outcome(Outcome),
-    Growth,
+    RampStep,
 }
 
 impl<P: Prober> Checker<P> {
@@ -84,7 +84,7 @@ impl<P: Prober> Checker<P> {
             outcomes,
             inbox,
             runs: 0,
-            growth: None,
+            next_ramp_step: None,
         }
     }
 
@@ -103,18 +103,18 @@ impl<P: Prober> Checker<P> {
                     self.publish();
                 }
                 Wake::Containers => {
-                    self.ask_engine();
+                    self.apply_engine_health();
                     self.publish();
                 }
                 Wake::Outcome(outcome) => {
-                    if self.note(outcome) {
+                    if self.record(outcome) {
                         self.publish();
                     }
                 }
-                Wake::Growth => self.publish(),
+                Wake::RampStep => self.publish(),
             }
-            let growth = self.growth;
-            // Every arm is cancel-safe and none awaits in its body.
+            let next_ramp_step = self.next_ramp_step;
+            // Every `select!` branch is cancel-safe, and no branch handler awaits.
             wake = tokio::select! {
                 () = stop.cancelled() => return,
                 changed = wanted.changed() => match changed {
@@ -123,7 +123,7 @@ impl<P: Prober> Checker<P> {
                 },
                 Ok(()) = self.containers.changed() => Wake::Containers,
                 Some(outcome) = self.inbox.recv() => Wake::Outcome(outcome),
-                () = reached(growth) => Wake::Growth,
+                () = sleep_until_some(next_ramp_step) => Wake::RampStep,
             };
         }
     }
@@ -151,7 +151,7 @@ impl<P: Prober> Checker<P> {
                 running.healthy_since = healthy_since;
             }
         }
-        self.ask_engine();
+        self.apply_engine_health();
     }
 
     fn start(
@@ -166,14 +166,14 @@ impl<P: Prober> Checker<P> {
         let schedule =
             ProbeSchedule::new(&target, verdict.is_some(), rand::random(), rand::random());
         let tally = Tally::new(&target.check, verdict);
-        let task = (!is_told(&target)).then(|| {
+        let task = (!is_engine_reported(&target)).then(|| {
             let stop = stop.child_token();
             let (prober, outcomes) = (Arc::clone(&self.prober), self.outcomes.clone());
             let (subject, target) = (subject.clone(), target.clone());
-            let asked = ask(prober, subject, target, run, schedule, outcomes);
+            let probes = run_probes(prober, subject, target, run, schedule, outcomes);
             let stopped = stop.clone();
             self.tracker.spawn(async move {
-                stopped.run_until_cancelled(asked).await;
+                stopped.run_until_cancelled(probes).await;
             });
             stop.drop_guard()
         });
@@ -183,10 +183,11 @@ impl<P: Prober> Checker<P> {
 
     /// Applies the health states that Docker reports. `rise` and `fall` are ignored, because Docker
     /// has its own thresholds.
-    fn ask_engine(&mut self) {
+    fn apply_engine_health(&mut self) {
         let containers = Arc::clone(&self.containers.borrow_and_update());
-        let told = self.running.iter_mut().filter(|(_, running)| is_told(&running.target));
-        for (subject, running) in told {
+        let reported =
+            self.running.iter_mut().filter(|(_, running)| is_engine_reported(&running.target));
+        for (subject, running) in reported {
             let health = containers.get(&subject.endpoint).map(|container| container.health);
             let result = match health {
                 None | Some(EngineHealth::Starting) => continue,
@@ -204,7 +205,7 @@ impl<P: Prober> Checker<P> {
     }
 
     /// Records a probe result. Returns whether the verdict changed.
-    fn note(&mut self, Outcome { subject, run, result }: Outcome) -> bool {
+    fn record(&mut self, Outcome { subject, run, result }: Outcome) -> bool {
         // Ignore a result that arrives after its check was stopped or replaced.
         let running = self.running.get_mut(&subject).filter(|running| running.run == run);
         let Some(running) = running else { return false };
@@ -218,12 +219,14 @@ impl<P: Prober> Checker<P> {
     fn publish(&mut self) {
         let mut verdicts = Verdicts::new();
         let (mut last, now) = (None, Instant::now());
-        self.growth = None;
+        self.next_ramp_step = None;
         for (Subject { endpoint, service }, running) in &self.running {
             let Some(verdict) = running.tally.verdict() else { continue };
-            let verdict = match running.growing(now) {
+            let verdict = match running.ramp(now) {
                 Some((percent, next)) => {
-                    self.growth = Some(self.growth.map_or(next, |growth| growth.min(next)));
+                    self.next_ramp_step = Some(
+                        self.next_ramp_step.map_or(next, |next_ramp_step| next_ramp_step.min(next)),
+                    );
                     Verdict::Warming(percent)
                 }
                 None => verdict.clone(),
@@ -275,20 +278,20 @@ impl Running {
 
     /// Returns the backend's current slow-start weight in percent and the time of the next
     /// increase. Returns `None` if the backend is unhealthy or has its full weight.
-    fn growing(&self, now: Instant) -> Option<(u8, Instant)> {
+    fn ramp(&self, now: Instant) -> Option<(u8, Instant)> {
         let whole = Duration::from_millis(self.target.check.slow_start.into());
         let since = self.healthy_since.filter(|_| self.tally.is_healthy())?;
-        let steps = (1..STEPS).map(|step| (step, since + whole * step / STEPS));
+        let steps = (1..RAMP_STEPS).map(|step| (step, since + whole * step / RAMP_STEPS));
         let (step, next) = steps.into_iter().find(|(_, next)| now < *next)?;
-        Some((u8::try_from(step * 100 / STEPS).expect("the percentage is below 100"), next))
+        Some((u8::try_from(step * 100 / RAMP_STEPS).expect("the percentage is below 100"), next))
     }
 }
 
 /// The number of steps in which slow start raises a backend's weight.
-const STEPS: u32 = 10;
+const RAMP_STEPS: u32 = 10;
 
 /// Sleeps until `time`, or forever if `time` is `None`.
-async fn reached(time: Option<Instant>) {
+async fn sleep_until_some(time: Option<Instant>) {
     match time {
         Some(time) => time::sleep_until(time).await,
         None => std::future::pending().await,
@@ -296,12 +299,12 @@ async fn reached(time: Option<Instant>) {
 }
 
 /// Returns whether Docker reports the target's health, so that no probes are needed.
-fn is_told(target: &Target) -> bool {
+fn is_engine_reported(target: &Target) -> bool {
     target.check.probe == Probe::Engine && target.engine == Some(Engine::Docker)
 }
 
 /// Probes `target` according to `schedule` until the result channel closes.
-async fn ask(
+async fn run_probes(
     prober: Arc<impl Prober>,
     subject: Subject,
     target: Target,
@@ -344,14 +347,14 @@ impl ProbeSchedule {
         let interval = Duration::from_millis(target.check.interval.max(1).into());
         let first = match is_known {
             true => interval.mul_f64(first),
-            false => (interval / 10).min(SOON).mul_f64(first),
+            false => (interval / 10).min(MAX_FIRST_DELAY).mul_f64(first),
         };
         Self { first, second: interval.mul_f64(0.5 + second / 2.0), interval }
     }
 }
 
 /// The maximum delay before the first probe of a new backend.
-const SOON: Duration = Duration::from_secs(1);
+const MAX_FIRST_DELAY: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests;

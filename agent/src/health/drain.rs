@@ -49,7 +49,7 @@ impl Drains {
         let targets = self.find(&snapshot, request)?;
         if request.to_stop {
             for local in targets.endpoints(&snapshot) {
-                self.way_to_stop(local)?;
+                self.stop_method(local)?;
             }
         }
         let endpoints = self.set(&targets, true).await?;
@@ -98,9 +98,9 @@ impl Drains {
     }
 
     async fn stop_container(&self, local: &LocalEndpoint) -> Result<(), Refusal> {
-        match self.way_to_stop(local)? {
-            WayToStop::Docker(docker, container) => docker.stop_container(&container).await,
-            WayToStop::Signal(pid) => kill(pid, Signal::SIGTERM).map_err(|errno| {
+        match self.stop_method(local)? {
+            StopMethod::Docker(docker, container) => docker.stop_container(&container).await,
+            StopMethod::Signal(pid) => kill(pid, Signal::SIGTERM).map_err(|errno| {
                 let name = &local.endpoint.name;
                 let message = format!("cannot send SIGTERM to {name} (process {pid}): {errno}");
                 Refusal::new(RefusalKind::Failed, message)
@@ -108,7 +108,7 @@ impl Drains {
         }
     }
 
-    fn way_to_stop(&self, local: &LocalEndpoint) -> Result<WayToStop, Refusal> {
+    fn stop_method(&self, local: &LocalEndpoint) -> Result<StopMethod, Refusal> {
         let name = &local.endpoint.name;
         let refuse = |remedy: String| {
             Err(Refusal::field("target", format!("weft cannot stop {name}: {remedy}")))
@@ -122,7 +122,7 @@ impl Drains {
                 let containers = self.containers.borrow();
                 match (&self.docker, containers.get(&local.endpoint.id)) {
                     (Some(docker), Some(container)) => {
-                        Ok(WayToStop::Docker(docker.clone(), container.id.clone()))
+                        Ok(StopMethod::Docker(docker.clone(), container.id.clone()))
                     }
                     _ => refuse(
                         "Docker is unreachable; drain it without --stop, then run `docker stop`"
@@ -141,7 +141,7 @@ impl Drains {
                     .into(),
             ),
             (Sandbox::Pid(pid), None) => match local.sandbox.open_if(&local.endpoint.sandbox) {
-                Ok(Some(_)) => Ok(WayToStop::Signal(Pid::from_raw(pid.cast_signed()))),
+                Ok(Some(_)) => Ok(StopMethod::Signal(Pid::from_raw(pid.cast_signed()))),
                 Ok(None) | Err(_) => refuse(format!("its process {pid} has already exited")),
             },
         }
@@ -209,7 +209,7 @@ impl Drains {
     }
 }
 
-enum WayToStop {
+enum StopMethod {
     Docker(docker::Handle, String),
     Signal(Pid),
 }
@@ -366,19 +366,19 @@ mod tests {
         let web = endpoint(&app, "web", "10.1.0.8").id;
         let start = || cluster(&app);
         let waits = |cluster: Builder| unacknowledged(&cluster.build(), app.id, web);
-        // Node 4 has no endpoint in the network.
+        // Node 4 has no endpoint on the network, so it need not acknowledge.
         assert_eq!(waits(start()), BTreeSet::from([node_id(1), node_id(2), node_id(3)]));
-        let told = |cluster: Builder, n| {
+        let acked = |cluster: Builder, n| {
             cluster.change(n, |member| {
                 member.drained.insert(app.id, BTreeSet::from([web]));
             })
         };
-        assert_eq!(waits(told(start(), 2)), BTreeSet::from([node_id(1), node_id(3)]));
-        let silent = told(start(), 2).change(3, |member| member.liveness = Liveness::Suspect);
+        assert_eq!(waits(acked(start(), 2)), BTreeSet::from([node_id(1), node_id(3)]));
+        let silent = acked(start(), 2).change(3, |member| member.liveness = Liveness::Suspect);
         assert_eq!(waits(silent), BTreeSet::from([node_id(1)]));
-        let published = told(start(), 2).change(2, |member| publish(member, &app));
+        let published = acked(start(), 2).change(2, |member| publish(member, &app));
         assert_eq!(waits(published), BTreeSet::from([node_id(1), node_id(3), node_id(4)]));
-        assert!(waits([1, 2, 3].into_iter().fold(start(), told)).is_empty());
+        assert!(waits([1, 2, 3].into_iter().fold(start(), acked)).is_empty());
     }
 
     #[test]

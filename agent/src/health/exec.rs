@@ -156,10 +156,10 @@ impl Running {
     /// Fails if the exit status is not 0. The error includes the first line of output.
     pub(super) async fn end(mut self) -> Result<(), Failure> {
         let (stdout, stderr) = (self.child.stdout.take(), self.child.stderr.take());
-        let (mut said, mut complained) = (Vec::new(), Vec::new());
+        let (mut out, mut err) = (Vec::new(), Vec::new());
         let status = {
             let read = async {
-                tokio::join!(listen(stdout, &mut said), listen(stderr, &mut complained));
+                tokio::join!(read_output(stdout, &mut out), read_output(stderr, &mut err));
             };
             tokio::pin!(read);
             let mut reading = true;
@@ -172,7 +172,7 @@ impl Running {
             if reading {
                 // A background process may keep the output pipes open long after the program has
                 // exited.
-                let _ = time::timeout(LAST_WORDS, read).await;
+                let _ = time::timeout(OUTPUT_TIMEOUT, read).await;
             }
             status
         };
@@ -181,8 +181,8 @@ impl Running {
         match status {
             Ok(status) if status.success() => Ok(()),
             Ok(status) => {
-                complained.append(&mut said);
-                let (status, output) = (status.to_string(), excerpt(&complained));
+                err.append(&mut out);
+                let (status, output) = (status.to_string(), excerpt(&err));
                 Err(Failure::Exit { status, output })
             }
             Err(error) => Err(Failure::Exit { status: error.to_string(), output: String::new() }),
@@ -201,7 +201,7 @@ impl Drop for Group {
 
 /// Stores the first [`OUTPUT_LIMIT`] bytes of a pipe and discards the rest, so that the program
 /// never blocks on a write.
-async fn listen(from: Option<impl AsyncRead + Unpin>, into: &mut Vec<u8>) {
+async fn read_output(from: Option<impl AsyncRead + Unpin>, into: &mut Vec<u8>) {
     let Some(mut from) = from else { return };
     let mut buffer = [0; 1024];
     while let Ok(count @ 1..) = from.read(&mut buffer).await {
@@ -223,7 +223,7 @@ const OUTPUT_LIMIT: usize = 4096;
 /// The maximum number of output characters in a failure reason, which is published to all nodes.
 const EXCERPT: usize = 200;
 /// The time to wait for remaining output after a check program has exited.
-const LAST_WORDS: Duration = Duration::from_millis(50);
+const OUTPUT_TIMEOUT: Duration = Duration::from_millis(50);
 
 #[cfg(test)]
 mod tests {

@@ -7,7 +7,7 @@ use weft_vxlan::NamespaceError;
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub(super) enum Failure {
     #[error("the health check timed out after {milliseconds} ms")]
-    Late { milliseconds: u32 },
+    TimedOut { milliseconds: u32 },
     #[error("cannot connect to {address}: {why}")]
     Connect { address: SocketAddr, why: String },
     #[error("HTTP request to {address} failed: {why}")]
@@ -55,7 +55,7 @@ impl Failure {
     }
 
     /// Returns whether two failures have the same cause, ignoring details that vary between probes.
-    pub(super) fn is_like(&self, other: &Self) -> bool {
+    pub(super) fn has_same_cause(&self, other: &Self) -> bool {
         match (self, other) {
             // A program's output may differ on every run, so compare only the exit status.
             (Self::Exit { status, .. }, Self::Exit { status: other, .. }) => status == other,

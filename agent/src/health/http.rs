@@ -62,11 +62,11 @@ async fn exchange(
         .map_err(not_http)?;
     let exchange = async {
         let answer = sender.send_request(request).await.map_err(not_http)?;
-        judge_status(probe, answer.status().as_u16())?;
+        check_status(probe, answer.status().as_u16())?;
         match &probe.body {
             Some(text) => {
-                let body = beginning(answer.into_body()).await.map_err(not_http)?;
-                judge_body(probe, &body, text)
+                let body = read_prefix(answer.into_body()).await.map_err(not_http)?;
+                check_body(probe, &body, text)
             }
             None => Ok(()),
         }
@@ -76,13 +76,13 @@ async fn exchange(
     let mut open = true;
     loop {
         tokio::select! {
-            judged = &mut exchange => return judged,
+            result = &mut exchange => return result,
             _ = &mut connection, if open => open = false,
         }
     }
 }
 
-fn judge_status(probe: &HttpProbe, status: u16) -> Result<(), Failure> {
+fn check_status(probe: &HttpProbe, status: u16) -> Result<(), Failure> {
     let (good, wanted) = match probe.status {
         Some(only) => (status == only, only.to_string()),
         None => ((200..400).contains(&status), "200 to 399".to_owned()),
@@ -91,7 +91,7 @@ fn judge_status(probe: &HttpProbe, status: u16) -> Result<(), Failure> {
     if good { Ok(()) } else { Err(Failure::Status { path, status, wanted }) }
 }
 
-fn judge_body(probe: &HttpProbe, body: &[u8], text: &str) -> Result<(), Failure> {
+fn check_body(probe: &HttpProbe, body: &[u8], text: &str) -> Result<(), Failure> {
     match memmem::find(body, text.as_bytes()) {
         Some(_) => Ok(()),
         None => Err(Failure::Body {
@@ -103,7 +103,7 @@ fn judge_body(probe: &HttpProbe, body: &[u8], text: &str) -> Result<(), Failure>
 }
 
 /// Reads up to [`BODY_LIMIT`] bytes of a response body.
-async fn beginning(mut body: Incoming) -> Result<Vec<u8>, hyper::Error> {
+async fn read_prefix(mut body: Incoming) -> Result<Vec<u8>, hyper::Error> {
     let mut bytes = Vec::new();
     while bytes.len() < BODY_LIMIT {
         let Some(frame) = body.frame().await else { break };
@@ -135,39 +135,39 @@ mod tests {
         for (status, by_any, by_only) in
             [(200, true, false), (204, true, true), (301, true, false), (404, false, false)]
         {
-            assert_eq!(judge_status(&any, status).is_ok(), by_any, "{status}");
-            assert_eq!(judge_status(&only, status).is_ok(), by_only, "{status}");
+            assert_eq!(check_status(&any, status).is_ok(), by_any, "{status}");
+            assert_eq!(check_status(&only, status).is_ok(), by_only, "{status}");
         }
     }
 
     #[test]
     fn body_must_contain_expected_text() {
-        assert!(judge_body(&probe(), b"all is ready now", "ready").is_ok());
-        let missing = judge_body(&probe(), b"starting", "ready").unwrap_err();
+        assert!(check_body(&probe(), b"all is ready now", "ready").is_ok());
+        let missing = check_body(&probe(), b"starting", "ready").unwrap_err();
         assert!(missing.to_string().contains("\"ready\""), "{missing}");
     }
 
     #[tokio::test]
     async fn custom_headers_override_defaults() {
-        let asked = async |probe: HttpProbe| {
+        let send = async |probe: HttpProbe| {
             let (client, mut server) = duplex(4096);
             let address = "10.1.0.8:80".parse().unwrap();
             let serve = async {
-                let mut heard = vec![0; 4096];
-                let length = server.read(&mut heard).await.unwrap();
+                let mut received = vec![0; 4096];
+                let length = server.read(&mut received).await.unwrap();
                 server.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
-                String::from_utf8(heard[..length].to_vec()).unwrap()
+                String::from_utf8(received[..length].to_vec()).unwrap()
             };
-            let (outcome, heard) = tokio::join!(get(client, address, &probe), serve);
+            let (outcome, received) = tokio::join!(get(client, address, &probe), serve);
             outcome.unwrap();
-            heard
+            received
         };
-        let plain = asked(probe()).await;
+        let plain = send(probe()).await;
         assert!(plain.starts_with("GET /health?full=1 HTTP/1.1\r\n"), "{plain}");
         assert!(plain.contains("host: 10.1.0.8:80\r\n"), "{plain}");
         let headers =
             [("host", "web.example"), ("x-check", "1")].map(|(k, v)| (k.into(), v.into())).into();
-        let named = asked(HttpProbe { headers, ..probe() }).await;
+        let named = send(HttpProbe { headers, ..probe() }).await;
         assert!(named.contains("host: web.example\r\n") && named.contains("x-check: 1"), "{named}");
         assert!(!named.contains("10.1.0.8"), "{named}");
     }

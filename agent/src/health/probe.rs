@@ -10,7 +10,7 @@ use super::{
     exec::{self, Programs},
     failure::Failure,
     http,
-    probe_transport::{Places, ProbeTransport},
+    probe_transport::{NamespaceLimits, ProbeTransport},
     targets::{Engine, Target},
 };
 
@@ -24,12 +24,12 @@ pub(super) trait Prober: Send + Sync + 'static {
 pub(super) struct EndpointProber<O> {
     transport: O,
     programs: Programs,
-    places: Places,
+    limits: NamespaceLimits,
 }
 
 impl<O: ProbeTransport> EndpointProber<O> {
     pub(super) fn new(transport: O, programs: PathBuf) -> Self {
-        Self { transport, programs: Programs::new(programs), places: Places::default() }
+        Self { transport, programs: Programs::new(programs), limits: NamespaceLimits::default() }
     }
 
     async fn attempt(&self, target: &Target) -> Result<(), Failure> {
@@ -42,7 +42,7 @@ impl<O: ProbeTransport> EndpointProber<O> {
             Probe::Exec { command } => {
                 let command = self.programs.command(command, &target.program)?;
                 let start = self.transport.start(command, &target.program);
-                self.places.for_program(start).await?.end().await
+                self.limits.for_program(start).await?.end().await
             }
             Probe::Engine => match &target.engine {
                 Some(Engine::Podman(container)) => {
@@ -63,7 +63,7 @@ impl<O: ProbeTransport> EndpointProber<O> {
     ) -> Result<(O::Stream, SocketAddr), Failure> {
         let attempt = |(address, from)| async move {
             let socket = self.transport.socket(target.network, address, from);
-            let socket = self.places.for_socket(socket).await?;
+            let socket = self.limits.for_socket(socket).await?;
             O::connect(socket, address).await.map(|stream| (stream, address))
         };
         let attempts = target.at(port).map(|at| Box::pin(attempt(at))).collect();
@@ -103,7 +103,7 @@ impl<O: ProbeTransport> Prober for EndpointProber<O> {
     async fn probe(&self, target: &Target) -> Result<(), Failure> {
         let milliseconds = target.check.timeout;
         let limit = Duration::from_millis(milliseconds.into());
-        let late = |_| Err(Failure::Late { milliseconds });
-        time::timeout(limit, self.attempt(target)).await.unwrap_or_else(late)
+        let timed_out = |_| Err(Failure::TimedOut { milliseconds });
+        time::timeout(limit, self.attempt(target)).await.unwrap_or_else(timed_out)
     }
 }

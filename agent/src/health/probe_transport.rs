@@ -81,24 +81,24 @@ impl ProbeTransport for DataPlane {
 
 /// Limits the number of threads that are inside a namespace at the same time.
 #[derive(Debug)]
-pub(super) struct Places {
+pub(super) struct NamespaceLimits {
     sockets: Semaphore,
     programs: Semaphore,
 }
 
-impl Places {
+impl NamespaceLimits {
     pub(super) async fn for_socket<T>(&self, work: impl Future<Output = T>) -> T {
-        let _place = self.sockets.acquire().await;
+        let _permit = self.sockets.acquire().await;
         work.await
     }
 
     pub(super) async fn for_program<T>(&self, work: impl Future<Output = T>) -> T {
-        let _place = self.programs.acquire().await;
+        let _permit = self.programs.acquire().await;
         work.await
     }
 }
 
-impl Default for Places {
+impl Default for NamespaceLimits {
     fn default() -> Self {
         Self { sockets: Semaphore::new(THREADS), programs: Semaphore::new(THREADS) }
     }

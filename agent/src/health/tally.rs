@@ -7,7 +7,7 @@ use super::failure::Failure;
 /// A new backend has no verdict, and its first failure makes it unhealthy immediately. It becomes
 /// healthy after `rise` consecutive successes, and unhealthy again after `fall` consecutive
 /// failures. Each repeated flap doubles the required successes, until the backend has been stable
-/// for [`STEADY`] probes.
+/// for [`STABLE_SUCCESSES`] probes.
 #[derive(Clone, Debug)]
 pub(super) struct Tally {
     rise: u16,
@@ -18,7 +18,7 @@ pub(super) struct Tally {
     /// The number of consecutive probe results that contradict the verdict.
     against: u16,
     /// The number of recent transitions from healthy to unhealthy.
-    relapses: u32,
+    flaps: u32,
     /// The number of consecutive successes while healthy.
     steady: u32,
 }
@@ -29,7 +29,7 @@ impl Tally {
     pub(super) fn new(check: &Check, inherited: Option<Verdict>) -> Self {
         let (rise, fall) = (check.rise.max(1), check.fall.max(1));
         let verdict = inherited.map(Verdict::settled);
-        Self { rise, fall, verdict, cause: None, against: 0, relapses: 0, steady: 0 }
+        Self { rise, fall, verdict, cause: None, against: 0, flaps: 0, steady: 0 }
     }
 
     pub(super) fn verdict(&self) -> Option<&Verdict> {
@@ -46,8 +46,8 @@ impl Tally {
             (true, Ok(())) => {
                 self.against = 0;
                 self.steady += 1;
-                if self.steady >= STEADY {
-                    self.relapses = 0;
+                if self.steady >= STABLE_SUCCESSES {
+                    self.flaps = 0;
                 }
                 false
             }
@@ -64,7 +64,7 @@ impl Tally {
                 self.steady = 0;
                 let fallen = self.against >= self.fall;
                 if fallen {
-                    self.relapses += 1;
+                    self.flaps += 1;
                     self.set(Verdict::Unhealthy(self.reason(&failure)), Some(failure));
                 }
                 fallen
@@ -73,11 +73,12 @@ impl Tally {
                 self.against = 0;
                 // A new verdict is published to all nodes, so update it only if the cause differs,
                 // not just the text.
-                let news = !self.cause.as_ref().is_some_and(|cause| cause.is_like(&failure));
-                if news {
+                let is_new_cause =
+                    !self.cause.as_ref().is_some_and(|cause| cause.has_same_cause(&failure));
+                if is_new_cause {
                     self.set(Verdict::Unhealthy(self.reason(&failure)), Some(failure));
                 }
-                news
+                is_new_cause
             }
         }
     }
@@ -85,15 +86,15 @@ impl Tally {
     /// Returns the number of consecutive successes needed to become healthy. The first flap adds no
     /// penalty.
     fn successes(&self) -> u16 {
-        let doublings = self.relapses.saturating_sub(1).min(MOST_DOUBLINGS);
+        let doublings = self.flaps.saturating_sub(1).min(MAX_DOUBLINGS);
         self.rise.saturating_mul(1 << doublings)
     }
 
     fn reason(&self, failure: &Failure) -> String {
-        match self.relapses {
+        match self.flaps {
             0 | 1 => failure.to_string(),
-            relapses => format!(
-                "{failure}; the backend has failed {relapses} times recently and needs {} \
+            flaps => format!(
+                "{failure}; the backend has failed {flaps} times recently and needs {} \
                  successes in a row to recover",
                 self.successes()
             ),
@@ -109,9 +110,9 @@ impl Tally {
 }
 
 /// The number of consecutive successes after which earlier flaps are forgotten.
-const STEADY: u32 = 60;
+const STABLE_SUCCESSES: u32 = 60;
 /// The maximum number of times that flapping doubles the required successes.
-const MOST_DOUBLINGS: u32 = 5;
+const MAX_DOUBLINGS: u32 = 5;
 
 #[cfg(test)]
 mod tests {
@@ -134,7 +135,7 @@ mod tests {
         ) {
             let mut tally = Tally::new(&check(rise, fall), start.clone());
             let mut healthy = start.clone().map(Verdict::settled) == Some(Verdict::Healthy);
-            let (mut row, mut relapses) = (0, 0);
+            let (mut row, mut flaps) = (0, 0);
             let mut last = None;
             for success in outcomes {
                 row = if last == Some(success) { row + 1 } else { 1 };
@@ -143,9 +144,9 @@ mod tests {
                 let changed = tally.count(outcome(success));
                 prop_assert_eq!(changed, tally.verdict() != before.as_ref());
                 match success {
-                    true if row >= rise << u16::saturating_sub(relapses, 1).min(5) => healthy = true,
+                    true if row >= rise << u16::saturating_sub(flaps, 1).min(5) => healthy = true,
                     false if row >= fall => {
-                        relapses += u16::from(healthy);
+                        flaps += u16::from(healthy);
                         healthy = false;
                     }
                     _ => {}
@@ -177,7 +178,7 @@ mod tests {
         assert!(tally.count(outcome(false)));
         let Some(Verdict::Unhealthy(why)) = tally.verdict() else { panic!("{tally:?}") };
         assert!(why.contains("9 times") && why.contains("64 successes"), "{why}");
-        for _ in 0..64 + STEADY {
+        for _ in 0..64 + STABLE_SUCCESSES {
             tally.count(Ok(()));
         }
         assert_eq!(successes(&mut tally), 2);
@@ -205,7 +206,7 @@ mod tests {
     }
 
     fn outcome(success: bool) -> Result<(), Failure> {
-        if success { Ok(()) } else { Err(Failure::Late { milliseconds: 200 }) }
+        if success { Ok(()) } else { Err(Failure::TimedOut { milliseconds: 200 }) }
     }
 
     fn check(rise: u16, fall: u16) -> Check {

@@ -15,7 +15,7 @@ use crate::host::{clock, underlay_address::LastAddress};
 /// The interval at which the watcher checks for change notifications.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The interval at which the underlay is reread even without a change notification.
-const THOROUGH: Duration = Duration::from_secs(30);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 
 /// The task that keeps this node's record and its upstream DNS servers up to date.
@@ -127,12 +127,12 @@ impl Watcher {
         let (mut settled, mut path_mtu) = (None::<time::Instant>, u16::MAX);
         let mut interval = clock::every(INTERVAL);
         while stop.run_until_cancelled(interval.tick()).await.is_some() {
-            let news = changes.as_ref().map_or(true, UnderlayChanges::have_come)
+            let changed = changes.as_ref().map_or(true, UnderlayChanges::have_come)
                 // A closed channel counts as unchanged.
                 | sources.view.has_changed().unwrap_or(false)
                 | (narrowest(&sources.paths.borrow()) != path_mtu)
                 | (self.resolvers() != *resolvers.borrow());
-            if !news && settled.is_some_and(|at| at.elapsed() < THOROUGH) {
+            if !changed && settled.is_some_and(|at| at.elapsed() < RESYNC_INTERVAL) {
                 continue;
             }
             settled = None;

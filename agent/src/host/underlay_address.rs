@@ -43,21 +43,21 @@ impl LastAddress {
     }
 }
 
-/// Selects the underlay address at startup: `asked` if the host still has it, otherwise its
-/// replacement. Without `asked`, returns the source address of the default route.
+/// Selects the underlay address at startup: `requested` if the host still has it, otherwise its
+/// replacement. Without `requested`, returns the source address of the default route.
 ///
 /// # Errors
 ///
 /// Fails if the host has no suitable address, or its addresses cannot be read.
 pub fn choose(
-    asked: Option<IpAddr>,
+    requested: Option<IpAddr>,
     state_dir: &Path,
     host: &Namespace,
 ) -> Result<IpAddr, UnderlayError> {
-    let Some(asked) = asked else { return Ok(advertise_address(host)?.ip()) };
-    match Underlay::of(asked.into(), &[], host) {
+    let Some(requested) = requested else { return Ok(advertise_address(host)?.ip()) };
+    match Underlay::of(requested.into(), &[], host) {
         Err(UnderlayError::NoSuchAddress { .. }) => {}
-        Ok(_) => return Ok(asked),
+        Ok(_) => return Ok(requested),
         Err(error) => return Err(error),
     }
     let last = LastAddress::load(state_dir).unwrap_or_else(|error| {
@@ -66,13 +66,13 @@ pub fn choose(
     });
     // An address that this host never had may belong to another host or a NAT, so do not replace
     // it.
-    let unknown = UnderlayError::NoSuchAddress { vtep: asked.into() };
+    let unknown = UnderlayError::NoSuchAddress { vtep: requested.into() };
     let Some(last) = last else { return Err(unknown) };
     let found = match Underlay::of(last.ip.into(), &[], host) {
         Ok(_) => last.ip,
         Err(_) => last.successor(host)?.ok_or(unknown)?,
     };
-    tracing::warn!(configured = %asked, replacement = %found, "configured underlay address is no longer on this host; using its replacement");
+    tracing::warn!(configured = %requested, replacement = %found, "configured underlay address is no longer on this host; using its replacement");
     Ok(found)
 }
 

@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// The time to wait for a decision to reach the disk before the request fails.
-const WRITE_LIMIT: Duration = Duration::from_secs(5);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before a failed write is retried.
 const RETRY: Duration = Duration::from_secs(5);
 
@@ -98,7 +98,7 @@ impl Follower {
             if let Err(error) = self.follow_authority(&known) {
                 tracing::warn!(error = %Chain(&error), "failed to persist the cluster CA certificate");
             }
-            if let Err(error) = self.take_office(&known) {
+            if let Err(error) = self.update_issuer_role(&known) {
                 tracing::warn!(error = %Chain(&error), "failed to persist the issuer certificate");
             }
             let all: Vec<&Statement> = known.iter().collect();
@@ -145,7 +145,7 @@ impl Follower {
         Ok(())
     }
 
-    fn take_office(&self, known: &Statements) -> Result<(), IdentityError> {
+    fn update_issuer_role(&self, known: &Statements) -> Result<(), IdentityError> {
         let identity = self.carrier.identity();
         let appointment = known.issuers().get(&self.me);
         match (appointment, identity.issuer()) {
@@ -235,10 +235,10 @@ impl Decisions {
     /// Revokes a node's issuer role.
     pub async fn dismiss_issuer(&self, request: &IssuerRequest) -> Result<(), Refusal> {
         let known = self.known();
-        let meant = |(node, issuer): &(&NodeId, &Appointment)| {
-            issuer.name.as_str() == request.node || is_start_of(&request.node, **node)
+        let is_match = |(node, issuer): &(&NodeId, &Appointment)| {
+            issuer.name.as_str() == request.node || is_id_prefix(&request.node, **node)
         };
-        let Some((&node, _)) = known.issuers().iter().find(meant) else {
+        let Some((&node, _)) = known.issuers().iter().find(is_match) else {
             let text = &request.node;
             return Err(Refusal::missing(format!(
                 "{text} is not an issuer; run `weft issuer ls` to list issuers"
@@ -267,12 +267,12 @@ impl Decisions {
         let authority = next.root().public_key().node_id();
         let certificate = BASE64.encode(next.root().der());
         self.decide(&present, &Decision::Replace { authority, certificate }).await?;
-        self.repeat(present.root().authority(), &next).await
+        self.sign_again(present.root().authority(), &next).await
     }
 
     /// Signs the decisions of the `former` CA again with the `present` CA, skipping those already
     /// signed. Decisions that are not signed again expire with the former CA.
-    async fn repeat(&self, former: Option<NodeId>, present: &Authority) -> Result<(), Refusal> {
+    async fn sign_again(&self, former: Option<NodeId>, present: &Authority) -> Result<(), Refusal> {
         let known = self.known();
         let of = |authority| {
             let signed = known.iter().filter(move |statement| statement.by == authority);
@@ -330,7 +330,7 @@ impl Decisions {
             }
             for authority in former {
                 let decision = Decision::Retire { authority };
-                let ended = match self.repeat(authority, &issuer.authority).await {
+                let ended = match self.sign_again(authority, &issuer.authority).await {
                     Ok(()) => self.decide(&issuer.authority, &decision).await,
                     refused => refused,
                 };
@@ -409,7 +409,7 @@ impl Decisions {
         }
         let mut kept = self.kept.clone();
         let written = kept.wait_for(|kept| kept.iter().any(|one| *one == statement));
-        match time::timeout(WRITE_LIMIT, written).await {
+        match time::timeout(WRITE_TIMEOUT, written).await {
             Ok(_) => Ok(()),
             Err(_) => Err(Refusal::new(
                 RefusalKind::Failed,
@@ -450,8 +450,8 @@ impl Decisions {
         let cluster = Arc::clone(&self.snapshots.borrow().cluster);
         let members = cluster.members().filter_map(|member| {
             let name = &member.node.as_ref()?.name;
-            let meant = name.as_str() == text || is_start_of(text, member.id);
-            meant.then(|| (member.id, name.clone()))
+            let is_match = name.as_str() == text || is_id_prefix(text, member.id);
+            is_match.then(|| (member.id, name.clone()))
         });
         let found: Vec<_> = members.collect();
         match &found[..] {
@@ -466,7 +466,7 @@ impl Decisions {
         }
         let statements = self.gossip.statements();
         let gone =
-            |(node, name): (&NodeId, &Label)| name.as_str() == text || is_start_of(text, *node);
+            |(node, name): (&NodeId, &Label)| name.as_str() == text || is_id_prefix(text, *node);
         if statements.borrow().removed().iter().any(gone) {
             return Ok(None);
         }
@@ -487,7 +487,7 @@ fn conflict(message: impl Into<String>) -> Refusal {
 }
 
 /// Returns whether `text` is a prefix of the node's ID with at least six digits.
-fn is_start_of(text: &str, node: NodeId) -> bool {
+fn is_id_prefix(text: &str, node: NodeId) -> bool {
     text.len() >= 6 && node.to_string().starts_with(text)
 }
 

@@ -16,7 +16,7 @@ use weft_model::Label;
 use crate::host::advertise::Advertise;
 
 /// The timeout for the whole join.
-const LIMIT: Duration = Duration::from_secs(15);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Requests a node certificate from the addresses in `token`. Writes the identity to `state_dir`
 /// only on success.
@@ -36,7 +36,7 @@ pub async fn join(
         name,
         bind: SocketAddr::new(advertise.map_or(unspecified, |advertise| advertise.ip), 0),
         now: OffsetDateTime::now_utc(),
-        limit: LIMIT,
+        limit: JOIN_TIMEOUT,
     };
     join.run().await
 }

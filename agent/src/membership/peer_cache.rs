@@ -21,7 +21,7 @@ use crate::host::clock;
 
 /// The minimum interval between writes. The interval grows when writes are slow, as in large
 /// clusters.
-const SETTLE: Duration = Duration::from_millis(200);
+const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(200);
 
 const DIRECTORY: &str = "peer-cache";
 /// The single-file caches of earlier releases, oldest first.
@@ -62,17 +62,17 @@ pub async fn keep(
 ) {
     // The content of the files is unknown at startup, so the first pass writes all of them.
     let mut saved = None;
-    let mut settle = SETTLE;
+    let mut pause = MIN_WRITE_INTERVAL;
     loop {
         let stopping = match stop.run_until_cancelled(view.changed()).await {
             None => true,
             Some(Ok(())) => false,
             Some(Err(_)) => return,
         };
-        let heard = Arc::clone(&view.borrow_and_update());
-        cache.learn(&heard, me, clock::unix_seconds());
+        let latest = Arc::clone(&view.borrow_and_update());
+        cache.learn(&latest, me, clock::unix_seconds());
         if saved.as_ref() != Some(&cache) {
-            let begun = time::Instant::now();
+            let started = time::Instant::now();
             let (before, after) = (saved.take().unwrap_or_default(), cache.clone());
             let state_dir = state_dir.clone();
             let written =
@@ -85,14 +85,14 @@ pub async fn keep(
                 Err(_) => return,
             }
             // Spend at most 5% of the time on writing.
-            settle = SETTLE.max(begun.elapsed() * 20);
+            pause = MIN_WRITE_INTERVAL.max(started.elapsed() * 20);
         }
         if stopping {
             return;
         }
         // Sleeping after the write saves a single change immediately and batches a burst of
         // changes.
-        let _ = stop.run_until_cancelled(time::sleep(settle)).await;
+        let _ = stop.run_until_cancelled(time::sleep(pause)).await;
     }
 }
 

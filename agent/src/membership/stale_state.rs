@@ -17,9 +17,9 @@ use crate::host::clock;
 
 /// The period after startup in which a copied state directory stops the agent. After that the agent
 /// keeps running, and `weft status` reports the problem.
-const SHOWS_WITHIN: Duration = Duration::from_secs(30);
-const LOOK: Duration = Duration::from_millis(200);
-const KEEP: Duration = Duration::from_secs(5);
+const DETECTION_WINDOW: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const PERSIST_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between timestamp marks, in seconds. A restored copy that is older than this is
 /// detected.
 const MARK_SECONDS: u64 = 600;
@@ -44,9 +44,9 @@ pub enum StaleState {
 /// same identity, or peers hold newer records from this node than its disk does.
 pub async fn found(carrier: &QuicCarrier, gossip: &Gossip) -> StaleState {
     let began = Instant::now();
-    let mut look = interval(LOOK);
-    while began.elapsed() < SHOWS_WITHIN {
-        look.tick().await;
+    let mut ticks = interval(POLL_INTERVAL);
+    while began.elapsed() < DETECTION_WINDOW {
+        ticks.tick().await;
         if gossip.counters().forgotten_lives > 0 {
             return StaleState::Restored;
         }
@@ -74,8 +74,8 @@ pub async fn found(carrier: &QuicCarrier, gossip: &Gossip) -> StaleState {
 pub async fn keep_marks(identity: Identity, gossip: Gossip, stop: CancellationToken) {
     let mut kept = gossip.counters().generation;
     let mut mark = identity.last_mark().unwrap_or(0);
-    let mut look = interval(KEEP);
-    while stop.run_until_cancelled(look.tick()).await.is_some() {
+    let mut ticks = interval(PERSIST_INTERVAL);
+    while stop.run_until_cancelled(ticks.tick()).await.is_some() {
         let generation = gossip.counters().generation;
         let now = clock::unix_seconds();
         let due = now >= mark.saturating_add(MARK_SECONDS);

@@ -93,7 +93,7 @@ fn find_endpoints<'a>(snapshot: &'a Snapshot, text: &str) -> Vec<(&'a Network, P
         Some((name, network)) if text.parse::<std::net::IpAddr>().is_err() => (name, Some(network)),
         _ => (text, None),
     };
-    let is_meant = |placed: &Placed<'_>| {
+    let is_match = |placed: &Placed<'_>| {
         let endpoint = placed.endpoint;
         let is_id = name.len() >= 8 && endpoint.id.to_string().starts_with(name);
         let is_alias = endpoint.aliases.iter().any(|alias| alias.as_str() == name);
@@ -106,7 +106,7 @@ fn find_endpoints<'a>(snapshot: &'a Snapshot, text: &str) -> Vec<(&'a Network, P
     let networks = networks.filter(|its| network.is_none_or(|name| its.name.as_str() == name));
     networks
         .flat_map(|network| {
-            let all = snapshot.cluster.endpoints(network.id).filter(is_meant);
+            let all = snapshot.cluster.endpoints(network.id).filter(is_match);
             all.map(|placed| (network.as_ref(), placed))
         })
         .collect()

@@ -27,10 +27,10 @@ use crate::{
 };
 
 /// The maximum number of events in the log.
-const KEPT: usize = 1000;
+const MAX_EVENTS: usize = 1000;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which findings are recomputed while the cluster is unchanged.
-const FINDINGS: Duration = Duration::from_secs(5);
+const FINDINGS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A handle to the log of recent events. Clones share the same log.
 #[derive(Clone)]
@@ -38,13 +38,13 @@ pub struct Events(watch::Receiver<Arc<VecDeque<Event>>>);
 
 impl Events {
     /// Returns the events with a number greater than `after`. If there are none, waits up to
-    /// `patience` for one.
-    pub async fn since(&self, after: u64, patience: Duration) -> Vec<Event> {
+    /// `max_wait` for one.
+    pub async fn since(&self, after: u64, max_wait: Duration) -> Vec<Event> {
         let mut events = self.0.clone();
-        let is_news =
+        let has_newer =
             |all: &Arc<VecDeque<Event>>| all.back().is_some_and(|last| last.number > after);
         // A timeout is not an error, and gives an empty list.
-        let _ = timeout(patience, events.wait_for(is_news)).await;
+        let _ = timeout(max_wait, events.wait_for(has_newer)).await;
         let all = events.borrow();
         all.iter().filter(|event| event.number > after).cloned().collect()
     }
@@ -52,12 +52,12 @@ impl Events {
 
 /// Returns the event log, and the task that records events until `stop` is cancelled.
 pub fn record(report: Report, stop: CancellationToken) -> (Events, impl Future<Output = ()>) {
-    let (noted, events) = watch::channel(Arc::<VecDeque<Event>>::default());
+    let (log, events) = watch::channel(Arc::<VecDeque<Event>>::default());
     let task = async move {
         let mut interval = clock::every(INTERVAL);
         let mut cluster: Option<Arc<Cluster>> = None;
         let mut findings = Facts::new();
-        let mut looked: Option<Instant> = None;
+        let mut last_check: Option<Instant> = None;
         while stop.run_until_cancelled(interval.tick()).await.is_some() {
             let snapshot = report.snapshot();
             // The cluster view is incomplete during warm-up, so its differences are not real
@@ -66,21 +66,21 @@ pub fn record(report: Report, stop: CancellationToken) -> (Events, impl Future<O
                 continue;
             }
             let same = cluster.as_ref().is_some_and(|last| Arc::ptr_eq(last, &snapshot.cluster));
-            let mut news = Vec::new();
-            if !same || looked.is_none_or(|at| at.elapsed() >= FINDINGS) {
-                looked = Some(Instant::now());
+            let mut new_changes = Vec::new();
+            if !same || last_check.is_none_or(|at| at.elapsed() >= FINDINGS_INTERVAL) {
+                last_check = Some(Instant::now());
                 let found = facts_of_findings(&report.findings(&report.encryption()));
-                news = changes(&findings, &found);
+                new_changes = changes(&findings, &found);
                 findings = found;
             }
             if !same {
                 // The first snapshot after startup has no predecessor and produces no events.
                 let last = cluster.replace(Arc::clone(&snapshot.cluster));
-                news.extend(last.iter().flat_map(|last| happened(last, &snapshot.cluster)));
+                new_changes.extend(last.iter().flat_map(|last| diff(last, &snapshot.cluster)));
             }
-            if !news.is_empty() {
-                noted.send_modify(|events| {
-                    append(Arc::make_mut(events), news, OffsetDateTime::now_utc())
+            if !new_changes.is_empty() {
+                log.send_modify(|events| {
+                    append(Arc::make_mut(events), new_changes, OffsetDateTime::now_utc())
                 });
             }
         }
@@ -88,12 +88,12 @@ pub fn record(report: Report, stop: CancellationToken) -> (Events, impl Future<O
     (Events(events), task)
 }
 
-fn append(events: &mut VecDeque<Event>, news: Vec<Change>, now: OffsetDateTime) {
-    for Change { kind, subject, state } in news {
+fn append(events: &mut VecDeque<Event>, new_changes: Vec<Change>, now: OffsetDateTime) {
+    for Change { kind, subject, state } in new_changes {
         let number = events.back().map_or(0, |last| last.number) + 1;
         events.push_back(Event { number, time: rfc3339(now), kind: kind.into(), subject, state });
     }
-    while events.len() > KEPT {
+    while events.len() > MAX_EVENTS {
         events.pop_front();
     }
 }
@@ -145,7 +145,7 @@ struct Change {
     state: String,
 }
 
-fn happened(before: &Cluster, after: &Cluster) -> Vec<Change> {
+fn diff(before: &Cluster, after: &Cluster) -> Vec<Change> {
     changes(&facts(before, after), &facts(after, before))
 }
 
@@ -232,20 +232,20 @@ mod tests {
     fn snapshot_differences_become_events() {
         let app = network(1, "app");
         let cluster = || Builder::default().node(1).node(2).network(1, &app);
-        let said = |before: Builder, after: Builder| -> Vec<String> {
+        let describe = |before: Builder, after: Builder| -> Vec<String> {
             let before = before.build();
             let after = before.renew(after.view(), &BTreeMap::new(), &[].into());
-            let changes = happened(&before, &after).into_iter();
+            let changes = diff(&before, &after).into_iter();
             changes.map(|its| format!("{} {} {}", its.kind, its.subject, its.state)).collect()
         };
-        assert!(said(cluster(), cluster()).is_empty());
+        assert!(describe(cluster(), cluster()).is_empty());
         let web = || cluster().endpoint(2, &app, "web", "10.1.0.8");
-        assert_eq!(said(cluster(), web()), ["container web.app attached on h2 with 10.1.0.8"]);
-        assert_eq!(said(web(), cluster()), ["container web.app detached"]);
+        assert_eq!(describe(cluster(), web()), ["container web.app attached on h2 with 10.1.0.8"]);
+        assert_eq!(describe(web(), cluster()), ["container web.app detached"]);
         let silent = web().change(2, |member| member.liveness = Liveness::Suspect);
-        assert_eq!(said(web(), silent), ["node h2 not heard"]);
+        assert_eq!(describe(web(), silent), ["node h2 not heard"]);
         assert_eq!(
-            said(cluster(), Builder::default().node(1)),
+            describe(cluster(), Builder::default().node(1)),
             ["node h2 removed", "network app removed"]
         );
     }
@@ -254,9 +254,9 @@ mod tests {
     fn full_log_drops_oldest_events() {
         let mut events = VecDeque::new();
         let change = || Change { kind: "node", subject: "h2".into(), state: "alive".into() };
-        for _ in 0..KEPT + 5 {
+        for _ in 0..MAX_EVENTS + 5 {
             append(&mut events, vec![change()], OffsetDateTime::UNIX_EPOCH);
         }
-        assert_eq!((events.len(), events.front().unwrap().number), (KEPT, 6));
+        assert_eq!((events.len(), events.front().unwrap().number), (MAX_EVENTS, 6));
     }
 }

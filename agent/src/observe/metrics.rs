@@ -51,12 +51,12 @@ pub struct Sources {
 
 /// Returns a router that serves `/metrics`.
 pub fn router(sources: Sources) -> Router {
-    let memory = Memory::default();
+    let scrape_state = ScrapeState::default();
     let answer = move |headers: HeaderMap| {
-        let (sources, memory) = (sources.clone(), memory.clone());
+        let (sources, scrape_state) = (sources.clone(), scrape_state.clone());
         let format = Format::accepted(headers.get(header::ACCEPT));
         async move {
-            let text = format.encode(&sources.registry(memory).await);
+            let text = format.encode(&sources.registry(scrape_state).await);
             ([(header::CONTENT_TYPE, format.content_type())], text)
         }
     };
@@ -65,14 +65,14 @@ pub fn router(sources: Sources) -> Router {
 
 /// The state that is kept between scrapes.
 #[derive(Clone, Debug, Default)]
-struct Memory {
+struct ScrapeState {
     totals: Arc<Mutex<Totals>>,
     traffic: Arc<Mutex<services::Traffic>>,
 }
 
 impl Sources {
-    async fn registry(&self, memory: Memory) -> Registry {
-        let reading = self.read(memory).await;
+    async fn registry(&self, scrape_state: ScrapeState) -> Registry {
+        let reading = self.read(scrape_state).await;
         reading.totals.lock().unwrap_or_else(PoisonError::into_inner).begin();
         let mut registry = Registry::with_prefix("weft");
         let build = Info::new([("version", crate::VERSION)]);
@@ -81,7 +81,7 @@ impl Sources {
         registry
     }
 
-    async fn read(&self, Memory { totals, traffic }: Memory) -> Reading {
+    async fn read(&self, ScrapeState { totals, traffic }: ScrapeState) -> Reading {
         let snapshot = self.report.snapshot();
         let names = labels(&snapshot.cluster);
         let mut endpoints = BTreeMap::new();

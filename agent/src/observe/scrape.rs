@@ -87,7 +87,7 @@ fn containers(cluster: &Cluster, network: &Network) -> Vec<TargetGroup> {
             services.entry(backend.endpoint.id).or_insert(service.name);
         }
     }
-    let mut asking: Vec<(Placed<'_>, ScrapeSettings, IpAddr)> = cluster
+    let mut enabled_endpoints: Vec<(Placed<'_>, ScrapeSettings, IpAddr)> = cluster
         .endpoints(network.id)
         .filter_map(|placed| {
             Some((
@@ -97,7 +97,7 @@ fn containers(cluster: &Cluster, network: &Network) -> Vec<TargetGroup> {
             ))
         })
         .collect();
-    asking.sort_by(|(one, ..), (other, ..)| {
+    enabled_endpoints.sort_by(|(one, ..), (other, ..)| {
         let order = |placed: &Placed<'_>| (placed.endpoint.name.clone(), placed.endpoint.id);
         order(one).cmp(&order(other))
     });
@@ -131,7 +131,7 @@ fn containers(cluster: &Cluster, network: &Network) -> Vec<TargetGroup> {
         };
         settings.ports.into_iter().map(group).collect::<Vec<_>>()
     };
-    asking.into_iter().flat_map(groups).collect()
+    enabled_endpoints.into_iter().flat_map(groups).collect()
 }
 
 fn host_state(is_alive: bool) -> &'static str {
@@ -164,26 +164,26 @@ impl ScrapeSettings {
     /// Parses the `prometheus.io/*` or `weft.scrape.*` labels. Returns `None` if scraping is not
     /// enabled or a setting is invalid.
     fn read(labels: &Labels) -> Option<Self> {
-        let said = |name: &str| {
+        let setting = |name: &str| {
             let weft = || labels.get(&format!("weft.scrape.{name}"));
             labels.get(&format!("prometheus.io/{name}")).or_else(weft).map(String::as_str)
         };
-        let asks = said("scrape").or_else(|| labels.get("weft.scrape").map(String::as_str));
-        if asks != Some("true") {
+        let enabled = setting("scrape").or_else(|| labels.get("weft.scrape").map(String::as_str));
+        if enabled != Some("true") {
             return None;
         }
-        let scheme = match said("scheme").unwrap_or("http") {
+        let scheme = match setting("scheme").unwrap_or("http") {
             "http" => "http",
             "https" => "https",
             _ => return None,
         };
         let number = |text: &str| Some(text.trim().parse::<NonZeroU16>().ok()?.get());
-        let ports = match said("port") {
+        let ports = match setting("port") {
             Some(list) => list.split(',').map(number).collect::<Option<_>>()?,
             None if scheme == "https" => [443].into(),
             None => [80].into(),
         };
-        let whole = said("path").unwrap_or(DEFAULT_PATH);
+        let whole = setting("path").unwrap_or(DEFAULT_PATH);
         let (path, query) = whole.split_once('?').unwrap_or((whole, ""));
         let path = match path.starts_with('/') {
             true => path.to_owned(),

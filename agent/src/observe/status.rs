@@ -193,8 +193,8 @@ impl Report {
     /// Returns a network's MTU. A macvlan network without an explicit MTU uses that of its parent
     /// interface.
     pub fn mtu(&self, network: &Network, cluster: &Cluster) -> u16 {
-        let unsaid = network.options.macvlan.filter(|_| network.options.mtu.is_none());
-        let parent = unsaid.and_then(|macvlan| macvlan.parent);
+        let default_mtu = network.options.macvlan.filter(|_| network.options.mtu.is_none());
+        let parent = default_mtu.and_then(|macvlan| macvlan.parent);
         let found = parent.and_then(|parent| self.parents.mtu(parent));
         let found = found.map(|mtu| u16::try_from(mtu).unwrap_or(u16::MAX));
         found.unwrap_or_else(|| projection::mtu(network, cluster))
@@ -209,12 +209,12 @@ impl Report {
             Some(text) => vec![find(cluster, text)?],
             None => cluster.networks().collect(),
         };
-        let asked: DnsName =
+        let query: DnsName =
             name.parse().map_err(|error| Refusal::field("name", format!("{error}")))?;
         let mut answers = Vec::new();
         for network in networks {
-            let name = asked_below(&asked, network, &self.domain);
-            answers.extend(answers_to(cluster, network, name));
+            let name = relative_name(&query, network, &self.domain);
+            answers.extend(addresses_of(cluster, network, name));
         }
         match answers.is_empty() {
             false => Ok(Resolved { name: name.to_owned(), answers }),
@@ -399,10 +399,10 @@ pub(crate) fn label(cluster: &Cluster, node: NodeId) -> Label {
     cluster.node_name(node).parse().expect("node names and short IDs are valid labels")
 }
 
-/// Strips the cluster domain and the network name from the end of `asked`.
-fn asked_below<'a>(asked: &'a DnsName, network: &Network, domain: &DnsName) -> &'a str {
+/// Strips the cluster domain and the network name from the end of `query`.
+fn relative_name<'a>(query: &'a DnsName, network: &Network, domain: &DnsName) -> &'a str {
     let strip = |text: &'a str, suffix: &str| text.strip_suffix(suffix)?.strip_suffix('.');
-    let text = asked.as_str();
+    let text = query.as_str();
     let inside = strip(text, domain.as_str()).unwrap_or(text);
     strip(inside, network.name.as_str()).unwrap_or(inside)
 }
@@ -411,7 +411,7 @@ fn asked_below<'a>(asked: &'a DnsName, network: &Network, domain: &DnsName) -> &
 ///
 /// A declared service takes precedence over endpoints with the same name. Otherwise the result has
 /// the matching endpoints and the ready backends of an implied service.
-fn answers_to(cluster: &Cluster, network: &Network, name: &str) -> Vec<ResolvedAddress> {
+fn addresses_of(cluster: &Cluster, network: &Network, name: &str) -> Vec<ResolvedAddress> {
     let service = |name: &str| cluster.service(network.id, &name.parse().ok()?);
     let own = service(name);
     let answer = |address, endpoint: &Label, node: Option<NodeId>| ResolvedAddress {

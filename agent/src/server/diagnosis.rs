@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// The maximum time in seconds that a request may wait for an event.
-const LONGEST_WAIT: u64 = 60;
+const MAX_WAIT_SECONDS: u64 = 60;
 
 routes! { Api;
     "/v1/ping": get ping;
@@ -57,9 +57,9 @@ struct Trace {
     protocol: Option<Protocol>,
 }
 
-async fn trace(State(api): State<Api>, Params(asked): Params<Trace>) -> Answer<Vec<Step>> {
-    let port = with_protocol(asked.port, asked.protocol);
-    Ok(Json(api.diagnosis.trace(&asked.from, &asked.to, port).await?))
+async fn trace(State(api): State<Api>, Params(params): Params<Trace>) -> Answer<Vec<Step>> {
+    let port = with_protocol(params.port, params.protocol);
+    Ok(Json(api.diagnosis.trace(&params.from, &params.to, port).await?))
 }
 
 fn with_protocol(port: Option<u16>, protocol: Option<Protocol>) -> Option<Port> {
@@ -86,30 +86,33 @@ async fn check(State(api): State<Api>) -> Json<Vec<Step>> {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Look {
+struct LookParams {
     endpoint: String,
     port: Option<u16>,
     protocol: Option<Protocol>,
 }
 
-async fn look(State(api): State<Api>, Params(asked): Params<Look>) -> Answer<Vec<Step>> {
-    let port = with_protocol(asked.port, asked.protocol);
-    Ok(Json(api.diagnosis.look(endpoint_id(&asked.endpoint)?, port).await?))
+async fn look(State(api): State<Api>, Params(params): Params<LookParams>) -> Answer<Vec<Step>> {
+    let port = with_protocol(params.port, params.protocol);
+    Ok(Json(api.diagnosis.look(endpoint_id(&params.endpoint)?, port).await?))
 }
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Way {
+struct UnderlayParams {
     node: NodeId,
 }
 
-async fn underlay(State(api): State<Api>, Params(Way { node }): Params<Way>) -> Answer<Vec<Step>> {
+async fn underlay(
+    State(api): State<Api>,
+    Params(UnderlayParams { node }): Params<UnderlayParams>,
+) -> Answer<Vec<Step>> {
     Ok(Json(api.diagnosis.underlay(node).await?))
 }
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Since {
+struct EventParams {
     #[serde(default)]
     after: u64,
     /// Seconds to wait if there is no newer event yet, at most 60.
@@ -119,10 +122,10 @@ struct Since {
 
 async fn events(
     State(api): State<Api>,
-    Params(Since { after, wait }): Params<Since>,
+    Params(EventParams { after, wait }): Params<EventParams>,
 ) -> Json<Vec<Event>> {
-    let patience = Duration::from_secs(wait.min(LONGEST_WAIT));
-    Json(api.events.since(after, patience).await)
+    let max_wait = Duration::from_secs(wait.min(MAX_WAIT_SECONDS));
+    Json(api.events.since(after, max_wait).await)
 }
 
 /// Forwards `GET /v1/PATH` to another node's API and returns its response.

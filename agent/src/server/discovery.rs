@@ -30,7 +30,7 @@ routes! { Report;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Asked {
+struct DiscoveryParams {
     network: Option<String>,
     role: Option<Role>,
 }
@@ -43,7 +43,7 @@ struct Asked {
 /// targets.
 async fn discover(
     State(report): State<Report>,
-    Params(Asked { network, role }): Params<Asked>,
+    Params(DiscoveryParams { network, role }): Params<DiscoveryParams>,
 ) -> Result<(HeaderMap, Json<Vec<TargetGroup>>), Refused> {
     let snapshot = report.snapshot();
     if snapshot.warming_up {

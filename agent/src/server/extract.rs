@@ -22,7 +22,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
             .await
             .map_err(IntoResponse::into_response)?;
         let mut json = serde_json::Deserializer::from_slice(&bytes);
-        serde_path_to_error::deserialize(&mut json).map(Self).map_err(|error| misfit(&error))
+        serde_path_to_error::deserialize(&mut json).map(Self).map_err(|error| invalid_body(&error))
     }
 }
 
@@ -49,7 +49,7 @@ impl<T: Serialize> IntoResponse for Created<T> {
 }
 
 /// Returns a 400 response that names the invalid field of a request body.
-fn misfit(error: &serde_path_to_error::Error<serde_json::Error>) -> Response {
+fn invalid_body(error: &serde_path_to_error::Error<serde_json::Error>) -> Response {
     let why = error.inner();
     let field = Some(error.path().to_string()).filter(|path| path != ".");
     let error = match &field {

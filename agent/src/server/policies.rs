@@ -20,13 +20,13 @@ routes! { Api;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Place {
+struct NetworkParam {
     network: Option<String>,
 }
 
 async fn policies(
     State(api): State<Api>,
-    Params(Place { network }): Params<Place>,
+    Params(NetworkParam { network }): Params<NetworkParam>,
 ) -> Answer<Vec<PolicyStatus>> {
     Ok(Json(api.report.policies(network.as_deref()).await?))
 }

@@ -24,7 +24,7 @@ routes! { Api;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Place {
+struct NetworkParam {
     network: Option<String>,
 }
 
@@ -38,7 +38,7 @@ fn label(service: &str) -> Result<Label, Refusal> {
 
 async fn services(
     State(api): State<Api>,
-    Params(Place { network }): Params<Place>,
+    Params(NetworkParam { network }): Params<NetworkParam>,
 ) -> Answer<Vec<ServiceStatus>> {
     let mut services = api.report.services();
     if let Some(network) = network {
@@ -51,7 +51,7 @@ async fn services(
 async fn service(
     State(api): State<Api>,
     Path(service): Path<String>,
-    Params(Place { network }): Params<Place>,
+    Params(NetworkParam { network }): Params<NetworkParam>,
 ) -> Answer<ServiceStatus> {
     let name = label(&service)?;
     Ok(Json(api.report.service_with_connections(&name, network.as_deref()).await?))
@@ -68,7 +68,7 @@ async fn create_service(
 async fn update_service(
     State(api): State<Api>,
     Path(service): Path<String>,
-    Params(Place { network }): Params<Place>,
+    Params(NetworkParam { network }): Params<NetworkParam>,
     Body(update): Body<UpdateService>,
 ) -> Answer<ServiceStatus> {
     let name = named(&service, network)?;
@@ -79,7 +79,7 @@ async fn update_service(
 async fn remove_service(
     State(api): State<Api>,
     Path(service): Path<String>,
-    Params(Place { network }): Params<Place>,
+    Params(NetworkParam { network }): Params<NetworkParam>,
 ) -> Answer<()> {
     api.control.service(ServiceOrder::Remove(named(&service, network)?)).await?;
     Ok(Json(()))
@@ -88,7 +88,7 @@ async fn remove_service(
 async fn publish(
     State(api): State<Api>,
     Path(service): Path<String>,
-    Params(Place { network }): Params<Place>,
+    Params(NetworkParam { network }): Params<NetworkParam>,
     Body(publication): Body<Publication>,
 ) -> Answer<ServiceStatus> {
     let name = named(&service, network)?;
@@ -98,7 +98,7 @@ async fn publish(
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Withdrawal {
+struct UnpublishParams {
     network: Option<String>,
     target: u16,
     /// The host port to unpublish. If absent, all host ports that forward to `target` are
@@ -111,7 +111,7 @@ struct Withdrawal {
 async fn unpublish(
     State(api): State<Api>,
     Path(service): Path<String>,
-    Params(Withdrawal { network, target, port, protocol }): Params<Withdrawal>,
+    Params(UnpublishParams { network, target, port, protocol }): Params<UnpublishParams>,
 ) -> Answer<ServiceStatus> {
     let name = named(&service, network)?;
     let order = ServiceOrder::Unpublish { name, port, target, protocol };

@@ -70,7 +70,7 @@ macro_rules! findings {
 }
 
 findings! {
-    // This host.
+    // Findings about this host.
     StateUnwritable = "state-unwritable", Error;
     NodeRemoved = "node-removed", Error;
     IdentityCopied = "identity-copied", Error;
@@ -78,13 +78,13 @@ findings! {
     CertificateNotRenewed = "certificate-not-renewed", Warning;
     KernelTable = "kernel-table", Error;
     HostDrained = "host-drained", Warning;
-    // Other hosts.
+    // Findings about other hosts.
     NodeSilent = "node-silent", Error;
     AgentUnreachable = "agent-unreachable", Error;
     NodeMtu = "node-mtu", Warning;
     NodeNewer = "node-newer", Warning;
     NodeOverBudget = "node-over-budget", Warning;
-    // Networks.
+    // Findings about networks.
     NetworkDisabled = "network-disabled", Error;
     NetworkParent = "network-parent", Error;
     VxlanUnreachable = "vxlan-unreachable", Error;
@@ -94,13 +94,13 @@ findings! {
     EncryptedNodeUnreachable = "encrypted-node-unreachable", Error;
     EncryptionSlow = "encryption-slow", Warning;
     DockerNetwork = "docker-network", Error;
-    // Containers.
+    // Findings about containers.
     ContainerUnknown = "container-unknown", Error;
     ContainerDisconnected = "container-disconnected", Error;
     NamesUnanswered = "names-unanswered", Error;
     NameNeverAsked = "name-never-asked", Warning;
     SourceRefused = "source-refused", Warning;
-    // Services and published ports.
+    // Findings about services and published ports.
     ServiceDown = "service-down", Error;
     ServiceAddress = "service-address", Error;
     PortTaken = "port-taken", Error;

@@ -24,15 +24,15 @@ use weft_control::fixture::{endpoint, network};
 #[derive(Clone, Default)]
 struct Scripted {
     failing: Arc<Mutex<BTreeSet<EndpointId>>>,
-    asked: Arc<Mutex<BTreeMap<EndpointId, Vec<Instant>>>>,
+    probed: Arc<Mutex<BTreeMap<EndpointId, Vec<Instant>>>>,
 }
 
 impl Prober for Scripted {
     async fn probe(&self, target: &Target) -> Result<(), Failure> {
         let id = target.program.endpoint.id;
-        self.asked.lock().unwrap().entry(id).or_default().push(Instant::now());
+        self.probed.lock().unwrap().entry(id).or_default().push(Instant::now());
         match self.failing.lock().unwrap().contains(&id) {
-            true => Err(Failure::Late { milliseconds: 100 }),
+            true => Err(Failure::TimedOut { milliseconds: 100 }),
             false => Ok(()),
         }
     }
@@ -74,10 +74,10 @@ impl<P: Prober> Bench<P> {
     fn of(prober: P, wanted: DesiredChecks) -> Self {
         let (prober, tracker) = (Arc::new(prober), TaskTracker::new());
         let stop = CancellationToken::new();
-        let (containers, told) = watch::channel(Arc::default());
+        let (containers, health_updates) = watch::channel(Arc::default());
         let (sender, verdicts) = watch::channel(Arc::default());
         let (wanted, followed) = watch::channel(Arc::new(wanted));
-        let checker = Checker::new(Arc::clone(&prober), told, sender, tracker.clone());
+        let checker = Checker::new(Arc::clone(&prober), health_updates, sender, tracker.clone());
         tracker.spawn(checker.run(followed, stop.clone()));
         Self { prober, wanted, containers, verdicts, tracker, stop }
     }
@@ -205,10 +205,10 @@ async fn thousand_checks_are_spread_and_keep_interval() {
     let targets: Vec<Target> = (0..1000).map(|n| target(&format!("web-{n}"), probe())).collect();
     let bench = Bench::start(wanted(targets));
     time::sleep(INTERVAL * 20).await;
-    let asked = bench.prober.asked.lock().unwrap().clone();
-    assert_eq!(asked.len(), 1000);
+    let probed = bench.prober.probed.lock().unwrap().clone();
+    assert_eq!(probed.len(), 1000);
     let mut slots = [0; 10];
-    for times in asked.values() {
+    for times in probed.values() {
         assert!((19..=21).contains(&times.len()), "{}", times.len());
         let gaps: Vec<_> = times[1..].windows(2).map(|pair| pair[1] - pair[0]).collect();
         let exact = |gap: &Duration| gap.abs_diff(INTERVAL) <= Duration::from_millis(2);
@@ -226,28 +226,28 @@ async fn docker_health_applies_without_probes() {
     let target = Target { engine: Some(Engine::Docker), ..target("web-1", Probe::Engine) };
     let mut bench = Bench::start(wanted([target.clone()]));
     let id = target.program.endpoint.id;
-    let says = |bench: &Bench<Scripted>, health| {
+    let report = |bench: &Bench<Scripted>, health| {
         let container = EngineContainer { id: "c1".into(), health };
         bench.containers.send_replace(Arc::new(BTreeMap::from([(id, container)])));
     };
-    says(&bench, EngineHealth::Starting);
+    report(&bench, EngineHealth::Starting);
     time::sleep(INTERVAL).await;
     assert_eq!(bench.verdict(&target), None);
     for healthy in [true, false, true] {
-        says(&bench, if healthy { EngineHealth::Healthy } else { EngineHealth::Unhealthy });
+        report(&bench, if healthy { EngineHealth::Healthy } else { EngineHealth::Unhealthy });
         assert!(bench.until(&target, healthy).await < Duration::from_millis(1));
     }
-    assert!(bench.prober.asked.lock().unwrap().is_empty());
+    assert!(bench.prober.probed.lock().unwrap().is_empty());
     bench.end().await;
 }
 
 /// A fake transport on which some addresses are black holes and check programs never start.
 #[derive(Clone, Default)]
-struct Swallowing {
+struct BlackHole {
     addresses: Arc<Mutex<BTreeSet<IpAddr>>>,
 }
 
-impl ProbeTransport for Swallowing {
+impl ProbeTransport for BlackHole {
     type Socket = bool;
     type Stream = DuplexStream;
 
@@ -257,8 +257,8 @@ impl ProbeTransport for Swallowing {
         Ok(self.addresses.lock().unwrap().contains(&to.ip()))
     }
 
-    async fn connect(is_swallowed: bool, _: SocketAddr) -> Result<DuplexStream, Failure> {
-        match is_swallowed {
+    async fn connect(is_dropped: bool, _: SocketAddr) -> Result<DuplexStream, Failure> {
+        match is_dropped {
             true => std::future::pending().await,
             false => Ok(duplex(1).0),
         }
@@ -271,11 +271,11 @@ impl ProbeTransport for Swallowing {
 
 #[tokio::test(start_paused = true)]
 async fn hanging_probes_do_not_delay_other_checks() {
-    let (dir, transport) = (tempfile::tempdir().unwrap(), Swallowing::default());
+    let (dir, transport) = (tempfile::tempdir().unwrap(), BlackHole::default());
     std::fs::write(dir.path().join("hang"), "").unwrap();
     let gateway: IpAddr = "10.1.0.1".parse().unwrap();
     let at = |n: usize| IpAddr::from([10, 2, (n / 256) as u8, (n % 256) as u8]);
-    let patient = |n: usize, probe| {
+    let slow_target = |n: usize, probe| {
         let check =
             Check { probe, interval: 30_000, timeout: 30_000, rise: 1, fall: 3, slow_start: 0 };
         let addresses = vec![(at(n), gateway)];
@@ -284,7 +284,7 @@ async fn hanging_probes_do_not_delay_other_checks() {
     transport.addresses.lock().unwrap().extend((0..500).map(at));
     let hang = || Probe::Exec { command: vec!["hang".into()] };
     let others =
-        (0..500).map(|n| patient(n, probe())).chain((500..600).map(|n| patient(n, hang())));
+        (0..500).map(|n| slow_target(n, probe())).chain((500..600).map(|n| slow_target(n, hang())));
     let one = Target { addresses: vec![(at(600), gateway)], ..target("web", probe()) };
     let prober = EndpointProber::new(transport.clone(), dir.path().to_owned());
     let mut bench = Bench::of(prober, wanted(others.chain([one.clone()])));
@@ -305,20 +305,20 @@ async fn hanging_probes_do_not_delay_other_checks() {
 
 #[tokio::test(start_paused = true)]
 async fn dual_stack_probe_needs_one_working_address() {
-    let transport = Swallowing::default();
+    let transport = BlackHole::default();
     let addresses: [IpAddr; 2] = ["10.1.0.8".parse().unwrap(), "fd00:1::8".parse().unwrap()];
     let gateways: [IpAddr; 2] = ["10.1.0.1".parse().unwrap(), "fd00:1::1".parse().unwrap()];
     let both = addresses.into_iter().zip(gateways).collect();
     let target = Target { addresses: both, ..target("web", probe()) };
     let prober = EndpointProber::new(transport.clone(), "/nonexistent".into());
-    let swallow = |swallowed: &[IpAddr]| {
-        *transport.addresses.lock().unwrap() = swallowed.iter().copied().collect();
+    let black_hole = |dropped: &[IpAddr]| {
+        *transport.addresses.lock().unwrap() = dropped.iter().copied().collect();
     };
     for one in addresses {
-        swallow(&[one]);
+        black_hole(&[one]);
         assert_eq!(prober.probe(&target).await.map_err(|why| why.to_string()), Ok(()), "{one}");
     }
-    swallow(&addresses);
+    black_hole(&addresses);
     assert!(prober.probe(&target).await.is_err());
 }
 

@@ -10,7 +10,7 @@ use crate::api::types::Step;
 
 /// The maximum number of peers, and of containers, to check. Each check takes a few packets and
 /// milliseconds.
-const MOST: usize = 64;
+const MAX_CHECKED: usize = 64;
 
 impl Diagnosis {
     /// Checks this host, the underlay path to each peer, and each local container.
@@ -37,20 +37,20 @@ impl Diagnosis {
         let peers = snapshot.cluster.members().filter(|member| member.id != snapshot.me);
         let peers = peers.filter(|member| member.liveness == Liveness::Alive);
         let ids: Vec<NodeId> = peers.map(|member| member.id).collect();
-        let mut looks = JoinSet::new();
-        for node in ids.iter().copied().take(MOST) {
+        let mut checks = JoinSet::new();
+        for node in ids.iter().copied().take(MAX_CHECKED) {
             let diagnosis = self.clone();
-            looks.spawn(async move { diagnosis.underlay(node).await.unwrap_or_default() });
+            checks.spawn(async move { diagnosis.underlay(node).await.unwrap_or_default() });
         }
-        let mut looked: Vec<Step> = looks.join_all().await.into_iter().flatten().collect();
-        looked.sort_by(|a, b| a.evidence.cmp(&b.evidence));
-        steps.extend(looked);
-        if ids.len() > MOST {
+        let mut results: Vec<Step> = checks.join_all().await.into_iter().flatten().collect();
+        results.sort_by(|a, b| a.evidence.cmp(&b.evidence));
+        steps.extend(results);
+        if ids.len() > MAX_CHECKED {
             steps.unknown(
                 "underlay",
                 format!(
                     "{} more hosts were skipped; run `weft ping HOST` to check one",
-                    ids.len() - MOST
+                    ids.len() - MAX_CHECKED
                 ),
             );
         }
@@ -59,19 +59,19 @@ impl Diagnosis {
     async fn check_containers(&self, steps: &mut Steps, snapshot: &Snapshot) {
         let here = snapshot.state.endpoints.by_id.values();
         let here: Vec<_> = here.filter(|local| local.state == EndpointState::Attached).collect();
-        for local in here.iter().take(MOST) {
+        for local in here.iter().take(MAX_CHECKED) {
             match self.look(local.endpoint.id, None).await {
-                Ok(looked) => steps.extend(looked),
+                Ok(results) => steps.extend(results),
                 // The container exited during the check.
                 Err(refusal) => steps.unknown("container", refusal.message),
             }
         }
-        if here.len() > MOST {
+        if here.len() > MAX_CHECKED {
             steps.unknown(
                 "container",
                 format!(
                     "{} more containers were skipped; run `weft ping NAME` to check one",
-                    here.len() - MOST
+                    here.len() - MAX_CHECKED
                 ),
             );
         }

@@ -21,9 +21,9 @@ use crate::{
 };
 
 /// The timeout of a test DNS query.
-const RESOLVER_PATIENCE: Duration = Duration::from_secs(3);
+const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of symlinks to follow when resolving a path in a container.
-const LINKS: usize = 8;
+const MAX_SYMLINKS: usize = 8;
 
 impl Diagnosis {
     /// Checks a local endpoint's interface, default route, gateway and DNS server, and whether a
@@ -49,7 +49,7 @@ impl Diagnosis {
         if let Some(&gateway) =
             attached.gateways.first().filter(|_| attached.gateway_resolver.is_some())
         {
-            gateway_answers(&mut steps, &attached, &sandbox, gateway).await;
+            check_gateway(&mut steps, &attached, &sandbox, gateway).await;
         }
         if attached.reference != Some(Sandbox::Host) {
             resolver(&mut steps, &attached, &sandbox).await;
@@ -65,7 +65,7 @@ impl Diagnosis {
     }
 
     /// Checks an endpoint on any node. A remote endpoint is checked by its own agent.
-    pub(super) async fn look_at(
+    pub(super) async fn check_endpoint(
         &self,
         snapshot: &Snapshot,
         node: NodeId,
@@ -120,7 +120,7 @@ fn interface(steps: &mut Steps, attached: &Attached, inside: &NetnsState) {
     }
 }
 
-async fn gateway_answers(
+async fn check_gateway(
     steps: &mut Steps,
     attached: &Attached,
     sandbox: &Namespace,
@@ -184,22 +184,22 @@ async fn resolver(steps: &mut Steps, attached: &Attached, sandbox: &Namespace) {
     if why_never_asked(name.as_str()).is_some() {
         return steps.passed("resolver", format!("{name} uses DNS server {}", server.ip()));
     }
-    let asked = name.to_string();
-    let said = sandbox
-        .run_async(move || Ok::<_, NamespaceError>(ask_server(server, &asked, RESOLVER_PATIENCE)));
-    match said.await {
-        Ok(Ok(said)) if !said.addresses.is_empty() => {
+    let query = name.to_string();
+    let response =
+        sandbox.run_async(move || Ok::<_, NamespaceError>(ask_server(server, &query, DNS_TIMEOUT)));
+    match response.await {
+        Ok(Ok(response)) if !response.addresses.is_empty() => {
             steps.passed(
                 "resolver",
                 format!("DNS server {} resolves the container's own name, {name}", server.ip()),
             );
         }
-        Ok(Ok(said)) => steps.failed(
+        Ok(Ok(response)) => steps.failed(
             "resolver",
             format!(
                 "DNS server {} does not resolve the container's own name, {name}: {}",
                 server.ip(),
-                said.code
+                response.code
             ),
             format!("run `weft why {name}` to see why the name is hidden"),
         ),
@@ -260,7 +260,7 @@ fn socket(steps: &mut Steps, attached: &Attached, (protocol, port): Port, socket
 /// not to the host's root.
 fn inside(root: &Path, path: &str) -> PathBuf {
     let mut path = root.join(path);
-    for _ in 0..LINKS {
+    for _ in 0..MAX_SYMLINKS {
         let Ok(target) = fs::read_link(&path) else { break };
         path = match target.strip_prefix("/") {
             Ok(below) => root.join(below),
@@ -301,7 +301,7 @@ mod tests {
         .unwrap()
     }
 
-    fn looked(look: impl FnOnce(&mut Steps, &Attached)) -> Vec<(Outcome, String)> {
+    fn results(look: impl FnOnce(&mut Steps, &Attached)) -> Vec<(Outcome, String)> {
         let mut steps = Steps::new("h1".parse().unwrap());
         look(&mut steps, &web());
         steps.into_inner().into_iter().map(|step| (step.outcome, step.evidence)).collect()
@@ -312,7 +312,7 @@ mod tests {
         let at = |sockets: &[&str]| {
             let sockets: Vec<SocketAddr> =
                 sockets.iter().map(|text| text.parse().unwrap()).collect();
-            looked(|steps, web| socket(steps, web, (Protocol::Tcp, 80), &sockets)).remove(0)
+            results(|steps, web| socket(steps, web, (Protocol::Tcp, 80), &sockets)).remove(0)
         };
         for open in ["0.0.0.0:80", "[::]:80", "10.1.0.8:80", "[::ffff:10.1.0.8]:80"] {
             assert_eq!(at(&["127.0.0.1:80", open]).0, Outcome::Passed, "{open}");
@@ -335,7 +335,7 @@ mod tests {
     #[test]
     fn missing_address_and_route_are_detected() {
         let outcomes = |inside: &NetnsState| -> Vec<Outcome> {
-            let steps = looked(|steps, web| interface(steps, web, inside));
+            let steps = results(|steps, web| interface(steps, web, inside));
             steps.into_iter().map(|(outcome, _)| outcome).collect()
         };
         let mut inside = NetnsState::default();

@@ -34,7 +34,7 @@ pub(super) async fn echo(
     target: IpAddr,
     largest: u16,
 ) -> Result<Echo, EchoError> {
-    namespace.run_async(move || Ok(Pinger::open(target)?.ask(largest)?)).await
+    namespace.run_async(move || Ok(Pinger::open(target)?.ping(largest)?)).await
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -55,7 +55,7 @@ struct Pinger {
 }
 
 #[derive(Debug, Eq, PartialEq)]
-enum Answer {
+enum Reply {
     /// An echo reply to the request of this size in bytes.
     Echo(u16),
     /// An ICMP "fragmentation needed" or "packet too big" error that reports this MTU.
@@ -81,10 +81,10 @@ impl Pinger {
         Ok(Self { socket: socket.into(), source, target, identifier: rand::random() })
     }
 
-    fn ask(&self, largest: u16) -> io::Result<Echo> {
+    fn ping(&self, largest: u16) -> io::Result<Echo> {
         let mut echo = Echo::default();
         for _ in 0..ROUNDS {
-            let begun = Instant::now();
+            let started = Instant::now();
             let sizes = SIZES.iter().copied().filter(|size| *size < largest).chain([largest]);
             // Resend every size above the largest reply so far, because its packet may have been
             // lost at random.
@@ -95,13 +95,13 @@ impl Pinger {
                     sent => sent?,
                 }
             }
-            while let Some(left) = PATIENCE.checked_sub(begun.elapsed()) {
+            while let Some(left) = TIMEOUT.checked_sub(started.elapsed()) {
                 match self.receive(left.max(Duration::from_millis(1)))? {
-                    Some((_, Answer::Echo(size))) => {
+                    Some((_, Reply::Echo(size))) => {
                         echo.largest = echo.largest.max(Some(size));
-                        echo.round_trip.get_or_insert_with(|| begun.elapsed());
+                        echo.round_trip.get_or_insert_with(|| started.elapsed());
                     }
-                    Some((by, Answer::TooLarge(mtu))) => echo.narrow = Some((by, mtu)),
+                    Some((by, Reply::TooLarge(mtu))) => echo.narrow = Some((by, mtu)),
                     None => {}
                 }
                 if echo.largest == Some(largest) {
@@ -137,9 +137,9 @@ impl Pinger {
 
     /// Receives one packet and returns its sender and meaning. Returns `None` on timeout or for an
     /// unrelated packet.
-    fn receive(&self, patience: Duration) -> io::Result<Option<(IpAddr, Answer)>> {
+    fn receive(&self, timeout: Duration) -> io::Result<Option<(IpAddr, Reply)>> {
         let mut buffer = [0; 512];
-        self.socket.set_read_timeout(Some(patience))?;
+        self.socket.set_read_timeout(Some(timeout))?;
         match self.socket.recv_from(&mut buffer) {
             Ok((length, from)) => {
                 let answer = answer(&buffer[..length], self.target, self.identifier);
@@ -155,7 +155,7 @@ impl Pinger {
 
 /// Parses a packet from the raw socket. IPv4 packets include the IP header, and IPv6 packets do
 /// not.
-fn answer(packet: &[u8], target: IpAddr, identifier: u16) -> Option<Answer> {
+fn answer(packet: &[u8], target: IpAddr, identifier: u16) -> Option<Reply> {
     let behind_ipv4 = |packet: &[u8]| Some(usize::from(*packet.first()? & 0x0f) * 4);
     let number =
         |bytes: &[u8], at: usize| Some(u16::from_be_bytes(bytes.get(at..at + 2)?.try_into().ok()?));
@@ -164,16 +164,16 @@ fn answer(packet: &[u8], target: IpAddr, identifier: u16) -> Option<Answer> {
     let is_ours = |echo: &[u8]| number(echo, 4) == Some(identifier);
     match (is_v4, message.get(..2)?) {
         (true, [0, _]) | (false, [129, _]) if is_ours(message) => {
-            Some(Answer::Echo(number(message, 6)?))
+            Some(Reply::Echo(number(message, 6)?))
         }
         // Both ICMP errors quote the original packet after their 8-byte header.
         (true, [3, 4]) => {
             let sent = message.get(8..)?;
             let is_ours = is_ours(sent.get(behind_ipv4(sent)?..)?);
-            is_ours.then_some(Answer::TooLarge(number(message, 6)?))
+            is_ours.then_some(Reply::TooLarge(number(message, 6)?))
         }
         (false, [2, _]) => {
-            is_ours(message.get(8 + 40..)?).then_some(Answer::TooLarge(number(message, 6)?))
+            is_ours(message.get(8 + 40..)?).then_some(Reply::TooLarge(number(message, 6)?))
         }
         _ => None,
     }
@@ -184,7 +184,7 @@ fn answer(packet: &[u8], target: IpAddr, identifier: u16) -> Option<Answer> {
 const SIZES: [u16; 14] =
     [100, 576, 1000, 1200, 1280, 1350, 1400, 1420, 1450, 1480, 1492, 1500, 4000, 8900];
 const ROUNDS: usize = 3;
-const PATIENCE: Duration = Duration::from_millis(500);
+const TIMEOUT: Duration = Duration::from_millis(500);
 const HOPS: u8 = 64;
 /// The discard port (RFC 863), used only for a route lookup. No packet is sent to it.
 const DISCARD: u16 = 9;
@@ -201,7 +201,7 @@ mod tests {
         for target in ["127.0.0.1", "::1"] {
             let found = echo(&here, target.parse().unwrap(), 9000).await.unwrap();
             assert_eq!((found.largest, found.narrow), (Some(9000), None), "{target}");
-            assert!(found.round_trip.unwrap() < PATIENCE);
+            assert!(found.round_trip.unwrap() < TIMEOUT);
         }
     }
 
@@ -213,7 +213,7 @@ mod tests {
         packet.extend([3, 4, 0, 0, 0, 0]);
         packet.extend(1400_u16.to_be_bytes());
         sent.icmpv4_echo_request(7, 1500).write(&mut packet, &[]).unwrap();
-        assert_eq!(answer(&packet, target, 7), Some(Answer::TooLarge(1400)));
+        assert_eq!(answer(&packet, target, 7), Some(Reply::TooLarge(1400)));
         assert_eq!(answer(&packet, target, 8), None);
         assert_eq!(answer(&packet[..30], target, 7), None);
     }

@@ -17,7 +17,7 @@ use weft_vxlan::{Namespace, Underlay, advertise_address, probe};
 use super::Steps;
 use crate::config::{AGENT_PORT, Config};
 
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs all host checks, blocking for up to a few seconds. If the agent is `running`, it holds the
 /// UDP ports, so the port check is skipped.
@@ -37,7 +37,7 @@ pub fn examine(steps: &mut Steps, config: &Config, running: bool) {
     let mut ports = vec![agent, config.vxlan_port];
     ports.extend(config.encryption.then_some(config.sealed_port));
     if !running {
-        free(steps, &ports);
+        check_ports_free(steps, &ports);
     }
     firewall(steps, &ports);
     underlay(steps, config);
@@ -45,7 +45,7 @@ pub fn examine(steps: &mut Steps, config: &Config, running: bool) {
 }
 
 /// Checks that no other process is using the UDP ports.
-fn free(steps: &mut Steps, ports: &[u16]) {
+fn check_ports_free(steps: &mut Steps, ports: &[u16]) {
     let bound = |port: &u16| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, *port));
     let taken: Vec<String> =
         ports.iter().filter_map(|port| Some(format!("{port} ({})", bound(port).err()?))).collect();
@@ -129,14 +129,14 @@ fn resolvers(steps: &mut Steps) {
         );
     }
     for server in servers {
-        ask(steps, server);
+        check_dns_server(steps, server);
     }
 }
 
-fn ask(steps: &mut Steps, server: SocketAddr) {
+fn check_dns_server(steps: &mut Steps, server: SocketAddr) {
     let ip: IpAddr = server.ip();
     // Any response is enough. A server can answer `localhost` without recursion (RFC 6761 §6.3).
-    match ask_server(server, "localhost", PATIENCE) {
+    match ask_server(server, "localhost", TIMEOUT) {
         Ok(_) => steps.passed("resolvers", format!("DNS server {ip} responds")),
         Err(error) => steps.failed(
             "resolvers",

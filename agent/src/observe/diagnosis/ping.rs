@@ -18,11 +18,11 @@ use crate::api::{
 };
 
 /// The maximum number of shared networks, or of containers with the same name, to test.
-const MOST: usize = 4;
+const MAX_TARGETS: usize = 4;
 
 /// The largest clock difference between hosts that passes the check. Certificates tolerate up to an
 /// hour, because they are backdated by that much.
-const CLOCK_ERROR: time::Duration = time::Duration::minutes(5);
+const MAX_CLOCK_SKEW: time::Duration = time::Duration::minutes(5);
 
 impl Diagnosis {
     /// Tests the path to a host or container. If `from` is given, the test starts in that
@@ -36,7 +36,7 @@ impl Diagnosis {
         let mut steps = self.steps(&snapshot);
         if let Some(name) = from {
             let starts = find_endpoints(&snapshot, name);
-            let (_, start) = starts.first().ok_or_else(|| nobody(name))?;
+            let (_, start) = starts.first().ok_or_else(|| not_found(name))?;
             if !starts.iter().any(|(_, placed)| placed.node == snapshot.me) {
                 let path = format!("/v1/ping?target={}&from={}", encode(target), encode(name));
                 return self.read(&snapshot, start.node, &path).await;
@@ -59,9 +59,9 @@ impl Diagnosis {
         }
         let found = find_endpoints(&snapshot, target);
         if found.is_empty() {
-            return Err(nobody(target));
+            return Err(not_found(target));
         }
-        for (network, placed) in found.into_iter().take(MOST) {
+        for (network, placed) in found.into_iter().take(MAX_TARGETS) {
             self.ping_container(&mut steps, &snapshot, network, placed, from).await;
         }
         Ok(steps.into_inner())
@@ -170,8 +170,8 @@ impl Diagnosis {
             }
             Ok(echo) => match echo.largest {
                 Some(largest) => {
-                    let by = echo.narrow.map_or_else(String::new, |(by, takes)| {
-                        format!("; router {by} reports MTU {takes}")
+                    let by = echo.narrow.map_or_else(String::new, |(by, mtu)| {
+                        format!("; router {by} reports MTU {mtu}")
                     });
                     steps.failed(
                         "underlay",
@@ -209,7 +209,7 @@ impl Diagnosis {
             let there = there.find(|placed| placed.node == node)?;
             Some((network, self.start(snapshot, network, None)?, there))
         });
-        let shared: Vec<_> = shared.take(MOST).collect();
+        let shared: Vec<_> = shared.take(MAX_TARGETS).collect();
         if shared.is_empty() {
             let name = snapshot.cluster.node_name(node);
             steps.unknown(
@@ -218,7 +218,7 @@ impl Diagnosis {
             );
         }
         for (network, start, there) in shared {
-            self.cross(steps, snapshot, network, start, there).await;
+            self.ping_across(steps, snapshot, network, start, there).await;
         }
     }
 
@@ -234,12 +234,12 @@ impl Diagnosis {
         if placed.node != snapshot.me {
             self.ping_node(steps, snapshot, placed.node).await;
         }
-        match self.look_at(snapshot, placed.node, id, None).await {
-            Ok(looked) => steps.extend(looked),
+        match self.check_endpoint(snapshot, placed.node, id, None).await {
+            Ok(results) => steps.extend(results),
             Err(refusal) => steps.unknown("container", refusal.message),
         }
         match self.start(snapshot, network, from).filter(|start| start.endpoint.id != id) {
-            Some(start) => self.cross(steps, snapshot, network, start, placed).await,
+            Some(start) => self.ping_across(steps, snapshot, network, start, placed).await,
             None => steps.unknown(
                 "network",
                 format!(
@@ -267,7 +267,7 @@ impl Diagnosis {
     }
 
     /// Pings one container from another with packets up to the network's MTU.
-    pub(super) async fn cross(
+    pub(super) async fn ping_across(
         &self,
         steps: &mut Steps,
         snapshot: &Snapshot,
@@ -288,30 +288,30 @@ impl Diagnosis {
             Err(refusal) => return steps.unknown("network", refusal.message),
         };
         for ip in target.endpoint.ips() {
-            let way = format!("{from} to {to} ({ip} on {host}, network {})", network.name);
+            let route = format!("{from} to {to} ({ip} on {host}, network {})", network.name);
             let (evidence, remedy) = match echo(&sandbox, ip, mtu).await {
                 Ok(echo) if echo.largest == Some(mtu) => {
                     let time = echo.round_trip.map(milliseconds).unwrap_or_default();
-                    steps.passed("network", format!("{way}: {mtu}-byte ping in {time}"));
+                    steps.passed("network", format!("{route}: {mtu}-byte ping in {time}"));
                     continue;
                 }
                 Ok(echo) => match echo.largest {
                     Some(largest) => (
                         format!(
-                            "{way}: pings of {largest} bytes succeed, but pings of {mtu} bytes are lost"
+                            "{route}: pings of {largest} bytes succeed, but pings of {mtu} bytes are lost"
                         ),
                         "a link between the hosts has a lower MTU than their interfaces; \
                          raise its MTU"
                             .into(),
                     ),
                     None if target.node == snapshot.me => (
-                        format!("{way}: no reply"),
+                        format!("{route}: no reply"),
                         format!("check the firewall rules inside {to}"),
                     ),
-                    None => (format!("{way}: no reply"), self.open(network)),
+                    None => (format!("{route}: no reply"), self.firewall_remedy(network)),
                 },
                 Err(error) => (
-                    format!("{way}: {}", Chain(&error)),
+                    format!("{route}: {}", Chain(&error)),
                     format!("run `ip route` inside {from} to check its routes"),
                 ),
             };
@@ -320,7 +320,7 @@ impl Diagnosis {
     }
 
     /// Returns a remedy that names the UDP port that `network` needs between hosts.
-    pub(super) fn open(&self, network: &Network) -> String {
+    pub(super) fn firewall_remedy(&self, network: &Network) -> String {
         let port = match network.encrypted {
             true => self.report.encryption().sockets.first().map_or(0, |socket| socket.port()),
             false => self.config.vxlan_port,
@@ -335,7 +335,7 @@ impl Diagnosis {
 fn clock(steps: &mut Steps, name: &str, theirs: &str, now: OffsetDateTime) {
     let Ok(theirs) = OffsetDateTime::parse(theirs, &Rfc3339) else { return };
     let difference = theirs - now;
-    if difference.abs() > CLOCK_ERROR {
+    if difference.abs() > MAX_CLOCK_SKEW {
         steps.failed(
             "clock",
             format!(
@@ -348,7 +348,7 @@ fn clock(steps: &mut Steps, name: &str, theirs: &str, now: OffsetDateTime) {
     }
 }
 
-pub(super) fn nobody(name: &str) -> Refusal {
+pub(super) fn not_found(name: &str) -> Refusal {
     Refusal::missing(format!(
         "no host or container named {name}; run `weft nodes` or `weft ps` to list them"
     ))

@@ -63,9 +63,9 @@ impl Diagnosis {
         let text = read.map_err(|why| {
             failed(format!("request to the agent on {name} ({}) failed: {why}", known.address))
         })?;
-        let understood = serde_json::from_str(&text).map(printable);
-        let understood = understood.and_then(serde_json::from_value);
-        understood.map_err(|_| {
+        let parsed = serde_json::from_str(&text).map(printable);
+        let parsed = parsed.and_then(serde_json::from_value);
+        parsed.map_err(|_| {
             failed(format!(
                 "cannot parse the response from {name}; the agents may be different versions"
             ))
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn control_characters_are_removed() {
-        let said = serde_json::json!({"a": ["\u{1b}[31mred\n"]});
-        assert_eq!(printable(said), serde_json::json!({"a": ["[31mred"]}));
+        let response = serde_json::json!({"a": ["\u{1b}[31mred\n"]});
+        assert_eq!(printable(response), serde_json::json!({"a": ["[31mred"]}));
     }
 }

@@ -19,20 +19,20 @@ use weft_model::{Chain, Liveness, Network, PolicyPort, Protocol};
 use weft_vxlan::{Namespace, NamespaceError};
 
 use super::{
-    Diagnosis, Port, Steps, echo::echo, find_endpoints, in_query, milliseconds, ping::nobody,
+    Diagnosis, Port, Steps, echo::echo, find_endpoints, in_query, milliseconds, ping::not_found,
     sandbox_of,
 };
 use crate::api::{client::encode, types::Step};
 
 /// The maximum number of addresses per name, and of backends per service, to follow.
-const MOST: usize = 4;
+const MAX_FOLLOWED: usize = 4;
 /// The timeout of a DNS query or TCP connection attempt.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 /// The size in bytes of a ping that fits any MTU.
 const SMALL: u16 = 100;
 /// The container checks that matter only for outgoing connections, and are omitted for the
 /// destination.
-const NOT_ON_THE_WAY: [&str; 2] = ["route", "resolver"];
+const OUTBOUND_ONLY_CHECKS: [&str; 2] = ["route", "resolver"];
 
 impl Diagnosis {
     /// Traces a connection from a container to a name or address.
@@ -48,14 +48,15 @@ impl Diagnosis {
     ) -> Result<Vec<Step>, Refusal> {
         let snapshot = self.report.snapshot();
         let starts = find_endpoints(&snapshot, from);
-        let (_, first) = starts.first().ok_or_else(|| nobody(from))?;
+        let (_, first) = starts.first().ok_or_else(|| not_found(from))?;
         let here = starts.iter().find(|(_, placed)| placed.node == snapshot.me);
         let Some((_, placed)) = here else {
             let (from, to, port) = (encode(from), encode(to), in_query(port));
             let path = format!("/v1/trace?from={from}&to={to}{port}");
             return self.read(&snapshot, first.node, &path).await;
         };
-        let local = snapshot.state.endpoints.get(placed.endpoint.id).ok_or_else(|| nobody(from))?;
+        let local =
+            snapshot.state.endpoints.get(placed.endpoint.id).ok_or_else(|| not_found(from))?;
         let mut trace = Trace {
             diagnosis: self,
             snapshot: &snapshot,
@@ -67,7 +68,7 @@ impl Diagnosis {
             Ok(ip) => vec![ip],
             Err(_) => trace.resolve(to).await,
         };
-        for ip in addresses.into_iter().take(MOST) {
+        for ip in addresses.into_iter().take(MAX_FOLLOWED) {
             trace.follow(ip, port).await;
             trace.connect(ip, port).await;
         }
@@ -95,18 +96,18 @@ impl Trace<'_> {
             self.steps.unknown("name", format!("{from} has no weft DNS server"));
             return Vec::new();
         };
-        let (asked, at) = (name.to_owned(), SocketAddr::new(server, 53));
-        let ask = move || Ok::<_, NamespaceError>(ask_server(at, &asked, PATIENCE));
+        let (query, at) = (name.to_owned(), SocketAddr::new(server, 53));
+        let ask = move || Ok::<_, NamespaceError>(ask_server(at, &query, TIMEOUT));
         match self.sandbox.run_async(ask).await {
-            Ok(Ok(said)) if !said.addresses.is_empty() => {
-                let all: Vec<String> = said.addresses.iter().map(ToString::to_string).collect();
+            Ok(Ok(response)) if !response.addresses.is_empty() => {
+                let all: Vec<String> = response.addresses.iter().map(ToString::to_string).collect();
                 self.steps.passed(
                     "name",
                     format!("DNS server {server} resolves {name} to {}", all.join(", ")),
                 );
-                return said.addresses;
+                return response.addresses;
             }
-            Ok(Ok(said)) => {
+            Ok(Ok(response)) => {
                 let records = report.why(name).map(|why| why.records).unwrap_or_default();
                 let hidden = records.into_iter().find_map(|record| {
                     Some(format!(
@@ -119,7 +120,7 @@ impl Trace<'_> {
                     "name",
                     format!(
                         "DNS server {server} returns no address for {name} ({}){hidden}",
-                        said.code
+                        response.code
                     ),
                     format!(
                         "run `weft why {name}` to see which containers and networks have this name"
@@ -252,7 +253,7 @@ impl Trace<'_> {
             "service",
             format!("{ip} is the VIP of service {name}; ready backends: {ready}"),
         );
-        for backend in backends().take(MOST) {
+        for backend in backends().take(MAX_FOLLOWED) {
             let placed = Placed { node: backend.node, endpoint: backend.endpoint, alive: true };
             self.follow_endpoint(network, placed, target).await;
         }
@@ -282,17 +283,17 @@ impl Trace<'_> {
             }
             diagnosis.ping_underlay(&mut self.steps, snapshot, target.node).await;
         }
-        match diagnosis.look_at(snapshot, target.node, id, port).await {
-            Ok(mut looked) => {
-                looked.retain(|step| !NOT_ON_THE_WAY.contains(&step.part.as_str()));
-                self.steps.extend(looked);
+        match diagnosis.check_endpoint(snapshot, target.node, id, port).await {
+            Ok(mut results) => {
+                results.retain(|step| !OUTBOUND_ONLY_CHECKS.contains(&step.part.as_str()));
+                self.steps.extend(results);
             }
             Err(refusal) => {
                 self.steps.unknown("container", format!("{name}: {}", refusal.message));
             }
         }
         if id != local.endpoint.id {
-            diagnosis.cross(&mut self.steps, snapshot, network, local, target).await;
+            diagnosis.ping_across(&mut self.steps, snapshot, network, local, target).await;
         }
     }
 
@@ -336,7 +337,7 @@ impl Trace<'_> {
         let peers = self.diagnosis.report.encryption().peers;
         let mut peers = peers.into_iter().filter(|peer| peer.node_id == target.node);
         if let Some(fault) = peers.find_map(|peer| peer.fault).filter(|_| network.encrypted) {
-            let open = self.diagnosis.open(network);
+            let open = self.diagnosis.firewall_remedy(network);
             self.steps.failed(
                 "encryption",
                 format!("the encrypted tunnel to {node} is down: {fault}"),
@@ -370,13 +371,13 @@ impl Trace<'_> {
                 ),
             };
         };
-        let (target, begun) = (SocketAddr::new(ip, port), Instant::now());
+        let (target, started) = (SocketAddr::new(ip, port), Instant::now());
         let connect = move || -> Result<io::Result<()>, NamespaceError> {
-            Ok(TcpStream::connect_timeout(&target, PATIENCE).map(drop))
+            Ok(TcpStream::connect_timeout(&target, TIMEOUT).map(drop))
         };
         match self.sandbox.run_async(connect).await {
             Ok(Ok(())) => {
-                let time = milliseconds(begun.elapsed());
+                let time = milliseconds(started.elapsed());
                 self.steps.passed("probe", format!("{from} connects to {target} in {time}"));
             }
             Ok(Err(error)) => {

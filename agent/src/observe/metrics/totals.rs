@@ -28,7 +28,7 @@ impl Totals {
     pub(super) fn begin(&mut self) {
         self.readings += 1;
         let readings = self.readings;
-        self.counts.retain(|_, count| readings - count.seen < FORGOTTEN_AFTER);
+        self.counts.retain(|_, count| readings - count.seen < RETENTION_SCRAPES);
     }
 
     /// Returns the monotonic total of the counter `name`, whose raw value is `now`.
@@ -44,7 +44,7 @@ impl Totals {
 
 /// The number of scrapes after which an absent counter is discarded: one day at a 10-second
 /// interval.
-const FORGOTTEN_AFTER: u64 = 8_640;
+const RETENTION_SCRAPES: u64 = 8_640;
 
 #[cfg(test)]
 mod tests {
@@ -61,7 +61,7 @@ mod tests {
             counts.iter().map(total).collect()
         };
         assert_eq!(read(&[3, 5, 5, 1, 4, 0, 2]), [3, 5, 5, 6, 9, 9, 11]);
-        (0..FORGOTTEN_AFTER).for_each(|_| totals.begin());
+        (0..RETENTION_SCRAPES).for_each(|_| totals.begin());
         assert_eq!(totals.total("a".into(), 1), 1);
     }
 }

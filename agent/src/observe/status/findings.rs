@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The time for which a connection failure keeps producing a finding.
-const LATELY: time::Duration = time::Duration::minutes(2);
+const FAILURE_WINDOW: time::Duration = time::Duration::minutes(2);
 
 /// The remaining certificate lifetime below which renewal must have failed repeatedly.
 const RENEWAL_FAILED: time::Duration = time::Duration::days(3);
@@ -39,20 +39,20 @@ impl Report {
         all.extend(disk(&snapshot));
         all.extend(certificate(self.certificate_expires(), now));
         all.extend(members(cluster, *me));
-        let talks = |node| self.carrier.session(node).is_some();
-        all.extend(agents(cluster, *me, talks, &failures, now));
+        let has_session = |node| self.carrier.session(node).is_some();
+        all.extend(agents(cluster, *me, has_session, &failures, now));
         all.extend(self.removal(*me, &failures));
         all.extend(clock(&failures, now));
         all.extend(copied(&failures, now));
         all.extend(self.gossip());
         all.extend(networks(cluster));
-        all.extend(greedy(cluster));
+        all.extend(over_budget_addresses(cluster));
         all.extend(services(cluster));
         all.extend(names(&snapshot));
         all.extend(orphans(&snapshot));
         all.extend(disconnected(&snapshot));
         all.extend(refused_sources(&snapshot, &self.plane.status().borrow()));
-        all.extend(self.unanswered(cluster));
+        all.extend(self.dns_failures(cluster));
         all.extend(self.published_ports());
         all.extend(kernel(&self.tables()));
         all.extend(self.parents(cluster));
@@ -146,7 +146,7 @@ impl Report {
     }
 
     /// Reports networks with local containers whose DNS listener is not running.
-    fn unanswered(&self, cluster: &Cluster) -> Vec<Found> {
+    fn dns_failures(&self, cluster: &Cluster) -> Vec<Found> {
         let faults = self.listeners.faults().into_iter().filter_map(|(id, fault)| {
             let network = cluster.network(id)?;
             // Attaching a container may have started the listener since the failure.
@@ -225,7 +225,7 @@ fn certificate(expires: OffsetDateTime, now: OffsetDateTime) -> Option<Found> {
 /// Reports clock skew, detected from certificates that one host accepts and the other rejects.
 fn clock(failures: &BTreeMap<SocketAddr, LastFailure>, now: OffsetDateTime) -> Option<Found> {
     let mut refused = failures.iter().filter(|(_, last)| {
-        last.failure.reason == FailureReason::Clock && (now - last.at).abs() < LATELY
+        last.failure.reason == FailureReason::Clock && (now - last.at).abs() < FAILURE_WINDOW
     });
     let (address, last) = refused.next()?;
     let more = match refused.count() {
@@ -245,7 +245,7 @@ fn clock(failures: &BTreeMap<SocketAddr, LastFailure>, now: OffsetDateTime) -> O
 fn copied(failures: &BTreeMap<SocketAddr, LastFailure>, now: OffsetDateTime) -> Vec<Found> {
     let reasons = [FailureReason::Copied, FailureReason::OwnIdentity];
     let copies = failures.iter().filter(|(_, last)| {
-        reasons.contains(&last.failure.reason) && (now - last.at).abs() < LATELY
+        reasons.contains(&last.failure.reason) && (now - last.at).abs() < FAILURE_WINDOW
     });
     let finding = |(address, last): (&SocketAddr, &LastFailure)| {
         found(
@@ -313,7 +313,7 @@ fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
 fn agents(
     cluster: &Cluster,
     me: NodeId,
-    talks: impl Fn(NodeId) -> bool,
+    has_session: impl Fn(NodeId) -> bool,
     failures: &BTreeMap<SocketAddr, LastFailure>,
     now: OffsetDateTime,
 ) -> Vec<Found> {
@@ -323,10 +323,11 @@ fn agents(
         let node = member.node.as_ref()?;
         // Require repeated failures, because a single attempt can fail at random and may not be
         // retried soon.
-        let lately = |last: &&LastFailure| last.count > 1 && (now - last.at).abs() < LATELY;
-        let last = failures.get(&node.address).filter(lately)?;
+        let is_recent =
+            |last: &&LastFailure| last.count > 1 && (now - last.at).abs() < FAILURE_WINDOW;
+        let last = failures.get(&node.address).filter(is_recent)?;
         let silent = [FailureReason::Timeout, FailureReason::Unreachable, FailureReason::Closed];
-        (silent.contains(&last.failure.reason) && !talks(member.id)).then(|| {
+        (silent.contains(&last.failure.reason) && !has_session(member.id)).then(|| {
             found(
                 FindingId::AgentUnreachable,
                 format!("node {}", node.name),
@@ -370,7 +371,7 @@ fn networks(cluster: &Cluster) -> Vec<Found> {
 }
 
 /// Reports nodes that request more address space while holding too many unused addresses.
-fn greedy(cluster: &Cluster) -> Vec<Found> {
+fn over_budget_addresses(cluster: &Cluster) -> Vec<Found> {
     let refused = |network: &Network| {
         let refused = cluster.refused(network);
         let network = network.name.clone();
@@ -523,9 +524,9 @@ mod tests {
             let last = LastFailure { failure: failure.clone(), at: now, count };
             BTreeMap::from([("192.0.2.2:6790".parse().unwrap(), last)])
         };
-        let found = |talks: bool, count, later| {
+        let found = |has_session: bool, count, later| {
             let now = now + time::Duration::minutes(later);
-            agents(&cluster, node_id(1), |_| talks, &failures(count), now).len()
+            agents(&cluster, node_id(1), |_| has_session, &failures(count), now).len()
         };
         assert_eq!(found(false, 2, 0), 1);
         assert_eq!([found(true, 2, 0), found(false, 1, 0), found(false, 2, 3)], [0; 3]);

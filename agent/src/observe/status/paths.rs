@@ -158,9 +158,9 @@ impl Readings<'_> {
 /// Formats the first few `items` as an English list, followed by the number of omitted items.
 fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
     let mut items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
-    let more = items.len().saturating_sub(MOST_NAMED);
+    let more = items.len().saturating_sub(MAX_LISTED);
     if more > 0 {
-        items.truncate(MOST_NAMED);
+        items.truncate(MAX_LISTED);
         items.push(format!("{more} more"));
     }
     let last = items.pop().unwrap_or_default();
@@ -171,7 +171,7 @@ fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
 }
 
 /// The maximum number of hosts or networks that one finding lists by name.
-const MOST_NAMED: usize = 5;
+const MAX_LISTED: usize = 5;
 
 #[cfg(test)]
 mod tests {

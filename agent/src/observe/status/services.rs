@@ -132,13 +132,13 @@ impl Report {
     /// including the published ports of services that those endpoints back.
     pub fn ports(&self, endpoint: &str) -> Result<Vec<PublishedPort>, Refusal> {
         let snapshot = self.snapshot();
-        let is_meant = |id: EndpointId, name: &Label| {
+        let is_match = |id: EndpointId, name: &Label| {
             name.as_str() == endpoint
                 || (endpoint.len() >= 8 && id.to_string().starts_with(endpoint))
         };
         let here = snapshot.state.endpoints.by_id.values();
         let here: Vec<_> =
-            here.filter(|local| is_meant(local.endpoint.id, &local.endpoint.name)).collect();
+            here.filter(|local| is_match(local.endpoint.id, &local.endpoint.name)).collect();
         if here.is_empty() {
             return Err(Refusal::missing(format!(
                 "endpoint {endpoint} not found on this host; run `weft ps` to list endpoints"

@@ -7,7 +7,7 @@ use weft_control::{Snapshot, cluster::BackendState, refusal::Refusal};
 use weft_dns::{Directory, Entry, Said, would_answer};
 use weft_model::{DnsName, Endpoint, EndpointId, Liveness, Member, Network};
 
-use super::{Report, asked_below, label};
+use super::{Report, label, relative_name};
 use crate::api::types::{NameRecord, NetworkAnswer, Why};
 
 impl Report {
@@ -17,18 +17,18 @@ impl Report {
     ///
     /// Fails if `name` is not a valid DNS name.
     pub fn why(&self, name: &str) -> Result<Why, Refusal> {
-        let asked: DnsName =
+        let query: DnsName =
             name.parse().map_err(|error| Refusal::field("name", format!("{error}")))?;
         let (snapshot, directory) = (self.snapshot(), self.names.borrow().clone());
         let mut networks: Vec<_> = snapshot.cluster.networks().collect();
         networks.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
         let mut why = Why { name: name.to_owned(), records: Vec::new(), answers: Vec::new() };
         for network in networks {
-            let inside = asked_below(&asked, network, &self.domain);
+            let inside = relative_name(&query, network, &self.domain);
             why.records.extend(records(&snapshot, &directory, network, inside));
-            let said = would_answer(&directory, network.id, name);
-            let said = said.map_err(|error| Refusal::field("name", error.to_string()))?;
-            why.answers.push(answer(network, said));
+            let response = would_answer(&directory, network.id, name);
+            let response = response.map_err(|error| Refusal::field("name", error.to_string()))?;
+            why.answers.push(answer(network, response));
         }
         Ok(why)
     }
@@ -89,8 +89,8 @@ fn records(
                 continue;
             }
             let own_name = by_name && state.is_none();
-            let hidden = unheard(snapshot, network, member, endpoint)
-                .or_else(|| unready(state))
+            let hidden = excluded(snapshot, network, member, endpoint)
+                .or_else(|| not_ready(state))
                 .or_else(|| {
                     let taken = own_name && definition.is_some() && bare == name;
                     taken.then(|| {
@@ -113,7 +113,7 @@ fn records(
 
 /// Returns the reason why an endpoint is excluded from the cluster view: a network conflict, an
 /// unreachable node or an unconfirmed address.
-fn unheard(
+fn excluded(
     snapshot: &Snapshot,
     network: &Network,
     member: &Member,
@@ -138,7 +138,7 @@ fn unheard(
         .then(|| format!("the owner of its address block has not delegated the address to {node}"))
 }
 
-fn unready(state: Option<&BackendState>) -> Option<String> {
+fn not_ready(state: Option<&BackendState>) -> Option<String> {
     match state? {
         BackendState::Ready => None,
         BackendState::Unhealthy(reason) => Some(format!("its health check is failing: {reason}")),
@@ -152,12 +152,12 @@ fn unready(state: Option<&BackendState>) -> Option<String> {
 /// yet.
 fn unreachable(directory: &Directory, network: &Network, endpoint: &Endpoint) -> Option<String> {
     let own = endpoint.id.short();
-    let said = would_answer(
+    let response = would_answer(
         directory,
         network.id,
         &format!("{own}.{}.{}", network.name, directory.domain()),
     );
-    let answered = said.is_ok_and(|said| !said.addresses.is_empty());
+    let answered = response.is_ok_and(|response| !response.addresses.is_empty());
     (!answered).then(|| {
         "this host has no forwarding entry for it yet; run `weft status` for the cause".to_owned()
     })

@@ -1,4 +1,4 @@
-//! `weft-netavark` called as podman 5 and netavark call it, with a real agent behind it.
+//! Calls `weft-netavark` as Podman 5 and netavark would, against real agents.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use weft_testbed::{Host, Lab, eventually};
 const SOON: Duration = Duration::from_secs(20);
 const PODMAN_5: &str = include_str!("../../../agent/tests/engines/podman-5.4.jsonl");
 
-/// What podman 5.4 put on standard input for `call`.
+/// Returns the stdin recorded from Podman 5.4 for the subcommand `call`.
 fn recorded(call: &str) -> anyhow::Result<Value> {
     for line in PODMAN_5.lines() {
         let line: Value = serde_json::from_str(line)?;
@@ -20,7 +20,7 @@ fn recorded(call: &str) -> anyhow::Result<Value> {
     anyhow::bail!("{call} was not recorded")
 }
 
-/// Calls the driver by the path at which netavark finds it.
+/// Runs the plugin under its netavark path, and returns the exit code and the JSON output.
 fn call(host: &Host, arguments: &[&str], input: &Value) -> anyhow::Result<(i32, Value)> {
     let script = r#"printf %s "$1" >/run/input; shift; exec "$@" </run/input"#;
     let program = host.dir().join("bin/netavark/weft").display().to_string();
@@ -62,7 +62,7 @@ fn what_podman_5_4_sent_attaches_a_container_that_others_find() -> anyhow::Resul
     let (create, mut setup) = (recorded("create")?, recorded("setup")?);
     ensure!(ok(host, &["info"], &Value::Null)?["api_version"] == "1.0.0", "another version");
 
-    // Podman on each host makes the network; the cluster's is one.
+    // Podman creates the network on each host, and all of them map to one cluster network.
     for host in lab.hosts() {
         let made = eventually(SOON, "the network is made", || ok(host, &["create"], &create))?;
         ensure!(made == create, "create changed the network: {made}");
@@ -71,7 +71,7 @@ fn what_podman_5_4_sent_attaches_a_container_that_others_find() -> anyhow::Resul
     ensure!(networks[1]["id"].is_null(), "{networks}");
     ensure!(networks[0]["pools"][0]["subnet"] == "10.93.0.0/24", "{networks}");
 
-    // It was called with a published port, and nobody had said who publishes it.
+    // The recorded call has a port mapping, which requires the network option `ports`.
     let (a, b) = (["setup", "/run/netns/a"], ["setup", "/run/netns/b"]);
     refused(host, &a, &setup, &["port_mappings", "8077", "ports=here", "ports=elsewhere"])?;
     setup["network"]["options"]["ports"] = json!("elsewhere");
@@ -104,20 +104,20 @@ fn what_podman_5_4_sent_attaches_a_container_that_others_find() -> anyhow::Resul
         client.reaches(name, SOON)?;
     }
 
-    // The other host's podman knows nothing of the address that this one gave out.
+    // Podman allocates addresses per host, so h2 may request an address that is in use on h1.
     let mut same = setup.clone();
     same["container_id"] = json!("0123456789abcdef");
     same["container_name"] = json!("nv2");
     same["network_options"]["aliases"] = json!(["second"]);
     other.sh("ip netns add b")?;
     refused(other, &b, &same, &["10.93.0.2", "--ip-range"])?;
-    // Without a choice of podman's weft makes one.
+    // If Podman passes no address, weft allocates one.
     same["network_options"]["static_ips"] = Value::Null;
     let answer = ok(other, &b, &same)?;
     ensure!(answer["interfaces"]["eth0"]["subnets"][0]["ipnet"] != "10.93.0.2/24", "{answer}");
     client.reaches("second", SOON)?;
 
-    // A second network of the same container leads out if its metric is the lower one.
+    // A second network takes over the default route if its metric is lower.
     let (mut other_network, mut second) = (create.clone(), setup.clone());
     for network in [&mut other_network, &mut second["network"]] {
         network["name"] = json!("lead");
@@ -146,9 +146,9 @@ fn what_podman_5_4_sent_attaches_a_container_that_others_find() -> anyhow::Resul
     refused(host, &b, &strange, &["colour", "red"])?;
     strange["network"]["options"] = json!({"metric": "low"});
     refused(host, &b, &strange, &["metric", "low"])?;
-    // What was refused can be removed all the same.
+    // Teardown succeeds even with options that setup rejected.
     ok(host, &["teardown", "/run/netns/b"], &strange)?;
-    // The cluster's network has ended, as nothing used it; podman still has its own.
+    // Setup recreates a cluster network that was removed while Podman still lists it.
     host.weft("network rm lead")?.ok()?;
     let mut late = second.clone();
     (late["container_id"], late["container_name"]) = (json!("ab12"), json!("nv4"));

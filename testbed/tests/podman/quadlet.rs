@@ -1,4 +1,4 @@
-//! Podman's containers as units of systemd, with the files of `deploy/examples/quadlet`.
+//! Podman containers as systemd units, using the files in `deploy/examples/quadlet`.
 
 use std::{env, fs, path::Path};
 
@@ -8,7 +8,7 @@ use weft_testbed::{IMAGE, Lab, Machine, eventually, make_image};
 const NETWORK: &str = include_str!("../../../deploy/examples/quadlet/app.network");
 const CONTAINER: &str = include_str!("../../../deploy/examples/quadlet/web.container");
 
-/// What podman needs in a system that is a container itself, and has no controllers for limits.
+/// Podman settings for a system that is itself a container and has no cgroup controllers.
 const PODMAN: &str =
     "[containers]\npids_limit = 0\n[engine]\nruntime = \"runc\"\nenable_port_reservation = false\n";
 const POLICY: &str = r#"{"default":[{"type":"insecureAcceptAnything"}]}"#;

@@ -1,4 +1,4 @@
-//! Draining: a backend leaves its service without a connection that fails.
+//! Draining, which removes a backend from its service without breaking any connection.
 
 use std::{
     io::{BufRead as _, BufReader, Write as _},
@@ -38,7 +38,7 @@ fn what_is_drained_keeps_its_connections_and_gets_no_new_ones() -> anyhow::Resul
     })?;
 
     let host = lab.host(1);
-    // Whoever asks at once how far it is finds it draining, not done.
+    // A status check right after the drain starts must report it as in progress, never as finished.
     for _ in 0..20 {
         host.weft("drain one --timeout 1ms")?.refused(4, &["one on app"])?;
         host.weft("drain one --undo")?.ok()?;
@@ -57,7 +57,7 @@ fn what_is_drained_keeps_its_connections_and_gets_no_new_ones() -> anyhow::Resul
     }
     held.ask("still there?")?;
 
-    // An agent that starts again goes on with it.
+    // The drain persists across an agent restart.
     host.stop_agent(Stop::Killed)?;
     held.ask("without an agent?")?;
     host.start_agent()?;
@@ -92,7 +92,7 @@ fn what_is_drained_keeps_its_connections_and_gets_no_new_ones() -> anyhow::Resul
     for _ in 0..20 {
         only_two()?;
     }
-    // A socket of the test's would keep the container's namespace.
+    // Close the test's sockets, which would keep the container's namespace alive.
     drop(servers);
     host.weft("drain one --stop")?.ok()?;
     eventually(SOON, "it has ended", || match state(lab.host(2), "one") {
@@ -140,7 +140,7 @@ fn all_backends_are_replaced_under_load_and_no_request_fails() -> anyhow::Result
             })
         })
         .collect();
-    // The first connections of a thousand come at once.
+    // Let the initial burst of about a thousand connections settle.
     pace(Duration::from_secs(2));
     let replaced = (1..=3).try_for_each(|index| -> anyhow::Result<()> {
         let host = lab.host(index);
@@ -193,7 +193,7 @@ fn a_backend_that_is_killed_fails_its_own_connections_alone() -> anyhow::Result<
         Ok(lines)
     })?;
 
-    // Its process ends, and the kernel closes what it had.
+    // Imitate a crash of the server on web3 by closing all its sockets.
     drop(servers.remove(2));
     let killed = Instant::now();
     let bound = Duration::from_millis(200 * 2 + 200 + 500);
@@ -220,7 +220,7 @@ fn a_process_of_weft_run_ends_when_its_work_is_done() -> anyhow::Result<()> {
     lab.create_network("app --subnet 10.55.0.0/24")?;
     let (host, client) = (lab.host(1), lab.host(2).container("client")?);
     client.attach("app", "")?;
-    // It says when it is told to end, and ends with a status of its own.
+    // The server creates a file when it receives SIGTERM, and then exits.
     let script = host.dir().join("serve.py");
     std::fs::write(&script, SERVE)?;
     let log = host.dir().join("said");
@@ -253,7 +253,7 @@ fn a_process_of_weft_run_ends_when_its_work_is_done() -> anyhow::Result<()> {
         Ok(())
     })?;
 
-    // In the foreground, with its own exit code.
+    // In the foreground, `weft run` returns the command's exit code.
     let run = ["run", "--network", "app", "--name", "web", "--service", "web", "--"];
     let ran = host.weft_args(&[&run[..], &["sh", "-c", "exit 7"]].concat())?;
     ensure!(ran.code == 7, "{ran}");
@@ -266,7 +266,7 @@ fn a_process_of_weft_run_ends_when_its_work_is_done() -> anyhow::Result<()> {
         ensure!(alive.code != 0, "{alive}");
         Ok(())
     })?;
-    // Without a supervisor it is the process itself.
+    // With `--drain-timeout 0` there is no supervisor, and `weft run` execs the command.
     let pid =
         host.weft("run -d --network app --name bare --drain-timeout 0 -- sleep 1000")?.ok()?;
     eventually(SOON, "the process becomes the command", || {
@@ -278,12 +278,12 @@ fn a_process_of_weft_run_ends_when_its_work_is_done() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A client's; there are three.
+/// The load from each of the three clients.
 const PRESSURE: Pressure = Pressure { connections: 350, threads: 1 };
-/// How long news may take while the machine does nothing but serve.
+/// Timeout for state changes to propagate while the machine is saturated.
 const UNDER_LOAD: Duration = Duration::from_secs(40);
 
-/// Declares the service `web`, with a check unless that is null; returns its virtual address.
+/// Creates the service `web`, with a health check unless `check` is null, and returns its VIP.
 fn declare(lab: &Lab, check: &Value) -> anyhow::Result<IpAddr> {
     let body = json!({"name": "web", "network": "app", "check": check});
     let answer = api_call(lab.host(1), "POST", "/v1/services", &body.to_string())?;
@@ -335,8 +335,7 @@ fn web(host: &Arc<Host>, name: &str) -> anyhow::Result<(Container, WebServer)> {
     Ok((container, nginx))
 }
 
-/// A server that says its container's name, and then every line that it is told, until the client
-/// closes the connection.
+/// A TCP server that sends its container's name, then echoes lines until the client disconnects.
 struct Lines {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -391,7 +390,7 @@ impl Drop for Lines {
     }
 }
 
-/// A connection to one of the [`Lines`].
+/// A client connection to a [`Lines`] server.
 struct Line {
     name: String,
     stream: TcpStream,

@@ -1,5 +1,5 @@
-//! What `deploy/examples` tells people to do, done as it stands there. `deploy/deps.sh web` installs
-//! the programs.
+//! Runs the examples in `deploy/examples` as written. `deploy/deps.sh web` installs the required
+//! programs.
 
 use std::{
     collections::BTreeSet,
@@ -95,18 +95,18 @@ fn the_examples_run_one_after_the_other_on_one_cluster() -> anyhow::Result<()> {
     let path = haproxy.display().to_string();
     let _haproxy = Daemon::start(host, "haproxy", &["haproxy", "-db", "-f", &path])?;
     answers("http://127.0.0.1:8083/")?;
-    // What came first goes on.
+    // The earlier examples still work.
     answers("http://127.0.0.1:8081/")?;
     answers(&format!("http://{}:8080/", host.address()))?;
     lab.finish();
     Ok(())
 }
 
-/// Three hosts in a cluster, each with pages of its own for nginx.
+/// Builds a three-host cluster in which each host's nginx serves its hostname.
 fn three_hosts() -> anyhow::Result<Lab> {
     let lab = Lab::cluster(3)?;
     for host in lab.hosts() {
-        // What a host of its own has, and these three have together.
+        // Lab hosts share the root file system, so give each its own web root and log directory.
         host.sh("mkdir -p /var/lib/nginx
              for dir in /var/www/html /var/log/nginx; do mount -t tmpfs tmpfs $dir; done
              hostname >/var/www/html/index.html")?;
@@ -114,7 +114,7 @@ fn three_hosts() -> anyhow::Result<Lab> {
     Ok(lab)
 }
 
-/// The commands of weft that the comment at the beginning of a file has people run.
+/// Returns the `weft` commands listed in the header comment of an example file.
 fn commands(path: &Path) -> anyhow::Result<Vec<String>> {
     let text = fs::read_to_string(path)?;
     let comment = text.lines().map_while(|line| line.strip_prefix('#'));
@@ -127,8 +127,8 @@ fn commands(path: &Path) -> anyhow::Result<Vec<String>> {
     Ok(commands)
 }
 
-/// Traefik is in no package: what can be said without it is that its files are of the form that its
-/// documentation gives, and name what the web example makes.
+/// Traefik is not packaged, so this test does not run it. It checks only that the files have the
+/// documented structure and refer to the web example's service.
 #[test]
 fn the_traefik_example_is_of_the_documented_form() -> anyhow::Result<()> {
     let main = paths(&fs::read_to_string(example("traefik/traefik.yml"))?);
@@ -147,7 +147,7 @@ fn the_traefik_example_is_of_the_documented_form() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// `KEY.KEY=VALUE` for each value of the YAML that examples use: maps and lists by indentation.
+/// Flattens simple block-style YAML into one `KEY.KEY=VALUE` string per value.
 fn paths(yaml: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut above: Vec<(usize, String)> = Vec::new();

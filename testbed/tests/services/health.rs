@@ -1,4 +1,4 @@
-//! Checks of services: a backend gets connections exactly while it can serve.
+//! Health checks: a backend gets connections only while it is healthy.
 
 use std::{
     collections::BTreeMap,
@@ -20,13 +20,13 @@ use weft_testbed::{By, Container, Echo, Host, Lab, Stop, api_call, eventually, h
 
 const SOON: Duration = Duration::from_secs(10);
 const PORT: u16 = 7000;
-/// Milliseconds between probes, and of patience with one.
+/// The probe interval and the probe timeout, in milliseconds.
 const INTERVAL: u64 = 200;
 const TIMEOUT: u64 = 200;
-/// Failures in a row, and successes.
+/// The number of consecutive failures, and of successes, that changes a backend's state.
 const FALL: u64 = 2;
 const RISE: u64 = 2;
-/// What the documentation promises: interval × fall + timeout, and what news takes.
+/// The documented detection time, interval × fall + timeout, plus 500 ms for propagation.
 const BOUND: Duration = Duration::from_millis(INTERVAL * FALL + TIMEOUT + 500);
 
 #[test]
@@ -83,9 +83,9 @@ fn backends_are_asked_on_every_kind_of_network() -> anyhow::Result<()> {
         declare_as(host, network, json!({"tcp": {"port": PORT}}))?;
         let backend = host.container(&format!("on-{network}"))?;
         backend.attach(network, "--service web")?;
-        // It can be reached without its own loopback interface.
+        // The probe must not depend on the container's loopback interface.
         backend.sh("ip link set lo down")?;
-        // A listener at the endpoint's address alone.
+        // Listen on the endpoint's address only.
         let own = backend.on(network)?.ips().next().context("an address")?;
         let listener = backend.inside(|| Ok(TcpListener::bind(SocketAddr::new(own, PORT))?))?;
         eventually(SOON, &format!("it is healthy on {network}"), || {
@@ -177,7 +177,7 @@ fn a_program_of_the_host_decides_and_no_other_is_run() -> anyhow::Result<()> {
     let reason = is(host, "one", "unhealthy", SOON)?;
     ensure!(reason.contains("seen") && reason.contains("checks"), "{reason}");
 
-    // It must be the container's namespace that the program looks at.
+    // The script verifies that it runs in the container's network namespace.
     fs::create_dir_all(&programs)?;
     let script = "#!/bin/sh\nip -o address show dev eth0 | grep -qw \"$WEFT_ADDRESS\" || exit 9\n\
                   [ \"$WEFT_NAME $WEFT_SERVICE $WEFT_NETWORK\" = 'one web app' ] || exit 8\n\
@@ -256,7 +256,7 @@ fn backends_of_a_dead_host_get_nothing_after_five_seconds() -> anyhow::Result<()
     Ok(())
 }
 
-/// Declares the service `web` with a check, and returns its virtual addresses as targets.
+/// Creates the service `web` with a health check, and returns its VIPs with the test port.
 fn declare(lab: &Lab, network: &str, probe: Value) -> anyhow::Result<Vec<SocketAddr>> {
     declare_as(lab.host(1), network, probe)?;
     let mut vips = Vec::new();
@@ -296,7 +296,7 @@ fn service(host: &Host, network: &str) -> anyhow::Result<Value> {
     Ok(answer.body)
 }
 
-/// The state of a backend as `host` sees it, and the reason.
+/// Returns a backend's state and the reason for it, as reported by `host`.
 fn backend_of(host: &Host, network: &str, name: &str) -> anyhow::Result<(String, String)> {
     let service = service(host, network)?;
     let backends = service.get("backends").and_then(Value::as_array).context("backends")?;
@@ -306,7 +306,7 @@ fn backend_of(host: &Host, network: &str, name: &str) -> anyhow::Result<(String,
     Ok((text("state"), text("reason")))
 }
 
-/// Waits until `host` sees a backend in `state`; returns the reason.
+/// Waits until `host` reports the backend `name` in `state`, and returns the reason.
 fn is(host: &Host, name: &str, state: &str, deadline: Duration) -> anyhow::Result<String> {
     eventually(deadline, &format!("{} sees {name} {state}", host.name()), || {
         let (now, reason) = backend_of(host, "app", name)?;
@@ -315,7 +315,7 @@ fn is(host: &Host, name: &str, state: &str, deadline: Duration) -> anyhow::Resul
     })
 }
 
-/// Waits until all hosts see a backend in `state`; returns how long that took.
+/// Waits until all hosts report the backend `name` in `state`, and returns the elapsed time.
 fn until(lab: &Lab, name: &str, state: &str, deadline: Duration) -> anyhow::Result<Duration> {
     let start = Instant::now();
     for host in lab.hosts() {
@@ -331,7 +331,7 @@ fn serving(host: &Arc<Host>, name: &str) -> anyhow::Result<(Container, Echo)> {
     Ok((container, echo))
 }
 
-/// Asks each target so many times; how often each backend answered.
+/// Sends `times` requests to each target and returns the number of replies per backend.
 fn names(
     from: &Container,
     targets: &[SocketAddr],
@@ -353,7 +353,7 @@ fn only(from: &Container, targets: &[SocketAddr], name: &str, times: usize) -> a
     Ok(())
 }
 
-/// A server that answers as it is told, and keeps what it was asked last.
+/// An HTTP server with a configurable response, which records the last request.
 struct Web {
     says: Arc<Mutex<String>>,
     asked: Arc<Mutex<String>>,

@@ -1,4 +1,4 @@
-//! Published ports: every host leads to every backend, and the backend sees who asks.
+//! Published service ports: every host forwards to every backend and preserves the client address.
 
 use std::{
     collections::BTreeMap,
@@ -11,11 +11,11 @@ use anyhow::{Context as _, ensure};
 use weft_testbed::{Answer, By, Container, Echo, Lab, eventually};
 
 const SOON: Duration = Duration::from_secs(10);
-/// Where the containers serve, and at which port of the hosts.
+/// The port on which the containers listen. `PORT` is the published port on the hosts.
 const TARGET: u16 = 7000;
 const PORT: u16 = 8080;
 
-/// Three hosts, a backend of the service `web` on each, and a client on none of them.
+/// Three hosts, each with a backend of the service `web`, and a client outside the cluster.
 struct Site {
     lab: Lab,
     backends: Vec<(Container, Echo)>,
@@ -41,13 +41,14 @@ impl Site {
         Ok(Self { lab, backends, client })
     }
 
-    /// The published port at host `index`, of both families.
+    /// Returns the IPv4 and IPv6 socket addresses of the published port on host `index`.
     fn targets(&self, index: u8) -> [SocketAddr; 2] {
         let v6 = format!("fd98::1{index}").parse().expect("an address");
         [self.lab.host(index).address(), v6].map(|ip: IpAddr| SocketAddr::new(ip, PORT))
     }
 
-    /// Asks so many times, each by a connection of its own; how often each backend answered.
+    /// Opens `times` connections and counts the replies per backend and per observed client
+    /// address.
     fn spread(&self, by: By, target: SocketAddr, times: u32) -> anyhow::Result<Spread> {
         let mut spread = Spread::default();
         for _ in 0..times {
@@ -58,7 +59,7 @@ impl Site {
         Ok(spread)
     }
 
-    /// Waits until each backend answers by the port of each host.
+    /// Waits until every backend is reachable through the published port of every host.
     fn settle(&self) -> anyhow::Result<()> {
         for index in 1..=3 {
             for target in self.targets(index) {
@@ -80,7 +81,7 @@ struct Spread {
 }
 
 impl Spread {
-    /// Pearson's statistic against equal shares.
+    /// Returns Pearson's chi-squared statistic against a uniform distribution.
     fn chi_square(&self) -> f64 {
         let total: u32 = self.names.values().sum();
         let expected = f64::from(total) / self.names.len() as f64;
@@ -104,7 +105,7 @@ fn every_host_spreads_connections_over_all_backends_which_see_the_client() -> an
         for (target, client) in site.targets(index).into_iter().zip(clients) {
             for by in [By::Tcp, By::Udp] {
                 let spread = site.spread(by, target, 240)?;
-                // Two degrees of freedom: one in a million is above by chance.
+                // With two degrees of freedom, 27.6 is exceeded by chance once in a million runs.
                 let chi = spread.chi_square();
                 ensure!(spread.names.len() == 3 && chi < 27.6, "{by:?} {target}: {chi} {spread:?}");
                 ensure!(spread.clients.keys().eq([&client]), "{by:?} {target}: {spread:?}");
@@ -156,7 +157,7 @@ fn a_port_that_is_bound_to_loopback_is_for_the_host_alone() -> anyhow::Result<()
     eventually(SOON, "the host reaches it", || By::Tcp.ask(&host, here))?;
     let outer = SocketAddr::new(site.lab.host(1).address(), PORT);
     ensure!(By::Tcp.ask(&site.client, outer).is_err(), "reached at the host's address");
-    // A neighbour that routes the loopback network to the host gets nowhere.
+    // A neighbour must not reach the port by routing 127.0.0.1 to the host.
     site.lab.underlay_sh(&format!(
         "sysctl -qw net.ipv4.conf.br0.route_localnet=1
          ip route replace 127.0.0.1/32 via {} dev br0 table 99
@@ -173,12 +174,12 @@ fn a_port_that_is_bound_to_loopback_is_for_the_host_alone() -> anyhow::Result<()
 fn a_host_that_is_switched_off_takes_nobody_with_it() -> anyhow::Result<()> {
     let mut site = Site::build("", "")?;
     site.settle()?;
-    // Clients of one ingress do not notice that another goes, with the backend on a third.
+    // Clients connect through h1 while h2 fails. Failures must stop within five seconds.
     let [target, _] = site.targets(1);
     let asked = Instant::now();
     site.lab.host(2).power_off()?;
     site.backends.remove(1);
-    // When those began that failed, and how many there were in all.
+    // The start time and error of each failed request, and the total number of requests.
     let (mut failures, mut asks) = (Vec::new(), 0);
     while asked.elapsed() < Duration::from_secs(8) {
         let begin = asked.elapsed();
@@ -219,7 +220,7 @@ fn a_udp_client_that_never_pauses_follows_its_backend() -> anyhow::Result<()> {
         let name = eventually(deadline, "an answer", || ask().context("silence"))?;
         Ok((name, begin.elapsed()))
     };
-    // One backend after the other goes, the one that this client has; to the last.
+    // Remove the backend that currently serves the flow, until none is left.
     while !site.backends.is_empty() {
         let (name, took) = reached(Duration::from_secs(2))?;
         ensure!(took < Duration::from_secs(1), "{name} answers after {took:?}");
@@ -228,7 +229,7 @@ fn a_udp_client_that_never_pauses_follows_its_backend() -> anyhow::Result<()> {
         container.detach("app")?;
         drop(echo);
     }
-    // While it goes on sending to none, one comes.
+    // The flow keeps sending without any backend, and must pick up a new one.
     ensure!(ask().is_none(), "answered by nobody");
     site.backends.push(backend(&site.lab, 2, "late")?);
     let (name, took) = reached(Duration::from_secs(2))?;

@@ -1,5 +1,5 @@
-//! Services under load while everything about them changes at random. `WEFT_SOAK_SECONDS` says for how
-//! long (40), `WEFT_SOAK_SEED` repeats a run.
+//! Soak test of a service under load and random changes. `WEFT_SOAK_SECONDS` sets the duration
+//! (default 40) and `WEFT_SOAK_SEED` reproduces a run.
 
 use std::{
     collections::BTreeMap,
@@ -20,23 +20,23 @@ use weft_testbed::{Container, Echo, Lab, eventually, in_network_namespace, pace}
 const SOON: Duration = Duration::from_secs(15);
 const TARGET: u16 = 7000;
 const PORT: u16 = 8080;
-/// How long whoever asks waits: a connection whose backend has just died gets another one when its
-/// client sends again, after one second or three.
+/// The client timeout. If a backend has just died, the connection moves to another backend when the
+/// SYN is retransmitted after one or three seconds.
 const PATIENCE: Duration = Duration::from_secs(6);
-/// How long after a backend died without notice a connection may still be refused in its place.
+/// The time after a backend crash during which connections may still fail.
 const UNNOTICED: Duration = Duration::from_secs(2);
-/// The same where a whole host is lost: a connection that it had accepted is never answered.
+/// The time after a host failure during which connections may still fail.
 const UNHEARD: Duration = Duration::from_secs(8);
 
-/// Everything that was asked, and what came of it.
+/// The outcome of all requests.
 #[derive(Default)]
 struct Record {
     answers: BTreeMap<String, u64>,
-    /// When it was asked, and why there was no answer, or a wrong one.
+    /// The start time and error of each request that failed or got a wrong reply.
     failures: Vec<(Instant, String)>,
 }
 
-/// Clients that ask without a pause.
+/// Client threads that send requests continuously.
 struct Load {
     stop: Arc<AtomicBool>,
     record: Arc<Mutex<Record>>,
@@ -44,7 +44,8 @@ struct Load {
 }
 
 impl Load {
-    /// Asks from each namespace at its target; the backend must see `client`.
+    /// Starts one client per entry: its namespace, its target, and the source address that the
+    /// backend must see.
     fn start(places: Vec<(PathBuf, SocketAddr, IpAddr)>) -> Self {
         let (stop, record) = (Arc::new(AtomicBool::new(false)), Arc::<Mutex<Record>>::default());
         let threads = places.into_iter().map(|(from, target, client)| {
@@ -74,7 +75,8 @@ impl Load {
     }
 }
 
-/// Who answers.
+/// Sends one request, checks the client address that the backend saw, and returns the backend's
+/// name.
 fn ask(from: &Path, target: SocketAddr, client: IpAddr) -> anyhow::Result<String> {
     let text = in_network_namespace(from, || {
         let mut stream = TcpStream::connect_timeout(&target, PATIENCE)?;
@@ -84,12 +86,12 @@ fn ask(from: &Path, target: SocketAddr, client: IpAddr) -> anyhow::Result<String
         Ok(text)
     })?;
     let (name, seen) = text.trim().split_once(' ').context("it ended without an answer")?;
-    // A container that is its own backend is seen as the gateway.
+    // No client here is its own backend, so the source address is never translated.
     ensure!(seen == client.to_string(), "{name} sees {seen}, not {client}");
     Ok(name.to_owned())
 }
 
-/// Numbers that look random, and are the same for one seed.
+/// A seeded pseudo-random number generator.
 struct Dice(u64);
 
 impl Dice {
@@ -151,7 +153,7 @@ fn whatever_changes_nobody_gets_a_wrong_answer_and_no_request_is_lost_that_could
 
     let load = Load::start(places);
     let start = Instant::now();
-    // When something died without notice, and for how long that may be felt.
+    // The time of each crash, and how long it may cause failures.
     let mut deaths: Vec<(Instant, Duration)> = Vec::new();
     let (mut steps, mut lost, mut second_port) = (BTreeMap::<&str, u32>::new(), false, false);
     while start.elapsed() < span {
@@ -211,7 +213,7 @@ fn whatever_changes_nobody_gets_a_wrong_answer_and_no_request_is_lost_that_could
     }
     println!("{} not answered after a death: {reasons:?}", failures.len());
     let is_excused = |at: &Instant| {
-        // It may have been asked just before.
+        // A request that started just before the crash may fail too.
         deaths.iter().any(|(death, felt)| *at + PATIENCE >= *death && *at <= *death + *felt)
     };
     let bad: Vec<_> = failures

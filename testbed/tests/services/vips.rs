@@ -1,4 +1,4 @@
-//! Services: declared on one host, reached from all.
+//! Service VIPs and port ownership: a service is created on one host and reachable from all.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
@@ -7,12 +7,12 @@ use serde_json::Value;
 use weft_testbed::{Answer, By, Container, Echo, Lab, Stop, eventually};
 
 const SOON: Duration = Duration::from_secs(10);
-/// What an agent knows of the others, on the disk of a host.
+/// The directory in which an agent caches the records of its peers.
 const PEER_CACHE: &str = "/var/lib/weft/peer-cache";
-/// Where the containers serve.
+/// The port on which the containers listen.
 const TARGET: u16 = 7000;
 
-/// Three hosts with a backend of `web` on each.
+/// Three hosts, each with a backend of the service `web`.
 struct Site {
     lab: Lab,
     backends: Vec<(Container, Echo)>,
@@ -32,7 +32,7 @@ impl Site {
         Ok(Self { lab, backends })
     }
 
-    /// The virtual addresses of a service, once all hosts agree on them.
+    /// Waits until all hosts report the same VIPs for `service`, and returns them.
     fn vips(&self, service: &str) -> anyhow::Result<Vec<std::net::IpAddr>> {
         eventually(SOON, &format!("all hosts agree on {service}"), || {
             let of_host = |index| -> anyhow::Result<Vec<std::net::IpAddr>> {
@@ -46,7 +46,8 @@ impl Site {
         })
     }
 
-    /// Asks so many times from one backend; how often each answered, and whom it saw.
+    /// Sends `times` requests from backend `from`, and counts the replies per backend and per
+    /// observed client address.
     fn spread(
         &self,
         from: usize,
@@ -83,7 +84,7 @@ struct Spread {
 }
 
 impl Spread {
-    /// Pearson's statistic against equal shares.
+    /// Returns Pearson's chi-squared statistic against a uniform distribution.
     fn chi_square(&self) -> f64 {
         let total: u32 = self.names.values().sum();
         let expected = f64::from(total) / self.names.len() as f64;
@@ -96,7 +97,7 @@ fn inspect(lab: &Lab, index: u8, service: &str) -> anyhow::Result<Value> {
     Ok(found[0].clone())
 }
 
-/// The service is unknown at every host.
+/// Waits until no host lists `service` as declared.
 fn is_gone(lab: &Lab, service: &str) -> anyhow::Result<()> {
     eventually(SOON, &format!("{service} is removed everywhere"), || {
         for host in lab.hosts() {
@@ -126,10 +127,11 @@ fn every_client_reaches_all_backends_by_one_address_and_is_seen_itself() -> anyh
             let own: Vec<_> = site.backends[from].0.on("app")?.ips().collect();
             for by in [By::Tcp, By::Udp] {
                 let spread = site.spread(from, by, target, 120)?;
-                // Two degrees of freedom: one in a million is above by chance.
+                // With two degrees of freedom, 27.6 is exceeded by chance once in a million runs.
                 let chi = spread.chi_square();
                 ensure!(spread.names.len() == 3 && chi < 27.6, "{by:?} {target}: {chi} {spread:?}");
-                // A backend that asks itself sees the gateway, else it would answer itself.
+                // Only hairpin connections are translated to the gateway address, because the
+                // backend would otherwise reply to itself directly.
                 let strangers = spread.clients.iter().filter(|(ip, _)| !own.contains(ip));
                 let strange: u32 = strangers.map(|(_, count)| count).sum();
                 let itself = spread.names[site.backends[from].0.name()];
@@ -153,12 +155,12 @@ fn a_service_is_changed_and_removed_by_any_host() -> anyhow::Result<()> {
     let target = SocketAddr::new(vips[0], 80);
     site.settle(target, 3)?;
 
-    // The address is known by its owner, everywhere.
+    // On any host, a request for the VIP fails with an error that names the service.
     last.weft("service create other --network app --vip 10.40.0.200")?
         .refused(1, &["service web"])?;
     let container = last.container("thief")?;
     container.try_attach("app", "--ip 10.40.0.200")?.refused(1, &["service web"])?;
-    // Once more is a change of what is named: here of nothing.
+    // Repeating `service create` changes only the given options, which here are none.
     first.weft("service create web --network app")?.ok()?;
     ensure!(site.vips("web")? == vips, "another address");
 
@@ -177,7 +179,7 @@ fn a_service_is_changed_and_removed_by_any_host() -> anyhow::Result<()> {
         ensure!(answer.is_err(), "{answer:?}");
         Ok(())
     })?;
-    // Its holder gives it back, and gives it out again to whoever names it.
+    // The VIP is released, and can be requested for another service.
     eventually(SOON, "the address is free", || {
         last.weft("service create again --network app --vip 10.40.0.200")?.ok()
     })?;
@@ -255,7 +257,7 @@ fn a_host_that_has_acknowledged_a_drain_keeps_its_word_whatever_it_remembers() -
     host.sh(&format!("mkdir {PEER_CACHE}.before; cp {PEER_CACHE}/* {PEER_CACHE}.before"))?;
     drained.weft("drain web1")?.ok()?;
 
-    // Both end before the one has written down what the other said last.
+    // Imitate a crash of both agents before h3 has saved the drain to its peer cache.
     host.stop_agent(Stop::Killed)?;
     drained.stop_agent(Stop::Killed)?;
     host.sh(&format!("cp {PEER_CACHE}.before/* {PEER_CACHE}"))?;
@@ -284,7 +286,7 @@ fn a_port_has_one_owner_who_is_named() -> anyhow::Result<()> {
     one.weft("publish web 7000 --port 8080")?.ok()?;
     let status = inspect(&site.lab, 1, "web")?;
     ensure!(status["mode"] == "dnsrr", "published without a virtual address: {status}");
-    // The very same once more is no change.
+    // Publishing the same port again is a no-op.
     one.weft("publish web 7000 --port 8080")?.ok()?;
     eventually(SOON, "the other host has heard", || inspect(&site.lab, 2, "web"))?;
     two.weft("service create db --network app --vip none")?.ok()?;

@@ -51,7 +51,7 @@ fn refused(host: &Host, arguments: &[&str], input: &Value, words: &[&str]) -> an
 }
 
 #[test]
-fn what_podman_5_4_sent_attaches_a_container_that_others_find() -> anyhow::Result<()> {
+fn recorded_podman_calls_attach_container() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let (host, other) = (lab.host(1), lab.host(2));
     for host in lab.hosts() {

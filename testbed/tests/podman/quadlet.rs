@@ -15,7 +15,7 @@ const POLICY: &str = r#"{"default":[{"type":"insecureAcceptAnything"}]}"#;
 
 #[test]
 #[ignore = "needs a newer podman, and systemd: make test-engines-next"]
-fn units_of_two_hosts_find_each_other() -> anyhow::Result<()> {
+fn quadlet_units_connect_across_hosts() -> anyhow::Result<()> {
     let tree =
         env::var_os("WEFT_ENGINES_TREE").context("no WEFT_ENGINES_TREE: use the Makefile")?;
     let lab = Lab::builder().hosts(2).build()?;

@@ -22,7 +22,7 @@ const SOON: Duration = Duration::from_secs(10);
 const PORT: u16 = 7000;
 
 #[test]
-fn what_is_drained_keeps_its_connections_and_gets_no_new_ones() -> anyhow::Result<()> {
+fn drain_blocks_only_new_connections() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.52.0.0/24")?;
     let vip = declare(&lab, &Value::Null)?;
@@ -104,7 +104,7 @@ fn what_is_drained_keeps_its_connections_and_gets_no_new_ones() -> anyhow::Resul
 }
 
 #[test]
-fn all_backends_are_replaced_under_load_and_no_request_fails() -> anyhow::Result<()> {
+fn rolling_replacement_fails_no_request() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app --subnet 10.53.0.0/24")?;
     let http = json!({"probe": {"http": {"port": 80, "path": "/"}},
@@ -168,7 +168,7 @@ fn all_backends_are_replaced_under_load_and_no_request_fails() -> anyhow::Result
 }
 
 #[test]
-fn a_backend_that_is_killed_fails_its_own_connections_alone() -> anyhow::Result<()> {
+fn killed_backend_breaks_only_its_connections() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app --subnet 10.54.0.0/24")?;
     let tcp = json!({"probe": {"tcp": {"port": PORT}},
@@ -215,7 +215,7 @@ fn a_backend_that_is_killed_fails_its_own_connections_alone() -> anyhow::Result<
 }
 
 #[test]
-fn a_process_of_weft_run_ends_when_its_work_is_done() -> anyhow::Result<()> {
+fn run_drains_before_forwarding_sigterm() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.55.0.0/24")?;
     let (host, client) = (lab.host(1), lab.host(2).container("client")?);

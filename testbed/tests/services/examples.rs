@@ -15,7 +15,7 @@ use weft_testbed::{Block, Daemon, Host, Lab, eventually};
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
-fn the_web_example_answers_on_each_of_three_hosts_from_all_of_them() -> anyhow::Result<()> {
+fn web_example_balances_from_every_host() -> anyhow::Result<()> {
     let blocks = Block::read(&example("web/README.md"))?;
     let [once, each, dig] = &blocks[..] else { anyhow::bail!("{} blocks", blocks.len()) };
     let lab = three_hosts()?;
@@ -66,7 +66,7 @@ fn the_web_example_answers_on_each_of_three_hosts_from_all_of_them() -> anyhow::
 }
 
 #[test]
-fn the_examples_run_one_after_the_other_on_one_cluster() -> anyhow::Result<()> {
+fn proxy_examples_coexist_on_one_cluster() -> anyhow::Result<()> {
     let lab = three_hosts()?;
     let host = lab.host(1);
     let blocks = Block::read(&example("web/README.md"))?;
@@ -130,7 +130,7 @@ fn commands(path: &Path) -> anyhow::Result<Vec<String>> {
 /// Traefik is not packaged, so this test does not run it. It checks only that the files have the
 /// documented structure and refer to the web example's service.
 #[test]
-fn the_traefik_example_is_of_the_documented_form() -> anyhow::Result<()> {
+fn traefik_example_has_expected_structure() -> anyhow::Result<()> {
     let main = paths(&fs::read_to_string(example("traefik/traefik.yml"))?);
     ensure!(
         main == ["entryPoints.web.address=:8082", "providers.file.filename=dynamic.yml"],

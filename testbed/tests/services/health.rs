@@ -30,7 +30,7 @@ const RISE: u64 = 2;
 const BOUND: Duration = Duration::from_millis(INTERVAL * FALL + TIMEOUT + 500);
 
 #[test]
-fn a_backend_is_in_rotation_exactly_while_it_listens() -> anyhow::Result<()> {
+fn tcp_check_controls_rotation() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.50.0.0/24 --subnet fd00:50::/64")?;
     let vips = declare(&lab, "app", json!({"tcp": {"port": PORT}}))?;
@@ -67,7 +67,7 @@ fn a_backend_is_in_rotation_exactly_while_it_listens() -> anyhow::Result<()> {
 }
 
 #[test]
-fn backends_are_asked_on_every_kind_of_network() -> anyhow::Result<()> {
+fn checks_work_on_every_network_type() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
     let kinds = [
@@ -105,7 +105,7 @@ fn backends_are_asked_on_every_kind_of_network() -> anyhow::Result<()> {
 }
 
 #[test]
-fn status_and_body_of_an_answer_decide() -> anyhow::Result<()> {
+fn http_check_matches_status_and_body() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
     lab.create_network("app")?;
@@ -140,7 +140,7 @@ fn status_and_body_of_an_answer_decide() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_server_is_asked_over_tls_whatever_its_certificate() -> anyhow::Result<()> {
+fn https_check_accepts_any_certificate() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
     lab.create_network("app")?;
@@ -164,7 +164,7 @@ fn a_server_is_asked_over_tls_whatever_its_certificate() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_program_of_the_host_decides_and_no_other_is_run() -> anyhow::Result<()> {
+fn exec_check_runs_only_allowed_programs() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(1).build()?;
     let host = lab.host(1);
     let (programs, sign) = (host.dir().join("checks"), host.dir().join("sign"));
@@ -204,7 +204,7 @@ fn a_program_of_the_host_decides_and_no_other_is_run() -> anyhow::Result<()> {
 }
 
 #[test]
-fn an_agent_that_starts_again_takes_no_healthy_backend_out() -> anyhow::Result<()> {
+fn agent_restart_keeps_healthy_backends() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app")?;
     let vips = declare(&lab, "app", json!({"tcp": {"port": PORT}}))?;
@@ -228,7 +228,7 @@ fn an_agent_that_starts_again_takes_no_healthy_backend_out() -> anyhow::Result<(
 }
 
 #[test]
-fn backends_of_a_dead_host_get_nothing_after_five_seconds() -> anyhow::Result<()> {
+fn dead_host_backends_leave_within_five_seconds() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app")?;
     let vips = declare(&lab, "app", json!({"tcp": {"port": PORT}}))?;

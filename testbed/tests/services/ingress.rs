@@ -97,7 +97,7 @@ fn backend(lab: &Lab, host: u8, name: &str) -> anyhow::Result<(Container, Echo)>
 }
 
 #[test]
-fn every_host_spreads_connections_over_all_backends_which_see_the_client() -> anyhow::Result<()> {
+fn ingress_balances_and_preserves_client_address() -> anyhow::Result<()> {
     let site = Site::build("", "")?;
     site.settle()?;
     let clients: [IpAddr; 2] = [site.lab.router(), "fd98::1".parse()?];
@@ -117,7 +117,7 @@ fn every_host_spreads_connections_over_all_backends_which_see_the_client() -> an
 }
 
 #[test]
-fn an_encrypted_network_is_reached_in_the_same_way() -> anyhow::Result<()> {
+fn ingress_works_on_encrypted_network() -> anyhow::Result<()> {
     let site = Site::build("--encrypted", "")?;
     site.settle()?;
     for index in 1..=3 {
@@ -132,7 +132,7 @@ fn an_encrypted_network_is_reached_in_the_same_way() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_host_and_its_containers_reach_a_published_port_of_their_own() -> anyhow::Result<()> {
+fn published_port_supports_hairpin() -> anyhow::Result<()> {
     let site = Site::build("", "")?;
     site.settle()?;
     let host = site.lab.host(1).namespace()?;
@@ -151,7 +151,7 @@ fn a_host_and_its_containers_reach_a_published_port_of_their_own() -> anyhow::Re
 }
 
 #[test]
-fn a_port_that_is_bound_to_loopback_is_for_the_host_alone() -> anyhow::Result<()> {
+fn loopback_port_is_host_only() -> anyhow::Result<()> {
     let site = Site::build("", "--host-ip 127.0.0.1")?;
     let (host, here) = (site.lab.host(1).namespace()?, SocketAddr::from(([127, 0, 0, 1], PORT)));
     eventually(SOON, "the host reaches it", || By::Tcp.ask(&host, here))?;
@@ -171,7 +171,7 @@ fn a_port_that_is_bound_to_loopback_is_for_the_host_alone() -> anyhow::Result<()
 }
 
 #[test]
-fn a_host_that_is_switched_off_takes_nobody_with_it() -> anyhow::Result<()> {
+fn ingress_recovers_from_host_failure() -> anyhow::Result<()> {
     let mut site = Site::build("", "")?;
     site.settle()?;
     // Clients connect through h1 while h2 fails. Failures must stop within five seconds.
@@ -198,7 +198,7 @@ fn a_host_that_is_switched_off_takes_nobody_with_it() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_udp_client_that_never_pauses_follows_its_backend() -> anyhow::Result<()> {
+fn busy_udp_flow_moves_to_live_backend() -> anyhow::Result<()> {
     let mut site = Site::build("", "")?;
     site.settle()?;
     let [target, _] = site.targets(1);

@@ -110,8 +110,7 @@ fn number(name: &str) -> Option<u64> {
 
 #[expect(clippy::print_stdout, reason = "the seed of a run, and what it came to")]
 #[test]
-fn whatever_changes_nobody_gets_a_wrong_answer_and_no_request_is_lost_that_could_be_saved()
--> anyhow::Result<()> {
+fn random_changes_fail_requests_only_after_crashes() -> anyhow::Result<()> {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
     let seed = number("WEFT_SOAK_SEED").unwrap_or(now.as_secs()) | 1;
     let span = Duration::from_secs(number("WEFT_SOAK_SECONDS").unwrap_or(40));

@@ -112,7 +112,7 @@ fn is_gone(lab: &Lab, service: &str) -> anyhow::Result<()> {
 }
 
 #[test]
-fn every_client_reaches_all_backends_by_one_address_and_is_seen_itself() -> anyhow::Result<()> {
+fn vip_balances_and_preserves_client_address() -> anyhow::Result<()> {
     let site = Site::build("")?;
     site.lab
         .host(2)
@@ -146,7 +146,7 @@ fn every_client_reaches_all_backends_by_one_address_and_is_seen_itself() -> anyh
 }
 
 #[test]
-fn a_service_is_changed_and_removed_by_any_host() -> anyhow::Result<()> {
+fn any_host_updates_and_removes_service() -> anyhow::Result<()> {
     let site = Site::build("")?;
     let (first, last) = (site.lab.host(1), site.lab.host(3));
     first.weft("service create web --network app --vip 10.40.0.200 --port 80:7000")?.ok()?;
@@ -188,8 +188,7 @@ fn a_service_is_changed_and_removed_by_any_host() -> anyhow::Result<()> {
 }
 
 #[test]
-fn of_two_hosts_that_declare_one_name_at_once_one_wins_and_the_other_gives_back()
--> anyhow::Result<()> {
+fn concurrent_service_creates_release_losing_vip() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     lab.host(1).weft("service create first --network app --vip none")?.ok()?;
@@ -220,7 +219,7 @@ fn of_two_hosts_that_declare_one_name_at_once_one_wins_and_the_other_gives_back(
 }
 
 #[test]
-fn services_go_on_without_their_agents_and_with_the_next_ones() -> anyhow::Result<()> {
+fn services_survive_agent_restarts() -> anyhow::Result<()> {
     let site = Site::build("")?;
     site.lab.host(1).weft("service create web --network app --port 80:7000 --check tcp:7000 --check-interval 500ms")?.ok()?;
     site.lab.host(1).weft("publish web 7000 --port 8080")?.ok()?;
@@ -247,8 +246,7 @@ fn services_go_on_without_their_agents_and_with_the_next_ones() -> anyhow::Resul
 }
 
 #[test]
-fn a_host_that_has_acknowledged_a_drain_keeps_its_word_whatever_it_remembers() -> anyhow::Result<()>
-{
+fn acknowledged_drain_survives_stale_peer_cache() -> anyhow::Result<()> {
     let site = Site::build("")?;
     let (drained, host) = (site.lab.host(1), site.lab.host(3));
     host.weft("service create web --network app --port 80:7000")?.ok()?;
@@ -280,7 +278,7 @@ fn a_host_that_has_acknowledged_a_drain_keeps_its_word_whatever_it_remembers() -
 }
 
 #[test]
-fn a_port_has_one_owner_who_is_named() -> anyhow::Result<()> {
+fn port_conflict_names_owner() -> anyhow::Result<()> {
     let site = Site::build("")?;
     let (one, two) = (site.lab.host(1), site.lab.host(2));
     one.weft("publish web 7000 --port 8080")?.ok()?;
@@ -307,7 +305,7 @@ fn a_port_has_one_owner_who_is_named() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_port_of_a_process_is_refused_and_a_thousand_are_taken_at_once() -> anyhow::Result<()> {
+fn port_ranges_publish_unless_in_use() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let host = lab.host(1);
@@ -332,7 +330,7 @@ fn a_port_of_a_process_is_refused_and_a_thousand_are_taken_at_once() -> anyhow::
 }
 
 #[test]
-fn a_port_of_one_container_is_open_on_its_own_host_alone() -> anyhow::Result<()> {
+fn container_port_opens_only_on_its_host() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     lab.create_network("local --driver bridge --subnet 10.41.0.0/24").ok();

@@ -17,7 +17,7 @@ fn recorded(call: &str) -> anyhow::Result<Value> {
             return Ok(line["stdin"].clone());
         }
     }
-    anyhow::bail!("{call} was not recorded")
+    anyhow::bail!("the recording has no {call} call")
 }
 
 /// Runs the plugin under its netavark path, and returns the exit code and the JSON output.
@@ -29,7 +29,9 @@ fn call(host: &Host, arguments: &[&str], input: &Value) -> anyhow::Result<(i32, 
     let ran = host.exec(&[&shell[..], arguments].concat())?;
     let answer = match ran.stdout.trim() {
         "" => Value::Null,
-        text => serde_json::from_str(text).with_context(|| format!("no JSON: {ran}"))?,
+        text => {
+            serde_json::from_str(text).with_context(|| format!("the output is not JSON: {ran}"))?
+        }
     };
     Ok((ran.code, answer))
 }
@@ -45,7 +47,7 @@ fn refused(host: &Host, arguments: &[&str], input: &Value, words: &[&str]) -> an
     let error = answer["error"].as_str().with_context(|| format!("{code}, {answer}"))?;
     ensure!(code == 1, "exit code {code}: {answer}");
     for word in words {
-        ensure!(error.contains(word), "the error lacks {word:?}: {error}");
+        ensure!(error.contains(word), "the error does not contain {word:?}: {error}");
     }
     Ok(())
 }
@@ -60,11 +62,14 @@ fn recorded_podman_calls_attach_container() -> anyhow::Result<()> {
     }
     host.sh("ip netns add a; ip netns add b")?;
     let (create, mut setup) = (recorded("create")?, recorded("setup")?);
-    ensure!(ok(host, &["info"], &Value::Null)?["api_version"] == "1.0.0", "another version");
+    ensure!(
+        ok(host, &["info"], &Value::Null)?["api_version"] == "1.0.0",
+        "unexpected plugin API version"
+    );
 
     // Podman creates the network on each host, and all of them map to one cluster network.
     for host in lab.hosts() {
-        let made = eventually(SOON, "the network is made", || ok(host, &["create"], &create))?;
+        let made = eventually(SOON, "`create` succeeds", || ok(host, &["create"], &create))?;
         ensure!(made == create, "create changed the network: {made}");
     }
     let networks = host.weft_json("network ls")?;
@@ -76,7 +81,10 @@ fn recorded_podman_calls_attach_container() -> anyhow::Result<()> {
     refused(host, &a, &setup, &["port_mappings", "8077", "ports=here", "ports=elsewhere"])?;
     setup["network"]["options"]["ports"] = json!("elsewhere");
     ok(host, &a, &setup)?;
-    ensure!(host.weft("port nv1")?.ok()?.is_empty(), "weft publishes what others do");
+    ensure!(
+        host.weft("port nv1")?.ok()?.is_empty(),
+        "weft published a port despite ports=elsewhere"
+    );
     setup["network"]["options"]["ports"] = json!("here");
     let answer = ok(host, &a, &setup)?;
     let shown = host.weft("port nv1 80")?.ok()?;
@@ -95,7 +103,7 @@ fn recorded_podman_calls_attach_container() -> anyhow::Result<()> {
     ensure!(answer["dns_server_ips"] == json!(["127.0.0.11", "10.93.0.1"]), "{answer}");
     ensure!(answer["dns_search_domains"] == json!(["weft.internal"]), "{answer}");
     let link = host.sh("ip -n a -o link show eth0; ip -n a route")?;
-    let mac = made["mac_address"].as_str().context("no mac")?;
+    let mac = made["mac_address"].as_str().context("the result has no MAC address")?;
     ensure!(link.contains(mac) && link.contains("mtu 1400"), "{link}");
     ensure!(link.contains("default via 10.93.0.1"), "{link}");
     let client = other.container("client")?;
@@ -160,7 +168,7 @@ fn recorded_podman_calls_attach_container() -> anyhow::Result<()> {
     ok(host, &["teardown", "/run/netns/b"], &late)?;
     late["network"]["routes"] = json!([{"destination": "10.9.0.0/16", "gateway": "10.1.0.9"}]);
     refused(host, &b, &late, &["--route 10.9.0.0/16,10.1.0.9"])?;
-    ensure!(host.sh("ip -n b -o link")?.lines().count() == 1, "eth1 is left");
+    ensure!(host.sh("ip -n b -o link")?.lines().count() == 1, "the failed setup left eth1");
     let mut differs = create.clone();
     differs["subnets"] = json!([{"subnet": "10.95.0.0/24"}]);
     refused(host, &["create"], &differs, &["10.95.0.0/24", "10.93.0.0/24"])?;
@@ -172,11 +180,11 @@ fn recorded_podman_calls_attach_container() -> anyhow::Result<()> {
         let nothing = ok(host, &["teardown", "/run/netns/a"], &setup)?;
         ensure!(nothing.is_null(), "{nothing}");
     }
-    eventually(SOON, "nv1 is gone", || match client.resolve("nv1") {
+    eventually(SOON, "nv1 no longer resolves", || match client.resolve("nv1") {
         Ok(found) => anyhow::bail!("{found:?}"),
         Err(_) => Ok(()),
     })?;
-    ensure!(host.sh("ip -n a -o link")?.lines().count() == 1, "eth0 is left");
+    ensure!(host.sh("ip -n a -o link")?.lines().count() == 1, "teardown did not remove eth0");
     ok(other, &["teardown", "/run/netns/b"], &same)?;
     lab.finish();
     Ok(())

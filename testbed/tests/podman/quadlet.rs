@@ -14,10 +14,10 @@ const PODMAN: &str =
 const POLICY: &str = r#"{"default":[{"type":"insecureAcceptAnything"}]}"#;
 
 #[test]
-#[ignore = "needs a newer podman, and systemd: make test-engines-next"]
+#[ignore = "needs a newer Podman and systemd: run `make test-engines-next`"]
 fn quadlet_units_connect_across_hosts() -> anyhow::Result<()> {
-    let tree =
-        env::var_os("WEFT_ENGINES_TREE").context("no WEFT_ENGINES_TREE: use the Makefile")?;
+    let tree = env::var_os("WEFT_ENGINES_TREE")
+        .context("WEFT_ENGINES_TREE is not set: run `make test-engines-next`")?;
     let lab = Lab::builder().hosts(2).build()?;
     let given = lab.dir().join("given");
     fs::create_dir(&given)?;
@@ -52,7 +52,7 @@ fn quadlet_units_connect_across_hosts() -> anyhow::Result<()> {
              systemctl start web || { journalctl --no-pager --lines=40 >&2; exit 1; }")?;
     }
     let reached = || two.sh("podman exec client wget -qO- http://web/passwd");
-    eventually(std::time::Duration::from_secs(20), "web is reached", reached)?;
+    eventually(std::time::Duration::from_secs(20), "web is reachable", reached)?;
     lab.finish();
     Ok(())
 }

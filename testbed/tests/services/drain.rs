@@ -31,7 +31,7 @@ fn drain_blocks_only_new_connections() -> anyhow::Result<()> {
     let client = lab.host(2).container("client")?;
     client.attach("app", "")?;
     let target = SocketAddr::new(vip, PORT);
-    let mut held = eventually(SOON, "the first backend answers", || {
+    let mut held = eventually(SOON, "a connection reaches the backend `one`", || {
         let line = Line::open(&client, target)?;
         ensure!(line.name == "one", "{}", line.name);
         Ok(line)
@@ -55,14 +55,14 @@ fn drain_blocks_only_new_connections() -> anyhow::Result<()> {
     for _ in 0..40 {
         only_two()?;
     }
-    held.ask("still there?")?;
+    held.ask("during drain")?;
 
     // The drain persists across an agent restart.
     host.stop_agent(Stop::Killed)?;
-    held.ask("without an agent?")?;
+    held.ask("agent down")?;
     host.start_agent()?;
-    holds_for(Duration::from_secs(2), "it is drained", || {
-        held.ask("and with another?")?;
+    holds_for(Duration::from_secs(2), "the backend stays drained", || {
+        held.ask("agent restarted")?;
         only_two()
     })?;
 
@@ -70,18 +70,19 @@ fn drain_blocks_only_new_connections() -> anyhow::Result<()> {
         let host = Arc::clone(host);
         move || host.weft("drain one --timeout 30s --format json")
     });
-    holds_for(Duration::from_millis(500), "the command waits", || {
-        ensure!(!waiting.is_finished(), "it has ended");
-        held.ask("and now?")
+    holds_for(Duration::from_millis(500), "`weft drain` waits for the open connection", || {
+        ensure!(!waiting.is_finished(), "`weft drain` has exited");
+        held.ask("while waiting")
     })?;
     drop(held);
-    let ran = waiting.join().expect("no panic")?;
+    let ran = waiting.join().expect("the drain thread should not panic")?;
     ensure!(ran.took < Duration::from_secs(20), "{ran}");
-    let last: Value = serde_json::from_str(ran.ok()?.lines().last().context("a line")?)?;
+    let last: Value =
+        serde_json::from_str(ran.ok()?.lines().last().context("`weft drain` printed nothing")?)?;
     ensure!(last["drained"] == true && last["connections"] == 0, "{last}");
 
     host.weft("drain one --undo")?.ok()?;
-    eventually(SOON, "it gets connections again", || {
+    eventually(SOON, "the backend gets new connections again", || {
         let name = Line::open(&client, target)?.name;
         ensure!(name == "one", "{name}");
         Ok(())
@@ -95,7 +96,7 @@ fn drain_blocks_only_new_connections() -> anyhow::Result<()> {
     // Close the test's sockets, which would keep the container's namespace alive.
     drop(servers);
     host.weft("drain one --stop")?.ok()?;
-    eventually(SOON, "it has ended", || match state(lab.host(2), "one") {
+    eventually(SOON, "the stopped backend is removed", || match state(lab.host(2), "one") {
         Ok(state) => Err(state),
         Err(_) => Ok(()),
     })?;
@@ -149,13 +150,16 @@ fn rolling_replacement_fails_no_request() -> anyhow::Result<()> {
         let (container, nginx) = serving.remove(0);
         let ran = host.weft(&format!("drain old{index} --timeout 20s"))?;
         let sockets = || container.sh("ss --tcp --numeric --options --info state established");
-        show(&ran.ok().with_context(|| format!("connections that are open: {:?}", sockets()))?);
+        show(&ran.ok().with_context(|| format!("open connections: {:?}", sockets()))?);
         drop(nginx);
         container.kill();
         Ok(())
     });
     done.store(true, Ordering::Relaxed);
-    let served: Vec<_> = load.into_iter().map(|client| client.join().expect("no panic")).collect();
+    let served: Vec<_> = load
+        .into_iter()
+        .map(|client| client.join().expect("the load thread should not panic"))
+        .collect();
     show(&format!("{served:?}"));
     replaced?;
     for served in served {
@@ -185,11 +189,11 @@ fn killed_backend_breaks_only_its_connections() -> anyhow::Result<()> {
         all_see(&lab, &format!("web{index}"), "ready")?;
     }
     let target = SocketAddr::new(vip, PORT);
-    let mut lines = eventually(SOON, "there are connections to all", || {
+    let mut lines = eventually(SOON, "every backend has a connection", || {
         let lines = (0..30).map(|_| Line::open(&client, target));
         let lines = lines.collect::<anyhow::Result<Vec<_>>>()?;
         let to = |name| lines.iter().any(|line| line.name == name);
-        ensure!(["web1", "web2", "web3"].into_iter().all(to), "not to all");
+        ensure!(["web1", "web2", "web3"].into_iter().all(to), "a backend has no connection");
         Ok(lines)
     })?;
 
@@ -197,7 +201,7 @@ fn killed_backend_breaks_only_its_connections() -> anyhow::Result<()> {
     drop(servers.remove(2));
     let killed = Instant::now();
     let bound = Duration::from_millis(200 * 2 + 200 + 500);
-    eventually(bound, "every new connection is served", || {
+    eventually(bound, "all new connections reach a live backend", || {
         (0..12).try_for_each(|_| {
             let name = Line::open(&client, target)?.name;
             ensure!(name != "web3", "{name}");
@@ -206,8 +210,12 @@ fn killed_backend_breaks_only_its_connections() -> anyhow::Result<()> {
     })?;
     show(&format!("out of rotation after {:?}", killed.elapsed()));
     for line in &mut lines {
-        let answered = line.ask("are you there?").is_ok();
-        ensure!(answered == (line.name != "web3"), "{} {answered}", line.name);
+        let answered = line.ask("after crash").is_ok();
+        ensure!(
+            answered == (line.name != "web3"),
+            "connection to {}: alive is {answered}",
+            line.name
+        );
     }
     drop(servers);
     lab.finish();
@@ -227,27 +235,28 @@ fn run_drains_before_forwarding_sigterm() -> anyhow::Result<()> {
     let argv = ["run", "-d", "--network", "app", "--name", "web", "--service", "web"];
     let (script, said) = (script.display().to_string(), log.display().to_string());
     let pid = host.weft_args(&[&argv[..], &["--", "python3", &script, &said]].concat())?.ok()?;
-    let ip = eventually(SOON, "its name is answered", || {
+    let ip = eventually(SOON, "web resolves", || {
         let found = client.resolve("web")?;
-        found.first().copied().context("no address")
+        found.first().copied().context("the name has no address")
     })?;
     let target = SocketAddr::new(ip, PORT);
-    let mut line = eventually(SOON, "it serves", || Line::open(&client, target))?;
+    let mut line =
+        eventually(SOON, "the server accepts a connection", || Line::open(&client, target))?;
 
     let is_running = || -> anyhow::Result<()> { host.exec(&["kill", "-0", &pid])?.ok().map(drop) };
     host.exec(&["kill", "-TERM", &pid])?.ok()?;
-    holds_for(Duration::from_secs(1), "it works until its connection is closed", || {
-        line.ask("still there?")?;
-        ensure!(!log.exists(), "it was told to end");
+    holds_for(Duration::from_secs(1), "the server runs while a connection is open", || {
+        line.ask("during drain")?;
+        ensure!(!log.exists(), "the server received SIGTERM");
         is_running()
     })?;
     drop(line);
-    eventually(SOON, "it is told to end", || std::fs::read_to_string(&log))?;
-    eventually(SOON, "it ends", || match is_running() {
-        Ok(()) => Err("it runs"),
+    eventually(SOON, "the server receives SIGTERM", || std::fs::read_to_string(&log))?;
+    eventually(SOON, "the process exits", || match is_running() {
+        Ok(()) => Err("still running"),
         Err(_) => Ok(()),
     })?;
-    eventually(SOON, "its endpoint ends", || {
+    eventually(SOON, "web no longer resolves", || {
         let found = client.resolve("web");
         ensure!(found.is_err(), "{found:?}");
         Ok(())
@@ -261,7 +270,7 @@ fn run_drains_before_forwarding_sigterm() -> anyhow::Result<()> {
         host.weft("run -d --network app --name web --drain-timeout 5s -- sleep 1000")?.ok()?;
     let child = host.exec(&["pgrep", "-P", &pid])?.ok()?;
     host.exec(&["kill", "-KILL", &pid])?.ok()?;
-    eventually(SOON, "the command ends with its supervisor", || {
+    eventually(SOON, "the command exits with its supervisor", || {
         let alive = host.exec(&["kill", "-0", child.trim()])?;
         ensure!(alive.code != 0, "{alive}");
         Ok(())
@@ -269,7 +278,7 @@ fn run_drains_before_forwarding_sigterm() -> anyhow::Result<()> {
     // With `--drain-timeout 0` there is no supervisor, and `weft run` execs the command.
     let pid =
         host.weft("run -d --network app --name bare --drain-timeout 0 -- sleep 1000")?.ok()?;
-    eventually(SOON, "the process becomes the command", || {
+    eventually(SOON, "the process execs the command", || {
         let name = host.exec(&["cat", &format!("/proc/{pid}/comm")])?.ok()?;
         ensure!(name == "sleep", "{name}");
         Ok(())
@@ -290,13 +299,16 @@ fn declare(lab: &Lab, check: &Value) -> anyhow::Result<IpAddr> {
     ensure!(answer.status == 201, "{answer:?}");
     let mut vip = None;
     for host in lab.hosts() {
-        let found = eventually(SOON, &format!("{} knows the service", host.name()), || {
-            let vip = service(host)?["vips"][0].as_str().context("no vip")?.parse::<IpAddr>()?;
+        let found = eventually(SOON, &format!("{} has the service", host.name()), || {
+            let vip = service(host)?["vips"][0]
+                .as_str()
+                .context("the service has no VIP")?
+                .parse::<IpAddr>()?;
             anyhow::Ok(vip)
         });
         vip = Some(found?);
     }
-    vip.context("a lab has hosts")
+    vip.context("the lab has no hosts")
 }
 
 fn service(host: &Host) -> anyhow::Result<Value> {
@@ -315,7 +327,7 @@ fn state(host: &Host, name: &str) -> anyhow::Result<String> {
 
 fn all_see(lab: &Lab, name: &str, wanted: &str) -> anyhow::Result<()> {
     lab.hosts().iter().try_for_each(|host| {
-        eventually(UNDER_LOAD, &format!("{} sees {name} {wanted}", host.name()), || {
+        eventually(UNDER_LOAD, &format!("{} reports {name} as {wanted}", host.name()), || {
             let state = state(host, name)?;
             ensure!(state == wanted, "{state}");
             Ok(())
@@ -423,7 +435,7 @@ impl Line {
     }
 }
 
-#[expect(clippy::print_stdout, reason = "a figure that --nocapture shows")]
+#[expect(clippy::print_stdout, reason = "prints a measurement for --nocapture")]
 fn show(figure: &str) {
     println!("{figure}");
 }

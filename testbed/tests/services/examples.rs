@@ -17,29 +17,35 @@ const SOON: Duration = Duration::from_secs(20);
 #[test]
 fn web_example_balances_from_every_host() -> anyhow::Result<()> {
     let blocks = Block::read(&example("web/README.md"))?;
-    let [once, each, dig] = &blocks[..] else { anyhow::bail!("{} blocks", blocks.len()) };
+    let [once, each, dig] = &blocks[..] else {
+        anyhow::bail!("expected three code blocks, found {}", blocks.len())
+    };
     let lab = three_hosts()?;
     lab.host(1).sh(&once.text)?;
     for host in lab.hosts() {
-        eventually(SOON, "the host knows the network", || host.weft("network inspect app")?.ok())?;
+        eventually(SOON, "the host has the network", || host.weft("network inspect app")?.ok())?;
         host.sh(&each.text)?;
     }
     let all: BTreeSet<String> = ["h1", "h2", "h3"].map(str::to_owned).into();
     for host in lab.hosts() {
         for from in lab.hosts() {
             let url = format!("http://{}:8080/", host.address());
-            eventually(SOON, &format!("{url} answers {} from all", from.name()), || {
-                let seen = (0..20).map(|_| get(from, &url)).collect::<anyhow::Result<_>>();
-                let seen: BTreeSet<String> = seen?;
-                ensure!(seen == all, "{seen:?}");
-                Ok::<_, anyhow::Error>(())
-            })?;
+            eventually(
+                SOON,
+                &format!("{url} balances requests from {} across all backends", from.name()),
+                || {
+                    let seen = (0..20).map(|_| get(from, &url)).collect::<anyhow::Result<_>>();
+                    let seen: BTreeSet<String> = seen?;
+                    ensure!(seen == all, "{seen:?}");
+                    Ok::<_, anyhow::Error>(())
+                },
+            )?;
         }
     }
 
     let client = lab.host(2).container("client")?;
     client.attach("app", "")?;
-    let targets = eventually(SOON, "the records name three ports", || {
+    let targets = eventually(SOON, "the SRV records list three backends", || {
         let said = client.sh(&dig.text)?;
         let answers = said.lines().filter(|line| !line.starts_with(';') && line.contains("SRV"));
         let targets: Vec<String> =
@@ -72,12 +78,12 @@ fn proxy_examples_coexist_on_one_cluster() -> anyhow::Result<()> {
     let blocks = Block::read(&example("web/README.md"))?;
     host.sh(&blocks[0].text)?;
     for each in lab.hosts() {
-        eventually(SOON, "the host knows the network", || each.weft("network inspect app")?.ok())?;
+        eventually(SOON, "the host has the network", || each.weft("network inspect app")?.ok())?;
         each.sh(&blocks[1].text)?;
     }
     let all: BTreeSet<String> = ["h1", "h2", "h3"].map(str::to_owned).into();
     let answers = |url: &str| {
-        eventually(SOON, &format!("{url} answers from all"), || {
+        eventually(SOON, &format!("{url} balances across all backends"), || {
             let seen = (0..20).map(|_| get(host, url)).collect::<anyhow::Result<_>>();
             let seen: BTreeSet<String> = seen?;
             ensure!(seen == all, "{seen:?}");
@@ -123,7 +129,7 @@ fn commands(path: &Path) -> anyhow::Result<Vec<String>> {
         .filter(|line| line.starts_with("weft "))
         .map(str::to_owned)
         .collect();
-    ensure!(!commands.is_empty(), "{} names no command", path.display());
+    ensure!(!commands.is_empty(), "the header of {} has no weft command", path.display());
     Ok(commands)
 }
 
@@ -173,13 +179,14 @@ fn paths(yaml: &str) -> Vec<String> {
 
 fn get(from: &Host, url: &str) -> anyhow::Result<String> {
     let address = url.strip_prefix("http://").and_then(|rest| rest.strip_suffix('/'));
-    let (ip, port) = address.and_then(|at| at.split_once(':')).context("no address")?;
+    let (ip, port) =
+        address.and_then(|at| at.split_once(':')).context("the URL has no host and port")?;
     let ask = format!(
         "exec 3<>/dev/tcp/{ip}/{port}
          printf 'GET / HTTP/1.0\\r\\nHost: web\\r\\n\\r\\n' >&3; cat <&3"
     );
     let answer = from.exec(&["timeout", "2", "bash", "-ec", &ask])?.ok()?;
-    let (head, body) = answer.split_once("\r\n\r\n").context("no HTTP")?;
+    let (head, body) = answer.split_once("\r\n\r\n").context("malformed HTTP response")?;
     ensure!(head.contains(" 200 "), "{answer}");
     Ok(body.trim().to_owned())
 }

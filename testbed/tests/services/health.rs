@@ -43,14 +43,14 @@ fn tcp_check_controls_rotation() -> anyhow::Result<()> {
         let reason = is(host, "two", "unhealthy", SOON)?;
         ensure!(reason.contains("refused"), "{reason}");
     }
-    holds_for(Duration::from_secs(1), "what does not listen gets nothing", || {
+    holds_for(Duration::from_secs(1), "the unhealthy backend gets no connections", || {
         only(&client, &vips, "one", 4)
     })?;
 
     for _ in 0..2 {
         let second = Echo::start(&two, PORT)?;
         let came = until(&lab, "two", "ready", Duration::from_millis(INTERVAL * RISE) + BOUND)?;
-        eventually(SOON, "both answer", || {
+        eventually(SOON, "both backends get connections", || {
             let names = names(&client, &vips, 12)?;
             ensure!(names.len() == 2, "{names:?}");
             Ok(())
@@ -58,7 +58,7 @@ fn tcp_check_controls_rotation() -> anyhow::Result<()> {
         drop(second);
         let went = until(&lab, "two", "unhealthy", BOUND)?;
         show(&format!("in rotation after {came:?}, out after {went:?}"));
-        eventually(Duration::from_secs(1), "the one that is left answers", || {
+        eventually(Duration::from_secs(1), "only the healthy backend gets connections", || {
             only(&client, &vips, "one", 12)
         })?;
     }
@@ -78,7 +78,8 @@ fn checks_work_on_every_network_type() -> anyhow::Result<()> {
         "apart --driver bridge --icc=false",
     ];
     for kind in kinds {
-        let network = kind.split(' ').next().context("a name")?;
+        let network =
+            kind.split(' ').next().context("the arguments must start with the network name")?;
         lab.create_network(kind)?;
         declare_as(host, network, json!({"tcp": {"port": PORT}}))?;
         let backend = host.container(&format!("on-{network}"))?;
@@ -86,15 +87,15 @@ fn checks_work_on_every_network_type() -> anyhow::Result<()> {
         // The probe must not depend on the container's loopback interface.
         backend.sh("ip link set lo down")?;
         // Listen on the endpoint's address only.
-        let own = backend.on(network)?.ips().next().context("an address")?;
+        let own = backend.on(network)?.ips().next().context("the backend has no address")?;
         let listener = backend.inside(|| Ok(TcpListener::bind(SocketAddr::new(own, PORT))?))?;
-        eventually(SOON, &format!("it is healthy on {network}"), || {
+        eventually(SOON, &format!("the backend on {network} is ready"), || {
             let state = backend_of(host, network, backend.name())?;
             ensure!(state.0 == "ready", "{state:?}");
             Ok(())
         })?;
         drop(listener);
-        eventually(SOON, &format!("it is unhealthy on {network}"), || {
+        eventually(SOON, &format!("the backend on {network} is unhealthy"), || {
             let state = backend_of(host, network, backend.name())?;
             ensure!(state.0 == "unhealthy", "{state:?}");
             Ok(())
@@ -109,22 +110,18 @@ fn http_check_matches_status_and_body() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
     lab.create_network("app")?;
-    declare(
-        &lab,
-        "app",
-        json!({"http": {"port": PORT, "path": "/health", "body": "all is well"}}),
-    )?;
+    declare(&lab, "app", json!({"http": {"port": PORT, "path": "/health", "body": "service ok"}}))?;
     let backend = host.container("one")?;
     backend.attach("app", "--service web")?;
     let web = Web::start(&backend)?;
-    web.answer("200 OK", "all is well today");
+    web.answer("200 OK", "service ok today");
     is(host, "one", "ready", SOON)?;
     ensure!(web.asked().starts_with("GET /health HTTP/1.1\r\n"), "{:?}", web.asked());
     for (status, body, state, words) in [
-        ("503 Busy", "all is well", "unhealthy", "503"),
-        ("301 Moved", "all is well", "ready", ""),
-        ("200 OK", "not so well", "unhealthy", "all is well"),
-        ("200 OK", "all is well", "ready", ""),
+        ("503 Busy", "service ok", "unhealthy", "503"),
+        ("301 Moved", "service ok", "ready", ""),
+        ("200 OK", "service degraded", "unhealthy", "service ok"),
+        ("200 OK", "service ok", "ready", ""),
         ("nonsense", "", "unhealthy", "HTTP"),
     ] {
         web.answer(status, body);
@@ -184,7 +181,7 @@ fn exec_check_runs_only_allowed_programs() -> anyhow::Result<()> {
                   [ -e \"$1\" ] || { echo no sign; exit 7; }\n";
     fs::write(programs.join("seen"), script)?;
     fs::set_permissions(programs.join("seen"), fs::Permissions::from_mode(0o755))?;
-    eventually(SOON, "the program says why", || {
+    eventually(SOON, "the reason includes the program's output", || {
         let (state, reason) = backend_of(host, "app", "one")?;
         ensure!(state == "unhealthy" && reason.contains("no sign"), "{state} {reason}");
         Ok(())
@@ -194,7 +191,7 @@ fn exec_check_runs_only_allowed_programs() -> anyhow::Result<()> {
     fs::remove_file(&sign)?;
     is(host, "one", "unhealthy", SOON)?;
     update(host, &json!({"exec": {"command": ["/bin/true"]}}))?;
-    eventually(SOON, "a program of elsewhere is not run", || {
+    eventually(SOON, "a program outside the allowed directory is rejected", || {
         let (state, reason) = backend_of(host, "app", "one")?;
         ensure!(state == "unhealthy" && reason.contains("/bin/true"), "{state} {reason}");
         Ok(())
@@ -214,10 +211,10 @@ fn agent_restart_keeps_healthy_backends() -> anyhow::Result<()> {
     for host in lab.hosts() {
         is(host, "one", "ready", SOON)?;
     }
-    eventually(SOON, "it answers", || only(&client, &vips, "one", 1))?;
+    eventually(SOON, "the backend replies", || only(&client, &vips, "one", 1))?;
     lab.host(1).stop_agent(Stop::Killed)?;
     lab.host(1).start_agent()?;
-    holds_for(Duration::from_secs(3), "it answers all the time", || {
+    holds_for(Duration::from_secs(3), "the backend stays in rotation", || {
         only(&client, &vips, "one", 4)?;
         let (state, _) = backend_of(lab.host(1), "app", "one")?;
         ensure!(state == "ready", "{state}");
@@ -237,20 +234,22 @@ fn dead_host_backends_leave_within_five_seconds() -> anyhow::Result<()> {
         .collect::<anyhow::Result<_>>()?;
     let client = lab.host(1).container("client")?;
     client.attach("app", "")?;
-    eventually(SOON, "all three answer", || {
+    eventually(SOON, "all three backends reply", || {
         let names = names(&client, &vips, 24)?;
         ensure!(names.len() == 3, "{names:?}");
         Ok(())
     })?;
     lab.host(3).power_off()?;
     let off = Instant::now();
-    eventually(Duration::from_secs(5), "the dead host's backend gets nothing", || {
+    eventually(Duration::from_secs(5), "the dead host's backend is out of rotation", || {
         let names = names(&client, &vips, 24)?;
         ensure!(names.len() == 2, "{names:?}");
         Ok(())
     })?;
-    show(&format!("out of rotation {:?} after the host's death", off.elapsed()));
-    holds_for(Duration::from_secs(2), "the others answer", || names(&client, &vips, 12).map(drop))?;
+    show(&format!("out of rotation {:?} after the power-off", off.elapsed()));
+    holds_for(Duration::from_secs(2), "the remaining backends reply", || {
+        names(&client, &vips, 12).map(drop)
+    })?;
     drop(backends);
     lab.finish();
     Ok(())
@@ -261,14 +260,15 @@ fn declare(lab: &Lab, network: &str, probe: Value) -> anyhow::Result<Vec<SocketA
     declare_as(lab.host(1), network, probe)?;
     let mut vips = Vec::new();
     for host in lab.hosts() {
-        vips = eventually(SOON, &format!("{} knows the service", host.name()), || {
+        vips = eventually(SOON, &format!("{} has the service", host.name()), || {
             let service = service(host, network)?;
             let vips = service.get("vips").and_then(Value::as_array).context("vips")?.clone();
             ensure!(!vips.is_empty(), "{service}");
             Ok(vips)
         })?;
     }
-    let ip = |vip: &Value| anyhow::Ok(vip.as_str().context("an address")?.parse::<IpAddr>()?);
+    let ip =
+        |vip: &Value| anyhow::Ok(vip.as_str().context("a VIP is not a string")?.parse::<IpAddr>()?);
     vips.iter().map(|vip| Ok(SocketAddr::new(ip(vip)?, PORT))).collect()
 }
 
@@ -308,7 +308,7 @@ fn backend_of(host: &Host, network: &str, name: &str) -> anyhow::Result<(String,
 
 /// Waits until `host` reports the backend `name` in `state`, and returns the reason.
 fn is(host: &Host, name: &str, state: &str, deadline: Duration) -> anyhow::Result<String> {
-    eventually(deadline, &format!("{} sees {name} {state}", host.name()), || {
+    eventually(deadline, &format!("{} reports {name} as {state}", host.name()), || {
         let (now, reason) = backend_of(host, "app", name)?;
         ensure!(now == state, "{now} {reason}");
         Ok(reason)
@@ -407,7 +407,7 @@ impl Drop for Web {
     }
 }
 
-#[expect(clippy::print_stdout, reason = "a figure that --nocapture shows")]
+#[expect(clippy::print_stdout, reason = "prints a measurement for --nocapture")]
 fn show(figure: &str) {
     println!("{figure}");
 }

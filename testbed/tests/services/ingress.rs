@@ -43,7 +43,7 @@ impl Site {
 
     /// Returns the IPv4 and IPv6 socket addresses of the published port on host `index`.
     fn targets(&self, index: u8) -> [SocketAddr; 2] {
-        let v6 = format!("fd98::1{index}").parse().expect("an address");
+        let v6 = format!("fd98::1{index}").parse().expect("the IPv6 address should be valid");
         [self.lab.host(index).address(), v6].map(|ip: IpAddr| SocketAddr::new(ip, PORT))
     }
 
@@ -63,7 +63,7 @@ impl Site {
     fn settle(&self) -> anyhow::Result<()> {
         for index in 1..=3 {
             for target in self.targets(index) {
-                eventually(SOON, &format!("all backends answer at {target}"), || {
+                eventually(SOON, &format!("all backends reply at {target}"), || {
                     let spread = self.spread(By::Tcp, target, 12)?;
                     ensure!(spread.names.len() == self.backends.len(), "{spread:?}");
                     Ok(())
@@ -139,11 +139,13 @@ fn published_port_supports_hairpin() -> anyhow::Result<()> {
     let inside = site.backends[0].0.namespace()?;
     for by in [By::Tcp, By::Udp] {
         for ip in [site.lab.host(1).address(), "127.0.0.1".parse()?, "fd98::11".parse()?] {
-            by.ask(&host, SocketAddr::new(ip, PORT)).context("from the host itself")?;
+            by.ask(&host, SocketAddr::new(ip, PORT))
+                .context("request from the host itself failed")?;
         }
         for index in 1..=2 {
             let target = SocketAddr::new(site.lab.host(index).address(), PORT);
-            by.ask(&inside, target).with_context(|| format!("from a container, h{index}"))?;
+            by.ask(&inside, target)
+                .with_context(|| format!("request from a container to h{index} failed"))?;
         }
     }
     site.lab.finish();
@@ -154,9 +156,12 @@ fn published_port_supports_hairpin() -> anyhow::Result<()> {
 fn loopback_port_is_host_only() -> anyhow::Result<()> {
     let site = Site::build("", "--host-ip 127.0.0.1")?;
     let (host, here) = (site.lab.host(1).namespace()?, SocketAddr::from(([127, 0, 0, 1], PORT)));
-    eventually(SOON, "the host reaches it", || By::Tcp.ask(&host, here))?;
+    eventually(SOON, "the host reaches the loopback port", || By::Tcp.ask(&host, here))?;
     let outer = SocketAddr::new(site.lab.host(1).address(), PORT);
-    ensure!(By::Tcp.ask(&site.client, outer).is_err(), "reached at the host's address");
+    ensure!(
+        By::Tcp.ask(&site.client, outer).is_err(),
+        "the loopback port is reachable at the host's underlay address"
+    );
     // A neighbour must not reach the port by routing 127.0.0.1 to the host.
     site.lab.underlay_sh(&format!(
         "sysctl -qw net.ipv4.conf.br0.route_localnet=1
@@ -165,7 +170,10 @@ fn loopback_port_is_host_only() -> anyhow::Result<()> {
          ip rule del pref 0; ip rule add pref 2 lookup local",
         site.lab.host(1).address()
     ))?;
-    ensure!(By::Tcp.ask(&site.client, here).is_err(), "reached by a route");
+    ensure!(
+        By::Tcp.ask(&site.client, here).is_err(),
+        "the loopback port is reachable through a route to 127.0.0.1"
+    );
     site.lab.finish();
     Ok(())
 }
@@ -189,7 +197,10 @@ fn ingress_recovers_from_host_failure() -> anyhow::Result<()> {
         }
     }
     let last_failure = failures.last().map_or(Duration::ZERO, |(begin, _)| *begin);
-    ensure!(last_failure < Duration::from_secs(5), "of {asks}: {failures:?}");
+    ensure!(
+        last_failure < Duration::from_secs(5),
+        "requests kept failing ({asks} sent): {failures:?}"
+    );
     let spread = site.spread(By::Tcp, target, 60)?;
     ensure!(spread.names.keys().eq(["web1", "web3"]), "{spread:?}");
     ensure!(spread.clients.keys().eq([&site.lab.router()]), "{spread:?}");
@@ -217,23 +228,23 @@ fn busy_udp_flow_moves_to_live_backend() -> anyhow::Result<()> {
     };
     let reached = |deadline: Duration| -> anyhow::Result<(String, Duration)> {
         let begin = Instant::now();
-        let name = eventually(deadline, "an answer", || ask().context("silence"))?;
+        let name = eventually(deadline, "a backend replies", || ask().context("silence"))?;
         Ok((name, begin.elapsed()))
     };
     // Remove the backend that currently serves the flow, until none is left.
     while !site.backends.is_empty() {
         let (name, took) = reached(Duration::from_secs(2))?;
-        ensure!(took < Duration::from_secs(1), "{name} answers after {took:?}");
+        ensure!(took < Duration::from_secs(1), "{name} replied after {took:?}");
         let at = site.backends.iter().position(|(container, _)| container.name() == name);
-        let (container, echo) = site.backends.remove(at.context("a backend that has gone")?);
+        let (container, echo) = site.backends.remove(at.context("a removed backend replied")?);
         container.detach("app")?;
         drop(echo);
     }
     // The flow keeps sending without any backend, and must pick up a new one.
-    ensure!(ask().is_none(), "answered by nobody");
+    ensure!(ask().is_none(), "got a reply although no backend exists");
     site.backends.push(backend(&site.lab, 2, "late")?);
     let (name, took) = reached(Duration::from_secs(2))?;
-    ensure!(name == "late" && took < Duration::from_secs(1), "{name} answers after {took:?}");
+    ensure!(name == "late" && took < Duration::from_secs(1), "{name} replied after {took:?}");
     site.lab.finish();
     Ok(())
 }

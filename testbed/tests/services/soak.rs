@@ -70,7 +70,9 @@ impl Load {
 
     fn end(self) -> Record {
         self.stop.store(true, Ordering::Relaxed);
-        self.threads.into_iter().for_each(|thread| thread.join().expect("no panic"));
+        self.threads
+            .into_iter()
+            .for_each(|thread| thread.join().expect("the client thread should not panic"));
         std::mem::take(&mut *self.record.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
@@ -85,9 +87,10 @@ fn ask(from: &Path, target: SocketAddr, client: IpAddr) -> anyhow::Result<String
         stream.read_to_string(&mut text)?;
         Ok(text)
     })?;
-    let (name, seen) = text.trim().split_once(' ').context("it ended without an answer")?;
+    let (name, seen) =
+        text.trim().split_once(' ').context("the connection closed without a reply")?;
     // No client here is its own backend, so the source address is never translated.
-    ensure!(seen == client.to_string(), "{name} sees {seen}, not {client}");
+    ensure!(seen == client.to_string(), "{name} sees the client address {seen}, expected {client}");
     Ok(name.to_owned())
 }
 
@@ -108,7 +111,7 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-#[expect(clippy::print_stdout, reason = "the seed of a run, and what it came to")]
+#[expect(clippy::print_stdout, reason = "prints the seed and the statistics of the run")]
 #[test]
 fn random_changes_fail_requests_only_after_crashes() -> anyhow::Result<()> {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
@@ -134,8 +137,8 @@ fn random_changes_fail_requests_only_after_crashes() -> anyhow::Result<()> {
     let mut backends = (1..=4).map(&mut backend).collect::<anyhow::Result<Vec<_>>>()?;
     let client = first.container("client")?;
     client.attach("app", "")?;
-    let own = client.on("app")?.ips().next().context("an address")?;
-    let vip: IpAddr = eventually(SOON, "the address is known", || {
+    let own = client.on("app")?.ips().next().context("the client has no address")?;
+    let vip: IpAddr = eventually(SOON, "web resolves", || {
         let found = client.resolve("web")?;
         found.first().copied().context("none")
     })?;
@@ -147,7 +150,7 @@ fn random_changes_fail_requests_only_after_crashes() -> anyhow::Result<()> {
         (outside.clone(), published(2), router),
     ];
     for (from, target, client) in &places {
-        eventually(SOON, &format!("{target} answers"), || ask(from, *target, *client))?;
+        eventually(SOON, &format!("{target} replies"), || ask(from, *target, *client))?;
     }
 
     let load = Load::start(places);
@@ -168,7 +171,7 @@ fn random_changes_fail_requests_only_after_crashes() -> anyhow::Result<()> {
                 lab.host(u8::try_from(host)?).weft(&format!("drain {name}"))?.ok()?;
                 drop(echo);
                 container.kill();
-                "drained and ended"
+                "drained and stopped"
             }
             7 if backends.len() > 3 => {
                 let (_, container, echo) = backends.swap_remove(dice.below(backends.len()));
@@ -182,7 +185,7 @@ fn random_changes_fail_requests_only_after_crashes() -> anyhow::Result<()> {
                 second_port = !second_port;
                 let change = if second_port { "publish" } else { "unpublish" };
                 first.weft(&format!("{change} web {TARGET} --port 8081"))?.ok()?;
-                "published or withdrawn"
+                "published or unpublished"
             }
             10 => {
                 let weight = 1 + dice.below(2);
@@ -194,7 +197,7 @@ fn random_changes_fail_requests_only_after_crashes() -> anyhow::Result<()> {
                 deaths.push((Instant::now(), UNHEARD));
                 lab.host(4).power_off()?;
                 backends.retain(|(host, ..)| *host != 4);
-                "lost a host"
+                "powered off a host"
             }
             _ => {
                 pace(Duration::from_millis(200));
@@ -205,12 +208,16 @@ fn random_changes_fail_requests_only_after_crashes() -> anyhow::Result<()> {
         pace(Duration::from_millis(100 + dice.below(900) as u64));
     }
     let Record { answers, failures } = load.end();
-    println!("{} answers of {} backends; {steps:?}", answers.values().sum::<u64>(), answers.len());
+    println!(
+        "{} replies from {} backends; {steps:?}",
+        answers.values().sum::<u64>(),
+        answers.len()
+    );
     let mut reasons: BTreeMap<&str, u32> = BTreeMap::new();
     for (_, why) in &failures {
         *reasons.entry(why.split_once(": ").map_or(why, |(_, why)| why)).or_default() += 1;
     }
-    println!("{} not answered after a death: {reasons:?}", failures.len());
+    println!("{} failed requests: {reasons:?}", failures.len());
     let is_excused = |at: &Instant| {
         // A request that started just before the crash may fail too.
         deaths.iter().any(|(death, felt)| *at + PATIENCE >= *death && *at <= *death + *felt)
@@ -221,7 +228,7 @@ fn random_changes_fail_requests_only_after_crashes() -> anyhow::Result<()> {
         .map(|(at, why)| (at.duration_since(start), why))
         .collect();
     ensure!(bad.is_empty(), "seed {seed}: {steps:?} {bad:#?}");
-    ensure!(answers.values().sum::<u64>() > 100 * span.as_secs(), "few answers: {answers:?}");
+    ensure!(answers.values().sum::<u64>() > 100 * span.as_secs(), "too few replies: {answers:?}");
     lab.finish();
     Ok(())
 }

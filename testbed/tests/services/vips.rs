@@ -37,7 +37,7 @@ impl Site {
         eventually(SOON, &format!("all hosts agree on {service}"), || {
             let of_host = |index| -> anyhow::Result<Vec<std::net::IpAddr>> {
                 let status = inspect(&self.lab, index, service)?;
-                let vips = status["vips"].as_array().context("no vips")?;
+                let vips = status["vips"].as_array().context("the service has no `vips` array")?;
                 Ok(vips.iter().filter_map(|ip| ip.as_str()?.parse().ok()).collect())
             };
             let all: Vec<_> = (1..=3).map(of_host).collect::<anyhow::Result<_>>()?;
@@ -67,11 +67,15 @@ impl Site {
 
     fn settle(&self, target: SocketAddr, count: usize) -> anyhow::Result<()> {
         for from in 0..self.backends.len() {
-            eventually(SOON, &format!("{count} backends answer {from} at {target}"), || {
-                let spread = self.spread(from, By::Tcp, target, 30)?;
-                ensure!(spread.names.len() == count, "{spread:?}");
-                Ok(())
-            })?;
+            eventually(
+                SOON,
+                &format!("{count} backends reply to client {from} at {target}"),
+                || {
+                    let spread = self.spread(from, By::Tcp, target, 30)?;
+                    ensure!(spread.names.len() == count, "{spread:?}");
+                    Ok(())
+                },
+            )?;
         }
         Ok(())
     }
@@ -102,8 +106,11 @@ fn is_gone(lab: &Lab, service: &str) -> anyhow::Result<()> {
     eventually(SOON, &format!("{service} is removed everywhere"), || {
         for host in lab.hosts() {
             let all = host.weft_json("service ls")?;
-            let found =
-                all.as_array().context("no list")?.iter().find(|one| one["name"] == service);
+            let found = all
+                .as_array()
+                .context("the service list is not an array")?
+                .iter()
+                .find(|one| one["name"] == service);
             let declared = found.is_some_and(|one| one["mode"] != "implied");
             ensure!(!declared, "{}: {all}", host.name());
         }
@@ -119,7 +126,7 @@ fn vip_balances_and_preserves_client_address() -> anyhow::Result<()> {
         .weft("service create web --network app --port 80:7000 --port 80:7000/udp")?
         .ok()?;
     let vips = site.vips("web")?;
-    ensure!(vips.len() == 2, "one of each family: {vips:?}");
+    ensure!(vips.len() == 2, "expected one VIP per address family: {vips:?}");
     for vip in vips {
         let target = SocketAddr::new(vip, 80);
         site.settle(target, 3)?;
@@ -162,25 +169,25 @@ fn any_host_updates_and_removes_service() -> anyhow::Result<()> {
     container.try_attach("app", "--ip 10.40.0.200")?.refused(1, &["service web"])?;
     // Repeating `service create` changes only the given options, which here are none.
     first.weft("service create web --network app")?.ok()?;
-    ensure!(site.vips("web")? == vips, "another address");
+    ensure!(site.vips("web")? == vips, "the repeated create changed the VIPs");
 
     last.weft("service update web --port 81:7000 --label-add tier=front")?.ok()?;
-    ensure!(site.vips("web")? == vips, "the address stays");
+    ensure!(site.vips("web")? == vips, "the update changed the VIPs");
     site.settle(SocketAddr::new(vips[0], 81), 3)?;
     let inside = site.backends[0].0.namespace()?;
-    ensure!(By::Tcp.ask(&inside, target).is_err(), "port 80 is still there");
+    ensure!(By::Tcp.ask(&inside, target).is_err(), "port 80 is still open");
     let status = inspect(&site.lab, 1, "web")?;
     ensure!(status["labels"]["tier"] == "front" && status["writer"] == "h3", "{status}");
 
     last.weft("service rm web")?.ok()?;
     is_gone(&site.lab, "web")?;
-    eventually(SOON, "the address is silent", || {
+    eventually(SOON, "the VIP no longer responds", || {
         let answer = By::Tcp.ask(&inside, SocketAddr::new(vips[0], 81));
         ensure!(answer.is_err(), "{answer:?}");
         Ok(())
     })?;
     // The VIP is released, and can be requested for another service.
-    eventually(SOON, "the address is free", || {
+    eventually(SOON, "the VIP can be reused", || {
         last.weft("service create again --network app --vip 10.40.0.200")?.ok()
     })?;
     site.lab.finish();
@@ -201,7 +208,7 @@ fn concurrent_service_creates_release_losing_vip() -> anyhow::Result<()> {
     }
     lab.heal()?;
     lab.wait_all_alive(Duration::from_secs(30))?;
-    let winner = eventually(SOON, "all agree", || {
+    let winner = eventually(SOON, "all hosts agree on the VIP", || {
         let all = (1..=3).map(|index| {
             let status = inspect(&lab, index, "web")?;
             Ok(status["vips"][0].as_str().context("none")?.to_owned())
@@ -210,8 +217,9 @@ fn concurrent_service_creates_release_losing_vip() -> anyhow::Result<()> {
         ensure!(all.iter().all(|one| *one == all[0]), "{all:?}");
         Ok(all[0].clone())
     })?;
-    let lost = declared.iter().find(|vip| **vip != winner).context("two addresses")?;
-    eventually(SOON, "the other address is free", || {
+    let lost =
+        declared.iter().find(|vip| **vip != winner).context("both hosts chose the same VIP")?;
+    eventually(SOON, "the losing VIP can be reused", || {
         lab.host(3).weft(&format!("service create other --network app --vip {lost}"))?.ok()
     })?;
     lab.finish();
@@ -230,17 +238,17 @@ fn services_survive_agent_restarts() -> anyhow::Result<()> {
     }
     let inside = site.backends[0].0.namespace()?;
     for _ in 0..30 {
-        By::Tcp.ask(&inside, target).context("without an agent")?;
+        By::Tcp.ask(&inside, target).context("request failed while the agent was down")?;
     }
     for index in [1, 2] {
         site.lab.host(index).start_agent()?;
         for _ in 0..60 {
-            By::Tcp.ask(&inside, target).context("while an agent starts")?;
+            By::Tcp.ask(&inside, target).context("request failed after an agent restart")?;
         }
     }
     site.lab.wait_all_alive(Duration::from_secs(30))?;
     site.settle(target, 3)?;
-    ensure!(site.vips("web")?.contains(&target.ip()), "another address");
+    ensure!(site.vips("web")?.contains(&target.ip()), "the restart changed the VIP");
     site.lab.finish();
     Ok(())
 }
@@ -265,7 +273,11 @@ fn acknowledged_drain_survives_stale_peer_cache() -> anyhow::Result<()> {
     let mut answers = BTreeMap::new();
     while start.elapsed() < Duration::from_secs(5) {
         let Answer { name, .. } = By::Tcp.ask(&inside, target)?;
-        ensure!(name != "web1", "a new connection after {:?}: {answers:?}", start.elapsed());
+        ensure!(
+            name != "web1",
+            "the drained backend got a connection after {:?}: {answers:?}",
+            start.elapsed()
+        );
         *answers.entry(name).or_insert(0) += 1;
     }
     ensure!(answers.len() == 2, "{answers:?}");
@@ -283,10 +295,10 @@ fn port_conflict_names_owner() -> anyhow::Result<()> {
     let (one, two) = (site.lab.host(1), site.lab.host(2));
     one.weft("publish web 7000 --port 8080")?.ok()?;
     let status = inspect(&site.lab, 1, "web")?;
-    ensure!(status["mode"] == "dnsrr", "published without a virtual address: {status}");
+    ensure!(status["mode"] == "dnsrr", "publishing should not allocate a VIP: {status}");
     // Publishing the same port again is a no-op.
     one.weft("publish web 7000 --port 8080")?.ok()?;
-    eventually(SOON, "the other host has heard", || inspect(&site.lab, 2, "web"))?;
+    eventually(SOON, "h2 has the service", || inspect(&site.lab, 2, "web"))?;
     two.weft("service create db --network app --vip none")?.ok()?;
     two.weft("publish db 7000 --port 8080")?.refused(1, &["8080", "service web"])?;
     let container = two.container("lone")?;
@@ -320,7 +332,7 @@ fn port_ranges_publish_unless_in_use() -> anyhow::Result<()> {
     let start = std::time::Instant::now();
     container.attach("app", many)?;
     let took = start.elapsed();
-    ensure!(took < SOON, "1,000 ports after {took:?}");
+    ensure!(took < SOON, "publishing 1,000 ports took {took:?}");
     let _echo = Echo::start(&container, 20_999)?;
     let client = lab.underlay_namespace();
     let at = SocketAddr::new(host.address(), 20_999);
@@ -341,7 +353,7 @@ fn container_port_opens_only_on_its_host() -> anyhow::Result<()> {
     let at = |index| SocketAddr::new(lab.host(index).address(), 8081);
     let answer = eventually(SOON, "the port is open", || By::Tcp.ask(&client, at(1)))?;
     ensure!(answer.name == "lone" && answer.client == lab.router(), "{answer:?}");
-    ensure!(By::Tcp.ask(&client, at(2)).is_err(), "open on the other host");
+    ensure!(By::Tcp.ask(&client, at(2)).is_err(), "the port is also open on h2");
     container.detach("app")?;
     eventually(SOON, "the port is closed", || {
         let answer = By::Tcp.ask(&client, at(1));

@@ -220,7 +220,7 @@ fn remove(path: &Path) -> anyhow::Result<()> {
 fn man_pages(command: &clap::Command) -> Vec<(String, Vec<u8>)> {
     let below = command.get_subcommands().filter(|sub| sub.get_name() != "help");
     let mut pages: Vec<_> = below.flat_map(man_pages).collect();
-    let page = clap_mangen::Man::new(command.clone()).man_pages("weft");
+    let page = clap_mangen::Man::new(command.clone()).manual("weft");
     let mut text = Vec::new();
     page.render(&mut text).expect("writing to a Vec cannot fail");
     pages.push((page.get_filename(), text));

@@ -1,4 +1,4 @@
-//! The task of one network: it alone changes what is in the network's namespace.
+//! The reconciler task of one network. No other task modifies the network's namespace.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -27,7 +27,7 @@ use crate::{
     },
 };
 
-/// What every network's task needs.
+/// The configuration and channels shared by all network tasks.
 #[derive(Clone, Debug)]
 pub(crate) struct Context {
     pub(crate) directory: Directory,
@@ -36,16 +36,16 @@ pub(crate) struct Context {
     pub(crate) status: StatusWriter,
     pub(crate) lost: broadcast::Sender<PortLost>,
     pub(crate) guard: watch::Receiver<Guard>,
-    /// Tells the supervisor that a network's task has nothing left to look after.
+    /// Notifies the supervisor that a network has been removed and its task can stop.
     pub(crate) idle: mpsc::Sender<NetworkId>,
     pub(crate) tunnel: Result<Tunnel, Missing>,
-    /// By which backends of services are chosen; the same on all hosts.
+    /// The cluster-wide hash seed for backend selection.
     pub(crate) seed: u32,
 }
 
 impl Context {
-    /// How long until a network is read again without a reason: longer on a host with many, where that
-    /// would be a third of what an idle agent does.
+    /// Returns the interval between full resyncs of a network. The interval grows with the number
+    /// of networks, whose resyncs would otherwise be a third of an idle agent's work.
     fn resync_interval(&self) -> Duration {
         let networks = u32::try_from(self.status.networks()).unwrap_or(u32::MAX);
         self.resync * networks.div_ceil(NETWORKS_PER_RESYNC).clamp(1, MOST_RESYNCS)
@@ -59,39 +59,40 @@ pub(crate) struct NetworkTask {
     pub(crate) commands: mpsc::Receiver<Command>,
 }
 
-/// The open namespace and its notifications.
+/// A network's open namespace and its event subscriptions.
 struct Opened {
     kernel: NetworkKernel,
     events: Events,
 }
 
-/// Why a pass is made, and what it has to do besides.
+/// The trigger and scope of one reconcile pass.
 struct PassInput {
     command: Option<Command>,
-    /// Why the host's rules do not protect the network, if they do not: it takes no ports then.
+    /// The error from loading the host's firewall rules, if any. Attaches are refused while it is
+    /// set.
     unguarded: Option<String>,
     wake: Wake,
     look: Look,
 }
 
-/// What the task remembers between passes.
+/// The timers and retry state that a network task keeps between passes.
 struct Memory {
     settled: bool,
-    /// When the desired state changed that has not been reached yet.
+    /// The time of the last desired state change, until that state has been applied.
     changed: Option<Instant>,
-    /// Passes in a row that left something to do.
+    /// The number of consecutive failed passes.
     failures: u32,
     purge: bool,
     noticed: Option<Noticed>,
-    /// When everything is read again.
+    /// The deadline for the next full resync.
     resync: Instant,
-    /// When ports that nobody wants are looked for.
+    /// The deadline for the next check for orphaned ports.
     strays: Instant,
-    /// When connections are looked at.
+    /// The deadline for the next conntrack sweep.
     sweep: Instant,
 }
 
-/// What the kernel has told of since the last look.
+/// Kernel events that are waiting for a debounced pass.
 #[derive(Clone, Copy)]
 struct Noticed {
     look: Look,
@@ -99,7 +100,7 @@ struct Noticed {
     due: Instant,
 }
 
-/// What ends a wait.
+/// The event that interrupted the task's wait.
 enum Event {
     Stopped,
     Pass(Wake, Option<Command>),
@@ -122,7 +123,7 @@ impl Memory {
         }
     }
 
-    /// A change seldom comes alone; what comes with it needs no pass of its own.
+    /// Records a kernel event. Events come in bursts, so they are debounced into one pass.
     fn notice(&mut self, change: Change) {
         let since = Instant::now();
         let first = Noticed { look: Look::default(), since, due: since + DEBOUNCE };
@@ -131,22 +132,22 @@ impl Memory {
         look.services |= change == Change::Services;
     }
 
-    /// Puts the look off while work keeps coming: the kernel tells of our own changes, too, and each of
-    /// a row of attaches would wait for all tables to be read.
+    /// Delays the pending reread during a burst of attaches, which trigger netlink events
+    /// themselves. Each attach would otherwise wait for all tables to be read.
     fn postpone(&mut self) {
         if let Some(Noticed { since, due, .. }) = &mut self.noticed {
             *due = (Instant::now() + DEBOUNCE).min(*since + LONGEST_DEBOUNCE);
         }
     }
 
-    /// When something is due, whatever happens.
+    /// Returns the earliest deadline.
     fn next(&self) -> Instant {
         let noticed = self.noticed.map(|noticed| noticed.due);
         let others = [self.resync, self.strays, self.sweep];
         noticed.into_iter().chain(others).min().expect("there are three")
     }
 
-    /// What is due now.
+    /// Returns the work whose deadline has passed, and reschedules it.
     fn take_due(&mut self, resync: Duration) -> (Wake, Look) {
         let now = Instant::now();
         let mut wake = Wake::KernelChanged;
@@ -174,14 +175,15 @@ impl NetworkTask {
         let mut input = PassInput { command: None, unguarded: None, wake: Wake::Start, look };
         let mut broken = self.context.tunnel.as_ref().ok().map(Tunnel::broken);
         loop {
-            // The pass follows the newest state, whatever woke it; its changes are no repairs then.
+            // Every pass applies the newest desired state. If that has changed, the pass's changes
+            // are not drift repairs.
             if self.target.has_changed().unwrap_or(false) {
                 memory.changed = Some(Instant::now());
                 if matches!(input.wake, Wake::KernelChanged | Wake::Resync) {
                     input.wake = Wake::DesiredChanged;
                 }
             }
-            // Nor is a network brought up whose VNI the host's rules do not know of yet.
+            // Wait until the host's firewall rules protect the network's VNI before bringing it up.
             let target = loop {
                 let target = self.target.borrow_and_update().clone();
                 let Some(network) = &target.network else { break target };
@@ -191,7 +193,8 @@ impl NetworkTask {
                         input.unguarded = fault;
                         break target;
                     }
-                    // The host's task may have seen the newer state only.
+                    // Stop waiting if the target changes, because the host task may skip the older
+                    // state.
                     changed = self.target.changed() => match changed {
                         Ok(()) => memory.changed = Some(Instant::now()),
                         Err(_) => return,
@@ -203,7 +206,7 @@ impl NetworkTask {
 
             let (wake, command) = loop {
                 let due = memory.next();
-                // Every arm is cancel-safe and none awaits in its body.
+                // Every branch is cancel-safe, and no handler awaits.
                 let event = tokio::select! {
                     () = stop.cancelled() => Event::Stopped,
                     changed = self.target.changed() => match changed {
@@ -233,7 +236,7 @@ impl NetworkTask {
         }
     }
 
-    /// Makes one pass, with the command if there is one, and writes down what came of it.
+    /// Runs one pass, including any command, and publishes the result.
     async fn pass(
         &self,
         opened: Option<Opened>,
@@ -264,8 +267,7 @@ impl NetworkTask {
         let Opened { kernel, mut events } = opened;
         let (network, services) = (target.network.clone(), target.services.clone());
         let work = Work { kernel, target, command, unguarded, look };
-        // Blocking, but only for as long as the kernel takes; nothing here changes the namespace
-        // of the pool's thread.
+        // The pass blocks only on the kernel, and never changes the pool thread's namespace.
         let Ok(done) = task::spawn_blocking(move || work.carry_out()).await else {
             tracing::error!(network = %self.id, "a pass over the network's tables panicked");
             self.fail(memory);
@@ -291,7 +293,7 @@ impl NetworkTask {
             Some(pass) if pass.error.is_some() => memory.sweep = now + AGAIN,
             _ if swept => memory.sweep = now + again.unwrap_or(self.context.resync),
             Some(_) => memory.sweep = memory.sweep.min(now + SOON),
-            // An endpoint may have gone that nobody was led to any more, but for old connections.
+            // A drained backend may have been removed while it still had open connections.
             None if since.is_some() => memory.sweep = memory.sweep.min(now + LATER),
             None => {}
         }
@@ -344,7 +346,8 @@ impl NetworkTask {
         Some(Opened { kernel, events })
     }
 
-    /// The namespace, opened or made; none if it is not wanted and not there.
+    /// Opens the network's namespace, creating it if `wanted`. Returns `None` if it is unwanted and
+    /// does not exist.
     fn opened(&self, opened: Option<Opened>, wanted: bool) -> Result<Option<Opened>, KernelError> {
         let name = crate::namespace_name(self.id);
         if let Some(opened) = opened {
@@ -353,8 +356,8 @@ impl NetworkTask {
                 Ok(_) => false,
                 Err(_) => true,
             };
-            // Somebody has unmounted it under our feet (`ip netns del`). As long as it is open it lives,
-            // and its ports with it.
+            // The namespace was unmounted (`ip netns del`). The open handle keeps it and its ports
+            // alive, so it can be remounted.
             if gone && wanted {
                 self.context.directory.mount(&name, &opened.kernel.namespace)?;
                 tracing::warn!(network = %self.id, %name, "put back the network's namespace, which somebody had deleted");
@@ -379,11 +382,11 @@ impl NetworkTask {
         *memory = Memory { changed: memory.changed, ..Memory::new(self.context.resync) };
         memory.sweep = memory.resync;
         self.context.status.remove(self.id);
-        // The supervisor is gone only when all is.
+        // The send fails only during shutdown.
         let _ = self.context.idle.send(self.id).await;
     }
 
-    /// Has everything looked at soon after a failure, later if it stays.
+    /// Schedules a full resync after a failure, with exponential backoff.
     fn fail(&self, memory: &mut Memory) {
         memory.failures += 1;
         let pause = RETRY * 2u32.pow(memory.failures.min(8) - 1);
@@ -399,14 +402,14 @@ impl NetworkTask {
                 tracing::warn!(network = %self.id, %endpoint, "a port has gone, and its sandbox is still there");
             }
         }
-        // Nobody may be listening; `present_ports` tells the same later.
+        // There may be no subscriber. Callers can detect the loss later with `present_ports`.
         let _ = self.context.lost.send(PortLost { network: self.id, endpoint, sandbox });
     }
 }
 
-/// Waits until `network` is newly among the networks whose TAP has vanished under the tunnel.
+/// Waits until the tunnel reports that the TAP device of `network` has disappeared.
 ///
-/// Cancel-safe. What it reports is looked into once: the next pass is due after a pause then.
+/// Cancel-safe. Each report triggers one pass, and any further attempts use the retry backoff.
 async fn breaks(broken: &mut Option<watch::Receiver<BTreeSet<NetworkId>>>, network: NetworkId) {
     if let Some(broken) = broken {
         while broken.changed().await.is_ok() {
@@ -426,16 +429,18 @@ async fn changes(opened: &mut Option<Opened>) -> Change {
 }
 
 const NETWORKS_PER_RESYNC: u32 = 8;
-/// Two minutes: for so long the rules remember who has sent from a foreign address.
+/// Maximum multiplier of the resync interval. The default interval then becomes two minutes, which
+/// is how long the rules remember foreign source addresses.
 const MOST_RESYNCS: u32 = 4;
 const DEBOUNCE: Duration = Duration::from_millis(20);
 const LONGEST_DEBOUNCE: Duration = Duration::from_millis(200);
 const RETRY: Duration = Duration::from_secs(1);
-/// After a change of services, until connections are looked at; a further change comes first.
+/// Delay from a service change to the conntrack sweep, so that a following change is applied first.
 const SOON: Duration = Duration::from_millis(10);
-/// The same after a change of the network: there may be many of those.
+/// Delay from a network change to the conntrack sweep. Longer, because network changes can be
+/// frequent.
 const LATER: Duration = Duration::from_secs(1);
-/// Until connections are looked at after a failure: the tables are tried again before.
+/// Delay from a failure to the next conntrack sweep, so that the tables are retried first.
 const AGAIN: Duration = Duration::from_secs(2);
-/// Where there are no services.
+/// The conntrack sweep delay for a network without services, which is effectively infinite.
 const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);

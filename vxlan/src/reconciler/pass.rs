@@ -1,4 +1,4 @@
-//! One pass of a network's task, and what callers ask of it: what is done on a blocking thread.
+//! One reconcile pass of a network task, including API commands. A pass runs on a blocking thread.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,25 +23,25 @@ use crate::{
     sys::reconcile::KernelError,
 };
 
-/// What one network's task is to bring about.
+/// The desired state of one network.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Target {
-    /// Absent if the network is not desired: it goes with its last port.
+    /// `None` if the network is no longer desired. It is then deleted together with its last port.
     pub(crate) network: Option<Arc<OverlayNetwork>>,
     pub(crate) pools: Arc<Vec<IpNet>>,
     pub(crate) services: Option<Arc<NetworkBalance>>,
-    /// Whether ports that no endpoint has are to stay.
+    /// Whether to keep ports that belong to no known endpoint.
     pub(crate) keep_unknown: bool,
 }
 
 pub(crate) type Reply<T, E> = oneshot::Sender<Result<T, E>>;
 
-/// What callers ask of a network's task.
+/// A request to a network's task.
 #[derive(Debug)]
 pub(crate) enum Command {
     Attach(AttachSpec, Reply<Attached, AttachError>),
     Detach(EndpointId, Reply<(), DetachError>),
-    /// Remove the network's namespace with all its ports, though nobody has detached them.
+    /// Deletes the network's namespace, including ports that are still attached.
     Purge(Reply<(), DetachError>),
     Counters(Reply<BTreeMap<Frontend, Counters>, QueryError>),
     Connections(Reply<BTreeMap<Frontend, BTreeMap<SocketAddr, u64>>, QueryError>),
@@ -49,32 +49,33 @@ pub(crate) enum Command {
     Traffic(Reply<BTreeMap<EndpointId, PortTraffic>, QueryError>),
 }
 
-/// What a pass looks at although it is known.
+/// The kernel state that a pass rereads instead of trusting its cache.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Look {
-    /// Links, their entries and routes: somebody may have changed them.
+    /// Links, FDB and neighbour entries, and routes.
     pub(crate) links: bool,
-    /// The tables of services, if somebody else has changed any rule.
+    /// The service tables, if another program has changed any rule.
     pub(crate) services: bool,
-    /// The connections that the namespace tracks.
+    /// The namespace's conntrack entries.
     pub(crate) connections: bool,
-    /// Everything, also what seldom changes.
+    /// All tables, including those that rarely change.
     pub(crate) all: bool,
-    /// Ports that nobody wants.
+    /// The port list, to find orphaned ports.
     pub(crate) strays: bool,
 }
 
-/// One pass as it goes to a blocking thread.
+/// The input of a pass, which is moved to a blocking thread.
 pub(crate) struct Work {
     pub(crate) kernel: NetworkKernel,
     pub(crate) target: Target,
     pub(crate) command: Option<Command>,
-    /// Why the host's rules do not protect the network, if they do not: it takes no ports then.
+    /// The error from loading the host's firewall rules, if any. Attaches are refused while it is
+    /// set.
     pub(crate) unguarded: Option<String>,
     pub(crate) look: Look,
 }
 
-/// And as it comes back.
+/// The output of a pass.
 pub(crate) struct Done {
     pub(crate) kernel: NetworkKernel,
     pub(crate) ports: BTreeSet<EndpointId>,
@@ -82,9 +83,9 @@ pub(crate) struct Done {
     pub(crate) passes: Passes,
     pub(crate) purge: bool,
     pub(crate) carriage: Option<Carriage>,
-    /// Absent if there was nothing to do.
+    /// `None` if the services needed no work.
     pub(crate) services: Option<ServicesPass>,
-    /// When connections have to be looked at again, if before long.
+    /// The delay until the next conntrack sweep, if one is needed soon.
     pub(crate) again: Option<Duration>,
     pub(crate) seen: Seen,
 }
@@ -114,7 +115,7 @@ impl Work {
                     }
                     (None, _) => Err(AttachError::UnknownNetwork { network: kernel.id }),
                 };
-                // A caller that has gone away finds the port by its endpoint's id later.
+                // If the caller has given up, it can find the port later by endpoint id.
                 let _ = reply.send(result);
             }
             Some(Command::Detach(endpoint, reply)) => {
@@ -129,7 +130,7 @@ impl Work {
                     false => Err(DetachError::StillDesired { network }),
                 });
             }
-            // Who asked may have gone.
+            // The caller may have dropped its receiver.
             Some(Command::Counters(reply)) => drop(reply.send(kernel.counters())),
             Some(Command::Connections(reply)) => drop(reply.send(kernel.connections())),
             Some(Command::Denied(reply)) => {
@@ -141,7 +142,7 @@ impl Work {
             Some(Command::Traffic(reply)) => drop(reply.send(kernel.traffic())),
             None => {}
         }
-        // An attach has made a pass already.
+        // An attach has already run a pass.
         if let Some(goal) = goal.as_ref().filter(|_| passes.is_empty()) {
             passes = kernel.reconcile(goal);
         }
@@ -156,13 +157,13 @@ impl Work {
     }
 }
 
-/// Answers a command for a network that is not here.
+/// Responds to a command for a network that does not exist on this host.
 pub(crate) fn refuse(command: Command, network: NetworkId) {
     match command {
         Command::Attach(_, reply) => {
             let _ = reply.send(Err(AttachError::UnknownNetwork { network }));
         }
-        // Gone already.
+        // Deleting from a missing network succeeds.
         Command::Detach(_, reply) | Command::Purge(reply) => {
             let _ = reply.send(Ok(()));
         }
@@ -173,7 +174,7 @@ pub(crate) fn refuse(command: Command, network: NetworkId) {
     }
 }
 
-/// Answers a command that could not be tried.
+/// Responds to a command with the error that prevented the namespace from being opened.
 pub(crate) fn fail(command: Command, network: NetworkId, source: KernelError) {
     match command {
         Command::Attach(_, reply) => {

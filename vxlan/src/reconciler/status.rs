@@ -1,4 +1,4 @@
-//! The one writer of the data plane's status.
+//! Publishes the data plane's status. All status updates go through this module.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,34 +15,34 @@ use crate::{
     reconciler::network::Passes, sys::namespace::namespace_name,
 };
 
-/// Every task writes its own part of the status by a clone of this.
+/// A cloneable handle through which each task updates its part of the status.
 #[derive(Clone, Debug)]
 pub(crate) struct StatusWriter(Arc<watch::Sender<Arc<Status>>>);
 
-/// Why a pass was made.
+/// The trigger of a reconcile pass.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Wake {
-    /// The first since the agent's start.
+    /// The first pass after the agent started.
     Start,
     DesiredChanged,
-    /// Somebody asked for a port to be connected or removed, or for what is there.
+    /// An attach, detach or query command.
     Command,
-    /// The kernel told of a change.
+    /// A kernel notification.
     KernelChanged,
     Resync,
 }
 
-/// What a pass has to be told about, besides its operations.
+/// The circumstances of a pass, used to compute drift and lag.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Occasion {
     pub(crate) wake: Wake,
-    /// Whether the pass before left nothing to do: only then is a further change somebody else's.
+    /// Whether the previous pass succeeded. Only then does further work indicate drift.
     pub(crate) settled: bool,
-    /// Since the desired state changed, if it has not been reached since.
+    /// The time since the desired state changed, if that state was not yet applied.
     pub(crate) since: Option<Duration>,
 }
 
-/// What a network's namespace has after a pass.
+/// The observed state of a network's namespace after a pass.
 #[derive(Debug, Default)]
 pub(crate) struct Found {
     pub(crate) carriage: Option<Carriage>,
@@ -51,14 +51,14 @@ pub(crate) struct Found {
     pub(crate) flow_cache_off: Option<String>,
 }
 
-/// What a pass over a network's tables of services came to.
+/// The result of a pass over a network's service tables.
 #[derive(Debug, Default)]
 pub(crate) struct ServicesPass {
-    /// Transactions.
+    /// The number of nftables transactions applied.
     pub(crate) applied: u64,
-    /// Whether they put back what somebody else had changed.
+    /// Whether the pass checked for and repaired changes by another program.
     pub(crate) repaired: bool,
-    /// Connections that the kernel was told to forget.
+    /// The number of conntrack entries deleted.
     pub(crate) forgotten: u64,
     pub(crate) error: Option<String>,
 }
@@ -72,12 +72,13 @@ impl StatusWriter {
         self.0.subscribe()
     }
 
-    /// How many networks have a namespace here.
+    /// Returns the number of networks that have a namespace on this host.
     pub(crate) fn networks(&self) -> usize {
         self.0.borrow().networks.len()
     }
 
-    /// Writes a pass over a network's tables that aimed at `target`, if the network is desired.
+    /// Records a pass over a network's tables. `target` is `None` if the network is no longer
+    /// desired.
     pub(crate) fn network(
         &self,
         id: NetworkId,
@@ -101,7 +102,7 @@ impl StatusWriter {
         });
     }
 
-    /// Writes a pass over a network's services that aimed at `target`.
+    /// Records a pass that applied `target` to a network's service tables.
     pub(crate) fn services(
         &self,
         id: NetworkId,
@@ -144,8 +145,8 @@ impl StatusWriter {
         });
     }
 
-    /// Writes what became of the published ports. `now` has of them what is as it is now; counts and
-    /// the state in force are kept here.
+    /// Records a pass over the published ports. `now` holds the current port states; this method
+    /// maintains the counters and the applied configuration.
     pub(crate) fn published(
         &self,
         desired: &Arc<HostPublish>,
@@ -179,8 +180,8 @@ impl StatusWriter {
     }
 }
 
-/// Takes note of what `target` has reached: each purpose depends on its own tables, whatever is wrong
-/// with the others.
+/// Marks `target` as applied for forwarding, egress and protection. Each of the three depends only
+/// on its own tables, so an error elsewhere does not hold it back.
 fn take_into_force(
     in_force: &mut InForce,
     tables: &BTreeMap<Table, TableStatus>,

@@ -37,23 +37,23 @@ use crate::{
     },
 };
 
-/// Where the data plane works.
+/// The configuration of the data plane.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Where the networks' namespaces are mounted.
+    /// The directory where the networks' namespaces are mounted.
     pub runtime_dir: PathBuf,
-    /// The host's namespace; that of the thread which calls [`DataPlane::start`] when absent.
+    /// The host's namespace. Defaults to that of the thread that calls [`DataPlane::start`].
     pub host: Option<Namespace>,
-    /// How often everything is read again, notifications or not; networks less often where there are more
-    /// than eight.
+    /// The interval between full resyncs with the kernel. Networks resync less often on a host with
+    /// more than eight of them.
     pub resync: Duration,
-    /// What carries encrypted networks. Without it none of them leaves this host: their tables and
-    /// [`attach`](DataPlane::attach) say what is missing.
+    /// The tunnel for encrypted networks. Without it, they cannot reach other hosts, and their
+    /// table status and [`attach`](DataPlane::attach) report what is missing.
     pub tunnel: Result<Tunnel, Missing>,
-    /// By which backends of services are chosen: the cluster's, so that all hosts choose alike.
+    /// The hash seed for backend selection. It must be the same on all hosts, so that they choose
+    /// the same backend.
     pub seed: u32,
-    /// How long a port that a program of the host had is left to it after its end, before it is
-    /// published.
+    /// How long to wait before publishing a port that another process has just released.
     pub claims_last: Duration,
 }
 
@@ -74,7 +74,7 @@ impl Default for Config {
     }
 }
 
-/// The running data plane. Clones are handles to the same one.
+/// A cloneable handle to the running data plane.
 #[derive(Clone, Debug)]
 pub struct DataPlane {
     directory: Directory,
@@ -86,19 +86,19 @@ pub struct DataPlane {
 }
 
 impl DataPlane {
-    /// Starts the reconcilers on `tracker`, until `stop`. What they have made stays.
+    /// Spawns the reconcilers on `tracker`. They run until `stop` is cancelled, and leave their
+    /// kernel state in place.
     ///
-    /// They follow `desired`. As long as it is `None`, the desired state is not known yet and
-    /// nothing is changed. Networks that an earlier agent left and the first desired state does not
-    /// name are removed then, unless they hold ports.
+    /// The reconcilers apply `desired`, and change nothing while it is `None`. Networks left by an
+    /// earlier agent are deleted if they are not in the first desired state and have no ports.
     ///
     /// # Errors
     ///
-    /// The host's namespace cannot be opened or listened to.
+    /// Fails if the host's namespace or its netlink sockets cannot be opened.
     ///
     /// # Panics
     ///
-    /// Outside a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     pub fn start(
         config: Config,
         desired: watch::Receiver<Option<Arc<Desired>>>,
@@ -159,16 +159,17 @@ impl DataPlane {
         Ok(Self { directory, lookups, lost, status, ports, paths })
     }
 
-    /// The ports of the host, for whoever wants to publish one.
+    /// Returns a handle for checking whether host ports are free to publish.
     pub fn host_ports(&self) -> HostPorts {
         self.ports.clone()
     }
 
-    /// What the traffic of a network's frontends has come to since they are there, on this host.
+    /// Returns this host's traffic counters for each frontend of a network, counted since the
+    /// frontend was installed.
     ///
     /// # Errors
     ///
-    /// The network has no services on this host, or the kernel cannot be read.
+    /// Fails if the network does not exist on this host or the kernel cannot be read.
     pub async fn counters(
         &self,
         network: NetworkId,
@@ -176,12 +177,12 @@ impl DataPlane {
         self.ask(network, Command::Counters).await
     }
 
-    /// The connections that clients of this host have now, by frontend and backend. Reads all that
-    /// the network's namespace tracks: about 2 µs each.
+    /// Counts the established connections of local clients, by frontend and backend. Dumps the
+    /// network's conntrack table, which takes about 2 µs per entry.
     ///
     /// # Errors
     ///
-    /// As [`counters`](Self::counters).
+    /// See [`counters`](Self::counters).
     pub async fn connections(
         &self,
         network: NetworkId,
@@ -189,11 +190,12 @@ impl DataPlane {
         self.ask(network, Command::Connections).await
     }
 
-    /// How many packets of connections to this host's endpoints each policy of a network has refused.
+    /// Returns the number of packets to local endpoints that each of the network's policies has
+    /// denied.
     ///
     /// # Errors
     ///
-    /// The kernel cannot be read.
+    /// Fails if the kernel cannot be read.
     pub async fn denied(&self, network: NetworkId) -> Result<BTreeMap<Label, u64>, QueryError> {
         match self.ask(network, Command::Denied).await {
             Err(QueryError::NotServed { .. }) => Ok(BTreeMap::new()),
@@ -201,12 +203,12 @@ impl DataPlane {
         }
     }
 
-    /// What each of this host's containers has received and sent in a network, unless it is a macvlan
-    /// network.
+    /// Returns the traffic counters of each local endpoint on a network. Macvlan networks have
+    /// none.
     ///
     /// # Errors
     ///
-    /// The kernel cannot be read.
+    /// Fails if the kernel cannot be read.
     pub async fn traffic(
         &self,
         network: NetworkId,
@@ -229,10 +231,10 @@ impl DataPlane {
         answer.await.map_err(|_| QueryError::Stopped)?
     }
 
-    /// Connects a sandbox to a network, whose links it makes first if need be. Repeating it is
-    /// harmless; a failure leaves nothing behind.
+    /// Attaches a sandbox to a network, creating the network's links if needed. Idempotent, and
+    /// rolled back on failure.
     ///
-    /// The network must be in the desired state already; the port need not be.
+    /// The network must already be in the desired state, but the port need not be.
     ///
     /// # Errors
     ///
@@ -248,7 +250,7 @@ impl DataPlane {
         answer.await.map_err(|_| AttachError::Stopped)?
     }
 
-    /// Removes a port. Succeeds if it, or its network, has gone already.
+    /// Deletes an endpoint's port. Succeeds if the port or its network does not exist.
     ///
     /// # Errors
     ///
@@ -261,20 +263,21 @@ impl DataPlane {
         self.command(network, |reply| Command::Detach(endpoint, reply)).await
     }
 
-    /// Removes a network that is not desired although it still holds ports.
+    /// Deletes a network that is no longer desired, even if it still has ports.
     ///
     /// # Errors
     ///
-    /// It is desired, or see [`DetachError`].
+    /// Fails if the network is still desired. See [`DetachError`] for other errors.
     pub async fn purge(&self, network: NetworkId) -> Result<(), DetachError> {
         self.command(network, Command::Purge).await
     }
 
-    /// The ports that the kernel holds, whoever made them and whether or not they are desired.
+    /// Returns the ports that exist in the kernel, including undesired ports and those created by
+    /// an earlier agent.
     ///
     /// # Errors
     ///
-    /// The runtime directory or a namespace in it cannot be read.
+    /// Fails if the runtime directory or a namespace in it cannot be read.
     pub async fn present_ports(
         &self,
     ) -> Result<BTreeMap<NetworkId, BTreeSet<EndpointId>>, KernelError> {
@@ -290,11 +293,12 @@ impl DataPlane {
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
     }
 
-    /// The same ports with their addresses and sandboxes. Opens every namespace that the host shows.
+    /// Returns the ports that exist in the kernel, with their addresses and sandboxes. Opens every
+    /// visible network namespace on the host.
     ///
     /// # Errors
     ///
-    /// As [`present_ports`](Self::present_ports).
+    /// See [`present_ports`](Self::present_ports).
     pub async fn found_ports(&self) -> Result<Vec<FoundPort>, KernelError> {
         let directory = self.directory.clone();
         tokio::task::spawn_blocking(move || {
@@ -310,38 +314,39 @@ impl DataPlane {
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
     }
 
-    /// Ports that vanish from now on. A listener that lags has missed some and should compare
-    /// [`present_ports`](Self::present_ports) with its records.
+    /// Subscribes to ports that disappear without a detach. A receiver that lags should compare its
+    /// records with [`present_ports`](Self::present_ports).
     pub fn lost(&self) -> broadcast::Receiver<PortLost> {
         self.lost.subscribe()
     }
 
-    /// What the reconcilers have done, and what they could not do.
+    /// Subscribes to the reconcilers' status: applied state, counters and errors.
     pub fn status(&self) -> watch::Receiver<Arc<Status>> {
         self.status.subscribe()
     }
 
-    /// How VXLAN packets pass to the hosts that this one shares plain networks with.
+    /// Subscribes to the VXLAN path probe results for hosts that share an unencrypted network with
+    /// this host.
     pub fn paths(&self) -> watch::Receiver<Arc<VxlanPaths>> {
         self.paths.clone()
     }
 
-    /// The namespace of a network, for sockets that shall live in it.
+    /// Opens a network's namespace, for example to create sockets in it.
     ///
     /// # Errors
     ///
-    /// The network has none on this host (yet).
+    /// Fails if the network has no namespace on this host yet.
     pub fn namespace(&self, network: NetworkId) -> Result<Namespace, NamespaceError> {
         self.directory.open(&namespace_name(network))
     }
 
-    /// Runs `f` in a network's namespace: sockets that it makes stay there.
+    /// Runs `f` in a network's namespace. Sockets that `f` creates stay in that namespace.
     ///
-    /// They keep the namespace in memory after the network's removal, until they are closed.
+    /// An open socket keeps the namespace alive after the network is removed.
     ///
     /// # Errors
     ///
-    /// The network has no namespace on this host (yet), or what `f` returns.
+    /// Returns the error of `f`, or fails if the network has no namespace on this host yet.
     pub async fn socket_in<T, E>(
         &self,
         network: NetworkId,
@@ -372,27 +377,27 @@ impl DataPlane {
         network: NetworkId,
     ) -> Result<Option<mpsc::Sender<Command>>, oneshot::error::RecvError> {
         let (reply, answer) = oneshot::channel();
-        // If it fails, so does the answer.
+        // If the send fails, the reply channel closes and reports the error.
         let _ = self.lookups.send(Lookup { network, reply }).await;
         answer.await
     }
 }
 
-/// Asks the supervisor for the task of a network.
+/// A request to the supervisor for the command channel of a network's task.
 #[derive(Debug)]
 struct Lookup {
     network: NetworkId,
     reply: oneshot::Sender<Option<mpsc::Sender<Command>>>,
 }
 
-/// Starts and ends the networks' tasks.
+/// The task that starts and stops the network tasks.
 struct Supervisor {
     context: Context,
     desired: watch::Receiver<Option<Arc<Desired>>>,
     tracker: TaskTracker,
     stop: CancellationToken,
     networks: BTreeMap<NetworkId, NetworkHandle>,
-    /// When to look for namespaces that nobody wants.
+    /// The deadline for the next scan for leftover namespaces.
     scan: Instant,
 }
 
@@ -416,9 +421,9 @@ impl Supervisor {
     ) {
         let mut turn = Turn::Desired;
         loop {
-            // A lookup must see a state that was published before it.
+            // Distribute first, so that a lookup sees every state published before it.
             self.distribute();
-            // So must it see what a predecessor left.
+            // A lookup must also see the networks left by a previous agent.
             if self.desired.borrow().is_some() && self.scan <= Instant::now() {
                 self.look_for_leftovers().await;
             }
@@ -476,9 +481,11 @@ impl Supervisor {
         });
     }
 
-    /// Starts a task for each namespace that is there without being desired: a predecessor left it, or
-    /// was killed while it made or removed it. It goes with its last port, and the ports go if nobody
-    /// wants them. One that has no bridge yet, or no more, belongs to no network and goes at once.
+    /// Starts a task for each undesired namespace, which a previous agent left behind or was killed
+    /// while creating or deleting.
+    ///
+    /// The task deletes orphaned ports, and deletes the namespace once it has no ports. A namespace
+    /// without a bridge belongs to no network and is deleted immediately.
     async fn look_for_leftovers(&mut self) {
         self.scan = Instant::now() + self.context.resync;
         let known: BTreeSet<_> = self.networks.keys().map(|id| namespace_name(*id)).collect();
@@ -507,16 +514,16 @@ impl Supervisor {
         }
     }
 
-    /// Lets go of a task that has nothing left to look after.
+    /// Stops an idle task, unless its network has become desired again.
     fn dismiss(&mut self, id: NetworkId) {
         if self.networks.get(&id).is_some_and(|handle| handle.target.borrow().network.is_none()) {
-            // Its channels close, and it ends.
+            // Dropping the handle closes the task's channels, which stops the task.
             self.networks.remove(&id);
         }
     }
 }
 
-/// Why the data plane did not start.
+/// An error starting the data plane.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error("failed to open the host's network namespace")]
@@ -525,7 +532,7 @@ pub enum StartError {
     Kernel(#[from] KernelError),
 }
 
-/// Why a question about a network's services has no answer.
+/// An error reading a network's counters or connections.
 #[derive(Debug, thiserror::Error)]
 pub enum QueryError {
     #[error("network {network} is not served on this host")]
@@ -536,7 +543,7 @@ pub enum QueryError {
     Stopped,
 }
 
-/// Why a port or a network could not be removed.
+/// An error deleting a port or a network.
 #[derive(Debug, thiserror::Error)]
 pub enum DetachError {
     #[error("failed to remove the port of endpoint {endpoint} from network {network}")]

@@ -1,23 +1,24 @@
-//! Which VNIs the host's rules let only peers use, so that no port is ahead of them.
+//! Publishes the VNIs that the host's firewall rules restrict to peers, so that no port is attached
+//! to an unprotected network.
 
 use std::collections::BTreeSet;
 
 use tokio::sync::watch;
 use weft_model::Vni;
 
-/// The last attempt to load the host's rules, as the networks' tasks see it.
+/// The result of the last attempt to load the host's firewall rules.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Guard {
     pub(crate) vnis: BTreeSet<Vni>,
-    /// Whether there has been an attempt.
+    /// Whether the host task has tried to load the rules at least once.
     pub(crate) tried: bool,
-    /// Why the rules are not as they should be, if they are not.
+    /// The error from the last attempt, if it failed.
     pub(crate) error: Option<String>,
 }
 
 impl Guard {
-    /// Waits until the host's rules have been loaded, with `vni` if the network has one, or could
-    /// not be: the reason then.
+    /// Waits until the host task has tried to load rules that cover `vni`, and returns the error if
+    /// that failed. Without a VNI, waits for the first attempt.
     ///
     /// Cancel-safe.
     pub(crate) async fn fault(guard: &watch::Receiver<Self>, vni: Option<Vni>) -> Option<String> {

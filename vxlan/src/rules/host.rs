@@ -1,4 +1,4 @@
-//! The rules of the host's namespace.
+//! The firewall rules of the host's namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,18 +12,19 @@ use crate::{
     tables::uplink::HOST_PREFIX,
 };
 
-/// The rules of the host's namespace, and what is in their sets.
+/// Returns the host's ruleset and its set elements.
 ///
-/// VXLAN packets of `vnis` are accepted from present peers only, and only by interfaces that lead to
-/// other hosts: a workload that forges a peer's address comes in by another one. One look-up settles
-/// the packets that come by the interface through which the route to their sender leads. Others are
-/// judged one by one, for a peer's packets may come back another way. Other VNIs may be somebody else's
-/// on the same port, who has rules of his own. And none is forwarded to a peer, whatever its VNI, which
-/// the peer may have and we not: a container's packet that the host masquerades would arrive there with
-/// the host's own address, and pass for the host's.
+/// VXLAN packets for `vnis` are accepted only from current peers and only on underlay interfaces. A
+/// local workload that spoofs a peer's address arrives on another interface and is dropped. One set
+/// lookup accepts packets that arrive on the egress interface towards their sender. Other packets
+/// are checked rule by rule, because routing may be asymmetric. Other VNIs on the same port are
+/// left alone, because they may belong to other software.
 ///
-/// Sealed packets need none of this: the tunnel opens what its peer's key has sealed, and nothing
-/// else.
+/// No VXLAN packet is forwarded to a peer, whatever its VNI, because the peer may use VNIs that
+/// this host does not. A masqueraded container packet would otherwise appear to come from this
+/// host.
+///
+/// Encrypted packets need none of these checks, because the tunnel authenticates each packet.
 pub(crate) fn of_host(
     host: &HostRules,
     vnis: &BTreeSet<Vni>,
@@ -37,8 +38,9 @@ pub(crate) fn of_host(
         elements = tunnel_elements(host, vnis, links);
         prerouting = tunnel_rules(host, &mut chains);
     }
-    // An uplink lets loopback addresses pass, for the host's own clients of published ports. Behind
-    // the look-up of tunnels: a device's name is what a rule takes longest to look at.
+    // Uplinks enable `route_localnet` for local clients of published ports, so drop loopback
+    // addresses that arrive from a network. These rules follow the tunnel lookups, because matching
+    // an interface name is slow.
     let at = usize::from(!prerouting.is_empty()) * TUNNEL_LOOKUPS;
     prerouting.splice(
         at..at,
@@ -57,17 +59,17 @@ pub(crate) fn of_host(
     (Ruleset::new(sets, chains), elements)
 }
 
-/// All tables that may be there.
+/// Returns every table that weft may have created in the host's namespace.
 pub(crate) fn host_tables() -> BTreeSet<Table> {
     [INET].into()
 }
 
-/// What is done to VXLAN and sealed packets as they come in, the first `TUNNEL_LOOKUPS` rules for
-/// each of them. Adds the other chains of tunnels.
+/// Returns the prerouting rules for VXLAN and encrypted packets, starting with `TUNNEL_LOOKUPS`
+/// fast-path rules. Appends the other tunnel chains to `chains`.
 ///
-/// Nothing of them is tracked: every inner flow has an outer source port of its own, so they would
-/// fill the host's connection table, and each packet would pay for it. A stranger's packet is dropped
-/// before that is settled.
+/// Tunnel packets bypass conntrack. Each inner flow has its own outer source port, so tracking
+/// would fill the host's table and slow every packet. Packets from non-peers are dropped before
+/// conntrack sees them.
 fn tunnel_rules(host: &HostRules, chains: &mut Vec<Chain>) -> Vec<String> {
     let HostRules { vxlan_port: port, local, sealed_ports, agent_port, .. } = host;
     let own = |v4: bool| {
@@ -85,7 +87,7 @@ fn tunnel_rules(host: &HostRules, chains: &mut Vec<Chain>) -> Vec<String> {
     }
     judged.extend([
         "fib daddr type != local accept".into(),
-        // A packet that is too short to have a VNI does not match, and is dropped.
+        // A packet too short to contain a VNI does not match, and is dropped.
         format!("{VNI} != @vnis accept"),
         "counter drop".into(),
     ]);
@@ -113,8 +115,8 @@ fn tunnel_rules(host: &HostRules, chains: &mut Vec<Chain>) -> Vec<String> {
     if !sealed_ports.is_empty() {
         let ports: Vec<_> = sealed_ports.iter().map(ToString::to_string).collect();
         let ports = format!("{{ {} }}", ports.join(", "));
-        // Every packet proves whose it is, so the sender's address proves nothing: peers may be
-        // behind a NAT, or move. Only the networks' own workloads have no business here.
+        // Encrypted packets are authenticated, so any source is allowed: peers may be behind NAT or
+        // change address. Only block containers on weft's own networks.
         for prefix in [HOST_PREFIX, EXPOSED_PREFIX] {
             let own = format!("udp dport {ports} iifname \"{prefix}*\"");
             prerouting.push(format!("{own} fib daddr type local counter drop"));
@@ -129,12 +131,13 @@ fn tunnel_rules(host: &HostRules, chains: &mut Vec<Chain>) -> Vec<String> {
     prerouting
 }
 
-/// Drops what ICMP says about the path of packets from the UDP `ports` of our own sockets. They find
-/// their path's MTU themselves (RFC 8899), and anybody can send such a message: the kernel would make
-/// all packets to that peer smaller, those of VXLAN too.
+/// Builds chains that drop ICMP "packet too big" messages about packets from weft's UDP `ports`.
 ///
-/// The offsets are those of the packet that is quoted behind 8 bytes of ICMP (RFC 792, RFC 4443 §3.2). We
-/// send none with options or extension headers: one that has them is made up.
+/// These sockets discover the path MTU themselves (RFC 8899). A forged message would make the
+/// kernel lower the MTU of all traffic to that peer, including VXLAN.
+///
+/// The offsets refer to the packet quoted after the 8-byte ICMP header (RFC 792, RFC 4443 §3.2).
+/// weft sends no IP options or extension headers, so a quote that has them is forged.
 fn path_mtu_chains(ports: &str) -> [Chain; 2] {
     let v4 = vec![
         "@th,64,8 != 0x45 counter drop".into(),
@@ -154,22 +157,22 @@ fn forward_chains(host: &HostRules) -> [Chain; 4] {
         forward.push(format!("udp dport {port} ip daddr @vteps4 counter drop"));
         forward.push(format!("udp dport {port} ip6 daddr @vteps6 counter drop"));
     }
-    // A device's name is what a rule takes longest to look at, so few rules do that to each packet.
+    // Matching an interface name is slow, so keep such rules few on the per-packet path.
     forward.push(format!("oifname \"{HOST_PREFIX}*\" goto networks"));
     forward.push(format!("iifname \"{HOST_PREFIX}*\" goto egress"));
-    // The host is on a network for itself, not for whom it routes for; what its operator translates
-    // is meant to pass.
+    // The host's own interface on a network is not a route for other traffic, unless the operator
+    // has set up DNAT.
     for side in ["oifname", "iifname"] {
         forward.push(format!("{side} \"{EXPOSED_PREFIX}*\" goto exposed"));
     }
-    // One network's namespace is no way into another's, except by a port of the host.
+    // Networks can reach each other only through published ports.
     let networks = vec![
         "ct status dnat accept".into(),
         format!("iifname \"{HOST_PREFIX}*\" drop"),
         "ct state established,related accept".into(),
         "drop".into(),
     ];
-    // What belongs to no connection is not translated, and would leave with the network's own address.
+    // Invalid packets are not masqueraded, and would leak the uplink's address.
     let egress = vec![
         "ct state invalid counter drop".into(),
         format!("oifname \"{EXPOSED_PREFIX}*\" goto exposed"),
@@ -219,9 +222,9 @@ fn tunnel_elements(host: &HostRules, vnis: &BTreeSet<Vni>, links: &UnderlayLinks
     elements
 }
 
-/// How many rules look for tunnels that are known.
+/// The number of fast-path rules that match known tunnels.
 const TUNNEL_LOOKUPS: usize = 2;
-/// Where a VXLAN packet has its VNI (RFC 7348 §5): behind 8 bytes of UDP header and 4 of flags.
+/// The position of the VNI (RFC 7348 §5): after the 8-byte UDP header and 4 bytes of flags.
 const VNI: &str = "@th,96,24";
 
 #[cfg(test)]

@@ -1,25 +1,29 @@
-//! The rules by which clients from outside that came in by one host reach an endpoint of another,
-//! and the answers come back without source translation.
+//! Ingress rules: forward an external client from one host to an endpoint on another, and route
+//! replies back, without SNAT.
+//!
+//! Each host has a *router* MAC address on the network, which identifies it as the ingress host.
 //!
 //! ```text
 //!   client ── host A ── up0 │ br0 ─ vx0 ┄┄┄┄┄┄┄┄ vx0 ─ br0 ─ endpoint
 //!                           A's namespace        B's namespace
 //!
-//!   A → B: the frame is for the endpoint, but its source is A's router
-//!          B's bridge hands it to B's gateway, which notes A's router in the connection's mark and
-//!          forwards it
-//!   B → A: the endpoint's answer goes to B's gateway; the connection's mark leads it to A's router
-//!          A's bridge hands it to A's gateway, which knows the connection and sends it out by up0
+//!   A → B: The frame is addressed to the endpoint, with A's router MAC as its source.
+//!          B's bridge redirects it to B's gateway, which stores A's router in the conntrack
+//!          mark and forwards the packet.
+//!   B → A: The reply goes to B's gateway, which uses the mark to send it to A's router.
+//!          A's bridge redirects it to A's gateway, which reverses the DNAT and sends it on up0.
 //! ```
 //!
-//! So a host that is new, or gone, changes two elements of two maps, and an endpoint none at all.
-//! What leads marked packets to the routers is in [`crate::tables::ingress`].
+//! Adding or removing a host changes two elements in each of two maps. Endpoint changes need no
+//! update. The policy routing for marked packets is in [`crate::tables::ingress`].
 //!
-//! A client may use one port for connections by A and by another host: on the way to B they are alike.
-//! So B's gateway tracks each together with its router, in a *zone* for what goes to the endpoint. Of
-//! two that the endpoint could not tell apart, the later one gets another source port. It is also what
-//! happens to a connection whose client comes in by another host from some packet on. Its port must
-//! stay: its packets are passed on untracked, and the answers to them led to the new router.
+//! A client may use the same source port through two ingress hosts, which makes the connections
+//! identical at B. B therefore tracks each router's connections in a separate conntrack zone, and
+//! remaps the source port of the later connection.
+//!
+//! The same conflict arises when an established connection moves to another ingress host, but then
+//! the port must not change. Its packets are forwarded untracked, and replies are sent to the new
+//! router.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,21 +45,21 @@ use crate::{
     },
 };
 
-/// What is handed to other hosts, and by whom.
+/// The inputs of a network's ingress rules.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) struct Ingress {
     gateway: MacAddr,
-    /// This host's router.
+    /// This host's router MAC address.
     own: MacAddr,
     carrier: &'static str,
-    /// Which addresses of uplinks become which of the host's.
+    /// For each uplink address pool, the host address to SNAT it to.
     sources: Vec<(IpNet, IpAddr)>,
-    /// The routers of the other hosts.
+    /// The router MAC addresses of the other hosts.
     routers: BTreeSet<MacAddr>,
 }
 
 impl Ingress {
-    /// That of `network`; none if nobody comes in by other hosts, or nothing would carry it.
+    /// Returns the ingress inputs of `network`, or `None` if it has no ingress or no VTEP device.
     pub(super) fn of(network: &OverlayNetwork, pools: &[IpNet]) -> Option<Self> {
         let (routes, carrier) = network.ingress.as_ref().zip(device(network.transport))?;
         let router = |node| MacAddr::for_router(network.id, node);
@@ -81,7 +85,8 @@ impl Ingress {
              meta pkttype set host"
         )];
         let addressed = vec![
-            // Marks mean nothing outside: the host's own rules may know others by the same.
+            // Clear the mark before encapsulation, because the host's own rules may use the same
+            // values.
             format!(
                 "meta mark {FROM_OUTSIDE} oifname \"{carrier}\" ether saddr set {own} meta mark set \
                  0 accept"
@@ -101,8 +106,8 @@ impl Ingress {
         let mut marked = vec![
             format!("iifname \"{UPLINK}\" {masked} meta mark set {MASKED} accept"),
             format!("iifname \"{UPLINK}\" meta mark set {FROM_OUTSIDE} accept"),
-            // With every packet, so that a client that comes by another host now is answered by that
-            // one.
+            // Update the mark on every packet, so that replies follow a client that moves to
+            // another ingress host.
             format!(
                 "{is_router} iifname \"{BRIDGE}\" ct direction original ct mark set meta mark meta \
                  mark set 0 accept"
@@ -111,7 +116,7 @@ impl Ingress {
             format!("{answers} iifname \"{BRIDGE}\" meta mark set ct mark"),
         ];
         marked.extend(IPS.map(|ip| moved_answers(ip, &answers)));
-        // What the gateway itself has to say of such a connection (ICMP).
+        // Route the gateway's own ICMP errors for these connections the same way.
         let own_answers = vec![format!("{answers} meta mark set ct mark")];
         let translated = sources.iter().map(|(pool, address)| {
             let ip = ip(pool);
@@ -155,7 +160,7 @@ impl Ingress {
 
 pub(super) fn sets() -> [Declaration; 4] {
     let [marks, routers] = SETS;
-    // A hash is a number like any that is drawn: there is no name for its type.
+    // nft has no type name for a hash value, so `typeof` borrows the type of `numgen`.
     let learnt = |id, key: &str| {
         let flags = "\n\t\tsize 65536\n\t\tflags dynamic,timeout\n\t\ttimeout 1h";
         Declaration::set(id, &format!("typeof numgen random mod 2{key}{flags}"))
@@ -168,8 +173,8 @@ pub(super) fn sets() -> [Declaration; 4] {
     ]
 }
 
-/// Passes on, untracked, what is of a connection that began by another host. A new one of the same
-/// ports has nothing to do with it.
+/// Builds rules that forward a moved connection's packets untracked. A new SYN with the same ports
+/// clears the moved state.
 fn moved_requests(ip: &str) -> [String; 2] {
     let hash = format!("{ip} saddr . tcp sport . {ip} daddr . tcp dport");
     let (of_router, all) =
@@ -186,15 +191,17 @@ fn moved_requests(ip: &str) -> [String; 2] {
     ]
 }
 
-/// Leads answers to the router by which the client comes in now.
+/// Builds the rule that sends a moved connection's replies to the client's current ingress host.
 fn moved_answers(ip: &str, answers: &str) -> String {
     let hash = format!("{ip} daddr . tcp dport . {ip} saddr . tcp sport");
     format!("{answers} iifname \"{BRIDGE}\" meta mark set jhash {hash} {MODULUS} map @moved-to")
 }
 
-/// Takes note of a connection that goes on here without having begun, and whose port is taken: it has
-/// begun by another host. Its client sends again what is dropped. Clients that are seen as the gateway
-/// have their port of that, which this host cannot find out.
+/// Builds the rule that detects a connection that moved from another ingress host: a new conntrack
+/// entry without a SYN whose source port had to be remapped.
+///
+/// The packet is dropped, and the client retransmits it. Clients that use SNAT are excluded,
+/// because this host cannot know the port that the previous gateway chose.
 fn notice_moved(ip: &str) -> String {
     let hash = format!("ct original {ip} saddr . ct original proto-src . {ip} daddr . tcp dport");
     format!(
@@ -205,11 +212,12 @@ fn notice_moved(ip: &str) -> String {
 }
 
 const IPS: [&str; 2] = ["ip", "ip6"];
-/// Of the hashes by which connections are known. (Keys of IPv6 do not fit into what `nft` 1.0 updates.)
+/// Parameters of the hash that identifies a connection. A full IPv6 tuple is too large for a
+/// dynamic set key in `nft` 1.0.
 const MODULUS: &str = "mod 4294967295 seed 0x57656674";
 const SEED: u32 = 0x5765_6674;
 
-/// The routers of other hosts to their marks, and back.
+/// The maps from router MAC address to packet mark, and back.
 pub(super) const SETS: [SetId; 2] = [(BRIDGE_TABLE, "marks"), (BRIDGE_TABLE, "routers")];
 
 #[cfg(test)]

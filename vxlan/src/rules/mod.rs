@@ -1,4 +1,7 @@
-//! Our nftables in the two kinds of namespaces, by pure functions: rules, and what is in their sets.
+//! Generates weft's firewall rules and set elements for the host and network namespaces.
+//!
+//! These are pure functions of the desired state. The [`reconciler`](crate::reconciler) loads the
+//! result through [`sys::nft`](crate::sys::nft).
 
 mod host;
 mod ingress;
@@ -13,7 +16,7 @@ pub(crate) use policy::{COUNTED, denied_set, key};
 
 use crate::sys::nft::Table;
 
-/// The tables of this name: of the host in its namespace, of a network in that one's.
+/// The `weft` tables. The host's namespace and each network's namespace have their own.
 const INET: Table = Table::inet("weft");
 const BRIDGE_TABLE: Table = Table::bridge("weft");
 
@@ -24,7 +27,7 @@ fn ip(net: &IpNet) -> &'static str {
     }
 }
 
-/// Rules as text.
+/// Converts rule literals to owned strings.
 fn rules<const N: usize>(rules: [&str; N]) -> Vec<String> {
     rules.map(String::from).into()
 }

@@ -1,4 +1,5 @@
-//! What a network's namespace says of itself, whoever made it.
+//! Discovers the networks, ports and VNIs that exist in the kernel, including those left by an
+//! earlier agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,13 +20,13 @@ use crate::{
     },
 };
 
-/// The network that a namespace belongs to, as its bridge says.
+/// Returns the network that a namespace belongs to, according to its bridge's alias.
 pub(crate) fn marked_network(inside: &mut Netlink) -> Result<Option<NetworkId>, NetlinkError> {
     Ok(bridge_mark(inside)?.as_deref().and_then(bridge::marked_network))
 }
 
-/// The endpoints whose ports are in a namespace or, on a macvlan network, in the sandboxes that it
-/// has numbered.
+/// Returns the endpoints that have a port in a network's namespace or, for a macvlan network, in
+/// its sandboxes.
 pub(crate) fn present_endpoints(inside: &mut Netlink) -> Result<BTreeSet<EndpointId>, KernelError> {
     match is_macvlan(inside)? {
         true => Ok(macvlan::endpoints(inside)?.into_keys().collect()),
@@ -33,7 +34,7 @@ pub(crate) fn present_endpoints(inside: &mut Netlink) -> Result<BTreeSet<Endpoin
     }
 }
 
-/// The networks that have a namespace in `directory`, by the marks on their bridges.
+/// Returns the networks that have a namespace in `directory`, identified by their bridge aliases.
 pub(crate) fn present_networks(
     directory: &Directory,
 ) -> Result<Vec<(NetworkId, Netlink)>, KernelError> {
@@ -41,7 +42,7 @@ pub(crate) fn present_networks(
     for name in directory.names()? {
         let namespace = match directory.open(&name) {
             Ok(namespace) => namespace,
-            // A file whose mount has gone; making the network again mends it.
+            // The namespace was unmounted. Recreating the network reuses the leftover file.
             Err(NamespaceError::NotANamespace { .. } | NamespaceError::Missing { .. }) => continue,
             Err(error) => return Err(error.into()),
         };
@@ -53,8 +54,8 @@ pub(crate) fn present_networks(
     Ok(found)
 }
 
-/// The networks whose namespaces are in `directory` and not among those that are `known`. Removes what
-/// belongs to none.
+/// Returns the networks whose namespaces are in `directory` but not in `known`. Deletes namespaces
+/// that belong to no network.
 pub(crate) fn leftovers(
     directory: &Directory,
     known: &BTreeSet<String>,
@@ -63,7 +64,7 @@ pub(crate) fn leftovers(
     for name in directory.names()?.into_iter().filter(|name| !known.contains(name)) {
         let marked = match directory.open(&name) {
             Ok(namespace) => marked_network(&mut Netlink::open(&namespace)?)?,
-            // A file whose mount has gone.
+            // The namespace was unmounted and only its file remains.
             Err(NamespaceError::NotANamespace { .. }) => None,
             Err(NamespaceError::Missing { .. }) => continue,
             Err(error) => return Err(error.into()),
@@ -79,7 +80,8 @@ pub(crate) fn leftovers(
     Ok(found)
 }
 
-/// The ports of the network `id` with what they lead to; `visible` are the namespaces that the host shows.
+/// Returns the ports of network `id` with their addresses. Each port's sandbox is looked up in
+/// `visible`.
 pub(crate) fn found_ports(
     id: NetworkId,
     inside: &mut Netlink,
@@ -115,18 +117,19 @@ pub(super) fn is_macvlan(inside: &mut Netlink) -> Result<bool, NetlinkError> {
     Ok(bridge_mark(inside)?.as_deref().is_some_and(bridge::is_macvlan))
 }
 
-/// The alias of a namespace's bridge, if it has both.
+/// Returns the alias of the namespace's bridge, if the bridge exists and has an alias.
 fn bridge_mark(inside: &mut Netlink) -> Result<Option<String>, NetlinkError> {
     Ok(inside.find_link(BRIDGE)?.and_then(|link| link.alias))
 }
 
-/// The VNIs that the namespaces in `directory` carry, whether or not their networks are desired.
+/// Returns the VNIs in use by the namespaces in `directory`, including those of networks that are
+/// no longer desired.
 pub(crate) fn present_vnis(directory: &Directory) -> Result<BTreeSet<Vni>, KernelError> {
     let mut found = BTreeSet::new();
     for name in directory.names()? {
         let namespace = match directory.open(&name) {
             Ok(namespace) => namespace,
-            // On its way out.
+            // The namespace is being deleted.
             Err(NamespaceError::NotANamespace { .. } | NamespaceError::Missing { .. }) => continue,
             Err(error) => return Err(error.into()),
         };

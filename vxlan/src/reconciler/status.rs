@@ -239,7 +239,7 @@ mod tests {
     };
 
     #[test]
-    fn a_setting_that_cannot_be_written_withholds_no_remote_endpoint() {
+    fn sysctl_failure_does_not_block_forwarding() {
         let id = NetworkId::from([1; 16]);
         let target = Arc::new(network(false));
         let fails = |table: Table| Pass {

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn the_host_lets_its_networks_frames_in_from_present_peers_only() {
+    fn vxlan_accepted_only_from_peers() {
         let host = HostRules {
             vxlan_port: 4789,
             local: vteps(&["192.0.2.1"]),
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn another_peer_changes_elements_and_no_rule() {
+    fn new_peer_changes_only_elements() {
         let host = |peers: &[&str]| HostRules {
             local: vteps(&["192.0.2.1"]),
             vteps: vteps(peers),
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn the_host_takes_sealed_packets_from_everywhere_but_its_networks() {
+    fn encrypted_ports_blocked_only_for_containers() {
         let host = HostRules {
             local: vteps(&["192.0.2.1", "2001:db8::1"]),
             sealed_ports: [6791, 6792].into(),
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_without_a_vtep_leaves_the_tunnels_ports_alone() {
+    fn no_vtep_means_no_tunnel_rules() {
         let host = HostRules { sealed_ports: [6791].into(), ..HostRules::default() };
         let script = of_host(&host, &vnis(&[4097]), &UnderlayLinks::default()).0.script();
         assert!(!script.contains("4789") && !script.contains("6791"), "{script}");

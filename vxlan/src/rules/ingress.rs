@@ -241,14 +241,14 @@ mod tests {
     }
 
     #[test]
-    fn frames_of_routers_go_to_the_gateway_and_answers_go_back_to_them() {
+    fn ingress_ruleset_matches_snapshot() {
         let ingress = ingress(&[2]);
         let ruleset = Ruleset::new(sets().into(), ingress.chains().into());
         insta::assert_snapshot!(ruleset.replacement(&ingress.elements()));
     }
 
     #[test]
-    fn another_host_is_another_element() {
+    fn new_host_changes_only_elements() {
         let (one, two) = (ingress(&[2]), ingress(&[2, 3]));
         assert_eq!(one.chains(), two.chains());
         assert_eq!(one.elements()[&SETS[0]].len() + 2, two.elements()[&SETS[0]].len());

@@ -144,7 +144,7 @@ impl Memory {
     fn next(&self) -> Instant {
         let noticed = self.noticed.map(|noticed| noticed.due);
         let others = [self.resync, self.strays, self.sweep];
-        noticed.into_iter().chain(others).min().expect("there are three")
+        noticed.into_iter().chain(others).min().expect("three deadlines are always set")
     }
 
     /// Returns the work whose deadline has passed, and reschedules it.
@@ -269,7 +269,7 @@ impl NetworkTask {
         let work = Work { kernel, target, command, unguarded, look };
         // The pass blocks only on the kernel, and never changes the pool thread's namespace.
         let Ok(done) = task::spawn_blocking(move || work.carry_out()).await else {
-            tracing::error!(network = %self.id, "a pass over the network's tables panicked");
+            tracing::error!(network = %self.id, "network reconcile pass panicked");
             self.fail(memory);
             return None;
         };
@@ -279,7 +279,7 @@ impl NetworkTask {
         if kernel.is_on_parent()
             && let Err(error) = events.follow_parents(&self.context.host)
         {
-            tracing::warn!(network = %self.id, error = %Chain(&error), "the end of parents is not noticed");
+            tracing::warn!(network = %self.id, error = %Chain(&error), "failed to watch for deleted macvlan parent interfaces");
         }
         for (endpoint, sandbox) in lost {
             self.tell_lost(endpoint, sandbox);
@@ -300,11 +300,11 @@ impl NetworkTask {
         let mut served = true;
         if let Some(pass) = made {
             if pass.repaired && pass.applied > 0 && since.is_none() {
-                tracing::warn!(network = %self.id, "put back tables of services that somebody had changed");
+                tracing::warn!(network = %self.id, "restored service tables that another program changed");
             }
             if let Some(error) = &pass.error {
                 served = false;
-                tracing::warn!(network = %self.id, %error, "failed to bring services into force");
+                tracing::warn!(network = %self.id, %error, "failed to apply services");
             }
             self.context.status.services(self.id, services.as_ref(), pass, since);
         }
@@ -335,7 +335,7 @@ impl NetworkTask {
                 Ok(Err(error)) => {
                     tracing::warn!(network = %self.id, error = %Chain(&error), "failed to remove the network's namespace");
                 }
-                Err(_) => tracing::error!(network = %self.id, "the removal of a network panicked"),
+                Err(_) => tracing::error!(network = %self.id, "network removal panicked"),
             }
             for endpoint in ports {
                 self.tell_lost(endpoint, SandboxState::Ended);
@@ -360,7 +360,7 @@ impl NetworkTask {
             // alive, so it can be remounted.
             if gone && wanted {
                 self.context.directory.mount(&name, &opened.kernel.namespace)?;
-                tracing::warn!(network = %self.id, %name, "put back the network's namespace, which somebody had deleted");
+                tracing::warn!(network = %self.id, %name, "remounted network namespace that another program deleted");
                 return Ok(Some(opened));
             }
             for endpoint in opened.kernel.abandon() {
@@ -396,10 +396,10 @@ impl NetworkTask {
     fn tell_lost(&self, endpoint: EndpointId, sandbox: SandboxState) {
         match sandbox {
             SandboxState::Ended => {
-                tracing::info!(network = %self.id, %endpoint, "a port has gone with its sandbox");
+                tracing::info!(network = %self.id, %endpoint, "port disappeared because its container exited");
             }
             SandboxState::Running => {
-                tracing::warn!(network = %self.id, %endpoint, "a port has gone, and its sandbox is still there");
+                tracing::warn!(network = %self.id, %endpoint, "port was deleted while its container is still running");
             }
         }
         // There may be no subscriber. Callers can detect the loss later with `present_ports`.

@@ -158,7 +158,7 @@ impl StatusWriter {
             for (port, owner) in
                 now.taken.iter().filter(|(port, _)| !entry.taken.contains_key(port))
             {
-                tracing::warn!(%port, %owner, "a published port is in use on this host");
+                tracing::warn!(%port, %owner, "cannot publish port because another process on this host is using it");
             }
             let failed = now.error.is_some();
             *entry = HostServicesStatus {
@@ -221,7 +221,7 @@ fn count(
             entry.drift += pass.applied;
         }
         for error in &pass.errors {
-            tracing::warn!(?wake, table = table.as_str(), error = %Chain(error), "a table is not as desired");
+            tracing::warn!(?wake, table = table.as_str(), error = %Chain(error), "failed to reconcile kernel table");
         }
         entry.error = pass.errors.first().map(|error| Chain(error).to_string());
         if converged && since.is_some() {

@@ -64,9 +64,9 @@ impl Default for Config {
             host: None,
             resync: Duration::from_secs(30),
             tunnel: Err(Missing {
-                feature: "the sealed tunnel",
-                remedy: "switch encryption on",
-                reason: "this agent was started without it".into(),
+                feature: "encryption tunnel",
+                remedy: "enable encryption in the agent's configuration",
+                reason: "the agent was started with encryption disabled".into(),
             }),
             seed: 0x7765_6674,
             claims_last: Duration::from_secs(60),
@@ -508,9 +508,9 @@ impl Supervisor {
                 }
             }
             Ok(Err(error)) => {
-                tracing::warn!(error = %Chain(&error), "failed to look for leftover networks");
+                tracing::warn!(error = %Chain(&error), "failed to scan for leftover network namespaces");
             }
-            Err(_) => tracing::error!("the search for leftover networks panicked"),
+            Err(_) => tracing::error!("scan for leftover network namespaces panicked"),
         }
     }
 
@@ -528,16 +528,16 @@ impl Supervisor {
 pub enum StartError {
     #[error("failed to open the host's network namespace")]
     Namespace(#[from] NamespaceError),
-    #[error("failed to look into the host's network namespace")]
+    #[error("failed to open netlink sockets in the host's network namespace")]
     Kernel(#[from] KernelError),
 }
 
 /// An error reading a network's counters or connections.
 #[derive(Debug, thiserror::Error)]
 pub enum QueryError {
-    #[error("network {network} is not served on this host")]
+    #[error("network {network} is not active on this host")]
     NotServed { network: NetworkId },
-    #[error("failed to read the tables of services")]
+    #[error("failed to read the network's counters from the kernel")]
     Kernel(#[from] KernelError),
     #[error("the data plane has stopped")]
     Stopped,
@@ -550,7 +550,7 @@ pub enum DetachError {
     Kernel { network: NetworkId, endpoint: EndpointId, source: KernelError },
     #[error("failed to open the namespace of network {network}")]
     Open { network: NetworkId, source: KernelError },
-    #[error("network {network} is in use on this host: remove its definition first")]
+    #[error("network {network} is still configured on this host: remove the network first")]
     StillDesired { network: NetworkId },
     #[error("the data plane has stopped")]
     Stopped,

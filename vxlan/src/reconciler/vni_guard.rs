@@ -28,7 +28,7 @@ impl Guard {
         };
         match guard.clone().wait_for(ready).await {
             Ok(guard) => guard.error.clone(),
-            Err(_) => Some("the task of the host's rules has ended".into()),
+            Err(_) => Some("the host firewall task has stopped".into()),
         }
     }
 }

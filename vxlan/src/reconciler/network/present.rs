@@ -73,7 +73,7 @@ pub(crate) fn leftovers(
             Some(id) => found.push(id),
             None => {
                 directory.remove(&name)?;
-                tracing::warn!(%name, "removed a namespace that belonged to no network");
+                tracing::warn!(%name, "deleted orphaned namespace that belongs to no network");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The rules of a network's namespace.
+//! The firewall rules of a network's namespace.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -11,18 +11,18 @@ use crate::{
     tables::{bridge::BRIDGE, uplink::UPLINK, vtep::device},
 };
 
-/// The rules of a network's namespace: what may pass the uplink, what each port may send from, and
-/// how clients from outside are handed from host to host.
+/// The rules of a network's namespace: uplink filtering, anti-spoofing for each port, policies and
+/// ingress.
 #[derive(Debug)]
 pub(crate) struct NetworkRules {
     pub(crate) ruleset: Ruleset,
     pub(crate) elements: Elements,
-    /// Sets out of which nothing is taken.
+    /// The sets whose surplus elements must not be deleted yet.
     pub(crate) keep: Vec<SetId>,
 }
 
 impl NetworkRules {
-    /// `ports` are the bridge's, by the indexes of their interfaces.
+    /// Builds the rules for `network`. `ports` are the bridge ports, with their interface indexes.
     pub(crate) fn of<'a>(
         network: &OverlayNetwork,
         pools: &[IpNet],
@@ -66,26 +66,27 @@ impl NetworkRules {
     }
 }
 
-/// All tables that may be there, those of former releases too.
+/// Returns every table that weft may have created in a network's namespace, including those of
+/// earlier releases.
 pub(crate) fn network_tables() -> BTreeSet<Table> {
     let former = "weft-transit";
     [INET, BRIDGE_TABLE, Table::inet(former), Table::bridge(former)].into()
 }
 
-/// What the gateway forwards and takes in.
+/// Builds the gateway's input, forward and NAT chains.
 fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet]) -> Vec<Chain> {
-    // Neither the other ends of uplinks nor the host by its end are for containers.
+    // Containers must not reach uplink addresses, whether the host's end or another network's.
     let kept_from_ports = pools.iter().map(|pool| format!("{} daddr {pool} drop", ip(pool)));
     let mut from_ports = vec![
         format!("oifname \"{BRIDGE}\" accept"),
-        // What came in by a port of the host may be its own: then the answer is for an uplink.
+        // Allow replies to published port connections that came from an uplink address.
         format!("oifname \"{UPLINK}\" ct direction reply ct status dnat accept"),
-        // It is not translated, and would leave with the container's own address.
+        // Invalid packets are not masqueraded, and would leak the container's address.
         format!("oifname \"{UPLINK}\" ct state invalid counter drop"),
     ];
     from_ports.extend(kept_from_ports.clone());
     if has_egress(network) {
-        // Each connection takes an entry of the host's table, too.
+        // Limit connections per container, because each also uses a conntrack entry on the host.
         from_ports.extend([("flows4", "ip"), ("flows6", "ip6")].map(|(set, ip)| {
             let count = format!("{ip} saddr ct count over {MOST_FLOWS}");
             format!("ct state new add @{set} {{ {count} }} counter drop")
@@ -113,8 +114,8 @@ fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet]) -> Vec<Chain> {
     );
     let clamp = ["oifname", "iifname"]
         .map(|side| format!("{side} \"{UPLINK}\" tcp option maxseg size set rt mtu"));
-    // What goes out where it came in is translated, or is for another host: nobody but the gateway
-    // can send it there. IPv4 has a setting for that.
+    // Suppress ICMPv6 redirects. Traffic routed back onto the bridge needs NAT or ingress routing,
+    // so it must keep using the gateway. IPv4 uses a sysctl instead.
     let redirects = vec![format!("oifname \"{BRIDGE}\" icmpv6 type nd-redirect drop")];
     let mut chains = vec![
         Chain::new(INET, "clamp", clamp.into()),
@@ -138,14 +139,16 @@ fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet]) -> Vec<Chain> {
     chains
 }
 
-/// Whether containers reach what is outside of all networks.
+/// Returns whether containers on the network can reach external addresses.
 fn has_egress(network: &OverlayNetwork) -> bool {
     network.uplink.is_some() && !network.internal
 }
 
-/// Drops what a port sends from an address that is not its own, as Ethernet, ARP, IP or neighbour
-/// discovery source, and what only a router may say: one look-up for each packet, however many ports
-/// there are. A port that is in none of the sets sends nothing.
+/// Builds the anti-spoofing chains.
+///
+/// They drop frames whose Ethernet, ARP, IP or neighbour discovery source does not belong to the
+/// port, as well as router advertisements and redirects. Each packet costs one lookup, regardless
+/// of the number of ports. A port that is in no set cannot send.
 fn bridge_chains(network: &OverlayNetwork) -> Vec<Chain> {
     let from_other_hosts =
         device(network.transport).map(|name| format!("iifname \"{name}\" accept"));
@@ -158,7 +161,7 @@ fn bridge_chains(network: &OverlayNetwork) -> Vec<Chain> {
             format!("iif . ether saddr @forwarders {ip} saddr != {{ {net}, {never} }} accept")
         })
     };
-    // Whoever routes for others, or has a floating address, without saying so is told.
+    // Record spoofed sources, so that weft can report undeclared routers and floating IPs.
     let note = |source, never, (_, set): SetId| {
         format!("{source} != {{ {never} }} update @{set} {{ iif . {source} }}")
     };
@@ -188,8 +191,8 @@ fn bridge_chains(network: &OverlayNetwork) -> Vec<Chain> {
             BRIDGE_TABLE,
             "advertisement",
             rules([
-                // The target (RFC 4861 §4.4): not the gateway, an address of its own or a link-local
-                // one.
+                // The advertised target (RFC 4861 §4.4) must be the port's own address or a
+                // link-local address other than the gateway's.
                 "@th,64,128 0xfe800000000000000000000000000001 counter drop",
                 "@th,64,10 0x3fa return",
                 "iif . @th,64,128 @targets return",
@@ -249,7 +252,7 @@ fn port_elements<'a>(
     elements
 }
 
-/// What the ports may send from: sets, and how their keys are made.
+/// The names and key layouts of the sets of permitted source addresses.
 const PORT_SETS: [(&str, &str); 4] = [
     ("sources4", "iif . ether saddr . ip saddr"),
     ("sources6", "iif . ether saddr . ip6 saddr"),
@@ -257,25 +260,25 @@ const PORT_SETS: [(&str, &str); 4] = [
     ("targets", "iif . @th,64,128"),
 ];
 
-/// Who has sent from which address that is not its own, and how the keys are made.
+/// The dynamic sets that record spoofed source addresses per port, with their key layouts.
 pub(crate) const FOREIGN: [(SetId, &str); 2] = [
     ((BRIDGE_TABLE, "foreign4"), "iif . ip saddr"),
     ((BRIDGE_TABLE, "foreign6"), "iif . ip6 saddr"),
 ];
 
-/// The ports of containers that route for others.
+/// The set of ports whose containers may forward traffic for other addresses.
 const FORWARDERS: SetId = (BRIDGE_TABLE, "forwarders");
-/// Addresses that nobody routes: besides the network's own subnet, those that mean something else on each
-/// link or host.
+/// Source ranges that are local to a link or host. Like the network's own subnet, they are never
+/// allowed from a forwarding container.
 const NEVER_FOREIGN_V4: &str = "0.0.0.0/8, 127.0.0.0/8, 169.254.0.0/16, 224.0.0.0/3";
 const NEVER_FOREIGN_V6: &str = "::/127, fe80::/10, ff00::/8";
 
-/// How many connections each address has to the outside.
+/// The sets that count egress connections per source address.
 const FLOW_SETS: [(&str, &str); 2] = [("flows4", "ipv4_addr"), ("flows6", "ipv6_addr")];
-/// The most connections that one address may have to the outside: a sixteenth of what the table of a
-/// host holds by default.
+/// Maximum number of egress connections per address: one sixteenth of a host's default conntrack
+/// table.
 const MOST_FLOWS: u32 = 16_384;
-/// How many addresses are counted.
+/// Maximum number of source addresses whose connections are counted.
 const MOST_SENDERS: u32 = 65_536;
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Who may connect to whom within a network, judged where a packet leaves the bridge by the port of the
-//! endpoint that it is for. Where no endpoint of this host is guarded there is none of this.
+//! Network policy rules, enforced as a packet leaves the bridge towards its destination endpoint.
+//! They are installed only if a policy protects a local endpoint.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -11,15 +11,16 @@ use crate::{
     sys::nft::{Chain, Declaration, Elements, Field, SetId},
 };
 
-/// How packets of one family are written in rules.
+/// The nftables syntax for one address family.
 struct Words {
     ip: &'static str,
     n: u8,
-    /// What tells addresses of the network apart, in 4 bytes: `nft` 1.0 keeps no more than 16 bytes of
-    /// what packets add to a set.
+    /// The low 4 bytes of the source address, which are unique within the network. `nft` 1.0 limits
+    /// the keys of dynamic sets to 16 bytes.
     source: &'static str,
     destination: &'static str,
-    /// A packet that asks for no answer, or is not the first of its fragments.
+    /// Matches for packets that cannot open a connection: non-first fragments, and ICMP other than
+    /// echo requests.
     harmless: [&'static str; 2],
 }
 
@@ -47,7 +48,7 @@ const DENIED: [SetId; 2] = [(BRIDGE_TABLE, "denied4"), (BRIDGE_TABLE, "denied6")
 const DENIED_PORTS: [SetId; 2] = [(BRIDGE_TABLE, "denied-ports4"), (BRIDGE_TABLE, "denied-ports6")];
 const GUARDED_MACS: SetId = (BRIDGE_TABLE, "guarded-macs");
 
-/// The sets that count what is refused.
+/// The sets that count denied packets.
 pub(crate) const COUNTED: [SetId; 4] = [DENIED[0], DENIED[1], DENIED_PORTS[0], DENIED_PORTS[1]];
 
 pub(super) fn sets() -> Vec<Declaration> {
@@ -71,11 +72,11 @@ pub(super) fn sets() -> Vec<Declaration> {
     sets
 }
 
-/// What is not in the network's subnets comes from outside, and no policy is about it.
+/// Builds the policy chains. Policies do not apply to sources outside the network's subnets.
 pub(super) fn chains(network: &OverlayNetwork) -> Vec<Chain> {
     let (mut entry, mut chains) = (Vec::new(), Vec::new());
     for Words { ip, n, source, destination, harmless } in &FAMILIES {
-        // A guarded endpoint gets the answers to what it has asked.
+        // Record a protected endpoint's outgoing UDP flows, so that the replies are allowed.
         let sent = format!("{source} . {destination} . udp sport . udp dport");
         let answer = format!("{destination} . {source} . udp dport . udp sport");
         entry.push(format!("{ip} saddr @guarded{n} update @answers{n} {{ {sent} }}"));
@@ -99,11 +100,12 @@ pub(super) fn chains(network: &OverlayNetwork) -> Vec<Chain> {
         let name = if *n == 4 { "to-guarded4" } else { "to-guarded6" };
         chains.push(Chain::new(BRIDGE_TABLE, name, judge.into()));
     }
-    // Every sandbox has an address that nobody has given it, and no policy can name.
+    // Drop link-local traffic, because policies cannot refer to those addresses and they would
+    // bypass the rules.
     entry.extend(rules([
         "ether daddr @guarded-macs ip6 saddr fe80::/10 ip6 saddr != fe80::1 meta l4proto != ipv6-icmp drop",
     ]));
-    // Behind everything else that reads the mark.
+    // Run after all other users of the packet mark, because these rules overwrite it.
     let hook = ["filter", "postrouting", "400"];
     chains.push(Chain::hooked(BRIDGE_TABLE, "connect", hook, entry));
     chains
@@ -136,12 +138,12 @@ pub(super) fn elements<'a>(
     elements
 }
 
-/// Where a refused connection is counted.
+/// Returns the set that counts denied packets for `connection`.
 pub(crate) fn denied_set(connection: &Connection) -> SetId {
     of(if connection.port.is_some() { DENIED_PORTS } else { DENIED }, connection.to)
 }
 
-/// Its key there.
+/// Returns the key of `connection` in the allowed and denied sets.
 pub(crate) fn key(connection: &Connection) -> Vec<Field> {
     let Connection { group, to, port } = *connection;
     let mut key = vec![Field::Mark(group), Field::Ip(to)];
@@ -155,8 +157,8 @@ fn of(sets: [SetId; 2], ip: IpAddr) -> SetId {
     sets[usize::from(ip.is_ipv6())]
 }
 
-/// What guarded endpoints have sent by UDP: filled by packets.
+/// The dynamic sets of UDP flows that protected endpoints have sent.
 const ANSWERS: [SetId; 2] = [(BRIDGE_TABLE, "answers4"), (BRIDGE_TABLE, "answers6")];
-/// As long as connection tracking keeps a stream of UDP.
+/// How long UDP replies are allowed. Matches conntrack's timeout for UDP streams.
 const ANSWERS_LAST: &str = "2m";
 const MOST_ANSWERS: u32 = 65_536;

@@ -1,6 +1,8 @@
-//! Tells containers when an address has another MAC than before: gratuitous ARP and unsolicited
-//! neighbour advertisements, on the bridge of their own host. So it does not matter which host it was
-//! that the address moved on, and nothing of it crosses the underlay.
+//! Sends gratuitous ARP and unsolicited neighbour advertisements when an address moves to another
+//! MAC.
+//!
+//! Each host announces on its own bridge. Containers are therefore updated wherever the address
+//! moved, and no announcement crosses the underlay.
 
 use std::{collections::BTreeMap, io, net::IpAddr};
 
@@ -24,16 +26,16 @@ use crate::{
     tables::{bridge::BRIDGE, ports::Ports},
 };
 
-/// Which MAC each address of a network has, or had last.
+/// The current or most recent MAC address of each IP address on a network.
 #[derive(Debug, Default)]
 pub(crate) struct Owners(Option<BTreeMap<IpAddr, MacAddr>>);
 
 impl Owners {
-    /// Takes over who has which address now, and lists those that have another MAC than when they were
+    /// Updates the address owners, and returns the addresses whose MAC has changed since they were
     /// last in use.
     ///
-    /// What was so before this agent started is not known: the first time it is all of them, unless
-    /// there are too many to say at once.
+    /// The first call has no history. It returns all addresses, unless there are too many to
+    /// announce at once.
     pub(crate) fn renew(
         &mut self,
         network: &OverlayNetwork,
@@ -47,7 +49,8 @@ impl Owners {
         };
         let moved = now.iter().filter(|(ip, mac)| known.get(ip).is_some_and(|old| old != *mac));
         let moved = moved.map(|(ip, mac)| (*ip, *mac)).collect();
-        // Clients may have an address in mind that nobody has for the moment.
+        // Remember unused addresses, which may still be in neighbour caches, until there are too
+        // many.
         if known.len() > 2 * now.len() + MOST_AT_ONCE {
             known.retain(|ip, _| now.contains_key(ip));
         }
@@ -71,7 +74,8 @@ fn owners(network: &OverlayNetwork, ports: &Ports) -> BTreeMap<IpAddr, MacAddr> 
     fixed.chain(virtual_ips).chain(floating).collect()
 }
 
-/// Tells the containers on the bridge of `namespace`, and the bridge itself.
+/// Announces the `moved` addresses to the containers on the bridge of `namespace`, and updates the
+/// gateway's neighbour entries.
 pub(crate) fn announce(
     moved: &BTreeMap<IpAddr, MacAddr>,
     namespace: &Namespace,
@@ -82,7 +86,8 @@ pub(crate) fn announce(
     }
     let bridge = inside.index(BRIDGE)?;
     let entries: Vec<_> = moved.iter().map(|(ip, mac)| entry(bridge, *ip, *mac)).collect();
-    // The gateway forwards to containers, too. Where it knows nobody, there is nothing to replace.
+    // The gateway has its own neighbour cache. Errors are ignored, because replacing a missing
+    // entry fails.
     drop(inside.batch(&entries));
 
     let frames = moved.iter().filter_map(|(ip, mac)| announcement(*ip, *mac));
@@ -113,10 +118,10 @@ mod address {
 
     use socket2::SockAddr;
 
-    /// Where a packet socket sends whole frames: out of the link with `index`.
+    /// Returns the packet socket address for sending raw frames on the link with `index`.
     pub(super) fn of_link(index: u32) -> io::Result<SockAddr> {
-        // SAFETY: the storage is large enough for any address, and zeroed; what is written is one of the
-        // length that is given.
+        // SAFETY: the storage is zeroed and large enough for any address, and `length` matches the
+        // `sockaddr_ll` written to it.
         let made = unsafe {
             SockAddr::try_init(|storage, length| {
                 let link = storage.cast::<libc::sockaddr_ll>();
@@ -130,8 +135,8 @@ mod address {
     }
 }
 
-/// How many addresses are announced in one go at most when an agent starts: a container takes in some
-/// hundred frames at once.
+/// Maximum number of addresses announced when the agent starts. A container can receive only a few
+/// hundred frames in one burst.
 const MOST_AT_ONCE: usize = 512;
 
 #[cfg(test)]

@@ -9,10 +9,10 @@ use crate::{
     },
 };
 
-/// The bridge's name in every network's namespace.
+/// The name of the bridge in every network's namespace.
 pub(crate) const BRIDGE: &str = "br0";
 
-/// The bridge of a network, which is its gateway, too.
+/// A network's bridge, which also acts as its gateway.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Bridge {
     pub(crate) settings: BridgeSettings,
@@ -21,17 +21,18 @@ pub(crate) struct Bridge {
 
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct BridgeSettings {
-    /// Pinned: a bridge that borrows its ports' MACs forgets all neighbours when it changes.
+    /// Set explicitly. Otherwise the bridge inherits a port's MAC, and flushes its neighbour
+    /// entries whenever that changes.
     pub(crate) mac: Option<MacAddr>,
     pub(crate) mtu: u32,
-    /// Tells a later agent which network the namespace belongs to.
+    /// The alias from which a later agent identifies the namespace's network.
     pub(crate) mark: Option<String>,
     pub(crate) snooping: bool,
     pub(crate) address_generation: bool,
 }
 
 impl Bridge {
-    /// The bridge of `network`.
+    /// Returns the desired bridge of `network`.
     pub(crate) fn of(network: &OverlayNetwork) -> Self {
         Self {
             settings: BridgeSettings {
@@ -57,7 +58,7 @@ impl Bridge {
                     .and_then(|mac| MacAddr::try_from(mac).ok()),
                 mtu: link.mtu,
                 mark: link.alias.clone(),
-                // A kernel without snooping does not report it, and does not do it.
+                // A kernel without multicast snooping omits the attribute.
                 snooping: snooping.unwrap_or(false),
                 address_generation: link.generates_addresses(),
             },
@@ -83,12 +84,12 @@ impl BridgeSettings {
     }
 }
 
-/// The network that a bridge's mark names.
+/// Parses the network id from a bridge alias.
 pub(crate) fn marked_network(alias: &str) -> Option<NetworkId> {
     alias.strip_prefix(MARK)?.split(' ').next()?.parse().ok()
 }
 
-/// Whether a bridge's mark says that the network's ports are macvlan interfaces.
+/// Returns whether a bridge alias marks a macvlan network.
 pub(crate) fn is_macvlan(alias: &str) -> bool {
     marked_network(alias).is_some() && alias.ends_with(MACVLAN)
 }

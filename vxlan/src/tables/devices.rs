@@ -19,14 +19,14 @@ use crate::{
     },
 };
 
-/// The links that make a namespace a network.
+/// The base links of a network's namespace: loopback, bridge and VTEP device.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Links {
     pub(crate) loopback_up: bool,
     pub(crate) bridge: Option<Bridge>,
-    /// By name; a network wants one at most.
+    /// The VTEP devices by name. The desired state has at most one.
     pub(crate) carriers: BTreeMap<&'static str, Carrier>,
-    /// The bridge's.
+    /// The addresses on the bridge.
     pub(crate) addresses: BTreeSet<Prefix>,
 }
 
@@ -43,10 +43,10 @@ pub(crate) enum LinkOp {
 }
 
 impl Links {
-    /// The links that carry `network`; on this host only unless it is `connected`.
+    /// Returns the desired links of `network`. A VTEP device is included only if `connected`.
     pub(crate) fn of(network: &OverlayNetwork, connected: bool) -> Self {
         let vips = network.vips.iter().copied().map(Prefix::of_host);
-        // A link that is narrower has no IPv6 at all (RFC 8200 §5).
+        // A link with an MTU below 1280 has no IPv6 (RFC 8200 §5).
         let router = (network.mtu >= link::MIN_MTU_V6).then_some(ROUTER);
         Self {
             loopback_up: true,
@@ -57,7 +57,8 @@ impl Links {
     }
 }
 
-/// Lists what removes the carriers that `desired` does not have, or has as another kind of device.
+/// Returns the operations that delete VTEP devices that are unwanted or whose immutable settings
+/// differ.
 pub(crate) fn removals(desired: &Links, actual: &Links) -> Vec<LinkOp> {
     let wrong = actual.carriers.iter().filter(|(name, found)| {
         desired.carriers.get(*name).is_none_or(|wanted| wanted.identity != found.identity)
@@ -65,10 +66,10 @@ pub(crate) fn removals(desired: &Links, actual: &Links) -> Vec<LinkOp> {
     wrong.map(|(name, _)| LinkOp::DeleteCarrier(name)).collect()
 }
 
-/// Lists the operations that turn `actual` into `desired`.
+/// Returns the operations that turn `actual` into `desired`.
 pub(crate) fn plan(desired: &Links, actual: &Links) -> Vec<LinkOp> {
-    // First of all: what should not carry the network must not, whatever else fails. And break
-    // before make: two VXLAN devices cannot share a VNI and a port.
+    // Delete first. An outdated VTEP device must stop carrying traffic even if later steps fail,
+    // and two VXLAN devices cannot share a VNI and port.
     let mut ops = removals(desired, actual);
     if desired.loopback_up && !actual.loopback_up {
         ops.push(LinkOp::Up("lo"));
@@ -104,7 +105,8 @@ pub(crate) fn plan(desired: &Links, actual: &Links) -> Vec<LinkOp> {
     ops
 }
 
-/// The links of one namespace. The socket of a VXLAN device belongs to the host's.
+/// The [`KernelTable`] for a namespace's base links. VXLAN devices are created from the host's
+/// namespace, where their UDP socket stays.
 pub(crate) struct KernelLinks<'a> {
     pub(crate) namespace: &'a Namespace,
     pub(crate) inside: &'a mut Netlink,
@@ -190,7 +192,8 @@ impl fmt::Display for LinkOp {
     }
 }
 
-/// The IPv6 router of every network: containers' default route goes to it.
+/// The gateway's link-local address on every network, which is the next hop of containers' IPv6
+/// default route.
 const ROUTER: Prefix =
     Prefix { ip: IpAddr::V6(std::net::Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1)), len: 64 };
 
@@ -266,7 +269,7 @@ mod tests {
             })
     }
 
-    /// What the kernel does with an operation.
+    /// Simulates the kernel's handling of `op`.
     fn apply(links: &mut Links, op: LinkOp) {
         let plain = |settings| Bridge { settings, up: false };
         match op {

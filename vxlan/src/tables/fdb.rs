@@ -25,20 +25,20 @@ use crate::{
     },
 };
 
-/// Where frames go: behind which bridge port an endpoint is, and for those behind a VXLAN device, at
-/// which host.
+/// A network's forwarding database: the bridge port of each endpoint, and the VTEP of each remote
+/// endpoint.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Fdb {
-    /// The VXLAN device's own table: MAC → VTEP.
+    /// The VXLAN device's unicast entries, from MAC address to VTEP.
     pub(crate) unicast: BTreeMap<MacAddr, VtepAddr>,
-    /// The bridge's static entries: MAC → bridge port. Without them a frame to a remote endpoint
-    /// would be copied to every local port as well.
+    /// The bridge's static entries, from MAC address to port. Without them, frames to remote
+    /// endpoints would be flooded to every local port.
     pub(crate) bridged: BTreeMap<MacAddr, String>,
-    /// The VXLAN device's entries of the all-zero MAC.
+    /// The flood list: the VXLAN device's entries for the all-zero MAC address.
     pub(crate) flood: BTreeSet<VtepAddr>,
 }
 
-/// One change; prints as a `bridge fdb` command.
+/// One FDB change. Displays as a `bridge fdb` command.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum FdbOp {
     Set(MacAddr, VtepAddr),
@@ -50,7 +50,7 @@ pub(crate) enum FdbOp {
 }
 
 impl FdbOp {
-    /// Whether a destination is lost by it.
+    /// Returns whether the operation deletes an entry.
     pub(crate) fn is_removal(&self) -> bool {
         match self {
             Self::Set(..) | Self::Bridge(..) | Self::FloodTo(_) => false,
@@ -59,10 +59,10 @@ impl FdbOp {
     }
 }
 
-/// Lists the operations that turn `actual` into `desired`.
+/// Returns the operations that turn `actual` into `desired`.
 ///
-/// A MAC that moved yields one replacement and no removal, and additions come first, so no
-/// address is ever without a destination in between.
+/// A moved MAC is replaced instead of deleted, and additions come first, so every address has a
+/// destination throughout.
 pub(crate) fn plan(desired: &Fdb, actual: &Fdb) -> Vec<FdbOp> {
     let set = desired
         .unicast
@@ -91,7 +91,7 @@ pub(crate) fn plan(desired: &Fdb, actual: &Fdb) -> Vec<FdbOp> {
 }
 
 impl Fdb {
-    /// Takes note of an operation that has been applied.
+    /// Updates the table with an applied operation.
     fn record(&mut self, op: &FdbOp) {
         match op.clone() {
             FdbOp::Set(mac, vtep) => drop(self.unicast.insert(mac, vtep)),
@@ -104,11 +104,11 @@ impl Fdb {
     }
 }
 
-/// The FDB of the bridge and the VXLAN device of one network's namespace.
+/// The [`KernelTable`] for the FDB of a network's bridge and VXLAN device.
 pub(crate) struct KernelFdb<'a> {
     pub(crate) netlink: &'a mut Netlink,
     pub(crate) ports: &'a Ports,
-    /// What is there, as far as is known without asking the kernel.
+    /// The cached FDB, or `None` if it must be read from the kernel.
     pub(crate) known: &'a mut Option<Fdb>,
 }
 
@@ -119,7 +119,7 @@ impl KernelTable for KernelFdb<'_> {
 
     fn read(&mut self) -> Result<Fdb, KernelError> {
         if let Some(known) = &mut *self.known {
-            // The kernel removes the entries of a link with it.
+            // The kernel deletes a link's FDB entries together with the link.
             let there: BTreeSet<&str> =
                 self.ports.values().map(|port| port.name.as_str()).collect();
             let is_there = |port: &str| [VXLAN, TAP].contains(&port) || there.contains(port);
@@ -147,7 +147,7 @@ impl KernelTable for KernelFdb<'_> {
         }
         let indexes = match self.indexes() {
             Ok(indexes) => indexes,
-            // Nothing can be applied; one error says it for all.
+            // No operation can be applied, so report a single error.
             Err(error) => return vec![Err(error.into())],
         };
         let requests: Vec<_> = ops.iter().map(|op| request(op, &indexes)).collect();
@@ -165,7 +165,7 @@ impl KernelTable for KernelFdb<'_> {
 }
 
 impl KernelFdb<'_> {
-    /// The indexes of the bridge's ports.
+    /// Returns the interface index of each bridge port.
     fn indexes(&mut self) -> Result<BTreeMap<String, u32>, NetlinkError> {
         let mut indexes: BTreeMap<_, _> =
             self.ports.values().map(|port| (port.name.clone(), port.index)).collect();
@@ -195,11 +195,11 @@ fn learn(fdb: &mut Fdb, port: &str, entry: &NeighbourMessage) {
     }
     let Some(octets) = mac else { return };
     match (bridged, MacAddr::try_from(octets), destination) {
-        // `permanent` on a bridge's entry means "the bridge's own": the kernel's, not ours.
+        // Skip `permanent` bridge entries, which the kernel creates for the bridge's own addresses.
         (true, Ok(mac), _) if state & (NUD_NOARP | NUD_PERMANENT) == NUD_NOARP => {
             fdb.bridged.insert(mac, port.to_owned());
         }
-        // An entry that ages is none of ours; it will be replaced by one that does not.
+        // Skip entries that age out, so that the plan replaces them with static entries.
         (false, Ok(mac), Some(vtep)) if port == VXLAN && state & STATIC_STATES != 0 => {
             fdb.unicast.insert(mac, vtep);
         }
@@ -239,7 +239,8 @@ fn request(op: &FdbOp, indexes: &BTreeMap<String, u32>) -> Request {
             )),
             NLM_F_CREATE | NLM_F_REPLACE,
         ),
-        // One MAC, many destinations: only NLM_F_APPEND keeps the earlier ones.
+        // The flood list has many VTEPs for one MAC, and only `NLM_F_APPEND` keeps the existing
+        // ones.
         FdbOp::FloodTo(vtep) => {
             (RouteNetlinkMessage::NewNeighbour(remote([0; 6], vtep)), NLM_F_CREATE | NLM_F_APPEND)
         }
@@ -267,7 +268,7 @@ fn settle(op: &FdbOp, result: Result<(), NetlinkError>) -> Result<(), NetlinkErr
     }
 }
 
-/// Destinations of AF_BRIDGE entries arrive as bare bytes.
+/// Parses an FDB destination, which `AF_BRIDGE` entries report as raw bytes.
 fn vtep(address: &NeighbourAddress) -> Option<VtepAddr> {
     let ip = match address {
         NeighbourAddress::Inet(ip) => IpAddr::V4(*ip),
@@ -296,8 +297,8 @@ impl fmt::Display for FdbOp {
     }
 }
 
-/// Neighbour states (`include/uapi/linux/neighbour.h`). `bridge fdb … static` is NOARP with
-/// REACHABLE: the bridge asks for the first, the VXLAN driver for the second.
+/// Neighbour states (`include/uapi/linux/neighbour.h`). `bridge fdb … static` sets `NOARP`, which
+/// the bridge requires, and `REACHABLE`, which the VXLAN driver requires.
 const NUD_REACHABLE: u16 = 0x02;
 const NUD_NOARP: u16 = 0x40;
 const NUD_PERMANENT: u16 = 0x80;
@@ -310,8 +311,7 @@ mod tests {
     use super::*;
     use crate::sys::reconcile::reconcile;
 
-    /// A table that keeps the trait's promises in memory; the kernel test holds the kernel to the
-    /// same ones.
+    /// An in-memory FDB. The kernel tests check the same behaviour against the real FDB.
     struct FakeFdb(Fdb);
 
     impl KernelTable for FakeFdb {

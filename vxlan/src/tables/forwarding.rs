@@ -10,31 +10,31 @@ use crate::{
     tables::{fdb::Fdb, ingress::ANY_ROUTER, neighbours::Neighbours, ports::Ports, vtep::device},
 };
 
-/// Where a network's frames go, and what is answered to ARP and neighbour discovery: by the kernel
-/// if it carries the network, else by the tunnel.
+/// A network's desired forwarding state: FDB entries, and the replies to ARP and neighbour
+/// solicitations. The VXLAN device or the encryption tunnel applies it.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Forwarding {
     pub(crate) fdb: Fdb,
     pub(crate) remote: Remote,
 }
 
-/// How frames get to other hosts.
+/// The transport-specific state for reaching other hosts.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum Remote {
-    /// The VXLAN device's answers.
+    /// The neighbour entries from which the VXLAN device proxies ARP and neighbour discovery.
     Vxlan(Neighbours),
-    /// The tunnel's snapshot.
+    /// The forwarding table for the encryption tunnel.
     Sealed(weft_seal::Forwarding),
-    /// No other host.
+    /// The network has no tunnel to other hosts.
     None,
 }
 
 impl Forwarding {
-    /// The destinations of `network` from a host with `ports`; those on this host only, unless it is
-    /// `connected`.
+    /// Computes the forwarding state of `network` on a host with `ports`. Remote endpoints are
+    /// included only if `connected`.
     ///
-    /// A local port wins over a remote endpoint of the same MAC or address: the record that said
-    /// otherwise is about to follow.
+    /// A local port takes precedence over a remote endpoint with the same MAC or IP address, whose
+    /// record is about to be updated.
     pub(crate) fn of(network: &OverlayNetwork, ports: &Ports, connected: bool) -> Self {
         let here = Here::of(ports, &network.floating);
         let remotes = network.remotes.iter();
@@ -45,7 +45,7 @@ impl Forwarding {
             fdb.bridged.extend(device(network.transport).map(|name| (mac, name.to_owned())));
             neighbours.extend(here.others(&endpoint.ips).map(|ip| (ip, mac)));
         }
-        // None on a network of this host alone.
+        // A host-local network has no VTEP device.
         let carrier = device(network.transport).filter(|_| connected);
         let ingress = network.ingress.as_ref().filter(|_| carrier.is_some());
         let routers = || {
@@ -73,7 +73,7 @@ impl Forwarding {
                     (mac, weft_seal::RemoteEndpoint { node: endpoint.node, ips, router })
                 });
                 let routers = routers().flat_map(|(mac, node, _)| {
-                    // By the second it only sends.
+                    // The masking MAC is only ever used as a source address.
                     [mac, mac.masking()].map(|mac| {
                         (mac, weft_seal::RemoteEndpoint { node, ips: Vec::new(), router: true })
                     })
@@ -94,8 +94,8 @@ impl Forwarding {
     }
 }
 
-/// Leaves in `forwarding` what was in it `before`: none of that is known to have gone. An endpoint
-/// that is here now, and an address that another one has, are known to have.
+/// Copies entries from `before` into `forwarding` while the desired state is incomplete. Endpoints
+/// that are now local and addresses that have a new owner are not copied.
 pub(crate) fn keep(
     forwarding: &mut weft_seal::Forwarding,
     before: &weft_seal::Forwarding,
@@ -117,17 +117,18 @@ pub(crate) fn keep(
     flood.extend(&before.flood);
 }
 
-/// The floating addresses of a network, and who has them.
+/// A network's floating IPs, each with the MAC address of its current owner.
 type Floating = BTreeMap<IpAddr, Option<MacAddr>>;
 
-/// Who is on this host.
+/// The MAC and IP addresses of the local endpoints.
 struct Here {
     macs: BTreeSet<MacAddr>,
     ips: BTreeSet<IpAddr>,
 }
 
 impl Here {
-    /// A floating address that ports may take is here only if one of them has it.
+    /// Collects the addresses of `ports`. A floating IP counts as local only if a local port
+    /// currently owns it.
     fn of(ports: &Ports, floating: &Floating) -> Self {
         let ports = || ports.values().map(|port| &port.identity);
         let has =
@@ -136,7 +137,7 @@ impl Here {
         Self { macs: ports().map(|port: &Port| port.mac).collect(), ips: ips.copied().collect() }
     }
 
-    /// Those of `ips` that nobody here has.
+    /// Returns the addresses in `ips` that are not local.
     fn others<'a>(
         &'a self,
         ips: impl IntoIterator<Item = &'a IpAddr> + 'a,
@@ -162,7 +163,8 @@ mod tests {
         IpAddr::from([10, 0, 0, n])
     }
 
-    /// A network with remote endpoints, each with the address of its number.
+    /// Returns a network with the given remote endpoints. Endpoint `n` has MAC `n` and IP address
+    /// `n`.
     fn network(transport: Transport, remotes: &[u8]) -> OverlayNetwork {
         let vtep = "192.0.2.2".parse().unwrap();
         let endpoint = |n| RemoteEndpoint { node: NodeId::from(HOST), vtep, ips: [ip(n)].into() };
@@ -175,7 +177,7 @@ mod tests {
         }
     }
 
-    /// A local port with the MAC of one number and the address of another.
+    /// Returns one local port with MAC number `of` and IP address number `with`.
     fn port(of: u8, with: u8) -> Ports {
         let identity = Port { mac: mac(of), ips: [ip(with)].into() };
         let label = crate::tables::ports::Label {
@@ -209,7 +211,7 @@ mod tests {
         assert!(forwarding.remotes.keys().eq(plain.unicast.keys()));
         assert!(forwarding.remotes.values().all(|endpoint| endpoint.node == NodeId::from(HOST)));
         assert_eq!(forwarding.flood, [NodeId::from(HOST)].into());
-        // Nothing of it is left to a VXLAN device.
+        // An encrypted network has no VXLAN FDB entries.
         assert!(fdb.unicast.is_empty() && fdb.flood.is_empty());
         let behind = |fdb: &Fdb| fdb.bridged.values().cloned().collect::<Vec<_>>();
         assert_eq!(behind(&plain), ["vx0", "vx0", "v01"]);
@@ -236,7 +238,7 @@ mod tests {
     #[test]
     fn what_is_not_known_to_have_gone_stays() {
         let (_, before) = sealed(&network(Transport::Sealed, &[5, 6, 7, 8]), &Ports::new(), true);
-        // Endpoint 5 is unheard of, 6 has another place, 7 is here, 8's address is now 9's.
+        // Endpoint 5 is missing, 6 has moved, 7 is now local, and 9 has taken 8's address.
         let mut after = network(Transport::Sealed, &[6, 9]);
         after.remotes.get_mut(&mac(6)).unwrap().node = NodeId::from([3; 16]);
         after.remotes.get_mut(&mac(9)).unwrap().ips = [ip(8)].into();

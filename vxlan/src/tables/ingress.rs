@@ -1,5 +1,7 @@
-//! Which packets go to the routers of other hosts, for clients from outside: a rule, a route and a
-//! neighbour entry for each family. The marks are set by rules, `rules/ingress.rs`.
+//! Policy routing that sends replies for external clients back to their ingress host.
+//!
+//! Each address family has one routing rule, one route and one neighbour entry. `rules/ingress.rs`
+//! sets the packet marks.
 
 use std::{
     collections::BTreeSet,
@@ -30,18 +32,18 @@ use crate::{
     tables::bridge::BRIDGE,
 };
 
-/// What leads marked packets to the routers.
+/// The policy routing objects that send marked packets to ingress routers.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Policy(BTreeSet<Item>);
 
-/// One piece of it; they build on each other in this order.
+/// One policy routing object. Each variant depends on the preceding variant.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum Item {
-    /// The routers' common place is at a MAC.
+    /// The neighbour entry that maps the placeholder next hop to [`ANY_ROUTER`].
     Neighbour(Family),
-    /// All of a table goes there.
+    /// The default route via the placeholder next hop, in the ingress routing table.
     Route(Family),
-    /// Marked packets use the table.
+    /// The rule that sends marked packets to the ingress routing table.
     Rule(Family),
 }
 
@@ -52,7 +54,7 @@ pub(crate) enum PolicyOp {
 }
 
 impl Policy {
-    /// That of `network`; none if nobody comes in by other hosts.
+    /// Returns the policy routing of `network`, or `None` if it has no ingress.
     pub(crate) fn of(network: &OverlayNetwork) -> Option<Self> {
         network.ingress.as_ref()?;
         let families = network.gateways.iter().map(|prefix| Family::of(prefix.ip)).collect();
@@ -66,14 +68,15 @@ impl Policy {
     }
 }
 
-/// Lists the operations that turn `actual` into `desired`: no packet is led to what is not there.
+/// Returns the operations that turn `actual` into `desired`, ordered so that no object refers to a
+/// missing object.
 pub(crate) fn plan(desired: &Policy, actual: &Policy) -> Vec<PolicyOp> {
     let add = desired.0.difference(&actual.0).copied().map(PolicyOp::Add);
     let stale = actual.0.iter().rev().filter(|item| !desired.0.contains(item));
     add.chain(stale.copied().map(PolicyOp::Remove)).collect()
 }
 
-/// The policy routing of a network's namespace.
+/// The [`KernelTable`] for the policy routing of a network's namespace.
 pub(crate) struct KernelPolicy<'a>(pub(crate) &'a mut Netlink);
 
 impl KernelTable for KernelPolicy<'_> {
@@ -180,7 +183,7 @@ impl KernelPolicy<'_> {
     }
 }
 
-/// Where all routers seem to be: on the link, and nobody's address.
+/// Returns the placeholder next hop for all ingress routers: an unused link-local address.
 fn place(family: Family) -> IpAddr {
     match family {
         Family::V4 => IpAddr::V4(Ipv4Addr::new(169, 254, 0, 1)),
@@ -207,7 +210,7 @@ fn route(family: Family, bridge: u32) -> RouteMessage {
     message.header.protocol = RouteProtocol::Static;
     message.header.scope = RouteScope::Universe;
     message.header.kind = RouteType::Unicast;
-    // No address of the bridge's need be in the same subnet.
+    // `onlink`, because the bridge may have no address in the next hop's subnet.
     message.header.flags = RouteFlags::Onlink;
     let gateway = match place(family) {
         IpAddr::V4(ip) => RouteAddress::Inet(ip),
@@ -256,21 +259,22 @@ impl fmt::Display for PolicyOp {
     }
 }
 
-/// The MAC of the next hop of what is for a router: which one, the bridge's rules know by the mark.
-/// No router has it.
+/// The placeholder MAC address for frames to an ingress router. The bridge rules replace it with
+/// the real router's MAC, based on the packet mark.
 pub(crate) const ANY_ROUTER: MacAddr = MacAddr::PLACE_OF_ROUTERS;
-/// The bit that the marks of routers have; [`MacAddr::router_mark`].
+/// The bit that is set in every router mark. See [`MacAddr::router_mark`].
 pub(crate) const ROUTER_BIT: u32 = 0x4000_0000;
-/// What the marks of routers have for clients that are seen as the gateway; [`MacAddr::masking`].
+/// The bits that are set in a router mark if the client must be SNATed to the gateway. See
+/// [`MacAddr::masking`].
 pub(crate) const MASKED_BITS: u32 = 0x6000_0000;
-/// The mark of what came in by the uplink.
+/// The mark of packets that arrived on the uplink.
 pub(crate) const FROM_OUTSIDE: u32 = 1;
-/// The same for clients that backends are to see as the gateway; also of their connections.
+/// The packet and conntrack mark of uplink traffic that must be SNATed to the gateway.
 pub(crate) const MASKED: u32 = 2;
-/// A bit of the marks of connections that came by no router: both ends are to be told that there is
-/// no connection any more.
+/// The conntrack mark bit that resets a connection at its next packet. Only valid without
+/// [`ROUTER_BIT`].
 pub(crate) const RESET: u32 = 4;
-/// The namespace is ours alone: nothing else in it has rules or tables.
+/// The routing table id. It cannot conflict, because only weft configures the namespace.
 const TABLE: u8 = 100;
 const PRIORITY: u32 = 100;
 const _: () = assert!(TABLE < RouteHeader::RT_TABLE_MAIN);

@@ -1,8 +1,8 @@
-//! The MTU of ports, which a network may change while sandboxes use it.
+//! Updates the MTU of attached ports when a network's MTU changes.
 //!
-//! A veth drops without a word what is larger than its other end takes. So the sandbox's end is the
-//! first to shrink and the last to grow. Where somebody has made it narrower than the host's, as a
-//! chained CNI plugin does, it stays so.
+//! A veth silently drops packets that exceed its peer's MTU. The sandbox end is therefore lowered
+//! first and raised last. A sandbox end that another program has lowered, such as a chained CNI
+//! plugin, is not raised.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,26 +22,26 @@ use crate::{
     tables::ports,
 };
 
-/// The ports of one network.
+/// The MTUs of a network's ports.
 pub(crate) type PortMtus = BTreeMap<EndpointId, PortMtu>;
 
-/// How large a packet passes a port, in bytes.
+/// The MTUs of both ends of a port, in bytes.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct PortMtu {
-    /// The host end's name.
+    /// The name of the bridge end.
     name: String,
     near: u32,
-    /// Absent if the sandbox cannot be looked into.
+    /// The MTU of the sandbox end, or `None` if it cannot be read.
     far: Option<u32>,
     far_end: FarEnd,
-    /// What the port was asked to have whatever the network has.
+    /// The port's own MTU setting, which overrides the network's.
     pinned: Option<u16>,
 }
 
-/// The end in the sandbox, as the host end points to it.
+/// A reference to the sandbox end of a veth.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct FarEnd {
-    /// The sandbox, as the network's namespace numbers it; absent if it is that one itself.
+    /// The sandbox's nsid, or `None` if the peer is in the network's own namespace.
     nsid: Option<i32>,
     index: u32,
 }
@@ -52,7 +52,8 @@ pub(crate) enum MtuOp {
     Far { endpoint: EndpointId, end: FarEnd, mtu: u32 },
 }
 
-/// Lists what makes ports narrower: first of all, so that nothing enters that would not come out.
+/// Returns the operations that lower port MTUs. They run first, so that no port sends packets that
+/// the network would drop.
 pub(crate) fn plan_narrower(network: u16, actual: &PortMtus) -> Vec<MtuOp> {
     let mut ops = Vec::new();
     for (&endpoint, port) in actual {
@@ -67,7 +68,8 @@ pub(crate) fn plan_narrower(network: u16, actual: &PortMtus) -> Vec<MtuOp> {
     ops
 }
 
-/// Lists what makes ports wider: last of all, when everything behind them is.
+/// Returns the operations that raise port MTUs. They run last, after all other links have been
+/// raised.
 pub(crate) fn plan_wider(network: u16, actual: &PortMtus) -> Vec<MtuOp> {
     let mut ops = Vec::new();
     for (&endpoint, port) in actual {
@@ -82,13 +84,15 @@ pub(crate) fn plan_wider(network: u16, actual: &PortMtus) -> Vec<MtuOp> {
     ops
 }
 
-/// What the end of a port in its sandbox has, so that packets of up to `mtu` bytes leave it.
+/// Returns the link attributes for the sandbox end of a port with the given `mtu`.
 ///
-/// A sandbox hands over up to 64 KiB of TCP at once. Sealed, that is a run of packets for one send,
-/// which takes so many and no more; what is left over would cost a send, and a wake-up at the other
-/// host, of its own (measured: 7 % of the tunnel's CPU time per byte). TAP, bridge and the ends in
-/// the network's namespace have no such limit: what is larger, from a sandbox without it or from
-/// outside, they would cut to single packets, which halves the throughput.
+/// A sandbox passes up to 64 KiB of TCP data at once. On an encrypted network this becomes one UDP
+/// GSO send, which has a size limit. Any excess would need a second send and a second wakeup on the
+/// receiver (measured: 7% of the tunnel's CPU time per byte), so the segment count is capped at the
+/// source.
+///
+/// The TAP, the bridge and the bridge ends have no cap. They would split larger bursts from other
+/// sources into single packets, which halves throughput.
 pub(crate) fn far_end(mtu: u32, transport: Transport) -> Vec<LinkAttribute> {
     let attributes = [LinkAttribute::Mtu(mtu)].into_iter();
     match transport {
@@ -102,11 +106,11 @@ pub(crate) fn far_end(mtu: u32, transport: Transport) -> Vec<LinkAttribute> {
     }
 }
 
-/// The data of the largest UDP datagram (IPv4), in bytes; that of one send is no larger.
+/// The maximum UDP payload over IPv4 in bytes, which also limits one GSO send.
 const LARGEST_DATAGRAM: u32 = 65_507;
-/// `include/linux/udp.h`, before Linux 6.9; twice as many since.
+/// From `include/linux/udp.h` before Linux 6.9, which doubled the value.
 const UDP_MAX_SEGMENTS: u32 = 64;
-/// What is around an IP packet inside a UDP datagram, in bytes: the frame's header and the seal's.
+/// The overhead per IP packet in a tunnel datagram, in bytes: the Ethernet header plus encryption.
 const SEALED_OVERHEAD: u32 = 14 + 40;
 
 impl PortMtu {
@@ -115,10 +119,10 @@ impl PortMtu {
     }
 }
 
-/// The ports of one network's namespace, and what they lead to.
+/// The [`KernelTable`] for the MTUs of both ends of a network's ports.
 pub(crate) struct KernelMtus<'a> {
     pub(crate) inside: &'a mut Netlink,
-    /// Where ports are that wait for an engine.
+    /// The host's namespace, which holds veth peers that the engine has not moved yet.
     pub(crate) host: &'a Namespace,
     pub(crate) transport: Transport,
 }
@@ -173,8 +177,8 @@ impl KernelMtus<'_> {
         }
     }
 
-    /// Looks for the namespaces with the numbers `wanted`: the kernel lets us read a link by such a
-    /// number, but not change it.
+    /// Opens the namespaces with the nsids in `wanted`. An nsid is enough to read a link, but not
+    /// to change it.
     fn find(&mut self, mut wanted: BTreeSet<i32>) -> BTreeMap<i32, Namespace> {
         let mut found = BTreeMap::new();
         if wanted.is_empty() {
@@ -188,7 +192,7 @@ impl KernelMtus<'_> {
                         break;
                     }
                 }
-                // Of no interest, or gone meanwhile.
+                // The namespace is not a wanted sandbox, or no longer exists.
                 Ok(_) | Err(NetlinkError::Refused { .. }) => {}
                 Err(_) => break,
             }

@@ -17,10 +17,10 @@ use crate::{
     tables::vtep::VXLAN,
 };
 
-/// The answers that a VXLAN device gives to ARP and neighbour solicitations: IP → MAC.
+/// The IP-to-MAC entries from which a VXLAN device answers ARP and neighbour solicitations.
 pub(crate) type Neighbours = BTreeMap<IpAddr, MacAddr>;
 
-/// One change; prints as an `ip neigh` command.
+/// One neighbour table change. Displays as an `ip neigh` command.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum NeighbourOp {
     Set(IpAddr, MacAddr),
@@ -33,7 +33,7 @@ impl NeighbourOp {
     }
 }
 
-/// Lists the operations that turn `actual` into `desired`: replacements first, then removals.
+/// Returns the operations that turn `actual` into `desired`: replacements first, then removals.
 pub(crate) fn plan(desired: &Neighbours, actual: &Neighbours) -> Vec<NeighbourOp> {
     let set = desired
         .iter()
@@ -44,10 +44,10 @@ pub(crate) fn plan(desired: &Neighbours, actual: &Neighbours) -> Vec<NeighbourOp
     set.chain(remove).collect()
 }
 
-/// The permanent neighbour entries of a network's VXLAN device.
+/// The [`KernelTable`] for the permanent neighbour entries of a network's VXLAN device.
 pub(crate) struct KernelNeighbours<'a> {
     pub(crate) netlink: &'a mut Netlink,
-    /// What is there, as far as is known without asking the kernel.
+    /// The cached entries, or `None` if they must be read from the kernel.
     pub(crate) known: &'a mut Option<Neighbours>,
 }
 

@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_carries_a_network_may_bring_in_others_frames() {
+    fn only_active_vtep_device_is_trusted() {
         let plain = network(false);
         let sealed = OverlayNetwork { transport: Transport::Sealed, ..plain.clone() };
         let (plain, sealed) = (script(&plain), script(&sealed));
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_may_send_from_its_own_addresses_only() {
+    fn anti_spoofing_rules_match_snapshot() {
         let port = port(&["10.0.0.7", "fd00::7"]);
         let pools = ["169.254.192.0/18".parse().unwrap()];
         let rules = NetworkRules::of(&network(false), &pools, [(5, &port)].into_iter());
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn another_port_changes_elements_and_no_rule() {
+    fn new_port_changes_only_elements() {
         let (one, two) = (port(&["10.0.0.7"]), port(&["10.0.0.8"]));
         let of =
             |ports: &[(u32, &Port)]| NetworkRules::of(&network(false), &[], ports.iter().copied());
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_routes_for_others_may_send_from_addresses_that_are_not_the_networks() {
+    fn forwarder_may_use_external_sources() {
         let port = port(&["10.0.0.7", "fd00::7"]);
         let prefix = |ip: &str, len| Prefix { ip: ip.parse().unwrap(), len };
         let network = |forwarders: &[_]| OverlayNetwork {
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn an_internal_network_translates_nothing() {
+    fn internal_network_has_no_masquerade() {
         let script = script(&network(true));
         assert!(!script.contains("masquerade"), "{script}");
     }

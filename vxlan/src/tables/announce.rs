@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_announced_when_its_mac_is_another_one_than_last_time() {
+    fn changed_mac_is_announced() {
         let ip = IpAddr::from([10, 0, 0, 7]);
         let remote = |owner| {
             let vtep = "192.0.2.2".parse().unwrap();

@@ -323,7 +323,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_links_converge_in_one_pass(desired in wanted(), actual in any_links()) {
+        fn links_converge_in_one_pass(desired in wanted(), actual in any_links()) {
             let mut kernel = actual;
             for op in plan(&desired, &kernel.clone()) {
                 apply(&mut kernel, op);
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn what_must_not_carry_a_network_is_removed_before_anything_else() {
+    fn wrong_vtep_device_is_deleted_first() {
         let encrypted = OverlayNetwork {
             transport: crate::Transport::Sealed,
             ..crate::rules::tests::network(true)

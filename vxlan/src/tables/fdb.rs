@@ -349,7 +349,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_fdb_converges_in_one_pass(desired in any_fdb(), actual in any_fdb()) {
+        fn fdb_converges_in_one_pass(desired in any_fdb(), actual in any_fdb()) {
             let mut kernel = FakeFdb(actual);
             let pass = reconcile(&mut kernel, |actual| plan(&desired, actual));
             prop_assert!(pass.errors.is_empty());
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moved_endpoint_costs_one_replacement() {
+    fn moved_mac_replaces_fdb_entry() {
         let mac = MacAddr::try_from([2, 0, 0, 0, 0, 7]).unwrap();
         let at = |host: u8| Fdb {
             unicast: [(mac, VtepAddr::from(IpAddr::from([192, 0, 2, host])))].into(),

@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sealed_network_has_the_same_endpoints_as_a_plain_one_by_their_nodes() {
+    fn encrypted_forwarding_matches_vxlan() {
         let plain = network(rules::tests::network(true).transport, &[7, 8]);
         let encrypted = network(Transport::Sealed, &[7, 8]);
         let ports = port(9, 9);
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_here_is_not_looked_for_on_other_hosts() {
+    fn local_port_overrides_remote_endpoint() {
         let network = network(Transport::Sealed, &[7, 8]);
         let (fdb, forwarding) = sealed(&network, &port(7, 8), true);
         assert_eq!(fdb.bridged[&mac(7)], "v01");
@@ -229,14 +229,14 @@ mod tests {
     }
 
     #[test]
-    fn a_network_that_is_not_connected_has_its_own_ports_only() {
+    fn disconnected_network_has_only_local_ports() {
         let (fdb, forwarding) = sealed(&network(Transport::Sealed, &[7, 8]), &port(9, 9), false);
         assert_eq!(fdb.bridged.keys().collect::<Vec<_>>(), [&mac(9)]);
         assert!(forwarding.remotes.is_empty() && forwarding.flood.is_empty(), "{forwarding:?}");
     }
 
     #[test]
-    fn what_is_not_known_to_have_gone_stays() {
+    fn provisional_state_keeps_old_entries() {
         let (_, before) = sealed(&network(Transport::Sealed, &[5, 6, 7, 8]), &Ports::new(), true);
         // Endpoint 5 is missing, 6 has moved, 7 is now local, and 9 has taken 8's address.
         let mut after = network(Transport::Sealed, &[6, 9]);
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_of_this_host_alone_is_forwarded_to_no_other() {
+    fn local_network_has_no_remote_entries() {
         let network = network(Transport::Local, &[7, 8]);
         for connected in [true, false] {
             let Forwarding { fdb, remote } = Forwarding::of(&network, &port(9, 9), connected);

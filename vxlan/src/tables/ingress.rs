@@ -284,7 +284,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_are_led_to_a_router_once_there_is_a_way() {
+    fn rule_is_added_last_and_deleted_first() {
         let both = Policy::of_families(&[Family::V4, Family::V6].into());
         let one = Policy::of_families(&[Family::V4].into());
         let print =

@@ -245,7 +245,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn all_ports_get_the_networks_mtu_and_none_sends_more_than_its_host_end_takes(
+        fn mtus_converge_in_safe_order(
             network in 1400..1403u16,
             mut kernel in any_mtus(),
         ) {
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sandbox_that_cannot_be_looked_into_is_not_taken_for_done() {
+    fn unreadable_sandbox_is_still_planned() {
         let end = FarEnd { nsid: Some(1), index: 2 };
         let (endpoint, mtu) = (EndpointId::from([1; 16]), 1400);
         let port =

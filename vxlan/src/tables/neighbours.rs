@@ -170,7 +170,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_neighbours_converge_in_one_pass(
+        fn neighbours_converge_in_one_pass(
             desired in any_neighbours(),
             actual in any_neighbours(),
         ) {

@@ -112,7 +112,7 @@ fn entry(bridge: u32, ip: IpAddr, mac: MacAddr) -> Request {
     Request { message: RouteNetlinkMessage::NewNeighbour(message), flags: NLM_F_REPLACE }
 }
 
-#[expect(unsafe_code, reason = "no library that we have makes addresses of packet sockets")]
+#[expect(unsafe_code, reason = "no dependency constructs packet socket addresses")]
 mod address {
     use std::io;
 
@@ -160,10 +160,17 @@ mod tests {
         let service = OverlayNetwork { vips: [ip].into(), ..network(true) };
         let mut owners = Owners::default();
         let mut renew = |network: &OverlayNetwork| owners.renew(network, &Ports::new());
-        assert_eq!(renew(&remote(1)), [(ip, mac(1))].into(), "whatever it was before the start");
+        assert_eq!(
+            renew(&remote(1)),
+            [(ip, mac(1))].into(),
+            "every address is announced at startup"
+        );
         assert!(renew(&remote(1)).is_empty());
         assert!(renew(&nobody).is_empty());
-        assert!(renew(&remote(1)).is_empty(), "back with the same MAC");
+        assert!(
+            renew(&remote(1)).is_empty(),
+            "an address that returns with the same MAC is not announced"
+        );
         assert!(renew(&nobody).is_empty());
         assert_eq!(renew(&remote(2)), [(ip, mac(2))].into());
         assert_eq!(renew(&service), [(ip, service.gateway_mac)].into());

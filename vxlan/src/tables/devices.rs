@@ -277,7 +277,7 @@ mod tests {
             LinkOp::Up(BRIDGE) => links.bridge.as_mut().unwrap().up = true,
             LinkOp::Up(name) => links.carriers.get_mut(name).unwrap().up = true,
             LinkOp::CreateBridge(settings) => {
-                assert!(links.bridge.is_none(), "two bridges");
+                assert!(links.bridge.is_none(), "the bridge was created twice");
                 links.bridge = Some(plain(BridgeSettings { mtu: 1500, ..settings }));
             }
             LinkOp::ConfigureBridge(settings) => links.bridge.as_mut().unwrap().settings = settings,
@@ -295,7 +295,7 @@ mod tests {
                     queue_length,
                 };
                 links.carriers.insert(name, Carrier { identity, settings, up: false });
-                assert_eq!(links.carriers.len(), 1, "two carriers");
+                assert_eq!(links.carriers.len(), 1, "there is more than one VTEP device");
             }
             LinkOp::ConfigureCarrier(name, settings) => {
                 links.carriers.get_mut(name).unwrap().settings = settings;

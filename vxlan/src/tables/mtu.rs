@@ -206,7 +206,7 @@ impl fmt::Display for MtuOp {
         match self {
             Self::Near { name, mtu } => write!(f, "set {name} mtu {mtu}"),
             Self::Far { endpoint, mtu, .. } => {
-                write!(f, "set the interface of endpoint {endpoint} mtu {mtu} in its sandbox")
+                write!(f, "set mtu {mtu} in the sandbox of endpoint {endpoint}")
             }
         }
     }

@@ -1,5 +1,5 @@
-//! What the containers of a network show by what they send: who has a floating address, and who sends
-//! from addresses that are not its own.
+//! Reads facts learnt from container traffic: the owners of floating IPs, and spoofed source
+//! addresses.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -20,7 +20,8 @@ use crate::{
     tables::{bridge::BRIDGE, neighbours, ports::Ports},
 };
 
-/// Who has announced the floating addresses of `network` last, as its gateway remembers.
+/// Returns the MAC address that last announced each floating IP, from the gateway's neighbour
+/// table.
 pub(crate) fn floating(
     network: &OverlayNetwork,
     inside: &mut Netlink,
@@ -41,8 +42,8 @@ pub(crate) fn floating(
     Ok(entries.filter(|(ip, _)| network.floating.contains_key(ip)).collect())
 }
 
-/// The ports whose packets were dropped in the last minutes because their source is not the port's, with
-/// one such source.
+/// Returns the endpoints that recently sent from an address they do not own, each with one such
+/// address.
 pub(crate) fn foreign(
     ports: &Ports,
     nft: &mut Nft,

@@ -13,22 +13,23 @@ use crate::{
     tables::bridge::BRIDGE,
 };
 
-/// The ports of a network's bridge, as their host ends show them.
+/// The bridge ends of a network's ports, by endpoint.
 pub(crate) type Ports = BTreeMap<EndpointId, PortLink>;
 
-/// The host end of a port.
+/// The bridge end of an endpoint's veth.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct PortLink {
     pub(crate) name: String,
     pub(crate) index: u32,
-    /// The sandbox, as the network's namespace numbers it.
+    /// The sandbox's namespace id, as assigned by the network's namespace.
     pub(crate) nsid: Option<i32>,
-    /// What the sandbox may use as source; kept in the link's alias, so that it outlives us.
+    /// The source addresses that the sandbox may use. Stored in the link alias, so that they
+    /// survive an agent restart.
     pub(crate) identity: Port,
-    /// The MTU that it was attached with, if that is not to be the network's.
+    /// The port's own MTU setting, which overrides the network's.
     mtu: Option<u16>,
     bridged: bool,
-    /// Off: the FDB reconciler says where a port's MAC is, not the frames that come from it.
+    /// Should be off, because the FDB reconciler manages the port's MAC entry.
     learning: bool,
     up: bool,
 }
@@ -42,7 +43,7 @@ pub(crate) enum PortOp {
 
 #[cfg(test)]
 impl PortLink {
-    /// A port in good order.
+    /// Returns a correctly configured port.
     pub(crate) fn labelled(name: &str, label: &Label) -> Self {
         Self {
             name: name.to_owned(),
@@ -57,8 +58,8 @@ impl PortLink {
     }
 }
 
-/// Lists what the ports need that are there. `desired` corrects what they may send from; it
-/// neither makes nor removes a port.
+/// Returns the operations that repair the existing ports. `desired` only updates their permitted
+/// addresses; ports are never created or deleted here.
 pub(crate) fn plan(desired: &BTreeMap<EndpointId, Port>, actual: &Ports) -> Vec<PortOp> {
     let mut ops = Vec::new();
     for (endpoint, port) in actual {
@@ -80,18 +81,17 @@ pub(crate) fn plan(desired: &BTreeMap<EndpointId, Port>, actual: &Ports) -> Vec<
     ops
 }
 
-/// The name of the host end of `endpoint`'s port.
+/// Returns the name of the bridge end of `endpoint`'s veth.
 pub(crate) fn host_name(endpoint: EndpointId) -> String {
     format!("{NAME_PREFIX}{}", endpoint.short())
 }
 
-/// The label of a port, which the alias of its host end bears: whose it is, and what it was attached
-/// with.
+/// A port's endpoint id, addresses and MTU setting, stored in the link alias.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Label {
     pub(crate) endpoint: EndpointId,
     pub(crate) identity: Port,
-    /// Absent if the port follows its network.
+    /// `None` if the port uses the network's MTU.
     pub(crate) mtu: Option<u16>,
 }
 
@@ -116,10 +116,10 @@ impl fmt::Display for Label {
     }
 }
 
-/// The ports of one network's namespace.
+/// The [`KernelTable`] for the ports in a network's namespace.
 pub(crate) struct KernelPorts<'a> {
     pub(crate) netlink: &'a mut Netlink,
-    /// What is there, as far as is known without asking the kernel.
+    /// The cached ports, or `None` if they must be read from the kernel.
     pub(crate) known: &'a mut Option<Ports>,
 }
 
@@ -169,7 +169,7 @@ pub(crate) fn read(netlink: &mut Netlink) -> Result<Ports, NetlinkError> {
     Ok(links.values().filter_map(|link| port(link, bridge)).collect())
 }
 
-/// Adds the port of the host end `name` to those that are `known`, if any are.
+/// Adds the port called `name` to the cache `known`, if the cache is populated.
 pub(crate) fn learn(
     known: &mut Option<Ports>,
     name: &str,
@@ -182,7 +182,7 @@ pub(crate) fn learn(
     Ok(())
 }
 
-/// What `link` is as a port, if it is one.
+/// Parses `link` as a port. Returns `None` if it has no port label.
 pub(crate) fn port(link: &Link, bridge: Option<u32>) -> Option<(EndpointId, PortLink)> {
     let Label { endpoint, identity, mtu } = Label::parse(link.alias.as_deref()?)?;
     let learning = link.port.iter().any(|s| matches!(s, InfoBridgePort::Learning(true)));

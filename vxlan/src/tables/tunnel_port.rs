@@ -1,4 +1,5 @@
-//! What a sealed network gives to the tunnel: its TAP, and where frames go.
+//! Connects an encrypted network to the tunnel, by passing it the network's TAP queues and
+//! forwarding table.
 
 use std::sync::Arc;
 
@@ -11,14 +12,14 @@ use crate::{
     tables::vtep::TAP,
 };
 
-/// One network's TAP at the tunnel, and what it forwards.
+/// One network's registration with the encryption tunnel.
 #[derive(Debug)]
 pub(crate) struct TunnelPort {
     network: NetworkId,
     tunnel: Result<Tunnel, Missing>,
-    /// Queues that the tunnel does not have yet, and the index of their TAP.
+    /// Open queues that have not been passed to the tunnel yet, with their TAP's interface index.
     opened: Option<(u32, TapQueues)>,
-    /// The index of the TAP whose queues the tunnel has.
+    /// The interface index of the TAP that the tunnel is serving.
     served: Option<u32>,
     last: Option<Arc<Forwarding>>,
 }
@@ -28,22 +29,22 @@ impl TunnelPort {
         Self { network, tunnel, opened: None, served: None, last: None }
     }
 
-    /// Why there is no tunnel, if there is none.
+    /// Returns the reason that the tunnel is unavailable, if it is.
     pub(crate) fn missing(&self) -> Option<KernelError> {
         self.tunnel.as_ref().err().cloned().map(KernelError::NoTunnel)
     }
 
-    /// What was handed over last.
+    /// Returns the forwarding table that was last passed to the tunnel.
     pub(crate) fn last(&self) -> Option<&Forwarding> {
         self.last.as_deref()
     }
 
-    /// Whether the tunnel reads what the TAP is given.
+    /// Returns whether the tunnel is reading from the network's TAP.
     pub(crate) fn is_served(&self) -> bool {
         self.served.is_some() && !self.is_broken()
     }
 
-    /// Opens the queues of the network's TAP, which is made if it is not there.
+    /// Opens the queues of the network's TAP, creating the device if needed.
     pub(crate) fn open(
         &mut self,
         namespace: &Namespace,
@@ -56,8 +57,8 @@ impl TunnelPort {
         Ok(())
     }
 
-    /// Opens the queues of the network's TAP unless they are open: those of a TAP that a
-    /// predecessor left are not, nor are those that the tunnel has lost.
+    /// Opens the TAP's queues unless they are already open. This is needed after an agent restart,
+    /// and after the tunnel has lost the queues.
     pub(crate) fn prepare(
         &mut self,
         namespace: &Namespace,
@@ -72,8 +73,7 @@ impl TunnelPort {
         }
     }
 
-    /// Gives the tunnel the queues, if it does not have them yet, and what to do with what comes
-    /// out of them.
+    /// Passes the forwarding table to the tunnel, together with any newly opened queues.
     pub(crate) fn forward(&mut self, forwarding: Forwarding) {
         let Ok(tunnel) = &self.tunnel else { return };
         if let Some((index, queues)) = self.opened.take() {
@@ -89,7 +89,7 @@ impl TunnelPort {
         }
     }
 
-    /// Takes back all that was handed over: the TAP may go.
+    /// Removes the network from the tunnel, so that its TAP can be deleted.
     pub(crate) fn withdraw(&mut self) {
         (self.opened, self.last) = (None, None);
         if let (Some(_), Ok(tunnel)) = (self.served.take(), &self.tunnel) {

@@ -20,17 +20,17 @@ use crate::{
 
 /// The uplink's name in the network's namespace.
 pub(crate) const UPLINK: &str = "up0";
-/// What the names of uplinks in the host's namespace begin with.
+/// The name prefix of uplinks in the host's namespace.
 pub(crate) const HOST_PREFIX: &str = "wfu";
 
-/// A network's way out.
+/// The state of a network's uplink: the veth pair that connects it to the host for egress.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct UplinkState {
     pub(crate) veth: Option<Veth>,
     pub(crate) host_addresses: BTreeSet<Prefix>,
     pub(crate) network_addresses: BTreeSet<Prefix>,
     pub(crate) gateways: BTreeSet<IpAddr>,
-    /// The families whose loopback addresses may be clients of the network.
+    /// The address families in which the host's loopback addresses can reach the network.
     pub(crate) loopback: BTreeSet<Family>,
 }
 
@@ -65,7 +65,7 @@ pub(crate) enum UplinkOp {
 }
 
 impl UplinkState {
-    /// The uplink of `network`; none if it is internal.
+    /// Returns the desired uplink of `network`, which is empty for an internal network.
     pub(crate) fn of(network: &OverlayNetwork) -> Self {
         let Some(uplink) = network.uplink.as_ref().filter(|_| !network.internal) else {
             return Self::default();
@@ -87,7 +87,7 @@ impl UplinkState {
     }
 }
 
-/// Lists the operations that turn `actual` into `desired`.
+/// Returns the operations that turn `actual` into `desired`.
 pub(crate) fn plan(desired: &UplinkState, actual: &UplinkState) -> Vec<UplinkOp> {
     let Some(wanted) = desired.veth else {
         return actual.veth.map(|_| UplinkOp::Delete).into_iter().collect();
@@ -112,11 +112,11 @@ pub(crate) fn plan(desired: &UplinkState, actual: &UplinkState) -> Vec<UplinkOp>
     for (side, wanted, found) in sides {
         ops.extend(wanted.difference(found).map(|&prefix| UplinkOp::AddAddress(side, prefix)));
     }
-    // There is no way back: it lasts as long as the link, and takes nothing in without a rule that
-    // translates.
+    // Loopback access is never revoked. It ends with the link, and has no effect without a DNAT
+    // rule.
     let admit = desired.loopback.difference(&actual.loopback).copied();
     ops.extend(admit.map(UplinkOp::AdmitLoopback));
-    // The old default route of a family goes when the new one replaces it.
+    // Adding a default route replaces the old route of the same family.
     let add = desired.gateways.difference(&actual.gateways).copied();
     ops.extend(add.map(UplinkOp::AddGateway));
     let replaced = |ip: &IpAddr| desired.gateways.iter().any(|new| new.is_ipv4() == ip.is_ipv4());
@@ -128,12 +128,12 @@ pub(crate) fn plan(desired: &UplinkState, actual: &UplinkState) -> Vec<UplinkOp>
     ops
 }
 
-/// The uplink's name in the host's namespace.
+/// Returns the uplink's name in the host's namespace.
 pub(crate) fn host_name(network: NetworkId) -> String {
     format!("{HOST_PREFIX}{}", network.short())
 }
 
-/// The uplink of one network, seen from both ends.
+/// The [`KernelTable`] for both ends of a network's uplink.
 pub(crate) struct KernelUplink<'a> {
     pub(crate) network: NetworkId,
     pub(crate) namespace: &'a Namespace,
@@ -178,8 +178,8 @@ impl KernelTable for KernelUplink<'_> {
 }
 
 impl KernelUplink<'_> {
-    /// As the source of what the host sends and the destination of the answers. Rules of ours drop
-    /// what comes from the network itself.
+    /// Enables `route_localnet`, so that the host can connect from 127.0.0.0/8 and receive the
+    /// replies. The host's rules drop loopback addresses that come from the network.
     fn admit_ipv4_loopback(&self) -> Result<(), KernelError> {
         let path = self.route_localnet();
         self.host_namespace
@@ -237,7 +237,7 @@ impl KernelUplink<'_> {
 
     fn create(&mut self, mtu: u32) -> Result<(), NetlinkError> {
         let name = host_name(self.network);
-        // Half a pair is a predecessor's with another inner name: nothing else bears our prefix.
+        // Delete any leftover end first. Only weft creates links with this prefix.
         self.host.delete_link(&name)?;
         self.inside.delete_link(UPLINK)?;
         let mut peer = link::named(UPLINK);
@@ -260,7 +260,7 @@ fn end(link: &Link) -> End {
     End { mtu: link.mtu, up: link.up }
 }
 
-/// Without the kernel's own fe80:: addresses.
+/// Filters out the link-local addresses that the kernel generated.
 fn considered(prefixes: Vec<Prefix>) -> BTreeSet<Prefix> {
     let own = |prefix: &Prefix| match prefix.ip {
         IpAddr::V4(_) => true,
@@ -271,8 +271,8 @@ fn considered(prefixes: Vec<Prefix>) -> BTreeSet<Prefix> {
     prefixes.into_iter().filter(own).collect()
 }
 
-/// What each end asks for the other one's MAC from, when it forwards: the kernel uses no other
-/// address for that (RFC 4861 §7.2.2).
+/// The link-local addresses of the uplink's ends. When forwarding, the kernel sends neighbour
+/// solicitations only from a link-local address (RFC 4861 §7.2.2).
 const HOST_LINK_LOCAL: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0xa9fe, 1);
 const NETWORK_LINK_LOCAL: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0xa9fe, 2);
 
@@ -378,7 +378,7 @@ mod tests {
             let mut desired = desired;
             if let Some(veth) = &mut desired.veth {
                 veth.host.up = true;
-                // For as long as the link.
+                // Loopback access is never revoked while the link exists.
                 desired.loopback.extend(&actual.loopback);
             }
             let mut kernel = actual;

@@ -1,4 +1,5 @@
-//! The bridge port that leads to other hosts: a VXLAN device, or the TAP of a sealed network.
+//! The VTEP device, which connects a bridge to other hosts: a VXLAN device, or a TAP for an
+//! encrypted network.
 
 use std::{fmt, net::IpAddr};
 
@@ -15,11 +16,11 @@ use crate::{
     tables::bridge::BRIDGE,
 };
 
-/// The names of carriers in every network's namespace, which has one of them.
+/// The names of the VTEP devices. A network's namespace has at most one of the two.
 pub(crate) const VXLAN: &str = "vx0";
 pub(crate) const TAP: &str = "tap0";
 
-/// What carries a network's frames to other hosts.
+/// The state of a network's VTEP device.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Carrier {
     pub(crate) identity: Identity,
@@ -27,7 +28,7 @@ pub(crate) struct Carrier {
     pub(crate) up: bool,
 }
 
-/// What cannot be changed once the device is there.
+/// The settings of a VTEP device that cannot be changed after creation.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum Identity {
     Vxlan(VxlanIdentity),
@@ -43,14 +44,14 @@ pub(crate) struct VxlanIdentity {
     pub(crate) learning: bool,
     pub(crate) l2miss: bool,
     pub(crate) l3miss: bool,
-    /// Whether its packets are never cut on the way (DF).
+    /// Whether the outer packets have the Don't Fragment bit set.
     pub(crate) dont_fragment: bool,
 }
 
-/// The rest of a TAP's nature is settled anew by whoever opens its queues.
+/// The immutable settings of a TAP. Its other settings are applied whenever its queues are opened.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct TapIdentity {
-    /// Whether it takes frames, and not packets (`IFF_TAP`).
+    /// Whether the device carries Ethernet frames (`IFF_TAP`) instead of IP packets.
     pub(crate) frames: bool,
     pub(crate) multi_queue: bool,
 }
@@ -60,16 +61,16 @@ pub(crate) struct CarrierSettings {
     pub(crate) mtu: u32,
     pub(crate) bridged: bool,
     pub(crate) port_learning: bool,
-    /// Whether frames to unknown MACs reach the device.
+    /// Whether the bridge floods unknown unicast frames to the device.
     pub(crate) port_flood: bool,
     pub(crate) address_generation: bool,
-    /// Packets that wait for a reader, up to [`QUEUE_LENGTH`]: more is as good. Absent where nobody
-    /// reads.
+    /// The TAP's transmit queue length in packets, capped at [`QUEUE_LENGTH`] because longer queues
+    /// are acceptable. `None` for a VXLAN device.
     pub(crate) queue_length: Option<u32>,
 }
 
 impl Carrier {
-    /// The carrier of `network`, and its name; none if it goes nowhere.
+    /// Returns the name and desired state of the VTEP device of `network`, if it has one.
     pub(crate) fn of(network: &OverlayNetwork) -> Option<(&'static str, Self)> {
         let settings = CarrierSettings {
             mtu: network.mtu.into(),
@@ -91,13 +92,14 @@ impl Carrier {
                     l3miss: false,
                     dont_fragment,
                 }),
-                // The device drops them, unless it has a flood list.
+                // Without a flood list the device drops unknown unicast. With one, keep such frames
+                // off the underlay.
                 CarrierSettings { port_flood: !network.multicast, ..settings },
             ),
             Transport::Sealed => (
                 Identity::Tap(TapIdentity { frames: true, multi_queue: true }),
-                // A MAC that the bridge does not know is none of the tunnel's either: not
-                // worth waking it.
+                // The tunnel cannot deliver unknown unicast either, so do not wake it for such
+                // frames.
                 CarrierSettings { queue_length: Some(QUEUE_LENGTH), ..settings },
             ),
             Transport::Local | Transport::Macvlan { .. } => return None,
@@ -105,7 +107,7 @@ impl Carrier {
         Some((device(network.transport)?, Self { identity, settings, up: true }))
     }
 
-    /// What is called `name` in a namespace with `bridge`.
+    /// Reads the state of the VTEP device `name` from `link`.
     pub(crate) fn read(name: &'static str, link: &Link, bridge: Option<&Link>) -> Self {
         let (mut port_learning, mut port_flood) = (true, true);
         for setting in &link.port {
@@ -134,7 +136,7 @@ impl Carrier {
     }
 }
 
-/// The name of the device that carries a network between hosts, if it has one.
+/// Returns the name of the VTEP device for `transport`, if it uses one.
 pub(crate) fn device(transport: Transport) -> Option<&'static str> {
     match transport {
         Transport::Vxlan { .. } => Some(VXLAN),
@@ -178,7 +180,7 @@ impl VxlanIdentity {
     }
 }
 
-/// The VNI of a VXLAN device.
+/// Returns the VNI of a VXLAN device.
 pub(crate) fn carried_vni(device: &Link) -> Option<Vni> {
     device.vxlan.iter().find_map(|setting| match *setting {
         InfoVxlan::Id(vni) => Vni::try_from(vni).ok(),
@@ -214,7 +216,7 @@ fn read_vxlan(link: &Link) -> VxlanIdentity {
     identity
 }
 
-/// Whether a TUN device takes frames, as virtual machines do, and not packets, as tunnels do.
+/// Returns whether a TUN/TAP device is in TAP mode, as used by virtual machines. VPNs use TUN mode.
 pub(crate) fn is_tap(link: &Link) -> bool {
     read_tap(link).frames
 }
@@ -250,11 +252,11 @@ impl fmt::Display for Identity {
     }
 }
 
-/// What a burst may leave to the tunnel while that is busy with others. The kernel's own 500 are
-/// gone in a few milliseconds.
+/// The TAP's transmit queue length in packets. A burst fills the kernel's default of 500 in a few
+/// milliseconds while the tunnel serves other networks.
 pub(crate) const QUEUE_LENGTH: u32 = 2000;
 const TTL: u8 = 64;
-/// `include/uapi/linux/if_link.h`, `include/uapi/linux/if_tun.h`.
+/// From `include/uapi/linux/if_link.h` and `include/uapi/linux/if_tun.h`.
 const IFLA_TUN_TYPE: u16 = 3;
 const IFLA_TUN_MULTI_QUEUE: u16 = 7;
 const IFF_TAP: u8 = 2;

@@ -20,7 +20,7 @@ use nix::{
 };
 use weft_vxlan::{Namespace, NetlinkError};
 
-/// Every frame that passes the interfaces of a namespace, from its making to its reading.
+/// A packet capture on all interfaces of a namespace.
 pub(crate) struct Capture {
     stop: Arc<AtomicBool>,
     reader: JoinHandle<Vec<Vec<u8>>>,
@@ -34,7 +34,7 @@ impl Capture {
         Self { stop, reader: thread::spawn(move || read(&socket, &stopped)) }
     }
 
-    /// What was sent before.
+    /// Stops the capture and returns the frames.
     pub(crate) fn frames(self) -> Vec<Vec<u8>> {
         self.stop.store(true, Ordering::Relaxed);
         self.reader.join().unwrap()
@@ -52,7 +52,7 @@ fn open() -> io::Result<OwnedFd> {
 fn read(socket: &OwnedFd, stopped: &AtomicBool) -> Vec<Vec<u8>> {
     let (mut frames, mut buffer) = (Vec::new(), vec![0; 1 << 17]);
     loop {
-        // Looked at before: what the socket holds by then is still read.
+        // Read the flag before receiving, so that frames queued before the stop are still captured.
         let last = stopped.load(Ordering::Relaxed);
         match recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
             Ok(length) => frames.push(buffer[..length].to_vec()),

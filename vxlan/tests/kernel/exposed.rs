@@ -1,10 +1,10 @@
-//! A host that is on its own networks.
+//! Tests of hosts that have their own interface on a network.
 
 use weft_vxlan::{AttachSpec, Sandbox, exposed_name};
 
 use crate::lab::{Host, Net, Underlay, attempt, in_lab, ping, run};
 
-/// Puts `host` on `net` as `container`.
+/// Attaches `host` to `net` with the addresses of container number `container`.
 async fn expose(host: &Host, net: &Net, container: u8) -> AttachSpec {
     let spec = AttachSpec {
         sandbox: Sandbox::Host,
@@ -43,12 +43,12 @@ fn a_host_on_a_network_reaches_every_container_and_is_reached_by_it() {
         }
         let defaults = run(&one.namespace, "ip route show default; ip -6 route show default");
         assert!(!defaults.contains(&exposed_name(net.id())), "{defaults}");
-        // None of the host's other addresses shows on the network.
+        // The host's other addresses are not reachable on the network.
         let vtep = Underlay::V4.vtep(1).ip();
         run(&near, &format!("ip route add {vtep} dev eth0"));
         assert!(ping(&near, vtep).is_err());
 
-        // Again, with the same outcome; and taken back, nothing is left of it.
+        // Attach and detach are idempotent, and detach removes all routes.
         one.attach(spec).await;
         one.plane.detach(net.id(), net.endpoint(1)).await.unwrap();
         one.plane.detach(net.id(), net.endpoint(1)).await.unwrap();
@@ -73,14 +73,14 @@ fn nobody_gets_onto_a_network_or_off_it_by_way_of_a_host_that_is_on_it() {
         one.attach(net.spec(2, &inside)).await;
         one.attach(other.spec(3, &outside)).await;
         expose(&one, &net, 1).await;
-        // As on a host with containers of other kinds.
+        // Enable forwarding, as on a host that also runs other container networks.
         run(&one.namespace, "echo 1 > /proc/sys/net/ipv4/ip_forward");
 
-        // By the uplink of another network.
+        // Try to enter the network from another network's uplink.
         ping(&inside, net.ips(1)[0]).unwrap();
         ping(&one.namespace, net.ips(2)[0]).unwrap();
         assert!(ping(&outside, net.ips(2)[0]).is_err());
-        // By the host's interface on the network.
+        // Try to leave the network through the host's interface.
         let [v4, _] = net.ips(1);
         run(&inside, &format!("ip route add 198.18.0.0/24 via {v4}"));
         run(

@@ -6,8 +6,7 @@ use crate::lab::{
     Host, Lab, Net, Remains, Tally, Underlay, at, attempt, eventually, in_lab, ping, probe, run,
 };
 
-/// Host 1 with container 1 of a network, host 2 known to it but without a data plane of its own, and
-/// a stranger on the same wire.
+/// Host 1 with container 1 attached, and its peer host 2, which does not have the network yet.
 struct Hosts {
     wire: Namespace,
     one: Host,
@@ -26,8 +25,8 @@ async fn scene(lab: &Lab) -> Hosts {
     Hosts { wire, one, two, net, sandbox }
 }
 
-/// Sends container 1 a frame of `net` in VXLAN from `source` to host 1, by a device like any host's:
-/// a ping request that the real container 2 never sent.
+/// Sends container 1 three forged pings from container 2, through a temporary VXLAN device in
+/// `from`.
 fn inject(from: &Namespace, net: &Net, to: &str) {
     let (mac, here) = (net.mac(1), net.mac(2));
     for command in [
@@ -36,7 +35,7 @@ fn inject(from: &Namespace, net: &Net, to: &str) {
         "ip addr add 10.1.0.2/24 dev forge".into(),
         "ip link set forge mtu 1300 up".into(),
         format!("ip neigh replace 10.1.0.1 lladdr {mac} dev forge nud permanent"),
-        // Nobody answers: only the arrival counts.
+        // No reply is expected. The tests count arrivals.
         "ping -n -c 3 -i 0.05 -W 1 10.1.0.1 >/dev/null; true".into(),
         "ip link del forge".into(),
     ] {
@@ -60,10 +59,10 @@ fn a_strangers_vxlan_frames_are_dropped_and_a_peers_are_not() {
 
         inject(&stranger, &net, "192.0.2.1");
         assert_eq!(arrivals(&tally), 0);
-        // The same frames from the peer's address arrive: it is the rule that stops them.
+        // The same frames arrive when sent by a peer, so the source check caused the drop.
         inject(&two.namespace, &net, "192.0.2.1");
         assert_eq!(arrivals(&tally), 3);
-        // A peer that is no longer present is a stranger.
+        // A removed peer is blocked too.
         one.desire(|desired| desired.host.vteps.clear());
         eventually("the peer leaves the rules", async || {
             let rules = run(&one.namespace, "nft list set inet weft vteps4");
@@ -72,7 +71,7 @@ fn a_strangers_vxlan_frames_are_dropped_and_a_peers_are_not() {
         .await;
         inject(&two.namespace, &net, "192.0.2.1");
         assert_eq!(arrivals(&tally), 3);
-        // And without any rules the stranger gets in: the injection is real.
+        // Without the rules, the non-peer's frames arrive, which proves that the injection works.
         one.desired.send_replace(None);
         run(&one.namespace, "nft add table inet other");
         let Remains { namespace, .. } = one.crash().await;
@@ -82,7 +81,7 @@ fn a_strangers_vxlan_frames_are_dropped_and_a_peers_are_not() {
     });
 }
 
-/// 192.0.2.66, which is no peer.
+/// Creates a namespace on the underlay with address 192.0.2.66, which is not a peer.
 fn stranger(lab: &Lab, wire: &Namespace) -> Namespace {
     let stranger = lab.namespace("stranger");
     let at = stranger.path().display();
@@ -97,7 +96,7 @@ fn somebody_elses_vxlan_works_on_the_same_port_while_ours_is_guarded() {
     in_lab(async |lab| {
         let Hosts { wire, one, net, .. } = scene(lab).await;
         let stranger = stranger(lab, &wire);
-        // Both ends next to weft's VNI 4097 in number, so that no shorter comparison will do.
+        // These VNIs are close to weft's 4097, so a comparison of fewer than 24 bits would fail.
         for (vni, subnet) in [(4096, "10.9.1"), (4097 + 65_536, "10.9.2"), (1, "10.9.3")] {
             let (here, there) = ("192.0.2.1", "192.0.2.66");
             for (end, n, local, remote) in
@@ -114,7 +113,7 @@ fn somebody_elses_vxlan_works_on_the_same_port_while_ours_is_guarded() {
         let tally = Tally::on(&inside, FORGED);
         inject(&stranger, &net, "192.0.2.1");
         assert_eq!(arrivals(&tally), 0);
-        // A network that holds a port is guarded although nobody desires it any more.
+        // A network that still has a port stays protected after it is no longer desired.
         one.desire(|desired| drop(desired.networks.remove(&net.id())));
         let one = one.restart().await;
         eventually("the new agent has seen to the rules", async || {
@@ -128,7 +127,7 @@ fn somebody_elses_vxlan_works_on_the_same_port_while_ours_is_guarded() {
         inject(&stranger, &net, "192.0.2.1");
         assert_eq!(arrivals(&tally), 0);
         ping(&stranger, "10.9.1.1".parse().unwrap()).unwrap();
-        // A network that is gone is not.
+        // A deleted network's VNI is no longer protected.
         one.plane.detach(net.id(), net.endpoint(1)).await.unwrap();
         eventually("the namespace goes", async || match one.plane.namespace(net.id()) {
             Err(_) => Ok(()),
@@ -144,8 +143,8 @@ fn somebody_elses_vxlan_works_on_the_same_port_while_ours_is_guarded() {
     });
 }
 
-/// A container of some other engine on host `host`: a bridge with addresses of its own, forwarded
-/// and masqueraded, as Docker does.
+/// Creates a container on `host` behind a masqueraded bridge that weft does not manage, like
+/// Docker's default bridge.
 fn workload(lab: &Lab, host: &Host) -> Namespace {
     let workload = lab.namespace("workload");
     let at = workload.path().display();
@@ -184,7 +183,7 @@ fn a_workload_cannot_inject_frames_into_its_own_host() {
             inject(&workload, &net, target);
             assert_eq!(arrivals(&tally), 0, "{target}");
         }
-        // Not even with a peer's address.
+        // Spoofing a peer's address does not help.
         run(&workload, "ip addr add 192.0.2.2/32 dev eth0");
         run(&workload, "ip route replace 192.0.2.1 via 172.17.0.1 src 192.0.2.2");
         run(&one.namespace, "echo 0 > /proc/sys/net/ipv4/conf/all/rp_filter");
@@ -206,7 +205,7 @@ fn a_workload_cannot_inject_frames_into_another_host_behind_its_hosts_address() 
         let tally = Tally::on(&inside, FORGED);
         inject(&workload, &net, "192.0.2.1");
         assert_eq!(arrivals(&tally), 0);
-        // Without host 2's rules the masqueraded packets pass for host 2's own.
+        // Without host 2's rules, the masqueraded packets appear to come from host 2.
         let Remains { namespace, .. } = two.crash().await;
         run(&namespace, "nft delete table inet weft");
         inject(&workload, &net, "192.0.2.1");
@@ -249,11 +248,11 @@ fn what_nobody_has_leaves_no_packet_on_the_underlay() {
             let _ = attempt(&sandbox, &format!("ping -n -c 2 -i 0.2 -W 1 {unknown}"));
         }
         let _ = attempt(&sandbox, "ping -n -b -c 1 -W 1 10.1.0.255");
-        // A container that has an address but no place.
+        // A destination with a neighbour entry but no FDB entry.
         run(&sandbox, "ip neigh replace 10.1.0.98 lladdr 02:00:00:00:00:98 dev eth0 nud permanent");
         let _ = attempt(&sandbox, "ping -n -c 2 -i 0.2 -W 1 10.1.0.98");
         assert_eq!(tally.packets(), 0);
-        // The one that is known is sent to; so the count can count.
+        // A known destination does produce a packet, which proves that the counter works.
         let _ = probe(&sandbox, net.ips(2)[0]);
         assert_eq!(tally.packets(), 1);
         drop(one);
@@ -277,7 +276,8 @@ fn multicast_reaches_the_hosts_of_the_network_if_asked_for() {
         }
         let answer = run(&sandboxes[0], "ping -n -b -c 1 -W 2 10.1.0.255");
         assert!(answer.contains("10.1.0.2"), "{answer}");
-        // Behind outer UDP and VXLAN headers: the inner type, and the inner destination.
+        // The raw offsets skip the UDP and VXLAN headers to match the inner EtherType and
+        // destination MAC.
         let arp = Tally::on(&wire, "udp dport 4789 @th,224,16 0x0806");
         let _ = probe(&sandboxes[0], "10.1.0.99".parse().unwrap());
         assert_eq!(arp.packets(), 0, "ARP stays");
@@ -288,7 +288,7 @@ fn multicast_reaches_the_hosts_of_the_network_if_asked_for() {
         let _ = probe(&sandboxes[0], "10.1.0.98".parse().unwrap());
         assert_eq!(unknown.packets(), 0, "frames to unknown containers stay");
         drop(unknown);
-        // Switched off again, the flood list goes.
+        // Disabling multicast deletes the flood list.
         one.desire_network(net.id(), |network| network.multicast = false);
         eventually("the flood list goes", async || {
             let fdb = run(&one.network_namespace(net.id()), "bridge fdb show dev vx0");
@@ -311,7 +311,7 @@ fn a_container_cannot_speak_from_anothers_address() {
         for ip in net.ips(1) {
             ping(&liar, ip).unwrap();
         }
-        // Another's IPv4 and IPv6 address, and the gateway's.
+        // Spoof another container's IPv4 and IPv6 addresses, and the gateway's.
         for stolen in ["10.1.0.3", "10.1.0.254", "fd00:1::3"] {
             let len = if stolen.contains(':') { "64 nodad" } else { "24" };
             run(&liar, &format!("ip addr add {stolen}/{len} dev eth0"));
@@ -320,12 +320,12 @@ fn a_container_cannot_speak_from_anothers_address() {
             assert!(spoofed.is_err(), "{stolen}: {spoofed:?}");
             let asked: IpAddr = stolen.parse().unwrap();
             if stolen != "10.1.0.254" {
-                // Nor does it answer for it.
+                // The spoofing container cannot answer for the address either.
                 assert!(probe(&honest, asked).is_err(), "{stolen}");
             }
             run(&liar, &format!("ip addr del {stolen}/{} dev eth0", &len[..2]));
         }
-        // An address behind it: only if it is known to route for others.
+        // Sources outside the subnet are allowed only for a declared forwarder.
         run(&liar, "ip addr add 10.8.0.1/32 dev lo");
         run(&honest, "ip route add 10.8.0.0/24 via 10.1.0.2");
         let routed = || attempt(&liar, "ping -n -c 1 -W 1 -I 10.8.0.1 10.1.0.1");
@@ -335,9 +335,9 @@ fn a_container_cannot_speak_from_anothers_address() {
         run(&liar, "ip addr add 10.1.0.3/32 dev lo");
         assert!(attempt(&liar, "ping -n -c 1 -W 1 -I 10.1.0.3 10.1.0.1").is_err());
         run(&liar, "ip addr del 10.1.0.3/32 dev lo");
-        // The gateway's neighbours still know the gateway.
+        // The gateway's neighbour entry was not poisoned.
         ping(&honest, "10.1.0.254".parse().unwrap()).unwrap();
-        // Another MAC.
+        // Spoof a MAC address.
         run(&liar, "ip link set eth0 address 02:00:00:00:00:66");
         assert!(probe(&liar, net.ips(1)[0]).is_err());
     });
@@ -371,7 +371,7 @@ fn who_announces_a_floating_address_is_seen_and_so_is_who_sends_from_strange_one
                 let (len, nodad) = if ip.is_ipv6() { (128, "nodad") } else { (32, "") };
                 run(container, &format!("ip addr add {ip}/{len} dev eth0 {nodad}"));
                 eventually(&format!("{ip} is found at container {n}"), async || {
-                    // Who asks for the gateway's MAC tells its own.
+                    // An ARP request or solicitation for the gateway reveals the sender's MAC.
                     run(container, "ip neigh flush dev eth0");
                     let _ = attempt(container, &format!("ping -n -c 1 -W 1 -I {ip} {gateway}"));
                     match seen().floating.get(ip) {

@@ -1,5 +1,5 @@
-//! Clients from outside that come in by one host and reach a container of another. What leads a port
-//! of the host to a container is written by hand here: it is not this crate's.
+//! Tests of external clients that enter through one host and reach a container on another. The
+//! tests install their own DNAT rules, to exercise only the ingress routing.
 
 use std::{
     io::{Read, Write},
@@ -26,7 +26,7 @@ enum Protocol {
     Udp,
 }
 
-/// Tells every client the address that it sees of it.
+/// A TCP and UDP server that replies with the client's source address.
 struct Mirror {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
@@ -74,7 +74,7 @@ impl Drop for Mirror {
     }
 }
 
-/// A line with the client's address, then all that it says.
+/// Sends a line with the client's address, then echoes all input.
 fn echo(mut stream: TcpStream, peer: SocketAddr) {
     let _ = stream.write_all(format!("{}\n", peer.ip().to_canonical()).as_bytes());
     let mut buffer = vec![0; 64 << 10];
@@ -85,7 +85,7 @@ fn echo(mut stream: TcpStream, peer: SocketAddr) {
     }
 }
 
-/// Who the client in `from` is for the container behind `to`.
+/// Returns the source address that the server at `to` sees for a client in `from`.
 fn seen(from: &Namespace, protocol: Protocol, to: SocketAddr) -> Result<String, String> {
     let ask = || {
         let patience = Some(Duration::from_secs(2));
@@ -110,7 +110,7 @@ fn seen(from: &Namespace, protocol: Protocol, to: SocketAddr) -> Result<String, 
     from.run(ask).map_err(|error| format!("{error:?}"))
 }
 
-/// Leads a port of the host's addresses (`only`: of that address alone) to port 80 of a container.
+/// Installs DNAT rules from `port` on the host's addresses to port 80 of `container`.
 fn publish(host: &Host, net: &Net, port: u16, container: u8) {
     let (uplink, [v4, v6]) = (net.uplink(), net.ips(container));
     let (end4, end6) = (uplink.v4.unwrap().network, uplink.v6.unwrap().network);
@@ -152,7 +152,7 @@ fn publish(host: &Host, net: &Net, port: u16, container: u8) {
     }
 }
 
-/// Hosts 1 to 3 with a container of each one's number, and a client of none of them.
+/// Three hosts, each running the container with its number, and an external client.
 struct Site {
     hosts: Vec<Host>,
     sandboxes: Vec<Namespace>,
@@ -191,7 +191,7 @@ async fn site(lab: &Lab, underlay: Underlay, encrypted: bool) -> Site {
     Site { hosts: hosts.into(), sandboxes, client, net, _mirrors: mirrors, _wire: wire }
 }
 
-/// Ports of host 1: to its own container, and to host 2's.
+/// Published ports on host 1, for its own container and for host 2's.
 const HERE: u16 = 8081;
 const THERE: u16 = 8082;
 
@@ -206,7 +206,7 @@ fn clients_keep_their_addresses(underlay: Underlay, encrypted: bool) {
             (&client.namespace, addresses(1), addresses(4)),
             (&hosts[0].namespace, addresses(1), addresses(1)),
             (&hosts[0].namespace, loopback, addresses(1)),
-            // By the uplink and back.
+            // Containers connect out through the uplink and back in.
             (&sandboxes[0], addresses(1), addresses(1)),
             (&sandboxes[1], addresses(1), addresses(2)),
         ];
@@ -215,7 +215,7 @@ fn clients_keep_their_addresses(underlay: Underlay, encrypted: bool) {
                 for port in [HERE, THERE] {
                     for protocol in [Protocol::Tcp, Protocol::Udp] {
                         let to = SocketAddr::new(ip, port);
-                        // The tunnel may have its first path only now.
+                        // Retry, because the tunnel may still be establishing its first path.
                         eventually(&format!("{protocol:?} {to} sees {as_whom}"), async || {
                             let answer = seen(from, protocol, to)?;
                             match answer == as_whom.to_string() {
@@ -228,7 +228,7 @@ fn clients_keep_their_addresses(underlay: Underlay, encrypted: bool) {
                 }
             }
         }
-        // None of it has reached anybody else.
+        // Egress and east-west traffic still work.
         run(&sandboxes[0], "ping -n -c 1 -W 1 192.0.2.4");
         run(&sandboxes[0], "ping -n -c 1 -W 1 10.1.0.2");
     });
@@ -259,7 +259,7 @@ fn loopback_addresses_are_the_hosts_own() {
         let _open = open.unwrap();
         publish(&hosts[0], net, HERE, 1);
         let to = SocketAddr::from(([127, 0, 0, 1], 90));
-        // Even one that sends what no honest one does: from the wire, and from a network.
+        // Deliberately route 127.0.0.1 to the host, from the underlay and from a container.
         for (from, by) in [(&client.namespace, "192.0.2.1"), (&sandboxes[0], "10.1.0.254")] {
             run(
                 from,
@@ -284,7 +284,7 @@ fn loopback_addresses_are_the_hosts_own() {
     });
 }
 
-/// A connection that says something, and hears it again.
+/// Sends `words` and checks that they are echoed.
 fn converse(stream: &mut TcpStream, words: &[u8]) -> Result<(), String> {
     let mut heard = vec![0; words.len()];
     stream
@@ -309,7 +309,7 @@ fn a_connection_goes_on_when_its_client_comes_in_by_another_host() {
     in_lab(async |lab| {
         let site = site(lab, Underlay::V4, false).await;
         let Site { hosts, client, net, .. } = &site;
-        // One address that hosts 1 and 2 both have, and the container is on host 3.
+        // Hosts 1 and 2 share an anycast address, and the container is on host 3.
         for host in &hosts[..2] {
             run(&host.namespace, "ip addr add 198.51.100.7/32 dev lo");
             publish(host, net, THERE, 3);
@@ -339,7 +339,7 @@ fn connections_outlive_the_agent_and_what_somebody_removes_is_put_back() {
         for host in hosts {
             let remains = host.crash().await;
             converse(&mut stream, b"without an agent").unwrap();
-            // The new one knows no other host yet.
+            // The restarted agent has not learnt of the other hosts yet.
             let mut remains = remains;
             let network = remains.desired.as_mut().unwrap().networks.get_mut(&net.id()).unwrap();
             let whole = Arc::clone(network);
@@ -415,7 +415,7 @@ fn a_network_that_is_no_longer_open_keeps_nothing_of_it() {
             }
         })
         .await;
-        // The same when the agent was not there at the time.
+        // The state is also deleted if ingress was disabled while the agent was down.
         let other = hosts.next().unwrap();
         let other = other.restart_with(net.id(), |network| network.ingress = None).await;
         let inside = other.network_namespace(net.id());

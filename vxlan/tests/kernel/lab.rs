@@ -26,11 +26,13 @@ use crate::{
     tunnels::{self, LabTunnel},
 };
 
-/// Runs `test` in a room of its own.
+/// Runs `test` in its own network and mount namespaces.
 pub(crate) fn in_lab(test: impl AsyncFnOnce(&Lab) + Send + 'static) {
     in_room(Builder::new_current_thread(), async move |dir| test(&Lab { dir }).await);
 }
 
+/// A test topology of hosts and sandboxes, built from network namespaces.
+///
 /// ```text
 ///   sandboxes ── br0 ─ vx0 ┄┄┄ host 1 ─ eth0 ──┐        ┌── eth0 ─ host 2 ┄┄┄ vx0 ─ br0 ── sandboxes
 ///               weft-…                         └─ wire ─┘                        weft-…
@@ -39,7 +41,7 @@ pub(crate) struct Lab {
     dir: PathBuf,
 }
 
-/// Which family the hosts talk to each other in.
+/// The address family of the underlay.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Underlay {
     V4,
@@ -63,12 +65,12 @@ impl Underlay {
 }
 
 impl Lab {
-    /// A bare namespace, mounted under the lab's directory.
+    /// Creates an empty network namespace, mounted under the lab's directory.
     pub(crate) fn namespace(&self, name: &str) -> Namespace {
         room::namespace(&self.dir, name)
     }
 
-    /// Removes a namespace, as the end of a container does.
+    /// Destroys a namespace, like a container exit.
     pub(crate) fn kill(&self, namespace: Namespace) {
         let path = namespace.path().to_owned();
         drop(namespace);
@@ -76,7 +78,7 @@ impl Lab {
         fs::remove_file(&path).unwrap();
     }
 
-    /// The switch that joins the hosts.
+    /// Creates the switch that connects the hosts.
     pub(crate) fn wire(&self) -> Namespace {
         let wire = self.namespace("wire");
         run(&wire, "ip link add wire0 type bridge");
@@ -84,12 +86,12 @@ impl Lab {
         wire
     }
 
-    /// Host number `n` on `wire`, with its data plane running.
+    /// Creates host number `n` on `wire` and starts its data plane.
     pub(crate) fn host(&self, n: u8, wire: &Namespace) -> Host {
         self.host_with(n, wire, None)
     }
 
-    /// The same, with a tunnel too if there is an underlay for it.
+    /// Like [`host`](Self::host), but also starts an encryption tunnel if `sealed` is set.
     pub(crate) fn host_with(&self, n: u8, wire: &Namespace, sealed: Option<Underlay>) -> Host {
         let namespace = self.namespace(&format!("host{n}"));
         run(wire, &format!("ip link add h{n} type veth peer name eth0 netns {}", at(&namespace)));
@@ -113,7 +115,7 @@ impl Lab {
     }
 }
 
-/// A host whose data plane runs.
+/// A host with a running data plane.
 pub(crate) struct Host {
     pub(crate) n: u8,
     pub(crate) namespace: Namespace,
@@ -122,24 +124,24 @@ pub(crate) struct Host {
     pub(crate) plane: DataPlane,
     pub(crate) tunnel: Option<LabTunnel>,
     tracker: TaskTracker,
-    /// The threads of a tunnel go on until it is dropped.
+    /// Stops the tasks and tunnel threads when dropped.
     stop: DropGuard,
 }
 
-/// What is left of a host whose agent has ended.
+/// The state that survives a host's agent, from which a new agent can start.
 pub(crate) struct Remains {
     pub(crate) n: u8,
     pub(crate) namespace: Namespace,
     pub(crate) runtime_dir: PathBuf,
-    /// What the agent was told last.
+    /// The agent's last desired state.
     pub(crate) desired: Option<Desired>,
-    /// The underlay of its tunnel, if it had one.
+    /// The underlay of the encryption tunnel, if there was one.
     pub(crate) sealed: Option<Underlay>,
-    /// How often the next agent looks at everything.
+    /// The resync interval of the next agent.
     pub(crate) resync: Duration,
 }
 
-/// Repairs in most tests come from notifications, not from waiting.
+/// A resync interval longer than any test, so that repairs must be triggered by notifications.
 const NEVER: Duration = Duration::from_secs(600);
 
 impl Host {
@@ -164,7 +166,7 @@ impl Host {
         Self { n, namespace, runtime_dir, desired, plane, tunnel, tracker, stop }
     }
 
-    /// Ends the agent as a crash does: nothing is cleaned up.
+    /// Stops the agent without any cleanup, like a crash.
     pub(crate) async fn crash(self) -> Remains {
         let Self { n, namespace, runtime_dir, desired, plane, tunnel, tracker, stop } = self;
         let sealed = tunnel.map(|tunnel| tunnel.underlay);
@@ -173,19 +175,19 @@ impl Host {
         tracker.close();
         tracker.wait().await;
         if let Some(underlay) = sealed {
-            // A pass that nobody waits for any longer may hold the tunnel for a moment.
+            // An abandoned blocking pass may briefly keep the tunnel's ports open.
             tunnels::ports_are_free(&namespace, underlay.vtep(n).ip()).await;
         }
         let desired = desired.borrow().clone().map(Arc::unwrap_or_clone);
         Remains { n, namespace, runtime_dir, desired, sealed, resync: NEVER }
     }
 
-    /// A new agent, with the desired state of the one before, or none if it had none.
+    /// Restarts the agent with the same desired state.
     pub(crate) async fn restart(self) -> Self {
         Self::start(self.crash().await)
     }
 
-    /// A new agent that finds one network of the desired state changed since.
+    /// Restarts the agent, changing one network's desired state while it is down.
     pub(crate) async fn restart_with(
         self,
         network: NetworkId,
@@ -211,7 +213,7 @@ impl Host {
         self.desire(|desired| change(Arc::make_mut(desired.networks.get_mut(&id).unwrap())));
     }
 
-    /// Carries `network` here, with the rules that let its peers in.
+    /// Adds `network` to the desired state, with host rules that accept its peers.
     pub(crate) fn carry(&self, network: &Net, underlay: Underlay) {
         let overlay = network.on(self.n, underlay);
         self.desire(|desired| {
@@ -234,7 +236,7 @@ impl Host {
         self.plane.attach(spec).await.unwrap_or_else(|error| panic!("{error:?}"))
     }
 
-    /// Waits until every table of `network` is as desired, and the host lets its peers in.
+    /// Waits until all tables of `network` are reconciled and the host's rules accept its peers.
     pub(crate) async fn settled(&self, network: NetworkId) {
         let status = self.plane.status();
         let local = self.desired.borrow().as_ref().unwrap().host.local.clone();
@@ -266,7 +268,7 @@ impl Host {
         .await;
     }
 
-    /// Operations applied since the start, all tables together.
+    /// Returns the number of operations applied to all tables since the agent started.
     pub(crate) fn operations(&self) -> u64 {
         let status = self.plane.status().borrow().clone();
         let tables = status.networks.values().flat_map(|network| network.tables.values());
@@ -274,18 +276,18 @@ impl Host {
     }
 }
 
-/// A network of the tests: number `n` has VNI 4096+n; all have the same subnets.
+/// A test network. Network `n` has VNI 4096 + `n`, and all networks use the same subnets.
 #[derive(Clone, Debug)]
 pub(crate) struct Net {
     n: u8,
-    /// Containers by their number; where each one is, by its host's.
+    /// The host number of each container, by container number.
     pub(crate) containers: BTreeMap<u8, u8>,
     pub(crate) internal: bool,
     pub(crate) multicast: bool,
     pub(crate) encrypted: bool,
-    /// Of one host alone.
+    /// Whether the network is local to one host.
     pub(crate) local: bool,
-    /// Open to clients from outside by all hosts.
+    /// Whether external clients can enter through any host.
     pub(crate) ingress: bool,
 }
 
@@ -302,19 +304,19 @@ impl Net {
         }
     }
 
-    /// The hosts that have it.
+    /// Returns the numbers of the hosts that have the network.
     pub(crate) fn hosts(&self) -> impl Iterator<Item = u8> {
         let hosts: BTreeSet<_> = self.containers.values().copied().chain([1, 2]).collect();
         hosts.into_iter()
     }
 
-    /// The same, of one host alone, with a way out.
+    /// Creates a host-local network with egress.
     pub(crate) fn local(n: u8, containers: &[(u8, u8)]) -> Self {
         Self { local: true, internal: false, ..Self::new(n, containers) }
     }
 
-    /// Refuses what containers of group 2 ask of `container`, but for TCP to `allowed`. The containers
-    /// in `from` are in that group.
+    /// Returns a policy that denies connections from the containers in `from` to `container`,
+    /// except to TCP port `allowed`.
     pub(crate) fn denying(
         &self,
         from: &[u8],
@@ -339,7 +341,7 @@ impl Net {
         }
     }
 
-    /// The same, encrypted.
+    /// Creates an encrypted network.
     pub(crate) fn sealed(n: u8, containers: &[(u8, u8)]) -> Self {
         Self { encrypted: true, ..Self::new(n, containers) }
     }
@@ -365,7 +367,7 @@ impl Net {
         EndpointId::from(bytes)
     }
 
-    /// The network as host `host` shall carry it.
+    /// Returns the network's desired state on `host`.
     pub(crate) fn on(&self, host: u8, underlay: Underlay) -> OverlayNetwork {
         let remotes =
             self.containers.iter().filter(|(_, at)| **at != host).map(|(&container, &at)| {
@@ -393,7 +395,7 @@ impl Net {
                     dont_fragment: false,
                 },
             },
-            // A sealed packet has 32 bytes more around it than a VXLAN packet.
+            // Encryption adds 32 bytes more overhead than VXLAN.
             mtu: 1500 - underlay.overhead() - if self.encrypted { 32 } else { 0 },
             gateway_mac: MacAddr::for_gateway(self.id()),
             gateways: vec![
@@ -449,7 +451,7 @@ impl Net {
     }
 }
 
-/// The node of host `n`.
+/// Returns the node id of host `n`.
 pub(crate) fn node(n: u8) -> NodeId {
     NodeId::from([n; 16])
 }
@@ -458,24 +460,23 @@ fn uplink_pools() -> Vec<ipnet::IpNet> {
     vec!["169.254.192.0/18".parse().unwrap(), "fd77::/64".parse().unwrap()]
 }
 
-/// Sends one ping that must be answered; nothing is retried, so that a lost packet shows.
+/// Sends one ping without retries, so that a lost packet fails the test.
 pub(crate) fn ping(from: &Namespace, to: IpAddr) -> Result<String, String> {
     attempt(from, &format!("ping -n -c 1 -W 10 {to}"))
 }
 
-/// The same where there need not be an answer, or not yet: waits for a second only.
+/// Sends one ping with a one-second timeout, for cases where no reply may come.
 pub(crate) fn probe(from: &Namespace, to: IpAddr) -> Result<String, String> {
     attempt(from, &format!("ping -n -c 1 -W 1 {to}"))
 }
 
-/// Packets that `filter` matches on `device` while it exists, counted by nftables at ingress or
-/// egress of the device's namespace.
+/// An nftables packet counter on a namespace's bridge. The counter is deleted on drop.
 pub(crate) struct Tally<'a> {
     namespace: &'a Namespace,
 }
 
 impl<'a> Tally<'a> {
-    /// Counts what the wire's bridge forwards and matches `filter`.
+    /// Starts counting the bridged packets in `namespace` that match `filter`.
     pub(crate) fn on(namespace: &'a Namespace, filter: &str) -> Self {
         let script = format!(
             "table bridge tally {{\n chain counted {{\n type filter hook prerouting priority 0;\n {filter} counter\n }}\n}}"
@@ -494,7 +495,7 @@ impl<'a> Tally<'a> {
 
 impl Drop for Tally<'_> {
     fn drop(&mut self) {
-        // The namespace may be on its way out, with a panic.
+        // Ignore errors, because the namespace may be gone after a panic.
         let _ = attempt(self.namespace, "nft delete table bridge tally");
     }
 }

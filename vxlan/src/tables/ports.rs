@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_label_reads_what_it_prints() {
+    fn label_round_trips() {
         let endpoint = EndpointId::from([0xab; 16]);
         for identity in [identity(&[]), identity(&["10.0.0.7", "fd00::7"])] {
             for mtu in [None, Some(1400)] {
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_fell_out_of_its_bridge_is_put_back() {
+    fn unbridged_port_is_repaired() {
         let endpoint = EndpointId::from([1; 16]);
         let label = Label { endpoint, identity: identity(&["10.0.0.7"]), mtu: None };
         let fine = PortLink::labelled("v01", &label);

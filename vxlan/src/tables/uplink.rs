@@ -374,7 +374,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_uplink_converges_in_one_pass(desired in any_uplink(), actual in any_uplink()) {
+        fn uplink_converges_in_one_pass(desired in any_uplink(), actual in any_uplink()) {
             let mut desired = desired;
             if let Some(veth) = &mut desired.veth {
                 veth.host.up = true;

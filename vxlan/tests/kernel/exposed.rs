@@ -17,7 +17,7 @@ async fn expose(host: &Host, net: &Net, container: u8) -> AttachSpec {
 }
 
 #[test]
-fn a_host_on_a_network_reaches_every_container_and_is_reached_by_it() {
+fn exposed_host_and_containers_reach_each_other() {
     in_lab(async |lab| {
         let net = Net::new(1, &[(1, 1), (2, 1), (3, 2), (4, 2)]);
         let (_wire, one, two) = lab.two_hosts();
@@ -59,7 +59,7 @@ fn a_host_on_a_network_reaches_every_container_and_is_reached_by_it() {
 }
 
 #[test]
-fn nobody_gets_onto_a_network_or_off_it_by_way_of_a_host_that_is_on_it() {
+fn exposed_host_does_not_route() {
     in_lab(async |lab| {
         let net = Net::new(1, &[(1, 1), (2, 1)]);
         let other = Net::new(2, &[(1, 1), (3, 1)]);

@@ -50,7 +50,7 @@ fn arrivals(tally: &Tally<'_>) -> u64 {
 const FORGED: &str = "ether type ip icmp type echo-request ip saddr 10.1.0.2";
 
 #[test]
-fn a_strangers_vxlan_frames_are_dropped_and_a_peers_are_not() {
+fn vxlan_from_non_peer_is_dropped() {
     in_lab(async |lab| {
         let Hosts { wire, one, two, net, .. } = scene(lab).await;
         let stranger = stranger(lab, &wire);
@@ -92,7 +92,7 @@ fn stranger(lab: &Lab, wire: &Namespace) -> Namespace {
 }
 
 #[test]
-fn somebody_elses_vxlan_works_on_the_same_port_while_ours_is_guarded() {
+fn other_vnis_share_vxlan_port() {
     in_lab(async |lab| {
         let Hosts { wire, one, net, .. } = scene(lab).await;
         let stranger = stranger(lab, &wire);
@@ -172,7 +172,7 @@ async fn leads_out(workload: &Namespace) {
 }
 
 #[test]
-fn a_workload_cannot_inject_frames_into_its_own_host() {
+fn workload_cannot_inject_into_own_host() {
     in_lab(async |lab| {
         let Hosts { one, net, .. } = scene(lab).await;
         let workload = workload(lab, &one);
@@ -194,7 +194,7 @@ fn a_workload_cannot_inject_frames_into_its_own_host() {
 }
 
 #[test]
-fn a_workload_cannot_inject_frames_into_another_host_behind_its_hosts_address() {
+fn masqueraded_workload_cannot_inject_into_peer() {
     in_lab(async |lab| {
         let Hosts { one, two, net, .. } = scene(lab).await;
         two.carry(&net, Underlay::V4);
@@ -214,7 +214,7 @@ fn a_workload_cannot_inject_frames_into_another_host_behind_its_hosts_address() 
 }
 
 #[test]
-fn a_peers_packets_may_come_by_another_interface_than_those_to_it_leave() {
+fn asymmetric_routing_is_accepted() {
     in_lab(async |lab| {
         let Hosts { wire, one, two, net, .. } = scene(lab).await;
         let far = lab.namespace("far");
@@ -240,7 +240,7 @@ fn a_peers_packets_may_come_by_another_interface_than_those_to_it_leave() {
 }
 
 #[test]
-fn what_nobody_has_leaves_no_packet_on_the_underlay() {
+fn unknown_destinations_stay_off_underlay() {
     in_lab(async |lab| {
         let Hosts { wire, one, net, sandbox, .. } = scene(lab).await;
         let tally = Tally::on(&wire, "ether type { ip, ip6 } udp dport 4789");
@@ -260,7 +260,7 @@ fn what_nobody_has_leaves_no_packet_on_the_underlay() {
 }
 
 #[test]
-fn multicast_reaches_the_hosts_of_the_network_if_asked_for() {
+fn multicast_floods_when_enabled() {
     in_lab(async |lab| {
         let (wire, one, two) = lab.two_hosts();
         let mut net = Net::new(1, &[(1, 1), (2, 2)]);
@@ -299,7 +299,7 @@ fn multicast_reaches_the_hosts_of_the_network_if_asked_for() {
 }
 
 #[test]
-fn a_container_cannot_speak_from_anothers_address() {
+fn spoofed_sources_are_dropped() {
     in_lab(async |lab| {
         let wire = lab.wire();
         let one = lab.host(1, &wire);
@@ -344,7 +344,7 @@ fn a_container_cannot_speak_from_anothers_address() {
 }
 
 #[test]
-fn who_announces_a_floating_address_is_seen_and_so_is_who_sends_from_strange_ones() {
+fn floating_ips_and_spoofing_are_reported() {
     in_lab(async |lab| {
         let wire = lab.wire();
         let mut remains = lab.host(1, &wire).crash().await;

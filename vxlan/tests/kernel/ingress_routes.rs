@@ -235,22 +235,22 @@ fn clients_keep_their_addresses(underlay: Underlay, encrypted: bool) {
 }
 
 #[test]
-fn a_container_sees_clients_of_other_hosts_by_their_own_addresses() {
+fn client_address_is_preserved() {
     clients_keep_their_addresses(Underlay::V4, false);
 }
 
 #[test]
-fn a_container_sees_clients_of_other_hosts_by_their_own_addresses_over_ipv6() {
+fn client_address_is_preserved_over_ipv6() {
     clients_keep_their_addresses(Underlay::V6, false);
 }
 
 #[test]
-fn a_container_of_an_encrypted_network_sees_clients_of_other_hosts_by_their_own_addresses() {
+fn client_address_is_preserved_when_encrypted() {
     clients_keep_their_addresses(Underlay::V4, true);
 }
 
 #[test]
-fn loopback_addresses_are_the_hosts_own() {
+fn host_loopback_is_unreachable_from_outside() {
     in_lab(async |lab| {
         let site = site(lab, Underlay::V4, false).await;
         let Site { hosts, sandboxes, client, net, .. } = &site;
@@ -305,7 +305,7 @@ fn connect(from: &Namespace, to: SocketAddr) -> TcpStream {
 }
 
 #[test]
-fn a_connection_goes_on_when_its_client_comes_in_by_another_host() {
+fn connection_survives_ingress_host_change() {
     in_lab(async |lab| {
         let site = site(lab, Underlay::V4, false).await;
         let Site { hosts, client, net, .. } = &site;
@@ -326,7 +326,7 @@ fn a_connection_goes_on_when_its_client_comes_in_by_another_host() {
 }
 
 #[test]
-fn connections_outlive_the_agent_and_what_somebody_removes_is_put_back() {
+fn ingress_survives_restart_and_repairs_drift() {
     in_lab(async |lab| {
         let site = site(lab, Underlay::V4, false).await;
         let Site { hosts, client, net, .. } = site;
@@ -396,7 +396,7 @@ fn connections_outlive_the_agent_and_what_somebody_removes_is_put_back() {
 }
 
 #[test]
-fn a_network_that_is_no_longer_open_keeps_nothing_of_it() {
+fn disabling_ingress_removes_all_state() {
     in_lab(async |lab| {
         let site = site(lab, Underlay::V4, false).await;
         let Site { hosts, net, .. } = site;

@@ -346,7 +346,7 @@ mod tests {
             };
         match op {
             UplinkOp::Create { mtu } => {
-                assert_eq!(*state, UplinkState::default(), "made twice");
+                assert_eq!(*state, UplinkState::default(), "the uplink was created twice");
                 state.veth = Some(Veth { host: end(mtu, false), network: end(mtu, false) });
             }
             UplinkOp::Configure { side, mtu } => {

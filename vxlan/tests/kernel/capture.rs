@@ -58,7 +58,7 @@ fn read(socket: &OwnedFd, stopped: &AtomicBool) -> Vec<Vec<u8>> {
             Ok(length) => frames.push(buffer[..length].to_vec()),
             Err(Errno::EAGAIN) if last => return frames,
             Err(Errno::EAGAIN | Errno::EINTR) => {}
-            Err(errno) => panic!("the capture ended: {errno}"),
+            Err(errno) => panic!("packet capture failed: {errno}"),
         }
     }
 }

@@ -64,7 +64,7 @@ fn vxlan_from_non_peer_is_dropped() {
         assert_eq!(arrivals(&tally), 3);
         // A removed peer is blocked too.
         one.desire(|desired| desired.host.vteps.clear());
-        eventually("the peer leaves the rules", async || {
+        eventually("the peer is removed from the rules", async || {
             let rules = run(&one.namespace, "nft list set inet weft vteps4");
             if rules.contains("192.0.2.2") { Err(rules) } else { Ok(()) }
         })
@@ -116,7 +116,7 @@ fn other_vnis_share_vxlan_port() {
         // A network that still has a port stays protected after it is no longer desired.
         one.desire(|desired| drop(desired.networks.remove(&net.id())));
         let one = one.restart().await;
-        eventually("the new agent has seen to the rules", async || {
+        eventually("the restarted agent applies the host rules", async || {
             let status = one.plane.status().borrow().clone();
             match status.host.contains_key(&weft_vxlan::Table::Rules) {
                 true => Ok(()),
@@ -129,13 +129,13 @@ fn other_vnis_share_vxlan_port() {
         ping(&stranger, "10.9.1.1".parse().unwrap()).unwrap();
         // A deleted network's VNI is no longer protected.
         one.plane.detach(net.id(), net.endpoint(1)).await.unwrap();
-        eventually("the namespace goes", async || match one.plane.namespace(net.id()) {
+        eventually("the namespace is deleted", async || match one.plane.namespace(net.id()) {
             Err(_) => Ok(()),
             Ok(_) => Err(format!("{:#?}", one.plane.status().borrow())),
         })
         .await;
         let one = one.restart().await;
-        eventually("the VNI is free for others", async || {
+        eventually("the VNI is removed from the rules", async || {
             let vnis = run(&one.namespace, "nft list set inet weft vnis");
             if vnis.contains("0x") { Err(vnis) } else { Ok(()) }
         })
@@ -280,17 +280,17 @@ fn multicast_floods_when_enabled() {
         // destination MAC.
         let arp = Tally::on(&wire, "udp dport 4789 @th,224,16 0x0806");
         let _ = probe(&sandboxes[0], "10.1.0.99".parse().unwrap());
-        assert_eq!(arp.packets(), 0, "ARP stays");
+        assert_eq!(arp.packets(), 0, "ARP must not cross the underlay");
         drop(arp);
         let unknown = Tally::on(&wire, "udp dport 4789 @th,128,48 0x020000000098");
         let entry = "10.1.0.98 lladdr 02:00:00:00:00:98 dev eth0 nud permanent";
         run(&sandboxes[0], &format!("ip neigh replace {entry}"));
         let _ = probe(&sandboxes[0], "10.1.0.98".parse().unwrap());
-        assert_eq!(unknown.packets(), 0, "frames to unknown containers stay");
+        assert_eq!(unknown.packets(), 0, "unknown unicast must not cross the underlay");
         drop(unknown);
         // Disabling multicast deletes the flood list.
         one.desire_network(net.id(), |network| network.multicast = false);
-        eventually("the flood list goes", async || {
+        eventually("the flood list is deleted", async || {
             let fdb = run(&one.network_namespace(net.id()), "bridge fdb show dev vx0");
             if fdb.contains("00:00:00:00:00:00") { Err(fdb) } else { Ok(()) }
         })
@@ -331,7 +331,7 @@ fn spoofed_sources_are_dropped() {
         let routed = || attempt(&liar, "ping -n -c 1 -W 1 -I 10.8.0.1 10.1.0.1");
         assert!(routed().is_err());
         one.desire_network(net.id(), |network| network.forwarders = [net.mac(2)].into());
-        eventually("what it routes passes", async || routed().map(drop)).await;
+        eventually("forwarded traffic is allowed", async || routed().map(drop)).await;
         run(&liar, "ip addr add 10.1.0.3/32 dev lo");
         assert!(attempt(&liar, "ping -n -c 1 -W 1 -I 10.1.0.3 10.1.0.1").is_err());
         run(&liar, "ip addr del 10.1.0.3/32 dev lo");
@@ -385,7 +385,7 @@ fn floating_ips_and_spoofing_are_reported() {
         }
         run(&second, "ip addr add 10.8.0.1/32 dev lo");
         let strange: IpAddr = "10.8.0.1".parse().unwrap();
-        eventually("who sends from a strange address is told", async || {
+        eventually("the spoofed source is reported", async || {
             let _ = attempt(&second, "ping -n -c 1 -W 1 -I 10.8.0.1 10.1.0.1");
             match seen().foreign.get(&net.endpoint(2)) {
                 Some(found) if *found == strange => Ok(()),

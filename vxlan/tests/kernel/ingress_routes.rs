@@ -291,7 +291,7 @@ fn converse(stream: &mut TcpStream, words: &[u8]) -> Result<(), String> {
         .write_all(words)
         .and_then(|()| stream.read_exact(&mut heard))
         .map_err(|e| e.to_string())?;
-    if heard == words { Ok(()) } else { Err("something else".into()) }
+    if heard == words { Ok(()) } else { Err("the echo differs from the request".into()) }
 }
 
 fn connect(from: &Namespace, to: SocketAddr) -> TcpStream {
@@ -375,7 +375,7 @@ fn ingress_survives_restart_and_repairs_drift() {
                 };
                 let before = look().unwrap();
                 run(&inside, harm);
-                eventually(&format!("{harm}: put back"), async || match look() {
+                eventually(&format!("the change `{harm}` is repaired"), async || match look() {
                     Ok(after) if after == before => Ok(()),
                     other => Err(format!("{other:?} is not {before}")),
                 })
@@ -406,7 +406,7 @@ fn disabling_ingress_removes_all_state() {
         let inside = host.network_namespace(net.id());
         let look = "nft list ruleset; ip rule; ip -6 rule; ip route show table 100; \
                     ip neigh show dev br0 nud permanent; bridge fdb show";
-        eventually("all of it has gone", async || {
+        eventually("all ingress state is deleted", async || {
             let text = run(&inside, look);
             let left = ["ingress", "fwmark", "via 169.254.0.1", "lladdr", "0e:57"];
             match left.iter().find(|word| text.contains(**word)) {
@@ -419,7 +419,7 @@ fn disabling_ingress_removes_all_state() {
         let other = hosts.next().unwrap();
         let other = other.restart_with(net.id(), |network| network.ingress = None).await;
         let inside = other.network_namespace(net.id());
-        eventually("all of it has gone", async || match run(&inside, look) {
+        eventually("all ingress state is deleted", async || match run(&inside, look) {
             text if text.contains("ingress") || text.contains("fwmark") => Err(text),
             _ => Ok(()),
         })

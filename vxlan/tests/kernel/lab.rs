@@ -240,7 +240,7 @@ impl Host {
     pub(crate) async fn settled(&self, network: NetworkId) {
         let status = self.plane.status();
         let local = self.desired.borrow().as_ref().unwrap().host.local.clone();
-        eventually(&format!("host {} lets its peers in", self.n), async || {
+        eventually(&format!("host {} accepts its peers", self.n), async || {
             let rules = attempt(&self.namespace, "nft list table inet weft")?;
             match local.iter().all(|vtep| rules.contains(&vtep.to_string())) {
                 true => Ok(()),

@@ -1,11 +1,11 @@
 # Prometheus on one host scrapes the containers of all hosts, and the agents.
 #
-#   weft expose app                 # this host gets an address on the network
+#   weft expose appnet              # this host gets an address on the network
 #   prometheus --config.file=prometheus.yml
 #
 # A container is scraped if its labels say so, here at port 9100:
 #
-#   weft run --network app --name web --label prometheus.io/scrape=true \
+#   weft run --network appnet --name web --label prometheus.io/scrape=true \
 #     --label prometheus.io/port=9100 -d -- my-server
 #
 # The agents are among the targets if `metrics` in their weft.toml is an address that Prometheus
@@ -16,7 +16,7 @@ global:
 scrape_configs:
   - job_name: containers
     http_sd_configs:
-      - url: http://127.0.0.1:9480/v1/sd/prometheus?role=container&network=app
+      - url: http://127.0.0.1:9480/v1/sd/prometheus?role=container&network=appnet
         refresh_interval: 5s
     relabel_configs:
       - source_labels: [__meta_weft_instance]

@@ -12,4 +12,4 @@ http:
     web:
       loadBalancer:
         servers:
-          - url: "http://web.app.weft.internal"
+          - url: "http://web.appnet.weft.internal"

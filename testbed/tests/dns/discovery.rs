@@ -18,22 +18,23 @@ const SOON: Duration = Duration::from_secs(10);
 #[test]
 fn exposed_host_persists_until_hidden() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
-    lab.create_network("app --subnet 10.40.0.0/24 --subnet fd00:40::/64")?;
+    lab.create_network("appnet --subnet 10.40.0.0/24 --subnet fd00:40::/64")?;
     lab.create_network("db --subnet 10.41.0.0/24")?;
     let (one, two) = (lab.host(1), lab.host(2));
     let far = two.container("far")?;
-    far.attach("app", "")?;
+    far.attach("appnet", "")?;
     let near = one.container("near")?;
-    near.attach("app", "")?;
+    near.attach("appnet", "")?;
 
-    one.weft("expose app db")?.ok()?;
-    let own = address(one, "app")?;
-    one.weft(&format!("expose app --ip {own}"))?.ok()?;
-    ensure!(address(one, "app")? == own);
-    one.weft("expose app --ip 10.40.0.77")?.refused(1, &["app", &own, "10.40.0.77", "hide"])?;
+    one.weft("expose appnet db")?.ok()?;
+    let own = address(one, "appnet")?;
+    one.weft(&format!("expose appnet --ip {own}"))?.ok()?;
+    ensure!(address(one, "appnet")? == own);
+    one.weft("expose appnet --ip 10.40.0.77")?
+        .refused(1, &["appnet", &own, "10.40.0.77", "hide"])?;
     let check = |what: &str, containers: &[&Container]| -> anyhow::Result<()> {
         for container in containers {
-            for ip in container.on("app")?.ips() {
+            for ip in container.on("appnet")?.ips() {
                 let ip = ip.to_string();
                 eventually(
                     SOON,
@@ -73,8 +74,8 @@ fn exposed_host_persists_until_hidden() -> anyhow::Result<()> {
     one.start_agent()?;
     check("after a reboot", &[&far])?;
 
-    one.weft("hide app")?.ok()?;
-    one.weft("hide app")?.ok()?;
+    one.weft("hide appnet")?.ok()?;
+    one.weft("hide appnet")?.ok()?;
     ensure!(!one.sh("ip address")?.contains(&own));
     let listed = one.weft("ps --node h1 --network db")?.ok()?;
     ensure!(listed.contains("h1"), "{listed}");
@@ -97,15 +98,15 @@ fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
         host.configure("metrics = \"0.0.0.0:9480\"\n")?;
     }
     lab.form_cluster()?;
-    lab.create_network("app --subnet 10.40.0.0/24")?;
+    lab.create_network("appnet --subnet 10.40.0.0/24")?;
     let mut exporters = Vec::new();
     for index in 1..=3 {
         exporters.push(Exporter::start(lab.host(index), &format!("c{index}"))?);
     }
     let mute = lab.host(2).container("mute")?;
-    mute.attach("app", "")?;
+    mute.attach("appnet", "")?;
     let scraper = lab.host(1);
-    scraper.weft("expose app")?.ok()?;
+    scraper.weft("expose appnet")?.ok()?;
 
     let prometheus = Prometheus::start(scraper)?;
     let all: BTreeSet<String> =
@@ -118,7 +119,7 @@ fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
             prometheus.get(&format!("query?query=weft_example%7Binstance%3D%22{name}%22%7D"))?;
         let labels = &found["data"]["result"][0]["metric"];
         ensure!(
-            labels["network"] == "app" && labels["host"] == format!("h{}", &name[1..]),
+            labels["network"] == "appnet" && labels["host"] == format!("h{}", &name[1..]),
             "{found}"
         );
     }
@@ -159,14 +160,14 @@ fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
 #[test]
 fn haproxy_and_nginx_track_backends_by_dns() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
-    lab.create_network("app --subnet 10.40.0.0/24")?;
+    lab.create_network("appnet --subnet 10.40.0.0/24")?;
     let mut backends = Vec::new();
     for index in 1..=2 {
         backends.push(web(lab.host(index), &format!("web{index}"))?);
     }
     let host = lab.host(3);
-    host.weft("service create web --network app --port 80 --vip none")?.ok()?;
-    host.weft("expose app")?.ok()?;
+    host.weft("service create web --network appnet --port 80 --vip none")?.ok()?;
+    host.weft("expose appnet")?.ok()?;
     let haproxy = example("haproxy/haproxy.cfg");
     let haproxy = Daemon::start(host, "haproxy", &["haproxy", "-db", "-f", &text(&haproxy)])?;
     let nginx = example("nginx/nginx.conf");
@@ -212,13 +213,13 @@ fn haproxy_and_nginx_track_backends_by_dns() -> anyhow::Result<()> {
 #[test]
 fn service_resolves_to_vip_and_tasks_to_backends() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
-    lab.create_network("app --subnet 10.40.0.0/24 --subnet fd00:40::/64")?;
+    lab.create_network("appnet --subnet 10.40.0.0/24 --subnet fd00:40::/64")?;
     let client = lab.host(1).container("client")?;
-    client.attach("app", "")?;
+    client.attach("appnet", "")?;
     let mut members = Vec::new();
     for (index, name) in [(1, "web1"), (2, "web2")] {
         let container = lab.host(index).container(name)?;
-        container.attach("app", "--service web")?;
+        container.attach("appnet", "--service web")?;
         members.push(container);
     }
     let ips = |name: &str| -> anyhow::Result<BTreeSet<String>> {
@@ -226,7 +227,7 @@ fn service_resolves_to_vip_and_tasks_to_backends() -> anyhow::Result<()> {
     };
     let own: BTreeSet<String> = members
         .iter()
-        .map(|member| Ok(member.on("app")?.ips().map(|ip| ip.to_string()).collect::<Vec<_>>()))
+        .map(|member| Ok(member.on("appnet")?.ips().map(|ip| ip.to_string()).collect::<Vec<_>>()))
         .collect::<anyhow::Result<Vec<_>>>()?
         .into_iter()
         .flatten()
@@ -248,19 +249,19 @@ fn service_resolves_to_vip_and_tasks_to_backends() -> anyhow::Result<()> {
         ensure!(seen == own, "{seen:?}");
         Ok::<_, anyhow::Error>(())
     })?;
-    lab.host(2).weft("service create web --network app --port 80:8080")?.ok()?;
+    lab.host(2).weft("service create web --network appnet --port 80:8080")?.ok()?;
     let vips: BTreeSet<String> = eventually(SOON, "web resolves to its VIPs", || {
-        let found = ips("web.app.weft.internal")?;
+        let found = ips("web.appnet.weft.internal")?;
         ensure!(found.is_disjoint(&own) && found.len() == 2, "{found:?}");
         Ok::<_, anyhow::Error>(found)
     })?;
     is("web", &vips)?;
     is("tasks.web", &own)?;
-    let shown = lab.host(1).weft("resolve web --network app")?.ok()?;
+    let shown = lab.host(1).weft("resolve web --network appnet")?.ok()?;
     ensure!(vips.iter().all(|ip| shown.contains(ip)), "{shown}");
 
     lab.host(2).weft("drain web2")?.ok()?;
-    let first: BTreeSet<String> = members[0].on("app")?.ips().map(|ip| ip.to_string()).collect();
+    let first: BTreeSet<String> = members[0].on("appnet")?.ips().map(|ip| ip.to_string()).collect();
     is("tasks.web", &first)?;
     is("web", &vips)?;
     // A draining container still resolves by its own name.
@@ -268,16 +269,17 @@ fn service_resolves_to_vip_and_tasks_to_backends() -> anyhow::Result<()> {
 
     let one = lab.host(1);
     for (state, expected) in [("ready", 1.0), ("draining", 1.0), ("unhealthy", 0.0)] {
-        let labels = ["network=\"app\"", "service=\"web\"", &format!("state=\"{state}\"")];
+        let labels = ["network=\"appnet\"", "service=\"web\"", &format!("state=\"{state}\"")];
         let found = one.metrics()?.sum("weft_service_backends", &labels);
         ensure!(found == expected, "{found} {state}: {}", one.metrics()?.text());
     }
-    ensure!(one.metrics()?.sum("weft_service_changes_total", &["network=\"app\""]) > 0.0);
-    ensure!(one.metrics()?.sum("weft_dns_queries_total", &["network=\"app\""]) > 0.0);
-    one.weft("network rm app --force")?.ok()?;
+    ensure!(one.metrics()?.sum("weft_service_changes_total", &["network=\"appnet\""]) > 0.0);
+    ensure!(one.metrics()?.sum("weft_dns_queries_total", &["network=\"appnet\""]) > 0.0);
+    one.weft("network rm appnet --force")?.ok()?;
     eventually(SOON, "the removed network's metrics are deleted", || {
         let text = one.metrics()?.text().to_owned();
-        let left: Vec<_> = text.lines().filter(|line| line.contains("network=\"app\"")).collect();
+        let left: Vec<_> =
+            text.lines().filter(|line| line.contains("network=\"appnet\"")).collect();
         ensure!(left.is_empty() && !text.contains("service=\"web\""), "{left:?}");
         Ok::<_, anyhow::Error>(())
     })?;
@@ -295,7 +297,7 @@ impl Exporter {
     fn start(host: &Arc<Host>, name: &str) -> anyhow::Result<Self> {
         let container = host.container(name)?;
         container.attach(
-            "app",
+            "appnet",
             "--label prometheus.io/scrape=true --label prometheus.io/port=9100 --label prometheus.io/path=/stats",
         )?;
         let dir = host.dir().join(format!("{name}.exporter"));
@@ -393,7 +395,7 @@ impl Prometheus {
 
 fn web(host: &Arc<Host>, name: &str) -> anyhow::Result<(Container, WebServer)> {
     let container = host.container(name)?;
-    container.attach("app", "--service web")?;
+    container.attach("appnet", "--service web")?;
     let server = WebServer::start(&container)?;
     Ok((container, server))
 }

@@ -23,7 +23,7 @@ fn web_example_balances_from_every_host() -> anyhow::Result<()> {
     let lab = three_hosts()?;
     lab.host(1).sh(&once.text)?;
     for host in lab.hosts() {
-        eventually(SOON, "the host has the network", || host.weft("network inspect app")?.ok())?;
+        eventually(SOON, "the host has the network", || host.weft("network inspect appnet")?.ok())?;
         host.sh(&each.text)?;
     }
     let all: BTreeSet<String> = ["h1", "h2", "h3"].map(str::to_owned).into();
@@ -44,7 +44,7 @@ fn web_example_balances_from_every_host() -> anyhow::Result<()> {
     }
 
     let client = lab.host(2).container("client")?;
-    client.attach("app", "")?;
+    client.attach("appnet", "")?;
     let targets = eventually(SOON, "the SRV records list three backends", || {
         let said = client.sh(&dig.text)?;
         let answers = said.lines().filter(|line| !line.starts_with(';') && line.contains("SRV"));
@@ -78,7 +78,7 @@ fn proxy_examples_coexist_on_one_cluster() -> anyhow::Result<()> {
     let blocks = Block::read(&example("web/README.md"))?;
     host.sh(&blocks[0].text)?;
     for each in lab.hosts() {
-        eventually(SOON, "the host has the network", || each.weft("network inspect app")?.ok())?;
+        eventually(SOON, "the host has the network", || each.weft("network inspect appnet")?.ok())?;
         each.sh(&blocks[1].text)?;
     }
     let all: BTreeSet<String> = ["h1", "h2", "h3"].map(str::to_owned).into();
@@ -147,7 +147,7 @@ fn traefik_example_has_expected_structure() -> anyhow::Result<()> {
         "http.routers.web.entryPoints.-=web",
         "http.routers.web.rule=PathPrefix(`/`)",
         "http.routers.web.service=web",
-        "http.services.web.loadBalancer.servers.-.url=http://web.app.weft.internal",
+        "http.services.web.loadBalancer.servers.-.url=http://web.appnet.weft.internal",
     ];
     ensure!(dynamic == expected, "{dynamic:?}");
     Ok(())

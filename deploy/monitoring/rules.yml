@@ -2,7 +2,7 @@
 # cases in rules_test.yml.
 #
 # Whatever `weft status` tells is in weft_finding, by id. What each id means, and what to do:
-# docs/operations.md, "Status".
+# docs/reference/findings.md.
 groups:
   - name: weft
     rules:

@@ -509,7 +509,7 @@ mod tests {
 
     #[test]
     fn alerts_and_dashboard_use_documented_metrics() {
-        let documented = include_str!("../../../docs/operations.md");
+        let documented = include_str!("../../../docs/reference/metrics.md");
         let rules = include_str!("../../../deploy/monitoring/rules.yml");
         let dashboard = include_str!("../../../deploy/monitoring/grafana.json");
         // Names that contain a colon are series that the recording rules define, not agent metrics.

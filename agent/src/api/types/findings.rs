@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn every_finding_is_documented() {
-        let text = include_str!("../../../../docs/operations.md");
+        let text = include_str!("../../../../docs/reference/findings.md");
         let missing =
             FindingId::ALL.iter().filter(|id| !text.contains(&format!("`{}`", id.as_str())));
         assert_eq!(missing.collect::<Vec<_>>(), Vec::<&FindingId>::new());

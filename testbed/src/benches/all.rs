@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use clap::Args;
 
-use super::picture::{Bar, Panel, svg};
+use super::chart::{Bar, Panel, svg};
 
 /// Run all benchmarks and write a table and a chart of the results
 #[derive(Args, Debug)]

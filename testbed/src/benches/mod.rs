@@ -2,9 +2,9 @@
 
 pub(crate) mod agent;
 pub(crate) mod all;
+mod chart;
 pub(crate) mod converge;
 pub(crate) mod docker;
 pub(crate) mod ingress;
-mod picture;
 pub(crate) mod plain;
 pub(crate) mod sealed;

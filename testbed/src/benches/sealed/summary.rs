@@ -10,7 +10,7 @@ use weft_testbed::{
 };
 
 use super::{Cable, Contender, Workload};
-use crate::benches::picture::{self, Bar};
+use crate::benches::chart::{self, Bar};
 
 /// One measurement of one workload.
 #[derive(Clone, Copy, Debug, Default)]
@@ -67,14 +67,14 @@ impl Series {
         Some(median(runs, |run| run.rate))
     }
 
-    fn panel(&self, wire: Cable, load: Workload) -> picture::Panel {
+    fn panel(&self, wire: Cable, load: Workload) -> chart::Panel {
         let rows = self.runs.get(&load).into_iter().flat_map(BTreeMap::keys);
         let bar = |&row: &Contender| {
             let (label, ours) = (row.to_string(), row == Contender::Sealed);
             Some(Bar { label, value: self.rate(load, row)?, ours })
         };
         let bars = rows.filter_map(bar).collect();
-        picture::Panel { title: format!("{load}, {wire}"), unit: unit(load), bars }
+        chart::Panel { title: format!("{load}, {wire}"), unit: unit(load), bars }
     }
 
     fn table(&self, load: Workload) -> Table {
@@ -163,7 +163,7 @@ impl Summary {
     }
 
     pub(super) fn svg(&self) -> String {
-        picture::svg(&self.panels())
+        chart::svg(&self.panels())
     }
 
     /// Returns the measured results that have a target. All targets apply to the segmenting link.
@@ -178,7 +178,7 @@ impl Summary {
         GOALS.iter().filter_map(figure).collect()
     }
 
-    fn panels(&self) -> Vec<picture::Panel> {
+    fn panels(&self) -> Vec<chart::Panel> {
         let panels = |(&wire, series): (&Cable, &Series)| {
             series.runs.keys().map(|&load| series.panel(wire, load)).collect::<Vec<_>>()
         };

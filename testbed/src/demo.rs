@@ -1,3 +1,6 @@
+//! The `make demo` walkthrough: builds a three-host lab, runs weft commands as a user would, and
+//! checks their results.
+
 use std::{
     net::IpAddr,
     path::PathBuf,

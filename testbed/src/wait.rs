@@ -1,3 +1,5 @@
+//! Polling and pacing. Tests wait for a condition with a deadline instead of sleeping.
+
 use std::{
     fmt::Display,
     thread,

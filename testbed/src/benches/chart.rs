@@ -1,3 +1,5 @@
+//! Bar charts of benchmark results, as terminal text and as SVG.
+
 use std::fmt;
 
 use svg::{

@@ -1,3 +1,5 @@
+//! Benchmark of attach latency, and of the time until other hosts reach a new container.
+
 use std::{
     net::{IpAddr, SocketAddr, UdpSocket},
     sync::Arc,

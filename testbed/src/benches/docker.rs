@@ -1,3 +1,5 @@
+//! Benchmark of weft against Docker Swarm's overlay network.
+
 use std::{
     net::{IpAddr, Ipv4Addr, UdpSocket},
     thread,

@@ -1,3 +1,5 @@
+//! Throughput benchmark of unencrypted networks against a hand-configured VXLAN overlay.
+
 use std::{net::IpAddr, time::Duration};
 
 use anyhow::{Context as _, ensure};

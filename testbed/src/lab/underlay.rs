@@ -287,7 +287,7 @@ fn script(ports: &BTreeMap<u8, Port>) -> String {
 const SCRIPT: &str = r#"
 set -eu
 ip link set lo up
-# A switch has no firewall.
+# Like a real switch, the bridge must not pass frames through iptables.
 for setting in /proc/sys/net/bridge/bridge-nf-call-*; do
   [ ! -e "$setting" ] || echo 0 >"$setting"
 done

@@ -169,7 +169,7 @@ events { worker_connections 8192; }
 http {
   access_log off;
   keepalive_requests 100000000;
-  # No client is waited for that has ended, and whose reset was lost.
+  # Close connections whose client has exited and whose TCP reset was lost.
   client_header_timeout 10s;
   client_body_temp_path DIR/body;
   proxy_temp_path DIR/proxy;

@@ -1,4 +1,4 @@
-/** Prints the addresses of a name, as Java finds them. */
+/** Resolves a name with Java's resolver and prints its addresses. */
 public class Look {
   public static void main(String[] names) throws Exception {
     for (var address : java.net.InetAddress.getAllByName(names[0])) {

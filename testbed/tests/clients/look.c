@@ -1,4 +1,4 @@
-/* Prints the IPv4 addresses of a name, as the C library finds them. */
+/* Resolves a name with the C library and prints its IPv4 addresses. */
 #include <arpa/inet.h>
 #include <netdb.h>
 #include <stdio.h>

@@ -1,4 +1,4 @@
-// Prints the addresses of a name, as Go's own resolver finds them.
+// Resolves a name with Go's built-in resolver and prints its addresses.
 package main
 
 import (

@@ -1,4 +1,5 @@
-// Calls CNI plugins as Nomad's client does for an allocation, by the library that it, containerd and nerdctl use.
+// Makes the CNI calls of a Nomad allocation through go-cni, the library that Nomad, containerd and
+// nerdctl use.
 //
 //	nomad setup|check|teardown ALLOCATION NETNS CONFLIST HOSTPORT:PORT
 package main

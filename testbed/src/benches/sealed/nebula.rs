@@ -55,7 +55,7 @@ tun:
   unsafe_routes:
     - route: 10.78.{far}.0/24
       via: 10.79.0.{far}
-# Without local_cidr a rule is not about unsafe_routes: inbound since nebula 1.10, outbound since 1.11.
+# A rule covers unsafe_routes only with local_cidr: inbound since Nebula 1.10, outbound since 1.11.
 firewall:
   outbound:
     - {{port: any, proto: any, host: any, local_cidr: 0.0.0.0/0}}

@@ -230,7 +230,7 @@ impl Reading {
         };
         out.counters(
             "reconcile_ops",
-            "Netlink and nftables operations applied, by kernel table",
+            "Operations applied to the kernel, by network and table",
             each(|s| s.applied),
         )?;
         out.counters(

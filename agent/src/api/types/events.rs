@@ -15,8 +15,8 @@ pub struct Event {
     /// The name of the object, qualified with its network where necessary. For a finding, the
     /// finding ID.
     pub subject: String,
-    /// The new state of the object. A node is `alive`, `not heard` (unreachable), `left` or `removed`.
-    /// A network is `there` (created), `disabled` or `removed`. For other objects, this is a
-    /// description; that of a resolved finding starts with `over`.
+    /// The new state of the object. A node is `alive`, `not heard` (unreachable), `left` or
+    /// `removed`. A network is `there` (created), `disabled` or `removed`. Other objects have a
+    /// free-form description, which starts with `over` for a resolved finding.
     pub state: String,
 }

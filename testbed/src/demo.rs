@@ -44,7 +44,7 @@ pub(crate) fn run(keep: bool) -> anyhow::Result<()> {
     for (what, took) in timings {
         line(&format!("{what:<34} {:>7.0} ms", took.as_secs_f64() * 1e3));
     }
-    line(&format!("{:<34} {:>7.1} s", "all", start.elapsed().as_secs_f64()));
+    line(&format!("{:<34} {:>7.1} s", "total", start.elapsed().as_secs_f64()));
     match keep {
         true => leave(lab),
         false => take_down(lab),
@@ -84,16 +84,16 @@ fn make_networks(lab: &Lab) -> anyhow::Result<NetworkView> {
         })?;
     }
     weft(lab.host(2), "network ls")?;
-    NetworkView::read(lab.host(1), "app")
+    NetworkView::read(lab.host(1), "appnet")
 }
 
 fn start_containers(lab: &Lab) -> anyhow::Result<Vec<Container>> {
     title("Start containers on all three hosts");
     let mut containers = Vec::new();
     for (index, network, name) in [
-        (1, "app", "web"),
-        (2, "app", "worker"),
-        (3, "app", "cache"),
+        (1, "appnet", "web"),
+        (2, "appnet", "worker"),
+        (3, "appnet", "cache"),
         (1, "vault", "keys"),
         (3, "vault", "store"),
     ] {
@@ -198,7 +198,7 @@ fn show_encryption(lab: &Lab, plain: &[Container]) -> anyhow::Result<()> {
         plain.iter().find(|c| c.name() == "web").context("container `web` was not started")?;
     weft(lab.host(1), "run --network secret --name guest -- ping -c 2 -i 0.2 -W 1 south")?;
     for (from, to, network, clear) in
-        [(web, "worker", "app", true), (&sealed[0], "south", "secret", false)]
+        [(web, "worker", "appnet", true), (&sealed[0], "south", "secret", false)]
     {
         let file = lab.dir().join(format!("{network}.pcap"));
         let filter = "udp portrange 6791-6798 or udp port 4789";

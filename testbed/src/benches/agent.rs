@@ -29,7 +29,7 @@ pub(crate) struct Options {
     restart: bool,
 }
 
-#[expect(clippy::print_stdout, reason = "a benchmark reports")]
+#[expect(clippy::print_stdout, reason = "benchmarks print their results")]
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let report = |name, value, unit, most| {
         println!("{}", Figure { name, value, unit, target: Target::AtMost(most) });

@@ -23,7 +23,7 @@ pub(crate) struct Options {
     into: PathBuf,
 }
 
-#[expect(clippy::print_stdout, reason = "a benchmark reports")]
+#[expect(clippy::print_stdout, reason = "benchmarks print their results")]
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let own = std::env::current_exe()?;
     let [names, gossip] = ["bench", "scale"].map(|name| own.with_file_name("examples").join(name));
@@ -32,7 +32,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         ("plain networks", &own, "bench-plain"),
         ("encrypted networks", &own, "bench-sealed --wire segmenting --rounds 3 --seconds 2"),
         ("services", &own, "bench-ingress --rounds 7"),
-        ("names", &names, ""),
+        ("DNS", &names, ""),
         ("Docker", &own, "bench-docker"),
         ("gossip", &gossip, ""),
         ("agent", &own, "bench-agent"),
@@ -95,7 +95,7 @@ impl Row {
 
 /// Runs a benchmark and echoes its output. Returns its results, including any printed before a
 /// failure.
-#[expect(clippy::print_stdout, reason = "a benchmark reports")]
+#[expect(clippy::print_stdout, reason = "benchmarks print their results")]
 fn results(program: &Path, arguments: &str) -> (Vec<Row>, anyhow::Result<()>) {
     let mut rows = Vec::new();
     let mut run = || -> anyhow::Result<()> {
@@ -133,7 +133,7 @@ fn table(rows: &[Row], missing: &[String]) -> String {
 fn chart(rows: &[Row]) -> String {
     let bar = |row: &Row| Bar { label: row.name.clone(), value: row.share(), ours: row.met };
     let bars = rows.iter().map(bar).collect();
-    svg(&[Panel { title: "Reached".into(), unit: "1 = target met", bars }])
+    svg(&[Panel { title: "Result relative to target".into(), unit: "1 = target met", bars }])
 }
 
 #[cfg(test)]

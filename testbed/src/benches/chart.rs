@@ -117,7 +117,7 @@ mod tests {
 
     fn panel() -> Panel {
         let bar = |label: &str, value, ours| Bar { label: label.into(), value, ours };
-        let bars = vec![bar("kernel VXLAN", 10.0, false), bar("weft sealed", 5.0, true)];
+        let bars = vec![bar("kernel VXLAN", 10.0, false), bar("weft encrypted", 5.0, true)];
         Panel { title: "1 TCP flow".into(), unit: "Gbit/s", bars }
     }
 
@@ -132,7 +132,7 @@ mod tests {
     fn svg_contains_every_label_and_value() {
         let sheet = svg(&[panel(), panel(), panel()]);
         assert_eq!(sheet.matches("<rect").count(), 6, "{sheet}");
-        for text in ["kernel VXLAN", "weft sealed", "10.00", "5.00", "Gbit/s"] {
+        for text in ["kernel VXLAN", "weft encrypted", "10.00", "5.00", "Gbit/s"] {
             assert_eq!(sheet.matches(text).count(), 3, "{text}: {sheet}");
         }
     }

@@ -14,7 +14,7 @@ use weft_testbed::{
 };
 
 /// Measures the time from an attach until another host resolves and reaches the container.
-#[expect(clippy::print_stdout, reason = "a benchmark reports")]
+#[expect(clippy::print_stdout, reason = "benchmarks print their results")]
 pub(crate) fn run() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     let mut course = Course::new(&lab)?;

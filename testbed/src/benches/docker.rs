@@ -13,7 +13,7 @@ use weft_testbed::{
 };
 
 /// Compares weft with Docker Swarm's overlay network, alternating between both on the same daemons.
-#[expect(clippy::print_stdout, reason = "a benchmark reports")]
+#[expect(clippy::print_stdout, reason = "benchmarks print their results")]
 pub(crate) fn run() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let course = Course::new(&lab)?;
@@ -155,7 +155,7 @@ impl Side {
         }
         anyhow::bail!(
             "{name} was not {} DNS within {PATIENCE:?}",
-            if wanted { "seen" } else { "gone" }
+            if wanted { "added to" } else { "removed from" }
         )
     }
 

@@ -11,7 +11,7 @@ use weft_testbed::{
 
 /// Compares TCP and small-packet UDP throughput between containers on two hosts, alternating
 /// between a weft network and a hand-configured VXLAN overlay.
-#[expect(clippy::print_stdout, reason = "a benchmark reports")]
+#[expect(clippy::print_stdout, reason = "benchmarks print their results")]
 pub(crate) fn run() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let network = lab.create_network("app --subnet 10.40.0.0/24")?;

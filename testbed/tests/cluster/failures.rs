@@ -298,7 +298,7 @@ fn moved_address_is_reachable_promptly() -> anyhow::Result<()> {
             eventually(SOON, &what, || {
                 sequence += 1;
                 let answer = pinger.echo(sequence, Duration::from_millis(20));
-                answer.map_err(|error| error.to_string())?.ok_or_else(|| "silence".to_owned())
+                answer.map_err(|error| error.to_string())?.ok_or_else(|| "no reply".to_owned())
             })?;
         }
         slowest = slowest.max(start.elapsed());

@@ -34,7 +34,10 @@ fn injected_faults_interrupt_connectivity() -> anyhow::Result<()> {
     eventually(SOON, "h3 is reachable again", || ping(1, 3))?;
 
     lab.partition(&[1], &[2, 3])?;
-    ensure!(ping(1, 2).is_err() && ping(3, 1).is_err() && ping(2, 3).is_ok(), "1 | 2 3");
+    ensure!(
+        ping(1, 2).is_err() && ping(3, 1).is_err() && ping(2, 3).is_ok(),
+        "the partition should isolate only h1"
+    );
     lab.heal()?;
     ping(1, 2)?;
 

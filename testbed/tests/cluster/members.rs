@@ -51,7 +51,7 @@ fn removed_node_stays_removed() -> anyhow::Result<()> {
         ensure!(container.ping("apph4").is_err() && container.ping("vaulth4").is_err());
     }
     lab.host(1).weft("node rm h4")?.ok()?;
-    eventually(SOON, "h4 knows", || {
+    eventually(SOON, "h4 reports its removal", || {
         let status = lab.host(4).weft("status")?.stdout;
         ensure!(status.contains("has been removed from the cluster"), "{status}");
         Ok(())

@@ -98,7 +98,8 @@ impl Replay {
             "IpamDriver.RequestAddress" => {
                 let address =
                     |answer: &Value| answer["Address"].as_str().map(|a| a.replace("/24", ""));
-                let (old, new) = (address(old).context("none")?, address(new).context("none")?);
+                let (old, new) =
+                    (address(old).context("no address")?, address(new).context("no address")?);
                 ensure!(new.starts_with("10.88.0."), different());
                 self.renamed.insert(old, new);
             }
@@ -253,7 +254,10 @@ fn malformed_requests_are_rejected() -> anyhow::Result<()> {
             refused(host, method, body, &[method])?;
         }
     }
-    ensure!(plugin_call(host, "NetworkDriver.NoSuchMethod", "{}")?.status == 404, "no 404");
+    ensure!(
+        plugin_call(host, "NetworkDriver.NoSuchMethod", "{}")?.status == 404,
+        "an unknown method should return 404"
+    );
     refused(host, "NetworkDriver.AllocateNetwork", "{}", &["--scope swarm"])?;
     for method in ["NetworkDriver.DiscoverNew", "NetworkDriver.DiscoverDelete"] {
         let peer =

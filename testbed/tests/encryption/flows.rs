@@ -65,7 +65,7 @@ fn udp_stays_ordered_across_rekeys() -> anyhow::Result<()> {
         ensure!(taken >= 10, "only {taken} rekeys");
         Ok(())
     })?;
-    for (direction, numbers) in [("there", there.stop()?), ("back", back.stop()?)] {
+    for (direction, numbers) in [("h1 to h2", there.stop()?), ("h2 to h1", back.stop()?)] {
         let arrived = numbers.arrived;
         ensure!(numbers.lost() == 0, "{direction}: {numbers:?}");
         ensure!(arrived.twice == 0 && arrived.late == 0, "{direction}: {numbers:?}");

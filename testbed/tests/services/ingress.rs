@@ -228,7 +228,7 @@ fn busy_udp_flow_moves_to_live_backend() -> anyhow::Result<()> {
     };
     let reached = |deadline: Duration| -> anyhow::Result<(String, Duration)> {
         let begin = Instant::now();
-        let name = eventually(deadline, "a backend replies", || ask().context("silence"))?;
+        let name = eventually(deadline, "a backend replies", || ask().context("no reply"))?;
         Ok((name, begin.elapsed()))
     };
     // Remove the backend that currently serves the flow, until none is left.

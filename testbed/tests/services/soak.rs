@@ -140,7 +140,7 @@ fn random_changes_fail_requests_only_after_crashes() -> anyhow::Result<()> {
     let own = client.on("app")?.ips().next().context("the client has no address")?;
     let vip: IpAddr = eventually(SOON, "web resolves", || {
         let found = client.resolve("web")?;
-        found.first().copied().context("none")
+        found.first().copied().context("the name has no address")
     })?;
     let (outside, router) = (lab.underlay_namespace(), lab.router());
     let published = |index: u8| SocketAddr::new(lab.host(index).address(), PORT);

@@ -204,14 +204,19 @@ fn concurrent_service_creates_release_losing_vip() -> anyhow::Result<()> {
     for index in [1, 2] {
         let at = lab.host(index);
         at.weft("service create web --network app")?.ok()?;
-        declared.push(inspect(&lab, index, "web")?["vips"][0].as_str().context("none")?.to_owned());
+        declared.push(
+            inspect(&lab, index, "web")?["vips"][0]
+                .as_str()
+                .context("the service has no VIP")?
+                .to_owned(),
+        );
     }
     lab.heal()?;
     lab.wait_all_alive(Duration::from_secs(30))?;
     let winner = eventually(SOON, "all hosts agree on the VIP", || {
         let all = (1..=3).map(|index| {
             let status = inspect(&lab, index, "web")?;
-            Ok(status["vips"][0].as_str().context("none")?.to_owned())
+            Ok(status["vips"][0].as_str().context("the service has no VIP")?.to_owned())
         });
         let all: Vec<String> = all.collect::<anyhow::Result<_>>()?;
         ensure!(all.iter().all(|one| *one == all[0]), "{all:?}");

@@ -35,7 +35,7 @@ impl Series {
         let mut table = Table::new();
         table.load_style(presets::UTF8_FULL_CONDENSED);
         table.set_header([
-            "way",
+            "path",
             "Gbit/s, 1 flow",
             "CPU s/GB",
             "requests/s, keep-alive",

@@ -113,7 +113,7 @@ impl Workload {
     }
 }
 
-#[expect(clippy::print_stdout, reason = "a benchmark reports")]
+#[expect(clippy::print_stdout, reason = "benchmarks print their results")]
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let _priority = Priority::raise();
     let (rounds, seconds) = if options.quick { (1, 1) } else { (options.rounds, options.seconds) };
@@ -214,7 +214,7 @@ impl Field<'_> {
         Ok(series)
     }
 
-    #[expect(clippy::print_stdout, reason = "a benchmark reports")]
+    #[expect(clippy::print_stdout, reason = "benchmarks print their results")]
     fn turn(
         &self,
         row: Contender,
@@ -238,12 +238,12 @@ impl Field<'_> {
             ),
         };
         let cost = carried.cpu_seconds_per_gigabyte();
-        println!("  {row:<13} {load:<27} {figures}   {cost:>7.3} CPU s/GB");
+        println!("  {row:<14} {load:<27} {figures}   {cost:>7.3} CPU s/GB");
         Ok(Sample::new(load, &carried))
     }
 
     /// Measures the median round-trip time in microseconds.
-    #[expect(clippy::print_stdout, reason = "a benchmark reports")]
+    #[expect(clippy::print_stdout, reason = "benchmarks print their results")]
     fn ping(&self, row: Contender, ends: &Ends) -> anyhow::Result<Sample> {
         let (count, target) = (1000 * self.seconds, ends.address.to_string());
         let argv = ["ping", "-n", "-i", "0.001", "-c", &count.to_string(), &target];
@@ -252,7 +252,7 @@ impl Field<'_> {
         let times: Vec<f64> = times.filter_map(|time| time.parse().ok()).collect();
         ensure!(!times.is_empty(), "{row}: no ping replies");
         let micros = percentile(&times, 50.0) * 1e3;
-        println!("  {row:<13} {:<27} {micros:>8.1} µs", Workload::Ping);
+        println!("  {row:<14} {:<27} {micros:>8.1} µs", Workload::Ping);
         let loss = 1.0 - times.len() as f64 / f64::from(count);
         Ok(Sample { rate: micros, loss, ..Sample::default() })
     }

@@ -55,9 +55,9 @@ impl Series {
     }
 
     /// Records that a data path failed, and excludes it from later rounds.
-    #[expect(clippy::print_stdout, reason = "a benchmark reports")]
+    #[expect(clippy::print_stdout, reason = "benchmarks print their results")]
     pub(super) fn give_up(&mut self, row: Contender, error: &anyhow::Error) {
-        println!("  {row:<13} is left out: {error:#}");
+        println!("  {row:<14} skipped: {error:#}");
         self.missing.insert(row, format!("{error:#}"));
     }
 

@@ -1,8 +1,8 @@
-# A scrape configuration for weft agents: merge `scrape_configs` into that of your Prometheus.
+# Scrape configuration for weft agents. Merge `scrape_configs` into your Prometheus configuration.
 #
-# The agent serves /metrics on 127.0.0.1:9480. Let Prometheus in by setting `metrics` in
-# /etc/weft/weft.toml to an address of a management network, never to a public one: the endpoint
-# has no authentication.
+# By default the agent serves /metrics on 127.0.0.1:9480. For a remote Prometheus, set `metrics` in
+# /etc/weft/weft.toml to an address on a management network. Do not use a public address, because
+# the endpoint has no authentication.
 scrape_configs:
   - job_name: weft
     scrape_interval: 15s
@@ -12,7 +12,7 @@ scrape_configs:
           - host2.example:9480
           - host3.example:9480
     relabel_configs:
-      # `host1` reads better than `host1.example:9480` on a graph.
+      # Add a short `node` label for graphs: `host1` instead of `host1.example:9480`.
       - source_labels: [__address__]
         regex: '([^.:]+).*'
         target_label: node

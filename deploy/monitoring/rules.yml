@@ -1,8 +1,8 @@
-# Alerts and recorded series for Prometheus: name this file under `rule_files`. `make check-monitoring` runs the
-# cases in rules_test.yml.
+# Prometheus alerting and recording rules for weft. List this file under `rule_files`.
+# `make check-monitoring` runs the test cases in rules_test.yml.
 #
-# Whatever `weft status` tells is in weft_finding, by id. What each id means, and what to do:
-# docs/reference/findings.md.
+# The metric weft_finding exports every finding of `weft status`, labelled by id.
+# docs/reference/findings.md explains each id and its fix.
 groups:
   - name: weft
     rules:
@@ -12,32 +12,32 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.id }} on {{ $labels.instance }}"
-          description: "Something does not work: `weft status` on that host says what, and what to do."
+          summary: "weft reports {{ $labels.id }} on {{ $labels.instance }}"
+          description: "The agent has reported an error for 2 minutes. Run `weft status` on the host for the cause and the fix."
       - alert: WeftWarning
         expr: max by (id, instance) (weft_finding{severity="warning"}) > 0
         for: 30m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.id }} on {{ $labels.instance }}"
-          description: "Something does not work as it should: `weft status` on that host says what, and what to do."
+          summary: "weft reports {{ $labels.id }} on {{ $labels.instance }}"
+          description: "The agent has reported a warning for 30 minutes. Run `weft status` on the host for the cause and the fix."
       - alert: WeftAgentDown
         expr: up{job="weft"} == 0
         for: 5m
         labels:
           severity: critical
         annotations:
-          summary: "The agent on {{ $labels.instance }} does not answer"
-          description: "Containers go on without it. Names and changes elsewhere do not reach that host."
+          summary: "The weft agent on {{ $labels.instance }} is down"
+          description: "Unencrypted traffic between running containers continues, but the host has no weft DNS or encrypted networks and receives no cluster updates. Run `systemctl status weft` on the host."
       - alert: WeftCertificateEnds
         expr: weft_certificate_expiry_timestamp_seconds - time() < 7 * 86400
         for: 1h
         labels:
           severity: warning
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
-          description: "It is renewed after 20 of its 30 days: is the first host, or another issuer, up and connected?"
+          summary: "The node certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: "Node certificates are valid for 30 days and renew after 20, so renewal is failing. Check that the CA node or another issuer is running and reachable."
       - alert: WeftAddressesRunOut
         expr: >-
           sum by (network, family) (weft_ipam_free_addresses)
@@ -47,22 +47,22 @@ groups:
           severity: warning
         annotations:
           summary: "Network {{ $labels.network }} has {{ $value | humanizePercentage }} of its {{ $labels.family }} addresses left"
-          description: "A subnet cannot grow: remove containers, or make a network with a larger one."
+          description: "A subnet cannot be resized. Remove unused containers, or create a network with a larger subnet."
       - alert: WeftAgentStalls
         expr: increase(weft_gossip_frozen_total[15m]) > 3
         labels:
           severity: warning
         annotations:
-          summary: "The agent on {{ $labels.instance }} stands still again and again"
-          description: "The host has no processor time or no memory for it."
+          summary: "The weft agent on {{ $labels.instance }} stalls repeatedly"
+          description: "The agent paused for over a second more than 3 times in 15 minutes. Check the host for CPU or memory pressure."
       - alert: WeftNamesRefused
         expr: sum by (instance, network) (rate(weft_dns_limited_total{result="refused"}[5m])) > 1
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "A container of network {{ $labels.network }} on {{ $labels.instance }} asks more names than its share"
-          description: "Its own look-ups fail, nobody else's: have it cache answers, or keep connections."
+          summary: "A container in network {{ $labels.network }} on {{ $labels.instance }} exceeds its DNS query limit"
+          description: "The agent is refusing queries from that container only. Enable DNS caching in the container, or reuse connections."
 
   - name: weft-recorded
     rules:

@@ -10,7 +10,7 @@ tests:
       - series: weft_finding{id="node-mtu", severity="warning", instance="h2:9480"}
         values: 1x10
     alert_rule_test:
-      # It lasts for two minutes, or it is none.
+      # The alert fires only after a finding has lasted for two minutes.
       - eval_time: 3m
         alertname: WeftError
       - eval_time: 5m
@@ -18,8 +18,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, id: port-taken, instance: "h1:9480"}
             exp_annotations:
-              summary: port-taken on h1:9480
-              description: "Something does not work: `weft status` on that host says what, and what to do."
+              summary: weft reports port-taken on h1:9480
+              description: "The agent has reported an error for 2 minutes. Run `weft status` on the host for the cause and the fix."
       - eval_time: 10m
         alertname: WeftWarning
 
@@ -37,19 +37,19 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: weft, instance: "h3:9480"}
             exp_annotations:
-              summary: The agent on h3:9480 does not answer
-              description: Containers go on without it. Names and changes elsewhere do not reach that host.
+              summary: The weft agent on h3:9480 is down
+              description: "Unencrypted traffic between running containers continues, but the host has no weft DNS or encrypted networks and receives no cluster updates. Run `systemctl status weft` on the host."
       - eval_time: 2h
         alertname: WeftCertificateEnds
         exp_alerts:
           - exp_labels: {severity: warning, instance: "h1:9480"}
             exp_annotations:
-              summary: The certificate of h1:9480 ends in 22h 0m 0s
-              description: "It is renewed after 20 of its 30 days: is the first host, or another issuer, up and connected?"
+              summary: The node certificate of h1:9480 expires in 22h 0m 0s
+              description: "Node certificates are valid for 30 days and renew after 20, so renewal is failing. Check that the CA node or another issuer is running and reachable."
 
   - interval: 1m
     input_series:
-      # The whole network counts, not one host's share.
+      # The alert uses the total over all hosts, so one host without free addresses does not trigger it.
       - series: weft_ipam_owned_addresses{network="app", family="ipv4", instance="h1:9480"}
         values: 100x30
       - series: weft_ipam_free_addresses{network="app", family="ipv4", instance="h1:9480"}
@@ -75,21 +75,21 @@ tests:
           - exp_labels: {severity: warning, network: app, family: ipv4}
             exp_annotations:
               summary: Network app has 5% of its ipv4 addresses left
-              description: "A subnet cannot grow: remove containers, or make a network with a larger one."
+              description: "A subnet cannot be resized. Remove unused containers, or create a network with a larger subnet."
       - eval_time: 16m
         alertname: WeftAgentStalls
         exp_alerts:
           - exp_labels: {severity: warning, instance: "h1:9480"}
             exp_annotations:
-              summary: The agent on h1:9480 stands still again and again
-              description: The host has no processor time or no memory for it.
+              summary: The weft agent on h1:9480 stalls repeatedly
+              description: "The agent paused for over a second more than 3 times in 15 minutes. Check the host for CPU or memory pressure."
       - eval_time: 16m
         alertname: WeftNamesRefused
         exp_alerts:
           - exp_labels: {severity: warning, network: app, instance: "h1:9480"}
             exp_annotations:
-              summary: A container of network app on h1:9480 asks more names than its share
-              description: "Its own look-ups fail, nobody else's: have it cache answers, or keep connections."
+              summary: A container in network app on h1:9480 exceeds its DNS query limit
+              description: "The agent is refusing queries from that container only. Enable DNS caching in the container, or reuse connections."
     promql_expr_test:
       - expr: network_service:weft_service_connections:rate5m
         eval_time: 20m

@@ -1,9 +1,10 @@
-# Three services on a network of all hosts. Bring up on each host what shall run there:
+# Three services on a network that spans all hosts. On each host, start the replicas that should
+# run there:
 #
 #   h1# docker compose -p shop up -d --scale web=2
 #   h2# docker compose -p shop up -d --scale web=3 --scale db=0
 #
-# Wherever one asks, `web` is answered with all five, and `db` with the one on h1.
+# In every container, `web` then resolves to all five replicas and `db` to the replica on h1.
 services:
   web:
     image: busybox

@@ -1,15 +1,15 @@
-# Prometheus on one host scrapes the containers of all hosts, and the agents.
+# Prometheus on one host, scraping the agents and the containers of all hosts.
 #
-#   weft expose appnet              # this host gets an address on the network
+#   weft expose app                 # give this host an address on the network
 #   prometheus --config.file=prometheus.yml
 #
-# A container is scraped if its labels say so, here at port 9100:
+# Containers opt in with labels. This container is scraped on port 9100:
 #
-#   weft run --network appnet --name web --label prometheus.io/scrape=true \
+#   weft run --network app --name web --label prometheus.io/scrape=true \
 #     --label prometheus.io/port=9100 -d -- my-server
 #
-# The agents are among the targets if `metrics` in their weft.toml is an address that Prometheus
-# reaches; at loopback, the default, it is for the host's own Prometheus alone.
+# To scrape the agent of another host, set `metrics` in its weft.toml to an address that Prometheus
+# can reach. The default is loopback, which only a Prometheus on the same host can scrape.
 global:
   scrape_interval: 15s
 

@@ -1,6 +1,6 @@
-# One server, the service's virtual address: the kernel chooses among the backends, for each connection.
-# Traefik asks the resolver of its system. In a container of the network that knows `web`; on a host,
-# write the address that `weft service ls` shows.
+# The only server is the service's VIP, and the kernel picks a backend for each connection.
+# Traefik uses the system resolver, which resolves the name only in a container on the network.
+# If Traefik runs on a host, replace the name with the VIP from `weft service ls`.
 http:
   routers:
     web:

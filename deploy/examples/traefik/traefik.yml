@@ -1,5 +1,5 @@
-# Traefik in front of service `web` of network `appnet`, on a host that is on the network
-# (`weft expose appnet`), or in a container of it. Start it as `traefik --configFile=traefik.yml`.
+# Traefik as a reverse proxy for the service `web` on the network `app`. Run it in a container on
+# that network, or on a host after `weft expose app`: `traefik --configFile=traefik.yml`.
 entryPoints:
   web:
     address: ":8082"

@@ -21,7 +21,7 @@ fn a_lost_port_is_told_with_the_state_of_its_sandbox() {
         run(&one.network_namespace(net.id()), &format!("ip link del {port}"));
         let told = lost.recv().await.unwrap();
         assert_eq!((told.endpoint, told.sandbox), (net.endpoint(1), SandboxState::Running));
-        // The owner attaches it again, by the same words.
+        // The endpoint can be reattached with the same spec.
         one.attach(net.spec(1, &running)).await;
         ping(&running, net.ips(2)[0]).unwrap();
 
@@ -42,15 +42,15 @@ fn what_nobody_wants_is_removed_and_what_is_wanted_stays() {
             one.carry(net, Underlay::V4);
         }
         one.attach(kept.spec(1, &wanted)).await;
-        // Ports of endpoints that the desired state does not know: an agent was killed before it had
-        // removed them.
+        // Ports that are not in the desired state, as if an agent was killed before deleting them.
         one.attach(kept.spec(9, &stray)).await;
         one.attach(removed.spec(1, &lonely)).await;
         one.settled(kept.id()).await;
         one.desire(|desired| drop(desired.networks.remove(&removed.id())));
 
         let mut remains = one.crash().await;
-        // One that was killed when it had made no more than a namespace, and one that had unmounted it.
+        // Simulate agents killed while deleting a namespace (a bare file) and while creating one
+        // (no bridge).
         let halves =
             ["weft-aaaaaaaaaaaa", "weft-bbbbbbbbbbbb"].map(|n| remains.runtime_dir.join(n));
         fs::write(&halves[0], "").unwrap();
@@ -90,7 +90,7 @@ fn an_agent_that_has_not_heard_all_yet_removes_no_port() {
         let mut remains = one.crash().await;
         remains.resync = Duration::from_millis(100);
         let one = Host::start(remains);
-        // Everything has been looked at a few times when a setting has been put back that often.
+        // Each repair of the sysctl proves that another full resync has run.
         let inside = one.network_namespace(net.id());
         for _ in 0..4 {
             run(&inside, "echo 0 > /proc/sys/net/ipv4/ip_forward");

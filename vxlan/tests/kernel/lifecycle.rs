@@ -4,7 +4,7 @@ use weft_vxlan::namespace_name;
 
 use crate::lab::{Lab, Net, Underlay, attempt, eventually, in_lab, ping, probe, run};
 
-/// Host 1 with container 1 of a network attached, and host 2 with container 2.
+/// Sets up two hosts on one network, with container 1 on host 1 and container 2 on host 2.
 async fn connected(lab: &Lab) -> Connected {
     let (wire, one, two) = lab.two_hosts();
     let net = Net::new(1, &[(1, 1), (2, 2)]);
@@ -40,7 +40,7 @@ fn a_restarted_agent_adopts_everything_and_writes_nothing() {
         assert_eq!(one.operations(), 0, "{:#?}", one.plane.status().borrow());
         assert_eq!(run(&namespace, links), before);
 
-        // Attaching again finds the port.
+        // A repeated attach reuses the existing port.
         let attached = one.attach(net.spec(1, &sandboxes[0])).await;
         assert_eq!(attached.ifname, "eth0");
         assert_eq!(one.operations(), 0, "{:#?}", one.plane.status().borrow());
@@ -70,7 +70,7 @@ fn a_crash_and_restart_of_the_agent_lose_no_packet() {
 fn a_moved_endpoint_costs_one_replacement_and_is_reached_at_once() {
     in_lab(async |lab| {
         let Connected { one, two, mut net, sandboxes, .. } = connected(lab).await;
-        // Container 3 lives on host 2 first, then on host 1 itself.
+        // Container 3 starts on host 2, then moves to host 1.
         net.containers.insert(3, 2);
         for host in [&one, &two] {
             host.carry(&net, Underlay::V4);
@@ -86,7 +86,7 @@ fn a_moved_endpoint_costs_one_replacement_and_is_reached_at_once() {
         net.containers.insert(3, 1);
         let here = lab.namespace("here");
         one.attach(net.spec(3, &here)).await;
-        // Host 1's own port wins before the records say so.
+        // Host 1's local port takes precedence even before the desired state is updated.
         ping(&sandboxes[0], net.ips(3)[0]).unwrap();
         for host in [&one, &two] {
             host.carry(&net, Underlay::V4);
@@ -113,7 +113,7 @@ fn a_network_that_is_no_longer_desired_goes_with_its_last_port() {
             }
         })
         .await;
-        // A new agent leaves it, too, as long as it holds a port.
+        // A restarted agent also keeps the network while it has a port.
         let one = one.restart().await;
         let path = one.runtime_dir.join(namespace_name(net.id()));
         assert!(path.exists());
@@ -131,7 +131,7 @@ fn a_network_that_is_no_longer_desired_goes_with_its_last_port() {
         let links = run(&one.namespace, "ip -o link");
         assert!(!links.contains("wfu"), "{links}");
 
-        // And it can come back: neither VNI nor name is taken.
+        // The network can be recreated, because its VNI and name are free.
         one.carry(&net, Underlay::V4);
         one.settled(net.id()).await;
     });
@@ -178,7 +178,8 @@ fn egress_leaves_with_the_hosts_address_and_nothing_comes_in_unasked() {
         let sysctls = one.plane.status().borrow().sysctls_changed.clone();
         assert!(sysctls.contains("net/ipv4/ip_forward=1"), "{sysctls:?}");
 
-        // The outside has no route back to any overlay or uplink address.
+        // External hosts have no route to overlay or uplink addresses, so replies require
+        // masquerading.
         for outside in ["192.0.2.200", "2001:db8::200", "192.0.2.1"] {
             let outside: IpAddr = outside.parse().unwrap();
             for sandbox in &sandboxes {
@@ -188,12 +189,12 @@ fn egress_leaves_with_the_hosts_address_and_nothing_comes_in_unasked() {
                 .await;
             }
         }
-        // Neither uplink leads into the other network, nor to the host by its inner side.
+        // Containers cannot reach either end of any uplink.
         for inside in ["169.254.192.4", "169.254.192.5", "169.254.192.2", "169.254.192.3"] {
             let reached = probe(&sandboxes[0], inside.parse().unwrap());
             assert!(reached.is_err(), "{inside}: {reached:?}");
         }
-        // The host does not get in by itself.
+        // The host cannot open connections into the network.
         for inside in ["169.254.192.3", "fd77::3"] {
             let reached = probe(&one.namespace, inside.parse().unwrap());
             assert!(reached.is_err(), "{inside}: {reached:?}");
@@ -202,7 +203,7 @@ fn egress_leaves_with_the_hosts_address_and_nothing_comes_in_unasked() {
         assert!(probe(&one.namespace, red.ips(1)[0]).is_err());
         run(&one.namespace, "ip route del 10.1.0.0/24");
 
-        // An internal network has no way out.
+        // An internal network has no egress.
         red.internal = true;
         one.carry(&red, Underlay::V4);
         eventually("the uplink goes", async || {
@@ -220,7 +221,7 @@ fn egress_passes_dockers_firewall() {
         let wire = lab.wire();
         run(&wire, "ip addr add 192.0.2.200/24 dev wire0");
         let one = lab.host(1, &wire);
-        // As Docker sets it up.
+        // Create the same chains as Docker.
         for command in [
             "nft add table ip filter",
             "nft add chain ip filter DOCKER-USER",
@@ -236,7 +237,7 @@ fn egress_passes_dockers_firewall() {
         one.attach(net.spec(1, &sandbox)).await;
         let outside: IpAddr = "192.0.2.200".parse().unwrap();
         eventually("the outside answers", async || probe(&sandbox, outside).map(drop)).await;
-        // Docker starts anew.
+        // Docker flushes the chain when it restarts.
         run(&one.namespace, "nft flush chain ip filter DOCKER-USER");
         eventually("the outside answers again", async || probe(&sandbox, outside).map(drop)).await;
     });

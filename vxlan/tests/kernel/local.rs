@@ -1,4 +1,4 @@
-//! Networks of one host alone.
+//! Tests of host-local networks.
 
 use std::net::IpAddr;
 
@@ -6,7 +6,7 @@ use weft_vxlan::{Carriage, Namespace};
 
 use crate::lab::{Host, Lab, Net, Underlay, in_lab, ping, probe, run};
 
-/// Host 1 with containers 1 and 2 of `net` attached, and host 2 as somebody outside.
+/// Sets up host 1 with containers 1 and 2 on `net`, and host 2 as an external machine.
 async fn two_containers(lab: &Lab, net: &Net) -> (Namespace, Host, Host, [Namespace; 2]) {
     let (wire, one, two) = lab.two_hosts();
     one.carry(net, Underlay::V4);
@@ -23,7 +23,7 @@ const OUTSIDE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 2));
 #[test]
 fn containers_of_one_host_reach_each_other_and_the_outside_and_nothing_leads_to_other_hosts() {
     in_lab(async |lab| {
-        // Whatever is said of a container on another host.
+        // Container 3 is on another host and must be ignored.
         let net = Net::local(1, &[(1, 1), (2, 1), (3, 2)]);
         let (_wire, one, _two, [first, second]) = two_containers(lab, &net).await;
         for (from, container) in [(&first, 2), (&second, 1)] {

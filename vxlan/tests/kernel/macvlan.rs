@@ -1,4 +1,4 @@
-//! Networks whose ports are parts of an interface of the host.
+//! Tests of macvlan networks.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
@@ -10,7 +10,7 @@ use weft_vxlan::{
 
 use crate::lab::{Host, Lab, Net, Underlay, at, attempt, eventually, in_lab, ping, probe, run};
 
-/// Host 1 on the wire, and a machine there that is the gateway of the network.
+/// A LAN with host 1 and an external machine that acts as the network's gateway.
 struct Lan {
     wire: Namespace,
     host: Host,
@@ -40,7 +40,7 @@ impl Lan {
         Self { wire, host, machine, net: Net::local(1, &[]) }
     }
 
-    /// Carries the network with `mode` on `parent`.
+    /// Adds the macvlan network to the desired state, with `mode` on `parent`.
     fn carry(&self, parent: Option<&str>, mode: MacvlanMode, mtu: Option<u16>) {
         let parent = parent.map(|name| name.parse().unwrap());
         let network = OverlayNetwork {
@@ -109,7 +109,7 @@ fn containers_are_on_the_parents_link_with_addresses_of_their_own() {
         for wanted in ["default via 10.1.0.254 dev eth0", "default via fd00:1::fe dev eth0"] {
             assert!(routes.contains(wanted), "{routes}");
         }
-        // The host has nothing of it, nor has the network's namespace.
+        // No links were added to the host's or the network's namespace.
         let links = run(&lan.host.namespace, "ip -o link");
         assert_eq!(links.lines().count(), 2, "{links}");
         let namespace = lan.host.network_namespace(lan.net.id());
@@ -128,7 +128,7 @@ fn the_mode_says_who_reaches_whom() {
         let sandboxes = lan.two_containers(lab).await;
         assert!(lan.meet(&sandboxes).is_err());
         lan.reach_the_machine(&sandboxes);
-        // Not even by way of a switch that sends frames back.
+        // Private mode isolates containers even if the switch reflects frames.
         run(&lan.wire, "bridge link set dev h1 hairpin on");
         assert!(lan.meet(&sandboxes).is_err());
         run(&lan.wire, "bridge link set dev h1 hairpin off");
@@ -193,7 +193,7 @@ fn ports_are_found_again_and_their_end_is_noticed() {
         })
         .await;
         assert_eq!(lan.host.operations(), 0, "{:#?}", lan.host.plane.status().borrow());
-        // Attaching again changes nothing.
+        // A repeated attach changes nothing.
         let attached = lan.host.attach(lan.spec(1, &one)).await;
         assert_eq!(attached.ifname, "eth0");
         ping(&one, lan.net.ips(2)[0]).unwrap();
@@ -203,12 +203,12 @@ fn ports_are_found_again_and_their_end_is_noticed() {
         let second =
             PortLost { network: net, endpoint: lan.net.endpoint(2), sandbox: SandboxState::Ended };
         assert_eq!(gone.recv().await.unwrap(), second);
-        // At once in another sandbox, with the same addresses.
+        // The same addresses can be reused immediately in another sandbox.
         let third = lab.namespace("sandbox3");
         lan.host.attach(lan.spec(2, &third)).await;
         ping(&one, lan.net.ips(2)[0]).unwrap();
 
-        // An endpoint that moves takes its addresses along.
+        // Attaching the endpoint to another sandbox removes it from the previous sandbox.
         let fourth = lab.namespace("sandbox4");
         lan.host.attach(lan.spec(2, &fourth)).await;
         assert_eq!(run(&third, "ip -o link").lines().count(), 1);
@@ -302,7 +302,8 @@ fn what_cannot_be_divided_is_refused_by_name() {
         for mode in MacvlanMode::ALL {
             parents.try_out(eth0, mode, Some(1500)).unwrap();
         }
-        // What has been tried out is as it was; what is divided cannot be passed through as well.
+        // The checks leave no macvlans behind. A parent that has macvlans cannot be used for
+        // passthru.
         assert_eq!(run(host, "ip -o link show type macvlan"), "");
         lan.carry(Some("eth0"), bridge, None);
         let sandbox = lab.namespace("sandbox1");
@@ -313,7 +314,7 @@ fn what_cannot_be_divided_is_refused_by_name() {
         let refused = lan.host.plane.attach(engine).await.unwrap_err();
         assert!(matches!(refused, AttachError::Unmovable { .. }), "{refused}");
 
-        // The parent goes, and with it the port.
+        // Deleting the parent also deletes the port.
         let mut gone = lan.host.plane.lost();
         run(host, "ip link del eth0");
         let first = PortLost {
@@ -357,14 +358,14 @@ fn a_vlan_is_made_where_the_kernel_can_and_refused_with_a_remedy_where_it_cannot
         tried.unwrap();
         let made = run(host, "ip -d link show eth0.50");
         assert!(made.contains("protocol 802.1Q id 50") && made.contains("weft vlan"), "{made}");
-        // The machine is on the VLAN, too, and nothing else reaches it there.
+        // Move the machine to the VLAN, so that only tagged traffic reaches it.
         run(&lan.machine, "ip link add link eth0 name eth0.50 type vlan id 50");
         run(&lan.machine, "ip addr flush dev eth0; ip addr add 10.1.0.254/24 dev eth0.50");
         run(&lan.machine, "ip link set eth0.50 up");
         lan.carry(Some("eth0.50"), MacvlanMode::Bridge, None);
         let sandboxes = lan.two_containers(lab).await;
         ping(&sandboxes[0], GATEWAYS[0]).unwrap();
-        // One that somebody has taken away comes back with the next endpoint.
+        // A deleted VLAN is recreated by the next attach.
         run(host, "ip link del eth0.50");
         lan.host.attach(lan.spec(1, &sandboxes[0])).await;
         ping(&sandboxes[0], GATEWAYS[0]).unwrap();
@@ -373,7 +374,7 @@ fn a_vlan_is_made_where_the_kernel_can_and_refused_with_a_remedy_where_it_cannot
         assert_eq!(parents.release(&BTreeSet::new()).unwrap(), [vlan]);
         run(host, "ip link del probe.9");
         assert_eq!(links(), before);
-        // What somebody else has made is used, and stays.
+        // A VLAN that weft did not create is used but never deleted.
         run(host, "ip link add link eth0 name eth0.50 type vlan id 50");
         parents.try_out(vlan, MacvlanMode::Bridge, None).unwrap();
         assert!(parents.release(&BTreeSet::new()).unwrap().is_empty());

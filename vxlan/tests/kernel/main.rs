@@ -1,5 +1,7 @@
-//! The data plane on the real kernel. Each test has namespaces of its own and leaves nothing
-//! behind, even if it fails; all of them can run at once.
+//! Integration tests of the data plane against the real kernel.
+//!
+//! Each test runs in its own namespaces, so tests can run in parallel and leave nothing behind,
+//! even on failure.
 
 #![expect(
     clippy::unwrap_used,

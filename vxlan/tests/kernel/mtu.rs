@@ -14,7 +14,7 @@ fn mtu_of(namespace: &Namespace, link: &str) -> u16 {
     words.nth(1).unwrap().parse().unwrap()
 }
 
-/// Waits until everything that a packet of the sandbox behind `port` passes on `host` has `mtu`.
+/// Waits until every link on the path of `sandbox` through `host` has `mtu`.
 async fn has_mtu(host: &Host, net: &Net, sandbox: &Namespace, port: &str, mtu: u16) {
     let carrier = if net.encrypted { "tap0" } else { "vx0" };
     let inside = host.network_namespace(net.id());
@@ -33,7 +33,7 @@ async fn has_mtu(host: &Host, net: &Net, sandbox: &Namespace, port: &str, mtu: u
     .await;
 }
 
-/// Whether packets of exactly `mtu` bytes get through, and larger ones do not even leave.
+/// Asserts that packets of exactly `mtu` bytes are delivered and larger packets fail locally.
 fn passes_exactly(mtu: u16, from: &Namespace, net: &Net, container: u8) {
     for (ip, headers) in net.ips(container).into_iter().zip([28, 48]) {
         let ping = |size: u16| attempt(from, &format!("ping -n -M do -c 1 -W 1 -s {size} {ip}"));
@@ -68,13 +68,13 @@ async fn changes(lab: &Lab, [mut one, mut two]: [Host; 2], mut net: Net) {
         ports.push(host.attach(net.spec(host.n, sandbox)).await.host_ifname);
         host.settled(net.id()).await;
     }
-    // A port that was asked to have an MTU of its own.
+    // This port has its own MTU, which must not follow the network's.
     let own = lab.namespace("own");
     one.attach(AttachSpec { mtu: Some(1300), ..net.spec(3, &own) }).await;
     let stream = Stream::open(&net, &sandboxes);
     stream.goes_on().await;
 
-    // Down and up, first under a running agent, then while there is none.
+    // Lower and raise the MTU, first with the agent running and then while it is down.
     for (mtu, restart) in [(1400, false), (1418, false), (1380, true), (1410, true)] {
         let set = |network: &mut OverlayNetwork| network.mtu = mtu;
         match restart {
@@ -129,7 +129,7 @@ fn a_sandbox_that_nothing_leads_into_is_named_and_does_not_stop_the_others() {
         })
         .await;
         assert_eq!((mtu_of(&plain, "eth0"), mtu_of(&held, "eth0")), (1400, 1450));
-        // It is the only thing that is amiss.
+        // The error does not affect attaches or forwarding.
         let third = lab.namespace("third");
         one.attach(net.spec(3, &third)).await;
         assert_eq!(mtu_of(&third, "eth0"), 1400);
@@ -139,7 +139,7 @@ fn a_sandbox_that_nothing_leads_into_is_named_and_does_not_stop_the_others() {
             Some(1400)
         );
 
-        // A process shows the way.
+        // A process in the sandbox makes its namespace visible again.
         let spawn = || Ok::<_, NetlinkError>(Command::new("sleep").arg("60").spawn()?);
         let mut process = held.run(spawn).unwrap();
         eventually("the sandbox is found", async || match error() {

@@ -5,7 +5,7 @@ use crate::lab::{Net, Underlay, eventually, in_lab, ping, probe, run};
 fn sandboxes_reach_each_other(underlay: Underlay) {
     in_lab(async move |lab| {
         let (_wire, one, two) = lab.two_hosts();
-        // The same subnets, the same addresses: only the network tells them apart.
+        // Both networks use the same subnets and addresses.
         let nets = [Net::new(1, &[(1, 1), (2, 2)]), Net::new(2, &[(1, 1), (2, 2)])];
         let mut sandboxes = Vec::new();
         for net in &nets {
@@ -25,12 +25,13 @@ fn sandboxes_reach_each_other(underlay: Underlay) {
             for ip in nets[0].ips(2) {
                 ping(&pair[0], ip).unwrap_or_else(|output| panic!("{ip}: {output}"));
             }
-            // As large as the derived MTU allows.
+            // Send the largest packet that the overlay MTU allows.
             let payload = 1500 - underlay.overhead() - 28;
             run(&pair[0], &format!("ping -c 1 -W 1 -M do -s {payload} 10.1.0.2"));
         }
 
-        // Container 2 leaves the first network only; its namesake in the second stays.
+        // Detach container 2 from the first network. The container with the same address on the
+        // second network stays reachable.
         two.plane.detach(nets[0].id(), nets[0].endpoint(2)).await.unwrap();
         let [v4, v6] = nets[0].ips(2);
         assert!(probe(&sandboxes[0], v4).is_err());
@@ -79,14 +80,14 @@ fn containers_learn_at_once_that_an_address_has_another_mac() {
         }
         knows(net.mac(2)).await;
 
-        // Another container has the addresses, on the other host.
+        // A remote container with another MAC takes over the addresses.
         let other = "02:00:00:00:00:99".parse().unwrap();
         one.desire_network(net.id(), |network| {
             let endpoint = network.remotes.remove(&net.mac(2)).unwrap();
             network.remotes.insert(other, endpoint);
         });
         knows(other).await;
-        // Nobody has them, and then a service.
+        // The addresses become unused, and then become VIPs.
         one.desire_network(net.id(), |network| network.remotes.clear());
         one.settled(net.id()).await;
         one.desire_network(net.id(), |network| network.vips = net.ips(2).into());

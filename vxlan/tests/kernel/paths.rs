@@ -8,7 +8,8 @@ use weft_vxlan::{
 
 use crate::lab::{Host, Lab, Net, Underlay, eventually, eventually_within, in_lab, node, run};
 
-/// Has `host` probe the other one, as it does when both have a plain network.
+/// Configures `host` to probe the other host, as the agent does when they share an unencrypted
+/// network.
 fn probe(host: &Host, underlay: Underlay) {
     let other = 3 - host.n;
     let net = Net::new(1, &[(1, 1), (2, 2)]);
@@ -91,7 +92,7 @@ fn a_closed_port_is_found_on_both_hosts_with_its_direction() {
         run(&one.namespace, "nft delete table inet fw");
         shows(&two, "it works again", 10, of(VxlanPathState::Works)).await;
 
-        // The last shared network goes, and with it the probes.
+        // Probing stops when the last shared network is removed.
         one.desire(|desired| {
             desired.networks.remove(&PROBE_NETWORK);
             desired.probed.clear();

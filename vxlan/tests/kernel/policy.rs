@@ -1,4 +1,4 @@
-//! Who may connect to whom.
+//! Tests of network policies.
 
 use std::{
     io::{Read, Write},
@@ -11,10 +11,10 @@ use weft_vxlan::{Namespace, NetlinkError, NetworkPolicy};
 
 use crate::lab::{Net, Underlay, eventually, in_lab, ping, probe, run};
 
-/// How long an answer may take.
+/// Timeout for a connection or reply.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// Answers by TCP at two ports and by UDP at one, for as long as the test runs.
+/// Starts echo servers on TCP ports 80 and 81 and UDP port 53.
 fn serve(namespace: &Namespace) {
     for port in [80, 81] {
         let listener = namespace.run(|| Ok::<_, NetlinkError>(TcpListener::bind(("::", port))?));
@@ -78,7 +78,7 @@ fn a_container_takes_what_policies_let_through_whatever_host_and_way_it_comes_by
                 assert!(connect(from, (ip, 81).into()).is_err(), "{ip}");
                 assert!(asks_by_udp(from, ip).is_err() && probe(from, ip).is_err(), "{ip}");
             }
-            // The other way nothing is denied, and answers come.
+            // The protected container can still connect out and receive replies.
             for ip in net.ips(own) {
                 connect(&guarded, (ip, 81).into()).unwrap();
                 asks_by_udp(&guarded, ip).unwrap();
@@ -88,7 +88,7 @@ fn a_container_takes_what_policies_let_through_whatever_host_and_way_it_comes_by
         open.write_all(&[1]).unwrap();
         open.read_exact(&mut [0]).unwrap();
 
-        // Neither by the gateway nor by an address that nobody has given it.
+        // The policy cannot be bypassed through the gateway or a link-local address.
         run(&near, &format!("ip route add {v4} via 10.1.0.254"));
         assert!(connect(&near, (v4, 81).into()).is_err());
         connect(&near, (v4, 80).into()).unwrap();

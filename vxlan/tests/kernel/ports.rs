@@ -16,7 +16,7 @@ async fn one_host(lab: &Lab, nets: &[Net]) -> Host {
     one
 }
 
-/// The bridge ports of a network, whatever they are.
+/// Lists the veths in a network's namespace.
 fn ports(host: &Host, net: &Net) -> String {
     run(&host.network_namespace(net.id()), "ip -br link show type veth")
 }
@@ -30,7 +30,7 @@ fn a_sandbox_may_be_in_several_networks_with_one_default_route() {
         let sandbox = lab.namespace("sandbox");
         let first = one.attach(red.spec(1, &sandbox)).await;
 
-        // The second network's default route is one too many, and leaves nothing behind.
+        // A second default route is rejected, and the attach is rolled back.
         let refused = one.plane.attach(blue.spec(1, &sandbox)).await;
         let Err(AttachError::DefaultRouteTaken { existing, .. }) = refused else {
             panic!("{refused:?}");
@@ -44,7 +44,7 @@ fn a_sandbox_may_be_in_several_networks_with_one_default_route() {
         assert_eq!((first.ifname.as_str(), second.ifname.as_str()), ("eth0", "eth1"));
         let link = run(&sandbox, "ip -o link show eth1");
         assert!(link.contains("mtu 1450") && link.contains(&blue.mac(2).to_string()), "{link}");
-        // Again, with the same outcome.
+        // A repeated attach returns the same result.
         assert_eq!(one.attach(spec).await, second);
     });
 }
@@ -116,7 +116,7 @@ fn a_refused_attach_does_not_cost_a_change_of_the_desired_state() {
         let sandbox = lab.namespace("sandbox");
         let spec = AttachSpec { ifname: Some("lo".into()), ..net.spec(1, &sandbox) };
         let inside = one.network_namespace(net.id());
-        // The task may hear of the change first, or of the attach.
+        // Repeat, because the task may receive the change and the attach in either order.
         for mtu in 1400..1410 {
             one.desire_network(net.id(), |network| network.mtu = mtu);
             let refused = one.plane.attach(spec.clone()).await;
@@ -165,7 +165,7 @@ fn an_engine_moves_the_waiting_end_itself() {
         run(&one.namespace, &format!("ip link set {} netns {path} name eth0", attached.ifname));
         run(&docker, "ip addr add 10.1.0.2/24 dev eth0 && ip link set eth0 up");
         eventually("the moved end answers", async || probe(&mine, net.ips(2)[0]).map(drop)).await;
-        // A repeated join finds it in its new place.
+        // A repeated attach accepts the moved interface.
         one.attach(spec).await;
         ping(&mine, net.ips(2)[0]).unwrap();
     });
@@ -202,7 +202,7 @@ fn a_network_whose_vni_is_taken_says_so_in_the_kernels_words() {
         let Err(AttachError::NotReady { reason, .. }) = refused else { panic!("{refused:?}") };
         assert!(reason.contains("4097") && reason.contains("VNI already exists"), "{reason}");
         assert!(attempt(&sandbox, "ip link show eth0").is_err());
-        // It recovers by itself.
+        // The network recovers once the VNI is free.
         run(&one.namespace, "ip link del other");
         one.settled(net.id()).await;
         one.attach(net.spec(1, &sandbox)).await;

@@ -4,7 +4,8 @@ use weft_vxlan::Table;
 
 use crate::lab::{Host, Lab, Net, Underlay, eventually, in_lab, ping, probe, run};
 
-/// Does `damage` to host 1's side and waits until container 2 answers container 1 again.
+/// Applies `damage` to host 1, then waits until the drift is counted and container 1 reaches
+/// container 2 again.
 async fn heals(lab: &Lab, table: Table, damage: impl Fn(&Host, &Net)) {
     let (_wire, one, two) = lab.two_hosts();
     let net = Net::new(1, &[(1, 1), (2, 2)]);
@@ -109,14 +110,14 @@ fn a_deleted_namespace_is_put_back_with_its_ports() {
         let mut lost = one.plane.lost();
         let path = one.network_namespace(net.id()).path().to_owned();
         run(&one.namespace, &format!("umount -l {0} && rm {0}", path.display()));
-        // Anything that wakes the network's task.
+        // Any change wakes the network's task.
         one.desire_network(net.id(), |network| network.mtu -= 1);
         eventually("it is there again", async || {
             let namespace = weft_vxlan::Namespace::open(&path).map_err(|e| e.to_string())?;
             crate::lab::attempt(&namespace, "ip link show vx0 && ip link show br0").map(drop)
         })
         .await;
-        // What is attached has not noticed.
+        // The attached container was not affected.
         ping(&sandbox, IpAddr::from([10, 1, 0, 254])).unwrap();
         assert!(lost.try_recv().is_err());
     });
@@ -139,7 +140,7 @@ fn a_rule_that_somebody_slipped_in_does_not_outlive_the_next_attach() {
             assert!(!rules.contains("0x1234"), "{rules}");
             assert!(rules.contains(&net.ips(container)[0].to_string()), "{rules}");
         }
-        // And what was loaded bit by bit is adopted as a whole.
+        // A restarted agent adopts the incrementally built rules without changes.
         let one = one.restart().await;
         one.settled(net.id()).await;
         assert_eq!(one.operations(), 0, "{:#?}", one.plane.status().borrow());

@@ -1,5 +1,5 @@
-//! A room for one test: namespaces that end with it, commands in them, and the wait for what becomes
-//! true. The tests of services have it too.
+//! Test isolation helpers: private namespaces, shell commands and polling. Shared with the service
+//! tests.
 
 use std::{
     fs::File,
@@ -16,8 +16,8 @@ use nix::{
 use tokio::{runtime::Builder, time::Instant};
 use weft_vxlan::{Namespace, NamespaceError};
 
-/// Runs `test` in a runtime of `builder`, on a thread with network and mount namespaces of its own.
-/// What it makes in them goes with them, as does the directory that it is given.
+/// Runs `test` on a thread with its own network and mount namespaces, in a runtime from `builder`.
+/// The namespaces and the test's directory are deleted afterwards.
 pub(crate) fn in_room(mut builder: Builder, test: impl AsyncFnOnce(PathBuf) + Send + 'static) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().to_owned();
@@ -34,7 +34,7 @@ pub(crate) fn in_room(mut builder: Builder, test: impl AsyncFnOnce(PathBuf) + Se
     }
 }
 
-/// A bare namespace, mounted under `dir`.
+/// Creates an empty network namespace, mounted under `dir`.
 pub(crate) fn namespace(dir: &Path, name: &str) -> Namespace {
     let path = dir.join(name);
     File::create(&path).unwrap();
@@ -51,7 +51,8 @@ pub(crate) fn namespace(dir: &Path, name: &str) -> Namespace {
     namespace
 }
 
-/// Runs a command line in `namespace`; its output, if it succeeds.
+/// Runs a shell command in `namespace`. Returns its combined output, as an error if the command
+/// fails.
 pub(crate) fn attempt(namespace: &Namespace, command: &str) -> Result<String, String> {
     let output = namespace
         .run(|| {
@@ -64,23 +65,23 @@ pub(crate) fn attempt(namespace: &Namespace, command: &str) -> Result<String, St
     if output.status.success() { Ok(text) } else { Err(text) }
 }
 
-/// As [`attempt`], for a command that must succeed.
+/// Like [`attempt`], but panics if the command fails.
 pub(crate) fn run(namespace: &Namespace, command: &str) -> String {
     attempt(namespace, command).unwrap_or_else(|output| panic!("`{command}` failed: {output}"))
 }
 
-/// How a command of iproute2 names `namespace`.
+/// Returns the argument that identifies `namespace` in iproute2 commands.
 pub(crate) fn at(namespace: &Namespace) -> String {
-    // Given as a path: none of the tests' namespaces is under /run/netns.
+    // Use the path, because test namespaces are not mounted under /run/netns.
     namespace.path().display().to_string()
 }
 
-/// Waits until `condition` holds; prints the last state it told of if that takes too long.
+/// Polls until `condition` holds. On timeout, panics with the condition's last error.
 pub(crate) async fn eventually(what: &str, condition: impl AsyncFn() -> Result<(), String>) {
     eventually_within(Duration::from_secs(60), what, condition).await;
 }
 
-/// The same, where it matters how long it takes.
+/// Like [`eventually`], with an explicit timeout.
 pub(crate) async fn eventually_within(
     most: Duration,
     what: &str,

@@ -42,7 +42,7 @@ fn two_thousand_remote_containers_are_programmed_within_seconds() {
             "{STATIONS} containers (two FDB and two neighbour entries each) in {elapsed:?}: {:.0} entries/s",
             4.0 * STATIONS as f64 / elapsed.as_secs_f64()
         );
-        // A quarter of a second where nothing else runs.
+        // This takes about 250 ms on an idle machine.
         assert!(elapsed.as_secs_f64() < 10.0, "{elapsed:?}");
         let count = run(&one.network_namespace(net.id()), "ip neigh show dev vx0 | wc -l");
         assert_eq!(count.trim(), (2 * STATIONS).to_string());

@@ -2,7 +2,7 @@ use weft_vxlan::{AttachError, Carriage, Table};
 
 use crate::lab::{Host, Lab, Net, Remains, Underlay, attempt, eventually, in_lab, ping, run};
 
-/// Waits until the tunnel of `host` has the queues of the network's TAP.
+/// Waits until the tunnel on `host` is serving the network's TAP.
 pub(crate) async fn served(host: &Host, net: &Net) {
     eventually(&format!("{} is served on host {}", net.id(), host.n), async || {
         let status = host.plane.status().borrow().clone();
@@ -14,7 +14,7 @@ pub(crate) async fn served(host: &Host, net: &Net) {
     .await;
 }
 
-/// The sockets and VXLAN devices of host 1 and of all its networks.
+/// Lists the VXLAN devices and UDP sockets of `host` and of the namespaces of `nets`.
 fn plain_ways_out(host: &Host, nets: &[&Net]) -> String {
     let look = "ip -o link show type vxlan; ss -Huanp | sed 's/ *users:.*//'";
     let inside = nets.iter().map(|net| run(&host.network_namespace(net.id()), look));
@@ -55,10 +55,10 @@ fn an_encrypted_network_has_no_vxlan_device_and_no_socket_but_the_tunnels() {
         assert!(port.contains("learning off flood off mcast_flood on"), "{port}");
         let fdb = run(&inside, "bridge fdb show dev tap0");
         assert!(fdb.contains(&format!("{} master br0 static", net.mac(2))), "{fdb}");
-        // What the sandbox hands over at once is one send of the tunnel.
+        // The GSO limit makes each burst from the sandbox fit in one tunnel send.
         let eth0 = run(&sandbox, "ip -d -o link show eth0");
         assert!(eth0.contains("gso_max_segs 44 "), "{eth0}");
-        // A plain network on the same host is what the look would have shown.
+        // Control: the same listing does show an unencrypted network's device and socket.
         let plain = Net::new(2, &[(1, 1)]);
         one.carry(&plain, Underlay::V4);
         one.settled(plain.id()).await;
@@ -127,7 +127,8 @@ fn an_agent_without_a_tunnel_takes_an_encrypted_network_off_the_air_and_leaves_i
     });
 }
 
-/// Host 1 carries `net` while something of the other kind, which `command` makes, is in its place.
+/// Checks that the `wrong` VTEP device, created by `command`, is deleted from `net` while the
+/// `right` device stays.
 async fn rid_of(lab: &Lab, net: Net, command: &str, wrong: &str, right: &str) {
     let (_wire, one, _two) = lab.two_sealed_hosts(Underlay::V4);
     one.carry(&net, Underlay::V4);
@@ -143,7 +144,7 @@ async fn rid_of(lab: &Lab, net: Net, command: &str, wrong: &str, right: &str) {
         })
         .await;
     };
-    // Under the eyes of a running agent, and before its start.
+    // Create the device once while the agent runs and once while it is down.
     run(&inside, command);
     gone().await;
     let remains = one.crash().await;
@@ -199,7 +200,7 @@ fn an_encrypted_network_leaves_nothing_behind() {
         let sandbox = lab.namespace("sandbox");
         one.attach(net.spec(1, &sandbox)).await;
         served(&one, &net).await;
-        // Somebody who holds the namespace keeps no TAP in it.
+        // The TAP must be deleted even though this handle keeps the namespace alive.
         let held = one.network_namespace(net.id());
         one.desire(|desired| drop(desired.networks.remove(&net.id())));
         one.plane.detach(net.id(), net.endpoint(1)).await.unwrap();

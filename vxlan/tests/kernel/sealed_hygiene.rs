@@ -3,12 +3,13 @@ use crate::{
     sealed::served,
 };
 
-/// Sends a datagram to host 1's address and `port`, from a port of its own.
+/// Sends one UDP datagram to `port` on host 1.
 fn send(from: &weft_vxlan::Namespace, port: u16) {
     let _ = attempt(from, &format!("bash -c 'echo -n stray > /dev/udp/192.0.2.1/{port}'"));
 }
 
-/// Packets that host 1 dropped because its own networks have sent them.
+/// Returns the number of packets from local containers to the tunnel's ports that the host has
+/// dropped.
 fn refused(host: &Host) -> u64 {
     let chain = run(&host.namespace, "nft list chain inet weft prerouting");
     let rule = chain.lines().find(|line| line.contains("6791") && line.contains("drop")).unwrap();
@@ -16,7 +17,7 @@ fn refused(host: &Host) -> u64 {
     words.nth(1).unwrap().parse().unwrap()
 }
 
-/// Packets that have arrived at host 1's tunnel and were none of any peer's.
+/// Returns the number of packets that the host's tunnel has received and dropped.
 fn strays(host: &Host) -> u64 {
     let counters = host.tunnel.as_ref().unwrap().handle.counters();
     counters.tunnel.drops.values().sum()
@@ -33,14 +34,14 @@ fn the_tunnel_hears_everybody_but_its_own_networks_workloads_and_tracks_nobody()
         one.attach(net.spec(1, &sandbox)).await;
         one.settled(net.id()).await;
         served(&one, &net).await;
-        // The tunnels have probed each other before the host was told of their ports.
+        // Flush the entries of probes that were sent before the `notrack` rules existed.
         run(&one.namespace, "conntrack -F");
         let tracked = || {
             let list = "conntrack -L -p udp 2>/dev/null | grep -o 'dport=[0-9]*' | sort -u";
             run(&one.namespace, list)
         };
 
-        // The workload has a way to the host, but not to the tunnel's ports.
+        // The container can reach the host, but not the tunnel's ports.
         send(&sandbox, 6700);
         for port in [6791, 6792] {
             let (heard, before) = (strays(&one), refused(&one));
@@ -52,8 +53,8 @@ fn the_tunnel_hears_everybody_but_its_own_networks_workloads_and_tracks_nobody()
             .await;
             assert_eq!(strays(&one), heard);
         }
-        // A host that is no peer, as behind a NAT any may be, is heard; whether it is one, its keys
-        // say.
+        // Packets from unknown addresses reach the tunnel, because a peer may be behind NAT. The
+        // tunnel then authenticates them.
         run(&two.namespace, "ip addr add 192.0.2.77/24 dev eth0");
         run(&two.namespace, "ip route replace 192.0.2.1 dev eth0 src 192.0.2.77");
         for port in [6791, 6792] {
@@ -65,7 +66,7 @@ fn the_tunnel_hears_everybody_but_its_own_networks_workloads_and_tracks_nobody()
             })
             .await;
         }
-        // Somebody else's traffic is tracked, the tunnel's is not, whoever begins.
+        // Conntrack tracks other traffic, but not tunnel traffic in either direction.
         let found = tracked();
         assert!(found.contains("dport=6700"), "{found}");
         assert!(!found.contains("dport=679"), "{found}");

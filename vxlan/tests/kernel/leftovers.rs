@@ -5,7 +5,7 @@ use weft_vxlan::{SandboxState, namespace_name};
 use crate::lab::{Host, Net, Underlay, attempt, eventually, in_lab, ping, run};
 
 #[test]
-fn a_lost_port_is_told_with_the_state_of_its_sandbox() {
+fn lost_port_reports_sandbox_state() {
     in_lab(async |lab| {
         let wire = lab.wire();
         let one = lab.host(1, &wire);
@@ -32,7 +32,7 @@ fn a_lost_port_is_told_with_the_state_of_its_sandbox() {
 }
 
 #[test]
-fn what_nobody_wants_is_removed_and_what_is_wanted_stays() {
+fn orphans_are_deleted_after_restart() {
     in_lab(async |lab| {
         let wire = lab.wire();
         let one = lab.host(1, &wire);
@@ -78,7 +78,7 @@ fn what_nobody_wants_is_removed_and_what_is_wanted_stays() {
 }
 
 #[test]
-fn an_agent_that_has_not_heard_all_yet_removes_no_port() {
+fn provisional_state_keeps_unknown_ports() {
     in_lab(async |lab| {
         let wire = lab.wire();
         let one = lab.host(1, &wire);

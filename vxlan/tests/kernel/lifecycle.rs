@@ -28,7 +28,7 @@ struct Connected {
 }
 
 #[test]
-fn a_restarted_agent_adopts_everything_and_writes_nothing() {
+fn restart_adopts_state_without_writes() {
     in_lab(async |lab| {
         let Connected { one, net, sandboxes, .. } = connected(lab).await;
         let namespace = one.network_namespace(net.id());
@@ -49,7 +49,7 @@ fn a_restarted_agent_adopts_everything_and_writes_nothing() {
 }
 
 #[test]
-fn a_crash_and_restart_of_the_agent_lose_no_packet() {
+fn restart_loses_no_packets() {
     in_lab(async |lab| {
         let Connected { one, net, sandboxes, .. } = connected(lab).await;
         let target = net.ips(2)[0];
@@ -67,7 +67,7 @@ fn a_crash_and_restart_of_the_agent_lose_no_packet() {
 }
 
 #[test]
-fn a_moved_endpoint_costs_one_replacement_and_is_reached_at_once() {
+fn moved_endpoint_is_reachable_immediately() {
     in_lab(async |lab| {
         let Connected { one, two, mut net, sandboxes, .. } = connected(lab).await;
         // Container 3 starts on host 2, then moves to host 1.
@@ -101,7 +101,7 @@ fn a_moved_endpoint_costs_one_replacement_and_is_reached_at_once() {
 }
 
 #[test]
-fn a_network_that_is_no_longer_desired_goes_with_its_last_port() {
+fn undesired_network_is_deleted_with_last_port() {
     in_lab(async |lab| {
         let Connected { one, net, .. } = connected(lab).await;
         one.desire(|desired| drop(desired.networks.remove(&net.id())));
@@ -138,7 +138,7 @@ fn a_network_that_is_no_longer_desired_goes_with_its_last_port() {
 }
 
 #[test]
-fn nothing_is_removed_before_the_desired_state_is_known() {
+fn nothing_is_deleted_without_desired_state() {
     in_lab(async |lab| {
         let Connected { one, net, .. } = connected(lab).await;
         one.plane.detach(net.id(), net.endpoint(1)).await.unwrap();
@@ -158,7 +158,7 @@ fn nothing_is_removed_before_the_desired_state_is_known() {
 }
 
 #[test]
-fn egress_leaves_with_the_hosts_address_and_nothing_comes_in_unasked() {
+fn egress_is_masqueraded_and_inbound_blocked() {
     in_lab(async |lab| {
         let wire = lab.wire();
         run(&wire, "ip addr add 192.0.2.200/24 dev wire0");
@@ -216,7 +216,7 @@ fn egress_leaves_with_the_hosts_address_and_nothing_comes_in_unasked() {
 }
 
 #[test]
-fn egress_passes_dockers_firewall() {
+fn egress_passes_docker_firewall() {
     in_lab(async |lab| {
         let wire = lab.wire();
         run(&wire, "ip addr add 192.0.2.200/24 dev wire0");
@@ -244,7 +244,7 @@ fn egress_passes_dockers_firewall() {
 }
 
 #[test]
-fn egress_passes_every_chain_that_drops_and_leaves_nothing_in_them() {
+fn firewall_exceptions_are_added_and_removed() {
     in_lab(async |lab| {
         let wire = lab.wire();
         run(&wire, "ip addr add 192.0.2.200/24 dev wire0");

@@ -21,7 +21,7 @@ async fn two_containers(lab: &Lab, net: &Net) -> (Namespace, Host, Host, [Namesp
 const OUTSIDE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 2));
 
 #[test]
-fn containers_of_one_host_reach_each_other_and_the_outside_and_nothing_leads_to_other_hosts() {
+fn local_network_has_egress_but_no_tunnel() {
     in_lab(async |lab| {
         // Container 3 is on another host and must be ignored.
         let net = Net::local(1, &[(1, 1), (2, 1), (3, 2)]);

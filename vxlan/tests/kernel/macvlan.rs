@@ -88,7 +88,7 @@ impl Lan {
 }
 
 #[test]
-fn containers_are_on_the_parents_link_with_addresses_of_their_own() {
+fn containers_join_parent_lan() {
     in_lab(async |lab| {
         let lan = Lan::build(lab);
         run(&lan.host.namespace, "ip link set eth0 mtu 1400");
@@ -121,7 +121,7 @@ fn containers_are_on_the_parents_link_with_addresses_of_their_own() {
 }
 
 #[test]
-fn the_mode_says_who_reaches_whom() {
+fn private_and_vepa_modes_isolate_containers() {
     in_lab(async |lab| {
         let lan = Lan::build(lab);
         lan.carry(Some("eth0"), MacvlanMode::Private, None);
@@ -148,7 +148,7 @@ fn the_mode_says_who_reaches_whom() {
 }
 
 #[test]
-fn a_parent_that_is_passed_through_has_one_port_and_gets_its_mac_back() {
+fn passthru_allows_one_port_and_restores_mac() {
     in_lab(async |lab| {
         let lan = Lan::build(lab);
         let mac = || {
@@ -175,7 +175,7 @@ fn a_parent_that_is_passed_through_has_one_port_and_gets_its_mac_back() {
 }
 
 #[test]
-fn ports_are_found_again_and_their_end_is_noticed() {
+fn ports_are_adopted_and_losses_reported() {
     in_lab(async |lab| {
         let mut lan = Lan::build(lab);
         lan.carry(Some("eth0"), MacvlanMode::Bridge, None);
@@ -230,7 +230,7 @@ fn ports_are_found_again_and_their_end_is_noticed() {
 }
 
 #[test]
-fn a_network_that_is_removed_takes_its_ports_along() {
+fn purge_deletes_ports() {
     in_lab(async |lab| {
         let lan = Lan::build(lab);
         lan.carry(Some("eth0"), MacvlanMode::Bridge, None);
@@ -251,7 +251,7 @@ fn a_network_that_is_removed_takes_its_ports_along() {
 }
 
 #[test]
-fn without_a_parent_containers_have_a_segment_of_their_own() {
+fn parentless_network_is_isolated() {
     in_lab(async |lab| {
         let lan = Lan::build(lab);
         lan.carry(None, MacvlanMode::Bridge, Some(1300));
@@ -274,7 +274,7 @@ fn without_a_parent_containers_have_a_segment_of_their_own() {
 }
 
 #[test]
-fn what_cannot_be_divided_is_refused_by_name() {
+fn invalid_parents_are_rejected() {
     in_lab(async |lab| {
         let lan = Lan::build(lab);
         let host = &lan.host.namespace;
@@ -330,7 +330,7 @@ fn what_cannot_be_divided_is_refused_by_name() {
 }
 
 #[test]
-fn a_vlan_is_made_where_the_kernel_can_and_refused_with_a_remedy_where_it_cannot() {
+fn vlan_parent_is_created_if_supported() {
     in_lab(async |lab| {
         let lan = Lan::build(lab);
         let host = &lan.host.namespace;

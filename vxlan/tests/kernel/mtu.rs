@@ -44,7 +44,7 @@ fn passes_exactly(mtu: u16, from: &Namespace, net: &Net, container: u8) {
 }
 
 #[test]
-fn a_changed_mtu_reaches_running_sandboxes_and_breaks_no_connection() {
+fn mtu_change_keeps_connections() {
     in_lab(async |lab| {
         let (_wire, one, two) = lab.two_hosts();
         changes(lab, [one, two], Net::new(1, &[(1, 1), (2, 2), (3, 1)])).await;
@@ -52,7 +52,7 @@ fn a_changed_mtu_reaches_running_sandboxes_and_breaks_no_connection() {
 }
 
 #[test]
-fn a_changed_mtu_of_an_encrypted_network_does_so_too() {
+fn encrypted_mtu_change_keeps_connections() {
     in_lab(async |lab| {
         let (_wire, one, two) = lab.two_sealed_hosts(Underlay::V4);
         changes(lab, [one, two], Net::sealed(1, &[(1, 1), (2, 2), (3, 1)])).await;
@@ -104,7 +104,7 @@ async fn changes(lab: &Lab, [mut one, mut two]: [Host; 2], mut net: Net) {
 }
 
 #[test]
-fn a_sandbox_that_nothing_leads_into_is_named_and_does_not_stop_the_others() {
+fn hidden_sandbox_does_not_block_mtu_change() {
     in_lab(async |lab| {
         let wire = lab.wire();
         let one = lab.host(1, &wire);

@@ -42,17 +42,17 @@ fn sandboxes_reach_each_other(underlay: Underlay) {
 }
 
 #[test]
-fn sandboxes_reach_each_other_over_ipv4_and_networks_do_not_mix() {
+fn networks_are_isolated_over_ipv4() {
     sandboxes_reach_each_other(Underlay::V4);
 }
 
 #[test]
-fn sandboxes_reach_each_other_over_ipv6_and_networks_do_not_mix() {
+fn networks_are_isolated_over_ipv6() {
     sandboxes_reach_each_other(Underlay::V6);
 }
 
 #[test]
-fn containers_learn_at_once_that_an_address_has_another_mac() {
+fn moved_address_updates_neighbour_caches() {
     in_lab(async |lab| {
         let (_wire, one, two) = lab.two_hosts();
         let net = Net::new(1, &[(1, 1), (2, 2)]);
@@ -96,7 +96,7 @@ fn containers_learn_at_once_that_an_address_has_another_mac() {
 }
 
 #[test]
-fn a_network_of_ipv4_alone_may_be_narrower_than_ipv6_allows() {
+fn ipv4_network_allows_mtu_below_1280() {
     in_lab(async |lab| {
         let wire = lab.wire();
         let one = lab.host(1, &wire);

@@ -70,7 +70,7 @@ async fn probing(lab: &Lab, underlay: Underlay) -> (Namespace, Host, Host) {
 }
 
 #[test]
-fn a_hop_that_takes_less_is_found_and_measured() {
+fn narrow_hop_lowers_path_mtu() {
     in_lab(async |lab| {
         let (wire, one, _two) = probing(lab, Underlay::V6).await;
         run(&wire, "ip link set h2 mtu 1400");
@@ -80,7 +80,7 @@ fn a_hop_that_takes_less_is_found_and_measured() {
 }
 
 #[test]
-fn a_closed_port_is_found_on_both_hosts_with_its_direction() {
+fn blocked_port_is_reported_with_direction() {
     in_lab(async |lab| {
         let (_wire, one, two) = probing(lab, Underlay::V4).await;
         run(&one.namespace, "nft add table inet fw");

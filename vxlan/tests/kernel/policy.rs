@@ -50,7 +50,7 @@ fn asks_by_udp(from: &Namespace, to: IpAddr) -> Result<(), NetlinkError> {
 }
 
 #[test]
-fn a_container_takes_what_policies_let_through_whatever_host_and_way_it_comes_by() {
+fn policy_applies_to_local_and_remote_clients() {
     in_lab(async |lab| {
         let (_wire, one, two) = lab.two_hosts();
         let net = Net::new(1, &[(1, 1), (2, 2), (3, 2)]);
@@ -115,7 +115,7 @@ fn a_container_takes_what_policies_let_through_whatever_host_and_way_it_comes_by
 }
 
 #[test]
-fn another_policy_changes_elements_and_loads_no_rules() {
+fn policy_change_does_not_reload_rules() {
     in_lab(async |lab| {
         let wire = lab.wire();
         let one = lab.host(1, &wire);

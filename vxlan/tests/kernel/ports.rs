@@ -22,7 +22,7 @@ fn ports(host: &Host, net: &Net) -> String {
 }
 
 #[test]
-fn a_sandbox_may_be_in_several_networks_with_one_default_route() {
+fn multiple_networks_share_one_default_route() {
     in_lab(async |lab| {
         let (red, mut blue) = (Net::new(1, &[(1, 1)]), Net::new(2, &[(1, 1), (2, 1)]));
         blue.containers.insert(2, 1);
@@ -50,7 +50,7 @@ fn a_sandbox_may_be_in_several_networks_with_one_default_route() {
 }
 
 #[test]
-fn a_default_route_moves_without_a_gap_and_only_if_it_is_ours() {
+fn only_displaced_default_routes_are_replaced() {
     in_lab(async |lab| {
         let (red, blue) = (Net::new(1, &[(1, 1)]), Net::new(2, &[(2, 1)]));
         let one = one_host(lab, &[red.clone(), blue.clone()]).await;
@@ -79,7 +79,7 @@ fn a_default_route_moves_without_a_gap_and_only_if_it_is_ours() {
 }
 
 #[test]
-fn a_sandbox_that_is_none_is_refused_by_name() {
+fn invalid_attach_requests_are_rejected() {
     in_lab(async |lab| {
         let net = Net::new(1, &[(1, 1)]);
         let one = one_host(lab, std::slice::from_ref(&net)).await;
@@ -109,7 +109,7 @@ fn a_sandbox_that_is_none_is_refused_by_name() {
 }
 
 #[test]
-fn a_refused_attach_does_not_cost_a_change_of_the_desired_state() {
+fn failed_attach_still_applies_desired_state() {
     in_lab(async |lab| {
         let net = Net::new(1, &[(1, 1)]);
         let one = one_host(lab, std::slice::from_ref(&net)).await;
@@ -131,7 +131,7 @@ fn a_refused_attach_does_not_cost_a_change_of_the_desired_state() {
 }
 
 #[test]
-fn the_end_of_a_sandbox_is_told_and_its_detaching_is_not() {
+fn sandbox_exit_is_reported_but_not_detach() {
     in_lab(async |lab| {
         let net = Net::new(1, &[(1, 1), (2, 1)]);
         let one = one_host(lab, std::slice::from_ref(&net)).await;
@@ -153,7 +153,7 @@ fn the_end_of_a_sandbox_is_told_and_its_detaching_is_not() {
 }
 
 #[test]
-fn an_engine_moves_the_waiting_end_itself() {
+fn engine_can_move_veth_peer() {
     in_lab(async |lab| {
         let net = Net::new(1, &[(1, 1), (2, 1)]);
         let one = one_host(lab, std::slice::from_ref(&net)).await;
@@ -172,7 +172,7 @@ fn an_engine_moves_the_waiting_end_itself() {
 }
 
 #[test]
-fn a_socket_of_a_network_answers_on_its_gateway() {
+fn network_socket_receives_on_gateway() {
     in_lab(async |lab| {
         let net = Net::new(1, &[(1, 1)]);
         let one = one_host(lab, std::slice::from_ref(&net)).await;
@@ -189,7 +189,7 @@ fn a_socket_of_a_network_answers_on_its_gateway() {
 }
 
 #[test]
-fn a_network_whose_vni_is_taken_says_so_in_the_kernels_words() {
+fn vni_conflict_reports_kernel_error() {
     in_lab(async |lab| {
         let wire = lab.wire();
         let one = lab.host(1, &wire);
@@ -210,7 +210,7 @@ fn a_network_whose_vni_is_taken_says_so_in_the_kernels_words() {
 }
 
 #[test]
-fn a_sandbox_is_taken_as_its_engine_leaves_it_and_held_to_its_limits() {
+fn sandbox_gets_ipv6_limits_and_routes() {
     in_lab(async |lab| {
         let net = Net::new(1, &[(1, 1)]);
         let one = one_host(lab, std::slice::from_ref(&net)).await;

@@ -37,7 +37,7 @@ async fn heals(lab: &Lab, table: Table, damage: impl Fn(&Host, &Net)) {
 }
 
 #[test]
-fn a_deleted_tunnel_comes_back() {
+fn deleted_vxlan_device_is_restored() {
     in_lab(async |lab| {
         heals(lab, Table::Links, |host, net| {
             run(&host.network_namespace(net.id()), "ip link del vx0");
@@ -47,7 +47,7 @@ fn a_deleted_tunnel_comes_back() {
 }
 
 #[test]
-fn a_deleted_bridge_comes_back_with_its_ports() {
+fn deleted_bridge_is_restored_with_ports() {
     in_lab(async |lab| {
         heals(lab, Table::Ports, |host, net| {
             run(&host.network_namespace(net.id()), "ip link del br0");
@@ -57,7 +57,7 @@ fn a_deleted_bridge_comes_back_with_its_ports() {
 }
 
 #[test]
-fn a_port_that_fell_out_of_the_bridge_is_put_back() {
+fn unbridged_port_is_restored() {
     in_lab(async |lab| {
         heals(lab, Table::Ports, |host, net| {
             let port = format!("v{}", net.endpoint(1).short());
@@ -68,7 +68,7 @@ fn a_port_that_fell_out_of_the_bridge_is_put_back() {
 }
 
 #[test]
-fn deleted_neighbours_and_fdb_entries_come_back() {
+fn deleted_fdb_and_neighbours_are_restored() {
     in_lab(async |lab| {
         heals(lab, Table::Neighbours, |host, net| {
             run(&host.network_namespace(net.id()), "ip neigh flush dev vx0 nud permanent");
@@ -86,7 +86,7 @@ fn deleted_neighbours_and_fdb_entries_come_back() {
 }
 
 #[test]
-fn flushed_rules_come_back_in_the_host_and_in_the_network() {
+fn flushed_rules_are_restored() {
     in_lab(async |lab| {
         heals(lab, Table::Rules, |host, _| drop(run(&host.namespace, "nft flush ruleset"))).await;
     });
@@ -99,7 +99,7 @@ fn flushed_rules_come_back_in_the_host_and_in_the_network() {
 }
 
 #[test]
-fn a_deleted_namespace_is_put_back_with_its_ports() {
+fn unmounted_namespace_is_remounted() {
     in_lab(async |lab| {
         let (_wire, one, _two) = lab.two_hosts();
         let net = Net::new(1, &[(1, 1)]);
@@ -124,7 +124,7 @@ fn a_deleted_namespace_is_put_back_with_its_ports() {
 }
 
 #[test]
-fn a_rule_that_somebody_slipped_in_does_not_outlive_the_next_attach() {
+fn attach_removes_foreign_rule() {
     in_lab(async |lab| {
         let wire = lab.wire();
         let one = lab.host(1, &wire);

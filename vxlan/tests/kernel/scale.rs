@@ -8,7 +8,7 @@ use crate::lab::{Net, Underlay, in_lab, node, run};
 
 #[test]
 #[expect(clippy::print_stdout, reason = "the rate is what one runs it for")]
-fn two_thousand_remote_containers_are_programmed_within_seconds() {
+fn programs_2000_remote_endpoints_quickly() {
     const STATIONS: usize = 2000;
     in_lab(async |lab| {
         let wire = lab.wire();
@@ -51,7 +51,7 @@ fn two_thousand_remote_containers_are_programmed_within_seconds() {
 
 #[test]
 #[expect(clippy::print_stdout, reason = "the time is what one runs it for")]
-fn fifty_ports_are_attached_and_guarded_one_by_one() {
+fn attaches_50_ports() {
     const PORTS: u8 = 50;
     in_lab(async |lab| {
         let wire = lab.wire();

@@ -22,7 +22,7 @@ fn plain_ways_out(host: &Host, nets: &[&Net]) -> String {
 }
 
 #[test]
-fn an_encrypted_network_has_no_vxlan_device_and_no_socket_but_the_tunnels() {
+fn encrypted_network_has_no_plaintext_transport() {
     in_lab(async |lab| {
         let (_wire, one, _two) = lab.two_sealed_hosts(Underlay::V4);
         let net = Net::sealed(1, &[(1, 1), (2, 2)]);
@@ -69,7 +69,7 @@ fn an_encrypted_network_has_no_vxlan_device_and_no_socket_but_the_tunnels() {
 }
 
 #[test]
-fn without_a_tunnel_an_encrypted_network_stays_on_its_host_and_says_why() {
+fn missing_tunnel_fails_attach_with_reason() {
     in_lab(async |lab| {
         let wire = lab.wire();
         let one = lab.host(1, &wire);
@@ -95,7 +95,7 @@ fn without_a_tunnel_an_encrypted_network_stays_on_its_host_and_says_why() {
 }
 
 #[test]
-fn an_agent_without_a_tunnel_takes_an_encrypted_network_off_the_air_and_leaves_its_ports() {
+fn restart_without_tunnel_keeps_local_ports() {
     in_lab(async |lab| {
         let (_wire, one, _two) = lab.two_sealed_hosts(Underlay::V4);
         let net = Net::sealed(1, &[(1, 1), (2, 1), (3, 2)]);
@@ -155,7 +155,7 @@ async fn rid_of(lab: &Lab, net: Net, command: &str, wrong: &str, right: &str) {
 }
 
 #[test]
-fn a_vxlan_device_in_an_encrypted_network_is_removed() {
+fn vxlan_device_is_deleted_from_encrypted_network() {
     in_lab(async |lab| {
         let link = "ip link add vx0 type vxlan id 77 remote 192.0.2.2 dstport 4789";
         let command = format!("{link} && ip link set vx0 master br0 up");
@@ -164,7 +164,7 @@ fn a_vxlan_device_in_an_encrypted_network_is_removed() {
 }
 
 #[test]
-fn a_tap_in_a_plain_network_is_removed() {
+fn tap_is_deleted_from_plain_network() {
     in_lab(async |lab| {
         let command = "ip tuntap add tap0 mode tap multi_queue && ip link set tap0 master br0 up";
         rid_of(lab, Net::new(1, &[(1, 1)]), command, "tap0", "vx0").await;
@@ -172,7 +172,7 @@ fn a_tap_in_a_plain_network_is_removed() {
 }
 
 #[test]
-fn a_tap_that_cannot_serve_is_replaced() {
+fn incompatible_tap_is_replaced() {
     in_lab(async |lab| {
         let (_wire, one, _two) = lab.two_sealed_hosts(Underlay::V4);
         let net = Net::sealed(1, &[(1, 1)]);
@@ -192,7 +192,7 @@ fn a_tap_that_cannot_serve_is_replaced() {
 }
 
 #[test]
-fn an_encrypted_network_leaves_nothing_behind() {
+fn removed_encrypted_network_leaves_no_links() {
     in_lab(async |lab| {
         let (_wire, one, _two) = lab.two_sealed_hosts(Underlay::V4);
         let net = Net::sealed(1, &[(1, 1), (2, 2)]);

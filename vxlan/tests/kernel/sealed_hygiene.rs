@@ -24,7 +24,7 @@ fn strays(host: &Host) -> u64 {
 }
 
 #[test]
-fn the_tunnel_hears_everybody_but_its_own_networks_workloads_and_tracks_nobody() {
+fn tunnel_ports_block_containers_and_skip_conntrack() {
     in_lab(async |lab| {
         let (_wire, one, two) = lab.two_sealed_hosts(Underlay::V4);
         let mut net = Net::sealed(1, &[(1, 1)]);

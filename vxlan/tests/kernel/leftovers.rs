@@ -62,7 +62,7 @@ fn orphans_are_deleted_after_restart() {
         remains.resync = Duration::from_millis(500);
         let one = Host::start(remains);
         let path = one.runtime_dir.join(namespace_name(removed.id()));
-        eventually("only what is wanted is left", async || {
+        eventually("only the desired ports and namespaces remain", async || {
             let present = one.plane.present_ports().await.map_err(|error| error.to_string())?;
             let ports = present.get(&kept.id()).cloned().unwrap_or_default();
             let left = halves.iter().chain([&path]).filter(|path| path.exists()).count();
@@ -94,7 +94,7 @@ fn provisional_state_keeps_unknown_ports() {
         let inside = one.network_namespace(net.id());
         for _ in 0..4 {
             run(&inside, "echo 0 > /proc/sys/net/ipv4/ip_forward");
-            eventually("it is looked at", async || {
+            eventually("a resync restores the sysctl", async || {
                 let value = run(&inside, "cat /proc/sys/net/ipv4/ip_forward");
                 if value.trim() == "1" { Ok(()) } else { Err(value) }
             })

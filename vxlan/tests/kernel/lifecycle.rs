@@ -105,7 +105,7 @@ fn undesired_network_is_deleted_with_last_port() {
     in_lab(async |lab| {
         let Connected { one, net, .. } = connected(lab).await;
         one.desire(|desired| drop(desired.networks.remove(&net.id())));
-        eventually("the network is a leftover", async || {
+        eventually("the network is reported as undesired", async || {
             let status = one.plane.status().borrow().clone();
             match status.networks.get(&net.id()) {
                 Some(network) if !network.desired && network.ports.len() == 1 => Ok(()),
@@ -123,7 +123,7 @@ fn undesired_network_is_deleted_with_last_port() {
         );
 
         one.plane.detach(net.id(), net.endpoint(1)).await.unwrap();
-        eventually("the namespace goes", async || match path.exists() {
+        eventually("the namespace is deleted", async || match path.exists() {
             false => Ok(()),
             true => Err(format!("{:#?}", one.plane.status().borrow())),
         })
@@ -150,8 +150,8 @@ fn nothing_is_deleted_without_desired_state() {
         assert!(refused.is_err(), "{refused:?}");
         assert!(path.exists());
         one.desire(|_| {});
-        eventually("the namespace goes once it is known to be unwanted", async || {
-            if path.exists() { Err("it is still there".into()) } else { Ok(()) }
+        eventually("the namespace is deleted once the desired state is known", async || {
+            if path.exists() { Err("the namespace still exists".into()) } else { Ok(()) }
         })
         .await;
     });
@@ -206,7 +206,7 @@ fn egress_is_masqueraded_and_inbound_blocked() {
         // An internal network has no egress.
         red.internal = true;
         one.carry(&red, Underlay::V4);
-        eventually("the uplink goes", async || {
+        eventually("the uplink is deleted", async || {
             attempt(&one.namespace, "ip link show wfu010101010101").map_or(Ok(()), Err)
         })
         .await;
@@ -236,10 +236,11 @@ fn egress_passes_docker_firewall() {
         let sandbox = lab.namespace("sandbox");
         one.attach(net.spec(1, &sandbox)).await;
         let outside: IpAddr = "192.0.2.200".parse().unwrap();
-        eventually("the outside answers", async || probe(&sandbox, outside).map(drop)).await;
+        eventually("the external host replies", async || probe(&sandbox, outside).map(drop)).await;
         // Docker flushes the chain when it restarts.
         run(&one.namespace, "nft flush chain ip filter DOCKER-USER");
-        eventually("the outside answers again", async || probe(&sandbox, outside).map(drop)).await;
+        eventually("the external host replies again", async || probe(&sandbox, outside).map(drop))
+            .await;
     });
 }
 
@@ -265,11 +266,11 @@ fn firewall_exceptions_are_added_and_removed() {
         let sandbox = lab.namespace("sandbox");
         one.attach(net.spec(1, &sandbox)).await;
         let outside: IpAddr = "192.0.2.200".parse().unwrap();
-        eventually("the outside answers", async || probe(&sandbox, outside).map(drop)).await;
+        eventually("the external host replies", async || probe(&sandbox, outside).map(drop)).await;
 
         one.plane.detach(net.id(), net.endpoint(1)).await.unwrap();
         one.desire(|desired| drop(desired.networks.remove(&net.id())));
-        eventually("the firewall is as it was", async || {
+        eventually("the firewall exceptions are removed", async || {
             let rules = ["ip fw1", "inet fw2"]
                 .map(|table| run(&one.namespace, &format!("nft list table {table}")));
             if rules.concat().contains("weft") { Err(rules.concat()) } else { Ok(()) }

@@ -143,7 +143,10 @@ fn private_and_vepa_modes_isolate_containers() {
         assert!(lan.meet(&sandboxes).is_err());
         lan.reach_the_machine(&sandboxes);
         run(&lan.wire, "bridge link set dev h1 hairpin on");
-        eventually("containers meet by way of the switch", async || lan.meet(&sandboxes)).await;
+        eventually("the containers reach each other through the switch", async || {
+            lan.meet(&sandboxes)
+        })
+        .await;
     });
 }
 
@@ -184,7 +187,7 @@ fn ports_are_adopted_and_losses_reported() {
         lan.host = lan.host.restart().await;
         assert_eq!(lan.host.plane.present_ports().await.unwrap()[&net], all);
         let status = lan.host.plane.status();
-        eventually("the new agent has its ports", async || {
+        eventually("the restarted agent reports the ports", async || {
             let status = status.borrow().clone();
             match status.networks.get(&net).map(|network| network.ports == all) {
                 Some(true) => Ok(()),
@@ -221,7 +224,7 @@ fn ports_are_adopted_and_losses_reported() {
         assert!(gone.try_recv().is_err());
         lan.host.desire(|desired| desired.networks.clear());
         let path = lan.host.runtime_dir.join(namespace_name(net));
-        eventually("the network is gone", async || match path.exists() {
+        eventually("the namespace is deleted", async || match path.exists() {
             false => Ok(()),
             true => Err(path.display().to_string()),
         })
@@ -238,7 +241,7 @@ fn purge_deletes_ports() {
         lan.host.desire(|desired| desired.networks.clear());
         lan.host.plane.purge(lan.net.id()).await.unwrap();
         let path = lan.host.runtime_dir.join(namespace_name(lan.net.id()));
-        eventually("nothing is left", async || {
+        eventually("the ports and namespace are deleted", async || {
             let links = sandboxes.iter().map(|sandbox| run(sandbox, "ip -o link"));
             let links: String = links.collect();
             match links.lines().count() == 2 && !path.exists() {
@@ -265,7 +268,7 @@ fn parentless_network_is_isolated() {
             lan.host.plane.detach(lan.net.id(), lan.net.endpoint(container)).await.unwrap();
         }
         let path = lan.host.runtime_dir.join(namespace_name(lan.net.id()));
-        eventually("nothing is left", async || match path.exists() {
+        eventually("the namespace is deleted", async || match path.exists() {
             false => Ok(()),
             true => Err(path.display().to_string()),
         })
@@ -285,9 +288,9 @@ fn invalid_parents_are_rejected() {
         let parents = Parents::new(host.clone());
         let bridge = MacvlanMode::Bridge;
         for (name, mtu, words) in [
-            ("eth9", None, &["eth9", "no interface"][..]),
-            ("eth9.50", None, &["no interface eth9", "eth9.50"]),
-            ("eth0.5000", None, &["no interface eth0.5000"]),
+            ("eth9", None, &["eth9", "does not exist"][..]),
+            ("eth9.50", None, &["interface eth9 does not exist", "eth9.50"]),
+            ("eth0.5000", None, &["interface eth0.5000 does not exist"]),
             ("other7.5", None, &["other7 is down", "ip link set other7 up"]),
             ("lo", None, &["lo", "loopback"]),
             ("port7", None, &["port7", "br7"]),
@@ -325,7 +328,7 @@ fn invalid_parents_are_rejected() {
         assert_eq!(gone.recv().await.unwrap(), first);
         let other = lab.namespace("sandbox2");
         let refused = lan.host.plane.attach(lan.spec(2, &other)).await.unwrap_err();
-        assert!(refused.to_string().contains("no interface eth0"), "{refused}");
+        assert!(refused.to_string().contains("interface eth0 does not exist"), "{refused}");
     });
 }
 

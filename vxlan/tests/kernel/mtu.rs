@@ -123,7 +123,7 @@ fn hidden_sandbox_does_not_block_mtu_change() {
             status.networks[&net.id()].tables[&Table::Mtu].error.clone()
         };
         let endpoint = net.endpoint(1).to_string();
-        eventually("the table names the endpoint", async || match error() {
+        eventually("the MTU table's error names the endpoint", async || match error() {
             Some(error) if error.contains(&endpoint) => Ok(()),
             other => Err(format!("{other:?}")),
         })

@@ -65,7 +65,7 @@ fn moved_address_updates_neighbour_caches() {
             sandboxes.push(sandbox);
         }
         let knows = async |mac: MacAddr| {
-            eventually(&format!("container 1 knows {mac}"), async || {
+            eventually(&format!("container 1 has a neighbour entry with {mac}"), async || {
                 let entries = run(&sandboxes[0], "ip neigh show dev eth0");
                 let found = net.ips(2).map(|ip| {
                     let entry = format!("{ip} lladdr {mac} ");
@@ -119,7 +119,7 @@ fn ipv4_network_allows_mtu_below_1280() {
         for mtu in [600, 1400, 1250] {
             narrow(mtu);
             one.settled(net.id()).await;
-            eventually("the sandbox follows", async || {
+            eventually("the sandbox has the new MTU", async || {
                 let link = run(&sandbox, "ip link show eth0");
                 if link.contains(&format!("mtu {mtu} ")) { Ok(()) } else { Err(link) }
             })

@@ -67,9 +67,9 @@ fn policy_applies_to_local_and_remote_clients() {
         let policy = net.denying(&[1, 3], 2, Some(80));
         two.desire_network(net.id(), |network| network.policy = policy);
         let [v4, v6] = net.ips(2);
-        eventually("the policy is in force", async || {
+        eventually("the policy is applied", async || {
             let answer = connect(&near, (v4, 81).into());
-            if answer.is_err() { Ok(()) } else { Err("it connects".into()) }
+            if answer.is_err() { Ok(()) } else { Err("the connection succeeded".into()) }
         })
         .await;
         for (from, own) in [(&far, 1), (&near, 3)] {
@@ -106,7 +106,7 @@ fn policy_applies_to_local_and_remote_clients() {
         assert_eq!(two.operations(), 0, "{:#?}", two.plane.status().borrow());
 
         two.desire_network(net.id(), |network| network.policy = NetworkPolicy::default());
-        eventually("all is open again", async || {
+        eventually("the policy is removed", async || {
             connect(&far, (v4, 81).into()).map(drop).map_err(|error| error.to_string())
         })
         .await;
@@ -134,7 +134,7 @@ fn policy_change_does_not_reload_rules() {
             let policy = net.denying(&[1], 2, allowed);
             one.desire_network(net.id(), |network| network.policy = policy);
             let inside = one.network_namespace(net.id());
-            eventually("its elements are there", async || {
+            eventually("the policy's set elements are installed", async || {
                 let set = run(&inside, "nft list ruleset");
                 let (_, set) = set.split_once("set allowed4").ok_or("no rules")?;
                 let (set, _) = set.split_once('}').unwrap();

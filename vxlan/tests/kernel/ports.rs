@@ -121,7 +121,7 @@ fn failed_attach_still_applies_desired_state() {
             one.desire_network(net.id(), |network| network.mtu = mtu);
             let refused = one.plane.attach(spec.clone()).await;
             assert!(matches!(refused, Err(AttachError::IfnameTaken { .. })), "{refused:?}");
-            eventually("the change is made", async || {
+            eventually("the new MTU is applied", async || {
                 let link = run(&inside, "ip -o link show br0");
                 if link.contains(&format!("mtu {mtu} ")) { Ok(()) } else { Err(link) }
             })
@@ -164,7 +164,8 @@ fn engine_can_move_veth_peer() {
         let path = docker.path().display();
         run(&one.namespace, &format!("ip link set {} netns {path} name eth0", attached.ifname));
         run(&docker, "ip addr add 10.1.0.2/24 dev eth0 && ip link set eth0 up");
-        eventually("the moved end answers", async || probe(&mine, net.ips(2)[0]).map(drop)).await;
+        eventually("the moved interface replies", async || probe(&mine, net.ips(2)[0]).map(drop))
+            .await;
         // A repeated attach accepts the moved interface.
         one.attach(spec).await;
         ping(&mine, net.ips(2)[0]).unwrap();

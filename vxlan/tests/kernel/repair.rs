@@ -112,7 +112,7 @@ fn unmounted_namespace_is_remounted() {
         run(&one.namespace, &format!("umount -l {0} && rm {0}", path.display()));
         // Any change wakes the network's task.
         one.desire_network(net.id(), |network| network.mtu -= 1);
-        eventually("it is there again", async || {
+        eventually("the namespace is remounted", async || {
             let namespace = weft_vxlan::Namespace::open(&path).map_err(|e| e.to_string())?;
             crate::lab::attempt(&namespace, "ip link show vx0 && ip link show br0").map(drop)
         })

@@ -93,7 +93,7 @@ pub(crate) async fn eventually_within(
             Ok(()) => return,
             Err(state) => state,
         };
-        assert!(Instant::now() < deadline, "not in time: {what}\n{state}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}\n{state}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -7,7 +7,7 @@ use weft_vxlan::RemoteEndpoint;
 use crate::lab::{Net, Underlay, in_lab, node, run};
 
 #[test]
-#[expect(clippy::print_stdout, reason = "the rate is what one runs it for")]
+#[expect(clippy::print_stdout, reason = "the test reports the measured rate")]
 fn programs_2000_remote_endpoints_quickly() {
     const STATIONS: usize = 2000;
     in_lab(async |lab| {
@@ -50,7 +50,7 @@ fn programs_2000_remote_endpoints_quickly() {
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "the time is what one runs it for")]
+#[expect(clippy::print_stdout, reason = "the test reports the measured latency")]
 fn attaches_50_ports() {
     const PORTS: u8 = 50;
     in_lab(async |lab| {

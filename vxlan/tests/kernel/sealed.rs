@@ -79,7 +79,7 @@ fn missing_tunnel_fails_attach_with_reason() {
         let refused = one.plane.attach(net.spec(1, &sandbox)).await;
         let Err(AttachError::NotReady { reason, .. }) = refused else { panic!("{refused:?}") };
         assert!(reason.contains("encrypted networks"), "{reason}");
-        assert!(reason.contains("switch encryption on"), "{reason}");
+        assert!(reason.contains("enable encryption"), "{reason}");
         assert!(attempt(&sandbox, "ip link show eth0").is_err());
 
         let status = one.plane.status().borrow().clone();
@@ -109,16 +109,16 @@ fn restart_without_tunnel_keeps_local_ports() {
         let remains = one.crash().await;
         let one = Host::start(Remains { sealed: None, ..remains });
         let inside = one.network_namespace(net.id());
-        eventually("the TAP goes", async || match run(&inside, "ip -o link") {
+        eventually("the TAP is deleted", async || match run(&inside, "ip -o link") {
             links if links.contains("tap0") => Err(links),
             _ => Ok(()),
         })
         .await;
-        eventually("the table of links says why", async || {
+        eventually("the links table reports the missing tunnel", async || {
             let status = one.plane.status().borrow().clone();
             let links = status.networks.get(&net.id()).and_then(|n| n.tables.get(&Table::Links));
             match links.and_then(|table| table.error.as_ref()) {
-                Some(error) if error.contains("the sealed tunnel not available") => Ok(()),
+                Some(error) if error.contains("encryption tunnel not available") => Ok(()),
                 _ => Err(format!("{status:#?}")),
             }
         })
@@ -135,7 +135,7 @@ async fn rid_of(lab: &Lab, net: Net, command: &str, wrong: &str, right: &str) {
     one.settled(net.id()).await;
     let inside = one.network_namespace(net.id());
     let gone = async || {
-        eventually(&format!("{wrong} goes and {right} stays"), async || {
+        eventually(&format!("{wrong} is deleted and {right} exists"), async || {
             let links = run(&inside, "ip -o link");
             match !links.contains(wrong) && links.contains(right) {
                 true => Ok(()),
@@ -204,7 +204,7 @@ fn removed_encrypted_network_leaves_no_links() {
         let held = one.network_namespace(net.id());
         one.desire(|desired| drop(desired.networks.remove(&net.id())));
         one.plane.detach(net.id(), net.endpoint(1)).await.unwrap();
-        eventually("the network goes", async || match one.plane.namespace(net.id()) {
+        eventually("the namespace is deleted", async || match one.plane.namespace(net.id()) {
             Err(_) => Ok(()),
             Ok(_) => Err(format!("{:#?}", one.plane.status().borrow())),
         })

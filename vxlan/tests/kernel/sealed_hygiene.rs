@@ -46,9 +46,11 @@ fn tunnel_ports_block_containers_and_skip_conntrack() {
         for port in [6791, 6792] {
             let (heard, before) = (strays(&one), refused(&one));
             send(&sandbox, port);
-            eventually("the host drops it", async || match refused(&one) - before {
-                0 => Err(run(&one.namespace, "nft list table inet weft")),
-                _ => Ok(()),
+            eventually("the host firewall drops the packet", async || {
+                match refused(&one) - before {
+                    0 => Err(run(&one.namespace, "nft list table inet weft")),
+                    _ => Ok(()),
+                }
             })
             .await;
             assert_eq!(strays(&one), heard);
@@ -60,7 +62,7 @@ fn tunnel_ports_block_containers_and_skip_conntrack() {
         for port in [6791, 6792] {
             let heard = strays(&one);
             send(&two.namespace, port);
-            eventually("the tunnel drops it", async || match strays(&one) - heard {
+            eventually("the tunnel drops the packet", async || match strays(&one) - heard {
                 0 => Err(format!("{:#?}", one.tunnel.as_ref().unwrap().handle.counters())),
                 _ => Ok(()),
             })

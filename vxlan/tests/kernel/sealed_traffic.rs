@@ -10,7 +10,7 @@ use crate::{
     tunnels::{LANES, PORT, introduce},
 };
 
-/// Container 1 of a network on host 1, and container 2 on host 2, that reach each other.
+/// Two connected hosts on one network, with container 1 on host 1 and container 2 on host 2.
 struct Pair {
     wire: Namespace,
     one: Host,
@@ -50,7 +50,7 @@ impl Pair {
         }
     }
 
-    /// Sealed packets of the network that host 1 sends while `action` lasts.
+    /// Returns the number of encrypted packets that host 1 sends on the network during `action`.
     fn sent(&self, action: impl FnOnce()) -> u64 {
         let tunnel = self.one.tunnel.as_ref().unwrap();
         let before = tunnel.sent(self.net.id());
@@ -61,7 +61,7 @@ impl Pair {
 
 const MARK: &[u8] = b"not to be seen by anybody";
 
-/// Host 1's sandbox sends host 2's a marked packet each way over both families.
+/// Pings container 2 over IPv4 and IPv6 with a recognisable payload.
 fn send_marks(sandbox: &Namespace, net: &Net) {
     let pattern: String = MARK[..16].iter().map(|byte| format!("{byte:02x}")).collect();
     for ip in net.ips(2) {
@@ -69,14 +69,15 @@ fn send_marks(sandbox: &Namespace, net: &Net) {
     }
 }
 
-/// What of a network shows in `frames`.
+/// Returns the kinds of overlay data that appear in plaintext in `frames`.
 fn shown(frames: &[Vec<u8>], net: &Net) -> Vec<&'static str> {
     let bytes = |ip: IpAddr| match ip {
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
     };
     let ([near, _], [v4, v6]) = (net.ips(1).map(bytes), net.ips(2).map(bytes));
-    // Four bytes turn up in ciphertext by chance: there it takes both addresses of a header.
+    // Four bytes can occur in ciphertext by chance, so encrypted frames are searched for address
+    // pairs.
     let pairs = [[&near[..], &v4].concat(), [&v4[..], &near].concat()];
     let inner: [(&str, &[&[u8]]); 6] = [
         ("mark", &[&MARK[..16]]),
@@ -94,7 +95,7 @@ fn shown(frames: &[Vec<u8>], net: &Net) -> Vec<&'static str> {
     shown.map(|(name, _)| *name).collect()
 }
 
-/// Whether a frame is a datagram to one of a tunnel's ports.
+/// Returns whether a frame is a UDP datagram to a tunnel port.
 fn is_sealed(frame: &[u8]) -> bool {
     let (protocol, ports) = match frame.get(12..14) {
         Some([0x08, 0x00]) => (frame.get(23), 34),
@@ -110,7 +111,7 @@ fn nothing_shows_on_the_underlay(underlay: Underlay) {
         let pair = Pair::connected(lab, Net::sealed(1, &[(1, 1), (2, 2)]), underlay).await;
         let capture = Capture::on(&pair.wire);
         send_marks(&pair.sandboxes[0], &pair.net);
-        // As large as the MTU allows, too.
+        // Also send the largest packet that the MTU allows.
         let payload = 1500 - underlay.overhead() - 32 - 28;
         run(&pair.sandboxes[0], &format!("ping -n -c 1 -W 2 -M do -s {payload} 10.1.0.2"));
         let frames = capture.frames();
@@ -182,7 +183,7 @@ fn neighbours_are_answered_here_and_what_nobody_has_is_not_sealed() {
                 let _ = attempt(sandbox, &format!("ping -n -c 2 -i 0.2 -W 1 {unknown}"));
             }
             let _ = attempt(sandbox, "ping -n -b -c 1 -W 1 10.1.0.255");
-            // A container that has an address but no place.
+            // A destination with a neighbour entry but no FDB entry.
             let entry = "10.1.0.98 lladdr 02:00:00:00:00:98 dev eth0 nud permanent";
             run(sandbox, &format!("ip neigh replace {entry}"));
             let _ = attempt(sandbox, "ping -n -c 2 -i 0.2 -W 1 10.1.0.98");
@@ -204,7 +205,7 @@ fn multicast_is_sealed_for_the_hosts_of_the_network_if_asked_for() {
         }
         let answer = run(&sandboxes[0], "ping -n -b -c 1 -W 2 10.1.0.255");
         assert!(answer.contains("10.1.0.2"), "{answer}");
-        // What comes out at the other end: group traffic, but no question who has an address.
+        // The remote host receives broadcasts, but no ARP or neighbour solicitations.
         let capture = Capture::on(&two.network_namespace(net.id()));
         let _ = probe(&sandboxes[0], "10.1.0.99".parse().unwrap());
         let _ = probe(&sandboxes[0], "fd00:1::99".parse().unwrap());
@@ -243,7 +244,7 @@ fn a_restarted_agent_adopts_the_tap_and_streams_go_on() {
     });
 }
 
-/// Does `damage` to host 1's TAP and waits until it is repaired, counted, and carries again.
+/// Applies `damage` to host 1's TAP, then waits until the drift is counted and traffic resumes.
 fn heals(damage: &'static str) {
     in_lab(async move |lab| {
         let pair = Pair::connected(lab, Net::sealed(1, &[(1, 1), (2, 2)]), Underlay::V4).await;
@@ -290,7 +291,7 @@ fn an_agent_that_has_heard_of_nobody_yet_forgets_no_container() {
             one.desire_network(net.id(), |network| {
                 network.provisional = provisional;
                 network.remotes.clear();
-                // What tells that the pass has been made.
+                // The MTU change shows when the pass has run.
                 network.mtu -= 1;
             });
         };
@@ -322,14 +323,14 @@ fn a_deleted_namespace_is_put_back_and_served() {
         let lost = one.network_namespace(net.id());
         let path = lost.path().display();
         run(&one.namespace, &format!("umount -l {path} && rm {path}"));
-        // Anything that wakes the network's task.
+        // Any change wakes the network's task.
         one.desire_network(net.id(), |network| network.mtu -= 1);
         eventually("it is mounted again", async || match Namespace::open(lost.path()) {
             Ok(now) if now.is(&lost) => Ok(()),
             other => Err(format!("{other:?}")),
         })
         .await;
-        // Neither its port nor its TAP has gone.
+        // The port and the TAP both survived.
         served(one, net).await;
         pair.reach_each_other().await;
     });

@@ -12,7 +12,7 @@ use weft_vxlan::{Namespace, NetlinkError};
 
 use crate::lab::{Net, eventually};
 
-/// A TCP connection from container 1 to container 2 that is never idle.
+/// A TCP connection that continuously sends data from container 1 to container 2.
 pub(crate) struct Stream {
     received: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,

@@ -10,7 +10,7 @@ fn this_system_has_all_that_is_needed() {
 #[test]
 fn a_system_without_nft_is_told_to_install_it() {
     in_lab(async |lab| {
-        // The probe looks for nft where everybody does; here there is none.
+        // Hide `nft` in every standard directory.
         let bare = lab.namespace("bare");
         for dir in ["/usr/sbin", "/usr/bin", "/sbin", "/bin"] {
             if std::path::Path::new(dir).join("nft").exists() {
@@ -51,7 +51,7 @@ fn the_underlay_is_found_by_the_vtep_and_the_default_route() {
         let elsewhere = Underlay::of("192.0.2.99".parse().unwrap(), &[], &host);
         assert!(matches!(elsewhere, Err(UnderlayError::NoSuchAddress { .. })));
 
-        // The MTU is that of the way to the others: by what address a host is known says nothing of it.
+        // The MTU comes from the egress interface towards the peers, not from the VTEP's interface.
         run(&host, "ip addr add 203.0.113.7/32 dev lo");
         let mtu = |peers: &[&str]| {
             let peers: Vec<_> = peers.iter().map(|peer| peer.parse().unwrap()).collect();
@@ -77,11 +77,11 @@ fn another_address_takes_the_place_of_one_that_has_gone() {
         }
         let subnet = "192.0.2.0/24".parse().unwrap();
         let found = || successor("eth0", subnet, &host).unwrap().map(|vtep| vtep.to_string());
-        // A lease that has run out leaves nothing behind for a moment: no other interface will do.
+        // After a DHCP lease expires, an unrelated interface's address must not be chosen.
         assert_eq!(found(), None);
         run(&host, "ip addr add 198.51.100.9/24 dev eth0");
         assert_eq!(found().as_deref(), Some("198.51.100.9"));
-        // The interface has become the port of a bridge.
+        // The interface is enslaved to a bridge, which takes over the subnet.
         run(&host, "ip link add br0 type bridge && ip link set eth0 master br0");
         run(&host, "ip link set br0 up && ip addr add 192.0.2.62/24 dev br0");
         assert_eq!(found().as_deref(), Some("192.0.2.62"));

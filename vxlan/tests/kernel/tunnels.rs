@@ -18,7 +18,7 @@ use weft_vxlan::{Namespace, NamespaceError};
 
 use crate::lab::{Host, Lab, Underlay, eventually, node};
 
-/// The tunnel of one host.
+/// The encryption tunnel of one test host.
 pub(crate) struct LabTunnel {
     pub(crate) handle: Tunnel,
     pub(crate) underlay: Underlay,
@@ -54,12 +54,12 @@ impl LabTunnel {
         Self { handle, underlay, members }
     }
 
-    /// Where it receives.
+    /// Returns the tunnel's UDP ports.
     pub(crate) fn ports(&self) -> impl Iterator<Item = u16> {
         PORT..PORT + u16::from(LANES)
     }
 
-    /// Sealed packets of `network` that it has sent.
+    /// Returns the number of encrypted packets that the tunnel has sent on `network`.
     pub(crate) fn sent(&self, network: NetworkId) -> u64 {
         let counters = self.handle.counters();
         counters.networks.get(&network).map_or(0, |traffic| traffic.sealed_packets)
@@ -82,7 +82,7 @@ impl LabTunnel {
     }
 }
 
-/// Gives the two hosts a session that they have not had before, as every restart does.
+/// Installs a new session key on both hosts, as a handshake would after each restart.
 pub(crate) fn introduce(one: &Host, two: &Host) {
     static SESSIONS: AtomicU8 = AtomicU8::new(0);
     let secret = [SESSIONS.fetch_add(1, Ordering::Relaxed); 32];
@@ -91,7 +91,7 @@ pub(crate) fn introduce(one: &Host, two: &Host) {
 }
 
 impl Lab {
-    /// Two hosts with tunnels that know each other.
+    /// Creates two hosts whose tunnels share a session.
     pub(crate) fn two_sealed_hosts(&self, underlay: Underlay) -> (Namespace, Host, Host) {
         let wire = self.wire();
         let host = |n| self.host_with(n, &wire, Some(underlay));
@@ -101,7 +101,7 @@ impl Lab {
     }
 }
 
-/// Waits until a tunnel that has ended is gone.
+/// Waits until a stopped tunnel has released its UDP port.
 pub(crate) async fn ports_are_free(namespace: &Namespace, ip: IpAddr) {
     eventually("the data ports are free", async || {
         let bind = || Ok::<_, NamespaceError>(UdpSocket::bind((ip, PORT)).map(drop));

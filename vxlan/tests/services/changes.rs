@@ -23,7 +23,7 @@ fn a_udp_sender_follows_a_moved_backend_and_comes_back_after_there_was_none() {
         serve(11, lab.sandbox(11), 8080);
         for vip in VIPS {
             lab.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
-            // One port, all the time: the kernel never takes it for another flow by itself.
+            // A fixed source port keeps the same conntrack entry alive.
             let sender = Sender::start(lab.sandbox(1), (vip, 80));
             let finds = async |container: u8| {
                 let since = Instant::now();
@@ -35,7 +35,7 @@ fn a_udp_sender_follows_a_moved_backend_and_comes_back_after_there_was_none() {
                     },
                 )
                 .await;
-                // Long before the kernel forgets a flow by itself.
+                // This is well below conntrack's UDP timeout.
                 assert!(since.elapsed() < Duration::from_secs(10), "{:?}", since.elapsed());
             };
             finds(2).await;
@@ -49,7 +49,7 @@ fn a_udp_sender_follows_a_moved_backend_and_comes_back_after_there_was_none() {
             .await;
             lab.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
             finds(2).await;
-            // And when there was not even a frontend.
+            // The flow also recovers after the frontend itself was removed.
             lab.one.withdraw();
             eventually("the sender is refused", async || match sender.ask(8) {
                 Err(Silence::Refused) => Ok(()),
@@ -147,7 +147,7 @@ fn a_client_whom_nobody_has_answered_gets_another_backend() {
                 (asked > 0).then_some(()).ok_or_else(|| "no connection".into())
             })
             .await;
-            // What it sends again, a second later, finds the other one.
+            // The SYN retransmitted a second later reaches the new backend.
             lab.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
             assert_eq!(asked.await.unwrap().unwrap().container, 2);
         }
@@ -159,7 +159,7 @@ fn a_client_whom_a_backend_refuses_asks_again_and_may_get_another_one() {
     in_lab(&[1, 2, 11], async |lab| {
         serve(2, lab.sandbox(2), 8080);
         for vip in VIPS {
-            // Nobody listens there.
+            // Container 11 has no listener.
             lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
             assert_eq!(ask(lab.sandbox(1), Protocol::Tcp, (vip, 80)), Err(Silence::Refused));
             let before = connections(&lab, vip).await;
@@ -176,7 +176,7 @@ fn a_client_whom_a_backend_refuses_asks_again_and_may_get_another_one() {
     });
 }
 
-/// How many connections `vip` has had.
+/// Returns the total number of connections to `vip`.
 async fn connections(lab: &Lab, vip: IpAddr) -> u64 {
     let counters = lab.one.plane.counters(net()).await.unwrap();
     counters.iter().filter(|(frontend, _)| frontend.ip == vip).map(|(_, c)| c.connections).sum()
@@ -216,12 +216,13 @@ fn a_client_keeps_its_backend_as_long_as_it_has_it() {
             let kept = containers(10);
             assert_eq!(kept.len(), 1, "{kept:?}");
             let kept = *kept.first().unwrap();
-            // Others come, and one that is not its own goes.
+            // Adding backends or removing other backends does not move the client.
             lab.serve(&service(&[2, 3, 11, 12]).balance(1)).await;
             assert_eq!(containers(10), [kept].into());
             lab.serve(&service(&[kept, 12]).balance(1)).await;
             assert_eq!(containers(10), [kept].into());
-            // Its own goes, and comes back too late.
+            // Removing the client's backend moves the client, which stays moved when the backend
+            // returns.
             lab.serve(&service(&[11, 12]).balance(1)).await;
             let next = containers(10);
             assert!(next.len() == 1 && !next.contains(&kept), "{next:?}");
@@ -245,7 +246,7 @@ fn an_affinity_ends_with_its_time() {
         lab.serve(&service.balance(1)).await;
         let seen = tokio::sync::Mutex::new(BTreeSet::new());
         eventually("another backend is drawn", async || {
-            // Asked again sooner, it would never end.
+            // Wait longer than the timeout, because each request refreshes the affinity.
             tokio::time::sleep(Duration::from_millis(1100)).await;
             let answer = ask(lab.sandbox(1), Protocol::Tcp, (VIPS[0], 80)).unwrap();
             let mut seen = seen.lock().await;
@@ -270,7 +271,7 @@ fn backends_get_what_their_weight_says() {
             answers.into_iter().map(|answer| answer.unwrap().container).collect();
         let share = |container| containers.iter().filter(|found| **found == container).count();
         assert_eq!(share(11), 0);
-        // Four standard deviations of a fair draw.
+        // The range is four standard deviations around the expected 300.
         assert!((265..=335).contains(&share(2)), "{}", share(2));
     });
 }
@@ -287,7 +288,7 @@ fn what_was_needed_for_translation_goes_with_the_last_connection() {
         old.goes_on().unwrap();
         assert!(listed().contains("10.1.0.11"), "{}", listed());
         drop(old);
-        // Connections that were closed are tracked for a while still.
+        // Conntrack keeps closed connections for a while, so delete them.
         run(&inside, "conntrack -D -p tcp");
         lab.serve(&Service::new(80, 8080, &[]).balance(1)).await;
         eventually("nothing is left of it", async || {

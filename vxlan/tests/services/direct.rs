@@ -1,4 +1,4 @@
-//! Clients of a service that ask its backends themselves as well.
+//! Tests of clients that connect to a service's backends directly as well as through its VIP.
 
 use weft_model::Protocol;
 
@@ -14,7 +14,7 @@ fn what_goes_to_a_backend_itself_goes_on() {
             serve(container, lab.sandbox(container), 8080);
         }
         lab.serve(&Service::new(80, 8080, &[2, 3, 11]).balance(1)).await;
-        // Its own members among them.
+        // Some of the clients are backends themselves.
         for (client, container) in [(1, 2), (1, 11), (2, 3), (2, 11), (11, 2)] {
             for (family, ip) in ips(container).into_iter().enumerate() {
                 for protocol in [Protocol::Tcp, Protocol::Udp] {
@@ -25,7 +25,7 @@ fn what_goes_to_a_backend_itself_goes_on() {
                 }
             }
         }
-        // What has come from another host's container is not lifted again.
+        // Only the client's host redirects the connection through its gateway.
         let tracked = run(&lab.one.network_namespace(), "conntrack -L -s 10.1.0.11 2>&1");
         assert!(!tracked.contains("dst=10.1.0.2 "), "{tracked}");
         let tracked = run(&lab.two.network_namespace(), "conntrack -L -s 10.1.0.11 2>&1");
@@ -65,7 +65,7 @@ fn one_source_port_serves_for_a_virtual_address_and_for_every_backend() {
                         assert_eq!(found.map(|answer| answer.container), Ok(container), "{to:?}");
                     }
                 }
-                // And the other way round: those to the virtual address come second.
+                // Repeat in the opposite order, with the VIP connections last.
                 for source in first + 1000..first + 1020 {
                     for container in [2, 3, 11] {
                         let to = (ips(container)[family], 8080);
@@ -127,7 +127,7 @@ fn what_is_fragmented_on_its_way_to_a_backend_and_back_is_whole_there() {
         }
         lab.serve(&Service::new(80, 8080, &[2, 11]).balance(1)).await;
         for ip in [2, 11].into_iter().flat_map(ips) {
-            // The service's port, and one that is the backend's alone.
+            // Test the service's target port and a port that is not part of the service.
             for port in [8080, 9090] {
                 let sender = Sender::start(lab.sandbox(1), (ip, port));
                 for length in [8, 5_000, 20_000] {
@@ -145,7 +145,7 @@ fn the_gateway_remembers_a_container_for_days_after_its_last_request() {
         serve(2, lab.sandbox(2), 8080);
         lab.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
         let inside = lab.one.network_namespace();
-        // Of the only client, in milliseconds.
+        // Returns the remaining lifetime of the client's set element in milliseconds.
         let left = || -> u64 {
             let listing = run(&inside, "nft list set bridge weft-services clients");
             let mine = listing.split(mac(1).to_string().as_str()).nth(1);

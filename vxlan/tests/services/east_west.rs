@@ -29,7 +29,7 @@ fn connections_spread_over_backends_on_both_hosts_which_see_the_client() {
                         assert_eq!(client, ips(1)[family]);
                         *shares.entry(container).or_default() += 1.0;
                     }
-                    // 99.99 % of fair spreads over three are below (two degrees of freedom).
+                    // Chi-squared test with two degrees of freedom, at the 99.99% level.
                     let chi: f64 = shares.values().map(|n| (n - 100.0).powi(2) / 100.0).sum();
                     assert!(
                         shares.len() == 3 && chi < 18.4,
@@ -40,7 +40,7 @@ fn connections_spread_over_backends_on_both_hosts_which_see_the_client() {
         }
         let counters = lab.one.plane.counters(crate::lab::net()).await.unwrap();
         for (frontend, counters) in &counters {
-            // A port that a client of UDP takes again soon is no new flow.
+            // A UDP client that soon reuses a source port does not create a new flow.
             let least = if frontend.protocol == Protocol::Tcp { 600 } else { 500 };
             assert!((least..=600).contains(&counters.connections), "{frontend}: {counters:?}");
             assert!(counters.requests.bytes > 0 && counters.answers.bytes > 0, "{counters:?}");
@@ -122,7 +122,8 @@ fn a_virtual_address_answers_pings_and_is_nobodys_source() {
         }
         let inside = lab.one.network_namespace();
         for (family, vip) in VIPS.into_iter().enumerate() {
-            // The neighbours of the virtual address have the longest prefix in common with it.
+            // Source address selection would prefer the VIP for adjacent addresses (longest prefix
+            // match).
             for container in [1, 11, 199, 201] {
                 let route = run(&inside, &format!("ip route get {}", ips(container)[family]));
                 assert!(!route.contains(&vip.to_string()), "{route}");

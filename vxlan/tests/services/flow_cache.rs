@@ -17,7 +17,8 @@ fn busy_flows_skip_the_gateway_with_right_checksums_and_are_counted() {
             serve(container, lab.sandbox(container), 8080);
         }
         let inside = lab.one.network_namespace();
-        // A checksum that was left to the device is finished behind the cache, and checked.
+        // Disable offloads, so that checksums are completed after the cache and verified by the
+        // receiver.
         let links = "$(ip -o link show type veth | grep -o ' v[0-9a-f]*@' | tr -d @) vx0";
         run(&inside, &format!("for link in {links}; do ethtool -K $link tx off; done"));
         for (offload, port, backend) in
@@ -66,7 +67,7 @@ fn packets_that_differ_from_their_flow_are_judged_by_the_slow_path() {
         serve(2, lab.sandbox(2), 8080);
         lab.one.serve(&service(None, &[2]).balance(1)).await;
         let client = lab.sandbox(1);
-        // By their lengths, so that no time passes between a hit and them.
+        // Select the forged packets by length, so that they can directly follow a cache hit.
         run(
             client,
             &format!(
@@ -97,7 +98,7 @@ fn malformed_packets_teach_no_way_past_a_rule_about_ports() {
              nft add rule netdev seen in ip length 2000 counter
              nft add rule netdev seen in udp dport 9 counter",
         );
-        // As a policy does it, in a table whose name does not turn the cache off.
+        // Emulate a policy rule, in a table whose name does not disable the cache.
         run(
             &lab.one.network_namespace(),
             "nft add table bridge weft_dns_pause
@@ -193,7 +194,7 @@ fn the_next_connection_of_the_same_ports_may_have_another_backend() {
             }
         }
         let client = lab.sandbox(1);
-        // After a second.
+        // Allow reusing a port in `TIME_WAIT` after one second.
         run(client, "sysctl -qw net.ipv4.tcp_tw_reuse=1");
         for (port, backends) in [
             (Some(80), &[(2, 8080), (11, 8080), (11, 9090), (2, 9090), (2, 8080)][..]),
@@ -212,7 +213,7 @@ fn the_next_connection_of_the_same_ports_may_have_another_backend() {
     });
 }
 
-/// Begins the conversation as soon as the client's port may be used again.
+/// Retries `begin` until the client's source port can be reused.
 async fn at_last(begin: impl Fn() -> Result<Conversation, Silence>) -> Conversation {
     let begun = RefCell::new(None);
     eventually("the port may be used again", async || {
@@ -252,7 +253,7 @@ fn who_came_by_another_host_and_ends_first_hears_the_rest() {
         for ip in addresses(1) {
             let mut conversation = Conversation::start(&site.client, (ip, 8080)).unwrap();
             talk(&mut conversation, LASTED);
-            // The server's own end comes after the client's.
+            // The server's FIN must still arrive after the client's.
             conversation.close();
         }
     });
@@ -264,7 +265,7 @@ fn all_fragments_of_a_packet_go_by_the_gateway() {
         serve(11, lab.sandbox(11), 8080);
         lab.one.serve(&service(None, &[11]).balance(1)).await;
         let there = lab.sandbox(11);
-        // Before they are put together again.
+        // Count fragments before reassembly.
         run(
             there,
             "nft add table ip seen
@@ -294,10 +295,10 @@ fn the_connection_table_keeps_what_it_sees_little_of() {
     });
 }
 
-/// Exchanges after which a connection is cached.
+/// The number of exchanges after which a connection is cached.
 const LASTED: u32 = 40;
 
-/// How the tests' connections find their backend.
+/// The frontend ports under test: a single port, and all ports.
 const KINDS: [Option<u16>; 2] = [Some(80), None];
 
 fn service(port: Option<u16>, containers: &[u8]) -> Service {
@@ -305,7 +306,7 @@ fn service(port: Option<u16>, containers: &[u8]) -> Service {
     Service { port, target, ..Service::new(0, 0, containers) }
 }
 
-/// The port at which clients find a service of `port`.
+/// Returns the port that clients connect to for a frontend with `port`.
 fn asked(port: Option<u16>) -> u16 {
     port.unwrap_or(8080)
 }
@@ -322,7 +323,7 @@ fn exchange(sender: &Sender) {
 
 const EXCHANGES: u64 = 500;
 
-/// Whether the gateway sees less than half of the packets of [`EXCHANGES`] exchanges.
+/// Returns whether the gateway sees fewer than half of the packets of [`EXCHANGES`] exchanges.
 fn is_cached(inside: &Namespace, mut exchange: impl FnMut()) -> bool {
     let seen = || -> u64 {
         run(inside, "awk '$1 == \"br0:\" { print $3 }' /proc/net/dev").trim().parse().unwrap()
@@ -332,7 +333,7 @@ fn is_cached(inside: &Namespace, mut exchange: impl FnMut()) -> bool {
     seen() - before < EXCHANGES
 }
 
-/// A flow of UDP to the virtual address that is cached, and the namespace that it passes.
+/// Creates a cached UDP flow to the VIP, and returns it with the network's namespace.
 fn cached_flow(host: &Host, client: &Namespace) -> (Namespace, Sender) {
     let (inside, sender) = (host.network_namespace(), Sender::start(client, (VIPS[0], 8080)));
     assert!(is_cached(&inside, || exchange(&sender)), "{:?}", host.plane.status().borrow());

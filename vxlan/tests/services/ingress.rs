@@ -1,4 +1,4 @@
-//! Clients that come by a published port of a host.
+//! Tests of clients that connect through published ports.
 
 use std::{
     collections::BTreeSet,
@@ -59,7 +59,8 @@ fn the_host_itself_and_its_containers_come_by_its_ports_too() {
                         let answer = ask(from, protocol, (ip, port));
                         let client = addresses(as_host)[index];
                         let expected = Ok(Answer { container, client });
-                        // By a port of another host, it is that one's network which it comes from.
+                        // Containers appear with their own host's address, whichever host they
+                        // connect to.
                         assert_eq!(answer, expected, "{protocol} {ip} {port}");
                     }
                 }
@@ -91,7 +92,7 @@ fn a_port_of_one_address_is_a_port_of_no_other() {
             }
             assert!(ask(&gate.namespace, protocol, (LOOPBACK[0], PORT + 1)).is_err());
         }
-        // Nor for a client who sends what no honest one does.
+        // A remote client that routes 127.0.0.1 to the host cannot reach the port either.
         run(&site.client, "ip link set lo down; ip route flush table local type local 127.0.0.0/8");
         run(&site.client, "ip route flush table local type local 127.0.0.1");
         run(&site.client, "sysctl -qw net.ipv4.conf.all.route_localnet=1");
@@ -174,7 +175,7 @@ fn connections_outlive_the_agents_and_what_they_leave_is_adopted() {
                 })
                 .await;
             gate.is_open().await;
-            // Handles of rules tell a table that was loaded anew.
+            // Rule handles would change if the table had been reloaded.
             assert_eq!(list(), before);
             conversation.goes_on().unwrap();
             site.hosts.insert(n, gate);
@@ -208,7 +209,7 @@ fn what_somebody_takes_from_the_rules_is_put_back_within_a_second() {
             })
             .await;
             assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
-            // Its own rules are put back by the data plane, which may take as long.
+            // The host's other tables are repaired separately, so retry.
             eventually("clients are served", async || {
                 ask(&site.client, Protocol::Tcp, to)
                     .map(drop)
@@ -220,11 +221,12 @@ fn what_somebody_takes_from_the_rules_is_put_back_within_a_second() {
     });
 }
 
-/// A connection by a proxy: the header that the container got, and what it heard and said after.
+/// Echoes data through a proxied port. Returns the PROXY header that the backend received, and the
+/// client's address.
 fn proxied(from: &Namespace, to: (IpAddr, u16)) -> Result<(Vec<u8>, SocketAddr), Failed> {
     let mut stream = from.run(|| Ok::<_, Failed>(TcpStream::connect(to)?))?;
     stream.set_read_timeout(Some(Duration::from_secs(3)))?;
-    // More than any buffer holds, so that both ends wait for each other.
+    // Send more than the buffers hold, to exercise backpressure.
     let words: Vec<u8> = (0..4 << 20).map(|n: u32| n.to_le_bytes()[1]).collect();
     let (mut sender, said) = (stream.try_clone()?, words.clone());
     let saying = thread::spawn(move || {
@@ -260,7 +262,7 @@ fn a_proxy_tells_the_container_its_client() {
             assert!(header.ends_with(&expected), "{header:?} of {client}");
         }
 
-        // A port that is no longer wanted lets the connections that it has come to their end.
+        // Unpublishing the port keeps existing connections open.
         let gate = &site.hosts[&1];
         let to = (addresses(1)[0], PORT);
         let mut conversation = Conversation::start(&site.client, to).unwrap();
@@ -270,7 +272,7 @@ fn a_proxy_tells_the_container_its_client() {
         assert_eq!(ask(&site.client, Protocol::Tcp, to), Err(Silence::Refused));
         conversation.goes_on().unwrap();
 
-        // Without a backend, a client is refused all the same, if later than by the kernel.
+        // Without a backend, the proxy accepts the connection and then resets it.
         gate.open(&[PublishedPort { containers: Vec::new(), ..port }]);
         gate.is_open().await;
         assert_eq!(ask(&site.client, Protocol::Tcp, to), Err(Silence::Refused));

@@ -20,12 +20,14 @@ use weft_vxlan::{
     Sandbox, Transport, namespace_name,
 };
 
-/// The room that the data plane's tests have.
+/// The isolation helpers of the kernel tests.
 #[path = "../kernel/room.rs"]
 mod room;
 
 pub(crate) use room::{at, attempt, eventually, in_room, namespace, run};
 
+/// Two directly connected hosts that share one network.
+///
 /// ```text
 ///   containers 1.. ── br0 ─ vx0 ┄┄ host 1 ─ eth0 ───── eth0 ─ host 2 ┄┄ vx0 ─ br0 ── containers 11..
 /// ```
@@ -36,12 +38,13 @@ pub(crate) struct Lab {
     sandboxes: BTreeMap<u8, Namespace>,
 }
 
-/// Runs `test` with two hosts that carry one network, in a room of its own.
+/// Runs `test` in private namespaces, with two hosts and the given containers.
 pub(crate) fn in_lab(containers: &'static [u8], test: impl AsyncFnOnce(Lab) + Send + 'static) {
     in_room(room_builder(), async move |dir| test(Lab::new(dir, containers).await).await);
 }
 
-/// The data plane goes on while a test talks, which blocks its thread.
+/// Returns a multi-threaded runtime builder, so that the data plane keeps running while a test
+/// blocks on I/O.
 pub(crate) fn room_builder() -> Builder {
     let mut builder = Builder::new_multi_thread();
     builder.worker_threads(1);
@@ -92,7 +95,7 @@ impl Lab {
         &self.sandboxes[&container]
     }
 
-    /// Publishes `balance` on both hosts and waits until it is in force.
+    /// Sets `balance` on both hosts and waits until it is applied.
     pub(crate) async fn serve(&self, balance: &NetworkBalance) {
         for host in [&self.one, &self.two] {
             host.serve(balance).await;
@@ -100,7 +103,7 @@ impl Lab {
     }
 }
 
-/// A host whose data plane runs.
+/// A host with a running data plane.
 pub(crate) struct Host {
     pub(crate) n: u8,
     namespace: Namespace,
@@ -111,7 +114,7 @@ pub(crate) struct Host {
     stop: DropGuard,
 }
 
-/// What is left of a host whose agent has ended.
+/// The state that survives a host's agent, from which a new agent can start.
 struct Remains {
     n: u8,
     namespace: Namespace,
@@ -129,7 +132,7 @@ impl Host {
     fn start(Remains { n, namespace, runtime_dir, desired }: Remains) -> Self {
         let (desired, followed) = watch::channel(desired);
         let (tracker, stop) = (TaskTracker::new(), CancellationToken::new());
-        // Repairs in these tests come from notifications, not from waiting.
+        // A long resync interval ensures that repairs are triggered by notifications.
         let resync = Duration::from_secs(600);
         let config = weft_vxlan::Config {
             runtime_dir: runtime_dir.clone(),
@@ -142,8 +145,8 @@ impl Host {
         Self { n, namespace, runtime_dir, desired, plane, tracker, stop }
     }
 
-    /// Ends the agent as a crash does: nothing is cleaned up. Then starts another one, which finds
-    /// `balance` desired.
+    /// Stops the agent without cleanup, then starts a new agent with `balance` as its desired
+    /// services.
     pub(crate) async fn restart(self, balance: &NetworkBalance) -> Self {
         let Self { n, namespace, runtime_dir, desired, plane, tracker, stop } = self;
         drop((plane, stop));
@@ -192,7 +195,7 @@ impl Host {
         .await;
     }
 
-    /// Withdraws all services.
+    /// Removes all services from the desired state.
     pub(crate) fn withdraw(&self) {
         self.follow(DesiredServices::default());
     }
@@ -215,12 +218,12 @@ fn services(balance: &NetworkBalance) -> DesiredServices {
     }
 }
 
-/// Services of the network; what is said of one holds for all virtual addresses.
+/// A test service, offered over TCP and UDP on both VIPs.
 #[derive(Clone, Debug)]
 pub(crate) struct Service {
     pub(crate) port: Option<u16>,
     pub(crate) target: Option<u16>,
-    /// Containers, and their weights.
+    /// The weight of each backend, by container number.
     pub(crate) backends: BTreeMap<u8, u16>,
     pub(crate) spread: Spread,
     pub(crate) affinity: Option<Duration>,
@@ -237,7 +240,7 @@ impl Service {
         }
     }
 
-    /// As host `host` shall have it.
+    /// Returns the service's desired state on `host`.
     pub(crate) fn balance(&self, host: u8) -> NetworkBalance {
         let mut frontends = BTreeMap::new();
         for protocol in [Protocol::Tcp, Protocol::Udp] {

@@ -1,5 +1,7 @@
-//! Services on the real kernel, with traffic. Each test has namespaces of its own and leaves nothing
-//! behind, even if it fails; all of them can run at once.
+//! Integration tests of services, with real traffic against the real kernel.
+//!
+//! Each test runs in its own namespaces, so tests can run in parallel and leave nothing behind,
+//! even on failure.
 
 #![expect(
     clippy::unwrap_used,

@@ -1,4 +1,4 @@
-//! Published ports that others have, or want.
+//! Tests of conflicts between published ports and other processes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,7 +39,7 @@ fn nobody_else_gets_a_published_port() {
             assert!(listen(&gate.namespace, at).is_err(), "{at} tcp");
             assert!(receive(&gate.namespace, at).is_err(), "{at} udp");
         }
-        // It is this host's own, for whoever declares services.
+        // A scan does not report weft's own reservation as a conflict.
         let own = BTreeSet::from([host_port(Protocol::Tcp, Family::V4)]);
         assert_eq!(gate.plane.host_ports().scan(&own).unwrap(), BTreeMap::new());
         gate.open(&[]);
@@ -72,7 +72,7 @@ fn a_port_that_somebody_has_is_told_with_its_owner_and_taken_up_when_it_is_free(
             assert!(text.contains(&named), "{text}");
         }
 
-        // A service that wants it all the same leaves it to its owner, and gets the rest.
+        // Publishing skips the busy IPv4 ports and opens the IPv6 ports.
         site.open(&[PublishedPort::new(PORT, &[2])]).await;
         let status = gate.status();
         assert_eq!(status.taken.len(), 2, "{status:?}");
@@ -130,7 +130,7 @@ fn who_sends_without_a_pause_gets_to_a_port_that_is_published_meanwhile_and_to_i
     on_site(async |site| {
         let [v4, v6]: [IpAddr; 2] = addresses(1);
         let senders = [v4, v6].map(|ip| Sender::start(&site.client, (ip, PORT)));
-        // The host has tracked them since before, to itself.
+        // Create conntrack entries that point to the host itself, before the port is published.
         for sender in &senders {
             assert!(sender.ask(8).is_err());
         }
@@ -146,7 +146,7 @@ fn who_sends_without_a_pause_gets_to_a_port_that_is_published_meanwhile_and_to_i
         };
         site.open(&[PublishedPort::new(PORT, &[1])]).await;
         led_to(1).await;
-        // The port leads to another service now, by another frontend.
+        // Move the port to another service with another frontend.
         let other = PublishedPort::new(PORT + 1, &[1]);
         site.open(&[other, PublishedPort::new(PORT, &[2])]).await;
         led_to(2).await;
@@ -175,7 +175,7 @@ fn a_port_at_an_address_of_another_host_is_left_to_that_host() {
                 assert_eq!(ask(&site.client, protocol, (own, PORT)).unwrap().container, 1);
                 assert_eq!(ask(first, protocol, (own, PORT)).unwrap().container, 1);
             }
-            // Answered by host 2, and so it sees host 1 as a client from outside.
+            // Host 2 serves the connection, so the backend sees host 1 as an external client.
             let sees = ask(first, Protocol::Tcp, (others, PORT)).unwrap().client;
             assert!(addresses(1).contains(&sees), "{sees}");
             run(

@@ -1,4 +1,4 @@
-//! What clients from outside see of published ports, and are seen as.
+//! Tests of source addresses and connection resets for external clients of published ports.
 
 use std::{
     net::IpAddr,
@@ -30,7 +30,7 @@ fn a_client_may_use_one_port_for_connections_by_several_hosts() {
                     conversation.goes_on().unwrap();
                 }
             }
-            // A socket hears nobody but whom it has asked.
+            // Each connected socket accepts replies only from the host that it sent to.
             let senders = [2, 3, 1].map(|host| Sender::start_from(&site.client, 4000, at(host)));
             for _ in 0..3 {
                 for sender in &senders {
@@ -59,7 +59,7 @@ fn each_published_port_says_by_itself_as_whom_clients_are_seen() {
                 }
             }
         }
-        // And for as long as a connection lasts.
+        // Long-lived connections keep working in both modes.
         for port in [PORT, PORT + 1] {
             let mut all = [1, 2, 3].map(|host| {
                 Conversation::start_from(&site.client, 5000, (addresses(host)[0], port)).unwrap()
@@ -77,7 +77,7 @@ fn clients_whose_addresses_the_network_uses_itself_are_answered() {
         let masked =
             PublishedPort { source: Source::Snat, ..PublishedPort::new(PORT + 1, &[1, 2]) };
         site.open(&[PublishedPort::new(PORT, &[1, 2]), masked]).await;
-        // One that nobody has, and one that a container has.
+        // Test an unused overlay address and one that belongs to a container.
         for client in ["10.1.0.77", "10.1.0.3"] {
             let host = addresses(1)[0];
             run(&site.client, &format!("ip address add {client}/32 dev lo"));
@@ -125,7 +125,7 @@ fn connections_to_a_silent_host_are_reset_once_they_are_not_answered() {
         let to = (addresses(1)[0], PORT);
         let mut conversation = Conversation::start(&site.client, to).unwrap();
         let silent = ips(2).map(|ip: IpAddr| (ip, Duration::from_secs(1)));
-        // Nobody has heard of the host, and its containers answer all the same.
+        // The host is considered unreachable, but its containers still reply.
         site.hosts[&1].change(|_, balance| {
             balance.silent = silent.into();
             balance.frontends.values_mut().for_each(|pool| {

@@ -121,17 +121,17 @@ fn nothing_shows_on_the_underlay(underlay: Underlay) {
 }
 
 #[test]
-fn sandboxes_reach_each_other_and_nothing_of_it_shows_on_an_ipv4_underlay() {
+fn no_plaintext_on_ipv4_underlay() {
     nothing_shows_on_the_underlay(Underlay::V4);
 }
 
 #[test]
-fn sandboxes_reach_each_other_and_nothing_of_it_shows_on_an_ipv6_underlay() {
+fn no_plaintext_on_ipv6_underlay() {
     nothing_shows_on_the_underlay(Underlay::V6);
 }
 
 #[test]
-fn a_capture_shows_what_crosses_in_clear() {
+fn capture_detects_plaintext() {
     in_lab(async |lab| {
         let net = Net::new(1, &[(1, 1), (2, 2)]);
         let pair = Pair::connected(lab, net, Underlay::V4).await;
@@ -142,7 +142,7 @@ fn a_capture_shows_what_crosses_in_clear() {
 }
 
 #[test]
-fn nothing_shows_while_the_agent_is_down_comes_back_or_has_lost_its_rules() {
+fn no_plaintext_during_restart_or_rule_loss() {
     in_lab(async |lab| {
         let pair = Pair::connected(lab, Net::sealed(1, &[(1, 1), (2, 2)]), Underlay::V4).await;
         let Pair { wire, one, two, net, sandboxes } = pair;
@@ -169,7 +169,7 @@ fn nothing_shows_while_the_agent_is_down_comes_back_or_has_lost_its_rules() {
 }
 
 #[test]
-fn neighbours_are_answered_here_and_what_nobody_has_is_not_sealed() {
+fn arp_and_unknown_destinations_stay_local() {
     in_lab(async |lab| {
         let pair = Pair::connected(lab, Net::sealed(1, &[(1, 1), (2, 2)]), Underlay::V4).await;
         let Pair { net, sandboxes: [sandbox, _], .. } = &pair;
@@ -194,7 +194,7 @@ fn neighbours_are_answered_here_and_what_nobody_has_is_not_sealed() {
 }
 
 #[test]
-fn multicast_is_sealed_for_the_hosts_of_the_network_if_asked_for() {
+fn encrypted_multicast_floods_when_enabled() {
     in_lab(async |lab| {
         let mut net = Net::sealed(1, &[(1, 1), (2, 2)]);
         net.multicast = true;
@@ -224,7 +224,7 @@ fn multicast_is_sealed_for_the_hosts_of_the_network_if_asked_for() {
 }
 
 #[test]
-fn a_restarted_agent_adopts_the_tap_and_streams_go_on() {
+fn restart_adopts_tap_and_keeps_connections() {
     in_lab(async |lab| {
         let pair = Pair::connected(lab, Net::sealed(1, &[(1, 1), (2, 2)]), Underlay::V4).await;
         let Pair { wire: _wire, one, two, net, sandboxes } = pair;
@@ -268,22 +268,22 @@ fn heals(damage: &'static str) {
 }
 
 #[test]
-fn a_deleted_tap_comes_back_and_streams_go_on() {
+fn deleted_tap_is_restored() {
     heals("ip link del tap0");
 }
 
 #[test]
-fn a_tap_that_was_set_down_comes_up_and_streams_go_on() {
+fn downed_tap_is_restored() {
     heals("ip link set tap0 down");
 }
 
 #[test]
-fn a_tap_that_fell_out_of_the_bridge_is_put_back_and_streams_go_on() {
+fn unbridged_tap_is_restored() {
     heals("ip link set tap0 nomaster");
 }
 
 #[test]
-fn an_agent_that_has_heard_of_nobody_yet_forgets_no_container() {
+fn provisional_state_keeps_remote_endpoints() {
     in_lab(async |lab| {
         let pair = Pair::connected(lab, Net::sealed(1, &[(1, 1), (2, 2)]), Underlay::V4).await;
         let Pair { one, net, sandboxes, .. } = &pair;
@@ -316,7 +316,7 @@ fn an_agent_that_has_heard_of_nobody_yet_forgets_no_container() {
 }
 
 #[test]
-fn a_deleted_namespace_is_put_back_and_served() {
+fn unmounted_namespace_keeps_tunnel() {
     in_lab(async |lab| {
         let pair = Pair::connected(lab, Net::sealed(1, &[(1, 1), (2, 2)]), Underlay::V4).await;
         let Pair { one, net, .. } = &pair;

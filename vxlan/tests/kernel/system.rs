@@ -3,12 +3,12 @@ use weft_vxlan::{Underlay, UnderlayChanges, UnderlayError, advertise_address, pr
 use crate::lab::{in_lab, run};
 
 #[test]
-fn this_system_has_all_that_is_needed() {
+fn preflight_passes_on_this_system() {
     assert_eq!(probe(), []);
 }
 
 #[test]
-fn a_system_without_nft_is_told_to_install_it() {
+fn preflight_reports_missing_nft() {
     in_lab(async |lab| {
         // Hide `nft` in every standard directory.
         let bare = lab.namespace("bare");
@@ -24,7 +24,7 @@ fn a_system_without_nft_is_told_to_install_it() {
 }
 
 #[test]
-fn the_underlay_is_found_by_the_vtep_and_the_default_route() {
+fn underlay_is_detected_from_routes() {
     in_lab(async |lab| {
         let host = lab.namespace("host");
         assert!(matches!(advertise_address(&host), Err(UnderlayError::NoAddress)));
@@ -64,7 +64,7 @@ fn the_underlay_is_found_by_the_vtep_and_the_default_route() {
 }
 
 #[test]
-fn another_address_takes_the_place_of_one_that_has_gone() {
+fn successor_replaces_lost_address() {
     in_lab(async |lab| {
         let host = lab.namespace("host");
         for command in [
@@ -93,7 +93,7 @@ fn another_address_takes_the_place_of_one_that_has_gone() {
 }
 
 #[test]
-fn changes_of_the_underlay_are_told_once() {
+fn underlay_changes_are_reported_once() {
     in_lab(async |lab| {
         let host = lab.namespace("host");
         let changes = UnderlayChanges::follow(&host).unwrap();

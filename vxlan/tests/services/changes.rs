@@ -17,7 +17,7 @@ use crate::{
 };
 
 #[test]
-fn a_udp_sender_follows_a_moved_backend_and_comes_back_after_there_was_none() {
+fn udp_flow_follows_backend_changes() {
     in_lab(&[1, 2, 11], async |lab| {
         serve(2, lab.sandbox(2), 8080);
         serve(11, lab.sandbox(11), 8080);
@@ -63,7 +63,7 @@ fn a_udp_sender_follows_a_moved_backend_and_comes_back_after_there_was_none() {
 }
 
 #[test]
-fn connections_outlive_their_backends_place_in_the_pool() {
+fn connection_survives_backend_removal() {
     in_lab(&[1, 2, 11], async |lab| {
         serve(2, lab.sandbox(2), 8080);
         serve(11, lab.sandbox(11), 8080);
@@ -88,7 +88,7 @@ fn connections_outlive_their_backends_place_in_the_pool() {
 }
 
 #[test]
-fn no_connection_is_refused_or_lost_while_backends_come_and_go() {
+fn backend_churn_loses_no_connections() {
     in_lab(&[1, 2, 3, 4, 5, 6, 11], async |lab| {
         for container in [2, 3, 4, 5, 6, 11] {
             serve(container, lab.sandbox(container), 8080);
@@ -131,7 +131,7 @@ fn no_connection_is_refused_or_lost_while_backends_come_and_go() {
 }
 
 #[test]
-fn a_client_whom_nobody_has_answered_gets_another_backend() {
+fn unanswered_syn_moves_to_new_backend() {
     in_lab(&[1, 2, 11], async |lab| {
         serve(2, lab.sandbox(2), 8080);
         let deaf = "add table inet deaf; add rule inet deaf in tcp dport 8080 drop";
@@ -155,7 +155,7 @@ fn a_client_whom_nobody_has_answered_gets_another_backend() {
 }
 
 #[test]
-fn a_client_whom_a_backend_refuses_asks_again_and_may_get_another_one() {
+fn refused_syn_is_retried_on_new_backend() {
     in_lab(&[1, 2, 11], async |lab| {
         serve(2, lab.sandbox(2), 8080);
         for vip in VIPS {
@@ -183,7 +183,7 @@ async fn connections(lab: &Lab, vip: IpAddr) -> u64 {
 }
 
 #[test]
-fn a_frontend_without_a_backend_refuses_at_once() {
+fn empty_frontend_refuses_immediately() {
     in_lab(&[1], async |lab| {
         lab.serve(&Service::new(80, 8080, &[]).balance(1)).await;
         for vip in VIPS {
@@ -197,7 +197,7 @@ fn a_frontend_without_a_backend_refuses_at_once() {
 }
 
 #[test]
-fn a_client_keeps_its_backend_as_long_as_it_has_it() {
+fn affinity_holds_while_backend_exists() {
     in_lab(&[1, 2, 3, 11, 12], async |lab| {
         for container in [2, 3, 11, 12] {
             serve(container, lab.sandbox(container), 8080);
@@ -233,7 +233,7 @@ fn a_client_keeps_its_backend_as_long_as_it_has_it() {
 }
 
 #[test]
-fn an_affinity_ends_with_its_time() {
+fn affinity_expires() {
     in_lab(&[1, 2, 3], async |lab| {
         for container in [2, 3] {
             serve(container, lab.sandbox(container), 8080);
@@ -258,7 +258,7 @@ fn an_affinity_ends_with_its_time() {
 }
 
 #[test]
-fn backends_get_what_their_weight_says() {
+fn traffic_follows_backend_weights() {
     in_lab(&[1, 2, 3, 11], async |lab| {
         for container in [2, 3, 11] {
             serve(container, lab.sandbox(container), 8080);
@@ -277,7 +277,7 @@ fn backends_get_what_their_weight_says() {
 }
 
 #[test]
-fn what_was_needed_for_translation_goes_with_the_last_connection() {
+fn reply_elements_are_deleted_after_last_connection() {
     in_lab(&[1, 2, 11], async |lab| {
         serve(11, lab.sandbox(11), 8080);
         lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;

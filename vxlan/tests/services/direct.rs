@@ -8,7 +8,7 @@ use crate::{
 };
 
 #[test]
-fn what_goes_to_a_backend_itself_goes_on() {
+fn direct_connections_to_backends_work() {
     in_lab(&[1, 2, 3, 11], async |lab| {
         for container in [2, 3, 11] {
             serve(container, lab.sandbox(container), 8080);
@@ -34,7 +34,7 @@ fn what_goes_to_a_backend_itself_goes_on() {
 }
 
 #[test]
-fn one_source_port_serves_for_a_virtual_address_and_for_every_backend() {
+fn source_port_is_shared_by_vip_and_backends() {
     in_lab(&[1, 2, 3, 11], async |lab| {
         for container in [2, 3, 11] {
             serve(container, lab.sandbox(container), 8080);
@@ -84,7 +84,7 @@ fn one_source_port_serves_for_a_virtual_address_and_for_every_backend() {
 }
 
 #[test]
-fn who_talked_to_a_backend_before_it_was_one_goes_on() {
+fn existing_connections_survive_service_changes() {
     in_lab(&[1, 2, 11], async |lab| {
         let to: Vec<_> = [2, 11]
             .into_iter()
@@ -119,7 +119,7 @@ fn who_talked_to_a_backend_before_it_was_one_goes_on() {
 }
 
 #[test]
-fn what_is_fragmented_on_its_way_to_a_backend_and_back_is_whole_there() {
+fn direct_fragments_are_delivered() {
     in_lab(&[1, 2, 11], async |lab| {
         for container in [2, 11] {
             serve(container, lab.sandbox(container), 8080);
@@ -140,7 +140,7 @@ fn what_is_fragmented_on_its_way_to_a_backend_and_back_is_whole_there() {
 }
 
 #[test]
-fn the_gateway_remembers_a_container_for_days_after_its_last_request() {
+fn client_mac_timeout_is_refreshed() {
     in_lab(&[1, 2], async |lab| {
         serve(2, lab.sandbox(2), 8080);
         lab.serve(&Service::new(80, 8080, &[2]).balance(1)).await;

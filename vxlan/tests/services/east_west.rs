@@ -10,7 +10,7 @@ use crate::{
 const PROTOCOLS: [Protocol; 2] = [Protocol::Tcp, Protocol::Udp];
 
 #[test]
-fn connections_spread_over_backends_on_both_hosts_which_see_the_client() {
+fn connections_spread_evenly_and_preserve_source() {
     in_lab(&[1, 2, 3, 11], async |lab| {
         for container in [2, 3, 11] {
             serve(container, lab.sandbox(container), 8080);
@@ -49,7 +49,7 @@ fn connections_spread_over_backends_on_both_hosts_which_see_the_client() {
 }
 
 #[test]
-fn a_client_may_be_its_own_backend() {
+fn hairpin_connections_work() {
     in_lab(&[1, 11], async |lab| {
         serve(1, lab.sandbox(1), 8080);
         serve(11, lab.sandbox(11), 8080);
@@ -67,7 +67,7 @@ fn a_client_may_be_its_own_backend() {
 }
 
 #[test]
-fn a_service_of_every_port_keeps_the_port() {
+fn all_ports_service_keeps_port() {
     in_lab(&[1, 2, 11], async |lab| {
         for port in [81, 9090] {
             serve(2, lab.sandbox(2), port);
@@ -95,7 +95,7 @@ fn a_service_of_every_port_keeps_the_port() {
 }
 
 #[test]
-fn packets_that_were_fragmented_come_back_whole() {
+fn fragmented_packets_reach_vip() {
     in_lab(&[1, 2, 11], async |lab| {
         for container in [2, 11] {
             serve(container, lab.sandbox(container), 8080);
@@ -114,7 +114,7 @@ fn packets_that_were_fragmented_come_back_whole() {
 }
 
 #[test]
-fn a_virtual_address_answers_pings_and_is_nobodys_source() {
+fn vip_answers_pings_but_is_never_source() {
     in_lab(&[1, 11], async |lab| {
         lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
         for vip in VIPS {

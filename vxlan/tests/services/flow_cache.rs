@@ -11,7 +11,7 @@ use crate::{
 };
 
 #[test]
-fn busy_flows_skip_the_gateway_with_right_checksums_and_are_counted() {
+fn cached_flows_have_valid_checksums_and_counters() {
     in_lab(&[1, 2, 11], async |lab| {
         for container in [2, 11] {
             serve(container, lab.sandbox(container), 8080);
@@ -50,7 +50,7 @@ fn busy_flows_skip_the_gateway_with_right_checksums_and_are_counted() {
 }
 
 #[test]
-fn a_cached_flow_ends_when_the_slow_path_stops_forwarding_it() {
+fn cached_flow_stops_when_route_is_removed() {
     in_lab(&[1, 11], async |lab| {
         serve(11, lab.sandbox(11), 8080);
         lab.one.serve(&service(None, &[11]).balance(1)).await;
@@ -62,7 +62,7 @@ fn a_cached_flow_ends_when_the_slow_path_stops_forwarding_it() {
 }
 
 #[test]
-fn packets_that_differ_from_their_flow_are_judged_by_the_slow_path() {
+fn deviating_packets_take_slow_path() {
     in_lab(&[1, 2], async |lab| {
         serve(2, lab.sandbox(2), 8080);
         lab.one.serve(&service(None, &[2]).balance(1)).await;
@@ -89,7 +89,7 @@ fn packets_that_differ_from_their_flow_are_judged_by_the_slow_path() {
 }
 
 #[test]
-fn malformed_packets_teach_no_way_past_a_rule_about_ports() {
+fn malformed_packets_cannot_bypass_port_rule() {
     in_lab(&[1, 2], async |lab| {
         run(
             lab.sandbox(2),
@@ -124,7 +124,7 @@ for length in [2000] * 99 + [28, 2000]: link.sendto(bytes.fromhex(frame % length
 }
 
 #[test]
-fn rules_of_others_see_every_packet_and_the_status_says_so() {
+fn custom_rules_disable_cache() {
     in_lab(&[1, 11], async |lab| {
         serve(11, lab.sandbox(11), 8080);
         lab.one.serve(&service(None, &[11]).balance(1)).await;
@@ -148,7 +148,7 @@ fn rules_of_others_see_every_packet_and_the_status_says_so() {
 }
 
 #[test]
-fn the_next_agent_goes_on_caching_and_counts_as_long_as_the_tables_do() {
+fn cache_and_counters_survive_restart() {
     in_lab(&[1, 11], async |lab| {
         serve(11, lab.sandbox(11), 8080);
         let balance = service(None, &[11]).balance(1);
@@ -170,7 +170,7 @@ fn the_next_agent_goes_on_caching_and_counts_as_long_as_the_tables_do() {
 }
 
 #[test]
-fn connection_tracking_sees_a_cached_connection_end() {
+fn conntrack_sees_cached_connection_close() {
     in_lab(&[1, 11], async |lab| {
         serve(11, lab.sandbox(11), 8080);
         lab.one.serve(&service(None, &[11]).balance(1)).await;
@@ -186,7 +186,7 @@ fn connection_tracking_sees_a_cached_connection_end() {
 }
 
 #[test]
-fn the_next_connection_of_the_same_ports_may_have_another_backend() {
+fn reused_ports_can_reach_new_backend() {
     in_lab(&[1, 2, 11], async |lab| {
         for container in [2, 11] {
             for port in [8080, 9090] {
@@ -226,7 +226,7 @@ async fn at_last(begin: impl Fn() -> Result<Conversation, Silence>) -> Conversat
 }
 
 #[test]
-fn a_cached_connection_outlives_its_backends_place_and_its_service() {
+fn cached_connection_survives_service_removal() {
     in_lab(&[1, 2, 11], async |lab| {
         for container in [2, 11] {
             serve(container, lab.sandbox(container), 8080);
@@ -247,7 +247,7 @@ fn a_cached_connection_outlives_its_backends_place_and_its_service() {
 }
 
 #[test]
-fn who_came_by_another_host_and_ends_first_hears_the_rest() {
+fn cached_ingress_connection_closes_cleanly() {
     on_site(async |site| {
         site.open(&[PublishedPort::new(8080, &[2])]).await;
         for ip in addresses(1) {
@@ -260,7 +260,7 @@ fn who_came_by_another_host_and_ends_first_hears_the_rest() {
 }
 
 #[test]
-fn all_fragments_of_a_packet_go_by_the_gateway() {
+fn all_fragments_pass_gateway() {
     in_lab(&[1, 11], async |lab| {
         serve(11, lab.sandbox(11), 8080);
         lab.one.serve(&service(None, &[11]).balance(1)).await;
@@ -282,7 +282,7 @@ fn all_fragments_of_a_packet_go_by_the_gateway() {
 }
 
 #[test]
-fn the_connection_table_keeps_what_it_sees_little_of() {
+fn conntrack_sysctls_tolerate_cached_flows() {
     in_lab(&[1], async |lab| {
         let settings = "acct tcp_be_liberal tcp_ignore_invalid_rst tcp_timeout_max_retrans \
                         tcp_timeout_unacknowledged tcp_timeout_established";

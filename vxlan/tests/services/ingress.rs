@@ -22,7 +22,7 @@ const BOTH: [Protocol; 2] = [Protocol::Tcp, Protocol::Udp];
 const LOOPBACK: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 
 #[test]
-fn every_host_leads_to_containers_of_all_hosts_and_they_see_the_client() {
+fn every_host_reaches_all_backends() {
     on_site(async |site| {
         site.open(&[PublishedPort::new(PORT, &[1, 2, 3])]).await;
         for host in [1, 2, 3] {
@@ -40,7 +40,7 @@ fn every_host_leads_to_containers_of_all_hosts_and_they_see_the_client() {
 }
 
 #[test]
-fn the_host_itself_and_its_containers_come_by_its_ports_too() {
+fn host_and_containers_reach_published_ports() {
     on_site(async |site| {
         let (far, near) = (PublishedPort::new(PORT, &[2]), PublishedPort::new(PORT + 1, &[1]));
         site.open(&[far, near]).await;
@@ -70,7 +70,7 @@ fn the_host_itself_and_its_containers_come_by_its_ports_too() {
 }
 
 #[test]
-fn a_port_of_one_address_is_a_port_of_no_other() {
+fn address_bound_port_is_not_open_elsewhere() {
     on_site(async |site| {
         let local = |ip| PublishedPort { ip: Some(ip), ..PublishedPort::new(PORT, &[1, 2]) };
         let own =
@@ -103,7 +103,7 @@ fn a_port_of_one_address_is_a_port_of_no_other() {
 }
 
 #[test]
-fn containers_whose_answers_would_not_find_back_see_the_gateway() {
+fn snat_port_works_without_default_route() {
     on_site(async |site| {
         let port = PublishedPort { source: Source::Snat, ..PublishedPort::new(PORT, &[1, 2]) };
         site.open(&[port]).await;
@@ -124,7 +124,7 @@ fn containers_whose_answers_would_not_find_back_see_the_gateway() {
 }
 
 #[test]
-fn a_service_without_a_backend_refuses_and_goes_on_with_the_first() {
+fn empty_service_refuses_until_backend_exists() {
     on_site(async |site| {
         site.open(&[PublishedPort::new(PORT, &[])]).await;
         for ip in addresses(1) {
@@ -141,7 +141,7 @@ fn a_service_without_a_backend_refuses_and_goes_on_with_the_first() {
 }
 
 #[test]
-fn the_other_hosts_go_on_when_one_dies() {
+fn host_failure_spares_other_hosts() {
     on_site(async |mut site| {
         site.open(&[PublishedPort::new(PORT, &[3])]).await;
         let [v4, v6] = addresses(2);
@@ -158,7 +158,7 @@ fn the_other_hosts_go_on_when_one_dies() {
 }
 
 #[test]
-fn connections_outlive_the_agents_and_what_they_leave_is_adopted() {
+fn published_connections_survive_restart() {
     on_site(async |mut site| {
         site.open(&[PublishedPort::new(PORT, &[2])]).await;
         let (client, to) = (&site.client, (addresses(1)[0], PORT));
@@ -184,7 +184,7 @@ fn connections_outlive_the_agents_and_what_they_leave_is_adopted() {
 }
 
 #[test]
-fn what_somebody_takes_from_the_rules_is_put_back_within_a_second() {
+fn published_port_rules_are_repaired() {
     on_site(async |site| {
         site.open(&[PublishedPort::new(PORT, &[2])]).await;
         let gate = &site.hosts[&1];
@@ -243,7 +243,7 @@ fn proxied(from: &Namespace, to: (IpAddr, u16)) -> Result<(Vec<u8>, SocketAddr),
 }
 
 #[test]
-fn a_proxy_tells_the_container_its_client() {
+fn proxy_sends_client_address() {
     on_site(async |site| {
         let port = PublishedPort { proxied: true, ..PublishedPort::new(PORT, &[1, 2]) };
         site.open(std::slice::from_ref(&port)).await;

@@ -31,7 +31,7 @@ fn receive(namespace: &Namespace, at: &str) -> Result<UdpSocket, Failed> {
 }
 
 #[test]
-fn nobody_else_gets_a_published_port() {
+fn published_port_is_reserved() {
     on_site(async |site| {
         site.open(&[PublishedPort::new(PORT, &[1])]).await;
         let gate = &site.hosts[&1];
@@ -50,7 +50,7 @@ fn nobody_else_gets_a_published_port() {
 }
 
 #[test]
-fn a_port_that_somebody_has_is_told_with_its_owner_and_taken_up_when_it_is_free() {
+fn busy_port_is_reported_then_published() {
     on_site(async |site| {
         let gate = &site.hosts[&1];
         let listener = listen(&gate.namespace, "127.0.0.1").unwrap();
@@ -93,7 +93,7 @@ fn a_port_that_somebody_has_is_told_with_its_owner_and_taken_up_when_it_is_free(
 }
 
 #[test]
-fn hundreds_of_ports_that_others_have_are_looked_for_in_one_walk_through_the_processes() {
+fn port_scan_reads_processes_once() {
     on_site(async |site| {
         let gate = &site.hosts[&1];
         let bind = |port| {
@@ -126,7 +126,7 @@ fn hundreds_of_ports_that_others_have_are_looked_for_in_one_walk_through_the_pro
 }
 
 #[test]
-fn who_sends_without_a_pause_gets_to_a_port_that_is_published_meanwhile_and_to_its_successor() {
+fn udp_flow_follows_published_port_changes() {
     on_site(async |site| {
         let [v4, v6]: [IpAddr; 2] = addresses(1);
         let senders = [v4, v6].map(|ip| Sender::start(&site.client, (ip, PORT)));
@@ -162,7 +162,7 @@ fn who_sends_without_a_pause_gets_to_a_port_that_is_published_meanwhile_and_to_i
 }
 
 #[test]
-fn a_port_at_an_address_of_another_host_is_left_to_that_host() {
+fn remote_address_is_not_hijacked() {
     on_site(async |site| {
         let at = |host: u8| {
             addresses(host)

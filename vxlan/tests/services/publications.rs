@@ -17,7 +17,7 @@ const PORT: u16 = 8080;
 const BOTH: [Protocol; 2] = [Protocol::Tcp, Protocol::Udp];
 
 #[test]
-fn a_client_may_use_one_port_for_connections_by_several_hosts() {
+fn source_port_is_shared_across_ingress_hosts() {
     on_site(async |site| {
         site.open(&[PublishedPort::new(PORT, &[1])]).await;
         for (index, client) in addresses(CLIENT).into_iter().enumerate() {
@@ -42,7 +42,7 @@ fn a_client_may_use_one_port_for_connections_by_several_hosts() {
 }
 
 #[test]
-fn each_published_port_says_by_itself_as_whom_clients_are_seen() {
+fn source_mode_is_per_port() {
     on_site(async |site| {
         let masked = PublishedPort { source: Source::Snat, ..PublishedPort::new(PORT, &[1, 2]) };
         site.open(&[masked, PublishedPort::new(PORT + 1, &[1, 2])]).await;
@@ -72,7 +72,7 @@ fn each_published_port_says_by_itself_as_whom_clients_are_seen() {
 }
 
 #[test]
-fn clients_whose_addresses_the_network_uses_itself_are_answered() {
+fn client_in_overlay_subnet_is_served() {
     on_site(async |site| {
         let masked =
             PublishedPort { source: Source::Snat, ..PublishedPort::new(PORT + 1, &[1, 2]) };
@@ -98,7 +98,7 @@ fn clients_whose_addresses_the_network_uses_itself_are_answered() {
 }
 
 #[test]
-fn connections_to_an_endpoint_that_is_gone_are_reset() {
+fn removed_endpoint_resets_connections() {
     on_site(async |site| {
         site.open(&[PublishedPort::new(PORT, &[2])]).await;
         let targets = addresses(1).map(|ip| (ip, PORT));
@@ -119,7 +119,7 @@ fn connections_to_an_endpoint_that_is_gone_are_reset() {
 }
 
 #[test]
-fn connections_to_a_silent_host_are_reset_once_they_are_not_answered() {
+fn unreachable_host_resets_unanswered_connections() {
     on_site(async |site| {
         site.open(&[PublishedPort::new(PORT, &[2])]).await;
         let to = (addresses(1)[0], PORT);

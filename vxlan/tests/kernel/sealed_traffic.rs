@@ -154,11 +154,17 @@ fn no_plaintext_during_restart_or_rule_loss() {
             run(namespace, "nft flush ruleset");
         }
         let remains = one.crash().await;
-        assert!(probe(&sandboxes[0], net.ips(2)[0]).is_err(), "who carries it?");
+        assert!(
+            probe(&sandboxes[0], net.ips(2)[0]).is_err(),
+            "encrypted traffic must stop while the agent is down"
+        );
         for namespace in [&remains.namespace, &inside] {
             run(namespace, "nft flush ruleset");
         }
-        assert!(probe(&sandboxes[0], net.ips(2)[1]).is_err(), "who carries it?");
+        assert!(
+            probe(&sandboxes[0], net.ips(2)[1]).is_err(),
+            "encrypted traffic must stop while the agent is down"
+        );
         let one = Host::start(remains);
         introduce(&one, &two);
         stream.goes_on().await;
@@ -176,7 +182,10 @@ fn arp_and_unknown_destinations_stay_local() {
         for ip in net.ips(2) {
             run(sandbox, "ip neigh flush all");
             let sent = pair.sent(|| drop(ping(sandbox, ip).unwrap()));
-            assert_eq!(sent, 1, "the request to {ip}, and no question who has it");
+            assert_eq!(
+                sent, 1,
+                "only the ping to {ip} is sent, without ARP or neighbour discovery"
+            );
         }
         let sent = pair.sent(|| {
             for unknown in ["10.1.0.99", "fd00:1::99", "ff02::1%eth0"] {
@@ -215,11 +224,15 @@ fn encrypted_multicast_floods_when_enabled() {
             let theirs = |frame: &&Vec<u8>| frame[6..12] == net.mac(1).octets();
             frames.iter().filter(theirs).filter(|frame| frame[12..14] == kind).count()
         };
-        assert_eq!(of_type([8, 6]), 0, "ARP stays");
+        assert_eq!(of_type([8, 6]), 0, "ARP must not cross the underlay");
         let target = "fd00:1::99".parse::<Ipv6Addr>().unwrap().octets();
         let solicits = |f: &&Vec<u8>| f.len() > 78 && f[54] == 135 && f[62..78] == target;
-        assert_eq!(frames.iter().filter(solicits).count(), 0, "neighbour solicitations stay");
-        assert!(of_type([8, 0]) > 0, "the broadcast came");
+        assert_eq!(
+            frames.iter().filter(solicits).count(),
+            0,
+            "neighbour solicitations must not cross the underlay"
+        );
+        assert!(of_type([8, 0]) > 0, "the broadcast must arrive");
     });
 }
 
@@ -296,7 +309,7 @@ fn provisional_state_keeps_remote_endpoints() {
             });
         };
         let mtu_is = async |mtu: u16| {
-            eventually("the change is made", async || {
+            eventually("the new MTU is applied", async || {
                 let status = one.plane.status().borrow().clone();
                 match &status.networks[&net.id()].in_force.forwarding {
                     Some(reached) if reached.mtu == mtu => Ok(()),
@@ -325,7 +338,7 @@ fn unmounted_namespace_keeps_tunnel() {
         run(&one.namespace, &format!("umount -l {path} && rm {path}"));
         // Any change wakes the network's task.
         one.desire_network(net.id(), |network| network.mtu -= 1);
-        eventually("it is mounted again", async || match Namespace::open(lost.path()) {
+        eventually("the namespace is remounted", async || match Namespace::open(lost.path()) {
             Ok(now) if now.is(&lost) => Ok(()),
             other => Err(format!("{other:?}")),
         })

@@ -46,7 +46,7 @@ impl Stream {
 
     pub(crate) async fn goes_on(&self) {
         let before = self.received.load(Ordering::Relaxed);
-        eventually("the connection goes on", async || {
+        eventually("the connection transfers more data", async || {
             let now = self.received.load(Ordering::Relaxed);
             if now > before + (4 << 20) { Ok(()) } else { Err(format!("{before} {now}")) }
         })

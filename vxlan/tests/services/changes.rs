@@ -28,7 +28,7 @@ fn udp_flow_follows_backend_changes() {
             let finds = async |container: u8| {
                 let since = Instant::now();
                 eventually(
-                    &format!("the sender to {vip} finds {container}"),
+                    &format!("the UDP flow to {vip} reaches container {container}"),
                     async || match sender.ask(8) {
                         Ok(answer) if answer.container == container => Ok(()),
                         other => Err(format!("{other:?}")),
@@ -76,7 +76,7 @@ fn connection_survives_backend_removal() {
             assert_eq!(new.container, 2);
             old.goes_on().unwrap();
             lab.one.withdraw();
-            eventually("nobody serves", async || {
+            eventually("new connections are refused", async || {
                 match ask(lab.sandbox(1), Protocol::Tcp, (vip, 80)) {
                     Err(Silence::Refused) => Ok(()),
                     other => Err(format!("{other:?}")),
@@ -142,7 +142,7 @@ fn unanswered_syn_moves_to_new_backend() {
             lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
             let (client, to) = (lab.sandbox(1).clone(), (vip, 80));
             let asked = tokio::task::spawn_blocking(move || ask(&client, Protocol::Tcp, to));
-            eventually("the client has asked", async || {
+            eventually("the client has sent its SYN", async || {
                 let asked = connections(&lab, vip).await;
                 (asked > 0).then_some(()).ok_or_else(|| "no connection".into())
             })
@@ -165,7 +165,7 @@ fn refused_syn_is_retried_on_new_backend() {
             let before = connections(&lab, vip).await;
             let (client, to) = (lab.sandbox(1).clone(), (vip, 80));
             let asked = tokio::task::spawn_blocking(move || ask(&client, Protocol::Tcp, to));
-            eventually("the client has asked", async || {
+            eventually("the client has sent its SYN", async || {
                 let now = connections(&lab, vip).await;
                 (now > before).then_some(()).ok_or_else(|| format!("{now} connections"))
             })
@@ -245,7 +245,7 @@ fn affinity_expires() {
         };
         lab.serve(&service.balance(1)).await;
         let seen = tokio::sync::Mutex::new(BTreeSet::new());
-        eventually("another backend is drawn", async || {
+        eventually("another backend is selected", async || {
             // Wait longer than the timeout, because each request refreshes the affinity.
             tokio::time::sleep(Duration::from_millis(1100)).await;
             let answer = ask(lab.sandbox(1), Protocol::Tcp, (VIPS[0], 80)).unwrap();
@@ -291,7 +291,7 @@ fn reply_elements_are_deleted_after_last_connection() {
         // Conntrack keeps closed connections for a while, so delete them.
         run(&inside, "conntrack -D -p tcp");
         lab.serve(&Service::new(80, 8080, &[]).balance(1)).await;
-        eventually("nothing is left of it", async || {
+        eventually("the removed backend's element is deleted", async || {
             let listed = listed();
             if listed.contains("10.1.0.11") { Err(listed) } else { Ok(()) }
         })

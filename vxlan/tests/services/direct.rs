@@ -112,9 +112,9 @@ fn existing_connections_survive_service_changes() {
         lab.serve(&Service::new(80, 8080, &[2, 11]).balance(1)).await;
         go_on("as backends");
         lab.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
-        go_on("after one of them has been taken out");
+        go_on("after removing a backend");
         lab.one.withdraw();
-        go_on("when there is no service any more");
+        go_on("after removing the service");
     });
 }
 
@@ -172,7 +172,7 @@ fn client_mac_timeout_is_refreshed() {
         request();
         let first = left();
         assert!(first > 5 * 86_400_000, "{first}");
-        eventually("some of the time has gone", async || match left() {
+        eventually("the element's lifetime has decreased", async || match left() {
             now if now + 200 < first => Ok(()),
             now => Err(now.to_string()),
         })

@@ -57,7 +57,7 @@ fn cached_flow_stops_when_route_is_removed() {
         let (inside, sender) = cached_flow(&lab.one, lab.sandbox(1));
         run(&inside, "ip route add blackhole 10.1.0.11");
         let passed = (0..100_000).take_while(|_| sender.ask(100).is_ok()).count();
-        assert!(passed < 100_000, "the flow goes on");
+        assert!(passed < 100_000, "the cache kept forwarding a blackholed flow");
     });
 }
 
@@ -80,7 +80,7 @@ fn deviating_packets_take_slow_path() {
         );
         let narrow = "ip route add 10.1.0.2 dev br0 mtu lock 1000";
         run(&lab.one.network_namespace(), narrow);
-        for (what, length) in [("another's MAC", 50), ("no hop left", 60), ("too large", 1200)] {
+        for (what, length) in [("spoofed MAC", 50), ("expired TTL", 60), ("too large", 1200)] {
             let (_, sender) = cached_flow(&lab.one, client);
             (0..LASTED).for_each(|_| exchange(&sender));
             assert!(!sender.is_answered(length), "{what}");
@@ -113,7 +113,7 @@ frame = '{macs} 0800 4500 %04x 00000000 4011 0000 0a010001 0a010002 0009 0009 00
 for length in [2000] * 99 + [28, 2000]: link.sendto(bytes.fromhex(frame % length), ('eth0', 0))"
         );
         run(lab.sandbox(1), &format!("python3 -c \"{send}\""));
-        eventually("the malformed ones alone have come", async || {
+        eventually("only the malformed packets have arrived", async || {
             let seen = run(lab.sandbox(2), "nft list table netdev seen");
             let is_so =
                 seen.contains("2000 counter packets 100 ") && seen.contains("9 counter packets 0 ");
@@ -132,12 +132,12 @@ fn custom_rules_disable_cache() {
         for (change, reason) in [
             (
                 "add rule inet weft-user forward counter",
-                Some("the rules in table weft-user shall see every packet"),
+                Some("nftables table weft-user has custom rules, which must see every packet"),
             ),
             ("flush table inet weft-user", None),
         ] {
             run(&inside, &format!("nft {change}"));
-            eventually("the status follows", async || {
+            eventually("the status shows the cache's state", async || {
                 let off = lab.one.plane.status().borrow().networks[&net()].flow_cache_off.clone();
                 if off.as_deref() == reason { Ok(()) } else { Err(format!("{off:?}")) }
             })
@@ -160,7 +160,7 @@ fn cache_and_counters_survive_restart() {
         assert_eq!(counted(&host, VIPS[0]).await.requests.packets, 2 * EXCHANGES);
 
         run(&inside, "nft delete table inet weft-services");
-        eventually("the table is back", async || match host.status().repairs {
+        eventually("the service table is restored", async || match host.status().repairs {
             0 => Err("nothing was repaired".to_owned()),
             _ => Ok(()),
         })
@@ -177,7 +177,7 @@ fn conntrack_sees_cached_connection_close() {
         let mut conversation = Conversation::start(lab.sandbox(1), (VIPS[0], 8080)).unwrap();
         talk(&mut conversation, 500);
         conversation.close();
-        eventually("the last acknowledgement was seen", async || {
+        eventually("conntrack has seen the final ACK", async || {
             let tracked = run(&lab.one.network_namespace(), "conntrack -L -p tcp");
             if tracked.contains("TIME_WAIT") { Ok(()) } else { Err(tracked) }
         })
@@ -216,13 +216,13 @@ fn reused_ports_can_reach_new_backend() {
 /// Retries `begin` until the client's source port can be reused.
 async fn at_last(begin: impl Fn() -> Result<Conversation, Silence>) -> Conversation {
     let begun = RefCell::new(None);
-    eventually("the port may be used again", async || {
+    eventually("the source port can be reused", async || {
         let conversation = begin().map_err(|silence| format!("{silence:?}"))?;
         begun.replace(Some(conversation));
         Ok(())
     })
     .await;
-    begun.into_inner().expect("it has begun")
+    begun.into_inner().expect("the connection was opened")
 }
 
 #[test]
@@ -273,7 +273,7 @@ fn all_fragments_pass_gateway() {
              nft add rule ip seen prerouting 'ip frag-off & 0x3fff != 0' counter",
         );
         throw_fragments(lab.sandbox(1), 5555, "10.1.0.11:8080".parse().unwrap(), 50);
-        eventually("both parts of fifty packets have come", async || {
+        eventually("both fragments of 50 packets have arrived", async || {
             let seen = run(there, "nft list chain ip seen prerouting");
             if seen.contains("packets 100 ") { Ok(()) } else { Err(seen) }
         })

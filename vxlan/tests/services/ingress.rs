@@ -238,7 +238,7 @@ fn proxied(from: &Namespace, to: (IpAddr, u16)) -> Result<(Vec<u8>, SocketAddr),
     let line = heard.iter().position(|byte| *byte == b'\n').unwrap() + 1;
     let header = if to.0.is_ipv4() { 28 } else { 52 };
     assert_eq!(heard.len(), line + header + words.len());
-    assert!(heard.ends_with(&words), "something else comes back");
+    assert!(heard.ends_with(&words), "the echo differs from the request");
     Ok((heard[line..line + header].to_vec(), stream.local_addr()?))
 }
 

@@ -185,7 +185,7 @@ impl Host {
     }
 
     pub(crate) async fn serves(&self, balance: &NetworkBalance) {
-        eventually(&format!("host {} serves", self.n), async || {
+        eventually(&format!("host {} applies the services", self.n), async || {
             let status = self.status();
             match status.applied.as_deref() == Some(balance) {
                 true => Ok(()),

@@ -5,7 +5,7 @@
 
 #![expect(
     clippy::unwrap_used,
-    reason = "`allow-unwrap-in-tests` does not reach the helpers of an integration test"
+    reason = "`allow-unwrap-in-tests` does not cover integration test helpers"
 )]
 
 mod lab;

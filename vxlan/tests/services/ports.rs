@@ -82,7 +82,7 @@ fn busy_port_is_reported_then_published() {
         assert_eq!(ask(&site.client, Protocol::Tcp, (v6, PORT)).unwrap().container, 2);
 
         drop((listener, socket));
-        eventually("the port is taken up", async || match gate.status() {
+        eventually("the freed port is published", async || match gate.status() {
             status if status.taken.is_empty() && status.open.len() == 4 => Ok(()),
             status => Err(format!("{status:?}")),
         })
@@ -151,10 +151,10 @@ fn udp_flow_follows_published_port_changes() {
         site.open(&[other, PublishedPort::new(PORT, &[2])]).await;
         led_to(2).await;
         site.open(&[]).await;
-        eventually("nobody answers any more", async || {
+        eventually("the port stops replying", async || {
             match senders.iter().all(|sender| sender.ask(8).is_err()) {
                 true => Ok(()),
-                false => Err("somebody answers".into()),
+                false => Err("a sender still gets replies".into()),
             }
         })
         .await;

@@ -132,7 +132,7 @@ fn unreachable_host_resets_unanswered_connections() {
                 std::sync::Arc::make_mut(pool).backends.clear();
             });
         });
-        eventually("nobody new is led there", async || {
+        eventually("new connections are refused", async || {
             match ask(&site.client, Protocol::Tcp, to) {
                 Err(Silence::Refused) => Ok(()),
                 other => Err(format!("{other:?}")),

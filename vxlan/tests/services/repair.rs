@@ -9,7 +9,7 @@ use crate::{
     talk::{Conversation, ask, ask_often, serve},
 };
 
-/// Waits until clients are served as before, and tells how long it took.
+/// Waits until host 1 counts another repair, and returns how long that took.
 async fn healed(lab: &Lab, repairs: u64) -> Duration {
     let since = Instant::now();
     eventually("it is repaired", async || {
@@ -20,7 +20,7 @@ async fn healed(lab: &Lab, repairs: u64) -> Duration {
     since.elapsed()
 }
 
-/// The map in which a frontend's table is, and one of its slots as nft prints it.
+/// Returns the name of the map that holds a frontend's slots, and one slot in `nft` syntax.
 fn a_slot_of(inside: &Namespace, frontend: &str) -> (String, String) {
     let listing = run(inside, "nft list table inet weft-services");
     let mut map = "";
@@ -53,10 +53,10 @@ fn what_others_do_to_our_tables_is_undone_when_it_is_done() {
         let listing = || {
             let tables = ["inet", "bridge"].map(|family| {
                 let table = run(&inside, &format!("nft -s list table {family} weft-services"));
-                // What the kernel has noted by itself is not ours to put back.
+                // Ignore affinity entries, which the kernel adds and weft does not restore.
                 let noted = ["elements = { 10.1.0.1 }", "elements = { fd00:1::1 }"];
                 let ours = table.lines().filter(|line| !noted.contains(&line.trim()));
-                // Elements come in any order, several in a line.
+                // Normalise the elements, which are listed in any order and several per line.
                 let words = ours.flat_map(|line| line.split(", ")).map(|word| {
                     let word = word.trim_matches(|c: char| c.is_whitespace() || "{},".contains(c));
                     word.trim_start_matches("elements = { ").to_owned()
@@ -114,7 +114,8 @@ fn what_others_do_to_our_tables_is_undone_when_it_is_done() {
             let edit: String = edit;
             run(&inside, &edit);
             let took = healed(&lab, repairs).await;
-            // The next look without a reason is ten minutes away.
+            // The next periodic resync is ten minutes away, so this repair came from a
+            // notification.
             assert!(took < Duration::from_secs(10), "{took:?} after `{edit}`");
             eventually(&format!("all is as it was before `{edit}`"), async || {
                 let now = listing();
@@ -151,7 +152,7 @@ fn what_others_do_while_very_much_is_put_back_is_undone_as_well() {
         let repairs = lab.one.status().repairs;
         let (map, slot) = a_slot_of(&inside, "10.1.0.200 . tcp . 80");
         let (key, _) = slot.split_once(" : ").unwrap();
-        // As soon as it is there, which is long before the last one is.
+        // Delete the slot as soon as it reappears, while the repair is still in progress.
         let delete = format!("nft delete element inet weft-services {map} '{{ {key} }}'");
         run(&inside, &format!("nft flush ruleset; until {delete} 2>&1; do :; done"));
         healed(&lab, repairs).await;
@@ -172,7 +173,8 @@ fn connections_go_on_while_the_rules_are_replaced_as_by_another_release() {
         serve(11, lab.sandbox(11), 8080);
         lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
         let mut conversation = Conversation::start(lab.sandbox(1), (VIPS[0], 80)).unwrap();
-        // Only the kernel knows from now on that this backend's answers are translated.
+        // The backend's reverse NAT element now exists only in the kernel, not in the desired
+        // state.
         lab.serve(&Service::new(80, 8080, &[]).balance(1)).await;
         let repairs = lab.one.status().repairs;
         run(&lab.one.network_namespace(), "nft add rule inet weft-services answers counter");
@@ -230,7 +232,7 @@ fn a_restarted_agent_adopts_what_is_there_and_writes_what_differs() {
         assert_eq!(run(&inside, "nft -sa list table inet weft-services"), listing);
         old.goes_on().unwrap();
 
-        // One that finds another state desired changes what differs, and breaks nothing.
+        // An agent that restarts with other services changes only the difference.
         let other = Service::new(80, 8080, &[3]).balance(1);
         let one = lab.one;
         lab.one = one.restart(&other).await;
@@ -239,7 +241,7 @@ fn a_restarted_agent_adopts_what_is_there_and_writes_what_differs() {
         old.goes_on().unwrap();
         assert_eq!(ask(lab.sandbox(1), Protocol::Tcp, (VIPS[0], 80)).unwrap().container, 3);
 
-        // One that finds none removes them.
+        // Removing all services after a restart deletes the tables.
         let one = lab.one;
         lab.one = one.restart(&other).await;
         lab.one.withdraw();

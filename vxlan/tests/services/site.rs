@@ -28,8 +28,7 @@ use crate::{
     talk::serve,
 };
 
-/// Hosts 1 to 3 on one wire, each with the container of its number on one network; and a client that
-/// has none of it.
+/// Three hosts on one network, each running the container with its number, and an external client.
 pub(crate) struct Site {
     pub(crate) hosts: BTreeMap<u8, Gate>,
     pub(crate) client: Namespace,
@@ -37,11 +36,11 @@ pub(crate) struct Site {
     _wire: Namespace,
 }
 
-/// A port that leads to containers.
+/// A published port and its backend containers.
 #[derive(Clone, Debug)]
 pub(crate) struct PublishedPort {
     pub(crate) port: u16,
-    /// On that address alone; on all of the host's if absent.
+    /// The host address to publish on, or `None` for all addresses.
     pub(crate) ip: Option<IpAddr>,
     pub(crate) containers: Vec<u8>,
     pub(crate) source: Source,
@@ -60,7 +59,7 @@ impl PublishedPort {
     }
 }
 
-/// Runs `test` in a room of its own.
+/// Runs `test` on a new [`Site`] in private namespaces.
 pub(crate) fn on_site(test: impl AsyncFnOnce(Site) + Send + 'static) {
     in_room(room_builder(), async move |dir| test(Site::new(&dir).await).await);
 }
@@ -100,7 +99,7 @@ impl Site {
         site
     }
 
-    /// Opens the published, and no others, on all hosts.
+    /// Publishes exactly the given ports on all hosts, and waits until they are applied.
     pub(crate) async fn open(&self, published: &[PublishedPort]) {
         for gate in self.hosts.values() {
             gate.open(published);
@@ -111,12 +110,12 @@ impl Site {
     }
 }
 
-/// A host's addresses on the wire.
+/// Returns the underlay addresses of host `n`.
 pub(crate) fn addresses(n: u8) -> [IpAddr; 2] {
     [IpAddr::from([192, 0, 2, n]), IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, n.into()])]
 }
 
-/// A host whose data plane runs.
+/// A host with a running data plane.
 pub(crate) struct Gate {
     pub(crate) n: u8,
     pub(crate) namespace: Namespace,
@@ -151,7 +150,7 @@ impl Gate {
         };
         let (desired, followed) = watch::channel(Some(Arc::new(desired)));
         let (tracker, stop) = (TaskTracker::new(), CancellationToken::new());
-        // Repairs in these tests come from notifications, not from waiting.
+        // A long resync interval ensures that repairs are triggered by notifications.
         let resync = Duration::from_secs(600);
         let config = weft_vxlan::Config {
             runtime_dir: runtime_dir.clone(),
@@ -165,8 +164,7 @@ impl Gate {
         Self { n, namespace, runtime_dir, desired, plane, tracker, stop }
     }
 
-    /// Ends the agent as a crash does: nothing is cleaned up. Then starts another one, after
-    /// `meanwhile`.
+    /// Stops the agent without cleanup, runs `meanwhile`, and starts a new agent.
     pub(crate) async fn restart(self, meanwhile: impl AsyncFnOnce()) -> Self {
         let Self { n, namespace, runtime_dir, desired, plane, tracker, stop } = self;
         drop((plane, stop));
@@ -184,7 +182,7 @@ impl Gate {
         });
     }
 
-    /// Changes what is desired of the network and its services on this host.
+    /// Changes the desired network and services on this host.
     pub(crate) fn change(&self, change: impl FnOnce(&mut OverlayNetwork, &mut NetworkBalance)) {
         self.desired.send_modify(|desired| {
             let desired = Arc::make_mut(desired.as_mut().unwrap());
@@ -198,7 +196,8 @@ impl Gate {
         self.plane.status().borrow().services.host.clone()
     }
 
-    /// Waits until all that is desired is in force, but for ports that others have.
+    /// Waits until the desired services and published ports are applied, except for ports that
+    /// other processes own.
     pub(crate) async fn is_open(&self) {
         let wanted = self.desired.borrow().clone().unwrap().services.clone();
         eventually(&format!("host {} has what it shall", self.n), async || {
@@ -321,7 +320,7 @@ fn network(host: u8) -> OverlayNetwork {
     }
 }
 
-/// What the containers serve at.
+/// The port that the containers listen on.
 const TARGET: u16 = 80;
 const HOSTS: [u8; 3] = [1, 2, 3];
 pub(crate) const CLIENT: u8 = 9;

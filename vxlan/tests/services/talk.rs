@@ -1,4 +1,4 @@
-//! Servers and clients in sandboxes.
+//! TCP and UDP test servers and clients that run in sandboxes.
 
 use std::{
     io::{self, Read, Write},
@@ -13,27 +13,26 @@ use socket2::{Domain, Protocol as Protocol4, Socket, Type};
 use weft_model::Protocol;
 use weft_vxlan::{Namespace, NamespaceError};
 
-/// What a server says: who it is and whom it sees. One that is not asked again stays for the rest
-/// of the test's process.
+/// A test server's greeting: its container number and the client address that it sees.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct Answer {
     pub(crate) container: u8,
     pub(crate) client: IpAddr,
 }
 
-/// Why there was no answer.
+/// The reason that a request got no reply.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Silence {
-    /// Somebody said that there is nobody.
+    /// The connection was refused or reset.
     Refused,
-    /// Nobody said anything.
+    /// No reply arrived before the timeout.
     TimedOut,
-    /// The client's port belongs to a connection that has ended.
+    /// The client's source port still belongs to a closed connection.
     PortResting,
 }
 
-/// Answers every connection and every packet to `port` of `sandbox`; connections stay open, and
-/// whatever comes is sent back.
+/// Starts TCP and UDP servers on `port` in `sandbox`, which run until the process exits. Both reply
+/// with an [`Answer`]. TCP connections then echo all input.
 pub(crate) fn serve(container: u8, sandbox: &Namespace, port: u16) {
     let address = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
     let bind = || Ok::<_, Failed>((TcpListener::bind(address)?, UdpSocket::bind(address)?));
@@ -62,13 +61,13 @@ pub(crate) fn serve(container: u8, sandbox: &Namespace, port: u16) {
             let (length, client) = udp.recv_from(&mut buffer).unwrap();
             let mut answer = format!("{container} {}\n", client.ip().to_canonical()).into_bytes();
             answer.resize(answer.len().max(length), b'.');
-            // The client may have gone.
+            // The client may have closed its socket.
             let _ = udp.send_to(&answer, client);
         }
     });
 }
 
-/// Asks once from `sandbox`, by a connection of its own.
+/// Sends one request from `sandbox` on a new connection.
 pub(crate) fn ask(
     sandbox: &Namespace,
     protocol: Protocol,
@@ -77,7 +76,7 @@ pub(crate) fn ask(
     ask_often(sandbox, protocol, to, 1).pop().unwrap()
 }
 
-/// Asks `times` times, each by a connection of its own.
+/// Sends `times` requests, each on a new connection.
 pub(crate) fn ask_often(
     sandbox: &Namespace,
     protocol: Protocol,
@@ -92,10 +91,10 @@ pub(crate) fn ask_often(
     sandbox.run(|| Ok::<_, Failed>((0..times).map(|_| once()).collect())).unwrap()
 }
 
-/// A TCP connection.
+/// An open TCP connection to a test server.
 pub(crate) struct Conversation {
     pub(crate) answer: Answer,
-    /// Bytes that came with the answer, behind it.
+    /// The number of bytes that were read after the greeting.
     surplus: usize,
     stream: TcpStream,
 }
@@ -105,7 +104,7 @@ impl Conversation {
         sandbox.run(|| Ok::<_, Failed>(Self::open(to.into()))).unwrap()
     }
 
-    /// From a port that others of the client's may have, too.
+    /// Connects from port `source`, which other sockets may share.
     pub(crate) fn start_from(
         sandbox: &Namespace,
         source: u16,
@@ -121,7 +120,7 @@ impl Conversation {
         Self::over(stream.map_err(|error| silence(&error))?)
     }
 
-    /// Ends it, and waits until the server has as well.
+    /// Closes the connection and waits for the server to close its side.
     pub(crate) fn close(mut self) {
         self.stream.shutdown(Shutdown::Write).unwrap();
         let mut rest = Vec::new();
@@ -141,12 +140,12 @@ impl Conversation {
         Ok(Self { answer: parse(&buffer[..length]), surplus: length - line, stream })
     }
 
-    /// Hears what somebody else has said in this one's place.
+    /// Discards `length` echoed bytes that a proxy inserted into the stream.
     pub(crate) fn heard_before(&mut self, length: usize) {
         self.stream.read_exact(&mut vec![0; length.saturating_sub(self.surplus)]).unwrap();
     }
 
-    /// Whether what is said comes back.
+    /// Checks that the connection still echoes data.
     pub(crate) fn goes_on(&mut self) -> Result<(), Silence> {
         let mut buffer = [0; 5];
         let said =
@@ -155,7 +154,7 @@ impl Conversation {
     }
 }
 
-/// A UDP client that sends from one port all the time.
+/// A UDP client with a fixed source port.
 pub(crate) struct Sender(UdpSocket);
 
 impl Sender {
@@ -163,7 +162,7 @@ impl Sender {
         sandbox.run(|| Ok::<_, Failed>(Self::open(to.into()).unwrap())).unwrap()
     }
 
-    /// From a port that others of the client's may have, too.
+    /// Creates a client on port `source`, which other sockets may share.
     pub(crate) fn start_from(sandbox: &Namespace, source: u16, to: (IpAddr, u16)) -> Self {
         let to = SocketAddr::from(to);
         let socket = sandbox.run(|| Ok::<_, Failed>(bound(Type::DGRAM, source, to)?)).unwrap();
@@ -181,12 +180,12 @@ impl Sender {
         Ok(Self(socket))
     }
 
-    /// Sends that many bytes; tells whether an answer comes, and neither an error nor nothing.
+    /// Sends `length` bytes and returns whether a reply arrives.
     pub(crate) fn is_answered(&self, length: usize) -> bool {
         self.0.send(&vec![b'?'; length]).and_then(|_| self.0.recv(&mut [0; 1])).is_ok()
     }
 
-    /// Sends that many bytes and waits for the answer.
+    /// Sends `length` bytes and waits for the reply.
     pub(crate) fn ask(&self, length: usize) -> Result<Answer, Silence> {
         self.0.send(&vec![b'?'; length]).map_err(|error| silence(&error))?;
         let mut buffer = [0; 65_535];
@@ -203,10 +202,10 @@ fn bound(kind: Type, source: u16, to: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Sends packets of TCP, each in two fragments, from `port` of the sandbox's address.
+/// Sends `packets` TCP segments from `port`, each split into two IP fragments.
 pub(crate) fn throw_fragments(sandbox: &Namespace, port: u16, to: SocketAddrV4, packets: u16) {
     let segment = |offset: usize| {
-        // Sequence and acknowledgement, five words, ACK; no checksum.
+        // Sequence and acknowledgement numbers, a five-word header, the ACK flag, and no checksum.
         let mut bytes = [port.to_be_bytes(), to.port().to_be_bytes()].concat();
         bytes.extend([0, 0, 0, 1, 0, 0, 0, 1, 0x50, 0x10, 4, 0, 0, 0, 0, 0]);
         bytes.resize(1024, b'x');
@@ -217,7 +216,7 @@ pub(crate) fn throw_fragments(sandbox: &Namespace, port: u16, to: SocketAddrV4, 
         for id in 0..packets {
             for (offset, more) in [(0, 0x2000), (512, 0)] {
                 let place = u16::try_from(offset / 8).unwrap() | more;
-                // The kernel fills in length, checksum and source.
+                // The kernel fills in the length, checksum and source address.
                 let mut packet = vec![0x45, 0, 0, 0];
                 packet.extend((id + 1).to_be_bytes());
                 packet.extend(place.to_be_bytes());
@@ -235,7 +234,7 @@ pub(crate) fn throw_fragments(sandbox: &Namespace, port: u16, to: SocketAddrV4, 
 const IPPROTO_RAW: i32 = 255;
 
 fn parse(answer: &[u8]) -> Answer {
-    // What follows the line may be anything.
+    // Ignore any padding after the first line.
     let line = answer.split(|byte| *byte == b'\n').next().unwrap();
     let text = std::str::from_utf8(line).unwrap();
     let (container, client) = text.split_once(' ').unwrap();
@@ -259,5 +258,5 @@ pub(crate) enum Failed {
     Socket(#[from] io::Error),
 }
 
-/// How long an answer may take.
+/// Timeout for a connection or reply.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(10);

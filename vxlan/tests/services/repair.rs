@@ -37,7 +37,7 @@ fn a_slot_of(inside: &Namespace, frontend: &str) -> (String, String) {
 }
 
 #[test]
-fn what_others_do_to_our_tables_is_undone_when_it_is_done() {
+fn external_changes_are_reverted() {
     in_lab(&[1, 2, 3, 11], async |lab| {
         for container in [2, 3, 11] {
             serve(container, lab.sandbox(container), 8080);
@@ -138,7 +138,7 @@ fn what_others_do_to_our_tables_is_undone_when_it_is_done() {
 }
 
 #[test]
-fn what_others_do_while_very_much_is_put_back_is_undone_as_well() {
+fn change_during_large_repair_is_reverted() {
     in_lab(&[1, 2, 3], async |lab| {
         for container in [2, 3] {
             serve(container, lab.sandbox(container), 8080);
@@ -168,7 +168,7 @@ fn what_others_do_while_very_much_is_put_back_is_undone_as_well() {
 }
 
 #[test]
-fn connections_go_on_while_the_rules_are_replaced_as_by_another_release() {
+fn connections_survive_ruleset_reload() {
     in_lab(&[1, 11], async |lab| {
         serve(11, lab.sandbox(11), 8080);
         lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
@@ -184,7 +184,7 @@ fn connections_go_on_while_the_rules_are_replaced_as_by_another_release() {
 }
 
 #[test]
-fn rules_of_others_are_left_alone() {
+fn user_tables_are_left_alone() {
     in_lab(&[1, 2], async |lab| {
         serve(2, lab.sandbox(2), 8080);
         let service = Service::new(80, 8080, &[2]);
@@ -209,7 +209,7 @@ fn rules_of_others_are_left_alone() {
 }
 
 #[test]
-fn a_restarted_agent_adopts_what_is_there_and_writes_what_differs() {
+fn restart_applies_only_differences() {
     in_lab(&[1, 2, 3, 11], async |mut lab| {
         for container in [2, 3, 11] {
             serve(container, lab.sandbox(container), 8080);

@@ -12,7 +12,7 @@ use crate::{
 /// Waits until host 1 counts another repair, and returns how long that took.
 async fn healed(lab: &Lab, repairs: u64) -> Duration {
     let since = Instant::now();
-    eventually("it is repaired", async || {
+    eventually("the service tables are repaired", async || {
         let status = lab.one.status();
         if status.repairs > repairs { Ok(()) } else { Err(format!("{status:?}")) }
     })
@@ -33,7 +33,7 @@ fn a_slot_of(inside: &Namespace, frontend: &str) -> (String, String) {
             return (map.to_owned(), slot.to_owned());
         }
     }
-    panic!("{frontend} has no table: {listing}");
+    panic!("{frontend} has no slots: {listing}");
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn external_changes_are_reverted() {
             // The next periodic resync is ten minutes away, so this repair came from a
             // notification.
             assert!(took < Duration::from_secs(10), "{took:?} after `{edit}`");
-            eventually(&format!("all is as it was before `{edit}`"), async || {
+            eventually(&format!("the tables are restored after `{edit}`"), async || {
                 let now = listing();
                 let lacks = |a: &[String], b: &[String]| -> Vec<String> {
                     a.iter().filter(|line| !b.contains(line)).cloned().collect()
@@ -156,7 +156,7 @@ fn change_during_large_repair_is_reverted() {
         let delete = format!("nft delete element inet weft-services {map} '{{ {key} }}'");
         run(&inside, &format!("nft flush ruleset; until {delete} 2>&1; do :; done"));
         healed(&lab, repairs).await;
-        eventually("the slot is there again", async || {
+        eventually("the slot is restored", async || {
             let listing = run(&inside, &format!("nft list map inet weft-services {map}"));
             if listing.contains(&slot) { Ok(()) } else { Err(format!("{slot} is missing")) }
         })
@@ -199,7 +199,7 @@ fn user_tables_are_left_alone() {
         assert!(run(&inside, "nft list table inet mine").contains("input"));
         assert_eq!(lab.one.status().changes, changes);
         lab.one.withdraw();
-        eventually("our tables have gone", async || {
+        eventually("the service tables are deleted", async || {
             let tables = run(&inside, "nft list tables");
             if tables.contains("weft-services") { Err(tables) } else { Ok(()) }
         })
@@ -245,7 +245,7 @@ fn restart_applies_only_differences() {
         let one = lab.one;
         lab.one = one.restart(&other).await;
         lab.one.withdraw();
-        eventually("our tables have gone", async || {
+        eventually("the service tables are deleted", async || {
             let tables = run(&inside, "nft list tables");
             if tables.contains("weft-services") { Err(tables) } else { Ok(()) }
         })

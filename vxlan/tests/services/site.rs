@@ -200,15 +200,19 @@ impl Gate {
     /// other processes own.
     pub(crate) async fn is_open(&self) {
         let wanted = self.desired.borrow().clone().unwrap().services.clone();
-        eventually(&format!("host {} has what it shall", self.n), async || {
-            let status = self.plane.status().borrow().services.clone();
-            let services = status.networks.get(&net()).and_then(|network| network.applied.clone());
-            let services = services.as_ref() == wanted.networks.get(&net());
-            match services && status.host.applied.as_ref() == Some(&wanted.host) {
-                true => Ok(()),
-                false => Err(format!("{status:#?}")),
-            }
-        })
+        eventually(
+            &format!("host {} applies its services and published ports", self.n),
+            async || {
+                let status = self.plane.status().borrow().services.clone();
+                let services =
+                    status.networks.get(&net()).and_then(|network| network.applied.clone());
+                let services = services.as_ref() == wanted.networks.get(&net());
+                match services && status.host.applied.as_ref() == Some(&wanted.host) {
+                    true => Ok(()),
+                    false => Err(format!("{status:#?}")),
+                }
+            },
+        )
         .await;
     }
 

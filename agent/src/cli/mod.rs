@@ -38,6 +38,8 @@ mod policy;
 mod port;
 mod ps;
 mod publish;
+#[cfg(test)]
+mod reference;
 mod resolve;
 mod resolver_files;
 mod run;

@@ -32,7 +32,8 @@ pub(super) fn template() -> String {
         format!("\n  {literal}{:width$}{literal:#}  {about}", command.get_name())
     };
     let groups = GROUPS.map(|(heading, names)| {
-        let rows: String = names.iter().filter_map(|name| root.find_subcommand(name)).map(row).collect();
+        let rows: String =
+            names.iter().filter_map(|name| root.find_subcommand(name)).map(row).collect();
         format!("{header}{heading} Commands:{header:#}{rows}")
     });
     format!(

@@ -73,7 +73,8 @@ fn section(command: &Command, parent: &str) -> String {
     let paragraphs: Vec<String> = about.split("\n\n").map(sentence).collect();
     let usage = command.clone().render_usage().to_string();
     let usage = usage.trim_start_matches("Usage: ");
-    let mut text = format!("\n### {name}\n\n{}\n\n```text\n{usage}\n```\n", paragraphs.join("\n\n"));
+    let mut text =
+        format!("\n### {name}\n\n{}\n\n```text\n{usage}\n```\n", paragraphs.join("\n\n"));
 
     let own = |arg: &&Arg| !arg.is_hide_set() && !arg.is_global_set() && arg.get_id() != "help";
     let args = || command.get_arguments().filter(own);

@@ -21,7 +21,7 @@ use super::{
     driver::Driver,
     identifiers::is_weft_driver,
     names,
-    network_sync::Refused,
+    network_sync::{Refused, synced_networks},
     protocol::EngineId,
     registry::{RegistryState, SandboxAttachment},
 };
@@ -139,18 +139,18 @@ impl Watcher {
         let mut changed = self.driver.changed.subscribe();
         let mut snapshots = self.driver.snapshots();
         let mut resync = clock::every(RESYNC);
-        let mut synced_networks = BTreeSet::new();
+        let mut synced = BTreeSet::new();
         loop {
             let wake = tokio::select! {
                 event = events.next() => Wake::Event(event),
                 Ok(()) = changed.changed() => Wake::Changed,
                 Ok(()) = snapshots.changed() => {
                     // Ignore cluster changes that do not affect the set of synced networks.
-                    let now = super::network_sync::synced_networks(&snapshots.borrow_and_update().cluster);
-                    if now == synced_networks {
+                    let now = synced_networks(&snapshots.borrow_and_update().cluster);
+                    if now == synced {
                         continue;
                     }
-                    synced_networks = now;
+                    synced = now;
                     Wake::Changed
                 }
                 _ = resync.tick() => Wake::Resync,

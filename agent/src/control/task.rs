@@ -51,7 +51,7 @@ pub struct Outputs {
     pub directory: watch::Sender<Arc<Directory>>,
 }
 
-/// The task that owns the core.
+/// The task that owns the [`Controller`], feeds it events and executes its effects.
 pub struct Task {
     core: Controller,
     started: Instant,

@@ -132,8 +132,8 @@ const OVERLAP: Duration = Duration::from_secs(30);
 /// The number of root keys per peer above which the keys of closed sessions are discarded
 /// immediately.
 const MAX_ROOTS_PER_PEER: usize = 6;
-/// The time for which a session ID is remembered after its root key is discarded. It exceeds the
-/// time that a connection hidden by a wrong clock could stay open.
+/// The time for which a session ID is remembered after its root key is discarded. The margin is
+/// large so that the key is not derived twice if a wrong clock makes an open connection look closed.
 const SPENT_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 #[cfg(test)]

@@ -128,7 +128,7 @@ impl Watcher {
         let mut interval = clock::every(INTERVAL);
         while stop.run_until_cancelled(interval.tick()).await.is_some() {
             let changed = changes.as_ref().map_or(true, UnderlayChanges::have_come)
-                // A closed channel counts as unchanged.
+                // If gossip has stopped, treat the cluster view as unchanged.
                 | sources.view.has_changed().unwrap_or(false)
                 | (narrowest(&sources.paths.borrow()) != path_mtu)
                 | (self.resolvers() != *resolvers.borrow());

@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Capture, Container, Host, Lab, NetworkView, eventually, report::percentile};
 
-use crate::benches::converge::{Course, milliseconds};
+use crate::benches::converge::{AttachScenario, milliseconds};
 
 /// Runs the demo, printing each command and its output. With `keep`, the lab stays up afterwards.
 pub(crate) fn run(keep: bool) -> anyhow::Result<()> {
@@ -30,7 +30,7 @@ pub(crate) fn run(keep: bool) -> anyhow::Result<()> {
 
     let mark = Instant::now();
     reach_by_name(&lab)?;
-    stay_apart(&lab, &containers)?;
+    show_isolation(&lab, &containers)?;
     timings.push(("DNS and isolation checks", mark.elapsed()));
 
     show_kernel(&lab, &app)?;
@@ -46,7 +46,7 @@ pub(crate) fn run(keep: bool) -> anyhow::Result<()> {
     }
     line(&format!("{:<34} {:>7.1} s", "total", start.elapsed().as_secs_f64()));
     match keep {
-        true => leave(lab),
+        true => keep_running(lab),
         false => take_down(lab),
     }
 }
@@ -54,7 +54,7 @@ pub(crate) fn run(keep: bool) -> anyhow::Result<()> {
 fn show_hosts(lab: &Lab) -> anyhow::Result<()> {
     title("Three hosts: network namespaces on a shared underlay");
     for host in lab.hosts() {
-        typed(host, &["ip", "-br", "address", "show", "eth0"])?;
+        run_and_show(host, &["ip", "-br", "address", "show", "eth0"])?;
     }
     Ok(())
 }
@@ -126,7 +126,7 @@ fn reach_by_name(lab: &Lab) -> anyhow::Result<()> {
     weft(here, "resolve web --network appnet").map(drop)
 }
 
-fn stay_apart(lab: &Lab, containers: &[Container]) -> anyhow::Result<()> {
+fn show_isolation(lab: &Lab, containers: &[Container]) -> anyhow::Result<()> {
     title("Networks are isolated: appnet can neither resolve nor reach a container on vault");
     let here = lab.host(2);
     let store = containers
@@ -159,8 +159,8 @@ fn show_kernel(lab: &Lab, app: &NetworkView) -> anyhow::Result<()> {
     let host = lab.host(1);
     let namespace = app.namespace();
     let inside = ["ip", "netns", "exec", &namespace];
-    typed(host, &[&inside[..], &["bridge", "fdb", "show", "dev", "vx0"]].concat())?;
-    typed(host, &[&inside[..], &["ip", "neigh", "show", "dev", "vx0"]].concat())?;
+    run_and_show(host, &[&inside[..], &["bridge", "fdb", "show", "dev", "vx0"]].concat())?;
+    run_and_show(host, &[&inside[..], &["ip", "neigh", "show", "dev", "vx0"]].concat())?;
     Ok(())
 }
 
@@ -203,14 +203,14 @@ fn show_encryption(lab: &Lab, plain: &[Container]) -> anyhow::Result<()> {
         let file = lab.dir().join(format!("{network}.pcap"));
         let filter = "udp portrange 6791-6798 or udp port 4789";
         let capture = Capture::start(&lab.underlay_namespace(), "p1", filter, file)?;
-        let pattern: String = WORDS.iter().map(|byte| format!("{byte:02x}")).collect();
+        let pattern: String = PING_PAYLOAD.iter().map(|byte| format!("{byte:02x}")).collect();
         let target = weft(lab.host(2), &format!("resolve {to} --network {network}"))?;
         let ip = target.split_whitespace().find(|word| word.parse::<IpAddr>().is_ok());
         let ip = ip.with_context(|| format!("no address in {target:?}"))?;
         from.exec(&["ping", "-n", "-c", "2", "-i", "0.2", "-p", &pattern, ip])?.ok()?;
         let recording = capture.record()?;
-        let (found, all) = (recording.holding(WORDS), recording.packets().len());
-        let words = String::from_utf8_lossy(WORDS);
+        let (found, all) = (recording.holding(PING_PAYLOAD), recording.packets().len());
+        let words = String::from_utf8_lossy(PING_PAYLOAD);
         line(&format!(
             "{network}: the ping payload {words:?} is readable in {found} of {all} underlay packets"
         ));
@@ -241,8 +241,8 @@ fn dump(payload: &[u8]) {
 
 fn show_convergence(lab: &Lab) -> anyhow::Result<()> {
     title("Time until a new container is reachable from another host (20 runs)");
-    let mut course = Course::new(lab)?;
-    let samples = (0..20).map(|_| course.measure()).collect::<anyhow::Result<Vec<_>>>()?;
+    let mut scenario = AttachScenario::new(lab)?;
+    let samples = (0..20).map(|_| scenario.measure()).collect::<anyhow::Result<Vec<_>>>()?;
     let resolved = milliseconds(&samples, |sample| sample.resolved);
     let reached = milliseconds(&samples, |sample| sample.reached);
     for (what, values) in [("name resolved", resolved), ("first ping reply", reached)] {
@@ -252,7 +252,7 @@ fn show_convergence(lab: &Lab) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn leave(lab: Lab) -> anyhow::Result<()> {
+fn keep_running(lab: Lab) -> anyhow::Result<()> {
     title("The lab is still running");
     for host in lab.hosts() {
         line(&format!("open a shell on {}:  {}", host.name(), host.enter_script().display()));
@@ -282,10 +282,10 @@ fn host_ps(host: &Host) -> anyhow::Result<usize> {
 /// Runs `weft ARGS` on a host, prints the command and its output, and returns the output.
 fn weft(host: &Host, args: &str) -> anyhow::Result<String> {
     let words: Vec<&str> = args.split_whitespace().collect();
-    typed(host, &[&["weft"], &words[..]].concat())
+    run_and_show(host, &[&["weft"], &words[..]].concat())
 }
 
-fn typed(host: &Host, argv: &[&str]) -> anyhow::Result<String> {
+fn run_and_show(host: &Host, argv: &[&str]) -> anyhow::Result<String> {
     line(&format!("{}# {}", host.name(), shortened(&argv.join(" "))));
     let text = host.exec(argv)?.ok()?;
     show(&text);
@@ -316,4 +316,4 @@ fn line(text: &str) {
 }
 
 /// The ping payload that the encryption step searches for in the captures.
-const WORDS: &[u8; 16] = b"meet me at dawn!";
+const PING_PAYLOAD: &[u8; 16] = b"meet me at dawn!";

@@ -86,9 +86,9 @@ impl Builder {
     }
 
     /// Puts host `index` behind an IPv4 NAT router that rewrites addresses and ports and admits
-    /// only replies. Idle UDP mappings expire after `patience`.
-    pub fn behind_nat(mut self, index: u8, patience: Duration) -> Self {
-        self.nats.insert(index, patience);
+    /// only replies. Idle UDP mappings expire after `udp_timeout`.
+    pub fn behind_nat(mut self, index: u8, udp_timeout: Duration) -> Self {
+        self.nats.insert(index, udp_timeout);
         self
     }
 
@@ -111,7 +111,7 @@ impl Builder {
         let weft = weft_binary()?;
         let dir = fresh_dir(&self.below.unwrap_or_else(std::env::temp_dir))?;
         let underlay = Mutex::new(Underlay::build(&dir, self.family, self.wire)?);
-        let build = |(&index, &patience)| Ok((index, Nat::build(&dir, index, patience)?));
+        let build = |(&index, &udp_timeout)| Ok((index, Nat::build(&dir, index, udp_timeout)?));
         let nats = self.nats.iter().map(build).collect::<anyhow::Result<_>>()?;
         let mut lab =
             Lab { hosts: Vec::new(), mtus: self.mtus, nats, underlay, dir, finished: false };

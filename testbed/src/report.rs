@@ -22,8 +22,8 @@ pub struct Figure {
 impl Figure {
     pub fn met(&self) -> bool {
         match self.target {
-            Target::AtLeast(least) => self.value >= least,
-            Target::AtMost(most) => self.value <= most,
+            Target::AtLeast(min) => self.value >= min,
+            Target::AtMost(max) => self.value <= max,
         }
     }
 }

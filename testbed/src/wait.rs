@@ -63,12 +63,12 @@ pub fn pace(span: Duration) {
 /// A fixed-interval timer for a sender. After a long stall it skips the missed ticks, because a
 /// burst of packets could overflow buffers.
 #[derive(Debug)]
-pub(crate) struct Rhythm {
+pub(crate) struct Ticker {
     every: Duration,
     due: Instant,
 }
 
-impl Rhythm {
+impl Ticker {
     pub(crate) fn new(every: Duration) -> Self {
         Self { every, due: Instant::now() }
     }
@@ -76,13 +76,13 @@ impl Rhythm {
     /// Sleeps until the next tick.
     pub(crate) fn wait(&mut self) {
         let now = Instant::now();
-        self.due = (self.due + self.every).max(now.checked_sub(CAUGHT_UP).unwrap_or(now));
+        self.due = (self.due + self.every).max(now.checked_sub(MAX_CATCH_UP).unwrap_or(now));
         pace(self.due.saturating_duration_since(now));
     }
 }
 
 /// The longest delay that a sender makes up for by sending the missed packets.
-const CAUGHT_UP: Duration = Duration::from_millis(10);
+const MAX_CATCH_UP: Duration = Duration::from_millis(10);
 
 #[cfg(test)]
 mod tests {

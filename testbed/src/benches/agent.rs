@@ -31,8 +31,8 @@ pub(crate) struct Options {
 
 #[expect(clippy::print_stdout, reason = "benchmarks print their results")]
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
-    let report = |name, value, unit, most| {
-        println!("{}", Figure { name, value, unit, target: Target::AtMost(most) });
+    let report = |name, value, unit, max| {
+        println!("{}", Figure { name, value, unit, target: Target::AtMost(max) });
     };
     let small = populated(&Options { hosts: 3, networks: 3, containers: 9, restart: false })?;
     report("idle_cpu", idle(&small, 2 * RESYNC)?.percent, "% of a core", 0.2);
@@ -63,7 +63,7 @@ fn populated(&Options { hosts, networks, containers, .. }: &Options) -> anyhow::
         let subnet = format!("10.{}.0.0/20", 100 + n);
         lab.host(1 + n % hosts).weft(&format!("network create net{n} --subnet {subnet}"))?.ok()?;
     }
-    all_know(&lab, "networks", networks.into())?;
+    wait_for_count(&lab, "networks", networks.into())?;
     let start = |n: usize| {
         let host = &lab.hosts()[n * usize::from(hosts) / containers];
         let network = n % usize::from(networks);
@@ -73,18 +73,19 @@ fn populated(&Options { hosts, networks, containers, .. }: &Options) -> anyhow::
         eventually(Duration::from_secs(60), &run, || host.weft(&run)?.ok().map(drop))
     };
     thread::scope(|scope| {
-        let share =
-            |first| scope.spawn(move || (first..containers).step_by(AT_ONCE).try_for_each(start));
-        let shares: Vec<_> = (0..AT_ONCE).map(share).collect();
+        let share = |first| {
+            scope.spawn(move || (first..containers).step_by(CONCURRENCY).try_for_each(start))
+        };
+        let shares: Vec<_> = (0..CONCURRENCY).map(share).collect();
         shares.into_iter().try_for_each(|share| {
             share.join().expect("the thread that starts containers should not panic")
         })
     })?;
-    all_know(&lab, "endpoints", containers)?;
+    wait_for_count(&lab, "endpoints", containers)?;
     Ok(lab)
 }
 
-fn all_know(lab: &Lab, what: &str, count: usize) -> anyhow::Result<()> {
+fn wait_for_count(lab: &Lab, what: &str, count: usize) -> anyhow::Result<()> {
     lab.hosts().iter().try_for_each(|host| {
         eventually(Duration::from_secs(60), &format!("{} lists all {what}", host.name()), || {
             let known = &host.status()?[what];
@@ -158,4 +159,4 @@ impl Usage {
 /// Interval of the agent's full kernel resync. It is four times as long with many networks.
 const RESYNC: Duration = Duration::from_secs(30);
 /// Number of containers that start concurrently.
-const AT_ONCE: usize = 12;
+const CONCURRENCY: usize = 12;

@@ -131,7 +131,7 @@ fn table(rows: &[Row], missing: &[String]) -> String {
 }
 
 fn chart(rows: &[Row]) -> String {
-    let bar = |row: &Row| Bar { label: row.name.clone(), value: row.share(), ours: row.met };
+    let bar = |row: &Row| Bar { label: row.name.clone(), value: row.share(), highlighted: row.met };
     let bars = rows.iter().map(bar).collect();
     svg(&[Panel { title: "Result relative to target".into(), unit: "1 = target met", bars }])
 }

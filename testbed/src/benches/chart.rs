@@ -20,7 +20,7 @@ pub(super) struct Bar {
     pub(super) label: String,
     pub(super) value: f64,
     /// Whether the bar is drawn in the highlight colour.
-    pub(super) ours: bool,
+    pub(super) highlighted: bool,
 }
 
 impl Panel {
@@ -73,10 +73,10 @@ fn draw(sheet: Document, panel: &Panel, (left, top): (f64, f64)) -> Document {
         .set("font-weight", "bold");
     let mut sheet = sheet.add(title);
     let labels = MARGIN + CHARACTER * panel.longest() as f64;
-    for (line, Bar { label, value, ours }) in panel.bars.iter().enumerate() {
+    for (line, Bar { label, value, highlighted }) in panel.bars.iter().enumerate() {
         let y = top + TITLE + line as f64 * LINE;
         let length = value / panel.highest() * (WIDTH - labels - VALUE);
-        let colour = if *ours { OURS } else { OTHERS };
+        let colour = if *highlighted { HIGHLIGHT } else { OTHERS };
         let label = Text::new(label.as_str())
             .set("x", left + labels - 8.0)
             .set("y", y + LINE * 0.7)
@@ -108,7 +108,7 @@ const LINE: f64 = 24.0;
 const GAP: f64 = 12.0;
 
 const INK: &str = "#777";
-const OURS: &str = "#2a7f9e";
+const HIGHLIGHT: &str = "#2a7f9e";
 const OTHERS: &str = "#b5b5b5";
 
 #[cfg(test)]
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     fn panel() -> Panel {
-        let bar = |label: &str, value, ours| Bar { label: label.into(), value, ours };
+        let bar = |label: &str, value, highlighted| Bar { label: label.into(), value, highlighted };
         let bars = vec![bar("kernel VXLAN", 10.0, false), bar("weft encrypted", 5.0, true)];
         Panel { title: "1 TCP flow".into(), unit: "Gbit/s", bars }
     }

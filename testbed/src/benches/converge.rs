@@ -17,8 +17,8 @@ use weft_testbed::{
 #[expect(clippy::print_stdout, reason = "benchmarks print their results")]
 pub(crate) fn run() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
-    let mut course = Course::new(&lab)?;
-    let samples = (0..ATTACHES).map(|_| course.measure()).collect::<anyhow::Result<Vec<_>>>()?;
+    let mut scenario = AttachScenario::new(&lab)?;
+    let samples = (0..ATTACHES).map(|_| scenario.measure()).collect::<anyhow::Result<Vec<_>>>()?;
 
     println!("{ATTACHES} attaches on h1 and h3, observed from a container on h2");
     println!("milliseconds after attach returned   p50       p99       slowest");
@@ -30,23 +30,23 @@ pub(crate) fn run() -> anyhow::Result<()> {
         let [p50, p99, slowest] = [50.0, 99.0, 100.0].map(|rank| percentile(&values, rank));
         println!("{what:<36} {p50:<9.2} {p99:<9.2} {slowest:.2}");
     }
-    let commands = course.commands()?;
-    let _crowd = course.crowd(CROWD)?;
-    let crowded = (0..ATTACHES).map(|_| course.measure()).collect::<anyhow::Result<Vec<_>>>()?;
+    let commands = scenario.commands()?;
+    let _extra = scenario.attach_extra(EXTRA_CONTAINERS)?;
+    let crowded = (0..ATTACHES).map(|_| scenario.measure()).collect::<anyhow::Result<Vec<_>>>()?;
 
     let attach = |samples| milliseconds(samples, |sample| sample.attach);
     let reached = milliseconds(&samples, |sample| sample.reached);
-    for (name, values, rank, most) in [
+    for (name, values, rank, max) in [
         ("converge_p50", &reached, 50.0, 50.0),
         ("converge_p99", &reached, 99.0, 50.0),
         ("attach_p50", &attach(&samples), 50.0, 15.0),
         ("attach_beside_50_p50", &attach(&crowded), 50.0, 15.0),
     ] {
-        let (value, target) = (percentile(values, rank), Target::AtMost(most));
+        let (value, target) = (percentile(values, rank), Target::AtMost(max));
         println!("{}", Figure { name, value, unit: "ms", target });
     }
-    for (name, value, most) in commands {
-        println!("{}", Figure { name, value, unit: "ms", target: Target::AtMost(most) });
+    for (name, value, max) in commands {
+        println!("{}", Figure { name, value, unit: "ms", target: Target::AtMost(max) });
     }
     lab.finish();
     Ok(())
@@ -62,14 +62,14 @@ pub(crate) struct Sample {
 
 /// A network with an observer container on host 2, and containers to attach on hosts 1 and 3.
 #[derive(Debug)]
-pub(crate) struct Course {
+pub(crate) struct AttachScenario {
     observer: Container,
     resolver: UdpSocket,
     runners: Vec<(Arc<Host>, Container)>,
     turn: usize,
 }
 
-impl Course {
+impl AttachScenario {
     pub(crate) fn new(lab: &Lab) -> anyhow::Result<Self> {
         lab.create_network(&format!("{NETWORK} --subnet 10.46.0.0/16"))?;
         let observer = lab.host(2).container("observer")?;
@@ -88,7 +88,7 @@ impl Course {
     }
 
     /// Attaches `count` additional containers on each of hosts 1 and 3.
-    fn crowd(&self, count: usize) -> anyhow::Result<Vec<Container>> {
+    fn attach_extra(&self, count: usize) -> anyhow::Result<Vec<Container>> {
         let hosts = self.runners.iter().flat_map(|(host, _)| (0..count).map(move |n| (host, n)));
         hosts
             .map(|(host, n)| {
@@ -150,13 +150,13 @@ impl Course {
     }
 
     fn resolve(&self, name: &str, start: Instant) -> anyhow::Result<IpAddr> {
-        while start.elapsed() < PATIENCE {
+        while start.elapsed() < TIMEOUT {
             let reply = query(&self.resolver, name, Question::A, Duration::from_secs(1))?;
             if let Some(address) = reply.addresses.first() {
                 return Ok(*address);
             }
         }
-        anyhow::bail!("{name} did not resolve on h2 within {PATIENCE:?}")
+        anyhow::bail!("{name} did not resolve on h2 within {TIMEOUT:?}")
     }
 
     fn reach(&self, address: IpAddr, start: Instant) -> anyhow::Result<()> {
@@ -165,11 +165,11 @@ impl Course {
             if pinger.echo(sequence, Duration::from_millis(2))?.is_some() {
                 return Ok(());
             }
-            if start.elapsed() > PATIENCE {
+            if start.elapsed() > TIMEOUT {
                 break;
             }
         }
-        anyhow::bail!("{address} was not reachable from h2 within {PATIENCE:?}")
+        anyhow::bail!("{address} was not reachable from h2 within {TIMEOUT:?}")
     }
 }
 
@@ -181,6 +181,6 @@ const ATTACHES: usize = 200;
 /// Number of runs of each CLI command.
 const COMMANDS: usize = 60;
 /// Number of containers already attached on each host in the second half of the benchmark.
-const CROWD: usize = 50;
+const EXTRA_CONTAINERS: usize = 50;
 const NETWORK: &str = "course";
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);

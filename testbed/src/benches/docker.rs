@@ -16,19 +16,20 @@ use weft_testbed::{
 #[expect(clippy::print_stdout, reason = "benchmarks print their results")]
 pub(crate) fn run() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
-    let course = Course::new(&lab)?;
-    let mut sides = [Side::new(&course, "weft")?, Side::new(&course, "swarm")?];
+    let daemons = Daemons::new(&lab)?;
+    let mut sides =
+        [MeasuredNetwork::new(&daemons, "weft")?, MeasuredNetwork::new(&daemons, "swarm")?];
     for round in 0..ROUNDS {
         for side in &mut sides {
-            side.start_and_kill(&course, round)?;
+            side.start_and_kill(&daemons, round)?;
         }
     }
     for _ in 0..FLOWS {
         for side in &mut sides {
-            side.carry(&course)?;
+            side.measure_throughput(&daemons)?;
         }
     }
-    lose_a_host(&lab, &mut sides)?;
+    measure_host_failure(&lab, &mut sides)?;
 
     println!(
         "Docker on two hosts: median of {ROUNDS} rounds, best of {FLOWS} flows, one host failure"
@@ -54,15 +55,15 @@ pub(crate) fn run() -> anyhow::Result<()> {
     Ok(())
 }
 
-type Pick = fn(&Side) -> &Vec<f64>;
+type Pick = fn(&MeasuredNetwork) -> &Vec<f64>;
 
 /// Two Docker daemons that form a swarm and also use weft.
-struct Course {
+struct Daemons {
     one: Docker,
     two: Docker,
 }
 
-impl Course {
+impl Daemons {
     /// Sets up both networks. Host 2 is the swarm manager, so that host 1 can be powered off.
     fn new(lab: &Lab) -> anyhow::Result<Self> {
         let (one, two) = (Docker::start(lab, 1)?, Docker::start(lab, 2)?);
@@ -81,7 +82,7 @@ impl Course {
 }
 
 /// One of the two compared networks, with its measurements.
-struct Side {
+struct MeasuredNetwork {
     network: &'static str,
     /// A container on host 2. `resolver` is connected to its embedded DNS server.
     observer: Container,
@@ -93,10 +94,10 @@ struct Side {
     flows: Vec<f64>,
 }
 
-impl Side {
-    fn new(course: &Course, network: &'static str) -> anyhow::Result<Self> {
-        let observer = running(&course.two, &format!("{network}-observer"), network)?;
-        running(&course.one, &format!("{network}-peer"), network)?;
+impl MeasuredNetwork {
+    fn new(daemons: &Daemons, network: &'static str) -> anyhow::Result<Self> {
+        let observer = running(&daemons.two, &format!("{network}-observer"), network)?;
+        running(&daemons.one, &format!("{network}-peer"), network)?;
         let resolver = observer.inside(|| {
             let socket = UdpSocket::bind("0.0.0.0:0")?;
             socket.connect((Ipv4Addr::new(127, 0, 0, 11), 53))?;
@@ -108,8 +109,8 @@ impl Side {
     }
 
     /// Starts and kills a container on host 1, and times the DNS changes on host 2.
-    fn start_and_kill(&mut self, course: &Course, round: usize) -> anyhow::Result<()> {
-        let (docker, network) = (&course.one, self.network);
+    fn start_and_kill(&mut self, daemons: &Daemons, round: usize) -> anyhow::Result<()> {
+        let (docker, network) = (&daemons.one, self.network);
         let name = format!("{network}-{round}");
         docker
             .run(&format!("create --init --name {name} --network {network} {IMAGE} sleep 1000"))?;
@@ -145,7 +146,7 @@ impl Side {
     }
 
     fn wait_for(&self, name: &str, wanted: bool, start: Instant) -> anyhow::Result<f64> {
-        while start.elapsed() < PATIENCE {
+        while start.elapsed() < TIMEOUT {
             // Docker's DNS server does not respond to queries for unknown names here.
             let reply = query(&self.resolver, name, Question::A, Duration::from_millis(10));
             let found = reply.is_ok_and(|reply| !reply.addresses.is_empty());
@@ -154,15 +155,15 @@ impl Side {
             }
         }
         anyhow::bail!(
-            "{name} was not {} DNS within {PATIENCE:?}",
+            "{name} was not {} DNS within {TIMEOUT:?}",
             if wanted { "added to" } else { "removed from" }
         )
     }
 
-    fn carry(&mut self, course: &Course) -> anyhow::Result<()> {
+    fn measure_throughput(&mut self, daemons: &Daemons) -> anyhow::Result<()> {
         let peer = format!("{}-peer", self.network);
-        let address: IpAddr = course.one.address(&peer, self.network)?;
-        let peer = course.one.process(&peer)?;
+        let address: IpAddr = daemons.one.address(&peer, self.network)?;
+        let peer = daemons.one.process(&peer)?;
         let measured = throughput(&self.observer, &peer, address, 3)?;
         self.flows.push(measured.gigabits_per_second);
         Ok(())
@@ -170,7 +171,7 @@ impl Side {
 }
 
 /// Powers off host 1, and times how long each network keeps resolving its container's name.
-fn lose_a_host(lab: &Lab, sides: &mut [Side; 2]) -> anyhow::Result<()> {
+fn measure_host_failure(lab: &Lab, sides: &mut [MeasuredNetwork; 2]) -> anyhow::Result<()> {
     let start = Instant::now();
     lab.host(1).power_off()?;
     thread::scope(|scope| {
@@ -202,4 +203,4 @@ fn milliseconds(since: Instant) -> f64 {
 
 const ROUNDS: usize = 10;
 const FLOWS: usize = 6;
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);

@@ -28,7 +28,7 @@ impl Containerd {
         let config = host.dir().join("containerd.toml");
         fs::write(&config, CONFIG)?;
         fs::write(host.dir().join("weft.conflist"), conflist)?;
-        host.exec(&["sh", "-ec", PLACES, "places", &dir])?.ok()?;
+        host.exec(&["sh", "-ec", MOUNT_CNI_DIRS, "places", &dir])?.ok()?;
         let tar = image::make(lab.dir())?.display().to_string();
         let root = host.dir().join("rootfs");
         let path = root.display().to_string();
@@ -103,7 +103,7 @@ impl Drop for Containerd {
 const CONFIG: &str = "version = 2\ndisabled_plugins = [\"io.containerd.grpc.v1.cri\"]\n";
 
 /// Script that gives the host private CNI configuration and plugin directories for `ctr`.
-const PLACES: &str = r#"
+const MOUNT_CNI_DIRS: &str = r#"
 mount -t tmpfs tmpfs /etc/cni
 mount -t tmpfs tmpfs /opt
 mkdir -p /etc/cni/net.d /opt/cni/bin

@@ -72,7 +72,7 @@ impl Docker {
         let log = OpenOptions::new().create(true).append(true).open(self.log_path())?;
         if let Some(tree) = &self.tree {
             let lab = self.host.dir().parent().context("the host directory has no parent")?;
-            tree::plant(tree, &self.host, lab)?;
+            tree::mount(tree, &self.host, lab)?;
         }
         let mut entered = self.host.enter()?;
         let entered = entered
@@ -191,7 +191,7 @@ impl Docker {
 
     /// Prefixes `command` so that it runs in the alternative root file system, if one is set.
     fn within(&self, command: &[&str]) -> Vec<String> {
-        let prefix = self.tree.iter().flat_map(|_| tree::WITHIN);
+        let prefix = self.tree.iter().flat_map(|_| tree::ENTER_TREE);
         prefix.chain(command.iter().copied()).map(str::to_owned).collect()
     }
 

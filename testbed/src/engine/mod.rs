@@ -23,7 +23,7 @@ pub use image::{IMAGE, make as make_image};
 pub use podman::Podman;
 
 /// Timeout for DNS changes, and for cleanup after an engine removes a container.
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A container engine with a Docker-compatible CLI, running on one host.
 pub trait Engine {
@@ -123,7 +123,7 @@ pub trait Engine {
         let mut expected = expected.to_vec();
         expected.sort();
         let what = format!("{container} on {} resolves {name}", self.host().name());
-        eventually(SOON, &what, || {
+        eventually(TIMEOUT, &what, || {
             let found = self.resolve(container, name)?;
             ensure!(found == expected, "got {found:?}, expected {expected:?}");
             Ok(())
@@ -149,7 +149,7 @@ pub trait Engine {
     /// Times out after 20 s.
     fn loses(&self, container: &str, name: &str) -> anyhow::Result<()> {
         let what = format!("{container} on {} no longer resolves {name}", self.host().name());
-        eventually(SOON, &what, || self.misses(container, name))
+        eventually(TIMEOUT, &what, || self.misses(container, name))
     }
 
     /// Waits until weft has removed all its endpoints, interfaces and namespaces from a host that
@@ -160,7 +160,7 @@ pub trait Engine {
     /// Times out after 20 s.
     fn leaves_nothing(&self) -> anyhow::Result<()> {
         let host = self.host();
-        eventually(SOON, &format!("weft has cleaned up on {}", host.name()), || {
+        eventually(TIMEOUT, &format!("weft has cleaned up on {}", host.name()), || {
             let endpoints = host.weft_json("ps")?;
             let name = host.name();
             let own =

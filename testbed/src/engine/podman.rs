@@ -49,7 +49,7 @@ impl Podman {
             fs::write(podman.dir().join("net.d").join(file), conflist)?;
         }
         let bin = bin.display();
-        podman.furnish(lab, &format!("cni_plugin_dirs = [\"{bin}\", \"/usr/lib/cni\"]"))?;
+        podman.configure(lab, &format!("cni_plugin_dirs = [\"{bin}\", \"/usr/lib/cni\"]"))?;
         Ok(podman)
     }
 
@@ -66,9 +66,9 @@ impl Podman {
         fs::create_dir_all(&drivers)?;
         // Copy the binary, because the host's symlink points outside the root file system.
         fs::copy(host.join("bin/weft"), drivers.join("weft"))?;
-        tree::plant(tree, &podman.host, lab.dir())?;
+        tree::mount(tree, &podman.host, lab.dir())?;
         let drivers = drivers.display();
-        podman.furnish(lab, &format!("netavark_plugin_dirs = [\"{drivers}\"]"))?;
+        podman.configure(lab, &format!("netavark_plugin_dirs = [\"{drivers}\"]"))?;
         Ok(podman)
     }
 
@@ -86,7 +86,7 @@ impl Podman {
     }
 
     /// Writes Podman's configuration and imports the test image.
-    fn furnish(&self, lab: &Lab, network: &str) -> anyhow::Result<()> {
+    fn configure(&self, lab: &Lab, network: &str) -> anyhow::Result<()> {
         // Use file locks, because shared-memory locks would be shared by all hosts and outlive
         // them. Port reservation is off, because weft reserves the ports that it publishes.
         let conf = format!(
@@ -133,7 +133,8 @@ impl Podman {
     ///
     /// Fails if the host is powered off.
     pub fn install(&self) -> anyhow::Result<()> {
-        let quoted: Vec<String> = self.words().iter().map(|word| format!("'{word}'")).collect();
+        let quoted: Vec<String> =
+            self.command_prefix().iter().map(|word| format!("'{word}'")).collect();
         // The wrapper's `PATH` omits its own directory, so that it runs the real `podman`.
         let path = "PATH=/usr/sbin:/usr/bin:/sbin:/bin:/usr/local/bin";
         let script = format!("#!/bin/sh\n{path} exec {} \"$@\"\n", quoted.join(" "));
@@ -148,11 +149,11 @@ impl Podman {
     }
 
     /// Returns the command prefix that runs this Podman installation.
-    fn words(&self) -> Vec<String> {
+    fn command_prefix(&self) -> Vec<String> {
         let dir = self.dir().display().to_string();
         let (backend, within) = match self.backend {
             Backend::Cni => ("cni", &[][..]),
-            Backend::Netavark => ("netavark", &tree::WITHIN[..]),
+            Backend::Netavark => ("netavark", &tree::ENTER_TREE[..]),
         };
         let conf = format!("CONTAINERS_CONF={dir}/containers.conf");
         let client = ["env", &conf, "podman"];
@@ -181,9 +182,9 @@ impl Engine for Podman {
     }
 
     fn try_run_args(&self, args: &[&str]) -> anyhow::Result<Ran> {
-        let words = self.words();
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        self.host.exec(&[&words, args].concat())
+        let command_prefix = self.command_prefix();
+        let command_prefix: Vec<&str> = command_prefix.iter().map(String::as_str).collect();
+        self.host.exec(&[&command_prefix, args].concat())
     }
 }
 

@@ -5,15 +5,15 @@ use std::path::Path;
 use crate::Host;
 
 /// Mounts the root file system `tree` on `host`, unless it is already mounted. Commands prefixed
-/// with [`WITHIN`] then run inside it.
-pub(super) fn plant(tree: &Path, host: &Host, lab: &Path) -> anyhow::Result<()> {
+/// with [`ENTER_TREE`] then run inside it.
+pub(super) fn mount(tree: &Path, host: &Host, lab: &Path) -> anyhow::Result<()> {
     let paths = [tree, host.dir(), lab].map(|path| path.display().to_string());
     let [tree, dir, lab] = paths.each_ref().map(String::as_str);
     host.exec(&["sh", "-ec", SCRIPT, "tree", tree, dir, lab])?.ok().map(drop)
 }
 
 /// The command prefix that enters the mounted root file system.
-pub(super) const WITHIN: [&str; 4] =
+pub(super) const ENTER_TREE: [&str; 4] =
     ["sh", "-c", r#"exec nsenter --mount=/proc/$(cat /run/tree.pid)/ns/mnt "$@""#, "tree"];
 
 /// Script that makes the tree the root of a new mount namespace, which outlives daemon restarts.

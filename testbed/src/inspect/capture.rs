@@ -18,7 +18,7 @@ use crate::{
 #[derive(Debug)]
 pub struct Capture {
     process: Child,
-    said: BufReader<ChildStderr>,
+    messages: BufReader<ChildStderr>,
     file: PathBuf,
     /// Packets that arrived before the filter was attached. tcpdump counts them as received but
     /// never captures them.
@@ -65,20 +65,20 @@ impl Capture {
             .spawn()
             .context("cannot start tcpdump")?;
         let stderr = process.stderr.take().context("tcpdump's stderr is not piped")?;
-        let mut said = BufReader::new(stderr);
-        let mut complaints = String::new();
+        let mut messages = BufReader::new(stderr);
+        let mut errors = String::new();
         let mut line = String::new();
-        while said.read_line(&mut line)? > 0 {
+        while messages.read_line(&mut line)? > 0 {
             if line.contains("listening on") {
-                let mut capture = Self { process, said, file, early: 0 };
+                let mut capture = Self { process, messages, file, early: 0 };
                 let Counts { captured, received } = capture.settled()?;
                 capture.early = received.saturating_sub(captured);
                 return Ok(capture);
             }
-            complaints.push_str(&line);
+            errors.push_str(&line);
             line.clear();
         }
-        anyhow::bail!("tcpdump failed to listen on {interface}: {complaints}")
+        anyhow::bail!("tcpdump failed to listen on {interface}: {errors}")
     }
 
     /// Stops the capture and returns the packets that match `filter`, as lines of `tcpdump -r`
@@ -133,7 +133,7 @@ impl Capture {
     fn counts(&mut self) -> anyhow::Result<Counts> {
         kill(pid_of(self.process.id()), Signal::SIGUSR1)?;
         let mut line = String::new();
-        self.said.read_line(&mut line)?;
+        self.messages.read_line(&mut line)?;
         let numbers: Vec<u64> = line.split(' ').filter_map(|word| word.parse().ok()).collect();
         let [captured, received, ..] = numbers[..] else {
             anyhow::bail!("no packet counters in {line:?}")

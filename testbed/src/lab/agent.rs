@@ -57,7 +57,7 @@ impl Agent {
             .context("cannot start the agent")?;
 
         let deadline = Instant::now() + Duration::from_secs(60);
-        while !said_ready(&ready)? {
+        while !received_ready(&ready)? {
             let ended = entered.try_wait()?;
             anyhow::ensure!(
                 ended.is_none() && Instant::now() < deadline,
@@ -101,7 +101,7 @@ impl Drop for Agent {
 }
 
 /// Returns whether the next message on the notification socket is `READY=1` (sd_notify(3)).
-fn said_ready(socket: &UnixDatagram) -> anyhow::Result<bool> {
+fn received_ready(socket: &UnixDatagram) -> anyhow::Result<bool> {
     let mut message = [0; 4096];
     match socket.recv(&mut message) {
         Ok(length) => Ok(message[..length].split(|b| *b == b'\n').any(|line| line == b"READY=1")),

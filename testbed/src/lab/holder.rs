@@ -42,9 +42,9 @@ impl Holder {
             Some(pid) => Ok(Self { process, input, pid }),
             None => {
                 let status = process.wait()?;
-                let said = std::fs::read_to_string(log).unwrap_or_default();
+                let stderr = std::fs::read_to_string(log).unwrap_or_default();
                 anyhow::bail!(
-                    "the namespace holder exited during setup with {status}: {said}({command:?})"
+                    "the namespace holder exited during setup with {status}: {stderr}({command:?})"
                 )
             }
         }

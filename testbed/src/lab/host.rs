@@ -136,7 +136,7 @@ impl Host {
     /// Fails if the host is powered off or the agent does not respond.
     pub fn status(&self) -> anyhow::Result<Value> {
         let ran = self.weft("status --format json")?;
-        let text = if ran.code == NOT_WELL { ran.stdout } else { ran.ok()? };
+        let text = if ran.code == EXIT_FINDINGS { ran.stdout } else { ran.ok()? };
         serde_json::from_str(&text).with_context(|| format!("`weft status` printed {text:?}"))
     }
 
@@ -296,7 +296,7 @@ impl Host {
 
 const CONFIGURATION: &str = "weft.toml";
 /// The exit code of `weft status` when it reports findings.
-const NOT_WELL: i32 = 5;
+const EXIT_FINDINGS: i32 = 5;
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

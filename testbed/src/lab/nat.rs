@@ -19,11 +19,11 @@ pub(crate) struct Nat {
 }
 
 impl Nat {
-    /// Creates an unconnected router for host `index`. Idle UDP mappings expire after `patience`.
-    pub(crate) fn build(dir: &Path, index: u8, patience: Duration) -> anyhow::Result<Self> {
+    /// Creates an unconnected router for host `index`. Idle UDP mappings expire after `udp_timeout`.
+    pub(crate) fn build(dir: &Path, index: u8, udp_timeout: Duration) -> anyhow::Result<Self> {
         let mut command = Command::new("unshare");
         command.args(["--net", "bash", "-c", &format!("{SCRIPT}{HOLD}"), "nat"]);
-        command.arg(patience.as_secs().to_string());
+        command.arg(udp_timeout.as_secs().to_string());
         let holder = Holder::start(command, &dir.join(format!("nat{index}.log")))?;
         Ok(Self { holder, index })
     }

@@ -41,10 +41,10 @@ impl Pair {
             // Ping by address first. A name can resolve before the data path is ready, and a slow
             // lookup would hide that.
             for ip in to.attachments().iter().flat_map(Attachment::ips) {
-                from.reaches(&ip.to_string(), SOON)?;
+                from.reaches(&ip.to_string(), TIMEOUT)?;
             }
             let what = format!("{} resolves {}", from.name(), to.name());
-            eventually(SOON, &what, || from.resolve(to.name()).map(drop))?;
+            eventually(TIMEOUT, &what, || from.resolve(to.name()).map(drop))?;
         }
         Ok(())
     }
@@ -54,4 +54,4 @@ fn address(container: &Container, network: &str) -> anyhow::Result<IpAddr> {
     Ok(container.attach(network, "")?.ip4.context("no IPv4 address")?.into())
 }
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);

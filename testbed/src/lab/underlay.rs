@@ -80,7 +80,7 @@ struct Port {
     loss_percent: u8,
     /// Size limits in bytes by destination address, above which IP packets are dropped. The key
     /// `None` matches every destination.
-    largest: BTreeMap<Option<IpAddr>, u16>,
+    max_bytes: BTreeMap<Option<IpAddr>, u16>,
 }
 
 impl Underlay {
@@ -89,7 +89,7 @@ impl Underlay {
         let mut command = Command::new("unshare");
         let address = family.address(0);
         let length = family.prefix_len();
-        command.args(["--net", "bash", "-c", &format!("{SCRIPT}{HOLD}{FAREWELL}"), "underlay"]);
+        command.args(["--net", "bash", "-c", &format!("{SCRIPT}{HOLD}{CLEANUP}"), "underlay"]);
         command.arg(format!("{address}/{length}")).arg(dir).arg(family.nodad());
         let holder = Holder::start(command, &dir.join("underlay.log"))?;
         Ok(Self { holder, family, wire, ports: BTreeMap::new() })
@@ -119,7 +119,7 @@ impl Underlay {
              {wire}",
             wire = self.switch_offloads(&format!("p{index}"), "off"),
         ))?;
-        self.furnish(index, pid, &format!("route add default via {router} dev eth0"))?;
+        self.configure_host(index, pid, &format!("route add default via {router} dev eth0"))?;
         self.ports.insert(index, Port::default());
         self.apply()
     }
@@ -142,12 +142,12 @@ impl Underlay {
             "ip link add eth0 address {near_mac} mtu {mtu_bytes} netns {near} type veth \
                 peer name eth0 address {far_mac} mtu {mtu_bytes} netns {far}"
         ))?;
-        self.furnish(one.0, one.1, "")?;
-        self.furnish(other.0, other.1, "")
+        self.configure_host(one.0, one.1, "")?;
+        self.configure_host(other.0, other.1, "")
     }
 
     /// Configures the address, routes and offloads of `eth0` on the host with init process `pid`.
-    fn furnish(&self, index: u8, pid: u32, routes: &str) -> anyhow::Result<()> {
+    fn configure_host(&self, index: u8, pid: u32, routes: &str) -> anyhow::Result<()> {
         let address = self.family.address(index);
         let length = self.family.prefix_len();
         let nodad = self.family.nodad();
@@ -205,8 +205,8 @@ END'",
         for (&at, port) in &mut self.ports {
             let to = (at != index).then_some(narrowed);
             match bytes {
-                Some(bytes) => port.largest.insert(to, bytes),
-                None => port.largest.remove(&to),
+                Some(bytes) => port.max_bytes.insert(to, bytes),
+                None => port.max_bytes.remove(&to),
             };
         }
         self.apply()
@@ -253,14 +253,14 @@ fn mac(index: u8) -> String {
 fn script(ports: &BTreeMap<u8, Port>) -> String {
     let mut script = "table netdev underlay\ndelete table netdev underlay\n".to_owned();
     script.push_str("table netdev underlay {\n");
-    for (index, Port { drop_to, loss_percent, largest }) in ports {
+    for (index, Port { drop_to, loss_percent, max_bytes }) in ports {
         let _ = writeln!(script, " chain p{index} {{");
         let _ = writeln!(script, "  type filter hook ingress device p{index} priority 0;");
         for address in drop_to {
             let family = if address.is_ipv4() { "ip" } else { "ip6" };
             let _ = writeln!(script, "  {family} daddr {address} drop");
         }
-        for (address, bytes) in largest {
+        for (address, bytes) in max_bytes {
             let to = address.map(|address| match address {
                 IpAddr::V4(address) => format!("ip daddr {address} "),
                 IpAddr::V6(address) => format!("ip6 daddr {address} "),
@@ -298,7 +298,7 @@ echo "ready $$"
 "#;
 
 /// Script that deletes the lab directory. It retries, because exiting hosts may still write files.
-const FAREWELL: &str = r#"
+const CLEANUP: &str = r#"
 for attempt in 1 2 3 4 5 6 7 8 9 10; do rm -rf "$2" && break; sleep 0.2; done 2>/dev/null
 "#;
 

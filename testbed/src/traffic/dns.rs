@@ -25,15 +25,15 @@ pub struct DnsReply {
 ///
 /// # Errors
 ///
-/// Fails if no response arrives within `patience` or the response is malformed.
+/// Fails if no response arrives within `timeout` or the response is malformed.
 pub fn query(
     socket: &UdpSocket,
     name: &str,
     question: Question,
-    patience: Duration,
+    timeout: Duration,
 ) -> anyhow::Result<DnsReply> {
     let resolver: SocketAddr = socket.peer_addr()?;
-    socket.set_read_timeout(Some(patience))?;
+    socket.set_read_timeout(Some(timeout))?;
     let id = socket.local_addr()?.port();
     socket
         .send(&message(id, name, question))

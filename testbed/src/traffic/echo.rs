@@ -49,7 +49,7 @@ impl Echo {
         let open = || Ok((TcpListener::bind(at)?, UdpSocket::bind(at)?));
         let (tcp, udp) =
             container.inside(open).with_context(|| format!("cannot listen on {at}"))?;
-        udp.set_read_timeout(Some(GLANCE))?;
+        udp.set_read_timeout(Some(POLL_INTERVAL))?;
         tcp.set_nonblocking(true)?;
         let stop = Arc::new(AtomicBool::new(false));
         let name = container.name().to_owned();
@@ -85,8 +85,8 @@ impl By {
     pub fn ask(self, from: &Path, target: SocketAddr) -> anyhow::Result<Answer> {
         let text = in_network_namespace(from, || match self {
             Self::Tcp => {
-                let mut stream = TcpStream::connect_timeout(&target, PATIENCE)?;
-                stream.set_read_timeout(Some(PATIENCE))?;
+                let mut stream = TcpStream::connect_timeout(&target, TIMEOUT)?;
+                stream.set_read_timeout(Some(TIMEOUT))?;
                 let mut text = String::new();
                 stream.read_to_string(&mut text)?;
                 Ok(text)
@@ -97,7 +97,7 @@ impl By {
                     false => Ipv6Addr::UNSPECIFIED.into(),
                 };
                 let socket = UdpSocket::bind((any, 0))?;
-                socket.set_read_timeout(Some(PATIENCE))?;
+                socket.set_read_timeout(Some(TIMEOUT))?;
                 socket.connect(target)?;
                 socket.send(b"who?")?;
                 let mut buffer = [0; 512];
@@ -118,7 +118,7 @@ fn serve_tcp(listener: &TcpListener, name: &str, stop: &AtomicBool) -> anyhow::R
 
     while !stop.load(Ordering::Relaxed) {
         let mut ready = [PollFd::new(listener.as_fd(), PollFlags::POLLIN)];
-        poll(&mut ready, PollTimeout::try_from(GLANCE)?)?;
+        poll(&mut ready, PollTimeout::try_from(POLL_INTERVAL)?)?;
         match listener.accept() {
             Ok((mut stream, client)) => {
                 // Ignore errors from clients that have already disconnected.
@@ -153,5 +153,5 @@ fn is_quiet(kind: ErrorKind) -> bool {
 }
 
 /// The interval at which a server thread checks its stop flag.
-const GLANCE: Duration = Duration::from_millis(50);
-const PATIENCE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const TIMEOUT: Duration = Duration::from_secs(1);

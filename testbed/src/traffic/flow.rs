@@ -183,13 +183,13 @@ pub(crate) fn connect(
     let listener = to.inside(|| Ok(TcpListener::bind(SocketAddr::new(address, 0))?))?;
     let target = listener.local_addr()?;
     let client = from
-        .inside(|| Ok(TcpStream::connect_timeout(&target, PATIENCE)?))
+        .inside(|| Ok(TcpStream::connect_timeout(&target, TIMEOUT)?))
         .with_context(|| format!("{} cannot connect to {target}", from.name()))?;
     let (server, _) = listener.accept()?;
     for stream in [&client, &server] {
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_write_timeout(Some(TIMEOUT))?;
     }
     Ok((client, server))
 }
@@ -201,4 +201,4 @@ fn byte_at(at: usize) -> u8 {
 }
 
 const BLOCK: usize = 1024;
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);

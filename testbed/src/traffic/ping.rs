@@ -14,7 +14,7 @@ use anyhow::Context as _;
 use nix::sys::socket::{setsockopt, sockopt::RcvBufForce};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::{Container, wait::Rhythm};
+use crate::{Container, wait::Ticker};
 
 /// A raw ICMP socket in a container, for pinging without starting a process (RFC 792, RFC 4443 §4).
 #[derive(Debug)]
@@ -48,11 +48,10 @@ impl Pinger {
     /// # Errors
     ///
     /// Fails on a socket error. An unreachable target counts as a timeout.
-    pub fn echo(&self, sequence: u16, patience: Duration) -> anyhow::Result<Option<Duration>> {
+    pub fn echo(&self, sequence: u16, timeout: Duration) -> anyhow::Result<Option<Duration>> {
         let start = Instant::now();
         self.send(sequence)?;
-        while let Some(left) = patience.checked_sub(start.elapsed()).filter(|left| !left.is_zero())
-        {
+        while let Some(left) = timeout.checked_sub(start.elapsed()).filter(|left| !left.is_zero()) {
             match self.receive(left)? {
                 Some(answered) if answered == sequence => return Ok(Some(start.elapsed())),
                 Some(_) | None => {}
@@ -71,8 +70,8 @@ impl Pinger {
 
     /// Returns the sequence number of the next echo reply, or `None` on a timeout or another ICMP
     /// message.
-    fn receive(&self, patience: Duration) -> anyhow::Result<Option<u16>> {
-        self.socket.set_read_timeout(Some(patience))?;
+    fn receive(&self, timeout: Duration) -> anyhow::Result<Option<u16>> {
+        self.socket.set_read_timeout(Some(timeout))?;
         let mut buffer = [0; 2048];
         match (&self.socket).read(&mut buffer) {
             Ok(length) => Ok(self.answered(&buffer[..length])),
@@ -131,25 +130,28 @@ impl PingStream {
         let stop = Arc::new(AtomicBool::new(false));
         let outgoing = Pinger::open(from, target)?;
         let incoming = Pinger { socket: outgoing.socket.try_clone()?, ..outgoing };
-        widen(&incoming.socket)?;
+        enlarge_receive_buffer(&incoming.socket)?;
         let stopped = Arc::clone(&stop);
         let sender = thread::spawn(move || {
-            let mut rhythm = Rhythm::new(every);
+            let mut ticker = Ticker::new(every);
             let mut sent: u64 = 0;
             while !stopped.load(Ordering::Relaxed) {
                 outgoing.send((sent & 0xffff) as u16)?;
                 sent += 1;
-                rhythm.wait();
+                ticker.wait();
             }
             Ok(sent)
         });
         let all: Arc<OnceLock<u64>> = Arc::default();
-        let told = Arc::clone(&all);
+        let total = Arc::clone(&all);
         let receiver = thread::spawn(move || {
             let (start, mut last) = (Instant::now(), Instant::now());
             let (mut summary, mut expected) = (PingSummary::default(), 0_u16);
             // Once the sender has stopped, two seconds without a reply mean that the rest are lost.
-            while told.get().is_none_or(|all| summary.received < *all && last.elapsed() < LOST) {
+            while total
+                .get()
+                .is_none_or(|all| summary.received < *all && last.elapsed() < LOSS_TIMEOUT)
+            {
                 let Some(sequence) = incoming.receive(Duration::from_millis(100))? else {
                     continue;
                 };
@@ -184,8 +186,9 @@ impl PingStream {
 
 /// Enlarges a socket's receive buffer, so that overflow on a busy machine is not mistaken for
 /// network loss. SO_RCVBUFFORCE lets root exceed `rmem_max` (socket(7)).
-pub(crate) fn widen(socket: &impl AsFd) -> anyhow::Result<()> {
-    setsockopt(socket, RcvBufForce, &RECEIVED_BYTES).context("cannot enlarge the receive buffer")
+pub(crate) fn enlarge_receive_buffer(socket: &impl AsFd) -> anyhow::Result<()> {
+    setsockopt(socket, RcvBufForce, &RECEIVE_BUFFER_BYTES)
+        .context("cannot enlarge the receive buffer")
 }
 
 pub(crate) fn joined<T>(thread: JoinHandle<anyhow::Result<T>>) -> anyhow::Result<T> {
@@ -227,8 +230,8 @@ fn is_unreachable(error: &std::io::Error) -> bool {
     )
 }
 
-const RECEIVED_BYTES: usize = 16 << 20;
-const LOST: Duration = Duration::from_secs(2);
+const RECEIVE_BUFFER_BYTES: usize = 16 << 20;
+const LOSS_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {

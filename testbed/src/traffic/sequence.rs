@@ -13,8 +13,8 @@ use anyhow::Context as _;
 
 use crate::{
     Container,
-    traffic::ping::{joined, widen},
-    wait::Rhythm,
+    traffic::ping::{enlarge_receive_buffer, joined},
+    wait::Ticker,
 };
 
 /// A background stream of numbered UDP datagrams, sent at a fixed interval.
@@ -66,7 +66,7 @@ impl Sequence {
         every: Duration,
     ) -> anyhow::Result<Self> {
         let receiver = to.inside(|| Ok(UdpSocket::bind(SocketAddr::new(address, 0))?))?;
-        widen(&receiver)?;
+        enlarge_receive_buffer(&receiver)?;
         let target = receiver.local_addr()?;
         let unspecified = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let sender = from.inside(|| Ok(UdpSocket::bind(unspecified)?))?;
@@ -74,19 +74,19 @@ impl Sequence {
         receiver.set_read_timeout(Some(Duration::from_millis(50)))?;
         let stop = Arc::new(AtomicBool::new(false));
         let all: Arc<OnceLock<u64>> = Arc::default();
-        let (sending, told) = (Arc::clone(&stop), Arc::clone(&all));
+        let (sending, total) = (Arc::clone(&stop), Arc::clone(&all));
         let sender = thread::spawn(move || {
-            let (mut rhythm, mut sent) = (Rhythm::new(every), 0_u64);
+            let (mut ticker, mut sent) = (Ticker::new(every), 0_u64);
             let mut payload = vec![0; payload_bytes.max(8)];
             while !sending.load(Ordering::Relaxed) {
                 payload[..8].copy_from_slice(&sent.to_be_bytes());
                 sender.send(&payload).context("cannot send a datagram")?;
                 sent += 1;
-                rhythm.wait();
+                ticker.wait();
             }
             Ok(sent)
         });
-        let receiver = thread::spawn(move || receive(&receiver, &told));
+        let receiver = thread::spawn(move || receive(&receiver, &total));
         Ok(Self { stop, all, sender, receiver })
     }
 
@@ -115,7 +115,7 @@ fn receive(socket: &UdpSocket, all: &OnceLock<u64>) -> anyhow::Result<Arrived> {
             Ok(length) => length,
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
                 let complete = all.get().is_some_and(|&all| arrived.datagrams >= all);
-                if complete || all.get().is_some() && last.elapsed() > STRAGGLERS {
+                if complete || all.get().is_some() && last.elapsed() > LOSS_TIMEOUT {
                     return Ok(arrived);
                 }
                 continue;
@@ -140,4 +140,4 @@ fn receive(socket: &UdpSocket, all: &OnceLock<u64>) -> anyhow::Result<Arrived> {
 }
 
 /// The time after the last received datagram at which missing datagrams count as lost.
-const STRAGGLERS: Duration = Duration::from_secs(2);
+const LOSS_TIMEOUT: Duration = Duration::from_secs(2);

@@ -12,7 +12,7 @@ use weft_testbed::{
     eventually, holds_for, query, transfer,
 };
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const MILLISECOND: Duration = Duration::from_millis(1);
 
 #[test]
@@ -22,7 +22,7 @@ fn agent_outage_drops_no_packets() -> anyhow::Result<()> {
     let one = attached(lab.host(1), "c1", "")?;
     let two = attached(lab.host(2), "c2", "")?;
     let far = address(&two)?;
-    one.reaches(&far.to_string(), SOON)?;
+    one.reaches(&far.to_string(), TIMEOUT)?;
 
     let pings = PingStream::start(&one, far, MILLISECOND)?;
     let flow = Flow::start(&one, &two, far, MILLISECOND * 2)?;
@@ -42,13 +42,13 @@ fn agent_outage_drops_no_packets() -> anyhow::Result<()> {
     let restart = Instant::now();
     lab.host(1).start_agent()?;
     let ready = restart.elapsed();
-    one.reaches("c3", SOON)?;
+    one.reaches("c3", TIMEOUT)?;
     let reached = restart.elapsed();
     ensure!(
         reached < Duration::from_secs(10),
         "c3 was reachable only after {reached:?}; the agent was ready after {ready:?}"
     );
-    three.reaches("c1", SOON)?;
+    three.reaches("c1", TIMEOUT)?;
     report("agent restart until a container attached during the outage is reachable", reached);
 
     let (pings, flow, back) = (pings.stop()?, flow.stop()?, back.stop()?);
@@ -66,7 +66,7 @@ fn agent_restart_leaves_kernel_state_unchanged() -> anyhow::Result<()> {
     let app = lab.create_network("app --subnet 10.40.0.0/24 --subnet fd00:40::/64")?;
     let one = attached(lab.host(1), "c1", "")?;
     let two = attached(lab.host(2), "c2", "")?;
-    one.reaches("c2", SOON)?;
+    one.reaches("c2", TIMEOUT)?;
 
     let host = lab.host(1);
     let links = app.sh(host, "ip -o link show")?;
@@ -83,9 +83,9 @@ fn agent_restart_leaves_kernel_state_unchanged() -> anyhow::Result<()> {
         let watcher = host.sh(&watch)?;
         host.stop_agent(how)?;
         host.start_agent()?;
-        lab.wait_all_alive(SOON)?;
-        one.reaches("c2", SOON)?;
-        two.reaches("c1", SOON)?;
+        lab.wait_all_alive(TIMEOUT)?;
+        one.reaches("c2", TIMEOUT)?;
+        two.reaches("c1", TIMEOUT)?;
         host.sh(&format!("kill {watcher}"))?;
         let rewritten = std::fs::read_to_string(&events)?;
         // Ignore dynamic neighbour entries, whose state changes with traffic.
@@ -119,20 +119,20 @@ fn unreachable_host_names_expire_and_return() -> anyhow::Result<()> {
         moving.push(attached(lab.host(1), &format!("old-{}", &ip[8..]), &format!("--ip {ip}"))?);
     }
     for from in [&one, &two] {
-        from.reaches("c3", SOON)?;
+        from.reaches("c3", TIMEOUT)?;
     }
     for ip in thirds {
-        three.reaches(ip, SOON)?;
+        three.reaches(ip, TIMEOUT)?;
     }
 
     lab.cut(3)?;
     let lost = Instant::now();
     for from in [&one, &two] {
-        resolves_to(from, "c3", &[], SOON)?;
+        resolves_to(from, "c3", &[], TIMEOUT)?;
     }
     let vanished = lost.elapsed();
     report("link down until both other hosts drop the name", vanished);
-    ensure!(vanished <= SOON, "the name was removed only after {vanished:?}");
+    ensure!(vanished <= TIMEOUT, "the name was removed only after {vanished:?}");
 
     // An address that is in use on the unreachable host is not allocated again.
     let thief = lab.host(1).container("thief")?;
@@ -153,27 +153,27 @@ fn unreachable_host_names_expire_and_return() -> anyhow::Result<()> {
         "expected the two addresses with a reachable owner to move: {moved:?}"
     );
     for (new, ip) in &moved {
-        resolves_to(&one, new.name(), &[ip], SOON)?;
+        resolves_to(&one, new.name(), &[ip], TIMEOUT)?;
     }
 
     lab.mend(3)?;
     let healed = Instant::now();
     for from in [&one, &two] {
-        resolves_to(from, "c3", &["10.40.0.77"], SOON)?;
+        resolves_to(from, "c3", &["10.40.0.77"], TIMEOUT)?;
     }
     let returned = healed.elapsed();
     for (new, ip) in &moved {
-        resolves_to(&three, new.name(), &[ip], SOON)?;
+        resolves_to(&three, new.name(), &[ip], TIMEOUT)?;
     }
     let seen = healed.elapsed();
     report("link up until both other hosts resolve the name", returned);
     report("link up until the returning host resolves a moved address", seen);
-    ensure!(returned <= SOON, "the name returned only after {returned:?}");
+    ensure!(returned <= TIMEOUT, "the name returned only after {returned:?}");
     for (new, ip) in &moved {
         transfer(&three, new, ip.parse()?, 100_000)
             .context("traffic did not reach the address's new host")?;
     }
-    one.reaches("c3", SOON)?;
+    one.reaches("c3", TIMEOUT)?;
     lab.finish();
     Ok(())
 }
@@ -187,7 +187,7 @@ fn restarting_agent_never_denies_existing_names() -> anyhow::Result<()> {
     lab.host(2).weft("service create web --network app --port 80 --vip 10.40.0.200")?.ok()?;
     let known = [("c2", "10.40.0.77"), ("tasks.web", "10.40.0.77"), ("web.app", "10.40.0.200")];
     for (name, ip) in known {
-        resolves_to(&one, name, &[ip], SOON)?;
+        resolves_to(&one, name, &[ip], TIMEOUT)?;
     }
     let socket = resolver_of(&one)?;
     let ask = |name: &str| query(&socket, name, Question::A, Duration::from_millis(200));
@@ -201,14 +201,14 @@ fn restarting_agent_never_denies_existing_names() -> anyhow::Result<()> {
                 host.stop_agent(Stop::Killed)?;
                 host.start_agent()
             });
-            let mut asked = Asked::default();
-            while !restart.is_finished() || asked.since.elapsed() < Duration::from_secs(4) {
+            let mut responses = Responses::default();
+            while !restart.is_finished() || responses.since.elapsed() < Duration::from_secs(4) {
                 for (name, ip) in known {
-                    asked.note(name, ip, ask(name).ok())?;
+                    responses.note(name, ip, ask(name).ok())?;
                 }
             }
             restart.join().map_err(|_| anyhow::anyhow!("the restart panicked"))??;
-            anyhow::Ok(asked)
+            anyhow::Ok(responses)
         })?;
         ensure!(start.answered > 100, "{start:?}");
     }
@@ -218,10 +218,10 @@ fn restarting_agent_never_denies_existing_names() -> anyhow::Result<()> {
     lab.cut(1)?;
     host.start_agent()?;
     let started = Instant::now();
-    let mut asked = Asked::default();
+    let mut responses = Responses::default();
     while started.elapsed() < Duration::from_secs(5) {
         for (name, ip) in known {
-            asked.note(name, ip, ask(name).ok())?;
+            responses.note(name, ip, ask(name).ok())?;
         }
         // For unknown names, the agent delays its response until it has synced or the client is
         // about to time out. It must not return NXDOMAIN yet.
@@ -229,12 +229,12 @@ fn restarting_agent_never_denies_existing_names() -> anyhow::Result<()> {
             let reply = query(&socket, unknown, Question::A, Duration::from_millis(5));
             let denied = reply.as_ref().is_ok_and(|reply| reply.rcode != 2);
             ensure!(!denied, "{unknown} after {:?}: {reply:?}", started.elapsed());
-            asked.undenied += 1;
+            responses.deferred += 1;
         }
     }
-    ensure!(asked.answered > 100 && asked.undenied > 100, "{asked:?}");
+    ensure!(responses.answered > 100 && responses.deferred > 100, "{responses:?}");
     resolves_to(&one, "c2", &[], Duration::from_secs(20))?;
-    eventually(SOON, "an unknown name returns NXDOMAIN", || {
+    eventually(TIMEOUT, "an unknown name returns NXDOMAIN", || {
         let reply = ask("new.weft.internal")?;
         ensure!(reply.rcode == 3, "{reply:?}");
         Ok::<_, anyhow::Error>(())
@@ -244,7 +244,7 @@ fn restarting_agent_never_denies_existing_names() -> anyhow::Result<()> {
     for (name, ip) in known {
         resolves_to(&one, name, &[ip], Duration::from_secs(20))?;
     }
-    two.reaches("c1", SOON)?;
+    two.reaches("c1", TIMEOUT)?;
     lab.finish();
     Ok(())
 }
@@ -255,23 +255,23 @@ fn power_failure_removes_stale_endpoints() -> anyhow::Result<()> {
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let one = attached(lab.host(1), "c1", "")?;
     let lost = attached(lab.host(3), "c3", "")?;
-    one.reaches("c3", SOON)?;
+    one.reaches("c3", TIMEOUT)?;
 
     lab.host(3).power_off()?;
-    resolves_to(&one, "c3", &[], SOON)?;
+    resolves_to(&one, "c3", &[], TIMEOUT)?;
     drop(lost);
     lab.power_on(3)?;
     lab.host(3).start_agent()?;
-    lab.wait_all_alive(SOON)?;
+    lab.wait_all_alive(TIMEOUT)?;
     // The power failure killed c3, so its name must not return with the host.
-    eventually(SOON, "endpoint c3 is removed", || {
+    eventually(TIMEOUT, "endpoint c3 is removed", || {
         let app = NetworkView::read(lab.host(1), "app")?;
         ensure!(app.endpoints == ["c1"], "{app:?}");
         Ok(())
     })?;
     let again = attached(lab.host(3), "c3", "")?;
-    one.reaches("c3", SOON)?;
-    again.reaches("c1", SOON)?;
+    one.reaches("c3", TIMEOUT)?;
+    again.reaches("c1", TIMEOUT)?;
     lab.finish();
     Ok(())
 }
@@ -280,9 +280,9 @@ fn power_failure_removes_stale_endpoints() -> anyhow::Result<()> {
 fn moved_address_is_reachable_promptly() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
-    let mut askers = Vec::new();
+    let mut clients = Vec::new();
     for (host, name) in lab.hosts().iter().zip(["a1", "a2", "a3"]) {
-        askers.push(attached(host, name, "")?);
+        clients.push(attached(host, name, "")?);
     }
     let target: IpAddr = "10.40.0.99".parse()?;
     let mut slowest = Duration::ZERO;
@@ -291,18 +291,18 @@ fn moved_address_is_reachable_promptly() -> anyhow::Result<()> {
         let container = host.container(&format!("t{turn}"))?;
         container.attach("app", "--ip 10.40.0.99")?;
         let start = Instant::now();
-        for asker in &askers {
-            let pinger = Pinger::open(asker, target)?;
-            let what = format!("{} reaches {target} on {}", asker.name(), host.name());
+        for client in &clients {
+            let pinger = Pinger::open(client, target)?;
+            let what = format!("{} reaches {target} on {}", client.name(), host.name());
             let mut sequence = 0;
-            eventually(SOON, &what, || {
+            eventually(TIMEOUT, &what, || {
                 sequence += 1;
                 let answer = pinger.echo(sequence, Duration::from_millis(20));
                 answer.map_err(|error| error.to_string())?.ok_or_else(|| "no reply".to_owned())
             })?;
         }
         slowest = slowest.max(start.elapsed());
-        transfer(&askers[0], &container, target, 10_000)
+        transfer(&clients[0], &container, target, 10_000)
             .context("traffic did not reach the address's new host")?;
         container.detach("app")?;
     }
@@ -329,7 +329,7 @@ fn address_exhaustion_error_names_cause_and_fix() -> anyhow::Result<()> {
 
     // After the partition heals, allocation continues until the subnet is exhausted.
     lab.heal()?;
-    lab.wait_all_alive(3 * SOON)?;
+    lab.wait_all_alive(3 * TIMEOUT)?;
     let (more, refusal) = fill(lab.host(2), "healed")?;
     for word in ["app", "10.40.0.0/26", "h1", "release", "larger subnet"] {
         ensure!(refusal.contains(word), "the error does not contain {word:?}: {refusal}");
@@ -358,7 +358,7 @@ fn packet_loss_keeps_nodes_alive() -> anyhow::Result<()> {
     })?;
     // New records still replicate despite the loss.
     let two = attached(lab.host(2), "c2", "")?;
-    resolves_to(&one, "c2", &[&address(&two)?.to_string()], SOON)?;
+    resolves_to(&one, "c2", &[&address(&two)?.to_string()], TIMEOUT)?;
     lab.finish();
     Ok(())
 }
@@ -390,19 +390,19 @@ fn address(container: &Container) -> anyhow::Result<IpAddr> {
 
 /// Counts the DNS responses received while an agent starts.
 #[derive(Debug)]
-struct Asked {
+struct Responses {
     since: Instant,
     answered: u32,
-    undenied: u32,
+    deferred: u32,
 }
 
-impl Default for Asked {
+impl Default for Responses {
     fn default() -> Self {
-        Self { since: Instant::now(), answered: 0, undenied: 0 }
+        Self { since: Instant::now(), answered: 0, deferred: 0 }
     }
 }
 
-impl Asked {
+impl Responses {
     /// Records a response. Anything other than a timeout or the expected address is an error.
     fn note(&mut self, name: &str, ip: &str, reply: Option<DnsReply>) -> anyhow::Result<()> {
         let Some(reply) = reply else { return Ok(()) };

@@ -16,7 +16,7 @@ use weft_testbed::{
     bulk, eventually, sweep, throughput, transfer,
 };
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 fn injected_faults_interrupt_connectivity() -> anyhow::Result<()> {
@@ -31,7 +31,7 @@ fn injected_faults_interrupt_connectivity() -> anyhow::Result<()> {
     lab.cut(3)?;
     ensure!(ping(1, 3).is_err() && ping(1, 2).is_ok(), "the link failure should affect only h3");
     lab.mend(3)?;
-    eventually(SOON, "h3 is reachable again", || ping(1, 3))?;
+    eventually(TIMEOUT, "h3 is reachable again", || ping(1, 3))?;
 
     lab.partition(&[1], &[2, 3])?;
     ensure!(
@@ -52,7 +52,7 @@ fn injected_faults_interrupt_connectivity() -> anyhow::Result<()> {
     ensure!(ping(1, 2).is_err(), "h2 replies while powered off");
     ensure!(lab.host(2).namespace().is_err(), "h2 still has a namespace while powered off");
     lab.power_on(2)?;
-    eventually(SOON, "h2 is reachable again", || ping(1, 2))?;
+    eventually(TIMEOUT, "h2 is reachable again", || ping(1, 2))?;
     ensure!(
         lab.host(2).sh("cat /var/lib/weft/file")? == "kept",
         "/var/lib did not survive the power-off"
@@ -73,7 +73,7 @@ fn host_is_isolated_and_reaps_orphans() -> anyhow::Result<()> {
     );
     ensure!(host.sh("cat /sys/class/net/eth0/mtu")? == "1400", "wrong underlay MTU");
     host.sh("sh -c '(exit 3) & exit 0'")?;
-    eventually(SOON, "all zombies are reaped", || {
+    eventually(TIMEOUT, "all zombies are reaped", || {
         let states = host.sh("ps -e -o stat=")?;
         ensure!(!states.contains('Z'), "{states}");
         Ok(())
@@ -100,7 +100,7 @@ fn baseline_overlay_carries_traffic_inside_vxlan() -> anyhow::Result<()> {
         Capture::start(&lab.underlay_namespace(), "p1", "ip and not udp port 4789", file)?;
     let made = Baseline::build(&lab, 1450)?;
 
-    let round = Pinger::open(&made.one, made.address_of_other)?.echo(1, SOON)?;
+    let round = Pinger::open(&made.one, made.address_of_other)?.echo(1, TIMEOUT)?;
     ensure!(round.is_some(), "no echo reply");
     transfer(&made.one, &made.other, made.address_of_other, 1 << 20)?;
     let pings = PingStream::start(&made.one, made.address_of_other, Duration::from_millis(1))?;
@@ -134,7 +134,7 @@ fn baseline_overlay_carries_traffic_inside_vxlan() -> anyhow::Result<()> {
 fn forged_datagram_keeps_source_address() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).build()?;
     let receiver = lab.host(1).inside(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
-    receiver.set_read_timeout(Some(SOON))?;
+    receiver.set_read_timeout(Some(TIMEOUT))?;
     let file = lab.dir().join("forged.pcap");
     let capture = Capture::start(&lab.underlay_namespace(), "p1", "udp", file)?;
     let destination = (lab.host(1).address(), receiver.local_addr()?.port()).into();
@@ -184,10 +184,10 @@ fn nat_rewrites_ports_and_admits_only_replies() -> anyhow::Result<()> {
     hidden.exec(&["ping", "-n", "-c1", "-W1", &open.address().to_string()])?.ok()?;
 
     let seen = open.inside(|| Ok(UdpSocket::bind("0.0.0.0:7000")?))?;
-    let asks = hidden.inside(|| Ok(UdpSocket::bind("0.0.0.0:7000")?))?;
-    asks.send_to(b"question", (open.address(), 7000))?;
-    seen.set_read_timeout(Some(SOON))?;
-    asks.set_read_timeout(Some(SOON))?;
+    let client = hidden.inside(|| Ok(UdpSocket::bind("0.0.0.0:7000")?))?;
+    client.send_to(b"question", (open.address(), 7000))?;
+    seen.set_read_timeout(Some(TIMEOUT))?;
+    client.set_read_timeout(Some(TIMEOUT))?;
     let mut buffer = [0; 16];
     let (_, from) = seen.recv_from(&mut buffer)?;
     ensure!(
@@ -195,7 +195,7 @@ fn nat_rewrites_ports_and_admits_only_replies() -> anyhow::Result<()> {
         "unexpected source address {from}"
     );
     seen.send_to(b"answer", from)?;
-    ensure!(asks.recv(&mut buffer)? == b"answer".len(), "the reply has the wrong length");
+    ensure!(client.recv(&mut buffer)? == b"answer".len(), "the reply has the wrong length");
 
     // Unsolicited packets are dropped, whether from another port or to the host's untranslated
     // port.
@@ -203,13 +203,13 @@ fn nat_rewrites_ports_and_admits_only_replies() -> anyhow::Result<()> {
     stranger.send_to(b"stranger", from)?;
     seen.send_to(b"stranger", ("10.99.0.12", 7000))?;
     seen.send_to(b"last", from)?;
-    let length = asks.recv(&mut buffer)?;
+    let length = client.recv(&mut buffer)?;
     ensure!(&buffer[..length] == b"last", "the NAT admitted {:?}", &buffer[..length]);
 
     let _lingers = File::open(hidden.namespace()?)?;
     hidden.power_off()?;
     lab.power_on(2)?;
-    eventually(SOON, "h2 is online behind its NAT again", || {
+    eventually(TIMEOUT, "h2 is online behind its NAT again", || {
         hidden.exec(&["ping", "-n", "-c1", "-W1", &open.address().to_string()])?.ok()
     })?;
     lab.finish();
@@ -282,8 +282,9 @@ fn sweep_removes_only_dead_labs() -> anyhow::Result<()> {
     let spared = stranger.try_wait()?.is_none();
     stranger.kill()?;
     stranger.wait()?;
-    let taken =
-        eventually(SOON, "the holder has exited", || holder.try_wait()?.context("still running"));
+    let taken = eventually(TIMEOUT, "the holder has exited", || {
+        holder.try_wait()?.context("still running")
+    });
     holder.kill()?;
     holder.wait()?;
     ensure!(

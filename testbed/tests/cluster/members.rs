@@ -10,7 +10,7 @@ use anyhow::{Context as _, ensure};
 use socket2::{Domain, Protocol, Socket, Type};
 use weft_testbed::{Capture, Container, Lab, Stop, eventually, holds_for};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 fn removed_node_stays_removed() -> anyhow::Result<()> {
@@ -21,13 +21,13 @@ fn removed_node_stays_removed() -> anyhow::Result<()> {
     }
     let attach = |host: u8, network: &str| {
         let container = lab.host(host).container(&format!("{network}h{host}"))?;
-        eventually(SOON, "the attach succeeds", || container.attach(network, ""))?;
+        eventually(TIMEOUT, "the attach succeeds", || container.attach(network, ""))?;
         anyhow::Ok(container)
     };
     let near = [attach(2, "app")?, attach(2, "vault")?];
     let far = [attach(4, "app")?, attach(4, "vault")?];
-    near[0].reaches("apph4", SOON)?;
-    near[1].reaches("vaulth4", SOON)?;
+    near[0].reaches("apph4", TIMEOUT)?;
+    near[1].reaches("vaulth4", TIMEOUT)?;
 
     let refused = lab.host(2).weft("node rm h4")?;
     ensure!(refused.code == 1 && refused.stderr.contains("authority"), "{refused:?}");
@@ -51,7 +51,7 @@ fn removed_node_stays_removed() -> anyhow::Result<()> {
         ensure!(container.ping("apph4").is_err() && container.ping("vaulth4").is_err());
     }
     lab.host(1).weft("node rm h4")?.ok()?;
-    eventually(SOON, "h4 reports its removal", || {
+    eventually(TIMEOUT, "h4 reports its removal", || {
         let status = lab.host(4).weft("status")?.stdout;
         ensure!(status.contains("has been removed from the cluster"), "{status}");
         Ok(())
@@ -70,7 +70,7 @@ fn removed_node_stays_removed() -> anyhow::Result<()> {
     let address = successor.address();
     successor.weft(&format!("join {token} --name h4 --advertise {address}"))?.ok()?;
     successor.start_agent()?;
-    eventually(SOON, "the new h4 is alive", || {
+    eventually(TIMEOUT, "the new h4 is alive", || {
         let nodes = lab.host(2).weft("nodes")?.ok()?;
         ensure!(
             nodes.lines().any(|line| line.contains(" h4 ") && line.contains("alive")),
@@ -92,7 +92,7 @@ fn issuer_or_backup_replaces_first_host() -> anyhow::Result<()> {
         "h2 created a token without being an issuer"
     );
     lab.host(1).weft("issuer add h2")?.ok()?;
-    let token = eventually(SOON, "h2 is an issuer", || lab.host(2).weft("token create")?.ok())?;
+    let token = eventually(TIMEOUT, "h2 is an issuer", || lab.host(2).weft("token create")?.ok())?;
     lab.host(1).power_off()?;
 
     let join = |index: u8, token: &str| {
@@ -104,7 +104,7 @@ fn issuer_or_backup_replaces_first_host() -> anyhow::Result<()> {
     join(4, &token)?;
     lab.host(2).weft("node rm h1")?.ok()?;
     let sees = |index: u8, names: &[&str]| {
-        eventually(SOON, &format!("h{index} sees {names:?}"), || {
+        eventually(TIMEOUT, &format!("h{index} sees {names:?}"), || {
             let nodes = lab.host(index).weft_json("node ls")?;
             let nodes = nodes.as_array().context("the node list is not an array")?;
             let alive = nodes.iter().filter(|node| node["state"] == "alive");
@@ -123,7 +123,7 @@ fn issuer_or_backup_replaces_first_host() -> anyhow::Result<()> {
     heir.start_agent()?;
     sees(3, &["h1", "h2", "h3", "h4"])?;
     heir.weft("issuer rm h2")?.ok()?;
-    eventually(SOON, "h2 is no longer an issuer", || {
+    eventually(TIMEOUT, "h2 is no longer an issuer", || {
         let ran = lab.host(2).weft("token create")?;
         ensure!(ran.code == 1, "{ran:?}");
         Ok(())
@@ -145,11 +145,11 @@ fn cloned_host_exits_without_disruption() -> anyhow::Result<()> {
     lab.host(1).weft("network create app --subnet 10.40.0.0/24")?.ok()?;
     let attached = |index: u8| {
         let container = lab.host(index).container(&format!("c{index}"))?;
-        eventually(SOON, "the attach succeeds", || container.attach("app", ""))?;
+        eventually(TIMEOUT, "the attach succeeds", || container.attach("app", ""))?;
         anyhow::Ok(container)
     };
     let (one, _two) = (attached(1)?, attached(2)?);
-    one.reaches("c2", SOON)?;
+    one.reaches("c2", TIMEOUT)?;
 
     let (original, copy) = (lab.host(2), lab.host(4));
     let shared = lab.dir().join("copy");
@@ -182,7 +182,7 @@ fn agent_rejects_outdated_state_copy() -> anyhow::Result<()> {
     let (one, two) = (one?, two?);
     one.attach("app", "")?;
     two.attach("app", "")?;
-    one.reaches("c2", SOON)?;
+    one.reaches("c2", TIMEOUT)?;
 
     host.stop_agent(Stop::Killed)?;
     host.sh(&format!("rm -rf /var/lib/weft/*; cp -a {copy}/. /var/lib/weft/"))?;
@@ -201,7 +201,7 @@ fn containers_survive_ca_rotation_and_state_loss() -> anyhow::Result<()> {
     let (one, two) = (one?, two?);
     let first = one.attach("app", "")?.ip4;
     let second = two.attach("app", "")?.ip4.context("no IPv4 address")?;
-    one.reaches("c2", SOON)?;
+    one.reaches("c2", TIMEOUT)?;
 
     lab.host(1).weft("authority replace")?.ok()?;
     eventually(Duration::from_secs(40), "every node has retired the old CA", || {
@@ -222,16 +222,16 @@ fn containers_survive_ca_rotation_and_state_loss() -> anyhow::Result<()> {
     host.start_agent()?;
     let status = host.weft("status")?.stdout;
     ensure!(status.contains(&second.to_string()) && status.contains("state was lost"), "{status}");
-    two.reaches(&first.context("no IPv4 address")?.to_string(), SOON)?;
+    two.reaches(&first.context("no IPv4 address")?.to_string(), TIMEOUT)?;
 
     // The orphaned address stays reserved: a new container gets another, and c2 regains it on
     // attach.
     let third = host.container("c3")?;
-    let other = eventually(SOON, "a new container attaches", || third.attach("app", ""))?;
+    let other = eventually(TIMEOUT, "a new container attaches", || third.attach("app", ""))?;
     ensure!(other.ip4 != Some(second), "{other:?}");
-    let again = eventually(SOON, "c2 attaches again", || two.attach("app", ""))?;
+    let again = eventually(TIMEOUT, "c2 attaches again", || two.attach("app", ""))?;
     ensure!(again.ip4 == Some(second), "{again:?}");
-    one.reaches("c2", SOON)?;
+    one.reaches("c2", TIMEOUT)?;
     ensure!(!host.weft("status")?.stdout.contains("state was lost"));
     lab.finish();
     Ok(())

@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use weft_testbed::{Lab, eventually};
 
 /// Timeout for the hosts to detect a change.
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 fn address_change_and_blocked_port_are_detected() -> anyhow::Result<()> {
@@ -20,7 +20,7 @@ fn address_change_and_blocked_port_are_detected() -> anyhow::Result<()> {
             container.attach(network, "")?.ips().next().context("the container has no address")?;
         let client = one.container(&format!("{network}1"))?;
         client.attach(network, "")?;
-        client.reaches(&address.to_string(), SOON)?;
+        client.reaches(&address.to_string(), TIMEOUT)?;
         pairs.push((client, address.to_string()));
         far.push(container);
     }
@@ -28,7 +28,7 @@ fn address_change_and_blocked_port_are_detected() -> anyhow::Result<()> {
     // Replace the address that h2 was configured to advertise.
     two.sh("ip addr flush dev eth0; ip addr add 10.99.0.62/24 dev eth0")?;
     for (client, address) in &pairs {
-        client.reaches(address, SOON)?;
+        client.reaches(address, TIMEOUT)?;
     }
     let nodes = one.weft_json("nodes")?.to_string();
     ensure!(nodes.contains("10.99.0.62") && !nodes.contains("10.99.0.12"), "{nodes}");
@@ -40,7 +40,7 @@ fn address_change_and_blocked_port_are_detected() -> anyhow::Result<()> {
          nft add rule bridge fw through ether type ip udp dport 4789 drop",
     )?;
     for host in [one, two] {
-        eventually(SOON, "a finding reports the blocked port", || {
+        eventually(TIMEOUT, "a finding reports the blocked port", || {
             let findings = host.status()?["findings"].to_string();
             let named = ["network app does not reach", "UDP port 4789"];
             ensure!(named.iter().all(|words| findings.contains(words)), "{findings}");

@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 use weft_testbed::{Container, Host, eventually};
 
 use crate::{
-    SOON,
-    call::{Call, cluster, conf, failed_with, in_namespace, own, run},
+    TIMEOUT,
+    call::{Call, cluster, conf, failed_with, in_namespace, local_endpoints, run},
 };
 
 const VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
@@ -41,7 +41,7 @@ fn every_cni_version_attaches_and_detaches() -> anyhow::Result<()> {
 
         let name = format!("pod{n}");
         finds(&client, &name)?;
-        client.reaches(&name, SOON)?;
+        client.reaches(&name, TIMEOUT)?;
         let link = in_namespace(host, &id, "ip -o link show eth0; ip route; ip -6 route")?;
         let mac =
             result["interfaces"][0]["mac"].as_str().context("the result has no MAC address")?;
@@ -61,7 +61,7 @@ fn every_cni_version_attaches_and_detaches() -> anyhow::Result<()> {
         );
         misses(&client, &name)?;
     }
-    ensure!(own(host)? == 0, "an endpoint was not removed");
+    ensure!(local_endpoints(host)? == 0, "an endpoint was not removed");
     lab.finish();
     Ok(())
 }
@@ -91,14 +91,14 @@ fn add_applies_options_and_rejects_invalid_ones() -> anyhow::Result<()> {
     ensure!(result["ips"][0]["address"] == "10.40.0.78/24", "{result}");
     ensure!(result["dns"]["search"] == json!(["weft.internal", "corp.example"]), "{result}");
     for name in ["fixed", "first", "second"] {
-        client.reaches(name, SOON)?;
+        client.reaches(name, TIMEOUT)?;
     }
     // A Nomad allocation resolves by its group name, and by group and job.
     let args = "IgnoreUnknown=true;NOMAD_ALLOC_ID=c;NOMAD_GROUP_NAME=web;NOMAD_JOB_ID=shop";
     let args = args.replace("=c;", "=1a2b3c4d-0000-1111-2222-333344445555;");
     Call::new(host, "ADD", &plain, "c").args(&args).ok()?;
     for name in ["web-1a2b3c4d", "web", "web.shop", "tasks.web"] {
-        client.reaches(name, SOON)?;
+        client.reaches(name, TIMEOUT)?;
     }
 
     // Names need not be unique, because another engine on the host may use the same container name.
@@ -107,7 +107,7 @@ fn add_applies_options_and_rejects_invalid_ones() -> anyhow::Result<()> {
     let mut second = plain.clone();
     second["runtimeConfig"] = limited;
     Call::new(host, "ADD", &second, "e").args("K8S_POD_NAME=fixed").ok()?;
-    eventually(SOON, "the name resolves to both containers", || {
+    eventually(TIMEOUT, "the name resolves to both containers", || {
         let found = client.resolve("fixed")?;
         ensure!(found.len() == 2, "{found:?}");
         Ok(())
@@ -115,7 +115,7 @@ fn add_applies_options_and_rejects_invalid_ones() -> anyhow::Result<()> {
     let shaped = in_namespace(host, "e", "tc qdisc show dev eth0")?;
     ensure!(shaped.contains("rate 2Mbit"), "{shaped}");
 
-    let before = own(host)?;
+    let before = local_endpoints(host)?;
     let with = |key: &str, value: Value| {
         let mut conf = plain.clone();
         conf[key] = value;
@@ -165,8 +165,12 @@ fn add_applies_options_and_rejects_invalid_ones() -> anyhow::Result<()> {
     Call::new(host, "ADD", &plain, "d").without_namespace().refused(4, "CNI_NETNS")?;
     host.sh("ip -n d link add eth0 type bridge")?;
     Call::new(host, "ADD", &plain, "d").refused(4, "eth0")?;
-    refused_before_the_agent_is_asked(host)?;
-    ensure!(own(host)? == before, "a failed call left an endpoint: {}", host.weft("ps")?);
+    check_invalid_invocations(host)?;
+    ensure!(
+        local_endpoints(host)? == before,
+        "a failed call left an endpoint: {}",
+        host.weft("ps")?
+    );
     ensure!(
         in_namespace(host, "d", "ip -o link")?.lines().count() == 2,
         "a failed call left a link"
@@ -175,7 +179,7 @@ fn add_applies_options_and_rejects_invalid_ones() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn refused_before_the_agent_is_asked(host: &Host) -> anyhow::Result<()> {
+fn check_invalid_invocations(host: &Host) -> anyhow::Result<()> {
     let env = |pairs: &[(&str, &str)]| -> Vec<(String, String)> {
         pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
     };
@@ -210,11 +214,11 @@ fn refused_before_the_agent_is_asked(host: &Host) -> anyhow::Result<()> {
 
 fn finds(container: &Container, name: &str) -> anyhow::Result<()> {
     let what = format!("{} resolves {name}", container.name());
-    eventually(SOON, &what, || container.resolve(name)).map(drop)
+    eventually(TIMEOUT, &what, || container.resolve(name)).map(drop)
 }
 
 fn misses(container: &Container, name: &str) -> anyhow::Result<()> {
-    eventually(SOON, &format!("{name} no longer resolves"), || match container.resolve(name) {
+    eventually(TIMEOUT, &format!("{name} no longer resolves"), || match container.resolve(name) {
         Ok(found) => anyhow::bail!("{name} resolves to {found:?}"),
         Err(_) => Ok(()),
     })

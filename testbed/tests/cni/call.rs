@@ -120,7 +120,7 @@ pub(crate) fn conf(version: &str, network: &str) -> Value {
 }
 
 /// Returns the number of endpoints on `host`.
-pub(crate) fn own(host: &Host) -> anyhow::Result<usize> {
+pub(crate) fn local_endpoints(host: &Host) -> anyhow::Result<usize> {
     let endpoints = host.weft_json("ps")?;
     let name = host.name();
     Ok(endpoints.as_array().into_iter().flatten().filter(|e| e["node"] == name).count())

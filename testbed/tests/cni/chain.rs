@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 use weft_testbed::eventually;
 
 use crate::{
-    SOON,
-    call::{Call, cluster, conf, in_namespace, own, run},
+    TIMEOUT,
+    call::{Call, cluster, conf, in_namespace, local_endpoints, run},
 };
 
 /// `portmap` needs an interface that is routed to the host. The `bridge` plugin creates that
@@ -80,18 +80,18 @@ fn chain_supports_portmap_and_dns() -> anyhow::Result<()> {
     let ask = "exec 3<>/dev/tcp/10.99.0.11/8088
                printf 'GET /hostname HTTP/1.0\r\n\r\n' >&3; cat <&3";
     for from in [lab.host(2), host] {
-        eventually(SOON, &format!("port 8088 responds to {}", from.name()), || {
-            let said = from.exec(&["timeout", "1", "bash", "-ec", ask])?.ok()?;
-            ensure!(said.contains("200 OK"), "{said}");
+        eventually(TIMEOUT, &format!("port 8088 responds to {}", from.name()), || {
+            let output = from.exec(&["timeout", "1", "bash", "-ec", ask])?.ok()?;
+            ensure!(output.contains("200 OK"), "{output}");
             Ok(())
         })?;
     }
-    client.reaches("a", SOON)?;
+    client.reaches("a", TIMEOUT)?;
 
     for plugin in chain.iter().rev() {
         call("DEL", plugin, &result)?;
     }
-    ensure!(own(host)? == 0, "an endpoint was not removed");
+    ensure!(local_endpoints(host)? == 0, "an endpoint was not removed");
     ensure!(
         in_namespace(host, "a", "ip -o link")?.lines().count() == 1,
         "an interface was not removed"
@@ -110,11 +110,11 @@ fn mac_change_by_later_plugin_is_followed() -> anyhow::Result<()> {
     let client = lab.host(2).container("client")?;
     client.attach("app", "")?;
     let mut result = Call::new(host, "ADD", &conf("1.0.0", "app"), "a").ok()?;
-    client.reaches("a", SOON)?;
+    client.reaches("a", TIMEOUT)?;
     in_namespace(host, "a", "ip link set eth0 address 02:11:22:33:44:55 mtu 1300")?;
-    client.reaches("a", SOON)?;
+    client.reaches("a", TIMEOUT)?;
     result["interfaces"][0]["mac"] = json!("02:11:22:33:44:55");
-    eventually(SOON, "CHECK accepts the new MAC address", || {
+    eventually(TIMEOUT, "CHECK accepts the new MAC address", || {
         Call::new(host, "CHECK", &conf("1.0.0", "app"), "a").prev(&result).ok()
     })?;
     let shown = in_namespace(host, "a", "ip link show eth0")?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use weft_testbed::{Containerd, Lab, Stop, eventually};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const CONFLIST: &str = include_str!("../../../deploy/cni/weft.conflist");
 
 #[test]
@@ -17,22 +17,22 @@ fn containerd_containers_connect_across_hosts() -> anyhow::Result<()> {
     let web = one.container("web", "10.40.0.1")?;
     let client = two.container("client", "10.40.0.1")?;
     // containerd passes only its container id, `NAMESPACE-NAME`, which becomes the DNS name.
-    client.reaches("default-web", SOON)?;
-    web.reaches("default-client", SOON)?;
-    web.reaches("default-client.app", SOON)?;
+    client.reaches("default-web", TIMEOUT)?;
+    web.reaches("default-client", TIMEOUT)?;
+    web.reaches("default-client.app", TIMEOUT)?;
     let routes = web.sh("ip route")?;
     ensure!(routes.contains("default via 10.40.0.1 dev eth0"), "{routes}");
     web.ping(&lab.router().to_string())?;
 
     // Removing a container removes its endpoint, even if its namespace still exists.
     one.remove("web")?;
-    eventually(SOON, "the name no longer resolves", || match client.resolve("default-web") {
+    eventually(TIMEOUT, "the name no longer resolves", || match client.resolve("default-web") {
         Ok(found) => anyhow::bail!("{found:?}"),
         Err(_) => Ok(()),
     })?;
     let again = one.container("web", "10.40.0.1")?;
-    client.reaches("default-web", SOON)?;
-    again.reaches("default-client", SOON)?;
+    client.reaches("default-web", TIMEOUT)?;
+    again.reaches("default-client", TIMEOUT)?;
 
     // While the agent is down, running containers stay connected and new ones fail to start.
     lab.host(1).stop_agent(Stop::Killed)?;
@@ -47,7 +47,7 @@ fn containerd_containers_connect_across_hosts() -> anyhow::Result<()> {
     one.remove("web")?;
     two.remove("client")?;
     for host in lab.hosts() {
-        eventually(SOON, &format!("{} lists no endpoints", host.name()), || {
+        eventually(TIMEOUT, &format!("{} lists no endpoints", host.name()), || {
             let endpoints = host.weft_json("ps")?;
             ensure!(endpoints.as_array().is_some_and(Vec::is_empty), "{endpoints}");
             Ok(())

@@ -7,8 +7,8 @@ use serde_json::json;
 use weft_testbed::{Stop, eventually};
 
 use crate::{
-    SOON,
-    call::{Call, cluster, conf, in_namespace, own},
+    TIMEOUT,
+    call::{Call, cluster, conf, in_namespace, local_endpoints},
 };
 
 #[test]
@@ -24,13 +24,13 @@ fn interrupted_calls_leak_no_endpoints() -> anyhow::Result<()> {
     let first = Call::new(host, "ADD", &app, "a").ok()?;
     let again = Call::new(host, "ADD", &app, "a").ok()?;
     ensure!(first == again, "{first} {again}");
-    ensure!(own(host)? == 1, "a repeated ADD created a second endpoint");
+    ensure!(local_endpoints(host)? == 1, "a repeated ADD created a second endpoint");
 
     // A container restarts with the same id in a new namespace.
     host.sh("ip netns delete a; ip netns add a")?;
     let result = Call::new(host, "ADD", &app, "a").ok()?;
     Call::new(host, "CHECK", &app, "a").prev(&result).ok()?;
-    eventually(SOON, "only one endpoint remains", || match own(host)? {
+    eventually(TIMEOUT, "only one endpoint remains", || match local_endpoints(host)? {
         1 => Ok(()),
         n => Err(anyhow::anyhow!("{n}")),
     })?;
@@ -49,7 +49,7 @@ fn interrupted_calls_leak_no_endpoints() -> anyhow::Result<()> {
     // containerd calls DEL after deleting the namespace, with an empty CNI_NETNS.
     host.sh("ip netns delete a")?;
     Call::new(host, "DEL", &app, "a").without_namespace().ok()?;
-    ensure!(own(host)? == 0, "an endpoint was not removed");
+    ensure!(local_endpoints(host)? == 0, "an endpoint was not removed");
 
     // GC removes only CNI attachments of its own network that the runtime does not list as valid.
     host.weft("attach /run/netns/c --network app --name mine")?.ok()?;
@@ -59,14 +59,14 @@ fn interrupted_calls_leak_no_endpoints() -> anyhow::Result<()> {
         Call::new(host, "ADD", &app, id).ok()?;
     }
     Call::new(host, "ADD", &db, "a").ifname("eth1").ok()?;
-    ensure!(own(host)? == 4, "expected four endpoints");
+    ensure!(local_endpoints(host)? == 4, "expected four endpoints");
     Call::new(host, "GC", &app, "").refused(7, "cni.dev/valid-attachments")?;
     let mut keep = app.clone();
     keep["cni.dev/valid-attachments"] = json!([{"containerID": "b", "ifname": "eth0"}]);
     ensure!(Call::new(host, "GC", &keep, "").ok()?.is_null(), "GC should print nothing");
     let left = host.weft_json("ps")?;
     let names: Vec<_> = left.as_array().into_iter().flatten().map(|e| &e["name"]).collect();
-    ensure!(own(host)? == 3 && !names.is_empty(), "{left}");
+    ensure!(local_endpoints(host)? == 3 && !names.is_empty(), "{left}");
     ensure!(
         in_namespace(host, "a", "ip -o link")?.contains("eth1"),
         "GC removed the interface of another network"
@@ -84,18 +84,18 @@ fn interrupted_calls_leak_no_endpoints() -> anyhow::Result<()> {
     thread::scope(|scope| {
         let add = scope.spawn(|| Call::new(host, "ADD", &app, "a").ok());
         let del = scope.spawn(|| Call::new(host, "DEL", &db, "a").ifname("eth1").ok());
-        eventually(SOON, "both plugin processes are waiting", || {
+        eventually(TIMEOUT, "both plugin processes are waiting", || {
             host.sh("[ $(pgrep -xc weft-cni) = 2 ]")
         })?;
         host.start_agent()?;
         add.join().expect("the ADD thread should not panic")?;
         del.join().expect("the DEL thread should not panic")
     })?;
-    eventually(SOON, "the agent removes the endpoint whose namespace was deleted", || match own(
-        host,
-    )? {
-        2 => Ok(()),
-        n => Err(anyhow::anyhow!("{n}")),
+    eventually(TIMEOUT, "the agent removes the endpoint whose namespace was deleted", || {
+        match local_endpoints(host)? {
+            2 => Ok(()),
+            n => Err(anyhow::anyhow!("{n}")),
+        }
     })?;
     Call::new(host, "DEL", &db, "a").ifname("eth1").ok()?;
     Call::new(host, "VERSION", &app, "").ok()?;

@@ -5,7 +5,7 @@ use std::{path::Path, time::Duration};
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Block, Lab, eventually, make_image};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 fn lxc_hooks_attach_and_detach() -> anyhow::Result<()> {
@@ -37,12 +37,12 @@ lxc.cgroup.dir = {group}-lxc
 lxc.init.cmd = /bin/sleep 1000000\nEND
          lxc-start -n box"
     ))?;
-    eventually(SOON, "web reaches the LXC container by name", || {
+    eventually(TIMEOUT, "web reaches the LXC container by name", || {
         web.exec(&["ping", "-c1", "-W1", "box"])?.ok()
     })?;
     host.sh("lxc-attach -n box -- ping -c 1 -W 5 web")?;
     host.sh("lxc-stop --kill -n box")?;
-    eventually(SOON, "the container is detached", || {
+    eventually(TIMEOUT, "the container is detached", || {
         let known = host.weft("ps")?.ok()?;
         ensure!(!known.contains("box"), "{known}");
         Ok(())

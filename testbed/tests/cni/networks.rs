@@ -5,7 +5,7 @@ use serde_json::json;
 use weft_testbed::eventually;
 
 use crate::{
-    SOON,
+    TIMEOUT,
     call::{Call, cluster, conf, in_namespace},
 };
 
@@ -45,11 +45,11 @@ fn create_option_and_default_route_selection() -> anyhow::Result<()> {
     // On the second host, ADD reuses the existing network.
     let other = lab.host(2);
     other.sh("ip netns add a")?;
-    eventually(SOON, "h2 has the network", || other.weft("network inspect made")?.ok())?;
+    eventually(TIMEOUT, "h2 has the network", || other.weft("network inspect made")?.ok())?;
     Call::new(other, "ADD", &made, "a").ok()?;
     let target = first["ips"][0]["address"].as_str().and_then(|a| a.split('/').next());
     let target = target.context("the result has no address")?.to_owned();
-    eventually(SOON, "the containers reach each other", || {
+    eventually(TIMEOUT, "the containers reach each other", || {
         in_namespace(other, "a", &format!("ping -n -c 1 -W 1 {target}"))
     })?;
 
@@ -73,9 +73,9 @@ fn default_route_follows_gateway_priority() -> anyhow::Result<()> {
     confs[1]["isDefaultGateway"] = json!(true);
     confs[2]["isDefaultGateway"] = json!(true);
     confs[3]["gatewayPriority"] = json!(7);
-    let leads = |n: u8| {
+    let default_route_via = |n: u8| {
         let route = format!("default via 10.5{n}.0.1 dev eth{n}");
-        eventually(SOON, &route, || {
+        eventually(TIMEOUT, &route, || {
             let routes = in_namespace(host, "a", "ip route")?;
             ensure!(routes.contains(&route) && routes.matches("default").count() == 1, "{routes}");
             Ok(())
@@ -84,18 +84,18 @@ fn default_route_follows_gateway_priority() -> anyhow::Result<()> {
     let add = |n: usize| Call::new(host, "ADD", &confs[n - 1], "a").ifname(IFNAMES[n - 1]);
     let via = |n: u8| json!([{"dst": "0.0.0.0/0", "gw": format!("10.5{n}.0.1")}]);
     ensure!(add(1).ok()?["routes"] == via(1), "the first network did not get the default route");
-    leads(1)?;
+    default_route_via(1)?;
     let second = add(2).ok()?;
     ensure!(second["routes"] == via(2), "{second}");
-    leads(2)?;
+    default_route_via(2)?;
     add(3).refused(100, "gatewayPriority")?;
-    leads(2)?;
+    default_route_via(2)?;
     let fourth = add(4).ok()?;
     ensure!(fourth["routes"] == via(4), "{fourth}");
-    leads(4)?;
+    default_route_via(4)?;
     for (n, left) in [(4, 2), (2, 1)] {
         Call::new(host, "DEL", &confs[n - 1], "a").ifname(IFNAMES[n - 1]).ok()?;
-        leads(left)?;
+        default_route_via(left)?;
     }
     lab.finish();
     Ok(())

@@ -5,7 +5,7 @@ use std::{net::IpAddr, process::Command};
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Lab, eventually};
 
-use crate::SOON;
+use crate::TIMEOUT;
 
 const ALLOCATION: &str = "6f1af7f3-a2c1-4f0e-8d7b-2f3c4d5e6f70";
 
@@ -38,7 +38,7 @@ fn nomad_allocation_lifecycle() -> anyhow::Result<()> {
     let client = lab.host(2).container("client")?;
     client.attach("app", "")?;
     for name in ["web", "web.shop"] {
-        eventually(SOON, &format!("{name} resolves to the allocation"), || {
+        eventually(TIMEOUT, &format!("{name} resolves to the allocation"), || {
             let found = client.resolve(name)?;
             ensure!(found == [address], "got {found:?}, expected {address}");
             Ok(())

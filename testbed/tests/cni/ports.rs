@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use weft_testbed::{By, Container, Daemon, Echo, Host, Lab, Stop, eventually};
 
 use crate::{
-    SOON,
-    call::{Call, cluster, conf, own},
+    TIMEOUT,
+    call::{Call, cluster, conf, local_endpoints},
 };
 
 /// The port on which the containers listen.
@@ -35,7 +35,7 @@ fn with_ports(network: &str, mappings: &Value) -> Value {
 /// Waits until `container` replies at the host address `at` to a client outside the cluster.
 /// Returns the client address that the container sees.
 fn reached(lab: &Lab, by: By, at: SocketAddr, container: &str) -> anyhow::Result<IpAddr> {
-    eventually(SOON, &format!("{container} replies at {at}"), || {
+    eventually(TIMEOUT, &format!("{container} replies at {at}"), || {
         let answer = by.ask(&lab.underlay_namespace(), at)?;
         ensure!(answer.name == container, "{answer:?}");
         Ok(answer.client)
@@ -45,7 +45,7 @@ fn reached(lab: &Lab, by: By, at: SocketAddr, container: &str) -> anyhow::Result
 /// Waits until `port` can be bound on `host`.
 fn is_free(host: &Host, port: u16) -> anyhow::Result<()> {
     let bind = || host.inside(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))?));
-    eventually(SOON, &format!("port {port} is free"), bind).map(drop)
+    eventually(TIMEOUT, &format!("port {port} is free"), bind).map(drop)
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn port_mapping_works_until_del() -> anyhow::Result<()> {
         "the port is also published on h2"
     );
     let local = SocketAddr::from(([127, 0, 0, 1], 8081));
-    eventually(SOON, "the host reaches the loopback port", || {
+    eventually(TIMEOUT, "the host reaches the loopback port", || {
         By::Tcp.ask(&host.namespace()?, local)
     })?;
     let outer = SocketAddr::new(host.address(), 8081);
@@ -110,7 +110,7 @@ fn port_mapping_works_until_del() -> anyhow::Result<()> {
 
     // If a port is in use, ADD fails with an error that names the port's user, and rolls back.
     let process = Daemon::start(host, "listener", &["socat", "TCP-LISTEN:8082,fork", "PIPE"])?;
-    eventually(SOON, "socat listens", || host.sh("ss -tlnH 'sport = 8082' | grep -q 8082"))?;
+    eventually(TIMEOUT, "socat listens", || host.sh("ss -tlnH 'sport = 8082' | grep -q 8082"))?;
     for (port, word) in [(8080, "container web of network app"), (8082, "socat")] {
         let mapping = json!([
             {"hostPort": 8090, "containerPort": TARGET},
@@ -118,7 +118,7 @@ fn port_mapping_works_until_del() -> anyhow::Result<()> {
         ]);
         let taken = with_ports("app", &mapping);
         Call::new(host, "ADD", &taken, "late").refused(100, word)?;
-        ensure!(own(host)? == 1, "a failed call left an endpoint");
+        ensure!(local_endpoints(host)? == 1, "a failed call left an endpoint");
     }
     drop(process);
     Call::new(host, "DEL", &mapped, "web").ok()?;
@@ -164,7 +164,7 @@ fn ports_publish_once_and_reject_invalid_mappings() -> anyhow::Result<()> {
     Call::new(host, "ADD", &with_ports("app", &sctp), "web").refused(2, "7000/sctp")?;
     let none = json!([{"hostPort": 0, "containerPort": TARGET}]);
     Call::new(host, "ADD", &with_ports("app", &none), "web").refused(7, "port 0")?;
-    ensure!(own(host)? == 0, "an endpoint was not removed");
+    ensure!(local_endpoints(host)? == 0, "an endpoint was not removed");
     lab.finish();
     Ok(())
 }
@@ -190,7 +190,11 @@ fn forty_concurrent_adds_with_ports_succeed() -> anyhow::Result<()> {
         adds.into_iter()
             .try_for_each(|add| add.join().expect("the ADD thread should not panic").map(drop))
     })?;
-    ensure!(own(host)? == 40, "only {} containers are attached", own(host)?);
+    ensure!(
+        local_endpoints(host)? == 40,
+        "only {} containers are attached",
+        local_endpoints(host)?
+    );
     lab.finish();
     Ok(())
 }

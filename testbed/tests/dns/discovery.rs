@@ -13,7 +13,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use weft_testbed::{Container, Daemon, Host, Lab, Stop, WebServer, eventually, holds_for};
 
-const SOON: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[test]
 fn exposed_host_persists_until_hidden() -> anyhow::Result<()> {
@@ -37,15 +37,15 @@ fn exposed_host_persists_until_hidden() -> anyhow::Result<()> {
             for ip in container.on("appnet")?.ips() {
                 let ip = ip.to_string();
                 eventually(
-                    SOON,
+                    TIMEOUT,
                     &format!("{what}: the host reaches {}", container.name()),
                     || one.exec(&["ping", "-n", "-c1", "-W1", &ip])?.ok(),
                 )?;
             }
-            container.reaches(&own, SOON).with_context(|| what.to_owned())?;
+            container.reaches(&own, TIMEOUT).with_context(|| what.to_owned())?;
             // The host's DNS name is its node name.
             eventually(
-                SOON,
+                TIMEOUT,
                 &format!("{what}: h1 resolves to the host's overlay address"),
                 || {
                     let ips = container.resolve("h1")?;
@@ -112,7 +112,7 @@ fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
     let all: BTreeSet<String> =
         ["c1", "c2", "c3", "h1", "h2", "h3"].into_iter().map(str::to_owned).collect();
     let start = Instant::now();
-    prometheus.sees(&all)?;
+    prometheus.wait_for_targets(&all)?;
     println!("3 containers and 3 agents were up after {:?}", start.elapsed());
     for name in ["c1", "c2", "c3"] {
         let found =
@@ -131,26 +131,26 @@ fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
     drop(gone);
     let mut expected = all.clone();
     expected.remove("c2");
-    prometheus.sees(&expected)?;
+    prometheus.wait_for_targets(&expected)?;
     println!("the killed container's target was removed after {:?}", start.elapsed());
 
     let start = Instant::now();
     exporters.push(Exporter::start(lab.host(3), "c4")?);
     expected.insert("c4".into());
-    prometheus.sees(&expected)?;
+    prometheus.wait_for_targets(&expected)?;
     println!("the new container was scraped after {:?}", start.elapsed());
 
     // The targets on a failed host stay listed as down, so that an alert can fire.
     let start = Instant::now();
     lab.host(3).power_off()?;
     let down: BTreeSet<String> = ["c3", "c4", "h3"].map(str::to_owned).into();
-    prometheus.sees_down(&expected, &down)?;
+    prometheus.wait_for_targets_down(&expected, &down)?;
     println!("the powered-off host's targets were down after {:?}", start.elapsed());
     holds_for(Duration::from_secs(5), "the failed host's targets stay listed", || {
-        prometheus.look(&expected, &down)
+        prometheus.check_targets(&expected, &down)
     })?;
     scraper.weft("node rm h3")?.ok()?;
-    prometheus.sees(&expected.difference(&down).cloned().collect())?;
+    prometheus.wait_for_targets(&expected.difference(&down).cloned().collect())?;
     drop(prometheus);
     lab.finish();
     Ok(())
@@ -180,7 +180,7 @@ fn haproxy_and_nginx_track_backends_by_dns() -> anyhow::Result<()> {
         let start = Instant::now();
         let expected: BTreeSet<String> = expected.iter().map(|name| (*name).to_owned()).collect();
         let log = || format!("{} {}", haproxy.log(), nginx.log());
-        eventually(SOON, &format!("{proxy} balances across {expected:?}"), || {
+        eventually(TIMEOUT, &format!("{proxy} balances across {expected:?}"), || {
             let mut seen = BTreeSet::new();
             for _ in 0..12 {
                 seen.insert(http_get(host, port, "/")?.trim().to_owned());
@@ -233,7 +233,7 @@ fn service_resolves_to_vip_and_tasks_to_backends() -> anyhow::Result<()> {
         .flatten()
         .collect();
     let is = |name: &str, expected: &BTreeSet<String>| -> anyhow::Result<()> {
-        eventually(SOON, &format!("{name} resolves to {expected:?}"), || {
+        eventually(TIMEOUT, &format!("{name} resolves to {expected:?}"), || {
             let found = ips(name)?;
             ensure!(found == *expected, "{found:?}");
             Ok::<_, anyhow::Error>(())
@@ -244,13 +244,13 @@ fn service_resolves_to_vip_and_tasks_to_backends() -> anyhow::Result<()> {
     // Without a VIP, each lookup returns some ready backends, and repeated lookups cover all of
     // them.
     let mut seen = BTreeSet::new();
-    eventually(SOON, "lookups of web have returned every backend", || {
+    eventually(TIMEOUT, "lookups of web have returned every backend", || {
         seen.extend(ips("web")?);
         ensure!(seen == own, "{seen:?}");
         Ok::<_, anyhow::Error>(())
     })?;
     lab.host(2).weft("service create web --network appnet --port 80:8080")?.ok()?;
-    let vips: BTreeSet<String> = eventually(SOON, "web resolves to its VIPs", || {
+    let vips: BTreeSet<String> = eventually(TIMEOUT, "web resolves to its VIPs", || {
         let found = ips("web.appnet.weft.internal")?;
         ensure!(found.is_disjoint(&own) && found.len() == 2, "{found:?}");
         Ok::<_, anyhow::Error>(found)
@@ -276,7 +276,7 @@ fn service_resolves_to_vip_and_tasks_to_backends() -> anyhow::Result<()> {
     ensure!(one.metrics()?.sum("weft_service_changes_total", &["network=\"appnet\""]) > 0.0);
     ensure!(one.metrics()?.sum("weft_dns_queries_total", &["network=\"appnet\""]) > 0.0);
     one.weft("network rm appnet --force")?.ok()?;
-    eventually(SOON, "the removed network's metrics are deleted", || {
+    eventually(TIMEOUT, "the removed network's metrics are deleted", || {
         let text = one.metrics()?.text().to_owned();
         let left: Vec<_> =
             text.lines().filter(|line| line.contains("network=\"appnet\"")).collect();
@@ -362,21 +362,25 @@ impl Prometheus {
     }
 
     /// Waits until the targets are exactly `expected` and all of them are up.
-    fn sees(&self, expected: &BTreeSet<String>) -> anyhow::Result<()> {
-        self.sees_down(expected, &BTreeSet::new())
+    fn wait_for_targets(&self, expected: &BTreeSet<String>) -> anyhow::Result<()> {
+        self.wait_for_targets_down(expected, &BTreeSet::new())
     }
 
     /// Waits until the targets are exactly `expected` and the failing targets are exactly `down`.
-    fn sees_down(
+    fn wait_for_targets_down(
         &self,
         expected: &BTreeSet<String>,
         down: &BTreeSet<String>,
     ) -> anyhow::Result<()> {
         let what = format!("Prometheus has the targets {expected:?}, with {down:?} down");
-        eventually(Duration::from_secs(20), &what, || self.look(expected, down))
+        eventually(Duration::from_secs(20), &what, || self.check_targets(expected, down))
     }
 
-    fn look(&self, expected: &BTreeSet<String>, down: &BTreeSet<String>) -> anyhow::Result<()> {
+    fn check_targets(
+        &self,
+        expected: &BTreeSet<String>,
+        down: &BTreeSet<String>,
+    ) -> anyhow::Result<()> {
         let found = self.get("targets?state=active")?;
         let targets =
             found["data"]["activeTargets"].as_array().context("`activeTargets` is not an array")?;

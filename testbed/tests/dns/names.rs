@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Daemon, Docker, Engine as _, Host, Lab, Question, Stop, eventually, query};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// The address of the [`Upstream`] servers.
 const UPSTREAM: &str = "10.99.0.12";
 
@@ -28,7 +28,7 @@ impl Upstream {
         Ok(Self(Daemon::start(host, &port[2..], &[&argv[..], &own[..]].concat())?))
     }
 
-    fn was_asked(&self, name: &str) -> bool {
+    fn received_query(&self, name: &str) -> bool {
         self.0.log().contains(&format!("] {name} from"))
     }
 }
@@ -55,7 +55,7 @@ fn upstream_honours_options_and_sees_no_overlay_names() -> anyhow::Result<()> {
 
     let is = |options: &str, name: &str, expected: &str| {
         let options = format!("--network app {options}");
-        eventually(SOON, &format!("{name} with {options} resolves to {expected}"), || {
+        eventually(TIMEOUT, &format!("{name} with {options} resolves to {expected}"), || {
             let found = found(one, &options, name)?;
             ensure!(found == expected, "{found}");
             Ok::<_, anyhow::Error>(())
@@ -70,13 +70,13 @@ fn upstream_honours_options_and_sees_no_overlay_names() -> anyhow::Result<()> {
     for name in ["host.weft.internal", "host.docker.internal", "host.containers.internal"] {
         is("", name, "10.99.0.11")?;
     }
-    ensure!(!all.was_asked("nas.lab.example") && of_lab.was_asked("nas.lab.example"));
+    ensure!(!all.received_query("nas.lab.example") && of_lab.received_query("nas.lab.example"));
 
     // After its host fails, `db` must not resolve at all, even through a search domain.
     three.power_off()?;
     let own = one.container("own")?;
     own.attach("app", "")?;
-    eventually(SOON, "db is hidden", || {
+    eventually(TIMEOUT, "db is hidden", || {
         let listed = one.weft("ps --network app")?.ok()?;
         ensure!(listed.lines().any(|l| l.contains(" db ") && l.contains("hidden")), "{listed}");
         Ok::<_, anyhow::Error>(())
@@ -86,7 +86,7 @@ fn upstream_honours_options_and_sees_no_overlay_names() -> anyhow::Result<()> {
         ensure!(ran.code != 0, "{name} resolved although its host is down: {ran}");
         for asked in [name.to_owned(), format!("{name}.corp.example")] {
             ensure!(
-                !all.was_asked(&asked),
+                !all.received_query(&asked),
                 "the query for {asked} leaked to the upstream server:\n{}",
                 all.0.log()
             );
@@ -108,8 +108,9 @@ fn gateway_dns_times_out_during_agent_outage() -> anyhow::Result<()> {
         socket.connect("10.40.0.1:53")?;
         Ok(socket)
     })?;
-    let ask = |patience| query(&socket, "web", Question::A, patience);
-    let reply = eventually(SOON, "the gateway answers the query", || ask(Duration::from_secs(1)))?;
+    let ask = |timeout| query(&socket, "web", Question::A, timeout);
+    let reply =
+        eventually(TIMEOUT, "the gateway answers the query", || ask(Duration::from_secs(1)))?;
     ensure!(reply.addresses == container.on("app")?.ips().collect::<Vec<_>>(), "{reply:?}");
 
     host.stop_agent(Stop::Killed)?;
@@ -119,7 +120,7 @@ fn gateway_dns_times_out_during_agent_outage() -> anyhow::Result<()> {
     let kind = error.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
     ensure!(kind == Some(std::io::ErrorKind::WouldBlock), "expected a timeout, got: {error:#}");
     host.start_agent()?;
-    eventually(SOON, "the gateway answers the query again", || ask(Duration::from_secs(1)))?;
+    eventually(TIMEOUT, "the gateway answers the query again", || ask(Duration::from_secs(1)))?;
     lab.finish();
     Ok(())
 }
@@ -145,7 +146,7 @@ fn docker_dns_options_match_bridge_networks() -> anyhow::Result<()> {
             ("nas", "192.0.2.9".parse()?),
             ("box", own),
         ] {
-            eventually(SOON, &format!("{name} on {network} resolves to {expected}"), || {
+            eventually(TIMEOUT, &format!("{name} on {network} resolves to {expected}"), || {
                 let found: Vec<IpAddr> = docker.resolve(&client, name)?;
                 ensure!(found == [expected], "{found:?}");
                 Ok::<_, anyhow::Error>(())
@@ -154,7 +155,7 @@ fn docker_dns_options_match_bridge_networks() -> anyhow::Result<()> {
     }
     // Docker accepts a container name that resolver libraries parse as an IP address.
     docker.container("1234", "--network app")?;
-    eventually(SOON, "a finding reports the unresolvable container name", || {
+    eventually(TIMEOUT, "a finding reports the unresolvable container name", || {
         let findings = docker.host().status()?["findings"].to_string();
         ensure!(findings.contains("container 1234 is not found by its name"), "{findings}");
         Ok::<_, anyhow::Error>(())
@@ -178,7 +179,7 @@ fn every_client_resolves_every_name_form() -> anyhow::Result<()> {
     lab.create_network("app --subnet 10.40.0.0/24")?;
     lab.host(2).weft("run --network app --name web --ip 10.40.0.77 -d -- sleep 1000")?.ok()?;
     let host = lab.host(1);
-    eventually(SOON, "web resolves on h1", || {
+    eventually(TIMEOUT, "web resolves on h1", || {
         ensure!(found(host, "--network app", "web")? == "10.40.0.77");
         Ok::<_, anyhow::Error>(())
     })?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use weft_testbed::{Docker, Engine as _, Lab, eventually};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Follows the scenario of Docker's networking tutorial. Three of four containers share one
 /// network, and one of the three also shares a second network with the fourth.
@@ -22,14 +22,14 @@ fn names_and_traffic_are_scoped_to_networks() -> anyhow::Result<()> {
     let guarded = one.host().sh(guarded)?;
     ensure!(guarded.contains("-P FORWARD DROP") && guarded.ends_with('1'), "{guarded}");
     for placed in [[one; 4], [one, two, two, three], [three, one, two, one]] {
-        tell_networks_apart(&lab, placed)?;
+        run_isolation_scenario(&lab, placed)?;
     }
     lab.finish();
     Ok(())
 }
 
 /// Runs the scenario with one container on each of the daemons in `placed`.
-fn tell_networks_apart(lab: &Lab, placed: [&Docker; 4]) -> anyhow::Result<()> {
+fn run_isolation_scenario(lab: &Lab, placed: [&Docker; 4]) -> anyhow::Result<()> {
     let [one, two, three, four] = placed;
     one.container("alpine1", "--network alpine-net")?;
     two.container("alpine2", "--network alpine-net --network-alias second")?;
@@ -122,7 +122,7 @@ fn network_is_created_and_removed_in_every_daemon() -> anyhow::Result<()> {
     let [one, two] = &dockers[..] else { unreachable!() };
     lab.host(1).weft("docker network create app --subnet 10.84.0.0/24 --internal")?.ok()?;
     one.container("web", "--network app")?;
-    eventually(SOON, "Docker on h2 has the network", || two.run("network inspect app"))?;
+    eventually(TIMEOUT, "Docker on h2 has the network", || two.run("network inspect app"))?;
     let shown = two.run("network inspect app")?;
     ensure!(shown.contains("10.84.0.0/24") && shown.contains("\"Internal\": true"), "{shown}");
     two.container("client", "--network app")?;
@@ -131,11 +131,11 @@ fn network_is_created_and_removed_in_every_daemon() -> anyhow::Result<()> {
     for (docker, name) in [(one, "web"), (two, "client")] {
         docker.run(&format!("rm -f {name}"))?;
     }
-    eventually(SOON, "the unused network can be removed", || {
+    eventually(TIMEOUT, "the unused network can be removed", || {
         lab.host(2).weft("network rm app")?.ok()
     })?;
     for docker in &dockers {
-        eventually(SOON, "Docker has removed the network", || {
+        eventually(TIMEOUT, "Docker has removed the network", || {
             let networks = docker.run("network ls --format {{.Name}}")?;
             ensure!(!networks.lines().any(|name| name == "app"), "{networks}");
             Ok(())

@@ -51,13 +51,13 @@ fn services_resolve_across_hosts_within_their_project() -> anyhow::Result<()> {
         docker.finds(name, "db.shop_default", &of_shop["db"])?;
     }
     // Each web replica's address reaches that replica, from every other service.
-    for asker in shops.iter().filter(|replica| replica.service != "web") {
+    for client in shops.iter().filter(|replica| replica.service != "web") {
         for web in shops.iter().filter(|replica| replica.service == "web") {
             let page = format!("wget -qO- http://{}/", web.address);
-            let said = asker.docker.sh(&asker.name, &page)?;
+            let output = client.docker.sh(&client.name, &page)?;
             ensure!(
-                said == web.docker.sh(&web.name, "hostname")?,
-                "the response for {} came from {said}",
+                output == web.docker.sh(&web.name, "hostname")?,
+                "the response for {} came from {output}",
                 web.name
             );
         }

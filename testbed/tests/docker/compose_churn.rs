@@ -6,14 +6,14 @@ use anyhow::{Context as _, ensure};
 use weft_testbed::{Docker, Engine as _, IMAGE, eventually};
 
 /// The number of concurrent projects per host.
-const AT_ONCE: usize = 4;
+const CONCURRENCY: usize = 4;
 /// The total number of projects, unless `WEFT_PROJECTS` is set.
 const PROJECTS: usize = 16;
 
 /// Timeout for the removal of a network after the last Docker daemon has removed it.
-const KEPT: Duration = Duration::from_secs(60);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the expiry of a network's tombstone, which is kept for unreachable hosts.
-const TOLD: Duration = Duration::from_secs(100);
+const TOMBSTONE_TIMEOUT: Duration = Duration::from_secs(100);
 
 /// Both hosts use the same project names at the same time.
 #[test]
@@ -21,7 +21,7 @@ fn project_churn_leaks_no_state() -> anyhow::Result<()> {
     let projects = std::env::var("WEFT_PROJECTS").ok();
     let projects: usize = projects.map_or(Ok(PROJECTS), |number| number.parse())?;
     let (lab, dockers) = Docker::on_cluster(2)?;
-    let names: Vec<String> = (0..AT_ONCE).map(|worker| format!("ci-{worker}")).collect();
+    let names: Vec<String> = (0..CONCURRENCY).map(|worker| format!("ci-{worker}")).collect();
     for name in &names {
         fs::create_dir(lab.dir().join(name))?;
         fs::write(lab.dir().join(name).join("compose.yaml"), compose_file(name))?;
@@ -31,7 +31,7 @@ fn project_churn_leaks_no_state() -> anyhow::Result<()> {
         for (host, docker) in dockers.iter().enumerate() {
             for (worker, name) in names.iter().enumerate() {
                 let dir = lab.dir().join(name);
-                let mine = (2 * worker + host..projects).step_by(2 * AT_ONCE);
+                let mine = (2 * worker + host..projects).step_by(2 * CONCURRENCY);
                 workers.push(scope.spawn(move || {
                     for n in mine {
                         build(docker, name, &dir)
@@ -48,12 +48,12 @@ fn project_churn_leaks_no_state() -> anyhow::Result<()> {
     for docker in &dockers {
         docker.leaves_nothing()?;
         let host = docker.host();
-        eventually(KEPT, "all project networks are removed", || {
+        eventually(REMOVAL_TIMEOUT, "all project networks are removed", || {
             let networks = host.weft("network ls")?.ok()?;
             ensure!(!networks.contains("ci-"), "{networks}");
             Ok(())
         })?;
-        eventually(TOLD, "the state files no longer mention the projects", || {
+        eventually(TOMBSTONE_TIMEOUT, "the state files no longer mention the projects", || {
             let state = host.sh("cat /var/lib/weft/state.json /var/lib/weft/docker.json")?;
             ensure!(!state.contains("ci-") && state.len() < 2000, "{state}");
             Ok(())

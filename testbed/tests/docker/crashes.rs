@@ -5,7 +5,7 @@ use std::{net::IpAddr, thread, time::Duration};
 use anyhow::ensure;
 use weft_testbed::{Docker, Engine as _, PingStream, Stop, eventually};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 fn daemon_crash_recovers_and_removes_stale_endpoints() -> anyhow::Result<()> {
@@ -25,7 +25,7 @@ fn daemon_crash_recovers_and_removes_stale_endpoints() -> anyhow::Result<()> {
     eventually(Duration::from_secs(20), "the container `gone` no longer resolves", || {
         two.misses("client", "gone")
     })?;
-    eventually(SOON, "only one endpoint remains on h1", || {
+    eventually(TIMEOUT, "only one endpoint remains on h1", || {
         let endpoints = lab.host(1).weft_json("ps")?;
         let own = endpoints.as_array().into_iter().flatten().filter(|e| e["node"] == "h1").count();
         ensure!(own == 1, "{endpoints}");
@@ -59,7 +59,7 @@ fn live_restore_keeps_names() -> anyhow::Result<()> {
     docker.container("web", "--network app --network-alias www")?;
     let web = docker.address("web", "app")?.to_string();
     let is_named = |name: &str| {
-        eventually(SOON, name, || {
+        eventually(TIMEOUT, name, || {
             let found = lab.host(1).weft_json(&format!("resolve {name}"))?;
             ensure!(found.to_string().contains(&web), "{found}");
             Ok(())
@@ -93,11 +93,13 @@ fn containers_return_after_power_failure() -> anyhow::Result<()> {
     two.finds("client", "www", &[one.address("web", "app")?])?;
 
     lab.host(1).power_off()?;
-    eventually(SOON, "the failed host's names no longer resolve", || two.misses("client", "www"))?;
+    eventually(TIMEOUT, "the failed host's names no longer resolve", || {
+        two.misses("client", "www")
+    })?;
     lab.power_on(1)?;
     lab.host(1).start_agent()?;
     one.start_daemon(&[])?;
-    let web = eventually(SOON, "web is running", || one.address("web", "app"))?;
+    let web = eventually(TIMEOUT, "web is running", || one.address("web", "app"))?;
     two.finds("client", "www", &[web])?;
     two.ping("client", "web")?;
     two.misses("client", "gone")?;
@@ -154,7 +156,7 @@ fn daemon_restart_restores_networks_and_containers() -> anyhow::Result<()> {
     }
     one.start_daemon(&[])?;
     two.finds("client", "www", &[web])?;
-    eventually(SOON, "web is reachable", || two.ping("client", "web"))?;
+    eventually(TIMEOUT, "web is reachable", || two.ping("client", "web"))?;
     two.misses("client", "gone")?;
     one.run("start gone")?;
     two.finds("client", "gone", &[one.address("gone", "app")?])?;
@@ -172,7 +174,7 @@ fn agent_restart_delays_docker_but_not_traffic() -> anyhow::Result<()> {
     one.container("web", "--network app")?;
     two.container("client", "--network app")?;
     let web = one.address("web", "app")?;
-    eventually(SOON, "web is reachable", || two.ping("client", "web"))?;
+    eventually(TIMEOUT, "web is reachable", || two.ping("client", "web"))?;
     let pings = PingStream::start(&two.process("client")?, web, Duration::from_millis(5))?;
     let host = one.host();
     for (how, name) in [(Stop::Killed, "late1"), (Stop::Gracefully, "late2")] {
@@ -180,13 +182,13 @@ fn agent_restart_delays_docker_but_not_traffic() -> anyhow::Result<()> {
         let sockets = host.sh("ls /run/docker/plugins")?;
         let left = sockets.lines().any(|name| name == "weft.sock");
         ensure!(left == matches!(how, Stop::Killed), "after {how:?}: {sockets}");
-        let vain = || one.log_tail(1000).matches("Unable to connect to plugin").count();
-        let before = vain();
+        let failed_attempts = || one.log_tail(1000).matches("Unable to connect to plugin").count();
+        let before = failed_attempts();
         // Start the agent only after Docker has failed to connect to the plugin at least once.
         thread::scope(|scope| -> anyhow::Result<()> {
             let started = scope.spawn(|| one.container(name, "--network app"));
-            eventually(SOON, "Docker tries to connect to the plugin", || {
-                ensure!(vain() > before, "no new attempt in Docker's log");
+            eventually(TIMEOUT, "Docker tries to connect to the plugin", || {
+                ensure!(failed_attempts() > before, "no new attempt in Docker's log");
                 Ok(())
             })?;
             host.start_agent()?;

@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use weft_testbed::{Docker, Engine as _, Host, IMAGE, api_call, eventually};
 
-const SOON: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[test]
 fn backend_state_follows_docker_events() -> anyhow::Result<()> {
@@ -22,11 +22,11 @@ fn backend_state_follows_docker_events() -> anyhow::Result<()> {
 
     start(one, "web", &["--health-cmd", "test -e /ok"])?;
     start(two, "bare", &[])?;
-    is(lab.host(1), "web", "unhealthy", "unhealthy")?;
-    is(lab.host(1), "bare", "unhealthy", "no health check")?;
+    wait_for_state(lab.host(1), "web", "unhealthy", "unhealthy")?;
+    wait_for_state(lab.host(1), "bare", "unhealthy", "no health check")?;
     for (act, state) in [("touch", "ready"), ("rm", "unhealthy"), ("touch", "ready")] {
         one.run_args(&["exec", "web", act, "/ok"])?;
-        is(lab.host(2), "web", state, "")?;
+        wait_for_state(lab.host(2), "web", state, "")?;
     }
 
     lab.host(1).weft("drain web --stop")?.ok()?;
@@ -34,10 +34,10 @@ fn backend_state_follows_docker_events() -> anyhow::Result<()> {
     ensure!(state == "false", "{state}");
     // A stop signal drains the backend. This container ignores SIGTERM and keeps running.
     two.run_args(&["kill", "-s", "TERM", "bare"])?;
-    is(lab.host(1), "bare", "draining", "")?;
+    wait_for_state(lab.host(1), "bare", "draining", "")?;
     let id = two.run_args(&["inspect", "-f", "{{.Id}}", "bare"])?;
     lab.host(2).weft(&format!("drain {} --undo", &id[..12]))?.ok()?;
-    is(lab.host(1), "bare", "unhealthy", "")?;
+    wait_for_state(lab.host(1), "bare", "unhealthy", "")?;
     lab.finish();
     Ok(())
 }
@@ -53,8 +53,8 @@ fn start(docker: &Docker, name: &str, options: &[&str]) -> anyhow::Result<()> {
 }
 
 /// Waits until `host` reports the backend `name` in `state`, with `words` in its reason.
-fn is(host: &Host, name: &str, state: &str, words: &str) -> anyhow::Result<()> {
-    eventually(SOON, &format!("{} reports {name} as {state}", host.name()), || {
+fn wait_for_state(host: &Host, name: &str, state: &str, words: &str) -> anyhow::Result<()> {
+    eventually(TIMEOUT, &format!("{} reports {name} as {state}", host.name()), || {
         let answer = api_call(host, "GET", "/v1/services/web?network=app", "")?;
         let backends = answer.body["backends"].as_array().context("backends")?;
         let backend = backends.iter().find(|backend| backend["name"] == name);

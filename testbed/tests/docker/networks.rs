@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::ensure;
 use weft_testbed::{Docker, Engine as _, Host, Lab, eventually};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for the removal of a network after the last Docker daemon has removed it.
-const KEPT: Duration = Duration::from_secs(60);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns whether `network` exists according to the agent on `host`.
 fn has(host: &Host, network: &str) -> anyhow::Result<bool> {
@@ -16,7 +16,7 @@ fn has(host: &Host, network: &str) -> anyhow::Result<bool> {
 
 /// Waits until `network` has been removed from the cluster.
 fn ends(host: &Host, network: &str) -> anyhow::Result<()> {
-    eventually(KEPT, &format!("{network} is removed"), || {
+    eventually(REMOVAL_TIMEOUT, &format!("{network} is removed"), || {
         ensure!(!has(host, network)?, "the network still exists");
         Ok(())
     })
@@ -50,7 +50,7 @@ fn unusual_docker_names_work_across_hosts() -> anyhow::Result<()> {
     other.attach("app", "")?;
     one.container("web", "--network app")?;
     one.container("Web", "--network app")?;
-    eventually(SOON, "web resolves to all three containers", || {
+    eventually(TIMEOUT, "web resolves to all three containers", || {
         let found = one.resolve("Web", "web")?;
         ensure!(found.len() == 3, "{found:?} {}", lab.host(1).weft_json("ps")?);
         Ok(())
@@ -121,22 +121,26 @@ fn local_network_name_conflict_is_reported() -> anyhow::Result<()> {
     let [one, two] = &dockers[..] else { unreachable!() };
     two.run("network create shop")?;
     one.create_network("shop")?;
-    let said = |host: &Host| anyhow::Ok(host.weft("status")?.stdout);
+    let output = |host: &Host| anyhow::Ok(host.weft("status")?.stdout);
     for host in [lab.host(2), lab.host(1)] {
-        eventually(SOON, &format!("{} reports the name conflict", host.name()), || {
-            let status = said(host)?;
-            let is_told = status.contains("Docker on this host has a network shop of its own");
-            ensure!(is_told && status.contains("docker network rm shop"), "{status}");
+        eventually(TIMEOUT, &format!("{} reports the name conflict", host.name()), || {
+            let status = output(host)?;
+            let is_reported = status.contains("Docker on this host has a network shop of its own");
+            ensure!(is_reported && status.contains("docker network rm shop"), "{status}");
             Ok(())
         })?;
     }
     two.run("network rm shop")?;
     for host in [lab.host(2), lab.host(1)] {
-        eventually(SOON, &format!("{} no longer reports the name conflict", host.name()), || {
-            let status = said(host)?;
-            ensure!(!status.contains("network shop"), "{status}");
-            Ok(())
-        })?;
+        eventually(
+            TIMEOUT,
+            &format!("{} no longer reports the name conflict", host.name()),
+            || {
+                let status = output(host)?;
+                ensure!(!status.contains("network shop"), "{status}");
+                Ok(())
+            },
+        )?;
     }
     lab.finish();
     Ok(())
@@ -151,7 +155,7 @@ fn bandwidth_limits_apply_per_network_and_container() -> anyhow::Result<()> {
     docker.container("own", "--network app --label weft.bandwidth=5mbit")?;
     let inside = lab.host(1).sh("ls /run/netns")?;
     for (container, received, sent) in [("web", "8Mbit", "2Mbit"), ("own", "5Mbit", "5Mbit")] {
-        eventually(SOON, &format!("{container} has a bandwidth limit"), || {
+        eventually(TIMEOUT, &format!("{container} has a bandwidth limit"), || {
             let shown = docker.sandbox_sh(container, "tc qdisc show dev eth0")?;
             ensure!(shown.contains(&format!("rate {sent}")), "{shown}");
             let shown = lab.host(1).sh(&format!("ip netns exec {inside} tc qdisc show"))?;

@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Docker, Engine as _, Host, eventually, in_network_namespace};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const CREATE: &str = "network create -d weft --ipam-driver weft";
 
 /// Returns the field `name` of a container's settings on `network`, from `docker inspect`.
@@ -28,7 +28,9 @@ fn mismatched_options_are_rejected_with_hint() -> anyhow::Result<()> {
     one.create_network("--ipv6 --subnet 10.80.0.0/24 --subnet fd00:80::/64 dual")?;
     for name in ["app", "inner", "dual"] {
         let inspect = format!("network inspect {name}");
-        eventually(SOON, &format!("h2 has network {name}"), || lab.host(2).weft(&inspect)?.ok())?;
+        eventually(TIMEOUT, &format!("h2 has network {name}"), || {
+            lab.host(2).weft(&inspect)?.ok()
+        })?;
     }
     for (options, words) in [
         ("-d weft bare", &["--ipam-driver weft"][..]),
@@ -55,7 +57,7 @@ fn mismatched_options_are_rejected_with_hint() -> anyhow::Result<()> {
     // Docker does not pass the network name to the driver, so this mismatch is detected only later.
     lab.create_network("other --subnet 10.86.0.0/24")?;
     two.create_network("--subnet 10.87.0.0/24 other")?;
-    eventually(SOON, "a finding reports the subnet mismatch", || {
+    eventually(TIMEOUT, "a finding reports the subnet mismatch", || {
         let status = lab.host(2).status()?["findings"].to_string();
         ensure!(status.contains("--subnet 10.86.0.0/24"), "{status}");
         Ok(())
@@ -130,7 +132,7 @@ fn subnet_overlapping_host_route_does_not_hang() -> anyhow::Result<()> {
         ensure!(address.starts_with("10.40.0."), "{address}");
     }
     two.finds("h2", "h1", &[one.address("h1", "app")?])?;
-    eventually(SOON, "the container on h1 is reachable", || two.ping("h2", "h1"))?;
+    eventually(TIMEOUT, "the container on h1 is reachable", || two.ping("h2", "h1"))?;
 
     // If host routes cover the whole address pool, the command fails quickly.
     one.host().sh("ip route add 10.0.0.0/8 dev eth0")?;
@@ -160,10 +162,10 @@ fn static_addresses_are_assigned_or_conflict_reported() -> anyhow::Result<()> {
     two.finds("any", "both", &[v4, v6])?;
     one.finds("both", "any", &[two.address("any", "dual")?, any])?;
     for address in [v4.to_string(), v6.to_string()] {
-        eventually(SOON, &format!("{address} is reachable"), || two.ping("any", &address))?;
+        eventually(TIMEOUT, &format!("{address} is reachable"), || two.ping("any", &address))?;
     }
     for address in [any.to_string(), "fd00:80::1234".into()] {
-        eventually(SOON, &format!("{address} is reachable"), || one.ping("both", &address))?;
+        eventually(TIMEOUT, &format!("{address} is reachable"), || one.ping("both", &address))?;
     }
     for address in [format!("--ip {v4}"), format!("--ip6 {v6}")] {
         for docker in &dockers {
@@ -177,10 +179,10 @@ fn static_addresses_are_assigned_or_conflict_reported() -> anyhow::Result<()> {
     two.container("late", "--network app")?;
     two.run("network connect --ip 10.80.0.99 --ip6 fd00:80::99 dual late")?;
     one.finds("both", "late", &["10.80.0.99".parse()?, "fd00:80::99".parse()?])?;
-    eventually(SOON, "the container `late` is reachable", || one.ping("both", "fd00:80::99"))?;
+    eventually(TIMEOUT, "the container `late` is reachable", || one.ping("both", "fd00:80::99"))?;
     // A released address can be allocated again.
     one.run("rm -f both")?;
-    eventually(SOON, "the address is free again", || {
+    eventually(TIMEOUT, "the address is free again", || {
         two.run(&format!("run --rm --network dual --ip6 {v6} weft-test true"))
     })?;
     lab.finish();
@@ -200,9 +202,9 @@ fn egress_uses_docker_unless_weft_gateway_is_set() -> anyhow::Result<()> {
     one.run_args(&["exec", "-d", "web", "sh", "-c", serve])?;
     let published = SocketAddr::new(one.host().address(), 8090);
     for from in [two.host(), one.host()] {
-        eventually(SOON, &format!("the published port responds to {}", from.name()), || {
-            let said = fetch(from, published)?;
-            ensure!(said.contains("hello"), "{said}");
+        eventually(TIMEOUT, &format!("the published port responds to {}", from.name()), || {
+            let output = fetch(from, published)?;
+            ensure!(output.contains("hello"), "{output}");
             Ok(())
         })?;
     }
@@ -240,7 +242,7 @@ fn internal_and_encrypted_options_apply() -> anyhow::Result<()> {
             "the internal network reaches {beyond}"
         );
     }
-    eventually(SOON, "the encrypted network carries traffic", || one.ping("s-h1", "s-h2"))?;
+    eventually(TIMEOUT, "the encrypted network carries traffic", || one.ping("s-h1", "s-h2"))?;
     let sealed = lab.host(1).weft_json("network inspect sealed")?;
     let encrypted =
         sealed.pointer("/0/Weft/encrypted").context("the output has no `encrypted` field")?;
@@ -252,11 +254,11 @@ fn internal_and_encrypted_options_apply() -> anyhow::Result<()> {
 /// Fetches `/x` from `server`, connecting from the network namespace of `host`.
 fn fetch(host: &Host, server: SocketAddr) -> anyhow::Result<String> {
     in_network_namespace(&host.namespace()?, || {
-        let mut stream = TcpStream::connect_timeout(&server, SOON)?;
-        stream.set_read_timeout(Some(SOON))?;
+        let mut stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         stream.write_all(b"GET /x HTTP/1.0\r\n\r\n")?;
-        let mut said = String::new();
-        stream.read_to_string(&mut said)?;
-        Ok(said)
+        let mut output = String::new();
+        stream.read_to_string(&mut output)?;
+        Ok(output)
     })
 }

@@ -11,7 +11,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use weft_testbed::{Host, Lab, Stop, eventually, plugin_call};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const DOCKER_20: &str = include_str!("../../../agent/tests/engines/docker-20.10.jsonl");
 const DOCKER_26: &str = include_str!("../../../agent/tests/engines/docker-26.1.jsonl");
 
@@ -136,31 +136,31 @@ fn recorded_calls_replay_idempotently() -> anyhow::Result<()> {
 }
 
 /// The pool id and endpoint address of a Docker network that maps to the cluster network `app`.
-struct Made {
+struct Created {
     pool: Value,
     address: String,
 }
 
-fn make(host: &Host) -> anyhow::Result<Made> {
+fn make(host: &Host) -> anyhow::Result<Created> {
     let pool = make_network(host)?;
     let address = request_address(host, &pool)?;
     let interface = json!({"Address": address, "AddressIPv6": "", "MacAddress": ""});
     let endpoint = json!({"NetworkID": NETWORK, "EndpointID": ENDPOINT, "Interface": interface, "Options": {}});
     call(host, "NetworkDriver.CreateEndpoint", &endpoint)?;
     let (address, _) = address.split_once('/').context("the address has no prefix length")?;
-    Ok(Made { pool, address: address.to_owned() })
+    Ok(Created { pool, address: address.to_owned() })
 }
 
 /// Creates a Docker network that maps to the cluster network `app`, and returns its pool id.
 fn make_network(host: &Host) -> anyhow::Result<Value> {
-    let asked =
+    let request =
         json!({"AddressSpace": "weft", "Pool": "", "SubPool": "", "Options": {}, "V6": false});
-    let given = call(host, "IpamDriver.RequestPool", &asked)?;
-    let pool = given["PoolID"].clone();
+    let response = call(host, "IpamDriver.RequestPool", &request)?;
+    let pool = response["PoolID"].clone();
     let options = json!({"RequestAddressType": "com.docker.network.gateway"});
     let gateway = json!({"PoolID": pool, "Address": "", "Options": options});
     let gateway = call(host, "IpamDriver.RequestAddress", &gateway)?["Address"].clone();
-    let data = json!({"AddressSpace": "weft", "Gateway": gateway, "Pool": given["Pool"]});
+    let data = json!({"AddressSpace": "weft", "Gateway": gateway, "Pool": response["Pool"]});
     let options = json!({"com.docker.network.generic": {"weft.network": "app"}});
     let network =
         json!({"NetworkID": NETWORK, "Options": options, "IPv4Data": [data], "IPv6Data": []});
@@ -169,9 +169,9 @@ fn make_network(host: &Host) -> anyhow::Result<Value> {
 }
 
 fn request_address(host: &Host, pool: &Value) -> anyhow::Result<String> {
-    let asked = json!({"PoolID": pool, "Address": "", "Options": null});
-    let given = call(host, "IpamDriver.RequestAddress", &asked)?;
-    Ok(given["Address"].as_str().context("the response has no address")?.to_owned())
+    let request = json!({"PoolID": pool, "Address": "", "Options": null});
+    let response = call(host, "IpamDriver.RequestAddress", &request)?;
+    Ok(response["Address"].as_str().context("the response has no address")?.to_owned())
 }
 
 fn join() -> Value {
@@ -217,7 +217,7 @@ fn call_sequence_survives_agent_restarts() -> anyhow::Result<()> {
         call(host, method, &body)?;
         call(host, method, &body)?;
     }
-    eventually(SOON, "the endpoint's interface is removed", || {
+    eventually(TIMEOUT, "the endpoint's interface is removed", || {
         let links = host.sh("ip -o link")?;
         ensure!(!links.contains("wfp"), "{links}");
         Ok(())
@@ -296,10 +296,10 @@ fn malformed_requests_are_rejected() -> anyhow::Result<()> {
         json!({"AddressSpace": "weft", "Pool": "", "SubPool": "", "Options": {}, "V6": false});
     let mut pools = BTreeMap::new();
     for _ in 0..64 {
-        let given = call(host, "IpamDriver.RequestPool", &any)?;
+        let response = call(host, "IpamDriver.RequestPool", &any)?;
         ensure!(
-            pools.insert(given["Pool"].to_string(), given["PoolID"].clone()).is_none(),
-            "pool {given} was offered twice"
+            pools.insert(response["Pool"].to_string(), response["PoolID"].clone()).is_none(),
+            "pool {response} was offered twice"
         );
     }
     refused(host, "IpamDriver.RequestPool", &any.to_string(), &["64", "--subnet"])?;
@@ -318,8 +318,8 @@ fn mismatched_network_is_rejected() -> anyhow::Result<()> {
     let host = lab.host(2);
     let create = |subnet: &str, options: Value| -> anyhow::Result<String> {
         let pool = json!({"AddressSpace": "weft", "Pool": subnet, "SubPool": "", "Options": {}, "V6": false});
-        let given = call(host, "IpamDriver.RequestPool", &pool)?;
-        let data = json!({"AddressSpace": "weft", "Pool": given["Pool"]});
+        let response = call(host, "IpamDriver.RequestPool", &pool)?;
+        let data = json!({"AddressSpace": "weft", "Pool": response["Pool"]});
         Ok(json!({"NetworkID": NETWORK, "Options": options, "IPv4Data": [data], "IPv6Data": []})
             .to_string())
     };
@@ -376,11 +376,11 @@ fn concurrent_network_creates_converge() -> anyhow::Result<()> {
     let mut addresses = Vec::new();
     for (host, pool) in lab.hosts().iter().zip(&pools) {
         addresses
-            .push(eventually(SOON, "an address is allocated", || request_address(host, pool))?);
+            .push(eventually(TIMEOUT, "an address is allocated", || request_address(host, pool))?);
     }
     ensure!(addresses[0] != addresses[1], "{addresses:?}");
     for host in lab.hosts() {
-        eventually(SOON, "only one network remains", || {
+        eventually(TIMEOUT, "only one network remains", || {
             let networks = networks(host)?;
             ensure!(networks == 1, "{networks}");
             Ok(())

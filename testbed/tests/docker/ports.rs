@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{By, Daemon, Docker, Echo, Engine as _, Lab, Stop, eventually};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// The port on which the containers listen.
 const TARGET: u16 = 7000;
 
@@ -34,7 +34,7 @@ fn echo(docker: &Docker, container: &str) -> anyhow::Result<Echo> {
 /// Waits until `container` replies at the host address `at` to a client outside the cluster.
 /// Returns the client address that the container sees.
 fn reached(lab: &Lab, by: By, at: SocketAddr, container: &str) -> anyhow::Result<IpAddr> {
-    eventually(SOON, &format!("{container} replies at {at}"), || {
+    eventually(TIMEOUT, &format!("{container} replies at {at}"), || {
         let answer = by.ask(&lab.underlay_namespace(), at)?;
         ensure!(answer.name == container, "{answer:?}");
         Ok(answer.client)
@@ -42,7 +42,7 @@ fn reached(lab: &Lab, by: By, at: SocketAddr, container: &str) -> anyhow::Result
 }
 
 /// Checks that Docker has no NAT rule for `port` and runs no docker-proxy on its host.
-fn left_to_weft(docker: &Docker, port: u16) -> anyhow::Result<()> {
+fn check_docker_does_not_publish(docker: &Docker, port: u16) -> anyhow::Result<()> {
     let script = format!(
         "iptables -t nat -S | grep -w {port} || true; ps -eo args= | grep '[d]ocker-proxy' || true"
     );
@@ -65,7 +65,7 @@ fn published_port_preserves_client_address_until_stop() -> anyhow::Result<()> {
             ensure!(seen == client, "{by:?} {ip}: the client address is {seen}, expected {client}");
         }
     }
-    left_to_weft(one, 8080)?;
+    check_docker_does_not_publish(one, 8080)?;
 
     // h2 and its containers can connect to the port on h1, but h2 does not publish the port itself.
     let at = SocketAddr::new(v4, 8080);
@@ -129,7 +129,7 @@ fn port_conflict_names_owner_and_rolls_back() -> anyhow::Result<()> {
     host.weft("service create shop --network out --vip none")?.ok()?;
     host.weft("publish shop 7000 --port 8081")?.ok()?;
     let _process = Daemon::start(host, "listener", &["socat", "TCP-LISTEN:8082,fork", "PIPE"])?;
-    eventually(SOON, "socat listens", || host.sh("ss -tlnH 'sport = 8082' | grep -q 8082"))?;
+    eventually(TIMEOUT, "socat listens", || host.sh("ss -tlnH 'sport = 8082' | grep -q 8082"))?;
     docker.container("own", "--network bridge -p 8083:7000")?;
     for (options, words) in [
         ("-p 8080:7000", ["port 0.0.0.0:8080/tcp", "container web of network out"]),
@@ -198,7 +198,7 @@ fn ports_survive_agent_and_daemon_crashes() -> anyhow::Result<()> {
     let _next = echo(docker, "next")?;
     reached(&lab, By::Tcp, at(8081), "next")?;
     let running = || docker.run("inspect -f {{.State.Running}} web");
-    eventually(SOON, "web is running again", || {
+    eventually(TIMEOUT, "web is running again", || {
         let running = running()?;
         ensure!(running == "true", "{running}");
         Ok(())
@@ -262,16 +262,22 @@ fn ports_follow_gateway_network() -> anyhow::Result<()> {
     let outside = lab.router();
     // Publishing moves from Docker to weft when `out` is connected, and back on disconnect.
     reached(&lab, By::Tcp, at, "web")?;
-    ensure!(left_to_weft(docker, 8080).is_err(), "Docker does not publish the port");
+    ensure!(
+        check_docker_does_not_publish(docker, 8080).is_err(),
+        "Docker does not publish the port"
+    );
     docker.run("network connect out web")?;
     ensure!(
         reached(&lab, By::Tcp, at, "web")? == outside,
         "the client's source address was not preserved"
     );
-    left_to_weft(docker, 8080)?;
+    check_docker_does_not_publish(docker, 8080)?;
     docker.run("network disconnect out web")?;
     reached(&lab, By::Tcp, at, "web")?;
-    ensure!(left_to_weft(docker, 8080).is_err(), "Docker did not resume publishing the port");
+    ensure!(
+        check_docker_does_not_publish(docker, 8080).is_err(),
+        "Docker did not resume publishing the port"
+    );
 
     // With two gateway networks, the port works through whichever one Docker selects.
     docker.create_network("--subnet 10.82.0.0/24 -o weft.gateway=true beyond")?;
@@ -283,7 +289,7 @@ fn ports_follow_gateway_network() -> anyhow::Result<()> {
             reached(&lab, By::Tcp, at, "web")? == outside,
             "the client's source address was not preserved"
         );
-        left_to_weft(docker, 8080)?;
+        check_docker_does_not_publish(docker, 8080)?;
         docker.run(&format!("network disconnect {network} web"))?;
     }
     lab.finish();

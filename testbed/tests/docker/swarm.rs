@@ -5,9 +5,9 @@ use std::{fs, net::IpAddr, time::Duration};
 use anyhow::ensure;
 use weft_testbed::{Docker, Engine as _, IMAGE, Lab, eventually};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for swarm operations, which are asynchronous and slow.
-const PATIENCE: Duration = Duration::from_secs(30);
+const SWARM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// In a swarm, Docker allocates the addresses and serves DNS, and weft carries the traffic.
 #[test]
@@ -18,15 +18,15 @@ fn swarm_network_spans_all_nodes() -> anyhow::Result<()> {
     one.container("web", "--network far --network-alias www")?;
     two.container("client", "--network far")?;
     two.finds("client", "www", &[one.address("web", "far")?])?;
-    eventually(SOON, "web is reachable", || two.ping("client", "web"))?;
+    eventually(TIMEOUT, "web is reachable", || two.ping("client", "web"))?;
     one.ping("web", "client")?;
     let shown = lab.host(2).weft("ps")?.ok()?;
     ensure!(shown.contains("web") && shown.contains("swarm-"), "{shown}");
 
     one.run("rm -f web")?;
     two.run("rm -f client")?;
-    eventually(SOON, "the network can be removed", || one.run("network rm far"))?;
-    eventually(SOON, "the cluster network is removed too", || {
+    eventually(TIMEOUT, "the network can be removed", || one.run("network rm far"))?;
+    eventually(TIMEOUT, "the cluster network is removed too", || {
         let networks = lab.host(2).weft("network ls")?.ok()?;
         ensure!(!networks.contains("swarm-"), "{networks}");
         Ok(())
@@ -44,8 +44,11 @@ fn swarm(hosts: u8) -> anyhow::Result<(Lab, Vec<Docker>)> {
     for docker in &dockers {
         // `weft docker setup` is idempotent.
         for _ in 0..2 {
-            let said = docker.host().weft("docker setup --swarm")?.ok()?;
-            ensure!(said.contains("weft-swarm") && said.contains("--ipam-driver weft"), "{said}");
+            let output = docker.host().weft("docker setup --swarm")?.ok()?;
+            ensure!(
+                output.contains("weft-swarm") && output.contains("--ipam-driver weft"),
+                "{output}"
+            );
         }
     }
     let manager = dockers[0].host().address();
@@ -87,7 +90,7 @@ fn swarm_services_resolve_to_all_tasks() -> anyhow::Result<()> {
             }
             for task in &tasks {
                 let what = format!("{client} reaches {task} of {service}");
-                eventually(SOON, &what, || docker.ping(client, &task.to_string()))?;
+                eventually(TIMEOUT, &what, || docker.ping(client, &task.to_string()))?;
             }
         }
     }
@@ -96,9 +99,9 @@ fn swarm_services_resolve_to_all_tasks() -> anyhow::Result<()> {
     one.run(&format!(
         "service create --detach --init --no-resolve-image --name port --mode global --network far {publish} {IMAGE} httpd -f -p 80 -h /etc"
     ))?;
-    for asked in &dockers {
-        let page = format!("wget -qO- http://{}:8093/nsswitch.conf", asked.host().address());
-        eventually(PATIENCE, "the published port responds", || two.sh("far-client", &page))?;
+    for server in &dockers {
+        let page = format!("wget -qO- http://{}:8093/nsswitch.conf", server.host().address());
+        eventually(SWARM_TIMEOUT, "the published port responds", || two.sh("far-client", &page))?;
     }
 
     let vip = tasks(&dockers, "vip", "far", 4)?;
@@ -114,9 +117,9 @@ fn swarm_services_resolve_to_all_tasks() -> anyhow::Result<()> {
     one.run("service rm vip dnsrr port")?;
     one.run("rm -f near-client")?;
     two.run("rm -f far-client")?;
-    eventually(PATIENCE, "the network can be removed", || one.run("network rm far"))?;
+    eventually(SWARM_TIMEOUT, "the network can be removed", || one.run("network rm far"))?;
     for docker in &dockers {
-        eventually(PATIENCE, "all tasks are cleaned up", || docker.leaves_nothing())?;
+        eventually(SWARM_TIMEOUT, "all tasks are cleaned up", || docker.leaves_nothing())?;
     }
     lab.finish();
     Ok(())
@@ -137,7 +140,7 @@ fn tasks(
     network: &str,
     replicas: usize,
 ) -> anyhow::Result<Vec<IpAddr>> {
-    eventually(PATIENCE, &format!("{service} has {replicas} tasks"), || {
+    eventually(SWARM_TIMEOUT, &format!("{service} has {replicas} tasks"), || {
         let mut found = Vec::new();
         for docker in dockers {
             let filter = format!("label=com.docker.swarm.service.name={service}");

@@ -12,7 +12,7 @@ use weft_testbed::{
     transfer,
 };
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// The data port of queue 0, the only queue in these tests.
 const SEALED_PORT: u16 = 6791;
 
@@ -23,13 +23,13 @@ fn no_plaintext_across_rekeys_and_restarts() -> anyhow::Result<()> {
         host.configure("sealed_rekey_bytes = 2000000\nsealed_queues = 1\n")?;
     }
     // Start capturing before the first agent starts.
-    let capture = everything(&lab, "first")?;
+    let capture = capture_all(&lab, "first")?;
     lab.form_cluster()?;
     lab.create_network("secret --encrypted --subnet 10.213.77.0/24 --subnet fd5e:a1ed::/64")?;
     let pair = Pair::attach(&lab, "secret", "walrus")?;
     let Pair { one, two, far, .. } = &pair;
-    speak(one, two, "secret")?;
-    speak(two, one, "secret")?;
+    send_markers(one, two, "secret")?;
+    send_markers(two, one, "secret")?;
 
     // Force several rekeys during a transfer.
     let rekeys = || anyhow::Ok(lab.host(1).metrics()?.sum("weft_sealed_rekeys_total", &[]));
@@ -37,23 +37,23 @@ fn no_plaintext_across_rekeys_and_restarts() -> anyhow::Result<()> {
     bulk(one, two, *far, 12_000_000)?;
     let taken = rekeys()? - before;
     ensure!(taken >= 3.0, "only {taken} rekeys in 12 MB");
-    speak(one, two, "secret")?;
+    send_markers(one, two, "secret")?;
 
     for how in [Stop::Gracefully, Stop::Killed] {
         lab.host(1).stop_agent(how)?;
         for (from, to) in [(one, two), (two, one)] {
-            let spoken = speak_within(Duration::from_millis(500), from, to, "secret");
-            ensure!(spoken.is_err(), "{how:?}: traffic passed while the agent was down");
+            let delivered = send_markers_within(Duration::from_millis(500), from, to, "secret");
+            ensure!(delivered.is_err(), "{how:?}: traffic passed while the agent was down");
         }
         lab.host(1).start_agent()?;
         pair.reach_each_other()?;
-        speak(one, two, "secret")?;
+        send_markers(one, two, "secret")?;
     }
     for host in lab.hosts() {
         host.sh("nft flush ruleset")?;
     }
-    speak(one, two, "secret")?;
-    speak(two, one, "secret")?;
+    send_markers(one, two, "secret")?;
+    send_markers(two, one, "secret")?;
 
     let recording = capture.record()?;
     let sealed = recording.datagrams(SEALED_PORT).len();
@@ -61,8 +61,8 @@ fn no_plaintext_across_rekeys_and_restarts() -> anyhow::Result<()> {
         sealed > 100,
         "only {sealed} encrypted packets were captured, so the traffic took another path"
     );
-    holds_none(&recording, one, two, "secret")?;
-    the_same_is_seen_on_a_plain_network(&lab)?;
+    check_no_markers(&recording, one, two, "secret")?;
+    check_markers_visible_on_plain_network(&lab)?;
     lab.finish();
     Ok(())
 }
@@ -73,15 +73,15 @@ fn no_plaintext_on_ipv6_underlay() -> anyhow::Result<()> {
     for host in lab.hosts() {
         host.configure("sealed_queues = 1\n")?;
     }
-    let capture = everything(&lab, "v6")?;
+    let capture = capture_all(&lab, "v6")?;
     lab.form_cluster()?;
     let secret =
         lab.create_network("secret --encrypted --subnet 10.213.77.0/24 --subnet fd5e:a1ed::/64")?;
     ensure!(secret.mtu_bytes == 1398, "expected 1500 minus 102 bytes of IPv6 overhead: {secret:?}");
     let pair = Pair::attach(&lab, "secret", "walrus")?;
     let Pair { one, two, far, .. } = &pair;
-    speak(one, two, "secret")?;
-    speak(two, one, "secret")?;
+    send_markers(one, two, "secret")?;
+    send_markers(two, one, "secret")?;
     bulk(one, two, *far, 5_000_000)?;
 
     let recording = capture.record()?;
@@ -90,7 +90,7 @@ fn no_plaintext_on_ipv6_underlay() -> anyhow::Result<()> {
         sealed > 50,
         "only {sealed} encrypted packets were captured, so the traffic took another path"
     );
-    holds_none(&recording, one, two, "secret")?;
+    check_no_markers(&recording, one, two, "secret")?;
     lab.finish();
     Ok(())
 }
@@ -104,7 +104,7 @@ fn encrypted_network_is_separate_from_vxlan() -> anyhow::Result<()> {
     let three = lab.host(3).container("walrus-three")?;
     three.attach("secret", "")?;
     for (from, to) in [(one, two), (two, &three), (&three, one)] {
-        from.reaches(to.name(), SOON)?;
+        from.reaches(to.name(), TIMEOUT)?;
     }
     for host in lab.hosts() {
         let links = secret.sh(host, "ip -d -o link show")?;
@@ -116,13 +116,13 @@ fn encrypted_network_is_separate_from_vxlan() -> anyhow::Result<()> {
 
     let open = lab.create_network("open --subnet 10.213.77.0/24")?;
     let Pair { one: four, two: five, .. } = &Pair::attach(&lab, "open", "otter")?;
-    four.reaches(five.name(), SOON)?;
+    four.reaches(five.name(), TIMEOUT)?;
     ensure!(
         open.sh(lab.host(1), "ip -d -o link show")?.contains("vxlan"),
         "the plain network has no VXLAN device"
     );
     // The two networks share a subnet, but neither resolves the other's names.
-    one.reaches(two.name(), SOON)?;
+    one.reaches(two.name(), TIMEOUT)?;
     ensure!(four.resolve(two.name()).is_err(), "{} resolves {}", four.name(), two.name());
     ensure!(one.resolve(five.name()).is_err(), "{} resolves {}", one.name(), five.name());
     lab.finish();
@@ -144,7 +144,7 @@ fn all_packet_sizes_and_multicast_are_delivered() -> anyhow::Result<()> {
         for ip in to.on("secret")?.ips() {
             transfer(from, to, ip, 3_000_000)?;
             let receiver = to.inside(|| Ok(UdpSocket::bind(SocketAddr::new(ip, 0))?))?;
-            receiver.set_read_timeout(Some(SOON))?;
+            receiver.set_read_timeout(Some(TIMEOUT))?;
             let unspecified = if ip.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
             let sender = from.inside(|| Ok(UdpSocket::bind(unspecified)?))?;
             sender.connect(receiver.local_addr()?)?;
@@ -172,10 +172,10 @@ fn all_packet_sizes_and_multicast_are_delivered() -> anyhow::Result<()> {
     member.set_read_timeout(Some(Duration::from_millis(200)))?;
     // Binding to the source address selects the outgoing interface for multicast.
     let from = one.on("secret")?.ip4.context("no IPv4 address")?;
-    let speaker = one.inside(|| Ok(UdpSocket::bind((from, 0))?))?;
+    let multicast_sender = one.inside(|| Ok(UdpSocket::bind((from, 0))?))?;
     let target = SocketAddr::new(group.into(), member.local_addr()?.port());
-    eventually(SOON, "the group member receives the multicast datagram", || {
-        speaker.send_to(DATAGRAM, target)?;
+    eventually(TIMEOUT, "the group member receives the multicast datagram", || {
+        multicast_sender.send_to(DATAGRAM, target)?;
         let mut buffer = [0; 64];
         let length = member.recv(&mut buffer)?;
         ensure!(&buffer[..length] == DATAGRAM, "{:?}", &buffer[..length]);
@@ -186,12 +186,12 @@ fn all_packet_sizes_and_multicast_are_delivered() -> anyhow::Result<()> {
 }
 
 /// Positive control: checks that every marker does appear in a capture of an unencrypted network.
-fn the_same_is_seen_on_a_plain_network(lab: &Lab) -> anyhow::Result<()> {
+fn check_markers_visible_on_plain_network(lab: &Lab) -> anyhow::Result<()> {
     lab.create_network("open --subnet 10.214.77.0/24 --subnet fd5e:c1ea::/64")?;
     let Pair { one, two, .. } = &Pair::attach(lab, "open", "otter")?;
-    let capture = everything(lab, "control")?;
-    speak(one, two, "open")?;
-    speak(two, one, "open")?;
+    let capture = capture_all(lab, "control")?;
+    send_markers(one, two, "open")?;
+    send_markers(two, one, "open")?;
     let recording = capture.record()?;
     for marker in markers(one, two, "open")? {
         ensure!(
@@ -202,7 +202,7 @@ fn the_same_is_seen_on_a_plain_network(lab: &Lab) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn holds_none(
+fn check_no_markers(
     recording: &Recording,
     one: &Container,
     two: &Container,
@@ -225,12 +225,12 @@ fn markers(one: &Container, two: &Container, network: &str) -> anyhow::Result<Ve
 /// # Errors
 ///
 /// Fails if a ping or the TCP stream is not delivered.
-fn speak(from: &Container, to: &Container, network: &str) -> anyhow::Result<()> {
-    speak_within(SOON, from, to, network)
+fn send_markers(from: &Container, to: &Container, network: &str) -> anyhow::Result<()> {
+    send_markers_within(TIMEOUT, from, to, network)
 }
 
-fn speak_within(
-    patience: Duration,
+fn send_markers_within(
+    timeout: Duration,
     from: &Container,
     to: &Container,
     network: &str,
@@ -239,9 +239,9 @@ fn speak_within(
     let mut done = Ok(());
     for ip in to.on(network)?.ips() {
         let target = ip.to_string();
-        let wait = format!("-W{}", patience.as_secs_f64());
+        let wait = format!("-W{}", timeout.as_secs_f64());
         let ping = ["ping", "-n", "-c2", "-i0.2", &wait, "-s200", "-p", &pattern, &target];
-        let (echoed, streamed) = (from.exec(&ping)?.ok().map(drop), stream(from, to, ip, patience));
+        let (echoed, streamed) = (from.exec(&ping)?.ok().map(drop), stream(from, to, ip, timeout));
         done = done.and(echoed).and(streamed);
         let unspecified = if ip.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let socket = from.inside(|| Ok(UdpSocket::bind(unspecified)?))?;
@@ -249,24 +249,24 @@ fn speak_within(
             // The port is closed, so ignore the errors caused by ICMP port unreachable messages.
             let _ = socket.send_to(&DATAGRAM.repeat(4), SocketAddr::new(ip, 9));
         }
-        let asker = from.inside(|| Ok(UdpSocket::bind(unspecified)?))?;
-        asker.connect(SocketAddr::new(ip, 53))?;
+        let dns_client = from.inside(|| Ok(UdpSocket::bind(unspecified)?))?;
+        dns_client.connect(SocketAddr::new(ip, 53))?;
         let name = format!("{}.{}.example", from.name(), to.name());
-        let _ = query(&asker, &name, Question::A, Duration::from_millis(20));
+        let _ = query(&dns_client, &name, Question::A, Duration::from_millis(20));
     }
     done
 }
 
-fn stream(from: &Container, to: &Container, ip: IpAddr, patience: Duration) -> anyhow::Result<()> {
+fn stream(from: &Container, to: &Container, ip: IpAddr, timeout: Duration) -> anyhow::Result<()> {
     let listener = to.inside(|| Ok(TcpListener::bind(SocketAddr::new(ip, 0))?))?;
     let target = listener.local_addr()?;
     let mut client = from
-        .inside(|| Ok(TcpStream::connect_timeout(&target, patience)?))
+        .inside(|| Ok(TcpStream::connect_timeout(&target, timeout)?))
         .with_context(|| format!("cannot connect to {target}"))?;
     let (mut server, _) = listener.accept()?;
     client.write_all(&STREAM.repeat(500))?;
     drop(client);
-    server.set_read_timeout(Some(SOON))?;
+    server.set_read_timeout(Some(TIMEOUT))?;
     let mut received = Vec::new();
     server.read_to_end(&mut received)?;
     ensure!(received.len() == STREAM.len() * 500, "only {} bytes arrived", received.len());
@@ -274,7 +274,7 @@ fn stream(from: &Container, to: &Container, ip: IpAddr, patience: Duration) -> a
 }
 
 /// Starts capturing all underlay traffic of host 1.
-fn everything(lab: &Lab, name: &str) -> anyhow::Result<Capture> {
+fn capture_all(lab: &Lab, name: &str) -> anyhow::Result<Capture> {
     let file = lab.dir().join(format!("{name}.pcap"));
     Capture::start(&lab.underlay_namespace(), "p1", "", file)
 }

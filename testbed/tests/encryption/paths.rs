@@ -12,8 +12,8 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 
 #[test]
 fn host_behind_nat_stays_reachable() -> anyhow::Result<()> {
-    let forgets = Duration::from_secs(25);
-    let lab = Lab::builder().hosts(3).behind_nat(2, forgets).build()?;
+    let nat_timeout = Duration::from_secs(25);
+    let lab = Lab::builder().hosts(3).behind_nat(2, nat_timeout).build()?;
     lab.form_cluster()?;
     lab.create_network("secret --encrypted --subnet 10.213.77.0/24")?;
     let pair = Pair::attach(&lab, "secret", "walrus")?;
@@ -22,7 +22,7 @@ fn host_behind_nat_stays_reachable() -> anyhow::Result<()> {
     transfer(&pair.two, &pair.one, pair.near, 3_000_000)?;
 
     // Leave the containers idle for longer than the NAT timeout, then send from outside the NAT.
-    holds_for(forgets + Duration::from_secs(5), "the path to h2 stays up while idle", || {
+    holds_for(nat_timeout + Duration::from_secs(5), "the path to h2 stays up while idle", || {
         let view = SealingView::read(lab.host(1))?.peer("h2")?;
         ensure!(view.path == "observed", "{view:?}");
         Ok(())
@@ -111,9 +111,9 @@ fn path_mtu_drop_is_reported_to_senders() -> anyhow::Result<()> {
         let what = format!("{} gets an MTU error for a {payload}-byte payload", pair.one.name());
         eventually(Duration::from_secs(20), &what, || {
             let ran = large(target, payload)?;
-            let told = ["Frag needed", "Packet too big", "essage too long"];
-            let said = format!("{}{}", ran.stdout, ran.stderr);
-            ensure!(told.iter().any(|word| said.contains(word)), "{ran}");
+            let mtu_errors = ["Frag needed", "Packet too big", "essage too long"];
+            let output = format!("{}{}", ran.stdout, ran.stderr);
+            ensure!(mtu_errors.iter().any(|word| output.contains(word)), "{ran}");
             Ok(())
         })?;
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Capture, Lab, Marker, Pair, SealingView, Stop, eventually};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 fn missing_tun_device_disables_only_encryption() -> anyhow::Result<()> {
@@ -43,13 +43,13 @@ fn peer_with_encryption_disabled_is_reported() -> anyhow::Result<()> {
     let three = lab.host(3).container("walrus-three")?;
     one.attach("secret", "")?;
     three.attach("secret", "")?;
-    one.reaches("walrus-three", SOON)?;
+    one.reaches("walrus-three", TIMEOUT)?;
 
     let two = lab.host(2).container("walrus-two")?;
     two.try_attach("secret", "")?.refused(1, &["secret", "encryption"])?;
     let reason = SealingView::read(lab.host(2))?.reason().context("the status gives no reason")?;
     ensure!(reason.contains("encryption"), "{reason}");
-    eventually(SOON, "h1 reports why h2 is unreachable", || {
+    eventually(TIMEOUT, "h1 reports why h2 is unreachable", || {
         let fault = SealingView::read(lab.host(1))?.peer("h2")?.fault.unwrap_or_default();
         ensure!(fault.contains("h2") && fault.contains("takes no part"), "{fault:?}");
         Ok(())
@@ -73,8 +73,8 @@ fn disabling_encryption_fails_closed() -> anyhow::Result<()> {
     lab.host(2).stop_agent(Stop::Gracefully)?;
     lab.host(2).configure("encryption = false\n")?;
     lab.host(2).start_agent()?;
-    lab.wait_all_alive(SOON)?;
-    eventually(SOON, "h2 reports the network as disconnected", || {
+    lab.wait_all_alive(TIMEOUT)?;
+    eventually(TIMEOUT, "h2 reports the network as disconnected", || {
         let view = SealingView::read(lab.host(2))?;
         let fault = view.network("secret")?.err().context("the network has no fault")?;
         ensure!(fault.contains("encryption"), "{fault}");
@@ -88,7 +88,7 @@ fn disabling_encryption_fails_closed() -> anyhow::Result<()> {
         lab.host(2).log_tail(200).contains("encryption"),
         "the log of h2 does not mention encryption"
     );
-    eventually(SOON, "h1 reports that the network cannot reach h2", || {
+    eventually(TIMEOUT, "h1 reports that the network cannot reach h2", || {
         let findings = SealingView::read(lab.host(1))?.findings().join("\n");
         ensure!(findings.contains("secret") && findings.contains("h2"), "{findings}");
         Ok(())

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Host, Lab, NetworkView, Stop, api_call, eventually, holds_for};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 fn invalid_arguments_are_named_and_change_nothing() -> anyhow::Result<()> {
@@ -239,23 +239,23 @@ fn invalid_tokens_cannot_join() -> anyhow::Result<()> {
     let once = first.weft("token create")?.ok()?;
     join(second, &once)?.ok()?;
     join(third, &once)?.refused(1, &["used"])?;
-    nothing_half_joined(third)?;
+    check_no_join_state(third)?;
 
     let short = first.weft("token create --ttl 1s")?.ok()?;
-    eventually(SOON, "the one-second token expires", || {
+    eventually(TIMEOUT, "the one-second token expires", || {
         let listed = first.weft("token ls --format json")?.ok()?;
         ensure!(listed.trim() == "[]", "{listed}");
         Ok(())
     })?;
     join(third, &short)?.refused(1, &["expired"])?;
-    nothing_half_joined(third)?;
+    check_no_join_state(third)?;
 
     let removed = first.weft("token create")?.ok()?;
     let listed = first.weft_json("token ls")?;
     let id = listed[0]["id"].as_str().context("the token has no id")?.to_owned();
     first.weft(&format!("token rm {id}"))?.ok()?;
     join(third, &removed)?.refused(1, &[])?;
-    nothing_half_joined(third)?;
+    check_no_join_state(third)?;
 
     // A valid token whose issuer is unreachable.
     let token = first.weft("token create")?.ok()?;
@@ -303,7 +303,7 @@ fn duplicate_node_name_is_rejected() -> anyhow::Result<()> {
     let token = first.weft("token create")?.ok()?;
     let join = second.weft(&format!("join {token} --name twin --advertise 10.99.0.12"))?;
     join.refused(1, &["twin"])?;
-    nothing_half_joined(second)?;
+    check_no_join_state(second)?;
     // The rejected join did not consume the token.
     second.weft(&format!("join {token} --name other --advertise 10.99.0.12"))?.ok()?;
     lab.finish();
@@ -318,14 +318,14 @@ fn removing_used_network_requires_force() -> anyhow::Result<()> {
     let two = lab.host(2).container("c2")?;
     one.attach("app", "")?;
     two.attach("app", "")?;
-    one.reaches("c2", SOON)?;
+    one.reaches("c2", TIMEOUT)?;
 
     lab.host(3).weft("network rm app")?.refused(1, &["app", "c1", "h1", "c2", "h2", "--force"])?;
-    one.reaches("c2", SOON)?;
+    one.reaches("c2", TIMEOUT)?;
 
     lab.host(3).weft("network rm --force app")?.ok()?;
     for host in lab.hosts() {
-        eventually(SOON, &format!("app is removed from {}", host.name()), || {
+        eventually(TIMEOUT, &format!("app is removed from {}", host.name()), || {
             let listed = host.weft_json("network ls")?;
             // Only the predefined networks remain, and they have no id.
             ensure!(!listed.to_string().contains("\"id\""), "{listed}");
@@ -345,7 +345,7 @@ fn removing_used_network_requires_force() -> anyhow::Result<()> {
     lab.create_network("app --subnet 10.44.0.0/24")?;
     one.attach("app", "")?;
     two.attach("app", "")?;
-    one.reaches("c2", SOON)?;
+    one.reaches("c2", TIMEOUT)?;
     lab.finish();
     Ok(())
 }
@@ -382,10 +382,10 @@ fn graceful_stop_keeps_containers_connected() -> anyhow::Result<()> {
     let two = lab.host(2).container("c2")?;
     one.attach("app", "")?;
     let far = two.attach("app", "")?.ip4.context("no IPv4 address")?.to_string();
-    one.reaches("c2", SOON)?;
+    one.reaches("c2", TIMEOUT)?;
 
     lab.host(3).stop_agent(Stop::Gracefully)?;
-    eventually(SOON, "h1 sees that h3 has left", || {
+    eventually(TIMEOUT, "h1 sees that h3 has left", || {
         let states = lab.node_states(1)?;
         ensure!(states.get("h3").is_none_or(|state| state == "left"), "{states:?}");
         Ok(())
@@ -398,8 +398,8 @@ fn graceful_stop_keeps_containers_connected() -> anyhow::Result<()> {
     })?;
     lab.host(2).start_agent()?;
     lab.host(3).start_agent()?;
-    lab.wait_all_alive(SOON)?;
-    one.reaches("c2", SOON)?;
+    lab.wait_all_alive(TIMEOUT)?;
+    one.reaches("c2", TIMEOUT)?;
     lab.finish();
     Ok(())
 }
@@ -447,7 +447,7 @@ fn state(host: &Host) -> anyhow::Result<[String; 4]> {
     ])
 }
 
-fn nothing_half_joined(host: &Host) -> anyhow::Result<()> {
+fn check_no_join_state(host: &Host) -> anyhow::Result<()> {
     let files = host.sh("find /var/lib/weft -type f")?;
     ensure!(files.is_empty(), "a rejected join left {files}");
     Ok(())

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Daemon, Lab, eventually};
 
-const SOON: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 #[ignore = "needs Chromium: run `make test-dashboard`"]
@@ -17,7 +17,7 @@ fn dashboard_renders_only_with_key() -> anyhow::Result<()> {
     let host = lab.host(1);
 
     let dashboard = Daemon::start(host, "dashboard", &["weft", "dashboard"])?;
-    let address = eventually(SOON, "the dashboard prints its URL", || {
+    let address = eventually(TIMEOUT, "the dashboard prints its URL", || {
         dashboard.log().lines().next().map(str::to_owned).context("no output yet")
     })?;
     let (page, _) = address.split_once('?').context(address.clone())?;

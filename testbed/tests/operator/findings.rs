@@ -62,18 +62,22 @@ fn faults_raise_findings_and_repairs_clear_them() -> anyhow::Result<()> {
             &[1, 2, 3],
         ),
     ];
-    for (what, plant, mend, finding, places) in faults {
+    for (what, inject, repair, finding, places) in faults {
         let start = Instant::now();
-        plant()?;
+        inject()?;
         for &place in places {
             let host = lab.host(place);
-            let said =
+            let output =
                 eventually(DETECTION, &format!("the finding {finding} appears ({what})"), || {
                     found(host, finding)
                 })?;
-            report(&format!("{what}: {} reports after {:?}: {said}", host.name(), start.elapsed()));
+            report(&format!(
+                "{what}: {} reports after {:?}: {output}",
+                host.name(),
+                start.elapsed()
+            ));
         }
-        mend()?;
+        repair()?;
         all_clear(&lab).with_context(|| format!("findings remain after the repair of: {what}"))?;
     }
 

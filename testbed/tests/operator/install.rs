@@ -100,9 +100,9 @@ fn ansible_role_is_idempotent() -> anyhow::Result<()> {
         // Disable SSH connection sharing, whose master process would linger for a minute.
         command.env("ANSIBLE_SSH_ARGS", "-o ControlMaster=no -o UserKnownHostsFile=/dev/null");
         let output = in_network_namespace(&lab.underlay_namespace(), || Ok(command.output()?))?;
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        ensure!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
-        Ok(said)
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        ensure!(output.status.success(), "{stdout}{}", String::from_utf8_lossy(&output.stderr));
+        Ok(stdout)
     };
     play()?;
     ensure!(machines[2].sh("weft nodes | grep -c alive")? == "3", "expected three alive nodes");

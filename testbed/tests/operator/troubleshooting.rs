@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use weft_testbed::{Echo, Host, Lab, eventually};
 
-const SOON: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[test]
 fn diagnostics_name_the_failing_step() -> anyhow::Result<()> {
@@ -21,7 +21,7 @@ fn diagnostics_name_the_failing_step() -> anyhow::Result<()> {
     let foreign = two.container("foreign")?;
     foreign.attach("other", "--ip 10.41.0.9")?;
     let _program = Echo::start(&web, 80)?;
-    client.reaches("web", SOON)?;
+    client.reaches("web", TIMEOUT)?;
     one.weft("service create shop --network app --vip 10.40.0.100 --port 80:80")?.ok()?;
 
     let healthy = [
@@ -71,18 +71,18 @@ fn diagnostics_name_the_failing_step() -> anyhow::Result<()> {
         (&on_two, drop_udp, undo, "web:80", "network"),
         (&narrow, "1400", "", "web:80", "underlay"),
     ];
-    for (act, plant, mend, target, expected) in faults {
-        act(plant)?;
+    for (act, inject, repair, target, expected) in faults {
+        act(inject)?;
         eventually(
-            SOON,
-            &format!("{plant}: the trace to {target} fails at step {expected}"),
+            TIMEOUT,
+            &format!("{inject}: the trace to {target} fails at step {expected}"),
             || {
                 let failed = failed(one, &format!("trace client {target}"))?;
                 ensure!(failed.first().is_some_and(|part| part == expected), "{failed:?}");
                 Ok(())
             },
         )?;
-        act(mend)?;
+        act(repair)?;
     }
     lab.finish();
     Ok(())

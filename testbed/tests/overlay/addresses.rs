@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use weft_testbed::{Host, Lab, Stop, eventually};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Three hosts on one network, each owning an address block.
 struct Site {
@@ -48,7 +48,7 @@ fn vips(host: &Host, service: &str) -> anyhow::Result<Value> {
 
 /// Waits until `host` no longer lists `service`.
 fn is_gone(host: &Host, service: &str) -> anyhow::Result<()> {
-    eventually(SOON, &format!("{service} is removed on {}", host.name()), || {
+    eventually(TIMEOUT, &format!("{service} is removed on {}", host.name()), || {
         let all = host.weft_json("service ls")?;
         let found = all
             .as_array()
@@ -64,8 +64,8 @@ fn is_gone(host: &Host, service: &str) -> anyhow::Result<()> {
 fn static_address_from_remote_block_is_granted() -> anyhow::Result<()> {
     let site = Site::build()?;
     let (one, three) = (site.lab.host(1), site.lab.host(3));
-    let asker = three.container("asker")?;
-    asker.attach("app", "")?;
+    let client = three.container("asker")?;
+    client.attach("app", "")?;
 
     // Request unused addresses from other hosts' blocks, through `weft attach` and `weft run`.
     let (of_one, of_two) = (site.of(1), site.of(2));
@@ -102,7 +102,7 @@ fn static_address_from_remote_block_is_granted() -> anyhow::Result<()> {
     let last = two.container("last")?;
     last.attach("app", &format!("--ip {of_one}"))
         .context("failed to claim an address that h1 just released")?;
-    asker.reaches(&of_one.to_string(), SOON)?;
+    client.reaches(&of_one.to_string(), TIMEOUT)?;
     site.lab.finish();
     Ok(())
 }
@@ -115,13 +115,13 @@ fn pending_request_gets_released_address() -> anyhow::Result<()> {
     let (one, two, three) = (site.lab.host(1), site.lab.host(2), site.lab.host(3));
     let ip = site.of(1);
     one.weft(&format!("service create web --network app --vip {ip}"))?.ok()?;
-    eventually(SOON, "h2 has the service web", || vips(two, "web"))?;
+    eventually(TIMEOUT, "h2 has the service web", || vips(two, "web"))?;
     one.stop_agent(Stop::Killed)?;
     two.weft("service rm web")?.ok()?;
     is_gone(three, "web")?;
 
     one.start_agent()?;
-    site.lab.wait_all_alive(SOON)?;
+    site.lab.wait_all_alive(TIMEOUT)?;
     let ran = three.weft(&format!("service create other --network app --vip {ip}"))?;
     ran.ok()?;
     ensure!(vips(three, "other")?[0] == ip.to_string(), "{}", vips(three, "other")?);
@@ -136,7 +136,7 @@ fn unreachable_block_owner_is_named_in_error() -> anyhow::Result<()> {
     let ip = site.of(1);
     let container = three.container("asker")?;
     site.lab.cut(1)?;
-    eventually(SOON, "h3 no longer sees h1 as alive", || {
+    eventually(TIMEOUT, "h3 no longer sees h1 as alive", || {
         let states = site.lab.node_states(3)?;
         ensure!(states["h1"] != "alive", "{states:?}");
         Ok(())
@@ -149,7 +149,7 @@ fn unreachable_block_owner_is_named_in_error() -> anyhow::Result<()> {
     three.weft(&run)?.refused(1, &words)?;
 
     site.lab.mend(1)?;
-    site.lab.wait_all_alive(SOON)?;
+    site.lab.wait_all_alive(TIMEOUT)?;
     container.attach("app", &format!("--ip {ip}"))?;
     site.lab.finish();
     Ok(())

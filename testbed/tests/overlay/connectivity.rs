@@ -7,7 +7,7 @@ use weft_testbed::{
     Attachment, Capture, Container, Lab, NetworkView, Pinger, eventually, transfer,
 };
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 fn networks_are_connected_and_isolated() -> anyhow::Result<()> {
@@ -67,12 +67,12 @@ fn networks_with_same_subnet_are_isolated() -> anyhow::Result<()> {
     }
 
     let captures = captures(&lab, &blue, "icmp[icmptype] == icmp-echo")?;
-    red[0].reaches("10.42.0.12", SOON)?;
+    red[0].reaches("10.42.0.12", TIMEOUT)?;
     for capture in captures {
         let strays = capture.stop("")?;
         ensure!(strays.is_empty(), "blue received a ping from red: {strays:?}");
     }
-    blue[0].reaches("10.42.0.12", SOON)?;
+    blue[0].reaches("10.42.0.12", TIMEOUT)?;
     lab.finish();
     Ok(())
 }
@@ -96,7 +96,7 @@ fn mtu_fits_smallest_underlay() -> anyhow::Result<()> {
         pairs(&containers).filter(|(from, to)| from.name() == "c1" || to.name() == "c1")
     {
         for ip in to.on("app")?.ips() {
-            from.reaches(&ip.to_string(), SOON)?;
+            from.reaches(&ip.to_string(), TIMEOUT)?;
             from.exec(&["ping", "-n", "-c2", "-i0.2", "-W2", "-s60000", &ip.to_string()])?.ok()?;
             transfer(from, to, ip, 5_000_000)?;
         }
@@ -123,11 +123,11 @@ fn mtu_shrinks_when_smaller_host_joins() -> anyhow::Result<()> {
             "expected 1500 minus 50 bytes of VXLAN over IPv4: {attached:?}"
         );
     }
-    one.reaches("c2", SOON)?;
+    one.reaches("c2", TIMEOUT)?;
 
     lab.join(3)?;
     for container in [&one, &two] {
-        eventually(SOON, &format!("{} has the new MTU", container.name()), || {
+        eventually(TIMEOUT, &format!("{} has the new MTU", container.name()), || {
             let link = container.sh("ip -o link show eth0")?;
             ensure!(link.contains("mtu 1350 "), "{link}");
             Ok(())
@@ -140,7 +140,7 @@ fn mtu_shrinks_when_smaller_host_joins() -> anyhow::Result<()> {
         "expected 1400 minus 50 bytes of VXLAN over IPv4: {attached:?}"
     );
     for (from, to) in [(&one, &three), (&three, &two), (&two, &one)] {
-        from.reaches(to.name(), SOON)?;
+        from.reaches(to.name(), TIMEOUT)?;
         for ip in to.on("app")?.ips() {
             from.exec(&["ping", "-n", "-c1", "-W2", "-s60000", &ip.to_string()])?.ok()?;
             transfer(from, to, ip, 1_000_000)?;
@@ -160,7 +160,7 @@ fn standard_tools_show_overlay_state() -> anyhow::Result<()> {
     let (near, far) = (one.on("app")?, two.on("app")?);
     let (near_ip, far_ip) =
         (near.ip4.context("no IPv4 address")?, far.ip4.context("no IPv4 address")?);
-    one.reaches(&far_ip.to_string(), SOON)?;
+    one.reaches(&far_ip.to_string(), TIMEOUT)?;
 
     let file = lab.dir().join("vxlan.pcap");
     let capture = Capture::start(&lab.underlay_namespace(), "p1", "udp port 4789", file)?;
@@ -226,7 +226,7 @@ fn egress_is_masqueraded_unless_internal() -> anyhow::Result<()> {
     closed.attach("vault", "")?;
 
     let router = lab.router().to_string();
-    open.reaches(&router, SOON)?;
+    open.reaches(&router, TIMEOUT)?;
     let file = lab.dir().join("egress.pcap");
     let capture = Capture::start(&lab.underlay_namespace(), "p1", "icmp", file)?;
     open.ping(&router)?;
@@ -284,7 +284,7 @@ fn second_network_keeps_default_route() -> anyhow::Result<()> {
     both.attach("app", "")?;
     both.attach("db", "")?;
     for name in ["web", "keys", "web.app", "keys.db.weft.internal"] {
-        both.reaches(name, SOON)?;
+        both.reaches(name, TIMEOUT)?;
     }
     let routes = both.sh("ip route show default")?;
     ensure!(routes.trim() == "default via 10.40.0.1 dev eth0 proto static", "{routes}");
@@ -294,7 +294,7 @@ fn second_network_keeps_default_route() -> anyhow::Result<()> {
         .sh("ip link add uplink type veth peer name far && ip addr add 192.0.2.1/24 dev uplink")?;
     guest.sh("ip link set uplink up && ip route add default via 192.0.2.254 dev uplink")?;
     guest.attach("app", "")?;
-    guest.reaches("web", SOON)?;
+    guest.reaches("web", TIMEOUT)?;
     let routes = guest.sh("ip route show default")?;
     ensure!(routes.trim().starts_with("default via 192.0.2.254 dev uplink"), "{routes}");
     lab.finish();
@@ -306,28 +306,28 @@ fn names_aliases_and_ids_resolve_both_ways() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24 --subnet fd00:40::/64")?;
     let web = lab.host(1).container("web")?;
-    let asker = lab.host(2).container("asker")?;
-    asker.attach("app", "")?;
+    let client = lab.host(2).container("asker")?;
+    client.attach("app", "")?;
     let given = web.attach("app", "--alias www --alias static")?;
     let endpoints = lab.host(2).weft_json("ps")?;
     let endpoints = endpoints.as_array().context("the endpoint list is not an array")?;
     let shown = endpoints.iter().find(|endpoint| endpoint["name"] == "web").context("web")?;
     let id: String =
         shown["id"].as_str().context("the endpoint has no id")?.chars().take(12).collect();
-    asker.reaches("web", SOON)?;
+    client.reaches("web", TIMEOUT)?;
 
     let mut wanted: Vec<IpAddr> = given.ips().collect();
     wanted.sort();
     for label in ["web", "www", "static", &id] {
         for name in [label.to_owned(), format!("{label}.app"), format!("{label}.app.weft.internal")]
         {
-            let mut found = asker.resolve(&name)?;
+            let mut found = client.resolve(&name)?;
             found.sort();
             ensure!(found == wanted, "{name} resolves to {found:?}, expected {wanted:?}");
         }
     }
     for ip in wanted {
-        let found = asker.exec(&["getent", "hosts", &ip.to_string()])?.ok()?;
+        let found = client.exec(&["getent", "hosts", &ip.to_string()])?.ok()?;
         ensure!(found.contains("web.app.weft.internal"), "{ip} resolves to {found}");
     }
     lab.finish();
@@ -344,13 +344,13 @@ fn run_attaches_until_command_exits() -> anyhow::Result<()> {
     there.weft("run --network app --name once -- ping -n -c1 -W2 www.app")?.ok()?;
     let exit = there.weft("run --network app --name twice -- sh -c false")?;
     ensure!(exit.code == 1, "`weft run` did not pass on the command's exit code: {exit}");
-    eventually(SOON, "the endpoints of exited commands are removed", || {
+    eventually(TIMEOUT, "the endpoints of exited commands are removed", || {
         let app = NetworkView::read(here, "app")?;
         ensure!(app.endpoints == ["web"], "{app:?}");
         Ok(())
     })?;
     web.kill();
-    eventually(SOON, "the endpoint of the killed command is removed", || {
+    eventually(TIMEOUT, "the endpoint of the killed command is removed", || {
         let app = NetworkView::read(there, "app")?;
         ensure!(app.endpoints.is_empty(), "{app:?}");
         Ok(())
@@ -361,7 +361,7 @@ fn run_attaches_until_command_exits() -> anyhow::Result<()> {
 
 fn reaches_by_name_and_address(from: &Container, to: &Container) -> anyhow::Result<()> {
     let attachment = to.attachments().pop().context("the container has no attachment")?;
-    from.reaches(to.name(), SOON)?;
+    from.reaches(to.name(), TIMEOUT)?;
     let v6 = ["ping", "-6", "-n", "-c1", "-W1", to.name()];
     from.exec(&v6)?.ok()?;
     for ip in attachment.ips() {

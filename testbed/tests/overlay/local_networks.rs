@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use weft_testbed::{Lab, NetworkView, Stop, eventually};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 fn bridge_network_is_local_to_its_host() -> anyhow::Result<()> {
@@ -47,7 +47,7 @@ fn bridge_network_is_local_to_its_host() -> anyhow::Result<()> {
 
     // A running container joins an overlay network, then leaves the bridge network.
     one.attach("app", "")?;
-    one.reaches("far", SOON)?;
+    one.reaches("far", TIMEOUT)?;
     one.ping("two")?;
     let shown = here.weft_json("network inspect --verbose app")?;
     let has = |pointer: &str, value: &str| {
@@ -68,7 +68,7 @@ fn bridge_network_is_local_to_its_host() -> anyhow::Result<()> {
     refusal.refused(1, &["lan", "one on h1", "two on h1"])?;
     let id = NetworkView::read(there, "lan")?.id;
     there.weft("network rm --force lan")?.ok()?;
-    eventually(SOON, "the network is removed from h2", || {
+    eventually(TIMEOUT, "the network is removed from h2", || {
         let left = there.weft("network ls")?.ok()?;
         ensure!(!left.contains(" lan "), "{left}");
         let namespaces = there.sh("ip netns list")?;
@@ -95,7 +95,7 @@ fn bridge_network_survives_agent_crash() -> anyhow::Result<()> {
     host.stop_agent(Stop::Killed)?;
     one.ping(&two.on("lan")?.ip4.expect("the network has an IPv4 subnet").to_string())?;
     host.start_agent()?;
-    eventually(SOON, "names resolve again", || one.ping("two"))?;
+    eventually(TIMEOUT, "names resolve again", || one.ping("two"))?;
     let after = NetworkView::read(host, "lan")?;
     ensure!((&before.id, &before.endpoints) == (&after.id, &after.endpoints), "{after:?}");
     // The restarted agent does not allocate addresses that are in use.
@@ -211,7 +211,7 @@ fn run_supports_host_none_and_container_modes() -> anyhow::Result<()> {
     here.sh(&format!("kill -KILL {web}"))?;
     far.ping("web")?;
     here.sh(&format!("kill -KILL {keeper}"))?;
-    eventually(SOON, "the endpoints are removed after the last process exits", || {
+    eventually(TIMEOUT, "the endpoints are removed after the last process exits", || {
         let app = NetworkView::read(there, "app")?;
         ensure!(app.endpoints == ["far"], "{app:?}");
         Ok(())
@@ -250,7 +250,7 @@ fn unattached_containers_are_listed_locally() -> anyhow::Result<()> {
     here.start_agent()?;
     ensure!(here.weft_json("ps --node h1")?.as_array().map(Vec::len) == Some(4));
     here.sh(&format!("kill -KILL {}", pids.join(" ")))?;
-    eventually(SOON, "the exited containers are no longer listed", || {
+    eventually(TIMEOUT, "the exited containers are no longer listed", || {
         let shown = here.weft_json("ps")?;
         ensure!(shown.as_array().map(Vec::len) == Some(1), "{shown}");
         Ok(())
@@ -273,7 +273,7 @@ fn default_route_follows_gw_priority() -> anyhow::Result<()> {
     lab.create_network("inner --subnet 10.41.0.0/24 --internal")?;
     host.weft("network create -d bridge lan --subnet 10.60.0.0/24")?.ok()?;
     let box1 = host.container("box1")?;
-    let leads_by = |gateway: &str| {
+    let default_route_via = |gateway: &str| {
         let routes = box1.sh("ip route show default; ip -6 route show default")?;
         let v4: Vec<_> = routes.lines().filter(|line| !line.contains("fd00:")).collect();
         match v4.as_slice() {
@@ -283,10 +283,10 @@ fn default_route_follows_gw_priority() -> anyhow::Result<()> {
     };
     box1.attach("app", "")?;
     box1.attach("inner", "--gw-priority 100")?;
-    leads_by("10.40.0.1")?;
+    default_route_via("10.40.0.1")?;
     // Attaching a network with a higher priority moves a running container's default route.
     box1.attach("lan", "--gw-priority 7")?;
-    leads_by("10.60.0.1")?;
+    default_route_via("10.60.0.1")?;
     box1.ping(&outside)?;
     let v6 = box1.sh("ip -6 route show default")?;
     ensure!(
@@ -294,17 +294,17 @@ fn default_route_follows_gw_priority() -> anyhow::Result<()> {
         "the IPv6 default route should stay on the only IPv6 network: {v6}"
     );
     box1.detach("lan")?;
-    eventually(SOON, "the default route returns to app", || leads_by("10.40.0.1"))?;
+    eventually(TIMEOUT, "the default route returns to app", || default_route_via("10.40.0.1"))?;
     box1.ping(&outside)?;
     box1.attach("lan", "--gw-priority 0")?;
-    leads_by("10.40.0.1")?;
+    default_route_via("10.40.0.1")?;
     box1.detach("app")?;
-    eventually(SOON, "the default route moves to lan", || leads_by("10.60.0.1"))?;
+    eventually(TIMEOUT, "the default route moves to lan", || default_route_via("10.60.0.1"))?;
     box1.ping(&outside)?;
     // A default route that weft did not install is left unchanged.
     box1.sh("ip route replace default via 10.60.0.77")?;
     box1.attach("app", "--gw-priority 9")?;
-    leads_by("10.60.0.77")?;
+    default_route_via("10.60.0.77")?;
 
     let run = "run --network app --network lan,gw-priority=1 --name task";
     let routes = host.weft(&format!("{run} -- ip route show default"))?.ok()?;

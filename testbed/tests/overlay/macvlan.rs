@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Lab, Lan, eventually};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for namespace cleanup, which the kernel serialises across the whole machine.
-const ENDED: Duration = Duration::from_secs(60);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn containers_appear_on_parent_link() -> anyhow::Result<()> {
@@ -75,8 +75,8 @@ s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.bind((\"0.0.0.0\", 53))'
     let mut run: Vec<_> = "run --network lan --ip 10.70.0.9 --name task --mac".split(' ').collect();
     run.extend([mac, "--", "sh", "-ec"]);
     run.push("ping -n -c1 -W2 10.70.0.1 >/dev/null; getent ahostsv4 two");
-    let said = host.weft_args(&run)?.ok()?;
-    ensure!(said.starts_with("10.70.0.66 "), "{said}");
+    let output = host.weft_args(&run)?.ok()?;
+    ensure!(output.starts_with("10.70.0.66 "), "{output}");
     ensure!(lan.machine("ip neigh show 10.70.0.9")?.contains(mac));
 
     // MAC addresses must be unique on the parent link, across all networks.
@@ -95,7 +95,7 @@ s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.bind((\"0.0.0.0\", 53))'
     one.detach("lan")?;
     ensure!(one.sh("ip -o link")?.lines().count() == 1, "the detach left an interface");
     host.weft("network rm --force lan")?.ok()?;
-    eventually(ENDED, "all interfaces and namespaces are removed", || {
+    eventually(CLEANUP_TIMEOUT, "all interfaces and namespaces are removed", || {
         let left = lan.belongings()?;
         ensure!(left == before, "got {left}, expected {before}");
         ensure!(
@@ -146,28 +146,28 @@ fn macvlan_mode_controls_reachability() -> anyhow::Result<()> {
          bridge link set dev eth0 hairpin on'")?;
     create("vepa")?;
     let [one, two] = lan.pair("lan")?;
-    eventually(SOON, "the containers reach each other through the switch", || {
+    eventually(TIMEOUT, "the containers reach each other through the switch", || {
         one.ping(&two.on("lan")?.ip4.context("no IPv4 address")?.to_string())
     })?;
     host.weft("network rm --force lan")?.ok()?;
     create("private")?;
     for container in [&one, &two] {
         container.attach("lan", "")?;
-        eventually(SOON, "the gateway is reachable", || container.ping("10.70.0.1"))?;
+        eventually(TIMEOUT, "the gateway is reachable", || container.ping("10.70.0.1"))?;
     }
     ensure!(one.ping(&two.on("lan")?.ip4.context("no IPv4 address")?.to_string()).is_err());
     host.weft("network rm --force lan")?.ok()?;
 
     create("passthru")?;
     let attached = one.attach("lan", "")?;
-    eventually(SOON, "the gateway is reachable", || one.ping("10.70.0.1"))?;
+    eventually(TIMEOUT, "the gateway is reachable", || one.ping("10.70.0.1"))?;
     ensure!(lan.machine("ip neigh show 10.70.0.64")?.contains(&attached.mac));
     two.try_attach("lan", "")?.refused(1, &["lan0", "one", "passthru"])?;
     host.weft("network create -d macvlan -o parent=lan0 --subnet 10.71.0.0/24 more")?
         .refused(1, &["lan0", "lan", "passthru"])?;
     one.detach("lan")?;
     two.attach("lan", "")?;
-    eventually(SOON, "the gateway is reachable", || two.ping("10.70.0.1"))?;
+    eventually(TIMEOUT, "the gateway is reachable", || two.ping("10.70.0.1"))?;
     lab.finish();
     Ok(())
 }
@@ -184,36 +184,36 @@ fn macvlan_combines_with_other_drivers() -> anyhow::Result<()> {
     let far = lab.host(2).container("far")?;
     far.attach("app", "")?;
     let [one, two] = lan.pair("lan")?;
-    let leads_by = |gateway: &str| {
+    let default_route_via = |gateway: &str| {
         let route = one.sh("ip route show default")?;
         ensure!(route.starts_with(&format!("default via {gateway} ")), "{route}");
         ensure!(route.lines().count() == 1, "{route}");
         Ok(())
     };
-    leads_by("10.70.0.1")?;
+    default_route_via("10.70.0.1")?;
     one.attach("app", "--gw-priority 3")?;
-    leads_by("10.40.0.1")?;
-    one.reaches("far", SOON)?;
+    default_route_via("10.40.0.1")?;
+    one.reaches("far", TIMEOUT)?;
     one.ping("two")?;
     one.ping("10.70.0.1")?;
     one.attach("inner", "")?;
-    leads_by("10.40.0.1")?;
+    default_route_via("10.40.0.1")?;
     one.attach("second", "--gw-priority 9")?;
-    leads_by("10.71.0.1")?;
+    default_route_via("10.71.0.1")?;
     two.attach("second", "")?;
     Lan::meet(&one, &two, "second")?;
     one.detach("second")?;
-    eventually(SOON, "the default route returns to app", || leads_by("10.40.0.1"))?;
+    eventually(TIMEOUT, "the default route returns to app", || default_route_via("10.40.0.1"))?;
     one.detach("app")?;
     one.detach("inner")?;
-    eventually(SOON, "the default route returns to lan", || leads_by("10.70.0.1"))?;
+    eventually(TIMEOUT, "the default route returns to lan", || default_route_via("10.70.0.1"))?;
     one.ping("198.51.100.7")?;
     one.ping("two")?;
     // After a container leaves its first network, DNS keeps working for its remaining network.
     two.detach("lan")?;
     ensure!(two.resolve("one").is_err(), "a name on the detached network still resolves");
     one.attach("second", "")?;
-    eventually(SOON, "names on the remaining network resolve", || two.ping("one"))?;
+    eventually(TIMEOUT, "names on the remaining network resolve", || two.ping("one"))?;
     two.detach("second")?;
     ensure!(two.sh("ip -o link")?.lines().count() == 1);
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::ensure;
 use weft_testbed::{Lab, Lan, NetworkView, Stop, eventually, holds_for};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for namespace cleanup, which the kernel serialises across the whole machine.
-const ENDED: Duration = Duration::from_secs(60);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn endpoints_survive_agent_and_end_with_namespace() -> anyhow::Result<()> {
@@ -29,10 +29,10 @@ fn endpoints_survive_agent_and_end_with_namespace() -> anyhow::Result<()> {
             ends.kill();
         }
         host.start_agent()?;
-        eventually(SOON, "names resolve again", || one.ping("two"))?;
+        eventually(TIMEOUT, "names resolve again", || one.ping("two"))?;
         let mut left = known.endpoints.clone();
         left.retain(|name| ends.is_none_or(|ended| ended.name() != name));
-        eventually(SOON, "the endpoints match the running containers", || {
+        eventually(TIMEOUT, "the endpoints match the running containers", || {
             let now = NetworkView::read(host, "lan")?;
             ensure!(now.id == known.id && now.endpoints == left, "got {now:?}, expected {left:?}");
             Ok(())
@@ -49,17 +49,17 @@ fn endpoints_survive_agent_and_end_with_namespace() -> anyhow::Result<()> {
     host.weft(&format!("{beside} -- ping -n -c1 -W2 one"))?.ok()?;
     let keeper = host.weft(&format!("{beside} -d -- sleep 600"))?.ok()?;
     host.sh(&format!("kill -KILL {web}"))?;
-    one.reaches("web", SOON)?;
+    one.reaches("web", TIMEOUT)?;
     holds_for(Duration::from_secs(2), "web is reachable", || one.ping("web").map(drop))?;
     // A restarted agent finds the namespace through the remaining process.
     host.stop_agent(Stop::Killed)?;
     host.start_agent()?;
     let keeper = keeper.trim();
-    let asks = format!("nsenter --target {keeper} --net --mount -- getent ahostsv4 one");
-    eventually(SOON, "names resolve in the shared namespace", || host.sh(&asks))?;
-    one.reaches("web", SOON)?;
+    let lookup = format!("nsenter --target {keeper} --net --mount -- getent ahostsv4 one");
+    eventually(TIMEOUT, "names resolve in the shared namespace", || host.sh(&lookup))?;
+    one.reaches("web", TIMEOUT)?;
     host.sh(&format!("kill -KILL {keeper}"))?;
-    eventually(ENDED, "the endpoint web is removed", || {
+    eventually(CLEANUP_TIMEOUT, "the endpoint web is removed", || {
         let now = NetworkView::read(host, "lan")?;
         ensure!(!now.endpoints.contains(&"web".to_owned()), "{now:?}");
         ensure!(one.resolve("web").is_err(), "web still resolves");
@@ -68,12 +68,12 @@ fn endpoints_survive_agent_and_end_with_namespace() -> anyhow::Result<()> {
     // A bind-mounted namespace can be attached too.
     host.sh("ip netns add box")?;
     host.weft("attach /run/netns/box --network lan --name box")?.ok()?;
-    one.reaches("box", SOON)?;
+    one.reaches("box", TIMEOUT)?;
     host.sh("ip netns del box")?;
     for container in [one, two, four] {
         container.kill();
     }
-    eventually(ENDED, "all endpoints and interfaces are removed", || {
+    eventually(CLEANUP_TIMEOUT, "all endpoints and interfaces are removed", || {
         let now = NetworkView::read(host, "lan")?;
         ensure!(now.endpoints.is_empty(), "{now:?}");
         let left = lan.belongings()?;
@@ -103,7 +103,7 @@ fn container_churn_leaks_no_descriptors() -> anyhow::Result<()> {
         Ok(host.sh(count)?.trim().parse()?)
     };
     let settled = || {
-        eventually(ENDED, "only the endpoint `one` remains", || {
+        eventually(CLEANUP_TIMEOUT, "only the endpoint `one` remains", || {
             let now = NetworkView::read(host, "lan")?;
             ensure!(now.endpoints == ["one"], "{now:?}");
             Ok(())
@@ -123,7 +123,7 @@ fn container_churn_leaks_no_descriptors() -> anyhow::Result<()> {
     let before = descriptors()?;
     ensure!(before > 10, "found only {before} descriptors of the agent");
     (1..4).try_for_each(round)?;
-    eventually(SOON, "the agent has closed the containers' descriptors", || {
+    eventually(TIMEOUT, "the agent has closed the containers' descriptors", || {
         let now = descriptors()?;
         ensure!(now <= before, "{now} descriptors, up from {before}");
         Ok(())

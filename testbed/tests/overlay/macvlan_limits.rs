@@ -6,9 +6,9 @@ use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use weft_testbed::{Lab, Lan, Stop, eventually, holds_for, plugin_call};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for namespace cleanup, which the kernel serialises across the whole machine.
-const ENDED: Duration = Duration::from_secs(60);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 const PODMAN_5: &str = include_str!("../../../agent/tests/engines/podman-5.4.jsonl");
 
 #[test]
@@ -26,8 +26,8 @@ fn cni_and_netavark_attach_but_docker_is_rejected() -> anyhow::Result<()> {
         let environment = format!(
             "CNI_COMMAND={verb} CNI_CONTAINERID=box CNI_NETNS=/run/netns/box CNI_IFNAME=eth0"
         );
-        let said = host.sh(&format!("printf %s '{conf}' | {environment} CNI_PATH=/ weft-cni"))?;
-        Ok(if said.trim().is_empty() { Value::Null } else { serde_json::from_str(&said)? })
+        let output = host.sh(&format!("printf %s '{conf}' | {environment} CNI_PATH=/ weft-cni"))?;
+        Ok(if output.trim().is_empty() { Value::Null } else { serde_json::from_str(&output)? })
     };
     let added = call("ADD", &conf)?;
     ensure!(added["dns"]["nameservers"] == json!(["127.0.0.11"]), "{added}");
@@ -131,7 +131,7 @@ fn invalid_macvlan_options_are_rejected() -> anyhow::Result<()> {
     host.sh("ip link set lan0 up")?;
     host.weft("network rm --force alone lan")?.ok()?;
     let own = "ip -o link | sed 's/ state .*//' | grep -v ' eth0@'";
-    eventually(ENDED, "all interfaces and namespaces are removed", || {
+    eventually(CLEANUP_TIMEOUT, "all interfaces and namespaces are removed", || {
         let left = lan.belongings()?;
         ensure!(left == before, "got {left}, expected {before}: {}", host.sh(own)?);
         Ok(())
@@ -173,7 +173,7 @@ fn vlan_parent_is_created_if_kernel_supports_it() -> anyhow::Result<()> {
     one.ping("10.50.0.1")?;
     host.stop_agent(Stop::Killed)?;
     host.start_agent()?;
-    eventually(SOON, "names resolve again", || one.ping("one"))?;
+    eventually(TIMEOUT, "names resolve again", || one.ping("one"))?;
     host.weft("network rm --force fifty sixty")?.ok()?;
     holds_for(
         Duration::from_secs(1),
@@ -184,7 +184,7 @@ fn vlan_parent_is_created_if_kernel_supports_it() -> anyhow::Result<()> {
         },
     )?;
     host.weft("network rm more")?.ok()?;
-    eventually(SOON, "the VLAN interface is deleted", || {
+    eventually(TIMEOUT, "the VLAN interface is deleted", || {
         ensure!(!there("lan0.50")?, "lan0.50 still exists");
         Ok(())
     })?;

@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Container, Lab, eventually};
 
-const SOON: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn connect(from: &Container, to: IpAddr, port: u16) -> anyhow::Result<()> {
     from.inside(|| {
@@ -29,16 +29,16 @@ fn policies_apply_cluster_wide_and_count_drops() -> anyhow::Result<()> {
     let (db, api, cron) = (attached(2, "db")?, attached(1, "api")?, attached(2, "cron")?);
     let ip = IpAddr::from(db.on("app")?.ip4.context("no IPv4 address")?);
     let _listeners = db.inside(|| Ok([80, 81].map(|port| TcpListener::bind(("0.0.0.0", port)))))?;
-    api.reaches("db", SOON)?;
+    api.reaches("db", TIMEOUT)?;
 
     let host = lab.host(1);
     let denied = host.weft("policy deny app --to role=db")?.ok()?;
     host.weft("policy allow app --from role=api --to db --port 80")?.ok()?;
-    eventually(SOON, "the deny rule blocks connections to db", || {
+    eventually(TIMEOUT, "the deny rule blocks connections to db", || {
         ensure!(connect(&cron, ip, 80).is_err() && connect(&api, ip, 81).is_err());
         Ok(())
     })?;
-    eventually(SOON, "the allow rule lets api connect to port 80", || connect(&api, ip, 80))?;
+    eventually(TIMEOUT, "the allow rule lets api connect to port 80", || connect(&api, ip, 80))?;
     ensure!(connect(&cron, ip, 80).is_err() && api.ping(&ip.to_string()).is_err());
     db.ping("api")?;
 
@@ -49,7 +49,7 @@ fn policies_apply_cluster_wide_and_count_drops() -> anyhow::Result<()> {
     ensure!(listed.len() == 2 && refused.is_some_and(|packets| packets > 0), "{listed:?}");
 
     lab.host(2).weft(&format!("policy rm app {denied}"))?.ok()?;
-    eventually(SOON, "connections to db are allowed again", || connect(&cron, ip, 81))?;
+    eventually(TIMEOUT, "connections to db are allowed again", || connect(&cron, ip, 81))?;
     lab.finish();
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::{net::IpAddr, time::Duration};
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Engine as _, Lab, Podman, eventually};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const PLAIN: &str = include_str!("../../../deploy/cni/weft.conflist");
 const PORTS: &str = include_str!("../../../deploy/cni/weft-ports.conflist");
 
@@ -23,7 +23,7 @@ fn podmans(hosts: u8) -> anyhow::Result<(Lab, Vec<Podman>)> {
 
 fn resolves(podman: &Podman, container: &str, name: &str) -> anyhow::Result<IpAddr> {
     let what = format!("{container} on {} resolves {name}", podman.host().name());
-    let found = eventually(SOON, &what, || podman.resolve(container, name))?;
+    let found = eventually(TIMEOUT, &what, || podman.resolve(container, name))?;
     found.first().copied().context("the name has no address")
 }
 
@@ -34,9 +34,9 @@ fn answers(lab: &Lab, port: u16) -> anyhow::Result<()> {
          printf 'GET /nsswitch.conf HTTP/1.0\\r\\n\\r\\n' >&3; cat <&3"
     );
     for from in lab.hosts() {
-        eventually(SOON, &format!("port {port} responds to {}", from.name()), || {
-            let said = from.exec(&["timeout", "1", "bash", "-ec", &ask])?.ok()?;
-            ensure!(said.contains("200 OK"), "{said}");
+        eventually(TIMEOUT, &format!("port {port} responds to {}", from.name()), || {
+            let output = from.exec(&["timeout", "1", "bash", "-ec", &ask])?.ok()?;
+            ensure!(output.contains("200 OK"), "{output}");
             Ok(())
         })?;
     }
@@ -76,7 +76,7 @@ fn cni_containers_connect_across_hosts() -> anyhow::Result<()> {
     // A restarted container keeps its name.
     one.run("restart -t 0 c1")?;
     resolves(two, "c2", "c1")?;
-    eventually(SOON, "c1 is reachable after its restart", || two.ping("c2", "c1"))?;
+    eventually(TIMEOUT, "c1 is reachable after its restart", || two.ping("c2", "c1"))?;
 
     // Invalid requests fail with an error that names the offending value.
     for (options, word) in [
@@ -169,7 +169,7 @@ fn netavark_containers_connect_across_hosts() -> anyhow::Result<()> {
     one.loses("s1", "late")?;
     two.ping("c2", "c1")?;
     one.run("restart -t 0 c1")?;
-    eventually(SOON, "c1 is reachable after its restart", || two.ping("c2", "c1"))?;
+    eventually(TIMEOUT, "c1 is reachable after its restart", || two.ping("c2", "c1"))?;
 
     for (options, word) in [
         ("--network app -p 8099:80", "ports=here"),

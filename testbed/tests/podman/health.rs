@@ -7,7 +7,7 @@ use serde_json::Value;
 use weft_testbed::{Engine as _, Host, Lab, Podman, eventually};
 
 const PLAIN: &str = include_str!("../../../deploy/cni/weft.conflist");
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// Without systemd, Podman has no timer for health checks, so weft runs them at its own interval.
 const CHECK: &str = "--health-interval disable --health-cmd";
 
@@ -29,7 +29,7 @@ fn podman_health_check_sets_backend_state() -> anyhow::Result<()> {
         let options = format!("--network app --name {name} --service web {labels}");
         lab.host(1).weft(&format!("attach {pid} {options}"))?.ok()?;
     }
-    decides(&lab, &podman)
+    check_health_is_followed(&lab, &podman)
 }
 
 /// Uses Podman 5 from a Debian 13 root file system. Run with `make test-engines-next`.
@@ -43,7 +43,7 @@ fn netavark_health_check_sets_backend_state() -> anyhow::Result<()> {
     podman.run("network create -d weft app")?;
     podman.container("web", &format!("--network app {CHECK} /check"))?;
     podman.container("bare", "--network app --network-alias web")?;
-    decides(&lab, &podman)
+    check_health_is_followed(&lab, &podman)
 }
 
 fn lab() -> anyhow::Result<Lab> {
@@ -56,28 +56,28 @@ fn lab() -> anyhow::Result<Lab> {
 
 /// Checks that both hosts follow the health check of `web`. `bare` has no health check and is
 /// unhealthy.
-fn decides(lab: &Lab, podman: &Podman) -> anyhow::Result<()> {
+fn check_health_is_followed(lab: &Lab, podman: &Podman) -> anyhow::Result<()> {
     for host in lab.hosts() {
-        is(host, "web", "unhealthy", "ended with")?;
-        is(host, "bare", "unhealthy", "no defined healthcheck")?;
+        wait_for_state(host, "web", "unhealthy", "ended with")?;
+        wait_for_state(host, "bare", "unhealthy", "no defined healthcheck")?;
     }
     let script =
         |status| format!("printf '#!/bin/sh\\nexit {status}\\n' >/check; chmod 755 /check");
     for (status, state) in [(0, "ready"), (1, "unhealthy"), (0, "ready")] {
         podman.sh("web", &script(status))?;
         for host in lab.hosts() {
-            is(host, "web", state, "")?;
+            wait_for_state(host, "web", state, "")?;
         }
     }
     podman.run("pause web")?;
-    is(lab.host(2), "web", "unhealthy", "")?;
+    wait_for_state(lab.host(2), "web", "unhealthy", "")?;
     podman.run("unpause web")?;
-    is(lab.host(2), "web", "ready", "")
+    wait_for_state(lab.host(2), "web", "ready", "")
 }
 
 /// Waits until `host` reports the backend `name` in `state`, with `words` in its reason.
-fn is(host: &Host, name: &str, state: &str, words: &str) -> anyhow::Result<()> {
-    eventually(SOON, &format!("{} reports {name} as {state}", host.name()), || {
+fn wait_for_state(host: &Host, name: &str, state: &str, words: &str) -> anyhow::Result<()> {
+    eventually(TIMEOUT, &format!("{} reports {name} as {state}", host.name()), || {
         let found = host.weft_json("service inspect web")?;
         let backends =
             found[0]["backends"].as_array().context("the service has no `backends` array")?;

@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use weft_testbed::{Host, Lab, eventually};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const PODMAN_5: &str = include_str!("../../../agent/tests/engines/podman-5.4.jsonl");
 
 /// Returns the stdin recorded from Podman 5.4 for the subcommand `call`.
@@ -69,7 +69,7 @@ fn recorded_podman_calls_attach_container() -> anyhow::Result<()> {
 
     // Podman creates the network on each host, and all of them map to one cluster network.
     for host in lab.hosts() {
-        let made = eventually(SOON, "`create` succeeds", || ok(host, &["create"], &create))?;
+        let made = eventually(TIMEOUT, "`create` succeeds", || ok(host, &["create"], &create))?;
         ensure!(made == create, "create changed the network: {made}");
     }
     let networks = host.weft_json("network ls")?;
@@ -109,7 +109,7 @@ fn recorded_podman_calls_attach_container() -> anyhow::Result<()> {
     let client = other.container("client")?;
     client.attach("shop", "")?;
     for name in ["nv1", "al9", "nv1.shop"] {
-        client.reaches(name, SOON)?;
+        client.reaches(name, TIMEOUT)?;
     }
 
     // Podman allocates addresses per host, so h2 may request an address that is in use on h1.
@@ -123,7 +123,7 @@ fn recorded_podman_calls_attach_container() -> anyhow::Result<()> {
     same["network_options"]["static_ips"] = Value::Null;
     let answer = ok(other, &b, &same)?;
     ensure!(answer["interfaces"]["eth0"]["subnets"][0]["ipnet"] != "10.93.0.2/24", "{answer}");
-    client.reaches("second", SOON)?;
+    client.reaches("second", TIMEOUT)?;
 
     // A second network takes over the default route if its metric is lower.
     let (mut other_network, mut second) = (create.clone(), setup.clone());
@@ -138,7 +138,7 @@ fn recorded_podman_calls_attach_container() -> anyhow::Result<()> {
     ok(host, &a, &second)?;
     for gateway in ["10.94.0.1", "10.93.0.1"] {
         let default = format!("default via {gateway}");
-        eventually(SOON, &default, || {
+        eventually(TIMEOUT, &default, || {
             let routes = host.sh("ip -n a route")?;
             ensure!(
                 routes.contains(&default) && routes.matches("default").count() == 1,
@@ -149,13 +149,13 @@ fn recorded_podman_calls_attach_container() -> anyhow::Result<()> {
         ok(host, &["teardown", "/run/netns/a"], &second)?;
     }
 
-    let mut strange = setup.clone();
-    strange["network"]["options"] = json!({"colour": "red"});
-    refused(host, &b, &strange, &["colour", "red"])?;
-    strange["network"]["options"] = json!({"metric": "low"});
-    refused(host, &b, &strange, &["metric", "low"])?;
+    let mut invalid = setup.clone();
+    invalid["network"]["options"] = json!({"colour": "red"});
+    refused(host, &b, &invalid, &["colour", "red"])?;
+    invalid["network"]["options"] = json!({"metric": "low"});
+    refused(host, &b, &invalid, &["metric", "low"])?;
     // Teardown succeeds even with options that setup rejected.
-    ok(host, &["teardown", "/run/netns/b"], &strange)?;
+    ok(host, &["teardown", "/run/netns/b"], &invalid)?;
     // Setup recreates a cluster network that was removed while Podman still lists it.
     host.weft("network rm lead")?.ok()?;
     let mut late = second.clone();
@@ -180,7 +180,7 @@ fn recorded_podman_calls_attach_container() -> anyhow::Result<()> {
         let nothing = ok(host, &["teardown", "/run/netns/a"], &setup)?;
         ensure!(nothing.is_null(), "{nothing}");
     }
-    eventually(SOON, "nv1 no longer resolves", || match client.resolve("nv1") {
+    eventually(TIMEOUT, "nv1 no longer resolves", || match client.resolve("nv1") {
         Ok(found) => anyhow::bail!("{found:?}"),
         Err(_) => Ok(()),
     })?;

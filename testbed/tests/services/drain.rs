@@ -18,7 +18,7 @@ use weft_testbed::{
     holds_for, pace,
 };
 
-const SOON: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 const PORT: u16 = 7000;
 
 #[test]
@@ -31,7 +31,7 @@ fn drain_blocks_only_new_connections() -> anyhow::Result<()> {
     let client = lab.host(2).container("client")?;
     client.attach("app", "")?;
     let target = SocketAddr::new(vip, PORT);
-    let mut held = eventually(SOON, "a connection reaches the backend `one`", || {
+    let mut held = eventually(TIMEOUT, "a connection reaches the backend `one`", || {
         let line = Line::open(&client, target)?;
         ensure!(line.name == "one", "{}", line.name);
         Ok(line)
@@ -82,7 +82,7 @@ fn drain_blocks_only_new_connections() -> anyhow::Result<()> {
     ensure!(last["drained"] == true && last["connections"] == 0, "{last}");
 
     host.weft("drain one --undo")?.ok()?;
-    eventually(SOON, "the backend gets new connections again", || {
+    eventually(TIMEOUT, "the backend gets new connections again", || {
         let name = Line::open(&client, target)?.name;
         ensure!(name == "one", "{name}");
         Ok(())
@@ -96,7 +96,7 @@ fn drain_blocks_only_new_connections() -> anyhow::Result<()> {
     // Close the test's sockets, which would keep the container's namespace alive.
     drop(servers);
     host.weft("drain one --stop")?.ok()?;
-    eventually(SOON, "the stopped backend is removed", || match state(lab.host(2), "one") {
+    eventually(TIMEOUT, "the stopped backend is removed", || match state(lab.host(2), "one") {
         Ok(state) => Err(state),
         Err(_) => Ok(()),
     })?;
@@ -189,7 +189,7 @@ fn killed_backend_breaks_only_its_connections() -> anyhow::Result<()> {
         all_see(&lab, &format!("web{index}"), "ready")?;
     }
     let target = SocketAddr::new(vip, PORT);
-    let mut lines = eventually(SOON, "every backend has a connection", || {
+    let mut lines = eventually(TIMEOUT, "every backend has a connection", || {
         let lines = (0..30).map(|_| Line::open(&client, target));
         let lines = lines.collect::<anyhow::Result<Vec<_>>>()?;
         let to = |name| lines.iter().any(|line| line.name == name);
@@ -233,15 +233,16 @@ fn run_drains_before_forwarding_sigterm() -> anyhow::Result<()> {
     std::fs::write(&script, SERVE)?;
     let log = host.dir().join("said");
     let argv = ["run", "-d", "--network", "app", "--name", "web", "--service", "web"];
-    let (script, said) = (script.display().to_string(), log.display().to_string());
-    let pid = host.weft_args(&[&argv[..], &["--", "python3", &script, &said]].concat())?.ok()?;
-    let ip = eventually(SOON, "web resolves", || {
+    let (script, sigterm_file) = (script.display().to_string(), log.display().to_string());
+    let pid =
+        host.weft_args(&[&argv[..], &["--", "python3", &script, &sigterm_file]].concat())?.ok()?;
+    let ip = eventually(TIMEOUT, "web resolves", || {
         let found = client.resolve("web")?;
         found.first().copied().context("the name has no address")
     })?;
     let target = SocketAddr::new(ip, PORT);
     let mut line =
-        eventually(SOON, "the server accepts a connection", || Line::open(&client, target))?;
+        eventually(TIMEOUT, "the server accepts a connection", || Line::open(&client, target))?;
 
     let is_running = || -> anyhow::Result<()> { host.exec(&["kill", "-0", &pid])?.ok().map(drop) };
     host.exec(&["kill", "-TERM", &pid])?.ok()?;
@@ -251,12 +252,12 @@ fn run_drains_before_forwarding_sigterm() -> anyhow::Result<()> {
         is_running()
     })?;
     drop(line);
-    eventually(SOON, "the server receives SIGTERM", || std::fs::read_to_string(&log))?;
-    eventually(SOON, "the process exits", || match is_running() {
+    eventually(TIMEOUT, "the server receives SIGTERM", || std::fs::read_to_string(&log))?;
+    eventually(TIMEOUT, "the process exits", || match is_running() {
         Ok(()) => Err("still running"),
         Err(_) => Ok(()),
     })?;
-    eventually(SOON, "web no longer resolves", || {
+    eventually(TIMEOUT, "web no longer resolves", || {
         let found = client.resolve("web");
         ensure!(found.is_err(), "{found:?}");
         Ok(())
@@ -270,7 +271,7 @@ fn run_drains_before_forwarding_sigterm() -> anyhow::Result<()> {
         host.weft("run -d --network app --name web --drain-timeout 5s -- sleep 1000")?.ok()?;
     let child = host.exec(&["pgrep", "-P", &pid])?.ok()?;
     host.exec(&["kill", "-KILL", &pid])?.ok()?;
-    eventually(SOON, "the command exits with its supervisor", || {
+    eventually(TIMEOUT, "the command exits with its supervisor", || {
         let alive = host.exec(&["kill", "-0", child.trim()])?;
         ensure!(alive.code != 0, "{alive}");
         Ok(())
@@ -278,7 +279,7 @@ fn run_drains_before_forwarding_sigterm() -> anyhow::Result<()> {
     // With `--drain-timeout 0` there is no supervisor, and `weft run` execs the command.
     let pid =
         host.weft("run -d --network app --name bare --drain-timeout 0 -- sleep 1000")?.ok()?;
-    eventually(SOON, "the process execs the command", || {
+    eventually(TIMEOUT, "the process execs the command", || {
         let name = host.exec(&["cat", &format!("/proc/{pid}/comm")])?.ok()?;
         ensure!(name == "sleep", "{name}");
         Ok(())
@@ -299,7 +300,7 @@ fn declare(lab: &Lab, check: &Value) -> anyhow::Result<IpAddr> {
     ensure!(answer.status == 201, "{answer:?}");
     let mut vip = None;
     for host in lab.hosts() {
-        let found = eventually(SOON, &format!("{} has the service", host.name()), || {
+        let found = eventually(TIMEOUT, &format!("{} has the service", host.name()), || {
             let vip = service(host)?["vips"][0]
                 .as_str()
                 .context("the service has no VIP")?
@@ -411,9 +412,9 @@ struct Line {
 
 impl Line {
     fn open(from: &Container, target: SocketAddr) -> anyhow::Result<Self> {
-        let patience = Duration::from_secs(1);
-        let stream = from.inside(|| Ok(TcpStream::connect_timeout(&target, patience)?))?;
-        stream.set_read_timeout(Some(patience))?;
+        let timeout = Duration::from_secs(1);
+        let stream = from.inside(|| Ok(TcpStream::connect_timeout(&target, timeout)?))?;
+        stream.set_read_timeout(Some(timeout))?;
         let lines = BufReader::new(stream.try_clone()?);
         let mut line = Self { name: String::new(), stream, lines };
         line.name = line.read()?;

@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Block, Daemon, Host, Lab, eventually};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 fn web_example_balances_from_every_host() -> anyhow::Result<()> {
@@ -23,7 +23,9 @@ fn web_example_balances_from_every_host() -> anyhow::Result<()> {
     let lab = three_hosts()?;
     lab.host(1).sh(&once.text)?;
     for host in lab.hosts() {
-        eventually(SOON, "the host has the network", || host.weft("network inspect appnet")?.ok())?;
+        eventually(TIMEOUT, "the host has the network", || {
+            host.weft("network inspect appnet")?.ok()
+        })?;
         host.sh(&each.text)?;
     }
     let all: BTreeSet<String> = ["h1", "h2", "h3"].map(str::to_owned).into();
@@ -31,7 +33,7 @@ fn web_example_balances_from_every_host() -> anyhow::Result<()> {
         for from in lab.hosts() {
             let url = format!("http://{}:8080/", host.address());
             eventually(
-                SOON,
+                TIMEOUT,
                 &format!("{url} balances requests from {} across all backends", from.name()),
                 || {
                     let seen = (0..20).map(|_| get(from, &url)).collect::<anyhow::Result<_>>();
@@ -45,13 +47,16 @@ fn web_example_balances_from_every_host() -> anyhow::Result<()> {
 
     let client = lab.host(2).container("client")?;
     client.attach("appnet", "")?;
-    let targets = eventually(SOON, "the SRV records list three backends", || {
-        let said = client.sh(&dig.text)?;
-        let answers = said.lines().filter(|line| !line.starts_with(';') && line.contains("SRV"));
+    let targets = eventually(TIMEOUT, "the SRV records list three backends", || {
+        let output = client.sh(&dig.text)?;
+        let answers = output.lines().filter(|line| !line.starts_with(';') && line.contains("SRV"));
         let targets: Vec<String> =
             answers.filter_map(|line| line.split_whitespace().last()).map(str::to_owned).collect();
-        ensure!(targets.len() == 3, "{said}");
-        ensure!(said.lines().filter(|line| line.contains("SRV\t0 1 80 ")).count() == 3, "{said}");
+        ensure!(targets.len() == 3, "{output}");
+        ensure!(
+            output.lines().filter(|line| line.contains("SRV\t0 1 80 ")).count() == 3,
+            "{output}"
+        );
         Ok::<_, anyhow::Error>(targets)
     })?;
     let own: BTreeSet<IpAddr> = client.resolve("tasks.web")?.into_iter().collect();
@@ -78,12 +83,14 @@ fn proxy_examples_coexist_on_one_cluster() -> anyhow::Result<()> {
     let blocks = Block::read(&example("web/README.md"))?;
     host.sh(&blocks[0].text)?;
     for each in lab.hosts() {
-        eventually(SOON, "the host has the network", || each.weft("network inspect appnet")?.ok())?;
+        eventually(TIMEOUT, "the host has the network", || {
+            each.weft("network inspect appnet")?.ok()
+        })?;
         each.sh(&blocks[1].text)?;
     }
     let all: BTreeSet<String> = ["h1", "h2", "h3"].map(str::to_owned).into();
     let answers = |url: &str| {
-        eventually(SOON, &format!("{url} balances across all backends"), || {
+        eventually(TIMEOUT, &format!("{url} balances across all backends"), || {
             let seen = (0..20).map(|_| get(host, url)).collect::<anyhow::Result<_>>();
             let seen: BTreeSet<String> = seen?;
             ensure!(seen == all, "{seen:?}");

@@ -18,16 +18,17 @@ use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use weft_testbed::{By, Container, Echo, Host, Lab, Stop, api_call, eventually, holds_for, pace};
 
-const SOON: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 const PORT: u16 = 7000;
 /// The probe interval and the probe timeout, in milliseconds.
-const INTERVAL: u64 = 200;
-const TIMEOUT: u64 = 200;
+const PROBE_INTERVAL_MS: u64 = 200;
+const PROBE_TIMEOUT_MS: u64 = 200;
 /// The number of consecutive failures, and of successes, that changes a backend's state.
 const FALL: u64 = 2;
 const RISE: u64 = 2;
 /// The documented detection time, interval × fall + timeout, plus 500 ms for propagation.
-const BOUND: Duration = Duration::from_millis(INTERVAL * FALL + TIMEOUT + 500);
+const DETECTION_TIME: Duration =
+    Duration::from_millis(PROBE_INTERVAL_MS * FALL + PROBE_TIMEOUT_MS + 500);
 
 #[test]
 fn tcp_check_controls_rotation() -> anyhow::Result<()> {
@@ -39,8 +40,8 @@ fn tcp_check_controls_rotation() -> anyhow::Result<()> {
     two.attach("app", "--service web")?;
     client.attach("app", "")?;
     for host in lab.hosts() {
-        is(host, "one", "ready", SOON)?;
-        let reason = is(host, "two", "unhealthy", SOON)?;
+        wait_for_state(host, "one", "ready", TIMEOUT)?;
+        let reason = wait_for_state(host, "two", "unhealthy", TIMEOUT)?;
         ensure!(reason.contains("refused"), "{reason}");
     }
     holds_for(Duration::from_secs(1), "the unhealthy backend gets no connections", || {
@@ -49,14 +50,19 @@ fn tcp_check_controls_rotation() -> anyhow::Result<()> {
 
     for _ in 0..2 {
         let second = Echo::start(&two, PORT)?;
-        let came = until(&lab, "two", "ready", Duration::from_millis(INTERVAL * RISE) + BOUND)?;
-        eventually(SOON, "both backends get connections", || {
+        let came = wait_on_all_hosts(
+            &lab,
+            "two",
+            "ready",
+            Duration::from_millis(PROBE_INTERVAL_MS * RISE) + DETECTION_TIME,
+        )?;
+        eventually(TIMEOUT, "both backends get connections", || {
             let names = names(&client, &vips, 12)?;
             ensure!(names.len() == 2, "{names:?}");
             Ok(())
         })?;
         drop(second);
-        let went = until(&lab, "two", "unhealthy", BOUND)?;
+        let went = wait_on_all_hosts(&lab, "two", "unhealthy", DETECTION_TIME)?;
         show(&format!("in rotation after {came:?}, out after {went:?}"));
         eventually(Duration::from_secs(1), "only the healthy backend gets connections", || {
             only(&client, &vips, "one", 12)
@@ -89,13 +95,13 @@ fn checks_work_on_every_network_type() -> anyhow::Result<()> {
         // Listen on the endpoint's address only.
         let own = backend.on(network)?.ips().next().context("the backend has no address")?;
         let listener = backend.inside(|| Ok(TcpListener::bind(SocketAddr::new(own, PORT))?))?;
-        eventually(SOON, &format!("the backend on {network} is ready"), || {
+        eventually(TIMEOUT, &format!("the backend on {network} is ready"), || {
             let state = backend_of(host, network, backend.name())?;
             ensure!(state.0 == "ready", "{state:?}");
             Ok(())
         })?;
         drop(listener);
-        eventually(SOON, &format!("the backend on {network} is unhealthy"), || {
+        eventually(TIMEOUT, &format!("the backend on {network} is unhealthy"), || {
             let state = backend_of(host, network, backend.name())?;
             ensure!(state.0 == "unhealthy", "{state:?}");
             Ok(())
@@ -115,8 +121,8 @@ fn http_check_matches_status_and_body() -> anyhow::Result<()> {
     backend.attach("app", "--service web")?;
     let web = Web::start(&backend)?;
     web.answer("200 OK", "service ok today");
-    is(host, "one", "ready", SOON)?;
-    ensure!(web.asked().starts_with("GET /health HTTP/1.1\r\n"), "{:?}", web.asked());
+    wait_for_state(host, "one", "ready", TIMEOUT)?;
+    ensure!(web.last_request().starts_with("GET /health HTTP/1.1\r\n"), "{:?}", web.last_request());
     for (status, body, state, words) in [
         ("503 Busy", "service ok", "unhealthy", "503"),
         ("301 Moved", "service ok", "ready", ""),
@@ -125,13 +131,13 @@ fn http_check_matches_status_and_body() -> anyhow::Result<()> {
         ("nonsense", "", "unhealthy", "HTTP"),
     ] {
         web.answer(status, body);
-        let reason = is(host, "one", state, SOON)?;
+        let reason = wait_for_state(host, "one", state, TIMEOUT)?;
         ensure!(reason.contains(words), "{status} {body}: {reason}");
     }
     web.answer("204 Nothing", "");
     let check = json!({"http": {"port": PORT, "path": "/", "status": 204}});
     update(host, &check)?;
-    is(host, "one", "ready", SOON)?;
+    wait_for_state(host, "one", "ready", TIMEOUT)?;
     lab.finish();
     Ok(())
 }
@@ -145,7 +151,7 @@ fn https_check_accepts_any_certificate() -> anyhow::Result<()> {
     declare(&lab, "app", check)?;
     let backend = host.container("one")?;
     backend.attach("app", "--service web")?;
-    ensure!(is(host, "one", "unhealthy", SOON)?.contains("refused"));
+    ensure!(wait_for_state(host, "one", "unhealthy", TIMEOUT)?.contains("refused"));
     backend.sh(&format!(
         "cd {}
          openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=other.example -keyout key -out cert 2>&1
@@ -153,9 +159,9 @@ fn https_check_accepts_any_certificate() -> anyhow::Result<()> {
          echo $! >server",
         lab.dir().display()
     ))?;
-    is(host, "one", "ready", SOON)?;
+    wait_for_state(host, "one", "ready", TIMEOUT)?;
     backend.sh(&format!("kill $(cat {}/server)", lab.dir().display()))?;
-    is(host, "one", "unhealthy", SOON)?;
+    wait_for_state(host, "one", "unhealthy", TIMEOUT)?;
     lab.finish();
     Ok(())
 }
@@ -171,7 +177,7 @@ fn exec_check_runs_only_allowed_programs() -> anyhow::Result<()> {
     declare(&lab, "app", json!({"exec": {"command": ["seen", sign.display().to_string()]}}))?;
     let backend = host.container("one")?;
     backend.attach("app", "--service web")?;
-    let reason = is(host, "one", "unhealthy", SOON)?;
+    let reason = wait_for_state(host, "one", "unhealthy", TIMEOUT)?;
     ensure!(reason.contains("seen") && reason.contains("checks"), "{reason}");
 
     // The script verifies that it runs in the container's network namespace.
@@ -181,17 +187,17 @@ fn exec_check_runs_only_allowed_programs() -> anyhow::Result<()> {
                   [ -e \"$1\" ] || { echo no sign; exit 7; }\n";
     fs::write(programs.join("seen"), script)?;
     fs::set_permissions(programs.join("seen"), fs::Permissions::from_mode(0o755))?;
-    eventually(SOON, "the reason includes the program's output", || {
+    eventually(TIMEOUT, "the reason includes the program's output", || {
         let (state, reason) = backend_of(host, "app", "one")?;
         ensure!(state == "unhealthy" && reason.contains("no sign"), "{state} {reason}");
         Ok(())
     })?;
     fs::write(&sign, "")?;
-    is(host, "one", "ready", SOON)?;
+    wait_for_state(host, "one", "ready", TIMEOUT)?;
     fs::remove_file(&sign)?;
-    is(host, "one", "unhealthy", SOON)?;
+    wait_for_state(host, "one", "unhealthy", TIMEOUT)?;
     update(host, &json!({"exec": {"command": ["/bin/true"]}}))?;
-    eventually(SOON, "a program outside the allowed directory is rejected", || {
+    eventually(TIMEOUT, "a program outside the allowed directory is rejected", || {
         let (state, reason) = backend_of(host, "app", "one")?;
         ensure!(state == "unhealthy" && reason.contains("/bin/true"), "{state} {reason}");
         Ok(())
@@ -209,9 +215,9 @@ fn agent_restart_keeps_healthy_backends() -> anyhow::Result<()> {
     let client = lab.host(2).container("client")?;
     client.attach("app", "")?;
     for host in lab.hosts() {
-        is(host, "one", "ready", SOON)?;
+        wait_for_state(host, "one", "ready", TIMEOUT)?;
     }
-    eventually(SOON, "the backend replies", || only(&client, &vips, "one", 1))?;
+    eventually(TIMEOUT, "the backend replies", || only(&client, &vips, "one", 1))?;
     lab.host(1).stop_agent(Stop::Killed)?;
     lab.host(1).start_agent()?;
     holds_for(Duration::from_secs(3), "the backend stays in rotation", || {
@@ -234,7 +240,7 @@ fn dead_host_backends_leave_within_five_seconds() -> anyhow::Result<()> {
         .collect::<anyhow::Result<_>>()?;
     let client = lab.host(1).container("client")?;
     client.attach("app", "")?;
-    eventually(SOON, "all three backends reply", || {
+    eventually(TIMEOUT, "all three backends reply", || {
         let names = names(&client, &vips, 24)?;
         ensure!(names.len() == 3, "{names:?}");
         Ok(())
@@ -260,7 +266,7 @@ fn declare(lab: &Lab, network: &str, probe: Value) -> anyhow::Result<Vec<SocketA
     declare_as(lab.host(1), network, probe)?;
     let mut vips = Vec::new();
     for host in lab.hosts() {
-        vips = eventually(SOON, &format!("{} has the service", host.name()), || {
+        vips = eventually(TIMEOUT, &format!("{} has the service", host.name()), || {
             let service = service(host, network)?;
             let vips = service.get("vips").and_then(Value::as_array).context("vips")?.clone();
             ensure!(!vips.is_empty(), "{service}");
@@ -287,7 +293,7 @@ fn update(host: &Host, probe: &Value) -> anyhow::Result<()> {
 }
 
 fn check(probe: &Value) -> Value {
-    json!({"probe": probe, "interval": INTERVAL, "timeout": TIMEOUT, "rise": RISE, "fall": FALL})
+    json!({"probe": probe, "interval": PROBE_INTERVAL_MS, "timeout": PROBE_TIMEOUT_MS, "rise": RISE, "fall": FALL})
 }
 
 fn service(host: &Host, network: &str) -> anyhow::Result<Value> {
@@ -307,7 +313,12 @@ fn backend_of(host: &Host, network: &str, name: &str) -> anyhow::Result<(String,
 }
 
 /// Waits until `host` reports the backend `name` in `state`, and returns the reason.
-fn is(host: &Host, name: &str, state: &str, deadline: Duration) -> anyhow::Result<String> {
+fn wait_for_state(
+    host: &Host,
+    name: &str,
+    state: &str,
+    deadline: Duration,
+) -> anyhow::Result<String> {
     eventually(deadline, &format!("{} reports {name} as {state}", host.name()), || {
         let (now, reason) = backend_of(host, "app", name)?;
         ensure!(now == state, "{now} {reason}");
@@ -316,10 +327,15 @@ fn is(host: &Host, name: &str, state: &str, deadline: Duration) -> anyhow::Resul
 }
 
 /// Waits until all hosts report the backend `name` in `state`, and returns the elapsed time.
-fn until(lab: &Lab, name: &str, state: &str, deadline: Duration) -> anyhow::Result<Duration> {
+fn wait_on_all_hosts(
+    lab: &Lab,
+    name: &str,
+    state: &str,
+    deadline: Duration,
+) -> anyhow::Result<Duration> {
     let start = Instant::now();
     for host in lab.hosts() {
-        is(host, name, state, deadline.saturating_sub(start.elapsed()))?;
+        wait_for_state(host, name, state, deadline.saturating_sub(start.elapsed()))?;
     }
     Ok(start.elapsed())
 }
@@ -355,8 +371,8 @@ fn only(from: &Container, targets: &[SocketAddr], name: &str, times: usize) -> a
 
 /// An HTTP server with a configurable response, which records the last request.
 struct Web {
-    says: Arc<Mutex<String>>,
-    asked: Arc<Mutex<String>>,
+    response: Arc<Mutex<String>>,
+    last_request: Arc<Mutex<String>>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
@@ -366,9 +382,10 @@ impl Web {
         let at = SocketAddr::from(([0, 0, 0, 0], PORT));
         let listener = container.inside(|| Ok(TcpListener::bind(at)?))?;
         listener.set_nonblocking(true)?;
-        let (says, asked): (Arc<Mutex<String>>, Arc<Mutex<String>>) = Default::default();
+        let (response, last_request): (Arc<Mutex<String>>, Arc<Mutex<String>>) = Default::default();
         let stop = Arc::new(AtomicBool::new(false));
-        let (saying, asking, stopped) = (Arc::clone(&says), Arc::clone(&asked), Arc::clone(&stop));
+        let (shared_response, shared_request, stopped) =
+            (Arc::clone(&response), Arc::clone(&last_request), Arc::clone(&stop));
         let thread = thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
                 let Ok((mut client, _)) = listener.accept() else {
@@ -379,22 +396,23 @@ impl Web {
                 let _ = client.set_read_timeout(Some(Duration::from_secs(1)));
                 let mut request = [0; 1024];
                 let length = client.read(&mut request).unwrap_or(0);
-                *asking.lock().unwrap_or_else(PoisonError::into_inner) =
+                *shared_request.lock().unwrap_or_else(PoisonError::into_inner) =
                     String::from_utf8_lossy(&request[..length]).into_owned();
-                let _ = client
-                    .write_all(saying.lock().unwrap_or_else(PoisonError::into_inner).as_bytes());
+                let _ = client.write_all(
+                    shared_response.lock().unwrap_or_else(PoisonError::into_inner).as_bytes(),
+                );
             }
         });
-        Ok(Self { says, asked, stop, thread: Some(thread) })
+        Ok(Self { response, last_request, stop, thread: Some(thread) })
     }
 
     fn answer(&self, status: &str, body: &str) {
         let text = format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-        *self.says.lock().unwrap_or_else(PoisonError::into_inner) = text;
+        *self.response.lock().unwrap_or_else(PoisonError::into_inner) = text;
     }
 
-    fn asked(&self) -> String {
-        self.asked.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    fn last_request(&self) -> String {
+        self.last_request.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 

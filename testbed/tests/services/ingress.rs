@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Answer, By, Container, Echo, Lab, eventually};
 
-const SOON: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// The port on which the containers listen. `PORT` is the published port on the hosts.
 const TARGET: u16 = 7000;
 const PORT: u16 = 8080;
@@ -63,7 +63,7 @@ impl Site {
     fn settle(&self) -> anyhow::Result<()> {
         for index in 1..=3 {
             for target in self.targets(index) {
-                eventually(SOON, &format!("all backends reply at {target}"), || {
+                eventually(TIMEOUT, &format!("all backends reply at {target}"), || {
                     let spread = self.spread(By::Tcp, target, 12)?;
                     ensure!(spread.names.len() == self.backends.len(), "{spread:?}");
                     Ok(())
@@ -156,7 +156,7 @@ fn published_port_supports_hairpin() -> anyhow::Result<()> {
 fn loopback_port_is_host_only() -> anyhow::Result<()> {
     let site = Site::build("", "--host-ip 127.0.0.1")?;
     let (host, here) = (site.lab.host(1).namespace()?, SocketAddr::from(([127, 0, 0, 1], PORT)));
-    eventually(SOON, "the host reaches the loopback port", || By::Tcp.ask(&host, here))?;
+    eventually(TIMEOUT, "the host reaches the loopback port", || By::Tcp.ask(&host, here))?;
     let outer = SocketAddr::new(site.lab.host(1).address(), PORT);
     ensure!(
         By::Tcp.ask(&site.client, outer).is_err(),
@@ -184,14 +184,14 @@ fn ingress_recovers_from_host_failure() -> anyhow::Result<()> {
     site.settle()?;
     // Clients connect through h1 while h2 fails. Failures must stop within five seconds.
     let [target, _] = site.targets(1);
-    let asked = Instant::now();
+    let start = Instant::now();
     site.lab.host(2).power_off()?;
     site.backends.remove(1);
     // The start time and error of each failed request, and the total number of requests.
-    let (mut failures, mut asks) = (Vec::new(), 0);
-    while asked.elapsed() < Duration::from_secs(8) {
-        let begin = asked.elapsed();
-        asks += 1;
+    let (mut failures, mut requests) = (Vec::new(), 0);
+    while start.elapsed() < Duration::from_secs(8) {
+        let begin = start.elapsed();
+        requests += 1;
         if let Err(error) = By::Tcp.ask(&site.client, target) {
             failures.push((begin, format!("{error:#}")));
         }
@@ -199,7 +199,7 @@ fn ingress_recovers_from_host_failure() -> anyhow::Result<()> {
     let last_failure = failures.last().map_or(Duration::ZERO, |(begin, _)| *begin);
     ensure!(
         last_failure < Duration::from_secs(5),
-        "requests kept failing ({asks} sent): {failures:?}"
+        "requests kept failing ({requests} sent): {failures:?}"
     );
     let spread = site.spread(By::Tcp, target, 60)?;
     ensure!(spread.names.keys().eq(["web1", "web3"]), "{spread:?}");

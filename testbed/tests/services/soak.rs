@@ -17,16 +17,16 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Container, Echo, Lab, eventually, in_network_namespace, pace};
 
-const SOON: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 const TARGET: u16 = 7000;
 const PORT: u16 = 8080;
 /// The client timeout. If a backend has just died, the connection moves to another backend when the
 /// SYN is retransmitted after one or three seconds.
-const PATIENCE: Duration = Duration::from_secs(6);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(6);
 /// The time after a backend crash during which connections may still fail.
-const UNNOTICED: Duration = Duration::from_secs(2);
+const CRASH_WINDOW: Duration = Duration::from_secs(2);
 /// The time after a host failure during which connections may still fail.
-const UNHEARD: Duration = Duration::from_secs(8);
+const HOST_FAILURE_WINDOW: Duration = Duration::from_secs(8);
 
 /// The outcome of all requests.
 #[derive(Default)]
@@ -81,8 +81,8 @@ impl Load {
 /// name.
 fn ask(from: &Path, target: SocketAddr, client: IpAddr) -> anyhow::Result<String> {
     let text = in_network_namespace(from, || {
-        let mut stream = TcpStream::connect_timeout(&target, PATIENCE)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        let mut stream = TcpStream::connect_timeout(&target, CLIENT_TIMEOUT)?;
+        stream.set_read_timeout(Some(CLIENT_TIMEOUT))?;
         let mut text = String::new();
         stream.read_to_string(&mut text)?;
         Ok(text)
@@ -95,9 +95,9 @@ fn ask(from: &Path, target: SocketAddr, client: IpAddr) -> anyhow::Result<String
 }
 
 /// A seeded pseudo-random number generator.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, bound: usize) -> usize {
         // Marsaglia, "Xorshift RNGs", 2003.
         self.0 ^= self.0 << 13;
@@ -118,7 +118,7 @@ fn random_changes_fail_requests_only_after_crashes() -> anyhow::Result<()> {
     let seed = number("WEFT_SOAK_SEED").unwrap_or(now.as_secs()) | 1;
     let span = Duration::from_secs(number("WEFT_SOAK_SECONDS").unwrap_or(40));
     println!("WEFT_SOAK_SEED={seed}");
-    let mut dice = Dice(seed);
+    let mut rng = Rng(seed);
 
     let lab = Lab::cluster(4)?;
     lab.create_network("app --subnet 10.54.0.0/24")?;
@@ -138,7 +138,7 @@ fn random_changes_fail_requests_only_after_crashes() -> anyhow::Result<()> {
     let client = first.container("client")?;
     client.attach("app", "")?;
     let own = client.on("app")?.ips().next().context("the client has no address")?;
-    let vip: IpAddr = eventually(SOON, "web resolves", || {
+    let vip: IpAddr = eventually(TIMEOUT, "web resolves", || {
         let found = client.resolve("web")?;
         found.first().copied().context("the name has no address")
     })?;
@@ -150,23 +150,23 @@ fn random_changes_fail_requests_only_after_crashes() -> anyhow::Result<()> {
         (outside.clone(), published(2), router),
     ];
     for (from, target, client) in &places {
-        eventually(SOON, &format!("{target} replies"), || ask(from, *target, *client))?;
+        eventually(TIMEOUT, &format!("{target} replies"), || ask(from, *target, *client))?;
     }
 
     let load = Load::start(places);
     let start = Instant::now();
     // The time of each crash, and how long it may cause failures.
-    let mut deaths: Vec<(Instant, Duration)> = Vec::new();
+    let mut crashes: Vec<(Instant, Duration)> = Vec::new();
     let (mut steps, mut lost, mut second_port) = (BTreeMap::<&str, u32>::new(), false, false);
     while start.elapsed() < span {
         let hosts = if lost { 3 } else { 4 };
-        let step = match dice.below(12) {
+        let step = match rng.below(12) {
             0..=3 if backends.len() < 8 => {
-                backends.push(backend(1 + dice.below(hosts))?);
+                backends.push(backend(1 + rng.below(hosts))?);
                 "scaled up"
             }
             4..=6 if backends.len() > 3 => {
-                let (host, container, echo) = backends.swap_remove(dice.below(backends.len()));
+                let (host, container, echo) = backends.swap_remove(rng.below(backends.len()));
                 let name = container.name().to_owned();
                 lab.host(u8::try_from(host)?).weft(&format!("drain {name}"))?.ok()?;
                 drop(echo);
@@ -174,11 +174,11 @@ fn random_changes_fail_requests_only_after_crashes() -> anyhow::Result<()> {
                 "drained and stopped"
             }
             7 if backends.len() > 3 => {
-                let (_, container, echo) = backends.swap_remove(dice.below(backends.len()));
-                deaths.push((Instant::now(), UNNOTICED));
+                let (_, container, echo) = backends.swap_remove(rng.below(backends.len()));
+                crashes.push((Instant::now(), CRASH_WINDOW));
                 drop(echo);
                 container.kill();
-                deaths.push((Instant::now(), UNNOTICED));
+                crashes.push((Instant::now(), CRASH_WINDOW));
                 "killed"
             }
             8 | 9 => {
@@ -188,13 +188,13 @@ fn random_changes_fail_requests_only_after_crashes() -> anyhow::Result<()> {
                 "published or unpublished"
             }
             10 => {
-                let weight = 1 + dice.below(2);
+                let weight = 1 + rng.below(2);
                 first.weft(&format!("service update web --label-add round={weight}"))?.ok()?;
                 "changed"
             }
             11 if !lost && start.elapsed() > span / 2 && backends.iter().any(|b| b.0 != 4) => {
                 lost = true;
-                deaths.push((Instant::now(), UNHEARD));
+                crashes.push((Instant::now(), HOST_FAILURE_WINDOW));
                 lab.host(4).power_off()?;
                 backends.retain(|(host, ..)| *host != 4);
                 "powered off a host"
@@ -205,7 +205,7 @@ fn random_changes_fail_requests_only_after_crashes() -> anyhow::Result<()> {
             }
         };
         *steps.entry(step).or_default() += 1;
-        pace(Duration::from_millis(100 + dice.below(900) as u64));
+        pace(Duration::from_millis(100 + rng.below(900) as u64));
     }
     let Record { answers, failures } = load.end();
     println!(
@@ -220,7 +220,9 @@ fn random_changes_fail_requests_only_after_crashes() -> anyhow::Result<()> {
     println!("{} failed requests: {reasons:?}", failures.len());
     let is_excused = |at: &Instant| {
         // A request that started just before the crash may fail too.
-        deaths.iter().any(|(death, felt)| *at + PATIENCE >= *death && *at <= *death + *felt)
+        crashes
+            .iter()
+            .any(|(crash, window)| *at + CLIENT_TIMEOUT >= *crash && *at <= *crash + *window)
     };
     let bad: Vec<_> = failures
         .iter()

@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use weft_testbed::{Answer, By, Container, Echo, Lab, Stop, eventually};
 
-const SOON: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// The directory in which an agent caches the records of its peers.
 const PEER_CACHE: &str = "/var/lib/weft/peer-cache";
 /// The port on which the containers listen.
@@ -34,7 +34,7 @@ impl Site {
 
     /// Waits until all hosts report the same VIPs for `service`, and returns them.
     fn vips(&self, service: &str) -> anyhow::Result<Vec<std::net::IpAddr>> {
-        eventually(SOON, &format!("all hosts agree on {service}"), || {
+        eventually(TIMEOUT, &format!("all hosts agree on {service}"), || {
             let of_host = |index| -> anyhow::Result<Vec<std::net::IpAddr>> {
                 let status = inspect(&self.lab, index, service)?;
                 let vips = status["vips"].as_array().context("the service has no `vips` array")?;
@@ -68,7 +68,7 @@ impl Site {
     fn settle(&self, target: SocketAddr, count: usize) -> anyhow::Result<()> {
         for from in 0..self.backends.len() {
             eventually(
-                SOON,
+                TIMEOUT,
                 &format!("{count} backends reply to client {from} at {target}"),
                 || {
                     let spread = self.spread(from, By::Tcp, target, 30)?;
@@ -103,7 +103,7 @@ fn inspect(lab: &Lab, index: u8, service: &str) -> anyhow::Result<Value> {
 
 /// Waits until no host lists `service` as declared.
 fn is_gone(lab: &Lab, service: &str) -> anyhow::Result<()> {
-    eventually(SOON, &format!("{service} is removed everywhere"), || {
+    eventually(TIMEOUT, &format!("{service} is removed everywhere"), || {
         for host in lab.hosts() {
             let all = host.weft_json("service ls")?;
             let found = all
@@ -139,10 +139,10 @@ fn vip_balances_and_preserves_client_address() -> anyhow::Result<()> {
                 ensure!(spread.names.len() == 3 && chi < 27.6, "{by:?} {target}: {chi} {spread:?}");
                 // Only hairpin connections are translated to the gateway address, because the
                 // backend would otherwise reply to itself directly.
-                let strangers = spread.clients.iter().filter(|(ip, _)| !own.contains(ip));
-                let strange: u32 = strangers.map(|(_, count)| count).sum();
+                let translated = spread.clients.iter().filter(|(ip, _)| !own.contains(ip));
+                let translated_count: u32 = translated.map(|(_, count)| count).sum();
                 let itself = spread.names[site.backends[from].0.name()];
-                ensure!(strange <= itself, "{by:?} {target}: {spread:?}");
+                ensure!(translated_count <= itself, "{by:?} {target}: {spread:?}");
             }
         }
     }
@@ -181,13 +181,13 @@ fn any_host_updates_and_removes_service() -> anyhow::Result<()> {
 
     last.weft("service rm web")?.ok()?;
     is_gone(&site.lab, "web")?;
-    eventually(SOON, "the VIP no longer responds", || {
+    eventually(TIMEOUT, "the VIP no longer responds", || {
         let answer = By::Tcp.ask(&inside, SocketAddr::new(vips[0], 81));
         ensure!(answer.is_err(), "{answer:?}");
         Ok(())
     })?;
     // The VIP is released, and can be requested for another service.
-    eventually(SOON, "the VIP can be reused", || {
+    eventually(TIMEOUT, "the VIP can be reused", || {
         last.weft("service create again --network app --vip 10.40.0.200")?.ok()
     })?;
     site.lab.finish();
@@ -213,7 +213,7 @@ fn concurrent_service_creates_release_losing_vip() -> anyhow::Result<()> {
     }
     lab.heal()?;
     lab.wait_all_alive(Duration::from_secs(30))?;
-    let winner = eventually(SOON, "all hosts agree on the VIP", || {
+    let winner = eventually(TIMEOUT, "all hosts agree on the VIP", || {
         let all = (1..=3).map(|index| {
             let status = inspect(&lab, index, "web")?;
             Ok(status["vips"][0].as_str().context("the service has no VIP")?.to_owned())
@@ -224,7 +224,7 @@ fn concurrent_service_creates_release_losing_vip() -> anyhow::Result<()> {
     })?;
     let lost =
         declared.iter().find(|vip| **vip != winner).context("both hosts chose the same VIP")?;
-    eventually(SOON, "the losing VIP can be reused", || {
+    eventually(TIMEOUT, "the losing VIP can be reused", || {
         lab.host(3).weft(&format!("service create other --network app --vip {lost}"))?.ok()
     })?;
     lab.finish();
@@ -303,7 +303,7 @@ fn port_conflict_names_owner() -> anyhow::Result<()> {
     ensure!(status["mode"] == "dnsrr", "publishing should not allocate a VIP: {status}");
     // Publishing the same port again is a no-op.
     one.weft("publish web 7000 --port 8080")?.ok()?;
-    eventually(SOON, "h2 has the service", || inspect(&site.lab, 2, "web"))?;
+    eventually(TIMEOUT, "h2 has the service", || inspect(&site.lab, 2, "web"))?;
     two.weft("service create db --network app --vip none")?.ok()?;
     two.weft("publish db 7000 --port 8080")?.refused(1, &["8080", "service web"])?;
     let container = two.container("lone")?;
@@ -316,7 +316,7 @@ fn port_conflict_names_owner() -> anyhow::Result<()> {
     ensure!(listed.lines().any(|line| line.starts_with("7000/udp -> 0.0.0.0:")), "{listed}");
     two.weft("publish db 7000 --port 8081")?.refused(1, &["container lone"])?;
     one.weft("unpublish web 7000")?.ok()?;
-    eventually(SOON, "the port is free", || two.weft("publish db 7000 --port 8080")?.ok())?;
+    eventually(TIMEOUT, "the port is free", || two.weft("publish db 7000 --port 8080")?.ok())?;
     site.lab.finish();
     Ok(())
 }
@@ -337,11 +337,11 @@ fn port_ranges_publish_unless_in_use() -> anyhow::Result<()> {
     let start = std::time::Instant::now();
     container.attach("app", many)?;
     let took = start.elapsed();
-    ensure!(took < SOON, "publishing 1,000 ports took {took:?}");
+    ensure!(took < TIMEOUT, "publishing 1,000 ports took {took:?}");
     let _echo = Echo::start(&container, 20_999)?;
     let client = lab.underlay_namespace();
     let at = SocketAddr::new(host.address(), 20_999);
-    eventually(SOON, "the last port is open", || By::Tcp.ask(&client, at))?;
+    eventually(TIMEOUT, "the last port is open", || By::Tcp.ask(&client, at))?;
     lab.finish();
     Ok(())
 }
@@ -356,11 +356,11 @@ fn container_port_opens_only_on_its_host() -> anyhow::Result<()> {
     let _echo = Echo::start(&container, TARGET)?;
     let client = lab.underlay_namespace();
     let at = |index| SocketAddr::new(lab.host(index).address(), 8081);
-    let answer = eventually(SOON, "the port is open", || By::Tcp.ask(&client, at(1)))?;
+    let answer = eventually(TIMEOUT, "the port is open", || By::Tcp.ask(&client, at(1)))?;
     ensure!(answer.name == "lone" && answer.client == lab.router(), "{answer:?}");
     ensure!(By::Tcp.ask(&client, at(2)).is_err(), "the port is also open on h2");
     container.detach("app")?;
-    eventually(SOON, "the port is closed", || {
+    eventually(TIMEOUT, "the port is closed", || {
         let answer = By::Tcp.ask(&client, at(1));
         ensure!(answer.is_err(), "{answer:?}");
         Ok(())

@@ -7,7 +7,7 @@ use weft_testbed::{Container, Daemon, Host, Lab, eventually};
 
 /// A path from client to backend, and one row of the result table.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(super) enum Way {
+pub(super) enum DataPath {
     /// From a container to the address of a container on another host.
     Direct,
     /// From a container to a service VIP whose backend is on another host.
@@ -22,7 +22,7 @@ pub(super) enum Way {
     DockerProxy,
 }
 
-impl Way {
+impl DataPath {
     pub(super) const ALL: [Self; 7] = [
         Self::Direct,
         Self::Vip,
@@ -34,7 +34,7 @@ impl Way {
     ];
 }
 
-impl fmt::Display for Way {
+impl fmt::Display for DataPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Direct => "direct, host to host",
@@ -51,12 +51,12 @@ impl fmt::Display for Way {
 /// A container connected to its host by a plain veth pair. It is the backend for the routed,
 /// HAProxy and docker-proxy paths.
 #[derive(Debug)]
-pub(super) struct Handmade {
+pub(super) struct RoutedBackend {
     pub(super) container: Container,
     pub(super) proxies: Vec<Daemon>,
 }
 
-impl Handmade {
+impl RoutedBackend {
     pub(super) const ADDRESS: &str = "10.88.0.2";
     /// The host address on which HAProxy listens. Each proxy has its own address.
     pub(super) const HAPROXY: &str = "10.99.0.201";
@@ -125,7 +125,7 @@ fn haproxy(host: &Arc<Host>) -> anyhow::Result<Daemon> {
                       timeout client 60s\n timeout server 60s\n"
         .to_owned();
     for port in PORTS {
-        let (at, to) = (Handmade::HAPROXY, Handmade::ADDRESS);
+        let (at, to) = (RoutedBackend::HAPROXY, RoutedBackend::ADDRESS);
         config += &format!("listen p{port}\n bind {at}:{port}\n server s {to}:{port}\n");
     }
     let path = host.dir().join("haproxy.cfg");

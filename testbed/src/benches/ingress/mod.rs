@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use weft_testbed::{Container, Lab, Load, Place, Pressure, Requests, WebServer, eventually};
 
 use self::{
-    contender::{Handmade, PORTS, Way},
+    contender::{DataPath, PORTS, RoutedBackend},
     summary::Series,
 };
 
@@ -35,7 +35,7 @@ struct Path<'a> {
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
-    let handmade = Handmade::build(&lab)?;
+    let handmade = RoutedBackend::build(&lab)?;
     // One backend on each of two hosts, each in its own service.
     let (near, near_ip) = backend(&lab, 1, "near")?;
     let (far, far_ip) = backend(&lab, 2, "far")?;
@@ -60,32 +60,33 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
 
     let outside = Place::Host(lab.host(3).clone());
     let inside = Place::Container(client);
-    let Handmade { container: routed, proxies: _proxies } = handmade;
+    let RoutedBackend { container: routed, proxies: _proxies } = handmade;
     let [near, far, bare, routed] = [near, far, bare, routed].map(Place::Container);
     println!("local backend {near_ip}, remote backend {far_ip}, VIP {vip}");
-    let path = |way| {
-        let (from, to, target) = match way {
-            Way::Direct => (&inside, &bare, bare_ip.as_str()),
-            Way::Vip => (&inside, &far, vip.as_str()),
-            Way::Routed => (&outside, &routed, Handmade::ADDRESS),
-            Way::Ingress => (&outside, &near, local.as_str()),
-            Way::Remote => (&outside, &far, REMOTE),
-            Way::Haproxy => (&outside, &routed, Handmade::HAPROXY),
-            Way::DockerProxy => (&outside, &routed, Handmade::DOCKER_PROXY),
+    let path = |data_path| {
+        let (from, to, target) = match data_path {
+            DataPath::Direct => (&inside, &bare, bare_ip.as_str()),
+            DataPath::Vip => (&inside, &far, vip.as_str()),
+            DataPath::Routed => (&outside, &routed, RoutedBackend::ADDRESS),
+            DataPath::Ingress => (&outside, &near, local.as_str()),
+            DataPath::Remote => (&outside, &far, REMOTE),
+            DataPath::Haproxy => (&outside, &routed, RoutedBackend::HAPROXY),
+            DataPath::DockerProxy => (&outside, &routed, RoutedBackend::DOCKER_PROXY),
         };
         Path { from, to, target: target.to_owned() }
     };
-    let paths: BTreeMap<Way, Path<'_>> = Way::ALL.map(|way| (way, path(way))).into();
-    for (way, Path { from, target, .. }) in &paths {
-        eventually(Duration::from_secs(15), &format!("{way}: {target} responds"), || {
+    let paths: BTreeMap<DataPath, Path<'_>> =
+        DataPath::ALL.map(|data_path| (data_path, path(data_path))).into();
+    for (data_path, Path { from, target, .. }) in &paths {
+        eventually(Duration::from_secs(15), &format!("{data_path}: {target} responds"), || {
             Requests::Single.run(from, target, ONE, 1).map_err(|error| format!("{error:#}"))
         })?;
     }
 
     let mut series = Series::default();
     for round in 0..options.rounds {
-        for way in order(round as usize) {
-            let Path { from, to, target } = &paths[&way];
+        for data_path in order(round as usize) {
+            let Path { from, to, target } = &paths[&data_path];
             let ip = target.parse()?;
             let bulk = Load::Tcp { flows: 1 }.run(from, to, ip, options.seconds, 0.0)?;
             let kept = Requests::Kept.run(from, target, pressure, options.seconds)?;
@@ -93,11 +94,11 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
             for (requests, served) in [(Requests::Kept, kept), (Requests::Single, single)] {
                 ensure!(
                     served.failed == 0,
-                    "{way}: {} requests failed in mode {requests:?}",
+                    "{data_path}: {} requests failed in mode {requests:?}",
                     served.failed
                 );
             }
-            series.add(way, bulk, kept, single);
+            series.add(data_path, bulk, kept, single);
         }
     }
     println!("{} rounds of {} s each, interleaved; medians", options.rounds, options.seconds);
@@ -112,10 +113,10 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
 /// Returns the order of the paths in a round. The first path rotates, so that drift in machine
 /// speed favours none. Each path's predecessor varies too, which spreads the effect of leftover
 /// state.
-fn order(round: usize) -> [Way; Way::ALL.len()] {
+fn order(round: usize) -> [DataPath; DataPath::ALL.len()] {
     // The number of paths is prime, so every step size visits all paths.
-    let step = 1 + round % (Way::ALL.len() - 1);
-    std::array::from_fn(|place| Way::ALL[(round + place * step) % Way::ALL.len()])
+    let step = 1 + round % (DataPath::ALL.len() - 1);
+    std::array::from_fn(|place| DataPath::ALL[(round + place * step) % DataPath::ALL.len()])
 }
 
 /// Starts a backend container and creates the service `name`, with a VIP, for it.
@@ -161,9 +162,13 @@ mod tests {
     #[test]
     fn every_round_measures_every_path() {
         for round in 0..20 {
-            assert_eq!(BTreeSet::from(order(round)), BTreeSet::from(Way::ALL), "round {round}");
+            assert_eq!(
+                BTreeSet::from(order(round)),
+                BTreeSet::from(DataPath::ALL),
+                "round {round}"
+            );
         }
         let first: BTreeSet<_> = (0..7).map(|round| order(round)[0]).collect();
-        assert_eq!(first.len(), Way::ALL.len());
+        assert_eq!(first.len(), DataPath::ALL.len());
     }
 }

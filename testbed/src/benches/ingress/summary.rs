@@ -6,12 +6,12 @@ use weft_testbed::{
     report::{Figure, Target, percentile},
 };
 
-use super::contender::Way;
+use super::contender::DataPath;
 
 /// The measurements of each path, in round order.
 #[derive(Debug, Default)]
 pub(super) struct Series {
-    runs: BTreeMap<Way, Vec<Run>>,
+    runs: BTreeMap<DataPath, Vec<Run>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -22,12 +22,12 @@ struct Run {
 }
 
 impl Series {
-    pub(super) fn add(&mut self, way: Way, bulk: Carried, kept: Served, single: Served) {
-        self.runs.entry(way).or_default().push(Run { bulk, kept, single });
+    pub(super) fn add(&mut self, data_path: DataPath, bulk: Carried, kept: Served, single: Served) {
+        self.runs.entry(data_path).or_default().push(Run { bulk, kept, single });
     }
 
-    fn median(&self, way: Way, of: fn(&Run) -> f64) -> f64 {
-        let values: Vec<f64> = self.runs[&way].iter().map(of).collect();
+    fn median(&self, data_path: DataPath, of: fn(&Run) -> f64) -> f64 {
+        let values: Vec<f64> = self.runs[&data_path].iter().map(of).collect();
         percentile(&values, 50.0)
     }
 
@@ -46,10 +46,10 @@ impl Series {
             "p99 ms",
         ]);
         table.column_iter_mut().skip(1).for_each(|c| c.set_cell_alignment(CellAlignment::Right));
-        for &way in self.runs.keys() {
-            let middle = |of| self.median(way, of);
+        for &data_path in self.runs.keys() {
+            let middle = |of| self.median(data_path, of);
             table.add_row([
-                way.to_string(),
+                data_path.to_string(),
                 format!("{:.2}", middle(|run| run.bulk.gigabits_per_second)),
                 format!("{:.2}", middle(|run| run.bulk.cpu_seconds_per_gigabyte())),
                 format!("{:.0}", middle(|run| run.kept.per_second)),
@@ -66,26 +66,32 @@ impl Series {
     pub(super) fn figures(&self) -> Vec<Figure> {
         // Compute the ratio per round, because a temporary slowdown of the machine affects both
         // paths.
-        let ratio = |name, of: fn(&Run) -> f64, way, to, least| {
-            let rounds = self.runs[&way].iter().zip(&self.runs[&to]);
-            let ratios: Vec<f64> = rounds.map(|(way, to)| of(way) / of(to)).collect();
+        let ratio = |name, of: fn(&Run) -> f64, data_path, to, min| {
+            let rounds = self.runs[&data_path].iter().zip(&self.runs[&to]);
+            let ratios: Vec<f64> = rounds.map(|(data_path, to)| of(data_path) / of(to)).collect();
             let value = percentile(&ratios, 50.0);
-            Figure { name, value, unit: "x", target: Target::AtLeast(least) }
+            Figure { name, value, unit: "x", target: Target::AtLeast(min) }
         };
         let bulk: fn(&Run) -> f64 = |run| run.bulk.gigabits_per_second;
         let kept: fn(&Run) -> f64 = |run| run.kept.per_second;
         let single: fn(&Run) -> f64 = |run| run.single.per_second;
-        let (vip, ingress) = (Way::Vip, Way::Ingress);
+        let (vip, ingress) = (DataPath::Vip, DataPath::Ingress);
         vec![
-            ratio("vip_throughput_of_direct", bulk, vip, Way::Direct, 0.98),
-            ratio("ingress_throughput_of_direct", bulk, ingress, Way::Direct, 0.9),
-            ratio("ingress_throughput_of_routed", bulk, ingress, Way::Routed, 0.8),
-            ratio("ingress_throughput_of_haproxy", bulk, ingress, Way::Haproxy, 1.0),
-            ratio("ingress_throughput_of_docker_proxy", bulk, ingress, Way::DockerProxy, 1.0),
-            ratio("ingress_requests_of_haproxy", kept, ingress, Way::Haproxy, 1.0),
-            ratio("ingress_requests_of_docker_proxy", kept, ingress, Way::DockerProxy, 1.0),
-            ratio("ingress_connections_of_haproxy", single, ingress, Way::Haproxy, 1.0),
-            ratio("ingress_connections_of_docker_proxy", single, ingress, Way::DockerProxy, 1.0),
+            ratio("vip_throughput_of_direct", bulk, vip, DataPath::Direct, 0.98),
+            ratio("ingress_throughput_of_direct", bulk, ingress, DataPath::Direct, 0.9),
+            ratio("ingress_throughput_of_routed", bulk, ingress, DataPath::Routed, 0.8),
+            ratio("ingress_throughput_of_haproxy", bulk, ingress, DataPath::Haproxy, 1.0),
+            ratio("ingress_throughput_of_docker_proxy", bulk, ingress, DataPath::DockerProxy, 1.0),
+            ratio("ingress_requests_of_haproxy", kept, ingress, DataPath::Haproxy, 1.0),
+            ratio("ingress_requests_of_docker_proxy", kept, ingress, DataPath::DockerProxy, 1.0),
+            ratio("ingress_connections_of_haproxy", single, ingress, DataPath::Haproxy, 1.0),
+            ratio(
+                "ingress_connections_of_docker_proxy",
+                single,
+                ingress,
+                DataPath::DockerProxy,
+                1.0,
+            ),
         ]
     }
 }

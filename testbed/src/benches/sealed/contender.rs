@@ -31,7 +31,7 @@ pub(crate) enum Contender {
 impl Contender {
     /// Returns whether the data path stays up between measurements, because its idle cost is
     /// negligible.
-    pub(crate) fn stands(self) -> bool {
+    pub(crate) fn stays_up(self) -> bool {
         matches!(self, Self::Raw | Self::Vxlan | Self::Plain | Self::Sealed)
     }
 }

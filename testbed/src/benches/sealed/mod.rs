@@ -32,7 +32,7 @@ pub(crate) struct Options {
     only: Vec<Contender>,
     /// Use only these link types
     #[arg(long, value_delimiter = ',', value_enum)]
-    wire: Vec<Cable>,
+    wire: Vec<LinkType>,
     /// Run only these workloads
     #[arg(long, value_delimiter = ',', value_enum)]
     load: Vec<Workload>,
@@ -58,7 +58,7 @@ are subtracted. The figure covers both hosts, iperf3 and the kernel.
 To work on one data path: --only sealed,vxlan --wire segmenting --load tcp1 --rounds 3";
 
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd, ValueEnum)]
-pub(crate) enum Cable {
+pub(crate) enum LinkType {
     Segmenting,
     Veth,
 }
@@ -73,7 +73,7 @@ pub(crate) enum Workload {
     Ping,
 }
 
-impl fmt::Display for Cable {
+impl fmt::Display for LinkType {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Segmenting => "segmenting link",
@@ -119,7 +119,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let (rounds, seconds) = if options.quick { (1, 1) } else { (options.rounds, options.seconds) };
     let rows = chosen(&options.only);
     let loads = chosen(&options.load);
-    let wires = if options.quick { vec![Cable::Segmenting] } else { chosen(&options.wire) };
+    let wires = if options.quick { vec![LinkType::Segmenting] } else { chosen(&options.wire) };
 
     let mut summary = Summary::default();
     for &wire in &wires {
@@ -127,7 +127,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
             "\n{wire}: {rounds} rounds of {seconds} s, congestion control {CONGESTION_CONTROL}"
         );
         println!("compared with: {}", versions()?);
-        let field = Field { wire, seconds, loads: &loads };
+        let field = LinkBench { wire, seconds, loads: &loads };
         summary.add(wire, field.measure(rounds, &rows)?);
         print!("{}", summary.table(wire));
     }
@@ -146,33 +146,34 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
 }
 
 /// Returns the selected values sorted and deduplicated, or all values if none was selected.
-fn chosen<T: ValueEnum + Copy + Ord>(asked: &[T]) -> Vec<T> {
-    let mut chosen = if asked.is_empty() { T::value_variants().to_vec() } else { asked.to_vec() };
+fn chosen<T: ValueEnum + Copy + Ord>(selected: &[T]) -> Vec<T> {
+    let mut chosen =
+        if selected.is_empty() { T::value_variants().to_vec() } else { selected.to_vec() };
     chosen.sort_unstable();
     chosen.dedup();
     chosen
 }
 
 /// The benchmark settings for one link type.
-struct Field<'a> {
-    wire: Cable,
+struct LinkBench<'a> {
+    wire: LinkType,
     seconds: u32,
     loads: &'a [Workload],
 }
 
-impl Field<'_> {
+impl LinkBench<'_> {
     fn measure(&self, rounds: u32, rows: &[Contender]) -> anyhow::Result<Series> {
         let wire = match self.wire {
-            Cable::Segmenting => Wire::Segmenting,
-            Cable::Veth => Wire::Plain,
+            LinkType::Segmenting => Wire::Segmenting,
+            LinkType::Veth => Wire::Plain,
         };
         let underlay = Underlay::build(wire, rows)?;
         let mut series = Series::default();
         let mut standing = BTreeMap::new();
-        for &row in rows.iter().filter(|row| row.stands()) {
+        for &row in rows.iter().filter(|row| row.stays_up()) {
             match underlay.start(row) {
                 Ok(ends) => drop(standing.insert(row, ends)),
-                Err(error) => series.give_up(row, &error),
+                Err(error) => series.mark_failed(row, &error),
             }
         }
         for round in 0..rounds {
@@ -195,18 +196,18 @@ impl Field<'_> {
                     };
                     let ends = started.as_ref().or_else(|| standing.get(&row));
                     let ends = ends.with_context(|| format!("{row} is not running"))?;
-                    if round == 0 && self.wire == Cable::Segmenting {
-                        prove_segments(underlay.lab(row), row, ends)?;
+                    if round == 0 && self.wire == LinkType::Segmenting {
+                        check_segmentation(underlay.lab(row), row, ends)?;
                     }
                     for &load in self.loads {
-                        let sample = self.turn(row, ends, load, idle)?;
+                        let sample = self.measure_once(row, ends, load, idle)?;
                         series.add(row, load, ends.mtu_bytes, sample);
                     }
                     Ok(())
                 };
                 // A data path that fails loses its row, and the benchmark continues.
                 if let Err(error) = turns() {
-                    series.give_up(row, &error);
+                    series.mark_failed(row, &error);
                 }
             }
         }
@@ -215,7 +216,7 @@ impl Field<'_> {
     }
 
     #[expect(clippy::print_stdout, reason = "benchmarks print their results")]
-    fn turn(
+    fn measure_once(
         &self,
         row: Contender,
         ends: &Ends,
@@ -261,7 +262,7 @@ impl Field<'_> {
 /// Checks that no packet larger than the MTU crosses the link while `row` carries TCP.
 ///
 /// A capture on the sender's interface sees the packets as the kernel passes them to the link.
-fn prove_segments(lab: &Lab, row: Contender, ends: &Ends) -> anyhow::Result<()> {
+fn check_segmentation(lab: &Lab, row: Contender, ends: &Ends) -> anyhow::Result<()> {
     let host = lab.host(1);
     let link = host.sh("cat /sys/class/net/eth0/address")?;
     let filter = format!("ether src {link} and greater {}", ETHERNET_HEADER_BYTES + MTU_BYTES + 1);

@@ -9,7 +9,7 @@ use weft_testbed::{
     report::{Figure, Target, percentile},
 };
 
-use super::{Cable, Contender, Workload};
+use super::{Contender, LinkType, Workload};
 use crate::benches::chart::{self, Bar};
 
 /// One measurement of one workload.
@@ -56,7 +56,7 @@ impl Series {
 
     /// Records that a data path failed, and excludes it from later rounds.
     #[expect(clippy::print_stdout, reason = "benchmarks print their results")]
-    pub(super) fn give_up(&mut self, row: Contender, error: &anyhow::Error) {
+    pub(super) fn mark_failed(&mut self, row: Contender, error: &anyhow::Error) {
         println!("  {row:<14} skipped: {error:#}");
         self.missing.insert(row, format!("{error:#}"));
     }
@@ -67,11 +67,11 @@ impl Series {
         Some(median(runs, |run| run.rate))
     }
 
-    fn panel(&self, wire: Cable, load: Workload) -> chart::Panel {
+    fn panel(&self, wire: LinkType, load: Workload) -> chart::Panel {
         let rows = self.runs.get(&load).into_iter().flat_map(BTreeMap::keys);
         let bar = |&row: &Contender| {
-            let (label, ours) = (row.to_string(), row == Contender::Sealed);
-            Some(Bar { label, value: self.rate(load, row)?, ours })
+            let (label, highlighted) = (row.to_string(), row == Contender::Sealed);
+            Some(Bar { label, value: self.rate(load, row)?, highlighted })
         };
         let bars = rows.filter_map(bar).collect();
         chart::Panel { title: format!("{load}, {wire}"), unit: unit(load), bars }
@@ -124,16 +124,16 @@ impl Series {
 /// The measurements on all link types.
 #[derive(Debug, Default)]
 pub(super) struct Summary {
-    wires: BTreeMap<Cable, Series>,
+    wires: BTreeMap<LinkType, Series>,
 }
 
 impl Summary {
-    pub(super) fn add(&mut self, wire: Cable, series: Series) {
+    pub(super) fn add(&mut self, wire: LinkType, series: Series) {
         self.wires.insert(wire, series);
     }
 
     /// Formats the medians for one link type, with one table per workload.
-    pub(super) fn table(&self, wire: Cable) -> String {
+    pub(super) fn table(&self, wire: LinkType) -> String {
         let Some(series) = self.wires.get(&wire) else { return String::new() };
         let mut text = String::new();
         for &load in series.runs.keys() {
@@ -168,7 +168,7 @@ impl Summary {
 
     /// Returns the measured results that have a target. All targets apply to the segmenting link.
     pub(super) fn figures(&self) -> Vec<Figure> {
-        let Some(series) = self.wires.get(&Cable::Segmenting) else { return Vec::new() };
+        let Some(series) = self.wires.get(&LinkType::Segmenting) else { return Vec::new() };
         let figure = |&(name, load, others, target): &Goal| {
             let best = others.iter().filter_map(|&row| series.rate(load, row));
             let best = best.max_by(f64::total_cmp)?;
@@ -179,7 +179,7 @@ impl Summary {
     }
 
     fn panels(&self) -> Vec<chart::Panel> {
-        let panels = |(&wire, series): (&Cable, &Series)| {
+        let panels = |(&wire, series): (&LinkType, &Series)| {
             series.runs.keys().map(|&load| series.panel(wire, load)).collect::<Vec<_>>()
         };
         self.wires.iter().flat_map(panels).collect()
@@ -239,7 +239,7 @@ mod tests {
             }
         }
         let mut summary = Summary::default();
-        summary.add(Cable::Segmenting, series);
+        summary.add(LinkType::Segmenting, series);
         let figures: Vec<String> = summary.figures().iter().map(Figure::to_string).collect();
         assert_eq!(figures, ["RESULT sealed_tcp1_of_wireguard 10.000 x target >= 2.8 met"]);
     }

@@ -1,4 +1,4 @@
-// The flow cache's two programs. mod.rs says what they are for; `make bpf` makes program.o of this.
+// The flow cache's two tc programs. See mod.rs for the design. Run `make bpf` to rebuild program.o.
 
 #include <stdbool.h>
 #include <stddef.h>
@@ -15,28 +15,28 @@
 #include <bpf/bpf_endian.h>
 #include <bpf/bpf_helpers.h>
 
-// A test compares it with this file.
+// The SHA-256 digest of this file. A test uses it to detect an outdated program.o.
 const char source_digest[] SEC("source") = SOURCE_DIGEST;
 
-// How long what the slow path did to a packet is done to the next ones.
+// How long a cache entry is valid before a packet must take the slow path again.
 #define LIFETIME_NS 100000000
-// So many packets of a flow must have been forwarded alike, without a pause, before it is cached.
+// A flow is cached after the slow path has forwarded this many packets identically, without a pause.
 #define THRESHOLD 32
-// On to other filters and the slow path.
+// The verdict that passes a packet on to other filters and the slow path.
 #define PASS TC_ACT_UNSPEC
 
 enum { SOURCE, DESTINATION };
 
 // One direction of a connection on one link.
 struct flow {
-	__be32 ip[2][4]; // IPv4 has the first word
+	__be32 ip[2][4]; // IPv4 uses only the first word
 	__be16 port[2];
 	__u32 link;
 	__u32 protocol;
 	__u32 is_v6;
 } __attribute__((aligned(8)));
 
-// What else the slow path reads or changes.
+// The per-hop header fields that the slow path reads or rewrites.
 struct hop {
 	__u16 macs[ETH_ALEN];
 	__u32 ttl;
@@ -49,35 +49,35 @@ struct headers {
 
 struct packet {
 	struct headers headers;
-	__u32 size; // bytes from the IP header on; of each segment, if it is yet to be cut
+	__u32 size; // IP packet size in bytes; for a GSO packet, the size of each segment
 	bool begins_or_ends;
 };
 
-// The headers of an entry never change: it is replaced.
+// A cache entry. Its headers are immutable: a change replaces the whole entry.
 struct entry {
 	struct headers in, out;
 	__u64 expires;
-	__u32 largest; // size that has passed: a larger one may be too large for the next link
-	__u32 packets; // that the slow path has forwarded alike, up to THRESHOLD
+	__u32 largest; // largest size forwarded; larger packets may exceed the egress MTU
+	__u32 packets; // packets forwarded identically by the slow path, up to THRESHOLD
 };
 
-// The packet that a processor has on the slow path.
+// The packet that this CPU is currently passing through the slow path.
 struct pending {
 	struct __sk_buff *skb;
 	struct packet packet;
 };
 
-// counters.rs has these two as well.
+// The key and value of the `frontends` map. Keep their layout in sync with counters.rs.
 struct frontend {
 	__be32 ip[4];
-	__be16 port; // 0 for every port
+	__be16 port; // 0 for an all-ports frontend
 	__u8 protocol;
 	__u8 is_v6;
 };
 struct traffic {
 	struct {
 		__u64 packets, bytes;
-	} as[2]; // SOURCE, of answers; DESTINATION, of requests
+	} as[2]; // SOURCE counts replies, DESTINATION counts requests
 };
 
 #define MAP(name, kind, key_type, value_type, entries, flags) \
@@ -109,8 +109,8 @@ static __always_inline __u32 ip_header_size(bool is_v6)
 	return is_v6 ? sizeof(struct ipv6hdr) : sizeof(struct iphdr);
 }
 
-// Reads unicast TCP and UDP without VLAN tag, IP options, extension headers or fragments. Nor with a wrong
-// version or length: nftables finds no port in those, so they could teach a way past a policy.
+// Parses unicast TCP and UDP packets without VLAN tags, IP options, extension headers or fragments.
+// Rejects a wrong IP version or length: port rules miss such packets, so caching could bypass a policy.
 static __always_inline bool parse(struct __sk_buff *skb, struct packet *packet)
 {
 	struct flow *flow = &packet->headers.flow;
@@ -119,7 +119,7 @@ static __always_inline bool parse(struct __sk_buff *skb, struct packet *packet)
 	if (skb->vlan_present || (!is_v6 && skb->protocol != bpf_htons(ETH_P_IP)))
 		return false;
 
-	// A network card may have left the headers behind a tunnel's in a page.
+	// After decapsulation, the inner headers may still be in a non-linear page.
 	__u32 wanted = ETH_HLEN + ip_header_size(is_v6) + sizeof(struct tcphdr);
 	if ((void *)(long)skb->data + wanted > (void *)(long)skb->data_end)
 		bpf_skb_pull_data(skb, wanted < skb->len ? wanted : skb->len);
@@ -170,7 +170,7 @@ static __always_inline bool parse(struct __sk_buff *skb, struct packet *packet)
 	return !is_multicast;
 }
 
-// Counts a packet for the frontend that is one `side` of its flow, if there is one.
+// Counts a packet for the frontend at the given `side` of its flow, if there is one.
 static __always_inline void count(struct __sk_buff *skb, const struct flow *flow, int side)
 {
 	struct frontend key = { .port = flow->port[side], .protocol = flow->protocol, .is_v6 = flow->is_v6 };
@@ -186,7 +186,7 @@ static __always_inline void count(struct __sk_buff *skb, const struct flow *flow
 	}
 }
 
-// What a checksum changes by when words do (RFC 1624).
+// Returns the checksum delta for replacing the words `from` with `to` (RFC 1624).
 static __always_inline __u32 checksum_difference(const __be32 *from, const __be32 *to, int words)
 {
 	__u64 sum = 0;
@@ -197,10 +197,10 @@ static __always_inline __u32 checksum_difference(const __be32 *from, const __be3
 	return (sum >> 32) + sum;
 }
 
-// Gives a packet that has the headers `in` those of `out`. Not 0 if there is no memory for it.
+// Rewrites a packet's headers from `in` to `out`. Returns non-zero on failure, such as lack of memory.
 //
-// A card's sum over the whole packet (CHECKSUM_COMPLETE) stays right: a field and the checksum that
-// covers it cancel out, and the helpers are told of the rest.
+// The NIC's whole-packet checksum (CHECKSUM_COMPLETE) stays valid. A changed field and the checksum
+// that covers it cancel out, and helper flags account for the other changes.
 static __always_inline long rewrite(struct __sk_buff *skb, const struct headers *in, const struct headers *out)
 {
 	const struct flow *from = &in->flow, *to = &out->flow;
@@ -241,13 +241,13 @@ static __always_inline long rewrite(struct __sk_buff *skb, const struct headers 
 	return failed;
 }
 
-// Finds the headers with which a packet shall leave, if it may skip the slow path.
+// Looks up a packet's egress headers. Returns false if the packet must take the slow path.
 static __always_inline bool look_up(const struct packet *packet, struct headers *out)
 {
 	struct entry *entry = packet->begins_or_ends ? NULL : bpf_map_lookup_elem(&flows, &packet->headers.flow);
 	if (!entry)
 		return false;
-	// An LRU map reuses an entry's memory at once: first copy, then see that it is still this flow's.
+	// An LRU map reuses evicted entries immediately, so copy first and then check the entry's flow.
 	*out = entry->out;
 	asm volatile("" ::: "memory");
 	return SAME(entry->in, packet->headers) && entry->packets >= THRESHOLD &&
@@ -260,7 +260,7 @@ static __always_inline struct pending *pending_here(void)
 	return bpf_map_lookup_elem(&pending, &only);
 }
 
-// Where packets come in: forwards one as its predecessor was, or notes it for `weft_learn`.
+// Ingress hook: forwards a packet from the cache, or records it for `weft_learn`.
 SEC("classifier")
 int weft_forward(struct __sk_buff *skb)
 {
@@ -292,8 +292,8 @@ int weft_forward(struct __sk_buff *skb)
 	return bpf_redirect(out->flow.link, 0);
 }
 
-// Forgets both directions: connection tracking shall see how a connection ends, and the next one of
-// the same ports may have another backend.
+// Deletes the entries of both directions. Conntrack must see the connection close, and a new
+// connection with the same ports may get another backend.
 static __always_inline void forget(const struct flow *in, const struct flow *out)
 {
 	struct flow back = *out;
@@ -306,15 +306,15 @@ static __always_inline void forget(const struct flow *in, const struct flow *out
 	bpf_map_delete_elem(&flows, &back);
 }
 
-// Where packets go out: takes note of what the slow path has made of one.
+// Egress hook: records how the slow path rewrote and forwarded the pending packet.
 SEC("classifier")
 int weft_learn(struct __sk_buff *skb)
 {
 	struct pending *slow = pending_here();
 	if (!slow)
 		return PASS;
-	// Of a flooded frame a copy leaves first. What the gateway itself sends has come by no link, but may
-	// be in the memory of a packet that was dropped.
+	// Skip flooded frames, whose clone leaves first. Also skip the gateway's own packets, which have no
+	// ingress link but may reuse the sk_buff of a dropped packet.
 	bool is_pending = slow->skb == skb && skb->ingress_ifindex;
 	slow->skb = NULL;
 	struct packet packet = {};

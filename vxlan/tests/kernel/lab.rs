@@ -20,9 +20,9 @@ use weft_vxlan::{
     Table, Transport, Uplink, namespace_name,
 };
 
-pub(crate) use crate::room::{at, attempt, eventually, eventually_within, run};
+pub(crate) use crate::isolation::{at, attempt, eventually, eventually_within, run};
 use crate::{
-    room::{self, in_room},
+    isolation::{self, in_room},
     tunnels::{self, LabTunnel},
 };
 
@@ -67,7 +67,7 @@ impl Underlay {
 impl Lab {
     /// Creates an empty network namespace, mounted under the lab's directory.
     pub(crate) fn namespace(&self, name: &str) -> Namespace {
-        room::namespace(&self.dir, name)
+        isolation::namespace(&self.dir, name)
     }
 
     /// Destroys a namespace, like a container exit.

@@ -9,8 +9,8 @@
 )]
 
 mod capture;
+mod isolation;
 mod lab;
-mod room;
 mod stream;
 mod tunnels;
 

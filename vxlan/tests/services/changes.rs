@@ -13,7 +13,7 @@ use weft_model::{Protocol, Spread};
 
 use crate::{
     lab::{Lab, Service, VIPS, eventually, in_lab, net, run},
-    talk::{Conversation, PATIENCE, Sender, Silence, ask, ask_often, serve},
+    traffic::{Conversation, PATIENCE, Sender, Silence, ask, ask_often, serve},
 };
 
 #[test]

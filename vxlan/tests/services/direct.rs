@@ -4,7 +4,7 @@ use weft_model::Protocol;
 
 use crate::{
     lab::{Service, VIPS, eventually, in_lab, ips, mac, run},
-    talk::{Answer, Conversation, Sender, ask, ask_often, serve},
+    traffic::{Answer, Conversation, Sender, ask, ask_often, serve},
 };
 
 #[test]

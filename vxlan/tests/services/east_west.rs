@@ -4,7 +4,7 @@ use weft_model::{Protocol, Spread};
 
 use crate::{
     lab::{Service, VIPS, in_lab, ips, run},
-    talk::{Answer, Sender, Silence, ask, ask_often, serve},
+    traffic::{Answer, Sender, Silence, ask, ask_often, serve},
 };
 
 const PROTOCOLS: [Protocol; 2] = [Protocol::Tcp, Protocol::Udp];

@@ -7,7 +7,7 @@ use weft_vxlan::Namespace;
 use crate::{
     lab::{Host, Service, VIPS, eventually, in_lab, mac, net, run},
     site::{PublishedPort, addresses, on_site},
-    talk::{Conversation, Sender, Silence, serve, throw_fragments},
+    traffic::{Conversation, Sender, Silence, serve, throw_fragments},
 };
 
 #[test]

@@ -14,7 +14,7 @@ use weft_vxlan::Namespace;
 use crate::{
     lab::{GATEWAYS, attempt, eventually, run},
     site::{CLIENT, PublishedPort, addresses, on_site},
-    talk::{Answer, Conversation, Failed, Silence, ask, ask_often},
+    traffic::{Answer, Conversation, Failed, Silence, ask, ask_often},
 };
 
 const PORT: u16 = 8080;

@@ -21,10 +21,10 @@ use weft_vxlan::{
 };
 
 /// The isolation helpers of the kernel tests.
-#[path = "../kernel/room.rs"]
-mod room;
+#[path = "../kernel/isolation.rs"]
+mod isolation;
 
-pub(crate) use room::{at, attempt, eventually, in_room, namespace, run};
+pub(crate) use isolation::{at, attempt, eventually, in_room, namespace, run};
 
 /// Two directly connected hosts that share one network.
 ///

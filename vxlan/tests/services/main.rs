@@ -10,7 +10,7 @@
 
 mod lab;
 mod site;
-mod talk;
+mod traffic;
 
 mod changes;
 mod direct;

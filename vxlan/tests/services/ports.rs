@@ -13,7 +13,7 @@ use weft_vxlan::Namespace;
 use crate::{
     lab::{eventually, run},
     site::{PublishedPort, addresses, on_site},
-    talk::{Failed, Sender, ask},
+    traffic::{Failed, Sender, ask},
 };
 
 const PORT: u16 = 8080;

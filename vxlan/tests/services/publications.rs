@@ -10,7 +10,7 @@ use weft_model::{Protocol, Source};
 use crate::{
     lab::{GATEWAYS, eventually, ips, mac, run},
     site::{CLIENT, PublishedPort, addresses, on_site},
-    talk::{Conversation, Sender, Silence, ask, ask_often},
+    traffic::{Conversation, Sender, Silence, ask, ask_often},
 };
 
 const PORT: u16 = 8080;

@@ -6,7 +6,7 @@ use weft_vxlan::Namespace;
 
 use crate::{
     lab::{Lab, Service, VIPS, eventually, in_lab, run},
-    talk::{Conversation, ask, ask_often, serve},
+    traffic::{Conversation, ask, ask_often, serve},
 };
 
 /// Waits until host 1 counts another repair, and returns how long that took.

@@ -25,7 +25,7 @@ use crate::{
         GATEWAYS, at, endpoint, eventually, in_room, ips, mac, namespace, net, node, room_builder,
         run, spec, vtep,
     },
-    talk::serve,
+    traffic::serve,
 };
 
 /// Three hosts on one network, each running the container with its number, and an external client.

@@ -12,8 +12,8 @@ use std::{
 use weft_desired::{HostPort, HostPublish, Owner, Taken};
 
 use super::{
-    holder::{Attempt, attempt},
     owner::{self, PortUse},
+    reservation::{Attempt, attempt},
 };
 
 /// The host ports that other processes have used recently.

@@ -2,9 +2,9 @@
 //! by DNAT or by a proxy.
 
 mod claims;
-mod holder;
 mod owner;
 mod proxy;
+mod reservation;
 mod table;
 
 use std::{collections::BTreeSet, io, mem, net::IpAddr};
@@ -13,9 +13,9 @@ use nix::ifaddrs::getifaddrs;
 use weft_desired::{HostPort, HostPublish};
 use weft_model::{Chain, Protocol};
 
-pub use self::holder::HostPorts;
-pub(crate) use self::{claims::Claims, holder::Held, proxy::Proxies, table::Ranges};
-use self::{holder::Holder, table::Ports};
+pub use self::reservation::HostPorts;
+pub(crate) use self::{claims::Claims, proxy::Proxies, reservation::Held, table::Ranges};
+use self::{reservation::Holder, table::Ports};
 use crate::{
     Namespace,
     services::conntrack::{self, Connection},

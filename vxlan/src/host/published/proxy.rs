@@ -25,7 +25,7 @@ use weft_desired::{HostPort, HostPublish};
 
 use super::{
     claims::{Claims, Tried},
-    holder::{Held, address_of},
+    reservation::{Held, address_of},
 };
 use crate::sys::namespace::{Namespace, NamespaceError};
 

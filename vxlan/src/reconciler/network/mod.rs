@@ -2,9 +2,9 @@
 
 mod balancing;
 mod caching;
+mod discovery;
 mod endpoints;
 mod policy;
-mod present;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,8 +12,8 @@ use ipnet::IpNet;
 use weft_desired::NetworkBalance;
 use weft_model::{Chain, EndpointId, NetworkId};
 
-use self::present::is_macvlan;
-pub(crate) use self::present::{
+use self::discovery::is_macvlan;
+pub(crate) use self::discovery::{
     found_ports, leftovers, present_endpoints, present_networks, present_vnis,
 };
 use crate::{

@@ -48,7 +48,8 @@ impl Up {
         );
         let is_member = self.node.state_dir.join("identity").is_dir();
         match (is_member, self.token_file) {
-            (true, _) => writeln!(out, "This host is already in a cluster.")?,
+            // The released Ansible role matches "in a cluster already".
+            (true, _) => writeln!(out, "This host is in a cluster already.")?,
             (false, Some(file)) => Join::with_token_file(file, self.node).join(out).await?,
             (false, None) => Init::new(self.node).create(out)?,
         }

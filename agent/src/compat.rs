@@ -19,7 +19,10 @@ pub(crate) mod root {
 }
 
 pub(crate) mod api {
-    pub use crate::server::{Api, SocketError, bind, router};
+    pub use crate::{
+        host::socket::{SocketError, bind},
+        server::{Api, router},
+    };
 }
 
 pub(crate) mod engines {

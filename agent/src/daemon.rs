@@ -40,10 +40,11 @@ use crate::{
     control::{self, Inputs, Outputs},
     engines::docker::{Docker, peer_findings},
     host::{
-        advertise::Advertise, logging, restart, state_dir::StateLock, underlay, underlay_address,
+        advertise::Advertise, logging, restart, socket, state_dir::StateLock, underlay,
+        underlay_address,
     },
     observe::{diagnosis::Diagnosis, events, status::Report},
-    server::{self, Api},
+    server::Api,
 };
 
 /// Runs the agent until it receives SIGTERM or SIGINT.
@@ -67,7 +68,7 @@ async fn serve(config: Config) -> anyhow::Result<Exit> {
     let identity = Identity::load(&config.state_dir)?;
     // Take the lock and the socket first, so that a second agent fails before it changes anything.
     let _lock = StateLock::take(&config.state_dir)?;
-    let socket = server::bind(&config.socket, config.socket_group.as_deref()).await?;
+    let socket = socket::bind(&config.socket, config.socket_group.as_deref()).await?;
     let host = Namespace::current()?;
     let missing: Vec<_> = probe().iter().map(ToString::to_string).collect();
     anyhow::ensure!(

@@ -11,9 +11,6 @@ pub(crate) mod openapi;
 mod policies;
 mod routes;
 mod services;
-mod socket;
-
-pub use socket::{SocketError, bind};
 
 use std::{collections::BTreeSet, sync::Arc};
 

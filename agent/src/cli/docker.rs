@@ -5,7 +5,7 @@ use tokio::{io, net::UnixStream};
 use tokio_util::task::TaskTracker;
 
 use super::{Client, docker_setup::Setup, network::Create, output::Output};
-use crate::server;
+use crate::host::socket;
 
 /// Manage the Docker integration
 #[derive(Args, Debug)]
@@ -59,7 +59,7 @@ struct Relay {
 impl Relay {
     /// Forwards connections until the process exits.
     async fn run(self) -> anyhow::Result<()> {
-        let listener = server::bind(&self.listen, None).await?;
+        let listener = socket::bind(&self.listen, None).await?;
         let tracker = TaskTracker::new();
         loop {
             let (mut from, _) = listener.accept().await?;

@@ -11,6 +11,7 @@ pub mod logging;
 pub mod orphans;
 pub mod restart;
 pub mod sandbox;
+pub mod socket;
 pub mod state_dir;
 pub mod underlay;
 pub mod underlay_address;

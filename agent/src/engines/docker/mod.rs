@@ -52,7 +52,7 @@ use crate::{
     control::{Control, Snapshots},
     dns::Listeners,
     health::EngineContainers,
-    server::{self, SocketError},
+    host::socket::{self, SocketError},
 };
 use weft_control::refusal::{Refusal, RefusalKind};
 
@@ -172,7 +172,7 @@ impl Docker {
         let handle = Handle { driver: Arc::clone(&driver) };
         let (stop_calls, calls) = (stop.child_token(), TaskTracker::new());
         for (socket, scope) in [(&local, Scope::Local), (&places.swarm_socket, Scope::Swarm)] {
-            let listener = server::bind(socket, None)
+            let listener = socket::bind(socket, None)
                 .await
                 .map_err(|source| StartError::Socket { socket: socket.clone(), source })?;
             let router = plugin::router(Arc::clone(&driver), scope);

@@ -1,3 +1,5 @@
+//! Binds the Unix sockets of the API and the Docker plugin.
+
 use std::{
     fs, io,
     os::unix::fs::PermissionsExt,

@@ -7,7 +7,7 @@ use weft_model::{
 };
 
 use crate::api::types::{PortRequest, Vip};
-use weft_control::limits::{MOST_PORTS, too_many_ports};
+use weft_control::limits::{MAX_PORTS, too_many_ports};
 
 /// Parses `PORT[:TARGET][/PROTOCOL]`, which maps a VIP port to a backend port.
 pub(super) fn service_port(text: &str) -> Result<ServicePort, String> {
@@ -85,7 +85,7 @@ pub(super) fn port_requests(text: &str) -> Result<Vec<PortRequest>, String> {
         Some(before) => host_part(before)?,
     };
     let count = container.len();
-    if count > MOST_PORTS {
+    if count > MAX_PORTS {
         return Err(too_many_ports(count));
     }
     let requests = container.enumerate().map(|(nth, container_port)| {

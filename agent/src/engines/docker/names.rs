@@ -10,7 +10,7 @@ use super::{
 };
 use crate::engines::naming::Names;
 use weft_control::{
-    limits::{MOST, label_bytes},
+    limits::{MAX_FIELD_BYTES, label_bytes},
     request::Description,
 };
 
@@ -53,7 +53,7 @@ pub(super) fn description(
         length += alias.as_str().len();
         let known = alias.as_str() == name.as_str() || aliases.contains(&alias) || text == id;
         // Drop the last aliases if the total exceeds the record size limit.
-        if !known && length <= MOST {
+        if !known && length <= MAX_FIELD_BYTES {
             aliases.push(alias);
         }
     }
@@ -103,13 +103,13 @@ pub(super) fn trim_labels(mut labels: Labels) -> Labels {
     let is_of_service = |key: &str| SERVICE_LABELS.contains(&key);
     let is_discovery_label =
         |key: &str| ["weft.", "prometheus.io/"].iter().any(|own| key.starts_with(own));
-    if label_bytes(&labels) > MOST {
+    if label_bytes(&labels) > MAX_FIELD_BYTES {
         labels.retain(|key, _| is_of_service(key) || is_discovery_label(key));
     }
-    if label_bytes(&labels) > MOST {
+    if label_bytes(&labels) > MAX_FIELD_BYTES {
         labels.retain(|key, _| is_of_service(key));
     }
-    if label_bytes(&labels) > MOST { Labels::new() } else { labels }
+    if label_bytes(&labels) > MAX_FIELD_BYTES { Labels::new() } else { labels }
 }
 
 #[cfg(test)]
@@ -212,7 +212,9 @@ mod tests {
             }},
             "NetworkSettings": {"Networks": {"app": {"EndpointID": "aa", "Aliases": aliases}}},
         }));
-        assert!(texts(&found.aliases).iter().map(|alias| alias.len()).sum::<usize>() <= MOST);
+        assert!(
+            texts(&found.aliases).iter().map(|alias| alias.len()).sum::<usize>() <= MAX_FIELD_BYTES
+        );
         assert!(found.aliases.len() > 100);
         let kept: Vec<_> = found.labels.keys().map(String::as_str).collect();
         assert_eq!(kept, ["com.docker.compose.service", "prometheus.io/scrape", "weft.port"]);

@@ -6,7 +6,7 @@ use time::OffsetDateTime;
 use weft_control::{
     Snapshot,
     cluster::Cluster,
-    projection::{LEAST_UNDERLAY_MTU, gateway_ips},
+    projection::{MIN_UNDERLAY_MTU, gateway_ips},
     state::Orphan,
 };
 use weft_gossip::quic::{FailureReason, LastFailure};
@@ -280,13 +280,13 @@ fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
                 ),
             ));
         }
-        if node.underlay_mtu < LEAST_UNDERLAY_MTU {
+        if node.underlay_mtu < MIN_UNDERLAY_MTU {
             all.push(found(
                 FindingId::NodeMtu,
                 &subject,
                 format!(
                     "node {} has an underlay MTU of {} bytes, but networks need at least \
-                     {LEAST_UNDERLAY_MTU}",
+                     {MIN_UNDERLAY_MTU}",
                     node.name, node.underlay_mtu
                 ),
                 "raise the MTU of that node's underlay interface; until then, large packets \

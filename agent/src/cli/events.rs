@@ -48,5 +48,12 @@ impl Events {
 }
 
 fn row(event: &Event) -> [String; 4] {
-    [event.time.clone(), event.kind.clone(), event.subject.clone(), event.state.clone()]
+    // The JSON values are released and cannot change, so only the table uses the usual terms.
+    let state = match event.state.as_str() {
+        "not heard" => "unreachable",
+        "there" => "available",
+        "over" => "resolved",
+        state => state,
+    };
+    [event.time.clone(), event.kind.clone(), event.subject.clone(), state.to_owned()]
 }

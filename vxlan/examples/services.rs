@@ -65,14 +65,14 @@ async fn measure(dir: &Path) -> Outcome<()> {
         let changes = site.change(&mut balance, count / 2).await?;
         let each = (processor_time()? - spent) / changes.len() as u32;
 
-        let mut news = Vec::new();
+        let mut additions = Vec::new();
         for round in 0..21 {
             for frontend in frontends(50_000 + round) {
                 balance.frontends.insert(frontend, pool(50_000));
             }
-            news.push(site.apply(&balance).await?);
+            additions.push(site.apply(&balance).await?);
         }
-        news.sort();
+        additions.sort();
 
         // An unexpected slot forces the reconciler to reread all service tables.
         let slot = "{ 10.9.9.9 . tcp . 80 . 7 : 10.1.0.66 . 6666 }";
@@ -85,8 +85,8 @@ async fn measure(dir: &Path) -> Outcome<()> {
              {mend:>12.1?}  {heal:>14.1?}  {flow:>10.2?}  {} MiB",
             changes[0],
             changes[changes.len() / 2],
-            news[0],
-            news[news.len() / 2],
+            additions[0],
+            additions[additions.len() / 2],
             grown >> 20,
         );
     }

@@ -21,12 +21,12 @@ pub(super) struct Program {
 #[derive(Debug)]
 pub(super) struct Map {
     fd: OwnedFd,
-    shape: Shape,
+    spec: MapSpec,
 }
 
 /// The creation parameters of a BPF map.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) struct Shape {
+pub(super) struct MapSpec {
     name: Name,
     kind: u32,
     key_bytes: u32,
@@ -57,22 +57,22 @@ impl Program {
 }
 
 impl Map {
-    pub(super) fn create(shape: Shape) -> io::Result<Self> {
+    pub(super) fn create(spec: MapSpec) -> io::Result<Self> {
         // SAFETY: these attributes contain no pointers.
         let fd = unsafe {
             open(bpf_cmd::BPF_MAP_CREATE, |attr| {
                 let map = &mut attr.__bindgen_anon_1;
-                (map.map_name, map.map_type, map.map_flags) = (shape.name, shape.kind, shape.flags);
-                (map.key_size, map.value_size) = (shape.key_bytes, shape.value_bytes);
-                map.max_entries = shape.entries;
+                (map.map_name, map.map_type, map.map_flags) = (spec.name, spec.kind, spec.flags);
+                (map.key_size, map.value_size) = (spec.key_bytes, spec.value_bytes);
+                map.max_entries = spec.entries;
             })
         }?;
-        Ok(Self { fd, shape })
+        Ok(Self { fd, spec })
     }
 
-    /// Opens the map with parameters `shape` that the program with id `program` uses, if there is
+    /// Opens the map with parameters `spec` that the program with id `program` uses, if there is
     /// one.
-    pub(super) fn of_program(program: u32, shape: Shape) -> Option<Self> {
+    pub(super) fn of_program(program: u32, spec: MapSpec) -> Option<Self> {
         let mut ids = [0u32; 8];
         // SAFETY: the only pointer is to `ids`, passed with its length. All zeros is a valid value
         // of both info structs.
@@ -86,7 +86,7 @@ impl Map {
             ids.into_iter().find_map(|id| {
                 let fd = by_id(bpf_cmd::BPF_MAP_GET_FD_BY_ID, id)?;
                 let map = describe(&fd, zeroed::<bpf_map_info>()).ok()?;
-                let found = Shape {
+                let found = MapSpec {
                     name: map.name,
                     kind: map.type_,
                     key_bytes: map.key_size,
@@ -94,7 +94,7 @@ impl Map {
                     entries: map.max_entries,
                     flags: map.map_flags,
                 };
-                (found == shape).then_some(Self { fd, shape })
+                (found == spec).then_some(Self { fd, spec })
             })
         }
     }
@@ -124,9 +124,9 @@ impl Map {
 
     /// Runs an element command on a hash map, and returns the value or the next key.
     fn element(&self, command: bpf_cmd, key: Option<&[u8]>) -> io::Result<Vec<u8>> {
-        let Shape { kind, key_bytes, value_bytes, .. } = self.shape;
+        let MapSpec { kind, key_bytes, value_bytes, .. } = self.spec;
         assert!(kind == HASH && key.is_none_or(|key| key.len() == key_bytes as usize));
-        let mut room = match command {
+        let mut buffer = match command {
             bpf_cmd::BPF_MAP_DELETE_ELEM => Vec::new(),
             bpf_cmd::BPF_MAP_GET_NEXT_KEY => vec![0; key_bytes as usize],
             _ => vec![0; value_bytes as usize],
@@ -137,16 +137,16 @@ impl Map {
                 let element = &mut attr.__bindgen_anon_2;
                 element.map_fd = self.fd.as_raw_fd().cast_unsigned();
                 element.key = key.map_or(0, |key| key.as_ptr() as u64);
-                if !room.is_empty() {
-                    element.__bindgen_anon_1.value = room.as_mut_ptr() as u64;
+                if !buffer.is_empty() {
+                    element.__bindgen_anon_1.value = buffer.as_mut_ptr() as u64;
                 }
             })
         }?;
-        Ok(room)
+        Ok(buffer)
     }
 }
 
-impl Shape {
+impl MapSpec {
     pub(super) fn of(name: &str, map: &aya_obj::Map) -> Self {
         Self {
             name: kernel_name(name),

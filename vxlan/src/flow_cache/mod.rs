@@ -27,7 +27,7 @@ use weft_desired::{Counters, Frontend, NetworkBalance};
 use weft_model::Chain;
 
 use self::{
-    bpf::{Map, Program, Shape},
+    bpf::{Map, MapSpec, Program},
     counters::FrontendCounters,
     tc::Block,
 };
@@ -45,7 +45,7 @@ pub(crate) struct FlowCache {
     /// The count of other programs' nftables transactions at the last check, and a table in which
     /// they had rules.
     foreign: Option<(u32, Option<String>)>,
-    off: Option<Off>,
+    off: Option<DisabledReason>,
 }
 
 #[derive(Debug)]
@@ -57,7 +57,7 @@ struct Loaded {
 
 /// The reason that the flow cache is disabled on a network.
 #[derive(Debug, thiserror::Error)]
-enum Off {
+enum DisabledReason {
     #[error("nftables table {table} has custom rules, which must see every packet")]
     ForeignRules { table: String },
     #[error(
@@ -77,19 +77,19 @@ enum Off {
 
 impl FlowCache {
     /// Enables the cache on `links` (interface indexes), or disables it and records the reason.
-    /// With `thorough`, also rereads the kernel state and retries after an earlier failure.
+    /// With `full_resync`, also rereads the kernel state and retries after an earlier failure.
     pub(crate) fn reconcile(
         &mut self,
         (netlink, nft): (&mut Netlink, &mut Nft),
         links: BTreeSet<u32>,
         services: Option<&NetworkBalance>,
-        thorough: bool,
+        full_resync: bool,
     ) {
-        let has_failed = !matches!(self.off, None | Some(Off::ForeignRules { .. }));
-        if links.is_empty() || (has_failed && !thorough) {
+        let has_failed = !matches!(self.off, None | Some(DisabledReason::ForeignRules { .. }));
+        if links.is_empty() || (has_failed && !full_resync) {
             return;
         }
-        if thorough {
+        if full_resync {
             self.links.clear();
         }
         self.off = self.turn_on(netlink, nft, links, services).err();
@@ -126,13 +126,15 @@ impl FlowCache {
         nft: &mut Nft,
         links: BTreeSet<u32>,
         services: Option<&NetworkBalance>,
-    ) -> Result<(), Off> {
+    ) -> Result<(), DisabledReason> {
         let loaded = match &mut self.loaded {
             Some(loaded) => loaded,
-            none => none.insert(Loaded::new(netlink.filter(Block::Ingress)?).map_err(Off::Load)?),
+            none => none.insert(
+                Loaded::new(netlink.filter(Block::Ingress)?).map_err(DisabledReason::Load)?,
+            ),
         };
         let frontends = services.iter().flat_map(|services| services.frontends.keys());
-        loaded.counters.reconcile(frontends).map_err(Off::Count)?;
+        loaded.counters.reconcile(frontends).map_err(DisabledReason::Count)?;
 
         // The kernel deletes a shared block and its filters together with the block's last link.
         let is_unknown = self.links.is_disjoint(&links);
@@ -149,7 +151,7 @@ impl FlowCache {
             self.foreign = Some((transactions, nft.table_with_foreign_rules()?));
         }
         if let Some((_, Some(table))) = &self.foreign {
-            return Err(Off::ForeignRules { table: table.clone() });
+            return Err(DisabledReason::ForeignRules { table: table.clone() });
         }
         if is_unknown {
             netlink.set_filter(Block::Egress, &loaded.learn)?;
@@ -168,10 +170,10 @@ impl Loaded {
         let definitions: BTreeMap<_, _> = object.maps.drain().collect();
         let mut maps = BTreeMap::new();
         for (name, definition) in &definitions {
-            let shape = Shape::of(name, definition);
+            let spec = MapSpec::of(name, definition);
             let adopted =
-                predecessor.filter(|_| name == COUNTERS).and_then(|id| Map::of_program(id, shape));
-            maps.insert(name.as_str(), adopted.map_or_else(|| Map::create(shape), Ok)?);
+                predecessor.filter(|_| name == COUNTERS).and_then(|id| Map::of_program(id, spec));
+            maps.insert(name.as_str(), adopted.map_or_else(|| Map::create(spec), Ok)?);
         }
         let opened = maps.iter().map(|(name, map)| (*name, map.as_raw_fd(), &definitions[*name]));
         object.relocate_maps(opened, &HashSet::new()).map_err(io::Error::other)?;

@@ -2,7 +2,7 @@
 //!
 //! An `accept` in one nftables chain does not override a `drop` in another. Each foreign forward
 //! chain that drops by default therefore gets accept rules for the uplinks, marked with a comment.
-//! Where Docker's `DOCKER-USER` chain exists, the rules go there.
+//! If Docker's `DOCKER-USER` chain exists, the rules go there.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -65,7 +65,7 @@ impl Underlay {
         Ok(Self {
             ifname: own.name.clone(),
             subnet: subnet(*prefix),
-            mtu: used.map(|link| link.mtu).min().unwrap_or(USUAL_MTU),
+            mtu: used.map(|link| link.mtu).min().unwrap_or(DEFAULT_MTU),
             routes: destinations(&routes, &links),
         })
     }
@@ -323,7 +323,7 @@ fn is_link_local(ip: IpAddr) -> bool {
 }
 
 /// The MTU in bytes assumed when no egress interface is known.
-const USUAL_MTU: u32 = 1500;
+const DEFAULT_MTU: u32 = 1500;
 
 /// An error inspecting the host's underlay network.
 #[derive(Debug, thiserror::Error)]

@@ -72,10 +72,10 @@ impl Events {
     /// notifications are ever consumed without being reported.
     pub(crate) async fn changed(&mut self) -> Change {
         loop {
-            let is_news = |datagram: &_| is_news(datagram, &self.floating);
+            let needs_reconcile = |datagram: &_| needs_reconcile(datagram, &self.floating);
             tokio::select! {
-                found = receive(Some(&self.route), is_news) => {
-                    if found | drain(&self.route, is_news) {
+                found = receive(Some(&self.route), needs_reconcile) => {
+                    if found | drain(&self.route, needs_reconcile) {
                         return Change::Links;
                     }
                 }
@@ -144,7 +144,7 @@ fn drain(socket: &TokioSocket, is_interesting: impl Fn(&[u8]) -> bool) -> bool {
 /// Returns whether a datagram needs a reconcile: a link change, a deleted neighbour, routing rule
 /// or sandbox, or a new neighbour entry for a `floating` address. Other new neighbour entries come
 /// from the reconciler itself.
-fn is_news(datagram: &[u8], floating: &BTreeSet<IpAddr>) -> bool {
+fn needs_reconcile(datagram: &[u8], floating: &BTreeSet<IpAddr>) -> bool {
     split(datagram).any(|(kind, message)| match kind {
         libc::RTM_NEWNEIGH if !floating.is_empty() => {
             announced(message).is_some_and(|ip| floating.contains(&ip))

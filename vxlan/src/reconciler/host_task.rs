@@ -27,7 +27,7 @@ use crate::{
     reconciler::{
         events::{Change, Events},
         network::{self, Passes},
-        status::{Occasion, StatusWriter, Wake},
+        status::{PassContext, StatusWriter, Wake},
         vni_guard::Guard,
     },
     rules,
@@ -55,7 +55,7 @@ pub(crate) struct HostTask {
 enum Event {
     Stopped,
     Pass(Wake),
-    Noticed,
+    KernelEvent,
 }
 
 impl HostTask {
@@ -65,7 +65,7 @@ impl HostTask {
         let mut proxies = Proxies::new(namespace, claims, tracker, stop.child_token());
         let (mut wake, mut settled) = (Wake::Start, false);
         let mut changed = Some(Instant::now());
-        let mut noticed = None;
+        let mut pending_events = None;
         let mut failures = 0u32;
         loop {
             // As in the network task, changes caused by a new desired state do not count as
@@ -80,9 +80,9 @@ impl HostTask {
             let mut pending = false;
             if let Some(desired) = wanted {
                 let publish = Arc::clone(&desired.services.host);
-                let thorough = matches!(wake, Wake::Start | Wake::Resync);
+                let full_resync = matches!(wake, Wake::Start | Wake::Resync);
                 let pass = task::spawn_blocking(move || {
-                    let made = kernel.reconcile(&desired, thorough);
+                    let made = kernel.reconcile(&desired, full_resync);
                     let published = kernel.reconcile_published(&desired);
                     (kernel, made, published)
                 });
@@ -93,7 +93,7 @@ impl HostTask {
                 kernel = returned;
                 let since = changed.map(|changed| changed.elapsed());
                 let repaired = published.applied > 0 && settled && wake == Wake::KernelChanged;
-                status.host(&passes, sysctls, Occasion { wake, settled, since });
+                status.host(&passes, sysctls, PassContext { wake, settled, since });
                 settled = passes.values().all(|pass| pass.errors.is_empty());
 
                 match proxies.follow(&publish).await {
@@ -118,7 +118,7 @@ impl HostTask {
             };
             let resync_at = Instant::now() + pause;
             wake = loop {
-                let due = noticed.unwrap_or(resync_at).min(resync_at);
+                let due = pending_events.unwrap_or(resync_at).min(resync_at);
                 // Every branch is cancel-safe, and no handler awaits.
                 let event = tokio::select! {
                     () = stop.cancelled() => Event::Stopped,
@@ -129,9 +129,9 @@ impl HostTask {
                     change = events.changed() => match change {
                         // This task does not manage the host's links.
                         Change::Links => continue,
-                        Change::Rules | Change::Services => Event::Noticed,
+                        Change::Rules | Change::Services => Event::KernelEvent,
                     },
-                    () = time::sleep_until(due) => match noticed.take_if(|at| *at <= due) {
+                    () = time::sleep_until(due) => match pending_events.take_if(|at| *at <= due) {
                         Some(_) => Event::Pass(Wake::KernelChanged),
                         None => Event::Pass(Wake::Resync),
                     },
@@ -140,8 +140,8 @@ impl HostTask {
                     Event::Stopped => return,
                     Event::Pass(wake) => break wake,
                     // Debounce, because changes usually come in bursts.
-                    Event::Noticed => {
-                        noticed.get_or_insert_with(|| Instant::now() + DEBOUNCE);
+                    Event::KernelEvent => {
+                        pending_events.get_or_insert_with(|| Instant::now() + DEBOUNCE);
                     }
                 }
             };
@@ -212,17 +212,17 @@ impl HostKernel {
         })
     }
 
-    fn reconcile(&mut self, desired: &Desired, thorough: bool) -> (Passes, Vec<String>) {
+    fn reconcile(&mut self, desired: &Desired, full_resync: bool) -> (Passes, Vec<String>) {
         let mut passes = Passes::new();
         // Install the firewall rules before enabling forwarding.
-        passes.insert(Table::Rules, self.reconcile_rules(desired, thorough));
+        passes.insert(Table::Rules, self.reconcile_rules(desired, full_resync));
         let uplinks = desired.networks.values().filter(|network| !network.internal);
         let uplinks: Vec<_> = uplinks.filter_map(|network| network.uplink.as_ref()).collect();
         let v4 = uplinks.iter().any(|uplink| uplink.v4.is_some());
         let v6 = uplinks.iter().any(|uplink| uplink.v6.is_some());
         let mut sysctls = Vec::new();
         let wanted = (v4 || v6).then(|| uplinks.into_iter().cloned().collect::<Vec<_>>());
-        if wanted.is_some() && (thorough || self.forwarded != wanted) {
+        if wanted.is_some() && (full_resync || self.forwarded != wanted) {
             let egress_links = self.egress_links();
             let mut kernel = KernelSettings::of_host(&self.namespace, &egress_links);
             let pass = reconcile(&mut kernel, |found| {
@@ -236,7 +236,7 @@ impl HostKernel {
             self.forwarded = wanted.filter(|_| pass.errors.is_empty());
             passes.insert(Table::Sysctls, pass);
         }
-        self.reconcile_firewall(v4 || v6, thorough, &mut passes);
+        self.reconcile_firewall(v4 || v6, full_resync, &mut passes);
         (passes, sysctls)
     }
 
@@ -252,11 +252,11 @@ impl HostKernel {
         links.map(|link| link.name).collect()
     }
 
-    /// Maintains the uplink exceptions in other firewalls. Unless `thorough`, does nothing while no
+    /// Maintains the uplink exceptions in other firewalls. Unless `full_resync`, does nothing while no
     /// other program has changed a rule.
-    fn reconcile_firewall(&mut self, uplinks: bool, thorough: bool, passes: &mut Passes) {
+    fn reconcile_firewall(&mut self, uplinks: bool, full_resync: bool, passes: &mut Passes) {
         let changes = self.nft.foreign_transactions().ok().map(|count| (count, uplinks));
-        if !thorough && changes.is_some() && self.firewall == changes {
+        if !full_resync && changes.is_some() && self.firewall == changes {
             return;
         }
         let mut kernel = KernelFirewall(&mut self.nft);
@@ -271,10 +271,10 @@ impl HostKernel {
     }
 
     /// Reconciles the host's firewall rules and publishes the protected VNIs to the network tasks.
-    fn reconcile_rules(&mut self, desired: &Desired, thorough: bool) -> Pass {
+    fn reconcile_rules(&mut self, desired: &Desired, full_resync: bool) -> Pass {
         let wanted = desired.networks.values().filter_map(|network| network.transport.vni());
         let mut unread = None;
-        if thorough {
+        if full_resync {
             // A removed network stays protected for as long as its VXLAN device exists.
             match network::present_vnis(&self.directory) {
                 Ok(present) => self.vnis = present,
@@ -284,7 +284,7 @@ impl HostKernel {
             }
         }
         self.vnis.extend(wanted);
-        self.look_for_links(&desired.host, thorough);
+        self.resolve_underlay_links(&desired.host, full_resync);
         let (ruleset, elements) = rules::of_host(&desired.host, &self.vnis, &self.links);
         let wanted = Some((&ruleset, &elements));
         let mut kernel = KernelRules {
@@ -294,14 +294,14 @@ impl HostKernel {
             desired: wanted,
         };
         let mut pass = reconcile(&mut kernel, |held| nft::plan(wanted, held, &[]));
-        self.tell(pass.errors.first().map(|error| Chain(error).to_string()));
+        self.publish_guard(pass.errors.first().map(|error| Chain(error).to_string()));
         pass.errors.extend(unread);
         pass
     }
 
     /// Looks up the egress interface of new peers, or of all peers if `all` is set. A missing or
     /// stale entry only makes the peer's packets traverse a few more rules.
-    fn look_for_links(&mut self, host: &HostRules, all: bool) {
+    fn resolve_underlay_links(&mut self, host: &HostRules, all: bool) {
         if all || self.links.all.is_empty() {
             match underlay::links(&mut self.netlink) {
                 Ok(found) => self.links.all = found,
@@ -321,7 +321,7 @@ impl HostKernel {
         }
     }
 
-    fn tell(&self, error: Option<String>) {
+    fn publish_guard(&self, error: Option<String>) {
         let now = Guard { vnis: self.vnis.clone(), tried: true, error };
         self.guard.send_if_modified(|guard| {
             let changed = *guard != now;

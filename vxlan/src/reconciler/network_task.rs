@@ -17,8 +17,8 @@ use crate::{
     reconciler::{
         events::{Change, Events},
         network::NetworkKernel,
-        pass::{Command, Done, Look, Target, Work, fail, refuse},
-        status::{Found, Occasion, StatusWriter, Wake},
+        pass::{Command, PassJob, PassOutput, RereadScope, Target, fail, refuse},
+        status::{ObservedState, PassContext, StatusWriter, Wake},
         vni_guard::Guard,
     },
     sys::{
@@ -48,7 +48,7 @@ impl Context {
     /// of networks, whose resyncs would otherwise be a third of an idle agent's work.
     fn resync_interval(&self) -> Duration {
         let networks = u32::try_from(self.status.networks()).unwrap_or(u32::MAX);
-        self.resync * networks.div_ceil(NETWORKS_PER_RESYNC).clamp(1, MOST_RESYNCS)
+        self.resync * networks.div_ceil(NETWORKS_PER_RESYNC).clamp(1, MAX_RESYNC_FACTOR)
     }
 }
 
@@ -70,32 +70,32 @@ struct PassInput {
     command: Option<Command>,
     /// The error from loading the host's firewall rules, if any. Attaches are refused while it is
     /// set.
-    unguarded: Option<String>,
+    firewall_error: Option<String>,
     wake: Wake,
-    look: Look,
+    scope: RereadScope,
 }
 
 /// The timers and retry state that a network task keeps between passes.
-struct Memory {
+struct Schedule {
     settled: bool,
     /// The time of the last desired state change, until that state has been applied.
     changed: Option<Instant>,
     /// The number of consecutive failed passes.
     failures: u32,
     purge: bool,
-    noticed: Option<Noticed>,
+    pending_events: Option<PendingEvents>,
     /// The deadline for the next full resync.
     resync: Instant,
     /// The deadline for the next check for orphaned ports.
-    strays: Instant,
+    orphans: Instant,
     /// The deadline for the next conntrack sweep.
     sweep: Instant,
 }
 
 /// Kernel events that are waiting for a debounced pass.
 #[derive(Clone, Copy)]
-struct Noticed {
-    look: Look,
+struct PendingEvents {
+    scope: RereadScope,
     since: Instant,
     due: Instant,
 }
@@ -104,11 +104,11 @@ struct Noticed {
 enum Event {
     Stopped,
     Pass(Wake, Option<Command>),
-    Noticed(Change),
+    KernelEvent(Change),
     Due,
 }
 
-impl Memory {
+impl Schedule {
     fn new(resync: Duration) -> Self {
         let now = Instant::now();
         Self {
@@ -116,69 +116,70 @@ impl Memory {
             changed: Some(now),
             failures: 0,
             purge: false,
-            noticed: None,
+            pending_events: None,
             resync: now + resync,
-            strays: now + resync,
+            orphans: now + resync,
             sweep: now,
         }
     }
 
     /// Records a kernel event. Events come in bursts, so they are debounced into one pass.
-    fn notice(&mut self, change: Change) {
+    fn record_event(&mut self, change: Change) {
         let since = Instant::now();
-        let first = Noticed { look: Look::default(), since, due: since + DEBOUNCE };
-        let look = &mut self.noticed.get_or_insert(first).look;
-        look.links |= change == Change::Links;
-        look.services |= change == Change::Services;
+        let first = PendingEvents { scope: RereadScope::default(), since, due: since + DEBOUNCE };
+        let scope = &mut self.pending_events.get_or_insert(first).scope;
+        scope.links |= change == Change::Links;
+        scope.services |= change == Change::Services;
     }
 
     /// Delays the pending reread during a burst of attaches, which trigger netlink events
     /// themselves. Each attach would otherwise wait for all tables to be read.
     fn postpone(&mut self) {
-        if let Some(Noticed { since, due, .. }) = &mut self.noticed {
-            *due = (Instant::now() + DEBOUNCE).min(*since + LONGEST_DEBOUNCE);
+        if let Some(PendingEvents { since, due, .. }) = &mut self.pending_events {
+            *due = (Instant::now() + DEBOUNCE).min(*since + MAX_DEBOUNCE);
         }
     }
 
     /// Returns the earliest deadline.
     fn next(&self) -> Instant {
-        let noticed = self.noticed.map(|noticed| noticed.due);
-        let others = [self.resync, self.strays, self.sweep];
-        noticed.into_iter().chain(others).min().expect("three deadlines are always set")
+        let pending_events = self.pending_events.map(|pending_events| pending_events.due);
+        let others = [self.resync, self.orphans, self.sweep];
+        pending_events.into_iter().chain(others).min().expect("three deadlines are always set")
     }
 
     /// Returns the work whose deadline has passed, and reschedules it.
-    fn take_due(&mut self, resync: Duration) -> (Wake, Look) {
+    fn take_due(&mut self, resync: Duration) -> (Wake, RereadScope) {
         let now = Instant::now();
         let mut wake = Wake::KernelChanged;
-        let mut look = match self.noticed.take_if(|noticed| noticed.due <= now) {
-            Some(noticed) => noticed.look,
-            None => Look::default(),
-        };
+        let mut scope =
+            match self.pending_events.take_if(|pending_events| pending_events.due <= now) {
+                Some(pending_events) => pending_events.scope,
+                None => RereadScope::default(),
+            };
         if self.resync <= now {
             self.resync = now + resync;
-            (wake, look.all) = (Wake::Resync, true);
+            (wake, scope.all) = (Wake::Resync, true);
         }
-        if self.strays <= now {
-            (self.strays, look.strays) = (now + resync, true);
+        if self.orphans <= now {
+            (self.orphans, scope.orphans) = (now + resync, true);
         }
-        look.connections = self.sweep <= now;
-        (wake, look)
+        scope.connections = self.sweep <= now;
+        (wake, scope)
     }
 }
 
 impl NetworkTask {
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut opened = None;
-        let mut memory = Memory::new(self.context.resync);
-        let look = Look { all: true, strays: true, ..Look::default() };
-        let mut input = PassInput { command: None, unguarded: None, wake: Wake::Start, look };
+        let mut schedule = Schedule::new(self.context.resync);
+        let scope = RereadScope { all: true, orphans: true, ..RereadScope::default() };
+        let mut input = PassInput { command: None, firewall_error: None, wake: Wake::Start, scope };
         let mut broken = self.context.tunnel.as_ref().ok().map(Tunnel::broken);
         loop {
             // Every pass applies the newest desired state. If that has changed, the pass's changes
             // are not drift repairs.
             if self.target.has_changed().unwrap_or(false) {
-                memory.changed = Some(Instant::now());
+                schedule.changed = Some(Instant::now());
                 if matches!(input.wake, Wake::KernelChanged | Wake::Resync) {
                     input.wake = Wake::DesiredChanged;
                 }
@@ -189,29 +190,29 @@ impl NetworkTask {
                 let Some(network) = &target.network else { break target };
                 tokio::select! {
                     () = stop.cancelled() => return,
-                    fault = Guard::fault(&self.context.guard, network.transport.vni()) => {
-                        input.unguarded = fault;
+                    error = Guard::wait_for_rules(&self.context.guard, network.transport.vni()) => {
+                        input.firewall_error = error;
                         break target;
                     }
                     // Stop waiting if the target changes, because the host task may skip the older
                     // state.
                     changed = self.target.changed() => match changed {
-                        Ok(()) => memory.changed = Some(Instant::now()),
+                        Ok(()) => schedule.changed = Some(Instant::now()),
                         Err(_) => return,
                     },
                 }
             };
-            opened = self.pass(opened, target, input, &mut memory).await;
-            memory.postpone();
+            opened = self.pass(opened, target, input, &mut schedule).await;
+            schedule.postpone();
 
             let (wake, command) = loop {
-                let due = memory.next();
+                let due = schedule.next();
                 // Every branch is cancel-safe, and no handler awaits.
                 let event = tokio::select! {
                     () = stop.cancelled() => Event::Stopped,
                     changed = self.target.changed() => match changed {
                         Ok(()) => {
-                            memory.changed = Some(Instant::now());
+                            schedule.changed = Some(Instant::now());
                             Event::Pass(Wake::DesiredChanged, None)
                         }
                         Err(_) => Event::Stopped,
@@ -220,19 +221,19 @@ impl NetworkTask {
                         Some(command) => Event::Pass(Wake::Command, Some(command)),
                         None => Event::Stopped,
                     },
-                    () = breaks(&mut broken, self.id) => Event::Noticed(Change::Links),
-                    change = changes(&mut opened) => Event::Noticed(change),
+                    () = tap_lost(&mut broken, self.id) => Event::KernelEvent(Change::Links),
+                    change = changes(&mut opened) => Event::KernelEvent(change),
                     () = time::sleep_until(due) => Event::Due,
                 };
                 match event {
                     Event::Stopped => return,
-                    Event::Noticed(change) => memory.notice(change),
-                    Event::Pass(wake, command) => break ((wake, Look::default()), command),
-                    Event::Due => break (memory.take_due(self.context.resync_interval()), None),
+                    Event::KernelEvent(change) => schedule.record_event(change),
+                    Event::Pass(wake, command) => break ((wake, RereadScope::default()), command),
+                    Event::Due => break (schedule.take_due(self.context.resync_interval()), None),
                 }
             };
-            let (wake, look) = wake;
-            input = PassInput { command, unguarded: None, wake, look };
+            let (wake, scope) = wake;
+            input = PassInput { command, firewall_error: None, wake, scope };
         }
     }
 
@@ -242,13 +243,13 @@ impl NetworkTask {
         opened: Option<Opened>,
         target: Target,
         input: PassInput,
-        memory: &mut Memory,
+        schedule: &mut Schedule,
     ) -> Option<Opened> {
-        let PassInput { command, unguarded, wake, look } = input;
+        let PassInput { command, firewall_error, wake, scope } = input;
         let opened = match self.opened(opened, target.network.is_some()) {
             Ok(Some(opened)) => opened,
             Ok(None) => {
-                self.leave(memory).await;
+                self.leave(schedule).await;
                 if let Some(command) = command {
                     refuse(command, self.id);
                 }
@@ -260,41 +261,52 @@ impl NetworkTask {
                 if let Some(command) = command {
                     fail(command, self.id, error);
                 }
-                self.fail(memory);
+                self.fail(schedule);
                 return None;
             }
         };
         let Opened { kernel, mut events } = opened;
         let (network, services) = (target.network.clone(), target.services.clone());
-        let work = Work { kernel, target, command, unguarded, look };
+        let work = PassJob { kernel, target, command, firewall_error, scope };
         // The pass blocks only on the kernel, and never changes the pool thread's namespace.
-        let Ok(done) = task::spawn_blocking(move || work.carry_out()).await else {
+        let Ok(done) = task::spawn_blocking(move || work.run()).await else {
             tracing::error!(network = %self.id, "network reconcile pass panicked");
-            self.fail(memory);
+            self.fail(schedule);
             return None;
         };
-        let Done { kernel, ports, lost, passes, purge, carriage, services: made, again, seen } =
-            done;
+        let PassOutput {
+            kernel,
+            ports,
+            lost,
+            passes,
+            purge,
+            carriage,
+            services: made,
+            next_sweep,
+            seen,
+        } = done;
         events.follow_floating(network.iter().flat_map(|network| network.floating.keys()));
-        if kernel.is_on_parent()
+        if kernel.is_macvlan_network()
             && let Err(error) = events.follow_parents(&self.context.host)
         {
             tracing::warn!(network = %self.id, error = %Chain(&error), "failed to watch for deleted macvlan parent interfaces");
         }
         for (endpoint, sandbox) in lost {
-            self.tell_lost(endpoint, sandbox);
+            self.report_lost(endpoint, sandbox);
         }
 
-        let since = memory.changed.map(|changed| changed.elapsed());
+        let since = schedule.changed.map(|changed| changed.elapsed());
         let now = Instant::now();
-        let swept = look.connections && services.is_some();
+        let swept = scope.connections && services.is_some();
         match &made {
-            _ if services.is_none() => memory.sweep = now + FOREVER,
-            Some(pass) if pass.error.is_some() => memory.sweep = now + AGAIN,
-            _ if swept => memory.sweep = now + again.unwrap_or(self.context.resync),
-            Some(_) => memory.sweep = memory.sweep.min(now + SOON),
+            _ if services.is_none() => schedule.sweep = now + SWEEP_DISABLED,
+            Some(pass) if pass.error.is_some() => schedule.sweep = now + SWEEP_AFTER_FAILURE,
+            _ if swept => schedule.sweep = now + next_sweep.unwrap_or(self.context.resync),
+            Some(_) => schedule.sweep = schedule.sweep.min(now + SWEEP_AFTER_SERVICE_CHANGE),
             // A drained backend may have been removed while it still had open connections.
-            None if since.is_some() => memory.sweep = memory.sweep.min(now + LATER),
+            None if since.is_some() => {
+                schedule.sweep = schedule.sweep.min(now + SWEEP_AFTER_NETWORK_CHANGE)
+            }
             None => {}
         }
         let mut served = true;
@@ -310,21 +322,21 @@ impl NetworkTask {
         }
 
         let settled = passes.values().all(|pass| pass.errors.is_empty());
-        let occasion = Occasion { wake, settled: memory.settled, since };
-        memory.settled = settled;
+        let pass_context = PassContext { wake, settled: schedule.settled, since };
+        schedule.settled = settled;
         match settled && served {
-            true => (memory.changed, memory.failures) = (None, 0),
-            false => self.fail(memory),
+            true => (schedule.changed, schedule.failures) = (None, 0),
+            false => self.fail(schedule),
         }
-        memory.purge |= purge;
+        schedule.purge |= purge;
         let empty = ports.is_empty();
         let desired = network.is_some();
         let flow_cache_off = kernel.flow_cache.off();
-        let found = Found { carriage, ports: ports.clone(), seen, flow_cache_off };
-        self.context.status.network(self.id, network, found, &passes, occasion);
+        let found = ObservedState { carriage, ports: ports.clone(), seen, flow_cache_off };
+        self.context.status.network(self.id, network, found, &passes, pass_context);
 
-        if (!desired && empty) || memory.purge {
-            memory.purge = false;
+        if (!desired && empty) || schedule.purge {
+            schedule.purge = false;
             let directory = self.context.directory.clone();
             drop(events);
             let destroyed = task::spawn_blocking(move || kernel.destroy(&directory)).await;
@@ -338,9 +350,9 @@ impl NetworkTask {
                 Err(_) => tracing::error!(network = %self.id, "network removal panicked"),
             }
             for endpoint in ports {
-                self.tell_lost(endpoint, SandboxState::Ended);
+                self.report_lost(endpoint, SandboxState::Ended);
             }
-            self.leave(memory).await;
+            self.leave(schedule).await;
             return None;
         }
         Some(Opened { kernel, events })
@@ -364,7 +376,7 @@ impl NetworkTask {
                 return Ok(Some(opened));
             }
             for endpoint in opened.kernel.abandon() {
-                self.tell_lost(endpoint, SandboxState::Running);
+                self.report_lost(endpoint, SandboxState::Running);
             }
         }
         let kernel = match NetworkKernel::open(self.id, &self.context, wanted) {
@@ -378,22 +390,22 @@ impl NetworkTask {
         Ok(Some(Opened { kernel, events }))
     }
 
-    async fn leave(&self, memory: &mut Memory) {
-        *memory = Memory { changed: memory.changed, ..Memory::new(self.context.resync) };
-        memory.sweep = memory.resync;
+    async fn leave(&self, schedule: &mut Schedule) {
+        *schedule = Schedule { changed: schedule.changed, ..Schedule::new(self.context.resync) };
+        schedule.sweep = schedule.resync;
         self.context.status.remove(self.id);
         // The send fails only during shutdown.
         let _ = self.context.idle.send(self.id).await;
     }
 
     /// Schedules a full resync after a failure, with exponential backoff.
-    fn fail(&self, memory: &mut Memory) {
-        memory.failures += 1;
-        let pause = RETRY * 2u32.pow(memory.failures.min(8) - 1);
-        memory.resync = Instant::now() + self.context.resync.min(pause);
+    fn fail(&self, schedule: &mut Schedule) {
+        schedule.failures += 1;
+        let pause = RETRY * 2u32.pow(schedule.failures.min(8) - 1);
+        schedule.resync = Instant::now() + self.context.resync.min(pause);
     }
 
-    fn tell_lost(&self, endpoint: EndpointId, sandbox: SandboxState) {
+    fn report_lost(&self, endpoint: EndpointId, sandbox: SandboxState) {
         match sandbox {
             SandboxState::Ended => {
                 tracing::info!(network = %self.id, %endpoint, "port disappeared because its container exited");
@@ -410,7 +422,7 @@ impl NetworkTask {
 /// Waits until the tunnel reports that the TAP device of `network` has disappeared.
 ///
 /// Cancel-safe. Each report triggers one pass, and any further attempts use the retry backoff.
-async fn breaks(broken: &mut Option<watch::Receiver<BTreeSet<NetworkId>>>, network: NetworkId) {
+async fn tap_lost(broken: &mut Option<watch::Receiver<BTreeSet<NetworkId>>>, network: NetworkId) {
     if let Some(broken) = broken {
         while broken.changed().await.is_ok() {
             if broken.borrow_and_update().contains(&network) {
@@ -431,16 +443,16 @@ async fn changes(opened: &mut Option<Opened>) -> Change {
 const NETWORKS_PER_RESYNC: u32 = 8;
 /// Maximum multiplier of the resync interval. The default interval then becomes two minutes, which
 /// is how long the rules remember foreign source addresses.
-const MOST_RESYNCS: u32 = 4;
+const MAX_RESYNC_FACTOR: u32 = 4;
 const DEBOUNCE: Duration = Duration::from_millis(20);
-const LONGEST_DEBOUNCE: Duration = Duration::from_millis(200);
+const MAX_DEBOUNCE: Duration = Duration::from_millis(200);
 const RETRY: Duration = Duration::from_secs(1);
 /// Delay from a service change to the conntrack sweep, so that a following change is applied first.
-const SOON: Duration = Duration::from_millis(10);
+const SWEEP_AFTER_SERVICE_CHANGE: Duration = Duration::from_millis(10);
 /// Delay from a network change to the conntrack sweep. Longer, because network changes can be
 /// frequent.
-const LATER: Duration = Duration::from_secs(1);
+const SWEEP_AFTER_NETWORK_CHANGE: Duration = Duration::from_secs(1);
 /// Delay from a failure to the next conntrack sweep, so that the tables are retried first.
-const AGAIN: Duration = Duration::from_secs(2);
+const SWEEP_AFTER_FAILURE: Duration = Duration::from_secs(2);
 /// The conntrack sweep delay for a network without services, which is effectively infinite.
-const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
+const SWEEP_DISABLED: Duration = Duration::from_secs(365 * 24 * 3600);

@@ -51,7 +51,7 @@ pub(crate) enum Command {
 
 /// The kernel state that a pass rereads instead of trusting its cache.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub(crate) struct Look {
+pub(crate) struct RereadScope {
     /// Links, FDB and neighbour entries, and routes.
     pub(crate) links: bool,
     /// The service tables, if another program has changed any rule.
@@ -61,22 +61,22 @@ pub(crate) struct Look {
     /// All tables, including those that rarely change.
     pub(crate) all: bool,
     /// The port list, to find orphaned ports.
-    pub(crate) strays: bool,
+    pub(crate) orphans: bool,
 }
 
 /// The input of a pass, which is moved to a blocking thread.
-pub(crate) struct Work {
+pub(crate) struct PassJob {
     pub(crate) kernel: NetworkKernel,
     pub(crate) target: Target,
     pub(crate) command: Option<Command>,
     /// The error from loading the host's firewall rules, if any. Attaches are refused while it is
     /// set.
-    pub(crate) unguarded: Option<String>,
-    pub(crate) look: Look,
+    pub(crate) firewall_error: Option<String>,
+    pub(crate) scope: RereadScope,
 }
 
 /// The output of a pass.
-pub(crate) struct Done {
+pub(crate) struct PassOutput {
     pub(crate) kernel: NetworkKernel,
     pub(crate) ports: BTreeSet<EndpointId>,
     pub(crate) lost: Vec<(EndpointId, SandboxState)>,
@@ -86,25 +86,25 @@ pub(crate) struct Done {
     /// `None` if the services needed no work.
     pub(crate) services: Option<ServicesPass>,
     /// The delay until the next conntrack sweep, if one is needed soon.
-    pub(crate) again: Option<Duration>,
+    pub(crate) next_sweep: Option<Duration>,
     pub(crate) seen: Seen,
 }
 
-impl Work {
-    pub(crate) fn carry_out(self) -> Done {
-        let Self { mut kernel, target, command, unguarded, look } = self;
+impl PassJob {
+    pub(crate) fn run(self) -> PassOutput {
+        let Self { mut kernel, target, command, firewall_error, scope } = self;
         let goal = target.network.as_deref().map(|network| Goal {
             network,
             pools: &target.pools,
             services: target.services.as_deref(),
-            reread: look.links || look.all,
-            thorough: look.all,
+            reread: scope.links || scope.all,
+            full_resync: scope.all,
         });
         let mut passes = Passes::new();
         let purge = matches!(command, Some(Command::Purge(_))) && goal.is_none();
         match command {
             Some(Command::Attach(spec, reply)) => {
-                let result = match (&goal, unguarded) {
+                let result = match (&goal, firewall_error) {
                     (Some(_), Some(reason)) => {
                         Err(AttachError::NotReady { network: kernel.id, reason })
                     }
@@ -146,14 +146,14 @@ impl Work {
         if let Some(goal) = goal.as_ref().filter(|_| passes.is_empty()) {
             passes = kernel.reconcile(goal);
         }
-        if look.strays && !target.keep_unknown {
-            kernel.remove_strays(target.network.as_deref());
+        if scope.orphans && !target.keep_unknown {
+            kernel.remove_orphans(target.network.as_deref());
         }
-        let (services, again) = kernel.reconcile_services(&target, look);
+        let (services, next_sweep) = kernel.reconcile_services(&target, scope);
         let (ports, lost) = kernel.compare_ports();
         let carriage = kernel.carriage(target.network.as_deref());
-        let seen = kernel.look_at_ports(target.network.as_deref(), look.all);
-        Done { kernel, ports, lost, passes, purge, carriage, services, again, seen }
+        let seen = kernel.observe_ports(target.network.as_deref(), scope.all);
+        PassOutput { kernel, ports, lost, passes, purge, carriage, services, next_sweep, seen }
     }
 }
 

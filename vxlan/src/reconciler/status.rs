@@ -34,7 +34,7 @@ pub(crate) enum Wake {
 
 /// The circumstances of a pass, used to compute drift and lag.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Occasion {
+pub(crate) struct PassContext {
     pub(crate) wake: Wake,
     /// Whether the previous pass succeeded. Only then does further work indicate drift.
     pub(crate) settled: bool,
@@ -44,7 +44,7 @@ pub(crate) struct Occasion {
 
 /// The observed state of a network's namespace after a pass.
 #[derive(Debug, Default)]
-pub(crate) struct Found {
+pub(crate) struct ObservedState {
     pub(crate) carriage: Option<Carriage>,
     pub(crate) ports: BTreeSet<EndpointId>,
     pub(crate) seen: Seen,
@@ -83,9 +83,9 @@ impl StatusWriter {
         &self,
         id: NetworkId,
         target: Option<Arc<OverlayNetwork>>,
-        found: Found,
+        found: ObservedState,
         passes: &Passes,
-        occasion: Occasion,
+        pass_context: PassContext,
     ) {
         self.0.send_modify(|status| {
             let networks = &mut Arc::make_mut(status).networks;
@@ -94,11 +94,11 @@ impl StatusWriter {
                 ..NetworkStatus::default()
             });
             entry.desired = target.is_some();
-            let Found { carriage, ports, seen, flow_cache_off } = found;
+            let ObservedState { carriage, ports, seen, flow_cache_off } = found;
             entry.flow_cache_off = flow_cache_off;
             (entry.carriage, entry.ports, entry.seen) = (carriage, ports, seen);
-            count(&mut entry.tables, passes, occasion);
-            take_into_force(&mut entry.in_force, &entry.tables, target.as_ref());
+            count(&mut entry.tables, passes, pass_context);
+            record_applied(&mut entry.in_force, &entry.tables, target.as_ref());
         });
     }
 
@@ -137,11 +137,11 @@ impl StatusWriter {
         });
     }
 
-    pub(crate) fn host(&self, passes: &Passes, sysctls: Vec<String>, occasion: Occasion) {
+    pub(crate) fn host(&self, passes: &Passes, sysctls: Vec<String>, pass_context: PassContext) {
         self.0.send_modify(|status| {
             let status = Arc::make_mut(status);
             status.sysctls_changed.extend(sysctls);
-            count(&mut status.host, passes, occasion);
+            count(&mut status.host, passes, pass_context);
         });
     }
 
@@ -182,7 +182,7 @@ impl StatusWriter {
 
 /// Marks `target` as applied for forwarding, egress and protection. Each of the three depends only
 /// on its own tables, so an error elsewhere does not hold it back.
-fn take_into_force(
+fn record_applied(
     in_force: &mut InForce,
     tables: &BTreeMap<Table, TableStatus>,
     target: Option<&Arc<OverlayNetwork>>,
@@ -209,15 +209,15 @@ const PROTECTION: &[Table] = &[Table::Ports, Table::Rules];
 fn count(
     tables: &mut BTreeMap<Table, TableStatus>,
     passes: &Passes,
-    Occasion { wake, settled, since }: Occasion,
+    PassContext { wake, settled, since }: PassContext,
 ) {
     let converged = passes.values().all(|pass| pass.errors.is_empty());
-    let unasked = settled && matches!(wake, Wake::KernelChanged | Wake::Resync);
+    let is_drift = settled && matches!(wake, Wake::KernelChanged | Wake::Resync);
     for (&table, pass) in passes {
         let entry = tables.entry(table).or_default();
         entry.applied += pass.applied;
         entry.failed += pass.errors.len() as u64;
-        if unasked {
+        if is_drift {
             entry.drift += pass.applied;
         }
         for error in &pass.errors {
@@ -254,12 +254,12 @@ mod tests {
             let pass = |table| if broken == Some(table) { fails(table) } else { Pass::default() };
             tables.into_iter().map(|table| (table, pass(table))).collect()
         };
-        let occasion = Occasion { wake: Wake::Start, settled: false, since: None };
+        let pass_context = PassContext { wake: Wake::Start, settled: false, since: None };
         let writer = StatusWriter::new();
         let after = |broken| {
             let target = Some(Arc::clone(&target));
             writer.remove(id);
-            writer.network(id, target, Found::default(), &passes(broken), occasion);
+            writer.network(id, target, ObservedState::default(), &passes(broken), pass_context);
             let status = writer.subscribe().borrow().networks[&id].in_force.clone();
             [status.forwarding, status.egress, status.protection].map(|state| state.is_some())
         };

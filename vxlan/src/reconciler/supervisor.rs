@@ -53,7 +53,7 @@ pub struct Config {
     /// The hash seed for backend selection. It must be the same on all hosts, so that they choose
     /// the same backend.
     pub seed: u32,
-    /// How long to wait before publishing a port that another process has just released.
+    /// The delay before publishing a port that another process has just released.
     pub claims_last: Duration,
 }
 
@@ -174,7 +174,7 @@ impl DataPlane {
         &self,
         network: NetworkId,
     ) -> Result<BTreeMap<Frontend, Counters>, QueryError> {
-        self.ask(network, Command::Counters).await
+        self.query(network, Command::Counters).await
     }
 
     /// Counts the established connections of local clients, by frontend and backend. Dumps the
@@ -187,7 +187,7 @@ impl DataPlane {
         &self,
         network: NetworkId,
     ) -> Result<BTreeMap<Frontend, BTreeMap<SocketAddr, u64>>, QueryError> {
-        self.ask(network, Command::Connections).await
+        self.query(network, Command::Connections).await
     }
 
     /// Returns the number of packets to local endpoints that each of the network's policies has
@@ -197,9 +197,9 @@ impl DataPlane {
     ///
     /// Fails if the kernel cannot be read.
     pub async fn denied(&self, network: NetworkId) -> Result<BTreeMap<Label, u64>, QueryError> {
-        match self.ask(network, Command::Denied).await {
+        match self.query(network, Command::Denied).await {
             Err(QueryError::NotServed { .. }) => Ok(BTreeMap::new()),
-            answer => answer,
+            response => response,
         }
     }
 
@@ -213,22 +213,22 @@ impl DataPlane {
         &self,
         network: NetworkId,
     ) -> Result<BTreeMap<EndpointId, PortTraffic>, QueryError> {
-        match self.ask(network, Command::Traffic).await {
+        match self.query(network, Command::Traffic).await {
             Err(QueryError::NotServed { .. }) => Ok(BTreeMap::new()),
-            answer => answer,
+            response => response,
         }
     }
 
-    async fn ask<T>(
+    async fn query<T>(
         &self,
         network: NetworkId,
         command: impl FnOnce(Reply<T, QueryError>) -> Command,
     ) -> Result<T, QueryError> {
         let commands = self.commands(network).await.map_err(|_| QueryError::Stopped)?;
         let Some(commands) = commands else { return Err(QueryError::NotServed { network }) };
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         commands.send(command(reply)).await.map_err(|_| QueryError::Stopped)?;
-        answer.await.map_err(|_| QueryError::Stopped)?
+        response.await.map_err(|_| QueryError::Stopped)?
     }
 
     /// Attaches a sandbox to a network, creating the network's links if needed. Idempotent, and
@@ -244,10 +244,10 @@ impl DataPlane {
         let Some(commands) = self.commands(network).await.map_err(|_| AttachError::Stopped)? else {
             return Err(AttachError::UnknownNetwork { network });
         };
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let sent = commands.send(Command::Attach(spec, reply)).await;
         sent.map_err(|_| AttachError::Stopped)?;
-        answer.await.map_err(|_| AttachError::Stopped)?
+        response.await.map_err(|_| AttachError::Stopped)?
     }
 
     /// Deletes an endpoint's port. Succeeds if the port or its network does not exist.
@@ -367,19 +367,19 @@ impl DataPlane {
         let Some(commands) = self.commands(network).await.map_err(|_| DetachError::Stopped)? else {
             return Ok(());
         };
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         commands.send(command(reply)).await.map_err(|_| DetachError::Stopped)?;
-        answer.await.map_err(|_| DetachError::Stopped)?
+        response.await.map_err(|_| DetachError::Stopped)?
     }
 
     async fn commands(
         &self,
         network: NetworkId,
     ) -> Result<Option<mpsc::Sender<Command>>, oneshot::error::RecvError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         // If the send fails, the reply channel closes and reports the error.
         let _ = self.lookups.send(Lookup { network, reply }).await;
-        answer.await
+        response.await
     }
 }
 
@@ -406,7 +406,7 @@ struct NetworkHandle {
     commands: mpsc::Sender<Command>,
 }
 
-enum Turn {
+enum SupervisorEvent {
     Desired,
     Lookup(Lookup),
     Idle(NetworkId),
@@ -419,31 +419,31 @@ impl Supervisor {
         mut lookups: mpsc::Receiver<Lookup>,
         mut idle: mpsc::Receiver<NetworkId>,
     ) {
-        let mut turn = Turn::Desired;
+        let mut event = SupervisorEvent::Desired;
         loop {
             // Distribute first, so that a lookup sees every state published before it.
             self.distribute();
             // A lookup must also see the networks left by a previous agent.
             if self.desired.borrow().is_some() && self.scan <= Instant::now() {
-                self.look_for_leftovers().await;
+                self.scan_leftovers().await;
             }
-            match turn {
-                Turn::Desired | Turn::Scan => {}
-                Turn::Lookup(Lookup { network, reply }) => {
+            match event {
+                SupervisorEvent::Desired | SupervisorEvent::Scan => {}
+                SupervisorEvent::Lookup(Lookup { network, reply }) => {
                     let commands = self.networks.get(&network).map(|n| n.commands.clone());
                     let _ = reply.send(commands);
                 }
-                Turn::Idle(network) => self.dismiss(network),
+                SupervisorEvent::Idle(network) => self.stop_if_idle(network),
             }
-            turn = tokio::select! {
+            event = tokio::select! {
                 () = self.stop.cancelled() => return,
                 changed = self.desired.changed() => match changed {
-                    Ok(()) => Turn::Desired,
+                    Ok(()) => SupervisorEvent::Desired,
                     Err(_) => return,
                 },
-                () = time::sleep_until(self.scan), if self.desired.borrow().is_some() => Turn::Scan,
-                Some(lookup) = lookups.recv() => Turn::Lookup(lookup),
-                Some(network) = idle.recv() => Turn::Idle(network),
+                () = time::sleep_until(self.scan), if self.desired.borrow().is_some() => SupervisorEvent::Scan,
+                Some(lookup) = lookups.recv() => SupervisorEvent::Lookup(lookup),
+                Some(network) = idle.recv() => SupervisorEvent::Idle(network),
             };
         }
     }
@@ -460,11 +460,11 @@ impl Supervisor {
         let dropped = self.networks.keys().filter(|id| !desired.networks.contains_key(id));
         let all: Vec<_> = desired.networks.keys().chain(dropped).copied().collect();
         for id in all {
-            self.aim(id, target(id));
+            self.set_target(id, target(id));
         }
     }
 
-    fn aim(&mut self, id: NetworkId, target: Target) {
+    fn set_target(&mut self, id: NetworkId, target: Target) {
         let Self { networks, context, tracker, stop, .. } = self;
         let handle = networks.entry(id).or_insert_with(|| {
             let (sender, receiver) = watch::channel(target.clone());
@@ -486,7 +486,7 @@ impl Supervisor {
     ///
     /// The task deletes orphaned ports, and deletes the namespace once it has no ports. A namespace
     /// without a bridge belongs to no network and is deleted immediately.
-    async fn look_for_leftovers(&mut self) {
+    async fn scan_leftovers(&mut self) {
         self.scan = Instant::now() + self.context.resync;
         let known: BTreeSet<_> = self.networks.keys().map(|id| namespace_name(*id)).collect();
         let directory = self.context.directory.clone();
@@ -504,7 +504,7 @@ impl Supervisor {
                         services: None,
                         keep_unknown,
                     };
-                    self.aim(id, target);
+                    self.set_target(id, target);
                 }
             }
             Ok(Err(error)) => {
@@ -515,7 +515,7 @@ impl Supervisor {
     }
 
     /// Stops an idle task, unless its network has become desired again.
-    fn dismiss(&mut self, id: NetworkId) {
+    fn stop_if_idle(&mut self, id: NetworkId) {
         if self.networks.get(&id).is_some_and(|handle| handle.target.borrow().network.is_none()) {
             // Dropping the handle closes the task's channels, which stops the task.
             self.networks.remove(&id);

@@ -21,7 +21,10 @@ impl Guard {
     /// that failed. Without a VNI, waits for the first attempt.
     ///
     /// Cancel-safe.
-    pub(crate) async fn fault(guard: &watch::Receiver<Self>, vni: Option<Vni>) -> Option<String> {
+    pub(crate) async fn wait_for_rules(
+        guard: &watch::Receiver<Self>,
+        vni: Option<Vni>,
+    ) -> Option<String> {
         let ready = |guard: &Self| match vni {
             Some(vni) => guard.vnis.contains(&vni),
             None => guard.tried,

@@ -78,20 +78,20 @@ fn tunnel_rules(host: &HostRules, chains: &mut Vec<Chain>) -> Vec<String> {
         (!own.is_empty()).then(|| format!("{{ {list} }}"))
     };
     let (own4, own6) = (own(true), own(false));
-    let mut judged = Vec::new();
+    let mut checks = Vec::new();
     for (ip, n, own) in [("ip", 4, &own4), ("ip6", 6, &own6)] {
-        judged.extend(own.iter().flat_map(|own| {
+        checks.extend(own.iter().flat_map(|own| {
             ["iif @underlay", "fib saddr . iif oif exists"]
                 .map(|link| format!("{ip} daddr {own} {ip} saddr @vteps{n} {link} notrack accept"))
         }));
     }
-    judged.extend([
+    checks.extend([
         "fib daddr type != local accept".into(),
         // A packet too short to contain a VNI does not match, and is dropped.
         format!("{VNI} != @vnis accept"),
         "counter drop".into(),
     ]);
-    chains.push(Chain::new(INET, "vxlan-in", judged));
+    chains.push(Chain::new(INET, "vxlan-in", checks));
 
     let mut prerouting = vec![
         format!("udp dport {port} ip saddr . ip daddr . iif @tunnels4 notrack accept"),

@@ -51,7 +51,7 @@ pub(super) struct Ingress {
     gateway: MacAddr,
     /// This host's router MAC address.
     own: MacAddr,
-    carrier: &'static str,
+    vtep_device: &'static str,
     /// For each uplink address pool, the host address to SNAT it to.
     sources: Vec<(IpNet, IpAddr)>,
     /// The router MAC addresses of the other hosts.
@@ -61,7 +61,7 @@ pub(super) struct Ingress {
 impl Ingress {
     /// Returns the ingress inputs of `network`, or `None` if it has no ingress or no VTEP device.
     pub(super) fn of(network: &OverlayNetwork, pools: &[IpNet]) -> Option<Self> {
-        let (routes, carrier) = network.ingress.as_ref().zip(device(network.transport))?;
+        let (routes, vtep_device) = network.ingress.as_ref().zip(device(network.transport))?;
         let router = |node| MacAddr::for_router(network.id, node);
         let own = |pool: &IpNet| {
             let is_v4 = matches!(pool, IpNet::V4(_));
@@ -70,36 +70,36 @@ impl Ingress {
         Some(Self {
             gateway: network.gateway_mac,
             own: router(routes.own),
-            carrier,
+            vtep_device,
             sources: pools.iter().filter_map(|pool| Some((*pool, own(pool)?))).collect(),
             routers: routes.routers.keys().copied().map(router).collect(),
         })
     }
 
     pub(super) fn chains(&self) -> [Chain; 7] {
-        let Self { gateway, own, carrier, sources, .. } = self;
+        let Self { gateway, own, vtep_device, sources, .. } = self;
         let masking = own.masking();
         let is_router = format!("meta mark & {ROUTER_BIT:#x} != 0");
-        let lifted = vec![format!(
-            "iifname \"{carrier}\" meta mark set ether saddr map @marks ether daddr set {gateway} \
+        let redirected = vec![format!(
+            "iifname \"{vtep_device}\" meta mark set ether saddr map @marks ether daddr set {gateway} \
              meta pkttype set host"
         )];
         let addressed = vec![
             // Clear the mark before encapsulation, because the host's own rules may use the same
             // values.
             format!(
-                "meta mark {FROM_OUTSIDE} oifname \"{carrier}\" ether saddr set {own} meta mark set \
+                "meta mark {FROM_OUTSIDE} oifname \"{vtep_device}\" ether saddr set {own} meta mark set \
                  0 accept"
             ),
             format!(
-                "meta mark {MASKED} oifname \"{carrier}\" ether saddr set {masking} meta mark set 0 \
+                "meta mark {MASKED} oifname \"{vtep_device}\" ether saddr set {masking} meta mark set 0 \
                  accept"
             ),
             format!(
-                "{is_router} oifname \"{carrier}\" ether daddr set meta mark map @routers ether \
+                "{is_router} oifname \"{vtep_device}\" ether daddr set meta mark map @routers ether \
                  saddr set {own} meta mark set 0 accept"
             ),
-            format!("ether daddr {ANY_ROUTER} oifname \"{carrier}\" counter drop"),
+            format!("ether daddr {ANY_ROUTER} oifname \"{vtep_device}\" counter drop"),
         ];
         let answers = format!("ct direction reply ct mark & {ROUTER_BIT:#x} != 0");
         let masked = format!("ct mark & {:#x} == {MASKED}", ROUTER_BIT | MASKED);
@@ -130,7 +130,7 @@ impl Ingress {
         let bridge = |name, hook, rules| Chain::hooked(BRIDGE_TABLE, name, hook, rules);
         let inet = |name, hook, rules| Chain::hooked(INET, name, hook, rules);
         [
-            bridge("ingress-prerouting", ["filter", "prerouting", "-250"], lifted),
+            bridge("ingress-prerouting", ["filter", "prerouting", "-250"], redirected),
             bridge("ingress-postrouting", ["filter", "postrouting", "0"], addressed),
             inet("ingress-zones", ["filter", "prerouting", "raw"], zoned),
             inet("ingress-prerouting", ["filter", "prerouting", "mangle"], marked),
@@ -140,7 +140,7 @@ impl Ingress {
                 ["nat", "postrouting", "srcnat + 10"],
                 translated.collect(),
             ),
-            inet("ingress-moved", ["filter", "postrouting", "310"], IPS.map(notice_moved).into()),
+            inet("ingress-moved", ["filter", "postrouting", "310"], IPS.map(detect_moved).into()),
         ]
     }
 
@@ -161,15 +161,15 @@ impl Ingress {
 pub(super) fn sets() -> [Declaration; 4] {
     let [marks, routers] = SETS;
     // nft has no type name for a hash value, so `typeof` borrows the type of `numgen`.
-    let learnt = |id, key: &str| {
+    let dynamic_set = |id, key: &str| {
         let flags = "\n\t\tsize 65536\n\t\tflags dynamic,timeout\n\t\ttimeout 1h";
         Declaration::set(id, &format!("typeof numgen random mod 2{key}{flags}"))
     };
     [
         Declaration::map(marks, "type ether_addr : mark"),
         Declaration::map(routers, "type mark : ether_addr"),
-        learnt((INET, "moved"), ""),
-        Declaration { is_map: true, ..learnt((INET, "moved-to"), " : meta mark") },
+        dynamic_set((INET, "moved"), ""),
+        Declaration { is_map: true, ..dynamic_set((INET, "moved-to"), " : meta mark") },
     ]
 }
 
@@ -202,7 +202,7 @@ fn moved_answers(ip: &str, answers: &str) -> String {
 ///
 /// The packet is dropped, and the client retransmits it. Clients that use SNAT are excluded,
 /// because this host cannot know the port that the previous gateway chose.
-fn notice_moved(ip: &str) -> String {
+fn detect_moved(ip: &str) -> String {
     let hash = format!("ct original {ip} saddr . ct original proto-src . {ip} daddr . tcp dport");
     format!(
         "ct state new ct mark & {MASKED_BITS:#x} == {ROUTER_BIT:#x} ct status & snat != 0 \

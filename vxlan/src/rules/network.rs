@@ -44,7 +44,7 @@ impl NetworkRules {
         }
         if has_egress(network) {
             sets.extend(FLOW_SETS.map(|(name, key)| {
-                let definition = format!("type {key}\n\t\tflags dynamic\n\t\tsize {MOST_SENDERS}");
+                let definition = format!("type {key}\n\t\tflags dynamic\n\t\tsize {MAX_SENDERS}");
                 Declaration::set((INET, name), &definition)
             }));
         }
@@ -88,7 +88,7 @@ fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet]) -> Vec<Chain> {
     if has_egress(network) {
         // Limit connections per container, because each also uses a conntrack entry on the host.
         from_ports.extend([("flows4", "ip"), ("flows6", "ip6")].map(|(set, ip)| {
-            let count = format!("{ip} saddr ct count over {MOST_FLOWS}");
+            let count = format!("{ip} saddr ct count over {MAX_FLOWS}");
             format!("ct state new add @{set} {{ {count} }} counter drop")
         }));
     }
@@ -277,9 +277,9 @@ const NEVER_FOREIGN_V6: &str = "::/127, fe80::/10, ff00::/8";
 const FLOW_SETS: [(&str, &str); 2] = [("flows4", "ipv4_addr"), ("flows6", "ipv6_addr")];
 /// Maximum number of egress connections per address: one sixteenth of a host's default conntrack
 /// table.
-const MOST_FLOWS: u32 = 16_384;
+const MAX_FLOWS: u32 = 16_384;
 /// Maximum number of source addresses whose connections are counted.
-const MOST_SENDERS: u32 = 65_536;
+const MAX_SENDERS: u32 = 65_536;
 
 #[cfg(test)]
 mod tests {

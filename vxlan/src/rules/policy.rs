@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// The nftables syntax for one address family.
-struct Words {
+struct FamilySyntax {
     ip: &'static str,
     n: u8,
     /// The low 4 bytes of the source address, which are unique within the network. `nft` 1.0 limits
@@ -24,15 +24,15 @@ struct Words {
     harmless: [&'static str; 2],
 }
 
-const FAMILIES: [Words; 2] = [
-    Words {
+const FAMILIES: [FamilySyntax; 2] = [
+    FamilySyntax {
         ip: "ip",
         n: 4,
         source: "ip saddr",
         destination: "ip daddr",
         harmless: ["ip frag-off & 0x1fff != 0", "icmp type != echo-request"],
     },
-    Words {
+    FamilySyntax {
         ip: "ip6",
         n: 6,
         source: "@nh,160,32",
@@ -53,12 +53,12 @@ pub(crate) const COUNTED: [SetId; 4] = [DENIED[0], DENIED[1], DENIED_PORTS[0], D
 
 pub(super) fn sets() -> Vec<Declaration> {
     let mut sets = vec![Declaration::set(GUARDED_MACS, "typeof ether daddr")];
-    for (index, Words { ip, source, destination, .. }) in FAMILIES.iter().enumerate() {
+    for (index, FamilySyntax { ip, source, destination, .. }) in FAMILIES.iter().enumerate() {
         let address = format!("typeof meta mark . {ip} daddr");
         let port = format!("{address} . meta l4proto . th dport");
         let answers = format!(
             "typeof {source} . {destination} . udp sport . udp dport\n\t\tflags dynamic,timeout\n\t\t\
-             timeout {ANSWERS_LAST}\n\t\tsize {MOST_ANSWERS}"
+             timeout {REPLY_TIMEOUT}\n\t\tsize {MAX_REPLY_FLOWS}"
         );
         sets.extend([
             Declaration::set(GUARDED[index], &format!("typeof {ip} daddr")),
@@ -75,7 +75,7 @@ pub(super) fn sets() -> Vec<Declaration> {
 /// Builds the policy chains. Policies do not apply to sources outside the network's subnets.
 pub(super) fn chains(network: &OverlayNetwork) -> Vec<Chain> {
     let (mut entry, mut chains) = (Vec::new(), Vec::new());
-    for Words { ip, n, source, destination, harmless } in &FAMILIES {
+    for FamilySyntax { ip, n, source, destination, harmless } in &FAMILIES {
         // Record a protected endpoint's outgoing UDP flows, so that the replies are allowed.
         let sent = format!("{source} . {destination} . udp sport . udp dport");
         let answer = format!("{destination} . {source} . udp dport . udp sport");
@@ -86,7 +86,7 @@ pub(super) fn chains(network: &OverlayNetwork) -> Vec<Chain> {
             entry.push(format!("{ip} daddr @guarded{n} {ip} saddr {subnet} goto to-guarded{n}"));
         }
         let connection = format!("meta mark . {ip} daddr . meta l4proto . th dport");
-        let judge = [
+        let checks = [
             "tcp flags & (syn | ack) != syn accept".to_owned(),
             format!("{} accept", harmless[0]),
             format!("{} accept", harmless[1]),
@@ -98,7 +98,7 @@ pub(super) fn chains(network: &OverlayNetwork) -> Vec<Chain> {
             format!("meta mark . {ip} daddr @denied{n} drop"),
         ];
         let name = if *n == 4 { "to-guarded4" } else { "to-guarded6" };
-        chains.push(Chain::new(BRIDGE_TABLE, name, judge.into()));
+        chains.push(Chain::new(BRIDGE_TABLE, name, checks.into()));
     }
     // Drop link-local traffic, because policies cannot refer to those addresses and they would
     // bypass the rules.
@@ -159,6 +159,6 @@ fn of(sets: [SetId; 2], ip: IpAddr) -> SetId {
 
 /// The dynamic sets of UDP flows that protected endpoints have sent.
 const ANSWERS: [SetId; 2] = [(BRIDGE_TABLE, "answers4"), (BRIDGE_TABLE, "answers6")];
-/// How long UDP replies are allowed. Matches conntrack's timeout for UDP streams.
-const ANSWERS_LAST: &str = "2m";
-const MOST_ANSWERS: u32 = 65_536;
+/// The timeout for UDP replies. Matches conntrack's timeout for UDP streams.
+const REPLY_TIMEOUT: &str = "2m";
+const MAX_REPLY_FLOWS: u32 = 65_536;

@@ -452,7 +452,7 @@ fn create(
         LinkAttribute::Address(spec.mac.octets().to_vec()),
         LinkAttribute::NetNsFd(sandbox_ns.file().as_raw_fd()),
     ]);
-    peer.attributes.extend(mtu::far_end(mtu, network.transport));
+    peer.attributes.extend(mtu::sandbox_end(mtu, network.transport));
     let mut pair = link::veth(host_ifname, peer);
     pair.attributes.extend([LinkAttribute::Mtu(mtu), LinkAttribute::Controller(bridge)]);
     let identity =

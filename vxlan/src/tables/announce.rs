@@ -43,7 +43,8 @@ impl Owners {
     ) -> BTreeMap<IpAddr, MacAddr> {
         let now = owners(network, ports);
         let Some(known) = &mut self.0 else {
-            let first = if now.len() > MOST_AT_ONCE { BTreeMap::new() } else { now.clone() };
+            let first =
+                if now.len() > MAX_STARTUP_ANNOUNCEMENTS { BTreeMap::new() } else { now.clone() };
             self.0 = Some(now);
             return first;
         };
@@ -51,7 +52,7 @@ impl Owners {
         let moved = moved.map(|(ip, mac)| (*ip, *mac)).collect();
         // Remember unused addresses, which may still be in neighbour caches, until there are too
         // many.
-        if known.len() > 2 * now.len() + MOST_AT_ONCE {
+        if known.len() > 2 * now.len() + MAX_STARTUP_ANNOUNCEMENTS {
             known.retain(|ip, _| now.contains_key(ip));
         }
         known.extend(now);
@@ -137,7 +138,7 @@ mod address {
 
 /// Maximum number of addresses announced when the agent starts. A container can receive only a few
 /// hundred frames in one burst.
-const MOST_AT_ONCE: usize = 512;
+const MAX_STARTUP_ANNOUNCEMENTS: usize = 512;
 
 #[cfg(test)]
 mod tests {
@@ -156,7 +157,7 @@ mod tests {
             let endpoint = RemoteEndpoint { node: [2; 16].into(), vtep, ips: [ip].into() };
             OverlayNetwork { remotes: [(mac(owner), endpoint)].into(), ..network(true) }
         };
-        let nobody = network(true);
+        let empty = network(true);
         let service = OverlayNetwork { vips: [ip].into(), ..network(true) };
         let mut owners = Owners::default();
         let mut renew = |network: &OverlayNetwork| owners.renew(network, &Ports::new());
@@ -166,12 +167,12 @@ mod tests {
             "every address is announced at startup"
         );
         assert!(renew(&remote(1)).is_empty());
-        assert!(renew(&nobody).is_empty());
+        assert!(renew(&empty).is_empty());
         assert!(
             renew(&remote(1)).is_empty(),
             "an address that returns with the same MAC is not announced"
         );
-        assert!(renew(&nobody).is_empty());
+        assert!(renew(&empty).is_empty());
         assert_eq!(renew(&remote(2)), [(ip, mac(2))].into());
         assert_eq!(renew(&service), [(ip, service.gateway_mac)].into());
     }

@@ -15,7 +15,7 @@ use crate::{
     tables::{
         bridge::{BRIDGE, Bridge, BridgeSettings},
         tunnel_port::TunnelPort,
-        vtep::{Carrier, CarrierSettings, Identity, TAP, VXLAN},
+        vtep::{Identity, TAP, VXLAN, VtepDevice, VtepSettings},
     },
 };
 
@@ -25,19 +25,19 @@ pub(crate) struct Links {
     pub(crate) loopback_up: bool,
     pub(crate) bridge: Option<Bridge>,
     /// The VTEP devices by name. The desired state has at most one.
-    pub(crate) carriers: BTreeMap<&'static str, Carrier>,
+    pub(crate) vtep_devices: BTreeMap<&'static str, VtepDevice>,
     /// The addresses on the bridge.
     pub(crate) addresses: BTreeSet<Prefix>,
 }
 
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum LinkOp {
-    DeleteCarrier(&'static str),
+    DeleteVtep(&'static str),
     Up(&'static str),
     CreateBridge(BridgeSettings),
     ConfigureBridge(BridgeSettings),
-    CreateCarrier(Identity),
-    ConfigureCarrier(&'static str, CarrierSettings),
+    CreateVtep(Identity),
+    ConfigureVtep(&'static str, VtepSettings),
     AddAddress(Prefix),
     RemoveAddress(Prefix),
 }
@@ -51,7 +51,11 @@ impl Links {
         Self {
             loopback_up: true,
             bridge: Some(Bridge::of(network)),
-            carriers: connected.then(|| Carrier::of(network)).flatten().into_iter().collect(),
+            vtep_devices: connected
+                .then(|| VtepDevice::of(network))
+                .flatten()
+                .into_iter()
+                .collect(),
             addresses: network.gateways.iter().copied().chain(router).chain(vips).collect(),
         }
     }
@@ -60,10 +64,10 @@ impl Links {
 /// Returns the operations that delete VTEP devices that are unwanted or whose immutable settings
 /// differ.
 pub(crate) fn removals(desired: &Links, actual: &Links) -> Vec<LinkOp> {
-    let wrong = actual.carriers.iter().filter(|(name, found)| {
-        desired.carriers.get(*name).is_none_or(|wanted| wanted.identity != found.identity)
+    let wrong = actual.vtep_devices.iter().filter(|(name, found)| {
+        desired.vtep_devices.get(*name).is_none_or(|wanted| wanted.identity != found.identity)
     });
-    wrong.map(|(name, _)| LinkOp::DeleteCarrier(name)).collect()
+    wrong.map(|(name, _)| LinkOp::DeleteVtep(name)).collect()
 }
 
 /// Returns the operations that turn `actual` into `desired`.
@@ -86,13 +90,13 @@ pub(crate) fn plan(desired: &Links, actual: &Links) -> Vec<LinkOp> {
             ops.push(LinkOp::Up(BRIDGE));
         }
     }
-    for (name, wanted) in &desired.carriers {
-        let found = actual.carriers.get(name).filter(|found| found.identity == wanted.identity);
+    for (name, wanted) in &desired.vtep_devices {
+        let found = actual.vtep_devices.get(name).filter(|found| found.identity == wanted.identity);
         if found.is_none() {
-            ops.push(LinkOp::CreateCarrier(wanted.identity.clone()));
+            ops.push(LinkOp::CreateVtep(wanted.identity.clone()));
         }
         if found.is_none_or(|found| found.settings != wanted.settings) {
-            ops.push(LinkOp::ConfigureCarrier(name, wanted.settings.clone()));
+            ops.push(LinkOp::ConfigureVtep(name, wanted.settings.clone()));
         }
         if !found.is_some_and(|found| found.up) {
             ops.push(LinkOp::Up(name));
@@ -125,16 +129,16 @@ impl KernelTable for KernelLinks<'_> {
             Some(link) => self.inside.addresses(link.index)?.into_iter().collect(),
             None => BTreeSet::new(),
         };
-        let mut carriers = BTreeMap::new();
+        let mut vtep_devices = BTreeMap::new();
         for name in [VXLAN, TAP] {
             if let Some(link) = self.inside.find_link(name)? {
-                carriers.insert(name, Carrier::read(name, &link, bridge.as_ref()));
+                vtep_devices.insert(name, VtepDevice::read(name, &link, bridge.as_ref()));
             }
         }
         Ok(Links {
             loopback_up: self.inside.link("lo")?.up,
             bridge: bridge.as_ref().map(Bridge::read),
-            carriers,
+            vtep_devices,
             addresses,
         })
     }
@@ -147,18 +151,18 @@ impl KernelTable for KernelLinks<'_> {
 impl KernelLinks<'_> {
     fn apply_one(&mut self, op: &LinkOp) -> Result<(), KernelError> {
         match op {
-            LinkOp::DeleteCarrier(name) => self.inside.delete_link(name)?,
+            LinkOp::DeleteVtep(name) => self.inside.delete_link(name)?,
             LinkOp::Up(name) => self.inside.set_up(name)?,
             LinkOp::CreateBridge(settings) => settings.create(self.inside)?,
             LinkOp::ConfigureBridge(settings) => settings.configure(self.inside)?,
-            LinkOp::CreateCarrier(Identity::Vxlan(identity)) => {
+            LinkOp::CreateVtep(Identity::Vxlan(identity)) => {
                 let data = identity.attributes();
                 self.host.create_link(link::vxlan(VXLAN, self.namespace, data))?;
             }
-            LinkOp::CreateCarrier(Identity::Tap(_)) => {
+            LinkOp::CreateVtep(Identity::Tap(_)) => {
                 self.tunnel.open(self.namespace, self.inside)?
             }
-            LinkOp::ConfigureCarrier(name, settings) => settings.configure(name, self.inside)?,
+            LinkOp::ConfigureVtep(name, settings) => settings.configure(name, self.inside)?,
             LinkOp::AddAddress(prefix) => {
                 let index = self.inside.index(BRIDGE)?;
                 match prefix.is_host() {
@@ -178,12 +182,12 @@ impl KernelLinks<'_> {
 impl fmt::Display for LinkOp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::DeleteCarrier(name) => write!(f, "del {name}"),
+            Self::DeleteVtep(name) => write!(f, "del {name}"),
             Self::Up(name) => write!(f, "set {name} up"),
             Self::CreateBridge(_) => write!(f, "add {BRIDGE} type bridge"),
             Self::ConfigureBridge(settings) => write!(f, "set {BRIDGE} mtu {}", settings.mtu),
-            Self::CreateCarrier(identity) => identity.fmt(f),
-            Self::ConfigureCarrier(name, settings) => {
+            Self::CreateVtep(identity) => identity.fmt(f),
+            Self::ConfigureVtep(name, settings) => {
                 write!(f, "set {name} mtu {} master {BRIDGE}", settings.mtu)
             }
             Self::AddAddress(prefix) => write!(f, "addr add {prefix} dev {BRIDGE} nodad"),
@@ -232,7 +236,7 @@ mod tests {
         let tap = any::<(bool, bool)>()
             .prop_map(|(frames, multi_queue)| TapIdentity { frames, multi_queue });
         let settings = (1400..1403u32, any::<bool>(), any::<bool>(), any::<bool>()).prop_map(
-            |(mtu, bridged, port_learning, port_flood)| CarrierSettings {
+            |(mtu, bridged, port_learning, port_flood)| VtepSettings {
                 mtu,
                 bridged,
                 port_learning,
@@ -242,29 +246,30 @@ mod tests {
             },
         );
         let vxlan = (vxlan, settings.clone(), any::<bool>()).prop_map(|(vxlan, settings, up)| {
-            Carrier { identity: Identity::Vxlan(vxlan), settings, up }
+            VtepDevice { identity: Identity::Vxlan(vxlan), settings, up }
         });
         let tap = (tap, settings, 499..=QUEUE_LENGTH, any::<bool>()).prop_map(
             |(tap, settings, length, up)| {
-                let settings = CarrierSettings { queue_length: Some(length), ..settings };
-                Carrier { identity: Identity::Tap(tap), settings, up }
+                let settings = VtepSettings { queue_length: Some(length), ..settings };
+                VtepDevice { identity: Identity::Tap(tap), settings, up }
             },
         );
-        let carriers = (prop::option::of(vxlan), prop::option::of(tap)).prop_map(|(vxlan, tap)| {
-            let vxlan = vxlan.map(|vxlan| (VXLAN, vxlan));
-            vxlan.into_iter().chain(tap.map(|tap| (TAP, tap))).collect::<BTreeMap<_, _>>()
-        });
+        let vtep_devices =
+            (prop::option::of(vxlan), prop::option::of(tap)).prop_map(|(vxlan, tap)| {
+                let vxlan = vxlan.map(|vxlan| (VXLAN, vxlan));
+                vxlan.into_iter().chain(tap.map(|tap| (TAP, tap))).collect::<BTreeMap<_, _>>()
+            });
         let address = (1..4u8).prop_map(|n| Prefix { ip: IpAddr::from([10, 0, 0, n]), len: 24 });
         (
             any::<bool>(),
             prop::option::of(bridge),
-            carriers,
+            vtep_devices,
             prop::collection::btree_set(address, 0..3),
         )
-            .prop_map(|(loopback_up, bridge, carriers, addresses)| Links {
+            .prop_map(|(loopback_up, bridge, vtep_devices, addresses)| Links {
                 loopback_up,
                 bridge,
-                carriers,
+                vtep_devices,
                 addresses,
             })
     }
@@ -275,18 +280,18 @@ mod tests {
         match op {
             LinkOp::Up("lo") => links.loopback_up = true,
             LinkOp::Up(BRIDGE) => links.bridge.as_mut().unwrap().up = true,
-            LinkOp::Up(name) => links.carriers.get_mut(name).unwrap().up = true,
+            LinkOp::Up(name) => links.vtep_devices.get_mut(name).unwrap().up = true,
             LinkOp::CreateBridge(settings) => {
                 assert!(links.bridge.is_none(), "the bridge was created twice");
                 links.bridge = Some(plain(BridgeSettings { mtu: 1500, ..settings }));
             }
             LinkOp::ConfigureBridge(settings) => links.bridge.as_mut().unwrap().settings = settings,
-            LinkOp::CreateCarrier(identity) => {
+            LinkOp::CreateVtep(identity) => {
                 let (name, queue_length) = match identity {
                     Identity::Vxlan(_) => (VXLAN, None),
                     Identity::Tap(_) => (TAP, Some(500)),
                 };
-                let settings = CarrierSettings {
+                let settings = VtepSettings {
                     mtu: 1500,
                     bridged: false,
                     port_learning: true,
@@ -294,13 +299,13 @@ mod tests {
                     address_generation: true,
                     queue_length,
                 };
-                links.carriers.insert(name, Carrier { identity, settings, up: false });
-                assert_eq!(links.carriers.len(), 1, "there is more than one VTEP device");
+                links.vtep_devices.insert(name, VtepDevice { identity, settings, up: false });
+                assert_eq!(links.vtep_devices.len(), 1, "there is more than one VTEP device");
             }
-            LinkOp::ConfigureCarrier(name, settings) => {
-                links.carriers.get_mut(name).unwrap().settings = settings;
+            LinkOp::ConfigureVtep(name, settings) => {
+                links.vtep_devices.get_mut(name).unwrap().settings = settings;
             }
-            LinkOp::DeleteCarrier(name) => drop(links.carriers.remove(name).unwrap()),
+            LinkOp::DeleteVtep(name) => drop(links.vtep_devices.remove(name).unwrap()),
             LinkOp::AddAddress(prefix) => drop(links.addresses.insert(prefix)),
             LinkOp::RemoveAddress(prefix) => drop(links.addresses.remove(&prefix)),
         }
@@ -310,12 +315,13 @@ mod tests {
         (any_links(), any::<bool>()).prop_filter_map("whole", |(links, sealed)| {
             let bridge = Bridge { up: true, ..links.bridge? };
             let name = if sealed { TAP } else { VXLAN };
-            let carrier = links.carriers.get(name).cloned();
-            let carrier = carrier.map(|carrier| (name, Carrier { up: true, ..carrier }));
+            let vtep_device = links.vtep_devices.get(name).cloned();
+            let vtep_device =
+                vtep_device.map(|vtep_device| (name, VtepDevice { up: true, ..vtep_device }));
             Some(Links {
                 loopback_up: true,
                 bridge: Some(bridge),
-                carriers: carrier.into_iter().collect(),
+                vtep_devices: vtep_device.into_iter().collect(),
                 addresses: links.addresses,
             })
         })
@@ -340,14 +346,14 @@ mod tests {
             ..crate::rules::tests::network(true)
         };
         let local = OverlayNetwork { transport: crate::Transport::Local, ..encrypted.clone() };
-        assert!(Links::of(&local, true).carriers.is_empty());
+        assert!(Links::of(&local, true).vtep_devices.is_empty());
         let plain = crate::rules::tests::network(true);
         for (before, after, wrong) in [(&plain, &encrypted, VXLAN), (&encrypted, &plain, TAP)] {
             for connected in [true, false] {
                 let found = Links { bridge: None, loopback_up: false, ..Links::of(before, true) };
                 let ops = plan(&Links::of(after, connected), &found);
-                assert_eq!(ops[0], LinkOp::DeleteCarrier(wrong));
-                let made = ops.iter().filter(|op| matches!(op, LinkOp::CreateCarrier(_)));
+                assert_eq!(ops[0], LinkOp::DeleteVtep(wrong));
+                let made = ops.iter().filter(|op| matches!(op, LinkOp::CreateVtep(_)));
                 assert_eq!(made.count(), usize::from(connected));
             }
         }

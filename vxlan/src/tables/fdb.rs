@@ -169,9 +169,9 @@ impl KernelFdb<'_> {
     fn indexes(&mut self) -> Result<BTreeMap<String, u32>, NetlinkError> {
         let mut indexes: BTreeMap<_, _> =
             self.ports.values().map(|port| (port.name.clone(), port.index)).collect();
-        for carrier in [VXLAN, TAP] {
-            match self.netlink.index(carrier) {
-                Ok(index) => drop(indexes.insert(carrier.to_owned(), index)),
+        for vtep_device in [VXLAN, TAP] {
+            match self.netlink.index(vtep_device) {
+                Ok(index) => drop(indexes.insert(vtep_device.to_owned(), index)),
                 Err(NetlinkError::NoInterface { .. }) => {}
                 Err(error) => return Err(error),
             }

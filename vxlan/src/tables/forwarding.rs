@@ -36,23 +36,23 @@ impl Forwarding {
     /// A local port takes precedence over a remote endpoint with the same MAC or IP address, whose
     /// record is about to be updated.
     pub(crate) fn of(network: &OverlayNetwork, ports: &Ports, connected: bool) -> Self {
-        let here = Here::of(ports, &network.floating);
+        let local = LocalAddresses::of(ports, &network.floating);
         let remotes = network.remotes.iter();
-        let remotes = remotes.filter(|(mac, _)| connected && !here.macs.contains(mac));
+        let remotes = remotes.filter(|(mac, _)| connected && !local.macs.contains(mac));
         let flood = network.flood.iter().filter(|_| connected && network.multicast);
         let (mut fdb, mut neighbours) = (Fdb::default(), Neighbours::new());
         for (&mac, endpoint) in remotes.clone() {
             fdb.bridged.extend(device(network.transport).map(|name| (mac, name.to_owned())));
-            neighbours.extend(here.others(&endpoint.ips).map(|ip| (ip, mac)));
+            neighbours.extend(local.remote_only(&endpoint.ips).map(|ip| (ip, mac)));
         }
         // A host-local network has no VTEP device.
-        let carrier = device(network.transport).filter(|_| connected);
-        let ingress = network.ingress.as_ref().filter(|_| carrier.is_some());
+        let vtep_device = device(network.transport).filter(|_| connected);
+        let ingress = network.ingress.as_ref().filter(|_| vtep_device.is_some());
         let routers = || {
             let routers = ingress.into_iter().flat_map(|routes| &routes.routers);
             routers.map(|(&node, &vtep)| (MacAddr::for_router(network.id, node), node, vtep))
         };
-        if let Some(name) = carrier.filter(|_| ingress.is_some()) {
+        if let Some(name) = vtep_device.filter(|_| ingress.is_some()) {
             let macs = routers().map(|(mac, ..)| mac).chain([ANY_ROUTER]);
             fdb.bridged.extend(macs.map(|mac| (mac, name.to_owned())));
         }
@@ -68,7 +68,7 @@ impl Forwarding {
             }
             Transport::Sealed => {
                 let remotes = remotes.map(|(&mac, endpoint)| {
-                    let ips = here.others(&endpoint.ips).collect();
+                    let ips = local.remote_only(&endpoint.ips).collect();
                     let router = network.forwarders.contains(&mac);
                     (mac, weft_seal::RemoteEndpoint { node: endpoint.node, ips, router })
                 });
@@ -102,14 +102,14 @@ pub(crate) fn keep(
     ports: &Ports,
     floating: &Floating,
 ) {
-    let here = Here::of(ports, floating);
+    let local = LocalAddresses::of(ports, floating);
     let weft_seal::Forwarding { remotes, neighbours, flood, .. } = forwarding;
-    for (mac, endpoint) in before.remotes.iter().filter(|(mac, _)| !here.macs.contains(mac)) {
+    for (mac, endpoint) in before.remotes.iter().filter(|(mac, _)| !local.macs.contains(mac)) {
         if remotes.contains_key(mac) {
             continue;
         }
         let ips: Vec<_> =
-            here.others(&endpoint.ips).filter(|ip| !neighbours.contains_key(ip)).collect();
+            local.remote_only(&endpoint.ips).filter(|ip| !neighbours.contains_key(ip)).collect();
         neighbours.extend(ips.iter().map(|&ip| (ip, *mac)));
         let &weft_seal::RemoteEndpoint { node, router, .. } = endpoint;
         remotes.insert(*mac, weft_seal::RemoteEndpoint { node, ips, router });
@@ -121,12 +121,12 @@ pub(crate) fn keep(
 type Floating = BTreeMap<IpAddr, Option<MacAddr>>;
 
 /// The MAC and IP addresses of the local endpoints.
-struct Here {
+struct LocalAddresses {
     macs: BTreeSet<MacAddr>,
     ips: BTreeSet<IpAddr>,
 }
 
-impl Here {
+impl LocalAddresses {
     /// Collects the addresses of `ports`. A floating IP counts as local only if a local port
     /// currently owns it.
     fn of(ports: &Ports, floating: &Floating) -> Self {
@@ -138,7 +138,7 @@ impl Here {
     }
 
     /// Returns the addresses in `ips` that are not local.
-    fn others<'a>(
+    fn remote_only<'a>(
         &'a self,
         ips: impl IntoIterator<Item = &'a IpAddr> + 'a,
     ) -> impl Iterator<Item = IpAddr> + 'a {

@@ -34,7 +34,7 @@ use crate::{
 
 /// The policy routing objects that send marked packets to ingress routers.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub(crate) struct Policy(BTreeSet<Item>);
+pub(crate) struct PolicyRouting(BTreeSet<Item>);
 
 /// One policy routing object. Each variant depends on the preceding variant.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -48,12 +48,12 @@ pub(crate) enum Item {
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum PolicyOp {
+pub(crate) enum RoutingOp {
     Add(Item),
     Remove(Item),
 }
 
-impl Policy {
+impl PolicyRouting {
     /// Returns the policy routing of `network`, or `None` if it has no ingress.
     pub(crate) fn of(network: &OverlayNetwork) -> Option<Self> {
         network.ingress.as_ref()?;
@@ -70,21 +70,21 @@ impl Policy {
 
 /// Returns the operations that turn `actual` into `desired`, ordered so that no object refers to a
 /// missing object.
-pub(crate) fn plan(desired: &Policy, actual: &Policy) -> Vec<PolicyOp> {
-    let add = desired.0.difference(&actual.0).copied().map(PolicyOp::Add);
+pub(crate) fn plan(desired: &PolicyRouting, actual: &PolicyRouting) -> Vec<RoutingOp> {
+    let add = desired.0.difference(&actual.0).copied().map(RoutingOp::Add);
     let stale = actual.0.iter().rev().filter(|item| !desired.0.contains(item));
-    add.chain(stale.copied().map(PolicyOp::Remove)).collect()
+    add.chain(stale.copied().map(RoutingOp::Remove)).collect()
 }
 
 /// The [`KernelTable`] for the policy routing of a network's namespace.
-pub(crate) struct KernelPolicy<'a>(pub(crate) &'a mut Netlink);
+pub(crate) struct KernelPolicyRouting<'a>(pub(crate) &'a mut Netlink);
 
-impl KernelTable for KernelPolicy<'_> {
+impl KernelTable for KernelPolicyRouting<'_> {
     const TABLE: Table = Table::Ingress;
-    type State = Policy;
-    type Op = PolicyOp;
+    type State = PolicyRouting;
+    type Op = RoutingOp;
 
-    fn read(&mut self) -> Result<Policy, KernelError> {
+    fn read(&mut self) -> Result<PolicyRouting, KernelError> {
         let bridge = self.0.index(BRIDGE)?;
         let mut found = BTreeSet::new();
         for family in [Family::V4, Family::V6] {
@@ -95,10 +95,10 @@ impl KernelTable for KernelPolicy<'_> {
             ];
             found.extend(present.into_iter().flatten());
         }
-        Ok(Policy(found))
+        Ok(PolicyRouting(found))
     }
 
-    fn apply(&mut self, ops: &[PolicyOp]) -> Vec<Result<(), KernelError>> {
+    fn apply(&mut self, ops: &[RoutingOp]) -> Vec<Result<(), KernelError>> {
         if ops.is_empty() {
             return Vec::new();
         }
@@ -110,10 +110,10 @@ impl KernelTable for KernelPolicy<'_> {
     }
 }
 
-impl KernelPolicy<'_> {
+impl KernelPolicyRouting<'_> {
     fn has_neighbour(&mut self, family: Family, bridge: u32) -> Result<bool, NetlinkError> {
         let mut all = NeighbourMessage::default();
-        all.header.family = link::family(place(family));
+        all.header.family = link::family(next_hop(family));
         let entries = self.0.dump(&RouteNetlinkMessage::GetNeighbour(all))?;
         let wanted = neighbour(family, bridge);
         Ok(entries.into_iter().any(|message| match message {
@@ -128,13 +128,13 @@ impl KernelPolicy<'_> {
 
     fn has_route(&mut self, family: Family, bridge: u32) -> Result<bool, NetlinkError> {
         let mut all = RouteMessage::default();
-        all.header.address_family = link::family(place(family));
+        all.header.address_family = link::family(next_hop(family));
         let routes = self.0.dump(&RouteNetlinkMessage::GetRoute(all))?;
         Ok(routes.into_iter().any(|message| match message {
             RouteNetlinkMessage::NewRoute(route) => {
                 route.header.table == TABLE
                     && route.header.destination_prefix_length == 0
-                    && route::gateway(&route) == Some(place(family))
+                    && route::gateway(&route) == Some(next_hop(family))
                     && route::out_interface(&route) == Some(bridge)
             }
             _ => false,
@@ -143,7 +143,7 @@ impl KernelPolicy<'_> {
 
     fn has_rule(&mut self, family: Family) -> Result<bool, NetlinkError> {
         let mut all = RuleMessage::default();
-        all.header.family = link::family(place(family));
+        all.header.family = link::family(next_hop(family));
         let rules = self.0.dump(&RouteNetlinkMessage::GetRule(all))?;
         let wanted = rule(family);
         Ok(rules.into_iter().any(|message| match message {
@@ -156,27 +156,27 @@ impl KernelPolicy<'_> {
         }))
     }
 
-    fn apply_one(&mut self, op: &PolicyOp, bridge: u32) -> Result<(), NetlinkError> {
+    fn apply_one(&mut self, op: &RoutingOp, bridge: u32) -> Result<(), NetlinkError> {
         use RouteNetlinkMessage as Message;
         let new = NLM_F_CREATE | NLM_F_EXCL;
         let replace = NLM_F_CREATE | NLM_F_REPLACE;
         match *op {
-            PolicyOp::Add(Item::Neighbour(family)) => {
+            RoutingOp::Add(Item::Neighbour(family)) => {
                 self.0.request(Message::NewNeighbour(neighbour(family, bridge)), replace)
             }
-            PolicyOp::Add(Item::Route(family)) => {
+            RoutingOp::Add(Item::Route(family)) => {
                 self.0.request(Message::NewRoute(route(family, bridge)), replace)
             }
-            PolicyOp::Add(Item::Rule(family)) => {
+            RoutingOp::Add(Item::Rule(family)) => {
                 ignore_existing(self.0.request(Message::NewRule(rule(family)), new))
             }
-            PolicyOp::Remove(Item::Neighbour(family)) => {
+            RoutingOp::Remove(Item::Neighbour(family)) => {
                 ignore_missing(self.0.request(Message::DelNeighbour(neighbour(family, bridge)), 0))
             }
-            PolicyOp::Remove(Item::Route(family)) => {
+            RoutingOp::Remove(Item::Route(family)) => {
                 ignore_missing(self.0.request(Message::DelRoute(route(family, bridge)), 0))
             }
-            PolicyOp::Remove(Item::Rule(family)) => {
+            RoutingOp::Remove(Item::Rule(family)) => {
                 ignore_missing(self.0.request(Message::DelRule(rule(family)), 0))
             }
         }
@@ -184,7 +184,7 @@ impl KernelPolicy<'_> {
 }
 
 /// Returns the placeholder next hop for all ingress routers: an unused link-local address.
-fn place(family: Family) -> IpAddr {
+fn next_hop(family: Family) -> IpAddr {
     match family {
         Family::V4 => IpAddr::V4(Ipv4Addr::new(169, 254, 0, 1)),
         Family::V6 => IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 2)),
@@ -193,11 +193,11 @@ fn place(family: Family) -> IpAddr {
 
 fn neighbour(family: Family, bridge: u32) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
-    message.header.family = link::family(place(family));
+    message.header.family = link::family(next_hop(family));
     message.header.ifindex = bridge;
     message.header.state = NeighbourState::Permanent;
     message.attributes = vec![
-        NeighbourAttribute::Destination(NeighbourAddress::from(place(family))),
+        NeighbourAttribute::Destination(NeighbourAddress::from(next_hop(family))),
         NeighbourAttribute::LinkLayerAddress(ANY_ROUTER.octets().to_vec()),
     ];
     message
@@ -205,14 +205,14 @@ fn neighbour(family: Family, bridge: u32) -> NeighbourMessage {
 
 fn route(family: Family, bridge: u32) -> RouteMessage {
     let mut message = RouteMessage::default();
-    message.header.address_family = link::family(place(family));
+    message.header.address_family = link::family(next_hop(family));
     message.header.table = TABLE;
     message.header.protocol = RouteProtocol::Static;
     message.header.scope = RouteScope::Universe;
     message.header.kind = RouteType::Unicast;
     // `onlink`, because the bridge may have no address in the next hop's subnet.
     message.header.flags = RouteFlags::Onlink;
-    let gateway = match place(family) {
+    let gateway = match next_hop(family) {
         IpAddr::V4(ip) => RouteAddress::Inet(ip),
         IpAddr::V6(ip) => RouteAddress::Inet6(ip),
     };
@@ -236,7 +236,7 @@ fn rule(family: Family) -> RuleMessage {
     message
 }
 
-impl fmt::Display for PolicyOp {
+impl fmt::Display for RoutingOp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (verb, item) = match self {
             Self::Add(item) => ("add", item),
@@ -244,11 +244,11 @@ impl fmt::Display for PolicyOp {
         };
         match *item {
             Item::Neighbour(family) => {
-                write!(f, "neigh {verb} {} lladdr {ANY_ROUTER} dev {BRIDGE}", place(family))
+                write!(f, "neigh {verb} {} lladdr {ANY_ROUTER} dev {BRIDGE}", next_hop(family))
             }
             Item::Route(family) => {
-                let place = place(family);
-                write!(f, "route {verb} default via {place} dev {BRIDGE} onlink table {TABLE}")
+                let next_hop = next_hop(family);
+                write!(f, "route {verb} default via {next_hop} dev {BRIDGE} onlink table {TABLE}")
             }
             Item::Rule(family) => write!(
                 f,
@@ -285,11 +285,12 @@ mod tests {
 
     #[test]
     fn rule_is_added_last_and_deleted_first() {
-        let both = Policy::of_families(&[Family::V4, Family::V6].into());
-        let one = Policy::of_families(&[Family::V4].into());
-        let print =
-            |ops: Vec<PolicyOp>| ops.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n");
-        insta::assert_snapshot!(print(plan(&one, &Policy::default())), @"
+        let both = PolicyRouting::of_families(&[Family::V4, Family::V6].into());
+        let one = PolicyRouting::of_families(&[Family::V4].into());
+        let print = |ops: Vec<RoutingOp>| {
+            ops.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
+        };
+        insta::assert_snapshot!(print(plan(&one, &PolicyRouting::default())), @"
         neigh add 169.254.0.1 lladdr 0e:57:00:00:00:00 dev br0
         route add default via 169.254.0.1 dev br0 onlink table 100
         IPv4 rule add priority 100 fwmark 0x40000000/0x40000000 lookup 100

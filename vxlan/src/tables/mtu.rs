@@ -30,17 +30,17 @@ pub(crate) type PortMtus = BTreeMap<EndpointId, PortMtu>;
 pub(crate) struct PortMtu {
     /// The name of the bridge end.
     name: String,
-    near: u32,
+    bridge_mtu: u32,
     /// The MTU of the sandbox end, or `None` if it cannot be read.
-    far: Option<u32>,
-    far_end: FarEnd,
+    sandbox_mtu: Option<u32>,
+    sandbox_end: SandboxEnd,
     /// The port's own MTU setting, which overrides the network's.
     pinned: Option<u16>,
 }
 
 /// A reference to the sandbox end of a veth.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) struct FarEnd {
+pub(crate) struct SandboxEnd {
     /// The sandbox's nsid, or `None` if the peer is in the network's own namespace.
     nsid: Option<i32>,
     index: u32,
@@ -48,8 +48,8 @@ pub(crate) struct FarEnd {
 
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum MtuOp {
-    Near { name: String, mtu: u32 },
-    Far { endpoint: EndpointId, end: FarEnd, mtu: u32 },
+    BridgeEnd { name: String, mtu: u32 },
+    SandboxEnd { endpoint: EndpointId, end: SandboxEnd, mtu: u32 },
 }
 
 /// Returns the operations that lower port MTUs. They run first, so that no port sends packets that
@@ -58,11 +58,11 @@ pub(crate) fn plan_narrower(network: u16, actual: &PortMtus) -> Vec<MtuOp> {
     let mut ops = Vec::new();
     for (&endpoint, port) in actual {
         let mtu = port.wanted(network);
-        if port.far.map_or(port.near > mtu, |far| far > mtu) {
-            ops.push(MtuOp::Far { endpoint, end: port.far_end, mtu });
+        if port.sandbox_mtu.map_or(port.bridge_mtu > mtu, |sandbox_mtu| sandbox_mtu > mtu) {
+            ops.push(MtuOp::SandboxEnd { endpoint, end: port.sandbox_end, mtu });
         }
-        if port.near > mtu {
-            ops.push(MtuOp::Near { name: port.name.clone(), mtu });
+        if port.bridge_mtu > mtu {
+            ops.push(MtuOp::BridgeEnd { name: port.name.clone(), mtu });
         }
     }
     ops
@@ -74,11 +74,14 @@ pub(crate) fn plan_wider(network: u16, actual: &PortMtus) -> Vec<MtuOp> {
     let mut ops = Vec::new();
     for (&endpoint, port) in actual {
         let mtu = port.wanted(network);
-        if port.near < mtu {
-            ops.push(MtuOp::Near { name: port.name.clone(), mtu });
+        if port.bridge_mtu < mtu {
+            ops.push(MtuOp::BridgeEnd { name: port.name.clone(), mtu });
         }
-        if port.far.is_none_or(|far| far < mtu && far >= port.near) {
-            ops.push(MtuOp::Far { endpoint, end: port.far_end, mtu });
+        if port
+            .sandbox_mtu
+            .is_none_or(|sandbox_mtu| sandbox_mtu < mtu && sandbox_mtu >= port.bridge_mtu)
+        {
+            ops.push(MtuOp::SandboxEnd { endpoint, end: port.sandbox_end, mtu });
         }
     }
     ops
@@ -93,21 +96,21 @@ pub(crate) fn plan_wider(network: u16, actual: &PortMtus) -> Vec<MtuOp> {
 ///
 /// The TAP, the bridge and the bridge ends have no cap. They would split larger bursts from other
 /// sources into single packets, which halves throughput.
-pub(crate) fn far_end(mtu: u32, transport: Transport) -> Vec<LinkAttribute> {
+pub(crate) fn sandbox_end(mtu: u32, transport: Transport) -> Vec<LinkAttribute> {
     let attributes = [LinkAttribute::Mtu(mtu)].into_iter();
     match transport {
         Transport::Vxlan { .. } | Transport::Local | Transport::Macvlan { .. } => {
             attributes.collect()
         }
         Transport::Sealed => {
-            let segments = (LARGEST_DATAGRAM / (mtu + SEALED_OVERHEAD)).clamp(1, UDP_MAX_SEGMENTS);
+            let segments = (MAX_DATAGRAM / (mtu + SEALED_OVERHEAD)).clamp(1, UDP_MAX_SEGMENTS);
             attributes.chain([LinkAttribute::GsoMaxSegs(segments)]).collect()
         }
     }
 }
 
 /// The maximum UDP payload over IPv4 in bytes, which also limits one GSO send.
-const LARGEST_DATAGRAM: u32 = 65_507;
+const MAX_DATAGRAM: u32 = 65_507;
 /// From `include/linux/udp.h` before Linux 6.9, which doubled the value.
 const UDP_MAX_SEGMENTS: u32 = 64;
 /// The overhead per IP packet in a tunnel datagram, in bytes: the Ethernet header plus encryption.
@@ -137,21 +140,22 @@ impl KernelTable for KernelMtus<'_> {
         for link in self.inside.links()?.into_values() {
             let Some(label) = link.alias.as_deref().and_then(ports::Label::parse) else { continue };
             let Some(index) = link.peer else { continue };
-            let far_end = FarEnd { nsid: link.peer_nsid, index };
-            let far = self.inside.link_in(far_end.nsid, index).ok().map(|link| link.mtu);
-            let (near, pinned) = (link.mtu, label.mtu);
-            let port = PortMtu { name: link.name, near, far, far_end, pinned };
+            let sandbox_end = SandboxEnd { nsid: link.peer_nsid, index };
+            let sandbox_mtu =
+                self.inside.link_in(sandbox_end.nsid, index).ok().map(|link| link.mtu);
+            let (bridge_mtu, pinned) = (link.mtu, label.mtu);
+            let port = PortMtu { name: link.name, bridge_mtu, sandbox_mtu, sandbox_end, pinned };
             found.insert(label.endpoint, port);
         }
         Ok(found)
     }
 
     fn apply(&mut self, ops: &[MtuOp]) -> Vec<Result<(), KernelError>> {
-        let far = ops.iter().filter_map(|op| match op {
-            MtuOp::Far { end, .. } => end.nsid,
-            MtuOp::Near { .. } => None,
+        let nsids = ops.iter().filter_map(|op| match op {
+            MtuOp::SandboxEnd { end, .. } => end.nsid,
+            MtuOp::BridgeEnd { .. } => None,
         });
-        let sandboxes = self.find(far.collect());
+        let sandboxes = self.find(nsids.collect());
         ops.iter().map(|op| self.apply_one(op, &sandboxes)).collect()
     }
 }
@@ -163,16 +167,16 @@ impl KernelMtus<'_> {
         sandboxes: &BTreeMap<i32, Namespace>,
     ) -> Result<(), KernelError> {
         match *op {
-            MtuOp::Near { ref name, mtu } => {
+            MtuOp::BridgeEnd { ref name, mtu } => {
                 Ok(self.inside.change_link(name, vec![LinkAttribute::Mtu(mtu)])?)
             }
-            MtuOp::Far { end: FarEnd { nsid: None, index }, mtu, .. } => {
-                Ok(self.inside.change_link_at(index, far_end(mtu, self.transport))?)
+            MtuOp::SandboxEnd { end: SandboxEnd { nsid: None, index }, mtu, .. } => {
+                Ok(self.inside.change_link_at(index, sandbox_end(mtu, self.transport))?)
             }
-            MtuOp::Far { end: FarEnd { nsid: Some(nsid), index }, mtu, .. } => {
+            MtuOp::SandboxEnd { end: SandboxEnd { nsid: Some(nsid), index }, mtu, .. } => {
                 let sandbox = sandboxes.get(&nsid).ok_or(KernelError::HiddenSandbox)?;
                 let mut netlink = Netlink::open(sandbox)?;
-                Ok(netlink.change_link_at(index, far_end(mtu, self.transport))?)
+                Ok(netlink.change_link_at(index, sandbox_end(mtu, self.transport))?)
             }
         }
     }
@@ -204,8 +208,8 @@ impl KernelMtus<'_> {
 impl fmt::Display for MtuOp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Near { name, mtu } => write!(f, "set {name} mtu {mtu}"),
-            Self::Far { endpoint, mtu, .. } => {
+            Self::BridgeEnd { name, mtu } => write!(f, "set {name} mtu {mtu}"),
+            Self::SandboxEnd { endpoint, mtu, .. } => {
                 write!(f, "set mtu {mtu} in the sandbox of endpoint {endpoint}")
             }
         }
@@ -220,11 +224,18 @@ mod tests {
 
     fn any_mtus() -> impl Strategy<Value = PortMtus> {
         let mtu = || 1400..1403u32;
-        let port =
-            (mtu(), mtu(), prop::option::of(1400..1403u16)).prop_map(|(near, far, pinned)| {
-                let far_end = FarEnd { nsid: Some(1), index: 2 };
-                PortMtu { name: String::new(), near, far: Some(far), far_end, pinned }
-            });
+        let port = (mtu(), mtu(), prop::option::of(1400..1403u16)).prop_map(
+            |(bridge_mtu, sandbox_mtu, pinned)| {
+                let sandbox_end = SandboxEnd { nsid: Some(1), index: 2 };
+                PortMtu {
+                    name: String::new(),
+                    bridge_mtu,
+                    sandbox_mtu: Some(sandbox_mtu),
+                    sandbox_end,
+                    pinned,
+                }
+            },
+        );
         prop::collection::btree_map((0..9u8).prop_map(|n| EndpointId::from([n; 16])), port, 0..5)
             .prop_map(|mtus| {
                 let named = mtus.into_iter().map(|(endpoint, port)| {
@@ -236,10 +247,12 @@ mod tests {
 
     fn apply(kernel: &mut PortMtus, op: &MtuOp) {
         match op {
-            MtuOp::Near { name, mtu } => {
-                kernel.values_mut().find(|port| port.name == *name).unwrap().near = *mtu;
+            MtuOp::BridgeEnd { name, mtu } => {
+                kernel.values_mut().find(|port| port.name == *name).unwrap().bridge_mtu = *mtu;
             }
-            MtuOp::Far { endpoint, mtu, .. } => kernel.get_mut(endpoint).unwrap().far = Some(*mtu),
+            MtuOp::SandboxEnd { endpoint, mtu, .. } => {
+                kernel.get_mut(endpoint).unwrap().sandbox_mtu = Some(*mtu)
+            }
         }
     }
 
@@ -250,7 +263,7 @@ mod tests {
             mut kernel in any_mtus(),
         ) {
             type Plan = fn(u16, &PortMtus) -> Vec<MtuOp>;
-            let is_narrow = |port: &PortMtu| port.far < Some(port.near);
+            let is_narrow = |port: &PortMtu| port.sandbox_mtu < Some(port.bridge_mtu);
             let narrow = kernel.iter().filter(|(_, port)| is_narrow(port));
             let narrow: BTreeSet<EndpointId> = narrow.map(|(endpoint, _)| *endpoint).collect();
             for plan in [plan_narrower as Plan, plan_wider] {
@@ -258,7 +271,7 @@ mod tests {
                     let before = kernel.clone();
                     apply(&mut kernel, &op);
                     for (endpoint, port) in &kernel {
-                        let fits = |port: &PortMtu| port.far <= Some(port.near);
+                        let fits = |port: &PortMtu| port.sandbox_mtu <= Some(port.bridge_mtu);
                         prop_assert!(fits(port) || !fits(&before[endpoint]), "{op}");
                     }
                 }
@@ -266,22 +279,27 @@ mod tests {
             for (endpoint, port) in &kernel {
                 let wanted = port.wanted(network);
                 let was_narrow = narrow.contains(endpoint);
-                let is_right = port.far == Some(wanted) || was_narrow && port.far < Some(wanted);
-                prop_assert!(port.near == wanted && is_right, "{port:?}");
+                let is_right = port.sandbox_mtu == Some(wanted) || was_narrow && port.sandbox_mtu < Some(wanted);
+                prop_assert!(port.bridge_mtu == wanted && is_right, "{port:?}");
             }
         }
     }
 
     #[test]
     fn unreadable_sandbox_is_still_planned() {
-        let end = FarEnd { nsid: Some(1), index: 2 };
+        let end = SandboxEnd { nsid: Some(1), index: 2 };
         let (endpoint, mtu) = (EndpointId::from([1; 16]), 1400);
-        let port =
-            PortMtu { name: "v01".into(), near: 1400, far: None, far_end: end, pinned: None };
+        let port = PortMtu {
+            name: "v01".into(),
+            bridge_mtu: 1400,
+            sandbox_mtu: None,
+            sandbox_end: end,
+            pinned: None,
+        };
         let mtus = [(endpoint, port)].into();
         assert_eq!(plan_narrower(1400, &mtus), []);
         let ops = plan_wider(1400, &mtus);
-        assert_eq!(ops, [MtuOp::Far { endpoint, end, mtu }]);
+        assert_eq!(ops, [MtuOp::SandboxEnd { endpoint, end, mtu }]);
         assert!(ops[0].to_string().contains(&endpoint.to_string()), "{}", ops[0]);
     }
 }

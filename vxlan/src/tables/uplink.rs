@@ -158,8 +158,8 @@ impl KernelTable for KernelUplink<'_> {
         let admits6 = self.host.has_loopback_route(host.index)?;
         Ok(UplinkState {
             veth: Some(Veth { host: end(&host), network: end(&inside) }),
-            host_addresses: considered(self.host.addresses(host.index)?),
-            network_addresses: considered(self.inside.addresses(inside.index)?),
+            host_addresses: managed_addresses(self.host.addresses(host.index)?),
+            network_addresses: managed_addresses(self.inside.addresses(inside.index)?),
             gateways: gateways.filter(|(_, by)| *by == inside.index).map(|(ip, _)| ip).collect(),
             loopback: [(Family::V4, admits4), (Family::V6, admits6)]
                 .into_iter()
@@ -261,7 +261,7 @@ fn end(link: &Link) -> End {
 }
 
 /// Filters out the link-local addresses that the kernel generated.
-fn considered(prefixes: Vec<Prefix>) -> BTreeSet<Prefix> {
+fn managed_addresses(prefixes: Vec<Prefix>) -> BTreeSet<Prefix> {
     let own = |prefix: &Prefix| match prefix.ip {
         IpAddr::V4(_) => true,
         IpAddr::V6(ip) => {

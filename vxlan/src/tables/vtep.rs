@@ -22,9 +22,9 @@ pub(crate) const TAP: &str = "tap0";
 
 /// The state of a network's VTEP device.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) struct Carrier {
+pub(crate) struct VtepDevice {
     pub(crate) identity: Identity,
-    pub(crate) settings: CarrierSettings,
+    pub(crate) settings: VtepSettings,
     pub(crate) up: bool,
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct TapIdentity {
 }
 
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) struct CarrierSettings {
+pub(crate) struct VtepSettings {
     pub(crate) mtu: u32,
     pub(crate) bridged: bool,
     pub(crate) port_learning: bool,
@@ -69,10 +69,10 @@ pub(crate) struct CarrierSettings {
     pub(crate) queue_length: Option<u32>,
 }
 
-impl Carrier {
+impl VtepDevice {
     /// Returns the name and desired state of the VTEP device of `network`, if it has one.
     pub(crate) fn of(network: &OverlayNetwork) -> Option<(&'static str, Self)> {
-        let settings = CarrierSettings {
+        let settings = VtepSettings {
             mtu: network.mtu.into(),
             bridged: true,
             port_learning: false,
@@ -94,13 +94,13 @@ impl Carrier {
                 }),
                 // Without a flood list the device drops unknown unicast. With one, keep such frames
                 // off the underlay.
-                CarrierSettings { port_flood: !network.multicast, ..settings },
+                VtepSettings { port_flood: !network.multicast, ..settings },
             ),
             Transport::Sealed => (
                 Identity::Tap(TapIdentity { frames: true, multi_queue: true }),
                 // The tunnel cannot deliver unknown unicast either, so do not wake it for such
                 // frames.
-                CarrierSettings { queue_length: Some(QUEUE_LENGTH), ..settings },
+                VtepSettings { queue_length: Some(QUEUE_LENGTH), ..settings },
             ),
             Transport::Local | Transport::Macvlan { .. } => return None,
         };
@@ -123,7 +123,7 @@ impl Carrier {
         };
         Self {
             identity,
-            settings: CarrierSettings {
+            settings: VtepSettings {
                 mtu: link.mtu,
                 bridged: bridge.is_some_and(|bridge| link.controller == Some(bridge.index)),
                 port_learning,
@@ -145,7 +145,7 @@ pub(crate) fn device(transport: Transport) -> Option<&'static str> {
     }
 }
 
-impl CarrierSettings {
+impl VtepSettings {
     pub(crate) fn configure(&self, name: &str, netlink: &mut Netlink) -> Result<(), NetlinkError> {
         let bridge = netlink.index(BRIDGE)?;
         netlink.set_mtu(name, self.mtu)?;

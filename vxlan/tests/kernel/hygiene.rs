@@ -3,7 +3,8 @@ use std::{net::IpAddr, time::Duration};
 use weft_vxlan::{Namespace, Port};
 
 use crate::lab::{
-    Host, Lab, Net, Remains, Tally, Underlay, at, attempt, eventually, in_lab, ping, probe, run,
+    Host, Lab, Net, PacketCounter, StoppedHost, Underlay, at, attempt, eventually, in_lab, ping,
+    probe, run,
 };
 
 /// Host 1 with container 1 attached, and its peer host 2, which does not have the network yet.
@@ -43,8 +44,8 @@ fn inject(from: &Namespace, net: &Net, to: &str) {
     }
 }
 
-fn arrivals(tally: &Tally<'_>) -> u64 {
-    tally.packets()
+fn arrivals(counter: &PacketCounter<'_>) -> u64 {
+    counter.packets()
 }
 
 const FORGED: &str = "ether type ip icmp type echo-request ip saddr 10.1.0.2";
@@ -53,15 +54,15 @@ const FORGED: &str = "ether type ip icmp type echo-request ip saddr 10.1.0.2";
 fn vxlan_from_non_peer_is_dropped() {
     in_lab(async |lab| {
         let Hosts { wire, one, two, net, .. } = scene(lab).await;
-        let stranger = stranger(lab, &wire);
+        let non_peer = non_peer(lab, &wire);
         let inside = one.network_namespace(net.id());
-        let tally = Tally::on(&inside, FORGED);
+        let counter = PacketCounter::on(&inside, FORGED);
 
-        inject(&stranger, &net, "192.0.2.1");
-        assert_eq!(arrivals(&tally), 0);
+        inject(&non_peer, &net, "192.0.2.1");
+        assert_eq!(arrivals(&counter), 0);
         // The same frames arrive when sent by a peer, so the source check caused the drop.
         inject(&two.namespace, &net, "192.0.2.1");
-        assert_eq!(arrivals(&tally), 3);
+        assert_eq!(arrivals(&counter), 3);
         // A removed peer is blocked too.
         one.desire(|desired| desired.host.vteps.clear());
         eventually("the peer is removed from the rules", async || {
@@ -70,49 +71,49 @@ fn vxlan_from_non_peer_is_dropped() {
         })
         .await;
         inject(&two.namespace, &net, "192.0.2.1");
-        assert_eq!(arrivals(&tally), 3);
+        assert_eq!(arrivals(&counter), 3);
         // Without the rules, the non-peer's frames arrive, which proves that the injection works.
         one.desired.send_replace(None);
         run(&one.namespace, "nft add table inet other");
-        let Remains { namespace, .. } = one.crash().await;
+        let StoppedHost { namespace, .. } = one.crash().await;
         run(&namespace, "nft flush ruleset");
-        inject(&stranger, &net, "192.0.2.1");
-        assert_eq!(arrivals(&tally), 6);
+        inject(&non_peer, &net, "192.0.2.1");
+        assert_eq!(arrivals(&counter), 6);
     });
 }
 
 /// Creates a namespace on the underlay with address 192.0.2.66, which is not a peer.
-fn stranger(lab: &Lab, wire: &Namespace) -> Namespace {
-    let stranger = lab.namespace("stranger");
-    let at = stranger.path().display();
+fn non_peer(lab: &Lab, wire: &Namespace) -> Namespace {
+    let non_peer = lab.namespace("stranger");
+    let at = non_peer.path().display();
     run(wire, &format!("ip link add s0 type veth peer name eth0 netns {at}"));
     run(wire, "ip link set s0 master wire0 up");
-    run(&stranger, "ip addr add 192.0.2.66/24 dev eth0 && ip link set eth0 up");
-    stranger
+    run(&non_peer, "ip addr add 192.0.2.66/24 dev eth0 && ip link set eth0 up");
+    non_peer
 }
 
 #[test]
 fn other_vnis_share_vxlan_port() {
     in_lab(async |lab| {
         let Hosts { wire, one, net, .. } = scene(lab).await;
-        let stranger = stranger(lab, &wire);
+        let non_peer = non_peer(lab, &wire);
         // These VNIs are close to weft's 4097, so a comparison of fewer than 24 bits would fail.
         for (vni, subnet) in [(4096, "10.9.1"), (4097 + 65_536, "10.9.2"), (1, "10.9.3")] {
             let (here, there) = ("192.0.2.1", "192.0.2.66");
             for (end, n, local, remote) in
-                [(&one.namespace, 1, here, there), (&stranger, 2, there, here)]
+                [(&one.namespace, 1, here, there), (&non_peer, 2, there, here)]
             {
                 let link = format!("type vxlan id {vni} local {local} remote {remote}");
                 run(end, &format!("ip link add other{vni} {link} dstport 4789"));
                 run(end, &format!("ip addr add {subnet}.{n}/24 dev other{vni}"));
                 run(end, &format!("ip link set other{vni} up"));
             }
-            ping(&stranger, format!("{subnet}.1").parse().unwrap()).unwrap();
+            ping(&non_peer, format!("{subnet}.1").parse().unwrap()).unwrap();
         }
         let inside = one.network_namespace(net.id());
-        let tally = Tally::on(&inside, FORGED);
-        inject(&stranger, &net, "192.0.2.1");
-        assert_eq!(arrivals(&tally), 0);
+        let counter = PacketCounter::on(&inside, FORGED);
+        inject(&non_peer, &net, "192.0.2.1");
+        assert_eq!(arrivals(&counter), 0);
         // A network that still has a port stays protected after it is no longer desired.
         one.desire(|desired| drop(desired.networks.remove(&net.id())));
         let one = one.restart().await;
@@ -124,9 +125,9 @@ fn other_vnis_share_vxlan_port() {
             }
         })
         .await;
-        inject(&stranger, &net, "192.0.2.1");
-        assert_eq!(arrivals(&tally), 0);
-        ping(&stranger, "10.9.1.1".parse().unwrap()).unwrap();
+        inject(&non_peer, &net, "192.0.2.1");
+        assert_eq!(arrivals(&counter), 0);
+        ping(&non_peer, "10.9.1.1".parse().unwrap()).unwrap();
         // A deleted network's VNI is no longer protected.
         one.plane.detach(net.id(), net.endpoint(1)).await.unwrap();
         eventually("the namespace is deleted", async || match one.plane.namespace(net.id()) {
@@ -178,10 +179,10 @@ fn workload_cannot_inject_into_own_host() {
         let workload = workload(lab, &one);
         leads_out(&workload).await;
         let inside = one.network_namespace(net.id());
-        let tally = Tally::on(&inside, FORGED);
+        let counter = PacketCounter::on(&inside, FORGED);
         for target in ["192.0.2.1", "172.17.0.1"] {
             inject(&workload, &net, target);
-            assert_eq!(arrivals(&tally), 0, "{target}");
+            assert_eq!(arrivals(&counter), 0, "{target}");
         }
         // Spoofing a peer's address does not help.
         run(&workload, "ip addr add 192.0.2.2/32 dev eth0");
@@ -189,7 +190,7 @@ fn workload_cannot_inject_into_own_host() {
         run(&one.namespace, "echo 0 > /proc/sys/net/ipv4/conf/all/rp_filter");
         run(&one.namespace, "echo 0 > /proc/sys/net/ipv4/conf/docker0/rp_filter");
         inject(&workload, &net, "192.0.2.1 local 192.0.2.2");
-        assert_eq!(arrivals(&tally), 0);
+        assert_eq!(arrivals(&counter), 0);
     });
 }
 
@@ -202,14 +203,14 @@ fn masqueraded_workload_cannot_inject_into_peer() {
         let workload = workload(lab, &two);
         leads_out(&workload).await;
         let inside = one.network_namespace(net.id());
-        let tally = Tally::on(&inside, FORGED);
+        let counter = PacketCounter::on(&inside, FORGED);
         inject(&workload, &net, "192.0.2.1");
-        assert_eq!(arrivals(&tally), 0);
+        assert_eq!(arrivals(&counter), 0);
         // Without host 2's rules, the masqueraded packets appear to come from host 2.
-        let Remains { namespace, .. } = two.crash().await;
+        let StoppedHost { namespace, .. } = two.crash().await;
         run(&namespace, "nft delete table inet weft");
         inject(&workload, &net, "192.0.2.1");
-        assert_eq!(arrivals(&tally), 3);
+        assert_eq!(arrivals(&counter), 3);
     });
 }
 
@@ -243,7 +244,7 @@ fn asymmetric_routing_is_accepted() {
 fn unknown_destinations_stay_off_underlay() {
     in_lab(async |lab| {
         let Hosts { wire, one, net, sandbox, .. } = scene(lab).await;
-        let tally = Tally::on(&wire, "ether type { ip, ip6 } udp dport 4789");
+        let counter = PacketCounter::on(&wire, "ether type { ip, ip6 } udp dport 4789");
         for unknown in ["10.1.0.99", "fd00:1::99", "ff02::1%eth0"] {
             let _ = attempt(&sandbox, &format!("ping -n -c 2 -i 0.2 -W 1 {unknown}"));
         }
@@ -251,10 +252,10 @@ fn unknown_destinations_stay_off_underlay() {
         // A destination with a neighbour entry but no FDB entry.
         run(&sandbox, "ip neigh replace 10.1.0.98 lladdr 02:00:00:00:00:98 dev eth0 nud permanent");
         let _ = attempt(&sandbox, "ping -n -c 2 -i 0.2 -W 1 10.1.0.98");
-        assert_eq!(tally.packets(), 0);
+        assert_eq!(counter.packets(), 0);
         // A known destination does produce a packet, which proves that the counter works.
         let _ = probe(&sandbox, net.ips(2)[0]);
-        assert_eq!(tally.packets(), 1);
+        assert_eq!(counter.packets(), 1);
         drop(one);
     });
 }
@@ -278,11 +279,11 @@ fn multicast_floods_when_enabled() {
         assert!(answer.contains("10.1.0.2"), "{answer}");
         // The raw offsets skip the UDP and VXLAN headers to match the inner EtherType and
         // destination MAC.
-        let arp = Tally::on(&wire, "udp dport 4789 @th,224,16 0x0806");
+        let arp = PacketCounter::on(&wire, "udp dport 4789 @th,224,16 0x0806");
         let _ = probe(&sandboxes[0], "10.1.0.99".parse().unwrap());
         assert_eq!(arp.packets(), 0, "ARP must not cross the underlay");
         drop(arp);
-        let unknown = Tally::on(&wire, "udp dport 4789 @th,128,48 0x020000000098");
+        let unknown = PacketCounter::on(&wire, "udp dport 4789 @th,128,48 0x020000000098");
         let entry = "10.1.0.98 lladdr 02:00:00:00:00:98 dev eth0 nud permanent";
         run(&sandboxes[0], &format!("ip neigh replace {entry}"));
         let _ = probe(&sandboxes[0], "10.1.0.98".parse().unwrap());
@@ -305,41 +306,41 @@ fn spoofed_sources_are_dropped() {
         let one = lab.host(1, &wire);
         let net = Net::new(1, &[(1, 1), (2, 1), (3, 1)]);
         one.carry(&net, Underlay::V4);
-        let (honest, liar) = (lab.namespace("honest"), lab.namespace("liar"));
+        let (honest, spoofer) = (lab.namespace("honest"), lab.namespace("liar"));
         one.attach(net.spec(1, &honest)).await;
-        one.attach(net.spec(2, &liar)).await;
+        one.attach(net.spec(2, &spoofer)).await;
         for ip in net.ips(1) {
-            ping(&liar, ip).unwrap();
+            ping(&spoofer, ip).unwrap();
         }
         // Spoof another container's IPv4 and IPv6 addresses, and the gateway's.
         for stolen in ["10.1.0.3", "10.1.0.254", "fd00:1::3"] {
             let len = if stolen.contains(':') { "64 nodad" } else { "24" };
-            run(&liar, &format!("ip addr add {stolen}/{len} dev eth0"));
+            run(&spoofer, &format!("ip addr add {stolen}/{len} dev eth0"));
             let target = net.ips(1)[usize::from(stolen.contains(':'))];
-            let spoofed = attempt(&liar, &format!("ping -n -c 1 -W 1 -I {stolen} {target}"));
+            let spoofed = attempt(&spoofer, &format!("ping -n -c 1 -W 1 -I {stolen} {target}"));
             assert!(spoofed.is_err(), "{stolen}: {spoofed:?}");
             let asked: IpAddr = stolen.parse().unwrap();
             if stolen != "10.1.0.254" {
                 // The spoofing container cannot answer for the address either.
                 assert!(probe(&honest, asked).is_err(), "{stolen}");
             }
-            run(&liar, &format!("ip addr del {stolen}/{} dev eth0", &len[..2]));
+            run(&spoofer, &format!("ip addr del {stolen}/{} dev eth0", &len[..2]));
         }
         // Sources outside the subnet are allowed only for a declared forwarder.
-        run(&liar, "ip addr add 10.8.0.1/32 dev lo");
+        run(&spoofer, "ip addr add 10.8.0.1/32 dev lo");
         run(&honest, "ip route add 10.8.0.0/24 via 10.1.0.2");
-        let routed = || attempt(&liar, "ping -n -c 1 -W 1 -I 10.8.0.1 10.1.0.1");
+        let routed = || attempt(&spoofer, "ping -n -c 1 -W 1 -I 10.8.0.1 10.1.0.1");
         assert!(routed().is_err());
         one.desire_network(net.id(), |network| network.forwarders = [net.mac(2)].into());
         eventually("forwarded traffic is allowed", async || routed().map(drop)).await;
-        run(&liar, "ip addr add 10.1.0.3/32 dev lo");
-        assert!(attempt(&liar, "ping -n -c 1 -W 1 -I 10.1.0.3 10.1.0.1").is_err());
-        run(&liar, "ip addr del 10.1.0.3/32 dev lo");
+        run(&spoofer, "ip addr add 10.1.0.3/32 dev lo");
+        assert!(attempt(&spoofer, "ping -n -c 1 -W 1 -I 10.1.0.3 10.1.0.1").is_err());
+        run(&spoofer, "ip addr del 10.1.0.3/32 dev lo");
         // The gateway's neighbour entry was not poisoned.
         ping(&honest, "10.1.0.254".parse().unwrap()).unwrap();
         // Spoof a MAC address.
-        run(&liar, "ip link set eth0 address 02:00:00:00:00:66");
-        assert!(probe(&liar, net.ips(1)[0]).is_err());
+        run(&spoofer, "ip link set eth0 address 02:00:00:00:00:66");
+        assert!(probe(&spoofer, net.ips(1)[0]).is_err());
     });
 }
 
@@ -347,9 +348,9 @@ fn spoofed_sources_are_dropped() {
 fn floating_ips_and_spoofing_are_reported() {
     in_lab(async |lab| {
         let wire = lab.wire();
-        let mut remains = lab.host(1, &wire).crash().await;
-        remains.resync = Duration::from_millis(200);
-        let one = Host::start(remains);
+        let mut stopped = lab.host(1, &wire).crash().await;
+        stopped.resync = Duration::from_millis(200);
+        let one = Host::start(stopped);
         let net = Net::new(1, &[(1, 1), (2, 1)]);
         one.carry(&net, Underlay::V4);
         let (first, second) = (lab.namespace("first"), lab.namespace("second"));

@@ -27,12 +27,12 @@ enum Protocol {
 }
 
 /// A TCP and UDP server that replies with the client's source address.
-struct Mirror {
+struct AddressServer {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Mirror {
+impl AddressServer {
     fn start(sandbox: &Namespace) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let (listener, socket) = sandbox
@@ -67,7 +67,7 @@ impl Mirror {
     }
 }
 
-impl Drop for Mirror {
+impl Drop for AddressServer {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         self.threads.drain(..).for_each(|thread| drop(thread.join()));
@@ -87,19 +87,19 @@ fn echo(mut stream: TcpStream, peer: SocketAddr) {
 
 /// Returns the source address that the server at `to` sees for a client in `from`.
 fn seen(from: &Namespace, protocol: Protocol, to: SocketAddr) -> Result<String, String> {
-    let ask = || {
-        let patience = Some(Duration::from_secs(2));
+    let request = || {
+        let timeout = Some(Duration::from_secs(2));
         let mut buffer = [0; 64];
         let length = match protocol {
             Protocol::Tcp => {
                 let mut stream = TcpStream::connect_timeout(&to, Duration::from_secs(2))?;
-                stream.set_read_timeout(patience)?;
+                stream.set_read_timeout(timeout)?;
                 stream.read(&mut buffer)?
             }
             Protocol::Udp => {
                 let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
                 let socket = UdpSocket::bind(any)?;
-                socket.set_read_timeout(patience)?;
+                socket.set_read_timeout(timeout)?;
                 socket.connect(to)?;
                 socket.send(b"who am I")?;
                 socket.recv(&mut buffer)?
@@ -107,7 +107,7 @@ fn seen(from: &Namespace, protocol: Protocol, to: SocketAddr) -> Result<String, 
         };
         Ok::<_, NetlinkError>(String::from_utf8_lossy(&buffer[..length]).trim().to_owned())
     };
-    from.run(ask).map_err(|error| format!("{error:?}"))
+    from.run(request).map_err(|error| format!("{error:?}"))
 }
 
 /// Installs DNAT rules from `port` on the host's addresses to port 80 of `container`.
@@ -158,7 +158,7 @@ struct Site {
     sandboxes: Vec<Namespace>,
     client: Host,
     net: Net,
-    _mirrors: Vec<Mirror>,
+    _mirrors: Vec<AddressServer>,
     _wire: Namespace,
 }
 
@@ -178,7 +178,7 @@ async fn site(lab: &Lab, underlay: Underlay, encrypted: bool) -> Site {
         host.carry(&net, underlay);
         let sandbox = lab.namespace(&format!("sandbox{}", host.n));
         host.attach(net.spec(host.n, &sandbox)).await;
-        mirrors.push(Mirror::start(&sandbox));
+        mirrors.push(AddressServer::start(&sandbox));
         sandboxes.push(sandbox);
     }
     for host in &hosts {
@@ -285,13 +285,13 @@ fn host_loopback_is_unreachable_from_outside() {
 }
 
 /// Sends `words` and checks that they are echoed.
-fn converse(stream: &mut TcpStream, words: &[u8]) -> Result<(), String> {
-    let mut heard = vec![0; words.len()];
+fn echo_check(stream: &mut TcpStream, words: &[u8]) -> Result<(), String> {
+    let mut received = vec![0; words.len()];
     stream
         .write_all(words)
-        .and_then(|()| stream.read_exact(&mut heard))
+        .and_then(|()| stream.read_exact(&mut received))
         .map_err(|e| e.to_string())?;
-    if heard == words { Ok(()) } else { Err("the echo differs from the request".into()) }
+    if received == words { Ok(()) } else { Err("the echo differs from the request".into()) }
 }
 
 fn connect(from: &Namespace, to: SocketAddr) -> TcpStream {
@@ -317,10 +317,10 @@ fn connection_survives_ingress_host_change() {
         run(&client.namespace, "ip route add 198.51.100.7 via 192.0.2.1");
         let to = SocketAddr::from(([198, 51, 100, 7], THERE));
         let mut stream = connect(&client.namespace, to);
-        converse(&mut stream, b"by the first").unwrap();
+        echo_check(&mut stream, b"by the first").unwrap();
         run(&client.namespace, "ip route replace 198.51.100.7 via 192.0.2.2");
         run(&hosts[0].namespace, "ip link set eth0 down");
-        converse(&mut stream, b"by the second").unwrap();
+        echo_check(&mut stream, b"by the second").unwrap();
         assert_eq!(seen(&client.namespace, Protocol::Tcp, to).unwrap(), "192.0.2.4");
     });
 }
@@ -333,24 +333,24 @@ fn ingress_survives_restart_and_repairs_drift() {
         publish(&hosts[0], &net, THERE, 2);
         let to = SocketAddr::from(([192, 0, 2, 1], THERE));
         let mut stream = connect(&client.namespace, to);
-        converse(&mut stream, b"before").unwrap();
+        echo_check(&mut stream, b"before").unwrap();
 
         let mut restarted = Vec::new();
         for host in hosts {
-            let remains = host.crash().await;
-            converse(&mut stream, b"without an agent").unwrap();
+            let stopped = host.crash().await;
+            echo_check(&mut stream, b"without an agent").unwrap();
             // The restarted agent has not learnt of the other hosts yet.
-            let mut remains = remains;
-            let network = remains.desired.as_mut().unwrap().networks.get_mut(&net.id()).unwrap();
+            let mut stopped = stopped;
+            let network = stopped.desired.as_mut().unwrap().networks.get_mut(&net.id()).unwrap();
             let whole = Arc::clone(network);
             let some = Arc::make_mut(network);
             some.provisional = true;
             some.ingress.as_mut().unwrap().routers.clear();
             some.remotes.clear();
-            let host = Host::start(remains);
+            let host = Host::start(stopped);
             host.settled(net.id()).await;
             assert_eq!(host.operations(), 0, "{:#?}", host.plane.status().borrow());
-            converse(&mut stream, b"adopted").unwrap();
+            echo_check(&mut stream, b"adopted").unwrap();
             host.desire_network(net.id(), |network| *network = (*whole).clone());
             host.settled(net.id()).await;
             assert_eq!(host.operations(), 0, "{:#?}", host.plane.status().borrow());

@@ -18,7 +18,7 @@ use weft_vxlan::{Namespace, NamespaceError};
 
 /// Runs `test` on a thread with its own network and mount namespaces, in a runtime from `builder`.
 /// The namespaces and the test's directory are deleted afterwards.
-pub(crate) fn in_room(mut builder: Builder, test: impl AsyncFnOnce(PathBuf) + Send + 'static) {
+pub(crate) fn run_isolated(mut builder: Builder, test: impl AsyncFnOnce(PathBuf) + Send + 'static) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().to_owned();
     let outcome = thread::spawn(move || {

@@ -22,13 +22,13 @@ use weft_vxlan::{
 
 pub(crate) use crate::isolation::{at, attempt, eventually, eventually_within, run};
 use crate::{
-    isolation::{self, in_room},
+    isolation::{self, run_isolated},
     tunnels::{self, LabTunnel},
 };
 
 /// Runs `test` in its own network and mount namespaces.
 pub(crate) fn in_lab(test: impl AsyncFnOnce(&Lab) + Send + 'static) {
-    in_room(Builder::new_current_thread(), async move |dir| test(&Lab { dir }).await);
+    run_isolated(Builder::new_current_thread(), async move |dir| test(&Lab { dir }).await);
 }
 
 /// A test topology of hosts and sandboxes, built from network namespaces.
@@ -105,7 +105,7 @@ impl Lab {
         }
         let runtime_dir = self.dir.join(format!("run{n}"));
         let desired = Some(Desired::default());
-        Host::start(Remains { n, namespace, runtime_dir, desired, sealed, resync: NEVER })
+        Host::start(StoppedHost { n, namespace, runtime_dir, desired, sealed, resync: NEVER })
     }
 
     pub(crate) fn two_hosts(&self) -> (Namespace, Host, Host) {
@@ -129,7 +129,7 @@ pub(crate) struct Host {
 }
 
 /// The state that survives a host's agent, from which a new agent can start.
-pub(crate) struct Remains {
+pub(crate) struct StoppedHost {
     pub(crate) n: u8,
     pub(crate) namespace: Namespace,
     pub(crate) runtime_dir: PathBuf,
@@ -145,8 +145,8 @@ pub(crate) struct Remains {
 const NEVER: Duration = Duration::from_secs(600);
 
 impl Host {
-    pub(crate) fn start(remains: Remains) -> Self {
-        let Remains { n, namespace, runtime_dir, desired, sealed, resync } = remains;
+    pub(crate) fn start(stopped: StoppedHost) -> Self {
+        let StoppedHost { n, namespace, runtime_dir, desired, sealed, resync } = stopped;
         let (desired, followed) = watch::channel(desired.map(Arc::new));
         let (tracker, stop) = (TaskTracker::new(), CancellationToken::new());
         let tunnel =
@@ -167,7 +167,7 @@ impl Host {
     }
 
     /// Stops the agent without any cleanup, like a crash.
-    pub(crate) async fn crash(self) -> Remains {
+    pub(crate) async fn crash(self) -> StoppedHost {
         let Self { n, namespace, runtime_dir, desired, plane, tunnel, tracker, stop } = self;
         let sealed = tunnel.map(|tunnel| tunnel.underlay);
         drop(plane);
@@ -179,7 +179,7 @@ impl Host {
             tunnels::ports_are_free(&namespace, underlay.vtep(n).ip()).await;
         }
         let desired = desired.borrow().clone().map(Arc::unwrap_or_clone);
-        Remains { n, namespace, runtime_dir, desired, sealed, resync: NEVER }
+        StoppedHost { n, namespace, runtime_dir, desired, sealed, resync: NEVER }
     }
 
     /// Restarts the agent with the same desired state.
@@ -193,10 +193,10 @@ impl Host {
         network: NetworkId,
         change: impl FnOnce(&mut OverlayNetwork),
     ) -> Self {
-        let mut remains = self.crash().await;
-        let networks = &mut remains.desired.as_mut().unwrap().networks;
+        let mut stopped = self.crash().await;
+        let networks = &mut stopped.desired.as_mut().unwrap().networks;
         change(Arc::make_mut(networks.get_mut(&network).unwrap()));
-        Self::start(remains)
+        Self::start(stopped)
     }
 
     /// Changes the desired state.
@@ -471,11 +471,11 @@ pub(crate) fn probe(from: &Namespace, to: IpAddr) -> Result<String, String> {
 }
 
 /// An nftables packet counter on a namespace's bridge. The counter is deleted on drop.
-pub(crate) struct Tally<'a> {
+pub(crate) struct PacketCounter<'a> {
     namespace: &'a Namespace,
 }
 
-impl<'a> Tally<'a> {
+impl<'a> PacketCounter<'a> {
     /// Starts counting the bridged packets in `namespace` that match `filter`.
     pub(crate) fn on(namespace: &'a Namespace, filter: &str) -> Self {
         let script = format!(
@@ -493,7 +493,7 @@ impl<'a> Tally<'a> {
     }
 }
 
-impl Drop for Tally<'_> {
+impl Drop for PacketCounter<'_> {
     fn drop(&mut self) {
         // Ignore errors, because the namespace may be gone after a panic.
         let _ = attempt(self.namespace, "nft delete table bridge tally");

@@ -19,15 +19,15 @@ fn lost_port_reports_sandbox_state() {
 
         let port = format!("v{}", net.endpoint(1).short());
         run(&one.network_namespace(net.id()), &format!("ip link del {port}"));
-        let told = lost.recv().await.unwrap();
-        assert_eq!((told.endpoint, told.sandbox), (net.endpoint(1), SandboxState::Running));
+        let event = lost.recv().await.unwrap();
+        assert_eq!((event.endpoint, event.sandbox), (net.endpoint(1), SandboxState::Running));
         // The endpoint can be reattached with the same spec.
         one.attach(net.spec(1, &running)).await;
         ping(&running, net.ips(2)[0]).unwrap();
 
         lab.kill(ending);
-        let told = lost.recv().await.unwrap();
-        assert_eq!((told.endpoint, told.sandbox), (net.endpoint(2), SandboxState::Ended));
+        let event = lost.recv().await.unwrap();
+        assert_eq!((event.endpoint, event.sandbox), (net.endpoint(2), SandboxState::Ended));
     });
 }
 
@@ -48,19 +48,19 @@ fn orphans_are_deleted_after_restart() {
         one.settled(kept.id()).await;
         one.desire(|desired| drop(desired.networks.remove(&removed.id())));
 
-        let mut remains = one.crash().await;
+        let mut stopped = one.crash().await;
         // Simulate agents killed while deleting a namespace (a bare file) and while creating one
         // (no bridge).
         let halves =
-            ["weft-aaaaaaaaaaaa", "weft-bbbbbbbbbbbb"].map(|n| remains.runtime_dir.join(n));
+            ["weft-aaaaaaaaaaaa", "weft-bbbbbbbbbbbb"].map(|n| stopped.runtime_dir.join(n));
         fs::write(&halves[0], "").unwrap();
         fs::write(&halves[1], "").unwrap();
         run(
             &lab.namespace("bare"),
             &format!("mount --bind /proc/self/ns/net {}", halves[1].display()),
         );
-        remains.resync = Duration::from_millis(500);
-        let one = Host::start(remains);
+        stopped.resync = Duration::from_millis(500);
+        let one = Host::start(stopped);
         let path = one.runtime_dir.join(namespace_name(removed.id()));
         eventually("only the desired ports and namespaces remain", async || {
             let present = one.plane.present_ports().await.map_err(|error| error.to_string())?;
@@ -87,9 +87,9 @@ fn provisional_state_keeps_unknown_ports() {
         one.desire_network(net.id(), |network| network.provisional = true);
         let sandbox = lab.namespace("sandbox");
         one.attach(net.spec(9, &sandbox)).await;
-        let mut remains = one.crash().await;
-        remains.resync = Duration::from_millis(100);
-        let one = Host::start(remains);
+        let mut stopped = one.crash().await;
+        stopped.resync = Duration::from_millis(100);
+        let one = Host::start(stopped);
         // Each repair of the sysctl proves that another full resync has run.
         let inside = one.network_namespace(net.id());
         for _ in 0..4 {

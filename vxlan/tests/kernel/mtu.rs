@@ -16,14 +16,14 @@ fn mtu_of(namespace: &Namespace, link: &str) -> u16 {
 
 /// Waits until every link on the path of `sandbox` through `host` has `mtu`.
 async fn has_mtu(host: &Host, net: &Net, sandbox: &Namespace, port: &str, mtu: u16) {
-    let carrier = if net.encrypted { "tap0" } else { "vx0" };
+    let vtep_device = if net.encrypted { "tap0" } else { "vx0" };
     let inside = host.network_namespace(net.id());
     eventually(&format!("host {} has MTU {mtu}", host.n), async || {
         let found = [
             mtu_of(sandbox, "eth0"),
             mtu_of(&inside, port),
             mtu_of(&inside, "br0"),
-            mtu_of(&inside, carrier),
+            mtu_of(&inside, vtep_device),
             mtu_of(&inside, "up0"),
             mtu_of(&host.namespace, "wfu010101010101"),
         ];
@@ -72,7 +72,7 @@ async fn changes(lab: &Lab, [mut one, mut two]: [Host; 2], mut net: Net) {
     let own = lab.namespace("own");
     one.attach(AttachSpec { mtu: Some(1300), ..net.spec(3, &own) }).await;
     let stream = Stream::open(&net, &sandboxes);
-    stream.goes_on().await;
+    stream.check_alive().await;
 
     // Lower and raise the MTU, first with the agent running and then while it is down.
     for (mtu, restart) in [(1400, false), (1418, false), (1380, true), (1410, true)] {
@@ -92,10 +92,10 @@ async fn changes(lab: &Lab, [mut one, mut two]: [Host; 2], mut net: Net) {
         }
         has_mtu(&one, &net, &sandboxes[0], &ports[0], mtu).await;
         has_mtu(&two, &net, &sandboxes[1], &ports[1], mtu).await;
-        stream.goes_on().await;
+        stream.check_alive().await;
         passes_exactly(mtu, &sandboxes[0], &net, 2);
         passes_exactly(mtu, &sandboxes[1], &net, 1);
-        stream.goes_on().await;
+        stream.check_alive().await;
     }
     stream.close();
     assert_eq!(mtu_of(&own, "eth0"), 1300);

@@ -12,7 +12,7 @@ use weft_vxlan::{Namespace, NetlinkError, NetworkPolicy};
 use crate::lab::{Net, Underlay, eventually, in_lab, ping, probe, run};
 
 /// Timeout for a connection or reply.
-const PATIENCE: Duration = Duration::from_millis(500);
+const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Starts echo servers on TCP ports 80 and 81 and UDP port 53.
 fn serve(namespace: &Namespace) {
@@ -38,13 +38,13 @@ fn serve(namespace: &Namespace) {
 }
 
 fn connect(from: &Namespace, to: SocketAddr) -> Result<TcpStream, NetlinkError> {
-    from.run(|| Ok(TcpStream::connect_timeout(&to, PATIENCE)?))
+    from.run(|| Ok(TcpStream::connect_timeout(&to, TIMEOUT)?))
 }
 
-fn asks_by_udp(from: &Namespace, to: IpAddr) -> Result<(), NetlinkError> {
+fn udp_request(from: &Namespace, to: IpAddr) -> Result<(), NetlinkError> {
     let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = from.run(|| Ok::<_, NetlinkError>(UdpSocket::bind(any)?))?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
     socket.send_to(&[7], (to, 53))?;
     Ok(socket.recv(&mut [0]).map(drop)?)
 }
@@ -76,12 +76,12 @@ fn policy_applies_to_local_and_remote_clients() {
             for ip in [v4, v6] {
                 connect(from, (ip, 80).into()).unwrap();
                 assert!(connect(from, (ip, 81).into()).is_err(), "{ip}");
-                assert!(asks_by_udp(from, ip).is_err() && probe(from, ip).is_err(), "{ip}");
+                assert!(udp_request(from, ip).is_err() && probe(from, ip).is_err(), "{ip}");
             }
             // The protected container can still connect out and receive replies.
             for ip in net.ips(own) {
                 connect(&guarded, (ip, 81).into()).unwrap();
-                asks_by_udp(&guarded, ip).unwrap();
+                udp_request(&guarded, ip).unwrap();
                 ping(&guarded, ip).unwrap();
             }
         }

@@ -144,8 +144,8 @@ fn sandbox_exit_is_reported_but_not_detach() {
         one.plane.detach(net.id(), net.endpoint(1)).await.unwrap();
         one.plane.detach(net.id(), net.endpoint(1)).await.unwrap();
         lab.kill(second);
-        let told = tokio::time::timeout(std::time::Duration::from_secs(20), gone.recv()).await;
-        assert_eq!(told.unwrap().unwrap().endpoint, net.endpoint(2));
+        let event = tokio::time::timeout(std::time::Duration::from_secs(20), gone.recv()).await;
+        assert_eq!(event.unwrap().unwrap().endpoint, net.endpoint(2));
         assert!(gone.try_recv().is_err());
         let present = one.plane.present_ports().await.unwrap();
         assert_eq!(present, [(net.id(), [].into())].into());

@@ -1,6 +1,6 @@
 use weft_vxlan::{AttachError, Carriage, Table};
 
-use crate::lab::{Host, Lab, Net, Remains, Underlay, attempt, eventually, in_lab, ping, run};
+use crate::lab::{Host, Lab, Net, StoppedHost, Underlay, attempt, eventually, in_lab, ping, run};
 
 /// Waits until the tunnel on `host` is serving the network's TAP.
 pub(crate) async fn served(host: &Host, net: &Net) {
@@ -15,7 +15,7 @@ pub(crate) async fn served(host: &Host, net: &Net) {
 }
 
 /// Lists the VXLAN devices and UDP sockets of `host` and of the namespaces of `nets`.
-fn plain_ways_out(host: &Host, nets: &[&Net]) -> String {
+fn plaintext_transports(host: &Host, nets: &[&Net]) -> String {
     let look = "ip -o link show type vxlan; ss -Huanp | sed 's/ *users:.*//'";
     let inside = nets.iter().map(|net| run(&host.network_namespace(net.id()), look));
     inside.chain([run(&host.namespace, look)]).collect()
@@ -33,7 +33,7 @@ fn encrypted_network_has_no_plaintext_transport() {
         one.settled(net.id()).await;
         served(&one, &net).await;
 
-        let ways = plain_ways_out(&one, &[&net]);
+        let ways = plaintext_transports(&one, &[&net]);
         assert!(!ways.contains("vxlan") && !ways.contains("4789"), "{ways}");
         let sockets: Vec<_> = ways.lines().filter(|line| line.contains("192.0.2.1:")).collect();
         assert_eq!(sockets.len(), 2, "{ways}");
@@ -62,7 +62,7 @@ fn encrypted_network_has_no_plaintext_transport() {
         let plain = Net::new(2, &[(1, 1)]);
         one.carry(&plain, Underlay::V4);
         one.settled(plain.id()).await;
-        let ways = plain_ways_out(&one, &[&net, &plain]);
+        let ways = plaintext_transports(&one, &[&net, &plain]);
         assert!(ways.contains("vxlan id 4098") || ways.contains("vx0"), "{ways}");
         assert!(ways.contains(":4789"), "{ways}");
     });
@@ -106,8 +106,8 @@ fn restart_without_tunnel_keeps_local_ports() {
         }
         one.settled(net.id()).await;
         served(&one, &net).await;
-        let remains = one.crash().await;
-        let one = Host::start(Remains { sealed: None, ..remains });
+        let stopped = one.crash().await;
+        let one = Host::start(StoppedHost { sealed: None, ..stopped });
         let inside = one.network_namespace(net.id());
         eventually("the TAP is deleted", async || match run(&inside, "ip -o link") {
             links if links.contains("tap0") => Err(links),
@@ -129,7 +129,7 @@ fn restart_without_tunnel_keeps_local_ports() {
 
 /// Checks that the `wrong` VTEP device, created by `command`, is deleted from `net` while the
 /// `right` device stays.
-async fn rid_of(lab: &Lab, net: Net, command: &str, wrong: &str, right: &str) {
+async fn check_wrong_device_deleted(lab: &Lab, net: Net, command: &str, wrong: &str, right: &str) {
     let (_wire, one, _two) = lab.two_sealed_hosts(Underlay::V4);
     one.carry(&net, Underlay::V4);
     one.settled(net.id()).await;
@@ -147,9 +147,9 @@ async fn rid_of(lab: &Lab, net: Net, command: &str, wrong: &str, right: &str) {
     // Create the device once while the agent runs and once while it is down.
     run(&inside, command);
     gone().await;
-    let remains = one.crash().await;
+    let stopped = one.crash().await;
     run(&inside, command);
-    let one = Host::start(remains);
+    let one = Host::start(stopped);
     gone().await;
     one.settled(net.id()).await;
 }
@@ -159,7 +159,7 @@ fn vxlan_device_is_deleted_from_encrypted_network() {
     in_lab(async |lab| {
         let link = "ip link add vx0 type vxlan id 77 remote 192.0.2.2 dstport 4789";
         let command = format!("{link} && ip link set vx0 master br0 up");
-        rid_of(lab, Net::sealed(1, &[(1, 1)]), &command, "vx0", "tap0").await;
+        check_wrong_device_deleted(lab, Net::sealed(1, &[(1, 1)]), &command, "vx0", "tap0").await;
     });
 }
 
@@ -167,7 +167,7 @@ fn vxlan_device_is_deleted_from_encrypted_network() {
 fn tap_is_deleted_from_plain_network() {
     in_lab(async |lab| {
         let command = "ip tuntap add tap0 mode tap multi_queue && ip link set tap0 master br0 up";
-        rid_of(lab, Net::new(1, &[(1, 1)]), command, "tap0", "vx0").await;
+        check_wrong_device_deleted(lab, Net::new(1, &[(1, 1)]), command, "tap0", "vx0").await;
     });
 }
 
@@ -179,11 +179,11 @@ fn incompatible_tap_is_replaced() {
         one.carry(&net, Underlay::V4);
         one.settled(net.id()).await;
         let inside = one.network_namespace(net.id());
-        let remains = one.crash().await;
+        let stopped = one.crash().await;
         for kind in ["mode tap", "mode tun multi_queue", "mode tun"] {
             run(&inside, &format!("ip link del tap0; ip tuntap add tap0 {kind}"));
         }
-        let one = Host::start(remains);
+        let one = Host::start(stopped);
         one.settled(net.id()).await;
         served(&one, &net).await;
         let tap = run(&inside, "ip -d -o link show tap0");

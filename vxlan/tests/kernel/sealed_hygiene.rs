@@ -44,7 +44,7 @@ fn tunnel_ports_block_containers_and_skip_conntrack() {
         // The container can reach the host, but not the tunnel's ports.
         send(&sandbox, 6700);
         for port in [6791, 6792] {
-            let (heard, before) = (strays(&one), refused(&one));
+            let (received, before) = (strays(&one), refused(&one));
             send(&sandbox, port);
             eventually("the host firewall drops the packet", async || {
                 match refused(&one) - before {
@@ -53,16 +53,16 @@ fn tunnel_ports_block_containers_and_skip_conntrack() {
                 }
             })
             .await;
-            assert_eq!(strays(&one), heard);
+            assert_eq!(strays(&one), received);
         }
         // Packets from unknown addresses reach the tunnel, because a peer may be behind NAT. The
         // tunnel then authenticates them.
         run(&two.namespace, "ip addr add 192.0.2.77/24 dev eth0");
         run(&two.namespace, "ip route replace 192.0.2.1 dev eth0 src 192.0.2.77");
         for port in [6791, 6792] {
-            let heard = strays(&one);
+            let received = strays(&one);
             send(&two.namespace, port);
-            eventually("the tunnel drops the packet", async || match strays(&one) - heard {
+            eventually("the tunnel drops the packet", async || match strays(&one) - received {
                 0 => Err(format!("{:#?}", one.tunnel.as_ref().unwrap().handle.counters())),
                 _ => Ok(()),
             })

@@ -148,26 +148,26 @@ fn no_plaintext_during_restart_or_rule_loss() {
         let Pair { wire, one, two, net, sandboxes } = pair;
         let capture = Capture::on(&wire);
         let stream = Stream::open(&net, &sandboxes);
-        stream.goes_on().await;
+        stream.check_alive().await;
         let inside = one.network_namespace(net.id());
         for namespace in [&one.namespace, &inside] {
             run(namespace, "nft flush ruleset");
         }
-        let remains = one.crash().await;
+        let stopped = one.crash().await;
         assert!(
             probe(&sandboxes[0], net.ips(2)[0]).is_err(),
             "encrypted traffic must stop while the agent is down"
         );
-        for namespace in [&remains.namespace, &inside] {
+        for namespace in [&stopped.namespace, &inside] {
             run(namespace, "nft flush ruleset");
         }
         assert!(
             probe(&sandboxes[0], net.ips(2)[1]).is_err(),
             "encrypted traffic must stop while the agent is down"
         );
-        let one = Host::start(remains);
+        let one = Host::start(stopped);
         introduce(&one, &two);
-        stream.goes_on().await;
+        stream.check_alive().await;
         stream.close();
         send_marks(&sandboxes[0], &net);
         assert_eq!(shown(&capture.frames(), &net), [""; 0]);
@@ -245,11 +245,11 @@ fn restart_adopts_tap_and_keeps_connections() {
         let index = || run(&inside, "ip -o link show tap0 | cut -d: -f1");
         let before = index();
         let stream = Stream::open(&net, &sandboxes);
-        stream.goes_on().await;
+        stream.check_alive().await;
 
         let one = one.restart().await;
         introduce(&one, &two);
-        stream.goes_on().await;
+        stream.check_alive().await;
         one.settled(net.id()).await;
         assert_eq!(index(), before);
         assert_eq!(one.operations(), 0, "{:#?}", one.plane.status().borrow());
@@ -263,7 +263,7 @@ fn heals(damage: &'static str) {
         let pair = Pair::connected(lab, Net::sealed(1, &[(1, 1), (2, 2)]), Underlay::V4).await;
         let Pair { one, net, sandboxes, .. } = &pair;
         let stream = Stream::open(net, sandboxes);
-        stream.goes_on().await;
+        stream.check_alive().await;
         run(&one.network_namespace(net.id()), damage);
         eventually("the damage is repaired and counted", async || {
             let status = one.plane.status().borrow().clone();
@@ -274,7 +274,7 @@ fn heals(damage: &'static str) {
         })
         .await;
         served(one, net).await;
-        stream.goes_on().await;
+        stream.check_alive().await;
         stream.close();
         pair.reach_each_other().await;
     });

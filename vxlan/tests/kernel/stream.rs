@@ -44,7 +44,7 @@ impl Stream {
         Self { received, stop, ends: vec![thread::spawn(send), thread::spawn(receive)] }
     }
 
-    pub(crate) async fn goes_on(&self) {
+    pub(crate) async fn check_alive(&self) {
         let before = self.received.load(Ordering::Relaxed);
         eventually("the connection transfers more data", async || {
             let now = self.received.load(Ordering::Relaxed);

@@ -13,7 +13,7 @@ use weft_model::{Protocol, Spread};
 
 use crate::{
     lab::{Lab, Service, VIPS, eventually, in_lab, net, run},
-    traffic::{Conversation, PATIENCE, Sender, Silence, ask, ask_often, serve},
+    traffic::{RequestError, TIMEOUT, TcpClient, UdpClient, request, request_many, serve},
 };
 
 #[test]
@@ -24,12 +24,12 @@ fn udp_flow_follows_backend_changes() {
         for vip in VIPS {
             lab.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
             // A fixed source port keeps the same conntrack entry alive.
-            let sender = Sender::start(lab.sandbox(1), (vip, 80));
+            let sender = UdpClient::start(lab.sandbox(1), (vip, 80));
             let finds = async |container: u8| {
                 let since = Instant::now();
                 eventually(
                     &format!("the UDP flow to {vip} reaches container {container}"),
-                    async || match sender.ask(8) {
+                    async || match sender.request(8) {
                         Ok(answer) if answer.container == container => Ok(()),
                         other => Err(format!("{other:?}")),
                     },
@@ -42,8 +42,8 @@ fn udp_flow_follows_backend_changes() {
             lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
             finds(11).await;
             lab.serve(&Service::new(80, 8080, &[]).balance(1)).await;
-            eventually("the sender is refused", async || match sender.ask(8) {
-                Err(Silence::Refused) => Ok(()),
+            eventually("the sender is refused", async || match sender.request(8) {
+                Err(RequestError::Refused) => Ok(()),
                 other => Err(format!("{other:?}")),
             })
             .await;
@@ -51,8 +51,8 @@ fn udp_flow_follows_backend_changes() {
             finds(2).await;
             // The flow also recovers after the frontend itself was removed.
             lab.one.withdraw();
-            eventually("the sender is refused", async || match sender.ask(8) {
-                Err(Silence::Refused) => Ok(()),
+            eventually("the sender is refused", async || match sender.request(8) {
+                Err(RequestError::Refused) => Ok(()),
                 other => Err(format!("{other:?}")),
             })
             .await;
@@ -69,16 +69,16 @@ fn connection_survives_backend_removal() {
         serve(11, lab.sandbox(11), 8080);
         for vip in VIPS {
             lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
-            let mut old = Conversation::start(lab.sandbox(1), (vip, 80)).unwrap();
+            let mut old = TcpClient::start(lab.sandbox(1), (vip, 80)).unwrap();
             assert_eq!(old.answer.container, 11);
             lab.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
-            let new = ask(lab.sandbox(1), Protocol::Tcp, (vip, 80)).unwrap();
+            let new = request(lab.sandbox(1), Protocol::Tcp, (vip, 80)).unwrap();
             assert_eq!(new.container, 2);
-            old.goes_on().unwrap();
+            old.check_alive().unwrap();
             lab.one.withdraw();
             eventually("new connections are refused", async || {
-                match ask(lab.sandbox(1), Protocol::Tcp, (vip, 80)) {
-                    Err(Silence::Refused) => Ok(()),
+                match request(lab.sandbox(1), Protocol::Tcp, (vip, 80)) {
+                    Err(RequestError::Refused) => Ok(()),
                     other => Err(format!("{other:?}")),
                 }
             })
@@ -99,15 +99,15 @@ fn backend_churn_loses_no_connections() {
                 Service { spread, ..Service::new(80, 8080, containers) }.balance(1)
             };
             lab.serve(&service(pools[0])).await;
-            let mut old = VIPS.map(|vip| Conversation::start(lab.sandbox(1), (vip, 80)).unwrap());
+            let mut old = VIPS.map(|vip| TcpClient::start(lab.sandbox(1), (vip, 80)).unwrap());
             let done = Arc::new(AtomicBool::new(false));
             let asking = VIPS.map(|vip| {
                 let (client, done) = (lab.sandbox(1).clone(), Arc::clone(&done));
                 tokio::task::spawn_blocking(move || {
                     let mut asked = 0;
                     while !done.load(Ordering::Relaxed) {
-                        for answer in ask_often(&client, Protocol::Tcp, (vip, 80), 20) {
-                            answer.unwrap_or_else(|silence| panic!("{vip} {silence:?}"));
+                        for answer in request_many(&client, Protocol::Tcp, (vip, 80), 20) {
+                            answer.unwrap_or_else(|error| panic!("{vip} {error:?}"));
                             asked += 1;
                         }
                     }
@@ -123,7 +123,7 @@ fn backend_churn_loses_no_connections() {
                 assert!(asked >= 100, "{asked}");
             }
             for old in &mut old {
-                old.goes_on().unwrap();
+                old.check_alive().unwrap();
             }
             assert_eq!(lab.one.status().failures, 0, "{:?}", lab.one.status());
         }
@@ -141,7 +141,7 @@ fn unanswered_syn_moves_to_new_backend() {
         for vip in VIPS {
             lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
             let (client, to) = (lab.sandbox(1).clone(), (vip, 80));
-            let asked = tokio::task::spawn_blocking(move || ask(&client, Protocol::Tcp, to));
+            let asked = tokio::task::spawn_blocking(move || request(&client, Protocol::Tcp, to));
             eventually("the client has sent its SYN", async || {
                 let asked = connections(&lab, vip).await;
                 (asked > 0).then_some(()).ok_or_else(|| "no connection".into())
@@ -161,10 +161,13 @@ fn refused_syn_is_retried_on_new_backend() {
         for vip in VIPS {
             // Container 11 has no listener.
             lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
-            assert_eq!(ask(lab.sandbox(1), Protocol::Tcp, (vip, 80)), Err(Silence::Refused));
+            assert_eq!(
+                request(lab.sandbox(1), Protocol::Tcp, (vip, 80)),
+                Err(RequestError::Refused)
+            );
             let before = connections(&lab, vip).await;
             let (client, to) = (lab.sandbox(1).clone(), (vip, 80));
-            let asked = tokio::task::spawn_blocking(move || ask(&client, Protocol::Tcp, to));
+            let asked = tokio::task::spawn_blocking(move || request(&client, Protocol::Tcp, to));
             eventually("the client has sent its SYN", async || {
                 let now = connections(&lab, vip).await;
                 (now > before).then_some(()).ok_or_else(|| format!("{now} connections"))
@@ -189,8 +192,11 @@ fn empty_frontend_refuses_immediately() {
         for vip in VIPS {
             for protocol in [Protocol::Tcp, Protocol::Udp] {
                 let since = Instant::now();
-                assert_eq!(ask(lab.sandbox(1), protocol, (vip, 80)), Err(Silence::Refused));
-                assert!(since.elapsed() < PATIENCE, "{:?}", since.elapsed());
+                assert_eq!(
+                    request(lab.sandbox(1), protocol, (vip, 80)),
+                    Err(RequestError::Refused)
+                );
+                assert!(since.elapsed() < TIMEOUT, "{:?}", since.elapsed());
             }
         }
     });
@@ -210,7 +216,7 @@ fn affinity_holds_while_backend_exists() {
         for vip in VIPS {
             lab.serve(&service(&[2, 3]).balance(1)).await;
             let containers = |times| -> BTreeSet<u8> {
-                let answers = ask_often(lab.sandbox(1), Protocol::Tcp, (vip, 80), times);
+                let answers = request_many(lab.sandbox(1), Protocol::Tcp, (vip, 80), times);
                 answers.into_iter().map(|answer| answer.unwrap().container).collect()
             };
             let kept = containers(10);
@@ -248,7 +254,7 @@ fn affinity_expires() {
         eventually("another backend is selected", async || {
             // Wait longer than the timeout, because each request refreshes the affinity.
             tokio::time::sleep(Duration::from_millis(1100)).await;
-            let answer = ask(lab.sandbox(1), Protocol::Tcp, (VIPS[0], 80)).unwrap();
+            let answer = request(lab.sandbox(1), Protocol::Tcp, (VIPS[0], 80)).unwrap();
             let mut seen = seen.lock().await;
             seen.insert(answer.container);
             if seen.len() == 2 { Ok(()) } else { Err(format!("{seen:?}")) }
@@ -266,7 +272,7 @@ fn traffic_follows_backend_weights() {
         let backends = [(2, 3), (3, 1), (11, 0)].into();
         let service = Service { backends, ..Service::new(80, 8080, &[]) };
         lab.serve(&service.balance(1)).await;
-        let answers = ask_often(lab.sandbox(1), Protocol::Tcp, (VIPS[0], 80), 400);
+        let answers = request_many(lab.sandbox(1), Protocol::Tcp, (VIPS[0], 80), 400);
         let containers: Vec<u8> =
             answers.into_iter().map(|answer| answer.unwrap().container).collect();
         let share = |container| containers.iter().filter(|found| **found == container).count();
@@ -281,11 +287,11 @@ fn reply_elements_are_deleted_after_last_connection() {
     in_lab(&[1, 2, 11], async |lab| {
         serve(11, lab.sandbox(11), 8080);
         lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
-        let mut old = Conversation::start(lab.sandbox(1), (VIPS[0], 80)).unwrap();
+        let mut old = TcpClient::start(lab.sandbox(1), (VIPS[0], 80)).unwrap();
         lab.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
         let inside = lab.one.network_namespace();
         let listed = || run(&inside, "nft list set bridge weft-services port-replies4");
-        old.goes_on().unwrap();
+        old.check_alive().unwrap();
         assert!(listed().contains("10.1.0.11"), "{}", listed());
         drop(old);
         // Conntrack keeps closed connections for a while, so delete them.
@@ -306,7 +312,7 @@ fn connections_are_counted_by_backend() {
         serve(11, lab.sandbox(11), 8080);
         lab.serve(&Service::new(80, 8080, &[2, 11]).balance(1)).await;
         let open: Vec<_> =
-            (0..20).map(|_| Conversation::start(lab.sandbox(1), (VIPS[0], 80)).unwrap()).collect();
+            (0..20).map(|_| TcpClient::start(lab.sandbox(1), (VIPS[0], 80)).unwrap()).collect();
         let counts = lab.one.plane.connections(net()).await.unwrap();
         for container in [2u8, 11] {
             let wanted = open.iter().filter(|one| one.answer.container == container).count() as u64;

@@ -4,7 +4,7 @@ use weft_model::Protocol;
 
 use crate::{
     lab::{Service, VIPS, eventually, in_lab, ips, mac, run},
-    traffic::{Answer, Conversation, Sender, ask, ask_often, serve},
+    traffic::{Answer, TcpClient, UdpClient, request, request_many, serve},
 };
 
 #[test]
@@ -18,7 +18,7 @@ fn direct_connections_to_backends_work() {
         for (client, container) in [(1, 2), (1, 11), (2, 3), (2, 11), (11, 2)] {
             for (family, ip) in ips(container).into_iter().enumerate() {
                 for protocol in [Protocol::Tcp, Protocol::Udp] {
-                    for answer in ask_often(lab.sandbox(client), protocol, (ip, 8080), 5) {
+                    for answer in request_many(lab.sandbox(client), protocol, (ip, 8080), 5) {
                         let client = ips(client)[family];
                         assert_eq!(answer, Ok(Answer { container, client }), "{client} to {ip}");
                     }
@@ -47,21 +47,21 @@ fn source_port_is_shared_by_vip_and_backends() {
             for (family, vip) in VIPS.into_iter().enumerate() {
                 let mut open = Vec::new();
                 for source in first..first + 20 {
-                    let found = Conversation::start_from(client, source, (vip, port));
-                    open.push(found.unwrap_or_else(|silence| panic!("{vip} {silence:?}")));
-                    let sender = Sender::start_from(client, source, (vip, port));
-                    sender.ask(8).unwrap_or_else(|silence| panic!("{vip} {silence:?}"));
+                    let found = TcpClient::start_from(client, source, (vip, port));
+                    open.push(found.unwrap_or_else(|error| panic!("{vip} {error:?}")));
+                    let sender = UdpClient::start_from(client, source, (vip, port));
+                    sender.request(8).unwrap_or_else(|error| panic!("{vip} {error:?}"));
                 }
                 for source in first..first + 20 {
                     for container in [2, 3, 11] {
                         let to = (ips(container)[family], 8080);
-                        let found = Conversation::start_from(client, source, to);
+                        let found = TcpClient::start_from(client, source, to);
                         let found =
-                            found.unwrap_or_else(|silence| panic!("{source} {to:?} {silence:?}"));
+                            found.unwrap_or_else(|error| panic!("{source} {to:?} {error:?}"));
                         assert_eq!(found.answer.container, container);
                         open.push(found);
-                        let sender = Sender::start_from(client, source, to);
-                        let found = sender.ask(8);
+                        let sender = UdpClient::start_from(client, source, to);
+                        let found = sender.request(8);
                         assert_eq!(found.map(|answer| answer.container), Ok(container), "{to:?}");
                     }
                 }
@@ -69,13 +69,13 @@ fn source_port_is_shared_by_vip_and_backends() {
                 for source in first + 1000..first + 1020 {
                     for container in [2, 3, 11] {
                         let to = (ips(container)[family], 8080);
-                        open.push(Conversation::start_from(client, source, to).unwrap());
+                        open.push(TcpClient::start_from(client, source, to).unwrap());
                     }
-                    let found = Conversation::start_from(client, source, (vip, port));
-                    open.push(found.unwrap_or_else(|silence| panic!("{source} {silence:?}")));
+                    let found = TcpClient::start_from(client, source, (vip, port));
+                    open.push(found.unwrap_or_else(|error| panic!("{source} {error:?}")));
                 }
-                for conversation in &mut open {
-                    conversation.goes_on().unwrap();
+                for connection in &mut open {
+                    connection.check_alive().unwrap();
                 }
             }
             run(&lab.one.network_namespace(), "conntrack -F 2>&1");
@@ -95,17 +95,21 @@ fn existing_connections_survive_service_changes() {
         }
         let client = lab.sandbox(1);
         let mut open: Vec<_> =
-            to.iter().map(|(_, ip)| Conversation::start(client, (*ip, 8080)).unwrap()).collect();
+            to.iter().map(|(_, ip)| TcpClient::start(client, (*ip, 8080)).unwrap()).collect();
         let senders: Vec<_> = to
             .iter()
-            .map(|(container, ip)| (container, Sender::start(client, (*ip, 8080))))
+            .map(|(container, ip)| (container, UdpClient::start(client, (*ip, 8080))))
             .collect();
         let mut go_on = |when: &str| {
-            for conversation in &mut open {
-                conversation.goes_on().unwrap_or_else(|silence| panic!("{when}: {silence:?}"));
+            for connection in &mut open {
+                connection.check_alive().unwrap_or_else(|error| panic!("{when}: {error:?}"));
             }
             for (container, sender) in &senders {
-                assert_eq!(sender.ask(8).map(|answer| answer.container), Ok(**container), "{when}");
+                assert_eq!(
+                    sender.request(8).map(|answer| answer.container),
+                    Ok(**container),
+                    "{when}"
+                );
             }
         };
         go_on("before");
@@ -129,10 +133,10 @@ fn direct_fragments_are_delivered() {
         for ip in [2, 11].into_iter().flat_map(ips) {
             // Test the service's target port and a port that is not part of the service.
             for port in [8080, 9090] {
-                let sender = Sender::start(lab.sandbox(1), (ip, port));
+                let sender = UdpClient::start(lab.sandbox(1), (ip, port));
                 for length in [8, 5_000, 20_000] {
-                    let answer = sender.ask(length);
-                    answer.unwrap_or_else(|silence| panic!("{length} to {ip} {port} {silence:?}"));
+                    let answer = sender.request(length);
+                    answer.unwrap_or_else(|error| panic!("{length} to {ip} {port} {error:?}"));
                 }
             }
         }
@@ -168,8 +172,8 @@ fn client_mac_timeout_is_refreshed() {
             assert!(rest.is_empty(), "{text}");
             sum
         };
-        let request = || ask(lab.sandbox(1), Protocol::Tcp, (VIPS[0], 80)).unwrap();
-        request();
+        let send = || request(lab.sandbox(1), Protocol::Tcp, (VIPS[0], 80)).unwrap();
+        send();
         let first = left();
         assert!(first > 5 * 86_400_000, "{first}");
         eventually("the element's lifetime has decreased", async || match left() {
@@ -177,7 +181,7 @@ fn client_mac_timeout_is_refreshed() {
             now => Err(now.to_string()),
         })
         .await;
-        request();
+        send();
         assert!(left() + 200 > first, "{} {first}", left());
     });
 }

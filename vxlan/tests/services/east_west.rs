@@ -4,7 +4,7 @@ use weft_model::{Protocol, Spread};
 
 use crate::{
     lab::{Service, VIPS, in_lab, ips, run},
-    traffic::{Answer, Sender, Silence, ask, ask_often, serve},
+    traffic::{Answer, RequestError, UdpClient, request, request_many, serve},
 };
 
 const PROTOCOLS: [Protocol; 2] = [Protocol::Tcp, Protocol::Udp];
@@ -20,11 +20,11 @@ fn connections_spread_evenly_and_preserve_source() {
             lab.one.serve(&service.balance(1)).await;
             for (family, vip) in VIPS.into_iter().enumerate() {
                 for protocol in PROTOCOLS {
-                    let answers = ask_often(lab.sandbox(1), protocol, (vip, 80), 300);
+                    let answers = request_many(lab.sandbox(1), protocol, (vip, 80), 300);
                     let mut shares = BTreeMap::<u8, f64>::new();
                     for answer in answers {
-                        let Answer { container, client } = answer.unwrap_or_else(|silence| {
-                            panic!("{spread:?} {vip} {protocol} {silence:?}")
+                        let Answer { container, client } = answer.unwrap_or_else(|error| {
+                            panic!("{spread:?} {vip} {protocol} {error:?}")
                         });
                         assert_eq!(client, ips(1)[family]);
                         *shares.entry(container).or_default() += 1.0;
@@ -57,8 +57,8 @@ fn hairpin_connections_work() {
             lab.serve(&Service::new(80, 8080, containers).balance(1)).await;
             for vip in VIPS {
                 for protocol in PROTOCOLS {
-                    for answer in ask_often(lab.sandbox(1), protocol, (vip, 80), 30) {
-                        answer.unwrap_or_else(|silence| panic!("{vip} {protocol} {silence:?}"));
+                    for answer in request_many(lab.sandbox(1), protocol, (vip, 80), 30) {
+                        answer.unwrap_or_else(|error| panic!("{vip} {protocol} {error:?}"));
                     }
                 }
             }
@@ -78,9 +78,9 @@ fn all_ports_service_keeps_port() {
         for (family, vip) in VIPS.into_iter().enumerate() {
             for (protocol, port) in [(Protocol::Tcp, 81), (Protocol::Udp, 9090)] {
                 for client in [1, 2, 11] {
-                    for answer in ask_often(lab.sandbox(client), protocol, (vip, port), 20) {
-                        let answer = answer.unwrap_or_else(|silence| {
-                            panic!("{client} to {vip} {protocol} {port} {silence:?}")
+                    for answer in request_many(lab.sandbox(client), protocol, (vip, port), 20) {
+                        let answer = answer.unwrap_or_else(|error| {
+                            panic!("{client} to {vip} {protocol} {port} {error:?}")
                         });
                         assert!(
                             answer.container == client || answer.client == ips(client)[family],
@@ -89,7 +89,10 @@ fn all_ports_service_keeps_port() {
                     }
                 }
             }
-            assert_eq!(ask(lab.sandbox(1), Protocol::Tcp, (vip, 82)), Err(Silence::Refused));
+            assert_eq!(
+                request(lab.sandbox(1), Protocol::Tcp, (vip, 82)),
+                Err(RequestError::Refused)
+            );
         }
     });
 }
@@ -101,10 +104,10 @@ fn fragmented_packets_reach_vip() {
             serve(container, lab.sandbox(container), 8080);
             lab.serve(&Service::new(80, 8080, &[container]).balance(1)).await;
             for vip in VIPS {
-                let sender = Sender::start(lab.sandbox(1), (vip, 80));
+                let sender = UdpClient::start(lab.sandbox(1), (vip, 80));
                 for length in [8, 5_000, 20_000] {
-                    let answer = sender.ask(length).unwrap_or_else(|silence| {
-                        panic!("{length} bytes to {vip} at {container}: {silence:?}")
+                    let answer = sender.request(length).unwrap_or_else(|error| {
+                        panic!("{length} bytes to {vip} at {container}: {error:?}")
                     });
                     assert_eq!(answer.container, container);
                 }

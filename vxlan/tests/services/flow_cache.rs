@@ -7,7 +7,7 @@ use weft_vxlan::Namespace;
 use crate::{
     lab::{Host, Service, VIPS, eventually, in_lab, mac, net, run},
     site::{PublishedPort, addresses, on_site},
-    traffic::{Conversation, Sender, Silence, serve, throw_fragments},
+    traffic::{RequestError, TcpClient, UdpClient, send_fragments, serve},
 };
 
 #[test]
@@ -30,11 +30,11 @@ fn cached_flows_have_valid_checksums_and_counters() {
             lab.one.serve(&service(port, &[backend]).balance(1)).await;
             for ip in VIPS {
                 let to = (ip, asked(port));
-                let mut conversation = Conversation::start(lab.sandbox(1), to).unwrap();
-                assert!(is_cached(&inside, || talk(&mut conversation, 1)), "TCP to {to:?}");
+                let mut connection = TcpClient::start(lab.sandbox(1), to).unwrap();
+                assert!(is_cached(&inside, || talk(&mut connection, 1)), "TCP to {to:?}");
 
                 let before = counted(&lab.one, ip).await;
-                let sender = Sender::start(lab.sandbox(1), to);
+                let sender = UdpClient::start(lab.sandbox(1), to);
                 assert!(is_cached(&inside, || exchange(&sender)), "UDP to {to:?}");
                 let after = counted(&lab.one, ip).await;
                 for (before, after) in
@@ -56,7 +56,7 @@ fn cached_flow_stops_when_route_is_removed() {
         lab.one.serve(&service(None, &[11]).balance(1)).await;
         let (inside, sender) = cached_flow(&lab.one, lab.sandbox(1));
         run(&inside, "ip route add blackhole 10.1.0.11");
-        let passed = (0..100_000).take_while(|_| sender.ask(100).is_ok()).count();
+        let passed = (0..100_000).take_while(|_| sender.request(100).is_ok()).count();
         assert!(passed < 100_000, "the cache kept forwarding a blackholed flow");
     });
 }
@@ -82,7 +82,7 @@ fn deviating_packets_take_slow_path() {
         run(&lab.one.network_namespace(), narrow);
         for (what, length) in [("spoofed MAC", 50), ("expired TTL", 60), ("too large", 1200)] {
             let (_, sender) = cached_flow(&lab.one, client);
-            (0..LASTED).for_each(|_| exchange(&sender));
+            (0..WARM_UP_EXCHANGES).for_each(|_| exchange(&sender));
             assert!(!sender.is_answered(length), "{what}");
         }
     });
@@ -174,9 +174,9 @@ fn conntrack_sees_cached_connection_close() {
     in_lab(&[1, 11], async |lab| {
         serve(11, lab.sandbox(11), 8080);
         lab.one.serve(&service(None, &[11]).balance(1)).await;
-        let mut conversation = Conversation::start(lab.sandbox(1), (VIPS[0], 8080)).unwrap();
-        talk(&mut conversation, 500);
-        conversation.close();
+        let mut connection = TcpClient::start(lab.sandbox(1), (VIPS[0], 8080)).unwrap();
+        talk(&mut connection, 500);
+        connection.close();
         eventually("conntrack has seen the final ACK", async || {
             let tracked = run(&lab.one.network_namespace(), "conntrack -L -p tcp");
             if tracked.contains("TIME_WAIT") { Ok(()) } else { Err(tracked) }
@@ -203,22 +203,22 @@ fn reused_ports_can_reach_new_backend() {
             for &(backend, target) in backends {
                 let service = Service { target: port.map(|_| target), ..service(port, &[backend]) };
                 lab.one.serve(&service.balance(1)).await;
-                let again = || Conversation::start_from(client, 40_000, (VIPS[0], asked(port)));
-                let mut conversation = at_last(again).await;
-                assert_eq!(conversation.answer.container, backend);
-                talk(&mut conversation, 100);
-                conversation.close();
+                let again = || TcpClient::start_from(client, 40_000, (VIPS[0], asked(port)));
+                let mut connection = connect_when_port_free(again).await;
+                assert_eq!(connection.answer.container, backend);
+                talk(&mut connection, 100);
+                connection.close();
             }
         }
     });
 }
 
 /// Retries `begin` until the client's source port can be reused.
-async fn at_last(begin: impl Fn() -> Result<Conversation, Silence>) -> Conversation {
+async fn connect_when_port_free(begin: impl Fn() -> Result<TcpClient, RequestError>) -> TcpClient {
     let begun = RefCell::new(None);
     eventually("the source port can be reused", async || {
-        let conversation = begin().map_err(|silence| format!("{silence:?}"))?;
-        begun.replace(Some(conversation));
+        let connection = begin().map_err(|error| format!("{error:?}"))?;
+        begun.replace(Some(connection));
         Ok(())
     })
     .await;
@@ -234,14 +234,14 @@ fn cached_connection_survives_service_removal() {
         for port in KINDS {
             lab.one.serve(&service(port, &[11]).balance(1)).await;
             let to = (VIPS[0], asked(port));
-            let mut conversation = Conversation::start(lab.sandbox(1), to).unwrap();
-            talk(&mut conversation, 100);
+            let mut connection = TcpClient::start(lab.sandbox(1), to).unwrap();
+            talk(&mut connection, 100);
             for containers in [&[2][..], &[]] {
                 lab.one.serve(&service(port, containers).balance(1)).await;
-                talk(&mut conversation, 100);
+                talk(&mut connection, 100);
             }
             lab.one.serve(&Service::new(9, 9, &[2]).balance(1)).await;
-            talk(&mut conversation, 100);
+            talk(&mut connection, 100);
         }
     });
 }
@@ -251,10 +251,10 @@ fn cached_ingress_connection_closes_cleanly() {
     on_site(async |site| {
         site.open(&[PublishedPort::new(8080, &[2])]).await;
         for ip in addresses(1) {
-            let mut conversation = Conversation::start(&site.client, (ip, 8080)).unwrap();
-            talk(&mut conversation, LASTED);
+            let mut connection = TcpClient::start(&site.client, (ip, 8080)).unwrap();
+            talk(&mut connection, WARM_UP_EXCHANGES);
             // The server's FIN must still arrive after the client's.
-            conversation.close();
+            connection.close();
         }
     });
 }
@@ -272,7 +272,7 @@ fn all_fragments_pass_gateway() {
              nft add chain ip seen prerouting '{ type filter hook prerouting priority -450; }'
              nft add rule ip seen prerouting 'ip frag-off & 0x3fff != 0' counter",
         );
-        throw_fragments(lab.sandbox(1), 5555, "10.1.0.11:8080".parse().unwrap(), 50);
+        send_fragments(lab.sandbox(1), 5555, "10.1.0.11:8080".parse().unwrap(), 50);
         eventually("both fragments of 50 packets have arrived", async || {
             let seen = run(there, "nft list chain ip seen prerouting");
             if seen.contains("packets 100 ") { Ok(()) } else { Err(seen) }
@@ -296,7 +296,7 @@ fn conntrack_sysctls_tolerate_cached_flows() {
 }
 
 /// The number of exchanges after which a connection is cached.
-const LASTED: u32 = 40;
+const WARM_UP_EXCHANGES: u32 = 40;
 
 /// The frontend ports under test: a single port, and all ports.
 const KINDS: [Option<u16>; 2] = [Some(80), None];
@@ -311,14 +311,14 @@ fn asked(port: Option<u16>) -> u16 {
     port.unwrap_or(8080)
 }
 
-fn talk(conversation: &mut Conversation, exchanges: u32) {
+fn talk(connection: &mut TcpClient, exchanges: u32) {
     for n in 0..exchanges {
-        conversation.goes_on().unwrap_or_else(|silence| panic!("exchange {n}: {silence:?}"));
+        connection.check_alive().unwrap_or_else(|error| panic!("exchange {n}: {error:?}"));
     }
 }
 
-fn exchange(sender: &Sender) {
-    sender.ask(100).unwrap();
+fn exchange(sender: &UdpClient) {
+    sender.request(100).unwrap();
 }
 
 const EXCHANGES: u64 = 500;
@@ -334,8 +334,8 @@ fn is_cached(inside: &Namespace, mut exchange: impl FnMut()) -> bool {
 }
 
 /// Creates a cached UDP flow to the VIP, and returns it with the network's namespace.
-fn cached_flow(host: &Host, client: &Namespace) -> (Namespace, Sender) {
-    let (inside, sender) = (host.network_namespace(), Sender::start(client, (VIPS[0], 8080)));
+fn cached_flow(host: &Host, client: &Namespace) -> (Namespace, UdpClient) {
+    let (inside, sender) = (host.network_namespace(), UdpClient::start(client, (VIPS[0], 8080)));
     assert!(is_cached(&inside, || exchange(&sender)), "{:?}", host.plane.status().borrow());
     (inside, sender)
 }

@@ -14,7 +14,7 @@ use weft_vxlan::Namespace;
 use crate::{
     lab::{GATEWAYS, attempt, eventually, run},
     site::{CLIENT, PublishedPort, addresses, on_site},
-    traffic::{Answer, Conversation, Failed, Silence, ask, ask_often},
+    traffic::{Answer, Failed, RequestError, TcpClient, request, request_many},
 };
 
 const PORT: u16 = 8080;
@@ -28,7 +28,7 @@ fn every_host_reaches_all_backends() {
         for host in [1, 2, 3] {
             for (ip, client) in addresses(host).into_iter().zip(addresses(CLIENT)) {
                 for protocol in BOTH {
-                    let answers = ask_often(&site.client, protocol, (ip, PORT), 40);
+                    let answers = request_many(&site.client, protocol, (ip, PORT), 40);
                     let answers: Vec<_> = answers.into_iter().map(Result::unwrap).collect();
                     assert!(answers.iter().all(|answer| answer.client == client), "{answers:?}");
                     let containers: BTreeSet<_> = answers.iter().map(|a| a.container).collect();
@@ -56,7 +56,7 @@ fn host_and_containers_reach_published_ports() {
             for (index, ip) in to.into_iter().enumerate() {
                 for (port, container) in [(PORT, 2), (PORT + 1, 1)] {
                     for protocol in BOTH {
-                        let answer = ask(from, protocol, (ip, port));
+                        let answer = request(from, protocol, (ip, port));
                         let client = addresses(as_host)[index];
                         let expected = Ok(Answer { container, client });
                         // Containers appear with their own host's address, whichever host they
@@ -81,24 +81,24 @@ fn address_bound_port_is_not_open_elsewhere() {
         gate.is_open().await;
         for protocol in BOTH {
             for ip in LOOPBACK {
-                ask(&gate.namespace, protocol, (ip, PORT)).unwrap();
+                request(&gate.namespace, protocol, (ip, PORT)).unwrap();
             }
-            ask(&site.client, protocol, (addresses(1)[0], PORT + 1)).unwrap();
+            request(&site.client, protocol, (addresses(1)[0], PORT + 1)).unwrap();
             for ip in addresses(1) {
                 for from in [&site.client, &site.sandboxes[&1]] {
-                    let answer = ask(from, protocol, (ip, PORT));
+                    let answer = request(from, protocol, (ip, PORT));
                     assert!(answer.is_err(), "{protocol} {ip} {answer:?}");
                 }
             }
-            assert!(ask(&gate.namespace, protocol, (LOOPBACK[0], PORT + 1)).is_err());
+            assert!(request(&gate.namespace, protocol, (LOOPBACK[0], PORT + 1)).is_err());
         }
         // A remote client that routes 127.0.0.1 to the host cannot reach the port either.
         run(&site.client, "ip link set lo down; ip route flush table local type local 127.0.0.0/8");
         run(&site.client, "ip route flush table local type local 127.0.0.1");
         run(&site.client, "sysctl -qw net.ipv4.conf.all.route_localnet=1");
         run(&site.client, "ip route add 127.0.0.1 via 192.0.2.1 src 192.0.2.9");
-        let answer = ask(&site.client, Protocol::Udp, (LOOPBACK[0], PORT));
-        assert_eq!(answer, Err(Silence::TimedOut));
+        let answer = request(&site.client, Protocol::Udp, (LOOPBACK[0], PORT));
+        assert_eq!(answer, Err(RequestError::TimedOut));
     });
 }
 
@@ -113,7 +113,7 @@ fn snat_port_works_without_default_route() {
         }
         for (ip, gateway) in addresses(1).into_iter().zip(GATEWAYS) {
             for protocol in BOTH {
-                let answers = ask_often(&site.client, protocol, (ip, PORT), 20);
+                let answers = request_many(&site.client, protocol, (ip, PORT), 20);
                 let answers: Vec<_> = answers.into_iter().map(Result::unwrap).collect();
                 assert!(answers.iter().all(|answer| answer.client == gateway), "{answers:?}");
                 let containers: BTreeSet<_> = answers.iter().map(|a| a.container).collect();
@@ -128,13 +128,13 @@ fn empty_service_refuses_until_backend_exists() {
     on_site(async |site| {
         site.open(&[PublishedPort::new(PORT, &[])]).await;
         for ip in addresses(1) {
-            let refused = ask(&site.client, Protocol::Tcp, (ip, PORT));
-            assert_eq!(refused, Err(Silence::Refused), "{ip}");
+            let refused = request(&site.client, Protocol::Tcp, (ip, PORT));
+            assert_eq!(refused, Err(RequestError::Refused), "{ip}");
         }
         site.open(&[PublishedPort::new(PORT, &[3])]).await;
         for ip in addresses(1) {
             for protocol in BOTH {
-                assert_eq!(ask(&site.client, protocol, (ip, PORT)).unwrap().container, 3);
+                assert_eq!(request(&site.client, protocol, (ip, PORT)).unwrap().container, 3);
             }
         }
     });
@@ -145,14 +145,14 @@ fn host_failure_spares_other_hosts() {
     on_site(async |mut site| {
         site.open(&[PublishedPort::new(PORT, &[3])]).await;
         let [v4, v6] = addresses(2);
-        let mut stays = [v4, v6].map(|ip| Conversation::start(&site.client, (ip, PORT)).unwrap());
+        let mut stays = [v4, v6].map(|ip| TcpClient::start(&site.client, (ip, PORT)).unwrap());
         let dead = site.hosts.remove(&1).unwrap();
         run(&dead.namespace, "ip link set eth0 down");
         drop(dead);
-        for conversation in &mut stays {
-            conversation.goes_on().unwrap();
+        for connection in &mut stays {
+            connection.check_alive().unwrap();
         }
-        let answers = ask_often(&site.client, Protocol::Tcp, (v4, PORT), 10);
+        let answers = request_many(&site.client, Protocol::Tcp, (v4, PORT), 10);
         assert!(answers.iter().all(Result::is_ok), "{answers:?}");
     });
 }
@@ -162,7 +162,7 @@ fn published_connections_survive_restart() {
     on_site(async |mut site| {
         site.open(&[PublishedPort::new(PORT, &[2])]).await;
         let (client, to) = (&site.client, (addresses(1)[0], PORT));
-        let mut conversation = Conversation::start(client, to).unwrap();
+        let mut connection = TcpClient::start(client, to).unwrap();
         for n in [1, 2] {
             let gate = site.hosts.remove(&n).unwrap();
             let host = gate.namespace.clone();
@@ -170,14 +170,14 @@ fn published_connections_survive_restart() {
             let before = list();
             let gate = gate
                 .restart(async || {
-                    conversation.goes_on().unwrap();
-                    assert_eq!(ask(client, Protocol::Tcp, to).unwrap().container, 2);
+                    connection.check_alive().unwrap();
+                    assert_eq!(request(client, Protocol::Tcp, to).unwrap().container, 2);
                 })
                 .await;
             gate.is_open().await;
             // Rule handles would change if the table had been reloaded.
             assert_eq!(list(), before);
-            conversation.goes_on().unwrap();
+            connection.check_alive().unwrap();
             site.hosts.insert(n, gate);
         }
     });
@@ -189,7 +189,7 @@ fn published_port_rules_are_repaired() {
         site.open(&[PublishedPort::new(PORT, &[2])]).await;
         let gate = &site.hosts[&1];
         let to = (addresses(1)[0], PORT);
-        let mut conversation = Conversation::start(&site.client, to).unwrap();
+        let mut connection = TcpClient::start(&site.client, to).unwrap();
         for harm in [
             "nft flush ruleset",
             "nft delete table inet weft-publish",
@@ -211,13 +211,13 @@ fn published_port_rules_are_repaired() {
             assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
             // The host's other tables are repaired separately, so retry.
             eventually("clients are served", async || {
-                ask(&site.client, Protocol::Tcp, to)
+                request(&site.client, Protocol::Tcp, to)
                     .map(drop)
-                    .map_err(|silence| format!("{silence:?}"))
+                    .map_err(|error| format!("{error:?}"))
             })
             .await;
         }
-        conversation.goes_on().unwrap();
+        connection.check_alive().unwrap();
     });
 }
 
@@ -228,18 +228,18 @@ fn proxied(from: &Namespace, to: (IpAddr, u16)) -> Result<(Vec<u8>, SocketAddr),
     stream.set_read_timeout(Some(Duration::from_secs(3)))?;
     // Send more than the buffers hold, to exercise backpressure.
     let words: Vec<u8> = (0..4 << 20).map(|n: u32| n.to_le_bytes()[1]).collect();
-    let (mut sender, said) = (stream.try_clone()?, words.clone());
+    let (mut sender, sent) = (stream.try_clone()?, words.clone());
     let saying = thread::spawn(move || {
-        sender.write_all(&said).and_then(|()| sender.shutdown(Shutdown::Write))
+        sender.write_all(&sent).and_then(|()| sender.shutdown(Shutdown::Write))
     });
-    let mut heard = Vec::new();
-    stream.read_to_end(&mut heard)?;
+    let mut received = Vec::new();
+    stream.read_to_end(&mut received)?;
     saying.join().unwrap()?;
-    let line = heard.iter().position(|byte| *byte == b'\n').unwrap() + 1;
+    let line = received.iter().position(|byte| *byte == b'\n').unwrap() + 1;
     let header = if to.0.is_ipv4() { 28 } else { 52 };
-    assert_eq!(heard.len(), line + header + words.len());
-    assert!(heard.ends_with(&words), "the echo differs from the request");
-    Ok((heard[line..line + header].to_vec(), stream.local_addr()?))
+    assert_eq!(received.len(), line + header + words.len());
+    assert!(received.ends_with(&words), "the echo differs from the request");
+    Ok((received[line..line + header].to_vec(), stream.local_addr()?))
 }
 
 #[test]
@@ -265,16 +265,16 @@ fn proxy_sends_client_address() {
         // Unpublishing the port keeps existing connections open.
         let gate = &site.hosts[&1];
         let to = (addresses(1)[0], PORT);
-        let mut conversation = Conversation::start(&site.client, to).unwrap();
-        conversation.heard_before(28);
+        let mut connection = TcpClient::start(&site.client, to).unwrap();
+        connection.discard(28);
         gate.open(&[]);
         gate.is_open().await;
-        assert_eq!(ask(&site.client, Protocol::Tcp, to), Err(Silence::Refused));
-        conversation.goes_on().unwrap();
+        assert_eq!(request(&site.client, Protocol::Tcp, to), Err(RequestError::Refused));
+        connection.check_alive().unwrap();
 
         // Without a backend, the proxy accepts the connection and then resets it.
         gate.open(&[PublishedPort { containers: Vec::new(), ..port }]);
         gate.is_open().await;
-        assert_eq!(ask(&site.client, Protocol::Tcp, to), Err(Silence::Refused));
+        assert_eq!(request(&site.client, Protocol::Tcp, to), Err(RequestError::Refused));
     });
 }

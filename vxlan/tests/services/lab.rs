@@ -24,7 +24,7 @@ use weft_vxlan::{
 #[path = "../kernel/isolation.rs"]
 mod isolation;
 
-pub(crate) use isolation::{at, attempt, eventually, in_room, namespace, run};
+pub(crate) use isolation::{at, attempt, eventually, namespace, run, run_isolated};
 
 /// Two directly connected hosts that share one network.
 ///
@@ -40,12 +40,12 @@ pub(crate) struct Lab {
 
 /// Runs `test` in private namespaces, with two hosts and the given containers.
 pub(crate) fn in_lab(containers: &'static [u8], test: impl AsyncFnOnce(Lab) + Send + 'static) {
-    in_room(room_builder(), async move |dir| test(Lab::new(dir, containers).await).await);
+    run_isolated(runtime_builder(), async move |dir| test(Lab::new(dir, containers).await).await);
 }
 
 /// Returns a multi-threaded runtime builder, so that the data plane keeps running while a test
 /// blocks on I/O.
-pub(crate) fn room_builder() -> Builder {
+pub(crate) fn runtime_builder() -> Builder {
     let mut builder = Builder::new_multi_thread();
     builder.worker_threads(1);
     builder
@@ -60,8 +60,8 @@ impl Lab {
             run(namespace, &format!("ip addr add 192.0.2.{n}/24 dev eth0; ip link set eth0 up"));
         }
         let [one, two] = namespaces;
-        let one = Host::start(Remains::new(1, one, dir.join("run1")));
-        let two = Host::start(Remains::new(2, two, dir.join("run2")));
+        let one = Host::start(StoppedHost::new(1, one, dir.join("run1")));
+        let two = Host::start(StoppedHost::new(2, two, dir.join("run2")));
         let mut lab = Self { dir, one, two, sandboxes: BTreeMap::new() };
         for host in [&lab.one, &lab.two] {
             host.desired.send_replace(Some(Arc::new(Desired {
@@ -115,21 +115,21 @@ pub(crate) struct Host {
 }
 
 /// The state that survives a host's agent, from which a new agent can start.
-struct Remains {
+struct StoppedHost {
     n: u8,
     namespace: Namespace,
     runtime_dir: PathBuf,
     desired: Option<Arc<Desired>>,
 }
 
-impl Remains {
+impl StoppedHost {
     fn new(n: u8, namespace: Namespace, runtime_dir: PathBuf) -> Self {
         Self { n, namespace, runtime_dir, desired: Some(Arc::default()) }
     }
 }
 
 impl Host {
-    fn start(Remains { n, namespace, runtime_dir, desired }: Remains) -> Self {
+    fn start(StoppedHost { n, namespace, runtime_dir, desired }: StoppedHost) -> Self {
         let (desired, followed) = watch::channel(desired);
         let (tracker, stop) = (TaskTracker::new(), CancellationToken::new());
         // A long resync interval ensures that repairs are triggered by notifications.
@@ -155,7 +155,7 @@ impl Host {
         let mut before = desired.borrow().clone().map(Arc::unwrap_or_clone).unwrap();
         before.services = services(balance);
         let desired = Some(Arc::new(before));
-        Self::start(Remains { n, namespace, runtime_dir, desired })
+        Self::start(StoppedHost { n, namespace, runtime_dir, desired })
     }
 
     pub(crate) fn network_namespace(&self) -> Namespace {

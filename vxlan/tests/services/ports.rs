@@ -13,7 +13,7 @@ use weft_vxlan::Namespace;
 use crate::{
     lab::{eventually, run},
     site::{PublishedPort, addresses, on_site},
-    traffic::{Failed, Sender, ask},
+    traffic::{Failed, UdpClient, request},
 };
 
 const PORT: u16 = 8080;
@@ -78,8 +78,8 @@ fn busy_port_is_reported_then_published() {
         assert_eq!(status.taken.len(), 2, "{status:?}");
         assert!(status.taken.values().all(|owner| owner.contains(&own)), "{status:?}");
         let [v4, v6]: [IpAddr; 2] = addresses(1);
-        assert!(ask(&site.client, Protocol::Tcp, (v4, PORT)).is_err());
-        assert_eq!(ask(&site.client, Protocol::Tcp, (v6, PORT)).unwrap().container, 2);
+        assert!(request(&site.client, Protocol::Tcp, (v4, PORT)).is_err());
+        assert_eq!(request(&site.client, Protocol::Tcp, (v6, PORT)).unwrap().container, 2);
 
         drop((listener, socket));
         eventually("the freed port is published", async || match gate.status() {
@@ -87,8 +87,8 @@ fn busy_port_is_reported_then_published() {
             status => Err(format!("{status:?}")),
         })
         .await;
-        assert_eq!(ask(&site.client, Protocol::Tcp, (v4, PORT)).unwrap().container, 2);
-        assert_eq!(ask(&site.client, Protocol::Udp, (v4, PORT)).unwrap().container, 2);
+        assert_eq!(request(&site.client, Protocol::Tcp, (v4, PORT)).unwrap().container, 2);
+        assert_eq!(request(&site.client, Protocol::Udp, (v4, PORT)).unwrap().container, 2);
     });
 }
 
@@ -129,14 +129,15 @@ fn port_scan_reads_processes_once() {
 fn udp_flow_follows_published_port_changes() {
     on_site(async |site| {
         let [v4, v6]: [IpAddr; 2] = addresses(1);
-        let senders = [v4, v6].map(|ip| Sender::start(&site.client, (ip, PORT)));
+        let senders = [v4, v6].map(|ip| UdpClient::start(&site.client, (ip, PORT)));
         // Create conntrack entries that point to the host itself, before the port is published.
         for sender in &senders {
-            assert!(sender.ask(8).is_err());
+            assert!(sender.request(8).is_err());
         }
         let led_to = async |container: u8| {
             eventually(&format!("container {container} answers"), async || {
-                let answers = senders.each_ref().map(|sender| sender.ask(8).map(|a| a.container));
+                let answers =
+                    senders.each_ref().map(|sender| sender.request(8).map(|a| a.container));
                 match answers.iter().all(|answer| *answer == Ok(container)) {
                     true => Ok(()),
                     false => Err(format!("{answers:?}")),
@@ -152,7 +153,7 @@ fn udp_flow_follows_published_port_changes() {
         led_to(2).await;
         site.open(&[]).await;
         eventually("the port stops replying", async || {
-            match senders.iter().all(|sender| sender.ask(8).is_err()) {
+            match senders.iter().all(|sender| sender.request(8).is_err()) {
                 true => Ok(()),
                 false => Err("a sender still gets replies".into()),
             }
@@ -172,11 +173,11 @@ fn remote_address_is_not_hijacked() {
         let [first, second] = [1, 2].map(|host| &site.hosts[&host].namespace);
         for (own, others) in addresses(1).into_iter().zip(addresses(2)) {
             for protocol in [Protocol::Tcp, Protocol::Udp] {
-                assert_eq!(ask(&site.client, protocol, (own, PORT)).unwrap().container, 1);
-                assert_eq!(ask(first, protocol, (own, PORT)).unwrap().container, 1);
+                assert_eq!(request(&site.client, protocol, (own, PORT)).unwrap().container, 1);
+                assert_eq!(request(first, protocol, (own, PORT)).unwrap().container, 1);
             }
             // Host 2 serves the connection, so the backend sees host 1 as an external client.
-            let sees = ask(first, Protocol::Tcp, (others, PORT)).unwrap().client;
+            let sees = request(first, Protocol::Tcp, (others, PORT)).unwrap().client;
             assert!(addresses(1).contains(&sees), "{sees}");
             run(
                 second,
@@ -186,7 +187,7 @@ fn remote_address_is_not_hijacked() {
                 second,
                 &format!("nft add rule inet closed in th dport {PORT} meta l4proto tcp drop"),
             );
-            assert!(ask(first, Protocol::Tcp, (others, PORT)).is_err());
+            assert!(request(first, Protocol::Tcp, (others, PORT)).is_err());
             run(second, "nft delete table inet closed");
         }
     });

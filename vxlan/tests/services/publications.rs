@@ -10,7 +10,7 @@ use weft_model::{Protocol, Source};
 use crate::{
     lab::{GATEWAYS, eventually, ips, mac, run},
     site::{CLIENT, PublishedPort, addresses, on_site},
-    traffic::{Conversation, Sender, Silence, ask, ask_often},
+    traffic::{RequestError, TcpClient, UdpClient, request, request_many},
 };
 
 const PORT: u16 = 8080;
@@ -22,19 +22,19 @@ fn source_port_is_shared_across_ingress_hosts() {
         site.open(&[PublishedPort::new(PORT, &[1])]).await;
         for (index, client) in addresses(CLIENT).into_iter().enumerate() {
             let at = |host| (addresses(host)[index], PORT);
-            let open = |host| Conversation::start_from(&site.client, 4000, at(host));
+            let open = |host| TcpClient::start_from(&site.client, 4000, at(host));
             let mut all = [2, 3, 1].map(|host| open(host).unwrap());
             for _ in 0..3 {
-                for conversation in &mut all {
-                    assert_eq!(conversation.answer.client, client);
-                    conversation.goes_on().unwrap();
+                for connection in &mut all {
+                    assert_eq!(connection.answer.client, client);
+                    connection.check_alive().unwrap();
                 }
             }
             // Each connected socket accepts replies only from the host that it sent to.
-            let senders = [2, 3, 1].map(|host| Sender::start_from(&site.client, 4000, at(host)));
+            let senders = [2, 3, 1].map(|host| UdpClient::start_from(&site.client, 4000, at(host)));
             for _ in 0..3 {
                 for sender in &senders {
-                    assert_eq!(sender.ask(8).map(|answer| answer.client), Ok(client));
+                    assert_eq!(sender.request(8).map(|answer| answer.client), Ok(client));
                 }
             }
         }
@@ -52,7 +52,7 @@ fn source_mode_is_per_port() {
                     [(PORT, GATEWAYS[index]), (PORT + 1, addresses(CLIENT)[index])]
                 {
                     for protocol in BOTH {
-                        let answers = ask_often(&site.client, protocol, (ip, port), 12);
+                        let answers = request_many(&site.client, protocol, (ip, port), 12);
                         let seen = answers.iter().map(|answer| answer.unwrap().client);
                         assert!(seen.clone().all(|ip| ip == client), "{port}: {answers:?}");
                     }
@@ -62,10 +62,10 @@ fn source_mode_is_per_port() {
         // Long-lived connections keep working in both modes.
         for port in [PORT, PORT + 1] {
             let mut all = [1, 2, 3].map(|host| {
-                Conversation::start_from(&site.client, 5000, (addresses(host)[0], port)).unwrap()
+                TcpClient::start_from(&site.client, 5000, (addresses(host)[0], port)).unwrap()
             });
             for _ in 0..3 {
-                all.iter_mut().for_each(|conversation| conversation.goes_on().unwrap());
+                all.iter_mut().for_each(|connection| connection.check_alive().unwrap());
             }
         }
     });
@@ -88,7 +88,7 @@ fn client_in_overlay_subnet_is_served() {
             );
             for (port, seen) in [(PORT, host), (PORT + 1, GATEWAYS[0])] {
                 for protocol in BOTH {
-                    let answers = ask_often(&site.client, protocol, (host, port), 12);
+                    let answers = request_many(&site.client, protocol, (host, port), 12);
                     let answers: Vec<_> = answers.into_iter().map(Result::unwrap).collect();
                     assert!(answers.iter().all(|answer| answer.client == seen), "{answers:?}");
                 }
@@ -102,18 +102,18 @@ fn removed_endpoint_resets_connections() {
     on_site(async |site| {
         site.open(&[PublishedPort::new(PORT, &[2])]).await;
         let targets = addresses(1).map(|ip| (ip, PORT));
-        let mut old = targets.map(|to| Conversation::start(&site.client, to).unwrap());
+        let mut old = targets.map(|to| TcpClient::start(&site.client, to).unwrap());
         site.open(&[PublishedPort::new(PORT, &[3])]).await;
-        old.iter_mut().for_each(|conversation| conversation.goes_on().unwrap());
+        old.iter_mut().for_each(|connection| connection.check_alive().unwrap());
         run(&site.sandboxes[&2], "ip link set eth0 down");
         let since = Instant::now();
         site.hosts[&1].change(|network, _| drop(network.remotes.remove(&mac(2))));
-        for conversation in &mut old {
-            assert_eq!(conversation.goes_on(), Err(Silence::Refused));
+        for connection in &mut old {
+            assert_eq!(connection.check_alive(), Err(RequestError::Refused));
         }
         assert!(since.elapsed() < Duration::from_secs(8), "{:?}", since.elapsed());
         for to in targets {
-            assert_eq!(ask(&site.client, Protocol::Tcp, to).unwrap().container, 3);
+            assert_eq!(request(&site.client, Protocol::Tcp, to).unwrap().container, 3);
         }
     });
 }
@@ -123,7 +123,7 @@ fn unreachable_host_resets_unanswered_connections() {
     on_site(async |site| {
         site.open(&[PublishedPort::new(PORT, &[2])]).await;
         let to = (addresses(1)[0], PORT);
-        let mut conversation = Conversation::start(&site.client, to).unwrap();
+        let mut connection = TcpClient::start(&site.client, to).unwrap();
         let silent = ips(2).map(|ip: IpAddr| (ip, Duration::from_secs(1)));
         // The host is considered unreachable, but its containers still reply.
         site.hosts[&1].change(|_, balance| {
@@ -133,19 +133,19 @@ fn unreachable_host_resets_unanswered_connections() {
             });
         });
         eventually("new connections are refused", async || {
-            match ask(&site.client, Protocol::Tcp, to) {
-                Err(Silence::Refused) => Ok(()),
+            match request(&site.client, Protocol::Tcp, to) {
+                Err(RequestError::Refused) => Ok(()),
                 other => Err(format!("{other:?}")),
             }
         })
         .await;
         let since = Instant::now();
         while since.elapsed() < Duration::from_secs(4) {
-            conversation.goes_on().unwrap();
+            connection.check_alive().unwrap();
         }
         run(&site.hosts[&2].namespace, "ip link set eth0 down");
         let since = Instant::now();
-        assert_eq!(conversation.goes_on(), Err(Silence::Refused));
+        assert_eq!(connection.check_alive(), Err(RequestError::Refused));
         assert!(since.elapsed() < Duration::from_secs(9), "{:?}", since.elapsed());
     });
 }

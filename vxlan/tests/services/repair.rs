@@ -6,7 +6,7 @@ use weft_vxlan::Namespace;
 
 use crate::{
     lab::{Lab, Service, VIPS, eventually, in_lab, run},
-    traffic::{Conversation, ask, ask_often, serve},
+    traffic::{TcpClient, request, request_many, serve},
 };
 
 /// Waits until host 1 counts another repair, and returns how long that took.
@@ -129,8 +129,8 @@ fn external_changes_are_reverted() {
             })
             .await;
             for (vip, port) in VIPS.into_iter().flat_map(|vip| [(vip, 80), (vip, 81)]) {
-                for answer in ask_often(lab.sandbox(1), Protocol::Tcp, (vip, port), 5) {
-                    answer.unwrap_or_else(|silence| panic!("{silence:?} after `{edit}`"));
+                for answer in request_many(lab.sandbox(1), Protocol::Tcp, (vip, port), 5) {
+                    answer.unwrap_or_else(|error| panic!("{error:?} after `{edit}`"));
                 }
             }
         }
@@ -161,7 +161,7 @@ fn change_during_large_repair_is_reverted() {
             if listing.contains(&slot) { Ok(()) } else { Err(format!("{slot} is missing")) }
         })
         .await;
-        for answer in ask_often(lab.sandbox(1), Protocol::Tcp, (VIPS[0], 1499), 5) {
+        for answer in request_many(lab.sandbox(1), Protocol::Tcp, (VIPS[0], 1499), 5) {
             answer.unwrap();
         }
     });
@@ -172,14 +172,14 @@ fn connections_survive_ruleset_reload() {
     in_lab(&[1, 11], async |lab| {
         serve(11, lab.sandbox(11), 8080);
         lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
-        let mut conversation = Conversation::start(lab.sandbox(1), (VIPS[0], 80)).unwrap();
+        let mut connection = TcpClient::start(lab.sandbox(1), (VIPS[0], 80)).unwrap();
         // The backend's reverse NAT element now exists only in the kernel, not in the desired
         // state.
         lab.serve(&Service::new(80, 8080, &[]).balance(1)).await;
         let repairs = lab.one.status().repairs;
         run(&lab.one.network_namespace(), "nft add rule inet weft-services answers counter");
         healed(&lab, repairs).await;
-        conversation.goes_on().unwrap();
+        connection.check_alive().unwrap();
     });
 }
 
@@ -216,7 +216,7 @@ fn restart_applies_only_differences() {
         }
         let service = Service::new(80, 8080, &[2, 11]).balance(1);
         lab.serve(&service).await;
-        let mut old = Conversation::start(lab.sandbox(1), (VIPS[0], 80)).unwrap();
+        let mut old = TcpClient::start(lab.sandbox(1), (VIPS[0], 80)).unwrap();
         let one = lab.one;
         let inside = one.network_namespace();
         let generation = || {
@@ -230,7 +230,7 @@ fn restart_applies_only_differences() {
         assert_eq!(lab.one.status().changes, 0, "{:?}", lab.one.status());
         assert_eq!(generation(), handles);
         assert_eq!(run(&inside, "nft -sa list table inet weft-services"), listing);
-        old.goes_on().unwrap();
+        old.check_alive().unwrap();
 
         // An agent that restarts with other services changes only the difference.
         let other = Service::new(80, 8080, &[3]).balance(1);
@@ -238,8 +238,8 @@ fn restart_applies_only_differences() {
         lab.one = one.restart(&other).await;
         lab.one.serves(&other).await;
         assert_eq!(lab.one.status().changes, 1, "{:?}", lab.one.status());
-        old.goes_on().unwrap();
-        assert_eq!(ask(lab.sandbox(1), Protocol::Tcp, (VIPS[0], 80)).unwrap().container, 3);
+        old.check_alive().unwrap();
+        assert_eq!(request(lab.sandbox(1), Protocol::Tcp, (VIPS[0], 80)).unwrap().container, 3);
 
         // Removing all services after a restart deletes the tables.
         let one = lab.one;

@@ -22,15 +22,15 @@ use weft_vxlan::{
 
 use crate::{
     lab::{
-        GATEWAYS, at, endpoint, eventually, in_room, ips, mac, namespace, net, node, room_builder,
-        run, spec, vtep,
+        GATEWAYS, at, endpoint, eventually, ips, mac, namespace, net, node, run, run_isolated,
+        runtime_builder, spec, vtep,
     },
     traffic::serve,
 };
 
 /// Three hosts on one network, each running the container with its number, and an external client.
 pub(crate) struct Site {
-    pub(crate) hosts: BTreeMap<u8, Gate>,
+    pub(crate) hosts: BTreeMap<u8, SiteHost>,
     pub(crate) client: Namespace,
     pub(crate) sandboxes: BTreeMap<u8, Namespace>,
     _wire: Namespace,
@@ -61,7 +61,7 @@ impl PublishedPort {
 
 /// Runs `test` on a new [`Site`] in private namespaces.
 pub(crate) fn on_site(test: impl AsyncFnOnce(Site) + Send + 'static) {
-    in_room(room_builder(), async move |dir| test(Site::new(&dir).await).await);
+    run_isolated(runtime_builder(), async move |dir| test(Site::new(&dir).await).await);
 }
 
 impl Site {
@@ -88,7 +88,7 @@ impl Site {
         for n in HOSTS {
             let host = join(&format!("host{n}"), n);
             let gate =
-                Gate::start(n, host, dir.join(format!("run{n}")), DesiredServices::default());
+                SiteHost::start(n, host, dir.join(format!("run{n}")), DesiredServices::default());
             let sandbox = namespace(dir, &format!("container{n}"));
             gate.plane.attach(spec(n, &sandbox)).await.unwrap_or_else(|error| panic!("{error:?}"));
             serve(n, &sandbox, TARGET);
@@ -116,7 +116,7 @@ pub(crate) fn addresses(n: u8) -> [IpAddr; 2] {
 }
 
 /// A host with a running data plane.
-pub(crate) struct Gate {
+pub(crate) struct SiteHost {
     pub(crate) n: u8,
     pub(crate) namespace: Namespace,
     runtime_dir: std::path::PathBuf,
@@ -126,7 +126,7 @@ pub(crate) struct Gate {
     stop: DropGuard,
 }
 
-impl Gate {
+impl SiteHost {
     fn start(
         n: u8,
         namespace: Namespace,

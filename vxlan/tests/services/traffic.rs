@@ -22,13 +22,13 @@ pub(crate) struct Answer {
 
 /// The reason that a request got no reply.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Silence {
+pub(crate) enum RequestError {
     /// The connection was refused or reset.
     Refused,
     /// No reply arrived before the timeout.
     TimedOut,
     /// The client's source port still belongs to a closed connection.
-    PortResting,
+    PortInTimeWait,
 }
 
 /// Starts TCP and UDP servers on `port` in `sandbox`, which run until the process exits. Both reply
@@ -68,39 +68,39 @@ pub(crate) fn serve(container: u8, sandbox: &Namespace, port: u16) {
 }
 
 /// Sends one request from `sandbox` on a new connection.
-pub(crate) fn ask(
+pub(crate) fn request(
     sandbox: &Namespace,
     protocol: Protocol,
     to: (IpAddr, u16),
-) -> Result<Answer, Silence> {
-    ask_often(sandbox, protocol, to, 1).pop().unwrap()
+) -> Result<Answer, RequestError> {
+    request_many(sandbox, protocol, to, 1).pop().unwrap()
 }
 
 /// Sends `times` requests, each on a new connection.
-pub(crate) fn ask_often(
+pub(crate) fn request_many(
     sandbox: &Namespace,
     protocol: Protocol,
     to: (IpAddr, u16),
     times: usize,
-) -> Vec<Result<Answer, Silence>> {
+) -> Vec<Result<Answer, RequestError>> {
     let to = SocketAddr::from(to);
     let once = || match protocol {
-        Protocol::Tcp => Conversation::open(to).map(|conversation| conversation.answer),
-        Protocol::Udp => Sender::open(to).and_then(|sender| sender.ask(8)),
+        Protocol::Tcp => TcpClient::open(to).map(|connection| connection.answer),
+        Protocol::Udp => UdpClient::open(to).and_then(|sender| sender.request(8)),
     };
     sandbox.run(|| Ok::<_, Failed>((0..times).map(|_| once()).collect())).unwrap()
 }
 
 /// An open TCP connection to a test server.
-pub(crate) struct Conversation {
+pub(crate) struct TcpClient {
     pub(crate) answer: Answer,
     /// The number of bytes that were read after the greeting.
     surplus: usize,
     stream: TcpStream,
 }
 
-impl Conversation {
-    pub(crate) fn start(sandbox: &Namespace, to: (IpAddr, u16)) -> Result<Self, Silence> {
+impl TcpClient {
+    pub(crate) fn start(sandbox: &Namespace, to: (IpAddr, u16)) -> Result<Self, RequestError> {
         sandbox.run(|| Ok::<_, Failed>(Self::open(to.into()))).unwrap()
     }
 
@@ -109,15 +109,15 @@ impl Conversation {
         sandbox: &Namespace,
         source: u16,
         to: (IpAddr, u16),
-    ) -> Result<Self, Silence> {
+    ) -> Result<Self, RequestError> {
         let to = SocketAddr::from(to);
         let connected = || {
             let socket = bound(Type::STREAM, source, to)?;
-            let outcome = socket.connect_timeout(&to.into(), PATIENCE);
+            let outcome = socket.connect_timeout(&to.into(), TIMEOUT);
             Ok::<_, Failed>(outcome.map(|()| socket.into()))
         };
         let stream: io::Result<TcpStream> = sandbox.run(connected).unwrap();
-        Self::over(stream.map_err(|error| silence(&error))?)
+        Self::over(stream.map_err(|error| classify(&error))?)
     }
 
     /// Closes the connection and waits for the server to close its side.
@@ -127,37 +127,37 @@ impl Conversation {
         self.stream.read_to_end(&mut rest).unwrap();
     }
 
-    fn open(to: SocketAddr) -> Result<Self, Silence> {
-        Self::over(TcpStream::connect_timeout(&to, PATIENCE).map_err(|e| silence(&e))?)
+    fn open(to: SocketAddr) -> Result<Self, RequestError> {
+        Self::over(TcpStream::connect_timeout(&to, TIMEOUT).map_err(|e| classify(&e))?)
     }
 
-    fn over(mut stream: TcpStream) -> Result<Self, Silence> {
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    fn over(mut stream: TcpStream) -> Result<Self, RequestError> {
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let mut buffer = [0; 100];
-        let length = stream.read(&mut buffer).map_err(|error| silence(&error))?;
+        let length = stream.read(&mut buffer).map_err(|error| classify(&error))?;
         let line =
             buffer[..length].iter().position(|byte| *byte == b'\n').map_or(length, |at| at + 1);
         Ok(Self { answer: parse(&buffer[..length]), surplus: length - line, stream })
     }
 
     /// Discards `length` echoed bytes that a proxy inserted into the stream.
-    pub(crate) fn heard_before(&mut self, length: usize) {
+    pub(crate) fn discard(&mut self, length: usize) {
         self.stream.read_exact(&mut vec![0; length.saturating_sub(self.surplus)]).unwrap();
     }
 
     /// Checks that the connection still echoes data.
-    pub(crate) fn goes_on(&mut self) -> Result<(), Silence> {
+    pub(crate) fn check_alive(&mut self) -> Result<(), RequestError> {
         let mut buffer = [0; 5];
-        let said =
+        let sent =
             self.stream.write_all(b"hello").and_then(|()| self.stream.read_exact(&mut buffer));
-        said.map_err(|error| silence(&error))
+        sent.map_err(|error| classify(&error))
     }
 }
 
 /// A UDP client with a fixed source port.
-pub(crate) struct Sender(UdpSocket);
+pub(crate) struct UdpClient(UdpSocket);
 
-impl Sender {
+impl UdpClient {
     pub(crate) fn start(sandbox: &Namespace, to: (IpAddr, u16)) -> Self {
         sandbox.run(|| Ok::<_, Failed>(Self::open(to.into()).unwrap())).unwrap()
     }
@@ -167,16 +167,16 @@ impl Sender {
         let to = SocketAddr::from(to);
         let socket = sandbox.run(|| Ok::<_, Failed>(bound(Type::DGRAM, source, to)?)).unwrap();
         let socket = UdpSocket::from(socket);
-        socket.set_read_timeout(Some(PATIENCE / 10)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT / 10)).unwrap();
         socket.connect(to).unwrap();
         Self(socket)
     }
 
-    fn open(to: SocketAddr) -> Result<Self, Silence> {
+    fn open(to: SocketAddr) -> Result<Self, RequestError> {
         let any: IpAddr = if to.is_ipv4() { [0; 4].into() } else { [0; 16].into() };
         let socket = UdpSocket::bind((any, 0)).unwrap();
-        socket.set_read_timeout(Some(PATIENCE / 10)).unwrap();
-        socket.connect(to).map_err(|error| silence(&error))?;
+        socket.set_read_timeout(Some(TIMEOUT / 10)).unwrap();
+        socket.connect(to).map_err(|error| classify(&error))?;
         Ok(Self(socket))
     }
 
@@ -186,10 +186,10 @@ impl Sender {
     }
 
     /// Sends `length` bytes and waits for the reply.
-    pub(crate) fn ask(&self, length: usize) -> Result<Answer, Silence> {
-        self.0.send(&vec![b'?'; length]).map_err(|error| silence(&error))?;
+    pub(crate) fn request(&self, length: usize) -> Result<Answer, RequestError> {
+        self.0.send(&vec![b'?'; length]).map_err(|error| classify(&error))?;
         let mut buffer = [0; 65_535];
-        let length = self.0.recv(&mut buffer).map_err(|error| silence(&error))?;
+        let length = self.0.recv(&mut buffer).map_err(|error| classify(&error))?;
         Ok(parse(&buffer[..length]))
     }
 }
@@ -203,7 +203,7 @@ fn bound(kind: Type, source: u16, to: SocketAddr) -> io::Result<Socket> {
 }
 
 /// Sends `packets` TCP segments from `port`, each split into two IP fragments.
-pub(crate) fn throw_fragments(sandbox: &Namespace, port: u16, to: SocketAddrV4, packets: u16) {
+pub(crate) fn send_fragments(sandbox: &Namespace, port: u16, to: SocketAddrV4, packets: u16) {
     let segment = |offset: usize| {
         // Sequence and acknowledgement numbers, a five-word header, the ACK flag, and no checksum.
         let mut bytes = [port.to_be_bytes(), to.port().to_be_bytes()].concat();
@@ -241,11 +241,11 @@ fn parse(answer: &[u8]) -> Answer {
     Answer { container: container.parse().unwrap(), client: client.parse().unwrap() }
 }
 
-fn silence(error: &io::Error) -> Silence {
+fn classify(error: &io::Error) -> RequestError {
     match error.kind() {
-        io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset => Silence::Refused,
-        io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock => Silence::TimedOut,
-        io::ErrorKind::AddrInUse | io::ErrorKind::AddrNotAvailable => Silence::PortResting,
+        io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset => RequestError::Refused,
+        io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock => RequestError::TimedOut,
+        io::ErrorKind::AddrInUse | io::ErrorKind::AddrNotAvailable => RequestError::PortInTimeWait,
         other => panic!("{other:?}: {error}"),
     }
 }
@@ -259,4 +259,4 @@ pub(crate) enum Failed {
 }
 
 /// Timeout for a connection or reply.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);

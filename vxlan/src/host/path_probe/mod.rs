@@ -48,19 +48,20 @@ impl ProbeTask {
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut prober = Prober::default();
         let (mut opened, mut hosts) = (None, BTreeMap::new());
-        let (mut look, mut told) = (Instant::now(), Instant::now());
+        let (mut next_poll, mut published_at) = (Instant::now(), Instant::now());
         let underlay = UnderlayChanges::follow(&self.host).ok();
         let (mut targets, mut stale) = (BTreeMap::new(), Instant::now());
         loop {
             let desired = self.desired.borrow_and_update().clone();
             let changed = desired.filter(|desired| desired.probed != hosts);
-            if look <= Instant::now() || changed.is_some() {
-                let news =
+            if next_poll <= Instant::now() || changed.is_some() {
+                let underlay_changed =
                     underlay.as_ref().is_none_or(UnderlayChanges::have_come) || changed.is_some();
                 hosts = changed.map_or(hosts, |desired| desired.probed.clone());
-                look = Instant::now() + LOOK;
-                if news || stale <= Instant::now() {
-                    (targets, stale) = (self.targets(&hosts).await, Instant::now() + THOROUGH);
+                next_poll = Instant::now() + POLL_INTERVAL;
+                if underlay_changed || stale <= Instant::now() {
+                    (targets, stale) =
+                        (self.targets(&hosts).await, Instant::now() + REFRESH_INTERVAL);
                 }
                 opened = match targets.is_empty() {
                     true => None,
@@ -68,7 +69,8 @@ impl ProbeTask {
                 };
                 if opened.is_none() {
                     // The probe network may not have been created yet, so retry soon.
-                    look = Instant::now() + if targets.is_empty() { LOOK } else { RETRY };
+                    next_poll =
+                        Instant::now() + if targets.is_empty() { POLL_INTERVAL } else { RETRY };
                 }
                 let targets = if opened.is_some() { &targets } else { &BTreeMap::new() };
                 prober.set_targets(Instant::now().into_std(), targets);
@@ -79,19 +81,19 @@ impl ProbeTask {
                 let now = Instant::now().into_std();
                 while let Some(ping) = socket.receive() {
                     match ping {
-                        Ping::Request { from } => prober.heard(now, from),
+                        Ping::Request { from } => prober.request_seen(now, from),
                         Ping::Reply { from, sequence } => prober.replied(now, from, sequence),
                     }
                 }
                 prober.due(now).into_iter().for_each(|probe| socket.send(probe));
-                socket.hear_requests(prober.is_in_doubt());
+                socket.receive_requests(prober.has_losses());
             }
-            if told + TELL <= Instant::now() || !prober.is_waiting() {
-                told = Instant::now();
-                self.tell(prober.paths());
+            if published_at + PUBLISH_INTERVAL <= Instant::now() || !prober.is_waiting() {
+                published_at = Instant::now();
+                self.publish(prober.paths());
             }
 
-            let due = prober.deadline().map_or(look, |due| look.min(due.into()));
+            let due = prober.deadline().map_or(next_poll, |due| next_poll.min(due.into()));
             let readable = async {
                 match &opened {
                     Some(Opened { socket, .. }) => socket.readable().await,
@@ -111,7 +113,7 @@ impl ProbeTask {
         }
     }
 
-    fn tell(&self, paths: VxlanPaths) {
+    fn publish(&self, paths: VxlanPaths) {
         self.paths.send_if_modified(|known| {
             let changed = **known != paths;
             if changed {
@@ -135,7 +137,7 @@ impl ProbeTask {
         };
         let target =
             |(&node, &ProbedHost { vtep, port, interface_mtu }): (&NodeId, &ProbedHost)| {
-                let link_mtu = mtus.get(&vtep).copied().unwrap_or(USUAL_MTU).min(interface_mtu);
+                let link_mtu = mtus.get(&vtep).copied().unwrap_or(DEFAULT_MTU).min(interface_mtu);
                 (node, Target { vtep, port, link_mtu })
             };
         hosts.iter().map(target).collect()
@@ -168,11 +170,11 @@ enum OpenError {
 
 /// Interval between checks for underlay changes. Without a change, interface MTUs are reread at the
 /// longer interval below.
-const LOOK: Duration = Duration::from_secs(5);
-const THOROUGH: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_millis(200);
 /// Minimum interval between published results while replies are arriving. Each reply changes the
 /// round-trip time.
-const TELL: Duration = Duration::from_millis(200);
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(200);
 /// The MTU in bytes assumed for a host without a known route.
-const USUAL_MTU: u16 = 1500;
+const DEFAULT_MTU: u16 = 1500;

@@ -55,11 +55,11 @@ struct Peer {
     /// The sequence numbers and send times of outstanding small probes, oldest first.
     pending: Vec<(u16, Instant)>,
     /// The send time of the first probe since the last reply.
-    silent: Option<Instant>,
+    unanswered_since: Option<Instant>,
     /// The number of consecutive small probes that timed out.
     lost: u32,
     /// The arrival time of the peer's most recent echo request.
-    heard: Option<Instant>,
+    request_seen: Option<Instant>,
     answered: Option<Instant>,
     rtt: Option<Duration>,
     /// A bitmap of recent small probes, newest in the lowest bit. A set bit is a lost probe.
@@ -88,9 +88,9 @@ impl Prober {
     }
 
     /// Records an echo request from a peer.
-    pub(super) fn heard(&mut self, now: Instant, from: Ipv6Addr) {
+    pub(super) fn request_seen(&mut self, now: Instant, from: Ipv6Addr) {
         if let Some(peer) = self.peers.get_mut(&from) {
-            peer.heard = Some(now);
+            peer.request_seen = Some(now);
         }
     }
 
@@ -110,7 +110,7 @@ impl Prober {
     /// costs more than sending a probe.
     fn pace(&mut self, now: Instant) -> Pace {
         let peers = u32::try_from(self.peers.len()).unwrap_or(u32::MAX);
-        let step = Duration::from_secs(1) / peers.div_ceil(TOGETHER).next_power_of_two();
+        let step = Duration::from_secs(1) / peers.div_ceil(BATCH_SIZE).next_power_of_two();
         let age = now - *self.epoch.get_or_insert(now);
         let aligned = |span: Duration| {
             span - Duration::from_nanos(((age + span).as_nanos() % step.as_nanos()) as u64)
@@ -126,8 +126,8 @@ impl Prober {
     }
 
     /// Returns whether any path has lost a probe. Only then do the peers' own requests
-    /// ([`heard`](Self::heard)) matter.
-    pub(super) fn is_in_doubt(&self) -> bool {
+    /// ([`request_seen`](Self::request_seen)) matter.
+    pub(super) fn has_losses(&self) -> bool {
         self.peers.values().any(|peer| peer.lost > 0)
     }
 
@@ -144,7 +144,7 @@ impl Prober {
 impl Peer {
     fn new(now: Instant, node: NodeId, target: Target) -> Self {
         let overhead = overhead(target.vtep);
-        let floor = if target.vtep.ip().is_ipv4() { LEAST_V4 } else { LEAST_V6 };
+        let floor = if target.vtep.ip().is_ipv4() { MIN_MTU_V4 } else { MIN_MTU_V6 };
         let ceiling = target.link_mtu.max(floor).saturating_sub(overhead).min(PROBE_MTU);
         // Stagger the first probes across peers.
         let spread = INTERVAL * u32::from(node.as_bytes()[15]) / 1024;
@@ -154,9 +154,9 @@ impl Peer {
             sequence: 0,
             next: now + spread,
             pending: Vec::new(),
-            silent: None,
+            unanswered_since: None,
             lost: 0,
-            heard: None,
+            request_seen: None,
             answered: None,
             rtt: None,
             history: 0,
@@ -180,20 +180,20 @@ impl Peer {
         if self.lost > 0 {
             self.next = self.next.min(now + INTERVAL);
         }
-        (self.silent, self.lost) = (None, 0);
+        (self.unanswered_since, self.lost) = (None, 0);
         self.enter(now, VxlanPathState::Works);
     }
 
     fn due(&mut self, now: Instant, pace: Pace) -> impl Iterator<Item = (u16, u16)> + use<> {
-        while self.pending.first().is_some_and(|(_, sent)| now >= *sent + PATIENCE) {
+        while self.pending.first().is_some_and(|(_, sent)| now >= *sent + REPLY_TIMEOUT) {
             self.pending.remove(0);
             self.lost += 1;
             self.count(true);
-            if self.lost < TRIES {
+            if self.lost < MAX_LOSSES {
                 self.next = now;
             }
         }
-        self.judge(now);
+        self.check_failure(now);
 
         let mut full = None;
         if self.state == VxlanPathState::Works {
@@ -209,32 +209,36 @@ impl Peer {
         let small = (now >= self.next).then(|| {
             self.sequence = self.sequence.wrapping_add(1);
             self.pending.push((self.sequence, now));
-            self.silent.get_or_insert(now);
-            let doubtful = (1..TRIES).contains(&self.lost);
-            self.next = now + if doubtful { RETRY } else { pace.small };
+            self.unanswered_since.get_or_insert(now);
+            let retrying = (1..MAX_LOSSES).contains(&self.lost);
+            self.next = now + if retrying { RETRY } else { pace.small };
             (self.sequence, SMALL)
         });
         full.into_iter().chain(small)
     }
 
-    fn judge(&mut self, now: Instant) {
-        let Some(silent) = self.silent.filter(|_| self.lost >= TRIES) else { return };
-        let patience = match self.state {
-            VxlanPathState::Unknown => FIRST_SILENCE,
+    fn check_failure(&mut self, now: Instant) {
+        let Some(unanswered_since) = self.unanswered_since.filter(|_| self.lost >= MAX_LOSSES)
+        else {
+            return;
+        };
+        let timeout = match self.state {
+            VxlanPathState::Unknown => INITIAL_FAILURE_TIMEOUT,
             VxlanPathState::Works | VxlanPathState::NotReceived | VxlanPathState::NotDelivered => {
-                SILENCE
+                FAILURE_TIMEOUT
             }
         };
-        if now < silent + patience {
+        if now < unanswered_since + timeout {
             self.next = self.next.min(now + RETRY);
             return;
         }
         // The peer probes at the same interval, so a recent request shows that the inbound path
         // works.
-        let heard = self.heard.is_some_and(|at| at > silent && now < at + 2 * INTERVAL);
+        let request_seen =
+            self.request_seen.is_some_and(|at| at > unanswered_since && now < at + 2 * INTERVAL);
         self.enter(
             now,
-            match heard {
+            match request_seen {
                 true => VxlanPathState::NotDelivered,
                 false => VxlanPathState::NotReceived,
             },
@@ -251,17 +255,17 @@ impl Peer {
 
     fn count(&mut self, lost: bool) {
         self.history = self.history << 1 | u32::from(lost);
-        self.counted = (self.counted + 1).min(COUNTED);
+        self.counted = (self.counted + 1).min(LOSS_WINDOW);
     }
 
     fn deadline(&self) -> Instant {
-        let pending = self.pending.first().map(|(_, sent)| *sent + PATIENCE);
+        let pending = self.pending.first().map(|(_, sent)| *sent + REPLY_TIMEOUT);
         let full = (self.state == VxlanPathState::Works).then(|| self.mtu.deadline());
         pending.into_iter().chain(full).fold(self.next, Instant::min)
     }
 
     fn path(&self) -> VxlanPath {
-        let lost = (self.history & ((1 << COUNTED) - 1)).count_ones();
+        let lost = (self.history & ((1 << LOSS_WINDOW) - 1)).count_ones();
         let Target { vtep, port, link_mtu } = self.target;
         let narrow = self.mtu.is_narrow();
         VxlanPath {
@@ -288,28 +292,28 @@ const INTERVAL: Duration = Duration::from_secs(3);
 /// Interval between small probes after a loss.
 const RETRY: Duration = Duration::from_millis(500);
 /// Timeout for the reply to a small probe.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// A path fails after this many consecutive lost probes and [`SILENCE`] without a reply.
-const TRIES: u32 = 4;
-const SILENCE: Duration = Duration::from_secs(4);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// A path fails after this many consecutive lost probes and [`FAILURE_TIMEOUT`] without a reply.
+const MAX_LOSSES: u32 = 4;
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The failure timeout for a host that has never replied, which may still be creating the probe
 /// network.
-const FIRST_SILENCE: Duration = Duration::from_secs(7);
+const INITIAL_FAILURE_TIMEOUT: Duration = Duration::from_secs(7);
 /// Interval between full-size probes to one host.
 const FULL_SIZE_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum average interval between full-size probes, across all hosts.
 const FULL_SIZE_PACE: Duration = Duration::from_millis(100);
 /// Approximate number of hosts probed in one batch, chosen so that the replies fit in the socket
 /// buffer.
-const TOGETHER: u32 = 40;
+const BATCH_SIZE: u32 = 40;
 /// The number of recent probes over which loss is computed.
-const COUNTED: u32 = 20;
+const LOSS_WINDOW: u32 = 20;
 /// Size of a small probe in bytes: an IPv6 header and an echo request header.
 const SMALL: u16 = 48;
 /// The minimum packet sizes in bytes that IPv4 hosts (RFC 791) and IPv6 links (RFC 8200 §5) must
 /// accept.
-const LEAST_V4: u16 = 576;
-const LEAST_V6: u16 = 1280;
+const MIN_MTU_V4: u16 = 576;
+const MIN_MTU_V6: u16 = 1280;
 
 #[cfg(test)]
 mod tests {
@@ -351,8 +355,8 @@ mod tests {
             self.now = self.now.max(self.prober.deadline().unwrap());
             let address = probe_address(PEER);
             // The peer sends its own probes.
-            if self.back && self.prober.is_in_doubt() {
-                self.prober.heard(self.now, address);
+            if self.back && self.prober.has_losses() {
+                self.prober.request_seen(self.now, address);
             }
             for probe in self.prober.due(self.now) {
                 self.sent += u64::from(probe.size);
@@ -446,19 +450,19 @@ mod tests {
 
     #[test]
     fn full_size_probes_share_rate_limit() {
-        let large = moments(500).into_iter().flatten().filter(|probe| probe.size > SMALL).count();
+        let large = batches(500).into_iter().flatten().filter(|probe| probe.size > SMALL).count();
         assert!(large <= 100 * 10, "{large} in 100 s");
     }
 
     #[test]
     fn probes_are_sent_in_bounded_batches() {
-        assert!(moments(40).len() <= 100, "{}", moments(40).len());
-        let most = moments(500).iter().map(Vec::len).max();
+        assert!(batches(40).len() <= 100, "{}", batches(40).len());
+        let most = batches(500).iter().map(Vec::len).max();
         assert!(most <= Some(100), "{most:?}");
     }
 
     /// Returns the probe batches sent to `hosts` healthy peers during 100 seconds, after a warm-up.
-    fn moments(hosts: u64) -> Vec<Vec<Probe>> {
+    fn batches(hosts: u64) -> Vec<Vec<Probe>> {
         let (mut prober, start) = (Prober::default(), Instant::now());
         let vtep = "192.0.2.2".parse().unwrap();
         let target = |n: u64| {
@@ -468,13 +472,13 @@ mod tests {
             (NodeId::new(bytes), Target { vtep, port: 4789, link_mtu: 1500 })
         };
         prober.set_targets(start, &(0..hosts).map(target).collect());
-        let (mut now, mut moments) = (start, Vec::new());
+        let (mut now, mut batches) = (start, Vec::new());
         while now < start + Duration::from_secs(110) {
             now = now.max(prober.deadline().unwrap());
             let probes = prober.due(now);
             probes.iter().for_each(|probe| prober.replied(now, probe.to, probe.sequence));
-            moments.extend((now > start + Duration::from_secs(10)).then_some(probes));
+            batches.extend((now > start + Duration::from_secs(10)).then_some(probes));
         }
-        moments
+        batches
     }
 }

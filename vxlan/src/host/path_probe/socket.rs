@@ -13,7 +13,7 @@ use super::prober::Probe;
 #[derive(Debug)]
 pub(super) struct PingSocket {
     socket: UdpSocket,
-    hears_requests: bool,
+    receives_requests: bool,
 }
 
 /// A received ICMPv6 echo message.
@@ -38,19 +38,19 @@ impl PingSocket {
 
     /// Registers `socket` with tokio. Must be called inside a runtime.
     pub(super) fn new(socket: std::net::UdpSocket) -> io::Result<Self> {
-        Ok(Self { socket: UdpSocket::from_std(socket)?, hears_requests: true })
+        Ok(Self { socket: UdpSocket::from_std(socket)?, receives_requests: true })
     }
 
     /// Enables or disables receiving other hosts' echo requests, each of which wakes the agent.
-    pub(super) fn hear_requests(&mut self, wanted: bool) {
+    pub(super) fn receive_requests(&mut self, wanted: bool) {
         let socket = SockRef::from(&self.socket);
-        let changed = match (self.hears_requests, wanted) {
+        let changed = match (self.receives_requests, wanted) {
             (false, true) => socket.detach_filter(),
             (true, false) => socket.attach_filter(&ONLY_REPLIES),
             (false, false) | (true, true) => return,
         };
         match changed {
-            Ok(()) => self.hears_requests = wanted,
+            Ok(()) => self.receives_requests = wanted,
             Err(error) => tracing::debug!(%error, "failed to update the probe socket filter"),
         }
     }

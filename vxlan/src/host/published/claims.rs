@@ -19,8 +19,8 @@ use super::{
 /// The host ports that other processes have used recently.
 #[derive(Clone, Debug)]
 pub(crate) struct Claims {
-    /// How long a port must be unused before weft binds it.
-    patience: Duration,
+    /// The time that a port must be unused before weft binds it.
+    timeout: Duration,
     seen: BTreeMap<HostPort, Claim>,
     /// Whether the previous agent's claims have been imported.
     inherited: bool,
@@ -36,15 +36,15 @@ struct Claim {
 }
 
 /// The result of trying to bind a list of ports.
-pub(super) struct Tried<S> {
+pub(super) struct BindResults<S> {
     pub(super) attempts: Vec<Attempt<S>>,
     /// The ports that were skipped because another process has a claim.
     pub(super) left: BTreeMap<HostPort, Taken>,
 }
 
 impl Claims {
-    pub(crate) fn new(patience: Duration) -> Self {
-        Self { patience, seen: BTreeMap::new(), inherited: false }
+    pub(crate) fn new(timeout: Duration) -> Self {
+        Self { timeout, seen: BTreeMap::new(), inherited: false }
     }
 
     /// Drops expired claims, and claims on ports that are no longer published, so that publishing a
@@ -59,7 +59,7 @@ impl Claims {
         }
         self.seen.retain(|port, claim| {
             let is_wanted = wanted.ports.contains_key(port) || wanted.proxies.contains_key(port);
-            now - claim.last_seen < self.patience && (is_wanted || claim.inherited)
+            now - claim.last_seen < self.timeout && (is_wanted || claim.inherited)
         });
     }
 
@@ -72,7 +72,7 @@ impl Claims {
         ports: &[HostPort],
         now: Instant,
         open: impl Fn(&HostPort) -> io::Result<S>,
-    ) -> Tried<S> {
+    ) -> BindResults<S> {
         let (claimed, free): (Vec<HostPort>, _) =
             ports.iter().copied().partition(|port| self.seen.contains_key(port));
         let mut uses = match claimed.is_empty() {
@@ -92,7 +92,7 @@ impl Claims {
                 self.note(*port, owner.clone(), now);
             }
         }
-        Tried { attempts, left }
+        BindResults { attempts, left }
     }
 
     fn note(&mut self, port: HostPort, owner: Option<Owner>, now: Instant) {
@@ -102,7 +102,7 @@ impl Claims {
     fn taken(&self, port: HostPort, now: Instant) -> Taken {
         let Claim { owner, last_seen, inherited } = &self.seen[&port];
         let has_ended = *inherited || *last_seen < now;
-        let left_for = has_ended.then(|| self.patience.saturating_sub(now - *last_seen));
+        let left_for = has_ended.then(|| self.timeout.saturating_sub(now - *last_seen));
         Taken { port, owner: owner.clone(), left_for }
     }
 }
@@ -128,7 +128,8 @@ mod tests {
         let mut tried = |second: u64| {
             let now = start + Duration::from_secs(second);
             claims.renew(&wanted, now);
-            let Tried { attempts, left } = claims.attempt(&[port], now, |_| TcpListener::bind(at));
+            let BindResults { attempts, left } =
+                claims.attempt(&[port], now, |_| TcpListener::bind(at));
             match attempts.into_iter().next() {
                 Some((_, Ok(_))) => "opened",
                 Some((_, Err(_))) => "refused",

@@ -14,8 +14,8 @@ use weft_desired::{HostPort, HostPublish};
 use weft_model::{Chain, Protocol};
 
 pub use self::reservation::HostPorts;
-pub(crate) use self::{claims::Claims, proxy::Proxies, reservation::Held, table::Ranges};
-use self::{reservation::Holder, table::Ports};
+pub(crate) use self::{claims::Claims, proxy::Proxies, reservation::Reservations, table::Ranges};
+use self::{reservation::Reserver, table::Ports};
 use crate::{
     Namespace,
     services::conntrack::{self, Connection},
@@ -29,19 +29,19 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct PublishedPorts {
     namespace: Namespace,
-    holder: Holder,
+    holder: Reserver,
     ranges: Ranges,
     rules: Ruleset,
     known: RulesCache,
     /// Previous port mappings whose conntrack entries have not been flushed yet.
     gone: Ports,
     /// Whether a conntrack flush is pending.
-    owed: bool,
+    flush_pending: bool,
 }
 
 /// The result of reconciling the published ports.
 pub(crate) struct Outcome {
-    pub(crate) held: Held,
+    pub(crate) held: Reservations,
     /// The ports that are being forwarded.
     pub(crate) open: BTreeSet<HostPort>,
     /// The number of changes applied to the nftables table.
@@ -55,12 +55,12 @@ impl PublishedPorts {
     pub(crate) fn new(namespace: Namespace, claims: Claims) -> Self {
         Self {
             namespace,
-            holder: Holder::new(claims),
+            holder: Reserver::new(claims),
             ranges: Ranges::new(),
             rules: table::rules(&Ranges::new()),
             known: RulesCache::default(),
             gone: Ports::new(),
-            owed: false,
+            flush_pending: false,
         }
     }
 
@@ -79,24 +79,24 @@ impl PublishedPorts {
             Ok(held) => held,
             Err(error) => {
                 let error = Some(Chain(&error).to_string());
-                let (held, open) = (Held::default(), BTreeSet::new());
+                let (held, open) = (Reservations::default(), BTreeSet::new());
                 return Outcome { held, open, applied: 0, error, pending: true };
             }
         };
         let free = desired.ports.iter().filter(|(port, _)| !held.taken.contains_key(port));
         let open: Ports = free.map(|(port, to)| (*port, *to)).collect();
         let Pass { applied, errors } = self.reconcile_table(nft, &open);
-        self.owed |= applied > 0;
-        if self.owed && errors.is_empty() {
-            match self.forget_misdirected(nft, &open) {
-                Ok(()) => (self.owed, self.gone) = (false, Ports::new()),
+        self.flush_pending |= applied > 0;
+        if self.flush_pending && errors.is_empty() {
+            match self.flush_misdirected(nft, &open) {
+                Ok(()) => (self.flush_pending, self.gone) = (false, Ports::new()),
                 Err(error) => {
                     tracing::warn!(error = %Chain(&error), "failed to flush stale conntrack entries of published ports");
                 }
             }
         }
         let error = errors.first().map(|error| Chain(error).to_string());
-        let pending = self.owed || held.is_incomplete() || error.is_some();
+        let pending = self.flush_pending || held.is_incomplete() || error.is_some();
         Outcome { held, open: open.into_keys().collect(), applied, error, pending }
     }
 
@@ -126,7 +126,7 @@ impl PublishedPorts {
 
     /// Deletes UDP conntrack entries that disagree with `ports`. An entry keeps its original NAT
     /// mapping for as long as the client keeps sending.
-    fn forget_misdirected(&self, nft: &mut Nft, ports: &Ports) -> Result<(), NetfilterError> {
+    fn flush_misdirected(&self, nft: &mut Nft, ports: &Ports) -> Result<(), NetfilterError> {
         let udp = |port: &HostPort| port.protocol == Protocol::Udp;
         if !ports.keys().chain(self.gone.keys()).any(udp) {
             return Ok(());

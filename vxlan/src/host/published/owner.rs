@@ -18,7 +18,7 @@ pub(super) enum PortUse {
     /// Only open or recently closed connections, with no listener.
     Connections,
     /// A socket that is bound but not listening, which does not appear in `/proc/net`.
-    Silent,
+    BoundOnly,
 }
 
 /// Finds the users of `ports` in the calling thread's namespace. Reads each socket table and each
@@ -38,19 +38,20 @@ pub(super) fn find(ports: &BTreeSet<HostPort>) -> BTreeMap<HostPort, PortUse> {
         }
         let of_port =
             files.iter().flat_map(|file| tables[file].get(&port.port).into_iter().flatten());
-        let near = of_port.filter(|socket| {
+        let matching = of_port.filter(|socket| {
             socket.ip.is_unspecified() || port.ip.is_none_or(|own| own == socket.ip)
         });
-        let mut near = near.peekable();
-        let any = near.peek().is_some();
-        found.insert(*port, (any, near.find(|socket| socket.serves).map(|socket| socket.inode)));
+        let mut matching = matching.peekable();
+        let any = matching.peek().is_some();
+        found
+            .insert(*port, (any, matching.find(|socket| socket.serves).map(|socket| socket.inode)));
     }
     let inodes: BTreeSet<u64> = found.values().filter_map(|(_, serving)| *serving).collect();
     let owners = owners(&inodes);
     let port_use = |(any, serving): (bool, Option<u64>)| match serving {
         Some(inode) => PortUse::Serving(owners.get(&inode).cloned()),
         None if any => PortUse::Connections,
-        None => PortUse::Silent,
+        None => PortUse::BoundOnly,
     };
     found.into_iter().map(|(port, found)| (port, port_use(found))).collect()
 }
@@ -135,10 +136,10 @@ fn first(holders: &[u32]) -> Option<Owner> {
     let read = |pid: u32, file: &str| {
         fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default()
     };
-    let heir =
+    let is_child =
         |pid: &u32| parent(&read(*pid, "stat")).is_some_and(|parent| holders.contains(&parent));
     let pid =
-        holders.iter().copied().find(|pid| !heir(pid)).or_else(|| holders.first().copied())?;
+        holders.iter().copied().find(|pid| !is_child(pid)).or_else(|| holders.first().copied())?;
     Some(Owner {
         process: read(pid, "comm").trim().to_owned(),
         pid,

@@ -24,8 +24,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_desired::{HostPort, HostPublish};
 
 use super::{
-    claims::{Claims, Tried},
-    reservation::{Held, address_of},
+    claims::{BindResults, Claims},
+    reservation::{Reservations, address_of},
 };
 use crate::sys::namespace::{Namespace, NamespaceError};
 
@@ -37,7 +37,7 @@ pub(crate) struct Proxies {
     is_own: bool,
     tracker: TaskTracker,
     stop: CancellationToken,
-    room: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     listeners: BTreeMap<HostPort, Listening>,
     claims: Claims,
     threads: Threads,
@@ -59,7 +59,7 @@ struct Listening {
 struct Context {
     namespace: Namespace,
     is_own: bool,
-    room: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl Proxies {
@@ -70,13 +70,13 @@ impl Proxies {
         stop: CancellationToken,
     ) -> Self {
         let is_own = Namespace::current().is_ok_and(|current| current.is(&namespace));
-        let room = Arc::new(Semaphore::new(MOST_CONNECTIONS));
+        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         Self {
             namespace,
             is_own,
             tracker,
             stop,
-            room,
+            permits,
             listeners: BTreeMap::new(),
             claims,
             threads: Threads::default(),
@@ -84,7 +84,10 @@ impl Proxies {
     }
 
     /// Proxies exactly the ports in `wanted`.
-    pub(crate) async fn follow(&mut self, wanted: &HostPublish) -> Result<Held, NamespaceError> {
+    pub(crate) async fn follow(
+        &mut self,
+        wanted: &HostPublish,
+    ) -> Result<Reservations, NamespaceError> {
         let now = Instant::now();
         self.claims.renew(wanted, now);
         let wanted = &wanted.proxies;
@@ -99,16 +102,16 @@ impl Proxies {
             }
         }
         if missing.is_empty() {
-            return Ok(Held::default());
+            return Ok(Reservations::default());
         }
         let mut claims = self.claims.clone();
         let attempt = move || {
             let tried = claims.attempt(&missing, now, listen);
             Ok::<_, NamespaceError>((claims, tried))
         };
-        let (claims, Tried { attempts, left }) = self.namespace.run_async(attempt).await?;
+        let (claims, BindResults { attempts, left }) = self.namespace.run_async(attempt).await?;
         self.claims = claims;
-        let mut held = Held { taken: left, pending: false };
+        let mut held = Reservations { taken: left, pending: false };
         for (port, opened) in attempts {
             let to = wanted[&port];
             let started = opened
@@ -137,9 +140,9 @@ impl Proxies {
             TcpListener::from_std(listener)?
         };
         let (to, followed) = watch::channel(to);
-        let Self { namespace, is_own, room, tracker, stop, .. } = self;
+        let Self { namespace, is_own, permits, tracker, stop, .. } = self;
         let context =
-            Context { namespace: namespace.clone(), is_own: *is_own, room: Arc::clone(room) };
+            Context { namespace: namespace.clone(), is_own: *is_own, permits: Arc::clone(permits) };
         let accepting = accept(listener, followed, context, tracker.clone(), stop.clone());
         tracker.spawn_on(accepting, &threads);
         self.listeners.insert(port, Listening { to });
@@ -176,7 +179,7 @@ async fn accept(
 ) {
     loop {
         // At the connection limit, new clients wait in the listen backlog.
-        let Ok(room) = Arc::clone(&context.room).acquire_owned().await else { return };
+        let Ok(permits) = Arc::clone(&context.permits).acquire_owned().await else { return };
         let accepted = tokio::select! {
             () = stop.cancelled() => return,
             accepted = listener.accept() => accepted,
@@ -188,21 +191,21 @@ async fn accept(
                 // The client aborted or the process is out of file descriptors. Later accepts may
                 // succeed.
                 tracing::debug!(%error, "failed to accept connection on proxied port");
-                time::sleep(PAUSE).await;
+                time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
         let (to, context, stop) = (*to.borrow(), context.clone(), stop.clone());
         tracker.spawn(async move {
-            let carried = carry(client, peer, to, &context);
+            let relayed = relay(client, peer, to, &context);
             let outcome = tokio::select! {
                 () = stop.cancelled() => return,
-                outcome = carried => outcome,
+                outcome = relayed => outcome,
             };
             if let Err(error) = outcome {
                 tracing::debug!(%error, "proxied connection failed");
             }
-            drop(room);
+            drop(permits);
         });
     }
 }
@@ -213,7 +216,7 @@ async fn gone(to: &mut watch::Receiver<SocketAddr>) {
 }
 
 /// Connects to the backend, sends the PROXY header, and copies data until both sides close.
-async fn carry(
+async fn relay(
     mut client: TcpStream,
     peer: SocketAddr,
     to: SocketAddr,
@@ -225,7 +228,7 @@ async fn carry(
         backend.write_all(&header).await?;
         Ok::<_, io::Error>(backend)
     };
-    let connected = match time::timeout(PATIENCE, connected).await {
+    let connected = match time::timeout(CONNECT_TIMEOUT, connected).await {
         Ok(connected) => connected,
         Err(_) => Err(io::ErrorKind::TimedOut.into()),
     };
@@ -305,11 +308,11 @@ const TCP_OVER_IPV4: u8 = 0x11;
 const TCP_OVER_IPV6: u8 = 0x21;
 
 /// Maximum number of connections across all ports. Each uses two file descriptors and two buffers.
-const MOST_CONNECTIONS: usize = 8192;
+const MAX_CONNECTIONS: usize = 8192;
 const BACKLOG: i32 = 1024;
 const BUFFER: usize = 32 << 10;
-const PATIENCE: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(50);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 #[cfg(test)]
 mod tests {

@@ -13,7 +13,7 @@ use weft_desired::{HostPort, HostPublish, Owner, Taken};
 use weft_model::{Family, Protocol};
 
 use super::{
-    claims::{Claims, Tried},
+    claims::{BindResults, Claims},
     owner::{self, PortUse},
 };
 use crate::{
@@ -54,7 +54,7 @@ impl HostPorts {
         let attempts = self.namespace.run(|| Ok::<_, NamespaceError>(attempt(&others, bind)))?;
         let taken = attempts.into_iter().filter_map(|(port, attempt)| match attempt.err()? {
             (Some(PortUse::Serving(owner)), _) => Some((port, in_use(port, owner))),
-            (Some(PortUse::Silent), _) => Some((port, in_use(port, None))),
+            (Some(PortUse::BoundOnly), _) => Some((port, in_use(port, None))),
             (Some(PortUse::Connections), _) => None,
             // For example, the address does not belong to this host.
             (None, error) => {
@@ -72,28 +72,28 @@ fn in_use(port: HostPort, owner: Option<Owner>) -> Taken {
 
 /// The placeholder sockets that reserve published ports.
 #[derive(Debug)]
-pub(crate) struct Holder {
+pub(crate) struct Reserver {
     held: BTreeMap<HostPort, Socket>,
     claims: Claims,
 }
 
 /// The result of reserving published ports.
 #[derive(Debug, Default)]
-pub(crate) struct Held {
+pub(crate) struct Reservations {
     /// The ports that other processes own.
     pub(crate) taken: BTreeMap<HostPort, Taken>,
     /// Whether some port has no other owner but could not be bound.
     pub(crate) pending: bool,
 }
 
-impl Held {
+impl Reservations {
     /// Records a port that could not be bound, and the reason.
     pub(super) fn refuse(&mut self, port: HostPort, why: &(Option<PortUse>, io::Error)) {
         match why {
             (Some(PortUse::Serving(owner)), _) => {
                 self.taken.insert(port, in_use(port, owner.clone()));
             }
-            (Some(PortUse::Silent), _) => drop(self.taken.insert(port, in_use(port, None))),
+            (Some(PortUse::BoundOnly), _) => drop(self.taken.insert(port, in_use(port, None))),
             // No process listens on the port, so it can be forwarded even though it is not yet
             // reserved.
             (Some(PortUse::Connections), _) => self.pending = true,
@@ -116,7 +116,7 @@ impl Held {
     }
 }
 
-impl Holder {
+impl Reserver {
     pub(crate) fn new(claims: Claims) -> Self {
         Self { held: BTreeMap::new(), claims }
     }
@@ -126,7 +126,7 @@ impl Holder {
         &mut self,
         namespace: &Namespace,
         wanted: &HostPublish,
-    ) -> Result<Held, NamespaceError> {
+    ) -> Result<Reservations, NamespaceError> {
         let Self { held: sockets, claims } = self;
         let now = Instant::now();
         claims.renew(wanted, now);
@@ -134,11 +134,11 @@ impl Holder {
         let wanted = wanted.ports.keys().copied();
         let missing: Vec<_> = wanted.filter(|port| !sockets.contains_key(port)).collect();
         if missing.is_empty() {
-            return Ok(Held::default());
+            return Ok(Reservations::default());
         }
-        let Tried { attempts, left } =
+        let BindResults { attempts, left } =
             namespace.run(|| Ok::<_, NamespaceError>(claims.attempt(&missing, now, bind)))?;
-        let mut held = Held { taken: left, pending: false };
+        let mut held = Reservations { taken: left, pending: false };
         for (port, attempt) in attempts {
             match attempt {
                 Ok(socket) => drop(sockets.insert(port, socket)),

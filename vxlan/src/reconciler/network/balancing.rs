@@ -12,7 +12,7 @@ use weft_model::{Chain, MacAddr};
 use super::NetworkKernel;
 use crate::{
     reconciler::{
-        pass::{Look, Target},
+        pass::{RereadScope, Target},
         status::ServicesPass,
         supervisor::QueryError,
     },
@@ -25,7 +25,7 @@ impl NetworkKernel {
     pub(crate) fn reconcile_services(
         &mut self,
         target: &Target,
-        look: Look,
+        scope: RereadScope,
     ) -> (Option<ServicesPass>, Option<Duration>) {
         let Some(desired) = &target.services else {
             if !self.has_services {
@@ -37,12 +37,12 @@ impl NetworkKernel {
             return (Some(ServicesPass { error, ..ServicesPass::default() }), None);
         };
         self.has_services = true;
-        let repaired = (look.services || look.all) && !self.services.is_untouched(&mut self.nft);
+        let repaired = (scope.services || scope.all) && !self.services.is_untouched(&mut self.nft);
         let mut pass = ServicesPass { repaired, ..ServicesPass::default() };
-        let (mut again, mut idle) = (None, true);
+        let (mut next_sweep, mut idle) = (None, true);
         if repaired || !self.services.has(desired) {
             let macs: BTreeSet<MacAddr> =
-                self.known.ports.iter().flatten().map(|(_, port)| port.identity.mac).collect();
+                self.cache.ports.iter().flatten().map(|(_, port)| port.identity.mac).collect();
             match self.services.reconcile(&mut self.nft, desired, &macs, repaired) {
                 Ok(outcome) => {
                     pass.applied = outcome.applied;
@@ -57,20 +57,20 @@ impl NetworkKernel {
             }
             idle = false;
         }
-        if look.connections {
+        if scope.connections {
             let members = target.network.as_deref().and_then(AddressesInUse::of);
             match self.services.sweep(&mut self.nft, members.as_ref()) {
                 Ok(outcome) => {
                     if outcome.reset > 0 {
                         tracing::info!(network = %self.id, connections = outcome.reset, "reset connections to dead backends");
                     }
-                    (pass.forgotten, again) = (outcome.deleted, outcome.next_sweep);
+                    (pass.forgotten, next_sweep) = (outcome.deleted, outcome.next_sweep);
                 }
                 Err(error) => pass.error = Some(Chain(&error).to_string()),
             }
             idle = false;
         }
-        ((!idle).then_some(pass), again)
+        ((!idle).then_some(pass), next_sweep)
     }
 
     /// Returns the traffic counters of the network's frontends, including flow cache hits.

@@ -11,14 +11,15 @@ impl NetworkKernel {
         if ports.is_empty() && goal.network.uplink.is_none() {
             return;
         }
-        let trunks = self.known.trunks.get_or_insert_with(|| {
+        let trunk_links = self.cache.trunk_links.get_or_insert_with(|| {
             let names = device(goal.network.transport).into_iter().chain([UPLINK]);
             names.filter_map(|name| self.inside.index(name).ok()).collect()
         });
-        let links = ports.values().map(|port| port.index).chain(trunks.iter().copied()).collect();
+        let links =
+            ports.values().map(|port| port.index).chain(trunk_links.iter().copied()).collect();
         let before = self.flow_cache.off();
         let kernel = (&mut self.inside, &mut self.nft);
-        self.flow_cache.reconcile(kernel, links, goal.services, goal.thorough);
+        self.flow_cache.reconcile(kernel, links, goal.services, goal.full_resync);
         match self.flow_cache.off() {
             after if after == before => {}
             Some(reason) => tracing::info!(network = %self.id, reason, "flow cache disabled"),

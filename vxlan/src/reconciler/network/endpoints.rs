@@ -72,20 +72,20 @@ impl NetworkKernel {
     }
 
     pub(super) fn ports(&mut self) -> Result<Ports, KernelError> {
-        KernelPorts { netlink: &mut self.inside, known: &mut self.known.ports }.read()
+        KernelPorts { netlink: &mut self.inside, known: &mut self.cache.ports }.read()
     }
 
     /// Deletes ports that are unwanted in two consecutive calls. A killed agent may have left them
     /// behind.
-    pub(crate) fn remove_strays(&mut self, network: Option<&OverlayNetwork>) {
+    pub(crate) fn remove_orphans(&mut self, network: Option<&OverlayNetwork>) {
         let wanted = |id: &EndpointId| {
             network.is_some_and(|network| network.provisional || network.ports.contains_key(id))
         };
         // The next pass reports the read error.
         let Ok(present) = self.read_present() else { return };
-        let strays = present.into_keys().filter(|id| !wanted(id)).collect();
-        let before = std::mem::replace(&mut self.strays, strays);
-        for endpoint in before.intersection(&self.strays.clone()).copied() {
+        let orphans = present.into_keys().filter(|id| !wanted(id)).collect();
+        let before = std::mem::replace(&mut self.orphans, orphans);
+        for endpoint in before.intersection(&self.orphans.clone()).copied() {
             match self.detach(endpoint) {
                 Ok(()) => {
                     tracing::warn!(network = %self.id, %endpoint, "deleted orphaned port that belongs to no local endpoint");
@@ -134,19 +134,19 @@ impl NetworkKernel {
             // Run the pass even though the attach failed, because the desired state may have
             // changed.
             Err(error) => {
-                self.known.ports = None;
+                self.cache.ports = None;
                 return (Err(error), merge(ready, self.reconcile(goal)));
             }
         };
-        if ports::learn(&mut self.known.ports, &sandbox_link.host_ifname, &mut self.inside).is_err()
+        if ports::learn(&mut self.cache.ports, &sandbox_link.host_ifname, &mut self.inside).is_err()
         {
-            self.known.ports = None;
+            self.cache.ports = None;
         }
         let mut passes = self.reconcile(goal);
         if unprotected(&passes).is_some() {
             // Retry once: another sandbox that exits during a pass takes its port with it, which
             // makes the operations on that port fail.
-            self.known.ports = None;
+            self.cache.ports = None;
             passes = merge(passes, self.reconcile(goal));
         }
         let unprotected = unprotected(&passes)
@@ -208,7 +208,7 @@ impl NetworkKernel {
             }
         }
         self.present.remove(&endpoint);
-        if let Some(ports) = &mut self.known.ports {
+        if let Some(ports) = &mut self.cache.ports {
             ports.remove(&endpoint);
         }
         Ok(())

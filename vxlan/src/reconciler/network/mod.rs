@@ -36,7 +36,7 @@ use crate::{
         devices::{self, KernelLinks, Links},
         fdb::{self, Fdb, KernelFdb},
         forwarding::{self, Forwarding, Remote},
-        ingress::{self, KernelPolicy, Policy},
+        ingress::{self, KernelPolicyRouting, PolicyRouting},
         mtu::{self, KernelMtus},
         neighbours::{self, KernelNeighbours, Neighbours},
         observed,
@@ -56,7 +56,7 @@ pub(crate) struct Goal<'a> {
     /// Whether to discard cached kernel state, because another program may have changed it.
     pub(crate) reread: bool,
     /// Whether to also reread state that rarely changes: sysctls and the MTUs inside sandboxes.
-    pub(crate) thorough: bool,
+    pub(crate) full_resync: bool,
 }
 
 /// The result of a reconcile pass for each table.
@@ -77,7 +77,7 @@ pub(crate) struct NetworkKernel {
     /// Whether service tables may exist. Starts as `true`, so that leftovers are checked once.
     has_services: bool,
     pub(crate) flow_cache: FlowCache,
-    known: Known,
+    cache: KernelCache,
     /// Whether ingress routes may exist. Starts as `true`, so that leftovers are checked once.
     has_ingress: bool,
     settled: bool,
@@ -88,7 +88,7 @@ pub(crate) struct NetworkKernel {
     /// The ports that existed after the last pass, with the nsids of their sandboxes.
     present: BTreeMap<EndpointId, Option<i32>>,
     /// The ports that were unwanted at the last check for orphans.
-    strays: BTreeSet<EndpointId>,
+    orphans: BTreeSet<EndpointId>,
     owners: Owners,
     seen: Seen,
 }
@@ -96,16 +96,16 @@ pub(crate) struct NetworkKernel {
 /// Cached kernel state: the last read, updated with later changes. For some tables, this is the
 /// last successfully applied desired state.
 #[derive(Debug, Default)]
-struct Known {
+struct KernelCache {
     links: Option<Links>,
     ports: Option<Ports>,
     fdb: Option<Fdb>,
     neighbours: Option<Neighbours>,
     sysctls: bool,
-    ingress: Option<Policy>,
+    ingress: Option<PolicyRouting>,
     uplink: Option<UplinkState>,
     /// The interface indexes of the VTEP device and the uplink.
-    trunks: Option<Vec<u32>>,
+    trunk_links: Option<Vec<u32>>,
 }
 
 impl NetworkKernel {
@@ -135,12 +135,12 @@ impl NetworkKernel {
             services: Services::new(*seed),
             has_services: true,
             flow_cache: FlowCache::default(),
-            known: Known::default(),
+            cache: KernelCache::default(),
             has_ingress: true,
             settled: false,
             mtu: None,
             present: BTreeMap::new(),
-            strays: BTreeSet::new(),
+            orphans: BTreeSet::new(),
             owners: Owners::default(),
             seen: Seen::default(),
         })
@@ -149,11 +149,11 @@ impl NetworkKernel {
     /// Runs one pass over all tables in dependency order. Unless `goal` requests a reread, the cost
     /// is proportional to the changes.
     pub(crate) fn reconcile(&mut self, goal: &Goal<'_>) -> Passes {
-        let Goal { network, pools, reread, thorough, .. } = *goal;
-        let thorough = thorough || !self.settled;
-        if reread || thorough {
-            let sysctls = self.known.sysctls && !thorough;
-            self.known = Known { sysctls, ..Known::default() };
+        let Goal { network, pools, reread, full_resync, .. } = *goal;
+        let full_resync = full_resync || !self.settled;
+        if reread || full_resync {
+            let sysctls = self.cache.sysctls && !full_resync;
+            self.cache = KernelCache { sysctls, ..KernelCache::default() };
         }
         let mut passes = Passes::new();
         self.macvlan = matches!(network.transport, Transport::Macvlan { .. });
@@ -165,7 +165,7 @@ impl NetworkKernel {
         }
 
         // Check MTUs only on a full resync or when the network's MTU has changed.
-        let mtus = thorough || self.mtu != Some(network.mtu);
+        let mtus = full_resync || self.mtu != Some(network.mtu);
         if mtus {
             // First delete tunnel devices that must no longer carry the network.
             let wanted = Links::of(network, self.is_connected(network));
@@ -181,11 +181,11 @@ impl NetworkKernel {
         self.reconcile_forwarding(network, &ports, &mut passes);
         self.announce(network, &ports);
 
-        if !self.known.sysctls {
+        if !self.cache.sysctls {
             let mut kernel = KernelSettings::of_network(&self.namespace);
             let wanted = sysctl::network();
             let pass = reconcile(&mut kernel, |found| sysctl::plan(&wanted, found));
-            self.known.sysctls = pass.errors.is_empty();
+            self.cache.sysctls = pass.errors.is_empty();
             passes.insert(Table::Sysctls, pass);
         }
 
@@ -238,14 +238,14 @@ impl NetworkKernel {
     fn reconcile_links(&mut self, network: &OverlayNetwork, passes: &mut Passes) {
         let wanted = Links::of(network, self.is_connected(network));
         let mut pass = Pass::default();
-        if self.known.links.as_ref() != Some(&wanted) {
+        if self.cache.links.as_ref() != Some(&wanted) {
             pass = reconcile(&mut self.links(), |found| devices::plan(&wanted, found));
             if pass.applied > 0 {
                 // Replacing a link deletes its dependent entries, so the cache is stale.
-                let sysctls = self.known.sysctls;
-                self.known = Known { sysctls, ..Known::default() };
+                let sysctls = self.cache.sysctls;
+                self.cache = KernelCache { sysctls, ..KernelCache::default() };
             }
-            self.known.links = pass.errors.is_empty().then_some(wanted);
+            self.cache.links = pass.errors.is_empty().then_some(wanted);
         }
         pass.errors.extend(self.prepare(network, &pass).err());
         passes.entry(Table::Links).or_default().join(pass);
@@ -277,7 +277,7 @@ impl NetworkKernel {
 
     /// Reconciles the existing ports and returns them, or `None` if they cannot be read.
     fn reconcile_ports(&mut self, network: &OverlayNetwork, passes: &mut Passes) -> Option<Ports> {
-        let mut kernel = KernelPorts { netlink: &mut self.inside, known: &mut self.known.ports };
+        let mut kernel = KernelPorts { netlink: &mut self.inside, known: &mut self.cache.ports };
         let pass = reconcile(&mut kernel, |found| ports::plan(&network.ports, found));
         let ports = kernel.read();
         passes.insert(Table::Ports, pass);
@@ -303,7 +303,7 @@ impl NetworkKernel {
     ) {
         let connected = self.is_connected(network);
         let Forwarding { fdb: wanted, remote } = Forwarding::of(network, ports, connected);
-        let mut kernel = KernelFdb { netlink: &mut self.inside, ports, known: &mut self.known.fdb };
+        let mut kernel = KernelFdb { netlink: &mut self.inside, ports, known: &mut self.cache.fdb };
         passes.insert(
             Table::Fdb,
             reconcile(&mut kernel, |found| {
@@ -316,7 +316,7 @@ impl NetworkKernel {
             Remote::Vxlan(wanted) => {
                 let mut kernel = KernelNeighbours {
                     netlink: &mut self.inside,
-                    known: &mut self.known.neighbours,
+                    known: &mut self.cache.neighbours,
                 };
                 let pass = reconcile(&mut kernel, |found| {
                     let mut ops = neighbours::plan(&wanted, found);
@@ -365,24 +365,24 @@ impl NetworkKernel {
     }
 
     fn reconcile_ingress(&mut self, network: &OverlayNetwork, passes: &mut Passes) {
-        let wanted = Policy::of(network).filter(|_| self.is_connected(network));
+        let wanted = PolicyRouting::of(network).filter(|_| self.is_connected(network));
         if wanted.is_none() && !self.has_ingress {
             return;
         }
         let desired = wanted.clone().unwrap_or_default();
-        if self.known.ingress.as_ref() == Some(&desired) {
+        if self.cache.ingress.as_ref() == Some(&desired) {
             return;
         }
-        let mut kernel = KernelPolicy(&mut self.inside);
+        let mut kernel = KernelPolicyRouting(&mut self.inside);
         let pass = reconcile(&mut kernel, |found| ingress::plan(&desired, found));
         self.has_ingress = wanted.is_some() || !pass.errors.is_empty();
-        self.known.ingress = pass.errors.is_empty().then_some(desired);
+        self.cache.ingress = pass.errors.is_empty().then_some(desired);
         passes.insert(Table::Ingress, pass);
     }
 
     fn reconcile_uplink(&mut self, network: &OverlayNetwork, passes: &mut Passes) {
         let wanted = UplinkState::of(network);
-        if self.known.uplink.as_ref() == Some(&wanted) {
+        if self.cache.uplink.as_ref() == Some(&wanted) {
             return;
         }
         let mut kernel = KernelUplink {
@@ -393,28 +393,28 @@ impl NetworkKernel {
             host: &mut self.host,
         };
         let pass = reconcile(&mut kernel, |found| uplink::plan(&wanted, found));
-        self.known.uplink = pass.errors.is_empty().then_some(wanted);
-        self.known.trunks = None;
+        self.cache.uplink = pass.errors.is_empty().then_some(wanted);
+        self.cache.trunk_links = None;
         passes.insert(Table::Uplink, pass);
     }
 
     /// Returns the floating IPs and foreign source addresses observed in the containers' traffic.
-    /// Foreign addresses are refreshed only if `thorough` is set.
-    pub(crate) fn look_at_ports(
+    /// Foreign addresses are refreshed only if `full_resync` is set.
+    pub(crate) fn observe_ports(
         &mut self,
         network: Option<&OverlayNetwork>,
-        thorough: bool,
+        full_resync: bool,
     ) -> Seen {
         let network = network.filter(|_| !self.macvlan && self.settled);
         let Some(network) = network else { return Seen::default() };
-        let looked = observed::floating(network, &mut self.inside).and_then(|floating| {
+        let result = observed::floating(network, &mut self.inside).and_then(|floating| {
             self.seen.floating = floating;
-            if thorough && let Some(ports) = &self.known.ports {
+            if full_resync && let Some(ports) = &self.cache.ports {
                 self.seen.foreign = observed::foreign(ports, &mut self.nft)?;
             }
             Ok(())
         });
-        if let Err(error) = looked {
+        if let Err(error) = result {
             tracing::debug!(network = %self.id, error = %Chain(&error), "failed to read addresses observed on ports");
         }
         self.seen.clone()
@@ -434,7 +434,7 @@ impl NetworkKernel {
     }
 
     /// Returns whether this is a macvlan network.
-    pub(crate) fn is_on_parent(&self) -> bool {
+    pub(crate) fn is_macvlan_network(&self) -> bool {
         self.macvlan
     }
 
@@ -451,8 +451,8 @@ impl NetworkKernel {
             }
         };
         delete(&mut self.host, &uplink::host_name(self.id));
-        for carrier in [VXLAN, TAP] {
-            delete(&mut self.inside, carrier);
+        for vtep_device in [VXLAN, TAP] {
+            delete(&mut self.inside, vtep_device);
         }
         self.present.into_keys().collect()
     }

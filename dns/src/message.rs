@@ -21,3 +21,29 @@ pub(crate) fn name_of(query: &[u8]) -> String {
     let name = question.map(|question| question.qname().to_string().to_ascii_lowercase());
     name.unwrap_or_default().trim_end_matches('.').to_owned()
 }
+
+/// Returns a query without its id and with its name in lower case. Queries that are equal in this
+/// form can share one upstream reply.
+pub(crate) fn normalised(query: &[u8]) -> Vec<u8> {
+    let mut bytes = query.to_vec();
+    // Only the name is case-insensitive. In other fields, a byte such as 65 (HTTPS) is no letter.
+    let name = bytes.iter_mut().skip(HEADER_BYTES).take_while(|byte| **byte != 0);
+    name.for_each(u8::make_ascii_lowercase);
+    bytes.split_off(2)
+}
+
+const HEADER_BYTES: usize = 12;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn normalising_ignores_only_id_and_name_case() {
+        let query = |id: u8, name: &[u8], kind: u8| {
+            normalised(&[&[0, id, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0], name, &[0, kind, 0, 1]].concat())
+        };
+        assert_eq!(query(1, b"\x03Web\0", 65), query(2, b"\x03wEB\0", 65));
+        assert_ne!(query(1, b"\x03web\0", 65), query(1, b"\x03web\0", 97));
+    }
+}

@@ -20,7 +20,7 @@ use crate::{
     fallback::Fallback,
     inflight::Inflight,
     limiter::Share,
-    message::name_of,
+    message::{name_of, normalised},
     race::Race,
     resolvers::Resolvers,
 };
@@ -110,9 +110,10 @@ impl Upstream {
                 return Resolved::NoServer;
             }
             let targets = servers.into_iter().map(Target::Host).collect();
-            let key = [&[u8::from(transport == Transport::Tcp)], &forward.query[2..]].concat();
+            let key =
+                [vec![u8::from(transport == Transport::Tcp)], normalised(&forward.query)].concat();
             let asked = self.ask(forward, transport, targets);
-            match self.inflight.share(key.to_ascii_lowercase(), asked).await {
+            match self.inflight.share(key, asked).await {
                 Resolved::TimedOut if is_implied => Resolved::NoServer,
                 Resolved::Reply(reply) => {
                     Resolved::Reply(rewrite_for_client(reply, &forward.query))

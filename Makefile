@@ -43,6 +43,9 @@ sim: ## Simulate 1,000 five-node and 20 fifty-node clusters, then check that pla
 openapi: ## Regenerate docs/openapi.json after an API change
 	WEFT_WRITE_OPENAPI=1 $(CARGO) test -p weft-agent --lib openapi
 
+docs: ## Regenerate docs/reference/cli.md after a change to commands or help
+	WEFT_WRITE_DOCS=1 $(CARGO) test -p weft-agent --lib cli_reference
+
 bpf: ## Recompile the flow cache after a change to program.c
 	@deploy/deps.sh bpf
 	cd vxlan/src/flow_cache && clang -target bpfel -O2 -g -Wall -Werror -fno-strict-aliasing \
@@ -143,4 +146,4 @@ clean: ## Remove leftover labs and all build output
 sweep: ## Remove leftover labs
 	@if [ -x $(TESTBED) ]; then $(TESTBED) sweep; else echo "nothing to remove: the testbed is not built"; fi
 
-.PHONY: help build release demo test test-clients test-engines-next test-install test-dashboard check check-monitoring openapi bpf bench bench-agent bench-check bench-converge bench-dns bench-docker bench-ingress bench-plain bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps web-deps name-deps clean sweep
+.PHONY: help build release demo test test-clients test-engines-next test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-check bench-converge bench-dns bench-docker bench-ingress bench-plain bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps web-deps name-deps clean sweep

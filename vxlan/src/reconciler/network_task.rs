@@ -13,34 +13,26 @@ use weft_model::{Chain, EndpointId, NetworkId};
 use weft_seal::Tunnel;
 
 use crate::{
-    Missing,
     reconciler::{
         events::{Change, Events},
-        network::NetworkKernel,
+        network::{HostResources, NetworkKernel},
         pass::{Command, PassJob, PassOutput, RereadScope, Target, fail, refuse},
         status::{ObservedState, PassContext, StatusWriter, Wake},
         vni_guard::Guard,
     },
-    sys::{
-        namespace::{Directory, Namespace, NamespaceError},
-        reconcile::KernelError,
-    },
+    sys::{namespace::NamespaceError, reconcile::KernelError},
 };
 
 /// The configuration and channels shared by all network tasks.
 #[derive(Clone, Debug)]
 pub(crate) struct Context {
-    pub(crate) directory: Directory,
-    pub(crate) host: Namespace,
+    pub(crate) resources: HostResources,
     pub(crate) resync: Duration,
     pub(crate) status: StatusWriter,
     pub(crate) lost: broadcast::Sender<PortLost>,
     pub(crate) guard: watch::Receiver<Guard>,
     /// Notifies the supervisor that a network has been removed and its task can stop.
     pub(crate) idle: mpsc::Sender<NetworkId>,
-    pub(crate) tunnel: Result<Tunnel, Missing>,
-    /// The cluster-wide hash seed for backend selection.
-    pub(crate) seed: u32,
 }
 
 impl Context {
@@ -174,7 +166,7 @@ impl NetworkTask {
         let mut schedule = Schedule::new(self.context.resync);
         let scope = RereadScope { all: true, orphans: true, ..RereadScope::default() };
         let mut input = PassInput { command: None, firewall_error: None, wake: Wake::Start, scope };
-        let mut broken = self.context.tunnel.as_ref().ok().map(Tunnel::broken);
+        let mut broken = self.context.resources.tunnel.as_ref().ok().map(Tunnel::broken);
         loop {
             // Every pass applies the newest desired state. If that has changed, the pass's changes
             // are not drift repairs.
@@ -287,7 +279,7 @@ impl NetworkTask {
         } = done;
         events.follow_floating(network.iter().flat_map(|network| network.floating.keys()));
         if kernel.is_macvlan_network()
-            && let Err(error) = events.follow_parents(&self.context.host)
+            && let Err(error) = events.follow_parents(&self.context.resources.host)
         {
             tracing::warn!(network = %self.id, error = %Chain(&error), "failed to watch for deleted macvlan parent interfaces");
         }
@@ -337,7 +329,7 @@ impl NetworkTask {
 
         if (!desired && empty) || schedule.purge {
             schedule.purge = false;
-            let directory = self.context.directory.clone();
+            let directory = self.context.resources.directory.clone();
             drop(events);
             let destroyed = task::spawn_blocking(move || kernel.destroy(&directory)).await;
             match destroyed {
@@ -363,7 +355,7 @@ impl NetworkTask {
     fn opened(&self, opened: Option<Opened>, wanted: bool) -> Result<Option<Opened>, KernelError> {
         let name = crate::namespace_name(self.id);
         if let Some(opened) = opened {
-            let gone = match self.context.directory.open(&name) {
+            let gone = match self.context.resources.directory.open(&name) {
                 Ok(now) if now.is(&opened.kernel.namespace) => return Ok(Some(opened)),
                 Ok(_) => false,
                 Err(_) => true,
@@ -371,7 +363,7 @@ impl NetworkTask {
             // The namespace was unmounted (`ip netns del`). The open handle keeps it and its ports
             // alive, so it can be remounted.
             if gone && wanted {
-                self.context.directory.mount(&name, &opened.kernel.namespace)?;
+                self.context.resources.directory.mount(&name, &opened.kernel.namespace)?;
                 tracing::warn!(network = %self.id, %name, "remounted network namespace that another program deleted");
                 return Ok(Some(opened));
             }
@@ -379,7 +371,7 @@ impl NetworkTask {
                 self.report_lost(endpoint, SandboxState::Running);
             }
         }
-        let kernel = match NetworkKernel::open(self.id, &self.context, wanted) {
+        let kernel = match NetworkKernel::open(self.id, &self.context.resources, wanted) {
             Ok(kernel) => kernel,
             Err(KernelError::Namespace(
                 NamespaceError::Missing { .. } | NamespaceError::NotANamespace { .. },

@@ -24,7 +24,7 @@ use crate::{
     reconciler::{
         events::Events,
         host_task::{HostKernel, HostTask},
-        network,
+        network::{self, HostResources},
         network_task::{Context, NetworkTask},
         pass::{Command, Reply, Target},
         status::StatusWriter,
@@ -138,15 +138,17 @@ impl DataPlane {
         tracker.spawn(probes.run(stop.child_token()));
         let supervisor = Supervisor {
             context: Context {
-                directory: directory.clone(),
-                host: host.clone(),
+                resources: HostResources {
+                    directory: directory.clone(),
+                    host: host.clone(),
+                    tunnel: config.tunnel,
+                    seed: config.seed,
+                },
                 resync: config.resync,
                 status: status.clone(),
                 lost: lost.clone(),
                 guard: guarded,
                 idle,
-                tunnel: config.tunnel,
-                seed: config.seed,
             },
             desired,
             tracker: tracker.clone(),
@@ -489,7 +491,7 @@ impl Supervisor {
     async fn scan_leftovers(&mut self) {
         self.scan = Instant::now() + self.context.resync;
         let known: BTreeSet<_> = self.networks.keys().map(|id| namespace_name(*id)).collect();
-        let directory = self.context.directory.clone();
+        let directory = self.context.resources.directory.clone();
         let found =
             tokio::task::spawn_blocking(move || network::leftovers(&directory, &known)).await;
         match found {

@@ -11,15 +11,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnet::IpNet;
 use weft_desired::NetworkBalance;
 use weft_model::{Chain, EndpointId, NetworkId};
+use weft_seal::Tunnel;
 
 use self::discovery::is_macvlan;
 pub(crate) use self::discovery::{
     found_ports, leftovers, present_endpoints, present_networks, present_vnis,
 };
 use crate::{
-    Carriage, OverlayNetwork, Seen, Table, Transport,
+    Carriage, Missing, OverlayNetwork, Seen, Table, Transport,
     flow_cache::FlowCache,
-    reconciler::network_task::Context,
     rules::{NetworkRules, network_tables},
     sandbox::macvlan,
     services::Services,
@@ -46,6 +46,16 @@ use crate::{
         vtep::{TAP, VXLAN},
     },
 };
+
+/// The host-wide resources that every network uses.
+#[derive(Clone, Debug)]
+pub(crate) struct HostResources {
+    pub(crate) directory: Directory,
+    pub(crate) host: Namespace,
+    pub(crate) tunnel: Result<Tunnel, Missing>,
+    /// The cluster-wide hash seed for backend selection.
+    pub(crate) seed: u32,
+}
 
 /// The inputs of one reconcile pass.
 #[derive(Clone, Debug)]
@@ -112,10 +122,10 @@ impl NetworkKernel {
     /// Opens the network's namespace. If `wanted`, a missing namespace is created.
     pub(crate) fn open(
         id: NetworkId,
-        context: &Context,
+        resources: &HostResources,
         wanted: bool,
     ) -> Result<Self, KernelError> {
-        let Context { directory, host, tunnel, seed, .. } = context;
+        let HostResources { directory, host, tunnel, seed } = resources;
         let name = namespace_name(id);
         let namespace = match wanted {
             true => directory.ensure(&name)?.0,

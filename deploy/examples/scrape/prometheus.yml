@@ -1,11 +1,11 @@
 # Prometheus on one host, scraping the agents and the containers of all hosts.
 #
-#   weft expose app                 # give this host an address on the network
+#   weft expose appnet                 # give this host an address on the network
 #   prometheus --config.file=prometheus.yml
 #
 # Containers opt in with labels. This container is scraped on port 9100:
 #
-#   weft run --network app --name web --label prometheus.io/scrape=true \
+#   weft run --network appnet --name web --label prometheus.io/scrape=true \
 #     --label prometheus.io/port=9100 -d -- my-server
 #
 # To scrape the agent of another host, set `metrics` in its weft.toml to an address that Prometheus

@@ -1,6 +1,6 @@
 # Prometheus on one host, scraping the agents and the containers of all hosts.
 #
-#   weft expose appnet                 # give this host an address on the network
+#   weft expose appnet    # give this host an address on the network
 #   prometheus --config.file=prometheus.yml
 #
 # Containers opt in with labels. This container is scraped on port 9100:

@@ -11,11 +11,11 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 fn lxc_hooks_attach_and_detach() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let host = lab.host(1);
-    host.weft("network create app")?.ok()?;
+    host.weft("network create appnet")?.ok()?;
     let web = lab.host(2).container("web")?;
-    web.attach("app", "")?;
+    web.attach("appnet", "")?;
 
-    let recipes = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/recipes.md");
+    let recipes = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/other-runtimes.md");
     let recipe = Block::read(&recipes)?.into_iter().find(|block| block.text.contains("lxc.hook"));
     let recipe = recipe.context("the page has no LXC configuration block")?.text;
     let image = make_image(lab.dir())?.display().to_string();

@@ -154,15 +154,15 @@ fn agent_runs_from_container_image() -> anyhow::Result<()> {
     let host = lab.host(1);
     // Make /run a shared mount, as systemd does.
     host.sh("mount --make-rshared /run")?;
-    let blocks = Block::read(&root().join("docs/operations.md"))?;
+    let blocks = Block::read(&root().join("docs/guides/installation.md"))?;
     let block = blocks.iter().find(|block| block.text.contains("docker load"));
     for (_, command) in
         block.context("the documentation has no code block with `docker load`")?.commands()
     {
         host.sh(&format!("cd {}; {command}", path("WEFT_PACKAGES")?.display()))?;
     }
-    docker.container("web", "--network app")?;
-    docker.container("client", "--network app")?;
+    docker.container("web", "--network appnet")?;
+    docker.container("client", "--network appnet")?;
     docker.ping("client", "web")?;
     lab.finish();
     Ok(())

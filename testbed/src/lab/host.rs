@@ -140,6 +140,38 @@ impl Host {
         serde_json::from_str(&text).with_context(|| format!("`weft status` printed {text:?}"))
     }
 
+    /// Returns the findings with the given `id` from `weft status`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the host is powered off or the agent does not respond.
+    pub fn findings(&self, id: &str) -> anyhow::Result<Vec<Value>> {
+        let status = self.status()?;
+        let all = status["findings"].as_array().context("the status has no `findings` array")?;
+        Ok(all.iter().filter(|finding| finding["id"] == id).cloned().collect())
+    }
+
+    /// Returns a finding with the given `id` that mentions all of `words`, such as the names of
+    /// the affected objects.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent does not report such a finding.
+    pub fn finding(&self, id: &str, words: &[&str]) -> anyhow::Result<Value> {
+        let mentions_all = |finding: &Value| {
+            let text = ["subject", "problem", "remedy"].map(|field| finding[field].to_string());
+            words.iter().all(|word| text.iter().any(|text| text.contains(word)))
+        };
+        match self.findings(id)?.into_iter().find(mentions_all) {
+            Some(finding) => Ok(finding),
+            None => anyhow::bail!(
+                "{} has no {id} finding with {words:?}; its findings are {}",
+                self.name,
+                self.status()?["findings"]
+            ),
+        }
+    }
+
     /// Writes the configuration file that the agent reads at its next start.
     ///
     /// # Errors

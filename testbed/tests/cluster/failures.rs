@@ -323,7 +323,7 @@ fn address_exhaustion_error_names_cause_and_fix() -> anyhow::Result<()> {
     lab.partition(&[1], &[2])?;
     let (attached, refusal) = fill(lab.host(2), "lost")?;
     ensure!(!attached.is_empty(), "the partitioned host could not allocate any address: {refusal}");
-    for word in ["app", "h1", "reached", "leased", "release"] {
+    for word in ["app", "h1", "unreachable", "leased", "release"] {
         ensure!(refusal.contains(word), "the error does not contain {word:?}: {refusal}");
     }
 

@@ -29,8 +29,7 @@ fn removed_node_stays_removed() -> anyhow::Result<()> {
     near[0].reaches("apph4", TIMEOUT)?;
     near[1].reaches("vaulth4", TIMEOUT)?;
 
-    let refused = lab.host(2).weft("node rm h4")?;
-    ensure!(refused.code == 1 && refused.stderr.contains("authority"), "{refused:?}");
+    lab.host(2).weft("node rm h4")?.refused(1, &["weft issuer ls"])?;
     lab.host(1).weft("node rm h4")?.ok()?;
     let gone = |index: u8| {
         let host = lab.host(index);
@@ -51,11 +50,7 @@ fn removed_node_stays_removed() -> anyhow::Result<()> {
         ensure!(container.ping("apph4").is_err() && container.ping("vaulth4").is_err());
     }
     lab.host(1).weft("node rm h4")?.ok()?;
-    eventually(TIMEOUT, "h4 reports its removal", || {
-        let status = lab.host(4).weft("status")?.stdout;
-        ensure!(status.contains("has been removed from the cluster"), "{status}");
-        Ok(())
-    })?;
+    eventually(TIMEOUT, "h4 reports its removal", || lab.host(4).finding("node-removed", &[]))?;
 
     // Restarting the removed node or the remaining nodes does not bring h4 back.
     for index in [4, 2, 1] {
@@ -161,8 +156,7 @@ fn cloned_host_exits_without_disruption() -> anyhow::Result<()> {
     let ended = copy.exec(&["timeout", "20", "weft", "agent"])?;
     ensure!(ended.code == 6 && ended.stderr.contains("weft join"), "{ended:?}");
     for index in [1, 2] {
-        let status = lab.host(index).weft("status")?.stdout;
-        ensure!(status.contains("two hosts run with one identity"), "h{index}: {status}");
+        lab.host(index).finding("identity-copied", &[])?;
     }
     one.ping("c2")?;
     lab.finish();
@@ -220,8 +214,7 @@ fn containers_survive_ca_rotation_and_state_loss() -> anyhow::Result<()> {
     let token = lab.host(1).weft("token create")?.ok()?;
     host.weft(&format!("join {token} --name h2 --advertise {}", host.address()))?.ok()?;
     host.start_agent()?;
-    let status = host.weft("status")?.stdout;
-    ensure!(status.contains(&second.to_string()) && status.contains("state was lost"), "{status}");
+    host.finding("container-unknown", &[&second.to_string()])?;
     two.reaches(&first.context("no IPv4 address")?.to_string(), TIMEOUT)?;
 
     // The orphaned address stays reserved: a new container gets another, and c2 regains it on
@@ -232,7 +225,8 @@ fn containers_survive_ca_rotation_and_state_loss() -> anyhow::Result<()> {
     let again = eventually(TIMEOUT, "c2 attaches again", || two.attach("app", ""))?;
     ensure!(again.ip4 == Some(second), "{again:?}");
     one.reaches("c2", TIMEOUT)?;
-    ensure!(!host.weft("status")?.stdout.contains("state was lost"));
+    let orphans = host.findings("container-unknown")?;
+    ensure!(orphans.is_empty(), "{orphans:?}");
     lab.finish();
     Ok(())
 }

@@ -41,10 +41,7 @@ fn address_change_and_blocked_port_are_detected() -> anyhow::Result<()> {
     )?;
     for host in [one, two] {
         eventually(TIMEOUT, "a finding reports the blocked port", || {
-            let findings = host.status()?["findings"].to_string();
-            let named = ["network app does not reach", "UDP port 4789"];
-            ensure!(named.iter().all(|words| findings.contains(words)), "{findings}");
-            Ok(())
+            host.finding("vxlan-unreachable", &["network app", "4789"])
         })?;
     }
     lab.finish();

@@ -202,7 +202,7 @@ fn check_invalid_invocations(host: &Host) -> anyhow::Result<()> {
     }
     let conf = conf("1.1.0", "app").to_string();
     let host_namespace = [&add[..2], &add[3..], &[("CNI_NETNS", "/proc/1/ns/net")]].concat();
-    call(&host_namespace, &conf, 4, "own network namespace")?;
+    call(&host_namespace, &conf, 4, "host's network namespace")?;
     let no_namespace = [&add[..2], &add[3..], &[("CNI_NETNS", "/etc/hostname")]].concat();
     call(&no_namespace, &conf, 4, "CNI_NETNS")?;
 

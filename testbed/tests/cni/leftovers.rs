@@ -66,7 +66,8 @@ fn interrupted_calls_leak_no_endpoints() -> anyhow::Result<()> {
     ensure!(Call::new(host, "GC", &keep, "").ok()?.is_null(), "GC should print nothing");
     let left = host.weft_json("ps")?;
     let names: Vec<_> = left.as_array().into_iter().flatten().map(|e| &e["name"]).collect();
-    ensure!(local_endpoints(host)? == 3 && !names.is_empty(), "{left}");
+    let kept = ["b", "mine"].iter().all(|kept| names.iter().any(|name| *name == kept));
+    ensure!(local_endpoints(host)? == 3 && kept, "{left}");
     ensure!(
         in_namespace(host, "a", "ip -o link")?.contains("eth1"),
         "GC removed the interface of another network"
@@ -77,7 +78,7 @@ fn interrupted_calls_leak_no_endpoints() -> anyhow::Result<()> {
     Call::new(host, "STATUS", &app, "").ok()?;
     Call::new(host, "STATUS", &conf("1.1.0", "nowhere"), "").refused(50, "nowhere")?;
     host.stop_agent(Stop::Killed)?;
-    Call::new(host, "STATUS", &app, "").refused(50, "no agent")?;
+    Call::new(host, "STATUS", &app, "").refused(50, "weft.sock")?;
     host.sh("ip netns delete b")?;
     Call::new(host, "DEL", &app, "b").ok()?;
     // Calls made while the agent is down wait for it to start.

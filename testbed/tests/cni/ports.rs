@@ -111,7 +111,7 @@ fn port_mapping_works_until_del() -> anyhow::Result<()> {
     // If a port is in use, ADD fails with an error that names the port's user, and rolls back.
     let process = Daemon::start(host, "listener", &["socat", "TCP-LISTEN:8082,fork", "PIPE"])?;
     eventually(TIMEOUT, "socat listens", || host.sh("ss -tlnH 'sport = 8082' | grep -q 8082"))?;
-    for (port, word) in [(8080, "container web of network app"), (8082, "socat")] {
+    for (port, word) in [(8080, "container web in network app"), (8082, "socat")] {
         let mapping = json!([
             {"hostPort": 8090, "containerPort": TARGET},
             {"hostPort": port, "containerPort": TARGET},

@@ -85,7 +85,8 @@ fn exposed_host_persists_until_hidden() -> anyhow::Result<()> {
     // `weft expose` rejects a subnet that overlaps a host route, and names that route.
     one.sh("ip route add 10.41.0.0/16 via $(ip -4 route show dev eth0 | grep -o 'src [0-9.]*' | cut -d' ' -f2)")?;
     one.weft("expose db")?.refused(1, &["10.41.0.0/24", "10.41.0.0/16", "eth0"])?;
-    ensure!(!one.weft("ps --node h1")?.ok()?.contains("db"));
+    let endpoints = one.weft_json("ps --node h1 --network db")?;
+    ensure!(endpoints.as_array().is_some_and(Vec::is_empty), "{endpoints}");
     lab.finish();
     Ok(())
 }

@@ -156,9 +156,7 @@ fn docker_dns_options_match_bridge_networks() -> anyhow::Result<()> {
     // Docker accepts a container name that resolver libraries parse as an IP address.
     docker.container("1234", "--network app")?;
     eventually(TIMEOUT, "a finding reports the unresolvable container name", || {
-        let findings = docker.host().status()?["findings"].to_string();
-        ensure!(findings.contains("container 1234 is not found by its name"), "{findings}");
-        Ok::<_, anyhow::Error>(())
+        docker.host().finding("name-never-asked", &["1234"])
     })?;
     lab.finish();
     Ok(())

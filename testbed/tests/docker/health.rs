@@ -23,7 +23,7 @@ fn backend_state_follows_docker_events() -> anyhow::Result<()> {
     start(one, "web", &["--health-cmd", "test -e /ok"])?;
     start(two, "bare", &[])?;
     wait_for_state(lab.host(1), "web", "unhealthy", "unhealthy")?;
-    wait_for_state(lab.host(1), "bare", "unhealthy", "no health check")?;
+    wait_for_state(lab.host(1), "bare", "unhealthy", "no Docker health check")?;
     for (act, state) in [("touch", "ready"), ("rm", "unhealthy"), ("touch", "ready")] {
         one.run_args(&["exec", "web", act, "/ok"])?;
         wait_for_state(lab.host(2), "web", state, "")?;

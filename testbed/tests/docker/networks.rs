@@ -121,13 +121,9 @@ fn local_network_name_conflict_is_reported() -> anyhow::Result<()> {
     let [one, two] = &dockers[..] else { unreachable!() };
     two.run("network create shop")?;
     one.create_network("shop")?;
-    let output = |host: &Host| anyhow::Ok(host.weft("status")?.stdout);
     for host in [lab.host(2), lab.host(1)] {
         eventually(TIMEOUT, &format!("{} reports the name conflict", host.name()), || {
-            let status = output(host)?;
-            let is_reported = status.contains("Docker on this host has a network shop of its own");
-            ensure!(is_reported && status.contains("docker network rm shop"), "{status}");
-            Ok(())
+            host.finding("docker-network", &["local Docker network", "docker network rm shop"])
         })?;
     }
     two.run("network rm shop")?;
@@ -136,8 +132,8 @@ fn local_network_name_conflict_is_reported() -> anyhow::Result<()> {
             TIMEOUT,
             &format!("{} no longer reports the name conflict", host.name()),
             || {
-                let status = output(host)?;
-                ensure!(!status.contains("network shop"), "{status}");
+                let findings = host.findings("docker-network")?;
+                ensure!(findings.is_empty(), "{findings:?}");
                 Ok(())
             },
         )?;

@@ -58,9 +58,7 @@ fn mismatched_options_are_rejected_with_hint() -> anyhow::Result<()> {
     lab.create_network("other --subnet 10.86.0.0/24")?;
     two.create_network("--subnet 10.87.0.0/24 other")?;
     eventually(TIMEOUT, "a finding reports the subnet mismatch", || {
-        let status = lab.host(2).status()?["findings"].to_string();
-        ensure!(status.contains("--subnet 10.86.0.0/24"), "{status}");
-        Ok(())
+        lab.host(2).finding("docker-network", &["--subnet 10.86.0.0/24"])
     })?;
     two.refuses("run --rm --network other weft-test true", &["--subnet 10.86.0.0/24"])?;
     two.run("network rm other")?;

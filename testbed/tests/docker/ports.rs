@@ -132,15 +132,15 @@ fn port_conflict_names_owner_and_rolls_back() -> anyhow::Result<()> {
     eventually(TIMEOUT, "socat listens", || host.sh("ss -tlnH 'sport = 8082' | grep -q 8082"))?;
     docker.container("own", "--network bridge -p 8083:7000")?;
     for (options, words) in [
-        ("-p 8080:7000", ["port 0.0.0.0:8080/tcp", "container web of network out"]),
-        ("-p 8081:7000", ["8081", "service shop of network out"]),
-        ("-p 8082:7000", ["8082", "socat"]),
-        ("-p 8083:7000", ["8083", "docker-proxy"]),
-        ("-p 8084:7000 -p 8080:7001", ["8080", "container web of network out"]),
-        ("-p 8085:7000/sctp", ["7000/sctp", "tcp and udp"]),
+        ("-p 8080:7000", &["0.0.0.0:8080/tcp", "container web", "network out"][..]),
+        ("-p 8081:7000", &["8081", "service shop", "network out"]),
+        ("-p 8082:7000", &["8082", "socat"]),
+        ("-p 8083:7000", &["8083", "docker-proxy"]),
+        ("-p 8084:7000 -p 8080:7001", &["8080", "container web", "network out"]),
+        ("-p 8085:7000/sctp", &["7000/sctp", "tcp and udp"]),
     ] {
         let line = format!("run -d --init --name late --network out {options} weft-test sleep 99");
-        docker.refuses(&line, &words)?;
+        docker.refuses(&line, words)?;
         let state = docker.run("inspect -f {{.State.Status}}/{{.State.Pid}} late")?;
         ensure!(state == "created/0", "{options}: {state}");
         let known =
@@ -160,7 +160,7 @@ fn port_conflict_names_owner_and_rolls_back() -> anyhow::Result<()> {
     ensure!(shown.starts_with("0.0.0.0:8085"), "{shown}");
     // A container that failed to start succeeds once the port is free.
     docker.run("create --init --name waits --network out -p 8080:7000 weft-test sleep 1000000")?;
-    docker.refuses("start waits", &["container web of network out"])?;
+    docker.refuses("start waits", &["container web", "network out"])?;
     docker.run("rm -f web")?;
     docker.run("start waits")?;
     let _served = echo(docker, "waits")?;
@@ -187,7 +187,7 @@ fn ports_survive_agent_and_daemon_crashes() -> anyhow::Result<()> {
         host.start_agent()?;
         reached(&lab, By::Tcp, at(8080), "web")?;
         let line = "run --rm --network out -p 8080:7000 weft-test true";
-        docker.refuses(line, &["container web of network out"])?;
+        docker.refuses(line, &["container web", "network out"])?;
     }
 
     // A killed daemon does not notify the plugin, but the lost container's port must be released.

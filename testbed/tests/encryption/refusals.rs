@@ -51,7 +51,7 @@ fn peer_with_encryption_disabled_is_reported() -> anyhow::Result<()> {
     ensure!(reason.contains("encryption"), "{reason}");
     eventually(TIMEOUT, "h1 reports why h2 is unreachable", || {
         let fault = SealingView::read(lab.host(1))?.peer("h2")?.fault.unwrap_or_default();
-        ensure!(fault.contains("h2") && fault.contains("takes no part"), "{fault:?}");
+        ensure!(fault.contains("h2") && fault.contains("does not support"), "{fault:?}");
         Ok(())
     })?;
     let sealed = capture.record()?.datagrams(6791);
@@ -78,20 +78,18 @@ fn disabling_encryption_fails_closed() -> anyhow::Result<()> {
         let view = SealingView::read(lab.host(2))?;
         let fault = view.network("secret")?.err().context("the network has no fault")?;
         ensure!(fault.contains("encryption"), "{fault}");
-        let findings = view.findings().join("\n");
-        ensure!(findings.contains("secret") && findings.contains("closed"), "{findings}");
+        lab.host(2).finding("encrypted-network-closed", &["secret"])?;
         let carried = lab.host(2).metrics()?.sum("weft_sealed_network_carried", &[]);
         ensure!(carried == 0.0, "weft_sealed_network_carried is {carried}");
         Ok(())
     })?;
+    let log = lab.host(2).log_tail(200);
     ensure!(
-        lab.host(2).log_tail(200).contains("encryption"),
-        "the log of h2 does not mention encryption"
+        log.lines().any(|line| line.contains("encrypt") && line.contains("disabled")),
+        "h2 did not log that encryption is disabled:\n{log}"
     );
     eventually(TIMEOUT, "h1 reports that the network cannot reach h2", || {
-        let findings = SealingView::read(lab.host(1))?.findings().join("\n");
-        ensure!(findings.contains("secret") && findings.contains("h2"), "{findings}");
-        Ok(())
+        lab.host(1).finding("encrypted-node-unreachable", &["secret", "h2"])
     })?;
 
     let refused = |reason: &str| {

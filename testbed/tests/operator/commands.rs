@@ -74,7 +74,7 @@ fn invalid_arguments_are_named_and_change_nothing() -> anyhow::Result<()> {
         ("network create x --opt mtu=lots", &["mtu", "lots"]),
         ("network create x --opt multicast=perhaps", &["multicast", "perhaps"]),
         ("network create x --opt colour=red", &["colour"]),
-        ("network create x --opt mtu=1400 --opt mtu=1300", &["mtu", "twice"]),
+        ("network create x --opt mtu=1400 --opt mtu=1300", &["mtu", "more than once"]),
         ("network create x --subnet 10.99.0.0/24", &["10.99.0.0/24", "h1"]),
         ("network inspect nowhere", &["nowhere"]),
         ("network rm nowhere", &["nowhere"]),
@@ -94,7 +94,7 @@ fn invalid_arguments_are_named_and_change_nothing() -> anyhow::Result<()> {
         (&format!("{attach} --mac 02:00:00:00:00:20"), &["02:00:00:00:00:20"]),
         (&format!("{attach} --ifname a/b"), &["a/b"]),
         (&format!("{attach} --ifname abcdefghijklmnop"), &["abcdefghijklmnop"]),
-        (&format!("{attach} --ifname lo"), &["lo"]),
+        (&format!("{attach} --ifname lo"), &["\"lo\""]),
         ("detach nobody", &["nobody"]),
         ("detach web --network nowhere", &["nowhere"]),
         ("resolve nobody --network app", &["nobody"]),
@@ -238,7 +238,7 @@ fn invalid_tokens_cannot_join() -> anyhow::Result<()> {
 
     let once = first.weft("token create")?.ok()?;
     join(second, &once)?.ok()?;
-    join(third, &once)?.refused(1, &["used"])?;
+    join(third, &once)?.refused(1, &["no uses left"])?;
     check_no_join_state(third)?;
 
     let short = first.weft("token create --ttl 1s")?.ok()?;

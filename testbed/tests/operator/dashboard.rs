@@ -42,9 +42,15 @@ fn dashboard_renders_only_with_key() -> anyhow::Result<()> {
         --virtual-time-budget=5000 --dump-dom";
     let shown =
         host.sh(&format!("chromium {options} --user-data-dir={profile} '{url}' 2>/dev/null"))?;
-    for text in
-        ["All is well", "h2", "web-on-h2", "storefront", "10.40.0.0/24", "tier=front", "Way there"]
-    {
+    for text in [
+        "No problems",
+        "h2",
+        "web-on-h2",
+        "storefront",
+        "10.40.0.0/24",
+        "tier=front",
+        "<dt>Path</dt>",
+    ] {
         ensure!(shown.contains(text), "the page does not contain {text:?}: {shown}");
     }
 

@@ -84,11 +84,9 @@ fn faults_raise_findings_and_repairs_clear_them() -> anyhow::Result<()> {
     // If the control port is blocked, agents relay through another node and `weft nodes` shows it.
     close("6790")?;
     eventually(ALL_CLEAR, "h1 reaches h2 through a relay", || {
-        let nodes = one.weft("nodes")?.ok()?;
-        ensure!(
-            nodes.lines().any(|line| line.contains("h2") && line.contains("by relay")),
-            "{nodes}"
-        );
+        let nodes = one.weft_json("nodes")?;
+        let h2 = nodes.as_array().into_iter().flatten().find(|node| node["name"] == "h2");
+        ensure!(h2.is_some_and(|node| node["relayed"] == true), "{nodes}");
         one.weft("status")?.ok()
     })?;
     lab.finish();
@@ -97,10 +95,7 @@ fn faults_raise_findings_and_repairs_clear_them() -> anyhow::Result<()> {
 
 /// Returns the problem and the remedy of the finding `id` on `host`.
 fn found(host: &Host, id: &str) -> anyhow::Result<String> {
-    let status = host.status()?;
-    let findings = status["findings"].as_array().context("the status has no `findings` array")?;
-    let found = findings.iter().find(|finding| finding["id"] == id);
-    let found = found.with_context(|| format!("{} reports only {findings:?}", host.name()))?;
+    let found = host.finding(id, &[])?;
     Ok(format!("{} ({})", found["problem"], found["remedy"]))
 }
 

@@ -141,8 +141,7 @@ fn unreachable_block_owner_is_named_in_error() -> anyhow::Result<()> {
         ensure!(states["h1"] != "alive", "{states:?}");
         Ok(())
     })?;
-    let remedy = "bring its agent or the connection back";
-    let words = [&*ip.to_string(), "node h1", "cannot be reached", remedy];
+    let words = [&*ip.to_string(), "node h1", "unreachable", "weft node ls"];
     container.try_attach("app", &format!("--ip {ip}"))?.refused(1, &words)?;
     three.weft(&format!("service create web --network app --vip {ip}"))?.refused(1, &words)?;
     let run = format!("run --network app --name once --ip {ip} -- true");

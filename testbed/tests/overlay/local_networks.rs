@@ -60,7 +60,8 @@ fn bridge_network_is_local_to_its_host() -> anyhow::Result<()> {
     has("/0/Services/www/Tasks/0/Name", "far")?;
     has("/0/Driver", "overlay")?;
     one.detach("lan")?;
-    ensure!(one.ping("10.60.0.3").is_err(), "the detached network is still reachable");
+    let neighbour = two.on("lan")?.ip4.expect("the network has an IPv4 subnet").to_string();
+    ensure!(one.ping(&neighbour).is_err(), "the detached network is still reachable");
     one.ping("far")?;
     one.attach("lan", "")?;
 
@@ -127,10 +128,10 @@ fn icc_false_allows_only_egress() -> anyhow::Result<()> {
         two.detach(network)?;
     }
     let refused = [
-        ("network create x -d bridge --encrypted", ["x", "encrypt"]),
-        ("network create x -d bridge -o multicast", ["multicast", "x"]),
-        ("network create host", ["host", "predefined"]),
-        ("network create bridge -d bridge", ["bridge", "predefined"]),
+        ("network create x -d bridge --encrypted", ["network x", "encrypt"]),
+        ("network create x -d bridge -o multicast", ["multicast", "network x"]),
+        ("network create host", ["host", "reserved"]),
+        ("network create bridge -d bridge", ["bridge", "reserved"]),
     ];
     for (command, words) in refused {
         host.weft(command)?.refused(1, &words)?;

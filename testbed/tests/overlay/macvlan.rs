@@ -87,7 +87,7 @@ s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.bind((\"0.0.0.0\", 53))'
     let own = host.sh("ip -o link show lan0")?;
     let own = own.split_whitespace().skip_while(|word| *word != "link/ether").nth(1);
     let own = own.context("lan0 has no MAC address")?;
-    three.try_attach("more", &format!("--mac {own}"))?.refused(1, &[own, "take another"])?;
+    three.try_attach("more", &format!("--mac {own}"))?.refused(1, &[own, "in use"])?;
     ensure!(three.sh("ip -o link")?.lines().count() == 1, "the failed attach left an interface");
     host.weft("network rm more")?.ok()?;
 

@@ -98,8 +98,8 @@ fn invalid_macvlan_options_are_rejected() -> anyhow::Result<()> {
         ("-d macvlan -o parent=lan0 -o macvlan_mode=passthru x", &["lan0", "lan", "passthru"]),
         ("-d macvlan -o parent=lan0 --subnet 10.70.0.0/25 x", &["10.70.0.0/25", "lan", "lan0"]),
         ("-d macvlan -o parent=lan0 -o mtu=9000 x", &["9000", "1500", "lan0"]),
-        ("-d macvlan -o parent=lan0 --encrypted x", &["x", "encrypt"]),
-        ("-d macvlan -o parent=lan0 -o multicast x", &["multicast", "x"]),
+        ("-d macvlan -o parent=lan0 --encrypted x", &["network x", "encrypt"]),
+        ("-d macvlan -o parent=lan0 -o multicast x", &["multicast", "network x"]),
         ("-d macvlan -o parent=lan0 --icc=false x", &["icc=false", "-d bridge"]),
         ("-d macvlan -o parent=lan0 lan", &["lan", "exists"]),
         ("-d bridge -o parent=lan0 x", &["parent=lan0", "-d macvlan"]),
@@ -127,7 +127,7 @@ fn invalid_macvlan_options_are_rejected() -> anyhow::Result<()> {
     let findings = || Ok::<_, anyhow::Error>(host.status()?["findings"].to_string());
     ensure!(!findings()?.contains("lan0"), "{}", findings()?);
     host.sh("ip link set lan0 down")?;
-    ensure!(findings()?.contains("network lan: lan0 is down"), "{}", findings()?);
+    host.finding("network-parent", &["network lan", "lan0", "down"])?;
     host.sh("ip link set lan0 up")?;
     host.weft("network rm --force alone lan")?.ok()?;
     let own = "ip -o link | sed 's/ state .*//' | grep -v ' eth0@'";

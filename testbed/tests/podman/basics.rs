@@ -110,7 +110,7 @@ fn published_ports_and_names_work_together() -> anyhow::Result<()> {
         answers(&lab, port)?;
     }
     one.try_container("late", "--network app -p 8089:80", "true")?
-        .refused(126, &["8089", "container direct of network app"])?;
+        .refused(126, &["8089", "container direct", "network app"])?;
     one.run("rm -f late")?;
     one.run("restart -t 0 direct")?;
     answers(&lab, 8089)?;
@@ -184,7 +184,7 @@ fn netavark_containers_connect_across_hosts() -> anyhow::Result<()> {
     one.try_container("web", "--network open -p 8088:80", serve)?.ok()?;
     answers(&lab, 8088)?;
     one.try_container("bad", "--network open -p 8088:80", "true")?
-        .refused(126, &["8088", "container web of network app"])?;
+        .refused(126, &["8088", "container web", "network app"])?;
     one.run("rm -f -t 0 bad web")?;
     one.try_container("web", "--network open -p 8088:80", serve)?.ok()?;
     answers(&lab, 8088)?;

@@ -58,7 +58,7 @@ fn lab() -> anyhow::Result<Lab> {
 /// unhealthy.
 fn check_health_is_followed(lab: &Lab, podman: &Podman) -> anyhow::Result<()> {
     for host in lab.hosts() {
-        wait_for_state(host, "web", "unhealthy", "ended with")?;
+        wait_for_state(host, "web", "unhealthy", "failed with")?;
         wait_for_state(host, "bare", "unhealthy", "no defined healthcheck")?;
     }
     let script =

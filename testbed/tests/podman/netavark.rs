@@ -93,7 +93,7 @@ fn recorded_podman_calls_attach_container() -> anyhow::Result<()> {
     taken["container_id"] = json!("fedcba9876543210");
     taken["container_name"] = json!("nv3");
     taken["network_options"]["static_ips"] = Value::Null;
-    refused(host, &b, &taken, &["8077", "container nv1 of network shop"])?;
+    refused(host, &b, &taken, &["8077", "container nv1", "network shop"])?;
     setup["port_mappings"] = json!([]);
     let made = &answer["interfaces"]["eth0"];
     ensure!(

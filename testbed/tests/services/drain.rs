@@ -87,8 +87,8 @@ fn drain_blocks_only_new_connections() -> anyhow::Result<()> {
         ensure!(name == "one", "{name}");
         Ok(())
     })?;
-    lab.host(2).weft("drain one")?.refused(1, &["one", "h1", "weft drain one there"])?;
-    lab.host(2).weft("drain h1")?.refused(1, &["h1", "another node", "there"])?;
+    lab.host(2).weft("drain one")?.refused(1, &["one", "h1", "weft drain one"])?;
+    lab.host(2).weft("drain h1")?.refused(1, &["another node", "weft drain h1"])?;
     host.weft("drain h1 --timeout 5s")?.ok()?;
     for _ in 0..20 {
         only_two()?;

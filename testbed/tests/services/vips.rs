@@ -350,7 +350,6 @@ fn port_ranges_publish_unless_in_use() -> anyhow::Result<()> {
 fn container_port_opens_only_on_its_host() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
-    lab.create_network("local --driver bridge --subnet 10.41.0.0/24").ok();
     let container = lab.host(1).container("lone")?;
     container.attach("app", "-p 8081:7000")?;
     let _echo = Echo::start(&container, TARGET)?;

@@ -37,6 +37,12 @@ impl SealingView {
         text(&self.status["encryption"]["reason"])
     }
 
+    /// Returns the problem text of each finding.
+    pub fn findings(&self) -> Vec<String> {
+        let findings = self.status["findings"].as_array();
+        findings.into_iter().flatten().filter_map(|found| text(&found["problem"])).collect()
+    }
+
     /// Returns the state of the path to the peer `name`.
     ///
     /// # Errors

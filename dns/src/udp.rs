@@ -133,12 +133,9 @@ impl Sockets {
 
 /// Raises the calling thread's scheduling priority to keep DNS latency low on a busy host. Each
 /// query takes only microseconds of CPU time.
-#[expect(unsafe_code, reason = "no available safe wrapper sets a thread's priority")]
 fn raise_thread_priority() {
-    // SAFETY: `setpriority` takes no pointers. An id of 0 selects the calling thread
-    // (`setpriority(2)`, NOTES).
-    if unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, PRIORITY) } != 0 {
-        let error = io::Error::last_os_error();
+    // On Linux, `None` selects the calling thread, not the whole process (`setpriority(2)`, NOTES).
+    if let Err(error) = rustix::process::setpriority_process(None, PRIORITY) {
         tracing::debug!(%error, "failed to raise the priority of the DNS UDP thread");
     }
 }

@@ -4,10 +4,16 @@
 use std::{
     io,
     net::{IpAddr, SocketAddr, UdpSocket},
-    os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd},
+    os::fd::{AsFd, AsRawFd, BorrowedFd},
 };
 
-use nix::errno::Errno;
+use nix::{
+    errno::Errno,
+    sys::socket::{setsockopt, sockopt},
+};
+use rustix::net::sockopt::{
+    Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery, set_ip_mtu_discover, set_ipv6_mtu_discover,
+};
 use socket2::{Domain, Protocol, SockAddr, Type};
 
 use crate::{Offload, OffloadState, mmsg, offload::Offloads};
@@ -61,14 +67,13 @@ impl QueueSocket {
         if address.is_ipv6() {
             socket.set_only_v6(true).map_err(failed("set IPV6_V6ONLY"))?;
         }
-        let fd = socket.as_raw_fd();
-        options::never_fragment(fd, address.ip())
-            .map_err(|errno| failed("disable fragmentation")(errno.into()))?;
+        forbid_fragments(socket.as_fd(), address.ip()).map_err(failed("disable fragmentation"))?;
         let warning = raise_buffers(&socket, address);
         socket.bind(&address.into()).map_err(bound)?;
 
-        probe(offloads, Offload::UdpSegment, || options::set_segment(fd, 0));
-        probe(offloads, Offload::UdpGro, || options::set_gro(fd, true));
+        // A default segment size of 0 changes nothing, but fails if the kernel lacks the option.
+        probe(offloads, Offload::UdpSegment, || setsockopt(&socket, sockopt::UdpGsoSegment, &0));
+        probe(offloads, Offload::UdpGro, || enable_gro(&socket));
         let udp = UdpSocket::from(socket);
         let local = udp.local_addr().map_err(failed("read the local address"))?;
         Ok((Self { udp, local }, warning))
@@ -86,9 +91,9 @@ impl QueueSocket {
     /// Returns the error from `setsockopt` or `sendto`.
     pub(crate) fn send_fragmentable(&self, datagram: &[u8], to: &SockAddr) -> io::Result<()> {
         // Concurrent sends on this socket briefly lose DF, which is harmless.
-        options::may_fragment(self.udp.as_raw_fd(), self.local.ip())?;
+        allow_fragments(self.udp.as_fd(), self.local.ip())?;
         let sent = mmsg::send_one(self, datagram, to);
-        options::never_fragment(self.udp.as_raw_fd(), self.local.ip())?;
+        forbid_fragments(self.udp.as_fd(), self.local.ip())?;
         sent
     }
 }
@@ -113,12 +118,13 @@ fn probe(offloads: &Offloads, offload: Offload, ask: impl Fn() -> Result<(), Err
 /// Disables UDP checksums, which makes the kernel reject `UDP_SEGMENT` sends.
 #[cfg(test)]
 pub(crate) fn forbid_checksums(socket: &QueueSocket) -> Result<(), Errno> {
-    options::forbid_checksums(socket.udp.as_raw_fd())
+    use nix::{setsockopt_impl, sockopt_impl};
+    sockopt_impl!(NoCheck, SetOnly, libc::SOL_SOCKET, libc::SO_NO_CHECK, bool);
+    setsockopt(socket, NoCheck, &true)
 }
 
-#[cfg(test)]
-pub(crate) fn enable_gro(socket: &impl AsRawFd) -> Result<(), Errno> {
-    options::set_gro(socket.as_raw_fd(), true)
+pub(crate) fn enable_gro(socket: &impl AsFd) -> Result<(), Errno> {
+    setsockopt(socket, sockopt::UdpGroSegment, &true)
 }
 
 /// Disables local and in-transit fragmentation on `socket`, and makes it ignore the kernel's cached
@@ -127,15 +133,34 @@ pub(crate) fn enable_gro(socket: &impl AsRawFd) -> Result<(), Errno> {
 /// # Errors
 ///
 /// Returns the error from `setsockopt`.
+#[expect(unsafe_code, reason = "the public signature takes `AsRawFd`, not `AsFd`")]
 pub fn never_fragment(socket: &impl AsRawFd, own: IpAddr) -> io::Result<()> {
-    Ok(options::never_fragment(socket.as_raw_fd(), own)?)
+    // SAFETY: `socket` is borrowed for the whole call, so its descriptor stays open.
+    forbid_fragments(unsafe { BorrowedFd::borrow_raw(socket.as_raw_fd()) }, own)
+}
+
+fn forbid_fragments(socket: BorrowedFd<'_>, own: IpAddr) -> io::Result<()> {
+    // `IP_PMTUDISC_PROBE` sets DF and leaves path MTU discovery to the tunnel, so one peer's
+    // path MTU does not latch an error on the shared socket (ip(7)).
+    match own {
+        IpAddr::V4(_) => Ok(set_ip_mtu_discover(socket, Ipv4PathMtuDiscovery::PROBE)?),
+        IpAddr::V6(_) => Ok(set_ipv6_mtu_discover(socket, Ipv6PathMtuDiscovery::PROBE)?),
+    }
+}
+
+fn allow_fragments(socket: BorrowedFd<'_>, own: IpAddr) -> io::Result<()> {
+    match own {
+        IpAddr::V4(_) => Ok(set_ip_mtu_discover(socket, Ipv4PathMtuDiscovery::DONT)?),
+        IpAddr::V6(_) => Ok(set_ipv6_mtu_discover(socket, Ipv6PathMtuDiscovery::DONT)?),
+    }
 }
 
 /// Requests send and receive buffers of [`BUFFER_BYTES`], exceeding the system limit if the process
 /// has `CAP_NET_ADMIN`. Returns a warning if the kernel grants less.
 fn raise_buffers(socket: &socket2::Socket, address: SocketAddr) -> Option<String> {
-    let fd = socket.as_raw_fd();
-    if options::force_buffers(fd, BUFFER_BYTES).is_err() {
+    let forced = setsockopt(socket, sockopt::RcvBufForce, &BUFFER_BYTES)
+        .and_then(|()| setsockopt(socket, sockopt::SndBufForce, &BUFFER_BYTES));
+    if forced.is_err() {
         // Without `CAP_NET_ADMIN`, the kernel silently clamps the sizes to the system limit.
         let _ = socket.set_recv_buffer_size(BUFFER_BYTES);
         let _ = socket.set_send_buffer_size(BUFFER_BYTES);
@@ -154,61 +179,4 @@ fn raise_buffers(socket: &socket2::Socket, address: SocketAddr) -> Option<String
             BUFFER_BYTES >> 10,
         )
     })
-}
-
-#[expect(unsafe_code, reason = "these socket options have no safe wrapper")]
-mod options {
-    use super::{Errno, IpAddr, RawFd};
-
-    pub(super) fn never_fragment(fd: RawFd, own: IpAddr) -> Result<(), Errno> {
-        // `IP_PMTUDISC_PROBE` sets DF and leaves path MTU discovery to the tunnel, so one peer's
-        // path MTU does not latch an error on the shared socket (ip(7)).
-        match own {
-            IpAddr::V4(_) => {
-                set(fd, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_PROBE)
-            }
-            IpAddr::V6(_) => {
-                set(fd, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_PMTUDISC_PROBE)
-            }
-        }
-    }
-
-    pub(super) fn may_fragment(fd: RawFd, own: IpAddr) -> Result<(), Errno> {
-        match own {
-            IpAddr::V4(_) => {
-                set(fd, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DONT)
-            }
-            IpAddr::V6(_) => {
-                set(fd, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_PMTUDISC_DONT)
-            }
-        }
-    }
-
-    pub(super) fn force_buffers(fd: RawFd, bytes: usize) -> Result<(), Errno> {
-        let bytes = libc::c_int::try_from(bytes).map_err(|_| Errno::EINVAL)?;
-        set(fd, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, bytes)?;
-        set(fd, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, bytes)
-    }
-
-    /// Sets the default `UDP_SEGMENT` size, where 0 disables segmentation. Fails if the kernel
-    /// lacks the option.
-    pub(super) fn set_segment(fd: RawFd, bytes: libc::c_int) -> Result<(), Errno> {
-        set(fd, libc::SOL_UDP, libc::UDP_SEGMENT, bytes)
-    }
-
-    pub(super) fn set_gro(fd: RawFd, on: bool) -> Result<(), Errno> {
-        set(fd, libc::SOL_UDP, libc::UDP_GRO, on.into())
-    }
-
-    #[cfg(test)]
-    pub(super) fn forbid_checksums(fd: RawFd) -> Result<(), Errno> {
-        set(fd, libc::SOL_SOCKET, libc::SO_NO_CHECK, 1)
-    }
-
-    fn set(fd: RawFd, level: i32, name: i32, value: libc::c_int) -> Result<(), Errno> {
-        let size = size_of::<libc::c_int>() as libc::socklen_t;
-        // SAFETY: `value` is a C int of `size` bytes that outlives the call.
-        let result = unsafe { libc::setsockopt(fd, level, name, (&raw const value).cast(), size) };
-        Errno::result(result).map(drop)
-    }
 }

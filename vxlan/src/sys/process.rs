@@ -1,10 +1,11 @@
-#![expect(unsafe_code, reason = "no dependency wraps pidfd_open")]
+//! Process exit notification.
 
-use std::{
-    io,
-    os::fd::{FromRawFd, OwnedFd, RawFd},
+use std::{io, os::fd::OwnedFd};
+
+use rustix::{
+    io::Errno,
+    process::{Pid, PidfdFlags, pidfd_open},
 };
-
 use tokio::io::unix::AsyncFd;
 
 /// A handle for awaiting the exit of a process (`pidfd_open(2)`, Linux 5.3). It is not affected by
@@ -18,15 +19,10 @@ impl Process {
     /// # Errors
     ///
     /// Fails if the process does not exist or the kernel is too old.
+    #[expect(unsafe_code, reason = "`AsyncFd::register` is unsafe for every descriptor type")]
     pub fn open(pid: u32) -> io::Result<Self> {
-        // SAFETY: `pidfd_open` takes two integers and returns a descriptor or -1.
-        let returned = unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) };
-        if returned < 0 {
-            return Err(io::Error::last_os_error());
-        }
-        let fd = RawFd::try_from(returned).map_err(io::Error::other)?;
-        // SAFETY: the descriptor was just created and has no other owner.
-        let fd = unsafe { OwnedFd::from_raw_fd(fd) };
+        let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(Errno::INVAL)?;
+        let fd = pidfd_open(pid, PidfdFlags::empty())?;
         // SAFETY: an `OwnedFd` refers to the same open descriptor until it is dropped.
         Ok(Self(unsafe { AsyncFd::register(fd) }?))
     }

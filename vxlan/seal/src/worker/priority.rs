@@ -38,7 +38,7 @@ impl Priority {
     }
 
     /// Starts a new sampling interval. Returns the new nice value if it must change.
-    fn decide(&mut self, now: Instant) -> Option<libc::c_int> {
+    fn decide(&mut self, now: Instant) -> Option<i32> {
         // Compare the count, not the rate: an interval runs long only if the worker was idle during
         // it.
         let raised = self.packets < BULK_THRESHOLD;
@@ -49,16 +49,14 @@ impl Priority {
 }
 
 /// Sets the calling thread's nice value. Raising the priority has no effect without `CAP_SYS_NICE`.
-#[expect(unsafe_code, reason = "setpriority has no safe wrapper")]
-fn set(nice: libc::c_int) {
-    // SAFETY: all arguments are integers. On Linux, id 0 selects the calling thread, not the whole
-    // process.
-    let _ = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, nice) };
+fn set(nice: i32) {
+    // On Linux, `None` selects the calling thread, not the whole process.
+    let _ = rustix::process::setpriority_process(None, nice);
 }
 
 /// The raised nice value, between normal processes (0) and high-priority kernel workqueues (-20).
-const RAISED: libc::c_int = -10;
-const NORMAL: libc::c_int = 0;
+const RAISED: i32 = -10;
+const NORMAL: i32 = 0;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 /// The number of packets per sampling interval that counts as bulk traffic: 20,000 per second.
 const BULK_THRESHOLD: usize = 200;

@@ -1,22 +1,16 @@
 //! Lists, adds and deletes interface addresses.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::{
     RouteNetlinkMessage,
-    address::{
-        AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope, CacheInfo,
-    },
+    address::{AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, CacheInfo},
 };
+use rtnetlink::AddressMessageBuilder;
+use weft_desired::Prefix;
 
-use crate::{
-    Prefix,
-    sys::{
-        link::family,
-        netlink::{Netlink, NetlinkError, ignore_existing, ignore_missing},
-    },
-};
+use crate::sys::netlink::{Netlink, NetlinkError, ignore_existing, ignore_missing};
 
 impl Netlink {
     /// Returns the addresses of the link with `index`.
@@ -60,7 +54,7 @@ impl Netlink {
     ) -> Result<(), NetlinkError> {
         let mut message = address(index, prefix);
         let mut lifetime = CacheInfo::default();
-        lifetime.ifa_valid = FOREVER;
+        lifetime.ifa_valid = INFINITY_LIFE_TIME;
         message.attributes.push(AddressAttribute::CacheInfo(lifetime));
         let message = RouteNetlinkMessage::NewAddress(message);
         ignore_existing(self.request(message, NLM_F_CREATE | NLM_F_EXCL))
@@ -96,27 +90,21 @@ fn prefix(message: &AddressMessage) -> Option<Prefix> {
 }
 
 fn address(index: u32, Prefix { ip, len }: Prefix) -> AddressMessage {
-    let mut message = AddressMessage::default();
-    message.header.family = family(ip);
-    message.header.index = index;
-    message.header.prefix_len = len;
-    message.header.scope = AddressScope::Universe;
-    message.attributes = vec![AddressAttribute::Local(ip), AddressAttribute::Address(ip)];
     match ip {
-        IpAddr::V4(v4) if len < 31 => {
-            let broadcast = u32::from(v4) | u32::MAX.checked_shr(len.into()).unwrap_or(0);
-            message.attributes.push(AddressAttribute::Broadcast(broadcast.into()));
+        IpAddr::V4(ip) => {
+            AddressMessageBuilder::<Ipv4Addr>::new().index(index).address(ip, len).build()
         }
-        IpAddr::V4(_) => {}
-        IpAddr::V6(_) => {
+        IpAddr::V6(ip) => {
+            let mut message =
+                AddressMessageBuilder::<Ipv6Addr>::new().index(index).address(ip, len).build();
             message.header.flags = AddressHeaderFlags::Nodad;
             message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
+            message
         }
     }
-    message
 }
 
 /// The interface index that matches all links in a dump.
 const EVERY_LINK: u32 = 0;
-/// `INFINITY_LIFE_TIME` from `include/net/addrconf.h`.
-const FOREVER: u32 = u32::MAX;
+/// From `include/net/addrconf.h`.
+const INFINITY_LIFE_TIME: u32 = u32::MAX;

@@ -12,12 +12,14 @@ use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
     link::{
         AfSpecInet6, AfSpecUnspec, BridgePortState, In6AddrGenMode, InfoBridge, InfoBridgePort,
-        InfoData, InfoKind, InfoMacVlan, InfoPortData, InfoPortKind, InfoTun, InfoVeth, InfoVlan,
-        InfoVxlan, LinkAttribute, LinkExtentMask, LinkFlags, LinkHeader, LinkInfo, LinkMessage,
-        MacVlanMode,
+        InfoData, InfoKind, InfoPortData, InfoPortKind, InfoTun, InfoVeth, InfoVxlan,
+        LinkAttribute, LinkExtentMask, LinkFlags, LinkHeader, LinkInfo, LinkMessage, MacVlanMode,
     },
 };
 use nix::errno::Errno;
+use rtnetlink::{
+    LinkBridge, LinkMacVlan, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVlan, LinkVxlan,
+};
 use weft_desired::{PortTraffic, Traffic};
 use weft_model::MacvlanMode;
 
@@ -161,35 +163,32 @@ impl Link {
 
 /// Builds a link message that selects the link by name. The index stays zero.
 pub(crate) fn named(name: &str) -> LinkMessage {
-    let mut message = LinkMessage::default();
-    message.attributes.push(LinkAttribute::IfName(name.to_owned()));
-    message
+    LinkUnspec::new_with_name(name).build()
 }
 
 /// Builds a message that brings a link up.
 pub(crate) fn up(name: &str) -> LinkMessage {
-    let mut message = named(name);
-    message.header.flags = LinkFlags::Up;
-    message.header.change_mask = LinkFlags::Up;
-    message
+    LinkUnspec::new_with_name(name).up().build()
 }
 
 /// Builds a message that creates a bridge.
 pub(crate) fn bridge(name: &str, data: Vec<InfoBridge>) -> LinkMessage {
-    of_kind(name, InfoKind::Bridge, InfoData::Bridge(data))
+    // `LinkBridge::new` would also bring the bridge up.
+    LinkMessageBuilder::<LinkBridge>::new(name).set_info_data(InfoData::Bridge(data)).build()
 }
 
 /// Builds a message that creates a VXLAN device in `namespace`. The device's UDP socket stays in
 /// the namespace where the message is sent.
 pub(crate) fn vxlan(name: &str, namespace: &Namespace, data: Vec<InfoVxlan>) -> LinkMessage {
-    let mut message = of_kind(name, InfoKind::Vxlan, InfoData::Vxlan(data));
-    message.attributes.push(LinkAttribute::NetNsFd(namespace.file().as_raw_fd()));
-    message
+    let vxlan = LinkMessageBuilder::<LinkVxlan>::new(name).set_info_data(InfoData::Vxlan(data));
+    vxlan.setns_by_fd(namespace.file().as_raw_fd()).build()
 }
 
 /// Builds a message that creates a veth pair with the given `peer`.
 pub(crate) fn veth(name: &str, peer: LinkMessage) -> LinkMessage {
-    of_kind(name, InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(peer)))
+    let veth =
+        LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth).name(name.to_owned());
+    veth.set_info_data(InfoData::Veth(InfoVeth::Peer(peer))).build()
 }
 
 /// Builds a message that creates a macvlan in `namespace`. `parent` is an interface index in the
@@ -206,26 +205,13 @@ pub(crate) fn macvlan(
         MacvlanMode::Vepa => MacVlanMode::Vepa,
         MacvlanMode::Passthru => MacVlanMode::Passthrough,
     };
-    let data = InfoData::MacVlan(vec![InfoMacVlan::Mode(mode)]);
-    let mut message = of_kind(name, InfoKind::MacVlan, data);
-    message.attributes.push(LinkAttribute::Link(parent));
-    message.attributes.push(LinkAttribute::NetNsFd(namespace.file().as_raw_fd()));
-    message
+    LinkMacVlan::new(name, parent, mode).setns_by_fd(namespace.file().as_raw_fd()).build()
 }
 
 /// Builds a message that creates a VLAN on the link with index `lower`, like `ip link add link eth0
 /// name eth0.50 type vlan id 50`. The kernel defaults to 802.1Q (`vlan_newlink()`).
 pub(crate) fn vlan(name: &str, lower: u32, id: u16) -> LinkMessage {
-    let mut message = of_kind(name, InfoKind::Vlan, InfoData::Vlan(vec![InfoVlan::Id(id)]));
-    message.attributes.push(LinkAttribute::Link(lower));
-    message
-}
-
-fn of_kind(name: &str, kind: InfoKind, data: InfoData) -> LinkMessage {
-    let mut message = named(name);
-    let info = vec![LinkInfo::Kind(kind), LinkInfo::Data(data)];
-    message.attributes.push(LinkAttribute::LinkInfo(info));
-    message
+    LinkVlan::new(name, lower, id).build()
 }
 
 /// Returns the attribute that disables automatic IPv6 link-local addresses.

@@ -1,16 +1,14 @@
 //! Reads, adds and deletes routes over rtnetlink.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
-    route::{
-        RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope,
-        RouteType,
-    },
+    route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteType},
 };
+use rtnetlink::RouteMessageBuilder;
 
 use crate::{
     Namespace,
@@ -37,7 +35,7 @@ pub fn add_route(
     let mut netlink = Netlink::open(sandbox)?;
     let mut message = default_route(netlink.index(ifname)?, gateway);
     message.header.destination_prefix_length = destination.prefix_len();
-    message.attributes.push(RouteAttribute::Destination(route_address(destination.network())));
+    message.attributes.push(RouteAttribute::Destination(destination.network().into()));
     message.attributes.extend(metric.map(RouteAttribute::Priority));
     let message = RouteNetlinkMessage::NewRoute(message);
     ignore_existing(netlink.request(message, NLM_F_CREATE | NLM_F_EXCL))
@@ -49,7 +47,7 @@ impl Netlink {
         let mut message = RouteMessage::default();
         message.header.address_family = family(ip);
         message.header.destination_prefix_length = if ip.is_ipv4() { 32 } else { 128 };
-        message.attributes.push(RouteAttribute::Destination(route_address(ip)));
+        message.attributes.push(RouteAttribute::Destination(ip.into()));
         match self.get(RouteNetlinkMessage::GetRoute(message)) {
             Ok(RouteNetlinkMessage::NewRoute(route)) => Ok(out_interface(&route)),
             Ok(_) | Err(NetlinkError::Refused { .. }) => Ok(None),
@@ -122,18 +120,14 @@ impl Netlink {
     /// IPv6 delivers to `::1` only on a link that has such a route. The kernel still drops packets
     /// that arrive with that destination, so only packets translated by DNAT use the route.
     pub(crate) fn add_loopback_route(&mut self, index: u32) -> Result<(), NetlinkError> {
-        let mut message = RouteMessage::default();
-        message.header.address_family = AddressFamily::Inet6;
-        message.header.destination_prefix_length = 128;
-        message.header.table = RT_TABLE_LOCAL;
-        message.header.protocol = RouteProtocol::Static;
-        message.header.kind = RouteType::Local;
-        message.attributes = vec![
-            RouteAttribute::Destination(RouteAddress::Inet6(Ipv6Addr::LOCALHOST)),
-            RouteAttribute::Oif(index),
+        let message = RouteMessageBuilder::<Ipv6Addr>::new()
+            .destination_prefix(Ipv6Addr::LOCALHOST, 128)
+            .output_interface(index)
+            .table_id(libc::RT_TABLE_LOCAL.into())
+            .kind(RouteType::Local)
             // A high metric keeps the loopback interface's own route preferred for other traffic.
-            RouteAttribute::Priority(LOOPBACK_METRIC),
-        ];
+            .priority(LOOPBACK_METRIC)
+            .build();
         // No `NLM_F_EXCL`, because other uplinks have the same route.
         ignore_existing(self.request(RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE))
     }
@@ -191,25 +185,14 @@ pub(crate) fn ip(address: &RouteAddress) -> Option<IpAddr> {
     }
 }
 
-fn default_route(index: u32, gateway: IpAddr) -> RouteMessage {
-    let mut message = RouteMessage::default();
-    message.header.address_family = family(gateway);
-    message.header.table = RouteHeader::RT_TABLE_MAIN;
-    message.header.protocol = RouteProtocol::Static;
-    message.header.scope = RouteScope::Universe;
-    message.header.kind = RouteType::Unicast;
-    let gateway = RouteAttribute::Gateway(route_address(gateway));
-    message.attributes = vec![gateway, RouteAttribute::Oif(index)];
+/// Builds a static default route in the main table.
+pub(crate) fn default_route(index: u32, gateway: IpAddr) -> RouteMessage {
+    let mut message = match gateway {
+        IpAddr::V4(ip) => RouteMessageBuilder::<Ipv4Addr>::new().gateway(ip).build(),
+        IpAddr::V6(ip) => RouteMessageBuilder::<Ipv6Addr>::new().gateway(ip).build(),
+    };
+    message.attributes.push(RouteAttribute::Oif(index));
     message
 }
 
-fn route_address(ip: IpAddr) -> RouteAddress {
-    match ip {
-        IpAddr::V4(ip) => RouteAddress::Inet(ip),
-        IpAddr::V6(ip) => RouteAddress::Inet6(ip),
-    }
-}
-
-/// From `include/uapi/linux/rtnetlink.h`.
-const RT_TABLE_LOCAL: u8 = 255;
 const LOOPBACK_METRIC: u32 = 4096;

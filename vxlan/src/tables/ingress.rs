@@ -13,10 +13,7 @@ use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
     neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState},
-    route::{
-        RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol,
-        RouteScope, RouteType,
-    },
+    route::{RouteFlags, RouteHeader, RouteMessage},
     rule::{RuleAction, RuleAttribute, RuleMessage},
 };
 use weft_model::{Family, MacAddr};
@@ -204,19 +201,10 @@ fn neighbour(family: Family, bridge: u32) -> NeighbourMessage {
 }
 
 fn route(family: Family, bridge: u32) -> RouteMessage {
-    let mut message = RouteMessage::default();
-    message.header.address_family = link::family(next_hop(family));
+    let mut message = route::default_route(bridge, next_hop(family));
     message.header.table = TABLE;
-    message.header.protocol = RouteProtocol::Static;
-    message.header.scope = RouteScope::Universe;
-    message.header.kind = RouteType::Unicast;
     // `onlink`, because the bridge may have no address in the next hop's subnet.
     message.header.flags = RouteFlags::Onlink;
-    let gateway = match next_hop(family) {
-        IpAddr::V4(ip) => RouteAddress::Inet(ip),
-        IpAddr::V6(ip) => RouteAddress::Inet6(ip),
-    };
-    message.attributes = vec![RouteAttribute::Gateway(gateway), RouteAttribute::Oif(bridge)];
     message
 }
 

@@ -125,7 +125,7 @@ impl Map {
     /// Runs an element command on a hash map, and returns the value or the next key.
     fn element(&self, command: bpf_cmd, key: Option<&[u8]>) -> io::Result<Vec<u8>> {
         let MapSpec { kind, key_bytes, value_bytes, .. } = self.spec;
-        assert!(kind == HASH && key.is_none_or(|key| key.len() == key_bytes as usize));
+        assert!(kind == BPF_MAP_TYPE_HASH && key.is_none_or(|key| key.len() == key_bytes as usize));
         let mut buffer = match command {
             bpf_cmd::BPF_MAP_DELETE_ELEM => Vec::new(),
             bpf_cmd::BPF_MAP_GET_NEXT_KEY => vec![0; key_bytes as usize],
@@ -219,5 +219,4 @@ unsafe fn call(command: bpf_cmd, fill: impl FnOnce(&mut bpf_attr)) -> io::Result
     }
 }
 
-/// `BPF_MAP_TYPE_HASH`.
-const HASH: u32 = 1;
+const BPF_MAP_TYPE_HASH: u32 = 1;

@@ -12,7 +12,7 @@ use std::{
 use crate::{
     Table,
     sys::{
-        nft::{self, Nft, Request, Response, attribute, attributes, nested, number, text},
+        nft::{self, Nft, Request, Response, attribute, attributes, nested, number, text, uapi::*},
         reconcile::{KernelError, KernelTable},
     },
     tables::uplink::HOST_PREFIX,
@@ -68,7 +68,7 @@ impl KernelTable for KernelFirewall<'_> {
     type Op = FirewallOp;
 
     fn read(&mut self) -> Result<Firewall, KernelError> {
-        let everything = nft::request(nft::GET_CHAIN, None, nft::Writer::default());
+        let everything = nft::request(NFT_MSG_GETCHAIN, None, nft::Writer::default());
         let chains: Vec<_> =
             self.0.socket.dump(&everything)?.iter().filter_map(FoundChain::read).collect();
         let mut firewall = Firewall::new();
@@ -108,8 +108,8 @@ impl KernelTable for KernelFirewall<'_> {
 impl KernelFirewall<'_> {
     fn rules(&mut self, family: u8, table: &str) -> Result<Vec<FoundRule>, KernelError> {
         let mut body = nft::Writer::default();
-        body.text(nft::TABLE, table);
-        let all = Request { family, ..nft::request(nft::GET_RULE, None, body) };
+        body.text(NFTA_RULE_TABLE, table);
+        let all = Request { family, ..nft::request(NFT_MSG_GETRULE, None, body) };
         Ok(self.0.socket.dump(&all)?.iter().filter_map(FoundRule::read).collect())
     }
 }
@@ -127,15 +127,15 @@ impl FoundChain {
         let name = |kind| attribute(&answer.body, kind).map(text);
         let chain = ForeignChain {
             family: answer.family,
-            table: name(nft::TABLE)?,
-            name: name(nft::CHAIN_NAME)?,
+            table: name(NFTA_CHAIN_TABLE)?,
+            name: name(NFTA_CHAIN_NAME)?,
         };
         let own = chain.table.starts_with(MARK);
-        let hook = nested(&answer.body, &[CHAIN_HOOK, HOOK_NUMBER]).and_then(number);
-        let is_ip = [INET, IPV4, IPV6].contains(&chain.family);
-        let policy = attribute(&answer.body, nft::CHAIN_POLICY).and_then(number);
-        let forwards = is_ip && hook == Some(HOOK_FORWARD);
-        (!own).then_some(Self { chain, forwards, drops: policy == Some(DROP) })
+        let hook = nested(&answer.body, &[NFTA_CHAIN_HOOK, NFTA_HOOK_HOOKNUM]).and_then(number);
+        let is_ip = [NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6].contains(&chain.family);
+        let policy = attribute(&answer.body, NFTA_CHAIN_POLICY).and_then(number);
+        let forwards = is_ip && hook == Some(NF_INET_FORWARD);
+        (!own).then_some(Self { chain, forwards, drops: policy == Some(NF_DROP) })
     }
 
     fn table(&self) -> (u8, &str) {
@@ -155,15 +155,15 @@ struct FoundRule {
 impl FoundRule {
     fn read(answer: &Response) -> Option<Self> {
         let body = &answer.body;
-        let expressions = attribute(body, nft::RULE_EXPRESSIONS).unwrap_or_default();
+        let expressions = attribute(body, NFTA_RULE_EXPRESSIONS).unwrap_or_default();
         let mut drops_all = false;
         for (_, expression) in attributes(expressions) {
-            match attribute(expression, EXPRESSION_NAME).map(text).as_deref() {
+            match attribute(expression, NFTA_EXPR_NAME).map(text).as_deref() {
                 Some("counter" | "log") => {}
                 Some("reject") => drops_all = true,
                 Some("immediate") => {
                     let verdict = nested(expression, &VERDICT).and_then(number);
-                    drops_all = verdict == Some(DROP);
+                    drops_all = verdict == Some(NF_DROP);
                 }
                 // Any other expression makes the rule conditional.
                 _ => {
@@ -173,9 +173,9 @@ impl FoundRule {
             }
         }
         Some(Self {
-            chain: attribute(body, nft::RULE_CHAIN).map(text)?,
-            handle: attribute(body, RULE_HANDLE).and_then(nft::long)?,
-            marked: attribute(body, nft::RULE_USERDATA).and_then(nft::comment).as_deref()
+            chain: attribute(body, NFTA_RULE_CHAIN).map(text)?,
+            handle: attribute(body, NFTA_RULE_HANDLE).and_then(nft::long)?,
+            marked: attribute(body, NFTA_RULE_USERDATA).and_then(nft::comment).as_deref()
                 == Some(MARK),
             drops_all,
         })
@@ -201,8 +201,8 @@ impl fmt::Display for FirewallOp {
 impl fmt::Display for ForeignChain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let family = match self.family {
-            IPV4 => "ip",
-            IPV6 => "ip6",
+            NFPROTO_IPV4 => "ip",
+            NFPROTO_IPV6 => "ip6",
             _ => "inet",
         };
         write!(f, "{family} {} {}", self.table, self.name)
@@ -212,18 +212,9 @@ impl fmt::Display for ForeignChain {
 const DOCKER: &str = "DOCKER-USER";
 const MARK: &str = "weft";
 const SIDES: [&str; 2] = ["iifname", "oifname"];
-/// From `include/uapi/linux/netfilter.h` and `include/uapi/linux/netfilter/nf_tables.h`.
-const INET: u8 = 1;
-const IPV4: u8 = 2;
-const IPV6: u8 = 10;
-const DROP: u32 = 0;
-const HOOK_FORWARD: u32 = 2;
-const CHAIN_HOOK: u16 = 4;
-const HOOK_NUMBER: u16 = 1;
-const RULE_HANDLE: u16 = 3;
-const EXPRESSION_NAME: u16 = 1;
 /// The attribute path from an `immediate` expression to its verdict code.
-const VERDICT: [u16; 4] = [2, 2, 2, 1];
+const VERDICT: [u16; 4] =
+    [NFTA_EXPR_DATA, NFTA_IMMEDIATE_DATA, NFTA_DATA_VERDICT, NFTA_VERDICT_CODE];
 
 #[cfg(test)]
 mod tests {
@@ -231,8 +222,11 @@ mod tests {
 
     #[test]
     fn exceptions_follow_uplinks() {
-        let chain =
-            |name: &str| ForeignChain { family: IPV4, table: "filter".into(), name: name.into() };
+        let chain = |name: &str| ForeignChain {
+            family: NFPROTO_IPV4,
+            table: "filter".into(),
+            name: name.into(),
+        };
         let exceptions = |needed, handles: &[u64]| Exceptions {
             needed,
             handles: handles.iter().copied().collect(),

@@ -105,9 +105,13 @@ impl UnderlayChanges {
     }
 }
 
-/// `RTNLGRP_LINK`, `_IPV4_IFADDR`, `_IPV4_ROUTE`, `_IPV6_IFADDR` and `_IPV6_ROUTE` from
-/// `include/uapi/linux/rtnetlink.h`.
-const CHANGES: [u32; 5] = [1, 5, 7, 9, 11];
+const CHANGES: [u32; 5] = [
+    libc::RTNLGRP_LINK,
+    libc::RTNLGRP_IPV4_IFADDR,
+    libc::RTNLGRP_IPV4_ROUTE,
+    libc::RTNLGRP_IPV6_IFADDR,
+    libc::RTNLGRP_IPV6_ROUTE,
+];
 
 /// Returns the address to advertise to peers when none is configured.
 ///

@@ -71,9 +71,9 @@ impl TokenBucket {
         let rate = u32::try_from(self.bytes_per_second).unwrap_or(u32::MAX);
         let mut parameters = [0; 36];
         // Without a link layer type, the kernel requires a rate table.
-        parameters[1] = LINK_LAYER_ETHERNET;
+        parameters[1] = TC_LINKLAYER_ETHERNET;
         parameters[8..12].copy_from_slice(&rate.to_ne_bytes());
-        parameters[13] = LINK_LAYER_ETHERNET;
+        parameters[13] = TC_LINKLAYER_ETHERNET;
         parameters[24..28].copy_from_slice(&limit.to_ne_bytes());
         [
             DefaultNla::new(TCA_TBF_PARMS, parameters.into()),
@@ -89,7 +89,7 @@ const MIN_BURST: u32 = 16 << 10;
 /// The queue holds 1/20 s of traffic at the configured rate, plus the burst. Excess packets are
 /// dropped.
 const QUEUE_LATENCY_DIVISOR: u64 = 20;
-const LINK_LAYER_ETHERNET: u8 = 1;
+const TC_LINKLAYER_ETHERNET: u8 = 1;
 const TCA_TBF_PARMS: u16 = 1;
 const TCA_TBF_RATE64: u16 = 4;
 const TCA_TBF_BURST: u16 = 6;

@@ -7,13 +7,16 @@ use std::{
     sync::Arc,
 };
 
+use netlink_packet_core::NLA_F_NESTED;
 use nix::errno::Errno;
 use weft_desired::{Frontend, HostPort, NetworkBalance, Pool};
 use weft_model::{Family, Protocol};
 
 use super::set::{Element, Kind};
 use crate::{
-    sys::nft::{self, Netfilter, NetfilterError, Request, Writer, attribute, nested},
+    sys::nft::{
+        self, Netfilter, NetfilterError, Request, Writer, attribute, nested, protocol_of, uapi::*,
+    },
     tables::ingress::RESET,
 };
 
@@ -46,15 +49,14 @@ impl Connection {
     }
 
     fn request(&self, kind: u16) -> Request {
-        let family = if self.client.is_ipv4() { AF_INET } else { AF_INET6 };
-        Request { kind, flags: 0, family, body: Writer(self.identity.clone()) }
+        let family = if self.client.is_ipv4() { NFPROTO_IPV4 } else { NFPROTO_IPV6 };
+        request(kind, family, Writer(self.identity.clone()))
     }
 }
 
 /// Dumps the IPv4 and IPv6 conntrack entries for TCP and UDP.
 pub(crate) fn read(netfilter: &mut Netfilter) -> Result<Vec<Connection>, NetfilterError> {
-    let request = Request { kind: GET, flags: 0, family: 0, body: Writer::default() };
-    let answers = netfilter.dump(&request)?;
+    let answers = netfilter.dump(&request(IPCTNL_MSG_CT_GET, NFPROTO_UNSPEC, Writer::default()))?;
     Ok(answers.iter().filter_map(|answer| parse(&answer.body)).collect())
 }
 
@@ -68,13 +70,15 @@ pub(crate) fn delete(
 ) -> Result<u64, NetfilterError> {
     let (tcp, udp): (Vec<&Connection>, Vec<_>) =
         connections.iter().partition(|connection| connection.protocol == Protocol::Tcp);
-    let requests: Vec<_> = udp.iter().map(|connection| connection.request(DELETE)).collect();
+    let requests: Vec<_> =
+        udp.iter().map(|connection| connection.request(IPCTNL_MSG_CT_DELETE)).collect();
     let mut deleted = netfilter.each(&requests, Errno::ENOENT)?;
     for connection in tcp {
         // Conntrack has no conditional delete, so a very short race remains between the check and
         // the delete.
         if is_unreplied(netfilter, connection)? {
-            deleted += netfilter.each(&[connection.request(DELETE)], Errno::ENOENT)?;
+            deleted +=
+                netfilter.each(&[connection.request(IPCTNL_MSG_CT_DELETE)], Errno::ENOENT)?;
         }
     }
     Ok(deleted)
@@ -87,9 +91,10 @@ pub(crate) fn reset(
     connections: &[&Connection],
 ) -> Result<u64, NetfilterError> {
     let marked = |connection: &&Connection| {
-        let mut request = connection.request(UPDATE);
-        request.body.bytes(MARK, &RESET.to_be_bytes());
-        request.body.bytes(MARK_MASK, &RESET.to_be_bytes());
+        // Without `NLM_F_CREATE`, this message updates an existing entry.
+        let mut request = connection.request(IPCTNL_MSG_CT_NEW);
+        request.body.bytes(CTA_MARK, &RESET.to_be_bytes());
+        request.body.bytes(CTA_MARK_MASK, &RESET.to_be_bytes());
         request
     };
     netfilter.each(&connections.iter().map(marked).collect::<Vec<_>>(), Errno::ENOENT)
@@ -99,7 +104,7 @@ fn is_unreplied(
     netfilter: &mut Netfilter,
     connection: &Connection,
 ) -> Result<bool, NetfilterError> {
-    match netfilter.get(&connection.request(GET)) {
+    match netfilter.get(&connection.request(IPCTNL_MSG_CT_GET)) {
         Ok(answer) => Ok(parse(&answer.body).is_some_and(|found| !found.replied)),
         Err(NetfilterError::Refused { errno: Errno::ENOENT, .. }) => Ok(false),
         Err(error) => Err(error),
@@ -208,89 +213,56 @@ pub(crate) fn counts(
     counts
 }
 
+fn request(kind: u16, family: u8, body: Writer) -> Request {
+    Request { kind: NFNL_SUBSYS_CTNETLINK << 8 | kind, flags: 0, family, body }
+}
+
 fn parse(body: &[u8]) -> Option<Connection> {
-    let (original, reply) = (attribute(body, TUPLE_ORIGINAL)?, attribute(body, TUPLE_REPLY)?);
-    let protocol = match nested(original, &[TUPLE_PROTOCOL, PROTOCOL_NUMBER])? {
-        [6] => Protocol::Tcp,
-        [17] => Protocol::Udp,
-        _ => return None,
-    };
-    let status = attribute(body, STATUS).and_then(nft::number)?;
-    let replied = status & SEEN_REPLY != 0;
+    let (original, reply) = (attribute(body, CTA_TUPLE_ORIG)?, attribute(body, CTA_TUPLE_REPLY)?);
+    let protocol = protocol_of(*nested(original, &[CTA_TUPLE_PROTO, CTA_PROTO_NUM])?.first()?)?;
+    let status = attribute(body, CTA_STATUS).and_then(nft::number)?;
+    let replied = status & IPS_SEEN_REPLY != 0;
     let established = match protocol {
         Protocol::Udp => replied,
         Protocol::Tcp => {
-            nested(body, &[PROTOCOL_INFO, INFO_TCP, TCP_STATE]) == Some(&[TCP_ESTABLISHED])
+            nested(body, &[CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE])
+                == Some(&[TCP_CONNTRACK_ESTABLISHED])
         }
     };
-    let packets = |direction| nested(body, &[direction, PACKETS]).and_then(nft::long);
+    let packets = |direction| nested(body, &[direction, CTA_COUNTERS_PACKETS]).and_then(nft::long);
     let mut identity = Writer::default();
-    identity.bytes(TUPLE_ORIGINAL | NESTED, original);
-    for kind in [ZONE, ID] {
+    identity.bytes(CTA_TUPLE_ORIG | NLA_F_NESTED, original);
+    for kind in [CTA_ZONE, CTA_ID] {
         if let Some(value) = attribute(body, kind) {
             identity.bytes(kind, value);
         }
     }
     Some(Connection {
         protocol,
-        client: end(original, [IP_V4_SOURCE, IP_V6_SOURCE], SOURCE_PORT)?,
-        to: end(original, [IP_V4_DESTINATION, IP_V6_DESTINATION], DESTINATION_PORT)?,
-        from: end(reply, [IP_V4_SOURCE, IP_V6_SOURCE], SOURCE_PORT)?,
+        client: end(original, [CTA_IP_V4_SRC, CTA_IP_V6_SRC], CTA_PROTO_SRC_PORT)?,
+        to: end(original, [CTA_IP_V4_DST, CTA_IP_V6_DST], CTA_PROTO_DST_PORT)?,
+        from: end(reply, [CTA_IP_V4_SRC, CTA_IP_V6_SRC], CTA_PROTO_SRC_PORT)?,
         established,
         replied,
-        mark: attribute(body, MARK).and_then(nft::number).unwrap_or_default(),
+        mark: attribute(body, CTA_MARK).and_then(nft::number).unwrap_or_default(),
         packets: (
-            packets(COUNTERS_ORIGINAL).unwrap_or_default(),
-            packets(COUNTERS_REPLY).unwrap_or_default(),
+            packets(CTA_COUNTERS_ORIG).unwrap_or_default(),
+            packets(CTA_COUNTERS_REPLY).unwrap_or_default(),
         ),
         identity: identity.0,
     })
 }
 
 fn end(tuple: &[u8], [v4, v6]: [u16; 2], port: u16) -> Option<SocketAddr> {
-    let addresses = attribute(tuple, TUPLE_IP)?;
+    let addresses = attribute(tuple, CTA_TUPLE_IP)?;
     let ip: IpAddr = match (attribute(addresses, v4), attribute(addresses, v6)) {
         (Some(octets), _) => <[u8; 4]>::try_from(octets).ok()?.into(),
         (None, Some(octets)) => <[u8; 16]>::try_from(octets).ok()?.into(),
         (None, None) => return None,
     };
-    let port = nested(tuple, &[TUPLE_PROTOCOL, port])?;
+    let port = nested(tuple, &[CTA_TUPLE_PROTO, port])?;
     Some(SocketAddr::new(ip, u16::from_be_bytes(port.try_into().ok()?)))
 }
-
-/// `IPCTNL_MSG_CT_NEW` (which also updates entries), `IPCTNL_MSG_CT_GET` and `IPCTNL_MSG_CT_DELETE`
-/// in `NFNL_SUBSYS_CTNETLINK`.
-const UPDATE: u16 = 1 << 8;
-const GET: u16 = 1 << 8 | 1;
-const DELETE: u16 = 1 << 8 | 2;
-const AF_INET: u8 = 2;
-const AF_INET6: u8 = 10;
-const NESTED: u16 = 0x8000;
-const TUPLE_ORIGINAL: u16 = 1;
-const TUPLE_REPLY: u16 = 2;
-const STATUS: u16 = 3;
-const PROTOCOL_INFO: u16 = 4;
-const MARK: u16 = 8;
-const COUNTERS_ORIGINAL: u16 = 9;
-const COUNTERS_REPLY: u16 = 10;
-const ID: u16 = 12;
-const ZONE: u16 = 18;
-const MARK_MASK: u16 = 21;
-const PACKETS: u16 = 1;
-const TUPLE_IP: u16 = 1;
-const TUPLE_PROTOCOL: u16 = 2;
-const IP_V4_SOURCE: u16 = 1;
-const IP_V4_DESTINATION: u16 = 2;
-const IP_V6_SOURCE: u16 = 3;
-const IP_V6_DESTINATION: u16 = 4;
-const PROTOCOL_NUMBER: u16 = 1;
-const SOURCE_PORT: u16 = 2;
-const DESTINATION_PORT: u16 = 3;
-const INFO_TCP: u16 = 1;
-const TCP_STATE: u16 = 1;
-const TCP_ESTABLISHED: u8 = 3;
-/// `IPS_SEEN_REPLY` from `nf_conntrack_common.h`.
-const SEEN_REPLY: u32 = 1 << 1;
 
 #[cfg(test)]
 mod tests {
@@ -435,18 +407,18 @@ mod tests {
             unshare(CloneFlags::CLONE_NEWNET).expect("run the tests as root");
             let mut netfilter = Netfilter::open(&Namespace::current().unwrap()).unwrap();
             let mut missing = Writer::default();
-            missing.nest(TUPLE_ORIGINAL, |tuple| {
-                tuple.nest(TUPLE_IP, |addresses| {
-                    addresses.bytes(IP_V4_SOURCE, &[10, 1, 0, 1]);
-                    addresses.bytes(IP_V4_DESTINATION, &[10, 1, 0, 2]);
+            missing.nest(CTA_TUPLE_ORIG, |tuple| {
+                tuple.nest(CTA_TUPLE_IP, |addresses| {
+                    addresses.bytes(CTA_IP_V4_SRC, &[10, 1, 0, 1]);
+                    addresses.bytes(CTA_IP_V4_DST, &[10, 1, 0, 2]);
                 });
-                tuple.nest(TUPLE_PROTOCOL, |ports| {
-                    ports.bytes(PROTOCOL_NUMBER, &[17]);
-                    ports.bytes(SOURCE_PORT, &1000u16.to_be_bytes());
-                    ports.bytes(DESTINATION_PORT, &53u16.to_be_bytes());
+                tuple.nest(CTA_TUPLE_PROTO, |ports| {
+                    ports.bytes(CTA_PROTO_NUM, &[17]);
+                    ports.bytes(CTA_PROTO_SRC_PORT, &1000u16.to_be_bytes());
+                    ports.bytes(CTA_PROTO_DST_PORT, &53u16.to_be_bytes());
                 });
             });
-            let delete = |body| Request { kind: DELETE, flags: 0, family: AF_INET, body };
+            let delete = |body| request(IPCTNL_MSG_CT_DELETE, NFPROTO_IPV4, body);
             let requests = [(); 3].map(|()| delete(missing.clone()));
             match netfilter.each(&requests, Errno::EEXIST) {
                 Err(NetfilterError::Refused { errno: Errno::ENOENT, .. }) => {}

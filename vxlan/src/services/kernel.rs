@@ -16,9 +16,8 @@ use super::{
 };
 use crate::sys::{
     nft::{
-        self, ChainLabels, DATA_VALUE, DELETE_ELEMENT, ELEMENT_DATA, ELEMENT_EXPRESSION,
-        ELEMENT_EXPRESSIONS, ELEMENT_KEY, Item, LIST_ELEMENT, NEW_ELEMENT, Nft, Request, Ruleset,
-        Table, Value, attribute, change_elements, elements, elements_of, nested,
+        self, ChainLabels, Item, Nft, Request, Ruleset, Table, Value, attribute, change_elements,
+        elements, elements_of, nested, uapi::*,
     },
     reconcile::KernelError,
 };
@@ -144,8 +143,10 @@ impl Kernel<'_> {
     fn read_elements(&mut self, set: Set) -> Result<Vec<Found>, KernelError> {
         let gather = |found: &mut Vec<Found>, body: &[u8]| {
             found.extend(elements(body).filter_map(|element| {
-                let key = nested(element, &[ELEMENT_KEY, DATA_VALUE])?.to_vec();
-                let chain = nested(element, &[ELEMENT_DATA, 2, 2]).map(nft::text);
+                let key = nested(element, &[NFTA_SET_ELEM_KEY, NFTA_DATA_VALUE])?.to_vec();
+                let chain =
+                    nested(element, &[NFTA_SET_ELEM_DATA, NFTA_DATA_VERDICT, NFTA_VERDICT_CHAIN])
+                        .map(nft::text);
                 Some(Found { key, chain, element_counter: element_counter(element) })
             }));
         };
@@ -159,9 +160,9 @@ impl Kernel<'_> {
         type Read = (BTreeMap<Frontend, Slots>, Vec<Vec<u8>>);
         let gather = |(slots, malformed): &mut Read, body: &[u8]| {
             for element in elements(body) {
-                let part = |kind| nested(element, &[kind, DATA_VALUE]);
-                let Some(key) = part(ELEMENT_KEY) else { continue };
-                match slots::parse(set, key, part(ELEMENT_DATA).unwrap_or_default()) {
+                let part = |kind| nested(element, &[kind, NFTA_DATA_VALUE]);
+                let Some(key) = part(NFTA_SET_ELEM_KEY) else { continue };
+                match slots::parse(set, key, part(NFTA_SET_ELEM_DATA).unwrap_or_default()) {
                     Some((frontend, slot, target)) if slots::base(frontend, seed).set == set => {
                         slots.entry(frontend).or_default().push((slot, target));
                     }
@@ -239,7 +240,7 @@ impl Kernel<'_> {
                 slot_diff.new.iter().map(|(slot, to)| (key(*slot), Value::Data(to.bytes())));
             new.entry(set).or_default().extend(items);
         }
-        self.add(batch, &[(DELETE_ELEMENT, gone), (NEW_ELEMENT, new)])
+        self.add(batch, &[(NFT_MSG_DELSETELEM, gone), (NFT_MSG_NEWSETELEM, new)])
     }
 
     fn edit(
@@ -258,7 +259,7 @@ impl Kernel<'_> {
                     new.entry(*set).or_default().push((key.clone(), value.clone()));
                 }
             }
-            self.add(batch, &[(DELETE_ELEMENT, gone), (NEW_ELEMENT, new)])?;
+            self.add(batch, &[(NFT_MSG_DELSETELEM, gone), (NFT_MSG_NEWSETELEM, new)])?;
         }
         Ok(())
     }
@@ -328,10 +329,13 @@ pub(crate) fn rule_label(chain: &str, index: usize) -> String {
 /// Parses the counter of a set element.
 pub(crate) fn element_counter(element: &[u8]) -> Counter {
     // Older kernels send a single expression, newer kernels a list.
-    let counter = nested(element, &[ELEMENT_EXPRESSION, 2])
-        .or_else(|| nested(element, &[ELEMENT_EXPRESSIONS, LIST_ELEMENT, 2]));
+    let counter = nested(element, &[NFTA_SET_ELEM_EXPR, NFTA_EXPR_DATA])
+        .or_else(|| nested(element, &[NFTA_SET_ELEM_EXPRESSIONS, NFTA_LIST_ELEM, NFTA_EXPR_DATA]));
     let count = |kind| counter.and_then(|data| attribute(data, kind)).and_then(nft::long);
-    Counter { bytes: count(1).unwrap_or_default(), packets: count(2).unwrap_or_default() }
+    Counter {
+        bytes: count(NFTA_COUNTER_BYTES).unwrap_or_default(),
+        packets: count(NFTA_COUNTER_PACKETS).unwrap_or_default(),
+    }
 }
 
 const TABLES: [Table; 2] = [INET, BRIDGE];

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
 use weft_model::Family;
 
 use super::{
@@ -10,62 +11,62 @@ use super::{
     kernel::rule_label,
     slots::tail,
 };
-use crate::sys::nft::*;
+use crate::sys::nft::{uapi::*, *};
 
 pub(crate) fn make_chain(chain: &Chain) -> Request {
     let mut body = Writer::default();
-    body.text(TABLE, INET.name);
-    body.text(CHAIN_NAME, &chain.name);
-    request(NEW_CHAIN, Some(INET), body).with(NLM_F_CREATE)
+    body.text(NFTA_CHAIN_TABLE, INET.name);
+    body.text(NFTA_CHAIN_NAME, &chain.name);
+    request(NFT_MSG_NEWCHAIN, Some(INET), body).with(NLM_F_CREATE)
 }
 
 pub(crate) fn fill_chain(chain: &Chain) -> impl Iterator<Item = Request> {
     chain.rules.iter().enumerate().map(|(index, expressions)| {
         let mut body = Writer::default();
-        body.text(TABLE, INET.name);
-        body.text(RULE_CHAIN, &chain.name);
-        body.nest(RULE_EXPRESSIONS, |body| body.0.extend(&expressions.0));
+        body.text(NFTA_RULE_TABLE, INET.name);
+        body.text(NFTA_RULE_CHAIN, &chain.name);
+        body.nest(NFTA_RULE_EXPRESSIONS, |body| body.0.extend(&expressions.0));
         let label = rule_label(&chain.name, index);
         // Encode the label as an nft comment in the rule's user data.
-        let mut comment = vec![0, label.len() as u8 + 1];
+        let mut comment = vec![NFTNL_UDATA_RULE_COMMENT, label.len() as u8 + 1];
         comment.extend(label.as_bytes());
         comment.push(0);
-        body.bytes(RULE_USERDATA, &comment);
-        request(NEW_RULE, Some(INET), body).with(NLM_F_CREATE | NLM_F_APPEND)
+        body.bytes(NFTA_RULE_USERDATA, &comment);
+        request(NFT_MSG_NEWRULE, Some(INET), body).with(NLM_F_CREATE | NLM_F_APPEND)
     })
 }
 
 pub(crate) fn empty_chain(table: Table, name: &str) -> Request {
     let mut body = Writer::default();
-    body.text(TABLE, INET.name);
-    body.text(RULE_CHAIN, name);
-    request(DELETE_RULE, Some(table), body)
+    body.text(NFTA_RULE_TABLE, INET.name);
+    body.text(NFTA_RULE_CHAIN, name);
+    request(NFT_MSG_DELRULE, Some(table), body)
 }
 
 pub(crate) fn make_collection(FrontendSet { name, shape }: &FrontendSet) -> Request {
     let mut body = Writer::default();
-    body.text(TABLE, INET.name);
-    body.text(SET_NAME, name);
+    body.text(NFTA_SET_TABLE, INET.name);
+    body.text(NFTA_SET_NAME, name);
     // The kernel requires a set id, although nothing refers to it.
-    body.number(SET_ID, 1);
+    body.number(NFTA_SET_ID, 1);
     let size = match shape {
         Shape::Chains { slots } => {
-            body.number(SET_FLAGS, SET_MAP | SET_CONSTANT);
-            body.number(SET_KEY_TYPE, TYPE_INTEGER);
-            body.number(SET_KEY_LENGTH, 4);
-            body.number(SET_DATA_TYPE, TYPE_VERDICT);
+            body.number(NFTA_SET_FLAGS, NFT_SET_MAP | NFT_SET_CONSTANT);
+            body.number(NFTA_SET_KEY_TYPE, TYPE_INTEGER);
+            body.number(NFTA_SET_KEY_LEN, 4);
+            body.number(NFTA_SET_DATA_TYPE, NFT_DATA_VERDICT);
             slots.len() as u32
         }
         Shape::Clients { family, timeout } => {
-            body.number(SET_FLAGS, SET_TIMEOUT | SET_DYNAMIC);
-            body.number(SET_KEY_TYPE, address_type(*family));
-            body.number(SET_KEY_LENGTH, address_length(*family));
-            body.bytes(SET_TIMEOUT_MS, &milliseconds(*timeout).to_be_bytes());
+            body.number(NFTA_SET_FLAGS, NFT_SET_TIMEOUT | NFT_SET_EVAL);
+            body.number(NFTA_SET_KEY_TYPE, address_type(*family));
+            body.number(NFTA_SET_KEY_LEN, address_length(*family));
+            body.bytes(NFTA_SET_TIMEOUT, &milliseconds(*timeout).to_be_bytes());
             MAX_CLIENTS
         }
     };
-    body.nest(SET_DESCRIPTION, |description| description.number(1, size));
-    request(NEW_SET, Some(INET), body).with(NLM_F_CREATE)
+    body.nest(NFTA_SET_DESC, |description| description.number(NFTA_SET_DESC_SIZE, size));
+    request(NFT_MSG_NEWSET, Some(INET), body).with(NLM_F_CREATE)
 }
 
 /// Returns the requests that fill a constant map. Dynamic sets need none.
@@ -80,21 +81,21 @@ pub(crate) fn fill_collection(FrontendSet { name, shape }: &FrontendSet) -> Vec<
         }
         Shape::Clients { .. } => Vec::new(),
     };
-    change_elements(NEW_ELEMENT, INET, name, &slots)
+    change_elements(NFT_MSG_NEWSETELEM, INET, name, &slots)
 }
 
 pub(crate) fn drop_collection(table: Table, name: &str) -> Request {
     let mut body = Writer::default();
-    body.text(TABLE, table.name);
-    body.text(SET_NAME, name);
-    request(DELETE_SET, Some(table), body)
+    body.text(NFTA_SET_TABLE, table.name);
+    body.text(NFTA_SET_NAME, name);
+    request(NFT_MSG_DELSET, Some(table), body)
 }
 
 pub(crate) fn drop_chain(table: Table, name: &str) -> Request {
     let mut body = Writer::default();
-    body.text(TABLE, INET.name);
-    body.text(CHAIN_NAME, name);
-    request(DELETE_CHAIN, Some(table), body)
+    body.text(NFTA_CHAIN_TABLE, INET.name);
+    body.text(NFTA_CHAIN_NAME, name);
+    request(NFT_MSG_DELCHAIN, Some(table), body)
 }
 
 fn address_type(family: Family) -> u32 {

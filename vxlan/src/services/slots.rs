@@ -6,11 +6,11 @@ use weft_desired::{Backend, Frontend, Pool};
 use weft_model::{EndpointId, Family, Spread};
 
 use super::{
-    expression::protocol_of,
     jhash::jhash,
     maglev::{SIZES, maglev},
     set::{Element, Key, Kind, SHARDS, Set, octets},
 };
+use crate::sys::nft::protocol_of;
 
 /// A combination of slot table size and selection method, with its own range of slot numbers.
 ///

@@ -68,8 +68,8 @@ impl PingSocket {
         while let Ok((_, from)) = self.socket.try_recv_from(&mut header) {
             let IpAddr::V6(from) = from.ip() else { continue };
             match header {
-                [ECHO_REQUEST, ..] => return Some(Ping::Request { from }),
-                [ECHO_REPLY, _, _, _, a, b, c, d] if [a, b] == IDENTIFIER => {
+                [ICMPV6_ECHO_REQUEST, ..] => return Some(Ping::Request { from }),
+                [ICMPV6_ECHO_REPLY, _, _, _, a, b, c, d] if [a, b] == IDENTIFIER => {
                     return Some(Ping::Reply { from, sequence: u16::from_be_bytes([c, d]) });
                 }
                 _ => {}
@@ -81,7 +81,7 @@ impl PingSocket {
     /// Sends a probe. A probe that fails to send is later counted as lost.
     pub(super) fn send(&self, Probe { to, sequence, size }: Probe) {
         let mut message = vec![0; usize::from(size) - IPV6_HEADER];
-        message[0] = ECHO_REQUEST;
+        message[0] = ICMPV6_ECHO_REQUEST;
         // The kernel computes the ICMPv6 checksum.
         message[4..6].copy_from_slice(&IDENTIFIER);
         message[6..8].copy_from_slice(&sequence.to_be_bytes());
@@ -93,13 +93,13 @@ impl PingSocket {
 
 /// Size of the echo header: type, code, checksum, identifier and sequence number (RFC 4443 §4).
 const HEADER: usize = 8;
-const ECHO_REQUEST: u8 = 128;
-const ECHO_REPLY: u8 = 129;
+const ICMPV6_ECHO_REQUEST: u8 = 128;
+const ICMPV6_ECHO_REPLY: u8 = 129;
 /// A classic BPF filter that accepts only echo replies (socket(7), `SO_ATTACH_FILTER`). The first
 /// byte is the ICMPv6 type.
 const ONLY_REPLIES: [SockFilter; 4] = [
     SockFilter::new((libc::BPF_LD | libc::BPF_B | libc::BPF_ABS) as u16, 0, 0, 0),
-    SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ) as u16, 0, 1, ECHO_REPLY as u32),
+    SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ) as u16, 0, 1, ICMPV6_ECHO_REPLY as u32),
     SockFilter::new(libc::BPF_RET as u16, 0, 0, u32::MAX),
     SockFilter::new(libc::BPF_RET as u16, 0, 0, 0),
 ];

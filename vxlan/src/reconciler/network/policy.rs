@@ -11,7 +11,10 @@ use crate::{
     rules::{COUNTED, denied_set, key},
     services::element_counter,
     sys::{
-        nft::{DATA_VALUE, ELEMENT_KEY, bytes, elements, elements_of, nested},
+        nft::{
+            bytes, elements, elements_of, nested,
+            uapi::{NFTA_DATA_VALUE, NFTA_SET_ELEM_KEY},
+        },
         reconcile::KernelError,
     },
 };
@@ -30,7 +33,7 @@ impl NetworkKernel {
         for (table, name) in COUNTED {
             let gather = |found: &mut BTreeMap<_, _>, body: &[u8]| {
                 found.extend(elements(body).filter_map(|element| {
-                    let key = nested(element, &[ELEMENT_KEY, DATA_VALUE])?.to_vec();
+                    let key = nested(element, &[NFTA_SET_ELEM_KEY, NFTA_DATA_VALUE])?.to_vec();
                     Some((key, element_counter(element).packets))
                 }));
             };

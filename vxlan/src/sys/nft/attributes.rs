@@ -1,12 +1,14 @@
 //! Encodes and parses nfnetlink attributes (`include/uapi/linux/netfilter/nfnetlink.h`).
 
+use netlink_packet_core::{NLA_F_NESTED, NLA_HEADER_SIZE, NLA_TYPE_MASK};
+
 /// A buffer of encoded netlink attributes.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Writer(pub(crate) Vec<u8>);
 
 impl Writer {
     pub(crate) fn bytes(&mut self, kind: u16, value: &[u8]) {
-        let length = (HEADER + value.len()) as u16;
+        let length = (NLA_HEADER_SIZE + value.len()) as u16;
         self.0.extend(length.to_ne_bytes());
         self.0.extend(kind.to_ne_bytes());
         self.0.extend(value);
@@ -27,11 +29,11 @@ impl Writer {
 
     pub(crate) fn nest(&mut self, kind: u16, write: impl FnOnce(&mut Self)) {
         let start = self.0.len();
-        self.0.extend([0; HEADER]);
+        self.0.extend([0; NLA_HEADER_SIZE]);
         write(self);
         let length = (self.0.len() - start) as u16;
         self.0[start..start + 2].copy_from_slice(&length.to_ne_bytes());
-        self.0[start + 2..start + 4].copy_from_slice(&(kind | NESTED).to_ne_bytes());
+        self.0[start + 2..start + 4].copy_from_slice(&(kind | NLA_F_NESTED).to_ne_bytes());
     }
 }
 
@@ -40,9 +42,9 @@ pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])>
     std::iter::from_fn(move || {
         let [a, b, c, d] = *bytes.first_chunk()?;
         let length = usize::from(u16::from_ne_bytes([a, b]));
-        let value = bytes.get(HEADER..length)?;
+        let value = bytes.get(NLA_HEADER_SIZE..length)?;
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some((u16::from_ne_bytes([c, d]) & KIND, value))
+        Some((u16::from_ne_bytes([c, d]) & NLA_TYPE_MASK, value))
     })
 }
 
@@ -67,11 +69,6 @@ pub(crate) fn number(value: &[u8]) -> Option<u32> {
 pub(crate) fn long(value: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(value.try_into().ok()?))
 }
-
-const HEADER: usize = 4;
-/// `NLA_F_NESTED` and `NLA_TYPE_MASK` from `include/uapi/linux/netlink.h`.
-const NESTED: u16 = 0x8000;
-const KIND: u16 = 0x3fff;
 
 #[cfg(test)]
 mod tests {

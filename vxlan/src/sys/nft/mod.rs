@@ -11,6 +11,7 @@ mod program;
 mod ruleset;
 mod socket;
 mod tables;
+pub(crate) mod uapi;
 
 pub(crate) use attributes::{Writer, attribute, attributes, long, nested, number, text};
 pub(crate) use events::{RuleChange, RuleEvents};
@@ -18,14 +19,16 @@ pub(crate) use messages::*;
 pub use program::load;
 pub(crate) use program::version;
 pub(crate) use ruleset::{
-    Chain, Declaration, Elements, Field, Ruleset, SetId, bytes, protocol_number, removal,
+    Chain, Declaration, Elements, Field, Ruleset, SetId, bytes, protocol_number, protocol_of,
+    removal,
 };
 pub use socket::NetfilterError;
-pub(crate) use socket::{NLM_F_APPEND, NLM_F_CREATE, Netfilter, Request, Response};
+pub(crate) use socket::{Netfilter, Request, Response};
 pub(crate) use tables::{ActualRules, KernelRules, RulesCache, keys, plan};
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use self::uapi::*;
 use crate::{
     services::SERVICES_TABLE,
     sys::{namespace::Namespace, reconcile::KernelError},
@@ -56,11 +59,11 @@ impl Table {
         Self { family: Family::Bridge, name }
     }
 
-    /// Returns `NFPROTO_INET` or `NFPROTO_BRIDGE`.
+    /// Returns the `NFPROTO_*` value of the table's family.
     pub(crate) fn number(self) -> u8 {
         match self.family {
-            Family::Inet => 1,
-            Family::Bridge => 7,
+            Family::Inet => NFPROTO_INET,
+            Family::Bridge => NFPROTO_BRIDGE,
         }
     }
 }
@@ -120,9 +123,9 @@ impl Nft {
 
     /// Returns the namespace's ruleset generation, which every transaction advances.
     fn generation(&mut self) -> Result<u32, NetfilterError> {
-        let response = self.socket.get(&request(GET_GENERATION, None, Writer::default()))?;
+        let response = self.socket.get(&request(NFT_MSG_GETGEN, None, Writer::default()))?;
         // The kernel never uses generation zero.
-        Ok(attribute(&response.body, GENERATION).and_then(number).unwrap_or_default())
+        Ok(attribute(&response.body, NFTA_GEN_ID).and_then(number).unwrap_or_default())
     }
 
     /// Returns the subset of `tables` that exists in the kernel.
@@ -130,10 +133,12 @@ impl Nft {
         &mut self,
         tables: &BTreeSet<Table>,
     ) -> Result<BTreeSet<Table>, NetfilterError> {
-        let responses = self.socket.dump(&request(GET_TABLE, None, Writer::default()))?;
+        let responses = self.socket.dump(&request(NFT_MSG_GETTABLE, None, Writer::default()))?;
         let found: BTreeSet<_> = responses
             .iter()
-            .filter_map(|response| Some((response.family, text(attribute(&response.body, TABLE)?))))
+            .filter_map(|response| {
+                Some((response.family, text(attribute(&response.body, NFTA_TABLE_NAME)?)))
+            })
             .collect();
         let is_there = |table: &&Table| found.contains(&(table.number(), table.name.to_owned()));
         Ok(tables.iter().filter(is_there).copied().collect())
@@ -142,17 +147,18 @@ impl Nft {
     /// Reads the chains of `table` and the labels of their rules.
     pub(crate) fn chains(&mut self, table: Table) -> Result<ChainLabels, NetfilterError> {
         let mut chains = ChainLabels::new();
-        let responses = self.socket.dump(&request(GET_CHAIN, Some(table), Writer::default()))?;
+        let responses =
+            self.socket.dump(&request(NFT_MSG_GETCHAIN, Some(table), Writer::default()))?;
         for response in responses {
             let name = |kind| attribute(&response.body, kind).map(text);
-            if name(TABLE).as_deref() != Some(table.name) {
+            if name(NFTA_CHAIN_TABLE).as_deref() != Some(table.name) {
                 continue;
             }
-            let policy = attribute(&response.body, CHAIN_POLICY).and_then(number);
+            let policy = attribute(&response.body, NFTA_CHAIN_POLICY).and_then(number);
             // weft's chains all have policy `accept`. Report any other policy as an unlabelled
             // rule.
-            let foreign = policy.filter(|policy| *policy != ACCEPT).map(|_| None);
-            let name = name(CHAIN_NAME).unwrap_or_default();
+            let foreign = policy.filter(|policy| *policy != NF_ACCEPT).map(|_| None);
+            let name = name(NFTA_CHAIN_NAME).unwrap_or_default();
             chains.insert((table, name), foreign.into_iter().collect());
         }
         for (chain, label) in self.rules(table.number(), table.name)? {
@@ -168,19 +174,21 @@ impl Nft {
         table: &str,
     ) -> Result<Vec<(String, Option<String>)>, NetfilterError> {
         let mut body = Writer::default();
-        body.text(TABLE, table);
-        let responses = self.socket.dump(&Request { family, ..request(GET_RULE, None, body) })?;
+        body.text(NFTA_RULE_TABLE, table);
+        let responses =
+            self.socket.dump(&Request { family, ..request(NFT_MSG_GETRULE, None, body) })?;
         let rules = responses.iter().filter_map(|response| {
-            let chain = attribute(&response.body, RULE_CHAIN).map(text)?;
-            Some((chain, attribute(&response.body, RULE_USERDATA).and_then(comment)))
+            let chain = attribute(&response.body, NFTA_RULE_CHAIN).map(text)?;
+            Some((chain, attribute(&response.body, NFTA_RULE_USERDATA).and_then(comment)))
         });
         Ok(rules.collect())
     }
 
     /// Returns the name of a table that has rules and is not managed by weft, if there is one.
     pub(crate) fn table_with_foreign_rules(&mut self) -> Result<Option<String>, NetfilterError> {
-        let responses = self.socket.dump(&request(GET_RULE, None, Writer::default()))?;
-        let mut tables = responses.iter().filter_map(|rule| attribute(&rule.body, TABLE).map(text));
+        let responses = self.socket.dump(&request(NFT_MSG_GETRULE, None, Writer::default()))?;
+        let mut tables =
+            responses.iter().filter_map(|rule| attribute(&rule.body, NFTA_RULE_TABLE).map(text));
         Ok(tables
             .find(|table| !["weft", "weft_dns_pause", SERVICES_TABLE].contains(&table.as_str())))
     }
@@ -188,13 +196,13 @@ impl Nft {
     /// Reads the named sets and maps of `table`, with their flags.
     pub(crate) fn sets(&mut self, table: Table) -> Result<BTreeMap<String, u32>, NetfilterError> {
         let mut body = Writer::default();
-        body.text(TABLE, table.name);
-        let responses = self.socket.dump(&request(GET_SET, Some(table), body))?;
+        body.text(NFTA_SET_TABLE, table.name);
+        let responses = self.socket.dump(&request(NFT_MSG_GETSET, Some(table), body))?;
         let sets = responses.iter().filter_map(|response| {
-            let flags = attribute(&response.body, SET_FLAGS).and_then(number).unwrap_or(0);
-            let name = attribute(&response.body, SET_NAME).map(text)?;
+            let flags = attribute(&response.body, NFTA_SET_FLAGS).and_then(number).unwrap_or(0);
+            let name = attribute(&response.body, NFTA_SET_NAME).map(text)?;
             // Anonymous sets belong to a rule and are deleted with it.
-            (flags & SET_ANONYMOUS == 0).then_some((name, flags))
+            (flags & NFT_SET_ANONYMOUS == 0).then_some((name, flags))
         });
         Ok(sets.collect())
     }
@@ -204,10 +212,13 @@ impl Nft {
 pub(crate) fn comment(mut data: &[u8]) -> Option<String> {
     while let [kind, length, rest @ ..] = data {
         let value = rest.get(..usize::from(*length))?;
-        if *kind == 0 {
+        if *kind == NFTNL_UDATA_RULE_COMMENT {
             return Some(text(value));
         }
         data = &rest[usize::from(*length)..];
     }
     None
 }
+
+/// The user data type of a rule comment, as defined by libnftnl.
+pub(crate) const NFTNL_UDATA_RULE_COMMENT: u8 = 0;

@@ -236,9 +236,14 @@ pub(crate) fn bytes(fields: &[Field]) -> Vec<u8> {
 /// Returns the IP protocol number.
 pub(crate) fn protocol_number(protocol: Protocol) -> u8 {
     match protocol {
-        Protocol::Tcp => 6,
-        Protocol::Udp => 17,
+        Protocol::Tcp => libc::IPPROTO_TCP as u8,
+        Protocol::Udp => libc::IPPROTO_UDP as u8,
     }
+}
+
+/// Returns the protocol for an IP protocol number, if it is TCP or UDP.
+pub(crate) fn protocol_of(number: u8) -> Option<Protocol> {
+    [Protocol::Tcp, Protocol::Udp].into_iter().find(|protocol| protocol_number(*protocol) == number)
 }
 
 impl fmt::Display for Field {

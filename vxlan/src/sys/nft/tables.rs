@@ -7,9 +7,9 @@ use std::{
 };
 
 use super::{
-    ChainLabels, DELETE_ELEMENT, ELEMENT_DATA, ELEMENT_KEY, Elements, NEW_ELEMENT, Nft, Ruleset,
-    SetId, Table, Value, change_elements, elements_of, nested,
+    ChainLabels, Elements, Nft, Ruleset, SetId, Table, Value, change_elements, elements_of, nested,
     ruleset::{bytes, removal},
+    uapi::*,
 };
 use crate::{
     Table as Reconciled,
@@ -163,7 +163,7 @@ impl KernelRules<'_> {
                 let requests = |kind, of: fn(&SetChange) -> &Contents| {
                     changes.iter().flat_map(move |change| {
                         let items = of(change).iter().map(|(key, value)| {
-                            let value = match value.is_empty() || kind == DELETE_ELEMENT {
+                            let value = match value.is_empty() || kind == NFT_MSG_DELSETELEM {
                                 true => Value::None,
                                 false => Value::Data(value.clone()),
                             };
@@ -173,8 +173,8 @@ impl KernelRules<'_> {
                         change_elements(kind, table, name, &items.collect::<Vec<_>>())
                     })
                 };
-                let gone = requests(DELETE_ELEMENT, |change| &change.gone);
-                let new = requests(NEW_ELEMENT, |change| &change.new);
+                let gone = requests(NFT_MSG_DELSETELEM, |change| &change.gone);
+                let new = requests(NFT_MSG_NEWSETELEM, |change| &change.new);
                 self.nft.commit(&gone.chain(new).collect::<Vec<_>>())?;
                 for SetChange { set, gone, new } in changes {
                     let contents = actual.elements.entry(*set).or_default();
@@ -200,8 +200,8 @@ pub(crate) fn keys(nft: &mut Nft, set: SetId) -> Result<Vec<Vec<u8>>, KernelErro
 fn contents(nft: &mut Nft, (table, name): SetId) -> Result<Contents, KernelError> {
     let gather = |found: &mut Contents, body: &[u8]| {
         found.extend(super::elements(body).filter_map(|element| {
-            let part = |kind| nested(element, &[kind, super::DATA_VALUE]).map(<[u8]>::to_vec);
-            Some((part(ELEMENT_KEY)?, part(ELEMENT_DATA).unwrap_or_default()))
+            let part = |kind| nested(element, &[kind, NFTA_DATA_VALUE]).map(<[u8]>::to_vec);
+            Some((part(NFTA_SET_ELEM_KEY)?, part(NFTA_SET_ELEM_DATA).unwrap_or_default()))
         }));
     };
     Ok(nft.socket.gather(&elements_of(table, name), gather)?)

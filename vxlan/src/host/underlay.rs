@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
     net::IpAddr,
 };
 
@@ -17,7 +16,10 @@ use weft_model::VtepAddr;
 use crate::{
     EXPOSED_PREFIX, NetlinkError, Prefix,
     sys::{
-        link::Link, namespace::Namespace, netlink::Netlink, receive_buffer::ReceiveBuffer, route,
+        link::Link,
+        namespace::Namespace,
+        netlink::{Netlink, drain, subscribe},
+        route,
     },
     tables::{uplink::HOST_PREFIX, vtep::is_tap},
 };
@@ -83,25 +85,14 @@ impl UnderlayChanges {
     pub fn follow(host: &Namespace) -> Result<Self, NetlinkError> {
         host.run(|| {
             let mut socket = Socket::new(NETLINK_ROUTE)?;
-            socket.bind_auto()?;
-            for group in CHANGES {
-                socket.add_membership(group)?;
-            }
+            subscribe(&mut socket, &CHANGES)?;
             Ok(Self(socket))
         })
     }
 
     /// Returns whether any change occurred since the last call.
     pub fn have_come(&self) -> bool {
-        let (mut found, mut buffer) = (false, ReceiveBuffer::take());
-        loop {
-            match self.0.recv_from(&mut &mut buffer[..], libc::MSG_DONTWAIT) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return found,
-                Ok(_) => found = true,
-                // The receive buffer overflowed, so changes did occur.
-                Err(_) => return true,
-            }
-        }
+        drain(&self.0, (), |_| Some(())).is_some()
     }
 }
 

@@ -5,35 +5,26 @@
 //!
 //! The table is owned by the netlink socket that created it (`NFT_TABLE_F_OWNER`, Linux 5.12). The
 //! kernel deletes the table when the socket closes, even if the agent is killed. A table loaded
-//! with `nft` would disappear when `nft` exits, so this module encodes the rules itself.
-
-mod message;
+//! with `nft` would disappear when `nft` exits, so this module sends the rules over netlink.
 
 use std::{
-    fmt, io,
+    fmt,
     net::{Ipv4Addr, SocketAddr},
-    os::fd::AsFd,
 };
 
-use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
-use nix::{
-    errno::Errno,
-    sys::{
-        socket::{setsockopt, sockopt},
-        time::TimeVal,
-    },
-};
-
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use nix::errno::Errno;
 use tokio::runtime::Handle;
-use weft_model::Chain;
+use weft_model::{Chain, Family, Protocol};
 
-use self::message::{
-    Hook, accepted, acknowledged, add_chain, add_owned_table, add_rule, add_table, batch,
-    delete_table, destination, drop_packet, of_protocol, source, translate, transport,
-};
 use crate::{
     services::conntrack,
-    sys::{namespace::Namespace, netlink::NetlinkError, nft::Netfilter, reconcile::KernelError},
+    sys::{
+        namespace::Namespace,
+        netlink::{NetlinkError, Socket},
+        nft::{self, Expressions, Netfilter, Register, Request, Table, protocol_number, uapi::*},
+        reconcile::KernelError,
+    },
 };
 
 /// An active DNS redirect in a sandbox. The rules are removed shortly after this value is dropped,
@@ -61,7 +52,7 @@ impl Drop for DnsRedirect {
 
 impl fmt::Debug for DnsRedirect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let owner = self.owner.as_ref().map(Socket::as_fd);
+        let owner = self.owner.as_ref().map(Socket::port);
         f.debug_struct("DnsRedirect").field("owner", &owner).finish()
     }
 }
@@ -118,7 +109,7 @@ fn flush_dropped_queries(sandbox: &Namespace, resolver: Ipv4Addr) -> Result<(), 
 ///
 /// Fails if the sandbox no longer exists or the kernel rejects the change.
 pub fn refuse_dns(sandbox: &Namespace) -> Result<(), KernelError> {
-    match sandbox.run(|| transact(vec![delete_table(HELD)])) {
+    match sandbox.run(|| transact(&[nft::delete_table(HELD)])) {
         // `ENOENT` means that the table was never created.
         Ok(_) | Err(NetlinkError::Refused { errno: Errno::ENOENT, .. }) => Ok(()),
         Err(error) => Err(error.into()),
@@ -130,79 +121,78 @@ pub fn refuse_dns(sandbox: &Namespace) -> Result<(), KernelError> {
 ///
 /// The old table is deleted only after `EEXIST`. After a deletion, closing the socket blocks for
 /// about 15 ms until no CPU uses the old rules, and new sandboxes should not pay that cost.
-fn replace_table(table: &str, changes: Vec<Vec<u8>>) -> Result<(Socket, bool), NetlinkError> {
-    match transact(changes.clone()) {
+fn replace_table(table: Table, changes: Vec<Request>) -> Result<(Socket, bool), NetlinkError> {
+    match transact(&changes) {
         Err(NetlinkError::Refused { errno: Errno::EEXIST, .. }) => {
-            Ok((transact([vec![delete_table(table)], changes].concat())?, true))
+            Ok((transact(&[vec![nft::delete_table(table)], changes].concat())?, true))
         }
         other => Ok((other?, false)),
     }
 }
 
 /// Applies `changes` atomically. The returned socket owns any table created with the owner flag.
-fn transact(mut changes: Vec<Vec<u8>>) -> Result<Socket, NetlinkError> {
-    let mut socket = Socket::new(NETLINK_NETFILTER)?;
-    socket.bind_auto()?;
-    let timeout = TimeVal::new(TIMEOUT_SECONDS, 0);
-    setsockopt(&socket.as_fd(), sockopt::ReceiveTimeout, &timeout).map_err(io::Error::from)?;
-    // Acknowledging the last message acknowledges the whole batch.
-    let last = changes.pop().map(acknowledged);
-    changes.extend(last);
-    socket.send_to(&batch(&changes), &netlink_sys::SocketAddr::new(0, 0), 0)?;
-    let mut response = Vec::with_capacity(4096);
-    socket.recv_from(&mut response, 0)?;
-    accepted(&response)?;
+fn transact(changes: &[Request]) -> Result<Socket, NetlinkError> {
+    let mut socket = Socket::open(NETLINK_NETFILTER)?;
+    socket.execute_unacknowledged(nft::transaction(changes)).map_err(|(_, error)| error)?;
     Ok(socket)
 }
 
 /// Builds `ip daddr RESOLVER udp dport 53 dnat to RESOLVER:PORT` and the same rule for TCP.
-fn redirect_rules(resolver: Ipv4Addr, udp: u16, tcp: u16) -> Vec<Vec<u8>> {
-    let rule = |protocol, port| {
-        add_rule(REDIRECT, "output", &[dns_query(resolver, protocol), translate(resolver, port)])
+fn redirect_rules(resolver: Ipv4Addr, udp: u16, tcp: u16) -> Vec<Request> {
+    let rule = |protocol, port: u16| {
+        let mut rule = dns_query(resolver, protocol);
+        rule.value(Register::ONE, &resolver.octets()).value(Register::TWO, &port.to_be_bytes());
+        rule.destination(Family::V4, Register::ONE, Some(Register::TWO));
+        nft::new_rule(REDIRECT, "output", &rule.0)
     };
     vec![
-        add_owned_table(REDIRECT),
-        add_chain(REDIRECT, "output", "nat", Hook::Output, PRIORITY),
-        rule(IPPROTO_UDP, udp),
-        rule(IPPROTO_TCP, tcp),
+        nft::new_table(REDIRECT, NFT_TABLE_F_OWNER),
+        nft::new_base_chain(REDIRECT, "output", "nat", NF_INET_LOCAL_OUT, PRIORITY),
+        rule(Protocol::Udp, udp),
+        rule(Protocol::Tcp, tcp),
     ]
 }
 
 /// Builds rules that drop DNS queries and the ICMP port-unreachable errors they would cause.
-fn hold_rules(resolver: Ipv4Addr) -> Vec<Vec<u8>> {
-    let rule = |protocol| add_rule(HELD, "input", &[dns_query(resolver, protocol), drop_packet()]);
-    let unreachable = [
-        source(resolver),
-        of_protocol(IPPROTO_ICMP),
-        transport(0, &[ICMP_DESTINATION_UNREACHABLE]),
-        drop_packet(),
-    ];
+fn hold_rules(resolver: Ipv4Addr) -> Vec<Request> {
+    let rule =
+        |protocol| nft::new_rule(HELD, "input", &dns_query(resolver, protocol).drop_packet().0);
+    let mut unreachable = Expressions::default();
+    unreachable
+        .field(NFT_PAYLOAD_NETWORK_HEADER, IPV4_SADDR_OFFSET, &resolver.octets())
+        .l4proto(libc::IPPROTO_ICMP as u8)
+        .field(NFT_PAYLOAD_TRANSPORT_HEADER, ICMP_TYPE_OFFSET, &[ICMP_DEST_UNREACH])
+        .drop_packet();
     vec![
-        add_table(HELD),
-        add_chain(HELD, "input", "filter", Hook::Input, 0),
-        rule(IPPROTO_UDP),
-        rule(IPPROTO_TCP),
-        add_chain(HELD, "output", "filter", Hook::Output, 0),
-        add_rule(HELD, "output", &unreachable),
+        nft::new_table(HELD, 0),
+        nft::new_base_chain(HELD, "input", "filter", NF_INET_LOCAL_IN, 0),
+        rule(Protocol::Udp),
+        rule(Protocol::Tcp),
+        nft::new_base_chain(HELD, "output", "filter", NF_INET_LOCAL_OUT, 0),
+        nft::new_rule(HELD, "output", &unreachable.0),
     ]
 }
 
 /// Matches `ip daddr RESOLVER PROTOCOL dport 53`.
-fn dns_query(resolver: Ipv4Addr, protocol: u8) -> Vec<u8> {
-    [destination(resolver), of_protocol(protocol), transport(2, &DNS_PORT.to_be_bytes())].concat()
+fn dns_query(resolver: Ipv4Addr, protocol: Protocol) -> Expressions {
+    let mut rule = Expressions::default();
+    rule.field(NFT_PAYLOAD_NETWORK_HEADER, IPV4_DADDR_OFFSET, &resolver.octets())
+        .l4proto(protocol_number(protocol))
+        .field(NFT_PAYLOAD_TRANSPORT_HEADER, DPORT_OFFSET, &DNS_PORT.to_be_bytes());
+    rule
 }
 
-const REDIRECT: &str = "weft_dns";
-const HELD: &str = "weft_dns_pause";
+const REDIRECT: Table = Table::ip("weft_dns");
+pub(crate) const HELD: Table = Table::ip("weft_dns_pause");
 /// Chain priority. Runs before Docker's DNAT chain, which uses `NF_IP_PRI_NAT_DST` (-100) with
 /// every firewall backend.
 const PRIORITY: i32 = -110;
 const DNS_PORT: u16 = 53;
-const TIMEOUT_SECONDS: i64 = 10;
-const IPPROTO_ICMP: u8 = 1;
-const IPPROTO_TCP: u8 = 6;
-const IPPROTO_UDP: u8 = 17;
-const ICMP_DESTINATION_UNREACHABLE: u8 = 3;
+const IPV4_SADDR_OFFSET: u32 = 12;
+const IPV4_DADDR_OFFSET: u32 = 16;
+const DPORT_OFFSET: u32 = 2;
+const ICMP_TYPE_OFFSET: u32 = 0;
+const ICMP_DEST_UNREACH: u8 = 3;
 
 #[cfg(test)]
 mod tests {
@@ -211,7 +201,6 @@ mod tests {
     use nix::sched::{CloneFlags, unshare};
 
     use super::*;
-    use crate::sys::nft;
 
     const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
@@ -224,8 +213,8 @@ mod tests {
         made.join().unwrap()
     }
 
-    fn listed(namespace: &Namespace, table: &str) -> Option<String> {
-        let list = || Command::new("nft").args(["list", "table", "ip", table]).output();
+    fn listed(namespace: &Namespace, table: Table) -> Option<String> {
+        let list = || Command::new("nft").args(["list", "table", "ip", table.name]).output();
         let output = namespace.run(|| Ok::<_, NetlinkError>(list()?)).unwrap();
         output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
     }

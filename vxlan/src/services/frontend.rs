@@ -10,11 +10,10 @@ use weft_desired::{Frontend, Pool};
 use weft_model::{Family, Source, Spread};
 
 use super::{
-    expression::{Expressions, Register},
     set::{Element, Kind, octets},
     slots::{Target, affinity_timeout, family_backends, target, targets},
 };
-use crate::sys::nft::Writer;
+use crate::sys::nft::{Expressions, Register, Writer};
 
 /// The nftables objects of one frontend, except for its slot table.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]

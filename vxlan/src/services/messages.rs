@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
+use netlink_packet_core::NLM_F_CREATE;
 use weft_model::Family;
 
 use super::{
@@ -14,25 +14,19 @@ use super::{
 use crate::sys::nft::{uapi::*, *};
 
 pub(crate) fn make_chain(chain: &Chain) -> Request {
-    let mut body = Writer::default();
-    body.text(NFTA_CHAIN_TABLE, INET.name);
-    body.text(NFTA_CHAIN_NAME, &chain.name);
-    request(NFT_MSG_NEWCHAIN, Some(INET), body).with(NLM_F_CREATE)
+    new_chain(INET, &chain.name)
 }
 
 pub(crate) fn fill_chain(chain: &Chain) -> impl Iterator<Item = Request> {
     chain.rules.iter().enumerate().map(|(index, expressions)| {
-        let mut body = Writer::default();
-        body.text(NFTA_RULE_TABLE, INET.name);
-        body.text(NFTA_RULE_CHAIN, &chain.name);
-        body.nest(NFTA_RULE_EXPRESSIONS, |body| body.0.extend(&expressions.0));
+        let mut rule = new_rule(INET, &chain.name, expressions);
         let label = rule_label(&chain.name, index);
         // Encode the label as an nft comment in the rule's user data.
         let mut comment = vec![NFTNL_UDATA_RULE_COMMENT, label.len() as u8 + 1];
         comment.extend(label.as_bytes());
         comment.push(0);
-        body.bytes(NFTA_RULE_USERDATA, &comment);
-        request(NFT_MSG_NEWRULE, Some(INET), body).with(NLM_F_CREATE | NLM_F_APPEND)
+        rule.body.bytes(NFTA_RULE_USERDATA, &comment);
+        rule
     })
 }
 

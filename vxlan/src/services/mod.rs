@@ -10,7 +10,6 @@
 mod base;
 pub(crate) mod conntrack;
 mod dead_backends;
-mod expression;
 mod frontend;
 mod installed;
 mod jhash;

@@ -16,6 +16,7 @@ use netlink_packet_route::{
     route::{RouteFlags, RouteHeader, RouteMessage},
     rule::{RuleAction, RuleAttribute, RuleMessage},
 };
+use nix::errno::Errno;
 use weft_model::{Family, MacAddr};
 
 use crate::{
@@ -141,7 +142,11 @@ impl KernelPolicyRouting<'_> {
     fn has_rule(&mut self, family: Family) -> Result<bool, NetlinkError> {
         let mut all = RuleMessage::default();
         all.header.family = link::family(next_hop(family));
-        let rules = self.0.dump(&RouteNetlinkMessage::GetRule(all))?;
+        let rules = match self.0.dump(&RouteNetlinkMessage::GetRule(all)) {
+            // The kernel has no policy routing for this family, for example with `ipv6.disable=1`.
+            Err(error) if error.errno() == Some(Errno::EAFNOSUPPORT) => return Ok(false),
+            other => other?,
+        };
         let wanted = rule(family);
         Ok(rules.into_iter().any(|message| match message {
             RouteNetlinkMessage::NewRule(found) => {

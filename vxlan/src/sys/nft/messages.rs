@@ -1,6 +1,6 @@
 //! nftables netlink requests (`include/uapi/linux/netfilter/nf_tables.h`).
 
-use netlink_packet_core::NLM_F_CREATE;
+use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
 
 use super::{
     Table,
@@ -19,6 +19,53 @@ pub(crate) enum Value<'a> {
 }
 
 pub(crate) type Item<'a> = (Vec<u8>, Value<'a>);
+
+/// Builds a request that creates a table with `NFT_TABLE_F_*` flags. It fails if the table exists.
+pub(crate) fn new_table(table: Table, flags: u32) -> Request {
+    let mut body = Writer::default();
+    body.text(NFTA_TABLE_NAME, table.name);
+    body.number(NFTA_TABLE_FLAGS, flags);
+    request(NFT_MSG_NEWTABLE, Some(table), body).with(NLM_F_CREATE | NLM_F_EXCL)
+}
+
+pub(crate) fn delete_table(table: Table) -> Request {
+    let mut body = Writer::default();
+    body.text(NFTA_TABLE_NAME, table.name);
+    request(NFT_MSG_DELTABLE, Some(table), body)
+}
+
+pub(crate) fn new_chain(table: Table, name: &str) -> Request {
+    let mut body = Writer::default();
+    body.text(NFTA_CHAIN_TABLE, table.name);
+    body.text(NFTA_CHAIN_NAME, name);
+    request(NFT_MSG_NEWCHAIN, Some(table), body).with(NLM_F_CREATE)
+}
+
+/// Builds a request that creates a chain of type `kind` on the `NF_INET_*` hook `hook`.
+pub(crate) fn new_base_chain(
+    table: Table,
+    name: &str,
+    kind: &str,
+    hook: u32,
+    priority: i32,
+) -> Request {
+    let mut request = new_chain(table, name);
+    request.body.nest(NFTA_CHAIN_HOOK, |attributes| {
+        attributes.number(NFTA_HOOK_HOOKNUM, hook);
+        attributes.number(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
+    });
+    request.body.text(NFTA_CHAIN_TYPE, kind);
+    request
+}
+
+/// Builds a request that appends a rule to `chain`.
+pub(crate) fn new_rule(table: Table, chain: &str, expressions: &Writer) -> Request {
+    let mut body = Writer::default();
+    body.text(NFTA_RULE_TABLE, table.name);
+    body.text(NFTA_RULE_CHAIN, chain);
+    body.nest(NFTA_RULE_EXPRESSIONS, |list| list.0.extend(&expressions.0));
+    request(NFT_MSG_NEWRULE, Some(table), body).with(NLM_F_CREATE | NLM_F_APPEND)
+}
 
 /// Builds the requests that add elements to one set or delete them, depending on `kind`.
 pub(crate) fn change_elements(

@@ -5,7 +5,7 @@
 //! cost is proportional to their size.
 
 mod attributes;
-mod events;
+mod expression;
 mod messages;
 mod program;
 mod ruleset;
@@ -14,7 +14,7 @@ mod tables;
 pub(crate) mod uapi;
 
 pub(crate) use attributes::{Writer, attribute, attributes, long, nested, number, text};
-pub(crate) use events::{RuleChange, RuleEvents};
+pub(crate) use expression::{Expressions, Register};
 pub(crate) use messages::*;
 pub use program::load;
 pub(crate) use program::version;
@@ -23,7 +23,7 @@ pub(crate) use ruleset::{
     removal,
 };
 pub use socket::NetfilterError;
-pub(crate) use socket::{Netfilter, Request, Response};
+pub(crate) use socket::{Netfilter, Request, Response, transaction};
 pub(crate) use tables::{ActualRules, KernelRules, RulesCache, keys, plan};
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::uapi::*;
 use crate::{
     services::SERVICES_TABLE,
-    sys::{namespace::Namespace, reconcile::KernelError},
+    sys::{namespace::Namespace, netlink::Message, reconcile::KernelError},
 };
 
 /// An nftables table, identified by family and name.
@@ -48,11 +48,17 @@ pub(crate) enum Family {
     Inet,
     /// Ethernet frames on a bridge.
     Bridge,
+    /// IPv4 packets.
+    Ip,
 }
 
 impl Table {
     pub(crate) const fn inet(name: &'static str) -> Self {
         Self { family: Family::Inet, name }
+    }
+
+    pub(crate) const fn ip(name: &'static str) -> Self {
+        Self { family: Family::Ip, name }
     }
 
     pub(crate) const fn bridge(name: &'static str) -> Self {
@@ -64,6 +70,7 @@ impl Table {
         match self.family {
             Family::Inet => NFPROTO_INET,
             Family::Bridge => NFPROTO_BRIDGE,
+            Family::Ip => NFPROTO_IPV4,
         }
     }
 }
@@ -73,6 +80,7 @@ impl std::fmt::Display for Table {
         let family = match self.family {
             Family::Inet => "inet",
             Family::Bridge => "bridge",
+            Family::Ip => "ip",
         };
         write!(f, "{family} {}", self.name)
     }
@@ -206,6 +214,16 @@ impl Nft {
         });
         Ok(sets.collect())
     }
+}
+
+/// Returns the name of the table that an nftables notification concerns, or `None` for the message
+/// that ends a transaction.
+pub(crate) fn changed_table(notification: &Message<'_>) -> Option<String> {
+    if notification.message_type() == NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_NEWGEN {
+        return None;
+    }
+    // Every object type has its table's name at the attribute number of `NFTA_TABLE_NAME`.
+    Some(attribute(socket::body(notification), NFTA_TABLE_NAME).map(text).unwrap_or_default())
 }
 
 /// Extracts the `nft` comment from a rule's user data.

@@ -1,9 +1,12 @@
 //! Encodes nftables rule expressions (`include/uapi/linux/netfilter/nf_tables.h`), in forms that
 //! `nft` can list.
+//!
+//! Service chains are named after a digest of these bytes, so changing the encoding replaces every
+//! such chain on upgrade.
 
 use weft_model::{Family, Protocol};
 
-use crate::sys::nft::{Writer, goto, protocol_number, uapi::*};
+use super::{Writer, goto, protocol_number, uapi::*};
 
 /// An nftables register: either 16 bytes wide, or a 4-byte register that aliases part of one.
 #[derive(Clone, Copy, Debug)]
@@ -27,13 +30,18 @@ pub(crate) struct Expressions(pub(crate) Writer);
 impl Expressions {
     /// Matches packets of `family` and `protocol`.
     pub(crate) fn only(&mut self, family: Family, protocol: Protocol) -> &mut Self {
-        let nfproto = match family {
-            Family::V4 => NFPROTO_IPV4,
-            Family::V6 => NFPROTO_IPV6,
-        };
-        let l4proto = protocol_number(protocol);
-        self.meta(NFT_META_NFPROTO, Register::ONE).equals(Register::ONE, &[nfproto]);
-        self.meta(NFT_META_L4PROTO, Register::ONE).equals(Register::ONE, &[l4proto])
+        self.meta(NFT_META_NFPROTO, Register::ONE).equals(Register::ONE, &[nfproto(family)]);
+        self.l4proto(protocol_number(protocol))
+    }
+
+    /// Matches packets with the IP protocol number `protocol`.
+    pub(crate) fn l4proto(&mut self, protocol: u8) -> &mut Self {
+        self.meta(NFT_META_L4PROTO, Register::ONE).equals(Register::ONE, &[protocol])
+    }
+
+    /// Matches packets that have `value` at byte `offset` of the `NFT_PAYLOAD_*` header `base`.
+    pub(crate) fn field(&mut self, base: u32, offset: u32, value: &[u8]) -> &mut Self {
+        self.payload(base, offset, value.len() as u32, Register::ONE).equals(Register::ONE, value)
     }
 
     pub(crate) fn source_address(&mut self, family: Family, to: Register) -> &mut Self {
@@ -105,6 +113,16 @@ impl Expressions {
         })
     }
 
+    /// Appends a `drop` verdict.
+    pub(crate) fn drop_packet(&mut self) -> &mut Self {
+        self.push("immediate", |data| {
+            data.number(NFTA_IMMEDIATE_DREG, Register::VERDICT.0);
+            data.nest(NFTA_IMMEDIATE_DATA, |data| {
+                data.nest(NFTA_DATA_VERDICT, |verdict| verdict.number(NFTA_VERDICT_CODE, NF_DROP));
+            });
+        })
+    }
+
     pub(crate) fn value(&mut self, to: Register, value: &[u8]) -> &mut Self {
         self.push("immediate", |data| {
             data.number(NFTA_IMMEDIATE_DREG, to.0);
@@ -119,13 +137,9 @@ impl Expressions {
         address: Register,
         port: Option<Register>,
     ) -> &mut Self {
-        let family = match family {
-            Family::V4 => NFPROTO_IPV4,
-            Family::V6 => NFPROTO_IPV6,
-        };
         self.push("nat", |data| {
             data.number(NFTA_NAT_TYPE, NFT_NAT_DNAT);
-            data.number(NFTA_NAT_FAMILY, family.into());
+            data.number(NFTA_NAT_FAMILY, nfproto(family).into());
             data.number(NFTA_NAT_REG_ADDR_MIN, address.0);
             if let Some(port) = port {
                 data.number(NFTA_NAT_REG_PROTO_MIN, port.0);
@@ -163,5 +177,12 @@ impl Expressions {
             expression.nest(NFTA_EXPR_DATA, data);
         });
         self
+    }
+}
+
+fn nfproto(family: Family) -> u8 {
+    match family {
+        Family::V4 => NFPROTO_IPV4,
+        Family::V6 => NFPROTO_IPV6,
     }
 }

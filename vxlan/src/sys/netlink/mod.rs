@@ -1,0 +1,141 @@
+//! Netlink: the request socket, multicast subscriptions and the rtnetlink client built on them.
+
+mod socket;
+mod subscription;
+
+use std::io;
+
+use netlink_packet_core::{NetlinkDeserializable, NetlinkHeader, Parseable as _};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_sys::protocols::NETLINK_ROUTE;
+use nix::errno::Errno;
+pub(crate) use socket::{BATCH, Message, Socket, TIMEOUT};
+pub(crate) use subscription::{Subscription, drain, subscribe};
+
+use crate::sys::namespace::{Namespace, NamespaceError};
+
+/// An rtnetlink request that the kernel acknowledges.
+#[derive(Clone, Debug)]
+pub(crate) struct Request {
+    pub(crate) message: RouteNetlinkMessage,
+    /// Flags such as `NLM_F_CREATE`. The socket adds `NLM_F_REQUEST` and `NLM_F_ACK`.
+    pub(crate) flags: u16,
+}
+
+/// A blocking rtnetlink client for one network namespace.
+#[derive(Debug)]
+pub(crate) struct Netlink(Socket);
+
+impl Netlink {
+    pub(crate) fn open(namespace: &Namespace) -> Result<Self, NetlinkError> {
+        namespace.run(Self::here)
+    }
+
+    /// Opens a client in the calling thread's network namespace.
+    pub(crate) fn here() -> Result<Self, NetlinkError> {
+        Socket::open(NETLINK_ROUTE).map(Self)
+    }
+
+    /// Sends one request and waits for its acknowledgement.
+    pub(crate) fn request(
+        &mut self,
+        message: RouteNetlinkMessage,
+        flags: u16,
+    ) -> Result<(), NetlinkError> {
+        self.batch(&[Request { message, flags }]).pop().expect("each request has a result")
+    }
+
+    /// Sends `requests` in order and returns one result for each. A failure does not stop the rest.
+    pub(crate) fn batch(&mut self, requests: &[Request]) -> Vec<Result<(), NetlinkError>> {
+        let execute = |chunk: &[Request]| {
+            self.0.execute(chunk.iter().map(|request| (&request.message, request.flags)))
+        };
+        requests.chunks(BATCH).flat_map(execute).collect()
+    }
+
+    /// Dumps a whole table.
+    ///
+    /// Skips entries that cannot be decoded, because they describe objects that weft did not create.
+    pub(crate) fn dump<T: NetlinkDeserializable>(
+        &mut self,
+        message: &RouteNetlinkMessage,
+    ) -> Result<Vec<T>, NetlinkError> {
+        self.0.dump(message, |entries: &mut Vec<T>, entry| entries.extend(decode(entry)))
+    }
+
+    /// Dumps the entries that match `message`, filtered by the kernel (`NETLINK_GET_STRICT_CHK`,
+    /// Linux 4.20). A filter on a link that no longer exists matches nothing.
+    pub(crate) fn dump_matching(
+        &mut self,
+        message: &RouteNetlinkMessage,
+    ) -> Result<Vec<RouteNetlinkMessage>, NetlinkError> {
+        self.0.inner.set_netlink_get_strict_chk(true)?;
+        let found = self.dump(message);
+        self.0.inner.set_netlink_get_strict_chk(false)?;
+        match found {
+            Err(error) if error.errno() == Some(Errno::ENODEV) => Ok(Vec::new()),
+            other => other,
+        }
+    }
+
+    /// Requests one object.
+    pub(crate) fn get<T: NetlinkDeserializable>(
+        &mut self,
+        message: RouteNetlinkMessage,
+    ) -> Result<T, NetlinkError> {
+        self.0.get(&message, decode)
+    }
+}
+
+/// Decodes a message's payload, or logs the reason and returns `None`.
+pub(crate) fn decode<T: NetlinkDeserializable>(message: Message<'_>) -> Option<T> {
+    T::deserialize(&NetlinkHeader::parse(&message).ok()?, message.payload())
+        .inspect_err(|error| tracing::debug!(%error, "skipped an undecodable netlink message"))
+        .ok()
+}
+
+/// An error from an rtnetlink request.
+#[derive(Debug, thiserror::Error)]
+pub enum NetlinkError {
+    #[error("the kernel returned {errno}{}", text.as_ref().map(|t| format!(" ({t})")).unwrap_or_default())]
+    Refused { errno: Errno, text: Option<String> },
+    #[error("netlink request timed out after {} s", TIMEOUT.as_secs())]
+    Unanswered,
+    #[error("netlink responses overflowed the receive buffer")]
+    Overrun,
+    #[error("netlink dump was repeatedly interrupted by concurrent changes")]
+    Interrupted,
+    #[error("netlink socket I/O failed")]
+    Socket(#[from] io::Error),
+    #[error(transparent)]
+    Namespace(#[from] NamespaceError),
+    #[error("interface {name} does not exist")]
+    NoInterface { name: String },
+}
+
+impl NetlinkError {
+    pub(crate) fn errno(&self) -> Option<Errno> {
+        match self {
+            Self::Refused { errno, .. } => Some(*errno),
+            _ => None,
+        }
+    }
+}
+
+/// Treats "not found" errors as success.
+pub(crate) fn ignore_missing(result: Result<(), NetlinkError>) -> Result<(), NetlinkError> {
+    let missing = [Errno::ENOENT, Errno::ENODEV, Errno::ESRCH, Errno::EADDRNOTAVAIL].map(Some);
+    match result {
+        Err(error) if missing.contains(&error.errno()) => Ok(()),
+        Err(NetlinkError::NoInterface { .. }) => Ok(()),
+        other => other,
+    }
+}
+
+/// Treats `EEXIST` as success.
+pub(crate) fn ignore_existing(result: Result<(), NetlinkError>) -> Result<(), NetlinkError> {
+    match result {
+        Err(error) if error.errno() == Some(Errno::EEXIST) => Ok(()),
+        other => other,
+    }
+}

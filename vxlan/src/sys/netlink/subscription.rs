@@ -1,0 +1,108 @@
+//! Netlink multicast notifications.
+
+use std::{
+    future::poll_fn,
+    io,
+    task::{Poll, ready},
+};
+
+use netlink_sys::{AsyncSocket as _, TokioSocket};
+use socket2::{SockFilter, SockRef};
+use tokio::runtime::Handle;
+
+use super::{
+    NetlinkError,
+    socket::{Message, enlarge_receive_buffer, messages},
+};
+use crate::sys::{namespace::Namespace, receive_buffer::ReceiveBuffer};
+
+/// A subscription to multicast groups in one network namespace.
+pub(crate) struct Subscription(TokioSocket);
+
+impl Subscription {
+    /// Must be called inside a tokio runtime.
+    pub(crate) fn open(
+        namespace: &Namespace,
+        protocol: isize,
+        groups: &[u32],
+    ) -> Result<Self, NetlinkError> {
+        let runtime = Handle::current();
+        namespace.run(|| {
+            let _context = runtime.enter();
+            let mut socket = TokioSocket::new(protocol)?;
+            subscribe(socket.socket_mut(), groups)?;
+            enlarge_receive_buffer(socket.socket_ref(), protocol);
+            Ok(Self(socket))
+        })
+    }
+
+    /// Drops, in the kernel, the notifications caused by the socket with this port id. Those of a
+    /// large nftables transaction would otherwise overflow the queue.
+    ///
+    /// The filter checks only the first message, because a datagram belongs to one transaction.
+    pub(crate) fn ignore_port(&self, port: u32) -> Result<(), NetlinkError> {
+        let instruction = |code: u32, jt, jf, k| SockFilter::new(code as u16, jt, jf, k);
+        let program = [
+            // Classic BPF loads `nlmsg_pid` as a big-endian word.
+            instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0, NLMSG_PID_OFFSET),
+            instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0, 1, port.to_be()),
+            instruction(libc::BPF_RET | libc::BPF_K, 0, 0, 0),
+            instruction(libc::BPF_RET | libc::BPF_K, 0, 0, u32::MAX),
+        ];
+        Ok(SockRef::from(self.0.socket_ref()).attach_filter(&program)?)
+    }
+
+    /// Waits for a notification that `classify` accepts, then empties the queue and returns the
+    /// greatest class found. Notifications that the kernel dropped count as `lost`.
+    ///
+    /// Cancel-safe: cancelling discards only notifications that `classify` rejected.
+    pub(crate) async fn next<T: Copy + Ord>(
+        &self,
+        lost: T,
+        classify: impl Fn(Message<'_>) -> Option<T>,
+    ) -> T {
+        loop {
+            let first = poll_fn(|context| {
+                let mut buffer = ReceiveBuffer::take();
+                let mut free = &mut buffer[..];
+                if ready!(self.0.poll_recv(context, &mut free)).is_err() {
+                    return Poll::Ready(Some(lost));
+                }
+                let free = free.len();
+                Poll::Ready(messages(&buffer[..buffer.len() - free]).filter_map(&classify).max())
+            });
+            if let Some(class) = first.await.max(drain(self.0.socket_ref(), lost, &classify)) {
+                return class;
+            }
+        }
+    }
+}
+
+/// Binds `socket` and joins the multicast `groups`.
+pub(crate) fn subscribe(socket: &mut netlink_sys::Socket, groups: &[u32]) -> io::Result<()> {
+    socket.bind_auto()?;
+    groups.iter().try_for_each(|group| socket.add_membership(*group))
+}
+
+/// Empties the queue without blocking. See [`Subscription::next`] for the arguments.
+pub(crate) fn drain<T: Copy + Ord>(
+    socket: &netlink_sys::Socket,
+    lost: T,
+    classify: impl Fn(Message<'_>) -> Option<T>,
+) -> Option<T> {
+    let (mut found, mut buffer) = (None, ReceiveBuffer::take());
+    loop {
+        match socket.recv(&mut &mut buffer[..], libc::MSG_DONTWAIT) {
+            Ok(length) => {
+                found = messages(&buffer[..length]).filter_map(&classify).max().max(found)
+            }
+            Err(error) => match error.raw_os_error() {
+                Some(libc::EAGAIN) => return found,
+                Some(libc::ENOBUFS) => found = found.max(Some(lost)),
+                _ => return found.max(Some(lost)),
+            },
+        }
+    }
+}
+
+const NLMSG_PID_OFFSET: u32 = std::mem::offset_of!(libc::nlmsghdr, nlmsg_pid) as u32;

@@ -33,7 +33,7 @@ mod tables;
 
 pub use compat::*;
 pub use host::{
-    preflight::{Missing, probe},
+    preflight::probe,
     published::HostPorts,
     underlay::{Underlay, UnderlayChanges, UnderlayError, advertise_address, successor},
 };
@@ -51,7 +51,7 @@ pub use sys::{
     netlink::NetlinkError,
     nft::{NetfilterError, load as load_rules},
     process::Process,
-    reconcile::KernelError,
+    reconcile::{KernelError, Missing},
     route::add_route,
 };
 use weft_desired::EXPOSED_PREFIX;

@@ -31,9 +31,13 @@ use self::{
     counters::FrontendCounters,
     tc::Block,
 };
-use crate::sys::{
-    netlink::{Netlink, NetlinkError},
-    nft::{NetfilterError, Nft},
+use crate::{
+    sandbox::dns_redirect,
+    services::SERVICES_TABLE,
+    sys::{
+        netlink::{Netlink, NetlinkError},
+        nft::{NetfilterError, Nft},
+    },
 };
 
 /// The flow cache of one network's namespace.
@@ -148,7 +152,8 @@ impl FlowCache {
 
         let transactions = nft.foreign_transactions()?;
         if self.foreign.as_ref().is_none_or(|(seen, _)| *seen != transactions) {
-            self.foreign = Some((transactions, nft.table_with_foreign_rules()?));
+            let own = ["weft", dns_redirect::HELD.name, SERVICES_TABLE];
+            self.foreign = Some((transactions, nft.table_with_foreign_rules(&own)?));
         }
         if let Some((_, Some(table))) = &self.foreign {
             return Err(DisabledReason::ForeignRules { table: table.clone() });

@@ -1,23 +1,18 @@
 //! Checks for required kernel and system features by trying them in a temporary namespace.
 
-use std::{fmt, net::Ipv4Addr, thread};
+use std::{net::Ipv4Addr, thread};
 
 use netlink_packet_route::link::InfoVxlan;
 use nix::sched::{CloneFlags, unshare};
 use weft_model::Chain;
 
-use crate::sys::{link, namespace::Namespace, netlink::Netlink, nft, reconcile::KernelError};
-
-/// A feature that the data plane requires and the host lacks.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Missing {
-    /// The name of the feature, such as `VXLAN devices`.
-    pub feature: &'static str,
-    /// Instructions for enabling the feature.
-    pub remedy: &'static str,
-    /// The error from trying to use the feature.
-    pub reason: String,
-}
+use crate::sys::{
+    link,
+    namespace::Namespace,
+    netlink::Netlink,
+    nft,
+    reconcile::{KernelError, Missing},
+};
 
 /// Tests every feature that the data plane requires, in a temporary namespace, and returns the
 /// missing ones. Blocks for about 50 ms.
@@ -104,9 +99,3 @@ const RULES: [(&str, &str, &str); 5] = [
          ct state established accept\n ct status dnat accept\n }\n}\n",
     ),
 ];
-
-impl fmt::Display for Missing {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} not available ({}): {}", self.feature, self.reason, self.remedy)
-    }
-}

@@ -1,8 +1,12 @@
-use std::{fmt::Display, io};
+use std::{
+    fmt::{self, Display},
+    io,
+};
 
+use weft_desired::Table;
 use weft_seal::TapError;
 
-use crate::{Missing, NamespaceError, NetlinkError, Table, sys::nft::NetfilterError};
+use crate::sys::{namespace::NamespaceError, netlink::NetlinkError, nft::NetfilterError};
 
 /// A kernel table in one namespace that a reconciler can read and update.
 ///
@@ -103,4 +107,21 @@ pub enum KernelError {
     Announce { source: io::Error },
     #[error("nft rejected the rules: {message}")]
     NftRefused { message: String },
+}
+
+/// A feature that the data plane requires and the host lacks.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Missing {
+    /// The name of the feature, such as `VXLAN devices`.
+    pub feature: &'static str,
+    /// Instructions for enabling the feature.
+    pub remedy: &'static str,
+    /// The error from trying to use the feature.
+    pub reason: String,
+}
+
+impl Display for Missing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} not available ({}): {}", self.feature, self.reason, self.remedy)
+    }
 }

@@ -10,12 +10,10 @@ use netlink_packet_route::{
 };
 use rtnetlink::RouteMessageBuilder;
 
-use crate::{
-    Namespace,
-    sys::{
-        link::family,
-        netlink::{Netlink, NetlinkError, ignore_existing, ignore_missing},
-    },
+use crate::sys::{
+    link::family,
+    namespace::Namespace,
+    netlink::{Netlink, NetlinkError, ignore_existing, ignore_missing},
 };
 
 /// Adds a route in `sandbox` to `destination` via `gateway` on `ifname`. Among routes to the same

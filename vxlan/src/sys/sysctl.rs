@@ -3,12 +3,11 @@ use std::{
     fmt, fs, io,
 };
 
-use crate::{
-    Table,
-    sys::{
-        namespace::Namespace,
-        reconcile::{KernelError, KernelTable},
-    },
+use weft_desired::Table;
+
+use crate::sys::{
+    namespace::Namespace,
+    reconcile::{KernelError, KernelTable},
 };
 
 /// The sysctl values of one namespace, by path under `/proc/sys`.

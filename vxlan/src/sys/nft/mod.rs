@@ -29,10 +29,7 @@ pub(crate) use tables::{ActualRules, KernelRules, RulesCache, keys, plan};
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::uapi::*;
-use crate::{
-    services::SERVICES_TABLE,
-    sys::{namespace::Namespace, netlink::Message, reconcile::KernelError},
-};
+use crate::sys::{namespace::Namespace, netlink::Message, reconcile::KernelError};
 
 /// An nftables table, identified by family and name.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -192,13 +189,15 @@ impl Nft {
         Ok(rules.collect())
     }
 
-    /// Returns the name of a table that has rules and is not managed by weft, if there is one.
-    pub(crate) fn table_with_foreign_rules(&mut self) -> Result<Option<String>, NetfilterError> {
+    /// Returns the name of a table that has rules and is not named in `own`, if there is one.
+    pub(crate) fn table_with_foreign_rules(
+        &mut self,
+        own: &[&str],
+    ) -> Result<Option<String>, NetfilterError> {
         let responses = self.socket.dump(&request(NFT_MSG_GETRULE, None, Writer::default()))?;
         let mut tables =
             responses.iter().filter_map(|rule| attribute(&rule.body, NFTA_RULE_TABLE).map(text));
-        Ok(tables
-            .find(|table| !["weft", "weft_dns_pause", SERVICES_TABLE].contains(&table.as_str())))
+        Ok(tables.find(|table| !own.contains(&table.as_str())))
     }
 
     /// Reads the named sets and maps of `table`, with their flags.

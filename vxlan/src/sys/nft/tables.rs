@@ -6,15 +6,14 @@ use std::{
     fmt,
 };
 
+use weft_desired::Table as Reconciled;
+
 use super::{
     ChainLabels, Elements, Nft, Ruleset, SetId, Table, Value, change_elements, elements_of, nested,
     ruleset::{bytes, removal},
     uapi::*,
 };
-use crate::{
-    Table as Reconciled,
-    sys::reconcile::{KernelError, KernelTable},
-};
+use crate::sys::reconcile::{KernelError, KernelTable};
 
 /// The table contents after the last pass. Valid while the stored count of other programs'
 /// transactions is unchanged.

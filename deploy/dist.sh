@@ -10,12 +10,11 @@ dir=$(cd "$dir" && pwd)
 target=$(rustc -vV | sed -n 's/^host: //p')
 machine=${target%%-*}
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$root/Cargo.toml" | head -n 1)
-commit=$(git -C "$root" describe --always --dirty --abbrev=9 --exclude '*')
 export SOURCE_DATE_EPOCH="${SOURCE_DATE_EPOCH:-$(git -C "$root" log -1 --format=%ct)}"
 
 # With the C library in it, it runs wherever the kernel does.
 program() { # TARGET
-  WEFT_VERSION="$version ($commit)" RUSTFLAGS='-C target-feature=+crt-static' \
+  RUSTFLAGS='-C target-feature=+crt-static' \
     cargo build --manifest-path "$root/Cargo.toml" --locked --profile dist --target "$1" -p weft-agent
   cp "$root/target/$1/dist/weft" "$dir/weft-linux-${1%%-*}"
 }

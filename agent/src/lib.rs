@@ -19,10 +19,12 @@ pub mod host;
 pub mod membership;
 pub mod observe;
 pub mod server;
+mod version;
 
 pub use compat::root::*;
+pub use version::{set_commit, version};
 
-/// The version of this binary. Builds that set `WEFT_VERSION` include the commit.
+/// The release version, or `WEFT_VERSION` at build time. [`version()`] adds the commit.
 pub const VERSION: &str = match option_env!("WEFT_VERSION") {
     Some(version) => version,
     None => env!("CARGO_PKG_VERSION"),

@@ -7,6 +7,7 @@ use weft_agent::{
 };
 
 fn main() -> ExitCode {
+    weft_agent::set_commit(weft_commit::commit!());
     match Role::of(std::env::args_os().next().as_deref()) {
         Role::Weft => Cli::parse().execute(),
         Role::Cni => cni::run(),

@@ -84,7 +84,7 @@ impl Install {
         if layout.root.is_none() {
             systemctl(&["daemon-reload"])?;
             systemctl(&["try-restart", "weft.service"])?;
-            writeln!(out, "Installed weft {} at {}.", crate::VERSION, binary.display())?;
+            writeln!(out, "Installed weft {} at {}.", crate::version(), binary.display())?;
             writeln!(
                 out,
                 "Next, run `weft up` to create a cluster, or `weft up --token-file -` to join one."

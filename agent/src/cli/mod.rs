@@ -65,7 +65,6 @@ use weft_model::Chain;
 
 use self::output::{Format, Output};
 use crate::{
-    VERSION,
     api::client::{self, Client, ClientError},
     config,
     membership::stale_state::StaleState,
@@ -76,7 +75,7 @@ use crate::{
 /// weft runs one agent per host and needs no manager node or database. Run `weft up` on each host
 /// to form a cluster, then create networks and attach containers to them.
 #[derive(Debug, Parser)]
-#[command(name = "weft", version = VERSION, max_term_width = 100, help_template = help::template())]
+#[command(name = "weft", version = crate::version(), max_term_width = 100, help_template = help::template())]
 #[command(after_help = "Examples:
   h1# weft up
   h2# ssh h1 weft token create | weft up --token-file -

@@ -95,7 +95,7 @@ impl Watcher {
                 name: self.name.clone(),
                 vtep,
                 address: self.address,
-                version: crate::VERSION.into(),
+                version: crate::version().into(),
                 state: NodeState::Up,
                 underlay_mtu: mtu,
                 interface_mtu: Some(mtu),

@@ -75,7 +75,7 @@ impl Sources {
         let reading = self.read(scrape_state).await;
         reading.totals.lock().unwrap_or_else(PoisonError::into_inner).begin();
         let mut registry = Registry::with_prefix("weft");
-        let build = Info::new([("version", crate::VERSION)]);
+        let build = Info::new([("version", crate::version())]);
         registry.register("build", "Version of the weft agent", build);
         registry.register_collector(Box::new(reading));
         registry

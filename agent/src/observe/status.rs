@@ -253,7 +253,7 @@ impl Report {
         let encryption = self.encryption();
         let findings = self.findings(&encryption);
         Status {
-            version: crate::VERSION.into(),
+            version: crate::version().into(),
             clock: rfc3339(OffsetDateTime::now_utc()),
             cluster: self.carrier.identity().cluster(),
             node: nodes

@@ -111,6 +111,9 @@ fuzz-coverage: ## Fuzz the encrypted path with cargo-fuzz (needs nightly Rust); 
 		$(CARGO) fuzz run --fuzz-dir . $$target -- -max_total_time=$(or $(FUZZ_SECONDS),60) -max_len=70000 || exit 1; \
 	done
 
+docker-plugin: release ## Write the Docker swarm plugin to target/docker-plugin
+	deploy/docker-plugin.sh target/release/weft target/docker-plugin
+
 install: release ## Install the binary, systemd unit and configuration on this host
 	target/release/weft install
 
@@ -146,4 +149,4 @@ clean: ## Remove leftover labs and all build output
 sweep: ## Remove leftover labs
 	@if [ -x $(TESTBED) ]; then $(TESTBED) sweep; else echo "nothing to remove: the testbed is not built"; fi
 
-.PHONY: help build release demo test test-clients test-engines-next test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-check bench-converge bench-dns bench-docker bench-ingress bench-plain bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps web-deps name-deps clean sweep
+.PHONY: docker-plugin help build release demo test test-clients test-engines-next test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-check bench-converge bench-dns bench-docker bench-ingress bench-plain bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps web-deps name-deps clean sweep

@@ -5,7 +5,8 @@ set -eu
 
 usage() {
   cat <<'END'
-Usage: install.sh [--up] [--sha256 SUM] FROM
+Usage: install.sh [--up] [--sha256 SUM] [--prefix DIR] FROM
+       install.sh --uninstall [--purge] [--prefix DIR]
 
 FROM is a program `weft`, or a package of it (.deb, .rpm), as
   FILE              a path on this host
@@ -14,27 +15,72 @@ FROM is a program `weft`, or a package of it (.deb, .rpm), as
 
   --up              then make a cluster here and start the agent, as `weft up` does
   --sha256 SUM      refuse what has another digest (sha256sum prints it)
+  --binary FILE     the same as giving FILE as FROM
+  --prefix DIR      install the binary as DIR/bin/weft (default /usr/local; not for packages)
+  --uninstall       remove an installed binary and its files; networks and state stay
+  --purge           with --uninstall, also delete this host's networks, identity and configuration
+
+In a source checkout, omit FROM to build the binary with cargo.
 
 Again with a newer one upgrades; containers go on meanwhile.
 END
 }
 
-sum= up=
+sum='' up='' from='' prefix=/usr/local uninstall='' purge=''
 while [ $# -gt 0 ]; do
   case $1 in
     --sha256) sum=${2:?--sha256 needs a digest}; shift ;;
     --up) up=yes ;;
+    --binary) from=${2:?--binary needs a file}; shift ;;
+    --prefix) prefix=${2:?--prefix needs a directory}; shift ;;
+    --uninstall) uninstall=yes ;;
+    --purge) purge=yes ;;
     -h | --help) usage; exit 0 ;;
     -*) echo "install.sh: $1 is no option" >&2; usage >&2; exit 2 ;;
     *) break ;;
   esac
   shift
 done
-[ $# -eq 1 ] || { usage >&2; exit 2; }
-from=$1
+checkout=$(dirname "$0")/..
+if [ $# -eq 1 ] && [ -z "$from$uninstall" ]; then
+  from=$1
+elif [ $# -gt 0 ] || { [ -z "$from$uninstall" ] && [ ! -f "$checkout/deploy/weft.service" ]; }; then
+  usage >&2
+  exit 2
+fi
 if [ "$(id -u)" -ne 0 ]; then
   echo "install.sh: run this as root" >&2
   exit 1
+fi
+
+if [ -n "$uninstall" ]; then
+  if "$prefix/bin/weft" uninstall --help >/dev/null 2>&1; then
+    exec "$prefix/bin/weft" uninstall --prefix "$prefix" ${purge:+--purge}
+  fi
+  # The binary is already gone, or it is release 403a2cd, which has no `weft uninstall`.
+  if [ -e /usr/bin/weft ] && [ "$prefix" != /usr ]; then
+    echo "install.sh: weft is installed as a package: remove it with the package manager" >&2
+    exit 1
+  fi
+  unit=/etc/systemd/system/weft.service
+  if [ -d /run/systemd/system ] && [ -e "$unit" ]; then systemctl disable --now weft.service; fi
+  rm -f "$unit" /etc/systemd/network/80-weft.link /etc/systemd/network/80-weft.network \
+    /etc/NetworkManager/conf.d/80-weft.conf /usr/share/bash-completion/completions/weft \
+    "$prefix/bin/weft" /opt/cni/bin/weft-cni "$prefix/lib/netavark/weft" \
+    "$prefix/lib/netavark/weft-netavark"
+  if [ -d /run/systemd/system ]; then systemctl daemon-reload; fi
+  if [ -n "$purge" ]; then
+    for name in $(ip netns list | awk '/^weft-/ {print $1}'); do ip netns delete "$name"; done
+    nft delete table inet weft 2>/dev/null || true
+    rm -rf /var/lib/weft /run/weft /etc/weft
+  fi
+  echo "removed weft${purge:+, with its networks and state}"
+  exit 0
+fi
+
+if [ -z "$from" ]; then
+  (cd "$checkout" && cargo build --release --locked -p weft-agent)
+  from=$checkout/target/release/weft
 fi
 
 # Not in /tmp, which may be mounted so that nothing runs from there.
@@ -66,6 +112,6 @@ case $file in
     apt-get -q -y install "$file"
     ;;
   *.rpm) if command -v dnf >/dev/null; then dnf -y install "$file"; else rpm -U "$file"; fi ;;
-  *) chmod 755 "$file"; "$file" install ;;
+  *) chmod 755 "$file"; "$file" install --prefix "$prefix" ;;
 esac
-[ -z "$up" ] || PATH=/usr/local/bin:/usr/bin:$PATH weft up
+[ -z "$up" ] || PATH=$prefix/bin:/usr/bin:$PATH weft up

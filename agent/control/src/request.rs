@@ -214,6 +214,9 @@ pub struct SpaceStatus {
     pub free: u64,
     pub leased: u64,
     pub quarantined: u64,
+    /// Deprecated name of `quarantined`.
+    #[serde(default)]
+    pub resting: u64,
 }
 
 /// Request body of `POST /v1/endpoints`.

@@ -221,8 +221,9 @@ impl Reading {
         });
         let rows: Vec<_> = host
             .chain(networks)
-            .map(|(network, table, status)| {
-                ([network, ("table", table.as_str().to_owned())], status)
+            .flat_map(|(network, table, status)| {
+                let names = [table.as_str()].into_iter().chain(deprecated_name(table));
+                names.map(move |name| ([network.clone(), ("table", name.to_owned())], status))
             })
             .collect();
         let each = |read: fn(&weft_vxlan::TableStatus) -> u64| {
@@ -398,6 +399,15 @@ impl Reading {
     /// Returns the `network` label of a network, or `None` if the network has been removed.
     fn network(&self, id: NetworkId) -> Option<(&'static str, String)> {
         Some(("network", self.names.get(&id)?.clone()))
+    }
+}
+
+/// Returns the `table` label value of release 403a2cd, which is exported beside the current one.
+fn deprecated_name(table: weft_vxlan::Table) -> Option<&'static str> {
+    match table {
+        weft_vxlan::Table::Ingress => Some("transit"),
+        weft_vxlan::Table::Firewall => Some("docker"),
+        _ => None,
     }
 }
 

@@ -180,6 +180,7 @@ impl AddressSpaces {
                     free: usage.free as u64,
                     leased: usage.leased as u64,
                     quarantined: usage.quarantined as u64,
+                    resting: usage.quarantined as u64,
                 }
             };
             families.map(row).collect()

@@ -33,6 +33,7 @@ pub(super) struct DesiredNetwork {
     pub(super) multicast: bool,
     /// Whether the agent created this Docker network to mirror a network that every host's Docker
     /// must have.
+    #[serde(alias = "wished")]
     pub(super) synced: bool,
     /// Whether the weft network is kept after every container engine has removed it.
     pub(super) keep: bool,
@@ -80,7 +81,7 @@ impl DesiredNetwork {
                 "weft.network" => wanted.name = Some(network_name(value)?),
                 "weft.gateway" => wanted.gateway = switch(key, value)?,
                 "weft.multicast" => wanted.multicast = switch(key, value)?,
-                "weft.synced" => wanted.synced = switch(key, value)?,
+                "weft.synced" | "weft.wished" => wanted.synced = switch(key, value)?,
                 "weft.keep" => wanted.keep = switch(key, value)?,
                 BANDWIDTH_LABEL => {
                     let bandwidth = value.parse().map_err(|error| {

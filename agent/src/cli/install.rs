@@ -81,6 +81,15 @@ impl Install {
         if !configuration.exists() {
             layout.write(Path::new(CONFIGURATION), SAMPLE.as_bytes(), 0o644)?;
         }
+        let state_dir = layout.under_root(Path::new(crate::config::DEFAULT_STATE_DIR));
+        if state_dir.join("book.json").exists() && !state_dir.join("state.json").exists() {
+            writeln!(
+                out,
+                "Warning: the agent will migrate {} to a format that the previous release cannot \
+                 read. See docs/guides/upgrades.md for how to roll back.",
+                state_dir.display()
+            )?;
+        }
         if layout.root.is_none() {
             systemctl(&["daemon-reload"])?;
             systemctl(&["try-restart", "weft.service"])?;

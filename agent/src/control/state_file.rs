@@ -2,7 +2,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use weft_control::state::LocalState;
-use weft_gossip::identity::{FileError, read, write_atomic};
+use weft_gossip::identity::{FileError, create_directory, read, write_atomic};
 
 const VERSION: u32 = 1;
 /// A marker file whose presence shows that the node's identity has been used with a state file.
@@ -48,6 +48,7 @@ impl StateFile {
             mark(marker)?;
             return Ok((file, state));
         };
+        save_for_rollback(state_dir)?;
         file.write(&state)?;
         mark(marker)?;
         let moved = format!("{{\"version\":{},\"moved_to\":\"state.json\"}}", VERSION + 1);
@@ -67,6 +68,28 @@ impl StateFile {
         write_atomic(&self.path, &bytes)
             .map_err(|source| StateFileError::Unwritable { path: self.path.clone(), source })
     }
+}
+
+/// Copies the files that release 403a2cd cannot read after the migration to `rollback/`.
+fn save_for_rollback(state_dir: &Path) -> Result<(), StateFileError> {
+    let copies = state_dir.join("rollback");
+    create_directory(&copies)
+        .map_err(|source| StateFileError::Unwritable { path: copies.clone(), source })?;
+    for name in ["book.json", "docker.json"] {
+        let (path, copy) = (state_dir.join(name), copies.join(name));
+        let bytes = read(&path).map_err(|source| StateFileError::Unreadable { path, source })?;
+        if let Some(bytes) = bytes {
+            write_atomic(&copy, &bytes)
+                .map_err(|source| StateFileError::Unwritable { path: copy, source })?;
+        }
+    }
+    tracing::warn!(
+        state_dir = %state_dir.display(),
+        "migrating the state to a format that the previous release cannot read; to roll back before \
+         any container, network or service changes on this host, stop the agent and run `mv \
+         rollback/* . && rm state.json` in the state directory (see docs/guides/upgrades.md)"
+    );
+    Ok(())
 }
 
 fn mark(path: PathBuf) -> Result<(), StateFileError> {

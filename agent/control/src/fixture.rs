@@ -53,6 +53,7 @@ impl Builder {
             interface_mtu: None,
             metrics: None,
             draining: false,
+            capabilities: weft_model::Capabilities::all(),
         };
         let member = Member {
             id: node_id(n),

@@ -14,6 +14,7 @@
 //! 4. The controller returns [`Effect`]s. The agent executes them and reports the results and the
 //!    data plane status as new events.
 
+pub mod capabilities;
 pub mod cluster;
 mod compat;
 mod controller;

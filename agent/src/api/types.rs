@@ -174,6 +174,9 @@ pub struct NodeStatus {
     pub address: SocketAddr,
     pub vtep: VtepAddr,
     pub version: String,
+    /// The capabilities of the node's agent that the responding agent recognises.
+    #[serde(default)]
+    pub capabilities: Vec<String>,
     pub underlay_mtu: u16,
     pub endpoints: usize,
     #[serde(default, skip_serializing_if = "Option::is_none")]

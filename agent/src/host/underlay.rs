@@ -110,6 +110,7 @@ impl Watcher {
                 metrics: self.metrics,
                 // The core sets the draining flag.
                 draining: false,
+                capabilities: weft_model::Capabilities::all(),
             },
             resolvers,
         })

@@ -12,13 +12,16 @@ use ::time::OffsetDateTime;
 use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD as BASE64};
 use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
-use weft_control::refusal::{Refusal, RefusalKind};
+use weft_control::{
+    capabilities,
+    refusal::{Refusal, RefusalKind},
+};
 use weft_gossip::{
     Appointment, Decision, Gossip, Statement, Statements,
     identity::{Authority, Certificate, IdentityError, read, write_atomic},
     quic::{Dismissed, QuicCarrier, is_by_present_authority},
 };
-use weft_model::{Chain, Label, NodeId};
+use weft_model::{Capability, Chain, Label, NodeId};
 
 use crate::{
     api::types::{AuthorityStatus, IssuerRequest, IssuerStatus},
@@ -194,6 +197,7 @@ impl Decisions {
                  cluster CA key, or on a node listed by `weft issuer ls`",
             )
         })?;
+        capabilities::require_for_removal(&self.snapshots.borrow().cluster, node)?;
         if self.known().issuers().contains_key(&node) {
             if !issuer.authority.is_root() {
                 return Err(conflict(format!(
@@ -217,6 +221,7 @@ impl Decisions {
         if known.issuers().contains_key(&node) {
             return Ok(());
         }
+        capabilities::require(&self.snapshots.borrow().cluster, [Capability::Membership])?;
         if known.dismissed().contains_key(&node) {
             return Err(conflict(format!(
                 "{name} was removed as an issuer and cannot become one again; choose another node"
@@ -260,6 +265,7 @@ impl Decisions {
                  to list the nodes that still use the old CA",
             ));
         }
+        capabilities::require(&self.snapshots.borrow().cluster, [Capability::Membership])?;
         let next = present.successor(OffsetDateTime::now_utc());
         identity
             .keep_successor(&next)

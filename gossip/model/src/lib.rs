@@ -7,6 +7,7 @@
 //! so data from the network or from disk cannot bypass it. The serde representations are wire and
 //! storage formats and must stay compatible between releases.
 
+mod capability;
 mod endpoint;
 mod error_chain;
 mod id;
@@ -26,6 +27,7 @@ mod view;
 mod vni;
 mod vtep;
 
+pub use capability::{Capabilities, Capability};
 pub use endpoint::{AddressGrant, Endpoint, InvalidEndpoint, SandboxId, floating_addresses};
 pub use error_chain::Chain;
 pub use id::{ClusterId, EndpointId, InvalidId, NetworkId, NodeId};

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Label, VtepAddr};
+use crate::{Capabilities, Label, VtepAddr};
 
 /// The record that a node publishes about itself.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -43,6 +43,9 @@ pub struct Node {
     /// service connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub draining: bool,
+    /// The advertised capabilities, empty before version 0.2.0. Query them with [`Self::supports`].
+    #[serde(default, skip_serializing_if = "Capabilities::is_empty")]
+    pub capabilities: Capabilities,
 }
 
 /// The parameters that a node advertises to its peers for encrypted networks.

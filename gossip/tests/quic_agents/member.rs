@@ -49,6 +49,7 @@ impl Member {
             interface_mtu: None,
             metrics: None,
             draining: false,
+            capabilities: weft_model::Capabilities::default(),
         };
         config.records = vec![(Key::Node, Record::Node(node))];
         let cancel = CancellationToken::new();

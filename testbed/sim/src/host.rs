@@ -556,5 +556,6 @@ fn node_record(index: usize) -> Node {
         interface_mtu: Some(1500),
         metrics: None,
         draining: false,
+        capabilities: weft_model::Capabilities::all(),
     }
 }

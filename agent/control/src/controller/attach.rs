@@ -11,6 +11,7 @@ use super::{
     Controller, GRANT_DEADLINE, NETWORK_TIMEOUT, macvlan, pending::WaitReason, port_scan::PortScan,
 };
 use crate::{
+    capabilities,
     definition::DEFAULT_BRIDGE,
     projection::uplink_capacity,
     refusal::{Refusal, RefusalKind},
@@ -148,6 +149,10 @@ impl Controller {
         sandbox: &SandboxId,
     ) -> Result<(), WaitReason> {
         macvlan::check(network, request)?;
+        let service = request.service()?;
+        let names = (&request.name, service.as_ref());
+        let needed = capabilities::of_endpoint(network, names, &request.aliases, &request.labels);
+        capabilities::require(&self.cache.cluster, needed)?;
         for ip in &request.addresses {
             if network.pool_of(*ip).is_none() {
                 let subnets: Vec<_> = network.pools.iter().map(|p| p.subnet.to_string()).collect();

@@ -2,10 +2,11 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use weft_model::{Liveness, Macvlan, Member, Network, NetworkId, NetworkRecord};
+use weft_model::{Capability, Liveness, Macvlan, Member, Network, NetworkId, NetworkRecord};
 
 use super::Controller;
 use crate::{
+    capabilities,
     definition::{self, DEFAULT_BRIDGE, define_default_bridge},
     event::KernelWork,
     refusal::{Refusal, RefusalKind},
@@ -48,7 +49,9 @@ impl Controller {
     fn define(&mut self, request: &CreateNetwork) -> Result<Network, Refusal> {
         let fresh = self.fresh_network_id();
         let (me, cluster) = (self.config.host.me, &self.cache.cluster);
-        definition::define(request, fresh, me, cluster, self.now.unix)
+        let network = definition::define(request, fresh, me, cluster, self.now.unix)?;
+        capabilities::require(cluster, capabilities::of_network(&network))?;
+        Ok(network)
     }
 
     /// Creates the predefined host-local `bridge` network.
@@ -117,6 +120,10 @@ impl Controller {
         let Some(network) = cluster.network(id).filter(|network| network.options.transient) else {
             return;
         };
+        // An older node would keep the network, and then disable the next one with the same name.
+        if capabilities::require(cluster, [Capability::TransientNetworks]).is_err() {
+            return;
+        }
         let is_reserved = self.spaces.of(id).is_some_and(|space| space.leases().next().is_some());
         let is_declared = cluster.services(id).any(|service| service.definition().is_some())
             || cluster.policies(id).next().is_some();

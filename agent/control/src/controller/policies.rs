@@ -9,6 +9,7 @@ use super::{
     replication::{next_revision, replicated_policies},
 };
 use crate::{
+    capabilities,
     limits::{label_bytes, refuse_bulk},
     refusal::Refusal,
 };
@@ -23,6 +24,7 @@ impl Controller {
     /// policy again creates no duplicate.
     pub(super) fn add_policy(&mut self, network: &str, policy: Policy) -> Result<Label, Refusal> {
         let network = self.policy_network(network)?;
+        capabilities::require(&self.cache.cluster, capabilities::of_policy(&network))?;
         for (field, selector) in [("from", &policy.from), ("to", &policy.to)] {
             refuse_bulk(field, label_bytes(&selector.labels))?;
         }

@@ -16,6 +16,7 @@ use super::{
     replication::{next_revision, replicated},
 };
 use crate::{
+    capabilities,
     cluster::{Cluster, ServiceView},
     projection::{carried, host_ports, overlap},
     refusal::{Refusal, RefusalKind},
@@ -43,6 +44,7 @@ impl Controller {
             return Ok(key);
         };
         check(&service, &vip, &network)?;
+        capabilities::require(&self.cache.cluster, capabilities::of_service(&network, &service))?;
         let before = current.as_ref().map_or(&[][..], |current| &current.published);
         self.check_ports_of(&service, before, scan)?;
         self.allocate_vips(id, &vip, &network, &mut service)?;

@@ -83,6 +83,7 @@ findings! {
     AgentUnreachable = "agent-unreachable", Error;
     NodeMtu = "node-mtu", Warning;
     NodeNewer = "node-newer", Warning;
+    NodeOutdated = "node-outdated", Error;
     NodeOverBudget = "node-over-budget", Warning;
     // Findings about networks.
     NetworkDisabled = "network-disabled", Error;

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use time::OffsetDateTime;
 use weft_control::{
-    Snapshot,
+    Snapshot, capabilities,
     cluster::Cluster,
     projection::{MIN_UNDERLAY_MTU, gateway_ips},
     state::Orphan,
@@ -39,6 +39,7 @@ impl Report {
         all.extend(disk(&snapshot));
         all.extend(certificate(self.certificate_expires(), now));
         all.extend(members(cluster, *me));
+        all.extend(outdated(cluster, self.gossip.statements().borrow().iter().next().is_some()));
         let has_session = |node| self.carrier.session(node).is_some();
         all.extend(agents(cluster, *me, has_session, &failures, now));
         all.extend(self.removal(*me, &failures));
@@ -496,6 +497,26 @@ fn kernel(tables: &[TableStatus]) -> Vec<Found> {
         ))
     });
     failed.collect()
+}
+
+/// Reports nodes that lack a capability which the cluster already uses.
+fn outdated(cluster: &Cluster, has_statements: bool) -> Vec<Found> {
+    let nodes = capabilities::outdated(cluster, has_statements).into_iter();
+    let findings = nodes.map(|(node, missing)| {
+        let features: Vec<_> = missing.iter().map(|capability| capability.description()).collect();
+        found(
+            FindingId::NodeOutdated,
+            format!("node {}", node.name),
+            format!(
+                "node {} (version {}) ignores features that the cluster uses: {}",
+                node.name,
+                node.version,
+                features.join("; ")
+            ),
+            format!("upgrade weft on {}", node.name),
+        )
+    });
+    findings.collect()
 }
 
 #[cfg(test)]

@@ -460,6 +460,7 @@ pub(crate) fn node_record(n: u16) -> Record {
         interface_mtu: None,
         metrics: None,
         draining: false,
+        capabilities: weft_model::Capabilities::default(),
     })
 }
 

@@ -1,0 +1,256 @@
+//! Decides which features a cluster of mixed versions can use.
+//!
+//! A request that needs a [`Capability`] is refused while any node lacks it. A node that joins or
+//! is rolled back after the feature came into use is reported by [`outdated`].
+
+use std::collections::BTreeSet;
+
+use weft_model::{
+    Capability, DnsName, Label, Labels, Liveness, Member, Network, Node, NodeId, Probe, Service,
+    floating_addresses,
+};
+
+use crate::{
+    cluster::Cluster,
+    refusal::{Refusal, RefusalKind},
+};
+
+/// Checks that every node supports all of `needed`.
+///
+/// Unreachable nodes count, because their kernels keep forwarding. Nodes that have left do not.
+///
+/// # Errors
+///
+/// A conflict that names the nodes to upgrade.
+pub fn require(
+    cluster: &Cluster,
+    needed: impl IntoIterator<Item = Capability>,
+) -> Result<(), Refusal> {
+    needed.into_iter().try_for_each(|capability| check(cluster.members(), capability))
+}
+
+/// Checks that every other live node would apply the removal of `removed`.
+///
+/// Unreachable nodes do not count. Otherwise two lost nodes would block each other's removal.
+///
+/// # Errors
+///
+/// A conflict that names the nodes to upgrade.
+pub fn require_for_removal(cluster: &Cluster, removed: NodeId) -> Result<(), Refusal> {
+    let is_affected = |member: &&Member| member.id != removed && member.liveness == Liveness::Alive;
+    check(cluster.members().filter(is_affected), Capability::Membership)
+}
+
+/// Returns each node that lacks capabilities which the cluster uses, with those capabilities.
+///
+/// `has_statements` is whether a node was ever removed, an issuer appointed or the CA replaced.
+pub fn outdated(cluster: &Cluster, has_statements: bool) -> Vec<(&Node, Vec<Capability>)> {
+    let is_old = |node: &&Node| !Capability::ALL.iter().all(|one| node.supports(*one));
+    let old: Vec<&Node> = present(cluster.members()).filter(is_old).collect();
+    // Skips the scan of all endpoints in a fully upgraded cluster.
+    if old.is_empty() {
+        return Vec::new();
+    }
+    let mut used = in_use(cluster);
+    used.extend(has_statements.then_some(Capability::Membership));
+    let missing = |node: &Node| used.iter().copied().filter(|one| !node.supports(*one)).collect();
+    let old = old.into_iter().map(|node| (node, missing(node)));
+    old.filter(|(_, missing): &(_, Vec<_>)| !missing.is_empty()).collect()
+}
+
+/// Returns the capabilities that other nodes need for a network definition.
+pub(crate) fn of_network(network: &Network) -> Vec<Capability> {
+    shared(
+        network,
+        [
+            (Capability::Policies, network.options.isolated),
+            (Capability::RelaxedNames, is_relaxed(network.name.as_str())),
+        ],
+    )
+}
+
+/// Returns the capabilities that other nodes need for a policy in `network`.
+pub(crate) fn of_policy(network: &Network) -> Vec<Capability> {
+    shared(network, [(Capability::Policies, true)])
+}
+
+/// Returns the capabilities that other nodes need for an endpoint with these names and labels.
+pub(crate) fn of_endpoint(
+    network: &Network,
+    (name, service): (&Label, Option<&Label>),
+    aliases: &[DnsName],
+    labels: &Labels,
+) -> Vec<Capability> {
+    let names = service.into_iter().chain([name]).map(Label::as_str);
+    let mut names = names.chain(aliases.iter().flat_map(DnsName::labels));
+    let forwards = labels.get("weft.forward").is_some_and(|value| value == "true");
+    shared(
+        network,
+        [
+            (Capability::Forwarding, forwards || floating_addresses(labels).next().is_some()),
+            (Capability::RelaxedNames, names.any(is_relaxed)),
+        ],
+    )
+}
+
+/// Returns the capabilities that other nodes need for a service definition.
+pub(crate) fn of_service(network: &Network, service: &Service) -> Vec<Capability> {
+    let has_check_options = service.check.as_ref().is_some_and(|check| {
+        check.slow_start > 0
+            || matches!(&check.probe, Probe::Http(http) if http.tls || !http.headers.is_empty())
+    });
+    shared(
+        network,
+        [
+            (Capability::ServiceOptions, has_check_options || service.reset_after.is_some()),
+            (Capability::RelaxedNames, is_relaxed(service.name.as_str())),
+        ],
+    )
+}
+
+/// Selects the capabilities that are needed. Other nodes never see a host-local network.
+fn shared<const N: usize>(network: &Network, needs: [(Capability, bool); N]) -> Vec<Capability> {
+    let needs = needs.into_iter().filter(|(_, needed)| *needed && !network.driver.is_local());
+    needs.map(|(capability, _)| capability).collect()
+}
+
+fn is_relaxed(label: &str) -> bool {
+    label.ends_with(['-', '_'])
+}
+
+fn in_use(cluster: &Cluster) -> BTreeSet<Capability> {
+    let mut used = BTreeSet::new();
+    if present(cluster.members()).any(|node| is_relaxed(node.name.as_str())) {
+        used.insert(Capability::RelaxedNames);
+    }
+    for network in cluster.networks() {
+        used.extend(of_network(network));
+        if cluster.policies(network.id).next().is_some() {
+            used.extend(of_policy(network));
+        }
+        for service in cluster.services(network.id).filter_map(|view| view.definition()) {
+            used.extend(of_service(network, service));
+        }
+        for endpoint in cluster.endpoints(network.id).map(|placed| placed.endpoint) {
+            let names = (&endpoint.name, endpoint.service.as_ref());
+            used.extend(of_endpoint(network, names, &endpoint.aliases, &endpoint.labels));
+        }
+    }
+    used
+}
+
+fn present<'a>(members: impl Iterator<Item = &'a Member>) -> impl Iterator<Item = &'a Node> {
+    let members = members.filter(|member| member.liveness != Liveness::Left);
+    members.filter_map(|member| member.node.as_ref())
+}
+
+fn check<'a>(
+    members: impl Iterator<Item = &'a Member>,
+    capability: Capability,
+) -> Result<(), Refusal> {
+    let lacking = present(members).filter(|node| !node.supports(capability));
+    let lacking: Vec<_> =
+        lacking.map(|node| format!("{} (version {})", node.name, node.version)).collect();
+    let nodes = match lacking.as_slice() {
+        [] => return Ok(()),
+        [node] => format!("node {node} does"),
+        nodes => format!("nodes {} do", nodes.join(", ")),
+    };
+    let message = format!(
+        "{nodes} not support {}: upgrade weft there, or run `weft node rm` for a host that is gone",
+        capability.description()
+    );
+    Err(Refusal::new(RefusalKind::Conflict, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use weft_model::{Capabilities, Driver};
+
+    use super::*;
+    use crate::fixture::{Builder, network, node_id};
+
+    #[test]
+    fn refusal_names_only_old_nodes() {
+        let cluster = with_old_node(2).node(3).build();
+        let refusal = require(&cluster, [Capability::Policies]).unwrap_err();
+        assert_eq!(refusal.kind, RefusalKind::Conflict);
+        let named = ["h1", "h2", "h3"].map(|name| refusal.message.contains(name));
+        assert_eq!(named, [false, true, false], "{refusal}");
+    }
+
+    #[test]
+    fn release_0ab3e75_allows_policies() {
+        let cluster = with_old_node(2).change_node(2, |node| node.interface_mtu = Some(1500));
+        assert_eq!(require(&cluster.build(), [Capability::Policies]), Ok(()));
+    }
+
+    #[test]
+    fn unreachable_node_blocks_until_it_leaves() {
+        let allows = |liveness| {
+            let cluster = with_old_node(2).change(2, |member| member.liveness = liveness).build();
+            require(&cluster, [Capability::Policies]).is_ok()
+        };
+        assert_eq!([Liveness::Suspect, Liveness::Left].map(allows), [false, true]);
+    }
+
+    #[test]
+    fn only_other_live_nodes_block_removal() {
+        let cluster = with_old_node(2).node(3).build();
+        assert_eq!(require_for_removal(&cluster, node_id(2)), Ok(()));
+        assert!(require_for_removal(&cluster, node_id(3)).is_err());
+        let lost = with_old_node(2).node(3).change(2, |member| member.liveness = Liveness::Suspect);
+        assert_eq!(require_for_removal(&lost.build(), node_id(3)), Ok(()));
+    }
+
+    #[test]
+    fn old_node_is_outdated_only_for_used_features() {
+        let missing = |network: &Network, has_statements| {
+            let cluster = with_old_node(2).network(1, network).build();
+            let outdated = outdated(&cluster, has_statements);
+            assert!(outdated.iter().all(|(node, _)| node.name.as_str() == "h2"));
+            outdated.into_iter().flat_map(|(_, missing)| missing).collect::<Vec<_>>()
+        };
+        let mut app = network(1, "app");
+        assert_eq!(missing(&app, false), []);
+        assert_eq!(missing(&app, true), [Capability::Membership]);
+        app.options.isolated = true;
+        assert_eq!(missing(&app, false), [Capability::Policies]);
+    }
+
+    #[test]
+    fn local_network_needs_nothing() {
+        let mut local = Network { driver: Driver::Bridge, ..network(1, "lan_") };
+        local.options.isolated = true;
+        assert_eq!([of_network(&local), of_policy(&local)], [[], []]);
+    }
+
+    #[test]
+    fn new_service_fields_need_capability() {
+        let app = network(1, "app");
+        let needs = |http, slow_start: u32, reset_after| {
+            let check = json!({"probe": {"http": http}, "interval": 1000, "timeout": 500,
+                "rise": 1, "fall": 1, "slow_start": slow_start});
+            let check = Some(serde_json::from_value(check).unwrap());
+            let bare = Service::bare("web".parse().unwrap(), app.id);
+            of_service(&app, &Service { check, reset_after, ..bare })
+        };
+        let plain = json!({"port": 80, "path": "/"});
+        assert_eq!(needs(plain.clone(), 0, None), []);
+        for needed in [
+            needs(json!({"port": 80, "path": "/", "tls": true}), 0, None),
+            needs(json!({"port": 80, "path": "/", "headers": {"host": "a"}}), 0, None),
+            needs(plain.clone(), 5000, None),
+            needs(plain, 0, Some(0)),
+        ] {
+            assert_eq!(needed, [Capability::ServiceOptions]);
+        }
+    }
+
+    /// Returns a cluster of node 1 and a node `n` that runs 403a2cd.
+    fn with_old_node(n: u8) -> Builder {
+        let cluster = Builder::default().node(1).node(n);
+        cluster.change_node(n, |node| node.capabilities = Capabilities::default())
+    }
+}

@@ -1,0 +1,153 @@
+//! Features that every node must implement before a cluster can use them.
+
+use std::{collections::BTreeSet, fmt};
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::Node;
+
+/// Declares each capability with its wire name and a description for error messages.
+macro_rules! capabilities {
+    ($($(#[$doc:meta])* $variant:ident = $name:literal, $description:literal;)*) => {
+        /// A feature that an older agent would ignore or misread.
+        #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+        #[non_exhaustive]
+        pub enum Capability {
+            $($(#[$doc])* $variant,)*
+        }
+
+        impl Capability {
+            /// Every capability of this build.
+            pub const ALL: &[Self] = &[$(Self::$variant,)*];
+
+            /// Returns the name used in node records and in the API.
+            pub fn as_str(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $name,)*
+                }
+            }
+
+            /// Returns the feature as a noun phrase for messages.
+            pub fn description(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $description,)*
+                }
+            }
+        }
+    };
+}
+
+capabilities! {
+    /// Enforces policies, including `icc=false` on overlay networks.
+    Policies = "policies", "network policies";
+    /// Applies signed statements about removed nodes, issuers and the cluster CA.
+    Membership = "membership", "node removal, issuers and CA replacement";
+    /// Reads the service fields `tls`, `headers`, `slow_start` and `reset_after`.
+    ServiceOptions = "service-options", "HTTPS checks, check headers, slow start and --reset-after";
+    /// Accepts traffic from endpoints labelled `weft.forward` or `weft.floating`.
+    Forwarding = "forwarding", "the labels weft.forward and weft.floating";
+    /// Decodes names that end in `-` or `_`.
+    RelaxedNames = "relaxed-names", "names that end in - or _";
+    /// Decodes the record that removes an unused transient network.
+    TransientNetworks = "transient-networks", "automatic removal of unused networks";
+}
+
+/// The capabilities of release 0ab3e75, which advertises none. Never extend this list.
+const IMPLIED: [Capability; 6] = [
+    Capability::Policies,
+    Capability::Membership,
+    Capability::ServiceOptions,
+    Capability::Forwarding,
+    Capability::RelaxedNames,
+    Capability::TransientNetworks,
+];
+
+impl fmt::Display for Capability {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+/// The capabilities that a node advertises. Decoding skips names added by newer releases.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct Capabilities(BTreeSet<Capability>);
+
+impl Capabilities {
+    /// Returns every capability of this build.
+    pub fn all() -> Self {
+        Capability::ALL.iter().copied().collect()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl FromIterator<Capability> for Capabilities {
+    fn from_iter<I: IntoIterator<Item = Capability>>(capabilities: I) -> Self {
+        Self(capabilities.into_iter().collect())
+    }
+}
+
+impl Serialize for Capabilities {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.0.iter().map(|capability| capability.as_str()))
+    }
+}
+
+impl<'de> Deserialize<'de> for Capabilities {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let names = BTreeSet::<String>::deserialize(deserializer)?;
+        Ok(Capability::ALL.iter().copied().filter(|known| names.contains(known.as_str())).collect())
+    }
+}
+
+impl Node {
+    /// Returns whether the node's agent implements `capability`.
+    ///
+    /// Releases 403a2cd and 0ab3e75 both report version 0.1.0 and advertise nothing. Only 0ab3e75
+    /// publishes `interface_mtu`, so that field distinguishes them.
+    pub fn supports(&self, capability: Capability) -> bool {
+        if self.capabilities.is_empty() {
+            self.interface_mtu.is_some() && IMPLIED.contains(&capability)
+        } else {
+            self.capabilities.0.contains(&capability)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn release_403a2cd_supports_nothing() {
+        assert_eq!(supported(""), []);
+    }
+
+    #[test]
+    fn release_0ab3e75_has_implied_capabilities() {
+        assert_eq!(supported(r#","interface_mtu":1500"#), IMPLIED);
+    }
+
+    #[test]
+    fn advertised_list_overrides_implied_one() {
+        let fields = r#","interface_mtu":1500,"capabilities":["policies","from-the-future"]"#;
+        assert_eq!(supported(fields), [Capability::Policies]);
+    }
+
+    #[test]
+    fn capabilities_round_trip() {
+        let text = serde_json::to_string(&Capabilities::all()).unwrap();
+        assert_eq!(supported(&format!(r#","capabilities":{text}"#)), Capability::ALL);
+    }
+
+    fn supported(extra_fields: &str) -> Vec<Capability> {
+        let record = format!(
+            r#"{{"name":"h1","vtep":"192.0.2.1","address":"192.0.2.1:6790","version":"0.1.0",
+                "state":"up","underlay_mtu":1500{extra_fields}}}"#
+        );
+        let node: Node = serde_json::from_str(&record).unwrap();
+        Capability::ALL.iter().copied().filter(|capability| node.supports(*capability)).collect()
+    }
+}

@@ -1,6 +1,7 @@
 # Builds, tests and benchmarks weft. Targets that run labs or install Debian packages need root.
 
 CARGO ?= cargo
+PREVIOUS_RELEASE ?= 0ab3e75
 TESTBED = target/debug/weft-testbed
 BENCH = target/release/weft-testbed
 SIM = target/release/weft-sim
@@ -19,6 +20,16 @@ demo: deps build ## Run a three-host demo in network namespaces; KEEP=1 leaves i
 
 test: deps engine-deps web-deps check-monitoring ## Run the unit, simulation, kernel and end-to-end tests
 	RUST_BACKTRACE=0 testbed/run-tests
+	testbed/rust-api
+
+test-upgrade: deps build ## Upgrade three hosts from the previous release and roll them back, under traffic
+	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && WEFT_PREVIOUS=$$previous \
+	$(CARGO) test --workspace --test compat rolling_upgrade -- --ignored
+
+record-release: export WEFT_RECORD_RELEASE = $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+record-release: deps build ## Add this version's surface and state to the compatibility snapshots
+	$(CARGO) test --workspace --test compat _kept
+	testbed/rust-api
 
 test-engines-next: deps engine-deps build ## Test with Debian 13's Docker and Podman (downloads 700 MB once)
 	testbed/engines-tree target/engines/trixie
@@ -149,4 +160,4 @@ clean: ## Remove leftover labs and all build output
 sweep: ## Remove leftover labs
 	@if [ -x $(TESTBED) ]; then $(TESTBED) sweep; else echo "nothing to remove: the testbed is not built"; fi
 
-.PHONY: docker-plugin help build release demo test test-clients test-engines-next test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-check bench-converge bench-dns bench-docker bench-ingress bench-plain bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps web-deps name-deps clean sweep
+.PHONY: test-upgrade record-release docker-plugin help build release demo test test-clients test-engines-next test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-check bench-converge bench-dns bench-docker bench-ingress bench-plain bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps web-deps name-deps clean sweep

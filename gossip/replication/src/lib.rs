@@ -15,6 +15,8 @@ mod counters;
 mod detector;
 mod digest_hash;
 mod frame;
+#[cfg(test)]
+mod golden;
 mod leave;
 mod message;
 pub mod network;

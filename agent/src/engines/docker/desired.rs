@@ -293,6 +293,12 @@ mod tests {
     }
 
     #[test]
+    fn wished_is_alias_of_synced() {
+        assert!(read(json!({"weft.wished": "true"})).unwrap().synced);
+        assert!(serde_json::from_value::<DesiredNetwork>(json!({"wished": true})).unwrap().synced);
+    }
+
+    #[test]
     fn options_parse_and_invalid_ones_fail() {
         let wanted = read(json!({
             "weft.network": "app", "encrypted": "", "weft.multicast": "true",

@@ -288,7 +288,7 @@ fn with_names(cluster: &Cluster, network: NetworkId, why: &weft_ipam::Refusal) -
     match cluster.services(network).find(holds) {
         Some(service) => text
             .replace(&format!("endpoint {}", owner.short()), &format!("service {}", service.name))
-            .replace("that endpoint", "that service"),
+            .replace("detach that endpoint", "remove that service"),
         None => text,
     }
 }

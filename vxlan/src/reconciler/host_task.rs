@@ -55,7 +55,7 @@ pub(crate) struct HostTask {
 enum Event {
     Stopped,
     Pass(Wake),
-    KernelEvent,
+    Kernel,
 }
 
 impl HostTask {
@@ -129,7 +129,7 @@ impl HostTask {
                     change = events.changed() => match change {
                         // This task does not manage the host's links.
                         Change::Links => continue,
-                        Change::Rules | Change::Services => Event::KernelEvent,
+                        Change::Rules | Change::Services => Event::Kernel,
                     },
                     () = time::sleep_until(due) => match pending_events.take_if(|at| *at <= due) {
                         Some(_) => Event::Pass(Wake::KernelChanged),
@@ -140,7 +140,7 @@ impl HostTask {
                     Event::Stopped => return,
                     Event::Pass(wake) => break wake,
                     // Debounce, because changes usually come in bursts.
-                    Event::KernelEvent => {
+                    Event::Kernel => {
                         pending_events.get_or_insert_with(|| Instant::now() + DEBOUNCE);
                     }
                 }

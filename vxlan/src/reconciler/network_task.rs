@@ -96,7 +96,7 @@ struct PendingEvents {
 enum Event {
     Stopped,
     Pass(Wake, Option<Command>),
-    KernelEvent(Change),
+    Kernel(Change),
     Due,
 }
 
@@ -213,13 +213,13 @@ impl NetworkTask {
                         Some(command) => Event::Pass(Wake::Command, Some(command)),
                         None => Event::Stopped,
                     },
-                    () = tap_lost(&mut broken, self.id) => Event::KernelEvent(Change::Links),
-                    change = changes(&mut opened) => Event::KernelEvent(change),
+                    () = tap_lost(&mut broken, self.id) => Event::Kernel(Change::Links),
+                    change = changes(&mut opened) => Event::Kernel(change),
                     () = time::sleep_until(due) => Event::Due,
                 };
                 match event {
                     Event::Stopped => return,
-                    Event::KernelEvent(change) => schedule.record_event(change),
+                    Event::Kernel(change) => schedule.record_event(change),
                     Event::Pass(wake, command) => break ((wake, RereadScope::default()), command),
                     Event::Due => break (schedule.take_due(self.context.resync_interval()), None),
                 }

@@ -115,7 +115,7 @@ fn may_be_reset(connection: &Connection) -> bool {
         && connection.mark & (ROUTER_BIT | RESET) == 0
 }
 
-/// How long a backend's address must be unused before its connections are reset. Reattaching an
+/// Time for which a backend's address must be unused before its connections are reset. Reattaching an
 /// endpoint that lost its port takes less time.
 const REMOVAL_GRACE: Duration = Duration::from_secs(1);
 

@@ -299,7 +299,7 @@ impl Services {
 }
 
 const ATTEMPTS: u32 = 3;
-/// How long to wait for a reply before deleting a stale TCP entry. Shorter than the client's
+/// Time to wait for a reply before deleting a stale TCP entry. Shorter than the client's
 /// initial SYN retransmission timeout of one second (RFC 6298 §2.1).
 const REPLY_TIMEOUT: Duration = Duration::from_millis(400);
 /// Interval between checks of connections to unreachable hosts.

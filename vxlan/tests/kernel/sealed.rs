@@ -174,20 +174,23 @@ fn tap_is_deleted_from_plain_network() {
 #[test]
 fn incompatible_tap_is_replaced() {
     in_lab(async |lab| {
-        let (_wire, one, _two) = lab.two_sealed_hosts(Underlay::V4);
+        let (_wire, mut one, _two) = lab.two_sealed_hosts(Underlay::V4);
         let net = Net::sealed(1, &[(1, 1)]);
         one.carry(&net, Underlay::V4);
         one.settled(net.id()).await;
         let inside = one.network_namespace(net.id());
-        let stopped = one.crash().await;
         for kind in ["mode tap", "mode tun multi_queue", "mode tun"] {
+            let stopped = one.crash().await;
             run(&inside, &format!("ip link del tap0; ip tuntap add tap0 {kind}"));
+            one = Host::start(stopped);
+            one.settled(net.id()).await;
+            served(&one, &net).await;
+            let tap = run(&inside, "ip -d -o link show tap0");
+            assert!(
+                tap.contains("type tap") && tap.contains("multi_queue numqueues 2 "),
+                "{kind}: {tap}"
+            );
         }
-        let one = Host::start(stopped);
-        one.settled(net.id()).await;
-        served(&one, &net).await;
-        let tap = run(&inside, "ip -d -o link show tap0");
-        assert!(tap.contains("type tap") && tap.contains("multi_queue numqueues 2 "), "{tap}");
     });
 }
 

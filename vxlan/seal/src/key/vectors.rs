@@ -73,7 +73,7 @@ fn sealed_packets_match_vectors() {
 
 #[test]
 fn docs_contain_vectors() {
-    let document = include_str!("../../../../docs/sealed.md").replace('\n', "");
+    let document = include_str!("../../../../docs/internals/encryption.md").replace('\n', "");
     for vector in VECTORS {
         assert!(document.contains(vector.packet), "{:?}", vector.suite);
     }

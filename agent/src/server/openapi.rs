@@ -18,7 +18,7 @@ use crate::api::types::Problem;
 
 #[test]
 fn openapi_document_is_up_to_date() {
-    let mut description = Description::new(include_str!("../../../docs/api.md"));
+    let mut description = Description::new(include_str!("../../../docs/reference/api.md"));
     super::describe_all(&mut description);
     super::discovery::describe(&mut description);
     let text = description.finish();

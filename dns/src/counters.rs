@@ -91,6 +91,8 @@ counts! {
         mismatches,
         /// Queries that were not forwarded because no upstream server is known.
         without_server,
+        /// Queries on all networks that were not forwarded because of a client's rate limit.
+        over_limit,
     }
 }
 

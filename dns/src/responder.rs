@@ -114,6 +114,7 @@ impl Responder {
             Some(slot) => Step::Wait(Pending { query: packet.to_vec(), asker, forward, slot }),
             None => {
                 self.counters.over_limit.increment();
+                self.shared.counters.upstream.over_limit.increment();
                 Step::Send(servfail(packet))
             }
         }
@@ -127,6 +128,7 @@ impl Responder {
             Ok(true) => self.counters.delayed.increment(),
             Err(_) => {
                 self.counters.over_limit.increment();
+                self.shared.counters.upstream.over_limit.increment();
                 return servfail(&pending.query);
             }
         }

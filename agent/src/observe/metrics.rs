@@ -356,6 +356,7 @@ impl Reading {
             ("timeout", upstream.timeouts),
             ("error", upstream.errors),
             ("mismatch", upstream.mismatches),
+            ("over_limit", upstream.over_limit),
             ("without_server", upstream.without_server),
         ]
         .map(|(result, n)| ([("result", result.to_owned())], n));

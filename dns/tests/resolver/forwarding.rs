@@ -341,6 +341,7 @@ async fn queries_over_client_limit_are_queued() {
         tokio::join!(harness.ask_udp(&first), harness.ask_udp(&second), serve);
     assert_eq!([line_of(&first), line_of(&second)], ["192.0.2.1", "192.0.2.1"]);
     assert_eq!((harness.counts().delayed, harness.counts().over_limit), (1, 1));
+    assert_eq!(harness.server.counters().snapshot().upstream.over_limit, 1);
 }
 
 #[tokio::test]

@@ -5,4 +5,5 @@ mod dashboard;
 mod documentation;
 mod findings;
 mod install;
+mod network_move;
 mod troubleshooting;

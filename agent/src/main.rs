@@ -1,3 +1,6 @@
+//! The `weft` binary. It acts as the CLI and agent, or as a CNI or netavark plugin, depending on the
+//! name that it is called by.
+
 use std::process::ExitCode;
 
 use clap::Parser;

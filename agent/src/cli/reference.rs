@@ -9,7 +9,7 @@ use super::{Cli, help::GROUPS};
 const INTRODUCTION: &str = "\
 # CLI reference
 
-<!-- Generated from agent/src/cli. Update it with: WEFT_WRITE_DOCS=1 cargo test cli_reference -->
+<!-- Generated from agent/src/cli. Update it with: make docs -->
 
 This page lists every `weft` command. `weft help COMMAND` prints the same information.
 ";

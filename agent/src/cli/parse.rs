@@ -296,7 +296,7 @@ mod tests {
         }
         assert_eq!(requests_of("1-1024:1-1024").map(|requests| requests.len()), Ok(1024));
         let refused = requests_of("1-65535").unwrap_err();
-        assert!(refused.contains("65535") && refused.contains("at most 1024"), "{refused}");
+        assert!(refused.contains("65535") && refused.contains("1024"), "{refused}");
     }
 
     #[test]

@@ -420,7 +420,7 @@ fn metrics_endpoint_serves_core_series() -> anyhow::Result<()> {
         "weft_build_info{",
         "weft_finding{",
         "weft_gossip_nodes{",
-        "weft_networks{",
+        "\nweft_networks 1",
         "weft_endpoints{",
         "weft_reconcile_ops_total{",
         "weft_reconcile_drift_total{",

@@ -209,10 +209,7 @@ async fn endpoints(
     State(api): State<Api>,
     Params(Selection { here, label }): Params<Selection>,
 ) -> Json<Vec<EndpointStatus>> {
-    let mut endpoints = match here {
-        true => api.report.endpoints_here(),
-        false => api.report.endpoints(),
-    };
+    let mut endpoints = if here { api.report.endpoints_here() } else { api.report.endpoints() };
     if let Some(label) = label {
         endpoints.retain(|endpoint| match label.split_once('=') {
             Some((key, value)) => endpoint.labels.get(key).is_some_and(|own| own == value),

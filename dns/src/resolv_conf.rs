@@ -19,13 +19,14 @@ impl ResolvConf {
     /// Returns the servers that libc would query. Without a `nameserver` line, libc queries
     /// localhost.
     pub fn into_resolvers(self) -> Resolvers {
-        match self.servers.is_empty() {
-            true => Resolvers {
+        if self.servers.is_empty() {
+            Resolvers {
                 servers: vec![(Ipv4Addr::LOCALHOST, DNS_PORT).into()],
                 is_implied: true,
                 ..Resolvers::default()
-            },
-            false => self.servers.into(),
+            }
+        } else {
+            self.servers.into()
         }
     }
 }

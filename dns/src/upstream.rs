@@ -206,9 +206,10 @@ impl Upstream {
     /// configured.
     fn servers(&self, forward: &Forward) -> (Vec<SocketAddr>, bool) {
         let resolvers = self.resolvers.borrow();
-        let servers = match resolvers.domains.is_empty() {
-            true => &resolvers.servers,
-            false => resolvers.servers_for(&name_of(&forward.query)),
+        let servers = if resolvers.domains.is_empty() {
+            &resolvers.servers
+        } else {
+            resolvers.servers_for(&name_of(&forward.query))
         };
         let own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
         let others = servers.iter().filter(|server| !own.contains(server));
@@ -226,9 +227,10 @@ impl Upstream {
         let Target::Host(server) = *target else { return };
         let mut unresponsive_since =
             self.unresponsive_since.lock().unwrap_or_else(PoisonError::into_inner);
-        match is_unresponsive {
-            true => drop(unresponsive_since.insert(server, Instant::now())),
-            false => drop(unresponsive_since.remove(&server)),
+        if is_unresponsive {
+            unresponsive_since.insert(server, Instant::now());
+        } else {
+            unresponsive_since.remove(&server);
         }
     }
 }

@@ -45,10 +45,7 @@ pub(crate) fn run(keep: bool) -> anyhow::Result<()> {
         line(&format!("{what:<34} {:>7.0} ms", took.as_secs_f64() * 1e3));
     }
     line(&format!("{:<34} {:>7.1} s", "total", start.elapsed().as_secs_f64()));
-    match keep {
-        true => keep_running(lab),
-        false => take_down(lab),
-    }
+    if keep { keep_running(lab) } else { take_down(lab) }
 }
 
 fn show_hosts(lab: &Lab) -> anyhow::Result<()> {

@@ -117,9 +117,10 @@ impl Builder {
             Lab { hosts: Vec::new(), mtus: self.mtus, nats, underlay, dir, finished: false };
         for index in 1..=self.hosts {
             let name = format!("h{index}");
-            let address = match lab.nats.contains_key(&index) {
-                true => Nat::inner_address(index),
-                false => self.family.address(index),
+            let address = if lab.nats.contains_key(&index) {
+                Nat::inner_address(index)
+            } else {
+                self.family.address(index)
             };
             lab.hosts.push(Arc::new(Host::new(lab.dir.join(&name), &name, address, &weft)?));
             lab.power_on(index)?;

@@ -374,9 +374,10 @@ fn resolve_conflicts(
     shared.sort_by_key(|network| !network.encrypted);
     for network in shared.into_iter().chain(local) {
         let name = *names.entry(network.name.clone()).or_insert(network.id);
-        let vni = match network.driver.is_local() {
-            true => network.id,
-            false => *vnis.entry(network.vni).or_insert(network.id),
+        let vni = if network.driver.is_local() {
+            network.id
+        } else {
+            *vnis.entry(network.vni).or_insert(network.id)
         };
         let tag = match sealed_tag(network) {
             Some(tag) => *tags.entry(tag).or_insert(network.id),

@@ -14,14 +14,15 @@ pub const MAX_FIELD_BYTES: usize = 4096;
 
 /// Rejects `field` if its size exceeds [`MAX_FIELD_BYTES`] bytes.
 pub fn refuse_bulk(field: &'static str, bytes: usize) -> Result<(), Refusal> {
-    match bytes <= MAX_FIELD_BYTES {
-        true => Ok(()),
-        false => refuse(
+    if bytes <= MAX_FIELD_BYTES {
+        Ok(())
+    } else {
+        refuse(
             field,
             format!(
                 "field `{field}` is too large: {bytes} bytes in total (the limit is {MAX_FIELD_BYTES})"
             ),
-        ),
+        )
     }
 }
 

@@ -63,13 +63,14 @@ pub(crate) fn changed(
                     && entry.protocol == *protocol;
                 !is_match
             });
-            match service.published.len() < before {
-                true => Ok(Some(kept(service))),
-                false => Err(Refusal::missing(format!(
+            if service.published.len() < before {
+                Ok(Some(kept(service)))
+            } else {
+                Err(Refusal::missing(format!(
                     "service {0} has no matching published port for target {target}/{protocol}; \
                      list its published ports with `weft service inspect {0}`",
                     name.service
-                ))),
+                )))
             }
         }
         ServiceOrder::Remove(name) => match current {
@@ -131,9 +132,10 @@ fn updated(current: &Service, update: &UpdateService) -> Change {
 
 /// Wraps `service` in a change that keeps its current VIPs.
 fn kept(service: Service) -> Change {
-    let vip = match service.vips.is_empty() {
-        true => Vip::None,
-        false => Vip::Addresses(service.vips.iter().map(|grant| grant.ip).collect()),
+    let vip = if service.vips.is_empty() {
+        Vip::None
+    } else {
+        Vip::Addresses(service.vips.iter().map(|grant| grant.ip).collect())
     };
     Change { service, vip }
 }

@@ -92,9 +92,10 @@ impl Client {
         body: Bytes,
     ) -> Result<A, ClientError> {
         let response = self.exchange(method, path, body);
-        let (Parts { status, .. }, body) = match self.shows_progress {
-            true => progress::show("waiting for the agent", response).await,
-            false => response.await,
+        let (Parts { status, .. }, body) = if self.shows_progress {
+            progress::show("waiting for the agent", response).await
+        } else {
+            response.await
         }?;
         if !status.is_success() {
             let problem = serde_json::from_slice(&body).unwrap_or_else(|_| Problem {

@@ -33,9 +33,10 @@ impl Bundle {
         let mut archive = tar::Builder::new(Vec::new());
         for node in nodes.iter().filter(|node| node.state != NodeLiveness::Left) {
             for part in RESOURCES {
-                let path = match node.this {
-                    true => format!("/v1/{part}"),
-                    false => format!("/v1/nodes/{}/{part}", encode(&node.id.to_string())),
+                let path = if node.this {
+                    format!("/v1/{part}")
+                } else {
+                    format!("/v1/nodes/{}/{part}", encode(&node.id.to_string()))
                 };
                 let (kind, text) = match agent.get::<Value>(&path).await {
                     Ok(value) => ("json", serde_json::to_string_pretty(&redact_secrets(value))?),

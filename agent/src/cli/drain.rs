@@ -89,9 +89,10 @@ impl Drain {
                 writeln!(out, "{}: stop requested", body.target)?;
             }
         }
-        match left.is_empty() {
-            true => Ok(()),
-            false => Err(DrainIncomplete(left.iter().map(describe_pending).collect()).into()),
+        if left.is_empty() {
+            Ok(())
+        } else {
+            Err(DrainIncomplete(left.iter().map(describe_pending).collect()).into())
         }
     }
 }

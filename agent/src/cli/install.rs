@@ -119,9 +119,10 @@ impl Uninstall {
         if layout.root.is_none() {
             systemctl(&["daemon-reload"])?;
         }
-        match purge {
-            true => self::purge(out),
-            false => Ok(writeln!(out, "Uninstalled weft. Networks and /var/lib/weft were kept.")?),
+        if purge {
+            self::purge(out)
+        } else {
+            Ok(writeln!(out, "Uninstalled weft. Networks and /var/lib/weft were kept.")?)
         }
     }
 }
@@ -139,13 +140,14 @@ impl Layout {
     /// configuration file.
     fn files(&self) -> Vec<(PathBuf, Vec<u8>)> {
         let share = |path: &str| self.prefix.join("share").join(path);
-        let (unit, networkd, networkmanager) = match self.is_package() {
-            true => (
+        let (unit, networkd, networkmanager) = if self.is_package() {
+            (
                 "/usr/lib/systemd/system",
                 "/usr/lib/systemd/network",
                 "/usr/lib/NetworkManager/conf.d",
-            ),
-            false => ("/etc/systemd/system", "/etc/systemd/network", "/etc/NetworkManager/conf.d"),
+            )
+        } else {
+            ("/etc/systemd/system", "/etc/systemd/network", "/etc/NetworkManager/conf.d")
         };
         let program = self.binary().display().to_string();
         let unit_text = UNIT.replace("/usr/local/bin/weft", &program);
@@ -301,9 +303,10 @@ mod tests {
         let mut found = Vec::new();
         for entry in fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
-            match path.is_dir() && !path.is_symlink() {
-                true => found.extend(below(&path)),
-                false => found.push(path.display().to_string()),
+            if path.is_dir() && !path.is_symlink() {
+                found.extend(below(&path))
+            } else {
+                found.push(path.display().to_string())
             }
         }
         found

@@ -143,10 +143,7 @@ enum Command {
 
 /// Reads a file, or standard input if `path` is `-`.
 fn read_input(path: &Path) -> io::Result<String> {
-    match path.as_os_str() == "-" {
-        true => io::read_to_string(io::stdin()),
-        false => fs::read_to_string(path),
-    }
+    if path.as_os_str() == "-" { io::read_to_string(io::stdin()) } else { fs::read_to_string(path) }
 }
 
 impl Cli {

@@ -98,10 +98,7 @@ impl Write for Output<'_> {
 /// Joins values with commas. Returns a dash for an empty list.
 pub(super) fn list<T: ToString>(values: impl IntoIterator<Item = T>) -> String {
     let texts: Vec<_> = values.into_iter().map(|value| value.to_string()).collect();
-    match texts.is_empty() {
-        true => "-".into(),
-        false => texts.join(", "),
-    }
+    if texts.is_empty() { "-".into() } else { texts.join(", ") }
 }
 
 #[cfg(test)]

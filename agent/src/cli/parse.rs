@@ -140,9 +140,10 @@ fn host_part(text: &str) -> Result<(Option<IpAddr>, Option<RangeInclusive<u16>>)
 fn range(text: &str) -> Result<RangeInclusive<u16>, String> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last) = (number(first)?.get(), number(last)?.get());
-    match first <= last {
-        true => Ok(first..=last),
-        false => Err(format!("invalid port range {text}: the lower port must come first")),
+    if first <= last {
+        Ok(first..=last)
+    } else {
+        Err(format!("invalid port range {text}: the lower port must come first"))
     }
 }
 
@@ -222,13 +223,12 @@ pub(super) fn probe(text: &str) -> Result<Probe, String> {
         }
         Some(("exec", command)) if !command.trim().is_empty() => {
             let command: Vec<String> = command.split_whitespace().map(String::from).collect();
-            match command.iter().take(1).any(|program| program.contains('/')) {
-                true => Err(
-                    "expected a program name without a path: each host runs only programs from \
+            if command.iter().take(1).any(|program| program.contains('/')) {
+                Err("expected a program name without a path: each host runs only programs from \
                  its health check directory"
-                        .into(),
-                ),
-                false => Ok(Probe::Exec { command }),
+                    .into())
+            } else {
+                Ok(Probe::Exec { command })
             }
         }
         _ => Err(remedy.into()),

@@ -133,9 +133,10 @@ fn selector(option: &str, texts: &[String]) -> anyhow::Result<Selector> {
 
 fn port(text: &str) -> Result<PolicyPort, String> {
     let port = parse::service_port(text)?;
-    match port.port == port.target {
-        true => Ok(PolicyPort { protocol: port.protocol, port: port.port }),
-        false => Err("expected a single port, such as 80 or 53/udp".into()),
+    if port.port == port.target {
+        Ok(PolicyPort { protocol: port.protocol, port: port.port })
+    } else {
+        Err("expected a single port, such as 80 or 53/udp".into())
     }
 }
 

@@ -39,16 +39,15 @@ impl Ps {
         });
         let mut others = Unattached::all(&agent.directory().join(UNATTACHED));
         others.retain(|other| is(&self.network, &other.network, String::new()));
-        let mut others: Vec<(Unattached, NodeStatus)> = match others.is_empty() {
-            true => Vec::new(),
-            false => {
-                let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
-                let this = nodes
-                    .into_iter()
-                    .find(|node| node.this)
-                    .context("the local node is missing from the agent's node list")?;
-                others.into_iter().map(|other| (other, this.clone())).collect()
-            }
+        let mut others: Vec<(Unattached, NodeStatus)> = if others.is_empty() {
+            Vec::new()
+        } else {
+            let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+            let this = nodes
+                .into_iter()
+                .find(|node| node.this)
+                .context("the local node is missing from the agent's node list")?;
+            others.into_iter().map(|other| (other, this.clone())).collect()
         };
         others.retain(|(_, node)| is(&self.node, node.name.as_str(), node.id.to_string()));
         let all = endpoints.iter().map(|endpoint| json!(endpoint));

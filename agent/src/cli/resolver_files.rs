@@ -64,9 +64,10 @@ impl ResolverOptions {
     pub(super) fn apply(&self, host: &HostFiles, attached: &[Attached]) -> anyhow::Result<()> {
         sandbox::hide_name_services()?;
         sandbox::cover(RESOLV_CONF, &self.resolv_conf(host, attached))?;
-        let gateway = match self.add_host.iter().any(|known| known.address.is_none()) {
-            true => Some(host_address(attached)?),
-            false => None,
+        let gateway = if self.add_host.iter().any(|known| known.address.is_none()) {
+            Some(host_address(attached)?)
+        } else {
+            None
         };
         Ok(sandbox::cover(HOSTS, &self.hosts(attached, gateway))?)
     }
@@ -83,18 +84,18 @@ impl ResolverOptions {
             }
         }
         let own = attached.first().map(|attached| attached.domain.to_string());
-        let search: Vec<&String> = match self.dns_search.is_empty() {
-            true => own.iter().chain(&host.search).collect(),
-            false => self.dns_search.iter().filter(|domain| *domain != ".").collect(),
+        let search: Vec<&String> = if self.dns_search.is_empty() {
+            own.iter().chain(&host.search).collect()
+        } else {
+            self.dns_search.iter().filter(|domain| *domain != ".").collect()
         };
         // libc reads at most three name servers (resolv.conf(5)).
         let servers = resolvers.iter().take(3).map(|resolver| format!("nameserver {resolver}\n"));
-        let rest = match search.is_empty() {
-            true => "options attempts:3\n".to_owned(),
-            false => {
-                let search: Vec<&str> = search.into_iter().map(String::as_str).collect();
-                format!("search {}\noptions ndots:0 attempts:3\n", search.join(" "))
-            }
+        let rest = if search.is_empty() {
+            "options attempts:3\n".to_owned()
+        } else {
+            let search: Vec<&str> = search.into_iter().map(String::as_str).collect();
+            format!("search {}\noptions ndots:0 attempts:3\n", search.join(" "))
         };
         servers.chain([rest]).collect()
     }

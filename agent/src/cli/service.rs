@@ -299,15 +299,17 @@ impl Update {
         }
         let labels_change = !(self.label_rm.is_empty() && self.label_add.is_empty());
         labels.extend(unique("--label-add", self.label_add)?);
-        let check = match self.no_check {
-            true => Some(None),
-            false => self.check.apply(before.check.clone())?.map(Some),
+        let check = if self.no_check {
+            Some(None)
+        } else {
+            self.check.apply(before.check.clone())?.map(Some)
         };
         Ok(UpdateService {
             vip: self.vip,
-            ports: match self.every_port {
-                true => Some(Vec::new()),
-                false => Some(self.port).filter(|ports| !ports.is_empty()),
+            ports: if self.every_port {
+                Some(Vec::new())
+            } else {
+                Some(self.port).filter(|ports| !ports.is_empty())
             },
             spread: self.spread,
             affinity: self.affinity.map(|seconds| Some(seconds).filter(|seconds| *seconds > 0)),
@@ -353,9 +355,10 @@ fn mode(mode: ServiceMode) -> &'static str {
 }
 
 fn port(port: &ServicePort) -> String {
-    match port.port == port.target {
-        true => format!("{}/{}", port.port, port.protocol),
-        false => format!("{}->{}/{}", port.port, port.target, port.protocol),
+    if port.port == port.target {
+        format!("{}/{}", port.port, port.protocol)
+    } else {
+        format!("{}->{}/{}", port.port, port.target, port.protocol)
     }
 }
 
@@ -377,9 +380,10 @@ fn describe(status: &ServiceStatus, out: &mut Output<'_>) -> io::Result<()> {
         ("Addresses", output::list(&status.vips)),
         (
             "Ports",
-            match status.ports.is_empty() {
-                true => "all".into(),
-                false => output::list(status.ports.iter().map(port)),
+            if status.ports.is_empty() {
+                "all".into()
+            } else {
+                output::list(status.ports.iter().map(port))
             },
         ),
         ("Spread", format!("{:?}", status.spread).to_lowercase()),

@@ -47,9 +47,10 @@ impl Status {
         let status =
             progress::show("waiting for the cluster to become healthy", self.read(agent)).await?;
         out.show(&status, |out| show(&status, self.details, out))?;
-        match status.findings.is_empty() {
-            true => Ok(()),
-            false => Err(Unhealthy(summary(&status.findings)).into()),
+        if status.findings.is_empty() {
+            Ok(())
+        } else {
+            Err(Unhealthy(summary(&status.findings)).into())
         }
     }
 
@@ -82,9 +83,10 @@ fn summary(findings: &[Finding]) -> String {
 }
 
 fn show(status: &types::Status, details: bool, out: &mut Output<'_>) -> io::Result<()> {
-    match status.findings.is_empty() {
-        true => writeln!(out, "No problems found.")?,
-        false => writeln!(out, "Found {}.", summary(&status.findings))?,
+    if status.findings.is_empty() {
+        writeln!(out, "No problems found.")?
+    } else {
+        writeln!(out, "Found {}.", summary(&status.findings))?
     }
     for Finding { severity, node, problem, remedy, .. } in &status.findings {
         writeln!(out, "\n! {} on {node}: {problem}\n  → {remedy}", severity.as_str())?;

@@ -127,12 +127,11 @@ async fn drained(
     begun: &Cell<bool>,
 ) {
     let waited = async {
-        match drain::begin(agent, endpoints).await? {
-            true => Ok(()),
-            false => {
-                begun.set(true);
-                drain::wait(agent, endpoints, limit, |_| Ok(())).await.map(drop)
-            }
+        if drain::begin(agent, endpoints).await? {
+            Ok(())
+        } else {
+            begun.set(true);
+            drain::wait(agent, endpoints, limit, |_| Ok(())).await.map(drop)
         }
     };
     let outcome: anyhow::Result<()> = match tokio::time::timeout(limit, waited).await {

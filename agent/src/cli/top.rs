@@ -126,9 +126,10 @@ async fn read(agent: &Client) -> anyhow::Result<Reading> {
     let mut requests = JoinSet::new();
     for node in nodes.iter().filter(|node| node.state == NodeLiveness::Alive) {
         let (agent, name) = (agent.without_progress(), node.name.clone());
-        let path = match node.this {
-            true => "/v1/traffic".to_owned(),
-            false => format!("/v1/nodes/{}/traffic", encode(&node.id.to_string())),
+        let path = if node.this {
+            "/v1/traffic".to_owned()
+        } else {
+            format!("/v1/nodes/{}/traffic", encode(&node.id.to_string()))
         };
         requests.spawn(async move { Some((name, agent.get(&path).await.ok()?)) });
     }

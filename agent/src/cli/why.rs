@@ -27,12 +27,13 @@ impl Why {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let why: types::Why = agent.get(&format!("/v1/why?name={}", encode(&self.name))).await?;
         Ok(out.show(&why, |out| {
-            match why.records.is_empty() {
-                true => writeln!(out, "No container, alias or service is named {}.", why.name)?,
-                false => out.table(
+            if why.records.is_empty() {
+                writeln!(out, "No container, alias or service is named {}.", why.name)?
+            } else {
+                out.table(
                     ["NETWORK", "KIND", "OWNER", "NODE", "ADDRESS", "IN DNS"],
                     why.records.iter().map(record),
-                )?,
+                )?
             }
             writeln!(out)?;
             out.table(["QUERIED FROM", "DNS ANSWER"], why.answers.iter().map(answer))

@@ -73,11 +73,12 @@ impl Encryption {
             underlay_mtu,
             relay: config.relay,
         };
-        let tunnel = match wanted {
-            false => Err(disabled()),
-            true => probe().and_then(|()| {
+        let tunnel = if wanted {
+            probe().and_then(|()| {
                 Tunnel::start(config, followed, tracker, &stop).map_err(|error| not_started(&error))
-            }),
+            })
+        } else {
+            Err(disabled())
         };
         match &tunnel {
             Err(missing) if wanted => {

@@ -345,9 +345,10 @@ impl ProbeSchedule {
     /// started together.
     fn new(target: &Target, is_known: bool, first: f64, second: f64) -> Self {
         let interval = Duration::from_millis(target.check.interval.max(1).into());
-        let first = match is_known {
-            true => interval.mul_f64(first),
-            false => (interval / 10).min(MAX_FIRST_DELAY).mul_f64(first),
+        let first = if is_known {
+            interval.mul_f64(first)
+        } else {
+            (interval / 10).min(MAX_FIRST_DELAY).mul_f64(first)
         };
         Self { first, second: interval.mul_f64(0.5 + second / 2.0), interval }
     }

@@ -25,12 +25,11 @@ pub(super) async fn get(
     address: SocketAddr,
     probe: &HttpProbe,
 ) -> Result<(), Failure> {
-    match probe.tls {
-        true => {
-            let host = probe.headers.get(HOST).map(String::as_str);
-            exchange(tls::connect(stream, address, host).await?, address, probe).await
-        }
-        false => exchange(stream, address, probe).await,
+    if probe.tls {
+        let host = probe.headers.get(HOST).map(String::as_str);
+        exchange(tls::connect(stream, address, host).await?, address, probe).await
+    } else {
+        exchange(stream, address, probe).await
     }
 }
 

@@ -89,11 +89,10 @@ where
                 Poll::Pending => {}
             }
         }
-        match failures.iter().all(Option::is_some) {
-            true => {
-                Poll::Ready(Err(failures[0].take().expect("an endpoint has at least one address")))
-            }
-            false => Poll::Pending,
+        if failures.iter().all(Option::is_some) {
+            Poll::Ready(Err(failures[0].take().expect("an endpoint has at least one address")))
+        } else {
+            Poll::Pending
         }
     })
     .await

@@ -54,9 +54,10 @@ impl FromStr for Advertise {
             )?;
         let usable =
             !found.ip.is_unspecified() && !found.ip.is_loopback() && !found.ip.is_multicast();
-        match usable && found.port != Some(0) {
-            true => Ok(found),
-            false => Err("expected a unicast address and port that other hosts can reach".into()),
+        if usable && found.port != Some(0) {
+            Ok(found)
+        } else {
+            Err("expected a unicast address and port that other hosts can reach".into())
         }
     }
 }

@@ -72,9 +72,12 @@ impl Watcher {
     /// other hosts cannot reach it.
     pub fn measured(self, listen: Option<SocketAddr>) -> Self {
         let reachable = listen.filter(|listen| !listen.ip().is_loopback());
-        let metrics = reachable.map(|listen| match listen.ip().is_unspecified() {
-            true => SocketAddr::new(self.address.ip(), listen.port()),
-            false => listen,
+        let metrics = reachable.map(|listen| {
+            if listen.ip().is_unspecified() {
+                SocketAddr::new(self.address.ip(), listen.port())
+            } else {
+                listen
+            }
         });
         Self { metrics, ..self }
     }

@@ -85,11 +85,12 @@ impl Tokens {
             .tokens
             .remove(parsed, OffsetDateTime::now_utc())
             .map_err(|error| Refusal::new(RefusalKind::Failed, Chain(&error).to_string()))?;
-        match removed {
-            true => Ok(()),
-            false => Err(Refusal::missing(format!(
+        if removed {
+            Ok(())
+        } else {
+            Err(Refusal::missing(format!(
                 "token {id} not found; run `weft token ls` to list tokens"
-            ))),
+            )))
         }
     }
 

@@ -95,9 +95,10 @@ fn free_name(
     let taken = members
         .filter(|member| member.id != node && member.liveness != Liveness::Left)
         .any(|member| member.node.as_ref().is_some_and(|record| record.name == *name));
-    match taken || (name == own && view.is_none()) {
-        true => Err(format!("node name {name} is already in use; choose another with --name")),
-        false => Ok(()),
+    if taken || (name == own && view.is_none()) {
+        Err(format!("node name {name} is already in use; choose another with --name"))
+    } else {
+        Ok(())
     }
 }
 

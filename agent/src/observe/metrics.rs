@@ -136,9 +136,8 @@ fn labels(cluster: &Cluster) -> BTreeMap<NetworkId, String> {
         let named = cluster.find_network(network.name.as_str());
         named.is_some_and(|named| named.id == network.id)
     };
-    let label = |network: &Network| match has_name(network) {
-        true => network.name.to_string(),
-        false => network.id.short(),
+    let label = |network: &Network| {
+        if has_name(network) { network.name.to_string() } else { network.id.short() }
     };
     cluster.networks().map(|network| (network.id, label(network))).collect()
 }

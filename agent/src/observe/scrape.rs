@@ -121,9 +121,10 @@ fn containers(cluster: &Cluster, network: &Network) -> Vec<TargetGroup> {
         }
         let is_only = settings.ports.len() == 1;
         let group = move |port: u16| {
-            let instance = match is_only {
-                true => endpoint.name.to_string(),
-                false => format!("{}:{port}", endpoint.name),
+            let instance = if is_only {
+                endpoint.name.to_string()
+            } else {
+                format!("{}:{port}", endpoint.name)
             };
             let mut labels = labels.clone();
             labels.extend([meta("instance", &instance), meta("port", &port.to_string())]);
@@ -185,10 +186,7 @@ impl ScrapeSettings {
         };
         let whole = setting("path").unwrap_or(DEFAULT_PATH);
         let (path, query) = whole.split_once('?').unwrap_or((whole, ""));
-        let path = match path.starts_with('/') {
-            true => path.to_owned(),
-            false => format!("/{path}"),
-        };
+        let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
         Some(Self { ports, path, parameters: parameters(query), scheme })
     }
 }

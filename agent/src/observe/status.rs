@@ -216,12 +216,13 @@ impl Report {
             let name = relative_name(&query, network, &self.domain);
             answers.extend(addresses_of(cluster, network, name));
         }
-        match answers.is_empty() {
-            false => Ok(Resolved { name: name.to_owned(), answers }),
-            true => Err(Refusal::missing(match network {
+        if answers.is_empty() {
+            Err(Refusal::missing(match network {
                 Some(network) => format!("{name} does not resolve on network {network}"),
                 None => format!("{name} does not resolve on any network"),
-            })),
+            }))
+        } else {
+            Ok(Resolved { name: name.to_owned(), answers })
         }
     }
 

@@ -191,18 +191,20 @@ impl<'a> View<'a> {
             }
         }
         targets.shuffle(rng);
-        match targets.is_empty() {
-            true => self.find(name, rng),
-            false => Lookup::Targets { targets, zone: name.label_count() },
+        if targets.is_empty() {
+            self.find(name, rng)
+        } else {
+            Lookup::Targets { targets, zone: name.label_count() }
         }
     }
 
     /// Returns the host's addresses, or no records if the client has only internal networks.
     fn find_host(&self, name: &Key) -> Lookup {
         let zone = name.label_count();
-        match self.forwards() && !self.directory.host.is_empty() {
-            true => Lookup::Addresses { ips: self.directory.host.clone(), zone, all: true },
-            false => Lookup::Empty { zone },
+        if self.forwards() && !self.directory.host.is_empty() {
+            Lookup::Addresses { ips: self.directory.host.clone(), zone, all: true }
+        } else {
+            Lookup::Empty { zone }
         }
     }
 
@@ -256,9 +258,10 @@ impl<'a> View<'a> {
         };
         let zone = Reverse::zone_labels(subnet);
         let Some(ip) = reverse.address() else {
-            return match reverse.is_exact() {
-                true => Lookup::Empty { zone: zone.min(reverse.label_count()) },
-                false => Lookup::Missing { zone, former: false },
+            return if reverse.is_exact() {
+                Lookup::Empty { zone: zone.min(reverse.label_count()) }
+            } else {
+                Lookup::Missing { zone, former: false }
             };
         };
         let full = |network: &NetworkNames| {
@@ -290,9 +293,10 @@ impl<'a> View<'a> {
         ips.sort_unstable();
         ips.dedup();
         let all = key.ends_with(".tasks");
-        match all {
-            true => ips.shuffle(rng),
-            false => spread(&mut ips, own, rng),
+        if all {
+            ips.shuffle(rng)
+        } else {
+            spread(&mut ips, own, rng)
         }
         Some(Lookup::Addresses { ips, zone, all })
     }

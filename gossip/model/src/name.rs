@@ -53,10 +53,7 @@ impl FromStr for Label {
         let valid = bytes.len() <= Self::MAX_LEN
             && bytes.first().is_some_and(u8::is_ascii_alphanumeric)
             && bytes.iter().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'));
-        match valid {
-            true => Ok(Self(text.to_ascii_lowercase())),
-            false => Err(InvalidName(text.to_owned())),
-        }
+        if valid { Ok(Self(text.to_ascii_lowercase())) } else { Err(InvalidName(text.to_owned())) }
     }
 }
 

@@ -160,10 +160,7 @@ impl Detector {
                 peer.reports.renewed.is_some_and(|at| now < at + RECENT_BEATS * self.timing.beat);
             peer.suspect.is_none() && renewed
         };
-        match self.peers.get(&node).is_some_and(is_recent) {
-            true => self.beat(node, number),
-            false => 0,
-        }
+        if self.peers.get(&node).is_some_and(is_recent) { self.beat(node, number) } else { 0 }
     }
 
     /// Adds a node learned through relayed records, initially as suspect. Returns `true` if the

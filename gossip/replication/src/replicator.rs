@@ -293,10 +293,8 @@ impl Replicator {
     /// Processes a message from the member `from`, which the transport has authenticated. Responses
     /// go to `address`.
     pub fn receive(&mut self, now: Instant, from: NodeId, address: SocketAddr, message: &Bytes) {
-        let read = match from == self.config.node {
-            true => Err(MessageError::Echo),
-            false => Message::read(message),
-        };
+        let read =
+            if from == self.config.node { Err(MessageError::Echo) } else { Message::read(message) };
         let read = match read {
             Ok(read) => read,
             Err(error) => {

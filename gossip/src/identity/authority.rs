@@ -108,9 +108,10 @@ impl Authority {
     pub fn decide(&self, decision: &Decision) -> Statement {
         let text = serde_json::to_string(decision).expect("a decision serialises to JSON");
         let sig = BASE64.encode(self.key.sign(&statement_message(self.cluster, &text)));
-        let by = match self.is_root() {
-            true => self.root.authority(),
-            false => Some(self.key.public_key().node_id()),
+        let by = if self.is_root() {
+            self.root.authority()
+        } else {
+            Some(self.key.public_key().node_id())
         };
         Statement { text, sig, by }
     }

@@ -170,9 +170,10 @@ impl Identity {
     /// Fails if the key is malformed or does not match the CA certificate.
     pub fn authority(&self, pem: &[u8]) -> Result<Authority, InvalidKey> {
         let key = PrivateKey::from_pem(pem)?;
-        match key.public_key() == self.ca.public_key() {
-            true => Ok(Authority::new(self.metadata.cluster, key, self.ca.clone())),
-            false => Err(InvalidKey),
+        if key.public_key() == self.ca.public_key() {
+            Ok(Authority::new(self.metadata.cluster, key, self.ca.clone()))
+        } else {
+            Err(InvalidKey)
         }
     }
 

@@ -85,9 +85,10 @@ impl FromStr for Token {
     fn from_str(text: &str) -> Result<Self, InvalidToken> {
         let text: String = text.chars().filter(|c| !c.is_whitespace()).collect();
         let Some(word) = text.strip_prefix(PREFIX) else {
-            return Err(match text.starts_with("weft") {
-                true => InvalidToken::Version(text.chars().take(8).collect()),
-                false => InvalidToken::Prefix,
+            return Err(if text.starts_with("weft") {
+                InvalidToken::Version(text.chars().take(8).collect())
+            } else {
+                InvalidToken::Prefix
             });
         };
         let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');

@@ -184,10 +184,7 @@ impl Tokens {
             return Err(TokenRefusal::Expired { token: id, expired: record.expires, now });
         }
         let admitted = node.is_some_and(|node| record.admitted.contains(&node));
-        match record.uses_left > 0 || admitted {
-            true => Ok(()),
-            false => Err(TokenRefusal::UsedUp(id)),
-        }
+        if record.uses_left > 0 || admitted { Ok(()) } else { Err(TokenRefusal::UsedUp(id)) }
     }
 }
 

@@ -65,13 +65,12 @@ impl Context {
         let connection = connecting.await?;
         let link = Link::new(connection, own, self.clock.now());
         let link = link.map_err(|refusal| Failure::from(&refusal))?;
-        match link.peer.node == self.own {
-            true => {
-                let refusal = Refusal::OwnIdentity(self.own);
-                link.close(&refusal.to_string());
-                Err(Failure::from(&refusal))
-            }
-            false => Ok(link),
+        if link.peer.node == self.own {
+            let refusal = Refusal::OwnIdentity(self.own);
+            link.close(&refusal.to_string());
+            Err(Failure::from(&refusal))
+        } else {
+            Ok(link)
         }
     }
 

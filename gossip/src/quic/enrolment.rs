@@ -110,9 +110,10 @@ impl Enrolment {
         let validity = Validity::starting(now, self.admission.validity);
         let theirs = OffsetDateTime::from_unix_timestamp(request.clock)
             .map_err(|_| Refusal::Request(format!("invalid Unix timestamp {}", request.clock)))?;
-        match validity.contains(theirs) {
-            true => Ok(validity),
-            false => Err(Refusal::JoinerClock { theirs, ours: now, validity }),
+        if validity.contains(theirs) {
+            Ok(validity)
+        } else {
+            Err(Refusal::JoinerClock { theirs, ours: now, validity })
         }
     }
 

@@ -38,9 +38,10 @@ impl FailureLog {
     /// Logs a failed connection with `address`. Logs at debug level if the peer is still
     /// `connected` through another connection.
     pub(super) fn log(&mut self, address: SocketAddr, failure: &Failure, connected: bool) {
-        let line = match connected {
-            true => Line::Debug,
-            false => self.classify(address.ip(), failure.reason, Instant::now()),
+        let line = if connected {
+            Line::Debug
+        } else {
+            self.classify(address.ip(), failure.reason, Instant::now())
         };
         match line {
             Line::Full => tracing::warn!(%address, reason = %failure, "peer connection failed"),

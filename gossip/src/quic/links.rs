@@ -87,10 +87,9 @@ impl Links {
 
     fn used(&self) -> Option<&LinkEntry> {
         let rank = |held: &LinkEntry| LinkRank::of(&held.link, self.own);
-        self.held.iter().reduce(|kept, newer| match rank(kept).yields_to(rank(newer)) {
-            true => newer,
-            false => kept,
-        })
+        self.held
+            .iter()
+            .reduce(|kept, newer| if rank(kept).yields_to(rank(newer)) { newer } else { kept })
     }
 
     /// Schedules superseded connections to close after a grace period for in-flight data.
@@ -124,10 +123,8 @@ struct LinkRank {
 
 impl LinkRank {
     fn of(link: &Link, own: NodeId) -> Self {
-        let (dialler, acceptor) = match link.dialled {
-            true => (own, link.peer.node),
-            false => (link.peer.node, own),
-        };
+        let (dialler, acceptor) =
+            if link.dialled { (own, link.peer.node) } else { (link.peer.node, own) };
         Self { dialler, acceptor, since: link.since, relayed: link.relayed }
     }
 

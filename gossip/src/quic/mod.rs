@@ -216,9 +216,10 @@ impl QuicCarrier {
         let view = self.view.borrow().clone();
         let peers = view.peers.values().filter_map(|known| {
             let link = known.links.first()?;
-            let address = match link.relayed {
-                true => known.addresses.first().copied().unwrap_or(link.address),
-                false => canonical(link.connection.remote_address()),
+            let address = if link.relayed {
+                known.addresses.first().copied().unwrap_or(link.address)
+            } else {
+                canonical(link.connection.remote_address())
             };
             Some(PeerStatus {
                 node: link.peer.node,

@@ -289,9 +289,10 @@ impl Peer {
             }
             let (link, meter) = (link.clone(), self.meter.clone());
             self.writers.push(Box::pin(async move {
-                match link.send_on_stream(message.clone(), &meter).await {
-                    true => None,
-                    false => Some(message),
+                if link.send_on_stream(message.clone(), &meter).await {
+                    None
+                } else {
+                    Some(message)
                 }
             }));
         }
@@ -401,9 +402,10 @@ impl Peer {
         }
         let limit = self.max_backoff(&failure);
         let dialer = if link.relayed { &mut self.relay } else { &mut self.direct };
-        match link.since.elapsed() < MIN_STABLE_AGE {
-            true => dialer.delay_retry(limit),
-            false => dialer.clear(),
+        if link.since.elapsed() < MIN_STABLE_AGE {
+            dialer.delay_retry(limit)
+        } else {
+            dialer.clear()
         }
         self.trim();
         self.publish().await;

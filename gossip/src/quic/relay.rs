@@ -154,9 +154,10 @@ impl AsyncUdpSocket for RelaySocket {
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         let relay_first = self.relay_first.fetch_xor(true, Ordering::Relaxed);
-        let first = match relay_first {
-            true => self.poll_relay(cx, bufs, meta),
-            false => self.poll_real(cx, bufs, meta),
+        let first = if relay_first {
+            self.poll_relay(cx, bufs, meta)
+        } else {
+            self.poll_real(cx, bufs, meta)
         };
         match (first, relay_first) {
             (Poll::Ready(ready), _) => Poll::Ready(ready),

@@ -111,10 +111,7 @@ impl Trust {
     }
 
     fn refuse_revoked(&self, node: NodeId) -> Result<(), Refusal> {
-        match self.revoked.borrow().contains(&node) {
-            true => Err(Refusal::Revoked(node)),
-            false => Ok(()),
-        }
+        if self.revoked.borrow().contains(&node) { Err(Refusal::Revoked(node)) } else { Ok(()) }
     }
 
     fn verify_client(
@@ -211,9 +208,10 @@ impl Anchor {
         }
         self.verify_signature(certificate)?;
         let validity = certificate.validity();
-        match validity.contains(now) {
-            true => Ok(node),
-            false => Err(Refusal::Clock { holder: node, validity, now }),
+        if validity.contains(now) {
+            Ok(node)
+        } else {
+            Err(Refusal::Clock { holder: node, validity, now })
         }
     }
 

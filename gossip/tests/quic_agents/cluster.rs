@@ -54,9 +54,10 @@ impl Cluster {
         let names = taken.clone();
         let admission = Admission {
             admit: Arc::new(move |name, _node| {
-                match names.lock().unwrap().contains(name.as_str()) {
-                    true => Err("a live member has this name".to_owned()),
-                    false => Ok(()),
+                if names.lock().unwrap().contains(name.as_str()) {
+                    Err("a live member has this name".to_owned())
+                } else {
+                    Ok(())
                 }
             }),
             seeds: Arc::new(|| vec!["192.0.2.7:6790".parse().unwrap()]),

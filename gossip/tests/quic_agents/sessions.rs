@@ -77,10 +77,8 @@ async fn certificate_expiry_closes_connection() {
         let both = [&beta, &cluster.issuer].map(|a| a.identity.certificate().validity().until);
         assert_eq!(Some(expires), both.into_iter().min());
 
-        let (skewed, other) = match by_clock_of_issuer {
-            true => (&cluster.issuer, &beta),
-            false => (&beta, &cluster.issuer),
-        };
+        let (skewed, other) =
+            if by_clock_of_issuer { (&cluster.issuer, &beta) } else { (&beta, &cluster.issuer) };
         skewed.clock_error.store(31 * 86_400, Ordering::Relaxed);
         assert!(sessions(skewed, other).is_empty(), "an expired session must not be listed");
         skewed.until("disconnected", |c| c.peers().is_empty().then_some(())).await;
@@ -103,15 +101,12 @@ async fn renewed_certificate_is_used_before_expiry() {
         let short = authority.issue(&key, identity.name(), Validity::starting(now, SHORT));
         let beta = Agent::start(identity.renewed(short.clone()).unwrap());
         let issuer = &cluster.issuer;
-        match dialled_by_beta {
-            true => {
-                beta.send(issuer, "hello");
-                issuer.recv().await;
-            }
-            false => {
-                issuer.send(&beta, "hello");
-                beta.recv().await;
-            }
+        if dialled_by_beta {
+            beta.send(issuer, "hello");
+            issuer.recv().await;
+        } else {
+            issuer.send(&beta, "hello");
+            beta.recv().await;
         }
         assert_eq!(sessions(issuer, &beta)[0].expires(), short.validity().until);
 

@@ -129,20 +129,18 @@ impl Audit {
     pub(crate) fn observed(&mut self, host: usize, cluster: &Cluster, skips_validation: bool) {
         let mut owners = BTreeMap::new();
         for network in cluster.networks().map(|network| network.id) {
-            let claims: Vec<_> = match skips_validation {
-                false => cluster
+            let claims: Vec<_> = if skips_validation {
+                let members = cluster.members();
+                let all = members.flat_map(|member| {
+                    let own = member.endpoints.get(&network).into_iter().flatten();
+                    own.map(move |(_, endpoint)| (endpoint, member.id))
+                });
+                all.flat_map(|(endpoint, node)| endpoint.ips().map(move |ip| (ip, node))).collect()
+            } else {
+                cluster
                     .endpoints(network)
                     .flat_map(|placed| placed.endpoint.ips().map(move |ip| (ip, placed.node)))
-                    .collect(),
-                true => {
-                    let members = cluster.members();
-                    let all = members.flat_map(|member| {
-                        let own = member.endpoints.get(&network).into_iter().flatten();
-                        own.map(move |(_, endpoint)| (endpoint, member.id))
-                    });
-                    all.flat_map(|(endpoint, node)| endpoint.ips().map(move |ip| (ip, node)))
-                        .collect()
-                }
+                    .collect()
             };
             for (ip, node) in claims {
                 let before = owners.insert((network, ip), node).filter(|before| *before != node);

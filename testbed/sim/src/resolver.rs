@@ -91,9 +91,10 @@ pub(crate) fn check_exactly(
     for other in named {
         for ip in &other.ips {
             let route = host.kernel.route(own.network, *ip);
-            let right = match other.host == host.index {
-                true => Route::Local,
-                false => Route::Remote(address(other.host).ip().into()),
+            let right = if other.host == host.index {
+                Route::Local
+            } else {
+                Route::Remote(address(other.host).ip().into())
             };
             if route != Some(right) {
                 return Err(format!(

@@ -101,9 +101,10 @@ impl Workload {
         let network = NETWORKS[world.below(NETWORKS.len())];
         let sandbox = format!("/run/netns/c{}", self.containers);
         // Reuse some names, as restarted containers do.
-        let name = match world.chance(0.2) {
-            true => format!("web{}", world.below(3)),
-            false => format!("c{}", self.containers),
+        let name = if world.chance(0.2) {
+            format!("web{}", world.below(3))
+        } else {
+            format!("c{}", self.containers)
         };
         let fixed = (network == "small" && world.chance(0.5))
             .then(|| IpAddr::from([10, 77, 0, 2 + u8::try_from(world.below(12)).unwrap_or(0)]));

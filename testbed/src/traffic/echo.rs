@@ -92,9 +92,10 @@ impl By {
                 Ok(text)
             }
             Self::Udp => {
-                let any: IpAddr = match target.is_ipv4() {
-                    true => std::net::Ipv4Addr::UNSPECIFIED.into(),
-                    false => Ipv6Addr::UNSPECIFIED.into(),
+                let any: IpAddr = if target.is_ipv4() {
+                    std::net::Ipv4Addr::UNSPECIFIED.into()
+                } else {
+                    Ipv6Addr::UNSPECIFIED.into()
                 };
                 let socket = UdpSocket::bind((any, 0))?;
                 socket.set_read_timeout(Some(TIMEOUT))?;

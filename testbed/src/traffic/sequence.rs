@@ -128,9 +128,10 @@ fn receive(socket: &UdpSocket, all: &OnceLock<u64>) -> anyhow::Result<Arrived> {
         if seen.len() <= number {
             seen.resize(number + 1, false);
         }
-        match std::mem::replace(&mut seen[number], true) {
-            true => arrived.twice += 1,
-            false => arrived.datagrams += 1,
+        if std::mem::replace(&mut seen[number], true) {
+            arrived.twice += 1
+        } else {
+            arrived.datagrams += 1
         }
         arrived.late += u64::from(highest.is_some_and(|highest| number < highest));
         highest = highest.max(Some(number));

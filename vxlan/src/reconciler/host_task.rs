@@ -106,9 +106,10 @@ impl HostTask {
                 published.open.extend(proxies.open());
                 write_published(&status, &publish, published, repaired);
             }
-            match settled {
-                true => (changed, failures) = (None, 0),
-                false => failures += 1,
+            if settled {
+                (changed, failures) = (None, 0)
+            } else {
+                failures += 1
             }
 
             let pause = match failures {

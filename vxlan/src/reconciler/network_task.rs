@@ -316,9 +316,10 @@ impl NetworkTask {
         let settled = passes.values().all(|pass| pass.errors.is_empty());
         let pass_context = PassContext { wake, settled: schedule.settled, since };
         schedule.settled = settled;
-        match settled && served {
-            true => (schedule.changed, schedule.failures) = (None, 0),
-            false => self.fail(schedule),
+        if settled && served {
+            (schedule.changed, schedule.failures) = (None, 0)
+        } else {
+            self.fail(schedule)
         }
         schedule.purge |= purge;
         let empty = ports.is_empty();

@@ -125,9 +125,10 @@ impl PassJob {
             }
             Some(Command::Purge(reply)) => {
                 let network = kernel.id;
-                let _ = reply.send(match purge {
-                    true => Ok(()),
-                    false => Err(DetachError::StillDesired { network }),
+                let _ = reply.send(if purge {
+                    Ok(())
+                } else {
+                    Err(DetachError::StillDesired { network })
                 });
             }
             // The caller may have dropped its receiver.

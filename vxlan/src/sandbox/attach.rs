@@ -371,9 +371,10 @@ pub(crate) fn open_sandbox(spec: &AttachSpec, host: &Namespace) -> Result<Namesp
     };
     let sandbox_ns =
         opened.map_err(|source| AttachError::Sandbox { endpoint: spec.endpoint, source })?;
-    match sandbox_ns.is(host) {
-        true => Err(AttachError::HostSandbox { sandbox: spec.sandbox.clone() }),
-        false => Ok(sandbox_ns),
+    if sandbox_ns.is(host) {
+        Err(AttachError::HostSandbox { sandbox: spec.sandbox.clone() })
+    } else {
+        Ok(sandbox_ns)
     }
 }
 

@@ -103,10 +103,7 @@ impl Kernel<'_> {
     /// Deletes the service tables, if they exist.
     pub(crate) fn clear(&mut self) -> Result<(), KernelError> {
         let present = self.nft.present(&TABLES.into())?;
-        match present.is_empty() {
-            true => Ok(()),
-            false => self.nft.load(&nft::removal(&present)),
-        }
+        if present.is_empty() { Ok(()) } else { self.nft.load(&nft::removal(&present)) }
     }
 
     pub(crate) fn read(&mut self) -> Result<Actual, KernelError> {

@@ -323,9 +323,10 @@ impl Netlink {
     pub(crate) fn set_mtu(&mut self, name: &str, mtu: u32) -> Result<(), NetlinkError> {
         self.change_link(name, vec![LinkAttribute::Mtu(mtu)])?;
         // Use two requests, because a link whose MTU was below 1280 only now has IPv6 settings.
-        match mtu >= MIN_MTU_V6.into() {
-            true => self.change_link(name, vec![no_address_generation()]),
-            false => Ok(()),
+        if mtu >= MIN_MTU_V6.into() {
+            self.change_link(name, vec![no_address_generation()])
+        } else {
+            Ok(())
         }
     }
 

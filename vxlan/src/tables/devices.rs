@@ -165,9 +165,10 @@ impl KernelLinks<'_> {
             LinkOp::ConfigureVtep(name, settings) => settings.configure(name, self.inside)?,
             LinkOp::AddAddress(prefix) => {
                 let index = self.inside.index(BRIDGE)?;
-                match prefix.is_host() {
-                    true => self.inside.add_virtual_address(index, *prefix)?,
-                    false => self.inside.add_address(index, *prefix)?,
+                if prefix.is_host() {
+                    self.inside.add_virtual_address(index, *prefix)?
+                } else {
+                    self.inside.add_address(index, *prefix)?
                 }
             }
             LinkOp::RemoveAddress(prefix) => {

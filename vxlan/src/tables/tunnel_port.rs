@@ -67,10 +67,7 @@ impl TunnelPort {
         let index = inside.index(TAP)?;
         let opened = self.opened.as_ref().is_some_and(|(of, _)| *of == index);
         let served = self.served == Some(index) && !self.is_broken();
-        match opened || served {
-            true => Ok(()),
-            false => self.open(namespace, inside),
-        }
+        if opened || served { Ok(()) } else { self.open(namespace, inside) }
     }
 
     /// Passes the forwarding table to the tunnel, together with any newly opened queues.

@@ -325,15 +325,16 @@ mod tests {
         let gateway = prop::option::of((0..4u8).prop_map(|n| IpAddr::from([169, 254, 192, n])));
         (any::<(bool, bool)>(), 1400..1402u32, prefixes.clone(), prefixes, gateway, loopback)
             .prop_map(|((there, up), mtu, host_addresses, network_addresses, gateway, loopback)| {
-                match there {
-                    false => UplinkState::default(),
-                    true => UplinkState {
+                if there {
+                    UplinkState {
                         veth: Some(Veth { host: end(mtu, up), network: end(mtu, true) }),
                         host_addresses,
                         network_addresses,
                         gateways: gateway.into_iter().collect(),
                         loopback,
-                    },
+                    }
+                } else {
+                    UplinkState::default()
                 }
             })
     }

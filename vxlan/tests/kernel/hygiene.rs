@@ -119,9 +119,10 @@ fn other_vnis_share_vxlan_port() {
         let one = one.restart().await;
         eventually("the restarted agent applies the host rules", async || {
             let status = one.plane.status().borrow().clone();
-            match status.host.contains_key(&weft_vxlan::Table::Rules) {
-                true => Ok(()),
-                false => Err(format!("{status:#?}")),
+            if status.host.contains_key(&weft_vxlan::Table::Rules) {
+                Ok(())
+            } else {
+                Err(format!("{status:#?}"))
             }
         })
         .await;

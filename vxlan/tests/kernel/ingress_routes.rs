@@ -218,9 +218,10 @@ fn clients_keep_their_addresses(underlay: Underlay, encrypted: bool) {
                         // Retry, because the tunnel may still be establishing its first path.
                         eventually(&format!("{protocol:?} {to} sees {as_whom}"), async || {
                             let answer = seen(from, protocol, to)?;
-                            match answer == as_whom.to_string() {
-                                true => Ok(()),
-                                false => Err(format!("{to}: {answer:?}")),
+                            if answer == as_whom.to_string() {
+                                Ok(())
+                            } else {
+                                Err(format!("{to}: {answer:?}"))
                             }
                         })
                         .await;

@@ -242,9 +242,10 @@ impl Host {
         let local = self.desired.borrow().as_ref().unwrap().host.local.clone();
         eventually(&format!("host {} accepts its peers", self.n), async || {
             let rules = attempt(&self.namespace, "nft list table inet weft")?;
-            match local.iter().all(|vtep| rules.contains(&vtep.to_string())) {
-                true => Ok(()),
-                false => Err(rules),
+            if local.iter().all(|vtep| rules.contains(&vtep.to_string())) {
+                Ok(())
+            } else {
+                Err(rules)
             }
         })
         .await;

@@ -123,9 +123,8 @@ fn undesired_network_is_deleted_with_last_port() {
         );
 
         one.plane.detach(net.id(), net.endpoint(1)).await.unwrap();
-        eventually("the namespace is deleted", async || match path.exists() {
-            false => Ok(()),
-            true => Err(format!("{:#?}", one.plane.status().borrow())),
+        eventually("the namespace is deleted", async || {
+            if path.exists() { Err(format!("{:#?}", one.plane.status().borrow())) } else { Ok(()) }
         })
         .await;
         let links = run(&one.namespace, "ip -o link");

@@ -224,9 +224,8 @@ fn ports_are_adopted_and_losses_reported() {
         assert!(gone.try_recv().is_err());
         lan.host.desire(|desired| desired.networks.clear());
         let path = lan.host.runtime_dir.join(namespace_name(net));
-        eventually("the namespace is deleted", async || match path.exists() {
-            false => Ok(()),
-            true => Err(path.display().to_string()),
+        eventually("the namespace is deleted", async || {
+            if path.exists() { Err(path.display().to_string()) } else { Ok(()) }
         })
         .await;
     });
@@ -244,10 +243,7 @@ fn purge_deletes_ports() {
         eventually("the ports and namespace are deleted", async || {
             let links = sandboxes.iter().map(|sandbox| run(sandbox, "ip -o link"));
             let links: String = links.collect();
-            match links.lines().count() == 2 && !path.exists() {
-                true => Ok(()),
-                false => Err(links),
-            }
+            if links.lines().count() == 2 && !path.exists() { Ok(()) } else { Err(links) }
         })
         .await;
     });
@@ -268,9 +264,8 @@ fn parentless_network_is_isolated() {
             lan.host.plane.detach(lan.net.id(), lan.net.endpoint(container)).await.unwrap();
         }
         let path = lan.host.runtime_dir.join(namespace_name(lan.net.id()));
-        eventually("the namespace is deleted", async || match path.exists() {
-            false => Ok(()),
-            true => Err(path.display().to_string()),
+        eventually("the namespace is deleted", async || {
+            if path.exists() { Err(path.display().to_string()) } else { Ok(()) }
         })
         .await;
     });

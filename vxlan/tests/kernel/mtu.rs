@@ -77,18 +77,15 @@ async fn changes(lab: &Lab, [mut one, mut two]: [Host; 2], mut net: Net) {
     // Lower and raise the MTU, first with the agent running and then while it is down.
     for (mtu, restart) in [(1400, false), (1418, false), (1380, true), (1410, true)] {
         let set = |network: &mut OverlayNetwork| network.mtu = mtu;
-        match restart {
-            false => {
-                one.desire_network(net.id(), set);
-                two.desire_network(net.id(), set);
+        if restart {
+            one = one.restart_with(net.id(), set).await;
+            two = two.restart_with(net.id(), set).await;
+            if net.encrypted {
+                introduce(&one, &two);
             }
-            true => {
-                one = one.restart_with(net.id(), set).await;
-                two = two.restart_with(net.id(), set).await;
-                if net.encrypted {
-                    introduce(&one, &two);
-                }
-            }
+        } else {
+            one.desire_network(net.id(), set);
+            two.desire_network(net.id(), set);
         }
         has_mtu(&one, &net, &sandboxes[0], &ports[0], mtu).await;
         has_mtu(&two, &net, &sandboxes[1], &ports[1], mtu).await;

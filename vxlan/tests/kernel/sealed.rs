@@ -137,10 +137,7 @@ async fn check_wrong_device_deleted(lab: &Lab, net: Net, command: &str, wrong: &
     let gone = async || {
         eventually(&format!("{wrong} is deleted and {right} exists"), async || {
             let links = run(&inside, "ip -o link");
-            match !links.contains(wrong) && links.contains(right) {
-                true => Ok(()),
-                false => Err(links),
-            }
+            if !links.contains(wrong) && links.contains(right) { Ok(()) } else { Err(links) }
         })
         .await;
     };

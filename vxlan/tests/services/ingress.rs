@@ -203,9 +203,12 @@ fn published_port_rules_are_repaired() {
             let before = Ok(list().unwrap());
             run(&gate.namespace, harm);
             let start = Instant::now();
-            eventually(harm, async || match gate.status().repairs > repairs && list() == before {
-                true => Ok(()),
-                false => Err(format!("{:?} {:?}", gate.status(), list())),
+            eventually(harm, async || {
+                if gate.status().repairs > repairs && list() == before {
+                    Ok(())
+                } else {
+                    Err(format!("{:?} {:?}", gate.status(), list()))
+                }
             })
             .await;
             assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());

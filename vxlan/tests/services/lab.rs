@@ -169,9 +169,10 @@ impl Host {
             let status = status.borrow().clone();
             let reached =
                 status.networks.get(&net()).and_then(|net| net.in_force.forwarding.clone());
-            match reached.as_ref() == wanted.networks.get(&net()) {
-                true => Ok(()),
-                false => Err(format!("{status:#?}")),
+            if reached.as_ref() == wanted.networks.get(&net()) {
+                Ok(())
+            } else {
+                Err(format!("{status:#?}"))
             }
         })
         .await;
@@ -187,9 +188,10 @@ impl Host {
     pub(crate) async fn serves(&self, balance: &NetworkBalance) {
         eventually(&format!("host {} applies the services", self.n), async || {
             let status = self.status();
-            match status.applied.as_deref() == Some(balance) {
-                true => Ok(()),
-                false => Err(format!("{status:?}")),
+            if status.applied.as_deref() == Some(balance) {
+                Ok(())
+            } else {
+                Err(format!("{status:?}"))
             }
         })
         .await;

@@ -138,9 +138,10 @@ fn udp_flow_follows_published_port_changes() {
             eventually(&format!("container {container} answers"), async || {
                 let answers =
                     senders.each_ref().map(|sender| sender.request(8).map(|a| a.container));
-                match answers.iter().all(|answer| *answer == Ok(container)) {
-                    true => Ok(()),
-                    false => Err(format!("{answers:?}")),
+                if answers.iter().all(|answer| *answer == Ok(container)) {
+                    Ok(())
+                } else {
+                    Err(format!("{answers:?}"))
                 }
             })
             .await;
@@ -153,9 +154,10 @@ fn udp_flow_follows_published_port_changes() {
         led_to(2).await;
         site.open(&[]).await;
         eventually("the port stops replying", async || {
-            match senders.iter().all(|sender| sender.request(8).is_err()) {
-                true => Ok(()),
-                false => Err("a sender still gets replies".into()),
+            if senders.iter().all(|sender| sender.request(8).is_err()) {
+                Ok(())
+            } else {
+                Err("a sender still gets replies".into())
             }
         })
         .await;

@@ -122,9 +122,10 @@ fn external_changes_are_reverted() {
                 let lacks = |a: &[String], b: &[String]| -> Vec<String> {
                     a.iter().filter(|line| !b.contains(line)).cloned().collect()
                 };
-                match now == before {
-                    true => Ok(()),
-                    false => Err(format!("-{:?}\n+{:?}", lacks(&before, &now), lacks(&now, &before))),
+                if now == before {
+                    Ok(())
+                } else {
+                    Err(format!("-{:?}\n+{:?}", lacks(&before, &now), lacks(&now, &before)))
                 }
             })
             .await;

@@ -207,9 +207,10 @@ impl SiteHost {
                 let services =
                     status.networks.get(&net()).and_then(|network| network.applied.clone());
                 let services = services.as_ref() == wanted.networks.get(&net());
-                match services && status.host.applied.as_ref() == Some(&wanted.host) {
-                    true => Ok(()),
-                    false => Err(format!("{status:#?}")),
+                if services && status.host.applied.as_ref() == Some(&wanted.host) {
+                    Ok(())
+                } else {
+                    Err(format!("{status:#?}"))
                 }
             },
         )

@@ -89,9 +89,10 @@ impl AddressSpaces {
             let step = machine.step(&cluster.space_view(network.id), now);
             // Keep stepping while leases are fenced, so that they are reported until their
             // endpoints are gone.
-            match step.fenced.is_empty() {
-                true => drop(self.advanced.insert(network.id, (Arc::clone(part), now))),
-                false => drop(self.advanced.remove(&network.id)),
+            if step.fenced.is_empty() {
+                self.advanced.insert(network.id, (Arc::clone(part), now));
+            } else {
+                self.advanced.remove(&network.id);
             }
             fenced.extend(step.fenced);
         }

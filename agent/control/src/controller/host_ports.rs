@@ -64,9 +64,10 @@ fn choose(
             let others = own.get(&(protocol, host_port)).into_iter().flatten();
             let meets = |place: &HostPort| others.clone().any(|other| overlap(other, place));
             let conflict = places.iter().find_map(|place| {
-                let owner = match meets(place) {
-                    true => Some("another port mapping of this container".to_owned()),
-                    false => owner(place),
+                let owner = if meets(place) {
+                    Some("another port mapping of this container".to_owned())
+                } else {
+                    owner(place)
                 };
                 match (owner, scan.of(place)) {
                     (Some(owner), _) => Some(taken(place, &owner)),
@@ -92,10 +93,7 @@ fn choose(
         own.entry((protocol, host_port)).or_default().extend(places);
         chosen.push(PublishedPort { host_ip, host_port, container_port, protocol });
     }
-    match unseen.is_empty() {
-        true => Ok(chosen),
-        false => Err(WaitReason::PortsUnknown(unseen)),
-    }
+    if unseen.is_empty() { Ok(chosen) } else { Err(WaitReason::PortsUnknown(unseen)) }
 }
 
 fn candidates(request: &PortRequest) -> RangeInclusive<u16> {
@@ -108,9 +106,10 @@ fn candidates(request: &PortRequest) -> RangeInclusive<u16> {
 fn none_free(candidates: &RangeInclusive<u16>, reason: Option<String>) -> Refusal {
     let (first, last) = (candidates.start(), candidates.end());
     let why = reason.unwrap_or_else(|| format!("port range {first}-{last} is empty"));
-    let message = match first == last {
-        true => why,
-        false => format!("no free host port in range {first}-{last}: {why}"),
+    let message = if first == last {
+        why
+    } else {
+        format!("no free host port in range {first}-{last}: {why}")
     };
     Refusal { field: Some("ports"), ..Refusal::new(RefusalKind::Conflict, message) }
 }

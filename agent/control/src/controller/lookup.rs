@@ -33,10 +33,7 @@ impl Controller {
             })
             .map(|local| local.endpoint.id)
             .collect();
-        match found.is_empty() {
-            true => Err(self.not_found_locally(text, wanted)),
-            false => Ok(found),
-        }
+        if found.is_empty() { Err(self.not_found_locally(text, wanted)) } else { Ok(found) }
     }
 
     pub(super) fn find_network(&self, name: &str) -> Result<NetworkId, Refusal> {

@@ -104,9 +104,10 @@ impl Controller {
         tracing::info!(network = %found.name, %id, "network removed");
         let now = self.now.unix;
         let networks = &mut self.store.state_mut().networks;
-        match found.driver.is_local() {
-            true => drop(networks.ended.insert(id)),
-            false => drop(networks.removed.insert(id, now)),
+        if found.driver.is_local() {
+            networks.ended.insert(id);
+        } else {
+            networks.removed.insert(id, now);
         }
         self.cache.invalidate();
         Ok(())

@@ -122,9 +122,10 @@ impl Controller {
     }
 
     fn keep_pending(&mut self, pending: Pending, reason: Refusal, timeout: Duration) {
-        match pending.since + timeout <= self.now.uptime {
-            true => self.refuse(&pending, reason),
-            false => self.requests.pending.push(pending),
+        if pending.since + timeout <= self.now.uptime {
+            self.refuse(&pending, reason)
+        } else {
+            self.requests.pending.push(pending)
         }
     }
 

@@ -98,9 +98,10 @@ impl Controller {
 
     pub(super) fn send_answers(&mut self) {
         for (epoch, id, answer) in mem::take(&mut self.requests.answers) {
-            match self.store.has(epoch) {
-                true => self.effects.push(Effect::Answer(id, Ok(answer))),
-                false => self.requests.answers.push((epoch, id, answer)),
+            if self.store.has(epoch) {
+                self.effects.push(Effect::Answer(id, Ok(answer)))
+            } else {
+                self.requests.answers.push((epoch, id, answer))
             }
         }
     }

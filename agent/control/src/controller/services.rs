@@ -193,10 +193,7 @@ impl Controller {
                 }
             }
         }
-        match unseen.is_empty() {
-            true => Ok(()),
-            false => Err(WaitReason::PortsUnknown(unseen)),
-        }
+        if unseen.is_empty() { Ok(()) } else { Err(WaitReason::PortsUnknown(unseen)) }
     }
 
     /// Describes the service or local endpoint that publishes a port overlapping `port`, ignoring
@@ -337,12 +334,13 @@ fn find_service<'a>(
     let found: Vec<_> = cluster.networks().filter(has).collect();
     match found.as_slice() {
         [network] => Ok(network),
-        [] => Err(Refusal::missing(match by_members {
-            true => format!(
+        [] => Err(Refusal::missing(if by_members {
+            format!(
                 "no service or container named {name} found; to publish it before it exists, \
                  specify its network with --network"
-            ),
-            false => format!("service {name} not found; list services with `weft service ls`"),
+            )
+        } else {
+            format!("service {name} not found; list services with `weft service ls`")
         })),
         several => {
             let names: Vec<_> = several.iter().map(|network| network.name.to_string()).collect();

@@ -183,10 +183,7 @@ impl DnsBuilder<'_> {
                 None => entries.extend(self.implied(service)),
                 Some(definition) => {
                     let vips = service.vips.iter().copied().filter(|ip| self.is_vip_applied(*ip));
-                    let own = match definition.vips.is_empty() {
-                        true => ips.clone(),
-                        false => vips.collect(),
-                    };
+                    let own = if definition.vips.is_empty() { ips.clone() } else { vips.collect() };
                     entries.push(Entry::service(service.name.clone(), own));
                     entries.push(Entry::tasks(service.name, ips));
                 }
@@ -275,9 +272,10 @@ fn ports(service: ServiceView<'_>, endpoint: &Endpoint) -> Vec<BackendPort> {
             target: port.target.get(),
         })
         .collect();
-    match declared.is_empty() {
-        true => endpoint.labels.get(PORT_LABEL).and_then(|text| port(text)).into_iter().collect(),
-        false => declared,
+    if declared.is_empty() {
+        endpoint.labels.get(PORT_LABEL).and_then(|text| port(text)).into_iter().collect()
+    } else {
+        declared
     }
 }
 

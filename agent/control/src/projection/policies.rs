@@ -161,10 +161,11 @@ impl<'a> Verdict<'a> {
         }
         let Self { denied, allowed } = &mut verdict;
         denied.retain(|port, _| port.is_none_or(|port| !allowed.contains(&port)));
-        match denied.contains_key(&None) {
-            true => denied.retain(|port, _| port.is_none()),
+        if denied.contains_key(&None) {
+            denied.retain(|port, _| port.is_none())
+        } else {
             // Without a deny-all rule, no allow exceptions are needed.
-            false => allowed.clear(),
+            allowed.clear()
         }
         verdict
     }

@@ -73,9 +73,10 @@ fn all_records<'a>(
         records.insert(Key::Network(network.id), Record::Network(record));
     }
     for network in state.networks.removed.keys() {
-        let record = match state.networks.unused.contains(network) {
-            true => NetworkRecord::Unused,
-            false => NetworkRecord::Removed,
+        let record = if state.networks.unused.contains(network) {
+            NetworkRecord::Unused
+        } else {
+            NetworkRecord::Removed
         };
         records.insert(Key::Network(*network), Record::Network(record));
     }

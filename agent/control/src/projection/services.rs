@@ -49,9 +49,10 @@ pub fn desired_services(
         let Some(network) = network.filter(|n| n.driver.has_gateway()) else { continue };
         let (balance, ports) = view.network(network);
         for (port, UplinkPort { to, proxied }) in ports {
-            match proxied {
-                true => drop(host.proxies.entry(port).or_insert(to)),
-                false => drop(host.ports.entry(port).or_insert(to)),
+            if proxied {
+                host.proxies.entry(port).or_insert(to);
+            } else {
+                host.ports.entry(port).or_insert(to);
             }
         }
         if balance.frontends.is_empty() {
@@ -317,10 +318,7 @@ impl View<'_> {
             backends: backends.collect(),
             spread: Spread::Hash,
             affinity: None,
-            source: match local.default_route {
-                true => Source::Preserve,
-                false => Source::Snat,
-            },
+            source: if local.default_route { Source::Preserve } else { Source::Snat },
             proxied: false,
         }
     }
@@ -354,10 +352,7 @@ impl View<'_> {
         let mut backends = BTreeMap::new();
         for (id, backend) in found {
             // A forged duplicate endpoint id must not displace another node's backend.
-            let id = match backends.contains_key(&id) {
-                true => distinct(id, backend.node),
-                false => id,
-            };
+            let id = if backends.contains_key(&id) { distinct(id, backend.node) } else { id };
             backends.insert(id, backend);
         }
         backends

@@ -206,10 +206,8 @@ impl Plugin {
         args: &Args,
     ) -> Result<Attach, Failure> {
         let names = names(&self.conf, container, args)?;
-        let addresses: Vec<IpAddr> = match self.conf.ips.is_empty() {
-            true => args.ips.clone(),
-            false => self.conf.ips.clone(),
-        };
+        let addresses: Vec<IpAddr> =
+            if self.conf.ips.is_empty() { args.ips.clone() } else { self.conf.ips.clone() };
         let mut labels = self.key(container).labels();
         if !self.conf.dns.nameservers.is_empty() {
             labels.insert(DNS_LABEL.to_owned(), self.conf.dns.nameservers.join(","));

@@ -58,9 +58,10 @@ impl Call {
         let require = |names: &[&str]| {
             let missing: Vec<&str> =
                 names.iter().copied().filter(|name| value(name).is_none()).collect();
-            match missing.is_empty() {
-                true => Ok(()),
-                false => invalid(format!("{} must be set", missing.join(", "))),
+            if missing.is_empty() {
+                Ok(())
+            } else {
+                invalid(format!("{} must be set", missing.join(", ")))
             }
         };
         let container = || {
@@ -132,12 +133,13 @@ impl Args {
             }
         }
         args.name = args.name.or(pod);
-        match unknown.is_empty() || ignore {
-            true => Ok(args),
-            false => invalid(format!(
+        if unknown.is_empty() || ignore {
+            Ok(args)
+        } else {
+            invalid(format!(
                 "CNI_ARGS: unknown keys {}; remove them or add IgnoreUnknown=1",
                 unknown.join(", ")
-            )),
+            ))
         }
     }
 }
@@ -154,12 +156,13 @@ pub(super) fn address(of: &str, text: &str) -> Result<IpAddr, Failure> {
 
 /// Validates a container ID (CNI 1.1, section *Parameters*).
 fn container_id(id: String) -> Result<String, Failure> {
-    match is_name(&id) {
-        true => Ok(id),
-        false => invalid(format!(
+    if is_name(&id) {
+        Ok(id)
+    } else {
+        invalid(format!(
             "invalid CNI_CONTAINERID {id:?}: it must start with a letter or digit and \
              contain only letters, digits, dots, hyphens and underscores"
-        )),
+        ))
     }
 }
 
@@ -174,24 +177,26 @@ pub(super) fn is_name(text: &str) -> bool {
 /// rejects `lo`.
 pub(super) fn interface_name(of: &str, name: String) -> Result<String, Failure> {
     let odd = |c: char| c == '/' || c == ':' || c.is_whitespace();
-    match name.is_empty()
+    if name.is_empty()
         || name.len() > 15
         || name.contains(odd)
         || matches!(name.as_str(), "." | ".." | "lo")
     {
-        false => Ok(name),
-        true => invalid(format!(
+        invalid(format!(
             "invalid {of} {name:?}: it must have 1 to 15 characters, contain no spaces, \
              slashes or colons, and not be lo"
-        )),
+        ))
+    } else {
+        Ok(name)
     }
 }
 
 fn absolute(path: Option<PathBuf>) -> Result<PathBuf, Failure> {
     let path = path.unwrap_or_default();
-    match path.is_absolute() {
-        true => Ok(path),
-        false => invalid(format!("invalid CNI_NETNS {path:?}: expected an absolute path")),
+    if path.is_absolute() {
+        Ok(path)
+    } else {
+        invalid(format!("invalid CNI_NETNS {path:?}: expected an absolute path"))
     }
 }
 

@@ -103,12 +103,13 @@ impl Call {
             Self::Status => ("STATUS", SpecVersion::V1_1_0),
             Self::Add(..) | Self::Del(..) | Self::Version => return Ok(()),
         };
-        match version >= since {
-            true => Ok(()),
-            false => Err(Failure::new(
+        if version >= since {
+            Ok(())
+        } else {
+            Err(Failure::new(
                 Code::Version,
                 format!("cniVersion {version} does not support {verb}; use {since} or later"),
-            )),
+            ))
         }
     }
 

@@ -129,13 +129,14 @@ impl Driver {
 
 fn inside(pool: &Pool, ip: IpAddr) -> Result<IpNet, Refusal> {
     let subnet = pool.range.subnet;
-    match subnet.is_host(ip) {
-        true => Ok(IpNet::new(ip, subnet.prefix_len())
-            .expect("the prefix length matches the address family")),
-        false => Err(Refusal::field(
+    if subnet.is_host(ip) {
+        Ok(IpNet::new(ip, subnet.prefix_len())
+            .expect("the prefix length matches the address family"))
+    } else {
+        Err(Refusal::field(
             "addresses",
             format!("{ip} is not a usable host address in subnet {subnet}"),
-        )),
+        ))
     }
 }
 

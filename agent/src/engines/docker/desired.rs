@@ -111,9 +111,10 @@ impl DesiredNetwork {
                 }
             }
         }
-        match wanted.gateway && wanted.internal {
-            true => refuse("options", "-o weft.gateway cannot be combined with --internal"),
-            false => Ok(wanted),
+        if wanted.gateway && wanted.internal {
+            refuse("options", "-o weft.gateway cannot be combined with --internal")
+        } else {
+            Ok(wanted)
         }
     }
 

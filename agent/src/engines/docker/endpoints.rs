@@ -342,11 +342,12 @@ fn check_addresses(network: &Network, addresses: &[IpAddr]) -> Result<(), Refusa
             }
         }
     }
-    match addresses.len() > network.pools.len() {
-        true => refuse(
+    if addresses.len() > network.pools.len() {
+        refuse(
             "addresses",
             format!("the endpoint has more addresses than network {} has subnets", network.name),
-        ),
-        false => Ok(()),
+        )
+    } else {
+        Ok(())
     }
 }

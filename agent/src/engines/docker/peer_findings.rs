@@ -36,10 +36,8 @@ async fn poll(docker: &Handle, diagnosis: &Diagnosis, last: &mut Option<NodeId>)
     let bound = docker.bound().await;
     let known = bound.iter().filter_map(|id| snapshot.cluster.network(*id));
     let known: Vec<Label> = known.map(|network| network.name.clone()).collect();
-    let polled = match known.is_empty() {
-        true => Vec::new(),
-        false => next(&snapshot.cluster, snapshot.me, *last),
-    };
+    let polled =
+        if known.is_empty() { Vec::new() } else { next(&snapshot.cluster, snapshot.me, *last) };
     let mut read = BTreeMap::new();
     for node in &polled {
         // Ignore errors: an unreachable node has its own finding.

@@ -426,9 +426,10 @@ impl Driver {
         match self.control.describe(endpoint, description.clone()).await {
             Err(Refusal { kind: RefusalKind::Conflict, field: Some("name"), .. }) => {
                 use_id(&mut description.name, &mut description.aliases, id);
-                match description.is_of(now) {
-                    true => Ok(()),
-                    false => self.control.describe(endpoint, description).await,
+                if description.is_of(now) {
+                    Ok(())
+                } else {
+                    self.control.describe(endpoint, description).await
                 }
             }
             outcome => outcome,

@@ -367,9 +367,10 @@ impl NetworkSetup {
         });
         let made =
             StatusInterface { mac_address: attached.endpoint.mac, subnets: subnets.collect() };
-        let (domains, servers) = match self.network.uses_weft_dns() {
-            true => (vec![attached.domain.to_string()], attached.name_servers().collect()),
-            false => (Vec::new(), self.network.network_dns_servers.clone().unwrap_or_default()),
+        let (domains, servers) = if self.network.uses_weft_dns() {
+            (vec![attached.domain.to_string()], attached.name_servers().collect())
+        } else {
+            (Vec::new(), self.network.network_dns_servers.clone().unwrap_or_default())
         };
         StatusBlock {
             dns_search_domains: domains,

@@ -31,9 +31,10 @@ impl Prober for Scripted {
     async fn probe(&self, target: &Target) -> Result<(), Failure> {
         let id = target.program.endpoint.id;
         self.probed.lock().unwrap().entry(id).or_default().push(Instant::now());
-        match self.failing.lock().unwrap().contains(&id) {
-            true => Err(Failure::TimedOut { milliseconds: 100 }),
-            false => Ok(()),
+        if self.failing.lock().unwrap().contains(&id) {
+            Err(Failure::TimedOut { milliseconds: 100 })
+        } else {
+            Ok(())
         }
     }
 }
@@ -47,9 +48,10 @@ impl<P: Prober> Prober for Arc<P> {
 impl Scripted {
     fn fail(&self, target: &Target, fails: bool) {
         let mut failing = self.failing.lock().unwrap();
-        match fails {
-            true => failing.insert(target.program.endpoint.id),
-            false => failing.remove(&target.program.endpoint.id),
+        if fails {
+            failing.insert(target.program.endpoint.id)
+        } else {
+            failing.remove(&target.program.endpoint.id)
         };
     }
 }
@@ -258,10 +260,7 @@ impl ProbeTransport for BlackHole {
     }
 
     async fn connect(is_dropped: bool, _: SocketAddr) -> Result<DuplexStream, Failure> {
-        match is_dropped {
-            true => std::future::pending().await,
-            false => Ok(duplex(1).0),
-        }
+        if is_dropped { std::future::pending().await } else { Ok(duplex(1).0) }
     }
 
     async fn start(&self, _: Command, _: &ProgramContext) -> Result<Running, Failure> {

@@ -72,12 +72,11 @@ impl Diagnosis {
         id: EndpointId,
         port: Option<Port>,
     ) -> Result<Vec<Step>, Refusal> {
-        match node == snapshot.me {
-            true => self.look(id, port).await,
-            false => {
-                let path = format!("/v1/look?endpoint={id}{}", in_query(port));
-                self.read(snapshot, node, &path).await
-            }
+        if node == snapshot.me {
+            self.look(id, port).await
+        } else {
+            let path = format!("/v1/look?endpoint={id}{}", in_query(port));
+            self.read(snapshot, node, &path).await
         }
     }
 }
@@ -167,12 +166,13 @@ async fn resolver(steps: &mut Steps, attached: &Attached, sandbox: &Namespace) {
     let ours: Vec<IpAddr> = attached.name_servers().chain(attached.gateways.clone()).collect();
     let Some(&server) = servers.iter().find(|server| ours.contains(&server.ip())) else {
         let servers: Vec<String> = servers.iter().map(|server| server.ip().to_string()).collect();
-        let evidence = match servers.is_empty() {
-            true => format!("/etc/resolv.conf in {name} lists no DNS server"),
-            false => format!(
+        let evidence = if servers.is_empty() {
+            format!("/etc/resolv.conf in {name} lists no DNS server")
+        } else {
+            format!(
                 "{name} uses DNS server {}, which cannot resolve container names",
                 servers.join(", ")
-            ),
+            )
         };
         let ours = ours.first().map_or_else(String::new, ToString::to_string);
         return steps.failed(
@@ -244,12 +244,13 @@ fn socket(steps: &mut Steps, attached: &Attached, (protocol, port): Port, socket
             steps.failed(
                 "socket",
                 format!("no process in {name} is listening on port {port}/{protocol}"),
-                match ports.is_empty() {
-                    true => "start the application".to_owned(),
-                    false => format!(
+                if ports.is_empty() {
+                    "start the application".to_owned()
+                } else {
+                    format!(
                         "start the application, or use one of the listening ports: {}",
                         ports.join(", ")
-                    ),
+                    )
                 },
             );
         }

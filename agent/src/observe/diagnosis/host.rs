@@ -49,14 +49,15 @@ fn check_ports_free(steps: &mut Steps, ports: &[u16]) {
     let bound = |port: &u16| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, *port));
     let taken: Vec<String> =
         ports.iter().filter_map(|port| Some(format!("{port} ({})", bound(port).err()?))).collect();
-    match taken.is_empty() {
-        true => steps.passed("ports", format!("UDP ports {} are free", list(ports))),
-        false => steps.failed(
+    if taken.is_empty() {
+        steps.passed("ports", format!("UDP ports {} are free", list(ports)))
+    } else {
+        steps.failed(
             "ports",
             format!("cannot bind UDP ports: {}", taken.join(", ")),
             "run `ss -lunp` to find the process that uses them and stop it, or configure the \
              same alternative ports on all hosts",
-        ),
+        )
     }
 }
 
@@ -68,16 +69,17 @@ fn firewall(steps: &mut Steps, ports: &[u16]) {
         return steps.unknown("firewall", "cannot list the firewall chains with `nft list chains`");
     };
     let closed = closed_chains(&listed);
-    match closed.is_empty() {
-        true => steps.passed("firewall", "no input chain has a drop policy"),
-        false => steps.unknown(
+    if closed.is_empty() {
+        steps.passed("firewall", "no input chain has a drop policy")
+    } else {
+        steps.unknown(
             "firewall",
             format!(
                 "drop policy in {}; make sure that UDP ports {} are allowed from the other hosts",
                 closed.into_iter().collect::<Vec<_>>().join(", "),
                 list(ports)
             ),
-        ),
+        )
     }
 }
 

@@ -88,9 +88,10 @@ impl Diagnosis {
                 let port = snapshot.cluster.node(node).map_or(0, |node| node.address.port());
                 steps.failed(
                     "agent",
-                    match left {
-                        true => format!("the agent on {name} was stopped: {}", refusal.message),
-                        false => refusal.message.clone(),
+                    if left {
+                        format!("the agent on {name} was stopped: {}", refusal.message)
+                    } else {
+                        refusal.message.clone()
                     },
                     format!(
                         "run `systemctl start weft` on that host, and allow UDP port {port} in \
@@ -321,9 +322,10 @@ impl Diagnosis {
 
     /// Returns a remedy that names the UDP port that `network` needs between hosts.
     pub(super) fn firewall_remedy(&self, network: &Network) -> String {
-        let port = match network.encrypted {
-            true => self.report.encryption().sockets.first().map_or(0, |socket| socket.port()),
-            false => self.config.vxlan_port,
+        let port = if network.encrypted {
+            self.report.encryption().sockets.first().map_or(0, |socket| socket.port())
+        } else {
+            self.config.vxlan_port
         };
         format!(
             "allow UDP port {port} in the firewalls of both hosts, and check the firewall rules \

@@ -240,11 +240,10 @@ impl Trace<'_> {
             let states: Vec<String> = states.collect();
             return self.steps.failed(
                 "backend",
-                match states.is_empty() {
-                    true => format!("service {name} has no backends"),
-                    false => {
-                        format!("service {name} has no ready backend: {}", states.join(", "))
-                    }
+                if states.is_empty() {
+                    format!("service {name} has no backends")
+                } else {
+                    format!("service {name} has no ready backend: {}", states.join(", "))
                 },
                 format!("run `weft service inspect {name}` to see the state of its backends"),
             );
@@ -381,11 +380,10 @@ impl Trace<'_> {
                 self.steps.passed("probe", format!("{from} connects to {target} in {time}"));
             }
             Ok(Err(error)) => {
-                let remedy = match self.steps.has_failed() {
-                    true => "fix the first failed step above",
-                    false => {
-                        "no other step failed; check the firewall rules inside both containers"
-                    }
+                let remedy = if self.steps.has_failed() {
+                    "fix the first failed step above"
+                } else {
+                    "no other step failed; check the firewall rules inside both containers"
                 };
                 let evidence = format!("{from} cannot connect to {target}: {error}");
                 self.steps.failed("probe", evidence, remedy);

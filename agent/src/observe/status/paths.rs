@@ -120,15 +120,16 @@ impl Readings<'_> {
             ),
             Fault::Narrow { link_mtu, path_mtu } => (
                 FindingId::VxlanNarrow,
-                match path_mtu < link_mtu {
-                    true => format!(
+                if path_mtu < link_mtu {
+                    format!(
                         "the path MTU to {names} is {path_mtu} bytes, below the interface \
                          MTU of {link_mtu}; networks use the lower value"
-                    ),
-                    false => format!(
+                    )
+                } else {
+                    format!(
                         "packets of {link_mtu} bytes to {names} are being lost; the path MTU \
                          is being measured"
-                    ),
+                    )
                 },
                 format!(
                     "raise the MTU of every link between the hosts to {link_mtu} bytes, or \
@@ -164,10 +165,7 @@ fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
         items.push(format!("{more} more"));
     }
     let last = items.pop().unwrap_or_default();
-    match items.is_empty() {
-        true => last,
-        false => format!("{} and {last}", items.join(", ")),
-    }
+    if items.is_empty() { last } else { format!("{} and {last}", items.join(", ")) }
 }
 
 /// The maximum number of hosts or networks that one finding lists by name.

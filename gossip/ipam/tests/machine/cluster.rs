@@ -377,9 +377,10 @@ impl Cluster {
         at: usize,
         from: usize,
     ) -> Option<&BTreeMap<EndpointId, AddressGrant>> {
-        let record = match at == from {
-            true => self.hosts[at].published.get(3),
-            false => self.hosts[at].received.get(&(from, 3)),
+        let record = if at == from {
+            self.hosts[at].published.get(3)
+        } else {
+            self.hosts[at].received.get(&(from, 3))
         };
         match &record?.body {
             Body::Endpoints(endpoints) => Some(endpoints),

@@ -188,9 +188,10 @@ fn play(cluster: &mut Cluster, act: &Action) -> Option<usize> {
         }
         Action::Deliver(which, keep) if !cluster.in_flight.is_empty() => {
             let which = which.index(cluster.in_flight.len());
-            let message = match keep {
-                true => cluster.in_flight[which].clone(),
-                false => cluster.in_flight.swap_remove(which),
+            let message = if *keep {
+                cluster.in_flight[which].clone()
+            } else {
+                cluster.in_flight.swap_remove(which)
             };
             cluster.deliver(message);
             None

@@ -15,10 +15,8 @@ fn survivors_detect_crashes_within_5_s() {
             let wrong = |cluster: &Cluster| {
                 cluster.running.keys().find_map(|&at| {
                     let view = cluster.view(at);
-                    let wanted = |n| match n <= size - lost {
-                        true => Liveness::Alive,
-                        false => Liveness::Suspect,
-                    };
+                    let wanted =
+                        |n| if n <= size - lost { Liveness::Alive } else { Liveness::Suspect };
                     (1..=size).find(|&n| liveness(&view, n) != Some(wanted(n))).map(|n| {
                         format!(
                             "{size} nodes, {lost} crashed, seed {seed}: node {at} has the wrong \

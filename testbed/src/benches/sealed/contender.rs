@@ -91,13 +91,12 @@ impl Underlay {
     pub(crate) fn build(wire: Wire, contenders: &[Contender]) -> anyhow::Result<Self> {
         let build = || Lab::builder().hosts(2).wire(wire).direct().build();
         let agents = [Contender::Plain, Contender::Sealed];
-        let weft = match contenders.iter().any(|contender| agents.contains(contender)) {
-            false => None,
-            true => {
-                let lab = build()?;
-                lab.form_cluster()?;
-                Some(lab)
-            }
+        let weft = if contenders.iter().any(|contender| agents.contains(contender)) {
+            let lab = build()?;
+            lab.form_cluster()?;
+            Some(lab)
+        } else {
+            None
         };
         Ok(Self { bare: build()?, weft })
     }

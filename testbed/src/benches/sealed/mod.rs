@@ -227,16 +227,17 @@ impl LinkBench<'_> {
         let carried = iperf
             .run(&ends.from, &ends.to, ends.address, self.seconds, idle)
             .with_context(|| format!("{row}, {load}, over {}", self.wire))?;
-        let figures = match load.is_tcp() {
-            true => format!(
+        let figures = if load.is_tcp() {
+            format!(
                 "{:>8.2} Gbit/s {:>7} retransmits",
                 carried.gigabits_per_second, carried.retransmits
-            ),
-            false => format!(
+            )
+        } else {
+            format!(
                 "{:>8.1} kpps   {:>7.1} % lost",
                 carried.packets_per_second / 1e3,
                 carried.loss * 1e2
-            ),
+            )
         };
         let cost = carried.cpu_seconds_per_gigabyte();
         println!("  {row:<14} {load:<27} {figures}   {cost:>7.3} CPU s/GB");

@@ -26,10 +26,8 @@ pub(super) struct Sample {
 
 impl Sample {
     pub(super) fn new(load: Workload, run: &Carried) -> Self {
-        let rate = match load.is_tcp() {
-            true => run.gigabits_per_second,
-            false => run.packets_per_second / 1e3,
-        };
+        let rate =
+            if load.is_tcp() { run.gigabits_per_second } else { run.packets_per_second / 1e3 };
         let (loss, cost) = (run.loss, run.cpu_seconds_per_gigabyte());
         Self { rate, loss, retransmits: run.retransmits as f64, cost }
     }
@@ -111,9 +109,10 @@ impl Series {
                     0.0 => String::new(),
                     cost => format!("{cost:.3}"),
                 },
-                match load.is_tcp() {
-                    true => format!("{:.0}", median(runs, |run| run.retransmits)),
-                    false => format!("{:.1} %", median(runs, |run| run.loss * 1e2)),
+                if load.is_tcp() {
+                    format!("{:.0}", median(runs, |run| run.retransmits))
+                } else {
+                    format!("{:.1} %", median(runs, |run| run.loss * 1e2))
                 },
             ]);
         }

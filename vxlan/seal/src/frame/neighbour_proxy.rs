@@ -102,9 +102,10 @@ fn solicitation(
     if owner == source {
         return Answer::Quiet;
     }
-    let frame = match probe {
-        true => advertisement(target, owner, None),
-        false => advertisement(target, owner, Some((source, requester))),
+    let frame = if probe {
+        advertisement(target, owner, None)
+    } else {
+        advertisement(target, owner, Some((source, requester)))
     };
     frame.map_or(Answer::Quiet, Answer::Reply)
 }

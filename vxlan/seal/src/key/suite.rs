@@ -5,9 +5,10 @@ use weft_model::Suite;
 /// `aes` indicates whether the CPU has AES and carry-less multiplication instructions. Without
 /// them, ChaCha20 is several times faster than AES-GCM.
 pub fn offer(aes: bool) -> Vec<Suite> {
-    match aes {
-        true => vec![Suite::Aes128Gcm, Suite::Aes256Gcm, Suite::Chacha20Poly1305],
-        false => vec![Suite::Chacha20Poly1305, Suite::Aes128Gcm, Suite::Aes256Gcm],
+    if aes {
+        vec![Suite::Aes128Gcm, Suite::Aes256Gcm, Suite::Chacha20Poly1305]
+    } else {
+        vec![Suite::Chacha20Poly1305, Suite::Aes128Gcm, Suite::Aes256Gcm]
     }
 }
 
@@ -21,9 +22,10 @@ pub fn choose(own: &[Suite], peer: &[Suite]) -> Option<Suite> {
     let weak = [own, peer].iter().any(|offer| offer.first() == Some(&chacha));
     let mut shared = own.iter().copied().filter(|suite| peer.contains(suite));
 
-    match weak && own.contains(&chacha) && peer.contains(&chacha) {
-        true => Some(chacha),
-        false => shared.next(),
+    if weak && own.contains(&chacha) && peer.contains(&chacha) {
+        Some(chacha)
+    } else {
+        shared.next()
     }
 }
 

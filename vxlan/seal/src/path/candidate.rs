@@ -161,13 +161,12 @@ impl PathCandidate {
         self.track_probe(now, id);
         self.waiting = true;
         self.next = now
-            + match self.live {
-                true => self.rtt.as_ref().map_or(PROBE_TIMEOUT, Rtt::timeout),
-                false => {
-                    let doubled = FIRST_PROBE_TIMEOUT.saturating_mul(1 << self.tries.min(20));
-                    self.tries += 1;
-                    doubled.min(max_interval)
-                }
+            + if self.live {
+                self.rtt.as_ref().map_or(PROBE_TIMEOUT, Rtt::timeout)
+            } else {
+                let doubled = FIRST_PROBE_TIMEOUT.saturating_mul(1 << self.tries.min(20));
+                self.tries += 1;
+                doubled.min(max_interval)
             };
     }
 

@@ -200,9 +200,10 @@ impl Mtu {
         if let Some(Search { low, high, top: false }) = self.search
             && high - low < PRECISION
         {
-            self.pause = match low < self.packet {
-                true => MIN_RAISE_INTERVAL,
-                false => MAX_RAISE_INTERVAL.min(self.pause * 2),
+            self.pause = if low < self.packet {
+                MIN_RAISE_INTERVAL
+            } else {
+                MAX_RAISE_INTERVAL.min(self.pause * 2)
             };
             self.packet = low;
             (self.search, self.black_hole) = (None, false);

@@ -320,9 +320,10 @@ impl Peer {
 
     /// Sends a probe on each candidate path that is due for one.
     fn probe(&mut self, now: Instant, out: &mut ProbeRequests<'_>) {
-        let max_interval = match self.has_direct() {
-            true => BACKUP_PROBE_INTERVAL,
-            false => self.cadence().max(MAX_PROBE_BACKOFF),
+        let max_interval = if self.has_direct() {
+            BACKUP_PROBE_INTERVAL
+        } else {
+            self.cadence().max(MAX_PROBE_BACKOFF)
         };
         for candidate in &mut self.candidates {
             if candidate.is_due(now) {
@@ -346,10 +347,8 @@ impl Peer {
     /// Tries one relay at a time while no direct path is live.
     fn try_relay(&mut self, context: &Context<'_>, out: &mut ProbeRequests<'_>) {
         let now = context.now;
-        self.no_direct_since = match self.has_direct() {
-            true => None,
-            false => self.no_direct_since.or(Some(now)),
-        };
+        self.no_direct_since =
+            if self.has_direct() { None } else { self.no_direct_since.or(Some(now)) };
         let wanted = self.no_direct_since.is_some_and(|since| now - since >= RELAY_AFTER);
         let relays = &mut self.relays;
         self.candidates.retain(|candidate| {

@@ -85,10 +85,7 @@ impl fmt::Display for Route {
             (None, Some(path)) => write!(f, "direct to {}", path.remote)?,
             (None, None) => f.write_str("none")?,
         }
-        match self.up {
-            true => Ok(()),
-            false => f.write_str(" (not responding)"),
-        }
+        if self.up { Ok(()) } else { f.write_str(" (not responding)") }
     }
 }
 

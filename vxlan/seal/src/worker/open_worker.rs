@@ -56,9 +56,10 @@ pub(super) struct OpenWorker {
 
 impl OpenWorker {
     pub(super) fn new(shared: Arc<Shared>, queue: usize, steered: Arc<SteeredPackets>) -> Self {
-        let layout = match shared.offloads.is_on(Offload::UdpGro) {
-            true => BufferLayout::AGGREGATES,
-            false => BufferLayout::PACKETS,
+        let layout = if shared.offloads.is_on(Offload::UdpGro) {
+            BufferLayout::AGGREGATES
+        } else {
+            BufferLayout::PACKETS
         };
         let sessions = shared.sessions.load_full();
         let writer = Writer::new(Arc::clone(&shared), queue);

@@ -98,9 +98,10 @@ fn offloads_follow_switches() {
         ] {
             let all = status(host);
             let one = all.iter().find(|status| status.offload == offload).unwrap();
-            match switches.allows(offload) {
-                true => assert!(one.state.is_on() && one.used > 0, "{one:?}"),
-                false => assert_eq!((&one.state, one.used), (&OffloadState::Off, 0)),
+            if switches.allows(offload) {
+                assert!(one.state.is_on() && one.used > 0, "{one:?}")
+            } else {
+                assert_eq!((&one.state, one.used), (&OffloadState::Off, 0))
             }
         }
     }

@@ -63,10 +63,7 @@ impl ProbeTask {
                     (targets, stale) =
                         (self.targets(&hosts).await, Instant::now() + REFRESH_INTERVAL);
                 }
-                opened = match targets.is_empty() {
-                    true => None,
-                    false => self.opened(opened).await,
-                };
+                opened = if targets.is_empty() { None } else { self.opened(opened).await };
                 if opened.is_none() {
                     // The probe network may not have been created yet, so retry soon.
                     next_poll =

@@ -238,10 +238,7 @@ impl Peer {
             self.request_seen.is_some_and(|at| at > unanswered_since && now < at + 2 * INTERVAL);
         self.enter(
             now,
-            match request_seen {
-                true => VxlanPathState::NotDelivered,
-                false => VxlanPathState::NotReceived,
-            },
+            if request_seen { VxlanPathState::NotDelivered } else { VxlanPathState::NotReceived },
         );
     }
 

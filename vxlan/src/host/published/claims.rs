@@ -75,9 +75,10 @@ impl Claims {
     ) -> BindResults<S> {
         let (claimed, free): (Vec<HostPort>, _) =
             ports.iter().copied().partition(|port| self.seen.contains_key(port));
-        let mut uses = match claimed.is_empty() {
-            true => BTreeMap::new(),
-            false => owner::find(&claimed.iter().copied().collect()),
+        let mut uses = if claimed.is_empty() {
+            BTreeMap::new()
+        } else {
+            owner::find(&claimed.iter().copied().collect())
         };
         let mut left = BTreeMap::new();
         for port in claimed {

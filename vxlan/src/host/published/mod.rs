@@ -112,10 +112,11 @@ impl PublishedPorts {
         let mut before = Ports::new();
         let pass = reconcile(&mut kernel, |held| {
             before = table::ports(held);
-            match held.is_absent() && open.is_empty() {
+            if held.is_absent() && open.is_empty() {
                 // Do not create the table until the host publishes a port.
-                true => Vec::new(),
-                false => nft::plan(wanted, held, &[]),
+                Vec::new()
+            } else {
+                nft::plan(wanted, held, &[])
             }
         });
         if pass.applied > 0 {

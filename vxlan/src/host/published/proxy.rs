@@ -250,12 +250,11 @@ impl Context {
     /// Creates a TCP socket in the host's namespace.
     async fn socket(&self, to: SocketAddr) -> io::Result<TcpSocket> {
         let new = move || if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
-        match self.is_own {
-            true => new(),
-            false => {
-                let made = self.namespace.run_async(move || Ok::<_, NamespaceError>(new())).await;
-                made.map_err(io::Error::other)?
-            }
+        if self.is_own {
+            new()
+        } else {
+            let made = self.namespace.run_async(move || Ok::<_, NamespaceError>(new())).await;
+            made.map_err(io::Error::other)?
         }
     }
 }

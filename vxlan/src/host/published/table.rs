@@ -105,10 +105,8 @@ pub(super) fn ports(held: &ActualRules) -> Ports {
 }
 
 fn decode(family: Family, bound: bool, key: &[u8], value: &[u8]) -> Option<(HostPort, SocketAddr)> {
-    let (ip, rest) = match bound {
-        true => address(family, key).map(|(ip, rest)| (Some(ip), rest))?,
-        false => (None, key),
-    };
+    let (ip, rest) =
+        if bound { address(family, key).map(|(ip, rest)| (Some(ip), rest))? } else { (None, key) };
     let (&[number, ..], rest) = rest.split_first_chunk::<4>()?;
     let protocol =
         [Protocol::Tcp, Protocol::Udp].into_iter().find(|p| protocol_number(*p) == number)?;

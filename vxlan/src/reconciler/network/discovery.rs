@@ -28,9 +28,10 @@ pub(crate) fn marked_network(inside: &mut Netlink) -> Result<Option<NetworkId>, 
 /// Returns the endpoints that have a port in a network's namespace or, for a macvlan network, in
 /// its sandboxes.
 pub(crate) fn present_endpoints(inside: &mut Netlink) -> Result<BTreeSet<EndpointId>, KernelError> {
-    match is_macvlan(inside)? {
-        true => Ok(macvlan::endpoints(inside)?.into_keys().collect()),
-        false => Ok(ports::read(inside)?.into_keys().collect()),
+    if is_macvlan(inside)? {
+        Ok(macvlan::endpoints(inside)?.into_keys().collect())
+    } else {
+        Ok(ports::read(inside)?.into_keys().collect())
     }
 }
 
@@ -87,18 +88,15 @@ pub(crate) fn found_ports(
     inside: &mut Netlink,
     visible: &[Namespace],
 ) -> Result<Vec<FoundPort>, KernelError> {
-    let found: Vec<_> = match is_macvlan(inside)? {
-        true => {
-            let numbers = macvlan::endpoints(inside)?.into_iter();
-            numbers.map(|(endpoint, nsid)| (endpoint, None, Vec::new(), Some(nsid))).collect()
-        }
-        false => {
-            let ports = ports::read(inside)?.into_iter();
-            let ips = |port: &ports::PortLink| port.identity.ips.iter().copied().collect();
-            ports
-                .map(|(endpoint, port)| (endpoint, Some(port.identity.mac), ips(&port), port.nsid))
-                .collect()
-        }
+    let found: Vec<_> = if is_macvlan(inside)? {
+        let numbers = macvlan::endpoints(inside)?.into_iter();
+        numbers.map(|(endpoint, nsid)| (endpoint, None, Vec::new(), Some(nsid))).collect()
+    } else {
+        let ports = ports::read(inside)?.into_iter();
+        let ips = |port: &ports::PortLink| port.identity.ips.iter().copied().collect();
+        ports
+            .map(|(endpoint, port)| (endpoint, Some(port.identity.mac), ips(&port), port.nsid))
+            .collect()
     };
     let mut numbered = BTreeMap::new();
     for namespace in visible {

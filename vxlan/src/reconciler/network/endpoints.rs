@@ -200,12 +200,11 @@ impl NetworkKernel {
 
     /// Deletes both ends of an endpoint's port. Succeeds if the port does not exist.
     pub(crate) fn detach(&mut self, endpoint: EndpointId) -> Result<(), KernelError> {
-        match self.macvlan {
-            true => macvlan::delete(&mut self.inside, endpoint)?,
-            false => {
-                let name = ports::host_name(endpoint);
-                self.inside.delete_link_quickly(&self.namespace, &name)?;
-            }
+        if self.macvlan {
+            macvlan::delete(&mut self.inside, endpoint)?
+        } else {
+            let name = ports::host_name(endpoint);
+            self.inside.delete_link_quickly(&self.namespace, &name)?;
         }
         self.present.remove(&endpoint);
         if let Some(ports) = &mut self.cache.ports {

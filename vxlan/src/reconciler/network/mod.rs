@@ -127,10 +127,7 @@ impl NetworkKernel {
     ) -> Result<Self, KernelError> {
         let HostResources { directory, host, tunnel, seed } = resources;
         let name = namespace_name(id);
-        let namespace = match wanted {
-            true => directory.ensure(&name)?.0,
-            false => directory.open(&name)?,
-        };
+        let namespace = if wanted { directory.ensure(&name)?.0 } else { directory.open(&name)? };
         let mut inside = Netlink::open(&namespace)?;
         Ok(Self {
             id,

@@ -175,9 +175,12 @@ fn prepare(attachment: &Attachment<'_>, sandbox_link: &SandboxLink) -> Result<()
     // A previous endpoint with the same MAC address may still be being deleted.
     let busy =
         |error: &NetlinkError| matches!(error.errno(), Some(Errno::EADDRINUSE | Errno::EBUSY));
-    retry(busy, || netlink.set_up(&sandbox_link.ifname)).map_err(|error| match busy(&error) {
-        true => AttachError::MacTaken { endpoint: spec.endpoint, mac: spec.mac },
-        false => failed("bring up the interface")(error),
+    retry(busy, || netlink.set_up(&sandbox_link.ifname)).map_err(|error| {
+        if busy(&error) {
+            AttachError::MacTaken { endpoint: spec.endpoint, mac: spec.mac }
+        } else {
+            failed("bring up the interface")(error)
+        }
     })
 }
 

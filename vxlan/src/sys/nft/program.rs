@@ -14,9 +14,10 @@ use crate::sys::{namespace::Namespace, reconcile::KernelError};
 /// Fails if `nft` is not installed or rejects the script.
 pub fn load(namespace: &Namespace, script: &str) -> Result<(), KernelError> {
     let output = namespace.run(|| run(&["-f", "-"], script))?;
-    match output.status.success() {
-        true => Ok(()),
-        false => Err(KernelError::NftRefused { message: stderr_text(&output) }),
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(KernelError::NftRefused { message: stderr_text(&output) })
     }
 }
 

@@ -264,8 +264,5 @@ impl fmt::Display for Field {
 fn print(key: &[Field], value: &[Field]) -> String {
     let join =
         |fields: &[Field]| fields.iter().map(ToString::to_string).collect::<Vec<_>>().join(" . ");
-    match value.is_empty() {
-        true => join(key),
-        false => format!("{} : {}", join(key), join(value)),
-    }
+    if value.is_empty() { join(key) } else { format!("{} : {}", join(key), join(value)) }
 }

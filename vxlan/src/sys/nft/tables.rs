@@ -162,9 +162,10 @@ impl KernelRules<'_> {
                 let requests = |kind, of: fn(&SetChange) -> &Contents| {
                     changes.iter().flat_map(move |change| {
                         let items = of(change).iter().map(|(key, value)| {
-                            let value = match value.is_empty() || kind == NFT_MSG_DELSETELEM {
-                                true => Value::None,
-                                false => Value::Data(value.clone()),
+                            let value = if value.is_empty() || kind == NFT_MSG_DELSETELEM {
+                                Value::None
+                            } else {
+                                Value::Data(value.clone())
                             };
                             (key.clone(), value)
                         });

@@ -191,10 +191,7 @@ fn unready_backend_is_omitted_but_name_remains() {
     let suspect = |b: Builder| b.change(2, |member| member.liveness = Liveness::Suspect);
     let service = || definition(&app, "web", None);
     for is_declared in [false, true] {
-        let start = || match is_declared {
-            true => declared(cluster(&app), service()),
-            false => cluster(&app),
-        };
+        let start = || if is_declared { declared(cluster(&app), service()) } else { cluster(&app) };
         let found = contents(&drained(start()).build(), &app, None);
         assert!(!answers(&found)["tasks.web"].contains("10.1.0.8"), "{found:?}");
         assert!(!answers(&found)["web"].contains("10.1.0.8"), "{found:?}");

@@ -16,7 +16,8 @@ use weft_testbed::{
     Container, Host, Lab, PingStream, Stop, eventually, in_network_namespace, pace,
 };
 
-/// Derived values depend on random ids, so a mismatch may affect only some networks.
+/// Number of plain networks in the test. MAC addresses and VNIs are derived from random network
+/// ids, so an incompatibility between two versions may show on only some networks.
 const PLAIN_NETWORKS: u16 = 10;
 const ENCRYPTED_NETWORKS: u16 = 2;
 const PORT: u16 = 80;

@@ -260,7 +260,7 @@ fn ports_follow_gateway_network() -> anyhow::Result<()> {
     docker.container("web", "--network app -p 8080:7000")?;
     let _served = echo(docker, "web")?;
     let outside = lab.router();
-    // Publishing moves from Docker to weft when `out` is connected, and back on disconnect.
+    // weft takes over the published port from Docker while the container is on the network `out`.
     reached(&lab, By::Tcp, at, "web")?;
     ensure!(
         check_docker_does_not_publish(docker, 8080).is_err(),

@@ -94,10 +94,13 @@ impl Install {
             systemctl(&["daemon-reload"])?;
             systemctl(&["try-restart", "weft.service"])?;
             writeln!(out, "Installed weft {} at {}.", crate::version(), binary.display())?;
-            writeln!(
-                out,
-                "Next, run `weft up` to create a cluster, or `weft up --token-file -` to join one."
-            )?;
+            if !state_dir.join("identity").is_dir() {
+                writeln!(
+                    out,
+                    "Next, run `weft up` to create a cluster, or `weft up --token-file -` to join \
+                     one."
+                )?;
+            }
         }
         Ok(())
     }

@@ -47,6 +47,7 @@ impl Up {
              `weft join`, then start `weft agent` from your service manager"
         );
         let is_member = self.node.state_dir.join("identity").is_dir();
+        let joins = !is_member && self.token_file.is_some();
         match (is_member, self.token_file) {
             // The released Ansible role matches "in a cluster already".
             (true, _) => writeln!(out, "This host is in a cluster already.")?,
@@ -69,6 +70,11 @@ impl Up {
                 Err(_) => time::sleep(POLL_INTERVAL).await,
             }
         };
+        if joins {
+            // The agent may not have contacted its peers yet, so a node count would mislead.
+            writeln!(out, "The agent is running. Run `weft nodes` to list the cluster's nodes.")?;
+            return Ok(());
+        }
         let nodes: usize = status.nodes.values().sum();
         writeln!(out, "The agent is running. Nodes in the cluster: {nodes}.")?;
         match nodes {

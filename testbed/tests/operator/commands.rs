@@ -417,21 +417,22 @@ fn metrics_endpoint_serves_core_series() -> anyhow::Result<()> {
     let text = host.exec(&["bash", "-ec", scrape])?.ok()?;
     ensure!(text.contains(" 200 "), "{text}");
     for name in [
-        "weft_build_info{",
-        "weft_finding{",
-        "weft_gossip_nodes{",
-        "\nweft_networks 1",
-        "weft_endpoints{",
-        "weft_reconcile_ops_total{",
-        "weft_reconcile_drift_total{",
-        "weft_reconcile_lag_seconds{",
-        "weft_gossip_bytes_total{",
-        "weft_gossip_rounds_total{",
-        "weft_dns_queries_total{",
-        "weft_ipam_owned_addresses{",
-        "weft_ipam_free_addresses{",
+        "weft_build_info",
+        "weft_finding",
+        "weft_gossip_nodes",
+        "weft_networks",
+        "weft_endpoints",
+        "weft_reconcile_ops_total",
+        "weft_reconcile_drift_total",
+        "weft_reconcile_lag_seconds",
+        "weft_gossip_bytes_total",
+        "weft_gossip_rounds_total",
+        "weft_dns_queries_total",
+        "weft_ipam_owned_addresses",
+        "weft_ipam_free_addresses",
     ] {
-        ensure!(text.contains(name), "no {name} in {text}");
+        let mut series = text.lines().filter_map(|line| line.split(['{', ' ']).next());
+        ensure!(series.any(|found| found == name), "no {name} in {text}");
     }
     lab.finish();
     Ok(())

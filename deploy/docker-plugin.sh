@@ -14,7 +14,7 @@ for library in $(ldd "$binary" | grep -oE '/[^ ]+'); do
 done
 cat >"$dir/config.json" <<'JSON'
 {
-  "description": "weft: networks of swarms that reach all hosts",
+  "description": "weft network driver for Docker Swarm",
   "entrypoint": ["/weft", "docker", "relay"],
   "interface": {"types": ["docker.networkdriver/1.0"], "socket": "weft.sock"},
   "network": {"type": "none"},

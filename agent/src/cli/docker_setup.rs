@@ -27,7 +27,7 @@ const SWARM_PLUGIN: &str = "weft-swarm";
 
 /// The `config.json` of the managed Swarm plugin.
 const SWARM_PLUGIN_CONFIG: &str = r#"{
-  "description": "weft: networks of swarms that reach all hosts",
+  "description": "weft network driver for Docker Swarm",
   "entrypoint": ["/weft", "docker", "relay"],
   "interface": {"types": ["docker.networkdriver/1.0"], "socket": "weft.sock"},
   "network": {"type": "none"},

@@ -5,7 +5,7 @@
 
 use std::{
     collections::BTreeMap,
-    fs, io,
+    io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     num::{NonZeroU32, NonZeroU64},
     path::{Path, PathBuf},
@@ -15,8 +15,10 @@ use std::{
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Deserializer, de};
 use weft_dns::{Resolvers, resolv_conf};
-use weft_model::{DnsName, Suite};
+use weft_model::{DnsName, Suite, parse};
 use weft_seal::{Offload, OffloadSwitches};
+
+use crate::{host::advertise::Selector, text_file};
 
 /// The default UDP port for QUIC connections between agents.
 pub const AGENT_PORT: u16 = 6790;
@@ -40,8 +42,12 @@ pub struct Config {
     pub runtime_dir: PathBuf,
     /// The address and UDP port to bind for connections from other agents.
     pub listen: Option<SocketAddr>,
-    /// The underlay address that other hosts use to reach this host. It is also the VTEP address.
+    /// The `advertise` setting, if it is an address. It takes precedence over `selector`.
+    #[serde(skip)]
     pub advertise: Option<IpAddr>,
+    /// The address, interface or subnet through which other hosts reach this host.
+    #[serde(rename = "advertise")]
+    pub selector: Option<Selector>,
     /// The VXLAN UDP port, which must be the same on all hosts. RFC 7348 assigns 4789.
     pub vxlan_port: u16,
     /// The listen address for Prometheus `/metrics`. An empty string disables the listener.
@@ -82,6 +88,8 @@ pub struct Config {
     /// Whether this host relays encrypted packets between hosts that cannot reach each other
     /// directly.
     pub relay: bool,
+    /// Whether this host refuses members whose certificate has expired or is from a retired CA.
+    pub strict_expiry: bool,
     /// The directory of executables that `exec` health checks may run on this host.
     pub check_programs: PathBuf,
     /// Whether to serve the `weft` network and IPAM drivers to the local Docker daemon.
@@ -101,6 +109,7 @@ impl Default for Config {
             runtime_dir: "/run/netns".into(),
             listen: None,
             advertise: None,
+            selector: None,
             vxlan_port: 4789,
             metrics: Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 9480))),
             domain: "weft.internal".parse().expect("the default domain is valid"),
@@ -117,6 +126,7 @@ impl Default for Config {
             sealed_rekey_seconds: NonZeroU32::new(120).expect("not zero"),
             sealed_offloads: OffloadSwitches::ALL_ON,
             relay: true,
+            strict_expiry: false,
             check_programs: "/etc/weft/checks".into(),
             docker: true,
             docker_plugin_dir: "/run/docker/plugins".into(),
@@ -135,9 +145,14 @@ impl TryFrom<String> for DnsServer {
 
     fn try_from(text: String) -> Result<Self, InvalidDnsServer> {
         let index_of = |name: &str| nix::net::if_::if_nametoindex(name).ok();
-        let written = format!("nameserver {text}");
+        let word = parse::trim(&text);
+        // The `resolv.conf` parser would drop everything after the first word.
+        if word.contains(|c: char| c.is_whitespace() || matches!(c, '#' | ';')) {
+            return Err(InvalidDnsServer(text));
+        }
+        let written = format!("nameserver {word}");
         let server = resolv_conf::parse(&written, index_of).servers.first().copied();
-        server.or_else(|| text.parse().ok()).map(Self).ok_or(InvalidDnsServer(text))
+        server.or_else(|| word.parse().ok()).map(Self).ok_or(InvalidDnsServer(text))
     }
 }
 
@@ -163,7 +178,7 @@ impl Config {
     /// Fails if the file is unreadable or invalid. A missing default file is not an error.
     pub fn load(path: Option<&Path>) -> Result<Self, ConfigError> {
         let file = path.unwrap_or_else(|| Path::new(DEFAULT_CONFIG));
-        match fs::read_to_string(file) {
+        match text_file::read(file) {
             Ok(text) => Self::parse(&text)
                 .map_err(|source| ConfigError::Invalid { path: file.into(), source }),
             Err(error) if error.kind() == io::ErrorKind::NotFound && path.is_none() => {
@@ -174,7 +189,11 @@ impl Config {
     }
 
     fn parse(text: &str) -> Result<Self, toml::de::Error> {
-        toml::from_str(text)
+        let mut config: Self = toml::from_str(text)?;
+        if let Some(Selector::Address(ip)) = config.selector {
+            (config.advertise, config.selector) = (Some(ip), None);
+        }
+        Ok(config)
     }
 
     /// Checks that the VXLAN port, the encryption ports and the agent's port `agent` are all
@@ -220,13 +239,18 @@ impl Config {
 }
 
 fn optional_address<'de, D: Deserializer<'de>>(text: D) -> Result<Option<SocketAddr>, D::Error> {
-    match String::deserialize(text)?.as_str() {
-        "" => Ok(None),
-        text => text.parse().map(Some).map_err(|_| {
-            de::Error::custom(format!(
+    listen_address(&String::deserialize(text)?).map_err(de::Error::custom)
+}
+
+/// Parses the address of an optional listener. `none` and an empty string disable it.
+pub(crate) fn listen_address(text: &str) -> Result<Option<SocketAddr>, String> {
+    match parse::trim(text) {
+        off if off.is_empty() || off.eq_ignore_ascii_case("none") => Ok(None),
+        address => address.parse().map(Some).map_err(|_| {
+            format!(
                 "invalid address {text:?}: expected ADDRESS:PORT, such as 127.0.0.1:9480, or \
-                 \"\" to disable the listener"
-            ))
+                 \"none\" to disable the listener"
+            )
         }),
     }
 }
@@ -310,6 +334,7 @@ mod tests {
             ("vxlan_prot = 1", "vxlan_prot"),
             ("vxlan_port = 70000", "70000"),
             ("metrics = \"nine\"", "nine"),
+            ("dns_upstream = [\"192.0.2.1 192.0.2.2\"]", "invalid DNS server"),
             ("domain = \"-\"", "\"-\""),
             ("uplink_pool = \"10.0.0.0\"", "uplink_pool"),
             ("sealed_queues = 9", "invalid queue count 9"),

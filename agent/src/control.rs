@@ -17,11 +17,12 @@ use std::{
 
 use tokio::sync::{mpsc, oneshot, watch};
 use weft_control::{
-    Snapshot,
+    FloatingReading, Snapshot,
+    cluster::Listing,
     refusal::{Refusal, RefusalKind},
     request::{
         Answer, Attach, AttachRequest, CreateNetwork, Description, DrainTarget, PortRequest,
-        PublishedPort, Request, Reservation, ServiceKey, ServiceOrder, SpaceStatus,
+        PublishedPort, Request, Reservation, ServiceKey, ServiceOrder, SpaceStatus, UpdateNetwork,
     },
 };
 use weft_ipam::Ask;
@@ -32,7 +33,10 @@ pub use self::{
     task::{Inputs, Outputs, Task},
 };
 
-use crate::host::sandbox::Locate;
+use crate::{
+    engines::labels,
+    host::{bandwidth::Bandwidth, sandbox::Locate},
+};
 
 const REQUEST_CAPACITY: usize = 256;
 
@@ -64,6 +68,18 @@ impl Control {
         }
     }
 
+    /// Changes the settings of a network on all hosts.
+    pub async fn update_network(
+        &self,
+        network: String,
+        update: UpdateNetwork,
+    ) -> Result<NetworkId, Refusal> {
+        match self.send(Request::UpdateNetwork { network, update }).await? {
+            Answer::Network(id) => Ok(id),
+            other => unexpected(&other),
+        }
+    }
+
     /// Removes a network from all hosts. With `force`, also detaches its endpoints.
     pub async fn remove_network(&self, network: String, force: bool) -> Result<(), Refusal> {
         self.send(Request::RemoveNetwork { network, force }).await.map(drop)
@@ -83,11 +99,17 @@ impl Control {
     /// earlier.
     pub async fn attach_reserved(
         &self,
-        attach: Attach,
+        mut attach: Attach,
         reserved: Vec<EndpointId>,
     ) -> Result<EndpointId, Refusal> {
+        labels::normalise(&mut attach.labels);
         attach.check()?;
-        let sandbox = attach.sandbox.identify().map_err(|error| {
+        if !attach.is_from_engine() {
+            Bandwidth::of(&attach.labels)?;
+        }
+        // The path may be on a hung file system, which must not block the runtime.
+        let reference = attach.sandbox.clone();
+        let sandbox = kernel::blocking(move || reference.identify()).await.map_err(|error| {
             let why = Chain(&error);
             let remedy = "specify a running process or the path of a network namespace";
             Refusal::field("sandbox", format!("{why}; {remedy}"))
@@ -117,6 +139,20 @@ impl Control {
         description: Description,
     ) -> Result<(), Refusal> {
         self.send(Request::Describe(endpoint, description)).await.map(drop)
+    }
+
+    /// Publishes the Docker API listing of a local endpoint, or withdraws it.
+    pub async fn set_listing(
+        &self,
+        endpoint: EndpointId,
+        listing: Option<Listing>,
+    ) -> Result<(), Refusal> {
+        self.send(Request::SetListing(endpoint, listing)).await.map(drop)
+    }
+
+    /// Makes the floating address claims of local endpoints match their interfaces.
+    pub async fn correct_floating(&self, readings: Vec<FloatingReading>) -> Result<(), Refusal> {
+        self.send(Request::CorrectFloating(readings)).await.map(drop)
     }
 
     /// Detaches a local endpoint, given its name or ID.
@@ -156,7 +192,21 @@ impl Control {
 
     /// Adds a policy to a network and returns the policy's name.
     pub async fn add_policy(&self, network: String, policy: Policy) -> Result<Label, Refusal> {
-        match self.send(Request::AddPolicy { network, policy }).await? {
+        self.request_policy(Request::AddPolicy { network, policy }).await
+    }
+
+    /// Adds a policy whose name ends in `owner`, and returns that name.
+    pub async fn add_owned_policy(
+        &self,
+        network: String,
+        policy: Policy,
+        owner: Label,
+    ) -> Result<Label, Refusal> {
+        self.request_policy(Request::AddOwnedPolicy { network, policy, owner }).await
+    }
+
+    async fn request_policy(&self, request: Request) -> Result<Label, Refusal> {
+        match self.send(request).await? {
             Answer::Policy(name) => Ok(name),
             other => unexpected(&other),
         }

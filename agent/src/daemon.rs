@@ -14,6 +14,7 @@ mod cluster;
 mod controller;
 mod data_plane;
 mod http;
+mod panics;
 mod resolver;
 mod shutdown;
 mod workloads;
@@ -26,24 +27,28 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_control::Verdicts;
 use weft_gossip::{Gossip, identity::Identity, quic::QuicCarrier};
-use weft_vxlan::{Namespace, probe};
+use weft_model::EndpointId;
+use weft_vxlan::{Namespace, probe_unless_restarted};
 
 use self::{
     cluster::{Cluster, StoredCluster},
+    controller::Restored,
     data_plane::LocalHost,
     resolver::Resolver,
-    shutdown::{Exit, notify},
+    shutdown::{Exit, Signals, notify},
     workloads::Workloads,
 };
 use crate::{
-    config::{AGENT_PORT, Config},
+    config::Config,
     control::{self, Inputs, Outputs},
     engines::docker::{Docker, peer_findings},
     host::{
-        advertise::Advertise, logging, restart, socket, state_dir::StateLock, underlay,
-        underlay_address,
+        logging, restart, socket,
+        state_dir::StateLock,
+        underlay,
+        underlay_address::{self, Selection},
     },
-    observe::{diagnosis::Diagnosis, events, status::Report},
+    observe::{diagnosis::Diagnosis, events, limits, status::Report},
     server::Api,
 };
 
@@ -54,6 +59,8 @@ use crate::{
 /// Fails if a subsystem cannot start, or if the state directory turns out to be a stale copy.
 pub fn run(config: Config) -> anyhow::Result<()> {
     logging::start();
+    panics::exit_on_panic();
+    weft_vxlan::limits::raise();
     // Traffic is handled on dedicated threads. With a second worker here, each gossip packet would
     // wake both, which raises the idle CPU use by a fifth.
     let runtime =
@@ -65,21 +72,22 @@ pub fn run(config: Config) -> anyhow::Result<()> {
 }
 
 async fn serve(config: Config) -> anyhow::Result<Exit> {
+    let signals = Signals::register()?;
     let identity = Identity::load(&config.state_dir)?;
     // Take the lock and the socket first, so that a second agent fails before it changes anything.
     let _lock = StateLock::take(&config.state_dir)?;
     let socket = socket::bind(&config.socket, config.socket_group.as_deref()).await?;
     let host = Namespace::current()?;
-    let missing: Vec<_> = probe().iter().map(ToString::to_string).collect();
+    let missing: Vec<_> = probe_unless_restarted(&host).iter().map(ToString::to_string).collect();
     anyhow::ensure!(
         missing.is_empty(),
         "this host does not meet weft's requirements: {}",
         missing.join("; ")
     );
-    let advertise = advertised(&config, &host)?;
+    let (advertise, selection) = underlay_address::configured(&config, &host)?;
     config.refuse_port_clash(advertise.port())?;
     let (tracker, stop) = (TaskTracker::new(), CancellationToken::new());
-    let env = Environment { config, identity, host, advertise, tracker, stop };
+    let env = Environment { config, identity, host, advertise, selection, tracker, stop };
     let agent = Agent::start(&env).await?;
 
     http::start(&env, &agent.api, socket).await?;
@@ -87,7 +95,7 @@ async fn serve(config: Config) -> anyhow::Result<Exit> {
     let socket = &env.config.socket;
     tracing::info!(node = %env.identity.name(), %advertise, socket = %socket.display(), "ready");
 
-    let outcome = agent.wait().await;
+    let outcome = agent.wait(signals).await;
     if matches!(outcome, Ok(Exit::AddressChanged)) {
         return outcome;
     }
@@ -97,16 +105,6 @@ async fn serve(config: Config) -> anyhow::Result<Exit> {
     outcome
 }
 
-/// Returns this host's underlay address: from the configuration, else from `weft init` or
-/// `weft join`, else detected.
-fn advertised(config: &Config, host: &Namespace) -> anyhow::Result<SocketAddr> {
-    let stored = Advertise::load(&config.state_dir)?;
-    let port = config.listen.map(|listen| listen.port()).or_else(|| stored?.port);
-    let requested = config.advertise.or_else(|| Some(stored?.ip));
-    let ip = underlay_address::choose(requested, &config.state_dir, host)?;
-    Ok(SocketAddr::new(ip, port.unwrap_or(AGENT_PORT)))
-}
-
 /// The inputs that all subsystems share at startup.
 struct Environment {
     config: Config,
@@ -114,6 +112,7 @@ struct Environment {
     /// The host's network namespace.
     host: Namespace,
     advertise: SocketAddr,
+    selection: Selection,
     tracker: TaskTracker,
     stop: CancellationToken,
 }
@@ -137,19 +136,22 @@ struct Agent {
     docker: Option<Docker>,
     /// Cancelled when the host's underlay address changes.
     address_changed: CancellationToken,
+    /// The stored endpoints that had no port at startup. The core reconnects them.
+    reconnected: Vec<EndpointId>,
 }
 
 impl Agent {
     async fn start(env: &Environment) -> anyhow::Result<Self> {
-        let stored = StoredCluster::load(env);
+        let stored = StoredCluster::load(env)?;
         let LocalHost { watcher, observed, encryption, plane, parents, desired } =
             LocalHost::start(env, &stored.seeds)?;
-        let (core, file) =
+        let Restored { core, file, reconnected } =
             controller::restore(env, &plane, &encryption, &observed.node, &stored.peers).await?;
-        let Cluster { gossip, carrier, revoked, tokens, decisions_kept } =
+        let Cluster { gossip, carrier, revoked, tokens, decisions_kept, local } =
             Cluster::start(env, stored, &core, &encryption)?;
 
         let (node, node_updates) = watch::channel(observed.node);
+        let node_updates = cluster::complete_node_records(env, &carrier, &gossip, node_updates);
         let (resolvers, resolver_updates) = watch::channel(observed.resolvers);
         let address_changed = CancellationToken::new();
         let sources = underlay::Sources { view: gossip.view(), paths: plane.paths() };
@@ -180,20 +182,26 @@ impl Agent {
         env.spawn(|stop| task.run(plane.lost(), stop));
 
         let decisions =
-            cluster::start_decisions(env, &carrier, &gossip, &snapshots, decisions_kept);
-        let Workloads { docker, drains } =
+            cluster::start_decisions(env, &carrier, &gossip, &snapshots, decisions_kept, &local);
+        let Workloads { docker, drains, audit, docker_api } =
             Workloads::start(env, &control, &snapshots, &listeners, verdicts).await?;
 
+        let limits = limits::Limits::new(snapshots.clone(), env.config.runtime_dir.clone());
+        env.spawn(|stop| limits.clone().run(stop));
         let report = Report {
             control: control.clone(),
             snapshots,
             gossip: gossip.clone(),
             plane,
             carrier: Arc::clone(&carrier),
+            local,
+            limits,
             encryption,
             parents,
             listeners,
             docker: docker.as_ref().map(Docker::handle),
+            audit,
+            docker_api,
             names,
             domain: env.config.domain.clone(),
         };
@@ -201,7 +209,7 @@ impl Agent {
         let handle = report.docker.clone();
         let api =
             Api { control, tokens, decisions, report, docker: handle, drains, diagnosis, events };
-        Ok(Self { api, gossip, carrier, docker, address_changed })
+        Ok(Self { api, gossip, carrier, docker, address_changed, reconnected })
     }
 }
 

@@ -16,9 +16,9 @@ use std::{
     sync::{Arc, PoisonError},
 };
 
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio_util::task::TaskTracker;
-use weft_dns::{Fallback, Server};
+use weft_dns::{EngineNetwork, Fallback, Server};
 use weft_model::{Chain, NetworkId};
 use weft_vxlan::{DataPlane, Namespace};
 
@@ -65,6 +65,8 @@ impl Listeners {
         // Hold the lock throughout, because two endpoints of one network may be attached
         // concurrently.
         let mut server = self.server.lock().await;
+        let usable = gateways.iter().copied().filter(|ip| ip.is_ipv4() || weft_vxlan::has_ipv6());
+        let gateways = &*usable.collect::<Vec<_>>();
         if self.is_serving(network, gateways) {
             return Ok(());
         }
@@ -148,6 +150,20 @@ impl Listeners {
             .listen_in_sandbox(network, address, resolvers, udp, tcp)
             .map_err(|source| ListenError::Serve { network, source })?;
         Ok(())
+    }
+
+    /// Like [`Self::listen_in_sandbox`], for a sandbox whose container engine has its own DNS
+    /// server. See [`Server::listen_in_engine`].
+    pub(crate) async fn listen_in_engine(
+        &self,
+        client: (NetworkId, IpAddr),
+        resolver: Fallback,
+        networks: watch::Receiver<Arc<[EngineNetwork]>>,
+        sockets: (UdpSocket, TcpListener),
+    ) -> Result<(), ListenError> {
+        let listened =
+            self.server.lock().await.listen_in_engine(client, resolver, networks, sockets);
+        listened.map(drop).map_err(|source| ListenError::Serve { network: client.0, source })
     }
 
     /// Returns whether the DNS server is listening on `socket` for `network`.

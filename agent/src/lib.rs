@@ -12,6 +12,7 @@ pub mod config;
 pub mod control;
 pub mod daemon;
 pub mod dns;
+mod docker_api;
 pub mod encryption;
 pub mod engines;
 pub mod health;
@@ -19,6 +20,7 @@ pub mod host;
 pub mod membership;
 pub mod observe;
 pub mod server;
+mod text_file;
 mod version;
 
 pub use compat::root::*;

@@ -7,12 +7,28 @@ use clap::Parser;
 use weft_agent::{
     cli::Cli,
     engines::{Role, cni, podman},
+    host::{private_files, process},
 };
 
 fn main() -> ExitCode {
     weft_agent::set_commit(weft_commit::commit!());
-    match Role::of(std::env::args_os().next().as_deref()) {
-        Role::Weft => Cli::parse().execute(),
+    process::reset_signals();
+    let program = std::env::args_os().next();
+    if program.as_deref().is_some_and(|name| name == private_files::WATCHER) {
+        return private_files::run_watcher();
+    }
+    match Role::of(program.as_deref()) {
+        Role::Weft => {
+            let cli = Cli::parse();
+            if !cli.runs_user_command() {
+                #[expect(unsafe_code, reason = "only `main` knows that no thread has started")]
+                // SAFETY: nothing above starts a thread.
+                unsafe {
+                    process::reset_environment();
+                }
+            }
+            cli.execute()
+        }
         Role::Cni => cni::run(),
         Role::Netavark => podman::run(),
     }

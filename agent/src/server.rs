@@ -6,9 +6,12 @@
 mod diagnosis;
 pub(crate) mod discovery;
 mod extract;
+mod flows;
+mod members;
 #[cfg(test)]
 pub(crate) mod openapi;
 mod policies;
+pub(crate) mod readiness;
 mod routes;
 mod services;
 
@@ -29,7 +32,7 @@ use super::{
     api::types::{
         Attach, Attached, AuthorityStatus, CreateNetwork, CreateToken, CreatedToken, Drain,
         DrainStatus, EndpointStatus, Expose, IssuerRequest, IssuerStatus, NetworkStatus,
-        NodeStatus, Problem, Resolved, Sandbox, Status, TokenStatus,
+        NodeStatus, Problem, Resolved, Sandbox, Status, TokenStatus, UpdateNetwork,
     },
     server::{
         extract::{Body, Created, Params, Refused},
@@ -63,11 +66,13 @@ type Answer<T> = Result<Json<T>, Refused>;
 
 /// Returns the router for all routes on the agent's socket except `/metrics`.
 pub fn router(api: Api) -> Router {
-    let discovery = discovery::routes().with_state(api.report.clone());
+    let discovery = discovery::routes().merge(readiness::routes()).with_state(api.report.clone());
     routes()
+        .merge(members::routes())
         .merge(services::routes())
         .merge(diagnosis::routes())
         .merge(policies::routes())
+        .merge(flows::routes())
         .route("/v1/openapi.json", get(description))
         .fallback(no_such_path)
         .method_not_allowed_fallback(no_such_method)
@@ -83,7 +88,7 @@ routes! { Api;
     "/v1/issuers/dismiss": post dismiss_issuer;
     "/v1/authorities": get authorities, post replace_authority;
     "/v1/networks": get networks, post create_network;
-    "/v1/networks/{network}": get network, delete remove_network;
+    "/v1/networks/{network}": get network, patch update_network, delete remove_network;
     "/v1/docker/networks": post create_docker_network;
     "/v1/endpoints": get endpoints, post attach;
     "/v1/endpoints/{endpoint}": get endpoint, delete detach;
@@ -99,7 +104,15 @@ routes! { Api;
 
 #[cfg(test)]
 pub(super) fn describe_all(description: &mut openapi::Description) {
-    for describe in [describe, services::describe, diagnosis::describe, policies::describe] {
+    for describe in [
+        describe,
+        services::describe,
+        diagnosis::describe,
+        policies::describe,
+        flows::describe,
+        members::describe,
+        readiness::describe,
+    ] {
         describe(description);
     }
 }
@@ -110,6 +123,7 @@ async fn description() -> impl IntoResponse {
 }
 
 async fn status(State(api): State<Api>) -> Json<Status> {
+    api.report.limits.refresh().await;
     Json(api.report.status())
 }
 
@@ -155,6 +169,15 @@ async fn create_network(
 ) -> Result<Created<NetworkStatus>, Refused> {
     let id = api.control.create_network(request).await?;
     Ok(Created(api.report.network(&id.to_string()).await?))
+}
+
+async fn update_network(
+    State(api): State<Api>,
+    Path(network): Path<String>,
+    Body(update): Body<UpdateNetwork>,
+) -> Answer<NetworkStatus> {
+    let id = api.control.update_network(network, update).await?;
+    Ok(Json(api.report.network(&id.to_string()).await?))
 }
 
 async fn create_docker_network(

@@ -34,7 +34,8 @@ pub use resolvers::Resolvers;
 pub use server::{ListenError, Server};
 pub use upstream::UpstreamLimits;
 pub use weft_zone::{
-    Asker, Attachment, Backend, BackendPort, Client, Directory, Ended, Entry, FormerNames, Forward,
-    LINKS_LABEL, NameHistory, NetworkNames, Outcome, Reply, Scope, Service, Transport, UDP_PAYLOAD,
-    answer, is_top_level_domain, why_never_asked,
+    Asker, Attachment, Backend, BackendPort, Client, Directory, Ended, EngineNetwork, EngineView,
+    Entry, FormerNames, Forward, LINKS_LABEL, NAMED_PORT_PREFIX, NameHistory, NamedPort,
+    NetworkNames, Outcome, Reply, Scope, Service, Transport, UDP_PAYLOAD, answer, answer_in_engine,
+    is_top_level_domain, why_never_asked,
 };

@@ -5,6 +5,8 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use weft_model::DnsName;
 
+use crate::resolv_conf;
+
 /// The upstream DNS servers for names outside the cluster.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Resolvers {
@@ -13,11 +15,27 @@ pub struct Resolvers {
     /// Whether `servers` is libc's default (localhost) rather than configured. An implied server
     /// may not exist.
     pub is_implied: bool,
+    /// Whether `servers` are queried only over TCP, as with `options use-vc`.
+    pub use_tcp: bool,
     /// Per-domain servers that override `servers`. The longest matching domain wins.
     pub domains: BTreeMap<DnsName, Vec<SocketAddr>>,
 }
 
 impl Resolvers {
+    /// Takes the default servers from the host's `resolv.conf`, unless some are configured.
+    pub fn with_host_defaults(self) -> Self {
+        if self.servers.is_empty() {
+            Self { domains: self.domains, ..resolv_conf::of_host().into_resolvers() }
+        } else {
+            self
+        }
+    }
+
+    /// Returns whether `server` must be queried over TCP.
+    pub fn needs_tcp(&self, server: SocketAddr) -> bool {
+        self.use_tcp && self.servers.contains(&server)
+    }
+
     /// Returns the servers for `name`, which must be lower case and have no trailing dot.
     pub(crate) fn servers_for(&self, name: &str) -> &[SocketAddr] {
         let is_within = |domain: &str| {

@@ -10,8 +10,9 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_model::NetworkId;
 use weft_zone::{
-    Asker, Directory, Forward, Outcome, Reply, Scope, Transport, answer, denial, is_denial,
-    is_truncated, nxdomain, refused, servfail, shorten_denial,
+    Asker, Directory, EngineNetwork, EngineView, Forward, Outcome, Reply, Scope, Transport,
+    answer_in_engine, denial, is_denial, is_truncated, nxdomain, refused, servfail, shorten_denial,
+    soften_denial,
 };
 
 use crate::{
@@ -47,10 +48,19 @@ pub(crate) struct Responder {
     /// The sandbox's own resolvers. If not empty, they replace the host's resolvers for external
     /// names.
     pub(crate) resolvers: Arc<[Fallback]>,
+    pub(crate) engine: Option<Engine>,
     pub(crate) counters: Arc<QueryCounters>,
     pub(crate) shared: Arc<Shared>,
     pub(crate) tasks: TaskTracker,
     pub(crate) cancel: CancellationToken,
+}
+
+/// The state of a sandbox whose container engine has its own DNS server.
+#[derive(Clone, Debug)]
+pub(crate) struct Engine {
+    pub(crate) networks: watch::Receiver<Arc<[EngineNetwork]>>,
+    /// The time at which the listener started.
+    pub(crate) since: Instant,
 }
 
 /// The next step for a received packet.
@@ -154,7 +164,11 @@ impl Responder {
                 }
             },
         };
-        self.forward(&forward, &pending.asker).await
+        let mut reply = self.forward(&forward, &pending.asker).await;
+        if forward.is_parent {
+            soften_denial(&mut reply);
+        }
+        reply
     }
 
     /// Waits for a directory update that allows a decision on the query.
@@ -170,7 +184,13 @@ impl Responder {
     }
 
     fn decide(&self, packet: &[u8], asker: &Asker, directory: &Directory) -> Reply {
-        answer(packet, asker, directory, self.shared.config.ttl, &mut rand::rng())
+        let engine = self.engine.as_ref();
+        let networks = engine.map(|engine| Arc::clone(&engine.networks.borrow()));
+        let view = EngineView {
+            networks: networks.as_deref().unwrap_or_default(),
+            awaits_aliases: engine.is_some_and(|engine| engine.since.elapsed() < ALIASES_TIMEOUT),
+        };
+        answer_in_engine(packet, asker, directory, view, self.shared.config.ttl, &mut rand::rng())
     }
 
     /// Forwards a query for an external name and returns the reply for the client.
@@ -259,5 +279,7 @@ impl Responder {
     }
 }
 
+/// Time after a container's start for which its queries wait for its aliases.
+const ALIASES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum TTL of a negative answer for a name that a container could take.
 const MAX_NEGATIVE_TTL: Duration = Duration::from_secs(5);

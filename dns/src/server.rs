@@ -10,7 +10,7 @@ use std::{
 use tokio::{net::TcpListener, sync::watch, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_model::NetworkId;
-use weft_zone::Directory;
+use weft_zone::{Directory, EngineNetwork};
 
 use crate::{
     config::Config,
@@ -18,7 +18,7 @@ use crate::{
     fallback::Fallback,
     limiter::Limiter,
     resolvers::Resolvers,
-    responder::{Responder, Shared},
+    responder::{Engine, Responder, Shared},
     search_guard::SearchGuard,
     tcp,
     udp::{self, UdpThread},
@@ -82,7 +82,7 @@ impl Server {
         udp: std::net::UdpSocket,
         tcp: std::net::TcpListener,
     ) -> Result<SocketAddr, ListenError> {
-        self.serve(network, None, Vec::new(), udp, tcp)
+        self.serve(network, None, Vec::new(), None, (udp, tcp))
     }
 
     /// Serves one sandbox on sockets inside its own namespace, for example behind Docker's
@@ -103,7 +103,25 @@ impl Server {
         udp: std::net::UdpSocket,
         tcp: std::net::TcpListener,
     ) -> Result<SocketAddr, ListenError> {
-        self.serve(network, Some(address), resolvers, udp, tcp)
+        self.serve(network, Some(address), resolvers, None, (udp, tcp))
+    }
+
+    /// Like [`Server::listen_in_sandbox`], for a sandbox whose container engine has its own DNS
+    /// server, `resolver`. That server answers for external names and for the engine's own
+    /// networks. `networks` holds all networks of the sandbox in lookup order.
+    ///
+    /// # Errors
+    ///
+    /// See [`Server::listen`].
+    pub fn listen_in_engine(
+        &mut self,
+        (network, address): (NetworkId, IpAddr),
+        resolver: Fallback,
+        networks: watch::Receiver<Arc<[EngineNetwork]>>,
+        sockets: (std::net::UdpSocket, std::net::TcpListener),
+    ) -> Result<SocketAddr, ListenError> {
+        let engine = Engine { networks, since: Instant::now() };
+        self.serve(network, Some(address), vec![resolver], Some(engine), sockets)
     }
 
     fn serve(
@@ -111,8 +129,8 @@ impl Server {
         network: NetworkId,
         sandbox: Option<IpAddr>,
         resolvers: Vec<Fallback>,
-        udp: std::net::UdpSocket,
-        tcp: std::net::TcpListener,
+        engine: Option<Engine>,
+        (udp, tcp): (std::net::UdpSocket, std::net::TcpListener),
     ) -> Result<SocketAddr, ListenError> {
         let unusable = |source| ListenError::Socket { network, source };
         let address = udp.local_addr().map_err(unusable)?;
@@ -130,6 +148,7 @@ impl Server {
             network,
             sandbox,
             resolvers: resolvers.into(),
+            engine,
             counters: self.shared.counters.network(network),
             shared: self.shared.clone(),
             tasks: listener.tasks.clone(),

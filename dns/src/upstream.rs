@@ -188,6 +188,10 @@ impl Upstream {
         transport: Transport,
     ) -> (usize, Option<Vec<u8>>) {
         let started = Instant::now();
+        let transport = match target {
+            Target::Host(server) if self.resolvers.borrow().needs_tcp(*server) => Transport::Tcp,
+            _ => transport,
+        };
         match Exchange::new(&forward.query).run(target, transport, &self.counters).await {
             Ok(reply) => {
                 self.set_unresponsive(target, false);

@@ -109,6 +109,29 @@ impl Gossip {
         self.request(|reply| Command::Decide { statement, reply }).await
     }
 
+    /// Verifies and applies statements without pushing them. On return, [`Self::statements`] has
+    /// those that are valid.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the gossip task has stopped.
+    pub async fn learn(&self, statements: Vec<Statement>) -> Result<(), Stopped> {
+        self.request(|reply| Command::Learn { statements, reply }).await
+    }
+
+    /// Contacts the agent at `address`, and keeps trying until it responds.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the gossip task has stopped.
+    pub async fn add_seed(&self, address: SocketAddr) -> Result<(), Stopped> {
+        self.request(|reply| Command::Seed { address, reply }).await
+    }
+
+    pub(crate) async fn block(&self, nodes: BTreeSet<NodeId>) -> Result<(), Stopped> {
+        self.request(|reply| Command::Block { nodes, reply }).await
+    }
+
     /// Publishes `mark`, an increasing state marker that the caller has persisted. The marker lets
     /// a later start detect a stale state directory.
     ///
@@ -214,6 +237,9 @@ enum Command {
     Leave { reply: oneshot::Sender<usize> },
     Forget { node: NodeId, reply: oneshot::Sender<Result<(), Alive>> },
     Decide { statement: Statement, reply: oneshot::Sender<bool> },
+    Learn { statements: Vec<Statement>, reply: oneshot::Sender<()> },
+    Seed { address: SocketAddr, reply: oneshot::Sender<()> },
+    Block { nodes: BTreeSet<NodeId>, reply: oneshot::Sender<()> },
     Mark { mark: u64, reply: oneshot::Sender<()> },
     Renewed { reply: oneshot::Sender<()> },
     Certificates { reply: oneshot::Sender<BTreeMap<NodeId, Vec<u8>>> },
@@ -339,6 +365,19 @@ impl<C: Carrier> Task<C> {
                 Command::Decide { statement, reply } => {
                     let _ = reply.send(self.replicator.decide(now, statement));
                 }
+                Command::Learn { statements, reply } => {
+                    self.replicator.learn(now, &statements);
+                    self.apply_effects();
+                    let _ = reply.send(());
+                }
+                Command::Seed { address, reply } => {
+                    self.replicator.add_seed(address);
+                    let _ = reply.send(());
+                }
+                Command::Block { nodes, reply } => {
+                    self.replicator.block(now, nodes);
+                    let _ = reply.send(());
+                }
                 Command::Mark { mark, reply } => {
                     self.replicator.set_mark(now, mark);
                     let _ = reply.send(());
@@ -374,6 +413,8 @@ impl<C: Carrier> Task<C> {
                     self.carrier.send(address, message)
                 }
                 Effect::Introduce { node, address } => self.carrier.introduce(node, address),
+                // A peer may have this node's address, and the local kernel would answer for it.
+                Effect::ProbeHost { address, .. } if address == self.carrier.address() => {}
                 Effect::ProbeHost { node, address } => self.probes.start(node, address),
             }
         }

@@ -9,13 +9,15 @@ mod gossip;
 mod host_probe;
 pub mod identity;
 pub mod quic;
+mod roster;
 mod signer;
 
 pub use carrier::{Carrier, MAX_MESSAGE_BYTES, Received};
 pub use gossip::{ForgetError, Gossip, PublishError, Refused, Stopped};
-pub use signer::config;
+pub use roster::Roster;
+pub use signer::{config, config_with_roster};
 pub use weft_replication::{
     Appointment, Bucket, ClusterView, Config as GossipConfig, Counters, Decision, EncodeError,
-    Flow, Key, Liveness, MAX_RECORD_BYTES, MAX_VALUE_BYTES, Member, OverBudget, Record, Replicator,
-    Resource, Statement, Statements, Timing, UnknownKey,
+    Entry, Flow, Key, Liveness, MAX_RECORD_BYTES, MAX_VALUE_BYTES, Member, OverBudget, Record,
+    Replicator, Resource, Statement, Statements, Timing, UnknownKey, membership,
 };

@@ -1,13 +1,12 @@
 //! Connects replication to the node identity: signs local records with the node key, and verifies
 //! remote records and statements against the cluster CA.
 
-use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD as BASE64};
 use tokio::sync::watch;
 use weft_model::{ClusterId, NodeId};
 use weft_replication::{Signer, Statement};
 
 use crate::{
-    GossipConfig,
+    GossipConfig, Roster,
     identity::{Certificate, Identity, PublicKey, is_decided},
     quic::{Anchor, Dismissed, refuse_dismissed},
 };
@@ -21,12 +20,32 @@ pub fn config(
     generation: u32,
     dismissed: watch::Receiver<Dismissed>,
 ) -> GossipConfig {
+    build(identity, generation, dismissed, None)
+}
+
+/// Returns the same configuration as [`config`], which also accepts the records of every node on
+/// the member list of `roster`, whatever its certificate.
+pub fn config_with_roster(
+    identity: watch::Receiver<Identity>,
+    generation: u32,
+    dismissed: watch::Receiver<Dismissed>,
+    roster: Roster,
+) -> GossipConfig {
+    build(identity, generation, dismissed, Some(roster))
+}
+
+fn build(
+    identity: watch::Receiver<Identity>,
+    generation: u32,
+    dismissed: watch::Receiver<Dismissed>,
+    roster: Option<Roster>,
+) -> GossipConfig {
     let (node, cluster) = {
         let own = identity.borrow();
         (own.node(), own.cluster())
     };
     let mut config = GossipConfig::new(node, cluster, generation);
-    config.signer = std::sync::Arc::new(RecordSigner { cluster, identity, dismissed });
+    config.signer = std::sync::Arc::new(RecordSigner { cluster, identity, dismissed, roster });
     config
 }
 
@@ -35,6 +54,7 @@ struct RecordSigner {
     cluster: ClusterId,
     identity: watch::Receiver<Identity>,
     dismissed: watch::Receiver<Dismissed>,
+    roster: Option<Roster>,
 }
 
 impl RecordSigner {
@@ -56,11 +76,15 @@ impl Signer for RecordSigner {
 
     fn key_of(&self, node: NodeId, certificate: &[u8]) -> Option<[u8; 32]> {
         let certificate = Certificate::from_chain(certificate).ok()?;
+        let key = certificate.public_key();
+        if self.roster.as_ref().is_some_and(|roster| roster.statements().is_listed(node)) {
+            return (key.node_id() == node).then(|| *key.as_bytes());
+        }
         let begin = certificate.validity().from;
         let anchor = Anchor::new(self.identity.borrow().authorities());
         let holder = anchor.verify(self.cluster, &certificate, begin).ok()?;
         refuse_dismissed(&certificate, holder, &self.dismissed.borrow()).ok()?;
-        (holder == node).then(|| *certificate.public_key().as_bytes())
+        (holder == node).then(|| *key.as_bytes())
     }
 
     fn verify(&self, key: &[u8; 32], message: &[u8], signature: &[u8]) -> bool {
@@ -80,9 +104,7 @@ impl Signer for RecordSigner {
             // The certificate comes from a statement that a CA signed, so it needs no chain
             // verification.
             Some(certificate) => {
-                let der = BASE64.decode(certificate).ok();
-                let certificate = der.and_then(|der| Certificate::from_der(&der).ok());
-                certificate.is_some_and(|certificate| is_by(&certificate))
+                Certificate::from_base64(certificate).is_ok_and(|certificate| is_by(&certificate))
             }
         }
     }

@@ -33,9 +33,14 @@ mod tables;
 
 pub use compat::*;
 pub use host::{
-    preflight::probe,
+    firewall::ports::PortFilter,
+    limits,
+    preflight::{Preflight, probe, probe_unless_restarted},
     published::HostPorts,
-    underlay::{Underlay, UnderlayChanges, UnderlayError, advertise_address, successor},
+    underlay::{
+        HostAddress, InterfaceKind, Underlay, UnderlayChanges, UnderlayError, advertise_address,
+        host_addresses, successor,
+    },
 };
 pub use reconciler::supervisor::{Config, DataPlane, DetachError, QueryError, StartError};
 pub use sandbox::{
@@ -43,10 +48,12 @@ pub use sandbox::{
     default_route::set_default_routes,
     dns_redirect::{DnsRedirect, hold_dns, redirect_dns, refuse_dns},
     macvlan::{ParentError, Parents},
+    reject_route::{Reject, add_reject_route},
     shaping::{TokenBucket, limit_port},
 };
 pub use services::maglev;
 pub use sys::{
+    ipv6::has_ipv6,
     namespace::{Namespace, NamespaceError, namespace_name},
     netlink::NetlinkError,
     nft::{NetfilterError, load as load_rules},
@@ -56,8 +63,9 @@ pub use sys::{
 };
 use weft_desired::EXPOSED_PREFIX;
 pub use weft_desired::{
-    AddressPair, AttachSpec, Attached, Carriage, Connection, Desired, FoundPort, HostRules,
-    InForce, IngressRoutes, NetworkPolicy, NetworkStatus, OverlayNetwork, Port, PortLost, Prefix,
-    RemoteEndpoint, Sandbox, SandboxState, Seen, Status, Table, TableStatus, Transport, Uplink,
-    VxlanPath, VxlanPathState, VxlanPaths, exposed_name,
+    AddressPair, AttachSpec, Attached, Carriage, Connection, Decision, Desired, EgressConnection,
+    EgressPolicy, Flow, Flows, FoundPort, HostRules, InForce, IngressRoutes, NetworkPolicy,
+    NetworkStatus, OverlayNetwork, Port, PortLost, Prefix, RemoteEndpoint, Sandbox, SandboxState,
+    Seen, Status, Table, TableStatus, Transport, Uplink, Verdict, VxlanPath, VxlanPathState,
+    VxlanPaths, exposed_name,
 };

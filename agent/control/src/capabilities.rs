@@ -6,14 +6,17 @@
 use std::collections::BTreeSet;
 
 use weft_model::{
-    Capability, DnsName, Label, Labels, Liveness, Member, Network, Node, NodeId, Probe, Service,
-    floating_addresses,
+    Capability, DnsName, Label, Labels, Liveness, Member, Network, NetworkSettings, Node, NodeId,
+    Policy, Probe, Publication, Service, floating_addresses,
 };
 
 use crate::{
     cluster::Cluster,
     refusal::{Refusal, RefusalKind},
 };
+
+/// The label of a network that every agent creates in Docker with the option `weft.gateway`.
+pub const DOCKER_GATEWAY_LABEL: &str = "weft.docker.gateway";
 
 /// Checks that every node supports all of `needed`.
 ///
@@ -64,14 +67,22 @@ pub(crate) fn of_network(network: &Network) -> Vec<Capability> {
         network,
         [
             (Capability::Policies, network.options.isolated),
+            (Capability::DockerGateway, network.labels.contains_key(DOCKER_GATEWAY_LABEL)),
             (Capability::RelaxedNames, is_relaxed(network.name.as_str())),
         ],
     )
 }
 
 /// Returns the capabilities that other nodes need for a policy in `network`.
-pub(crate) fn of_policy(network: &Network) -> Vec<Capability> {
-    shared(network, [(Capability::Policies, true)])
+pub(crate) fn of_policy(network: &Network, policy: &Policy) -> Vec<Capability> {
+    shared(
+        network,
+        [
+            (Capability::Policies, true),
+            (Capability::EgressPolicies, policy.is_egress()),
+            (Capability::AuditPolicies, policy.audit),
+        ],
+    )
 }
 
 /// Returns the capabilities that other nodes need for an endpoint with these names and labels.
@@ -103,7 +114,20 @@ pub(crate) fn of_service(network: &Network, service: &Service) -> Vec<Capability
         network,
         [
             (Capability::ServiceOptions, has_check_options || service.reset_after.is_some()),
+            (Capability::AllowFrom, service.published.iter().any(Publication::is_restricted)),
+            (Capability::BackendPreference, !service.prefer.is_none()),
             (Capability::RelaxedNames, is_relaxed(service.name.as_str())),
+        ],
+    )
+}
+
+/// Returns the capabilities that other nodes need for a network's settings.
+pub(crate) fn of_settings(network: &Network, settings: &NetworkSettings) -> Vec<Capability> {
+    shared(
+        network,
+        [
+            (Capability::LabelServices, !settings.label_ports.is_empty()),
+            (Capability::DockerApi, settings.docker_api.is_some()),
         ],
     )
 }
@@ -125,8 +149,9 @@ fn in_use(cluster: &Cluster) -> BTreeSet<Capability> {
     }
     for network in cluster.networks() {
         used.extend(of_network(network));
-        if cluster.policies(network.id).next().is_some() {
-            used.extend(of_policy(network));
+        used.extend(of_settings(network, cluster.settings(network.id)));
+        for (_, policy) in cluster.policies(network.id) {
+            used.extend(of_policy(network, policy));
         }
         for service in cluster.services(network.id).filter_map(|view| view.definition()) {
             used.extend(of_service(network, service));
@@ -223,7 +248,8 @@ mod tests {
     fn local_network_needs_nothing() {
         let mut local = Network { driver: Driver::Bridge, ..network(1, "lan_") };
         local.options.isolated = true;
-        assert_eq!([of_network(&local), of_policy(&local)], [[], []]);
+        let audit = Policy { audit: true, ..Policy::new(weft_model::PolicyAction::Deny) };
+        assert_eq!([of_network(&local), of_policy(&local, &audit)], [[], []]);
     }
 
     #[test]

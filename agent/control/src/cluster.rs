@@ -5,6 +5,8 @@
 //! all nodes with the same records resolve conflicts in the same way without negotiating.
 
 mod backend_state;
+mod identity;
+mod listings;
 mod policies;
 mod services;
 mod vips;
@@ -23,7 +25,8 @@ use weft_model::{
 
 pub use self::{
     backend_state::BackendState,
-    services::{Backend, ServiceView},
+    listings::Listing,
+    services::{Backend, LabelFault, LabelFaultKind, ServiceView},
 };
 
 /// An immutable snapshot of the cluster, derived from the records that this node has.
@@ -45,7 +48,7 @@ pub struct Cluster {
 ///
 /// Successive [`Cluster`] snapshots share this value until a record of the network or of a node
 /// changes, so pointer equality detects changes.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct NetworkState {
     places: Vec<EndpointKey>,
     services: services::Services,
@@ -72,6 +75,8 @@ pub struct Placed<'a> {
 /// An endpoint's claim to a floating address. The greatest claim owns the address.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct FloatingHolder {
+    /// Whether the endpoint has the address and its node is alive. A failed node cannot release it.
+    is_serving: bool,
     /// The time of the claim in Unix seconds, raised if needed to exceed the previous claim.
     pub(crate) taken: u64,
     pub(crate) node: NodeId,
@@ -118,7 +123,7 @@ impl Cluster {
             before.map_or_else(|| Arc::new(part(&view, network)), Arc::clone)
         };
         let parts = networks.values().map(|network| (network.id, part(network))).collect();
-        Self { view, networks, removed, unused, names, conflicts, parts }
+        Self { view, networks, removed, unused, names, conflicts, parts }.award_label_ports()
     }
 
     /// Returns the derived state of `network`. The pointer changes whenever the state does.
@@ -176,18 +181,49 @@ impl Cluster {
     /// Finds a network by its name, its container engine name, its id, or a unique id prefix of at
     /// least four characters.
     pub fn find_network(&self, text: &str) -> Option<&Arc<Network>> {
-        if let Some(id) = self.names.get(&Label::standing_for(text)) {
+        let wanted = crate::lookup::Reference::new(text);
+        if let Some(id) = self.names.get(wanted.name()) {
             return self.network(*id);
         }
-        let mut matches = self
-            .networks
-            .values()
-            .filter(|n| text.len() >= 4 && n.id.to_string().starts_with(text));
+        let mut matches = self.networks.values().filter(|network| wanted.is_id(network.id));
         matches.next().filter(|_| matches.next().is_none())
     }
 
     pub fn is_removed(&self, id: NetworkId) -> bool {
         self.removed.contains(&id)
+    }
+
+    pub(crate) fn removed_networks(&self) -> impl Iterator<Item = NetworkId> {
+        self.removed.iter().copied()
+    }
+
+    /// Returns the nodes in the signed member list, whether or not their records are known.
+    pub(crate) fn listed_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.view.listed.iter().copied()
+    }
+
+    /// Returns the members that must renew their certificates before a former CA is retired.
+    ///
+    /// A listed member that is `absent` adopts the new CA when it returns, unless it runs a release
+    /// without the member list. Such a release advertises no capabilities.
+    pub fn awaited_by_ca_rotation(&self, absent: &BTreeSet<NodeId>) -> Vec<NodeId> {
+        let can_catch_up = |id: &NodeId| {
+            self.view.listed.contains(id)
+                && self.node(*id).is_some_and(|node| !node.capabilities.is_empty())
+        };
+        let members = self.members().map(|member| member.id);
+        members.filter(|id| !(absent.contains(id) && can_catch_up(id))).collect()
+    }
+
+    pub(crate) fn is_node_removed(&self, id: NodeId) -> bool {
+        self.view.removed.contains(&id)
+    }
+
+    /// Returns the names of the service, settings and policy records that would be deleted with
+    /// `network`.
+    pub fn declarations(&self, network: NetworkId) -> impl Iterator<Item = &Label> {
+        let services = self.service_records(network).filter_map(|record| record.defined());
+        services.map(|service| &service.name).chain(self.policies(network).map(|(name, _)| name))
     }
 
     /// Returns whether the network was removed as unused, which a new endpoint on any node undoes.
@@ -245,10 +281,11 @@ impl Cluster {
     /// Returns the floating addresses of `network`, each with its current holder, if any.
     pub(crate) fn floating(&self, network: &Network) -> BTreeMap<IpAddr, Option<FloatingHolder>> {
         let mut floating: BTreeMap<IpAddr, Option<FloatingHolder>> = BTreeMap::new();
-        for Placed { node, endpoint, .. } in self.endpoints(network.id) {
+        for Placed { node, endpoint, alive } in self.endpoints(network.id) {
             for ip in endpoint.may_take(network) {
                 let holder = floating.entry(ip).or_default();
                 let claim = endpoint.floating.get(&ip).map(|taken| FloatingHolder {
+                    is_serving: alive && *taken >= crate::controller::ASSIGNED,
                     taken: *taken,
                     node,
                     endpoint: endpoint.id,
@@ -304,6 +341,7 @@ fn is_member_unchanged(old: &Member, new: &Member, network: NetworkId) -> bool {
         && old.wants.get(&network) == new.wants.get(&network)
         && old.services.get(&network) == new.services.get(&network)
         && old.conditions.get(&network) == new.conditions.get(&network)
+        && old.listings.get(&network) == new.listings.get(&network)
         && old.policies.get(&network) == new.policies.get(&network)
 }
 

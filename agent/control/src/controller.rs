@@ -8,7 +8,9 @@
 //! responses are all derived from [`Durable`](crate::Durable) state. DNS returns an endpoint's
 //! address only after the data plane reports a path to the endpoint.
 
+mod absences;
 mod address_space;
+mod admission;
 mod attach;
 mod cluster_cache;
 mod default_route;
@@ -18,6 +20,8 @@ mod exposure;
 mod floating;
 mod future_revisions;
 mod host_ports;
+mod keepers;
+mod listings;
 mod lookup;
 mod macvlan;
 mod networks;
@@ -43,8 +47,9 @@ use weft_desired::Status;
 use weft_ipam::{RestoreError, Timing};
 use weft_model::{DnsName, EndpointId, Key, NetworkId, Node, Record};
 
-pub use self::exposure::HOST_SANDBOX;
+pub(crate) use self::floating::ASSIGNED;
 use self::{
+    absences::Absences,
     address_space::AddressSpaces,
     cluster_cache::ClusterCache,
     endpoint_lifecycle::KernelOps,
@@ -52,10 +57,12 @@ use self::{
     pending::{PendingRequest, WaitReason},
     requests::Requests,
 };
+pub use self::{exposure::HOST_SANDBOX, floating::FloatingReading};
 use crate::{
     event::{Effect, Event, KernelWork, Now, Snapshot, Verdicts},
     peer_cache::PeerCache,
     projection::HostContext,
+    publisher::{Publisher, bounded},
     request::{Answer, Request, RequestId},
     state::{LocalState, Orphan},
     store::{Store, Write},
@@ -115,6 +122,8 @@ pub struct Controller {
     store: Store,
     spaces: AddressSpaces,
     cache: ClusterCache,
+    absences: Absences,
+    publisher: Publisher,
     host: Host,
     requests: Requests,
     kernel_ops: KernelOps,
@@ -153,7 +162,7 @@ impl Controller {
         state.resume(&ports, boot, now.unix);
         let spaces = AddressSpaces::restore(&state, me, config.timing, now.unix)?;
         let outputs = Outputs::new(config.domain.clone());
-        let cache = ClusterCache::new(me, peers, &state);
+        let cache = ClusterCache::new(me, peers, &state, now.unix);
         let kernel_ops = KernelOps::resume(&state, &ports);
         let mut node = Self {
             now,
@@ -161,16 +170,24 @@ impl Controller {
             store: Store::new(Arc::new(state)),
             spaces,
             cache,
-            host: Host { node, data_plane: Arc::default(), verdicts: Arc::default() },
+            absences: Absences::default(),
+            publisher: Publisher::default(),
+            host: Host {
+                node: bounded(node),
+                data_plane: Arc::default(),
+                verdicts: Arc::default(),
+            },
             requests: Requests::default(),
             kernel_ops,
             outputs,
             effects: Vec::new(),
             config,
         };
-        // Gossip starts with these records (see `records`), so discard the publish effect.
+        // Gossip starts with these records (see `records`), so discard the publish effect. The first
+        // pass writes them again to learn whether gossip accepted them.
         node.publish();
         node.effects.clear();
+        node.publisher.write_all();
         // The first snapshot must already include this node.
         node.refresh_cluster();
         Ok(node)
@@ -178,7 +195,7 @@ impl Controller {
 
     /// Returns this node's public records, which seed gossip at start-up.
     pub fn records(&self) -> &BTreeMap<Key, Record> {
-        &self.cache.own().public
+        self.publisher.records()
     }
 
     /// Applies `event` and returns the resulting effects, which the caller must execute in order.
@@ -201,6 +218,11 @@ impl Controller {
                 self.spaces.written();
             }
             Event::Disk(Err(reason)) => self.roll_back(reason),
+            Event::Published(outcomes) => {
+                if !self.publisher.finish(outcomes, self.now.uptime) {
+                    return Scope::Nothing;
+                }
+            }
             Event::View(view) => {
                 let before = Arc::clone(&self.cache.cluster);
                 if !self.cache.set_view(self.config.host.me, view) {
@@ -208,7 +230,7 @@ impl Controller {
                 }
                 self.inherit_from_removed(&before);
             }
-            Event::Node(node) => self.host.node = node,
+            Event::Node(node) => self.host.node = bounded(node),
             Event::Verdicts(verdicts) => self.host.verdicts = verdicts,
             Event::DataPlane(status) => {
                 let before = mem::replace(&mut self.host.data_plane, status);
@@ -226,6 +248,7 @@ impl Controller {
             Event::PortGone(endpoint) => self.port_gone(endpoint),
             Event::Tick => {
                 self.retry_kernel_work();
+                self.retry_publication();
                 if !self.is_due() {
                     return Scope::Nothing;
                 }
@@ -242,6 +265,10 @@ impl Controller {
                 let removed = self.remove_network(&network, force);
                 self.answer(id, removed.map(|()| Answer::Done));
             }
+            Request::UpdateNetwork { network, update } => {
+                let updated = self.update_network(&network, update);
+                self.answer(id, updated.map(Answer::Network));
+            }
             Request::EndNetwork(network) => {
                 self.end_network(network);
                 self.answer(id, Ok(Answer::Done));
@@ -257,8 +284,17 @@ impl Controller {
                 self.answer(id, Ok(Answer::Done));
             }
             Request::Describe(endpoint, description) => {
-                let described = self.describe(endpoint, description);
+                let admitted = self.admit_description(endpoint, &description);
+                let described = admitted.and_then(|()| self.describe(endpoint, description));
                 self.answer(id, described.map(|()| Answer::Done));
+            }
+            Request::SetListing(endpoint, listing) => {
+                let stored = self.set_listing(endpoint, listing);
+                self.answer(id, stored.map(|()| Answer::Done));
+            }
+            Request::CorrectFloating(readings) => {
+                self.correct_floating_claims(&readings);
+                self.answer(id, Ok(Answer::Done));
             }
             Request::Detach { endpoint, network } => {
                 match self.find_local(&endpoint, network.as_deref()) {
@@ -275,7 +311,11 @@ impl Controller {
             Request::Expose { network, addresses } => self.expose(id, network, addresses),
             Request::Hide { network } => self.hide(id, &network),
             Request::AddPolicy { network, policy } => {
-                let added = self.add_policy(&network, policy);
+                let added = self.add_policy(&network, policy, None);
+                self.answer(id, added.map(Answer::Policy));
+            }
+            Request::AddOwnedPolicy { network, policy, owner } => {
+                let added = self.add_policy(&network, policy, Some(&owner));
                 self.answer(id, added.map(Answer::Policy));
             }
             Request::RemovePolicy { network, name } => {
@@ -304,12 +344,18 @@ impl Controller {
 
     /// Recomputes all outputs from the local state and the cluster's records.
     fn reconcile(&mut self) {
-        self.outputs.begin(self.now.uptime, self.is_warming_up());
+        let warming_up = self.is_warming_up();
+        // The keepers of a network change when the warm-up ends.
+        if self.outputs.settled().1 != warming_up {
+            self.cache.invalidate();
+        }
+        self.outputs.begin(self.now.uptime, warming_up);
         // One round can create work for the next: the node may delegate a block to itself, or
         // release an address that a pending request needs.
         for _ in 0..MAX_ROUNDS {
             self.refresh_cluster();
             self.record_verdicts();
+            self.drop_stale_listings();
             self.drop_removed_networks();
             self.step_spaces();
             self.reserve_for_orphans();
@@ -382,6 +428,7 @@ impl Controller {
             state: self.store.durable().share(),
             warming_up: self.is_warming_up(),
             disk_failure: self.store.failure().map(str::to_owned),
+            unpublished: self.publisher.unpublished(),
             disconnected: self.kernel_ops.disconnected(),
         }
     }

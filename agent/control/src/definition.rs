@@ -292,7 +292,7 @@ pub enum Carriers {
 }
 
 /// The shortest prefix length at which a host route blocks overlapping subnets.
-const MIN_ROUTE_PREFIX_LEN: u8 = 8;
+pub(crate) const MIN_ROUTE_PREFIX_LEN: u8 = 8;
 
 /// Rejects a subnet that overlaps a route or contains a DNS resolver of a participating host,
 /// because that host's containers could no longer reach those addresses.

@@ -39,12 +39,16 @@ pub type Verdicts = BTreeMap<NetworkId, Vec<Condition>>;
 
 /// An input to the controller.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "the variants are public, and events are short-lived")]
 pub enum Event {
     Request(RequestId, Request),
     /// The client stopped waiting for the response to this request.
     Cancelled(RequestId),
     /// The outcome of the last [`Effect::Persist`], with the error message on failure.
     Disk(Result<(), String>),
+    /// The outcome of an [`Effect::Publish`] for each of its keys, with the error message on
+    /// failure.
+    Published(Vec<(Key, Result<(), String>)>),
     /// A new gossip view of the cluster, which includes this node's own records.
     View(Arc<ClusterView>),
     /// This host's node record changed.
@@ -66,7 +70,8 @@ pub enum Effect {
     /// Write the state to disk, sync it, and report the outcome with [`Event::Disk`]. At most one
     /// write is in flight.
     Persist(Arc<LocalState>),
-    /// Publish changed records to peers. `None` withdraws a record.
+    /// Publish changed records to peers. `None` withdraws a record. Report the outcome with
+    /// [`Event::Published`].
     Publish(Vec<(Key, Option<Record>)>),
     /// Reconcile the kernel with this desired state.
     Program(Arc<Desired>),
@@ -88,6 +93,8 @@ pub struct Snapshot {
     pub warming_up: bool,
     /// The error from the last state write, if that write failed.
     pub disk_failure: Option<String>,
+    /// This node's records that some or all peers lack, each with the reason.
+    pub unpublished: BTreeMap<Key, String>,
     /// Local endpoints that lost their port and failed to reconnect, each with the error message.
     pub disconnected: BTreeMap<EndpointId, String>,
 }

@@ -23,15 +23,23 @@ mod event;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
 pub mod limits;
+pub mod lookup;
 pub mod peer_cache;
+mod policy_definition;
+pub mod port_index;
 pub mod projection;
+mod publisher;
 pub mod refusal;
 pub mod request;
 mod service_definition;
+pub mod service_labels;
+pub mod settings_definition;
 pub mod state;
 mod store;
+pub mod syntax;
+pub mod validate;
 
-pub use controller::{Config, Controller, GRANT_DEADLINE, HOST_SANDBOX, Start};
+pub use controller::{Config, Controller, FloatingReading, GRANT_DEADLINE, HOST_SANDBOX, Start};
 pub use event::{
     AttachWork, DefaultRoute, Effect, Event, KernelResult, KernelWork, Now, Snapshot, Verdicts,
 };

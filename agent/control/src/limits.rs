@@ -1,15 +1,26 @@
 //! Size limits for user input.
 //!
 //! Labels, aliases and ports are replicated in gossip records of bounded size. Requests are checked
-//! before they change any state, because one oversized record would stop the node from publishing.
+//! before they change any state, so that every accepted change can be published.
 
+use serde::Serialize;
 use weft_model::Labels;
 
 pub use crate::compat::limits::*;
 use crate::refusal::{Refusal, refuse};
 
-/// The maximum size in bytes of one request field. A record is limited to 60 KiB when packed
-/// (`weft_gossip::MAX_VALUE_BYTES`) and may have to hold several endpoints.
+/// The JSON size up to which gossip accepts any record. In base64 and without compression, such a
+/// record stays below `weft_gossip::MAX_VALUE_BYTES`.
+pub const MAX_RECORD_BYTES: usize = 44 << 10;
+
+/// The maximum JSON size of one network, endpoint, service or policy.
+pub const MAX_ITEM_BYTES: usize = 32 << 10;
+
+pub(crate) fn json_bytes(value: &impl Serialize) -> usize {
+    serde_json::to_vec(value).expect("records have only string map keys").len()
+}
+
+/// The maximum size in bytes of one request field.
 pub const MAX_FIELD_BYTES: usize = 4096;
 
 /// Rejects `field` if its size exceeds [`MAX_FIELD_BYTES`] bytes.
@@ -23,6 +34,14 @@ pub fn refuse_bulk(field: &'static str, bytes: usize) -> Result<(), Refusal> {
                 "field `{field}` is too large: {bytes} bytes in total (the limit is {MAX_FIELD_BYTES})"
             ),
         )
+    }
+}
+
+/// Rejects `field` if it has a label key that records reserve for their own encoding.
+pub(crate) fn refuse_reserved(field: &'static str, labels: &Labels) -> Result<(), Refusal> {
+    match labels.keys().find(|key| weft_model::is_reserved_label(key)) {
+        Some(key) => refuse(field, format!("label key {key:?} is reserved; choose another key")),
+        None => Ok(()),
     }
 }
 

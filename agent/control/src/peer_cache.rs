@@ -79,7 +79,7 @@ impl PeerCache {
     /// Drops peers that appear in `view` or were removed from the cluster. From then on gossip is
     /// authoritative for them, including when it expires them.
     pub fn forget_heard(&mut self, view: &ClusterView) {
-        self.nodes.retain(|id, _| !is_seen(view, *id));
+        self.nodes.retain(|id, _| !is_seen(view, *id) && !view.blocked.contains(id));
         self.forget_removed(&view.removed);
     }
 
@@ -110,7 +110,7 @@ impl PeerCache {
     }
 
     /// Updates the cache from `view`, and drops peers that were removed or have been unreachable
-    /// for a week.
+    /// for a week. Block owners never expire, because their tables validate other nodes' addresses.
     pub fn learn(&mut self, view: &ClusterView, me: NodeId, now: u64) {
         for member in view.members.values().filter(|member| member.id != me) {
             if member.node.is_none() {
@@ -123,7 +123,9 @@ impl PeerCache {
             let heard = before.filter(is_current).unwrap_or(now);
             self.nodes.insert(member.id, CachedPeer { heard, member: Arc::clone(member) });
         }
-        self.nodes.retain(|_, peer| peer.heard.saturating_add(PEER_TTL_SECONDS) > now);
+        self.nodes.retain(|_, peer| {
+            !peer.member.loans.is_empty() || peer.heard.saturating_add(PEER_TTL_SECONDS) > now
+        });
         self.forget_removed(&view.removed);
     }
 }
@@ -182,6 +184,7 @@ impl StoredPeer {
             wants: self.wants,
             services: keyed(self.services, |service| service.name.clone()),
             conditions: keyed(self.conditions, |condition| condition.endpoint),
+            listings: BTreeMap::new(),
             drained: BTreeMap::new(),
             policies: keyed(self.policies, |policy| policy.name.clone()),
             unknown_keys: 0,
@@ -267,6 +270,14 @@ mod tests {
         cache.forget_heard(&alone);
         assert!(updated.nodes.is_empty());
         assert!(cache.nodes.is_empty());
+    }
+
+    #[test]
+    fn block_owner_never_expires() {
+        let mut cache = PeerCache::default();
+        cache.learn(&full_view(), node_id(2), 100);
+        cache.learn(&Builder::default().node(2).view(), node_id(2), 100 + 60 * PEER_TTL_SECONDS);
+        assert!(cache.contains(node_id(1)));
     }
 
     #[test]

@@ -16,10 +16,11 @@ use serde::{Deserialize, Deserializer, Serialize};
 use weft_ipam::Ask;
 use weft_model::{
     Check, DnsName, Driver, Endpoint, EndpointId, Family, Label, Labels, MacAddr, NetworkId,
-    Policy, Protocol, Publication, SandboxId, ServicePort, Spread, Subnet,
+    Policy, PortRange, Prefer, Protocol, Publication, SandboxId, ServicePort, Spread, Subnet,
 };
 
 use crate::{
+    cluster::Listing,
     limits::{MAX_PORTS, label_bytes, refuse_bulk, too_many_ports},
     refusal::{Refusal, refuse},
 };
@@ -31,11 +32,16 @@ pub struct RequestId(pub u64);
 
 /// An operation for the controller to perform.
 #[derive(Clone, Debug)]
+#[allow(clippy::large_enum_variant, reason = "the variants are public, and requests are rare")]
 pub enum Request {
     CreateNetwork(CreateNetwork),
     RemoveNetwork {
         network: String,
         force: bool,
+    },
+    UpdateNetwork {
+        network: String,
+        update: UpdateNetwork,
     },
     /// Removes a network created by a container engine, if it is unused.
     EndNetwork(NetworkId),
@@ -47,6 +53,10 @@ pub enum Request {
     },
     Release(EndpointId),
     Describe(EndpointId, Description),
+    /// Publishes or withdraws the Docker API listing of a local endpoint.
+    SetListing(EndpointId, Option<Listing>),
+    /// Makes the floating address claims of local endpoints match their interfaces.
+    CorrectFloating(Vec<crate::FloatingReading>),
     Detach {
         endpoint: String,
         network: Option<String>,
@@ -69,6 +79,12 @@ pub enum Request {
     AddPolicy {
         network: String,
         policy: Policy,
+    },
+    /// Adds a policy whose name ends in `owner`, so that the client can recognise it later.
+    AddOwnedPolicy {
+        network: String,
+        policy: Policy,
+        owner: Label,
     },
     RemovePolicy {
         network: String,
@@ -133,6 +149,7 @@ pub struct ServiceName {
 
 /// An operation on a service.
 #[derive(Clone, Debug)]
+#[allow(clippy::large_enum_variant, reason = "`Publication` is `Copy`, and requests are rare")]
 pub enum ServiceOrder {
     Create(CreateService),
     Update {
@@ -204,6 +221,23 @@ pub struct CreateNetwork {
     /// removed it and it is unused.
     #[serde(default)]
     pub options: BTreeMap<String, String>,
+}
+
+/// Request body of `PATCH /v1/networks/NETWORK`. Omitted fields are left unchanged.
+#[derive(Clone, Debug, Default, Deserialize, JsonSchema, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct UpdateNetwork {
+    /// The host ports that containers may publish with the label `weft.publish`. An empty list
+    /// disables services from labels.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub label_ports: Option<Vec<PortRange>>,
+    /// The prefixes of the labels that the read-only Docker API serves. `null` disables the API.
+    #[serde(
+        default,
+        deserialize_with = "deserialize_some",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub docker_api: Option<Option<BTreeSet<String>>>,
 }
 
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
@@ -286,6 +320,8 @@ pub struct CreateService {
     pub ports: Vec<ServicePort>,
     #[serde(default)]
     pub spread: Spread,
+    #[serde(default, skip_serializing_if = "Prefer::is_none")]
+    pub prefer: Prefer,
     /// Session affinity: the number of seconds for which a client address keeps using the same
     /// backend.
     #[serde(default)]
@@ -326,6 +362,8 @@ pub struct UpdateService {
     pub ports: Option<Vec<ServicePort>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spread: Option<Spread>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prefer: Option<Prefer>,
     /// Session affinity in seconds. `null` disables affinity.
     #[serde(
         default,
@@ -395,12 +433,19 @@ impl Attach {
     ///
     /// Fails if the label's value is not a valid service name.
     pub fn service(&self) -> Result<Option<Label>, Refusal> {
-        let Some(text) = self.labels.get(SERVICE_LABEL).filter(|_| self.service.is_none()) else {
+        let is_unset = self.service.is_none() && !self.is_from_engine();
+        let Some(text) = self.labels.get(SERVICE_LABEL).filter(|_| is_unset) else {
             return Ok(self.service.clone());
         };
         text.parse().map(Some).map_err(|error| {
             Refusal::field("labels", format!("invalid label {SERVICE_LABEL}={text}: {error}"))
         })
+    }
+
+    /// Returns whether a container engine's plugin sent the request. An invalid label is then a
+    /// finding instead of an error, because it may come from the image.
+    pub fn is_from_engine(&self) -> bool {
+        matches!(self.sandbox, Sandbox::Engine(_)) || self.labels.contains_key("weft.engine")
     }
 
     /// Validates the request without reference to the cluster's state.
@@ -446,8 +491,7 @@ pub const SERVICE_LABEL: &str = "weft.service";
 /// Returns whether the kernel accepts `name` (`dev_valid_name()` in net/core/dev.c). Also rejects
 /// `lo`, which exists in every namespace.
 fn is_interface_name(name: &str) -> bool {
-    let is_odd = |c: char| c == '/' || c == ':' || c.is_whitespace();
-    (1..=15).contains(&name.len()) && !["lo", ".", ".."].contains(&name) && !name.contains(is_odd)
+    name != "lo" && name.parse::<weft_model::InterfaceName>().is_ok()
 }
 
 impl Description {

@@ -6,12 +6,12 @@ use std::collections::BTreeSet;
 
 use weft_desired::HostPort;
 use weft_model::{
-    Check, HttpProbe, Network, Probe, Protocol, Publication, PublishMode, Service, ServicePort,
-    Source,
+    Check, Cidr, HttpProbe, Network, Probe, Protocol, Publication, PublishMode, Service,
+    ServicePort, Source,
 };
 
 use crate::{
-    limits::{label_bytes, refuse_bulk},
+    limits::{label_bytes, refuse_bulk, refuse_reserved},
     projection::host_ports,
     refusal::{Refusal, refuse},
     request::ServiceOrder,
@@ -93,6 +93,7 @@ fn created(create: &CreateService, network: &Network) -> Change {
         vip,
         ports,
         spread,
+        prefer,
         affinity,
         check,
         reset_after,
@@ -104,6 +105,7 @@ fn created(create: &CreateService, network: &Network) -> Change {
         reset_after,
         ports,
         spread,
+        prefer,
         affinity: affinity.filter(|seconds| *seconds > 0),
         check,
         published,
@@ -115,14 +117,30 @@ fn created(create: &CreateService, network: &Network) -> Change {
 
 fn updated(current: &Service, update: &UpdateService) -> Change {
     let mut service = current.clone();
-    let UpdateService { vip, ports, spread, affinity, check, reset_after, published, labels } =
-        update.clone();
+    let UpdateService {
+        vip,
+        ports,
+        spread,
+        prefer,
+        affinity,
+        check,
+        reset_after,
+        published,
+        labels,
+    } = update.clone();
     service.reset_after = reset_after.or(service.reset_after);
     service.ports = ports.unwrap_or(service.ports);
     service.spread = spread.unwrap_or(service.spread);
+    service.prefer = prefer.unwrap_or(service.prefer);
     service.affinity = affinity.unwrap_or(service.affinity).filter(|seconds| *seconds > 0);
     service.check = check.unwrap_or(service.check);
     service.published = published.unwrap_or(service.published);
+    // A client that predates `allow_from` omits it when it sends the list back.
+    for port in service.published.iter_mut().filter(|port| !port.is_restricted()) {
+        if let Some(before) = current.published.iter().find(|before| before.listens_like(port)) {
+            port.allow_from = before.allow_from;
+        }
+    }
     service.labels = labels.unwrap_or(service.labels);
     match vip {
         Some(vip) => Change { service, vip },
@@ -140,10 +158,15 @@ fn kept(service: Service) -> Change {
     Change { service, vip }
 }
 
-/// Adds a published port to `service`. Adding an identical entry has no effect.
+/// Adds a published port to `service`. Adding an identical entry has no effect. A restricted entry
+/// replaces one that differs only in its clients, so the port stays open while they change.
 fn publish(service: &mut Service, publication: Publication) -> Result<(), Refusal> {
     if service.published.contains(&publication) {
         return Ok(());
+    }
+    if publication.is_restricted() {
+        let allow_from = publication.allow_from;
+        service.published.retain(|entry| Publication { allow_from, ..*entry } != publication);
     }
     service.published.push(publication);
     service.published.sort();
@@ -171,8 +194,13 @@ pub(crate) fn check(service: &Service, vip: &Vip, network: &Network) -> Result<(
         );
     }
     refuse_bulk("labels", label_bytes(&service.labels))?;
-    refuse_bulk("ports", service.ports.len() * PORT_BYTES)?;
-    refuse_bulk("published", service.published.len() * PORT_BYTES)?;
+    for (field, count) in [("ports", service.ports.len()), ("published", service.published.len())] {
+        if count > MAX_SERVICE_PORTS {
+            let limit = format!("the limit is {MAX_SERVICE_PORTS}");
+            return refuse(field, format!("too many ports in field `{field}`: {count} ({limit})"));
+        }
+    }
+    refuse_reserved("labels", &service.labels)?;
     let mut ports = BTreeSet::new();
     for ServicePort { protocol, port, .. } in &service.ports {
         if !ports.insert((protocol, port)) {
@@ -191,8 +219,8 @@ pub(crate) fn check(service: &Service, vip: &Vip, network: &Network) -> Result<(
     Ok(())
 }
 
-/// The approximate size of one port entry in a gossip record.
-const PORT_BYTES: usize = 64;
+/// The maximum number of VIP ports, and of published ports, of one service.
+pub(crate) const MAX_SERVICE_PORTS: usize = 64;
 
 fn check_publication(
     service: &Service,
@@ -240,6 +268,21 @@ fn check_publication(
             ),
         );
     }
+    let is_usable = |range: &Cidr| {
+        family.is_none_or(|family| family == range.family())
+            && network.pool(range.family()).is_some()
+    };
+    if publication.is_restricted() && !publication.allow_from.ranges().iter().any(is_usable) {
+        return refuse(
+            "published",
+            format!(
+                "cannot publish {at}: no client could connect, because the port does not listen \
+                 in the IP family of its --allow-from ranges; check --host-ip and the subnets of \
+                 network {}",
+                network.name
+            ),
+        );
+    }
     let own = host_ports(host_ip, protocol, port.get());
     let others = service.published.iter().filter(|other| *other != publication);
     let others: Vec<HostPort> = others
@@ -260,7 +303,7 @@ fn check_publication(
     Ok(())
 }
 
-fn check_health_check(check: &Check) -> Result<(), Refusal> {
+pub(crate) fn check_health_check(check: &Check) -> Result<(), Refusal> {
     let Check { probe, interval, timeout, rise, fall, .. } = check;
     let wrong = match probe {
         _ if *interval < MIN_INTERVAL_MS => Some("the interval must be at least 100 ms"),
@@ -302,7 +345,7 @@ const MIN_INTERVAL_MS: u32 = 100;
 mod tests {
     use std::num::NonZeroU16;
 
-    use weft_model::{AddressGrant, Unit};
+    use weft_model::{AddressGrant, AllowFrom, Unit};
 
     use super::*;
     use crate::{fixture::network, request::ServiceName};
@@ -320,6 +363,7 @@ mod tests {
             host_ip: None,
             source: Source::Preserve,
             proxy_protocol: false,
+            allow_from: Default::default(),
         }
     }
 
@@ -346,6 +390,28 @@ mod tests {
         let again = changed(Some(&change.service), &order, &app).unwrap().unwrap();
         assert_eq!(again, change);
         assert!(check(&again.service, &again.vip, &app).is_ok());
+    }
+
+    #[test]
+    fn only_explicit_ranges_change_a_restriction() {
+        let app = network(1, "app");
+        let from = |range: &str| {
+            let allow_from = AllowFrom::new([range.parse().unwrap()]).unwrap();
+            Publication { allow_from, ..publication(8080, 80) }
+        };
+        let before = Service { published: vec![from("10.0.0.0/8")], ..current(&app) };
+        let apply = |order| {
+            let Change { service, vip } = changed(Some(&before), &order, &app).unwrap().unwrap();
+            check(&service, &vip, &app).map(|()| service.published)
+        };
+        let publish = |publication| apply(ServiceOrder::Publish { name: name(), publication });
+        assert_eq!(publish(from("192.0.2.7")), Ok(vec![from("192.0.2.7")]));
+        assert!(publish(publication(8080, 80)).is_err());
+        // The network has no IPv6 subnet.
+        assert!(publish(from("::/0")).is_err());
+        let update = serde_json::json!({"published": [publication(8080, 80)]});
+        let update = serde_json::from_value(update).unwrap();
+        assert_eq!(apply(ServiceOrder::Update { name: name(), update }).unwrap(), before.published);
     }
 
     #[test]

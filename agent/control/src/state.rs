@@ -8,10 +8,13 @@ mod endpoints;
 mod networks;
 mod services;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use serde::{Deserialize, Serialize};
-use weft_model::{EndpointId, Label, NetworkId, PolicyRecord};
+use weft_model::{EndpointId, Label, ListingPart, NetworkId, NodeId, PolicyRecord};
 
 use crate::request::Sandbox;
 
@@ -34,6 +37,13 @@ pub struct LocalState {
     /// of networks whose definition it stores.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub policies: BTreeMap<NetworkId, BTreeMap<Label, PolicyRecord>>,
+    /// The Docker API listings of local endpoints.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub listings: BTreeMap<EndpointId, Vec<Arc<ListingPart>>>,
+    /// The members that have been unreachable for a long time and were not removed. They may
+    /// return with old definitions, so tombstones are kept for them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub absent: BTreeSet<NodeId>,
     /// The IPAM state of each network.
     #[serde(default)]
     pub spaces: BTreeMap<NetworkId, weft_ipam::State>,

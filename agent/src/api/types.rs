@@ -3,6 +3,9 @@
 mod drain;
 mod events;
 mod findings;
+mod flows;
+mod members;
+mod policies;
 mod services;
 mod steps;
 mod why;
@@ -16,19 +19,24 @@ use ipnet::IpNet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_model::{
-    DnsName, EndpointId, Label, Labels, MacAddr, Network, NetworkId, NodeId, Policy, SandboxId,
-    Sealing, Suite, VtepAddr,
+    DnsName, EndpointId, Label, Labels, MacAddr, Network, NetworkId, NetworkSettings, NodeId,
+    SandboxId, Sealing, Suite, VtepAddr,
 };
 
 pub use self::drain::{Drain, DrainStatus, WaitedFor};
 pub use self::events::Event;
 pub use self::findings::{Finding, FindingId, Severity};
+pub use self::flows::{
+    Flow, FlowEnd, FlowEndKind, FlowGap, FlowGapReason, FlowReport, FlowVerdict,
+};
+pub use self::members::{AdmitNode, BlockNode, ConnectPeer, MemberState, MemberStatus, RenameNode};
+pub use self::policies::{CreatePolicy, PolicyStatus};
 pub use self::services::{BackendStatus, PublicationStatus, ServiceMode, ServiceStatus};
 pub use self::steps::{Outcome, Step};
 pub use self::why::{NameRecord, NetworkAnswer, Why};
 pub use weft_control::request::{
     Attach, CreateNetwork, CreateService, PortRequest, PublishedPort, Sandbox, SpaceStatus,
-    UpdateService, Vip,
+    UpdateNetwork, UpdateService, Vip,
 };
 
 /// A network and its endpoints, as shown by `weft network ls` and `weft network inspect`.
@@ -37,6 +45,8 @@ pub struct NetworkStatus {
     #[serde(flatten)]
     pub network: Network,
     pub state: NetworkState,
+    #[serde(default)]
+    pub settings: NetworkSettings,
     /// The MTU in bytes that newly attached containers get.
     pub mtu: u16,
     pub endpoints: Vec<EndpointStatus>,
@@ -63,19 +73,6 @@ pub struct AuthorityStatus {
     pub present: bool,
     /// The nodes that still use a certificate from this CA after it was replaced.
     pub needed_by: Vec<Label>,
-}
-
-/// A network policy, as shown by `weft policy ls`.
-#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
-pub struct PolicyStatus {
-    pub name: Label,
-    pub network: Label,
-    pub network_id: NetworkId,
-    #[serde(flatten)]
-    pub policy: Policy,
-    /// The number of packets to this host's endpoints that the policy has rejected since the
-    /// firewall rules were last loaded.
-    pub refused: u64,
 }
 
 /// A request to connect this host to a network: the body of `POST /v1/exposures`.

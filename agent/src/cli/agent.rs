@@ -51,11 +51,5 @@ impl Agent {
 }
 
 fn parse_metrics(text: &str) -> Result<Metrics, String> {
-    match text {
-        "none" => Ok(Metrics(None)),
-        _ => text
-            .parse()
-            .map(|address| Metrics(Some(address)))
-            .map_err(|_| "expected ADDRESS:PORT (such as 127.0.0.1:9480) or none".into()),
-    }
+    config::listen_address(text).map(Metrics)
 }

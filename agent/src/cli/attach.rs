@@ -52,7 +52,7 @@ enum Target {
 #[derive(Args, Debug)]
 pub(super) struct EndpointOptions {
     /// Container name
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = weft_model::parse::name)]
     pub(super) name: Label,
     /// Add a DNS alias for the container
     #[arg(long, value_name = "NAME")]
@@ -67,7 +67,7 @@ pub(super) struct EndpointOptions {
     #[arg(long, value_name = "MAC")]
     pub(super) mac: Option<MacAddr>,
     /// Make the container a backend of this service, as the weft.service label does
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = weft_model::parse::name)]
     pub(super) service: Option<Label>,
     /// Publish a container port on this host:
     /// [IP:][HOSTPORT[-HOSTPORT]:]CONTAINERPORT[-CONTAINERPORT][/udp]

@@ -1,8 +1,9 @@
-use std::{io::Write, path::PathBuf};
+use std::{io::Write as _, path::PathBuf};
 
 use clap::Args;
 use weft_gossip::identity::{self, Identity};
 
+use super::output::Output;
 use crate::{
     config,
     membership::{decisions, seeds},
@@ -25,13 +26,16 @@ pub(super) struct Backup {
 }
 
 impl Backup {
-    pub(super) fn run(self, out: &mut impl Write) -> anyhow::Result<()> {
+    pub(super) fn run(self, out: &mut Output<'_>) -> anyhow::Result<()> {
         let identity = Identity::load(&self.state_dir)?;
         let mut seeds = seeds::load(&self.state_dir);
         seeds.extend(identity.seeds());
         let statements = decisions::load(&self.state_dir);
         let backup = identity::Backup::of(&identity, seeds, statements)?;
-        writeln!(out, "{}", serde_json::to_string(&backup)?)?;
+        writeln!(out.verbatim(), "{}", serde_json::to_string(&backup)?)?;
+        out.flush()?;
+        // The marker only silences a suggestion, and the directory may be read-only.
+        let _ = super::redundancy::record_backup(&identity, &self.state_dir);
         Ok(())
     }
 }

@@ -1,19 +1,25 @@
+mod redact;
+
 use std::{
-    fs::File,
-    io::{self, Write},
-    path::PathBuf,
+    fs::{File, Permissions},
+    io::{self, Write as _},
+    os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _},
+    path::{Path, PathBuf},
 };
 
+use anyhow::Context as _;
 use clap::Args;
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use self::redact::redact;
 use super::{Client, client::encode, output::Output};
 use crate::api::types::{NodeLiveness, NodeStatus};
 
 /// Create a support bundle with the state of all nodes
 ///
 /// Writes a tar archive with each agent's status, nodes, networks, endpoints, services and events.
-/// The archive contains no keys or tokens. Label values and health check commands are redacted.
+/// The archive contains no keys or tokens. Label values, the text of health checks and messages
+/// that can quote them are redacted. Only you can read the file.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft bundle
@@ -39,7 +45,10 @@ impl Bundle {
                     format!("/v1/nodes/{}/{part}", encode(&node.id.to_string()))
                 };
                 let (kind, text) = match agent.get::<Value>(&path).await {
-                    Ok(value) => ("json", serde_json::to_string_pretty(&redact_secrets(value))?),
+                    Ok(mut value) => {
+                        redact(&mut value);
+                        ("json", serde_json::to_string_pretty(&value)?)
+                    }
                     Err(error) => ("error", error.to_string()),
                 };
                 append(&mut archive, &format!("weft/{}/{part}.{kind}", node.name), &text)?;
@@ -51,13 +60,25 @@ impl Bundle {
         }
         let archive = archive.into_inner()?;
         if self.file.as_os_str() == "-" {
-            return Ok(out.write_all(&archive)?);
+            return Ok(out.verbatim().write_all(&archive)?);
         }
-        File::create(&self.file).and_then(|mut file| file.write_all(&archive)).map_err(
-            |error| anyhow::anyhow!("cannot write support bundle {}: {error}", self.file.display()),
-        )?;
-        Ok(writeln!(out, "{}", self.file.display())?)
+        let file = self.file.display().to_string();
+        write_private(&self.file, &archive)
+            .with_context(|| format!("cannot write support bundle {file}"))?;
+        Ok(out.show_line(&json!({"file": file}), &file)?)
     }
+}
+
+/// Writes a file with mode 0600, even if it exists with another mode.
+fn write_private(path: &Path, content: &[u8]) -> io::Result<()> {
+    let mut file =
+        File::options().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+    // A device such as /dev/stdout keeps its mode.
+    if file.metadata()?.is_file() {
+        file.set_permissions(Permissions::from_mode(0o600))?;
+        file.set_len(0)?;
+    }
+    file.write_all(content)
 }
 
 fn append(archive: &mut tar::Builder<Vec<u8>>, path: &str, text: &str) -> io::Result<()> {
@@ -65,49 +86,4 @@ fn append(archive: &mut tar::Builder<Vec<u8>>, path: &str, text: &str) -> io::Re
     header.set_size(text.len() as u64);
     header.set_mode(0o600);
     archive.append_data(&mut header, path, text.as_bytes())
-}
-
-/// Redacts label values and health check commands in an API response.
-fn redact_secrets(value: Value) -> Value {
-    match value {
-        Value::Object(fields) => {
-            let fields = fields.into_iter().map(|(key, value)| {
-                let value = match key.as_str() {
-                    "labels" | "exec" => redacted(value),
-                    _ => redact_secrets(value),
-                };
-                (key, value)
-            });
-            Value::Object(fields.collect())
-        }
-        Value::Array(values) => Value::Array(values.into_iter().map(redact_secrets).collect()),
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => value,
-    }
-}
-
-fn redacted(value: Value) -> Value {
-    match value {
-        Value::Object(fields) => {
-            Value::Object(fields.into_iter().map(|(key, _)| (key, "…".into())).collect())
-        }
-        _ => "…".into(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn labels_and_check_commands_are_redacted() {
-        let response = serde_json::json!([{
-            "name": "web", "labels": {"token": "secret"},
-            "check": {"probe": {"exec": {"command": ["up", "--password", "secret"]}}},
-        }]);
-        let text = redact_secrets(response).to_string();
-        assert!(
-            !text.contains("secret") && text.contains("token") && text.contains("web"),
-            "{text}"
-        );
-    }
 }

@@ -1,7 +1,7 @@
-use std::io::Write;
-
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
+
+use super::output::Output;
 
 /// Generate a shell completion script
 #[derive(Args, Debug)]
@@ -13,8 +13,8 @@ pub(super) struct Completion {
 }
 
 impl Completion {
-    pub(super) fn run(self, out: &mut impl Write) -> anyhow::Result<()> {
-        Ok(out.write_all(&script(self.shell))?)
+    pub(super) fn run(self, out: &mut Output<'_>) -> anyhow::Result<()> {
+        Ok(out.verbatim().write_all(&script(self.shell))?)
     }
 }
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, bail};
+use weft_control::lookup::Reference;
 use weft_model::Label;
 use weft_vxlan::Namespace;
 
@@ -27,10 +28,10 @@ pub(super) struct Container {
 /// Parses `container:NAME`. Returns `None` if `text` lacks the prefix.
 pub(super) fn parse(text: &str) -> Option<Result<Label, String>> {
     let name = text.strip_prefix(PREFIX)?;
-    Some(name.parse().map_err(|error| format!("invalid container name {name:?}: {error}")))
+    Some(weft_model::parse::name(name).map_err(|error| error.to_string()))
 }
 
-/// Finds the local container that has an endpoint named `name`.
+/// Finds the local container that has an endpoint with this name or ID.
 pub(super) async fn find(agent: &Client, name: &Label) -> anyhow::Result<Container> {
     let here: Vec<EndpointStatus> = agent.get("/v1/endpoints?here=true").await?;
     let mut endpoints: Vec<Attached> = Vec::new();
@@ -38,7 +39,9 @@ pub(super) async fn find(agent: &Client, name: &Label) -> anyhow::Result<Contain
         let id = endpoint.id.to_string();
         endpoints.push(agent.get(&format!("/v1/endpoints/{}", encode(&id))).await?);
     }
-    let named = || endpoints.iter().filter(|attached| attached.endpoint.name == *name);
+    let wanted = Reference::new(name.as_str());
+    let named =
+        || endpoints.iter().filter(|its| wanted.matches(&its.endpoint.name, its.endpoint.id));
     let sandboxes: BTreeSet<_> = named().map(|attached| attached.sandbox.clone()).collect();
     if sandboxes.len() > 1 {
         let networks: Vec<_> = named().map(|other| other.endpoint.network.to_string()).collect();
@@ -48,9 +51,7 @@ pub(super) async fn find(agent: &Client, name: &Label) -> anyhow::Result<Contain
             networks.join(", ")
         );
     }
-    let sandbox = sandboxes.into_iter().next().with_context(|| {
-        format!("container {name} not found on this host; run `weft ps` to list containers")
-    })?;
+    let sandbox = sandboxes.into_iter().next().with_context(|| not_found(name))?;
     endpoints.retain(|attached| attached.sandbox == sandbox);
     let reference = endpoints.iter().find_map(|attached| attached.reference.clone());
     let reference =
@@ -60,6 +61,10 @@ pub(super) async fn find(agent: &Client, name: &Label) -> anyhow::Result<Contain
         format!("container {name} has exited: its network namespace no longer exists")
     })?;
     Ok(Container { namespace, reference, endpoints })
+}
+
+pub(super) fn not_found(name: &Label) -> String {
+    format!("container {name} not found on this host; run `weft ps` to list containers")
 }
 
 #[cfg(test)]

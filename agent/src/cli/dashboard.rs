@@ -17,7 +17,7 @@ use clap::Args;
 use serde::Deserialize;
 use tokio::{net::TcpListener, signal};
 
-use super::Client;
+use super::{Client, output::Output};
 
 /// Serve a read-only web dashboard
 ///
@@ -34,14 +34,15 @@ pub(super) struct Dashboard {
 }
 
 impl Dashboard {
-    pub(super) async fn run(self, agent: Client, out: &mut impl Write) -> anyhow::Result<()> {
+    pub(super) async fn run(self, agent: Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         // Fail early, with the client's error, if the agent is unreachable.
         let _: serde_json::Value = agent.get("/v1/status").await?;
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.port));
         let listener = TcpListener::bind(address).await;
         let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
         let (address, key) = (listener.local_addr()?, secret());
-        writeln!(out, "http://{address}/?key={key}")?;
+        let url = format!("http://{address}/?key={key}");
+        out.show_line(&serde_json::json!({"url": url}), &url)?;
         out.flush()?;
         let served = axum::serve(listener, router(agent, address.port(), key));
         let end = async {
@@ -72,6 +73,9 @@ fn router(agent: Client, port: u16, key: String) -> Router {
         .route("/", file("text/html; charset=utf-8", include_str!("dashboard/index.html")))
         .route("/style.css", file("text/css; charset=utf-8", include_str!("dashboard/style.css")))
         .route("/app.js", file(script, include_str!("dashboard/app.js")))
+        .route("/common.js", file(script, include_str!("dashboard/common.js")))
+        .route("/flows.js", file(script, include_str!("dashboard/flows.js")))
+        .route("/layout.js", file(script, include_str!("dashboard/layout.js")))
         .route("/preact.js", file(script, include_str!("dashboard/preact.js")))
         .route("/metrics", get(proxy))
         .route("/v1/{*path}", get(proxy))

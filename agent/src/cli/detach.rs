@@ -1,8 +1,6 @@
-use std::io::Write;
-
 use clap::Args;
 
-use super::{Client, client::encode};
+use super::{Client, client::encode, output::Output};
 
 /// Detach a local container from a network
 #[derive(Args, Debug)]
@@ -18,13 +16,11 @@ pub(super) struct Detach {
 }
 
 impl Detach {
-    pub(super) async fn run(self, agent: &Client, out: &mut impl Write) -> anyhow::Result<()> {
+    pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let mut path = format!("/v1/endpoints/{}", encode(&self.endpoint));
         if let Some(network) = &self.network {
             path.push_str(&format!("?network={}", encode(network)));
         }
-        let () = agent.delete(&path).await?;
-        writeln!(out, "{}", self.endpoint)?;
-        Ok(())
+        out.remove_each(&[self.endpoint], async |_| agent.delete(&path).await).await
     }
 }

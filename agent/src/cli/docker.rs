@@ -34,8 +34,12 @@ enum NetworkCommand {
     ///
     /// Prints the network ID. Hosts that join later also get the network. `weft network rm` removes
     /// it from Docker on every host.
+    ///
+    /// With `-o weft.gateway=true`, containers use weft instead of docker_gwbridge for egress and
+    /// published ports. Egress policies need this option.
     #[command(after_help = "Examples:
   weft docker network create appnet --subnet 10.40.0.0/24
+  weft docker network create edgenet -o weft.gateway=true
   docker run --network appnet --name web nginx")]
     Create(Create),
 }

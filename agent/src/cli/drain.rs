@@ -144,10 +144,7 @@ fn print_progress(
     }
     printed.insert(progress.status.id, now);
     match out.format {
-        Format::Json => {
-            serde_json::to_writer(&mut *out, progress)?;
-            writeln!(out)
-        }
+        Format::Json => out.json_line(progress),
         Format::Table if progress.drained => {
             let DrainStatus { name, network, .. } = progress.status;
             writeln!(out, "{name} on {network}: drained after {} ms", progress.elapsed_ms)

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use humantime::format_duration;
+use weft_control::syntax::duration_up_to as up_to;
+pub(super) use weft_control::syntax::milliseconds;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const MAX_TOKEN_TTL: Duration = Duration::from_secs(30 * 86_400);
@@ -21,27 +22,14 @@ pub(super) fn token_ttl(text: &str) -> Result<Duration, String> {
     Ok(ttl)
 }
 
-/// Parses a duration into milliseconds.
-pub(super) fn milliseconds(text: &str) -> Result<u32, String> {
-    let duration = up_to(Duration::MAX, text)?;
-    u32::try_from(duration.as_millis()).map_err(|_| "the maximum is 49 days".into())
-}
-
 /// Parses a duration into seconds, rounded up.
 pub(super) fn seconds(text: &str) -> Result<u32, String> {
-    milliseconds(text).map(|milliseconds| milliseconds.div_ceil(1_000))
-}
-
-fn up_to(max: Duration, text: &str) -> Result<Duration, String> {
-    let duration = humantime::parse_duration(text.strip_prefix('+').unwrap_or(text))
-        .map_err(|_| "expected a number and a unit (ms, s, m, h or d), such as 30s")?;
-    if duration.subsec_nanos() % 1_000_000 != 0 {
-        return Err("expected a whole number of milliseconds".into());
+    let milliseconds = milliseconds(text)?;
+    let seconds = milliseconds.div_ceil(1_000);
+    if milliseconds % 1_000 != 0 {
+        super::output::warn(format_args!("{text} is rounded up to {seconds}s"));
     }
-    if duration > max {
-        return Err(format!("the maximum is {}", format_duration(max)));
-    }
-    Ok(duration)
+    Ok(seconds)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@ use std::io::Write as _;
 use clap::Args;
 
 use super::{
-    Client,
+    Client, escape,
     output::{Format, Output},
 };
 use crate::api::types::Event;
@@ -36,8 +36,8 @@ impl Events {
         loop {
             for event in &events {
                 match out.format {
-                    Format::Json => writeln!(out, "{}", serde_json::to_string(event)?)?,
-                    Format::Table => writeln!(out, "{}", row(event).join("  "))?,
+                    Format::Json => out.json_line(event)?,
+                    Format::Table => writeln!(out, "{}", escape::line(&row(event).join("  ")))?,
                 }
                 last = event.number;
             }

@@ -1,7 +1,4 @@
-use std::{
-    io::Write,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
-};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use clap::Args;
 
@@ -61,11 +58,8 @@ pub(super) struct Hide {
 }
 
 impl Hide {
-    pub(super) async fn run(self, agent: &Client, out: &mut impl Write) -> anyhow::Result<()> {
-        for network in &self.networks {
-            let () = agent.delete(&format!("/v1/exposures/{}", encode(network))).await?;
-            writeln!(out, "{network}")?;
-        }
-        Ok(())
+    pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let path = |network: &str| format!("/v1/exposures/{}", encode(network));
+        out.remove_each(&self.networks, async |network| agent.delete(&path(network)).await).await
     }
 }

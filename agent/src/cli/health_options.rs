@@ -4,7 +4,7 @@ use anyhow::bail;
 use clap::Args;
 use weft_model::{Check, HttpProbe, Probe};
 
-use super::{duration, parse};
+use super::{duration, network::unique, parse};
 
 /// Flags that configure a service's health check.
 #[derive(Args, Debug)]
@@ -49,20 +49,13 @@ impl CheckOptions {
     ///
     /// Fails if there is no check to modify, or if an HTTP flag is used with another type of check.
     pub(super) fn apply(self, before: Option<Check>) -> anyhow::Result<Option<Check>> {
-        let any_flag = self.check.is_some()
-            || self.check_interval.is_some()
-            || self.check_timeout.is_some()
-            || self.check_rise.is_some()
-            || self.check_fall.is_some()
-            || self.slow_start.is_some()
-            || self.has_http_flags();
-        if !any_flag {
+        if !self.has_flags() {
             return Ok(None);
         }
         let has_http_flags = self.has_http_flags();
         let mut check = match (self.check, before) {
             (Some(probe), Some(before)) => Check { probe, ..before },
-            (Some(probe), None) => default_check(probe),
+            (Some(probe), None) => Check::new(probe),
             (None, Some(before)) => before,
             (None, None) => {
                 bail!("the service has no health check to modify; add one with --check")
@@ -78,7 +71,7 @@ impl CheckOptions {
                 *status = self.check_status.or(*status);
                 *body = self.check_body.or_else(|| body.take());
                 if !self.check_header.is_empty() {
-                    *headers = self.check_header.into_iter().collect();
+                    *headers = unique("--check-header", self.check_header)?;
                 }
             }
             Probe::Tcp { .. } | Probe::Exec { .. } | Probe::Engine if has_http_flags => {
@@ -91,25 +84,20 @@ impl CheckOptions {
         Ok(Some(check))
     }
 
+    pub(super) fn has_flags(&self) -> bool {
+        self.check.is_some()
+            || self.check_interval.is_some()
+            || self.check_timeout.is_some()
+            || self.check_rise.is_some()
+            || self.check_fall.is_some()
+            || self.slow_start.is_some()
+            || self.has_http_flags()
+    }
+
     fn has_http_flags(&self) -> bool {
         self.check_status.is_some() || self.check_body.is_some() || !self.check_header.is_empty()
     }
 }
-
-fn default_check(probe: Probe) -> Check {
-    Check {
-        probe,
-        interval: DEFAULT_INTERVAL_MS,
-        timeout: DEFAULT_TIMEOUT_MS,
-        rise: 1,
-        fall: 3,
-        slow_start: 0,
-    }
-}
-
-/// The default check interval, in milliseconds.
-const DEFAULT_INTERVAL_MS: u32 = 2_000;
-const DEFAULT_TIMEOUT_MS: u32 = 1_000;
 
 /// Formats a health check on one line.
 pub(super) fn describe(check: &Check) -> String {

@@ -11,10 +11,10 @@ use super::Command;
 pub(super) const GROUPS: [(&str, &[&str]); 7] = [
     ("Setup", &["up", "init", "join", "agent", "docker", "install", "uninstall", "completion"]),
     ("Cluster", &["node", "nodes", "token", "issuer", "authority", "backup"]),
-    ("Network", &["network", "policy", "expose", "hide"]),
+    ("Network", &["network", "policy", "apply", "export", "expose", "hide"]),
     ("Container", &["run", "attach", "detach", "ps", "port", "drain"]),
     ("Service", &["service", "publish", "unpublish"]),
-    ("Monitoring", &["status", "top", "dashboard", "events"]),
+    ("Monitoring", &["status", "top", "flows", "dashboard", "events"]),
     ("Troubleshooting", &["check", "ping", "trace", "resolve", "why", "bundle"]),
 ];
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 use time::OffsetDateTime;
+use weft_control::lookup::Reference;
 use weft_model::{Family, Network, Pool};
 
 use crate::{
@@ -48,6 +49,8 @@ pub(super) fn describe(status: &NetworkStatus, nodes: &[NodeStatus], verbose: bo
 ///
 /// `bridge` becomes a real weft network on first use.
 pub(super) fn predefined(name: &str) -> Option<Value> {
+    let wanted = Reference::new(name);
+    let name = wanted.as_str();
     matches!(name, "bridge" | "host" | "none").then(|| {
         json!({
             "Name": name,

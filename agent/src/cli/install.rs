@@ -1,7 +1,10 @@
 use std::{
     env, fs,
     io::{self, Write},
-    os::unix::fs::{PermissionsExt as _, symlink},
+    os::unix::{
+        fs::{PermissionsExt as _, symlink},
+        net::UnixStream,
+    },
     path::{Path, PathBuf},
     process::Command,
 };
@@ -9,8 +12,10 @@ use std::{
 use anyhow::{Context as _, ensure};
 use clap::{Args, CommandFactory as _};
 use clap_complete::Shell;
+use serde_json::json;
 
-use super::completion;
+use super::{completion, output::Output};
+use crate::config::Config;
 
 /// Install weft on this host
 ///
@@ -34,8 +39,8 @@ pub(super) struct Install {
 #[command(after_help = "Examples:
   weft uninstall --purge")]
 pub(super) struct Uninstall {
-    /// Also delete this host's networks, identity, tokens and configuration. Stop all containers
-    /// first
+    /// Also delete this host's networks, firewall rules, identity, tokens and configuration. Stop
+    /// all containers first
     #[arg(long, conflicts_with = "root")]
     purge: bool,
     #[command(flatten)]
@@ -59,8 +64,9 @@ pub(super) const SYSTEMD: &str = "/run/systemd/system";
 const CONFIGURATION: &str = "/etc/weft/weft.toml";
 
 impl Install {
-    pub(super) fn run(self, out: &mut impl Write) -> anyhow::Result<()> {
+    pub(super) fn run(self, out: &mut Output<'_>) -> anyhow::Result<()> {
         let Self { layout } = self;
+        layout.check_prefix()?;
         let binary = layout.binary();
         if layout.root.is_none() {
             require_root()?;
@@ -102,18 +108,24 @@ impl Install {
                 )?;
             }
         }
-        Ok(())
+        let binary = layout.under_root(&binary).display().to_string();
+        Ok(out.show(&json!({"version": crate::version(), "binary": binary}), |_| Ok(()))?)
     }
 }
 
 impl Uninstall {
-    pub(super) fn run(self, out: &mut impl Write) -> anyhow::Result<()> {
+    pub(super) fn run(self, out: &mut Output<'_>) -> anyhow::Result<()> {
         let Self { purge, layout } = self;
         if layout.root.is_none() {
             require_root()?;
             layout.ensure_not_packaged()?;
             // Ignore failure: if the unit does not exist, there is nothing to stop.
             let _ = systemctl(&["disable", "--now", "weft.service"]);
+        }
+        // Purge first, so that the command can be repeated if that fails.
+        if purge {
+            ensure_agent_stopped()?;
+            self::purge()?;
         }
         let files = layout.files().into_iter().map(|(path, _)| path);
         for path in files.chain(layout.links()).chain([layout.binary()]) {
@@ -122,17 +134,31 @@ impl Uninstall {
         if layout.root.is_none() {
             systemctl(&["daemon-reload"])?;
         }
-        if purge {
-            self::purge(out)
+        let message = if purge {
+            "Uninstalled weft and deleted its networks and state."
         } else {
-            Ok(writeln!(out, "Uninstalled weft. Networks and /var/lib/weft were kept.")?)
-        }
+            "Uninstalled weft. Networks and /var/lib/weft were kept."
+        };
+        Ok(out.show_line(&json!({"purged": purge}), message)?)
     }
 }
 
 impl Layout {
     fn binary(&self) -> PathBuf {
         self.prefix.join("bin/weft")
+    }
+
+    /// Rejects a prefix that systemd would not read literally in `ExecStart=`.
+    fn check_prefix(&self) -> anyhow::Result<()> {
+        let is_special = |c: char| c.is_whitespace() || c.is_control() || "\"'\\%$".contains(c);
+        let is_literal = self.prefix.to_str().is_some_and(|text| !text.contains(is_special));
+        ensure!(
+            self.prefix.is_absolute() && is_literal,
+            "invalid --prefix {:?}: expected an absolute path without spaces, quotes, \
+             backslashes, % or $",
+            self.prefix
+        );
+        Ok(())
     }
 
     fn is_package(&self) -> bool {
@@ -270,28 +296,35 @@ fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn purge(out: &mut impl Write) -> anyhow::Result<()> {
-    let listed = Command::new("ip").args(["netns", "list"]).output().context("cannot run ip")?;
-    let listed = String::from_utf8_lossy(&listed.stdout);
-    let names = listed.lines().filter_map(|line| line.split_whitespace().next());
-    for name in names.filter(|name| name.starts_with("weft-")) {
-        let removed = Command::new("ip").args(["netns", "delete", name]).status()?;
-        ensure!(removed.success(), "cannot remove network namespace {name}");
-    }
-    // Ignore failure: the table does not exist if the agent never ran.
-    let _ = Command::new("nft").args(["delete", "table", "inet", "weft"]).output();
-    for dir in ["/var/lib/weft", "/run/weft", "/etc/weft"] {
-        match fs::remove_dir_all(dir) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(error).with_context(|| format!("cannot remove {dir}"));
-            }
-            _ => {}
-        }
-    }
-    writeln!(out, "Uninstalled weft and deleted its networks and state.")?;
+/// Fails if an agent is running, because it would restore what a purge deletes.
+fn ensure_agent_stopped() -> anyhow::Result<()> {
+    let socket = Config::load(None).unwrap_or_default().socket;
+    ensure!(
+        UnixStream::connect(&socket).is_err(),
+        "cannot purge weft: an agent is listening at {}; stop it first",
+        socket.display()
+    );
     Ok(())
 }
 
+/// Runs the Debian package's purge script, and deletes the configuration as dpkg would.
+fn purge() -> anyhow::Result<()> {
+    let output = Command::new("sh").args(["-c", POSTRM, "weft", "purge"]).output();
+    let output = output.context("cannot run sh")?;
+    ensure!(
+        output.status.success(),
+        "cannot remove weft's networks and rules: {}",
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
+    match fs::remove_dir_all("/etc/weft") {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(error).context("cannot remove /etc/weft")
+        }
+        _ => Ok(()),
+    }
+}
+
+const POSTRM: &str = include_str!("../../../deploy/package/debian/weft.postrm");
 const UNIT: &str = include_str!("../../../deploy/weft.service");
 const LINK: &str = include_str!("../../../deploy/80-weft.link");
 const NETWORK: &str = include_str!("../../../deploy/80-weft.network");
@@ -301,6 +334,7 @@ const SAMPLE: &str = include_str!("../../../deploy/weft.toml");
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::output::Format;
 
     fn below(dir: &Path) -> Vec<String> {
         let mut found = Vec::new();
@@ -318,12 +352,14 @@ mod tests {
     #[test]
     fn uninstall_removes_all_but_configuration() {
         let root = tempfile::tempdir().unwrap();
+        let sink = &mut io::sink();
+        let out = &mut Output::new(Format::Table, sink);
         for prefix in ["/usr/local", "/usr"] {
             let layout = || Layout { prefix: prefix.into(), root: Some(root.path().into()) };
             let configuration = layout().under_root(Path::new(CONFIGURATION));
-            Install { layout: layout() }.run(&mut io::sink()).unwrap();
+            Install { layout: layout() }.run(out).unwrap();
             fs::write(&configuration, "domain = \"mine\"\n").unwrap();
-            Install { layout: layout() }.run(&mut io::sink()).unwrap();
+            Install { layout: layout() }.run(out).unwrap();
             let unit = layout().files().remove(0);
             let unit = fs::read_to_string(layout().under_root(&unit.0)).unwrap();
             assert!(unit.contains(&format!("ExecStart={prefix}/bin/weft agent")), "{unit}");
@@ -331,7 +367,7 @@ mod tests {
             let pages = fs::read_dir(&man_pages).unwrap().count();
             assert!(pages > 30 && man_pages.join("weft-network-create.1").exists(), "{pages}");
 
-            Uninstall { purge: false, layout: layout() }.run(&mut io::sink()).unwrap();
+            Uninstall { purge: false, layout: layout() }.run(out).unwrap();
             assert_eq!(below(root.path()), [configuration.display().to_string()]);
             assert_eq!(fs::read_to_string(&configuration).unwrap(), "domain = \"mine\"\n");
         }

@@ -1,7 +1,8 @@
-use std::{io::Write, path::PathBuf};
+use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
+use serde_json::json;
 
 use super::{Client, output::Output, read_input};
 use crate::api::types::{IssuerRequest, IssuerStatus};
@@ -46,7 +47,7 @@ struct IssuerArgs {
 
 impl Issuer {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let (path, args) = match self.command {
+        let (path, verb, args) = match self.command {
             Command::Ls => {
                 let issuers: Vec<IssuerStatus> = agent.get("/v1/issuers").await?;
                 let row = |issuer: &IssuerStatus| {
@@ -55,8 +56,8 @@ impl Issuer {
                 };
                 return Ok(out.show_all(&issuers, ["NODE", "NAME", "CERTIFICATE"], row)?);
             }
-            Command::Add(args) => ("/v1/issuers", args),
-            Command::Rm(args) => ("/v1/issuers/dismiss", args),
+            Command::Add(args) => ("/v1/issuers", "added", args),
+            Command::Rm(args) => ("/v1/issuers/dismiss", "removed", args),
         };
         let authority_key = args.authority_key.map(|path| {
             read_input(&path)
@@ -64,7 +65,6 @@ impl Issuer {
         });
         let request = IssuerRequest { node: args.node, authority_key: authority_key.transpose()? };
         let () = agent.post(path, &request).await?;
-        writeln!(out, "{}", request.node)?;
-        Ok(())
+        Ok(out.show_line(&json!({verb: [&request.node]}), &request.node)?)
     }
 }

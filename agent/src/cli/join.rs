@@ -6,11 +6,24 @@ use std::{
 
 use anyhow::Context;
 use clap::Args;
-use weft_gossip::identity::{InvalidToken, Token};
+use serde_json::json;
+use weft_gossip::identity::{Identity, InvalidToken, Token};
 use weft_model::Label;
+use weft_vxlan::UnderlayError;
 
-use super::read_input;
-use crate::{api::progress, config, host::advertise::Advertise, membership::join};
+use super::{
+    output::{self, Output},
+    read_input,
+};
+use crate::{
+    api::progress,
+    config,
+    host::{
+        advertise::{Advertise, AdvertiseOption},
+        underlay_address,
+    },
+    membership::join,
+};
 
 /// Join this host to a cluster
 ///
@@ -47,10 +60,10 @@ pub(super) struct NodeOptions {
     /// Node name (default: the hostname up to the first dot)
     #[arg(long, value_name = "NODE")]
     pub(super) name: Option<Label>,
-    /// Underlay address at which other nodes reach this host (default: the address of the default
-    /// route)
-    #[arg(long, value_name = "ADDR[:PORT]")]
-    pub(super) advertise: Option<Advertise>,
+    /// Underlay address, interface or subnet through which other nodes reach this host, or its public
+    /// address behind 1:1 NAT (default: the address of the default route)
+    #[arg(long, value_name = "ADDR|INTERFACE[:PORT]", value_parser = AdvertiseOption::parse_local)]
+    pub(super) advertise: Option<AdvertiseOption>,
     /// Directory that holds the node's identity
     #[arg(long, value_name = "DIR", default_value = config::DEFAULT_STATE_DIR)]
     pub(super) state_dir: PathBuf,
@@ -61,8 +74,10 @@ impl Join {
         Self { token: None, token_file: Some(file), node }
     }
 
-    pub(super) async fn run(self, out: &mut impl Write) -> anyhow::Result<()> {
+    pub(super) async fn run(self, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let state_dir = self.node.state_dir.clone();
         self.join(out).await?;
+        show_identity(&state_dir, out)?;
         writeln!(out, "Next, start the agent.")?;
         Ok(())
     }
@@ -72,11 +87,10 @@ impl Join {
         let token = self.token()?;
         let NodeOptions { name, advertise, state_dir } = self.node;
         let name: Label = name.map_or_else(host_label, Ok)?;
-        let joining = join::join(&token, &state_dir, name, advertise);
+        let address = advertise.map(AdvertiseOption::address).transpose()?;
+        let joining = join::join(&token, &state_dir, name, address);
         let identity = progress::show("joining the cluster", joining).await?;
-        if let Some(advertise) = advertise {
-            advertise.save(&state_dir)?;
-        }
+        save_underlay(advertise.zip(address), &state_dir)?;
         writeln!(out, "cluster {}", identity.cluster())?;
         writeln!(out, "node {} ({})", identity.name(), identity.node())?;
         Ok(())
@@ -105,6 +119,33 @@ impl FromStr for TokenArgument {
             text => text.parse().map(Self::Given),
         }
     }
+}
+
+/// Stores the `--advertise` option and the address that it stands for.
+pub(super) fn save_underlay(
+    advertise: Option<(AdvertiseOption, Advertise)>,
+    state_dir: &Path,
+) -> anyhow::Result<()> {
+    let Some((option, address)) = advertise else { return Ok(()) };
+    option.save(address, state_dir)?;
+    match underlay_address::locate(option.selector) {
+        // The agent waits for a known address, even if it is missing at the first start.
+        Ok(found) => found.save(state_dir)?,
+        Err(UnderlayError::NoMatch(ip)) => output::warn(format_args!(
+            "{ip} is not on this host, so it must be the host's public address behind 1:1 NAT; if \
+             it belongs to a VPN, start the VPN before the agent"
+        )),
+        // The agent reports the failure when it starts.
+        Err(_) => {}
+    }
+    Ok(())
+}
+
+/// Prints the identity in `state_dir` if the output format is JSON.
+pub(super) fn show_identity(state_dir: &Path, out: &mut Output<'_>) -> anyhow::Result<()> {
+    let own = Identity::load(state_dir)?;
+    let shown = json!({"cluster": own.cluster(), "node": own.node(), "name": own.name()});
+    Ok(out.show(&shown, |_| Ok(()))?)
 }
 
 /// Returns the hostname up to the first dot.

@@ -5,6 +5,8 @@
 //! work directly on the host's files and need no agent.
 
 mod agent;
+mod agent_support;
+mod apply;
 mod attach;
 mod authority;
 mod backup;
@@ -18,8 +20,10 @@ mod docker;
 mod docker_setup;
 mod drain;
 mod duration;
+mod escape;
 mod events;
 mod expose;
+mod flows;
 mod health_options;
 mod help;
 mod init;
@@ -27,8 +31,10 @@ mod inspect;
 mod install;
 mod issuer;
 mod join;
+mod manifest;
 mod network;
 mod network_mode;
+mod network_rm;
 mod node_add;
 mod nodes;
 mod output;
@@ -38,6 +44,7 @@ mod policy;
 mod port;
 mod ps;
 mod publish;
+mod redundancy;
 #[cfg(test)]
 mod reference;
 mod resolve;
@@ -55,7 +62,7 @@ mod up;
 mod why;
 
 use std::{
-    fs, io,
+    io,
     path::{Path, PathBuf},
     process::ExitCode,
 };
@@ -68,6 +75,7 @@ use crate::{
     api::client::{self, Client, ClientError},
     config,
     membership::stale_state::StaleState,
+    text_file,
 };
 
 /// A container overlay network for hosts that do not run Kubernetes
@@ -113,6 +121,8 @@ enum Command {
     Network(network::Network),
     Service(service::Service),
     Policy(policy::Policy),
+    Apply(apply::Apply),
+    Export(apply::Export),
     Publish(publish::Publish),
     Unpublish(publish::Unpublish),
     Port(port::Port),
@@ -134,6 +144,7 @@ enum Command {
     Trace(trace::Trace),
     Why(why::Why),
     Top(top::Top),
+    Flows(flows::Flows),
     Dashboard(dashboard::Dashboard),
     Resolve(resolve::Resolve),
     Events(events::Events),
@@ -141,9 +152,9 @@ enum Command {
     Completion(completion::Completion),
 }
 
-/// Reads a file, or standard input if `path` is `-`.
+/// Reads a text file, or standard input if `path` is `-`.
 fn read_input(path: &Path) -> io::Result<String> {
-    if path.as_os_str() == "-" { io::read_to_string(io::stdin()) } else { fs::read_to_string(path) }
+    if path.as_os_str() == "-" { text_file::read_from(io::stdin()) } else { text_file::read(path) }
 }
 
 impl Cli {
@@ -158,10 +169,7 @@ impl Cli {
             // The command has already printed the findings.
             Err(error) if error.is::<status::Unhealthy>() => ExitCode::from(5),
             Err(error) => {
-                #[expect(clippy::print_stderr, reason = "command errors go to standard error")]
-                {
-                    eprintln!("weft: {}", Chain(error.as_ref()));
-                }
+                output::report(Chain(error.as_ref()));
                 match error.downcast_ref() {
                     Some(error) if ClientError::is_unreachable(error) => ExitCode::from(3),
                     _ if error.is::<drain::DrainIncomplete>() => ExitCode::from(4),
@@ -193,6 +201,8 @@ impl Cli {
             Command::Network(command) => wait(command.run(&client, out)),
             Command::Service(command) => wait(command.run(&client, out)),
             Command::Policy(command) => wait(command.run(&client, out)),
+            Command::Apply(command) => wait(command.run(&client, out)),
+            Command::Export(command) => wait(command.run(&client, out)),
             Command::Publish(command) => wait(command.run(&client, out)),
             Command::Unpublish(command) => wait(command.run(&client, out)),
             Command::Port(command) => wait(command.run(&client, out)),
@@ -213,6 +223,7 @@ impl Cli {
             Command::Trace(command) => wait(command.run(&client, out)),
             Command::Why(command) => wait(command.run(&client, out)),
             Command::Top(command) => wait(command.run(&client, out)),
+            Command::Flows(command) => wait(command.run(&client, out)),
             Command::Dashboard(command) => wait(command.run(client, out)),
             Command::Resolve(command) => wait(command.run(&client, out)),
             Command::Events(command) => wait(command.run(&client, out)),

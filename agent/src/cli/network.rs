@@ -1,14 +1,18 @@
-use std::{collections::BTreeMap, io::Write, net::IpAddr};
+mod settings;
 
-use clap::{Args, Subcommand};
+use std::{collections::BTreeMap, net::IpAddr};
+
+use anyhow::Context;
+use clap::{Args, Subcommand, builder::BoolishValueParser};
 use ipnet::IpNet;
 use serde_json::json;
-use weft_model::{Driver, Label, Subnet};
+use weft_model::{Driver, Label, NetworkSettings, Subnet, parse};
 
+use self::settings::{Settings, Update};
 use super::{
     Client,
     client::encode,
-    inspect,
+    inspect, network_rm,
     output::{self, Output},
 };
 use crate::api::types::{CreateNetwork, NetworkState, NetworkStatus, NodeStatus};
@@ -22,7 +26,7 @@ pub(super) struct Network {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    Create(Create),
+    Create(Box<Create>),
     /// List cluster-wide, host-local and predefined networks
     #[command(after_help = "Examples:
   weft network ls")]
@@ -43,14 +47,18 @@ enum Command {
         #[arg(required = true, value_name = "NETWORK")]
         networks: Vec<String>,
     },
+    Update(Update),
     /// Remove one or more networks
+    ///
+    /// Also deletes each network's services, published ports and policies. The command lists them,
+    /// and asks for confirmation first if it runs on a terminal.
     #[command(after_help = "Examples:
   weft network rm --force appnet")]
     Rm {
         /// Network names or IDs
         #[arg(required = true, value_name = "NETWORK")]
         networks: Vec<String>,
-        /// Detach all endpoints on all hosts first
+        /// Detach all endpoints on all hosts first, and do not ask for confirmation
         #[arg(long, short)]
         force: bool,
     },
@@ -67,6 +75,7 @@ enum Command {
   weft network create -d macvlan -o parent=eth0 --subnet 192.168.1.0/24 --gateway 192.168.1.1 lan")]
 pub(super) struct Create {
     /// Network name: letters, digits, hyphens and underscores, starting with a letter or digit
+    #[arg(value_parser = parse::name)]
     name: Label,
     /// Network driver: overlay (spans all hosts), bridge (this host only) or macvlan (uses a parent
     /// interface of this host)
@@ -98,13 +107,15 @@ pub(super) struct Create {
     label: Vec<(String, String)>,
     /// Allow connections between containers (default: true). With --icc=false, add exceptions with
     /// `weft policy allow`
-    #[arg(long, value_name = "BOOL", default_missing_value = "true", num_args = 0..=1, require_equals = true)]
+    #[arg(long, value_name = "BOOL", default_missing_value = "true", num_args = 0..=1, require_equals = true, value_parser = BoolishValueParser::new())]
     icc: Option<bool>,
     /// Set a driver option: mtu=BYTES, multicast, encrypted, icc=BOOL or transient=BOOL. A
     /// transient network is deleted once it is unused and every container engine has removed it.
     /// macvlan also accepts parent=INTERFACE and macvlan_mode=bridge|private|vepa|passthru
     #[arg(long, short, value_name = "KEY[=VALUE]", value_parser = parse_option)]
     opt: Vec<(String, String)>,
+    #[command(flatten)]
+    settings: Settings,
 }
 
 impl Network {
@@ -138,12 +149,10 @@ impl Network {
                 }
                 out.json(&found)?;
             }
+            Command::Update(update) => update.run(agent, out).await?,
             Command::Rm { networks, force } => {
-                for network in &networks {
-                    let path = format!("/v1/networks/{}?force={force}", encode(network));
-                    let () = agent.delete(&path).await?;
-                    writeln!(out, "{network}")?;
-                }
+                let remove = async |name: &String| network_rm::remove(agent, name, force).await;
+                out.remove_each(&networks, remove).await?;
             }
         }
         Ok(())
@@ -158,9 +167,21 @@ impl Create {
         agent: &Client,
         out: &mut Output<'_>,
     ) -> anyhow::Result<()> {
-        let created: NetworkStatus = agent.post(path, &self.into_request()?).await?;
+        let update = self.settings.request(agent).await?;
+        let mut created: NetworkStatus = agent.post(path, &self.into_request()?).await?;
+        if let Some(update) = update {
+            let (id, name) = (created.network.id, &created.network.name);
+            let context = format!("network {name} was created, but its settings were not applied");
+            created = agent.patch(&format!("/v1/networks/{id}"), &update).await.context(context)?;
+        }
         warn_if_top_level_domain(&created.network.name);
         Ok(out.show_line(&created, created.network.id)?)
+    }
+
+    /// Returns the request that creates the network, and the settings that follow it.
+    pub(super) fn into_declaration(self) -> anyhow::Result<(CreateNetwork, NetworkSettings)> {
+        let settings = self.settings.checked()?;
+        Ok((self.into_request()?, settings))
     }
 
     fn into_request(self) -> anyhow::Result<CreateNetwork> {
@@ -238,7 +259,7 @@ pub(super) fn parse_pair(text: &str) -> Result<(String, String), String> {
 }
 
 fn parse_driver(name: &str) -> Result<Driver, String> {
-    match name {
+    match parse::trim(name).to_ascii_lowercase().as_str() {
         "overlay" => Ok(Driver::Overlay),
         "bridge" => Ok(Driver::Bridge),
         "macvlan" => Ok(Driver::Macvlan),
@@ -256,15 +277,14 @@ fn parse_driver(name: &str) -> Result<Driver, String> {
 /// encrypted`).
 fn parse_option(text: &str) -> Result<(String, String), String> {
     match text {
-        "encrypted" | "multicast" => Ok((text.into(), String::new())),
+        "encrypted" | "multicast" | "icc" | "transient" => Ok((text.into(), String::new())),
         _ => parse_pair(text),
     }
 }
 
 fn parse_aux(text: &str) -> Result<(String, IpAddr), String> {
     let (name, ip) = parse_pair(text).map_err(|_| "expected NAME=IP, such as router=10.0.0.5")?;
-    let ip = ip.parse().map_err(|_| format!("invalid IP address {ip:?}"))?;
-    Ok((name, ip))
+    Ok((name, parse::address(&ip)?))
 }
 
 /// Warns if the network name is a top-level domain, because container names can then shadow public
@@ -273,12 +293,8 @@ fn warn_if_top_level_domain(name: &Label) {
     if !weft_dns::is_top_level_domain(name.as_str()) {
         return;
     }
-    #[expect(clippy::print_stderr, reason = "standard output is reserved for the network ID")]
-    {
-        eprintln!(
-            "weft: warning: network name {name} is also a top-level domain: on this network, \
-             a container named web shadows the public domain web.{name}; other .{name} \
-             domains resolve normally"
-        );
-    }
+    output::warn(format_args!(
+        "network name {name} is also a top-level domain: on this network, a container named web \
+         shadows the public domain web.{name}; other .{name} domains resolve normally"
+    ));
 }

@@ -1,3 +1,4 @@
+use weft_control::lookup::Reference;
 use weft_model::Label;
 
 use super::{attach::EndpointOptions, container};
@@ -29,7 +30,7 @@ impl NetworkAttachment {
         let (network, priority) = match value.split_once(',') {
             None => (value, None),
             Some((network, option)) => {
-                let priority = option.strip_prefix("gw-priority=");
+                let priority = option.trim().strip_prefix("gw-priority=");
                 let priority = priority.and_then(|number| number.parse().ok());
                 anyhow::ensure!(
                     priority.is_some(),
@@ -69,10 +70,11 @@ impl NetworkMode {
 }
 
 fn special(value: &str) -> Option<Result<NetworkMode, String>> {
-    match value {
+    let wanted = Reference::new(value);
+    match wanted.as_str() {
         "host" => Some(Ok(NetworkMode::Host)),
         "none" => Some(Ok(NetworkMode::Isolated)),
-        _ => Some(container::parse(value)?.map(NetworkMode::Container)),
+        _ => Some(container::parse(wanted.as_str())?.map(NetworkMode::Container)),
     }
 }
 

@@ -1,6 +1,6 @@
 use std::{
     env, fs,
-    io::Write,
+    io::{self, Write},
     process::{Command, Stdio},
     time::Duration,
 };
@@ -8,32 +8,34 @@ use std::{
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use tokio::time::{self, Instant};
-use weft_model::Label;
+use weft_model::{ClusterId, Label};
 
-use super::Client;
+use super::{Client, client::encode, output::Output};
 use crate::{
-    api::types::{CreateToken, CreatedToken, NodeLiveness, NodeStatus},
-    host::advertise::Advertise,
+    api::types::{CreateToken, CreatedToken, MemberStatus, NodeLiveness, NodeStatus, Status},
+    config::Config,
+    host::advertise::AdvertiseOption,
 };
 
 /// Add hosts to the cluster over SSH
 ///
 /// Installs this binary on each host, joins the host to the cluster, starts its agent and waits
-/// until it is reachable. A host that has the weft package keeps that version. A host that is
-/// already in a cluster stays in it.
+/// until it is reachable. A host that has the weft package keeps that version. A host that belongs
+/// to another cluster is not changed.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
-  weft node add root@192.0.2.12 root@192.0.2.13")]
+  weft node add root@192.0.2.12 admin@192.0.2.13")]
 pub(super) struct Add {
-    /// SSH destinations. Installation requires root
-    #[arg(required = true, value_name = "root@HOST")]
+    /// SSH destinations. The user must be root, or able to run sudo without a password
+    #[arg(required = true, value_name = "[USER@]HOST")]
     targets: Vec<String>,
     /// Node name, when adding a single host (default: its hostname up to the first dot)
     #[arg(long, value_name = "NODE")]
     name: Option<Label>,
-    /// Underlay address, when adding a single host (default: the address of its default route)
-    #[arg(long, value_name = "ADDR[:PORT]")]
-    advertise: Option<Advertise>,
+    /// Underlay address, interface or subnet (default: the address of the default route). An address
+    /// applies to a single host
+    #[arg(long, value_name = "ADDR|INTERFACE[:PORT]")]
+    advertise: Option<AdvertiseOption>,
     /// SSH command, with options separated by spaces
     #[arg(long, value_name = "COMMAND", default_value = "ssh", env = "WEFT_SSH")]
     ssh: String,
@@ -43,50 +45,52 @@ pub(super) struct Add {
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The script that runs on the remote host. Its standard input carries the token on one line,
-/// followed by the binary, so the token never appears in a process list or a file. `read` consumes
-/// only the first line.
-const REMOTE_SCRIPT: &str = r#"set -eu
-PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
-IFS= read -r token
-if [ -e /usr/bin/weft ]; then
-  cat >/dev/null
-else
-  dir=$(mktemp -d /usr/local/.weft-XXXXXX)
-  trap 'rm -rf "$dir"' EXIT
-  cat >"$dir/weft"
-  chmod 755 "$dir/weft"
-  "$dir/weft" install >/dev/null
-fi
-printf '%s\n' "$token" | weft up --token-file - "$@" >/dev/null
-weft nodes --format json"#;
+const REMOTE_SCRIPT: &str = include_str!("node_add.sh");
+
+/// Runs the script in its first argument as root. `sudo` cannot prompt for a password, because
+/// standard input carries the binary.
+const AS_ROOT: &str = r#"script=$1; shift; sudo=
+[ "$(id -u)" = 0 ] || { sudo -n true </dev/null || exit 77; sudo="sudo -n"; }
+exec $sudo sh -c "$script" weft "$@""#;
 
 impl Add {
-    pub(super) async fn run(self, agent: &Client, out: &mut impl Write) -> anyhow::Result<()> {
-        let alone = self.name.is_none() && self.advertise.is_none();
+    pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let alone = self.name.is_none() && !self.advertise.is_some_and(AdvertiseOption::is_address);
         ensure!(
             alone || self.targets.len() == 1,
             "--name and --advertise apply to a single host; run `weft node add` once for each host"
         );
-        for target in &self.targets {
-            self.add(target, agent, out).await?;
+        if let Some(target) = self.targets.iter().find(|target| target.starts_with('-')) {
+            anyhow::bail!("invalid SSH destination {target:?}; pass SSH options with --ssh");
         }
-        Ok(())
+        let mut added = Vec::new();
+        for target in &self.targets {
+            added.push(self.add(target, agent, out).await?);
+        }
+        out.show(&added, |_| Ok(()))?;
+        let config = Config::load(None).unwrap_or_default();
+        super::redundancy::suggest(agent, &config.state_dir, out).await
     }
 
-    async fn add(&self, target: &str, agent: &Client, out: &mut impl Write) -> anyhow::Result<()> {
-        let body = CreateToken { ttl_seconds: 600, uses: 1 };
-        let token: CreatedToken = agent.post("/v1/tokens", &body).await?;
+    async fn add(
+        &self,
+        target: &str,
+        agent: &Client,
+        out: &mut impl Write,
+    ) -> anyhow::Result<NodeStatus> {
+        let status: Status = agent.get("/v1/status").await?;
         let own = env::current_exe().context("cannot locate the weft binary")?;
         let program = fs::read(&own).with_context(|| format!("cannot read {}", own.display()))?;
+        let body = CreateToken { ttl_seconds: 600, uses: 1 };
+        let token: CreatedToken = agent.post("/v1/tokens", &body).await?;
         writeln!(out, "{target}: copying weft, {} MB", program.len() / 1_000_000)?;
-        let stdout = self.over_ssh(target, &[token.token.as_bytes(), b"\n", &program].concat())?;
-        let nodes: Vec<NodeStatus> = serde_json::from_slice(&stdout)
-            .context("cannot parse the node list from the remote host")?;
-        let node = nodes
-            .iter()
-            .find(|node| node.this)
-            .context("the remote host is missing from its own node list")?;
+        let input = [token.token.as_bytes(), b"\n", &program].concat();
+        let stdout = self.over_ssh(target, status.cluster, &input);
+        // The token is still valid if the host did not need it. Otherwise it no longer exists.
+        let _: Result<(), _> = agent.delete(&format!("/v1/tokens/{}", encode(&token.id))).await;
+        let node = own_node(&stdout?).with_context(|| {
+            format!("cannot find the output of `weft nodes` in the response from {target}")
+        })?;
 
         let deadline = Instant::now() + JOIN_TIMEOUT;
         loop {
@@ -96,27 +100,33 @@ impl Add {
                 let rtt = peer.rtt_ms.map(|ms| format!(", RTT {ms:.1} ms"));
                 let rtt = rtt.unwrap_or_default();
                 writeln!(out, "{}: joined the cluster at {}{rtt}", peer.name, peer.address)?;
-                return Ok(());
+                return Ok(peer.clone());
             }
-            ensure!(
-                Instant::now() < deadline,
-                "node {} joined but is unreachable from this host; allow UDP port {} between \
-                 the hosts",
-                node.name,
-                node.address.port()
-            );
+            if deadline <= Instant::now() {
+                let members: Vec<MemberStatus> = agent.get("/v1/members").await?;
+                let (name, port) = (&node.name, node.address.port());
+                ensure!(
+                    members.iter().any(|member| member.id == node.id),
+                    "{target} runs node {name}, which is not a member of this cluster and may have \
+                     been removed; run `weft status` on that host"
+                );
+                anyhow::bail!(
+                    "node {name} joined but is unreachable from this host; allow UDP port {port} \
+                     between the hosts"
+                );
+            }
             time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Runs the setup script on `target` and returns its standard output.
-    fn over_ssh(&self, target: &str, input: &[u8]) -> anyhow::Result<Vec<u8>> {
+    fn over_ssh(&self, target: &str, cluster: ClusterId, input: &[u8]) -> anyhow::Result<Vec<u8>> {
         let mut words = self.ssh.split_whitespace();
         let ssh = words.next().context("--ssh is empty")?;
         let mut child = Command::new(ssh)
             .args(words)
             .arg(target)
-            .arg(self.remote_command())
+            .arg(self.remote_command(cluster))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -127,21 +137,51 @@ impl Add {
         drop(stdin);
         let ended =
             child.wait_with_output().with_context(|| format!("cannot wait for {ssh} to exit"))?;
-        ensure!(ended.status.success(), "cannot add {target} to the cluster; see the output above");
-        Ok(ended.stdout)
+        let reason = match ended.status.code() {
+            Some(0) => return Ok(ended.stdout),
+            Some(77) => {
+                "the user is not root and cannot run sudo without a password; log in as root, or \
+                 run `sudo weft up --token-file -` on that host"
+            }
+            Some(78) => {
+                "it belongs to another cluster, and was not changed; to delete its networks and \
+                 identity, run `weft uninstall --purge` on that host, then add it again"
+            }
+            Some(79) => {
+                "it has another CPU architecture than this host; install the weft package on it, \
+                 then add it again"
+            }
+            _ => {
+                // Cloud images print on standard output which user to log in as.
+                io::stderr().write_all(&ended.stdout)?;
+                "see the output above"
+            }
+        };
+        anyhow::bail!("cannot add {target} to the cluster: {reason}")
     }
 
-    /// Builds the command line for the remote shell. Node names and addresses contain no shell
-    /// metacharacters, so they need no quoting.
-    fn remote_command(&self) -> String {
-        let quoted = REMOTE_SCRIPT.replace('\'', r"'\''");
-        let mut command = format!("sh -c '{quoted}' weft");
+    /// Builds the command line for the remote shell. Node names contain no shell metacharacters,
+    /// but the brackets of an IPv6 address would be a glob pattern.
+    fn remote_command(&self, cluster: ClusterId) -> String {
+        let [as_root, script] = [AS_ROOT, REMOTE_SCRIPT].map(|text| text.replace('\'', r"'\''"));
+        let architecture = env::consts::ARCH;
+        let mut command = format!("sh -c '{as_root}' weft '{script}' {cluster} {architecture}");
         if let Some(name) = &self.name {
             command.push_str(&format!(" --name {name}"));
         }
         if let Some(advertise) = self.advertise {
-            command.push_str(&format!(" --advertise {}", advertise.socket_address()));
+            command.push_str(&format!(" --advertise '{advertise}'"));
         }
         command
     }
+}
+
+/// Returns the remote host's own entry in the node list that `output` contains. The login shell may
+/// print any text before and after the list.
+fn own_node(output: &[u8]) -> Option<NodeStatus> {
+    memchr::memchr_iter(b'[', output).find_map(|start| {
+        let mut values = serde_json::Deserializer::from_slice(&output[start..]).into_iter();
+        let nodes: Vec<NodeStatus> = values.next()?.ok()?;
+        nodes.into_iter().find(|node| node.this)
+    })
 }

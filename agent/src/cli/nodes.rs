@@ -1,9 +1,14 @@
-use std::io::Write;
-
 use clap::{Args, Subcommand};
+use serde_json::json;
+use weft_model::{Label, NodeId};
 
 use super::{Client, client::encode, node_add, output::Output};
-use crate::api::types::{NodeLiveness, NodeStatus};
+use crate::{
+    api::types::{
+        AdmitNode, BlockNode, ConnectPeer, MemberStatus, NodeLiveness, NodeStatus, RenameNode,
+    },
+    host::advertise::Advertise,
+};
 
 /// List nodes (same as `weft node ls`)
 #[derive(Args, Debug)]
@@ -14,7 +19,11 @@ pub(super) struct Nodes {}
 impl Nodes {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
-        Ok(out.show_all(&nodes, HEADINGS, row)?)
+        // An agent that has not been restarted since an upgrade lacks this route.
+        let mut others: Vec<MemberStatus> = agent.get("/v1/members").await.unwrap_or_default();
+        others.retain(|member| nodes.iter().all(|node| node.id != member.id));
+        let rows = nodes.iter().map(row).chain(others.iter().map(row_without_records));
+        Ok(out.show(&nodes, |out| out.table(HEADINGS, rows))?)
     }
 }
 
@@ -31,7 +40,70 @@ enum Command {
     #[command(after_help = "Examples:
   weft node ls")]
     Ls,
+    /// List every node that may connect, including absent and blocked nodes
+    ///
+    /// A listed node can return after any downtime, even if its certificate has expired. Remove the
+    /// nodes that you have discarded with `weft node rm`.
+    #[command(after_help = "Examples:
+  weft node members --format json")]
+    Members,
     Add(node_add::Add),
+    /// Change a node's name
+    ///
+    /// The node keeps its ID, its addresses and its containers. Run this command on the node itself
+    /// or on an issuer. Both must be reachable.
+    #[command(after_help = "Examples:
+  weft node rename debian db1")]
+    Rename {
+        /// Node name or ID, as shown by `weft node ls`
+        #[arg(value_name = "NODE")]
+        node: String,
+        /// New name
+        #[arg(value_name = "NAME")]
+        name: Label,
+    },
+    /// Contact a member at an address that this host does not know
+    ///
+    /// Use this command if a restored host cannot find the cluster, or after all hosts have changed
+    /// their addresses. The two hosts then exchange the addresses of the other members.
+    #[command(after_help = "Examples:
+  weft node connect 192.0.2.12")]
+    Connect {
+        /// Underlay address of a host in this cluster
+        #[arg(value_name = "ADDR[:PORT]")]
+        address: Advertise,
+    },
+    /// Refuse a node on this host, without an issuer
+    ///
+    /// This host disconnects from the node and ignores its containers. The node stays a member, and
+    /// other hosts still accept it, so run this command on each of them. Remove the node with `weft
+    /// node rm` once an issuer is reachable.
+    #[command(after_help = "Examples:
+  weft node block h3")]
+    Block {
+        /// Node name or ID, as shown by `weft node ls`
+        #[arg(value_name = "NODE")]
+        node: String,
+    },
+    /// Accept a node that was blocked on this host
+    #[command(after_help = "Examples:
+  weft node unblock h3")]
+    Unblock {
+        /// Node name or ID, as shown by `weft node ls`
+        #[arg(value_name = "NODE")]
+        node: String,
+    },
+    /// Let a node whose certificate expired before it was on the member list return
+    ///
+    /// Run this command on an issuer. Anyone who has the node's key can then connect, so admit only
+    /// a node whose disk you still control.
+    #[command(after_help = "Examples:
+  weft node admit ac63213f8e605f1d9c0b7a4e2d6f8a13")]
+    Admit {
+        /// Full node ID, as shown in the certificate-expired finding
+        #[arg(value_name = "ID")]
+        id: NodeId,
+    },
     /// Permanently remove one or more nodes
     ///
     /// The other nodes disconnect from a removed node, delete its DNS names and reclaim its
@@ -53,10 +125,37 @@ impl Node {
             Command::Ls => Nodes {}.run(agent, out).await?,
             Command::Add(command) => command.run(agent, out).await?,
             Command::Rm { nodes } => {
-                for node in nodes {
-                    let () = agent.delete(&format!("/v1/nodes/{}", encode(&node))).await?;
-                    writeln!(out, "{node}")?;
-                }
+                let remove = async |node: &String| {
+                    agent.delete(&format!("/v1/nodes/{}", encode(node))).await
+                };
+                out.remove_each(&nodes, remove).await?;
+            }
+            Command::Members => {
+                let members: Vec<MemberStatus> = agent.get("/v1/members").await?;
+                out.show_all(&members, ["NODE", "NAME", "STATE", "LISTED"], member_row)?;
+            }
+            Command::Rename { node, name } => {
+                let (path, request) =
+                    (format!("/v1/members/{}/name", encode(&node)), RenameNode { name });
+                let () = agent.post(&path, &request).await?;
+                out.show_line(&request, &request.name)?;
+            }
+            Command::Connect { address } => {
+                let address = address.socket_address();
+                let () = agent.post("/v1/peers", &ConnectPeer { address }).await?;
+                out.show_line(&json!({"connected": [address]}), address)?;
+            }
+            Command::Block { node } => {
+                let () = agent.post("/v1/blocks", &BlockNode { node: node.clone() }).await?;
+                out.show_line(&json!({"blocked": [&node]}), &node)?;
+            }
+            Command::Unblock { node } => {
+                let () = agent.delete(&format!("/v1/blocks/{}", encode(&node))).await?;
+                out.show_line(&json!({"unblocked": [&node]}), &node)?;
+            }
+            Command::Admit { id } => {
+                let () = agent.post("/v1/members", &AdmitNode { id }).await?;
+                out.show_line(&json!({"admitted": [id]}), id)?;
             }
         }
         Ok(())
@@ -81,6 +180,17 @@ fn row(node: &NodeStatus) -> [String; 9] {
         node.endpoints.to_string(),
         node.version.clone(),
     ]
+}
+
+fn row_without_records(member: &MemberStatus) -> [String; 9] {
+    let mut cells =
+        [member.id.short(), member.name.to_string(), member.state.as_str().into()].into_iter();
+    std::array::from_fn(|_| cells.next().unwrap_or_else(|| "-".into()))
+}
+
+fn member_row(member: &MemberStatus) -> [String; 4] {
+    let listed = if member.listed { "yes" } else { "no" };
+    [member.id.short(), member.name.to_string(), member.state.as_str().into(), listed.into()]
 }
 
 pub(super) fn state(state: NodeLiveness) -> &'static str {

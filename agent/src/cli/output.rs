@@ -1,4 +1,7 @@
 //! Formats command output as tables or JSON.
+//!
+//! With `--format json`, standard output carries only JSON, and any other text goes to standard
+//! error. Control characters are escaped in both formats.
 
 use std::{
     fmt,
@@ -8,6 +11,9 @@ use std::{
 use clap::ValueEnum;
 use comfy_table::{Table, presets::NOTHING};
 use serde::Serialize;
+use serde_json::json;
+
+use super::escape;
 
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq, ValueEnum)]
 pub(super) enum Format {
@@ -60,8 +66,40 @@ impl<'a> Output<'a> {
 
     /// Writes `value` as indented JSON.
     pub(super) fn json(&mut self, value: &impl Serialize) -> io::Result<()> {
-        serde_json::to_writer_pretty(&mut *self, value)?;
-        writeln!(self)
+        writeln!(self.out, "{}", escape::json(&serde_json::to_string_pretty(value)?))
+    }
+
+    /// Writes `value` as one line of JSON, for commands that print a stream of values.
+    pub(super) fn json_line(&mut self, value: &impl Serialize) -> io::Result<()> {
+        writeln!(self.out, "{}", escape::json(&serde_json::to_string(value)?))
+    }
+
+    /// Returns standard output itself, for a file whose format `--format` does not change.
+    pub(super) fn verbatim(&mut self) -> &mut dyn Write {
+        self.out
+    }
+
+    /// Calls `remove` for each of `names` until it fails, and prints the removed names: one on each
+    /// line, or `{"removed": [...]}` as JSON.
+    pub(super) async fn remove_each<T: fmt::Display, E: Into<anyhow::Error>>(
+        &mut self,
+        names: &[T],
+        mut remove: impl AsyncFnMut(&T) -> Result<(), E>,
+    ) -> anyhow::Result<()> {
+        let (mut removed, mut result) = (Vec::new(), Ok(()));
+        for name in names {
+            result = remove(name).await;
+            if result.is_err() {
+                break;
+            }
+            removed.push(name.to_string());
+        }
+        if !removed.is_empty() {
+            self.show(&json!({"removed": removed}), |out| {
+                removed.iter().try_for_each(|name| writeln!(out, "{}", escape::line(name)))
+            })?;
+        }
+        result.map_err(Into::into)
     }
 
     /// Writes a table with aligned columns and no borders.
@@ -73,7 +111,7 @@ impl<'a> Output<'a> {
         let mut table = Table::new();
         table.load_style(NOTHING).set_header(headings);
         for row in rows {
-            table.add_row(row);
+            table.add_row(row.map(|cell| escape::line(&cell)));
         }
         for column in table.column_iter_mut() {
             column.set_padding((0, 3));
@@ -87,12 +125,28 @@ impl<'a> Output<'a> {
 
 impl Write for Output<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.out.write(bytes)
+        let text = escape::lines(&String::from_utf8_lossy(bytes));
+        match self.format {
+            Format::Table => self.out.write_all(text.as_bytes())?,
+            Format::Json => io::stderr().write_all(text.as_bytes())?,
+        }
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
         self.out.flush()
     }
+}
+
+/// Prints a warning to standard error.
+pub(super) fn warn(text: impl fmt::Display) {
+    report(format_args!("warning: {text}"));
+}
+
+/// Prints a message to standard error.
+pub(super) fn report(text: impl fmt::Display) {
+    // Ignore write errors: a closed terminal must not change the exit code.
+    let _ = writeln!(io::stderr(), "weft: {}", escape::lines(&text.to_string()));
 }
 
 /// Joins values with commas. Returns a dash for an empty list.
@@ -115,5 +169,39 @@ mod tests {
         web        10.0.0.2
         database   -
         ");
+    }
+
+    #[test]
+    fn control_characters_are_escaped() {
+        let text = "ä\n\u{1b}[2J\r\u{9b}\u{202e}";
+        let mut bytes = Vec::new();
+        let mut out = Output::new(Format::Table, &mut bytes);
+        out.table(["LABEL"], [[text.into()]]).unwrap();
+        writeln!(out, "{text}").unwrap();
+        out.json_line(&text).unwrap();
+        let printed = String::from_utf8(bytes).unwrap();
+        insta::assert_snapshot!(printed, @r#"
+        LABEL
+        ä\n\u{1b}[2J\r\u{9b}\u{202e}
+        ä
+        \u{1b}[2J\r\u{9b}\u{202e}
+        "ä\n\u001b[2J\r\u009b\u202e"
+        "#);
+        assert_eq!(serde_json::from_str::<String>(printed.lines().last().unwrap()).unwrap(), text);
+    }
+
+    #[tokio::test]
+    async fn removal_reports_names_before_first_failure() {
+        for (format, expected) in [(Format::Table, "a"), (Format::Json, r#"{"removed":["a"]}"#)] {
+            let mut bytes = Vec::new();
+            let remove = async |name: &&str| match *name {
+                "b" => Err(io::Error::other("in use")),
+                _ => Ok(()),
+            };
+            let result =
+                Output::new(format, &mut bytes).remove_each(&["a", "b", "c"], remove).await;
+            assert_eq!(result.unwrap_err().to_string(), "in use");
+            assert_eq!(String::from_utf8(bytes).unwrap().replace([' ', '\n'], ""), expected);
+        }
     }
 }

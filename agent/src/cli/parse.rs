@@ -3,11 +3,16 @@
 use std::{net::IpAddr, num::NonZeroU16, ops::RangeInclusive};
 
 use weft_model::{
-    HttpProbe, Probe, Protocol, Publication, PublishMode, ServicePort, Source, Spread,
+    Protocol, ServicePort, Spread,
+    parse::{self, keyword},
 };
 
 use crate::api::types::{PortRequest, Vip};
 use weft_control::limits::{MAX_PORTS, too_many_ports};
+use weft_control::syntax::with_protocol;
+pub(super) use weft_control::syntax::{
+    address, mode, number, prefer, probe, protocol, proxy_protocol, publication, source,
+};
 
 /// Parses `PORT[:TARGET][/PROTOCOL]`, which maps a VIP port to a backend port.
 pub(super) fn service_port(text: &str) -> Result<ServicePort, String> {
@@ -16,58 +21,10 @@ pub(super) fn service_port(text: &str) -> Result<ServicePort, String> {
     Ok(ServicePort { protocol, port: number(port)?, target: number(target)? })
 }
 
-/// Parses the syntax of `docker service create --publish`: `[PORT:]TARGET[/PROTOCOL]` or
-/// `target=80,published=8080,protocol=tcp,mode=host`. weft adds the keys `host-ip`, `source` and
-/// `proxy-protocol`.
-pub(super) fn publication(text: &str) -> Result<Publication, String> {
-    if text.contains('=') {
-        return long_publication(text);
-    }
-    let (ports, protocol) = with_protocol(text)?;
-    let (port, target) = ports.split_once(':').unwrap_or((ports, ports));
-    Ok(publication_of(protocol, number(port)?, number(target)?))
-}
-
-fn long_publication(text: &str) -> Result<Publication, String> {
-    let (mut port, mut target) = (None, None);
-    let mut publication = publication_of(Protocol::Tcp, NonZeroU16::MIN, NonZeroU16::MIN);
-    for pair in text.split(',') {
-        let (key, value) =
-            pair.split_once('=').ok_or("expected comma-separated KEY=VALUE pairs")?;
-        match key {
-            "published" => port = Some(number(value)?),
-            "target" => target = Some(number(value)?),
-            "protocol" => publication.protocol = protocol(value)?,
-            "mode" => publication.mode = mode(value)?,
-            "source" => publication.source = source(value)?,
-            "host-ip" | "host_ip" => publication.host_ip = Some(address(value)?),
-            "proxy-protocol" => publication.proxy_protocol = proxy_protocol(value)?,
-            _ => {
-                return Err(format!(
-                    "unknown key {key:?}: expected published, target, protocol, mode, \
-                     host-ip, source or proxy-protocol"
-                ));
-            }
-        }
-    }
-    let target = target.ok_or("missing target=PORT")?;
-    Ok(Publication { target, port: port.unwrap_or(target), ..publication })
-}
-
-pub(super) fn publication_of(
-    protocol: Protocol,
-    port: NonZeroU16,
-    target: NonZeroU16,
-) -> Publication {
-    Publication {
-        protocol,
-        port,
-        target,
-        mode: PublishMode::default(),
-        host_ip: None,
-        source: Source::default(),
-        proxy_protocol: false,
-    }
+/// Parses `PORT[/PROTOCOL]`.
+pub(super) fn single_port(text: &str) -> Result<(NonZeroU16, Protocol), String> {
+    let (port, protocol) = with_protocol(text)?;
+    Ok((number(port)?, protocol))
 }
 
 /// Parses the syntax of `docker run -p`:
@@ -147,53 +104,13 @@ fn range(text: &str) -> Result<RangeInclusive<u16>, String> {
     }
 }
 
-fn with_protocol(text: &str) -> Result<(&str, Protocol), String> {
-    match text.rsplit_once('/') {
-        Some((rest, name)) => Ok((rest, protocol(name)?)),
-        None => Ok((text, Protocol::Tcp)),
-    }
-}
-
-pub(super) fn protocol(name: &str) -> Result<Protocol, String> {
-    name.to_ascii_lowercase().parse().map_err(|error| format!("{error}"))
-}
-
-pub(super) fn mode(name: &str) -> Result<PublishMode, String> {
-    match name {
-        "ingress" => Ok(PublishMode::Ingress),
-        "host" => Ok(PublishMode::Host),
-        _ => Err("expected ingress or host".into()),
-    }
-}
-
-pub(super) fn source(name: &str) -> Result<Source, String> {
-    match name {
-        "preserve" => Ok(Source::Preserve),
-        "snat" => Ok(Source::Snat),
-        "local" => Ok(Source::Local),
-        _ => Err("expected preserve, snat or local".into()),
-    }
-}
-
 pub(super) fn spread(name: &str) -> Result<Spread, String> {
-    match name {
-        "hash" => Ok(Spread::Hash),
-        "random" => Ok(Spread::Random),
-        _ => Err("expected hash or random".into()),
-    }
-}
-
-/// Parses a PROXY protocol version. Only version 2 is supported.
-pub(super) fn proxy_protocol(version: &str) -> Result<bool, String> {
-    match version {
-        "v2" | "2" => Ok(true),
-        _ => Err("expected v2, the only supported PROXY protocol version".into()),
-    }
+    Ok(keyword("method", name, &[("hash", Spread::Hash), ("random", Spread::Random)])?)
 }
 
 /// Parses `auto`, `none`, or a comma-separated list of addresses.
 pub(super) fn vip(text: &str) -> Result<Vip, String> {
-    match text {
+    match parse::trim(text).to_ascii_lowercase().as_str() {
         "auto" => Ok(Vip::Auto),
         "none" => Ok(Vip::None),
         _ => {
@@ -203,35 +120,6 @@ pub(super) fn vip(text: &str) -> Result<Vip, String> {
                 .map(Vip::Addresses)
                 .map_err(|why| format!("{why}: expected auto, none or IP addresses"))
         }
-    }
-}
-
-/// Parses `tcp:80`, `http:80/path`, `https:443/path`, `exec:PROGRAM ARGUMENT…` or `engine`.
-/// Arguments are split on whitespace, without shell quoting.
-pub(super) fn probe(text: &str) -> Result<Probe, String> {
-    let remedy = "expected tcp:PORT, http:PORT/PATH, https:PORT/PATH, exec:PROGRAM or engine";
-    match text.split_once(':') {
-        None if text == "engine" => Ok(Probe::Engine),
-        Some(("tcp", port)) => Ok(Probe::Tcp { port: number(port)? }),
-        Some((scheme @ ("http" | "https"), rest)) => {
-            let (port, path) = match rest.find('/') {
-                Some(at) => rest.split_at(at),
-                None => (rest, "/"),
-            };
-            let probe = HttpProbe::new(number(port)?, path.into());
-            Ok(Probe::Http(HttpProbe { tls: scheme == "https", ..probe }))
-        }
-        Some(("exec", command)) if !command.trim().is_empty() => {
-            let command: Vec<String> = command.split_whitespace().map(String::from).collect();
-            if command.iter().take(1).any(|program| program.contains('/')) {
-                Err("expected a program name without a path: each host runs only programs from \
-                 its health check directory"
-                    .into())
-            } else {
-                Ok(Probe::Exec { command })
-            }
-        }
-        _ => Err(remedy.into()),
     }
 }
 
@@ -245,16 +133,10 @@ pub(super) fn header(text: &str) -> Result<(String, String), String> {
     }
 }
 
-pub(super) fn number(text: &str) -> Result<NonZeroU16, String> {
-    text.parse().map_err(|_| format!("invalid port {text:?}: expected a number from 1 to 65535"))
-}
-
-pub(super) fn address(text: &str) -> Result<IpAddr, String> {
-    text.parse().map_err(|_| format!("invalid IP address {text:?}"))
-}
-
 #[cfg(test)]
 mod tests {
+    use weft_model::{HttpProbe, Probe, Publication};
+
     use super::*;
 
     /// Parses `text` and formats each request as `IP HOST-LAST CONTAINER/PROTOCOL`.

@@ -1,21 +1,21 @@
-use std::io::Write;
-
 use clap::{Args, Subcommand};
-use weft_model::{Label, Labels, PolicyAction, PolicyPort, Selector};
+use weft_model::{Cidr, Family, Label, PolicyAction, PolicyPort, Selector};
 
 use super::{
     Client,
+    agent_support::require_for_policy,
     client::encode,
     output::{self, Output},
     parse,
 };
-use crate::api::types::PolicyStatus;
+use crate::api::types::{CreatePolicy, NetworkStatus, PolicyStatus};
 
 /// Manage network policies
 ///
-/// Policies allow or deny connections between the containers of a network. An allow policy
-/// overrides a deny policy. Connections that match no policy are allowed, as are clients outside
-/// the network. Established connections are not affected.
+/// Policies allow or deny connections between the containers of a network. With --to-cidr, they
+/// apply to connections from containers to outside addresses instead. An allow policy overrides a
+/// deny policy. Connections that match no policy are allowed, as are clients outside the network.
+/// Established connections are not affected.
 #[derive(Args, Debug)]
 pub(super) struct Policy {
     #[command(subcommand)]
@@ -27,14 +27,24 @@ enum Command {
     /// Allow connections that would otherwise be denied
     #[command(after_help = "Examples:
   weft policy deny appnet --to role=db
-  weft policy allow appnet --from role=api --to role=db --port 5432")]
+  weft policy allow appnet --from role=api --to role=db --port 5432
+  weft policy allow appnet --from role=api --to-cidr 192.0.2.0/24 --port 443")]
     Allow(Rule),
     /// Deny connections, unless an allow policy matches them
     #[command(after_help = "Examples:
   weft policy deny appnet --from web --to db
+  weft policy deny appnet --to env=prod,role=db --audit
+  weft policy deny appnet --from role=api --to-cidr 0.0.0.0/0 --to-cidr ::/0
   weft policy deny appnet    # deny all connections, like --icc=false")]
-    Deny(Rule),
-    /// List policies and the packets that each has denied on this host
+    Deny {
+        #[command(flatten)]
+        rule: Rule,
+        /// Record the connections that the policy would deny, without blocking them. List them with
+        /// `weft flows --denied`
+        #[arg(long)]
+        audit: bool,
+    },
+    /// List policies, the containers that they match and the packets denied on this host
     #[command(after_help = "Examples:
   weft policy ls
   weft policy ls appnet")]
@@ -55,50 +65,88 @@ enum Command {
 }
 
 #[derive(Args, Debug)]
-struct Rule {
+pub(super) struct Rule {
     /// Network name or ID
     network: String,
-    /// Select source containers by label, container name or service name. All selectors must match
-    /// (default: all containers)
+    /// Select source containers by label, container name or service name. Repeat the option or
+    /// separate conditions with commas; all must match (default: all containers)
     #[arg(long, value_name = "KEY=VALUE|NAME")]
     from: Vec<String>,
     /// Select destination containers, in the same way as --from
     #[arg(long, value_name = "KEY=VALUE|NAME")]
     to: Vec<String>,
-    /// Destination port (default: all ports and protocols)
-    #[arg(long, value_name = "PORT[/udp]", value_parser = port)]
+    /// Match egress to this IPv4 or IPv6 range instead of connections to containers. Repeatable
+    #[arg(long, value_name = "CIDR", value_delimiter = ',', conflicts_with = "to")]
+    to_cidr: Vec<Cidr>,
+    /// Destination port (default: all ports and protocols). Repeatable
+    #[arg(long, value_name = "PORT[/udp]", value_delimiter = ',', value_parser = port)]
     port: Vec<PolicyPort>,
 }
 
 impl Policy {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let (action, rule) = match self.command {
-            Command::Allow(rule) => (PolicyAction::Allow, rule),
-            Command::Deny(rule) => (PolicyAction::Deny, rule),
+        match self.command {
+            Command::Allow(rule) => rule.add(PolicyAction::Allow, false, agent, out).await,
+            Command::Deny { rule, audit } => rule.add(PolicyAction::Deny, audit, agent, out).await,
             Command::Ls { network } => {
-                let network = network.map(|network| format!("?network={}", encode(&network)));
-                let path = format!("/v1/policies{}", network.unwrap_or_default());
-                let policies: Vec<PolicyStatus> = agent.get(&path).await?;
-                let headings = ["POLICY", "NETWORK", "ACTION", "FROM", "TO", "PORTS", "DENIED"];
-                return Ok(out.show_all(&policies, headings, row)?);
+                let policies = list(agent, network.as_deref()).await?;
+                out.show_all(&policies, HEADINGS, row)?;
+                policies.iter().for_each(warn_of_unmatched);
+                Ok(())
             }
             Command::Rm { network, policies } => {
-                for policy in &policies {
-                    let () = agent.delete(&format!("{}/{policy}", path(&network))).await?;
-                    writeln!(out, "{policy}")?;
-                }
-                return Ok(());
+                let path = path(&network);
+                let remove = async |name: &Label| agent.delete(&format!("{path}/{name}")).await;
+                out.remove_each(&policies, remove).await
             }
-        };
-        let policy = weft_model::Policy {
-            action,
-            from: selector("--from", &rule.from)?,
-            to: selector("--to", &rule.to)?,
-            ports: rule.port,
-        };
-        let name: Label = agent.post(&path(&rule.network), &policy).await?;
-        Ok(out.show_line(&name, &name)?)
+        }
     }
+}
+
+impl Rule {
+    pub(super) fn to_policy(
+        &self,
+        action: PolicyAction,
+        audit: bool,
+    ) -> anyhow::Result<weft_model::Policy> {
+        let (from, to) = (selector("--from", &self.from)?, selector("--to", &self.to)?);
+        let (ports, to_cidr) = (self.port.clone(), self.to_cidr.clone());
+        Ok(weft_model::Policy { action, from, to, ports, to_cidr, audit })
+    }
+
+    async fn add(
+        self,
+        action: PolicyAction,
+        audit: bool,
+        agent: &Client,
+        out: &mut Output<'_>,
+    ) -> anyhow::Result<()> {
+        let (policy, network) = (self.to_policy(action, audit)?, self.network);
+        require_for_policy(agent, &policy).await?;
+        let name: Label = agent.post(&path(&network), &CreatePolicy(policy)).await?;
+        out.show_line(&name, &name)?;
+        // The policy exists now, so a failure to look for warnings must not fail the command.
+        let all = list(agent, Some(&network)).await.unwrap_or_default();
+        let Some(added) = all.iter().find(|status| status.name == name) else { return Ok(()) };
+        warn_of_unmatched(added);
+        if let Some((family, range)) = open_family(&added.policy, &all)
+            && let Ok(status) =
+                agent.get::<NetworkStatus>(&format!("/v1/networks/{}", added.network_id)).await
+            && status.network.pool(family).is_some()
+        {
+            output::warn(format_args!(
+                "policy {name} does not cover {family} egress from network {}; add a policy with \
+                 --to-cidr {range}",
+                added.network
+            ));
+        }
+        Ok(())
+    }
+}
+
+async fn list(agent: &Client, network: Option<&str>) -> anyhow::Result<Vec<PolicyStatus>> {
+    let query = network.map(|network| format!("?network={}", encode(network)));
+    Ok(agent.get(&format!("/v1/policies{}", query.unwrap_or_default())).await?)
 }
 
 fn path(network: &str) -> String {
@@ -106,29 +154,15 @@ fn path(network: &str) -> String {
 }
 
 fn selector(option: &str, texts: &[String]) -> anyhow::Result<Selector> {
-    let mut selector = Selector::default();
-    for text in texts {
-        match text.split_once('=') {
-            Some((key, value)) if !key.is_empty() => {
-                let before = selector.labels.insert(key.into(), value.into());
-                anyhow::ensure!(
-                    before.is_none(),
-                    "{option}: label {key} is specified more than once"
-                );
-            }
-            _ => {
-                anyhow::ensure!(
-                    selector.name.is_none(),
-                    "{option} accepts at most one container or service name"
-                );
-                let name = text.parse();
-                selector.name = Some(
-                    name.map_err(|error| anyhow::anyhow!("invalid {option} {text}: {error}"))?,
-                );
-            }
-        }
+    if texts.is_empty() {
+        return Ok(Selector::default());
     }
-    Ok(selector)
+    let text = texts.join(",");
+    text.parse().map_err(|error| {
+        let is_range = option == "--to" && text.split(',').any(|one| one.parse::<Cidr>().is_ok());
+        let hint = if is_range { "; use --to-cidr for addresses outside the network" } else { "" };
+        anyhow::anyhow!("{option}: {error}{hint}")
+    })
 }
 
 fn port(text: &str) -> Result<PolicyPort, String> {
@@ -140,28 +174,69 @@ fn port(text: &str) -> Result<PolicyPort, String> {
     }
 }
 
-fn row(status: &PolicyStatus) -> [String; 7] {
-    let weft_model::Policy { action, from, to, ports } = &status.policy;
+fn warn_of_unmatched(status: &PolicyStatus) {
+    let PolicyStatus { name, network, policy, sources, destinations, .. } = status;
+    for (option, selector, count) in
+        [("--from", &policy.from, sources), ("--to", &policy.to, destinations)]
+    {
+        if *count == Some(0) && !selector.is_any() {
+            output::warn(format_args!(
+                "policy {name}: {option} {selector} matches no container on network {network}"
+            ));
+        }
+    }
+}
+
+/// If `policy` denies all egress of one IP family, and no policy in `all` does the same for the
+/// other family, returns that family and its whole range.
+fn open_family(
+    policy: &weft_model::Policy,
+    all: &[PolicyStatus],
+) -> Option<(Family, &'static str)> {
+    let closes = |policy: &weft_model::Policy, family| {
+        let is_whole = |range: &Cidr| range.family() == family && range.net().prefix_len() == 0;
+        policy.action == PolicyAction::Deny && policy.to_cidr.iter().any(is_whole)
+    };
+    let alike = || {
+        let all = all.iter().map(|status| &status.policy);
+        all.filter(|other| other.from == policy.from || other.from.is_any())
+    };
+    [(Family::V4, Family::V6, "::/0"), (Family::V6, Family::V4, "0.0.0.0/0")]
+        .into_iter()
+        .find(|(own, other, _)| closes(policy, *own) && !alike().any(|it| closes(it, *other)))
+        .map(|(_, other, range)| (other, range))
+}
+
+const HEADINGS: [&str; 10] = [
+    "POLICY",
+    "NETWORK",
+    "ACTION",
+    "FROM",
+    "TO",
+    "PORTS",
+    "DENIED",
+    "MODE",
+    "SOURCES",
+    "DESTINATIONS",
+];
+
+/// Formats selectors, ranges and ports as the options accept them.
+fn row(status: &PolicyStatus) -> [String; 10] {
+    let weft_model::Policy { action, from, to, ports, to_cidr, audit } = &status.policy;
+    let ranges: Vec<_> = to_cidr.iter().map(ToString::to_string).collect();
+    let ports: Vec<_> = ports.iter().map(|it| format!("{}/{}", it.port, it.protocol)).collect();
     [
         status.name.to_string(),
         status.network.to_string(),
         action.as_str().into(),
-        group(from),
-        group(to),
-        output::list(ports.iter().map(|item| format!("{}/{}", item.port, item.protocol))),
-        match action {
-            PolicyAction::Allow => "-".into(),
-            PolicyAction::Deny => status.refused.to_string(),
-        },
+        from.to_string(),
+        if ranges.is_empty() { to.to_string() } else { ranges.join(",") },
+        if ports.is_empty() { "-".into() } else { ports.join(",") },
+        output::list((*action == PolicyAction::Deny).then_some(status.refused)),
+        if *audit { "audit" } else { "enforce" }.into(),
+        output::list(status.sources),
+        output::list(status.destinations),
     ]
-}
-
-fn group(Selector { name, labels }: &Selector) -> String {
-    let pairs = |labels: &Labels| -> Vec<String> {
-        labels.iter().map(|(key, value)| format!("{key}={value}")).collect()
-    };
-    let all: Vec<_> = name.iter().map(ToString::to_string).chain(pairs(labels)).collect();
-    if all.is_empty() { "*".into() } else { all.join(",") }
 }
 
 #[cfg(test)]
@@ -169,21 +244,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn selector_round_trips() {
+    fn repeated_options_and_commas_mean_the_same() {
         let read = |texts: &[&str]| {
             selector("--to", &texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>())
         };
-        for (texts, shown) in [
-            (&[][..], "*"),
-            (&["db"], "db"),
-            (&["role=db", "tier="], "role=db,tier="),
-            (&["role=a=b", "db"], "db,role=a=b"),
-        ] {
-            assert_eq!(group(&read(texts).unwrap()), shown);
-        }
-        for bad in [&["a", "b"][..], &["=b"], &["a=1", "a=2"], &["no name"]] {
+        assert_eq!(read(&["role=db", "env=prod"]).unwrap(), read(&["env=prod,role=db"]).unwrap());
+        assert!(read(&[]).unwrap().is_any());
+        for bad in [&["a", "b"][..], &[""], &["a=1", "a=2"]] {
             assert!(read(bad).is_err(), "{bad:?}");
         }
+        assert!(read(&["10.0.0.0/8"]).unwrap_err().to_string().contains("--to-cidr"));
         assert!(port("53/udp").is_ok() && port("80:81").is_err() && port("80/icmp").is_err());
     }
 }

@@ -1,7 +1,7 @@
-use std::{io::Write, net::SocketAddr};
+use std::{io::Write, net::SocketAddr, num::NonZeroU16};
 
 use clap::Args;
-use weft_model::ServicePort;
+use weft_model::Protocol;
 
 use super::{Client, Format, client::encode, output::Output, parse};
 use crate::api::types::PublishedPort;
@@ -17,16 +17,16 @@ pub(super) struct Port {
     #[arg(value_name = "CONTAINER")]
     container: String,
     /// Show only the mappings of this container port
-    #[arg(value_name = "PORT[/udp]", value_parser = parse::service_port)]
-    port: Option<ServicePort>,
+    #[arg(value_name = "PORT[/udp]", value_parser = parse::single_port)]
+    port: Option<(NonZeroU16, Protocol)>,
 }
 
 impl Port {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let path = format!("/v1/endpoints/{}/ports", encode(&self.container));
         let mut ports: Vec<PublishedPort> = agent.get(&path).await?;
-        if let Some(wanted) = self.port {
-            let wanted = (wanted.target.get(), wanted.protocol);
+        if let Some((port, protocol)) = self.port {
+            let wanted = (port.get(), protocol);
             ports.retain(|port| (port.container_port, port.protocol) == wanted);
             anyhow::ensure!(
                 !ports.is_empty(),

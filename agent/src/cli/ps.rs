@@ -1,15 +1,17 @@
-use anyhow::Context as _;
 use clap::Args;
-
 use serde_json::{Value, json};
+use weft_control::lookup::{self, Reference};
+use weft_model::NetworkId;
 
 use super::{
     Client,
+    client::encode,
+    container, inspect,
     output::{self, Output},
     run::UNATTACHED,
     unattached::Unattached,
 };
-use crate::api::types::{EndpointStatus, NodeStatus};
+use crate::api::types::{EndpointStatus, NetworkStatus, NodeStatus};
 
 /// List containers on all hosts
 ///
@@ -29,27 +31,26 @@ pub(super) struct Ps {
 
 impl Ps {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let is = |wanted: &Option<String>, name: &str, id: String| {
-            wanted.as_ref().is_none_or(|wanted| *wanted == name || *wanted == id)
+        let network = match &self.network {
+            Some(text) => Some(NetworkFilter::find(agent, text).await?),
+            None => None,
         };
+        let mut nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
         let mut endpoints: Vec<EndpointStatus> = agent.get("/v1/endpoints").await?;
-        endpoints.retain(|endpoint| {
-            is(&self.network, endpoint.network.as_str(), endpoint.network_id.to_string())
-                && is(&self.node, endpoint.node.as_str(), endpoint.node_id.to_string())
-        });
         let mut others = Unattached::all(&agent.directory().join(UNATTACHED));
-        others.retain(|other| is(&self.network, &other.network, String::new()));
-        let mut others: Vec<(Unattached, NodeStatus)> = if others.is_empty() {
-            Vec::new()
-        } else {
-            let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
-            let this = nodes
-                .into_iter()
-                .find(|node| node.this)
-                .context("the local node is missing from the agent's node list")?;
-            others.into_iter().map(|other| (other, this.clone())).collect()
-        };
-        others.retain(|(_, node)| is(&self.node, node.name.as_str(), node.id.to_string()));
+        if let Some(text) = &self.node {
+            let wanted = Reference::new(text);
+            nodes.retain(|node| wanted.matches(&node.name, node.id));
+            anyhow::ensure!(!nodes.is_empty(), lookup::unknown_node(text));
+            endpoints.retain(|endpoint| nodes.iter().any(|node| node.id == endpoint.node_id));
+        }
+        if let Some(network) = network {
+            endpoints.retain(|endpoint| network == NetworkFilter::Id(endpoint.network_id));
+            others.retain(|other| network == NetworkFilter::Mode(other.network.clone()));
+        }
+        let this = nodes.iter().find(|node| node.this);
+        let others: Vec<(Unattached, NodeStatus)> =
+            others.into_iter().filter_map(|other| Some((other, this?.clone()))).collect();
         let all = endpoints.iter().map(|endpoint| json!(endpoint));
         let all: Vec<_> = all.chain(others.iter().map(described)).collect();
         Ok(out.show(&all, |out| {
@@ -58,6 +59,34 @@ impl Ps {
                 endpoints.iter().map(row).chain(others.iter().map(row_of_other)),
             )
         })?)
+    }
+}
+
+/// The resolved value of `--network`.
+#[derive(Eq, PartialEq)]
+enum NetworkFilter {
+    Id(NetworkId),
+    /// A predefined network, or `container:NAME`.
+    Mode(String),
+}
+
+impl NetworkFilter {
+    async fn find(agent: &Client, text: &str) -> anyhow::Result<Self> {
+        let wanted = Reference::new(text);
+        if let Some(name) = container::parse(wanted.as_str()) {
+            let name = name.map_err(anyhow::Error::msg)?;
+            let here: Vec<EndpointStatus> = agent.get("/v1/endpoints?here=true").await?;
+            let is_known = here.iter().any(|endpoint| endpoint.name == name);
+            anyhow::ensure!(is_known, container::not_found(&name));
+            return Ok(Self::Mode(wanted.as_str().into()));
+        }
+        match agent.get::<NetworkStatus>(&format!("/v1/networks/{}", encode(text))).await {
+            Ok(status) => Ok(Self::Id(status.network.id)),
+            Err(error) if error.is_missing() && inspect::predefined(text).is_some() => {
+                Ok(Self::Mode(wanted.as_str().into()))
+            }
+            Err(error) => Err(error.into()),
+        }
     }
 }
 

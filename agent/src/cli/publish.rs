@@ -1,14 +1,14 @@
 use std::{net::IpAddr, num::NonZeroU16};
 
 use clap::Args;
-use weft_model::{Label, Protocol, Publication, PublishMode, Source};
+use weft_model::{AllowFrom, Cidr, Label, Protocol, Publication, PublishMode, Source};
 
 use super::{
-    Client,
+    Client, agent_support,
     client::encode,
     output::Output,
     parse,
-    service::{path, print_summary},
+    service::{path, print_summary, warn_if_labels_replaced},
 };
 use crate::api::types::ServiceStatus;
 
@@ -17,7 +17,8 @@ use crate::api::types::ServiceStatus;
 #[command(after_help = "Examples:
   weft publish web 80 --port 8080
   weft publish dns 53 --protocol udp --mode host
-  weft publish web 443 --source snat --host-ip 192.0.2.10")]
+  weft publish web 443 --source snat --host-ip 192.0.2.10
+  weft publish db 5432 --allow-from 192.0.2.0/24 --allow-from 2001:db8::/32")]
 pub(super) struct Publish {
     /// Service or container name. If the service does not exist, it is created without a VIP
     #[arg(value_name = "SERVICE")]
@@ -49,6 +50,10 @@ pub(super) struct Publish {
     /// Send the client's address to backends in a PROXY protocol header
     #[arg(long, value_name = "v2", value_parser = parse::proxy_protocol)]
     proxy_protocol: Option<bool>,
+    /// Accept only clients in this IPv4 or IPv6 range (default: all clients). Repeatable. If the
+    /// port is already published, replaces its ranges
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+    allow_from: Vec<Cidr>,
 }
 
 /// Stop publishing a service's port
@@ -84,11 +89,15 @@ impl Publish {
             host_ip: self.host_ip,
             source: self.source,
             proxy_protocol: self.proxy_protocol.unwrap_or(false),
+            allow_from: AllowFrom::new(self.allow_from)?,
         };
+        agent_support::require_for_ports(agent, &[publication]).await?;
+        let before = agent.get(&path(&self.service, self.network.as_deref())).await;
         let network = self.network.map(|network| format!("?network={}", encode(&network)));
         let path =
             format!("{}/publications{}", path(&self.service, None), network.unwrap_or_default());
         let status: ServiceStatus = agent.post(&path, &publication).await?;
+        warn_if_labels_replaced(before.ok());
         print_summary(&status, out)
     }
 }

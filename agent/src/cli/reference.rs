@@ -14,7 +14,14 @@ const INTRODUCTION: &str = "\
 This page lists every `weft` command. `weft help COMMAND` prints the same information.
 ";
 
-const EXIT_CODES: &str = "
+const CONVENTIONS: &str = "
+## JSON output
+
+With `--format json`, a command prints one JSON value to standard output, and any other text to
+standard error. Commands that remove objects print `{\"removed\": [NAME, ...]}`. `weft drain` and
+`--watch` print one value for each update, and `weft expose` prints one for each network. The option
+does not affect `weft completion`, `weft bundle -` or the output of a command under `weft run`.
+
 ## Exit codes
 
 | Code | Meaning |
@@ -57,7 +64,7 @@ fn page() -> String {
     }
     page += "\n## Global options\n";
     page += &table("Option", root.get_arguments().filter(|arg| arg.is_global_set()));
-    page += EXIT_CODES;
+    page += CONVENTIONS;
     for (heading, names) in GROUPS {
         page += &format!("\n## {heading} commands\n");
         page.extend(names.iter().map(|name| section(root.find_subcommand(name).unwrap(), "weft")));

@@ -8,12 +8,16 @@ use std::{
 use anyhow::Context as _;
 use clap::Args;
 use weft_dns::resolv_conf;
-use weft_model::{DnsName, Label};
+use weft_model::{DnsName, Label, parse};
+use weft_vxlan::Namespace;
 
 use crate::{
     api::types::Attached,
     dns::sandboxes::{DNS_LABEL, server_address},
-    host::sandbox,
+    host::{
+        private_files::{self, PrivateFile},
+        sandbox,
+    },
 };
 
 /// The DNS flags of `weft run`, modelled on `docker run`.
@@ -25,13 +29,13 @@ pub(super) struct ResolverOptions {
     dns: Vec<SocketAddr>,
     /// DNS search domain, or "." for none (default: the cluster's domain and the host's search
     /// domains)
-    #[arg(long, value_name = "DOMAIN")]
+    #[arg(long, value_name = "DOMAIN", value_parser = search_domain)]
     dns_search: Vec<String>,
     /// Add an entry to /etc/hosts. Use host-gateway as the IP for this host's address
     #[arg(long, value_name = "NAME:IP")]
     add_host: Vec<HostEntry>,
     /// Container hostname (default: the value of --name)
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = hostname)]
     hostname: Option<DnsName>,
 }
 
@@ -63,20 +67,23 @@ impl ResolverOptions {
     /// Fails if a mount fails or `host-gateway` cannot be resolved.
     pub(super) fn apply(&self, host: &HostFiles, attached: &[Attached]) -> anyhow::Result<()> {
         sandbox::hide_name_services()?;
-        sandbox::cover(RESOLV_CONF, &self.resolv_conf(host, attached))?;
+        let text = self.resolv_conf(&host.search, attached);
+        let resolv_conf = PrivateFile::create(resolv_conf::PATH, &text)?;
         let gateway = if self.add_host.iter().any(|known| known.address.is_none()) {
             Some(host_address(attached)?)
         } else {
             None
         };
-        Ok(sandbox::cover(HOSTS, &self.hosts(attached, gateway))?)
+        let hosts = PrivateFile::create(HOSTS, &self.hosts(attached, gateway))?;
+        private_files::keep_mounted(&[resolv_conf, hosts], &host.namespace)
+            .context("cannot start the watcher of /etc/resolv.conf and /etc/hosts")
     }
 
     /// Generates `resolv.conf`. With `ndots:0`, short names are resolved in the cluster before the
     /// search domains, where a wildcard record could match them. The search list includes the
     /// cluster's domain for resolvers that never send single-label queries, such as
     /// systemd-resolved.
-    fn resolv_conf(&self, host: &HostFiles, attached: &[Attached]) -> String {
+    fn resolv_conf(&self, host_search: &[String], attached: &[Attached]) -> String {
         let mut resolvers: Vec<IpAddr> = Vec::new();
         for resolver in attached.iter().flat_map(|attached| &attached.resolvers) {
             if !resolvers.contains(resolver) {
@@ -85,7 +92,7 @@ impl ResolverOptions {
         }
         let own = attached.first().map(|attached| attached.domain.to_string());
         let search: Vec<&String> = if self.dns_search.is_empty() {
-            own.iter().chain(&host.search).collect()
+            own.iter().chain(host_search).collect()
         } else {
             self.dns_search.iter().filter(|domain| *domain != ".").collect()
         };
@@ -122,16 +129,17 @@ impl ResolverOptions {
 }
 
 /// The host's resolver settings that containers inherit.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(super) struct HostFiles {
     search: Vec<String>,
+    /// The host's network namespace.
+    namespace: Namespace,
 }
 
 impl HostFiles {
-    /// Reads the host's `resolv.conf`. Must run before the generated file is mounted over it.
-    pub(super) fn read() -> Self {
-        let text = std::fs::read_to_string(RESOLV_CONF).unwrap_or_default();
-        Self { search: resolv_conf::parse(&text, |_| None).search }
+    /// Reads the host's `resolv.conf`. Must run before this process leaves the host's namespaces.
+    pub(super) fn read() -> anyhow::Result<Self> {
+        Ok(Self { search: resolv_conf::of_host().search, namespace: Namespace::current()? })
     }
 }
 
@@ -148,18 +156,40 @@ impl FromStr for HostEntry {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (name, address) = text.split_once([':', '=']).ok_or("expected NAME:IP")?;
-        let name = name.parse().map_err(|error| format!("invalid hostname {name:?}: {error}"))?;
+        let (name, address) = (dns_name(name)?, parse::trim(address));
         let ip = address.trim_start_matches('[').trim_end_matches(']');
         let address = match address {
             "host-gateway" => None,
-            _ => Some(ip.parse().map_err(|_| format!("invalid IP address {address:?}"))?),
+            _ => Some(parse::address(ip)?),
         };
         Ok(Self { name, address })
     }
 }
 
+fn dns_name(text: &str) -> Result<DnsName, String> {
+    parse::trim(text).parse::<DnsName>().map_err(|error| error.to_string())
+}
+
+/// Parses a search domain. It becomes one word of `resolv.conf`, which has no quoting.
+fn search_domain(text: &str) -> Result<String, String> {
+    let domain = parse::trim(text);
+    let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    if domain.is_empty() || !domain.chars().all(is_valid) {
+        return Err("expected one domain, such as corp.example, or \".\" for none".into());
+    }
+    Ok(domain.into())
+}
+
+fn hostname(text: &str) -> Result<DnsName, String> {
+    let name = dns_name(text)?;
+    if name.as_str().len() > HOST_NAME_MAX {
+        return Err(format!("Linux limits a hostname to {HOST_NAME_MAX} characters"));
+    }
+    Ok(name)
+}
+
 fn server(text: &str) -> Result<SocketAddr, String> {
-    server_address(text)
+    server_address(parse::trim(text))
         .ok_or_else(|| format!("invalid DNS server {text:?}: expected IP or IP:PORT"))
 }
 
@@ -174,7 +204,7 @@ fn host_address(attached: &[Attached]) -> anyhow::Result<IpAddr> {
     Ok(found.next().with_context(|| format!("{name} has no address"))?.ip())
 }
 
-const RESOLV_CONF: &str = "/etc/resolv.conf";
+const HOST_NAME_MAX: usize = 64;
 const HOSTS: &str = "/etc/hosts";
 
 #[cfg(test)]
@@ -217,9 +247,9 @@ mod tests {
     #[test]
     fn cluster_domain_is_searched_first() {
         let text = |search: &[&str], given: &[&str]| {
-            let own = |list: &[&str]| list.iter().map(ToString::to_string).collect();
+            let own = |list: &[&str]| list.iter().map(ToString::to_string).collect::<Vec<_>>();
             let options = ResolverOptions { dns_search: own(given), ..ResolverOptions::default() };
-            options.resolv_conf(&HostFiles { search: own(search) }, &[attached(), attached()])
+            options.resolv_conf(&own(search), &[attached(), attached()])
         };
         let searched = |domains: &str| {
             format!("nameserver 127.0.0.11\nsearch {domains}\noptions ndots:0 attempts:3\n")

@@ -10,6 +10,7 @@ use std::{
 use anyhow::Context;
 use clap::Args;
 use nix::unistd::{AccessFlags, access};
+use weft_control::lookup::Reference;
 
 use super::{
     Client,
@@ -17,6 +18,7 @@ use super::{
     client::encode,
     container, duration,
     network_mode::{NetworkAttachment, NetworkMode},
+    output::Output,
     resolver_files::{HostFiles, ResolverOptions},
     supervisor::{self, Supervised},
     unattached::Unattached,
@@ -65,8 +67,16 @@ pub(super) struct Run {
     command: Vec<OsString>,
 }
 
+impl super::Cli {
+    /// Returns whether the command is `weft run`, which passes the caller's umask and environment
+    /// on to another program.
+    pub fn runs_user_command(&self) -> bool {
+        matches!(self.command, super::Command::Run(_))
+    }
+}
+
 impl Run {
-    pub(super) fn run(self, agent: &Client, out: &mut impl Write) -> anyhow::Result<()> {
+    pub(super) fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         ensure_executable(&self.command)?;
         match (self.supervised_by, self.detach) {
             (Some(parent), _) => supervisor::exec_supervised(parent, &self.command),
@@ -88,8 +98,14 @@ impl Run {
         {
             anyhow::bail!("{option} cannot be used with --network host or --network none");
         }
-        self.endpoint.label.extend(self.resolver.label());
-        let host = HostFiles::read();
+        let servers = self.resolver.label();
+        anyhow::ensure!(
+            servers.is_none() || !matches!(mode, NetworkMode::Container(_)),
+            "--dns cannot be used with --network container:NAME, which shares that container's DNS \
+             servers"
+        );
+        self.endpoint.label.extend(servers);
+        let host = HostFiles::read()?;
         if self.background {
             nix::unistd::setsid().context("cannot detach from the terminal session")?;
         }
@@ -98,7 +114,8 @@ impl Run {
             NetworkMode::Networks(_) => None,
             NetworkMode::Isolated | NetworkMode::Host | NetworkMode::Container(_) => {
                 let name = self.endpoint.name.clone();
-                Some(Unattached::record(&records, name, self.network[0].clone())?)
+                let network = Reference::new(&self.network[0]).as_str().to_owned();
+                Some(Unattached::record(&records, name, network)?)
             }
         };
         let attached = match mode {
@@ -160,7 +177,7 @@ fn ensure_executable(command: &[OsString]) -> anyhow::Result<()> {
     let is_program = |path: &Path| access(path, AccessFlags::X_OK).is_ok() && path.is_file();
     let found = match program.components().count() {
         1 => {
-            let path = std::env::var_os("PATH").unwrap_or_default();
+            let path = std::env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
             std::env::split_paths(&path).any(|directory| is_program(&directory.join(program)))
         }
         _ => is_program(program),
@@ -173,6 +190,9 @@ fn ensure_executable(command: &[OsString]) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The directories that `execvp(3)` searches if `PATH` is not set.
+const DEFAULT_PATH: &str = "/bin:/usr/bin";
+
 /// The directory, next to the agent's socket, that records running commands without an endpoint.
 pub(super) const UNATTACHED: &str = "unattached";
 
@@ -181,7 +201,7 @@ const ATTACHED: &[u8] = b"attached\n";
 
 /// Re-executes weft without `--detach`, waits until the child has attached its endpoints, and
 /// prints the child's process ID. If the child exits first, exits with the child's status.
-fn start_in_background(out: &mut impl Write) -> anyhow::Result<()> {
+fn start_in_background(out: &mut Output<'_>) -> anyhow::Result<()> {
     let mut arguments: Vec<_> = std::env::args_os().skip(1).collect();
     let end = arguments.iter().position(|a| a == "--").unwrap_or(arguments.len());
     arguments.insert(end, "--background".into());
@@ -202,7 +222,7 @@ fn start_in_background(out: &mut impl Write) -> anyhow::Result<()> {
     if message != ATTACHED {
         std::process::exit(child.wait()?.code().unwrap_or(1));
     }
-    Ok(writeln!(out, "{}", child.id())?)
+    Ok(out.show_line(&child.id(), child.id())?)
 }
 
 async fn attach_all(

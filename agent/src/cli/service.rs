@@ -1,12 +1,12 @@
 use std::io::{self, Write};
 
 use clap::{Args, Subcommand};
-use weft_model::{Label, Publication, PublishMode, RESET_AFTER, ServicePort, Spread};
+use weft_model::{Label, Prefer, Publication, PublishMode, RESET_AFTER, ServicePort, Spread};
 
 use super::{
-    Client,
+    Client, agent_support,
     client::encode,
-    duration,
+    duration, escape,
     health_options::{self, CheckOptions},
     network::{parse_pair, unique},
     output::{self, Output},
@@ -82,7 +82,7 @@ enum Command {
   weft service create web --network appnet --port 80:8080 --check http:8080/health
   weft service create db --network appnet --vip none
   weft service create dns --network appnet --port 53/udp --port 53 --affinity 10m")]
-struct Create {
+pub(super) struct Create {
     /// Service name: letters, digits, hyphens and underscores, starting with a letter or digit
     name: Label,
     /// Network name or ID
@@ -99,6 +99,10 @@ struct Create {
     /// connection
     #[arg(long, value_name = "hash|random", value_parser = parse::spread)]
     spread: Option<Spread>,
+    /// Backends to use. `local` uses those on the client's host while one is ready. `standby` uses
+    /// one active backend, the same on all hosts. `none`, the default, uses all
+    #[arg(long, value_name = "local|standby|none", value_parser = parse::prefer)]
+    prefer: Option<Prefer>,
     /// Keep a client address on the same backend for this long after its last connection
     #[arg(long, value_name = "TIME", value_parser = duration::seconds)]
     affinity: Option<u32>,
@@ -142,6 +146,10 @@ struct Update {
     /// Load balancing method
     #[arg(long, value_name = "hash|random", value_parser = parse::spread)]
     spread: Option<Spread>,
+    /// Backends to use. `local` uses those on the client's host while one is ready. `standby` uses
+    /// one active backend, the same on all hosts. `none`, the default, uses all
+    #[arg(long, value_name = "local|standby|none", value_parser = parse::prefer)]
+    prefer: Option<Prefer>,
     /// Keep a client address on the same backend for this long after its last connection, or 0 to
     /// disable affinity
     #[arg(long, value_name = "TIME", value_parser = duration::seconds)]
@@ -192,10 +200,8 @@ impl Service {
             }
             Command::Update(update) => update.run(agent, out).await?,
             Command::Rm { services, network } => {
-                for service in &services {
-                    let () = agent.delete(&path(service, network.as_deref())).await?;
-                    writeln!(out, "{service}")?;
-                }
+                let path = |service: &Label| path(service, network.as_deref());
+                out.remove_each(&services, async |name| agent.delete(&path(name)).await).await?;
             }
         }
         Ok(())
@@ -207,22 +213,26 @@ impl Create {
     async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let before = agent.get::<ServiceStatus>(&path(&self.name, Some(&self.network))).await;
         // An implied service has no stored definition to update.
-        if let Ok(before) = before
+        if let Ok(before) = &before
             && before.mode != ServiceMode::Implied
         {
-            return Update::from(self).change(&before, agent, out).await;
+            return Update::from(self).change(before, agent, out).await;
         }
+        agent_support::require_for_preference(agent, self.prefer).await?;
+        agent_support::require_for_ports(agent, &self.publish).await?;
         let created: ServiceStatus = agent.post("/v1/services", &self.into_request()?).await?;
+        warn_if_labels_replaced(before.ok());
         print_summary(&created, out)
     }
 
-    fn into_request(self) -> anyhow::Result<CreateService> {
+    pub(super) fn into_request(self) -> anyhow::Result<CreateService> {
         Ok(CreateService {
             name: self.name,
             network: self.network,
             vip: self.vip.unwrap_or_default(),
             ports: self.port,
             spread: self.spread.unwrap_or_default(),
+            prefer: self.prefer.unwrap_or_default(),
             affinity: self.affinity,
             check: self.check.apply(None)?,
             reset_after: self.reset_after,
@@ -241,6 +251,7 @@ impl From<Create> for Update {
             port: create.port,
             every_port: false,
             spread: create.spread,
+            prefer: create.prefer,
             affinity: create.affinity,
             check: create.check,
             reset_after: create.reset_after,
@@ -266,6 +277,8 @@ impl Update {
         out: &mut Output<'_>,
     ) -> anyhow::Result<()> {
         let path = path(&self.name, self.network.as_deref());
+        agent_support::require_for_ports(agent, &self.publish_add).await?;
+        agent_support::require_for_preference(agent, self.prefer).await?;
         let update = self.into_request(before)?;
         let updated: ServiceStatus = agent.patch(&path, &update).await?;
         print_summary(&updated, out)
@@ -276,12 +289,15 @@ impl Update {
         let mut kept: Vec<Publication> = published.collect();
         for gone in &self.publish_rm {
             let count = kept.len();
-            kept.retain(|item| (item.target, item.protocol) != (gone.target, gone.protocol));
+            // `PORT:TARGET` removes only that host port.
+            kept.retain(|item| {
+                (item.target, item.protocol) != (gone.target, gone.protocol)
+                    || (gone.port != gone.target && item.port != gone.port)
+            });
             anyhow::ensure!(
                 kept.len() < count,
-                "port {}/{} of service {} is not published",
-                gone.target,
-                gone.protocol,
+                "port {} of service {} is not published",
+                port(gone),
                 self.name
             );
         }
@@ -300,6 +316,8 @@ impl Update {
         let labels_change = !(self.label_rm.is_empty() && self.label_add.is_empty());
         labels.extend(unique("--label-add", self.label_add)?);
         let check = if self.no_check {
+            let conflict = "--no-check cannot be combined with other health check options";
+            anyhow::ensure!(!self.check.has_flags(), conflict);
             Some(None)
         } else {
             self.check.apply(before.check.clone())?.map(Some)
@@ -312,6 +330,7 @@ impl Update {
                 Some(self.port).filter(|ports| !ports.is_empty())
             },
             spread: self.spread,
+            prefer: self.prefer,
             affinity: self.affinity.map(|seconds| Some(seconds).filter(|seconds| *seconds > 0)),
             check,
             reset_after: self.reset_after,
@@ -327,6 +346,16 @@ pub(super) fn path(service: &Label, network: Option<&str>) -> String {
     format!("/v1/services/{service}{}", network.unwrap_or_default())
 }
 
+/// Warns if a new declaration has replaced the service that labels defined `before`.
+pub(super) fn warn_if_labels_replaced(before: Option<ServiceStatus>) {
+    if let Some(ServiceStatus { name, network, .. }) = before.filter(|before| before.from_labels) {
+        output::warn(format_args!(
+            "service {name} is now declared, so the ports and checks in its containers' labels no \
+             longer apply; to restore them, run `weft service rm {name} --network {network}`"
+        ));
+    }
+}
+
 /// Prints a service's name, network and VIPs after a change.
 pub(super) fn print_summary(status: &ServiceStatus, out: &mut Output<'_>) -> anyhow::Result<()> {
     let addresses = status.vips.iter().map(|ip| format!(" {ip}")).collect::<String>();
@@ -334,11 +363,12 @@ pub(super) fn print_summary(status: &ServiceStatus, out: &mut Output<'_>) -> any
 }
 
 fn row(status: &ServiceStatus) -> [String; 7] {
-    let ready = status.backends.iter().filter(|backend| backend.state == "ready").count();
+    let is_healthy = |backend: &&BackendStatus| matches!(&*backend.state, "ready" | "standby");
+    let ready = status.backends.iter().filter(is_healthy).count();
     [
         status.name.to_string(),
         status.network.to_string(),
-        mode(status.mode).into(),
+        mode(status).into(),
         output::list(&status.vips),
         output::list(status.ports.iter().map(port)),
         format!("{ready}/{}", status.backends.len()),
@@ -346,10 +376,11 @@ fn row(status: &ServiceStatus) -> [String; 7] {
     ]
 }
 
-fn mode(mode: ServiceMode) -> &'static str {
-    match mode {
+fn mode(status: &ServiceStatus) -> &'static str {
+    match status.mode {
         ServiceMode::Vip => "vip",
         ServiceMode::Dnsrr => "dnsrr",
+        ServiceMode::Implied if status.from_labels => "labels",
         ServiceMode::Implied => "implied",
     }
 }
@@ -369,14 +400,16 @@ fn published(item: &Publication) -> String {
         PublishMode::Ingress => "",
         PublishMode::Host => " (host)",
     };
-    format!("{ip}:{}->{}/{}{mode}", item.port, item.target, item.protocol)
+    let ranges: Vec<_> = item.allow_from.ranges().iter().map(ToString::to_string).collect();
+    let from = if ranges.is_empty() { "" } else { " from " };
+    format!("{ip}:{}->{}/{}{mode}{from}{}", item.port, item.target, item.protocol, ranges.join(","))
 }
 
 fn describe(status: &ServiceStatus, out: &mut Output<'_>) -> io::Result<()> {
     let rows = [
         ("Name", status.name.to_string()),
         ("Network", status.network.to_string()),
-        ("Mode", mode(status.mode).into()),
+        ("Mode", mode(status).into()),
         ("Addresses", output::list(&status.vips)),
         (
             "Ports",
@@ -387,6 +420,7 @@ fn describe(status: &ServiceStatus, out: &mut Output<'_>) -> io::Result<()> {
             },
         ),
         ("Spread", format!("{:?}", status.spread).to_lowercase()),
+        ("Prefer", status.prefer.as_str().into()),
         ("Affinity", status.affinity.map_or_else(|| "-".into(), |seconds| format!("{seconds}s"))),
         ("Check", status.check.as_ref().map_or_else(|| "-".into(), health_options::describe)),
         (
@@ -406,7 +440,7 @@ fn describe(status: &ServiceStatus, out: &mut Output<'_>) -> io::Result<()> {
         ),
     ];
     for (name, value) in rows {
-        writeln!(out, "{name:<11} {value}")?;
+        writeln!(out, "{name:<11} {}", escape::line(&value))?;
     }
     if !status.published.is_empty() {
         writeln!(out)?;

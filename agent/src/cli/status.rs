@@ -7,7 +7,7 @@ use clap::Args;
 use tokio::time::{self, Instant};
 
 use super::{
-    Client, duration, nodes,
+    Client, duration, escape, nodes,
     output::{self, Output},
 };
 use crate::api::{
@@ -89,6 +89,7 @@ fn show(status: &types::Status, details: bool, out: &mut Output<'_>) -> io::Resu
         writeln!(out, "Found {}.", summary(&status.findings))?
     }
     for Finding { severity, node, problem, remedy, .. } in &status.findings {
+        let (problem, remedy) = (escape::line(problem), escape::line(remedy));
         writeln!(out, "\n! {} on {node}: {problem}\n  → {remedy}", severity.as_str())?;
     }
     writeln!(out)?;

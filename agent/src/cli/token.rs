@@ -1,4 +1,4 @@
-use std::{io::Write, time::Duration};
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
@@ -56,10 +56,8 @@ impl Token {
                 })?;
             }
             Command::Rm { ids } => {
-                for id in ids {
-                    let () = agent.delete(&format!("/v1/tokens/{}", encode(&id))).await?;
-                    writeln!(out, "{id}")?;
-                }
+                let path = |id: &str| format!("/v1/tokens/{}", encode(id));
+                out.remove_each(&ids, async |id| agent.delete(&path(id)).await).await?;
             }
         }
         Ok(())

@@ -22,7 +22,7 @@ use super::{
     Client,
     client::encode,
     duration,
-    output::{Format, Output},
+    output::{self, Format, Output},
 };
 use crate::api::types::{ContainerTraffic, NodeLiveness, NodeStatus, Status};
 
@@ -56,6 +56,9 @@ struct Reading {
 impl Top {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let interval = self.interval.max(MIN_INTERVAL);
+        if interval != self.interval {
+            output::warn(format_args!("--interval is raised to its minimum of {interval:?}"));
+        }
         let before = read(agent).await?;
         if self.once || out.format == Format::Json || !io::stdout().is_terminal() {
             tokio::time::sleep(interval).await;

@@ -46,14 +46,21 @@ impl FromStr for Target {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let bare = |host: &str| Self { host: host.to_owned(), port: None };
+        let text = weft_model::parse::trim(text);
         if text.parse::<IpAddr>().is_ok() {
             return Ok(bare(text));
+        }
+        if text.contains("://") {
+            return Err("expected NAME:PORT, such as web:80, instead of a URL".into());
         }
         let (rest, protocol) = match text.rsplit_once('/') {
             Some((rest, name)) => (rest, parse::protocol(name)?),
             None => (text, Protocol::Tcp),
         };
         let Some((host, port)) = rest.rsplit_once(':').filter(|_| !rest.ends_with(']')) else {
+            if rest != text {
+                return Err("a protocol requires a port, such as dns:53/udp".into());
+            }
             return Ok(bare(rest.trim_matches(['[', ']'])));
         };
         let port = Some((parse::number(port)?.get(), protocol));
@@ -84,7 +91,7 @@ mod tests {
         ] {
             assert_eq!(read(text), expected, "{text}");
         }
-        for bad in ["web:", "web:0", "web:80/icmp", "web:http"] {
+        for bad in ["web:", "web:0", "web:80/icmp", "web:http", "web/udp", "http://web/"] {
             assert!(bad.parse::<Target>().is_err(), "{bad}");
         }
     }

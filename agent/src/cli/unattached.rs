@@ -5,12 +5,16 @@
 //! and the record is valid while its process is running.
 
 use std::{
-    fs, io,
+    fs::{self, Permissions},
+    io,
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
 };
 
 use serde::{Deserialize, Serialize};
 use weft_model::Label;
+
+use crate::text_file;
 
 /// The record of a running command without an endpoint.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -51,7 +55,10 @@ impl Unattached {
         let written = serde_json::to_vec(&own).expect("the record is serialisable");
         let draft = dir.join(format!(".{pid}"));
         fs::create_dir_all(dir).map_err(unwritable)?;
+        // `weft run` keeps the caller's umask.
+        fs::set_permissions(dir, Permissions::from_mode(0o755)).map_err(unwritable)?;
         fs::write(&draft, written).map_err(unwritable)?;
+        fs::set_permissions(&draft, Permissions::from_mode(0o644)).map_err(unwritable)?;
         let recorded = loop {
             // Linking fails if the record exists, which makes claiming the name atomic.
             match fs::hard_link(&draft, &path) {
@@ -114,7 +121,7 @@ fn remove(path: &Path) -> io::Result<()> {
 
 /// Returns the start time of a process (proc_pid_stat(5), field 22), or `None` if it has exited.
 fn started(pid: u32) -> Option<u64> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let stat = text_file::read_lossy(format!("/proc/{pid}/stat")).ok()?;
     // The command name may contain spaces and parentheses.
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
     let state = fields.next()?;

@@ -1,3 +1,5 @@
+mod open_firewall;
+
 use std::{
     io::Write,
     path::{Path, PathBuf},
@@ -7,6 +9,7 @@ use std::{
 
 use anyhow::Context;
 use clap::Args;
+use serde_json::json;
 use tokio::time::{self, Instant};
 
 use super::{
@@ -14,8 +17,10 @@ use super::{
     init::Init,
     install::SYSTEMD,
     join::{Join, NodeOptions},
+    output::Output,
+    redundancy,
 };
-use crate::api::types::Status;
+use crate::{api::types::Status, config::Config};
 
 /// Create or join a cluster and start the agent
 ///
@@ -24,12 +29,15 @@ use crate::api::types::Status;
 /// again.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
-  h1# weft up
-  h2# ssh h1 weft token create | weft up --token-file -")]
+  h1# weft up --open-firewall
+  h2# ssh h1 weft token create | weft up --open-firewall --token-file -")]
 pub(super) struct Up {
     /// Join using the token from `weft token create` in this file, or - for standard input
     #[arg(long, value_name = "PATH")]
     token_file: Option<PathBuf>,
+    /// Open weft's UDP ports in this host's firewall, with the commands that `weft check` prints
+    #[arg(long)]
+    open_firewall: bool,
     #[command(flatten)]
     node: NodeOptions,
 }
@@ -39,20 +47,30 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Up {
-    pub(super) async fn run(self, agent: &Client, out: &mut impl Write) -> anyhow::Result<()> {
+    pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let is_running = agent.get::<Status>("/v1/status").await.is_ok();
         anyhow::ensure!(
             is_running || Path::new(SYSTEMD).is_dir(),
             "cannot start the agent: this host does not run systemd; run `weft init` or \
              `weft join`, then start `weft agent` from your service manager"
         );
-        let is_member = self.node.state_dir.join("identity").is_dir();
+        let state_dir = self.node.state_dir.clone();
+        let is_member = state_dir.join("identity").is_dir();
         let joins = !is_member && self.token_file.is_some();
+        let config = self.open_firewall.then(|| Config::load(None)).transpose()?;
+        let config = config.map(|config| Config { state_dir: state_dir.clone(), ..config });
+        if let Some(config) = config.as_ref().filter(|_| joins) {
+            // Inbound rules wait until the join has stored the underlay address and port.
+            open_firewall::open(config, |filter| filter.outbound, out)?;
+        }
         match (is_member, self.token_file) {
             // The released Ansible role matches "in a cluster already".
             (true, _) => writeln!(out, "This host is in a cluster already.")?,
             (false, Some(file)) => Join::with_token_file(file, self.node).join(out).await?,
             (false, None) => Init::new(self.node).create(out)?,
+        }
+        if let Some(config) = &config {
+            open_firewall::open(config, |_| true, out)?;
         }
         if !is_running {
             let enabled = Command::new("systemctl").args(["enable", "--now", "weft"]).status();
@@ -70,6 +88,8 @@ impl Up {
                 Err(_) => time::sleep(POLL_INTERVAL).await,
             }
         };
+        let (cluster, node) = (status.cluster, &status.node);
+        out.show(&json!({"cluster": cluster, "node": node.id, "name": node.name}), |_| Ok(()))?;
         if joins {
             // The agent may not have contacted its peers yet, so a node count would mislead.
             writeln!(out, "The agent is running. Run `weft nodes` to list the cluster's nodes.")?;
@@ -88,6 +108,6 @@ impl Up {
                  --name web -d -- COMMAND`."
             )?,
         }
-        Ok(())
+        redundancy::suggest(agent, &state_dir, out).await
     }
 }

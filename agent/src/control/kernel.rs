@@ -105,7 +105,8 @@ impl Kernel {
     async fn attach(&self, work: AttachWork) -> Result<Attached, Refusal> {
         let AttachWork { spec, default_route, resolvers, endpoint } = work;
         let network = spec.network;
-        let bandwidth = Bandwidth::of(&endpoint.endpoint.labels)?;
+        // An invalid label was either refused with the request or is reported as a finding.
+        let bandwidth = Bandwidth::of(&endpoint.endpoint.labels).ok().flatten();
         // A DNS failure does not fail the attach, because the sandbox may have its own resolver.
         let names = async {
             if let Some(dns_sandbox) = DnsSandbox::of(&endpoint)
@@ -204,7 +205,7 @@ async fn set_default_route(route: DefaultRoute) {
     }
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     spawn_blocking(work).await.unwrap_or_else(|panic| resume_unwind(panic.into_panic()))
 }
 
@@ -217,9 +218,10 @@ fn refusal_of(error: &AttachError) -> Refusal {
         | AttachError::HostSandbox { .. }
         | AttachError::Unmovable { .. } => Refusal::field("sandbox", message),
         AttachError::MacTaken { .. } => Refusal::conflict("mac", message),
-        AttachError::Parent(_) | AttachError::RouteTaken { .. } => {
-            Refusal::conflict("network", message)
-        }
+        AttachError::Parent(_)
+        | AttachError::RouteTaken { .. }
+        | AttachError::BridgeFull
+        | AttachError::NoIpv6 { .. } => Refusal::conflict("network", message),
         AttachError::DefaultRouteTaken { .. }
         | AttachError::UnknownNetwork { .. }
         | AttachError::NotReady { .. }

@@ -2,7 +2,9 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use weft_control::state::LocalState;
-use weft_gossip::identity::{FileError, create_directory, read, write_atomic};
+use weft_gossip::identity::{
+    FileError, add_checksum, create_directory, read, verify_checksum, write_atomic,
+};
 
 const VERSION: u32 = 1;
 /// A marker file whose presence shows that the node's identity has been used with a state file.
@@ -65,7 +67,7 @@ impl StateFile {
     pub fn write(&self, state: &LocalState) -> Result<(), StateFileError> {
         let bytes = serde_json::to_vec(&Versioned { version: VERSION, state })
             .expect("the state serialises to JSON");
-        write_atomic(&self.path, &bytes)
+        write_atomic(&self.path, &add_checksum(bytes))
             .map_err(|source| StateFileError::Unwritable { path: self.path.clone(), source })
     }
 }
@@ -108,6 +110,7 @@ fn load(path: &Path) -> Result<Option<LocalState>, StateFileError> {
         return Ok(None);
     };
     let invalid = |source| StateFileError::Invalid { path: path.clone(), source };
+    verify_checksum(&bytes).map_err(invalid)?;
     match serde_json::from_slice::<Header>(&bytes).map_err(invalid)?.version {
         VERSION => {}
         version => return Err(StateFileError::Version { path, version }),
@@ -121,8 +124,8 @@ pub enum StateFileError {
     #[error("cannot read {}", path.display())]
     Unreadable { path: PathBuf, source: FileError },
     #[error(
-        "{} is corrupt; restore it from a backup, or remove the state directory and run \
-         `weft join` to rejoin as a new node",
+        "{} is corrupt; remove the state directory and run `weft join` to rejoin as a new node. \
+         Running containers are not affected",
         path.display()
     )]
     Invalid { path: PathBuf, source: serde_json::Error },

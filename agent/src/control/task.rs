@@ -8,13 +8,14 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_control::{
     Controller, Effect, Event, KernelResult, Now, Snapshot, Verdicts,
+    limits::MAX_RECORD_BYTES,
     projection::gateway_ips,
     request::{Answer, Request, RequestId},
 };
 use weft_desired::{Desired, PortLost};
 use weft_dns::Directory;
-use weft_gossip::{ClusterView, Gossip};
-use weft_model::{Chain, NetworkId, Node, SandboxId};
+use weft_gossip::{ClusterView, Gossip, PublishError};
+use weft_model::{Chain, Key, NetworkId, Node, SandboxId};
 use weft_vxlan::{DataPlane, HostPorts, Parents, Status};
 
 use super::{Control, Reply, Snapshots, StateFile, kernel::Kernel};
@@ -25,6 +26,9 @@ use crate::{
 
 /// The interval of the core's timer event, which expires quarantines and retries failed work.
 const TICK: Duration = Duration::from_millis(500);
+
+// A record within the core's limit must fit in a gossip value, in base64 and with its envelope.
+const _: () = assert!(MAX_RECORD_BYTES * 4 / 3 + 1024 <= weft_gossip::MAX_VALUE_BYTES);
 
 /// Channels on which other subsystems send events to the core.
 pub struct Inputs {
@@ -207,20 +211,18 @@ impl Task {
     }
 
     async fn step(&mut self, event: Event) {
-        let mut unwanted = Vec::new();
+        let mut follow_ups = Vec::new();
         let now = Now { uptime: self.started.elapsed(), unix: clock::unix_seconds() };
         for effect in self.core.step(now, event) {
-            unwanted.extend(self.execute(effect).await);
+            follow_ups.extend(self.execute(effect).await);
         }
-        for reservation in unwanted {
-            let id = self.next_request_id();
-            Box::pin(self.step(Event::Request(id, Request::Release(reservation)))).await;
+        for event in follow_ups {
+            Box::pin(self.step(event)).await;
         }
     }
 
-    /// Executes one effect. Returns the ID of an address reservation that must be released because
-    /// its caller has stopped waiting.
-    async fn execute(&mut self, effect: Effect) -> Option<weft_model::EndpointId> {
+    /// Executes one effect. Returns an event for the core if the outcome is known immediately.
+    async fn execute(&mut self, effect: Effect) -> Option<Event> {
         match effect {
             Effect::Persist(state) => {
                 let (file, written) = (self.outputs.file.clone(), self.written.0.clone());
@@ -234,9 +236,10 @@ impl Task {
                 });
             }
             Effect::Publish(changes) => {
-                if let Err(error) = self.outputs.gossip.publish(changes).await {
-                    tracing::error!(error = %Chain(&error), "failed to publish records to peers");
-                }
+                let keys: Vec<Key> = changes.iter().map(|(key, _)| *key).collect();
+                let result = self.outputs.gossip.publish(changes).await;
+                let outcomes = keys.into_iter().map(|key| (key, outcome_for(key, &result)));
+                return Some(Event::Published(outcomes.collect()));
             }
             Effect::Program(desired) => drop(self.outputs.desired.send_replace(Some(desired))),
             Effect::Resolve(directory) => drop(self.outputs.directory.send_replace(directory)),
@@ -247,8 +250,10 @@ impl Task {
             Effect::Kernel(work) => self.kernel.begin(work),
             Effect::Answer(id, answer) => {
                 let refused = self.replies.remove(&id)?.send(answer).err();
+                // Release an address whose caller has stopped waiting.
                 if let Some(Ok(Answer::Reservation(reservation))) = refused {
-                    return Some(reservation.id);
+                    let release = Request::Release(reservation.id);
+                    return Some(Event::Request(self.next_request_id(), release));
                 }
             }
         }
@@ -279,5 +284,17 @@ impl Task {
             });
         }
         all
+    }
+}
+
+/// Extracts the outcome for one key from the result of publishing a batch.
+fn outcome_for(key: Key, batch: &Result<(), PublishError>) -> Result<(), String> {
+    match batch {
+        Ok(()) => Ok(()),
+        Err(PublishError::Refused(refused)) => {
+            let error = refused.0.iter().find(|error| error.key() == key);
+            error.map_or(Ok(()), |error| Err(error.to_string()))
+        }
+        Err(error) => Err(error.to_string()),
     }
 }

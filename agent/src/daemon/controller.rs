@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use anyhow::Context;
 use ipnet::Ipv4Net;
 use weft_control::{Controller, Now, Start, peer_cache::PeerCache, projection::HostContext};
-use weft_model::{Node, VtepAddr};
+use weft_model::{EndpointId, Node, VtepAddr};
 use weft_vxlan::DataPlane;
 
 use super::Environment;
@@ -22,14 +22,21 @@ const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// longer than a typical container restart.
 const KEEP_UNUSED: Duration = Duration::from_secs(10);
 
-/// Returns the restored core and the file that persists its state.
+pub(super) struct Restored {
+    pub(super) core: Controller,
+    /// The file that persists the core's state.
+    pub(super) file: StateFile,
+    /// The stored endpoints that have no port in the kernel.
+    pub(super) reconnected: Vec<EndpointId>,
+}
+
 pub(super) async fn restore(
     env: &Environment,
     plane: &DataPlane,
     encryption: &Encryption,
     node: &Node,
     peers: &PeerCache,
-) -> anyhow::Result<(Controller, StateFile)> {
+) -> anyhow::Result<Restored> {
     let (file, state) = StateFile::open(&env.config.state_dir)?;
     let orphans = if state.is_new() { orphans::found(plane).await? } else { BTreeMap::new() };
     let start = Start {
@@ -43,10 +50,12 @@ pub(super) async fn restore(
             .trim()
             .to_owned(),
     };
+    let stored = start.state.endpoints.by_id.keys().copied();
+    let reconnected = stored.filter(|id| !start.ports.contains(id)).collect();
     let now = Now { uptime: Duration::ZERO, unix: clock::unix_seconds() };
     let core = Controller::restore(core_config(env, encryption), start, now)?;
     tracing::info!(endpoints = core.snapshot().state.endpoints.by_id.len(), "loaded the state");
-    Ok((core, file))
+    Ok(Restored { core, file, reconnected })
 }
 
 fn core_config(env: &Environment, encryption: &Encryption) -> weft_control::Config {

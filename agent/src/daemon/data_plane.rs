@@ -3,13 +3,17 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use tokio::sync::watch;
-use weft_model::VtepAddr;
+use weft_model::{SharedSettings, VtepAddr};
+use weft_seal::Tunnel;
 use weft_vxlan::{DataPlane, Desired, Parents};
 
 use super::Environment;
 use crate::{
     encryption::Encryption,
-    host::underlay::{Host, Watcher},
+    host::{
+        underlay::{Host, Watcher},
+        underlay_address::LastAddress,
+    },
 };
 
 /// This host's underlay and data plane.
@@ -28,14 +32,20 @@ pub(super) struct LocalHost {
 impl LocalHost {
     /// Starts the data plane. The routes to `seeds` determine the initial underlay MTU.
     pub(super) fn start(env: &Environment, seeds: &[SocketAddr]) -> anyhow::Result<Self> {
-        let Environment { config, identity, host, advertise, tracker, stop } = env;
+        let Environment { config, identity, host, advertise, selection, tracker, stop } = env;
         let peers: Vec<_> = seeds.iter().map(|seed| VtepAddr::from(seed.ip())).collect();
         let watcher =
             Watcher::new(host.clone(), identity.name().clone(), *advertise, config.resolvers());
+        let settings =
+            SharedSettings { vxlan_port: config.vxlan_port, domain: config.domain.clone() };
+        let last = LastAddress::load(&config.state_dir).ok().flatten();
+        let watcher = watcher.selected(*selection, last).sharing(settings);
         let mtu = watcher.look(&peers)?.node.underlay_mtu;
         let encryption = Encryption::start(config, identity.node(), advertise.ip(), mtu, tracker);
         let watcher = watcher.offering(encryption.offer()).measured(config.metrics);
+        let watcher = watcher.observing(encryption.tunnel().ok().map(Tunnel::status));
         let observed = watcher.look(&peers)?;
+        let watcher = watcher.selected(*selection, Some(observed.address.clone()));
 
         let (desired, desired_updates) = watch::channel(None);
         let plane_config = weft_vxlan::Config {

@@ -10,10 +10,10 @@ use weft_model::Chain;
 use super::Environment;
 use crate::{
     observe::{metrics, status::Report},
-    server::{self, Api, discovery},
+    server::{self, Api, discovery, readiness},
 };
 
-/// Starts both listeners. The TCP listener serves only metrics and scrape targets.
+/// Starts both listeners. The TCP listener serves only metrics, scrape targets and readiness.
 pub(super) async fn start(
     env: &Environment,
     api: &Api,
@@ -24,7 +24,8 @@ pub(super) async fn start(
         let listener = TcpListener::bind(address).await.with_context(|| {
             format!("cannot serve metrics on {address}: set `metrics` to a free address")
         })?;
-        let discovery = discovery::routes().with_state(api.report.clone());
+        let discovery =
+            discovery::routes().merge(readiness::routes()).with_state(api.report.clone());
         serve(env, "metrics", listener, metrics_router(&api.report).merge(discovery));
     }
     Ok(())

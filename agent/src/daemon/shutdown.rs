@@ -1,10 +1,10 @@
 //! Waits for a reason to exit while feeding the systemd watchdog, then stops the subsystems.
 
-use std::time::Duration;
+use std::{convert::Infallible, future::pending, io, time::Duration};
 
 use sd_notify::NotifyState;
-use tokio::signal::unix::{SignalKind, signal};
-use weft_control::projection::carried;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use weft_control::{projection::carried, refusal::RefusalKind};
 use weft_model::Chain;
 
 use super::{Agent, Environment};
@@ -22,38 +22,76 @@ pub(super) enum Exit {
     AddressChanged,
 }
 
+/// The signals that the agent handles.
+pub(super) struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+    hangup: Signal,
+}
+
+impl Signals {
+    /// Installs the handlers. A signal that arrives during startup is handled once the agent is
+    /// ready.
+    pub(super) fn register() -> io::Result<Self> {
+        Ok(Self {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+            hangup: signal(SignalKind::hangup())?,
+        })
+    }
+
+    /// Waits for SIGTERM or SIGINT.
+    async fn stop_requested(mut self) {
+        loop {
+            tokio::select! {
+                _ = self.terminate.recv() => return,
+                _ = self.interrupt.recv() => return,
+                Some(()) = self.hangup.recv() => tracing::warn!(
+                    "ignoring SIGHUP; to apply a new configuration, run `systemctl restart weft`"
+                ),
+            }
+        }
+    }
+}
+
 impl Agent {
     /// Waits for a signal or an address change. Fails if the state directory is a stale copy.
-    pub(super) async fn wait(&self) -> anyhow::Result<Exit> {
-        tokio::select! {
-            outcome = self.wait_for_signal() => outcome.map(|()| Exit::Stopped),
-            () = self.address_changed.cancelled() => Ok(Exit::AddressChanged),
-            stale = stale_state::found(&self.carrier, &self.gossip) => Err(stale.into()),
+    pub(super) async fn wait(&self, signals: Signals) -> anyhow::Result<Exit> {
+        // The watchdog's request to the core is part of the select, so a hung core cannot block the
+        // exit.
+        let stale = tokio::select! {
+            () = signals.stop_requested() => return Ok(Exit::Stopped),
+            () = self.address_changed.cancelled() => return Ok(Exit::AddressChanged),
+            never = self.feed_watchdog() => match never {},
+            stale = stale_state::found(&self.carrier, &self.gossip) => stale,
+        };
+        if tokio::time::timeout(GRACE, self.detach_reconnected()).await.is_err() {
+            tracing::error!("timed out detaching the endpoints of the stale state directory");
+        }
+        Err(stale.into())
+    }
+
+    /// Notifies the systemd watchdog for as long as the core responds.
+    async fn feed_watchdog(&self) -> Infallible {
+        let Some(limit) = sd_notify::watchdog_enabled() else { return pending().await };
+        let mut beats = tokio::time::interval(limit / 3);
+        loop {
+            beats.tick().await;
+            if self.api.control.usage().await.is_ok() {
+                notify(&[NotifyState::Watchdog]);
+            }
         }
     }
 
-    /// Waits for SIGTERM or SIGINT, and notifies the watchdog for as long as the core responds.
-    async fn wait_for_signal(&self) -> anyhow::Result<()> {
-        let mut terminate = signal(SignalKind::terminate())?;
-        let mut interrupt = signal(SignalKind::interrupt())?;
-        let Some(limit) = sd_notify::watchdog_enabled() else {
-            tokio::select! {
-                _ = terminate.recv() => {}
-                _ = interrupt.recv() => {}
-            }
-            return Ok(());
-        };
-        let mut beats = tokio::time::interval(limit / 3);
-        loop {
-            // The request to the core is part of the select, so a hung core cannot block the exit.
-            tokio::select! {
-                _ = terminate.recv() => return Ok(()),
-                _ = interrupt.recv() => return Ok(()),
-                response = async { beats.tick().await; self.api.control.usage().await } => {
-                    if response.is_ok() {
-                        notify(&[NotifyState::Watchdog]);
-                    }
+    /// Detaches the endpoints that only a stale state directory lists as attached. Other hosts may
+    /// be using their addresses.
+    async fn detach_reconnected(&self) {
+        for endpoint in &self.reconnected {
+            match self.api.control.detach(endpoint.to_string(), None).await {
+                Err(error) if error.kind != RefusalKind::Missing => {
+                    tracing::error!(%endpoint, %error, "failed to detach a stale endpoint");
                 }
+                Ok(()) | Err(_) => {}
             }
         }
     }

@@ -1,4 +1,5 @@
-//! Starts the subsystems that watch containers: the Docker plugin, health checks and draining.
+//! Starts the subsystems that watch containers: the Docker plugin, label updates, the cluster-wide
+//! Docker API, health checks and draining.
 
 use std::sync::Arc;
 
@@ -7,19 +8,26 @@ use weft_control::Verdicts;
 
 use super::Environment;
 use crate::{
+    api::findings::Found,
     control::{Control, Snapshots},
     dns::Listeners,
+    docker_api,
     engines::{
+        audit,
         docker::{Docker, Places},
-        network_cleanup,
+        network_cleanup, nomad, relabel,
     },
     health::{self, drain::Drains},
+    host::floating,
 };
 
 pub(super) struct Workloads {
     /// `None` if the Docker plugin is disabled.
     pub(super) docker: Option<Docker>,
     pub(super) drains: Drains,
+    /// The findings about containers that policies do not cover exactly.
+    pub(super) audit: watch::Receiver<Vec<Found>>,
+    pub(super) docker_api: docker_api::Findings,
 }
 
 impl Workloads {
@@ -43,6 +51,17 @@ impl Workloads {
         env.spawn(|stop| {
             network_cleanup::follow(control.clone(), snapshots.clone(), handle.clone(), stop)
         });
+        let plane = listeners.plane().clone();
+        env.spawn(|stop| relabel::follow(control.clone(), snapshots.clone(), plane, stop));
+        env.spawn(|stop| floating::follow(control.clone(), snapshots.clone(), stop));
+        let (failures, of_nomad) = watch::channel(Vec::new());
+        if let Some(docker) = handle.clone() {
+            env.spawn(|stop| nomad::follow(docker, snapshots.clone(), failures, stop));
+        }
+        let (findings, audit) = watch::channel(Vec::new());
+        env.spawn(|stop| audit::follow(snapshots.clone(), of_nomad, findings, stop));
+        let docker_api =
+            docker_api::start(config, control.clone(), snapshots, handle.clone(), tracker, stop);
 
         let containers = match &handle {
             Some(handle) => handle.containers(),
@@ -56,6 +75,11 @@ impl Workloads {
         };
         health::start(sources, verdicts, tracker, stop);
         let (control, snapshots) = (control.clone(), snapshots.clone());
-        Ok(Self { docker, drains: Drains { control, snapshots, containers, docker: handle } })
+        Ok(Self {
+            docker,
+            drains: Drains { control, snapshots, containers, docker: handle },
+            audit,
+            docker_api,
+        })
     }
 }

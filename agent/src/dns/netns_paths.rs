@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::{api::types::Sandbox, host::sandbox::Locate as _};
+use crate::{api::types::Sandbox, host::sandbox::Locate as _, text_file};
 
 /// The device and inode numbers of a namespace. The kernel reuses them after the namespace is
 /// deleted.
@@ -20,7 +20,7 @@ pub(super) fn inode(path: &Path) -> Option<Inode> {
 
 /// Returns the path of any bind mount or process that refers to the namespace `wanted`.
 pub(super) fn find_reference(wanted: Inode) -> Option<PathBuf> {
-    let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let table = text_file::read_lossy("/proc/self/mountinfo").unwrap_or_default();
     let mounts: Vec<_> = table.lines().filter_map(namespace_mount).collect();
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| {
         let pid: u32 = entry.file_name().to_str()?.parse().ok()?;

@@ -30,7 +30,7 @@ use tokio_util::{
 };
 use weft_control::state::{EndpointState, LocalEndpoint, LocalState};
 use weft_dns::Fallback;
-use weft_model::{Chain, Endpoint, Label, NetworkId, SandboxId};
+use weft_model::{Chain, Endpoint, Label, NetworkId, Protocol, SandboxId};
 use weft_vxlan::{
     DnsRedirect, KernelError, Namespace, NamespaceError, NetlinkError, Process, hold_dns,
     redirect_dns,
@@ -146,7 +146,7 @@ impl DnsSandbox {
     /// Returns the sandbox's upstream DNS servers. They are queried from inside the sandbox,
     /// because they may be on one of its networks.
     fn resolvers_from(&self, sandbox: &Namespace) -> Vec<Fallback> {
-        self.resolvers.iter().map(|server| upstream_from(sandbox, *server, *server)).collect()
+        self.resolvers.iter().map(|&server| upstream_at(sandbox, move |_| Ok(server))).collect()
     }
 
     /// Logs a failure to start the sandbox's DNS listener. An exited sandbox is logged only at debug
@@ -397,16 +397,22 @@ impl SandboxListeners {
     }
 }
 
-/// Returns an upstream DNS server whose sockets are opened inside `sandbox`.
-pub(crate) fn upstream_from(sandbox: &Namespace, udp: SocketAddr, tcp: SocketAddr) -> Fallback {
+/// Returns an upstream DNS server whose sockets are opened inside `sandbox`. `address` runs in the
+/// sandbox before each query.
+pub(crate) fn upstream_at(
+    sandbox: &Namespace,
+    address: impl Fn(Protocol) -> io::Result<SocketAddr> + Copy + Send + Sync + 'static,
+) -> Fallback {
     let (for_udp, for_tcp) = (sandbox.clone(), sandbox.clone());
     let to_udp = move || -> Result<_, ServeError> {
+        let udp = address(Protocol::Udp)?;
         let any = if udp.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let socket = UdpSocket::bind(any)?;
         socket.connect(udp)?;
         Ok(socket)
     };
-    let to_tcp = move || -> Result<_, ServeError> { Ok(TcpStream::connect(tcp)?) };
+    let to_tcp =
+        move || -> Result<_, ServeError> { Ok(TcpStream::connect(address(Protocol::Tcp)?)?) };
     Fallback {
         udp: Arc::new(move || {
             let namespace = for_udp.clone();

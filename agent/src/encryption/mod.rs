@@ -10,6 +10,7 @@ mod metrics;
 mod relay_path;
 mod report;
 mod sessions;
+mod split;
 
 pub(crate) use metrics::Reading;
 pub(crate) use report::{Readings, findings as findings_of};
@@ -37,6 +38,8 @@ pub struct Encryption {
     me: NodeId,
     local: VtepAddr,
     members: watch::Sender<Arc<Members>>,
+    /// The peers that reassemble split QUIC datagrams.
+    reassembling: watch::Sender<BTreeSet<NodeId>>,
     tracker: TaskTracker,
     stop: CancellationToken,
 }
@@ -88,7 +91,7 @@ impl Encryption {
             Ok(tunnel) => tracing::info!(offer = ?tunnel.offer(), "encrypted tunnel started"),
         }
         let (local, tracker) = (VtepAddr::from(address), tracker.clone());
-        Self { tunnel, me, local, members, tracker, stop }
+        Self { tunnel, me, local, members, reassembling: watch::Sender::default(), tracker, stop }
     }
 
     /// Stops the tunnel. Call this last, so that traffic keeps flowing while the rest of the agent
@@ -117,7 +120,12 @@ impl Encryption {
     /// first.
     pub fn relay_path(&self) -> Option<quic::RelayPath> {
         let path = self.tunnel.as_ref().ok()?.relay_path()?;
-        Some(relay_path::connect(path, &self.tracker, self.stop.clone()))
+        Some(relay_path::connect(
+            path,
+            self.reassembling.subscribe(),
+            &self.tracker,
+            self.stop.clone(),
+        ))
     }
 
     /// Keeps the tunnel's peers and keys up to date until `stop` is cancelled. Does nothing without
@@ -139,6 +147,7 @@ impl Encryption {
             snapshots,
             revoked,
             members: self.members.clone(),
+            reassembling: self.reassembling.clone(),
         };
         self.tracker.spawn(sessions.run(stop));
     }

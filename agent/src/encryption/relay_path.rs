@@ -1,19 +1,34 @@
-use tokio::sync::mpsc;
+use std::collections::BTreeSet;
+
+use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_gossip::quic;
+use weft_model::NodeId;
 use weft_seal::{RelayError, RelayPath};
 
-/// Connects the agent's QUIC endpoint to the tunnel's relay path until `stop` is cancelled.
+use super::split::{Reassembler, split};
+
+/// Connects the agent's QUIC endpoint to the tunnel's relay path until `stop` is cancelled. Large
+/// datagrams are split for the `reassembling` peers.
 pub(super) fn connect(
     path: RelayPath,
+    reassembling: watch::Receiver<BTreeSet<NodeId>>,
     tracker: &TaskTracker,
     stop: CancellationToken,
 ) -> quic::RelayPath {
-    let (sender, inbound) = path.split();
+    let (sender, mut received) = path.split();
     let (outbound, mut datagrams) = mpsc::channel(CAPACITY);
-    tracker.spawn(async move {
-        while let Some(Some((node, datagram))) = stop.run_until_cancelled(datagrams.recv()).await {
-            match sender.send(node, datagram) {
+    let (deliver, inbound) = mpsc::channel(CAPACITY);
+    tracker.spawn(stop.clone().run_until_cancelled_owned(async move {
+        let mut id: u32 = rand::random();
+        while let Some((node, datagram)) = datagrams.recv().await {
+            id = id.wrapping_add(1);
+            let parts = if reassembling.borrow().contains(&node) {
+                split(id, datagram)
+            } else {
+                vec![datagram]
+            };
+            match parts.into_iter().try_for_each(|part| sender.send(node, part)) {
                 Ok(()) => {}
                 // Dropping the datagram is safe, because QUIC retransmits lost data.
                 Err(error @ (RelayError::Full | RelayError::Size { .. })) => {
@@ -22,7 +37,17 @@ pub(super) fn connect(
                 Err(RelayError::Stopped) => return,
             }
         }
-    });
+    }));
+    tracker.spawn(stop.run_until_cancelled_owned(async move {
+        let mut reassembler = Reassembler::default();
+        while let Some((node, part)) = received.recv().await {
+            if let Some(datagram) = reassembler.push(node, part)
+                && deliver.send((node, datagram)).await.is_err()
+            {
+                return;
+            }
+        }
+    }));
     quic::RelayPath { outbound, inbound }
 }
 

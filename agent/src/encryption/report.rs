@@ -271,6 +271,7 @@ mod tests {
                 state: Arc::new(state),
                 warming_up: false,
                 disk_failure: None,
+                unpublished: [].into(),
                 disconnected: BTreeMap::new(),
             },
             missing: None,

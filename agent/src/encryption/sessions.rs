@@ -10,7 +10,7 @@ use time::OffsetDateTime;
 use tokio::{sync::watch, time as clock};
 use tokio_util::sync::CancellationToken;
 use weft_gossip::quic::{ExportError, QuicCarrier, Session};
-use weft_model::{Chain, Family, NodeId, VtepAddr};
+use weft_model::{Capability, Chain, Family, NodeId, VtepAddr};
 use weft_seal::{
     Members, Peer,
     key::{Role, Root},
@@ -34,6 +34,8 @@ pub(super) struct Sessions {
     /// The nodes that were removed from the cluster. Their keys are discarded.
     pub(super) revoked: watch::Receiver<BTreeSet<NodeId>>,
     pub(super) members: watch::Sender<Arc<Members>>,
+    /// The peers that reassemble split QUIC datagrams.
+    pub(super) reassembling: watch::Sender<BTreeSet<NodeId>>,
 }
 
 impl Sessions {
@@ -46,6 +48,13 @@ impl Sessions {
             let cluster = Arc::clone(&self.snapshots.borrow_and_update().cluster);
             if !last_cluster.as_ref().is_some_and(|before| Arc::ptr_eq(before, &cluster)) {
                 self.carrier.keep(tunnel_peers(self.me, &cluster));
+                let capable = cluster.members().filter(|member| {
+                    member
+                        .node
+                        .as_ref()
+                        .is_some_and(|node| node.supports(Capability::SplitDatagrams))
+                });
+                self.reassembling.send_replace(capable.map(|member| member.id).collect());
             }
             self.update(&mut keyring, &cluster);
             last_cluster = Some(cluster);
@@ -68,7 +77,8 @@ impl Sessions {
 
     /// Updates the keyring from the open sessions, and sends the resulting peers to the tunnel.
     fn update(&mut self, keyring: &mut Keyring, cluster: &Cluster) {
-        let removed = self.revoked.borrow_and_update().clone();
+        let mut removed = self.revoked.borrow_and_update().clone();
+        removed.extend(self.carrier.blocked());
         let now = Instant::now();
         let mut live = BTreeSet::new();
         for peer in cluster.members().map(|member| member.id).filter(|id| *id != self.me) {
@@ -110,6 +120,7 @@ impl Sessions {
             let peer = Peer {
                 name: node.name.clone(),
                 address: node.vtep.ip(),
+                public: node.public_ips().collect(),
                 offer: node.sealing.clone(),
                 fault: state.fault(),
                 roots,
@@ -160,7 +171,7 @@ fn is_same(one: &Members, other: &Members) -> bool {
         let same_roots = a.roots.len() == b.roots.len()
             && a.roots.iter().zip(&b.roots).all(|(a, b)| Arc::ptr_eq(a, b));
         let plain = |peer: &Peer| (peer.name.clone(), peer.address, peer.fault.clone());
-        same_roots && plain(a) == plain(b) && a.offer == b.offer
+        same_roots && plain(a) == plain(b) && a.offer == b.offer && a.public == b.public
     };
     let others: BTreeMap<_, _> = other.peers.iter().collect();
     one.peers.len() == others.len()
@@ -206,6 +217,7 @@ mod tests {
             let peer = Peer {
                 name: "h2".parse().unwrap(),
                 address: [192, 0, 2, 2].into(),
+                public: Vec::new(),
                 offer: None,
                 roots: roots.to_vec(),
                 fault: fault.map(Into::into),

@@ -6,14 +6,19 @@
 //! and netavark plugins are short-lived processes that use the agent's API.
 
 pub(crate) mod attachment;
+pub(crate) mod audit;
 pub mod cni;
 pub mod docker;
+mod egress_paths;
+pub(crate) mod labels;
 mod naming;
 pub(crate) mod netns_state;
 pub mod network_cleanup;
 mod network_config;
+pub(crate) mod nomad;
 pub mod podman;
 mod port_mapping;
+pub(crate) mod relabel;
 mod retry;
 mod stdin;
 

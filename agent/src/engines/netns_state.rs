@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs, io,
+    io,
     net::IpAddr,
     path::Path,
 };
@@ -14,6 +14,8 @@ use nix::{
 };
 use weft_model::{Family, SandboxId};
 use weft_vxlan::{Namespace, NamespaceError};
+
+use crate::text_file::read_lossy;
 
 /// A snapshot of a network namespace.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -53,9 +55,9 @@ impl NetnsState {
             |source| NetnsStateError::Unreadable { path: path.display().to_string(), source };
         namespace.run(|| {
             let addresses = getifaddrs().map_err(|errno| failed(errno.into()))?;
-            let v4 = fs::read_to_string("/proc/thread-self/net/route").map_err(failed)?;
+            let v4 = read_lossy("/proc/thread-self/net/route").map_err(failed)?;
             // The file is absent if the kernel has no IPv6 support.
-            let v6 = fs::read_to_string("/proc/thread-self/net/ipv6_route").unwrap_or_default();
+            let v6 = read_lossy("/proc/thread-self/net/ipv6_route").unwrap_or_default();
             Ok(Self {
                 sandbox,
                 interfaces: interfaces(addresses),

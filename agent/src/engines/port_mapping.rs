@@ -1,8 +1,8 @@
 //! Converts the port mappings of CNI and netavark to port requests.
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
-use weft_model::Protocol;
+use weft_model::{Protocol, parse};
 
 use crate::api::types::{EndpointStatus, PortRequest};
 
@@ -16,7 +16,7 @@ pub(crate) struct PortMapping {
     pub(crate) host_port: u16,
     /// The first container port of the range.
     pub(crate) container_port: u16,
-    /// The protocol name, or empty for TCP.
+    /// The comma-separated protocol names, or empty for TCP.
     pub(crate) protocol: String,
     pub(crate) count: u16,
 }
@@ -33,29 +33,31 @@ pub(crate) enum MappingError {
 }
 
 impl PortMapping {
-    /// Expands the mapping into one request per port.
+    /// Expands the mapping into one request per port and protocol.
     ///
     /// # Errors
     ///
     /// Fails if the address, protocol or port range is invalid.
     pub(crate) fn requests(&self) -> Result<Vec<PortRequest>, MappingError> {
         let Self { host_ip, host_port, container_port, protocol, count } = self;
-        let host_ip: Option<IpAddr> = match host_ip.as_str() {
+        let host_ip: Option<IpAddr> = match parse::trim(host_ip) {
             "" => None,
-            text => Some(text.parse().map_err(|_| MappingError::Address(text.into()))?),
+            text => Some(parse::address(text).map_err(|_| MappingError::Address(text.into()))?),
         };
-        let protocol = match protocol.to_ascii_lowercase().as_str() {
-            "" | "tcp" => Protocol::Tcp,
-            "udp" => Protocol::Udp,
-            _ => {
-                let (port, protocol) = (*container_port, protocol.clone());
-                return Err(MappingError::Protocol { port, protocol });
-            }
+        let named = |text: &str| {
+            let unsupported =
+                MappingError::Protocol { port: *container_port, protocol: text.into() };
+            parse::protocol(text).map_err(|_| unsupported)
         };
+        let mut protocols: BTreeSet<_> =
+            parse::list(protocol).map(named).collect::<Result<_, _>>()?;
+        if protocols.is_empty() {
+            protocols.insert(Protocol::Tcp);
+        }
         let nth = |first: u16, n: u16| {
             first.checked_add(n).ok_or(MappingError::Beyond { first, count: *count })
         };
-        let request = |n: u16| {
+        let request = |(protocol, n): (Protocol, u16)| {
             Ok(PortRequest {
                 host_ip,
                 host_port: Some(nth(*host_port, n)?),
@@ -64,7 +66,9 @@ impl PortMapping {
                 protocol,
             })
         };
-        (0..*count).map(request).collect()
+        let all =
+            protocols.into_iter().flat_map(|protocol| (0..*count).map(move |n| (protocol, n)));
+        all.map(request).collect()
     }
 }
 
@@ -105,6 +109,13 @@ mod tests {
         let pairs: Vec<_> = requests.iter().map(|r| (r.host_port, r.container_port)).collect();
         assert_eq!(pairs, [(Some(8080), 80), (Some(8081), 81), (Some(8082), 82)]);
         assert!(requests.iter().all(|request| request.protocol == Protocol::Tcp));
+    }
+
+    #[test]
+    fn protocol_list_expands_to_one_request_per_protocol() {
+        let both = PortMapping { protocol: "tcp,udp".into(), ..mapping() }.requests().unwrap();
+        let protocols: Vec<_> = both.iter().map(|request| request.protocol).collect();
+        assert_eq!(protocols, [Protocol::Tcp, Protocol::Udp]);
     }
 
     #[test]

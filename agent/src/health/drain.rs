@@ -22,6 +22,7 @@ use crate::{
 use weft_control::{
     Snapshot,
     cluster::Cluster,
+    lookup::{self, Reference},
     refusal::{Refusal, RefusalKind},
     request::DrainTarget,
     state::LocalEndpoint,
@@ -256,20 +257,15 @@ fn find(
     by_container: impl Fn(&str) -> BTreeSet<EndpointId>,
 ) -> Result<Targets, Refusal> {
     let Snapshot { me, cluster, state, .. } = snapshot;
-    let text = request.target.to_ascii_lowercase();
+    let wanted = Reference::new(&request.target);
+    let text = wanted.as_str();
     let network = match &request.network {
         None => None,
-        Some(name) => Some(cluster.find_network(name).map(|n| n.id).ok_or_else(|| {
-            Refusal::missing(format!(
-                "network {name} not found; run `weft network ls` to list networks"
-            ))
-        })?),
+        Some(name) => Some(lookup::network(cluster, name)?.id),
     };
-    let mut found = by_container(&text);
-    let named = state.endpoints.by_id.values().map(|local| &local.endpoint).filter(|endpoint| {
-        let id = endpoint.id.to_string();
-        endpoint.name.as_str() == text || (text.len() >= 8 && id.starts_with(&text))
-    });
+    let mut found = by_container(text);
+    let named = state.endpoints.by_id.values().map(|local| &local.endpoint);
+    let named = named.filter(|endpoint| wanted.matches(&endpoint.name, endpoint.id));
     found.extend(named.map(|endpoint| endpoint.id));
     let sandboxes: BTreeSet<_> = found
         .iter()
@@ -280,11 +276,7 @@ fn find(
     });
     let endpoints: BTreeSet<EndpointId> = whole.map(|endpoint| endpoint.id).collect();
 
-    let node = cluster.members().find(|member| {
-        let name = member.node.as_ref().map(|node| node.name.as_str());
-        name == Some(text.as_str()) || member.id.to_string() == text
-    });
-    match (endpoints.is_empty(), node) {
+    match (endpoints.is_empty(), lookup::optional_node(cluster, text)?) {
         (false, Some(node)) if node.id == *me => Err(Refusal::field(
             "target",
             format!("{text} is the name of both an endpoint and this node; specify the ID instead"),
@@ -295,21 +287,16 @@ fn find(
             "{text} is another node, and a node can only drain itself; run `weft drain \
              {text}` on that node"
         ))),
-        (true, _) => Err(not_here(cluster, &text, network)),
+        (true, _) => Err(not_here(cluster, text, network)),
     }
 }
 
 /// Returns the error for a target that is not on this host, naming the endpoint's node if it is
 /// known.
 fn not_here(cluster: &Cluster, text: &str, network: Option<NetworkId>) -> Refusal {
-    let elsewhere = cluster
-        .networks()
-        .filter(|known| network.is_none_or(|id| id == known.id))
-        .flat_map(|known| cluster.endpoints(known.id))
-        .find(|placed| placed.endpoint.name.as_str() == text);
-    Refusal::missing(match elsewhere {
-        Some(placed) => {
-            let node = cluster.node_name(placed.node);
+    Refusal::missing(match lookup::endpoint_node(cluster, text, network) {
+        Some(node) => {
+            let node = cluster.node_name(node);
             format!("{text} is attached on {node}; run `weft drain {text}` on that node")
         }
         None => format!(
@@ -333,9 +320,10 @@ async fn open_connections(cluster: &Cluster, local: &LocalEndpoint) -> Result<us
         .services(endpoint.network)
         .filter(|service| service.backends().any(|backend| backend.endpoint.id == endpoint.id));
     let mut ports = BTreeSet::new();
-    for service in services.filter_map(|service| service.definition()) {
-        ports.extend(service.ports.iter().map(|port| port.target.get()));
-        ports.extend(service.published.iter().map(|port| port.target.get()));
+    for service in services {
+        let forwarded = service.definition().into_iter().flat_map(|definition| &definition.ports);
+        ports.extend(forwarded.map(|port| port.target.get()));
+        ports.extend(service.published().map(|port| port.target.get()));
     }
     connections::count(&namespace, endpoint.ips().collect(), ports).await.map_err(|error| {
         let why = Chain(&error);
@@ -506,6 +494,7 @@ mod tests {
             state: Arc::new(state),
             warming_up: false,
             disk_failure: None,
+            unpublished: [].into(),
             disconnected: BTreeMap::new(),
         }
     }

@@ -70,15 +70,20 @@ impl Programs {
 
 /// Builds the command that runs a container's own Podman health check.
 pub(super) fn podman_check(container: &str) -> Command {
+    podman_command(&["healthcheck", "run", container])
+}
+
+/// Builds a command that runs Podman from the agent.
+pub(crate) fn podman_command(arguments: &[&str]) -> Command {
     // Suppress Podman's warnings, which would precede the failure reason in the output.
-    let check = ["podman", "--log-level", "error", "healthcheck", "run", container];
-    // The agent's systemd unit may not enter all of a container's namespaces. Run the check in a
-    // transient unit, as Podman's own timers do.
+    let podman = ["podman", "--log-level", "error"];
+    // The agent's systemd unit may not enter all of a container's namespaces. Run Podman in a
+    // transient unit, as its own timers do.
     let unit: &[&str] = match std::env::var_os("INVOCATION_ID") {
         Some(_) => &["systemd-run", "--quiet", "--collect", "--pipe", "--wait"],
         None => &[],
     };
-    let mut words = unit.iter().copied().chain(check);
+    let mut words = unit.iter().copied().chain(podman).chain(arguments.iter().copied());
     let mut command = plain_command(words.next().expect("the command line is not empty").into());
     command.args(words);
     command

@@ -13,6 +13,7 @@ mod failure;
 mod http;
 mod probe;
 mod probe_transport;
+pub(crate) mod readiness;
 mod tally;
 mod targets;
 mod tls;
@@ -24,6 +25,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_vxlan::DataPlane;
 
 pub use self::engine::{EngineContainer, EngineContainers, EngineHealth};
+pub(crate) use self::exec::podman_command;
 use self::{
     checker::{Checker, DesiredChecks},
     probe::EndpointProber,

@@ -63,9 +63,8 @@ pub(super) fn targets(snapshot: &Snapshot) -> BTreeMap<Subject, Target> {
     for id in state.endpoints.networks() {
         let Some(network) = cluster.network(id) else { continue };
         for service in cluster.services(id) {
-            let check = service.definition().and_then(|definition| definition.check.as_ref());
-            let Some(check) = check else { continue };
             for backend in service.backends().filter(|backend| backend.node == *me) {
+                let Some(check) = service.check(&backend) else { continue };
                 let Some(local) = state.endpoints.by_id.get(&backend.endpoint.id) else {
                     continue;
                 };

@@ -1,5 +1,8 @@
 //! The advertised underlay address, as given to `weft init` or `weft join`.
 
+mod option;
+mod selector;
+
 use std::{
     io,
     net::{IpAddr, SocketAddr},
@@ -10,6 +13,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use weft_gossip::identity::{FileError, read, write_atomic};
 
+pub use self::{option::AdvertiseOption, selector::Selector};
 use crate::config::AGENT_PORT;
 
 /// This host's advertised underlay address, with the agent's port if it is not the default.

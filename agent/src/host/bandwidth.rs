@@ -98,7 +98,7 @@ impl FromStr for Bandwidth {
         let (mut received, mut sent) = (None, None);
         for part in text.split(',') {
             let (side, rate) = part.split_once('=').ok_or(InvalidBandwidth)?;
-            let side = match side.trim() {
+            let side = match side.trim().to_ascii_lowercase().as_str() {
                 "in" => &mut received,
                 "out" => &mut sent,
                 _ => return Err(InvalidBandwidth),
@@ -168,7 +168,7 @@ fn bits(text: &str) -> Result<u64, InvalidBandwidth> {
     let text = text.trim().to_ascii_lowercase();
     let found = UNITS.iter().find_map(|(unit, size)| Some((text.strip_suffix(unit)?, size)));
     let (number, size) = found.ok_or(InvalidBandwidth)?;
-    let number: u64 = number.parse().map_err(|_| InvalidBandwidth)?;
+    let number: u64 = number.trim_end().parse().map_err(|_| InvalidBandwidth)?;
     number.checked_mul(*size).filter(|bits| *bits > 0).ok_or(InvalidBandwidth)
 }
 

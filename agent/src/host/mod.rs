@@ -6,9 +6,12 @@
 pub mod advertise;
 pub mod bandwidth;
 pub mod clock;
+pub(crate) mod floating;
 mod journal;
 pub mod logging;
 pub mod orphans;
+pub mod private_files;
+pub mod process;
 pub mod restart;
 pub mod sandbox;
 pub mod socket;

@@ -1,12 +1,12 @@
 //! Finds containers that were attached before this host lost its state directory.
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{collections::BTreeMap, path::Path};
 
 use weft_control::{request::Sandbox, state::Orphan};
 use weft_model::EndpointId;
 use weft_vxlan::{DataPlane, FoundPort, KernelError};
 
-use crate::host::sandbox::Locate;
+use crate::{host::sandbox::Locate, text_file};
 
 /// Returns the bridge ports in the kernel as orphans. Call this only for a node without state,
 /// which owns none of them.
@@ -40,7 +40,7 @@ pub async fn found(plane: &DataPlane) -> Result<BTreeMap<EndpointId, Orphan>, Ke
 fn describe(path: &Path) -> String {
     let process = path.strip_prefix("/proc").ok().and_then(|rest| rest.iter().next()?.to_str());
     let Some(process) = process else { return path.display().to_string() };
-    let command = fs::read_to_string(format!("/proc/{process}/comm")).unwrap_or_default();
+    let command = text_file::read_lossy(format!("/proc/{process}/comm")).unwrap_or_default();
     format!("process {process} ({})", command.trim().escape_default())
 }
 

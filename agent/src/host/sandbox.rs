@@ -2,8 +2,7 @@
 //! `weft run`.
 
 use std::{
-    fs,
-    io::{self, Write as _},
+    fs, io,
     path::{Path, PathBuf},
 };
 
@@ -14,6 +13,8 @@ use nix::{
 use weft_control::{HOST_SANDBOX, request::Sandbox};
 use weft_model::SandboxId;
 use weft_vxlan::{Namespace, NamespaceError, NetlinkError};
+
+use super::private_files::PrivateFile;
 
 /// Resolves a sandbox reference (a process ID or a path) to its network namespace.
 pub trait Locate {
@@ -97,24 +98,14 @@ pub fn leave_host(hostname: &str) -> Result<(), SandboxError> {
     nix::unistd::sethostname(hostname).map_err(SandboxError::Unshare)
 }
 
-/// Bind-mounts a file containing `text` over `target`, in this process's mount namespace only.
+/// Bind-mounts a file containing `text` over `target`, in this process's mount namespace only. The
+/// mount lasts until the host replaces `target`.
 ///
 /// # Errors
 ///
-/// Fails if `target` does not exist or the mount fails.
+/// Fails if the file cannot be written or mounted.
 pub fn cover(target: &str, text: &str) -> Result<(), SandboxError> {
-    let failed = |source| SandboxError::Cover { target: target.to_owned(), source };
-    // The temporary directory is world-writable, so use a random name and refuse an existing file.
-    let name = format!("weft-{:032x}", rand::random::<u128>());
-    let file = std::env::temp_dir().join(name);
-    fs::File::create_new(&file)
-        .and_then(|mut new| new.write_all(text.as_bytes()))
-        .map_err(failed)?;
-    let none = None::<&str>;
-    let mounted = mount(Some(&file), target, none, MsFlags::MS_BIND, none);
-    // The bind mount keeps the file alive, so its temporary name can be unlinked.
-    fs::remove_file(&file).map_err(failed)?;
-    mounted.map_err(|errno| failed(errno.into()))
+    PrivateFile::create(target, text).map(drop)
 }
 
 /// Hides the sockets of systemd-resolved and nscd, in this process's mount namespace only. The C
@@ -124,8 +115,6 @@ pub fn cover(target: &str, text: &str) -> Result<(), SandboxError> {
 ///
 /// Fails if a tmpfs cannot be mounted over one of the directories.
 pub fn hide_name_services() -> Result<(), SandboxError> {
-    // With systemd-resolved, `/etc/resolv.conf` is a symlink into one of the hidden directories.
-    let resolv_conf = fs::canonicalize("/etc/resolv.conf").ok();
     for directory in ["/run/systemd/resolve", "/run/nscd"] {
         if !Path::new(directory).is_dir() {
             continue;
@@ -135,9 +124,6 @@ pub fn hide_name_services() -> Result<(), SandboxError> {
         let options = Some("size=64k,mode=755");
         mount(Some("weft"), directory, Some("tmpfs"), flags, options)
             .map_err(|errno| failed(errno.into()))?;
-        if let Some(file) = resolv_conf.as_ref().filter(|file| file.starts_with(directory)) {
-            fs::write(file, "").map_err(failed)?;
-        }
     }
     Ok(())
 }
@@ -158,7 +144,7 @@ pub enum SandboxError {
     Network(#[from] NamespaceError),
     #[error("cannot bring up the loopback interface")]
     Loopback(#[source] NetlinkError),
-    #[error("cannot mount the container's own {target} (the path must exist on the host)")]
+    #[error("cannot mount the container's own {target}")]
     Cover { target: String, source: io::Error },
     #[error("cannot redirect the background process's output to /dev/null")]
     Output(#[source] io::Error),

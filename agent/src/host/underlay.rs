@@ -1,22 +1,35 @@
 //! Watches the host's underlay address, routes, DNS servers and MTU, which go into this node's
 //! record.
 
-use std::{fs, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
-use weft_dns::{Resolvers, resolv_conf};
+use weft_dns::Resolvers;
 use weft_gossip::ClusterView;
-use weft_model::{Chain, Label, Node, NodeState, Sealing, VtepAddr};
-use weft_vxlan::{Namespace, Underlay, UnderlayChanges, UnderlayError, VxlanPaths};
+use weft_model::{Chain, Label, Node, NodeState, Sealing, SharedSettings, VtepAddr};
+use weft_seal::TunnelStatus;
+use weft_vxlan::{
+    HostAddress, Namespace, Underlay, UnderlayChanges, UnderlayError, VxlanPaths, host_addresses,
+};
 
-use crate::host::{clock, underlay_address::LastAddress};
+use crate::host::{
+    advertise::Selector,
+    clock,
+    underlay_address::{LastAddress, Origin, Selection},
+};
 
 /// The interval at which the watcher checks for change notifications.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The interval at which the underlay is reread even without a change notification.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
-const RESOLV_CONF: &str = "/etc/resolv.conf";
+/// The maximum number of host addresses in the node's record.
+const MAX_ADDRESSES: usize = 128;
 
 /// The task that keeps this node's record and its upstream DNS servers up to date.
 pub struct Watcher {
@@ -29,6 +42,12 @@ pub struct Watcher {
     sealing: Option<Sealing>,
     /// The metrics address that this node advertises.
     metrics: Option<SocketAddr>,
+    selection: Selection,
+    /// The underlay address when the host last had it.
+    last: Option<LastAddress>,
+    settings: Option<SharedSettings>,
+    /// The tunnel's status, which has the address at which peers see this host.
+    tunnel: Option<watch::Receiver<Arc<TunnelStatus>>>,
 }
 
 /// The result of one read of the host's network configuration.
@@ -60,7 +79,36 @@ pub struct Updates {
 
 impl Watcher {
     pub fn new(host: Namespace, name: Label, address: SocketAddr, configured: Resolvers) -> Self {
-        Self { host, name, address, configured, sealing: None, metrics: None }
+        let (ip, choice) = (address.ip(), Selector::Address(address.ip()));
+        let selection =
+            Selection { selector: Some(choice), ip, origin: Origin::Chosen(choice), public: None };
+        Self {
+            host,
+            name,
+            address,
+            configured,
+            sealing: None,
+            metrics: None,
+            selection,
+            last: None,
+            settings: None,
+            tunnel: None,
+        }
+    }
+
+    /// Sets the selection that gave the watcher's address, and the last known state of that address.
+    pub(crate) fn selected(self, selection: Selection, last: Option<LastAddress>) -> Self {
+        Self { selection, last, ..self }
+    }
+
+    /// Advertises the settings that peers compare with their own.
+    pub(crate) fn sharing(self, settings: SharedSettings) -> Self {
+        Self { settings: Some(settings), ..self }
+    }
+
+    /// Advertises the public address that peers report to the tunnel.
+    pub(crate) fn observing(self, tunnel: Option<watch::Receiver<Arc<TunnelStatus>>>) -> Self {
+        Self { tunnel, ..self }
     }
 
     /// Sets the encryption settings that this node advertises.
@@ -86,14 +134,43 @@ impl Watcher {
     ///
     /// # Errors
     ///
-    /// Fails if no interface has the advertised address.
+    /// Fails if the host does not have the underlay address and never had it.
     pub fn look(&self, peers: &[VtepAddr]) -> Result<Host, UnderlayError> {
+        self.read(peers, &host_addresses(&self.host)?)
+    }
+
+    fn read(&self, peers: &[VtepAddr], addresses: &[HostAddress]) -> Result<Host, UnderlayError> {
         let vtep = VtepAddr::from(self.address.ip());
-        let found = Underlay::of(vtep, peers, &self.host)?;
+        let present = addresses.iter().find(|address| address.ip == vtep.ip());
+        let (found, address) = match (present, &self.last) {
+            (Some(present), _) => {
+                let found = Underlay::of(vtep, peers, &self.host)?;
+                let address = LastAddress::of(present, self.selection.origin, addresses);
+                let mtu = Some(found.mtu);
+                (found, LastAddress { mtu, ..address })
+            }
+            (None, Some(last)) if last.ip == vtep.ip() => {
+                let found = Underlay::absent(&last.interface, last.subnet, &self.host)?;
+                (Underlay { mtu: last.mtu.unwrap_or(found.mtu), ..found }, last.clone())
+            }
+            (None, _) => return Err(UnderlayError::NoSuchAddress { vtep }),
+        };
+        // While the address is missing, pin its interface in case a route returns before it does.
+        let pinned_interface = match present {
+            Some(present) => self.selection.pinned_interface(present),
+            None => {
+                address.interface.parse().ok().filter(|_| address.origin != Some(Origin::Detected))
+            }
+        };
+        // The list always has the underlay address if the host does, which `weft status` checks.
+        let mut listed: Vec<_> = found.addresses.into_iter().take(MAX_ADDRESSES).collect();
+        listed.extend(present.map(|present| present.ip).into_iter().chain(self.selection.public));
+        listed.sort();
+        listed.dedup();
         let mtu = u16::try_from(found.mtu).unwrap_or(u16::MAX);
         let resolvers = self.resolvers();
         Ok(Host {
-            address: LastAddress::new(vtep.ip(), &found),
+            address,
             node: Node {
                 name: self.name.clone(),
                 vtep,
@@ -101,8 +178,10 @@ impl Watcher {
                 version: crate::version().into(),
                 state: NodeState::Up,
                 underlay_mtu: mtu,
-                interface_mtu: Some(mtu),
+                // Peers probe only hosts that publish this, and path probes use IPv6.
+                interface_mtu: weft_vxlan::has_ipv6().then_some(mtu),
                 routes: found.routes,
+                addresses: listed,
                 resolvers: resolvers
                     .servers
                     .iter()
@@ -114,15 +193,21 @@ impl Watcher {
                 // The core sets the draining flag.
                 draining: false,
                 capabilities: weft_model::Capabilities::all(),
+                // `membership::node_record` sets the role.
+                issuer: None,
+                public_addresses: self.public_addresses(),
+                pinned_interface,
+                settings: self.settings.clone(),
             },
             resolvers,
         })
     }
 
     /// Publishes changes to the host's network configuration until `stop` is cancelled.
-    pub async fn run(self, mut sources: Sources, updates: Updates, stop: CancellationToken) {
+    pub async fn run(mut self, mut sources: Sources, updates: Updates, stop: CancellationToken) {
         let Updates { node, resolvers, moved, state_dir } = updates;
-        let mut last = LastAddress::load(&state_dir).ok().flatten();
+        let mut stored = LastAddress::load(&state_dir).ok().flatten();
+        self.last = self.last.take().or_else(|| stored.clone());
         let mut successor = None;
         let changes = UnderlayChanges::follow(&self.host);
         if let Err(error) = &changes {
@@ -135,54 +220,80 @@ impl Watcher {
                 // If gossip has stopped, treat the cluster view as unchanged.
                 | sources.view.has_changed().unwrap_or(false)
                 | (narrowest(&sources.paths.borrow()) != path_mtu)
+                | (self.public_addresses() != node.borrow().public_addresses)
                 | (self.resolvers() != *resolvers.borrow());
             if !changed && settled.is_some_and(|at| at.elapsed() < RESYNC_INTERVAL) {
                 continue;
             }
             settled = None;
-            match self.look(&peers(&sources.view.borrow_and_update())) {
-                Ok(Host { node: mut seen, resolvers: found, address }) => {
-                    (successor, settled) = (None, Some(time::Instant::now()));
-                    path_mtu = narrowest(&sources.paths.borrow());
-                    seen.underlay_mtu = seen.underlay_mtu.min(path_mtu);
-                    replace(&node, seen);
-                    replace(&resolvers, found);
-                    if last.as_ref() != Some(&address) {
-                        if let Err(error) = address.save(&state_dir) {
-                            tracing::warn!(error = %Chain(&error), "failed to persist the underlay address");
-                        }
-                        last = Some(address);
-                    }
-                }
-                Err(UnderlayError::NoSuchAddress { .. }) => {
-                    let found = last.as_ref().and_then(|last| last.successor(&self.host).ok()?);
-                    // The address may be moving between interfaces, so wait until two polls find
-                    // the same replacement.
-                    if let Some(found) = found.filter(|found| successor == Some(*found)) {
-                        let old = self.address.ip();
-                        tracing::warn!(%old, new = %found, "underlay address changed; restarting the agent");
-                        moved.cancel();
-                        return;
-                    }
-                    tracing::warn!(address = %self.address.ip(), replacement = ?found, "underlay address is no longer on any interface");
-                    successor = found;
-                }
+            let peers = peers(&sources.view.borrow_and_update());
+            let read = host_addresses(&self.host).and_then(|addresses| {
+                Ok((self.successor(&addresses), self.read(&peers, &addresses)?))
+            });
+            let (next, Host { node: mut seen, resolvers: found, address }) = match read {
+                Ok(read) => read,
                 Err(error) => {
                     tracing::warn!(error = %Chain(&error), "failed to read the underlay configuration");
+                    continue;
                 }
+            };
+            // The address may be moving between interfaces, so wait until two polls agree.
+            match (std::mem::replace(&mut successor, next), next) {
+                (_, None) => settled = Some(time::Instant::now()),
+                (before, Some(next)) if before == Some(next) => {
+                    let old = self.address.ip();
+                    tracing::warn!(%old, new = %next.ip, "underlay address changed; restarting the agent");
+                    moved.cancel();
+                    return;
+                }
+                (_, Some(_)) => continue,
             }
+            if has_underlay_address(&node.borrow()) && !has_underlay_address(&seen) {
+                tracing::warn!(address = %seen.vtep, "underlay address is no longer on any interface; waiting for it");
+            }
+            path_mtu = narrowest(&sources.paths.borrow());
+            seen.underlay_mtu = seen.underlay_mtu.min(path_mtu);
+            replace(&node, seen);
+            replace(&resolvers, found);
+            if stored.as_ref() != Some(&address) {
+                if let Err(error) = address.save(&state_dir) {
+                    tracing::warn!(error = %Chain(&error), "failed to persist the underlay address");
+                }
+                stored = Some(address.clone());
+            }
+            self.last = Some(address);
         }
     }
 
-    fn resolvers(&self) -> Resolvers {
-        if !self.configured.servers.is_empty() {
-            return self.configured.clone();
-        }
-        let text = fs::read_to_string(RESOLV_CONF).unwrap_or_default();
-        let index_of = |name: &str| nix::net::if_::if_nametoindex(name).ok();
-        let found = resolv_conf::parse(&text, index_of).into_resolvers();
-        Resolvers { domains: self.configured.domains.clone(), ..found }
+    /// Returns the selection for the host's current `addresses`, if it differs from the one in use.
+    fn successor(&self, addresses: &[HostAddress]) -> Option<Selection> {
+        let Selection { selector, ip, .. } = self.selection;
+        let detect = || match &self.last {
+            Some(last) if addresses.iter().all(|address| address.ip != ip) => {
+                last.successor(&self.host)?.ok_or(UnderlayError::NoAddress)
+            }
+            Some(_) | None => Ok(ip),
+        };
+        let selection = Selection::new(selector, self.last.as_ref(), addresses, detect).ok()?;
+        (selection != self.selection).then_some(selection)
     }
+
+    /// Returns the configured public address, then the observed one.
+    fn public_addresses(&self) -> Vec<IpAddr> {
+        let observed = self.tunnel.as_ref().and_then(|status| status.borrow().observed);
+        let mut all: Vec<_> = self.selection.public.into_iter().chain(observed).collect();
+        all.dedup();
+        all
+    }
+
+    fn resolvers(&self) -> Resolvers {
+        self.configured.clone().with_host_defaults()
+    }
+}
+
+/// Returns whether the host that `node` describes currently has its underlay address.
+pub(crate) fn has_underlay_address(node: &Node) -> bool {
+    node.addresses.contains(&node.vtep.ip())
 }
 
 /// Returns the VTEP addresses of all cluster members.

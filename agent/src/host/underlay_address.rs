@@ -1,12 +1,27 @@
 //! Selects this host's underlay address, and a replacement if that address disappears.
 
-use std::{io, net::IpAddr, path::Path};
+mod selection;
+
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    path::Path,
+};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use weft_gossip::identity::{FileError, read, write_atomic};
 use weft_model::{Chain, VtepAddr};
-use weft_vxlan::{Namespace, Underlay, UnderlayError, advertise_address, successor};
+use weft_vxlan::{
+    HostAddress, Namespace, NetlinkError, Underlay, UnderlayError, advertise_address,
+    host_addresses, successor,
+};
+
+pub use self::selection::{Origin, Selection};
+use crate::{
+    config::{AGENT_PORT, Config},
+    host::advertise::{AdvertiseOption, Selector},
+};
 
 /// The last known underlay address. Its interface and subnet are searched for a replacement.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -14,11 +29,43 @@ pub struct LastAddress {
     pub ip: IpAddr,
     pub interface: String,
     pub subnet: IpNet,
+    /// `None` if version 0.1 stored the address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Origin>,
+    /// Whether the interface had no other global address of this family.
+    #[serde(default)]
+    pub sole: bool,
+    /// The underlay MTU in bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mtu: Option<u32>,
 }
 
 impl LastAddress {
     pub fn new(ip: IpAddr, underlay: &Underlay) -> Self {
-        Self { ip, interface: underlay.ifname.clone(), subnet: underlay.subnet }
+        Self {
+            ip,
+            interface: underlay.ifname.clone(),
+            subnet: underlay.subnet,
+            origin: None,
+            sole: false,
+            mtu: Some(underlay.mtu),
+        }
+    }
+
+    /// Describes `address`, which is one of the host's `addresses`.
+    pub(super) fn of(address: &HostAddress, origin: Origin, addresses: &[HostAddress]) -> Self {
+        let is_sibling = |other: &HostAddress| {
+            let is_comparable = other.is_global && other.ip.is_ipv4() == address.ip.is_ipv4();
+            is_comparable && other.interface == address.interface && other.ip != address.ip
+        };
+        Self {
+            ip: address.ip,
+            interface: address.interface.clone(),
+            subnet: address.subnet,
+            origin: Some(origin),
+            sole: !addresses.iter().any(is_sibling),
+            mtu: None,
+        }
     }
 
     /// Loads the address that a previous run of the agent stored, if any.
@@ -33,7 +80,8 @@ impl LastAddress {
         write_atomic(&state_dir.join(FILE), &text)
     }
 
-    /// Returns the address that replaces this one after it has disappeared from the host.
+    /// Returns the address that replaces a detected address after it has disappeared from the host.
+    /// The result may be on any interface.
     ///
     /// # Errors
     ///
@@ -43,8 +91,34 @@ impl LastAddress {
     }
 }
 
-/// Selects the underlay address at startup: `requested` if the host still has it, otherwise its
-/// replacement. Without `requested`, returns the source address of the default route.
+/// Returns the agent's local address and its selection: from the configuration, else from
+/// `weft init` or `weft join`, else detected.
+pub(crate) fn configured(
+    config: &Config,
+    host: &Namespace,
+) -> anyhow::Result<(SocketAddr, Selection)> {
+    Ok(resolve(config, AdvertiseOption::load(&config.state_dir)?, host)?)
+}
+
+/// Returns the local address that the agent would use. Ignores an unreadable state directory.
+pub(crate) fn current(config: &Config, host: &Namespace) -> Result<IpAddr, UnderlayError> {
+    let stored = AdvertiseOption::load(&config.state_dir).ok().flatten();
+    Ok(resolve(config, stored, host)?.1.ip)
+}
+
+fn resolve(
+    config: &Config,
+    stored: Option<AdvertiseOption>,
+    host: &Namespace,
+) -> Result<(SocketAddr, Selection), UnderlayError> {
+    let port = config.listen.map(|listen| listen.port()).or_else(|| stored?.port);
+    let selector = config.advertise.map(Selector::Address).or(config.selector);
+    let selection = select(selector.or_else(|| Some(stored?.selector)), &config.state_dir, host)?;
+    Ok((SocketAddr::new(selection.ip, port.unwrap_or(AGENT_PORT)), selection))
+}
+
+/// Selects the local underlay address at startup, as [`Selection`] describes. Without `requested`,
+/// returns the source address of the default route.
 ///
 /// # Errors
 ///
@@ -54,26 +128,29 @@ pub fn choose(
     state_dir: &Path,
     host: &Namespace,
 ) -> Result<IpAddr, UnderlayError> {
-    let Some(requested) = requested else { return Ok(advertise_address(host)?.ip()) };
-    match Underlay::of(requested.into(), &[], host) {
-        Err(UnderlayError::NoSuchAddress { .. }) => {}
-        Ok(_) => return Ok(requested),
-        Err(error) => return Err(error),
-    }
+    Ok(select(requested.map(Selector::Address), state_dir, host)?.ip)
+}
+
+fn select(
+    selector: Option<Selector>,
+    state_dir: &Path,
+    host: &Namespace,
+) -> Result<Selection, UnderlayError> {
     let last = LastAddress::load(state_dir).unwrap_or_else(|error| {
         tracing::warn!(error = %Chain(&error), "failed to read the stored underlay address");
         None
     });
-    // An address that this host never had may belong to another host or a NAT, so do not replace
-    // it.
-    let unknown = UnderlayError::NoSuchAddress { vtep: requested.into() };
-    let Some(last) = last else { return Err(unknown) };
-    let found = match Underlay::of(last.ip.into(), &[], host) {
-        Ok(_) => last.ip,
-        Err(_) => last.successor(host)?.ok_or(unknown)?,
-    };
-    tracing::warn!(configured = %requested, replacement = %found, "configured underlay address is no longer on this host; using its replacement");
-    Ok(found)
+    let detect = || Ok(advertise_address(host)?.ip());
+    Selection::new(selector, last.as_ref(), &host_addresses(host)?, detect)
+}
+
+/// Returns the address on this host that `selector` matches now.
+pub(crate) fn locate(selector: Selector) -> Result<LastAddress, UnderlayError> {
+    let host = Namespace::current().map_err(NetlinkError::from)?;
+    let addresses = host_addresses(&host)?;
+    let found = selection::matching(selector, None, &addresses);
+    let found = found.ok_or_else(|| UnderlayError::NoMatch(selector.to_string()))?;
+    Ok(LastAddress::of(found, Origin::Chosen(selector), &addresses))
 }
 
 const FILE: &str = "underlay.json";

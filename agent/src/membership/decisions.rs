@@ -1,12 +1,11 @@
 //! Permanent, signed membership decisions: node removals, issuer changes and CA rotation. Every
 //! member persists and enforces them.
 
-use std::{
-    collections::BTreeSet,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+mod follower;
+mod member_list;
+mod nodes;
+
+use std::{sync::Arc, time::Duration};
 
 use ::time::OffsetDateTime;
 use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD as BASE64};
@@ -14,162 +13,29 @@ use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
 use weft_control::{
     capabilities,
+    lookup::{self, Reference},
     refusal::{Refusal, RefusalKind},
 };
 use weft_gossip::{
     Appointment, Decision, Gossip, Statement, Statements,
-    identity::{Authority, Certificate, IdentityError, read, write_atomic},
-    quic::{Dismissed, QuicCarrier, is_by_present_authority},
+    identity::{Authority, Certificate, Issuer},
+    quic::{QuicCarrier, is_by_present_authority},
 };
 use weft_model::{Capability, Chain, Label, NodeId};
 
+pub use self::follower::{Follower, dismissed, load, load_entries, removed};
+pub use self::member_list::first_entries;
 use crate::{
     api::types::{AuthorityStatus, IssuerRequest, IssuerStatus},
     control::Snapshots,
     host::clock,
-    membership::tokens::rfc3339,
+    membership::{local_rules::LocalRules, tokens::rfc3339},
 };
 
 /// The time to wait for a decision to reach the disk before the request fails.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before a failed write is retried.
 const RETRY: Duration = Duration::from_secs(5);
-
-/// Loads the statements that the agent persisted during its last run.
-pub fn load(state_dir: &Path) -> Vec<Statement> {
-    let path = path_in(state_dir);
-    let read = read(&path).map_err(|error| Chain(&error).to_string());
-    let statements = read.and_then(|bytes| match bytes {
-        Some(bytes) => serde_json::from_slice(&bytes).map_err(|error| error.to_string()),
-        None => Ok(Vec::new()),
-    });
-    statements.unwrap_or_else(|error| {
-        let path = path.display();
-        tracing::warn!(%path, error, "failed to read stored membership decisions; peers will resend them");
-        Vec::new()
-    })
-}
-
-/// Returns the nodes that `statements` remove from the cluster.
-pub fn removed(statements: &[Statement]) -> BTreeSet<NodeId> {
-    let decisions = statements.iter().filter_map(Statement::decision);
-    let removed = decisions.filter_map(|decision| match decision {
-        Decision::Remove { node, .. } => Some(node),
-        Decision::Appoint { .. }
-        | Decision::Dismiss { .. }
-        | Decision::Replace { .. }
-        | Decision::Retire { .. } => None,
-    });
-    removed.collect()
-}
-
-/// Returns the issuers that `statements` dismiss.
-pub fn dismissed(statements: &[Statement]) -> Dismissed {
-    let decisions = statements.iter().filter_map(Statement::decision);
-    let dismissed = decisions.filter_map(|decision| match decision {
-        Decision::Dismiss { node, certified } => Some((node, certified)),
-        Decision::Appoint { .. }
-        | Decision::Remove { .. }
-        | Decision::Replace { .. }
-        | Decision::Retire { .. } => None,
-    });
-    dismissed.collect()
-}
-
-/// The task that enforces and persists membership decisions on this node.
-pub struct Follower {
-    pub state_dir: PathBuf,
-    pub me: NodeId,
-    pub carrier: Arc<QuicCarrier>,
-    pub statements: watch::Receiver<Arc<Statements>>,
-    pub revoked: watch::Sender<BTreeSet<NodeId>>,
-    pub dismissed: watch::Sender<Dismissed>,
-    /// Publishes the statements that have been written to disk.
-    pub kept: watch::Sender<Arc<Statements>>,
-}
-
-impl Follower {
-    /// Applies each change to the statements until `stop` is cancelled: disconnects removed nodes,
-    /// updates this node's issuer role, and persists the statements.
-    pub async fn run(mut self, stop: CancellationToken) {
-        let path = path_in(&self.state_dir);
-        self.statements.mark_changed();
-        while let Some(Ok(())) = stop.run_until_cancelled(self.statements.changed()).await {
-            let known = Arc::clone(&self.statements.borrow_and_update());
-            self.revoked.send_replace(known.removed().keys().copied().collect());
-            self.dismissed.send_replace(known.dismissed().clone());
-            if let Err(error) = self.follow_authority(&known) {
-                tracing::warn!(error = %Chain(&error), "failed to persist the cluster CA certificate");
-            }
-            if let Err(error) = self.update_issuer_role(&known) {
-                tracing::warn!(error = %Chain(&error), "failed to persist the issuer certificate");
-            }
-            let all: Vec<&Statement> = known.iter().collect();
-            let bytes = serde_json::to_vec(&all).expect("statements serialise to JSON");
-            let target = path.clone();
-            match tokio::task::spawn_blocking(move || write_atomic(&target, &bytes)).await {
-                Ok(Ok(())) => drop(self.kept.send_replace(known)),
-                Ok(Err(error)) => {
-                    tracing::warn!(error = %Chain(&error), "failed to persist membership decisions");
-                    self.statements.mark_changed();
-                    let _ = stop.run_until_cancelled(time::sleep(RETRY)).await;
-                }
-                Err(_) => return,
-            }
-        }
-    }
-
-    /// Adds each successor CA to the trusted set, and drops the former CAs once they are all
-    /// retired.
-    fn follow_authority(&self, known: &Statements) -> Result<(), IdentityError> {
-        loop {
-            let present = self.carrier.identity().ca().authority();
-            let Some((key, certificate)) = known.successor_of(present) else { break };
-            let der = BASE64.decode(certificate).unwrap_or_default();
-            match Certificate::from_der(&der) {
-                Ok(certificate) if certificate.authority() == Some(key) => {
-                    self.carrier.succeed(certificate)?;
-                }
-                parsed => {
-                    let error = parsed.map_or_else(
-                        |error| error.to_string(),
-                        |_| "its key differs from the announced key".to_owned(),
-                    );
-                    tracing::error!(%error, "the certificate of the new cluster CA is invalid");
-                    break;
-                }
-            }
-        }
-        let identity = self.carrier.identity();
-        let mut former = identity.authorities().skip(1).peekable();
-        if former.peek().is_some() && former.all(|ca| known.is_retired(ca.authority())) {
-            self.carrier.settle()?;
-        }
-        Ok(())
-    }
-
-    fn update_issuer_role(&self, known: &Statements) -> Result<(), IdentityError> {
-        let identity = self.carrier.identity();
-        let appointment = known.issuers().get(&self.me);
-        match (appointment, identity.issuer()) {
-            (Some(_), Some(issuer)) if issuer.authority.is_root() => Ok(()),
-            (Some(appointment), issuer) => {
-                let der = BASE64.decode(&appointment.certificate).unwrap_or_default();
-                let own = issuer.map(|issuer| issuer.authority.certificate());
-                match Certificate::from_der(&der) {
-                    Ok(certificate) if own == Some(&certificate) => Ok(()),
-                    Ok(certificate) => self.carrier.appoint(Some(&certificate)),
-                    Err(error) => {
-                        tracing::error!(%error, "the issuer certificate for this node is invalid");
-                        Ok(())
-                    }
-                }
-            }
-            (None, Some(issuer)) if !issuer.authority.is_root() => self.carrier.appoint(None),
-            (None, _) => Ok(()),
-        }
-    }
-}
 
 /// Signs and publishes membership decisions. This node must be an issuer or hold the CA key.
 pub struct Decisions {
@@ -178,6 +44,7 @@ pub struct Decisions {
     pub gossip: Gossip,
     pub snapshots: Snapshots,
     pub kept: watch::Receiver<Arc<Statements>>,
+    pub local: Arc<LocalRules>,
 }
 
 impl Decisions {
@@ -191,12 +58,7 @@ impl Decisions {
                  cluster, or run `weft node rm {name}` on another issuer"
             )));
         }
-        let issuer = self.carrier.identity().issuer().cloned().ok_or_else(|| {
-            conflict(
-                "only issuers can remove nodes; run `weft node rm` on the host with the \
-                 cluster CA key, or on a node listed by `weft issuer ls`",
-            )
-        })?;
+        let issuer = self.issuer("rm")?;
         capabilities::require_for_removal(&self.snapshots.borrow().cluster, node)?;
         if self.known().issuers().contains_key(&node) {
             if !issuer.authority.is_root() {
@@ -240,10 +102,11 @@ impl Decisions {
     /// Revokes a node's issuer role.
     pub async fn dismiss_issuer(&self, request: &IssuerRequest) -> Result<(), Refusal> {
         let known = self.known();
-        let is_match = |(node, issuer): &(&NodeId, &Appointment)| {
-            issuer.name.as_str() == request.node || is_id_prefix(&request.node, **node)
+        let wanted = Reference::new(&request.node);
+        let is_match = |one: &IssuerStatus| {
+            known.issuers().contains_key(&one.id) && wanted.matches(&one.name, one.id)
         };
-        let Some((&node, _)) = known.issuers().iter().find(is_match) else {
+        let Some(node) = self.issuers().into_iter().find(is_match).map(|one| one.id) else {
             let text = &request.node;
             return Err(Refusal::missing(format!(
                 "{text} is not an issuer; run `weft issuer ls` to list issuers"
@@ -276,8 +139,8 @@ impl Decisions {
         self.sign_again(present.root().authority(), &next).await
     }
 
-    /// Signs the decisions of the `former` CA again with the `present` CA, skipping those already
-    /// signed. Decisions that are not signed again expire with the former CA.
+    /// Signs the statements of the `former` CA again with the `present` CA, skipping those already
+    /// signed. Statements that are not signed again expire with the former CA.
     async fn sign_again(&self, former: Option<NodeId>, present: &Authority) -> Result<(), Refusal> {
         let known = self.known();
         let of = |authority| {
@@ -295,8 +158,7 @@ impl Decisions {
                 Decision::Replace { .. } => continue,
                 Decision::Appoint { node, .. } if is_appointed(node) => continue,
                 Decision::Appoint { node, name, certificate } => {
-                    let der = BASE64.decode(&certificate).unwrap_or_default();
-                    let Ok(certificate) = Certificate::from_der(&der) else { continue };
+                    let Ok(certificate) = Certificate::from_base64(&certificate) else { continue };
                     let made =
                         present.appoint(&certificate.public_key(), OffsetDateTime::now_utc());
                     Decision::Appoint { node, name, certificate: BASE64.encode(made.der()) }
@@ -305,7 +167,7 @@ impl Decisions {
             };
             self.decide(present, &again).await?;
         }
-        Ok(())
+        self.sign_entries(present, |by| by == former).await
     }
 
     /// Returns the trusted CAs, starting with the current one.
@@ -347,7 +209,7 @@ impl Decisions {
         }
     }
 
-    /// Returns the members that have not published a certificate from the current CA.
+    /// Returns the awaited members that have not published a certificate from the current CA.
     async fn nodes_of_former_authorities(&self) -> Result<Vec<Label>, Refusal> {
         let identity = self.carrier.identity();
         let certificates = self.gossip.certificates().await.map_err(|error| failed(&error))?;
@@ -356,20 +218,22 @@ impl Decisions {
             let certificate = certificate.and_then(|der| Certificate::from_chain(der).ok());
             certificate.is_some_and(|one| is_by_present_authority(&identity, &one))
         };
-        let cluster = Arc::clone(&self.snapshots.borrow().cluster);
-        let members = cluster.members().filter(|member| !is_current(&member.id));
+        let snapshot = self.snapshots.borrow().clone();
+        let cluster = &snapshot.cluster;
+        let awaited = cluster.awaited_by_ca_rotation(&snapshot.state.absent);
         let name =
             |id| cluster.node_name(id).parse().expect("node names and short IDs are valid labels");
-        Ok(members.map(|member| name(member.id)).collect())
+        Ok(awaited.into_iter().filter(|id| !is_current(id)).map(name).collect())
     }
 
     /// Returns the appointed issuers, preceded by this node if it holds the CA key.
     pub fn issuers(&self) -> Vec<IssuerStatus> {
         let known = self.known();
-        let issuers = known.issuers().iter();
+        let (issuers, members) = (known.issuers().iter(), self.members());
+        let current_name = |id| Some(members.iter().find(|one| one.id == id)?.name.clone());
         let status = |(id, issuer): (&NodeId, &Appointment)| IssuerStatus {
             id: *id,
-            name: issuer.name.clone(),
+            name: current_name(*id).unwrap_or_else(|| issuer.name.clone()),
             authority: false,
         };
         let mut all: Vec<_> = issuers.map(status).collect();
@@ -400,6 +264,7 @@ impl Decisions {
         };
         let certified = certificates.iter().filter(|(_, der)| is_by(der) == Some(true));
         let certified = certified.map(|(holder, _)| *holder).collect();
+        self.sign_entries(authority, |by| by == Some(node)).await?;
         self.decide(authority, &Decision::Dismiss { node, certified }).await
     }
 
@@ -413,8 +278,13 @@ impl Decisions {
              list issuers",
             ));
         }
+        self.persisted(|kept| kept.iter().any(|one| *one == statement)).await
+    }
+
+    /// Waits until the statements on this host's disk satisfy `is_written`.
+    async fn persisted(&self, is_written: impl Fn(&Statements) -> bool) -> Result<(), Refusal> {
         let mut kept = self.kept.clone();
-        let written = kept.wait_for(|kept| kept.iter().any(|one| *one == statement));
+        let written = kept.wait_for(|kept| is_written(kept));
         match time::timeout(WRITE_TIMEOUT, written).await {
             Ok(_) => Ok(()),
             Err(_) => Err(Refusal::new(
@@ -447,19 +317,25 @@ impl Decisions {
         })
     }
 
+    /// Returns this node's issuer state, which `weft node COMMAND` needs.
+    fn issuer(&self, command: &str) -> Result<Issuer, Refusal> {
+        self.carrier.identity().issuer().cloned().ok_or_else(|| {
+            conflict(format!(
+                "this node is not an issuer; run `weft node {command}` on the host with the \
+                 cluster CA key, or on a node listed by `weft issuer ls`"
+            ))
+        })
+    }
+
     fn member(&self, text: &str) -> Result<(NodeId, Label), Refusal> {
         self.find(text)?.ok_or_else(|| conflict(format!("{text} was removed from the cluster")))
     }
 
     /// Finds a node by name, ID or ID prefix. Returns `None` if the node has already been removed.
     fn find(&self, text: &str) -> Result<Option<(NodeId, Label)>, Refusal> {
-        let cluster = Arc::clone(&self.snapshots.borrow().cluster);
-        let members = cluster.members().filter_map(|member| {
-            let name = &member.node.as_ref()?.name;
-            let is_match = name.as_str() == text || is_id_prefix(text, member.id);
-            is_match.then(|| (member.id, name.clone()))
-        });
-        let found: Vec<_> = members.collect();
+        let wanted = Reference::new(text);
+        let members = self.members().into_iter().map(|member| (member.id, member.name));
+        let found: Vec<_> = members.filter(|(id, name)| wanted.matches(name, *id)).collect();
         match &found[..] {
             [one] => return Ok(Some(one.clone())),
             [] => {}
@@ -470,33 +346,24 @@ impl Decisions {
                 )));
             }
         }
-        let statements = self.gossip.statements();
-        let gone =
-            |(node, name): (&NodeId, &Label)| name.as_str() == text || is_id_prefix(text, *node);
-        if statements.borrow().removed().iter().any(gone) {
+        if self.known().removed().iter().any(|(node, name)| wanted.matches(name, *node)) {
             return Ok(None);
         }
         // Accept any full ID: the node may have joined without its records ever reaching this host.
-        if let Ok(node) = text.parse::<NodeId>() {
-            return Ok(Some((node, node.short().parse().expect("a short ID is a valid label"))));
-        }
-        Err(Refusal::missing(format!("node {text} not found; run `weft nodes` to list nodes")))
+        let node = wanted.as_str().parse::<NodeId>().map_err(|_| lookup::unknown_node(text))?;
+        Ok(Some((node, short_name(node))))
     }
 }
 
-fn failed(error: &dyn std::error::Error) -> Refusal {
-    Refusal::new(RefusalKind::Failed, error.to_string())
+fn failed(error: &(dyn std::error::Error + 'static)) -> Refusal {
+    Refusal::new(RefusalKind::Failed, Chain(error).to_string())
 }
 
 fn conflict(message: impl Into<String>) -> Refusal {
     Refusal::new(RefusalKind::Conflict, message)
 }
 
-/// Returns whether `text` is a prefix of the node's ID with at least six digits.
-fn is_id_prefix(text: &str, node: NodeId) -> bool {
-    text.len() >= 6 && node.to_string().starts_with(text)
-}
-
-fn path_in(state_dir: &Path) -> PathBuf {
-    state_dir.join("identity").join("statements.json")
+/// Returns the name under which a node appears until its own name is known.
+fn short_name(node: NodeId) -> Label {
+    node.short().parse().expect("a short ID is a valid label")
 }

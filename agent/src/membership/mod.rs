@@ -4,7 +4,10 @@
 //! from peers go to the [`control`](crate::control) task as events.
 
 pub mod decisions;
+pub mod former_node;
 pub mod join;
+pub mod local_rules;
+pub mod node_record;
 pub mod peer_cache;
 pub mod renewal;
 pub mod seeds;

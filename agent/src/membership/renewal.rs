@@ -7,98 +7,103 @@
 use std::{sync::Arc, time::Duration};
 
 use time::OffsetDateTime;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weft_gossip::{
-    Gossip,
-    identity::{Certificate, Identity, NODE_VALIDITY, Validity},
+    Gossip, Member,
+    identity::{Certificate, NODE_VALIDITY, Validity},
+    membership::is_renewal_due,
     quic::{QuicCarrier, is_by_present_authority},
 };
-use weft_model::{Chain, NodeId};
+use weft_model::{Chain, Label};
 
+use super::node_record::can_issue;
 use crate::host::clock;
 
 /// The interval between validity checks. It is short because the clock can be changed at any time.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The delay before a failed renewal is retried.
+/// The delay before a refused renewal is retried, and between warnings.
 const RETRY: Duration = Duration::from_secs(60);
+
+/// The reason why no certificate was obtained.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RenewalError {
+    #[error("no issuer is reachable; run `weft status` for details")]
+    NoIssuer,
+    #[error("{0}")]
+    Failed(String),
+}
 
 /// Renews the certificate whenever it is due, until `stop` is cancelled.
 pub async fn keep_valid(carrier: Arc<QuicCarrier>, gossip: Gossip, stop: CancellationToken) {
     let mut interval = clock::every(INTERVAL);
+    let mut warned = Instant::now();
     while stop.run_until_cancelled(interval.tick()).await.is_some() {
         let identity = carrier.identity();
         let is_current = is_by_present_authority(&identity, identity.certificate());
-        let is_due = is_due(identity.certificate().validity(), OffsetDateTime::now_utc());
+        let Validity { from, until } = identity.certificate().validity();
+        let now = OffsetDateTime::now_utc().unix_timestamp();
+        let is_due = is_renewal_due(from.unix_timestamp(), until.unix_timestamp(), now);
         if is_current && !is_due {
             continue;
         }
-        match renew(&carrier, &identity, &gossip).await {
+        let renewed = obtain(&carrier, &gossip, identity.name()).await.and_then(|certificate| {
+            // A new certificate from the former CA helps only if the current one is about to expire.
+            if !is_due && !is_by_present_authority(&carrier.identity(), &certificate) {
+                return Err(RenewalError::NoIssuer);
+            }
+            let until = certificate.validity().until;
+            let presented = carrier.present(certificate);
+            presented.map(|()| until).map_err(|e| RenewalError::Failed(Chain(&e).to_string()))
+        });
+        match renewed {
             Ok(until) => tracing::info!(%until, "node certificate renewed"),
             // After a CA replacement, issuers need a few seconds to get their own new certificates.
-            Err(error) if !is_current && !is_due => {
+            Err(error) if !is_due => {
                 tracing::debug!(%error, "no certificate from the new cluster CA is available yet");
             }
+            Err(RenewalError::NoIssuer) if warned.elapsed() < RETRY => {}
             Err(error) => {
                 tracing::warn!(%error, "failed to renew the node certificate; will retry");
-                interval.reset_after(RETRY);
-            }
-        }
-    }
-}
-
-fn is_due(validity: Validity, now: OffsetDateTime) -> bool {
-    now < validity.from || validity.renew_at() <= now
-}
-
-async fn renew(
-    carrier: &QuicCarrier,
-    identity: &Identity,
-    gossip: &Gossip,
-) -> Result<OffsetDateTime, String> {
-    let is_current = |certificate: &Certificate| is_by_present_authority(identity, certificate);
-    let mut last = String::from("no other node is reachable");
-    let mut found = identity.issuer().map(|issuer| {
-        let validity = Validity::starting(OffsetDateTime::now_utc(), NODE_VALIDITY);
-        issuer.authority.issue(&identity.key().public_key(), identity.name(), validity)
-    });
-    if found.is_none() {
-        let members: Vec<NodeId> = gossip.view().borrow().members.keys().copied().collect();
-        for node in members.into_iter().filter(|node| *node != identity.node()) {
-            match carrier.renew(node).await {
-                Ok(certificate) => {
-                    let is_best = is_current(&certificate);
-                    found = Some(certificate);
-                    if is_best {
-                        break;
-                    }
+                warned = Instant::now();
+                if matches!(error, RenewalError::Failed(_)) {
+                    interval.reset_after(RETRY);
                 }
-                Err(failure) => last = failure.to_string(),
             }
         }
     }
-    let certificate = found.ok_or(last)?;
-    // A new certificate from the former CA helps only if the current certificate is about to
-    // expire.
-    if !is_current(&certificate)
-        && !is_due(identity.certificate().validity(), OffsetDateTime::now_utc())
-    {
-        return Err("no issuer has a certificate from the current cluster CA".into());
-    }
-    let until = certificate.validity().until;
-    carrier.present(certificate).map_err(|error| Chain(&error).to_string())?;
-    gossip.renew_certificate().await.map_err(|error| error.to_string())?;
-    Ok(until)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn renewal_is_due_near_expiry_or_before_validity() {
-        let (now, day) = (OffsetDateTime::now_utc(), time::Duration::days(1));
-        let made = |at| Validity::starting(at, NODE_VALIDITY);
-        assert!(!is_due(made(now), now) && !is_due(made(now - 19 * day), now));
-        assert!(is_due(made(now - 21 * day), now) && is_due(made(now + 40 * day), now));
+/// Obtains a certificate with `name` from this node or a connected issuer. Prefers a certificate
+/// from the current CA.
+pub(crate) async fn obtain(
+    carrier: &QuicCarrier,
+    gossip: &Gossip,
+    name: &Label,
+) -> Result<Certificate, RenewalError> {
+    let (identity, now) = (carrier.identity(), OffsetDateTime::now_utc());
+    if let Some(issuer) = identity.issuer().filter(|_| can_issue(&identity, now)) {
+        let validity = Validity::starting(now, NODE_VALIDITY);
+        return Ok(issuer.authority.issue(&identity.key().public_key(), name, validity));
     }
+    let view = Arc::clone(&gossip.view().borrow());
+    let mut found = Err(RenewalError::NoIssuer);
+    for member in view.members.values() {
+        if !may_be_issuer(member) || carrier.session(member.id).is_none() {
+            continue;
+        }
+        match carrier.renew_as(member.id, name).await {
+            Ok(certificate) if is_by_present_authority(&identity, &certificate) => {
+                return Ok(certificate);
+            }
+            Ok(certificate) => found = Ok(certificate),
+            Err(failure) => found = found.map_err(|_| RenewalError::Failed(failure.text)),
+        }
+    }
+    found
+}
+
+/// Returns whether `member` is an issuer, or runs a release that does not publish its role.
+pub(crate) fn may_be_issuer(member: &Member) -> bool {
+    member.node.as_ref().is_some_and(|node| node.issuer != Some(false))
 }

@@ -2,7 +2,7 @@
 //! peers, and are included in join tokens.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     path::{Path, PathBuf},
     sync::Arc,
@@ -11,17 +11,76 @@ use std::{
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use weft_gossip::{
-    ClusterView, Liveness,
+    ClusterView, Gossip, Liveness,
     identity::{Identity, read, write_atomic},
 };
-use weft_model::{Chain, NodeId};
+use weft_model::{Chain, Node, NodeId};
 
+/// The addresses of the peers that were alive when the agent last ran.
 const FILE: &str = "peers.json";
+/// The last known local and public addresses of every peer that has not been removed.
+const LAST_KNOWN: &str = "peer-addresses.json";
 
 /// Loads the peer addresses that the agent stored during its last run.
 pub fn load(state_dir: &Path) -> Vec<SocketAddr> {
     let bytes = read(&state_dir.join(FILE)).ok().flatten().unwrap_or_default();
+    let mut all: BTreeSet<SocketAddr> = serde_json::from_slice(&bytes).unwrap_or_default();
+    all.extend(load_last_known(state_dir).into_values().flatten());
+    all.into_iter().collect()
+}
+
+fn load_last_known(state_dir: &Path) -> BTreeMap<NodeId, Vec<SocketAddr>> {
+    let bytes = read(&state_dir.join(LAST_KNOWN)).ok().flatten().unwrap_or_default();
     serde_json::from_slice(&bytes).unwrap_or_default()
+}
+
+/// Returns the file that exists from a restore until the node first reaches a peer.
+pub fn restored_marker(state_dir: &Path) -> PathBuf {
+    state_dir.join("restored")
+}
+
+/// Persists the address of each peer until it is removed, and keeps contacting the peers that gossip
+/// has dropped. The sides of a partition therefore find each other after any time. Runs until `stop`
+/// is cancelled.
+pub async fn remember(me: NodeId, state_dir: PathBuf, gossip: Gossip, stop: CancellationToken) {
+    let (mut views, mut saved) = (gossip.view(), load_last_known(&state_dir));
+    let mut before: BTreeMap<NodeId, Vec<SocketAddr>> = BTreeMap::new();
+    loop {
+        let view = Arc::clone(&views.borrow_and_update());
+        let peers = view.members.values().filter(|member| member.id != me);
+        let present: BTreeMap<_, Vec<_>> = peers
+            .filter_map(|peer| Some((peer.id, peer.node.as_ref()?.agent_addresses().collect())))
+            .collect();
+        if before.is_empty() && !present.is_empty() {
+            // The file exists only after a restore.
+            let _ = std::fs::remove_file(restored_marker(&state_dir));
+        }
+        for (node, addresses) in &before {
+            let is_excluded = view.removed.contains(node) || view.blocked.contains(node);
+            if !present.contains_key(node) && !is_excluded {
+                for address in addresses {
+                    // Adding a seed fails only when the agent is shutting down.
+                    let _ = gossip.add_seed(*address).await;
+                }
+            }
+        }
+        let mut known = saved.clone();
+        known.extend(present.clone());
+        known.retain(|node, _| !view.removed.contains(node));
+        if known != saved {
+            let bytes = serde_json::to_vec(&known).expect("addresses serialise to JSON");
+            match write_atomic(&state_dir.join(LAST_KNOWN), &bytes) {
+                Ok(()) => saved = known,
+                Err(error) => {
+                    tracing::warn!(error = %Chain(&error), "failed to persist peer addresses");
+                }
+            }
+        }
+        before = present;
+        if !matches!(stop.run_until_cancelled(views.changed()).await, Some(Ok(()))) {
+            return;
+        }
+    }
 }
 
 /// Returns the addresses to contact at startup: all stored peers and join seeds, except this node.
@@ -46,8 +105,11 @@ pub async fn follow(
     let path = state_dir.join(FILE);
     let mut saved = BTreeSet::new();
     loop {
-        let found = live(&view.borrow_and_update(), me);
-        let others: BTreeSet<SocketAddr> = found.iter().skip(1).copied().collect();
+        let current = Arc::clone(&view.borrow_and_update());
+        let found = live(&current, me);
+        // Version 0.1 reads this file, and mistakes two addresses of one peer for a cloned identity.
+        let others: BTreeSet<SocketAddr> =
+            live_peers(&current, me).map(|node| node.address).collect();
         addresses.send_if_modified(|current| {
             let changed = *current != found;
             if changed {
@@ -73,14 +135,14 @@ pub async fn follow(
 
 fn live(view: &ClusterView, me: NodeId) -> Vec<SocketAddr> {
     let own = view.members.get(&me).and_then(|member| member.node.as_ref());
-    let others = view
-        .members
-        .values()
-        .filter(|member| member.id != me && member.liveness == Liveness::Alive);
-    own.into_iter()
-        .chain(others.filter_map(|member| member.node.as_ref()))
-        .map(|node| node.address)
-        .collect()
+    own.into_iter().chain(live_peers(view, me)).flat_map(Node::agent_addresses).collect()
+}
+
+fn live_peers(view: &ClusterView, me: NodeId) -> impl Iterator<Item = &Node> {
+    let others = view.members.values().filter(move |member| member.id != me);
+    others
+        .filter(|member| member.liveness == Liveness::Alive)
+        .filter_map(|member| member.node.as_ref())
 }
 
 #[cfg(test)]
@@ -95,8 +157,9 @@ mod tests {
             .node(2)
             .node(3)
             .change(1, |member| member.liveness = Liveness::Suspect)
+            .change_node(3, |node| node.public_addresses = vec![[203, 0, 113, 3].into()])
             .view();
         let addresses: Vec<_> = live(&view, node_id(3)).iter().map(ToString::to_string).collect();
-        assert_eq!(addresses, ["192.0.2.3:6790", "192.0.2.2:6790"]);
+        assert_eq!(addresses, ["192.0.2.3:6790", "203.0.113.3:6790", "192.0.2.2:6790"]);
     }
 }

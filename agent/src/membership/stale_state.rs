@@ -1,7 +1,7 @@
 //! Detects a state directory that was cloned or restored from an old backup. An agent with such a
 //! copy could allocate addresses that are already in use.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tokio::time::{Instant, interval};
@@ -11,12 +11,12 @@ use weft_gossip::{
     identity::Identity,
     quic::{FailureReason, QuicCarrier},
 };
-use weft_model::Chain;
+use weft_model::{Chain, Liveness, Member};
 
 use crate::host::clock;
 
-/// The period after startup in which a copied state directory stops the agent. After that the agent
-/// keeps running, and `weft status` reports the problem.
+/// The period after startup in which a cloned identity stops the agent. After that the agent keeps
+/// running, and `weft status` reports the problem.
 const DETECTION_WINDOW: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PERSIST_INTERVAL: Duration = Duration::from_secs(5);
@@ -45,10 +45,15 @@ pub enum StaleState {
 pub async fn found(carrier: &QuicCarrier, gossip: &Gossip) -> StaleState {
     let began = Instant::now();
     let mut ticks = interval(POLL_INTERVAL);
-    while began.elapsed() < DETECTION_WINDOW {
+    loop {
         ticks.tick().await;
         if gossip.counters().forgotten_lives > 0 {
             return StaleState::Restored;
+        }
+        if began.elapsed() >= DETECTION_WINDOW {
+            // The check for an old copy ends with the first response from a peer, however late.
+            ticks.reset_after(PERSIST_INTERVAL);
+            continue;
         }
         let failures = carrier.last_failures();
         for (address, last) in &failures {
@@ -66,7 +71,6 @@ pub async fn found(carrier: &QuicCarrier, gossip: &Gossip) -> StaleState {
             }
         }
     }
-    std::future::pending().await
 }
 
 /// Persists this node's gossip generation and a periodic timestamp mark, and publishes the mark.
@@ -78,7 +82,12 @@ pub async fn keep_marks(identity: Identity, gossip: Gossip, stop: CancellationTo
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
         let generation = gossip.counters().generation;
         let now = clock::unix_seconds();
-        let due = now >= mark.saturating_add(MARK_SECONDS);
+        // An old copy that recorded a new mark while isolated would look current after a restart.
+        let is_peer = |member: &Arc<Member>| {
+            member.id != identity.node() && member.liveness == Liveness::Alive
+        };
+        let due = now >= mark.saturating_add(MARK_SECONDS)
+            && gossip.view().borrow().members.values().any(is_peer);
         let written = match (generation > kept, due) {
             (true, _) => identity.keep_generation(generation).map(|()| kept = generation),
             (false, true) => identity.keep_mark(now).map(|()| mark = now),

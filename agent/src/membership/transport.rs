@@ -3,13 +3,17 @@
 
 use std::{
     collections::BTreeSet,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     sync::{Arc, OnceLock},
 };
 
+use anyhow::Context as _;
+use socket2::{Domain, Socket, Type};
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use weft_gossip::{
-    ClusterView, Liveness,
+    ClusterView, Liveness, Roster,
     identity::{Identity, NODE_VALIDITY},
     quic::{self, Admission, QuicCarrier, QuicConfig},
 };
@@ -28,7 +32,7 @@ pub struct CarrierOptions {
     pub relay: Option<quic::RelayPath>,
 }
 
-/// Binds the agent's QUIC port.
+/// Binds the agent's QUIC port for peers with a valid certificate only.
 ///
 /// # Errors
 ///
@@ -39,6 +43,58 @@ pub fn bind(
     options: CarrierOptions,
     view: &ViewCell,
 ) -> Result<QuicCarrier, quic::BindError> {
+    let bind = config.listen.unwrap_or_else(|| own_address(options.advertise));
+    QuicCarrier::bind(QuicConfig { bind, ..quic_config(config, identity, options, view) })
+}
+
+/// Binds the agent's QUIC port for the members of `roster`. The underlay address may be missing for
+/// now, for example while a VPN is down.
+pub(crate) fn start(quic: QuicConfig, roster: Roster) -> anyhow::Result<QuicCarrier> {
+    let bind = quic.bind;
+    if quic.advertise != Some(bind) {
+        return Ok(QuicCarrier::bind_with_roster(quic, roster)?);
+    }
+    let socket = bind_freely(bind)
+        .with_context(|| format!("failed to bind UDP {bind}: check that the port is free"))?;
+    Ok(QuicCarrier::with_socket(quic, roster, socket)?)
+}
+
+fn bind_freely(address: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
+    match address {
+        SocketAddr::V4(_) => socket.set_freebind_v4(true)?,
+        SocketAddr::V6(_) => socket.set_freebind_v6(true)?,
+    }
+    socket.bind(&address.into())?;
+    Ok(socket.into())
+}
+
+/// Passes the members' public addresses to the transport until `stop` is cancelled.
+pub(crate) async fn follow_public_addresses(
+    carrier: Arc<QuicCarrier>,
+    mut views: watch::Receiver<Arc<ClusterView>>,
+    stop: CancellationToken,
+) {
+    loop {
+        let view = Arc::clone(&views.borrow_and_update());
+        let public = view.members.values().filter_map(|member| {
+            let public: Vec<_> = member.node.as_ref()?.agent_addresses().skip(1).collect();
+            (!public.is_empty()).then_some((member.id, public))
+        });
+        carrier.set_public_addresses(public.collect());
+        if !matches!(stop.run_until_cancelled(views.changed()).await, Some(Ok(()))) {
+            return;
+        }
+    }
+}
+
+/// Returns the configuration of the agent's QUIC transport.
+pub fn quic_config(
+    config: &Config,
+    identity: &Identity,
+    options: CarrierOptions,
+    view: &ViewCell,
+) -> QuicConfig {
     let CarrierOptions { advertise, revoked, dismissed, relay } = options;
     let (for_names, for_seeds) = (Arc::clone(view), Arc::clone(view));
     let own = identity.name().clone();
@@ -53,9 +109,9 @@ pub fn bind(
         }),
         validity: NODE_VALIDITY,
     };
-    QuicCarrier::bind(QuicConfig {
+    QuicConfig {
         identity: identity.clone(),
-        bind: config.listen.unwrap_or_else(|| own_address(advertise)),
+        bind: config.listen.unwrap_or(advertise),
         advertise: Some(advertise),
         clock: quic::Clock::system(),
         revoked,
@@ -64,15 +120,15 @@ pub fn bind(
         relay,
         read: Some(diagnosis::reader(config.socket.clone())),
         timing: quic::Timing::default(),
-    })
+    }
 }
 
 /// Returns the address to bind: the advertised address, or the wildcard address if the advertised
 /// one is not local, as behind a NAT.
 fn own_address(advertise: SocketAddr) -> SocketAddr {
-    let tried = std::net::UdpSocket::bind(SocketAddr::new(advertise.ip(), 0));
+    let tried = UdpSocket::bind(SocketAddr::new(advertise.ip(), 0));
     match tried {
-        Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable => {
+        Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
             tracing::warn!(%advertise, "advertised address is not on this host; listening on all addresses");
             let every: IpAddr = match advertise {
                 SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -92,6 +148,11 @@ fn free_name(
     node: NodeId,
 ) -> Result<(), String> {
     let members = view.into_iter().flat_map(|view| view.members.values());
+    // A returning node may share its name with one that joined meanwhile. Both must renew.
+    let record = view.and_then(|view| view.members.get(&node)?.node.as_ref());
+    if record.is_some_and(|record| record.name == *name) {
+        return Ok(());
+    }
     let taken = members
         .filter(|member| member.id != node && member.liveness != Liveness::Left)
         .any(|member| member.node.as_ref().is_some_and(|record| record.name == *name));

@@ -7,14 +7,16 @@
 mod check;
 mod container;
 mod echo;
+pub(crate) mod firewall;
 pub mod host;
 mod ping;
 mod remote;
+mod resolvers;
 mod trace;
 
 use std::{sync::Arc, time::Duration};
 
-use weft_control::{Snapshot, cluster::Placed, refusal::Refusal};
+use weft_control::{Snapshot, cluster::Placed, lookup, refusal::Refusal};
 use weft_gossip::quic::QuicCarrier;
 use weft_model::{EndpointId, Label, Network, Protocol};
 use weft_vxlan::Namespace;
@@ -89,27 +91,7 @@ impl Diagnosis {
 /// Returns the endpoints that match `text` by name, alias, address or ID prefix, each with its
 /// network.
 fn find_endpoints<'a>(snapshot: &'a Snapshot, text: &str) -> Vec<(&'a Network, Placed<'a>)> {
-    let (name, network) = match text.split_once('.') {
-        Some((name, network)) if text.parse::<std::net::IpAddr>().is_err() => (name, Some(network)),
-        _ => (text, None),
-    };
-    let is_match = |placed: &Placed<'_>| {
-        let endpoint = placed.endpoint;
-        let is_id = name.len() >= 8 && endpoint.id.to_string().starts_with(name);
-        let is_alias = endpoint.aliases.iter().any(|alias| alias.as_str() == name);
-        endpoint.name.as_str() == name
-            || is_alias
-            || is_id
-            || endpoint.ips().any(|ip| ip.to_string() == text)
-    };
-    let networks = snapshot.cluster.networks();
-    let networks = networks.filter(|its| network.is_none_or(|name| its.name.as_str() == name));
-    networks
-        .flat_map(|network| {
-            let all = snapshot.cluster.endpoints(network.id).filter(is_match);
-            all.map(|placed| (network.as_ref(), placed))
-        })
-        .collect()
+    lookup::endpoints(&snapshot.cluster, text)
 }
 
 /// Opens the network namespace of a local endpoint.

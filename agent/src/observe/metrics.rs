@@ -4,6 +4,7 @@
 //! but never an address or a container. Removed networks have no series.
 
 mod exposition;
+mod limits;
 mod paths;
 mod services;
 mod totals;
@@ -82,6 +83,7 @@ impl Sources {
     }
 
     async fn read(&self, ScrapeState { totals, traffic }: ScrapeState) -> Reading {
+        self.report.limits.refresh().await;
         let snapshot = self.report.snapshot();
         let names = labels(&snapshot.cluster);
         let mut endpoints = BTreeMap::new();
@@ -117,6 +119,7 @@ impl Sources {
             dns: self.listeners.counters().await,
             plane: self.plane.borrow().clone(),
             services,
+            limits: limits::Reading::take(&snapshot.cluster, self.report.limits.samples()),
             paths: paths::Reading::take(
                 &snapshot.cluster,
                 &self.report.data_plane().paths().borrow(),
@@ -158,6 +161,7 @@ struct Reading {
     dns: weft_dns::Snapshot,
     plane: Arc<weft_vxlan::Status>,
     services: services::Reading,
+    limits: limits::Reading,
     paths: paths::Reading,
     sealed: encryption::Reading,
 }
@@ -170,6 +174,7 @@ impl Collector for Reading {
         self.gossip(out)?;
         self.dns(out)?;
         self.space(out)?;
+        self.limits.encode(out, |id| self.network(id))?;
         self.services.encode(out, |id| self.network(id))?;
         self.paths.encode(out)?;
         self.sealed.encode(out, |id| self.network(id))

@@ -5,6 +5,9 @@
 
 pub mod diagnosis;
 pub mod events;
+pub mod flows;
+pub(crate) mod limits;
 pub mod metrics;
 pub mod scrape;
 pub mod status;
+mod subnets;

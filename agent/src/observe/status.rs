@@ -1,10 +1,13 @@
 //! Builds the API's status responses from the core's snapshot and the reconcilers' status.
 
 mod findings;
+mod membership;
 mod paths;
 mod policies;
+mod records;
 mod services;
 mod traffic;
+mod underlay;
 mod why;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -28,11 +31,12 @@ use crate::{
     dns::{Listeners, sandboxes::RESOLVER},
     encryption::{Encryption, Readings},
     engines::docker::Handle,
-    membership::tokens::rfc3339,
+    membership::{local_rules::LocalRules, tokens::rfc3339},
 };
 use weft_control::{
     Snapshot,
     cluster::{Cluster, Placed},
+    lookup::network as find,
     projection,
     refusal::Refusal,
     state::EndpointState,
@@ -47,11 +51,16 @@ pub struct Report {
     pub(crate) gossip: Gossip,
     pub(crate) plane: DataPlane,
     pub(crate) carrier: Arc<QuicCarrier>,
+    pub(crate) local: Arc<LocalRules>,
     pub(crate) encryption: Encryption,
     pub(crate) parents: Parents,
     pub(crate) listeners: Listeners,
     /// `None` if the Docker plugin is disabled.
     pub(crate) docker: Option<Handle>,
+    /// The findings about containers that policies do not cover exactly.
+    pub(crate) audit: watch::Receiver<Vec<crate::api::findings::Found>>,
+    pub(crate) limits: super::limits::Limits,
+    pub(crate) docker_api: crate::docker_api::Findings,
     /// The directory from which the DNS server answers queries.
     pub(crate) names: watch::Receiver<Arc<Directory>>,
     pub(crate) domain: DnsName,
@@ -162,7 +171,11 @@ impl Report {
             gateway_resolver: (network.driver.has_gateway())
                 .then(|| projection::gateway_ips(network).first().copied())
                 .flatten(),
-            mtu: self.mtu(network, &snapshot.cluster),
+            mtu: if network.driver.is_local() {
+                self.mtu(network, &snapshot.cluster)
+            } else {
+                projection::local_mtu(snapshot.me, network, &snapshot.cluster)
+            },
             domain: self.domain.clone(),
             default_route: local.default_route,
             sandbox: local.endpoint.sandbox.clone(),
@@ -184,6 +197,7 @@ impl Report {
         NetworkStatus {
             network: network.as_ref().clone(),
             state,
+            settings: cluster.settings(network.id).clone(),
             mtu: self.mtu(network, cluster),
             endpoints: endpoints_of(snapshot, network),
             addresses: usage.get(&network.id).cloned().unwrap_or_default(),
@@ -321,14 +335,6 @@ fn endpoints_of(snapshot: &Snapshot, network: &Network) -> Vec<EndpointStatus> {
         .collect();
     endpoints.sort_by(|a, b| (&a.name, &a.node).cmp(&(&b.name, &b.node)));
     endpoints
-}
-
-fn find<'a>(cluster: &'a Cluster, text: &str) -> Result<&'a Arc<Network>, Refusal> {
-    cluster.find_network(text).ok_or_else(|| {
-        Refusal::missing(format!(
-            "network {text} not found; run `weft network ls` to list networks"
-        ))
-    })
 }
 
 /// Builds a node's status from its gossip record, without the locally measured fields.

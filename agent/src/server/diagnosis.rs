@@ -9,7 +9,7 @@ use axum::{
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Value;
-use weft_control::refusal::Refusal;
+use weft_control::{lookup, refusal::Refusal};
 use weft_model::{NodeId, Protocol};
 
 use super::{Answer, Api, endpoint_id};
@@ -58,12 +58,15 @@ struct Trace {
 }
 
 async fn trace(State(api): State<Api>, Params(params): Params<Trace>) -> Answer<Vec<Step>> {
-    let port = with_protocol(params.port, params.protocol);
+    let port = with_protocol(params.port, params.protocol)?;
     Ok(Json(api.diagnosis.trace(&params.from, &params.to, port).await?))
 }
 
-fn with_protocol(port: Option<u16>, protocol: Option<Protocol>) -> Option<Port> {
-    Some((protocol.unwrap_or(Protocol::Tcp), port?))
+fn with_protocol(port: Option<u16>, protocol: Option<Protocol>) -> Result<Option<Port>, Refusal> {
+    match (port, protocol) {
+        (None, Some(_)) => Err(Refusal::field("protocol", "parameter protocol requires a port")),
+        _ => Ok(port.map(|port| (protocol.unwrap_or_default(), port))),
+    }
 }
 
 async fn traffic(State(api): State<Api>) -> Json<Vec<ContainerTraffic>> {
@@ -93,7 +96,7 @@ struct LookParams {
 }
 
 async fn look(State(api): State<Api>, Params(params): Params<LookParams>) -> Answer<Vec<Step>> {
-    let port = with_protocol(params.port, params.protocol);
+    let port = with_protocol(params.port, params.protocol)?;
     Ok(Json(api.diagnosis.look(endpoint_id(&params.endpoint)?, port).await?))
 }
 
@@ -135,13 +138,8 @@ async fn ask_node(
     RawQuery(query): RawQuery,
 ) -> Answer<Value> {
     let snapshot = api.report.snapshot();
-    let nodes = api.report.nodes();
-    let named = |name: &str, id: NodeId| name == node || id.to_string() == node;
-    let found = nodes.iter().find(|its| named(its.name.as_str(), its.id));
-    let found = found.ok_or_else(|| {
-        Refusal::missing(format!("node {node} not found; run `weft nodes` to list nodes"))
-    })?;
-    if found.this {
+    let found = lookup::node(&snapshot.cluster, &node)?;
+    if found.id == snapshot.me {
         return Err(
             Refusal::missing(format!("{node} is this node; request /v1/{path} directly")).into()
         );

@@ -20,7 +20,7 @@ use crate::{
     },
 };
 use weft_control::{
-    Snapshot,
+    Snapshot, lookup,
     refusal::{Refusal, RefusalKind},
 };
 
@@ -55,13 +55,7 @@ async fn discover(
     }
     let network = match &network {
         None => None,
-        Some(text) => {
-            Some(snapshot.cluster.find_network(text).map(|found| found.id).ok_or_else(|| {
-                Refusal::missing(format!(
-                    "network {text} not found; run `weft network ls` to list networks"
-                ))
-            })?)
-        }
+        Some(text) => Some(lookup::network(&snapshot.cluster, text)?.id),
     };
     let mut headers = HeaderMap::new();
     if is_cut_off(&snapshot) {

@@ -1,42 +1,87 @@
 //! Request extractors and error responses that report all invalid input in the same JSON format.
+//!
+//! No part of a request is ignored. An unknown field or parameter is an error, and so is text after
+//! the JSON body.
+
+mod strict;
+mod unknown_fields;
 
 use axum::{
     Json,
+    body::Bytes,
     extract::{FromRequest, FromRequestParts, Query, Request},
-    http::{StatusCode, request::Parts},
+    http::{StatusCode, Uri, request::Parts},
     response::{IntoResponse, Response},
 };
+use schemars::JsonSchema;
 use serde::{Serialize, de::DeserializeOwned};
+use serde_json::Value;
 use weft_control::refusal::{Refusal, RefusalKind};
 
-use crate::api::types::Problem;
+pub(crate) use self::strict::Strict;
+use self::unknown_fields::UnknownField;
+use crate::{api::types::Problem, text_file};
 
 /// A JSON request body. An invalid body is rejected with the field's path and the reason.
 pub(super) struct Body<T>(pub(super) T);
 
-impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
+impl<S: Send + Sync, T: DeserializeOwned + JsonSchema> FromRequest<S> for Body<T> {
     type Rejection = Response;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, Response> {
-        let bytes = axum::body::Bytes::from_request(request, state)
-            .await
-            .map_err(IntoResponse::into_response)?;
-        let mut json = serde_json::Deserializer::from_slice(&bytes);
-        serde_path_to_error::deserialize(&mut json).map(Self).map_err(|error| invalid_body(&error))
+    async fn from_request(request: Request, _: &S) -> Result<Self, Response> {
+        parse_body(&body_text(request).await?).map(Self).map_err(bad_request)
     }
+}
+
+async fn body_text(request: Request) -> Result<String, Response> {
+    let bytes = Bytes::from_request(request, &()).await.map_err(|rejection| {
+        let error = match rejection.status() {
+            StatusCode::PAYLOAD_TOO_LARGE => "the request body is larger than 2 MiB".to_owned(),
+            _ => format!("cannot read the request body: {rejection}"),
+        };
+        (rejection.status(), Json(Problem { error, field: None })).into_response()
+    })?;
+    text_file::read_from(&bytes[..]).map_err(|error| bad_request(invalid_body(&error)))
+}
+
+fn parse_body<T: DeserializeOwned + JsonSchema>(text: &str) -> Result<T, Problem> {
+    let value: Value = serde_json::from_str(text).map_err(|error| invalid_body(&error))?;
+    // Parse the text again, because a `Value` hides duplicate fields and has no line numbers.
+    let mut json = serde_json::Deserializer::from_str(text);
+    let body = serde_path_to_error::deserialize(&mut json).map_err(|error| {
+        let (field, why) = (error.path().to_string(), error.inner());
+        match field.as_str() {
+            "." => invalid_body(why),
+            _ => Problem { error: format!("invalid field {field}: {why}"), field: Some(field) },
+        }
+    })?;
+    unknown_fields::find::<T>(&value).map_or(Ok(body), |field| Err(unknown("field", field)))
 }
 
 /// Query parameters.
 pub(crate) struct Params<T>(pub(crate) T);
 
-impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
+impl<S: Send + Sync, T: DeserializeOwned + JsonSchema> FromRequestParts<S> for Params<T> {
     type Rejection = Response;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Response> {
-        Query::try_from_uri(&parts.uri)
-            .map(|Query(params)| Self(params))
-            .map_err(|error| invalid(format!("invalid query parameters: {error}")))
+        parse_query(&parts.uri).map(Self).map_err(bad_request)
     }
+}
+
+fn parse_query<T: DeserializeOwned + JsonSchema>(uri: &Uri) -> Result<T, Problem> {
+    let pairs: Vec<(String, String)> = query(uri)?;
+    match unknown_fields::find::<T>(&pairs.into_iter().collect()) {
+        Some(parameter) => Err(unknown("query parameter", parameter)),
+        None => query(uri),
+    }
+}
+
+fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Problem> {
+    Query::try_from_uri(uri).map(|Query(params)| params).map_err(|error| Problem {
+        error: format!("invalid query parameters: {error}"),
+        field: None,
+    })
 }
 
 /// A JSON response with status 201 Created.
@@ -48,19 +93,20 @@ impl<T: Serialize> IntoResponse for Created<T> {
     }
 }
 
-/// Returns a 400 response that names the invalid field of a request body.
-fn invalid_body(error: &serde_path_to_error::Error<serde_json::Error>) -> Response {
-    let why = error.inner();
-    let field = Some(error.path().to_string()).filter(|path| path != ".");
-    let error = match &field {
-        Some(field) => format!("invalid field {field}: {why}"),
-        None => format!("invalid request body: {why}"),
-    };
-    (StatusCode::BAD_REQUEST, Json(Problem { error, field })).into_response()
+fn invalid_body(why: &dyn std::error::Error) -> Problem {
+    Problem { error: format!("invalid request body: {why}"), field: None }
 }
 
-fn invalid(error: String) -> Response {
-    (StatusCode::BAD_REQUEST, Json(Problem { error, field: None })).into_response()
+fn unknown(kind: &str, UnknownField { path, expected }: UnknownField) -> Problem {
+    let expected = match expected.as_slice() {
+        [] => "none".to_owned(),
+        names => format!("one of {}", names.join(", ")),
+    };
+    Problem { error: format!("unknown {kind} {path}: expected {expected}"), field: Some(path) }
+}
+
+fn bad_request(problem: Problem) -> Response {
+    (StatusCode::BAD_REQUEST, Json(problem)).into_response()
 }
 
 /// Converts a [`Refusal`] into an HTTP error response.

@@ -5,10 +5,13 @@ use axum::{
 use schemars::JsonSchema;
 use serde::Deserialize;
 use weft_control::refusal::Refusal;
-use weft_model::{Label, Policy};
+use weft_model::Label;
 
 use super::{
-    super::{api::types::PolicyStatus, server::routes::routes},
+    super::{
+        api::types::{CreatePolicy, PolicyStatus},
+        server::routes::routes,
+    },
     Answer, Api, Body, Created, Params, Refused,
 };
 
@@ -24,6 +27,13 @@ struct NetworkParam {
     network: Option<String>,
 }
 
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct OwnerParam {
+    /// A suffix for the policy's name, by which the client recognises its own policies.
+    owner: Option<Label>,
+}
+
 async fn policies(
     State(api): State<Api>,
     Params(NetworkParam { network }): Params<NetworkParam>,
@@ -34,15 +44,20 @@ async fn policies(
 async fn add_policy(
     State(api): State<Api>,
     Path(network): Path<String>,
-    Body(policy): Body<Policy>,
+    Params(OwnerParam { owner }): Params<OwnerParam>,
+    Body(CreatePolicy(policy)): Body<CreatePolicy>,
 ) -> Result<Created<Label>, Refused> {
-    Ok(Created(api.control.add_policy(network, policy).await?))
+    Ok(Created(match owner {
+        Some(owner) => api.control.add_owned_policy(network, policy, owner).await?,
+        None => api.control.add_policy(network, policy).await?,
+    }))
 }
 
 async fn remove_policy(
     State(api): State<Api>,
     Path((network, policy)): Path<(String, String)>,
 ) -> Answer<()> {
-    let name = policy.parse().map_err(|error| Refusal::field("policy", format!("{error}")))?;
+    let name = weft_model::parse::name(&policy)
+        .map_err(|error| Refusal::field("policy", format!("{error}")))?;
     Ok(Json(api.control.remove_policy(network, name).await?))
 }

@@ -4,7 +4,7 @@ use axum::{
 };
 use schemars::JsonSchema;
 use serde::Deserialize;
-use weft_model::{Label, Protocol, Publication};
+use weft_model::{Label, Protocol, Publication, parse};
 
 use super::{
     super::{
@@ -33,7 +33,7 @@ fn named(service: &str, network: Option<String>) -> Result<ServiceName, Refusal>
 }
 
 fn label(service: &str) -> Result<Label, Refusal> {
-    service.parse().map_err(|error| Refusal::field("service", format!("{error}")))
+    parse::name(service).map_err(|error| Refusal::field("service", format!("{error}")))
 }
 
 async fn services(

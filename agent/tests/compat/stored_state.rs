@@ -60,7 +60,9 @@ fn losses(directory: &Path) -> anyhow::Result<Vec<String>> {
         let decoded = match name.as_ref() {
             "state.json" | "book.json" => {
                 let mut state = encode(StateFile::open(directory)?.1)?;
-                state["version"] = stored["version"].clone();
+                for envelope in ["version", "checksum"] {
+                    state[envelope] = stored[envelope].clone();
+                }
                 // Release 403a2cd stored removed networks as a list, without timestamps.
                 if let (Some(_), Some(ids)) =
                     (stored["removed"].as_array(), state["removed"].as_object())

@@ -334,9 +334,9 @@ fn large_service(count: u32) -> Directory {
 }
 
 #[test]
-fn oversized_udp_answer_sets_tc_only_for_tasks() {
+fn oversized_udp_answer_sets_tc() {
     let directory = large_service(200);
-    for (name, is_all) in [("tasks.web", true), ("web", false)] {
+    for name in ["tasks.web", "web"] {
         let plain = query(name, Rtype::A);
         for (packet, limit) in [
             (plain.clone(), 512),
@@ -348,8 +348,7 @@ fn oversized_udp_answer_sets_tc_only_for_tasks() {
             let Reply::Answer { message, truncated, .. } = reply else {
                 panic!("expected a local answer")
             };
-            assert_eq!(truncated, is_all);
-            assert_eq!(Message::from_slice(&message).unwrap().header().tc(), is_all);
+            assert!(truncated && Message::from_slice(&message).unwrap().header().tc());
             // Another 16-byte record would exceed the limit.
             assert!((limit - 15..=limit).contains(&message.len()), "{} of {limit}", message.len());
             let opt = Message::from_slice(&message).unwrap().opt();
@@ -376,7 +375,7 @@ fn tcp_answer_is_capped_at_64_kib() {
 }
 
 #[test]
-fn backend_order_is_randomised() {
+fn all_backends_are_returned_in_random_order() {
     let directory = large_service(20);
     let asker = weft_dns::Asker {
         network: network(APP),
@@ -389,7 +388,9 @@ fn backend_order_is_randomised() {
         .map(|_| {
             let reply =
                 weft_dns::answer(&query("web", Rtype::A), &asker, &directory, TTL, &mut rng);
-            records(&bytes_of(reply)).swap_remove(0)
+            let mut addresses = records(&bytes_of(reply));
+            assert_eq!(addresses.len(), 20);
+            addresses.swap_remove(0)
         })
         .collect();
     assert_eq!(firsts.len(), 20, "every backend should come first at least once: {firsts:?}");

@@ -47,19 +47,21 @@ async fn directory_update_applies_to_next_query() {
 async fn truncated_answer_is_complete_over_tcp() {
     let harness = Harness::start(Config::default(), vec![]);
     harness.directory.send_modify(|directory| {
-        let name = "tasks.web".parse().unwrap();
+        let name = "web".parse().unwrap();
         let backend = |last| {
             weft_dns::Entry::new(vec![Clone::clone(&name)], vec![ip(&format!("10.32.0.{last}"))])
         };
         let app = names("app", false, &["10.32.0.0/24"], (2..102).map(backend).collect());
         Arc::make_mut(directory).networks.insert(network(APP), app);
     });
-    let packet = query("tasks.web", Rtype::A);
+    let packet = query("web", Rtype::A);
     let by_udp = harness.ask_udp(&packet).await;
     assert!(Message::from_slice(&by_udp).unwrap().header().tc());
 
-    let by_tcp = records(&harness.ask_tcp(&packet).await);
-    assert_eq!(by_tcp.into_iter().collect::<BTreeSet<_>>().len(), 100);
+    // One client opens more connections than it may have active.
+    for reply in futures::future::join_all((0..100).map(|_| harness.ask_tcp(&packet))).await {
+        assert_eq!(records(&reply).into_iter().collect::<BTreeSet<_>>().len(), 100);
+    }
     assert_eq!(harness.counts().truncated, 1);
 }
 

@@ -8,4 +8,5 @@ mod harness;
 mod listeners;
 mod ownership;
 mod properties;
+mod scope;
 mod services;

@@ -151,6 +151,52 @@ fn srv_lists_backend_ports_and_weights() {
 }
 
 #[test]
+fn parents_of_srv_names_exist() {
+    for form in ["_tcp.web", "_udp.tasks.web"].into_iter().flat_map(forms) {
+        for rtype in [Rtype::A, Rtype::SRV] {
+            assert!(asked(&form, rtype).starts_with("NODATA"), "{form} {rtype}");
+        }
+    }
+    assert_eq!(asked("_tcp.nope.weft.internal", Rtype::A), "NXDOMAIN weft.internal");
+    for (name, is_parent) in [("app", true), ("other", false)] {
+        let reply = ask(&query(name, Rtype::A), &directory(), APP, "10.32.0.99");
+        assert!(matches!(reply, Reply::Forward(it) if it.is_parent == is_parent), "{name}");
+    }
+}
+
+#[test]
+fn srv_has_named_ports_and_project_scope() {
+    let job = |n: u8, namespace: &str| {
+        let mut db = endpoint(n, "db-1", &[&format!("10.32.0.{n}")]);
+        let labels = [
+            ("com.hashicorp.nomad.namespace", namespace),
+            ("com.hashicorp.nomad.job_id", "shop"),
+            ("weft.port.peer", "7000"),
+        ];
+        db.labels.extend(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        db.service = Some(label("db"));
+        db
+    };
+    let all = [job(0x11, "default"), job(0x12, "staging")];
+    let backends = all.iter().map(|db| backend(db, 1, &[])).collect();
+    let names =
+        weft_dns::NetworkNames::new(label("app"), false, vec![], all.iter().map(Entry::member));
+    let names = names.with_services([Service { name: label("db"), backends }]);
+    let mut directory = Directory::new(domain());
+    directory.networks.insert(network(APP), names.into());
+    for (project, expected) in [
+        ("default/shop", "0 1 7000 111111111111.app.weft.internal"),
+        ("staging/blog", "0 1 7000 121212121212.app.weft.internal"),
+        ("test/shop", "NODATA _peer._tcp.db"),
+    ] {
+        let client = weft_dns::Client { project: Some(project.into()), ..Default::default() };
+        directory.clients.insert((network(APP), ip("10.32.0.99")), client.into());
+        let reply = ask(&query("_peer._tcp.db", Rtype::SRV), &directory, APP, "10.32.0.99");
+        assert_eq!(line(&reply), expected, "{project}");
+    }
+}
+
+#[test]
 fn srv_targets_resolve_to_single_backends() {
     let packet = query_with_edns("_http._tcp.web", Rtype::SRV, 1232, 0);
     let message = bytes_of(ask(&packet, &directory(), APP, "10.32.0.2"));

@@ -26,6 +26,7 @@ use weft_model::{DnsName, NetworkId};
 
 use crate::{
     directory::Directory,
+    engine::EngineView,
     key::Key,
     view::{self, Lookup, Scope, View},
 };
@@ -76,6 +77,8 @@ pub struct Forward {
     /// Maximum answer size that the client accepts, in bytes.
     pub limit: usize,
     pub scope: Scope,
+    /// Whether cluster names exist below this name, so that the answer must not be NXDOMAIN.
+    pub is_parent: bool,
 }
 
 /// The outcome of a locally answered query.
@@ -102,6 +105,18 @@ pub fn answer(
     ttl: Duration,
     rng: &mut impl Rng,
 ) -> Reply {
+    answer_in_engine(packet, asker, directory, EngineView::default(), ttl, rng)
+}
+
+/// Like [`answer`], for a sandbox whose container engine has its own DNS server.
+pub fn answer_in_engine(
+    packet: &[u8],
+    asker: &Asker,
+    directory: &Directory,
+    engine: EngineView<'_>,
+    ttl: Duration,
+    rng: &mut impl Rng,
+) -> Reply {
     let query = match Query::parse(packet) {
         Ok(query) => query,
         Err(Rejection::Silent) => return Reply::Drop,
@@ -114,7 +129,7 @@ pub fn answer(
             };
         }
     };
-    let view = View::new(directory, asker.network, &asker.address);
+    let view = View::new(directory, asker.network, asker.address, engine);
     let forwards = asker.falls_through || view.as_ref().is_some_and(View::forwards);
     let response =
         ResponseBuilder { query: &query, forwards, limit: query.limit(asker.transport), ttl };
@@ -131,7 +146,10 @@ pub fn answer(
     match found {
         Lookup::Pending => Reply::Wait,
         Lookup::External(scope) if forwards => {
-            Reply::Forward(query.forward(asker.transport, scope))
+            Reply::Forward(query.forward(asker.transport, scope, view.exists(name.as_str())))
+        }
+        Lookup::External(_) if view.exists(name.as_str()) => {
+            response.empty(OptRcode::NOERROR, Outcome::NoData)
         }
         Lookup::External(_) => response.empty(OptRcode::NXDOMAIN, Outcome::NxDomain),
         lookup => response.found(lookup, view.domain(), asker.transport),
@@ -296,14 +314,14 @@ impl<'a> Query<'a> {
         }
     }
 
-    fn forward(&self, transport: Transport, scope: Scope) -> Forward {
+    fn forward(&self, transport: Transport, scope: Scope, is_parent: bool) -> Forward {
         let mut query = self.message.as_slice().to_vec();
         if let Some(edns) = self.edns.filter(|edns| edns.payload > UDP_PAYLOAD) {
             // The payload size follows the root name (1 byte) and the record type (2 bytes).
             let at = edns.offset + 3;
             query[at..at + 2].copy_from_slice(&UDP_PAYLOAD.to_be_bytes());
         }
-        Forward { query, limit: self.limit(transport), scope }
+        Forward { query, limit: self.limit(transport), scope, is_parent }
     }
 
     /// Returns the rightmost `labels` labels of the queried name.
@@ -361,10 +379,8 @@ impl ResponseBuilder<'_> {
         if pushed.is_ok() && answer.counts().ancount() == 0 {
             return self.negative_reply(&lookup, domain);
         }
-        // Set the TC bit only if a retry would help. TCP answers cannot exceed 64 KiB, and a client
-        // that needs just one backend can use the addresses that fit.
-        let is_choice = matches!(lookup, Lookup::Addresses { all: false, .. });
-        let truncated = pushed.is_err() && transport == Transport::Udp && !is_choice;
+        // TCP answers cannot exceed 64 KiB, so a retry would not help.
+        let truncated = pushed.is_err() && transport == Transport::Udp;
         answer.header_mut().set_tc(truncated);
         let mut additional = answer.additional();
         if let (Lookup::Targets { targets, .. }, false) = (&lookup, truncated) {

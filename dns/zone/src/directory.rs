@@ -5,13 +5,9 @@
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
-use weft_model::{DnsName, Endpoint, Label, NetworkId};
+use weft_model::{DnsName, Endpoint, Label, NetworkId, Pending};
 
-use crate::{
-    former::FormerNames,
-    key::Key,
-    network::{NetworkNames, PROJECT_LABEL},
-};
+use crate::{former::FormerNames, key::Key, network::NetworkNames};
 
 /// The endpoint label that holds link aliases as comma-separated `ALIAS=NAME` pairs. Only the
 /// labelled container can resolve these aliases.
@@ -79,13 +75,15 @@ impl Directory {
 pub struct Client {
     /// Attached networks in lookup order. The first network that has a name answers for it.
     pub attachments: Vec<Attachment>,
-    /// The sandbox's Compose project.
+    /// The sandbox's [project](Endpoint::project).
     pub project: Option<String>,
     /// Docker-style link aliases that only this sandbox can resolve. They take precedence over all
     /// network names.
     pub links: BTreeMap<Label, Label>,
     /// Whether the client is the host itself, which has its own resolvers.
     pub is_host: bool,
+    /// Whether the container engine has yet to report the sandbox's aliases.
+    pub lacks_aliases: bool,
 }
 
 /// A network that a sandbox is attached to, with the sandbox's addresses in it.
@@ -101,8 +99,8 @@ impl Client {
     pub fn add(&mut self, endpoint: &Endpoint) {
         let addresses = endpoint.ips().collect();
         self.attachments.push(Attachment { network: endpoint.network, addresses });
-        let project = || endpoint.labels.get(PROJECT_LABEL).cloned();
-        self.project = self.project.take().or_else(project);
+        self.project = self.project.take().or_else(|| endpoint.project());
+        self.lacks_aliases |= Pending::of(&endpoint.labels) == Some(Pending::Aliases);
         let links = endpoint.labels.get(LINKS_LABEL).into_iter().flat_map(|text| text.split(','));
         self.links.extend(links.filter_map(|link| {
             let (alias, name) = link.split_once('=')?;

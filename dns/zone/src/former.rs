@@ -61,7 +61,7 @@ impl FormerNames {
 
 /// Returns whether `key` looks like a short id. Short ids are numerous and never reused, so they
 /// are not reserved.
-fn is_short_id(key: &str) -> bool {
+pub(crate) fn is_short_id(key: &str) -> bool {
     key.len() == 12 && key.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 

@@ -6,28 +6,30 @@
 
 mod answer;
 mod directory;
+mod engine;
 mod former;
 mod history;
 mod key;
 mod negative;
 mod network;
+mod project;
 mod reverse;
 mod service;
 mod special_names;
-mod spread;
 mod top_level;
 mod view;
 
 pub use answer::{
-    Asker, Forward, Outcome, Reply, Transport, UDP_PAYLOAD, answer, denial, is_truncated, nxdomain,
-    refused, servfail, truncated,
+    Asker, Forward, Outcome, Reply, Transport, UDP_PAYLOAD, answer, answer_in_engine, denial,
+    is_truncated, nxdomain, refused, servfail, truncated,
 };
 pub use directory::{Attachment, Client, Directory, LINKS_LABEL};
+pub use engine::{EngineNetwork, EngineView};
 pub use former::{Ended, FormerNames};
 pub use history::NameHistory;
-pub use negative::{is_denial, shorten_denial};
+pub use negative::{is_denial, shorten_denial, soften_denial};
 pub use network::{Entry, NetworkNames};
-pub use service::{Backend, BackendPort, Service};
+pub use service::{Backend, BackendPort, NAMED_PORT_PREFIX, NamedPort, Service};
 pub use special_names::why_never_asked;
 pub use top_level::is_top_level_domain;
 pub use view::Scope;

@@ -14,6 +14,17 @@ pub fn is_denial(reply: &[u8]) -> bool {
     })
 }
 
+/// Turns NXDOMAIN into NODATA, for a name that has cluster names below it (RFC 8020 §2).
+pub fn soften_denial(reply: &mut [u8]) {
+    // With records in the answer section, NXDOMAIN refers to the target of a CNAME.
+    if let Ok(mut message) = Message::from_octets(reply)
+        && message.header().rcode() == Rcode::NXDOMAIN
+        && message.header_counts().ancount() == 0
+    {
+        message.header_mut().set_rcode(Rcode::NOERROR);
+    }
+}
+
 /// Caps the cache lifetime of a negative answer at `max_ttl`.
 ///
 /// Lowers the TTL of each authority record and the MINIMUM field of the SOA record (RFC 2308 §5).
@@ -75,6 +86,8 @@ mod tests {
         assert_eq!(record.ttl().as_secs(), 5);
         let soa = record.to_record::<Soa<_>>().unwrap().unwrap();
         assert_eq!((soa.data().minimum().as_secs(), soa.data().refresh()), (5, day));
+        soften_denial(&mut reply);
+        assert_eq!(Message::from_slice(&reply).unwrap().header().rcode(), Rcode::NOERROR);
         // A malformed message is left unchanged.
         let mut cut = reply[..40].to_vec();
         shorten_denial(&mut cut, Duration::ZERO);

@@ -8,7 +8,7 @@ use weft_model::{DnsName, Endpoint, Label, Subnet};
 
 use crate::{
     key::{Key, below},
-    service::Service,
+    service::{NamedPort, Service},
     top_level::is_top_level_domain,
 };
 
@@ -187,10 +187,12 @@ pub struct Entry {
     /// The reachable addresses. If empty, the names still exist and queries for them are not
     /// forwarded.
     pub addresses: Vec<IpAddr>,
-    /// The entry's Compose project. Clients prefer entries from their own project.
+    /// The entry's [project](Endpoint::project). Clients prefer entries from their own project.
     pub project: Option<String>,
     /// Whether an address is about to become available. Queries are deferred until then.
     pub pending: bool,
+    /// The ports that the endpoint has named for SRV queries.
+    pub named_ports: Vec<NamedPort>,
 }
 
 impl Entry {
@@ -200,13 +202,10 @@ impl Entry {
 
     /// Creates an entry for an endpoint's name, aliases and short id.
     pub fn endpoint(endpoint: &Endpoint) -> Self {
-        let names = [DnsName::from(endpoint.name.clone())]
-            .into_iter()
-            .chain(endpoint.aliases.iter().cloned())
-            .chain(endpoint.id.short().parse())
-            .collect();
-        let project = endpoint.labels.get(PROJECT_LABEL).cloned();
-        Self { names, addresses: endpoint.ips().collect(), project, pending: false }
+        let names = endpoint.names().collect();
+        let project = endpoint.project();
+        let named_ports = NamedPort::all(&endpoint.labels);
+        Self { names, addresses: endpoint.ips().collect(), project, pending: false, named_ports }
     }
 
     /// Creates an entry like [`Self::endpoint`] that also has the names `<service>` and
@@ -229,6 +228,3 @@ impl Entry {
         Self::new(name.into_iter().collect(), addresses)
     }
 }
-
-/// The label in which Compose stores a container's project name.
-pub(crate) const PROJECT_LABEL: &str = "com.docker.compose.project";

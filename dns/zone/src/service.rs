@@ -1,8 +1,8 @@
 //! Service backends and their ports, the source of SRV records (RFC 2782).
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr, num::NonZeroU16, sync::LazyLock};
 
-use weft_model::{DnsName, Label, Protocol};
+use weft_model::{DnsName, Label, Labels, Protocol};
 
 /// The backends of one service. The service's addresses are in a separate [`Entry`](crate::Entry).
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -33,96 +33,145 @@ pub struct BackendPort {
     pub target: u16,
 }
 
-/// The port and protocol in an SRV query name, such as `_http._tcp` or `_8080._udp`.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) struct SrvPort {
-    protocol: Protocol,
-    port: u16,
+/// A port that a container has named with a label such as `weft.port.peer=2380`.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct NamedPort {
+    pub name: String,
+    pub port: BackendPort,
 }
 
-impl SrvPort {
-    /// Parses the port and protocol labels, given without underscores. Returns `None` for an
-    /// unknown port name or protocol.
-    pub(crate) fn parse(port: &str, protocol: &str) -> Option<Self> {
-        let known = || PORT_NAMES.iter().find(|(name, _)| *name == port).map(|(_, number)| *number);
-        let digits = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
-        let port = if digits { port.parse().ok()? } else { known()? };
-        Some(Self { protocol: protocol.parse().ok()?, port })
-    }
+/// The start of the labels that name a port.
+pub const NAMED_PORT_PREFIX: &str = "weft.port.";
 
-    /// Returns the mappings whose service port matches, or else the mappings whose target port
-    /// matches.
-    pub(crate) fn matching(self, ports: &[BackendPort]) -> Vec<BackendPort> {
-        let of = |number: fn(&BackendPort) -> u16| -> Vec<BackendPort> {
-            let matches =
-                |one: &&BackendPort| one.protocol == self.protocol && number(one) == self.port;
-            ports.iter().filter(matches).copied().collect()
+impl NamedPort {
+    /// Returns the valid named ports in an endpoint's labels.
+    pub(crate) fn all(labels: &Labels) -> Vec<Self> {
+        let named = labels.iter().filter_map(|(key, value)| {
+            let name = key.strip_prefix(NAMED_PORT_PREFIX)?.to_owned();
+            Some(Self { name, port: BackendPort::parse(value)? })
+        });
+        named.collect()
+    }
+}
+
+impl BackendPort {
+    /// Parses a port such as `8080` or `53/udp`, which maps to itself.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (number, protocol) = match text.split_once('/') {
+            Some((number, protocol)) => (number, protocol.parse().ok()?),
+            None => (text, Protocol::Tcp),
         };
-        let asked = of(|one| one.port);
-        if asked.is_empty() { of(|one| one.target) } else { asked }
+        let port = number.parse::<NonZeroU16>().ok()?.get();
+        Some(Self { protocol, port, target: port })
     }
 }
 
-/// Service names from the IANA port registry (RFC 6335) that are common in containers.
-const PORT_NAMES: &[(&str, u16)] = &[
-    ("amqp", 5672),
-    ("amqps", 5671),
-    ("domain", 53),
-    ("ftp", 21),
-    ("http", 80),
-    ("http-alt", 8080),
-    ("https", 443),
-    ("imap", 143),
-    ("imaps", 993),
-    ("ldap", 389),
-    ("ldaps", 636),
-    ("memcache", 11211),
-    ("mongodb", 27017),
-    ("mqtt", 1883),
-    ("ms-sql-s", 1433),
-    ("mysql", 3306),
-    ("nfs", 2049),
-    ("ntp", 123),
-    ("pop3", 110),
-    ("pop3s", 995),
-    ("postgresql", 5432),
-    ("redis", 6379),
-    ("rsync", 873),
-    ("sip", 5060),
-    ("sips", 5061),
-    ("smtp", 25),
-    ("ssh", 22),
-    ("submission", 587),
-    ("syslog", 514),
-    ("telnet", 23),
-    ("xmpp-client", 5222),
-    ("xmpp-server", 5269),
-];
+/// The port and protocol in an SRV query name, such as `_http._tcp` or `_8080._udp`.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) struct SrvPort<'a> {
+    protocol: Protocol,
+    name: &'a str,
+    /// The number in `name`, or the numbers that are registered for it.
+    numbers: Vec<u16>,
+}
+
+impl<'a> SrvPort<'a> {
+    /// Parses the port and protocol labels, given without underscores. Returns `None` for an
+    /// unknown protocol.
+    pub(crate) fn parse(name: &'a str, protocol: &str) -> Option<Self> {
+        let is_number = name.bytes().all(|byte| byte.is_ascii_digit());
+        let numbers = if is_number { name } else { registered(name) };
+        let numbers = numbers.split(' ').filter_map(|number| number.parse().ok()).collect();
+        Some(Self { protocol: protocol.parse().ok()?, name, numbers })
+    }
+}
+
+/// Returns the ports of `backend` that match `wanted`, or all of them.
+///
+/// The first of these that matches wins: the name of a port, a service port, a target port, and the
+/// number of a named port.
+pub(crate) fn ports_of(
+    backend: &Backend,
+    named: &[NamedPort],
+    wanted: Option<&SrvPort<'_>>,
+) -> Vec<BackendPort> {
+    let own: BTreeSet<BackendPort> = named.iter().map(|named| named.port).collect();
+    let Some(wanted) = wanted else {
+        return if backend.ports.is_empty() {
+            own.into_iter().collect()
+        } else {
+            backend.ports.clone()
+        };
+    };
+    let has = |number: u16| wanted.numbers.contains(&number);
+    let by_name = named.iter().filter(|named| named.name == wanted.name).map(|named| &named.port);
+    let steps: [&mut dyn Iterator<Item = &BackendPort>; 4] = [
+        &mut { by_name },
+        &mut backend.ports.iter().filter(|port| has(port.port)),
+        &mut backend.ports.iter().filter(|port| has(port.target)),
+        &mut own.iter().filter(|port| has(port.port)),
+    ];
+    let mut found = steps.into_iter().map(|ports| -> Vec<BackendPort> {
+        ports.filter(|port| port.protocol == wanted.protocol).copied().collect()
+    });
+    found.find(|ports| !ports.is_empty()).unwrap_or_default()
+}
+
+/// Returns the space-separated port numbers of a registered service name.
+fn registered(name: &str) -> &'static str {
+    let at = SERVICE_NAMES.binary_search_by_key(&name, |(name, _)| name);
+    at.map_or("", |at| SERVICE_NAMES[at].1)
+}
+
+/// The TCP and UDP entries of IANA's Service Name and Transport Protocol Port Number Registry
+/// (RFC 6335), sorted by name.
+static SERVICE_NAMES: LazyLock<Vec<(&str, &str)>> = LazyLock::new(|| {
+    include_str!("service_names.txt").lines().filter_map(|line| line.split_once(' ')).collect()
+});
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn srv_port_parses_by_number_or_name() {
-        let wanted = |protocol, port| Some(SrvPort { protocol, port });
-        assert_eq!(SrvPort::parse("http", "tcp"), wanted(Protocol::Tcp, 80));
-        assert_eq!(SrvPort::parse("53", "udp"), wanted(Protocol::Udp, 53));
-        for (port, protocol) in [("nope", "tcp"), ("80", "sctp"), ("65536", "tcp"), ("+80", "tcp")]
-        {
-            assert_eq!(SrvPort::parse(port, protocol), None, "{port} {protocol}");
+    fn srv_port_parses_by_number_or_registered_name() {
+        let numbers = |name| SrvPort::parse(name, "tcp").unwrap().numbers;
+        assert_eq!(numbers("53"), [53]);
+        assert_eq!(numbers("etcd-server"), [2380]);
+        assert_eq!(numbers("http-alt"), [591, 8008, 8080]);
+        for name in ["nope", "65536", "+80", ""] {
+            assert!(numbers(name).is_empty(), "{name}");
         }
-        assert!(PORT_NAMES.is_sorted());
+        assert_eq!(SrvPort::parse("80", "sctp"), None);
+        assert!(SERVICE_NAMES.is_sorted_by_key(|(name, _)| name));
     }
 
     #[test]
-    fn service_port_takes_precedence_over_target() {
+    fn name_precedes_service_port_and_target() {
         let port = |port, target| BackendPort { protocol: Protocol::Tcp, port, target };
-        let ports = [port(80, 8080), port(8080, 9090), port(443, 8443)];
-        let matches = |text| SrvPort::parse(text, "tcp").unwrap().matching(&ports);
-        assert_eq!(matches("80"), [port(80, 8080)]);
-        assert_eq!(matches("8080"), [port(8080, 9090)]);
-        assert_eq!(matches("8443"), [port(443, 8443)]);
-        assert_eq!(matches("22"), []);
+        let ports = vec![port(80, 8080), port(8080, 9090), port(443, 8443)];
+        let backend = Backend { target: "a".parse().unwrap(), addresses: vec![], weight: 1, ports };
+        let labels = [("https", "9443"), ("peer", "7000"), ("gossip", "7001/udp"), ("bad", "x")];
+        let labels = labels.map(|(name, port)| (format!("weft.port.{name}"), port.to_owned()));
+        let named = NamedPort::all(&labels.into());
+        let targets = |backend: &Backend, name: Option<&str>| -> Vec<u16> {
+            let wanted = name.and_then(|name| SrvPort::parse(name, "tcp"));
+            ports_of(backend, &named, wanted.as_ref()).iter().map(|port| port.target).collect()
+        };
+        for (name, expected) in [
+            ("80", &[8080][..]),
+            ("http", &[8080]),
+            ("8080", &[9090]),
+            ("8443", &[8443]),
+            ("https", &[9443]),
+            ("peer", &[7000]),
+            ("7000", &[7000]),
+            ("gossip", &[]),
+            ("22", &[]),
+        ] {
+            assert_eq!(targets(&backend, Some(name)), expected, "{name}");
+        }
+        assert_eq!(targets(&backend, None), [8080, 9090, 8443]);
+        assert_eq!(targets(&Backend { ports: vec![], ..backend }, None), [7000, 9443, 7001]);
     }
 }

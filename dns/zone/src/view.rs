@@ -1,9 +1,11 @@
 //! Name lookup for one client, restricted to the networks that the client is attached to.
 //!
 //! An entry `web` in network `app` matches `web`, `web.app`, `web.app.weft.internal` and
-//! `web.weft.internal`. If several attached networks have a name, only one answers. A network with
-//! matching entries from the client's Compose project wins, and otherwise the first network in
+//! `web.weft.internal`. If several attached networks have a name, only one answers. The network
+//! whose entries are closest to the client's project wins, and otherwise the first network in
 //! lookup order.
+
+mod srv;
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -12,11 +14,11 @@ use weft_model::{DnsName, Label, NetworkId};
 
 use crate::{
     directory::Directory,
+    engine::{EngineNetwork, EngineView},
     key::{Key, below},
     network::{Entry, NetworkNames},
+    project::{Distance, may_leave_namespace},
     reverse::Reverse,
-    service::{Backend, BackendPort, SrvPort},
-    spread::spread,
 };
 
 /// The networks visible to one client, in lookup order.
@@ -25,14 +27,25 @@ pub(crate) struct View<'a> {
     networks: Vec<Attached<'a>>,
     project: Option<&'a str>,
     links: Option<&'a BTreeMap<Label, Label>>,
+    /// Whether the client's own names and lookup order are about to arrive.
+    is_starting: bool,
 }
 
 /// A network that the client is attached to.
 struct Attached<'a> {
-    id: NetworkId,
+    /// `None` for a network of the container engine's own.
+    id: Option<NetworkId>,
     names: &'a NetworkNames,
-    /// The client's addresses in this network.
-    own: &'a [IpAddr],
+}
+
+/// The source of the answer for a name that exists.
+enum Source<'a> {
+    /// The entries of this cluster network that are at this distance from the client.
+    Entries(&'a NetworkNames, Distance),
+    /// The container engine's DNS server.
+    Engine,
+    /// The name exists only in a namespace that the client may not use.
+    Hidden,
 }
 
 /// The result of looking up a name in the directory.
@@ -44,9 +57,6 @@ pub(crate) enum Lookup {
     Addresses {
         ips: Vec<IpAddr>,
         zone: usize,
-        /// Whether the client needs the complete list, as for `tasks.` names, rather than any one
-        /// backend.
-        all: bool,
     },
     Pointers {
         names: Vec<DnsName>,
@@ -103,23 +113,39 @@ impl<'a> View<'a> {
     pub(crate) fn new(
         directory: &'a Directory,
         network: NetworkId,
-        asker: &'a IpAddr,
+        asker: IpAddr,
+        engine: EngineView<'a>,
     ) -> Option<Self> {
         let asked = directory.networks.get(&network)?;
-        let client = directory.client(network, *asker).map(AsRef::as_ref);
-        let attached = client.into_iter().flat_map(|client| &client.attachments);
-        let mut networks: Vec<_> = attached
-            .filter_map(|own| {
-                let names = directory.networks.get(&own.network)?;
-                Some(Attached { id: own.network, names, own: &own.addresses })
+        let client = directory.client(network, asker).map(AsRef::as_ref);
+        let attached = || client.into_iter().flat_map(|client| &client.attachments);
+        let of_cluster =
+            |id: NetworkId| Some(Attached { id: Some(id), names: directory.networks.get(&id)? });
+        let mut networks: Vec<_> = engine
+            .networks
+            .iter()
+            .filter_map(|listed| match listed {
+                EngineNetwork::Own(names) => Some(Attached { id: None, names }),
+                EngineNetwork::Cluster(id) => {
+                    of_cluster(attached().find(|own| own.network == *id)?.network)
+                }
             })
             .collect();
-        if networks.is_empty() {
-            let own = std::slice::from_ref(asker);
-            networks.push(Attached { id: network, names: asked, own });
+        for own in attached() {
+            if networks.iter().all(|listed| listed.id != Some(own.network)) {
+                networks.extend(of_cluster(own.network));
+            }
         }
-        let project = client.and_then(|client| client.project.as_deref());
-        Some(Self { directory, networks, project, links: client.map(|client| &client.links) })
+        if networks.iter().all(|listed| listed.id.is_none()) {
+            networks.push(Attached { id: Some(network), names: asked });
+        }
+        Some(Self {
+            directory,
+            networks,
+            project: client.and_then(|client| client.project.as_deref()),
+            links: client.map(|client| &client.links),
+            is_starting: engine.awaits_aliases && client.is_some_and(|client| client.lacks_aliases),
+        })
     }
 
     /// Returns whether external names may be forwarded, which requires at least one non-internal
@@ -144,6 +170,8 @@ impl<'a> View<'a> {
             },
         };
         match found {
+            Lookup::External(Scope::Public) => found,
+            _ if self.is_starting => Lookup::Pending,
             // While the directory is incomplete, a missing name may still arrive from a peer.
             Lookup::Missing { .. } | Lookup::External(Scope::Single | Scope::Shared)
                 if self.directory.may_learn_names() =>
@@ -161,48 +189,11 @@ impl<'a> View<'a> {
         Some(Key::of([name.as_str()].into_iter()))
     }
 
-    /// Looks up the SRV targets of `<service>` or `tasks.<service>`, optionally prefixed with
-    /// `_port._protocol`. Falls back to an ordinary lookup if no backend matches.
-    pub(crate) fn find_backends(&self, name: &Key, rng: &mut impl Rng) -> Lookup {
-        let inside = name.below(&self.directory.domain_key);
-        let key = inside.unwrap_or(name.as_str());
-        let (owner, wanted) = match split_srv_prefix(key) {
-            Some((owner, port, protocol)) => (owner, Some(SrvPort::parse(port, protocol))),
-            None => (key, None),
-        };
-        let ports = |backend: &Backend| -> Vec<BackendPort> {
-            match wanted {
-                None => backend.ports.clone(),
-                Some(wanted) => wanted.map_or_else(Vec::new, |port| port.matching(&backend.ports)),
-            }
-        };
-        let knows = |network: &&NetworkNames| network.services(owner).next().is_some();
-        let mut targets = Vec::new();
-        if let Some(network) = self.names().find(knows) {
-            for backend in network.services(owner).flat_map(|service| &service.backends) {
-                let full = format!("{}.{}.{}", backend.target, network.name(), self.domain());
-                let Ok(name) = full.parse::<DnsName>() else { continue };
-                targets.extend(ports(backend).into_iter().map(|port| Target {
-                    name: name.clone(),
-                    port: port.target,
-                    weight: backend.weight,
-                    addresses: backend.addresses.clone(),
-                }));
-            }
-        }
-        targets.shuffle(rng);
-        if targets.is_empty() {
-            self.find(name, rng)
-        } else {
-            Lookup::Targets { targets, zone: name.label_count() }
-        }
-    }
-
     /// Returns the host's addresses, or no records if the client has only internal networks.
     fn find_host(&self, name: &Key) -> Lookup {
         let zone = name.label_count();
         if self.forwards() && !self.directory.host.is_empty() {
-            Lookup::Addresses { ips: self.directory.host.clone(), zone, all: true }
+            Lookup::Addresses { ips: self.directory.host.clone(), zone }
         } else {
             Lookup::Empty { zone }
         }
@@ -214,7 +205,7 @@ impl<'a> View<'a> {
         if rest.is_empty() {
             return Lookup::Apex { zone };
         }
-        match self.look_up(rest, zone, rng) {
+        match self.look_up(self.source(rest, false), rest, zone, rng) {
             Some(found) => found,
             None if self.exists(rest) || self.exists_without_port(rest) => Lookup::Empty { zone },
             None => Lookup::Missing { zone, former: self.is_former_name(rest) },
@@ -233,12 +224,13 @@ impl<'a> View<'a> {
                 .is_some_and(|rest| !rest.is_empty() && (labels == 2 || rest.ends_with(".tasks")))
         });
         let zone = if network.is_some() { 1 } else { labels };
-        if let Some(found) = self.look_up(text, zone, rng) {
+        if let Some(found) = self.look_up(self.source(text, true), text, zone, rng) {
             return found;
         }
         match network {
             _ if self.exists_without_port(text) => Lookup::Empty { zone },
             Some(_) if self.exists(text) => Lookup::Empty { zone },
+            None if self.is_former_name(text) && self.exists(text) => Lookup::Empty { zone },
             _ if self.is_former_name(text) => Lookup::Missing { zone, former: true },
             Some(network) if network.is_public() => Lookup::External(Scope::Shared),
             Some(_) => Lookup::Missing { zone, former: false },
@@ -276,13 +268,22 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Resolves `<name>` or `<name>.<network>` in the preferred network that has the name. Returns
-    /// `None` if no attached network has it.
-    fn look_up(&self, key: &str, zone: usize, rng: &mut impl Rng) -> Option<Lookup> {
-        let of_project = self.project.and_then(|_| self.entries(key, self.project));
-        let (entries, own) = of_project.or_else(|| self.entries(key, None))?;
+    /// Returns the addresses that `source` has for `key`, in random order.
+    fn look_up(
+        &self,
+        source: Option<Source<'a>>,
+        key: &str,
+        zone: usize,
+        rng: &mut impl Rng,
+    ) -> Option<Lookup> {
+        let (network, distance) = match source? {
+            Source::Entries(network, distance) => (network, distance),
+            Source::Engine => return Some(Lookup::External(Scope::Public)),
+            Source::Hidden if self.directory.incomplete => return Some(Lookup::Pending),
+            Source::Hidden => return Some(Lookup::Empty { zone }),
+        };
         let (mut ips, mut pending) = (Vec::new(), false);
-        for entry in entries {
+        for entry in network.entries(key).filter(|entry| self.distance(entry) == distance) {
             ips.extend_from_slice(&entry.addresses);
             pending |= entry.pending;
         }
@@ -292,37 +293,42 @@ impl<'a> View<'a> {
         }
         ips.sort_unstable();
         ips.dedup();
-        let all = key.ends_with(".tasks");
-        if all {
-            ips.shuffle(rng)
-        } else {
-            spread(&mut ips, own, rng)
-        }
-        Some(Lookup::Addresses { ips, zone, all })
+        ips.shuffle(rng);
+        Some(Lookup::Addresses { ips, zone })
     }
 
-    /// Returns the entries for `key` from the first network that has any, together with the
-    /// client's addresses in that network. If `project` is set, only its entries count.
-    fn entries(
-        &self,
-        key: &str,
-        project: Option<&str>,
-    ) -> Option<(impl Iterator<Item = &'a Entry>, &'a [IpAddr])> {
-        self.networks.iter().find_map(|network| {
-            let entries = network.names.entries(key);
-            let wanted =
-                move |entry: &&Entry| project.is_none() || entry.project.as_deref() == project;
-            let mut entries = entries.filter(wanted).peekable();
-            entries.peek().is_some().then_some((entries, network.own))
+    /// Selects the network that answers for `<name>` or `<name>.<network>`. Returns `None` if no
+    /// attached network has the name. The engine's own networks count only if `with_engine` is set.
+    fn source(&self, key: &str, with_engine: bool) -> Option<Source<'a>> {
+        let candidates = self.networks.iter().filter(|network| with_engine || network.id.is_some());
+        let (distance, network) = candidates
+            .filter_map(|network| {
+                let distances = network.names.entries(key).map(|entry| self.distance(entry));
+                Some((distances.min()?, network))
+            })
+            .min_by_key(|(distance, _)| *distance)?;
+        let is_hidden = distance == Distance::OtherNamespace && {
+            let bare = below(key, network.names.name().as_str()).unwrap_or(key);
+            !may_leave_namespace(self.project, bare)
+        };
+        Some(match network.id {
+            None => Source::Engine,
+            Some(_) if is_hidden => Source::Hidden,
+            Some(_) => Source::Entries(network.names, distance),
         })
     }
 
+    fn distance(&self, entry: &Entry) -> Distance {
+        Distance::between(self.project, entry.project.as_deref())
+    }
+
+    /// Returns the client's cluster networks.
     fn names(&self) -> impl Iterator<Item = &'a NetworkNames> {
-        self.networks.iter().map(|network| network.names)
+        self.networks.iter().filter(|network| network.id.is_some()).map(|network| network.names)
     }
 
     /// Returns whether `key` has subdomains and therefore exists.
-    fn exists(&self, key: &str) -> bool {
+    pub(crate) fn exists(&self, key: &str) -> bool {
         self.names().any(|network| network.has_below(key))
     }
 
@@ -330,10 +336,12 @@ impl<'a> View<'a> {
         self.names().any(|network| network.entries(key).next().is_some())
     }
 
-    /// Returns whether `key` is `_port._protocol.<name>` for an existing name. Such a query gets
-    /// NODATA, because NXDOMAIN would imply that the service does not exist.
+    /// Returns whether `key` is `_port._protocol.<name>` or its parent `_protocol.<name>` for an
+    /// existing name. Such a query gets NODATA, because NXDOMAIN would deny the names below it.
     fn exists_without_port(&self, key: &str) -> bool {
-        split_srv_prefix(key).is_some_and(|(owner, ..)| self.has(owner))
+        let parent = key.strip_suffix("._tcp").or_else(|| key.strip_suffix("._udp"));
+        let owner = split_srv_prefix(key).map(|(owner, ..)| owner).or(parent);
+        owner.is_some_and(|owner| self.has(owner))
     }
 
     /// Returns whether a container in one of the client's networks recently had this name, ignoring
@@ -342,9 +350,9 @@ impl<'a> View<'a> {
         let owner = split_srv_prefix(key).map_or(key, |(owner, ..)| owner);
         let former = &self.directory.former;
         self.networks.iter().any(|network| {
+            let Some(id) = network.id else { return false };
             let qualified = below(owner, network.names.name().as_str());
-            former.has(network.id, owner)
-                || qualified.is_some_and(|rest| former.has(network.id, rest))
+            former.has(id, owner) || qualified.is_some_and(|rest| former.has(id, rest))
         })
     }
 }

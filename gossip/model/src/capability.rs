@@ -40,12 +40,35 @@ macro_rules! capabilities {
 capabilities! {
     /// Enforces policies, including `icc=false` on overlay networks.
     Policies = "policies", "network policies";
+    /// Enforces policies with `to_cidr`.
+    EgressPolicies = "egress-policies", "egress policies";
+    /// Records the connections that audit policies match.
+    AuditPolicies = "audit-policies", "audit policies";
+    /// Serves published ports that have `allow_from`.
+    AllowFrom = "allow-from", "--allow-from on published ports";
     /// Applies signed statements about removed nodes, issuers and the cluster CA.
     Membership = "membership", "node removal, issuers and CA replacement";
     /// Reads the service fields `tls`, `headers`, `slow_start` and `reset_after`.
     ServiceOptions = "service-options", "HTTPS checks, check headers, slow start and --reset-after";
+    /// Applies a service's `prefer`.
+    BackendPreference = "backend-preference", "--prefer on services";
+    /// Derives services from the labels `weft.publish`, `weft.check` and `weft.prefer`.
+    LabelServices = "label-services", "services from labels";
+    /// Publishes its containers for the read-only Docker API.
+    DockerApi = "docker-api", "the read-only Docker API";
     /// Accepts traffic from endpoints labelled `weft.forward` or `weft.floating`.
     Forwarding = "forwarding", "the labels weft.forward and weft.floating";
+    /// Treats the identity of an endpoint labelled `weft.pending` or `weft.omitted` as incomplete.
+    PartialIdentity = "partial-identity", "policies for containers with late or oversized labels";
+    /// Stores the declarations of the networks that it is a keeper of, and reads tables that are
+    /// split over several records.
+    DurableRecords = "durable-records", "tables split over several records";
+    /// Sets `weft.gateway` on the Docker networks that it creates.
+    DockerGateway = "docker-gateway", "`weft docker network create -o weft.gateway`";
+    /// Derives a network's MTU from its participants instead of from all nodes.
+    ParticipantMtu = "participant-mtu", "an MTU that ignores hosts outside the network";
+    /// Reassembles relayed QUIC datagrams that arrive in two halves.
+    SplitDatagrams = "split-datagrams", "relaying on an underlay with an MTU of 1280";
     /// Decodes names that end in `-` or `_`.
     RelaxedNames = "relaxed-names", "names that end in - or _";
     /// Decodes the record that removes an unused transient network.

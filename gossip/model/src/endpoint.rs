@@ -27,8 +27,9 @@ pub struct Endpoint {
     /// The endpoint's addresses: at least one, at most one per IP family, IPv4 first.
     pub addresses: Vec<AddressGrant>,
     pub sandbox: SandboxId,
-    /// Kept for version 0.1 agents, which accept the higher value when two hosts claim the same
-    /// endpoint id.
+    /// The attach order: Unix seconds, raised to exceed the value of every endpoint that the host
+    /// knew. The lower value wins a port from a label, and the active role of a standby service.
+    /// Version 0.1 agents write 0.
     #[serde(default)]
     pub seq: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -85,6 +85,17 @@ pub struct LoanRecord {
     pub loans: BTreeMap<Unit, Loan>,
 }
 
+impl LoanRecord {
+    /// Adds the entries of another part of the table. The higher sequence number wins.
+    pub fn merge(&mut self, part: &Self) {
+        for (unit, loan) in &part.loans {
+            if self.loans.get(unit).is_none_or(|known| known.seq < loan.seq) {
+                self.loans.insert(*unit, loan.clone());
+            }
+        }
+    }
+}
+
 /// A node's acceptance of a delegated unit.
 #[derive(Clone, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
 pub struct Hold {
@@ -105,6 +116,21 @@ pub struct HoldRecord {
     /// The highest released sequence number of each unit, kept for as long as the network exists.
     #[serde(default, with = "pairs")]
     pub released: BTreeMap<Unit, u64>,
+}
+
+impl HoldRecord {
+    /// Adds the entries of another part of the table. The higher sequence number wins.
+    pub fn merge(&mut self, part: &Self) {
+        for (unit, hold) in &part.held {
+            if self.held.get(unit).is_none_or(|known| known.seq < hold.seq) {
+                self.held.insert(*unit, hold.clone());
+            }
+        }
+        for (unit, seq) in &part.released {
+            let known = self.released.entry(*unit).or_default();
+            *known = (*known).max(*seq);
+        }
+    }
 }
 
 /// One node's address requests to the block owners of a network. Level-triggered: a request stays

@@ -27,14 +27,47 @@ pub enum Key {
     Services(NetworkId, Bucket),
     /// One bucket of the drain and health state of the writer's endpoints in a network.
     Conditions(NetworkId, Bucket),
+    /// One bucket of the listings of the writer's containers in a network with a Docker API.
+    Listings(NetworkId, Bucket),
     /// The writer's drain acks: draining endpoints on any node that its kernel no longer sends new
     /// connections to.
     Drained(NetworkId),
     /// The policy records that the writer replicates for a network.
     Policies(NetworkId),
+    /// The entries of a table that do not fit in its own record. Only agents with
+    /// [`Capability::DurableRecords`](crate::Capability::DurableRecords) read parts.
+    Part(Table, NetworkId, Bucket),
+}
+
+/// A kind of record that has one key per network and may overflow into [parts](Key::Part).
+#[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
+pub enum Table {
+    Loan,
+    Hold,
+    Drained,
+    Policies,
+}
+
+impl Table {
+    fn key(self, network: NetworkId) -> Key {
+        match self {
+            Self::Loan => Key::Loan(network),
+            Self::Hold => Key::Hold(network),
+            Self::Drained => Key::Drained(network),
+            Self::Policies => Key::Policies(network),
+        }
+    }
 }
 
 impl Key {
+    /// Returns the key of the table for a [part](Self::Part), and any other key unchanged.
+    pub fn whole(self) -> Self {
+        match self {
+            Self::Part(table, network, _) => table.key(network),
+            key => key,
+        }
+    }
+
     /// Returns the network that the record belongs to, or `None` for the node record.
     pub fn network(self) -> Option<NetworkId> {
         match self {
@@ -46,8 +79,10 @@ impl Key {
             | Self::Want(network)
             | Self::Services(network, _)
             | Self::Conditions(network, _)
+            | Self::Listings(network, _)
             | Self::Drained(network)
-            | Self::Policies(network) => Some(network),
+            | Self::Policies(network)
+            | Self::Part(_, network, _) => Some(network),
         }
     }
 }
@@ -63,8 +98,10 @@ impl fmt::Display for Key {
             Self::Want(network) => write!(f, "want/{network}"),
             Self::Services(network, bucket) => write!(f, "svc/{network}/{bucket}"),
             Self::Conditions(network, bucket) => write!(f, "cond/{network}/{bucket}"),
+            Self::Listings(network, bucket) => write!(f, "list/{network}/{bucket}"),
             Self::Drained(network) => write!(f, "drained/{network}"),
             Self::Policies(network) => write!(f, "policy/{network}"),
+            Self::Part(table, network, bucket) => write!(f, "{}/{bucket}", table.key(*network)),
         }
     }
 }
@@ -85,14 +122,19 @@ impl FromStr for Key {
             ["want", id] => Ok(Self::Want(network(id)?)),
             ["svc", id, at] => Ok(Self::Services(network(id)?, bucket(at)?)),
             ["cond", id, at] => Ok(Self::Conditions(network(id)?, bucket(at)?)),
+            ["list", id, at] => Ok(Self::Listings(network(id)?, bucket(at)?)),
             ["drained", id] => Ok(Self::Drained(network(id)?)),
             ["policy", id] => Ok(Self::Policies(network(id)?)),
+            ["loan", id, at] => Ok(Self::Part(Table::Loan, network(id)?, bucket(at)?)),
+            ["hold", id, at] => Ok(Self::Part(Table::Hold, network(id)?, bucket(at)?)),
+            ["drained", id, at] => Ok(Self::Part(Table::Drained, network(id)?, bucket(at)?)),
+            ["policy", id, at] => Ok(Self::Part(Table::Policies, network(id)?, bucket(at)?)),
             _ => Err(unknown()),
         }
     }
 }
 
-/// A shard of a node's endpoints, services or endpoint conditions in one network.
+/// A shard of a node's endpoints, services, conditions or listings in one network.
 ///
 /// Sharding limits the data that a single change gossips. While the network exists, buckets are
 /// emptied rather than deleted, so that endpoint churn creates no tombstones.
@@ -102,6 +144,7 @@ pub struct Bucket(u8);
 impl Bucket {
     /// The number of buckets. Part of the wire format.
     pub const COUNT: u8 = 64;
+    pub const FIRST: Self = Self(0);
 
     /// Returns the bucket of `endpoint`.
     pub fn of(endpoint: EndpointId) -> Self {
@@ -154,8 +197,10 @@ mod tests {
 
     use super::*;
 
+    const TABLES: [Table; 4] = [Table::Loan, Table::Hold, Table::Drained, Table::Policies];
+
     pub(crate) fn key() -> impl Strategy<Value = Key> {
-        (any::<[u8; 16]>(), 0..Bucket::COUNT, 0..10).prop_map(|(id, bucket, kind)| {
+        (any::<[u8; 16]>(), 0..Bucket::COUNT, 0..15usize).prop_map(|(id, bucket, kind)| {
             let network = NetworkId::from(id);
             match kind {
                 0 => Key::Node,
@@ -167,7 +212,9 @@ mod tests {
                 6 => Key::Services(network, Bucket(bucket)),
                 7 => Key::Conditions(network, Bucket(bucket)),
                 8 => Key::Drained(network),
-                _ => Key::Policies(network),
+                9 => Key::Policies(network),
+                10 => Key::Listings(network, Bucket(bucket)),
+                _ => Key::Part(TABLES[kind - 11], network, Bucket(bucket)),
             }
         })
     }
@@ -181,7 +228,7 @@ mod tests {
         }
 
         #[test]
-        fn parsed_key_is_canonical(text in "(node|net|ep|loan|hold|want|svc|cond|drained|policy|é|)(/[0-9a-fA-F]{0,33}){0,3}") {
+        fn parsed_key_is_canonical(text in "(node|net|ep|loan|hold|want|svc|cond|list|drained|policy|é|)(/[0-9a-fA-F]{0,33}){0,3}") {
             if let Ok(key) = text.parse::<Key>() {
                 prop_assert_eq!(key.to_string(), text);
             }
@@ -193,6 +240,13 @@ mod tests {
                 prop_assert_eq!(key.to_string(), text);
             }
         }
+    }
+
+    #[test]
+    fn part_keys_match_wire_format() {
+        let keys = TABLES.map(|table| Key::Part(table, [0xab; 16].into(), Bucket(42)).to_string());
+        let expected = ["loan", "hold", "drained", "policy"];
+        assert_eq!(keys, expected.map(|table| format!("{table}/{}/2a", "ab".repeat(16))));
     }
 
     #[test]

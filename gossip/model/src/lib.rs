@@ -8,18 +8,24 @@
 //! storage formats and must stay compatible between releases.
 
 mod capability;
+mod cidr;
 mod endpoint;
 mod error_chain;
 mod id;
+mod identity;
 mod ipam;
 mod key;
+mod listing;
 mod mac;
 mod macvlan;
 mod name;
 mod network;
 mod node;
+pub mod parse;
 mod policy;
+mod project;
 mod record;
+mod recovery;
 mod revision;
 mod service;
 mod subnet;
@@ -28,24 +34,34 @@ mod vni;
 mod vtep;
 
 pub use capability::{Capabilities, Capability};
+pub use cidr::{AllowFrom, Cidr, InvalidCidr, TooManyRanges};
 pub use endpoint::{AddressGrant, Endpoint, InvalidEndpoint, SandboxId, floating_addresses};
 pub use error_chain::Chain;
 pub use id::{ClusterId, EndpointId, InvalidId, NetworkId, NodeId};
+pub use identity::{
+    DeclaredServices, Identity, Match, OMITTED_LABEL, PENDING_LABEL, Pending, fit_labels,
+};
 pub use ipam::{BlockIndex, Family, Hold, HoldRecord, Loan, LoanRecord, Unit, WantRecord};
-pub use key::{Bucket, Key, UnknownKey};
+pub use key::{Bucket, Key, Table, UnknownKey};
+pub use listing::ListingPart;
 pub use mac::{InvalidMac, MacAddr};
 pub use macvlan::{InterfaceName, InvalidInterfaceName, Macvlan, MacvlanMode};
 pub use name::{DnsName, InvalidName, Label};
 pub use network::{
-    Driver, InvalidNetwork, InvalidPool, Network, NetworkOptions, NetworkRecord, Pool,
+    Driver, InvalidNetwork, InvalidPool, Network, NetworkOptions, NetworkRecord, NetworkSettings,
+    Pool, PortRange,
 };
-pub use node::{Node, NodeState, Sealing, Suite, UnknownSuite};
-pub use policy::{Policy, PolicyAction, PolicyPort, PolicyRecord, Selector};
+pub use node::{Node, NodeState, Sealing, SharedSettings, Suite, UnknownSuite};
+pub use policy::{
+    InvalidSelector, Policy, PolicyAction, PolicyPort, PolicyRecord, Selector, is_reserved_label,
+};
 pub use record::{ReadRecord, Record};
+pub use recovery::{is_recovering, recover};
 pub use revision::{Revised, Revision};
 pub use service::{
-    Check, Condition, HttpProbe, Probe, Protocol, Publication, PublishMode, RESET_AFTER, Service,
-    ServicePort, ServiceRecord, ServiceState, Source, Spread, UnknownProtocol, Verdict, VipLease,
+    Check, Condition, HttpProbe, Prefer, Probe, Protocol, Publication, PublishMode, RESET_AFTER,
+    Service, ServicePort, ServiceRecord, ServiceState, Source, Spread, UnknownProtocol, Verdict,
+    VipLease,
 };
 pub use subnet::{InvalidSubnet, Subnet};
 pub use view::{ClusterView, Liveness, Member};

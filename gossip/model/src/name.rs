@@ -49,11 +49,21 @@ impl FromStr for Label {
     type Err = InvalidName;
 
     fn from_str(text: &str) -> Result<Self, InvalidName> {
-        let bytes = text.as_bytes();
-        let valid = bytes.len() <= Self::MAX_LEN
-            && bytes.first().is_some_and(u8::is_ascii_alphanumeric)
-            && bytes.iter().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'));
-        if valid { Ok(Self(text.to_ascii_lowercase())) } else { Err(InvalidName(text.to_owned())) }
+        match label_fault(text) {
+            None => Ok(Self(text.to_ascii_lowercase())),
+            Some(fault) => Err(InvalidName { text: text.to_owned(), fault }),
+        }
+    }
+}
+
+/// Returns the first rule for labels that `text` breaks.
+fn label_fault(text: &str) -> Option<Fault> {
+    let is_valid = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+    match text.chars().find(|c| !is_valid(c)) {
+        Some(c) => Some(Fault::Character(c)),
+        None if text.is_empty() => Some(Fault::Empty),
+        None if text.starts_with(['-', '_']) => Some(Fault::Start),
+        None => (text.len() > Label::MAX_LEN).then_some(Fault::Long(Label::MAX_LEN)),
     }
 }
 
@@ -86,7 +96,7 @@ impl DnsName {
         let parts = text.split('.').filter(|part| !part.is_empty());
         let parts: Vec<&str> =
             parts.map(|part| part.get(..Label::MAX_LEN).unwrap_or(part)).collect();
-        parts.join(".").parse().map_err(|_| InvalidName(text.to_owned()))
+        parts.join(".").parse().map_err(|error| InvalidName { text: text.to_owned(), ..error })
     }
 }
 
@@ -95,10 +105,13 @@ impl FromStr for DnsName {
 
     fn from_str(text: &str) -> Result<Self, InvalidName> {
         let name = text.strip_suffix('.').unwrap_or(text);
-        if name.len() > Self::MAX_LEN || name.split('.').any(|l| l.parse::<Label>().is_err()) {
-            return Err(InvalidName(text.to_owned()));
-        }
-        Ok(Self(name.to_ascii_lowercase()))
+        let fault = match name.split('.').find_map(label_fault) {
+            Some(Fault::Empty | Fault::Start | Fault::Long(_)) if name.contains('.') => Fault::Part,
+            Some(fault) => fault,
+            None if name.len() > Self::MAX_LEN => Fault::Long(Self::MAX_LEN),
+            None => return Ok(Self(name.to_ascii_lowercase())),
+        };
+        Err(InvalidName { text: text.to_owned(), fault })
     }
 }
 
@@ -136,11 +149,25 @@ text!(Label);
 text!(DnsName);
 
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "invalid name {0:?}: each DNS label must have 1 to 63 letters, digits, hyphens or \
- underscores, and start with a letter or digit"
-)]
-pub struct InvalidName(String);
+#[error("invalid name {text:?}: {fault}")]
+pub struct InvalidName {
+    text: String,
+    fault: Fault,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Fault {
+    #[error("it is empty")]
+    Empty,
+    #[error("it contains {0:?}; use only letters, digits, hyphens and underscores")]
+    Character(char),
+    #[error("it must start with a letter or digit")]
+    Start,
+    #[error("it is longer than {0} characters")]
+    Long(usize),
+    #[error("each DNS label must have 1 to 63 characters and start with a letter or digit")]
+    Part,
+}
 
 #[cfg(test)]
 mod tests {
@@ -153,6 +180,16 @@ mod tests {
         }
         for bad in ["", "-a", "_a", "a.b", "a b", "ä", &"a".repeat(64)] {
             assert!(bad.parse::<Label>().is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn error_names_the_broken_rule() {
+        for (text, cause) in
+            [("my.net", "contains '.'"), ("", "empty"), ("-a", "start"), (&"a".repeat(64), "63")]
+        {
+            let error = text.parse::<Label>().unwrap_err().to_string();
+            assert!(error.contains(cause), "{error}");
         }
     }
 

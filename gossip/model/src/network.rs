@@ -1,6 +1,8 @@
 //! Network definitions and their gossip records. The controller creates a definition once, and
 //! nodes replicate it unchanged.
 
+mod settings;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
@@ -11,6 +13,7 @@ use ipnet::IpNet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+pub use self::settings::{NetworkSettings, PortRange};
 use crate::{Family, Label, Labels, Macvlan, NetworkId, NodeId, Subnet, Vni};
 
 /// The definition of a network. Immutable once the network is created.

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Capabilities, Label, VtepAddr};
+use crate::{Capabilities, DnsName, InterfaceName, Label, VtepAddr};
 
 /// The record that a node publishes about itself.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -25,6 +25,10 @@ pub struct Node {
     /// The prefixes in the host's routing table. New networks must not overlap them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<IpNet>,
+    /// The host addresses on which published ports accept connections. Policies also apply to
+    /// containers that connect to them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<IpAddr>,
     /// The host's DNS resolvers. New networks must not contain their addresses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub resolvers: Vec<IpAddr>,
@@ -46,6 +50,49 @@ pub struct Node {
     /// The advertised capabilities, empty before version 0.2.0. Query them with [`Self::supports`].
     #[serde(default, skip_serializing_if = "Capabilities::is_empty")]
     pub capabilities: Capabilities,
+    /// Whether the node can admit and remove nodes. `None` before version 0.2.0. This is only a hint
+    /// for finding an issuer, and grants no rights.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issuer: Option<bool>,
+    /// The addresses that a NAT translates to `vtep` with unchanged ports: the configured one, then
+    /// the one that peers observe. Read them with [`Self::public_ips`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub public_addresses: Vec<IpAddr>,
+    /// The interface that the operator chose for the underlay, which VXLAN packets must not leave.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pinned_interface: Option<InterfaceName>,
+    /// The settings that must match between hosts. `None` before version 0.2.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<SharedSettings>,
+}
+
+impl Node {
+    /// The maximum number of public addresses that peers try.
+    pub const MAX_PUBLIC_ADDRESSES: usize = 2;
+
+    /// Returns the usable public addresses. Peers try them if `vtep` is unreachable.
+    pub fn public_ips(&self) -> impl Iterator<Item = IpAddr> {
+        let local = self.vtep.ip();
+        let is_usable = move |ip: &IpAddr| {
+            let is_unicast = !ip.is_unspecified() && !ip.is_loopback() && !ip.is_multicast();
+            is_unicast && *ip != local && ip.is_ipv4() == local.is_ipv4()
+        };
+        let all = self.public_addresses.iter().map(IpAddr::to_canonical);
+        all.filter(is_usable).take(Self::MAX_PUBLIC_ADDRESSES)
+    }
+
+    /// Returns the addresses of the node's agent in order of preference: local, then public.
+    pub fn agent_addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        let public = self.public_ips().map(|ip| SocketAddr::new(ip, self.address.port()));
+        [self.address].into_iter().chain(public)
+    }
+}
+
+/// The configuration values that must be the same on all hosts.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct SharedSettings {
+    pub vxlan_port: u16,
+    pub domain: DnsName,
 }
 
 /// The parameters that a node advertises to its peers for encrypted networks.
@@ -133,4 +180,31 @@ pub enum NodeState {
     Up,
     /// The node is about to stop gracefully. Peers hide its endpoints immediately.
     Leaving,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RECORD: &str = concat!(
+        r#"{"name":"h1","vtep":"172.31.0.11","address":"172.31.0.11:6790","version":"0.2.0","#,
+        r#""state":"up","underlay_mtu":1500,"public_addresses":["203.0.113.11"],"#,
+        r#""pinned_interface":"eth0","settings":{"vxlan_port":4789,"domain":"weft.internal"}}"#,
+    );
+
+    #[test]
+    fn underlay_fields_have_stable_encoding() {
+        let node: Node = serde_json::from_str(RECORD).unwrap();
+        assert_eq!(serde_json::to_string(&node).unwrap(), RECORD);
+    }
+
+    #[test]
+    fn public_addresses_are_filtered_and_bounded() {
+        let claimed = "127.0.0.1 ::ffff:127.0.0.1 224.0.0.1 172.31.0.11 2001:db8::1 \
+                       203.0.113.1 203.0.113.2 203.0.113.3";
+        let public_addresses = claimed.split(' ').map(|ip| ip.parse().unwrap()).collect();
+        let node = Node { public_addresses, ..serde_json::from_str(RECORD).unwrap() };
+        let addresses: Vec<_> = node.agent_addresses().map(|at| at.to_string()).collect();
+        assert_eq!(addresses, ["172.31.0.11:6790", "203.0.113.1:6790", "203.0.113.2:6790"]);
+    }
 }

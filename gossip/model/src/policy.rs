@@ -1,28 +1,73 @@
 //! Network policy definitions. Gossip replicates them, and each host's controller compiles them
 //! into filter rules.
 
-use std::num::NonZeroU16;
+mod selector_text;
+mod stored;
+
+use std::{net::IpAddr, num::NonZeroU16};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Endpoint, Label, Labels, Protocol, Revised};
+pub use self::selector_text::InvalidSelector;
+use crate::{Cidr, Endpoint, Identity, Label, Labels, Match, Protocol, Revised};
 
-/// A rule that allows or denies connections between endpoints of one network.
+/// A rule that allows or denies connections from the endpoints of a network, either to its other
+/// endpoints or to addresses outside it (egress).
 ///
-/// Allow policies override deny policies. Connections that match no policy are allowed.
+/// Allow policies override deny policies. Connections that match no policy are allowed. The serde
+/// representation is that of gossip records, which differs from the API's for egress and audit.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
+#[serde(from = "stored::StoredPolicy", into = "stored::StoredPolicy")]
 pub struct Policy {
     pub action: PolicyAction,
-    /// The source endpoints. Defaults to all endpoints.
-    #[serde(default, skip_serializing_if = "Selector::is_any")]
+    /// The source endpoints.
     pub from: Selector,
-    /// The destination endpoints. Defaults to all endpoints.
-    #[serde(default, skip_serializing_if = "Selector::is_any")]
+    /// The destination endpoints. Ignored by an egress policy.
     pub to: Selector,
     /// The destination ports. If empty, the policy matches all protocols and ports.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<PolicyPort>,
+    /// The destinations outside the network. If there are any, this is an egress policy, and it
+    /// does not affect connections between endpoints.
+    pub to_cidr: Vec<Cidr>,
+    /// Whether a deny policy only records the connections that it would deny.
+    pub audit: bool,
+}
+
+impl Policy {
+    /// The maximum length of the owner in a policy's name.
+    pub const MAX_OWNER_LEN: usize = 48;
+
+    /// Returns the owner in a policy's name, which has the form `ACTION-HASH[-OWNER]`.
+    pub fn owner(name: &Label) -> Option<&str> {
+        name.as_str().splitn(3, '-').nth(2)
+    }
+
+    /// Creates a policy that matches all connections between endpoints.
+    pub fn new(action: PolicyAction) -> Self {
+        let (from, to) = Default::default();
+        Self { action, from, to, ports: Vec::new(), to_cidr: Vec::new(), audit: false }
+    }
+
+    pub fn is_egress(&self) -> bool {
+        !self.to_cidr.is_empty()
+    }
+
+    /// Returns whether this is an egress policy for the destination `ip`.
+    pub fn covers_address(&self, ip: IpAddr) -> bool {
+        self.to_cidr.iter().any(|range| range.contains(ip))
+    }
+
+    /// Returns whether the policy matches `port`. `None` stands for traffic without ports.
+    pub fn covers_port(&self, port: Option<PolicyPort>) -> bool {
+        self.ports.is_empty() || port.is_some_and(|port| self.ports.contains(&port))
+    }
+}
+
+/// Returns whether a label key is reserved for the stored encoding of policies and services.
+/// `KEY=VALUE` syntax cannot produce such a key.
+pub fn is_reserved_label(key: &str) -> bool {
+    key.starts_with("weft=")
 }
 
 #[derive(
@@ -63,11 +108,15 @@ impl Selector {
         self.name.is_none() && self.labels.is_empty()
     }
 
+    /// Tests the selector against an identity, which may be incomplete.
+    pub fn matches(&self, identity: Identity<'_>) -> Match {
+        identity.matches(self.name.as_ref(), &self.labels)
+    }
+
+    /// Returns whether the endpoint's record alone proves a match. To enforce a policy, use
+    /// [`matches`](Self::matches).
     pub fn selects(&self, endpoint: &Endpoint) -> bool {
-        let is_called =
-            |name: &Label| endpoint.name == *name || endpoint.service.as_ref() == Some(name);
-        self.name.as_ref().is_none_or(is_called)
-            && self.labels.iter().all(|(key, value)| endpoint.labels.get(key) == Some(value))
+        self.matches(Identity::new(endpoint, &())).is_certain()
     }
 }
 

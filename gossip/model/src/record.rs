@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{
-    Condition, Endpoint, EndpointId, HoldRecord, LoanRecord, NetworkRecord, Node, PolicyRecord,
-    ServiceRecord, ServiceState, WantRecord, key::Key,
+    Condition, Endpoint, EndpointId, HoldRecord, ListingPart, LoanRecord, NetworkRecord, Node,
+    PolicyRecord, ServiceRecord, ServiceState, WantRecord, key::Key,
 };
 use serde::{Serialize, Serializer, de::DeserializeOwned};
 
@@ -24,6 +24,8 @@ pub enum Record {
     /// The conditions of the endpoints in one bucket that are draining or have health check
     /// results.
     Conditions(Vec<Condition>),
+    /// The parts of container listings in one bucket.
+    Listings(Vec<Arc<ListingPart>>),
     Drained(BTreeSet<EndpointId>),
     Policies(Vec<PolicyRecord>),
 }
@@ -31,7 +33,7 @@ pub enum Record {
 impl Record {
     /// Returns whether the record's type and network match `key`.
     pub fn fits(&self, key: Key) -> bool {
-        match (self, key) {
+        match (self, key.whole()) {
             (Self::Network(NetworkRecord::Defined(network)), Key::Network(id)) => network.id == id,
             (Self::Endpoints(endpoints), Key::Endpoints(id, _)) => {
                 endpoints.iter().all(|endpoint| endpoint.network == id)
@@ -50,6 +52,7 @@ impl Record {
             | (Self::Hold(_), Key::Hold(_))
             | (Self::Want(_), Key::Want(_))
             | (Self::Conditions(_), Key::Conditions(..))
+            | (Self::Listings(_), Key::Listings(..))
             | (Self::Drained(_), Key::Drained(_))
             | (Self::Policies(_), Key::Policies(_)) => true,
             (
@@ -61,6 +64,7 @@ impl Record {
                 | Self::Want(_)
                 | Self::Services(_)
                 | Self::Conditions(_)
+                | Self::Listings(_)
                 | Self::Drained(_)
                 | Self::Policies(_),
                 _,
@@ -80,8 +84,10 @@ impl Record {
             Key::Want(_) => read.read()?.map(Self::Want),
             Key::Services(..) => read.read()?.map(Self::Services),
             Key::Conditions(..) => read.read()?.map(Self::Conditions),
+            Key::Listings(..) => read.read()?.map(Self::Listings),
             Key::Drained(_) => read.read()?.map(Self::Drained),
             Key::Policies(_) => read.read()?.map(Self::Policies),
+            Key::Part(..) => Self::read(key.whole(), read)?,
         })
     }
 }
@@ -104,6 +110,7 @@ impl Serialize for Record {
             Self::Want(wants) => wants.serialize(serializer),
             Self::Services(services) => services.serialize(serializer),
             Self::Conditions(conditions) => conditions.serialize(serializer),
+            Self::Listings(parts) => parts.serialize(serializer),
             Self::Drained(endpoints) => endpoints.serialize(serializer),
             Self::Policies(policies) => policies.serialize(serializer),
         }

@@ -1,48 +1,44 @@
 //! Service definitions, health checks and the conditions of backends. Gossip replicates them, and
 //! each host's controller derives load balancer rules and DNS answers from them.
 
+mod stored;
+
 use std::{collections::BTreeMap, fmt, net::IpAddr, num::NonZeroU16, str::FromStr, time::Duration};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{AddressGrant, EndpointId, Label, Labels, NetworkId, NodeId, Revised, Revision};
+use crate::{
+    AddressGrant, AllowFrom, EndpointId, Label, Labels, NetworkId, NodeId, Revised, Revision,
+};
 
 /// The definition of a service: a name and load-balancing settings for a group of endpoints in one
 /// network.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Service {
     pub name: Label,
     pub network: NetworkId,
     /// The VIPs, at most one per IP family. If empty, the service name resolves to the backend
     /// addresses.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vips: Vec<AddressGrant>,
     /// The IPAM lease that holds the VIPs.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<VipLease>,
     /// The VIP ports to forward to backends. If empty, all TCP and UDP ports are forwarded
     /// unchanged.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<ServicePort>,
-    #[serde(default)]
     pub spread: Spread,
+    pub prefer: Prefer,
     /// Session affinity: the number of seconds after its last connection for which a client address
     /// keeps its backend.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub affinity: Option<u32>,
     /// The health check that backends must pass. Without a check, every attached backend counts as
     /// healthy.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check: Option<Check>,
     /// Seconds after which an unanswered connection to a backend on an unreachable host is reset. 0
     /// disables the reset, and `None` means [`RESET_AFTER`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reset_after: Option<u32>,
     /// The host ports on which external clients reach the service.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub published: Vec<Publication>,
-    #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
 }
 
@@ -88,6 +84,21 @@ pub struct Publication {
     /// protocol v2 header.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub proxy_protocol: bool,
+    /// The address ranges of the clients that may connect. If empty, all clients may.
+    #[serde(default, skip_serializing_if = "AllowFrom::is_empty")]
+    pub allow_from: AllowFrom,
+}
+
+impl Publication {
+    /// Returns whether only some clients may connect.
+    pub fn is_restricted(&self) -> bool {
+        !self.allow_from.is_empty()
+    }
+
+    /// Returns whether both have the same host address, protocol and host port.
+    pub fn listens_like(&self, other: &Self) -> bool {
+        (self.host_ip, self.protocol, self.port) == (other.host_ip, other.protocol, other.port)
+    }
 }
 
 /// A transport protocol supported by services, published ports and policies.
@@ -133,6 +144,38 @@ pub enum Spread {
     #[default]
     Hash,
     Random,
+}
+
+/// The ready backends that receive a service's new connections.
+#[derive(
+    Clone, Copy, Debug, Default, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum Prefer {
+    /// All ready backends.
+    #[default]
+    None,
+    /// The backends on the host that balances the connection, or all others if it has none.
+    Local,
+    /// One active backend, which is the same on all hosts. The others stand by.
+    Standby,
+}
+
+impl Prefer {
+    pub const ALL: [Self; 3] = [Self::None, Self::Local, Self::Standby];
+
+    /// Returns the name of the preference in records, commands and labels.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::None => "none",
+            Self::Local => "local",
+            Self::Standby => "standby",
+        }
+    }
+
+    pub fn is_none(&self) -> bool {
+        *self == Self::None
+    }
 }
 
 /// The set of hosts that accept connections on a published port.
@@ -200,6 +243,13 @@ pub struct Check {
     /// The time in milliseconds over which a newly healthy backend ramps up to its full weight.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub slow_start: u32,
+}
+
+impl Check {
+    /// Creates a check with the default timing.
+    pub fn new(probe: Probe) -> Self {
+        Self { probe, interval: 2_000, timeout: 1_000, rise: 1, fall: 3, slow_start: 0 }
+    }
 }
 
 fn is_zero(number: &u32) -> bool {
@@ -315,6 +365,7 @@ impl Service {
             lease: None,
             ports: Vec::new(),
             spread: Spread::default(),
+            prefer: Prefer::default(),
             affinity: None,
             check: None,
             reset_after: None,

@@ -7,8 +7,8 @@ use std::{
 };
 
 use crate::{
-    Condition, Endpoint, EndpointId, HoldRecord, Key, Label, LoanRecord, NetworkId, NetworkRecord,
-    Node, NodeId, NodeState, PolicyRecord, Record, ServiceRecord, WantRecord,
+    Condition, Endpoint, EndpointId, HoldRecord, Key, Label, ListingPart, LoanRecord, NetworkId,
+    NetworkRecord, Node, NodeId, NodeState, PolicyRecord, Record, ServiceRecord, WantRecord,
 };
 
 /// An immutable snapshot of all members and their records, including this node's. Each update
@@ -21,6 +21,10 @@ pub struct ClusterView {
     pub removed: Arc<BTreeSet<NodeId>>,
     /// Maps each removed node to the node that inherits its address blocks.
     pub successors: Arc<BTreeMap<NodeId, NodeId>>,
+    /// The nodes on the member list. They can return at any time, even if `members` lacks them.
+    pub listed: Arc<BTreeSet<NodeId>>,
+    /// Nodes that are blocked on this host. They are not in `members`, but keep their addresses.
+    pub blocked: Arc<BTreeSet<NodeId>>,
 }
 
 /// A cluster member and its latest known records.
@@ -40,6 +44,8 @@ pub struct Member {
     pub wants: BTreeMap<NetworkId, Arc<WantRecord>>,
     pub services: BTreeMap<NetworkId, BTreeMap<Label, ServiceRecord>>,
     pub conditions: BTreeMap<NetworkId, BTreeMap<EndpointId, Condition>>,
+    /// The parts of the member's container listings, by endpoint and index.
+    pub listings: BTreeMap<NetworkId, BTreeMap<(EndpointId, u8), Arc<ListingPart>>>,
     /// The member's drain acks: draining endpoints that it no longer sends new connections to.
     pub drained: BTreeMap<NetworkId, BTreeSet<EndpointId>>,
     pub policies: BTreeMap<NetworkId, BTreeMap<Label, PolicyRecord>>,
@@ -60,6 +66,13 @@ pub enum Liveness {
 }
 
 impl Member {
+    /// The maximum number of records that peers accept from one member.
+    pub const MAX_RECORDS: usize = 8192;
+    /// The maximum total size of one member's keys and encoded values.
+    pub const MAX_BYTES: usize = 8 << 20;
+    /// The maximum number of endpoints that peers accept from one member.
+    pub const MAX_ENDPOINTS: usize = 4096;
+
     /// Builds a member from its records. The member is `Left` if its node record announces a
     /// shutdown, otherwise `Alive` if `heard` is true and `Suspect` if not.
     pub fn with_records<'a>(
@@ -78,6 +91,7 @@ impl Member {
             wants: BTreeMap::new(),
             services: BTreeMap::new(),
             conditions: BTreeMap::new(),
+            listings: BTreeMap::new(),
             drained: BTreeMap::new(),
             policies: BTreeMap::new(),
             unknown_keys: 0,
@@ -113,8 +127,8 @@ impl Member {
                     network.insert(endpoint.id, Arc::clone(endpoint));
                 }
             }
-            Record::Loan(loans) => insert(&mut self.loans, key, loans),
-            Record::Hold(holds) => insert(&mut self.holds, key, holds),
+            Record::Loan(loans) => merge(&mut self.loans, key, loans, LoanRecord::merge),
+            Record::Hold(holds) => merge(&mut self.holds, key, holds, HoldRecord::merge),
             Record::Want(wants) => insert(&mut self.wants, key, wants),
             Record::Services(services) => {
                 let by_name =
@@ -125,7 +139,15 @@ impl Member {
                 let by_endpoint = conditions.iter().map(|state| (state.endpoint, state.clone()));
                 extend(&mut self.conditions, key, by_endpoint);
             }
-            Record::Drained(endpoints) => insert(&mut self.drained, key, endpoints),
+            Record::Listings(parts) => {
+                let by_index = parts.iter().map(|one| ((one.endpoint, one.index), Arc::clone(one)));
+                extend(&mut self.listings, key, by_index);
+            }
+            Record::Drained(endpoints) => {
+                if let Some(network) = key.network() {
+                    self.drained.entry(network).or_default().extend(endpoints);
+                }
+            }
             Record::Policies(policies) => {
                 let by_name = policies.iter().map(|policy| (policy.name.clone(), policy.clone()));
                 extend(&mut self.policies, key, by_name);
@@ -141,6 +163,18 @@ fn extend<K: Ord, T>(
 ) {
     if let Some(network) = key.network() {
         map.entry(network).or_default().extend(records);
+    }
+}
+
+fn merge<T: Clone>(
+    map: &mut BTreeMap<NetworkId, Arc<T>>,
+    key: Key,
+    part: &Arc<T>,
+    merge: fn(&mut T, &T),
+) {
+    if let Some(network) = key.network() {
+        let table = map.entry(network).and_modify(|table| merge(Arc::make_mut(table), part));
+        table.or_insert_with(|| Arc::clone(part));
     }
 }
 

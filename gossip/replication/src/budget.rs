@@ -3,10 +3,14 @@
 
 use std::fmt;
 
-use weft_model::{NodeId, Record};
+use weft_model::{Member, NodeId, Record};
 
 /// Per-member quota. Bounds the memory and CPU time that one member can consume on other nodes.
-const BUDGET: Usage = Usage { records: 8192, bytes: 8 << 20, endpoints: 4096 };
+const BUDGET: Usage = Usage {
+    records: Member::MAX_RECORDS,
+    bytes: Member::MAX_BYTES,
+    endpoints: Member::MAX_ENDPOINTS,
+};
 
 /// Resource usage of one member's records.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]

@@ -18,6 +18,8 @@ mod frame;
 #[cfg(test)]
 mod golden;
 mod leave;
+mod member_list;
+pub mod membership;
 mod message;
 pub mod network;
 mod outbox;
@@ -34,6 +36,7 @@ mod view;
 pub use budget::{OverBudget, Resource};
 pub use config::{Config, Timing};
 pub use counters::{Counters, Flow};
+pub use member_list::Entry;
 pub use replicator::{Alive, Effect, Replicator};
 pub use signer::{Signer, Unsigned};
 pub use statement::{Appointment, Decision, Statement, Statements};

@@ -54,7 +54,13 @@ pub(crate) struct Outcome {
 }
 
 impl OwnRecords {
-    pub(crate) fn new(generation: u32, mark: u64, signer: Arc<dyn Signer>) -> Self {
+    /// Starts an incarnation with `records`. Also returns an error for each one that fails to encode.
+    pub(crate) fn new(
+        generation: u32,
+        mark: u64,
+        signer: Arc<dyn Signer>,
+        records: BTreeMap<Key, Record>,
+    ) -> (Self, Vec<EncodeError>) {
         let nothing = Written { key: CERTIFICATE_KEY.into(), network: None, value: "".into() };
         let mut own = Self {
             clock: WriteClock::new(generation),
@@ -64,11 +70,40 @@ impl OwnRecords {
             records: BTreeMap::new(),
             total: Total::default(),
         };
-        own.write_certificate();
-        if mark > 0 {
-            own.set_mark(mark);
+        let refused = own.begin(records);
+        (own, refused)
+    }
+
+    /// Makes the first writes of an incarnation: the certificate, the marker and `records`.
+    ///
+    /// Each carries the total of them all. With a running total, a peer that has received only the
+    /// first few would take them for the whole state, and drop the records of the previous run.
+    fn begin(&mut self, records: BTreeMap<Key, Record>) -> Vec<EncodeError> {
+        self.total = Total::default();
+        let certificate = self.count_write();
+        let mark = (self.mark.number > 0).then(|| self.count_write());
+        let (mut encoded, mut refused) = (Vec::new(), Vec::new());
+        for (key, record) in records.into_iter().rev() {
+            match encode(key, &record, self.clock.next()) {
+                Ok(value) => encoded.push((key, record, self.count_write(), value)),
+                Err(error) => refused.push(error),
+            }
         }
-        own
+        self.sign_certificate(certificate);
+        mark.into_iter().for_each(|ver| drop(self.sign_mark(ver)));
+        for (key, record, ver, value) in encoded {
+            let value = sign(&key.to_string(), &value, self.total, &*self.signer).into();
+            self.records.insert(key, Own { record, ver, value });
+        }
+        refused
+    }
+
+    /// Returns the next write number, and adds it to the total.
+    fn count_write(&mut self) -> u64 {
+        let ver = self.clock.next();
+        self.clock.tick();
+        self.total.add(ver);
+        ver
     }
 
     /// Writes a batch and returns the writes that changed a record.
@@ -98,20 +133,20 @@ impl OwnRecords {
 
     /// Publishes `mark` as the state marker that is now persisted on this node.
     pub(crate) fn set_mark(&mut self, mark: u64) -> Written {
-        let ver = self.clock.next();
-        self.clock.tick();
         if let Some((old, _)) = self.mark.written.take() {
             self.total.remove(old);
         }
-        self.total.add(ver);
-        let value = sign(MARK_KEY, &encode_mark(mark, ver), self.total, &*self.signer).into();
-        let written = Written { key: MARK_KEY.into(), network: None, value };
-        self.mark = Mark { number: mark, written: Some((ver, written.clone())) };
-        written
+        self.mark.number = mark;
+        let ver = self.count_write();
+        self.sign_mark(ver)
     }
 
-    pub(crate) fn mark(&self) -> u64 {
-        self.mark.number
+    fn sign_mark(&mut self, ver: u64) -> Written {
+        let value = encode_mark(self.mark.number, ver);
+        let value = sign(MARK_KEY, &value, self.total, &*self.signer).into();
+        let written = Written { key: MARK_KEY.into(), network: None, value };
+        self.mark.written = Some((ver, written.clone()));
+        written
     }
 
     pub(crate) fn generation(&self) -> u32 {
@@ -122,16 +157,10 @@ impl OwnRecords {
     /// write number from a previous run of this node.
     pub(crate) fn restart_after(&mut self, seen: u64) {
         self.clock.restart_after(seen);
-        self.total = Total::default();
-        self.certificate.0 = 0;
-        self.write_certificate();
-        if self.mark.written.take().is_some() {
-            self.set_mark(self.mark.number);
-        }
-        for (key, own) in std::mem::take(&mut self.records).into_iter().rev() {
-            let again = self.set(key, Some(own.record));
-            again.expect("the size check does not depend on the write number");
-        }
+        self.mark.written = None;
+        let records = std::mem::take(&mut self.records).into_iter();
+        let refused = self.begin(records.map(|(key, own)| (key, own.record)).collect());
+        assert!(refused.is_empty(), "the size check does not depend on the write number");
     }
 
     /// Returns the local node record with its state set to `Leaving`.
@@ -156,12 +185,12 @@ impl OwnRecords {
 
     /// Publishes the node's current certificate.
     pub(crate) fn write_certificate(&mut self) -> Written {
-        let ver = self.clock.next();
-        self.clock.tick();
-        if self.certificate.0 > 0 {
-            self.total.remove(self.certificate.0);
-        }
-        self.total.add(ver);
+        self.total.remove(self.certificate.0);
+        let ver = self.count_write();
+        self.sign_certificate(ver)
+    }
+
+    fn sign_certificate(&mut self, ver: u64) -> Written {
         let value = encode_certificate(&self.signer.certificate(), ver);
         let (number, written) = &mut self.certificate;
         *number = ver;
@@ -249,7 +278,7 @@ mod tests {
     }
 
     fn records() -> OwnRecords {
-        OwnRecords::new(1, 0, Arc::new(Unsigned))
+        OwnRecords::new(1, 0, Arc::new(Unsigned), BTreeMap::new()).0
     }
 
     fn vers(own: &OwnRecords) -> Vec<u64> {

@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use crate::sync::is_relayable;
+
 /// Records sent directly by their writer. The receiver attributes them to the sender that the
 /// transport authenticated, so a push cannot carry another node's records.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -46,7 +48,8 @@ impl Push {
     ///
     /// # Errors
     ///
-    /// Fails if the format is unknown, the body is truncated, or a key or value is not UTF-8.
+    /// Fails if the format is unknown, the body is truncated, a key or value is not UTF-8, or
+    /// anti-entropy could not relay a record.
     pub(crate) fn decode(body: &[u8]) -> Result<Self, PushError> {
         let mut rest = body;
         match take(&mut rest)? {
@@ -56,8 +59,11 @@ impl Push {
         let ack = u64::from_be_bytes(take(&mut rest)?);
         let mut records = Vec::new();
         while !rest.is_empty() {
-            let key = text(&mut rest)?.to_owned();
-            records.push((key, text(&mut rest)?.into()));
+            let (key, value) = (text(&mut rest)?, text(&mut rest)?);
+            if !is_relayable(key, value) {
+                return Err(PushError::Unrelayable);
+            }
+            records.push((key.to_owned(), value.into()));
         }
         Ok(Self { ack, records })
     }
@@ -72,6 +78,8 @@ pub(crate) enum PushError {
     Short,
     #[error("pushed record is not valid UTF-8")]
     Text,
+    #[error("pushed record has an invalid key or exceeds the size limit")]
+    Unrelayable,
 }
 
 /// Maximum size of a push body. Large enough for the largest single record.
@@ -108,7 +116,7 @@ mod tests {
         #[test]
         fn push_round_trips(
             ack in any::<u64>(),
-            records in prop::collection::vec((".*", ".*"), 0..8),
+            records in prop::collection::vec(("[!-~]{1,256}", ".*"), 0..8),
         ) {
             let records = records.into_iter().map(|(key, value)| (key, value.into())).collect();
             let push = Push { ack, records };

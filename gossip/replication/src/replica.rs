@@ -34,7 +34,8 @@ pub(crate) struct Replica {
 pub(crate) struct ApplyResult {
     /// Whether the node's records changed.
     pub(crate) changed: bool,
-    /// Number of values rejected because of a missing or invalid signature.
+    /// Number of values rejected because of a missing or invalid signature. Values that cannot be
+    /// verified yet are not counted.
     pub(crate) forged: u64,
 }
 

@@ -10,7 +10,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     net::SocketAddr,
     sync::Arc,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use bytes::Bytes;
@@ -84,13 +84,13 @@ pub struct Alive(pub NodeId);
 /// Startup check for a stale state directory.
 ///
 /// The node publishes nothing until a peer confirms that it holds no records newer than the local
-/// disk, or the check times out. Publishing stale records would remove the node's running
+/// disk, however long that takes. Publishing stale records would remove the node's running
 /// containers from the peers' views.
 #[derive(Clone, Copy, Debug)]
 struct StaleCheck {
+    /// The generation and the state marker that were on disk at startup.
     last: u32,
-    /// Deadline for a peer's response.
-    until: Instant,
+    mark: u64,
     /// Set once the state directory is known to be stale. The node then never publishes.
     is_stale: bool,
 }
@@ -123,6 +123,8 @@ struct View {
     dirty: BTreeSet<NodeId>,
     removed: Arc<BTreeSet<NodeId>>,
     successors: Arc<BTreeMap<NodeId, NodeId>>,
+    listed: Arc<BTreeSet<NodeId>>,
+    blocked: Arc<BTreeSet<NodeId>>,
 }
 
 impl Replicator {
@@ -152,11 +154,16 @@ impl Replicator {
         };
         // Add jitter so that agents started together do not gossip in lockstep.
         let round = now + interval.mul_f64(rng.random());
+        let records = records.into_iter().collect();
+        let (own, refused) = OwnRecords::new(generation, mark, Arc::clone(&signer), records);
+        for refusal in refused {
+            tracing::error!(error = %refusal, "failed to publish a record at startup");
+        }
         let mut replicator = Self {
-            own: OwnRecords::new(generation, mark, Arc::clone(&signer)),
+            own,
             replica: Replica::new(node, Arc::clone(&signer)),
             config: Settings { node, cluster: cluster.to_string(), seeds, timing, signer },
-            stale_check: None,
+            stale_check: previous_generation.map(|last| StaleCheck { last, mark, is_stale: false }),
             statements: Arc::default(),
             detector: Detector::new(detector_timing, now),
             addresses: BTreeMap::new(),
@@ -177,15 +184,7 @@ impl Replicator {
             counters: Counters::default(),
             rng,
         };
-        for statement in statements {
-            if replicator.apply_statement(statement).is_none() {
-                tracing::error!("ignoring a stored statement that is not signed by the cluster CA");
-            }
-        }
-        let records = records.into_iter().map(|(key, record)| (key, Some(record))).collect();
-        for refusal in replicator.own.write(records).refused {
-            tracing::error!(error = %refusal, "failed to publish a record at startup");
-        }
+        replicator.restore_statements(statements);
         replicator.apply_local(&replicator.own.all(), now);
         replicator.refresh_view(now);
         // Contact several seeds at once. Each exchange opens a new connection, which replaces the
@@ -193,13 +192,6 @@ impl Replicator {
         let seeds = &replicator.config.seeds;
         let first: Vec<_> =
             seeds.choose_multiple(&mut replicator.rng, SEEDS_AT_START).copied().collect();
-        if !first.is_empty() {
-            replicator.stale_check = previous_generation.map(|last| StaleCheck {
-                last,
-                until: now + STALE_CHECK_TIMEOUT,
-                is_stale: false,
-            });
-        }
         first.into_iter().for_each(|seed| replicator.start_sync(None, seed));
         replicator
     }
@@ -352,9 +344,6 @@ impl Replicator {
         }
         let interval = self.config.timing.gossip_interval;
         self.check_liveness(now);
-        if self.stale_check.is_some_and(|stale_check| stale_check.until <= now) {
-            self.finish_stale_check();
-        }
         if let Some((nodes, pushes)) = self.leaving.as_mut().and_then(|leaving| leaving.repeat(now))
         {
             for push in pushes {
@@ -422,8 +411,11 @@ impl Replicator {
     }
 
     fn refresh_view(&mut self, now: Instant) {
-        let View { current, removed, successors, .. } = &self.view;
-        let same = *removed == current.removed && *successors == current.successors;
+        let View { current, removed, successors, listed, blocked, .. } = &self.view;
+        let same = *removed == current.removed
+            && *successors == current.successors
+            && *listed == current.listed
+            && *blocked == current.blocked;
         if self.view.dirty.is_empty() && same {
             return;
         }
@@ -433,9 +425,12 @@ impl Replicator {
         let members = refreshed(&self.view.current, own, dirty, &self.replica, is_alive);
         let removed = Arc::clone(&self.view.removed);
         if members.is_some() || !same {
-            let members = members.unwrap_or_else(|| self.view.current.members.clone());
+            let mut members = members.unwrap_or_else(|| self.view.current.members.clone());
+            let (listed, blocked) = (Arc::clone(&self.view.listed), Arc::clone(&self.view.blocked));
+            members.retain(|node, _| !blocked.contains(node));
             let successors = Arc::clone(&self.view.successors);
-            self.view.current = Arc::new(ClusterView { members, removed, successors });
+            self.view.current =
+                Arc::new(ClusterView { members, removed, successors, listed, blocked });
             self.note_change(now);
         }
     }
@@ -500,8 +495,6 @@ impl Replicator {
     }
 }
 
-/// Maximum time that the startup check for a stale state directory waits for a peer.
-const STALE_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 const TICKS_PER_INTERVAL: u32 = 5;
 const EXPIRY_ROUNDS: u32 = 20;
 const MAX_PINGS: usize = 32;

@@ -15,8 +15,9 @@ pub trait Signer: fmt::Debug + Send + Sync {
     /// Signs `message` with the local node's private key.
     fn sign(&self, message: &[u8]) -> Vec<u8>;
 
-    /// Returns the public key in `certificate` if the certificate belongs to `node` and chains to
-    /// the cluster CA. Expiry is ignored, because records outlive certificates.
+    /// Returns the public key in `certificate` if the certificate belongs to `node`, and either
+    /// chains to the cluster CA or has a listed key. Expiry is ignored, because records outlive
+    /// certificates.
     fn key_of(&self, node: NodeId, certificate: &[u8]) -> Option<[u8; 32]>;
 
     /// Returns whether `signature` is a valid signature of `message` under `key`.

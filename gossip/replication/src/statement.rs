@@ -9,12 +9,15 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use weft_model::{Label, NodeId};
 
-use crate::Signer;
+use crate::{
+    Entry, Signer,
+    member_list::{MemberList, Signed},
+};
 
-/// A [`Decision`] signed by the cluster CA or by an appointed issuer.
+/// A [`Decision`] or an [`Entry`], signed by the cluster CA or by an appointed issuer.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Statement {
-    /// The [`Decision`] as JSON. The signature covers this text.
+    /// The content as JSON. The signature covers this text.
     pub text: String,
     /// Ed25519 signature in base64.
     pub sig: String,
@@ -59,7 +62,7 @@ impl Statement {
         serde_json::from_str(&self.text).ok()
     }
 
-    fn id(&self) -> u64 {
+    pub(crate) fn id(&self) -> u64 {
         let by = self.by.map(|node| node.to_string()).unwrap_or_default();
         let digest = Sha256::new().chain_update(&self.text).chain_update(by).finalize();
         u64::from_be_bytes(*digest.first_chunk().expect("SHA-256 has 32 bytes"))
@@ -79,6 +82,15 @@ pub struct Statements {
     authorities: BTreeMap<NodeId, Successor>,
     /// Retired CAs. `None` is the cluster's original CA.
     retired: BTreeSet<Option<NodeId>>,
+    list: MemberList,
+}
+
+/// The result of [`Statements::learn`].
+#[derive(Debug, Default)]
+pub(crate) struct Learnt {
+    pub(crate) new: Vec<Statement>,
+    /// The number of decisions that failed verification.
+    pub(crate) forged: u64,
 }
 
 /// A CA that replaced an earlier CA.
@@ -112,6 +124,10 @@ impl Statements {
             // still apply.
             return Some(false);
         }
+        let signed = statement.entry().map(|entry| Signed::new(entry, statement.clone()));
+        if signed.as_ref().is_some_and(|signed| self.is_obsolete(signed)) {
+            return Some(false);
+        }
         let issuer = by.and_then(|node| self.issuers.get(&node));
         let successor = by.and_then(|node| self.authorities.get(&node));
         let certificate = issuer.map(|issuer| issuer.certificate.as_str());
@@ -122,6 +138,10 @@ impl Statements {
             return None;
         }
         let by_issuer = issuer.is_some();
+        if let Some(signed) = signed {
+            self.list.insert(signed);
+            return Some(true);
+        }
         match statement.decision() {
             Some(Decision::Remove { node, .. })
                 if by_issuer && self.issuers.contains_key(&node) =>
@@ -130,6 +150,7 @@ impl Statements {
             }
             Some(Decision::Remove { node, name, successor }) => {
                 self.removed.insert(node, name);
+                self.list.drop_member(node);
                 // Two issuers can remove a node concurrently. Choose the lowest node ID so that all
                 // members agree on the successor.
                 let known = self.successors.get(&node).copied();
@@ -151,6 +172,7 @@ impl Statements {
                 self.issuers.remove(&node);
                 self.dismissed.insert(node, certified);
                 self.by_id.retain(|_, statement| statement.by != Some(node));
+                self.list.drop_signer(Some(node));
             }
             Some(Decision::Replace { authority, certificate }) => {
                 self.authorities.insert(authority, Successor { before: by, certificate });
@@ -159,11 +181,70 @@ impl Statements {
             Some(Decision::Retire { authority }) => {
                 self.retired.insert(authority);
                 self.by_id.retain(|_, statement| statement.by != authority);
+                self.list.drop_signer(authority);
             }
             None => {}
         }
         self.by_id.insert(id, statement);
         Some(true)
+    }
+
+    fn is_obsolete(&self, signed: &Signed) -> bool {
+        matches!(signed.entry, Entry::Member { node, .. } if self.removed.contains_key(&node))
+            || self.list.covers(signed)
+    }
+
+    /// Adds a batch of statements from a peer, after the CA replacements that they depend on.
+    pub(crate) fn learn(&mut self, statements: &[Statement], signer: &dyn Signer) -> Learnt {
+        let mut learnt = Learnt { new: self.follow_successions(statements, signer), forged: 0 };
+        let mut failed = 0;
+        for statement in statements {
+            match self.add(statement.clone(), signer) {
+                Some(true) => learnt.new.push(statement.clone()),
+                Some(false) => {}
+                None => {
+                    // An entry can arrive before its signer's appointment. It is then fetched again.
+                    learnt.forged += u64::from(statement.entry().is_none());
+                    failed += 1;
+                    if failed == MAX_FAILURES {
+                        break;
+                    }
+                }
+            }
+        }
+        learnt
+    }
+
+    /// Applies the CA replacements preserved in `statements` and in the stored entries, and returns
+    /// those that are new. Each one is verified independently of the entry that contains it.
+    fn follow_successions(
+        &mut self,
+        statements: &[Statement],
+        signer: &dyn Signer,
+    ) -> Vec<Statement> {
+        let unwrap = |entry| match entry {
+            Entry::Succession { replace } => Some(replace),
+            Entry::Member { .. } => None,
+        };
+        let received = statements.iter().filter_map(Statement::entry).filter_map(unwrap);
+        let mut waiting: Vec<_> = received.take(MAX_SUCCESSIONS).collect();
+        let mut new = Vec::new();
+        if waiting.is_empty() {
+            return new;
+        }
+        waiting.extend(self.list.current().filter_map(|(entry, _)| unwrap(entry.clone())));
+        waiting.retain(|one| matches!(one.decision(), Some(Decision::Replace { .. })));
+        loop {
+            let before = new.len();
+            waiting.retain(|replace| {
+                let added = self.add(replace.clone(), signer);
+                new.extend((added == Some(true)).then(|| replace.clone()));
+                added.is_none()
+            });
+            if new.len() == before {
+                return new;
+            }
+        }
     }
 
     /// Returns the position of `authority` in the CA rotation chain. Later CAs rank higher.
@@ -185,7 +266,7 @@ impl Statements {
         self.retired.contains(&authority)
     }
 
-    /// Returns all statements in dependency order, so that a receiver learns each signer before it
+    /// Returns all decisions in dependency order, so that a receiver learns each signer before it
     /// verifies that signer's statements.
     pub fn iter(&self) -> impl Iterator<Item = &Statement> {
         let place = |statement: &&Statement| {
@@ -196,6 +277,44 @@ impl Statements {
         let mut all: Vec<_> = self.by_id.values().collect();
         all.sort_by_key(place);
         all.into_iter()
+    }
+
+    /// Returns the entries of the member list. Verify them after the decisions.
+    pub fn entries(&self) -> impl Iterator<Item = &Statement> {
+        self.list.iter().map(|signed| &signed.statement)
+    }
+
+    /// Returns whether the member list has the key of `node`. A removed node is never listed.
+    pub fn is_listed(&self, node: NodeId) -> bool {
+        self.list.contains(node)
+    }
+
+    /// Returns the listed nodes and their last known names.
+    pub fn members(&self) -> BTreeMap<NodeId, Label> {
+        let members = self.list.current().filter_map(|(entry, _)| match entry {
+            Entry::Member { node, name, .. } => Some((*node, name.clone())),
+            Entry::Succession { .. } => None,
+        });
+        members.collect()
+    }
+
+    pub(crate) fn list(&self) -> &MemberList {
+        &self.list
+    }
+
+    /// Returns a number that is equal on two nodes if they have the same decisions and entries.
+    pub fn fingerprint(&self) -> u64 {
+        self.sum().wrapping_add(self.list.digest().unwrap_or(0))
+    }
+
+    /// Returns the IDs of all decisions and entries.
+    pub fn ids(&self) -> BTreeSet<u64> {
+        self.by_id.keys().copied().chain(self.list.iter().map(|signed| signed.id)).collect()
+    }
+
+    /// Returns the decisions and entries that a peer with these `ids` lacks, in dependency order.
+    pub fn missing(&self, ids: &BTreeSet<u64>) -> Vec<Statement> {
+        self.iter().chain(self.entries()).filter(|one| !ids.contains(&one.id())).cloned().collect()
     }
 
     /// Returns the appointed issuers. Nodes that hold the CA key need no appointment and are not
@@ -222,32 +341,33 @@ impl Statements {
 
     /// Returns the digest to send to peers, or `None` if the set is empty.
     pub(crate) fn summary(&self) -> Option<Exchange> {
-        (!self.by_id.is_empty()).then(|| self.digest())
+        let (count, sum, list) = (self.by_id.len(), self.sum(), self.list.digest());
+        (count > 0 || list.is_some()).then_some(Exchange::Digest { count, sum, list })
     }
 
     /// Returns the responses to the peer's message `theirs`.
     pub(crate) fn answer(&self, theirs: &Exchange) -> Vec<Exchange> {
         match theirs {
-            Exchange::Digest { .. } if *theirs == self.digest() => Vec::new(),
-            Exchange::Digest { .. } => vec![self.known()],
+            Exchange::Digest { count, sum, list } => {
+                let decisions = (*count, *sum) != (self.by_id.len(), self.sum());
+                let entries = list.is_some() && *list != self.list.digest();
+                let listed = || Exchange::Listed(self.list.iter().map(|one| one.id).collect());
+                decisions.then(|| self.known()).into_iter().chain(entries.then(listed)).collect()
+            }
             Exchange::Known(ids) => {
-                let ids: BTreeSet<_> = ids.iter().copied().collect();
-                let missing: Vec<_> = self.iter().filter(|one| !ids.contains(&one.id())).collect();
-                let parts = missing.chunks(MAX_STATEMENTS_PER_MESSAGE);
-                let parts = parts.map(|part| part.iter().map(|one| (*one).clone()).collect());
-                let mut answer: Vec<_> = parts.map(Exchange::Statements).collect();
+                let mut answer = messages(self.iter(), ids);
                 if ids.iter().any(|id| !self.by_id.contains_key(id)) {
                     answer.push(self.known());
                 }
                 answer
             }
+            Exchange::Listed(ids) => messages(self.entries(), ids),
             Exchange::Statements(_) => Vec::new(),
         }
     }
 
-    fn digest(&self) -> Exchange {
-        let sum = self.by_id.keys().fold(0_u64, |sum, id| sum.wrapping_add(*id));
-        Exchange::Digest { count: self.by_id.len(), sum }
+    fn sum(&self) -> u64 {
+        self.by_id.keys().fold(0_u64, |sum, id| sum.wrapping_add(*id))
     }
 
     fn known(&self) -> Exchange {
@@ -255,15 +375,35 @@ impl Statements {
     }
 }
 
+/// Packs the `statements` whose IDs are not in `known` into messages.
+fn messages<'a>(statements: impl Iterator<Item = &'a Statement>, known: &[u64]) -> Vec<Exchange> {
+    let known: BTreeSet<_> = known.iter().copied().collect();
+    let missing: Vec<_> = statements.filter(|one| !known.contains(&one.id())).cloned().collect();
+    missing
+        .chunks(MAX_STATEMENTS_PER_MESSAGE)
+        .map(<[_]>::to_vec)
+        .map(Exchange::Statements)
+        .collect()
+}
+
 /// A message of the protocol that synchronises the statement sets of two members.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Exchange {
-    /// The sender's statement count and the wrapping sum of the statement IDs.
-    Digest { count: usize, sum: u64 },
-    /// The IDs of all the sender's statements. An ID is the first 8 bytes of the SHA-256 of the
+    /// The sender's decision count and the wrapping sum of their IDs.
+    Digest {
+        count: usize,
+        sum: u64,
+        /// The same sum for the member list. Release 0ab3e75 neither sends nor reads this field.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        list: Option<u64>,
+    },
+    /// The IDs of all the sender's decisions. An ID is the first 8 bytes of the SHA-256 of the
     /// statement text and signer.
     Known(Vec<u64>),
+    /// The IDs of the sender's member list entries, which requests the others. Sent only in
+    /// response to a digest that has a `list`.
+    Listed(Vec<u64>),
     /// Statements that the receiver may be missing.
     Statements(Vec<Statement>),
 }
@@ -281,6 +421,11 @@ pub(crate) fn removed_peers(statements: &Statements, own: NodeId) -> Arc<BTreeSe
 
 /// Maximum number of statements per message. A statement is about 400 bytes.
 const MAX_STATEMENTS_PER_MESSAGE: usize = 512;
+/// Number of unverifiable statements after which the rest of a batch is dropped. Bounds the
+/// signature checks that a peer can cause before it is admitted.
+const MAX_FAILURES: usize = MAX_STATEMENTS_PER_MESSAGE;
+/// Maximum number of missed CA replacements that are followed in one batch.
+const MAX_SUCCESSIONS: usize = 64;
 /// Maximum JSON size of a statement message. Fits the IDs of 25,000 statements.
 pub(crate) const MAX_EXCHANGE_BYTES: usize = 512 * 1024;
 

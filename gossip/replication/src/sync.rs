@@ -12,7 +12,10 @@ use std::{
 
 use weft_model::NodeId;
 
-use crate::digest_hash::{DigestHash, GROUPS, Group, Groups};
+use crate::{
+    MAX_VALUE_BYTES,
+    digest_hash::{DigestHash, GROUPS, Group, Groups},
+};
 
 /// One message of the three-way exchange. A sends its digest (SYN), B responds with its own digest
 /// and the values that A is missing (SYN-ACK), and A sends the values that B is missing (ACK). An
@@ -86,6 +89,16 @@ impl Value {
     pub(crate) fn encoded_bytes(&self) -> usize {
         VALUE_OVERHEAD + self.key.len() + self.text.len()
     }
+}
+
+/// Returns whether a delta can carry `text` under `key`. An invalid key makes peers reject the whole
+/// message, and a value that exceeds the byte budget blocks the values behind it.
+pub(crate) fn is_relayable(key: &str, text: &str) -> bool {
+    is_key(key.as_bytes()) && key.len() <= MAX_KEY_BYTES && text.len() <= MAX_VALUE_BYTES
+}
+
+fn is_key(key: &[u8]) -> bool {
+    !key.is_empty() && key.iter().all(u8::is_ascii_graphic)
 }
 
 /// An anti-entropy message that is malformed or would crash an older agent.
@@ -310,7 +323,7 @@ impl<'a> Reader<'a> {
 
     fn value(&mut self) -> Result<Value, SyncError> {
         let key = self.bytes()?;
-        if key.is_empty() || !key.iter().all(u8::is_ascii_graphic) {
+        if !is_key(key) {
             return Err(SyncError::Key(String::from_utf8_lossy(key).into_owned()));
         }
         let key = str::from_utf8(key).map_err(|_| SyncError::Malformed)?.into();
@@ -405,6 +418,10 @@ pub(crate) const MAX_VERSION: u64 = 1 << 62;
 /// Encoded size of one digest entry with an IPv4 address.
 pub(crate) const SUMMARY_BYTES: usize = 73;
 
+/// Maximum encoded size of a [`NodeDelta`] without its values.
+pub(crate) const NODE_DELTA_BYTES: usize = 87;
+
+const MAX_KEY_BYTES: usize = 256;
 const MAGIC: u16 = 45_139;
 const PROTOCOL: u8 = 0;
 const SYN: u8 = 0;

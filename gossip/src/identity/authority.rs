@@ -7,7 +7,7 @@ use rcgen::{
 };
 use time::OffsetDateTime;
 use weft_model::{ClusterId, Label};
-use weft_replication::{Decision, Statement};
+use weft_replication::{Decision, Entry, Statement};
 
 use super::{
     certificate::{Certificate, ROTATED_CA_MARKER, Validity, format_time, uri_name},
@@ -106,7 +106,15 @@ impl Authority {
 
     /// Signs a permanent, cluster-wide decision.
     pub fn decide(&self, decision: &Decision) -> Statement {
-        let text = serde_json::to_string(decision).expect("a decision serialises to JSON");
+        self.statement(serde_json::to_string(decision).expect("a decision serialises to JSON"))
+    }
+
+    /// Signs an entry of the member list.
+    pub fn list(&self, entry: &Entry) -> Statement {
+        self.statement(serde_json::to_string(entry).expect("an entry serialises to JSON"))
+    }
+
+    fn statement(&self, text: String) -> Statement {
         let sig = BASE64.encode(self.key.sign(&statement_message(self.cluster, &text)));
         let by = if self.is_root() {
             self.root.authority()

@@ -49,6 +49,16 @@ impl Backup {
         })
     }
 
+    /// Returns the member addresses that a restored node contacts.
+    pub fn seeds(&self) -> &[SocketAddr] {
+        &self.seeds
+    }
+
+    /// Adds the addresses of members that the backup does not know.
+    pub fn add_seeds(&mut self, seeds: impl IntoIterator<Item = SocketAddr>) {
+        self.seeds.extend(seeds);
+    }
+
     /// Creates a new node named `name` in `state_dir` that holds the restored CA key.
     ///
     /// # Errors

@@ -38,6 +38,12 @@ impl Certificate {
         }
     }
 
+    /// Parses a certificate from a statement, which holds its DER in unpadded base64.
+    pub fn from_base64(text: &str) -> Result<Self, InvalidCertificate> {
+        use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD};
+        Self::from_der(&STANDARD_NO_PAD.decode(text).map_err(|_| InvalidCertificate::Encoding)?)
+    }
+
     /// Parses the output of [`Self::chain`]: a DER certificate, optionally followed by its issuer's
     /// intermediate certificate.
     pub fn from_chain(der: &[u8]) -> Result<Self, InvalidCertificate> {

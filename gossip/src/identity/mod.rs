@@ -13,6 +13,7 @@
 //! | `issuer.crt` | The intermediate CA certificate, on appointed issuers only |
 //! | `tokens.json` | Join tokens, on nodes that admit other nodes |
 //! | `statements.json` | Signed statements, such as node removals |
+//! | `members.json` | The signed member list |
 //! | `generation` | A number that increases with every agent start |
 //! | `mark` | The time at which the agent last ran, accurate to ten minutes |
 //!
@@ -23,6 +24,7 @@ mod authority;
 mod backup;
 mod ca_rotation;
 mod certificate;
+mod checksum;
 mod file;
 mod key;
 mod token;
@@ -44,6 +46,7 @@ pub use authority::{Authority, NODE_VALIDITY};
 pub use backup::{Backup, BackupError};
 pub(crate) use certificate::format_time;
 pub use certificate::{BACKDATING, Certificate, InvalidCertificate, Subject, Validity};
+pub use checksum::{add_checksum, verify_checksum};
 pub use file::{FileError, create_directory, read, write_atomic};
 pub use key::{InvalidKey, PrivateKey, PublicKey};
 pub use token::{InvalidToken, InvalidTokenId, Secret, SecretKey, Token, TokenId};
@@ -151,6 +154,14 @@ impl Identity {
         }
         write_atomic(&path, certificate.to_pem().as_bytes())?;
         Ok(Self { certificate, ..self.clone() })
+    }
+
+    /// Persists a new node name, with the certificate that was issued for it.
+    pub fn renamed(&self, name: Label, certificate: Certificate) -> Result<Self, IdentityError> {
+        let mut identity = self.renewed(certificate)?;
+        identity.metadata.name = name;
+        write_atomic(&self.directory.join(METADATA), &identity.metadata.to_json())?;
+        Ok(identity)
     }
 
     /// Persists this node's intermediate CA certificate, or deletes it if `certificate` is `None`.
@@ -346,10 +357,8 @@ impl Membership {
             name: self.name,
             seeds: self.seeds,
         };
-        let json =
-            serde_json::to_vec_pretty(&metadata).expect("the identity metadata serialises to JSON");
         let write = |name: &str, bytes: &[u8]| file::write_new(&temporary.join(name), bytes);
-        write(METADATA, &json)?;
+        write(METADATA, &metadata.to_json())?;
         write(NODE_KEY, self.key.to_pem().as_bytes())?;
         write(NODE_CERTIFICATE, self.certificate.to_pem().as_bytes())?;
         let authorities: String = self.authorities.iter().map(Certificate::to_pem).collect();
@@ -456,6 +465,12 @@ struct Metadata {
     cluster: ClusterId,
     name: Label,
     seeds: Vec<SocketAddr>,
+}
+
+impl Metadata {
+    fn to_json(&self) -> Vec<u8> {
+        serde_json::to_vec_pretty(self).expect("the identity metadata serialises to JSON")
+    }
 }
 
 const VERSION: u32 = 1;

@@ -8,12 +8,15 @@ use weft_model::NodeId;
 use super::{
     clock::Clock,
     enrolment::{self, Enrolment},
+    gate::{Gate, gate_timeout},
+    instance::Instance,
     link::{Link, presented},
     query::Read,
     refusal::{Failure, FailureReason, Refusal},
     relay::node_behind,
+    rename::Own,
     router::Event,
-    timing::Timing,
+    timing::{MAX_RTT, Timing},
     tls::ALPN_JOIN,
     traffic::Counters,
 };
@@ -27,6 +30,7 @@ use crate::{
 #[derive(Clone)]
 pub(super) struct Context {
     pub(super) own: NodeId,
+    pub(super) instance: Instance,
     pub(super) endpoint: Endpoint,
     pub(super) client: quinn::ClientConfig,
     pub(super) relayed_client: quinn::ClientConfig,
@@ -40,6 +44,8 @@ pub(super) struct Context {
     pub(super) timing: Timing,
     pub(super) clock: Clock,
     pub(super) identity: watch::Receiver<Identity>,
+    pub(super) local: Own,
+    pub(super) gate: Option<Gate>,
     pub(super) enrolment: Option<Arc<Enrolment>>,
     pub(super) read: Option<Read>,
     pub(super) tracker: TaskTracker,
@@ -47,8 +53,8 @@ pub(super) struct Context {
 }
 
 impl Context {
-    /// Dials `address` and completes the handshake. The peer may still reject the client
-    /// certificate afterwards: see [`Link::accepted`].
+    /// Dials `address` and completes the handshake. Each end may still reject the other afterwards:
+    /// see [`Self::pass`] and [`Link::accepted`].
     pub(super) async fn connect(&self, address: SocketAddr) -> Result<Link, Failure> {
         self.refuse_other_family(address)?;
         let client = match node_behind(address) {
@@ -71,6 +77,15 @@ impl Context {
             Err(Failure::from(&refusal))
         } else {
             Ok(link)
+        }
+    }
+
+    /// Returns `link` once the gate has admitted its peer. Without a gate, the handshake has already
+    /// verified the peer.
+    pub(super) async fn pass(&self, link: Link) -> Result<Link, Failure> {
+        match &self.gate {
+            Some(gate) => Box::pin(gate.admit(link, &self.tracker)).await,
+            None => Ok(link),
         }
     }
 
@@ -101,6 +116,12 @@ pub(super) async fn accept(context: Context) {
             incoming = context.endpoint.accept() => incoming,
         };
         let Some(incoming) = incoming else { return };
+        // A peer's address can lead to this agent, for example if both have the same private address.
+        // The dial then times out, as it does for any address at which the peer is unreachable.
+        if context.instance.has_dialled(&incoming) {
+            incoming.ignore();
+            continue;
+        }
         // Validate the source address with a Retry packet before doing any work (RFC 9000 §8.1.2).
         // This prevents amplification attacks at the cost of one round trip.
         if !incoming.remote_address_validated() {
@@ -141,7 +162,6 @@ async fn admit(
     let connection = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)
         .await
         .map_err(|_| Failure::timeout(HANDSHAKE_TIMEOUT))??;
-    drop(permit);
 
     let certificate = presented(&connection).map_err(|refusal| refuse(&connection, &refusal))?;
     let joining = protocol(&connection).is_some_and(|alpn| alpn == ALPN_JOIN);
@@ -149,6 +169,11 @@ async fn admit(
         (Subject::Node { .. }, false) => {
             let link = Link::new(connection.clone(), own, context.clock.now())
                 .map_err(|refusal| refuse(&connection, &refusal))?;
+            let limit = gate_timeout(&link);
+            let link = tokio::time::timeout(limit, context.pass(link))
+                .await
+                .map_err(|_| Failure::timeout(limit))??;
+            drop(permit);
             link.send_hello().await?;
             // Sending fails only when the transport is shutting down.
             let met = Event::Connected { link, waiting: Vec::new() };
@@ -156,6 +181,7 @@ async fn admit(
             Ok(())
         }
         (Subject::Joiner { token, .. }, true) => {
+            drop(permit);
             enrolment::serve(context, &connection, *token, certificate.public_key(), address).await;
             Ok(())
         }
@@ -169,12 +195,12 @@ async fn admit(
     }
 }
 
-fn refuse(connection: &Connection, refusal: &Refusal) -> Failure {
+pub(super) fn refuse(connection: &Connection, refusal: &Refusal) -> Failure {
     connection.close(quinn::VarInt::from_u32(1), refusal.to_string().as_bytes());
     Failure::from(refusal)
 }
 
-fn protocol(connection: &Connection) -> Option<Vec<u8>> {
+pub(super) fn protocol(connection: &Connection) -> Option<Vec<u8>> {
     connection.handshake_data()?.downcast::<HandshakeData>().ok()?.protocol
 }
 
@@ -187,4 +213,4 @@ pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
 pub(super) const SERVER_NAME: &str = "weft";
 
 const MAX_CONCURRENT_HANDSHAKES: usize = 256;
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+const HANDSHAKE_TIMEOUT: Duration = MAX_RTT.saturating_mul(2);

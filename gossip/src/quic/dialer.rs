@@ -1,13 +1,27 @@
-use std::{future, net::SocketAddr, time::Duration};
+use std::{collections::BTreeSet, future, net::SocketAddr, time::Duration};
 
-use futures::future::BoxFuture;
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use tokio::time::{self, Instant};
+use tokio_util::sync::CancellationToken;
 
-use super::{acceptor::Context, link::Link, refusal::Failure, timing::BackOff};
+use super::{
+    acceptor::Context,
+    gate::gate_timeout,
+    link::Link,
+    refusal::Failure,
+    timing::{BackOff, MAX_RTT},
+};
 
 /// Dials one peer over one path, with one attempt at a time and exponential backoff.
+///
+/// An attempt times out quickly, so that the next address or a relay is tried soon. The path may
+/// only be slow, so one timed-out attempt per address continues in the background.
 pub(super) struct Dialer {
-    dial: Option<BoxFuture<'static, Attempt>>,
+    dial: Option<BoxFuture<'static, (Attempt, Option<SlowAttempt>)>>,
+    slow: FuturesUnordered<SlowAttempt>,
+    slow_addresses: BTreeSet<SocketAddr>,
+    /// Cancels the handshakes of slow attempts.
+    abandon: CancellationToken,
     back_off: BackOff,
     retry_at: Instant,
 }
@@ -15,9 +29,19 @@ pub(super) struct Dialer {
 /// The dialled address and the result of the attempt.
 pub(super) type Attempt = (SocketAddr, Result<Link, Failure>);
 
+/// The rest of an attempt that has timed out. It has no result if the peer never responds.
+type SlowAttempt = BoxFuture<'static, (SocketAddr, Option<Result<Link, Failure>>)>;
+
 impl Dialer {
     pub(super) fn new(now: Instant) -> Self {
-        Self { dial: None, back_off: BackOff::default(), retry_at: now }
+        Self {
+            dial: None,
+            slow: FuturesUnordered::new(),
+            slow_addresses: BTreeSet::new(),
+            abandon: CancellationToken::new(),
+            back_off: BackOff::default(),
+            retry_at: now,
+        }
     }
 
     /// Returns the earliest time for the next attempt, or `None` while an attempt is in progress.
@@ -33,20 +57,42 @@ impl Dialer {
             self.retry_at = Instant::now() + context.timing.dial.mul_f64(rand::random());
             return;
         };
-        let context = context.clone();
+        let (context, abandon) = (context.clone(), self.abandon.clone());
         self.dial = Some(Box::pin(async move {
             let _turn = turn;
-            (address, dial(address, &context).await)
+            dial(address, context, abandon).await
         }));
     }
 
-    /// Waits for the current attempt to finish. Cancel-safe. Never completes if no attempt is in
+    /// Waits for an attempt to finish. Cancel-safe. Never completes if no attempt is in
     /// progress.
     pub(super) async fn outcome(&mut self) -> Attempt {
-        let Some(dial) = &mut self.dial else { return future::pending().await };
-        let attempt = dial.await;
-        self.dial = None;
-        attempt
+        loop {
+            let dial = &mut self.dial;
+            let current = async {
+                let Some(dial) = dial else { return future::pending().await };
+                dial.await
+            };
+            tokio::select! {
+                (attempt, rest) = current => {
+                    self.dial = None;
+                    self.slow.extend(rest.filter(|_| self.slow_addresses.insert(attempt.0)));
+                    return attempt;
+                }
+                Some((address, outcome)) = self.slow.next() => {
+                    self.slow_addresses.remove(&address);
+                    if let Some(outcome) = outcome {
+                        return (address, outcome);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Stops the attempts begun so far from continuing in the background. Those that have completed
+    /// their handshake still finish, because the peer may already be using the connection.
+    pub(super) fn abandon_slow(&mut self) {
+        std::mem::take(&mut self.abandon).cancel();
     }
 
     /// Delays the next attempt by the next backoff interval, capped at `limit`.
@@ -62,17 +108,39 @@ impl Dialer {
 
     pub(super) fn cancel(&mut self) {
         self.dial = None;
+        self.slow.clear();
     }
 }
 
-async fn dial(address: SocketAddr, context: &Context) -> Result<Link, Failure> {
-    let limit = context.timing.dial;
-    let timed_out = |_| Failure::timeout(limit);
-    let link = time::timeout(limit, context.connect(address)).await.map_err(timed_out)??;
-    // Restart the timeout. Its purpose is to detect unresponsive peers quickly, and this peer has
-    // responded but may have a long round-trip time.
-    time::timeout(limit, link.accepted()).await.map_err(timed_out)??;
-    Ok(link)
+async fn dial(
+    address: SocketAddr,
+    context: Context,
+    abandon: CancellationToken,
+) -> (Attempt, Option<SlowAttempt>) {
+    let (limit, dialling) = (context.timing.dial, context.clone());
+    let mut handshake = async move { dialling.connect(address).await }.boxed();
+    if let Ok(connected) = time::timeout(limit, &mut handshake).await {
+        return ((address, admit(connected, &context).await), None);
+    }
+    let rest = async move {
+        match time::timeout(2 * MAX_RTT, abandon.run_until_cancelled(handshake)).await {
+            Ok(Some(connected)) => (address, Some(admit(connected, &context).await)),
+            Ok(None) | Err(_) => (address, None),
+        }
+    };
+    ((address, Err(Failure::timeout(limit))), Some(rest.boxed()))
+}
+
+/// Waits until both ends have accepted a connection whose handshake has completed.
+async fn admit(connected: Result<Link, Failure>, context: &Context) -> Result<Link, Failure> {
+    let link = connected?;
+    let limit = gate_timeout(&link);
+    let admitted = async {
+        let link = context.pass(link).await?;
+        link.accepted().await?;
+        Ok(link)
+    };
+    time::timeout(limit, admitted).await.map_err(|_| Failure::timeout(limit))?
 }
 
 /// Maximum number of concurrent redials across all peers. Without the limit, overloaded hosts would

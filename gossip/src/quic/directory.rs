@@ -8,6 +8,8 @@ use weft_model::NodeId;
 
 use super::relay::node_behind;
 
+pub(super) type PublicAddresses = BTreeMap<NodeId, Vec<SocketAddr>>;
+
 /// Maps addresses to node IDs, based on advertised addresses and completed handshakes.
 #[derive(Debug, Default)]
 pub(super) struct Directory {
@@ -16,6 +18,8 @@ pub(super) struct Directory {
     /// Reverse index of the advertised addresses. Nodes behind different NATs can advertise the
     /// same address.
     claims: BTreeMap<SocketAddr, BTreeSet<NodeId>>,
+    /// Public addresses of the members that are behind NAT.
+    public: PublicAddresses,
     /// The node that last authenticated at each address, and the time of that handshake.
     authenticated: BTreeMap<SocketAddr, (NodeId, Instant)>,
 }
@@ -37,6 +41,17 @@ impl Directory {
         }
         self.introduced = introduced;
         new
+    }
+
+    /// Replaces all public addresses and returns the nodes whose addresses changed.
+    pub(super) fn set_public(&mut self, public: PublicAddresses) -> BTreeSet<NodeId> {
+        let before = std::mem::replace(&mut self.public, public);
+        let nodes = before.keys().chain(self.public.keys());
+        nodes.filter(|node| before.get(node) != self.public.get(node)).copied().collect()
+    }
+
+    pub(super) fn public(&self, node: NodeId) -> Vec<SocketAddr> {
+        self.public.get(&node).cloned().unwrap_or_default()
     }
 
     /// Returns the advertised address of `node`.
@@ -62,7 +77,11 @@ impl Directory {
         connected: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
         let authenticated = self.authenticated.get(&address).map(|(node, _)| *node);
-        let claimants = || self.claims.get(&address).into_iter().flatten().copied();
+        let claimants = || {
+            let public = self.public.iter().filter(|(_, all)| all.contains(&address));
+            let advertising = self.claims.get(&address).into_iter().flatten();
+            advertising.chain(public.map(|(node, _)| node)).copied()
+        };
         node_behind(address)
             .or_else(|| authenticated.filter(|node| connected(*node)))
             .or_else(|| claimants().find(|node| !connected(*node)))

@@ -10,7 +10,7 @@ use quinn::{Connection, RecvStream, SendStream, VarInt};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use time::OffsetDateTime;
 use tokio::{sync::watch, time::Instant};
-use weft_model::{ClusterId, Label, NodeId};
+use weft_model::{ClusterId, ClusterView, Label, NodeId};
 
 use super::{
     acceptor::Context,
@@ -18,7 +18,10 @@ use super::{
     refusal::{Failure, Refusal},
     router::Event,
 };
-use crate::identity::{Certificate, ConsumeError, Identity, Issuer, PublicKey, TokenId, Validity};
+use crate::{
+    Entry,
+    identity::{Certificate, ConsumeError, Identity, Issuer, PublicKey, TokenId, Validity},
+};
 
 /// The callbacks and settings with which an issuer admits nodes.
 #[derive(Clone)]
@@ -143,6 +146,12 @@ impl Enrolment {
         }
     }
 
+    /// Releases the reservations of nodes that have published a name, which may be a new one.
+    fn release_published(&self, view: &ClusterView) {
+        let mut reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
+        reserved.retain(|_, (holder, _)| !view.members.contains_key(holder));
+    }
+
     fn response(&self, certificate: &Certificate) -> Response {
         let identity = self.identity.borrow().clone();
         Response::Admitted(Box::new(Admitted {
@@ -228,12 +237,23 @@ async fn decide_join(
 ) -> Result<(Label, Certificate), Refusal> {
     let request: Request = read_json(receive, MAX_REQUEST_BYTES).await.map_err(Refusal::Request)?;
     let enrolment = context.enrolment.clone().ok_or(Refusal::NotIssuer)?;
+    if let Some(gate) = &context.gate {
+        let views = gate.roster.attached().await.view();
+        let view = Arc::clone(&views.borrow());
+        enrolment.release_published(&view);
+    }
     let now = context.clock.now();
     let name = request.name.clone();
     let certificate =
         tokio::task::spawn_blocking(move || enrolment.admit(&request, token, &key, now))
             .await
             .map_err(|_| Refusal::Busy)??;
+    // List the key at once, because the node's agent may not start before the certificate expires.
+    let issuer = context.identity.borrow().issuer().cloned();
+    if let Some((gate, issuer)) = context.gate.as_ref().zip(issuer) {
+        let entry = Entry::Member { node: key.node_id(), name: name.clone(), revision: 0 };
+        gate.roster.learn(vec![issuer.authority.list(&entry)]).await.map_err(|_| Refusal::Busy)?;
+    }
     Ok((name, certificate))
 }
 

@@ -1,11 +1,12 @@
 use std::{
     fmt,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     path::PathBuf,
     sync::Arc,
     time::Duration,
 };
 
+use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use quinn::{Endpoint, VarInt};
 use time::OffsetDateTime;
 use tokio::{sync::watch, time::Instant};
@@ -13,8 +14,8 @@ use weft_model::Label;
 
 use super::{
     acceptor::SERVER_NAME,
-    bind_socket,
     enrolment::{self, Admitted, Request},
+    open_endpoint,
     refusal::{Failure, FailureReason, Refusal},
     timing::Timing,
     tls::{ALPN_JOIN, Presented, certified, client_config, direct, endpoint_config},
@@ -33,13 +34,13 @@ pub struct Join {
     /// Local address to bind. Port 0 selects an ephemeral port.
     pub bind: SocketAddr,
     pub now: OffsetDateTime,
-    /// Timeout for the whole join, shared between the seeds.
+    /// Timeout for the whole join.
     pub limit: Duration,
 }
 
 impl Join {
     /// Requests a certificate from each of the token's seeds in turn, and persists the identity
-    /// after the first success.
+    /// after the first success. An unresponsive seed delays the next one by at most a second.
     ///
     /// Dropping the future leaves no partial identity. If the token was already consumed, it still
     /// works from the same state directory until it expires.
@@ -53,16 +54,26 @@ impl Join {
         let end = Instant::now() + self.limit;
         let mut attempts = Vec::new();
 
-        for (index, &seed) in self.token.seeds.iter().enumerate() {
-            let left = end.saturating_duration_since(Instant::now());
-            let share = left / (self.token.seeds.len() - index) as u32;
-            match self.try_seed(seed, &pending, share).await {
-                Ok(membership) => {
+        let mut seeds = self.token.seeds.iter().copied();
+        let stagger = SEED_STAGGER.min(self.limit / seeds.len().max(1) as u32);
+        let mut running = FuturesUnordered::new();
+        loop {
+            if let Some(seed) = seeds.next() {
+                let left = end.saturating_duration_since(Instant::now());
+                running.push(self.try_seed(seed, &pending, left).map(move |result| (seed, result)));
+            }
+            let Ok(finished) = tokio::time::timeout(stagger, running.next()).await else {
+                continue;
+            };
+            match finished {
+                None => break,
+                Some((_, Ok(membership))) => {
+                    drop(running);
                     let identity = membership.store(&self.state_dir, None)?;
                     pending.discard()?;
                     return Ok(identity);
                 }
-                Err(failure) => {
+                Some((seed, Err(failure))) => {
                     let settled = is_final(failure.reason);
                     attempts.push(Attempt { seed, failure });
                     if settled {
@@ -71,9 +82,11 @@ impl Join {
                 }
             }
         }
+        let all_finished = running.is_empty();
+        drop(running);
         // Keep the key unless every seed gave a definite rejection. A lost response may have
         // consumed the token, and only the same key can retry.
-        if attempts.iter().all(|attempt| is_rejection(attempt.failure.reason)) {
+        if all_finished && attempts.iter().all(|attempt| is_rejection(attempt.failure.reason)) {
             pending.discard()?;
         }
         Err(JoinError::Refused { token: Box::new(self.token), attempts: Attempts(attempts) })
@@ -95,7 +108,7 @@ impl Join {
         let response =
             tokio::time::timeout(limit, self.request_certificate(&endpoint, seed, pending)).await;
         let outcome = match response {
-            Ok(Ok(admitted)) => self.accept(admitted, pending),
+            Ok(Ok(admitted)) => self.accept(admitted, seed, pending),
             Ok(Err(failure)) if failure.reason == FailureReason::Timeout => {
                 Err(Failure::timeout(begun.elapsed()))
             }
@@ -120,7 +133,7 @@ impl Join {
         let config = client_config(
             Arc::new(trust),
             Presented(presented),
-            ALPN_JOIN,
+            &[ALPN_JOIN],
             direct(&Timing::default()),
         );
         let connection = endpoint
@@ -132,7 +145,12 @@ impl Join {
     }
 
     /// Verifies the issuer's response against the token's CA fingerprint and the local key.
-    fn accept(&self, admitted: Admitted, pending: &PendingKey) -> Result<Membership, Failure> {
+    fn accept(
+        &self,
+        admitted: Admitted,
+        seed: SocketAddr,
+        pending: &PendingKey,
+    ) -> Result<Membership, Failure> {
         let checked = || -> Result<Membership, Refusal> {
             let authorities = Certificate::all_from_pem(admitted.authority.as_bytes())?;
             let ca = &authorities[0];
@@ -147,7 +165,9 @@ impl Join {
                 return Err(Refusal::ForeignKey { claimed: node, actual: own });
             }
             let mut seeds = admitted.seeds.clone();
-            seeds.extend(self.token.seeds.iter().filter(|s| !admitted.seeds.contains(s)));
+            // Keep only the seed that worked. The token may list several addresses of the issuer, and
+            // version 0.1 would mistake connections to two of them for a cloned identity.
+            seeds.extend(Some(seed).filter(|seed| !admitted.seeds.contains(seed)));
             Ok(Membership {
                 cluster: self.token.cluster,
                 name: self.name.clone(),
@@ -170,8 +190,7 @@ impl Join {
             }
             (bind, _) => bind,
         };
-        let config = endpoint_config(&pending.key);
-        match bind_socket(config.clone(), None, bind, None) {
+        let socket = match UdpSocket::bind(bind) {
             // Behind NAT, the advertised address is not assigned to a local interface. Fall back to
             // the wildcard address.
             Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable => {
@@ -179,10 +198,11 @@ impl Join {
                     SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
                     SocketAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
                 };
-                bind_socket(config, None, SocketAddr::new(unspecified, bind.port()), None)
+                UdpSocket::bind(SocketAddr::new(unspecified, bind.port()))
             }
             bound => bound,
-        }
+        };
+        open_endpoint(endpoint_config(&pending.key), None, socket?, None)
     }
 }
 
@@ -234,7 +254,9 @@ fn is_final(reason: FailureReason) -> bool {
         | FailureReason::WrongAuthority
         | FailureReason::Certificate
         | FailureReason::NoCertificate
+        | FailureReason::Expired
         | FailureReason::Revoked
+        | FailureReason::Blocked
         | FailureReason::OwnIdentity
         | FailureReason::Copied
         | FailureReason::TokenUnknown
@@ -261,7 +283,9 @@ fn is_rejection(reason: FailureReason) -> bool {
         | FailureReason::WrongAuthority
         | FailureReason::Certificate
         | FailureReason::NoCertificate
+        | FailureReason::Expired
         | FailureReason::Revoked
+        | FailureReason::Blocked
         | FailureReason::OwnIdentity
         | FailureReason::Copied
         | FailureReason::NotIssuer => true,
@@ -274,4 +298,5 @@ fn is_rejection(reason: FailureReason) -> bool {
     }
 }
 
+const SEED_STAGGER: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);

@@ -9,6 +9,7 @@ use weft_model::NodeId;
 
 use super::{
     acceptor::{Context, canonical},
+    gate::Pass,
     query,
     refusal::{Failure, Refusal},
     relay::node_behind,
@@ -37,6 +38,8 @@ pub(super) struct Link {
     /// Validity of the local certificate used in the handshake, or of its predecessor if a renewal
     /// raced with the handshake.
     own: Validity,
+    /// Set once the gate has admitted the peer. `None` on a transport without a gate.
+    pub(super) pass: Option<Pass>,
 }
 
 impl Link {
@@ -61,10 +64,15 @@ impl Link {
             address,
             relayed: node_behind(address).is_some(),
             own,
+            pass: None,
             session: SessionId::of(&connection)
                 .ok_or_else(|| Refusal::Request("failed to derive the TLS session ID".into()))?,
             connection,
         })
+    }
+
+    pub(super) fn with_pass(self, pass: Pass) -> Self {
+        Self { pass: Some(pass), ..self }
     }
 
     /// Returns the number of ACK and PING frames received from the peer.
@@ -82,9 +90,17 @@ impl Link {
         Some(Refusal::Clock { holder, validity, now })
     }
 
-    /// Returns the earlier of the two certificates' expiry times.
+    /// Returns the expiry time of the pass, or else the earlier of the two certificates' expiry
+    /// times.
     pub(super) fn expires(&self) -> OffsetDateTime {
-        self.own.until.min(self.peer.validity.until)
+        self.pass.map_or_else(|| self.own.until.min(self.peer.validity.until), |pass| pass.expires)
+    }
+
+    /// Returns whether the pass has expired, or the local clock has jumped since it was granted.
+    /// The clock also jumps when a suspended host resumes.
+    pub(super) fn is_pass_outdated(&self, now: OffsetDateTime) -> bool {
+        let jump = now - self.since_clock - self.since.elapsed();
+        self.pass.is_some_and(|pass| pass.expires <= now || jump.abs() > MAX_CLOCK_JUMP)
     }
 
     pub(super) fn id(&self) -> usize {
@@ -157,13 +173,14 @@ impl Link {
     }
 }
 
-/// Returns the leaf certificate that the peer presented on `connection`.
+/// Returns the certificate that the peer presented on `connection`.
 pub(super) fn presented(connection: &Connection) -> Result<Certificate, Refusal> {
     let chain = connection
         .peer_identity()
         .and_then(|any| any.downcast::<Vec<rustls::pki_types::CertificateDer<'static>>>().ok());
-    let leaf = chain.as_deref().and_then(|chain| chain.first()).ok_or(Refusal::NotOfThisKind)?;
-    Ok(Certificate::from_der(leaf)?)
+    let chain = chain.as_deref().and_then(|chain| chain.split_first());
+    let (leaf, others) = chain.ok_or(Refusal::NotOfThisKind)?;
+    Ok(Certificate::from_tls(leaf, others)?)
 }
 
 struct Reader {
@@ -247,5 +264,6 @@ const HELLO: u8 = 0;
 /// Stream type of a gossip message.
 const MESSAGE: u8 = 1;
 
+const MAX_CLOCK_JUMP: Duration = Duration::from_secs(600);
 const MAX_CONCURRENT_STREAMS: usize = 32;
 const STREAM_TIMEOUT: Duration = Duration::from_secs(10);

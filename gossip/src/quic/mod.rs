@@ -4,19 +4,23 @@
 //! also provide the keys for encrypted networks.
 //!
 //! Each agent uses one UDP socket to dial and to accept. Both ends of a connection present a
-//! certificate that chains to the cluster CA (TLS 1.3, ALPN `weft/1`). A node without a certificate
-//! can only request to join, by proving that it holds a valid token (ALPN `weft-join/1`).
+//! node certificate (TLS 1.3), exchange statements, and then apply the membership rules (ALPN
+//! `weft/2`, or `weft/1` without the exchange). A node without a certificate can only request to
+//! join, by proving that it holds a valid token (ALPN `weft-join/1`).
 //!
 //! A message is sent in a datagram if it fits, otherwise on its own stream. Delivery and ordering
 //! are not guaranteed. After verifying the client certificate, the server opens a stream with the
 //! single byte 0 to confirm the connection.
 
 mod acceptor;
+mod catch_up;
 mod clock;
 mod dialer;
 mod directory;
 mod enrolment;
 mod failure_log;
+mod gate;
+mod instance;
 mod join;
 mod link;
 mod links;
@@ -24,6 +28,7 @@ mod peer;
 mod query;
 mod refusal;
 mod relay;
+mod rename;
 mod router;
 mod session;
 mod timing;
@@ -41,17 +46,19 @@ use std::{
 
 use bytes::Bytes;
 use quinn::{Endpoint, EndpointConfig, Runtime, ServerConfig, TokioRuntime, VarInt};
-use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_model::NodeId;
+use weft_model::{Label, NodeId};
 
 use acceptor::{Context, canonical};
-use directory::Directory;
+use directory::{Directory, PublicAddresses};
 use enrolment::{Enrolment, Request};
 use failure_log::FailureLog;
+use gate::Gate;
+use instance::Instance;
 use relay::RelaySocket;
+use rename::Own;
 use router::{Receiver, Router, View};
 use traffic::Counters;
 use trust::Trust;
@@ -67,10 +74,10 @@ pub use router::LastFailure;
 pub use session::{ExportError, Session, SessionId};
 pub use timing::Timing;
 pub use traffic::Traffic;
-pub use trust::{Dismissed, PeerIdentity, is_by_present_authority};
+pub use trust::{Dismissed, PeerIdentity, credential, is_by_present_authority};
 
 use crate::{
-    Carrier, MAX_MESSAGE_BYTES, Received,
+    Carrier, MAX_MESSAGE_BYTES, Received, Roster,
     identity::{Certificate, Identity, IdentityError, Validity},
 };
 
@@ -104,10 +111,11 @@ pub struct QuicCarrier {
     view: watch::Receiver<Arc<View>>,
     totals: Arc<Counters>,
     introduced: watch::Sender<BTreeMap<NodeId, SocketAddr>>,
+    public: watch::Sender<PublicAddresses>,
     kept: watch::Sender<BTreeSet<NodeId>>,
-    identity: watch::Sender<Identity>,
+    own: Own,
+    roster: Option<Roster>,
     revoked: watch::Receiver<BTreeSet<NodeId>>,
-    presented: watch::Sender<Arc<CertifiedKey>>,
     clock: Clock,
     tracker: TaskTracker,
     stop: CancellationToken,
@@ -115,11 +123,40 @@ pub struct QuicCarrier {
 
 impl QuicCarrier {
     /// Binds the UDP socket and starts accepting connections. Must be called within a tokio
-    /// runtime.
+    /// runtime. Every peer needs a valid certificate.
     ///
     /// # Errors
     /// Fails if the address cannot be bound.
     pub fn bind(config: QuicConfig) -> Result<Self, BindError> {
+        Self::start(config, None, None)
+    }
+
+    /// Binds like [`Self::bind`], but accepts peers by the membership rules of `roster`, after an
+    /// exchange of statements.
+    ///
+    /// # Errors
+    /// Fails if the address cannot be bound.
+    pub fn bind_with_roster(config: QuicConfig, roster: Roster) -> Result<Self, BindError> {
+        Self::start(config, Some(roster), None)
+    }
+
+    /// Starts like [`Self::bind_with_roster`], on a `socket` that the caller has bound.
+    ///
+    /// # Errors
+    /// Fails if the socket cannot be configured.
+    pub fn with_socket(
+        config: QuicConfig,
+        roster: Roster,
+        socket: UdpSocket,
+    ) -> Result<Self, BindError> {
+        Self::start(config, Some(roster), Some(socket))
+    }
+
+    fn start(
+        config: QuicConfig,
+        roster: Option<Roster>,
+        socket: Option<UdpSocket>,
+    ) -> Result<Self, BindError> {
         let QuicConfig {
             identity,
             bind,
@@ -133,19 +170,32 @@ impl QuicCarrier {
             timing,
         } = config;
         let own_identity = watch::Sender::new(identity.clone());
-        let trust = Trust::new(own_identity.subscribe(), clock.clone(), revoked.clone(), dismissed);
+        let trust = Trust::new(
+            own_identity.subscribe(),
+            clock.clone(),
+            revoked.clone(),
+            dismissed,
+            roster.clone(),
+        );
         let presented = watch::Sender::new(tls::member_key(&identity));
         let present = || tls::Presented(presented.subscribe());
 
-        let server = |transport| tls::server_config(trust.clone(), present(), transport);
+        let protocols: &[&[u8]] = match roster {
+            Some(_) => &[tls::ALPN_CATCH_UP, tls::ALPN_MEMBER],
+            None => &[tls::ALPN_MEMBER],
+        };
+        let server = |transport| tls::server_config(trust.clone(), present(), protocols, transport);
         let verifier = Arc::new(trust.clone());
+        let instance = Instance::random();
         let client = |transport| {
-            tls::client_config(verifier.clone(), present(), tls::ALPN_MEMBER, transport)
+            instance.mark(tls::client_config(verifier.clone(), present(), protocols, transport))
         };
         let has_relay = relay.is_some();
         let direct = server(tls::direct(&timing));
         let endpoint_config = tls::endpoint_config(identity.key());
-        let endpoint = bind_socket(endpoint_config, Some(direct), bind, relay)
+        let endpoint = socket
+            .map_or_else(|| UdpSocket::bind(bind), Ok)
+            .and_then(|socket| open_endpoint(endpoint_config, Some(direct), socket, relay))
             .map_err(|source| BindError { bind, source })?;
         let local = endpoint.local_addr().map_err(|source| BindError { bind, source })?;
 
@@ -154,11 +204,13 @@ impl QuicCarrier {
         let (inbound, received) = mpsc::channel(QUEUED_INBOUND);
         let (published, view) = watch::channel(Arc::default());
         let (introduced, introductions) = watch::channel(BTreeMap::new());
+        let (public, public_updates) = watch::channel(BTreeMap::new());
         let (kept, to_keep) = watch::channel(BTreeSet::new());
         let own = identity.node();
         let identity = own_identity;
         let context = Context {
             own,
+            instance,
             client: client(tls::direct(&timing)),
             relayed_client: client(tls::relayed(&timing)),
             relayed_server: Arc::new(server(tls::relayed(&timing))),
@@ -171,6 +223,10 @@ impl QuicCarrier {
             timing,
             clock: clock.clone(),
             identity: identity.subscribe(),
+            local: Own { identity: identity.clone(), presented: presented.clone() },
+            gate: roster
+                .clone()
+                .map(|roster| Gate::new(roster, identity.subscribe(), clock.clone(), instance)),
             read,
             enrolment: admission
                 .map(|how| Enrolment::new(identity.subscribe(), revoked.clone(), how))
@@ -186,10 +242,11 @@ impl QuicCarrier {
             view,
             totals: context.totals.clone(),
             introduced,
+            public,
             kept,
-            identity,
+            own: context.local.clone(),
+            roster,
             revoked: revoked.clone(),
-            presented,
             clock,
             tracker: context.tracker.clone(),
             stop: context.stop.clone(),
@@ -200,6 +257,7 @@ impl QuicCarrier {
             events: to_route,
             revoked,
             introductions,
+            public: public_updates,
             to_keep,
             published,
             peers: BTreeMap::new(),
@@ -230,6 +288,7 @@ impl QuicCarrier {
                 relayed: link.relayed,
                 since: link.since_clock,
                 certificate_expires: link.peer.validity.until,
+                clock_offset: link.pass.and_then(|pass| pass.clock_offset),
                 traffic: known.meter.read(),
             })
         });
@@ -270,6 +329,16 @@ impl QuicCarrier {
         self.introduced.send_if_modified(|all| all.insert(node, address) != Some(address));
     }
 
+    /// Sets the public addresses of all members that are behind NAT. They are dialled if the address
+    /// given to [`Self::introduce`] is unresponsive.
+    pub fn set_public_addresses(&self, addresses: BTreeMap<NodeId, Vec<SocketAddr>>) {
+        self.public.send_if_modified(|public| {
+            let changed = *public != addresses;
+            *public = addresses;
+            changed
+        });
+    }
+
     /// Sets the members to stay connected to even when there is no traffic. A member with no known
     /// address is dialled once [`Self::introduce`] provides one.
     pub fn keep(&self, nodes: BTreeSet<NodeId>) {
@@ -303,45 +372,48 @@ impl QuicCarrier {
         sessions.find(Session::is_live)
     }
 
+    /// Returns the nodes that are blocked on this host.
+    pub fn blocked(&self) -> BTreeSet<NodeId> {
+        self.roster.as_ref().map(|roster| roster.rules().blocked.clone()).unwrap_or_default()
+    }
+
     /// Returns a snapshot of the local identity.
     pub fn identity(&self) -> Identity {
-        self.identity.borrow().clone()
+        self.own.identity.borrow().clone()
     }
 
     /// Persists a renewed node certificate and uses it for all new connections.
     pub fn present(&self, certificate: Certificate) -> Result<(), IdentityError> {
-        let identity = self.identity.borrow().renewed(certificate)?;
-        self.presented.send_replace(tls::member_key(&identity));
-        self.identity.send_replace(identity);
+        let identity = self.own.identity.borrow().renewed(certificate)?;
+        self.own.replace(identity);
         Ok(())
     }
 
     /// Persists this node's intermediate CA certificate, or deletes it if `certificate` is `None`.
     pub fn appoint(&self, certificate: Option<&Certificate>) -> Result<(), IdentityError> {
-        let identity = self.identity.borrow().appointed(certificate)?;
-        self.identity.send_replace(identity);
+        let identity = self.own.identity.borrow().appointed(certificate)?;
+        self.own.replace(identity);
         Ok(())
     }
 
     /// Makes `authority` the current cluster CA. Previous CAs stay trusted until [`Self::settle`]
     /// is called.
     pub fn succeed(&self, authority: Certificate) -> Result<(), IdentityError> {
-        let identity = self.identity.borrow().succeeded(authority)?;
-        self.presented.send_replace(tls::member_key(&identity));
-        self.identity.send_replace(identity);
+        let identity = self.own.identity.borrow().succeeded(authority)?;
+        self.own.replace(identity);
         Ok(())
     }
 
     /// Completes a CA rotation by removing all previous CAs from the trust store.
     pub fn settle(&self) -> Result<(), IdentityError> {
-        let identity = self.identity.borrow().settled()?;
-        self.identity.send_replace(identity);
+        let identity = self.own.identity.borrow().settled()?;
+        self.own.replace(identity);
         Ok(())
     }
 
     /// Subscribes to changes of the local identity.
     pub fn identities(&self) -> watch::Receiver<Identity> {
-        self.identity.subscribe()
+        self.own.identity.subscribe()
     }
 
     /// Obtains a renewed certificate for this node. An issuer signs its own renewal. Any other node
@@ -350,21 +422,25 @@ impl QuicCarrier {
     /// # Errors
     /// Fails if there is no connection to `issuer`, or the request is rejected or times out.
     pub async fn renew(&self, issuer: NodeId) -> Result<Certificate, Failure> {
+        self.renew_as(issuer, self.identity().name()).await
+    }
+
+    /// Obtains a certificate like [`Self::renew`], but for the node name `name`.
+    ///
+    /// # Errors
+    /// Fails like [`Self::renew`], or if the issuer knows another node with that name.
+    pub async fn renew_as(&self, issuer: NodeId, name: &Label) -> Result<Certificate, Failure> {
         let identity = self.identity();
         let now = self.clock.now();
         if let Some(own) = identity.issuer() {
             let length = identity.certificate().validity().length();
             let validity = Validity::starting(now, length);
-            return Ok(own.authority.issue(
-                &identity.key().public_key(),
-                identity.name(),
-                validity,
-            ));
+            return Ok(own.authority.issue(&identity.key().public_key(), name, validity));
         }
         let session = self.session(issuer).ok_or_else(|| {
             Failure::new(FailureReason::Unreachable, format!("no connection to node {issuer}"))
         })?;
-        let request = Request { name: identity.name().clone(), clock: now.unix_timestamp() };
+        let request = Request { name: name.clone(), clock: now.unix_timestamp() };
         let response = tokio::time::timeout(RENEWAL_TIMEOUT, session.renew(&request)).await;
         let admitted = response.unwrap_or_else(|_| Err(Failure::timeout(RENEWAL_TIMEOUT)))?;
         let certificate = Certificate::from_pem(admitted.certificate.as_bytes())
@@ -462,6 +538,8 @@ pub struct PeerStatus {
     pub relayed: bool,
     pub since: OffsetDateTime,
     pub certificate_expires: OffsetDateTime,
+    /// The peer's clock minus the local clock. `None` if the peer does not report its clock.
+    pub clock_offset: Option<time::Duration>,
     pub traffic: Traffic,
 }
 
@@ -491,13 +569,13 @@ pub struct BindError {
     source: io::Error,
 }
 
-fn bind_socket(
+fn open_endpoint(
     config: EndpointConfig,
     server: Option<ServerConfig>,
-    bind: SocketAddr,
+    socket: UdpSocket,
     relay: Option<RelayPath>,
 ) -> io::Result<Endpoint> {
-    let real = TokioRuntime.wrap_udp_socket(UdpSocket::bind(bind)?)?;
+    let real = TokioRuntime.wrap_udp_socket(socket)?;
     let socket = match relay {
         Some(relay) => Arc::new(RelaySocket::new(real, relay)?),
         None => real,

@@ -36,6 +36,8 @@ pub(super) enum Command {
     Adopt(Link),
     /// Record the peer's advertised address.
     Introduce(SocketAddr),
+    /// Replace the peer's public addresses.
+    Public(Vec<SocketAddr>),
     /// Stay connected for the next few seconds, even if there is nothing to send.
     Want,
 }
@@ -47,6 +49,10 @@ pub(super) struct Peer {
     meter: Arc<Meter>,
     /// Addresses to dial, starting with the peer's advertised address.
     pub(super) addresses: Vec<SocketAddr>,
+    /// The peer's public addresses, which are dialled after `addresses`.
+    pub(super) public: Vec<SocketAddr>,
+    /// The last connection to a public address for which the advertised address was tried instead.
+    upgraded: Option<usize>,
     /// Round-robin index of the next address to dial.
     turn: usize,
     queue: VecDeque<Bytes>,
@@ -101,6 +107,8 @@ impl Peer {
             context,
             meter,
             addresses,
+            public: Vec::new(),
+            upgraded: None,
             turn: 0,
             queue: VecDeque::new(),
             lost: FuturesUnordered::new(),
@@ -174,6 +182,7 @@ impl Peer {
                 self.addresses.truncate(MAX_ADDRESSES);
                 self.turn = 0;
             }
+            Command::Public(addresses) => self.public = addresses,
             Command::Want => {
                 self.close_if_unresponsive().await;
                 self.mark_active();
@@ -182,11 +191,15 @@ impl Peer {
         }
     }
 
-    /// Returns an existing direct connection to the same node at a different IP address. If that
-    /// connection still responds, two hosts share one identity, because a host that moved would
-    /// have left its old address.
+    /// Returns an existing direct connection to the same node at a different IP address, unless both
+    /// lead to the same running agent. If that connection still responds, two hosts share one
+    /// identity, because a host that moved would have left its old address.
     fn at_other_host(&self, link: &Link) -> Option<Link> {
-        let is_other = |other: &&Link| other.address.ip() != link.address.ip();
+        let instance = |link: &Link| link.pass?.instance;
+        let is_other = |other: &&Link| {
+            let is_same_agent = instance(link).is_some() && instance(link) == instance(other);
+            other.address.ip() != link.address.ip() && !is_same_agent
+        };
         let direct = self.links.iter().filter(|other| !other.relayed && !link.relayed);
         direct.filter(is_other).last().cloned()
     }
@@ -239,7 +252,11 @@ impl Peer {
     fn dial(&mut self) {
         let now = Instant::now();
         if self.direct_due().is_some_and(|at| at <= now) {
-            let address = self.addresses[self.turn % self.addresses.len()];
+            if let Some(link) = self.upgradable() {
+                (self.upgraded, self.turn) = (Some(link), 0);
+            }
+            let candidates = self.candidates();
+            let address = candidates[self.turn % candidates.len()];
             self.direct.begin(address, self.unanswered > 0, &self.context);
         }
         if let Some((node, at)) = self.relay_due()
@@ -249,12 +266,27 @@ impl Peer {
         }
     }
 
+    /// Returns all addresses to dial, in order.
+    fn candidates(&self) -> Vec<SocketAddr> {
+        let public = self.public.iter().filter(|address| !self.addresses.contains(address));
+        self.addresses.iter().chain(public).copied().collect()
+    }
+
+    /// Returns the ID of the preferred connection if it was dialled to a public address, and the
+    /// advertised address has not been tried since. Hosts on one private network should use it.
+    fn upgradable(&self) -> Option<usize> {
+        let link = self.links.preferred()?;
+        let is_public = link.dialled && self.public.contains(&link.address);
+        let has_other = self.addresses.first() != Some(&link.address);
+        Some(link.id()).filter(|id| is_public && has_other && self.upgraded != Some(*id))
+    }
+
     /// Returns the time of the next direct dial attempt, if one is needed.
     fn direct_due(&self) -> Option<Instant> {
         let free = self.direct.free_at().filter(|_| !self.addresses.is_empty())?;
         match self.links.preferred() {
             None => self.is_wanted().then_some(free),
-            Some(link) if link.relayed => Some(free),
+            Some(link) if link.relayed || self.upgradable().is_some() => Some(free),
             Some(_) => self.links.renew_at().map(|at| at.max(free)),
         }
     }
@@ -331,7 +363,11 @@ impl Peer {
             }
             (Err(failure), _) => failure,
         };
-        if matches!(failure.reason, FailureReason::Timeout | FailureReason::Unreachable) {
+        // A peer's private address may belong to another cluster's host at this site.
+        if matches!(
+            failure.reason,
+            FailureReason::Timeout | FailureReason::Unreachable | FailureReason::WrongCluster
+        ) {
             self.unanswered = self.unanswered.saturating_add(1);
         }
         self.turn = self.turn.wrapping_add(1);
@@ -375,7 +411,9 @@ impl Peer {
         self.lost.push(Box::pin(async move { (id, connection.closed().await) }));
         let reader = link.clone().read(self.context.clone(), self.meter.clone());
         self.context.tracker.spawn(reader);
+        self.relay.abandon_slow();
         if !link.relayed {
+            self.direct.abandon_slow();
             self.unanswered = 0;
             self.remember(link.address);
         }
@@ -448,7 +486,7 @@ impl Peer {
 
     async fn publish(&mut self) {
         let Target::Node(node) = self.target else { return };
-        let (links, addresses) = (self.links.by_preference(), self.addresses.clone());
+        let (links, addresses) = (self.links.by_preference(), self.candidates());
         self.notify_router(Event::LinksChanged { node, links, addresses }).await;
     }
 
@@ -498,7 +536,7 @@ const MAX_QUEUED_DISCONNECTED: usize = 16;
 const MAX_QUEUED_CONNECTED: usize = 256;
 const MAX_QUEUED_BYTES: usize = 8 << 20;
 const MAX_CONCURRENT_WRITERS: usize = 16;
-/// Maximum number of addresses tried in rotation for one peer.
+/// Maximum number of addresses tried in rotation for one peer, besides its public addresses.
 const MAX_ADDRESSES: usize = 3;
 /// Number of consecutive unanswered direct dials after which the relay path is tried.
 const RELAY_AFTER_FAILURES: u32 = 2;

@@ -1,5 +1,5 @@
-//! Requests between members, each on its own bidirectional stream: certificate renewals and remote
-//! reads of an agent's status.
+//! Requests between members, each on its own bidirectional stream: certificate renewals, renames and
+//! remote reads of an agent's status.
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
@@ -12,6 +12,7 @@ use super::{
     enrolment::{self, Request, Response, read_json, write_json},
     link::Link,
     refusal::{Failure, FailureReason, Refusal},
+    rename,
     session::Session,
 };
 use weft_model::NodeId;
@@ -28,6 +29,7 @@ pub type Reading = Pin<Box<dyn Future<Output = Result<String, String>> + Send>>;
 pub(super) enum MemberRequest {
     Renewal(Request),
     Read { read: String },
+    Rename { rename: String },
 }
 
 /// Serves one request from a member.
@@ -41,6 +43,7 @@ pub(super) async fn serve(
     let response = match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
         Ok(Ok(MemberRequest::Renewal(request))) => enrolment::renew(context, link, &request),
         Ok(Ok(MemberRequest::Read { read })) => serve_read(context, read).await,
+        Ok(Ok(MemberRequest::Rename { rename })) => rename::serve(context, &rename),
         Ok(Err(why)) => Response::refused(&Refusal::Request(why)),
         Err(_) => Response::refused(&Refusal::Request("timed out reading the request".to_owned())),
     };
@@ -74,19 +77,27 @@ impl QuicCarrier {
         address: std::net::SocketAddr,
         what: &str,
     ) -> Result<String, Failure> {
+        self.request(node, address, &MemberRequest::Read { read: what.to_owned() }).await
+    }
+
+    pub(super) async fn request(
+        &self,
+        node: NodeId,
+        address: std::net::SocketAddr,
+        request: &MemberRequest,
+    ) -> Result<String, Failure> {
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.connected(node, address));
         let session = connecting.await.map_err(|_| self.connect_failure(node, address))?;
-        let request = MemberRequest::Read { read: what.to_owned() };
         let response = tokio::time::timeout(
             RESPONSE_TIMEOUT,
-            session.send_request(&request, MAX_RESPONSE_BYTES),
+            session.send_request(request, MAX_RESPONSE_BYTES),
         )
         .await;
         match response.unwrap_or_else(|_| Err(Failure::timeout(RESPONSE_TIMEOUT)))? {
             Response::Told(text) => Ok(text),
             Response::Refused(text) => Err(Failure::by_peer(&text)),
             Response::Admitted(_) => {
-                Err(Failure::new(FailureReason::Protocol, "unexpected response to a remote read"))
+                Err(Failure::new(FailureReason::Protocol, "unexpected response to a request"))
             }
         }
     }

@@ -28,6 +28,12 @@ pub(crate) enum Refusal {
         validity: Validity,
         now: OffsetDateTime,
     },
+    /// The certificate has expired, and its key is not listed or expiry `is_strict`.
+    Expired {
+        holder: NodeId,
+        until: OffsetDateTime,
+        is_strict: bool,
+    },
     JoinerClock {
         theirs: OffsetDateTime,
         ours: OffsetDateTime,
@@ -40,6 +46,7 @@ pub(crate) enum Refusal {
     },
     NotOfThisKind,
     Revoked(NodeId),
+    Blocked(NodeId),
     /// The certificate was signed by this dismissed issuer.
     Dismissed(NodeId),
     OwnIdentity(NodeId),
@@ -68,7 +75,9 @@ impl Refusal {
             Self::Certificate(_) | Self::ForeignKey { .. } | Self::NotOfThisKind => {
                 FailureReason::Certificate
             }
+            Self::Expired { .. } => FailureReason::Expired,
             Self::Revoked(_) => FailureReason::Revoked,
+            Self::Blocked(_) => FailureReason::Blocked,
             Self::OwnIdentity(_) => FailureReason::OwnIdentity,
             Self::Copied { .. } => FailureReason::Copied,
             Self::Token(TokenRefusal::Unknown(_)) => FailureReason::TokenUnknown,
@@ -101,6 +110,16 @@ impl fmt::Display for Refusal {
                  {}; synchronise the clocks or renew the certificate",
                 format_time(*now)
             ),
+            Self::Expired { holder, until, is_strict } => write!(
+                f,
+                "certificate of node {holder} expired at {}, and {}",
+                format_time(*until),
+                if *is_strict {
+                    "strict_expiry is set"
+                } else {
+                    "the node is not on the member list"
+                }
+            ),
             Self::JoinerClock { theirs, ours, validity } => write!(
                 f,
                 "the requesting node's clock is at {} and the issuer's at {}, so a \
@@ -117,6 +136,7 @@ impl fmt::Display for Refusal {
                 write!(f, "certificate was signed by node {issuer}, which is no longer an issuer")
             }
             Self::Revoked(node) => write!(f, "node {node} has been removed from the cluster"),
+            Self::Blocked(node) => write!(f, "node {node} was blocked with `weft node block`"),
             Self::OwnIdentity(node) => write!(
                 f,
                 "both ends identify as node {node}, so one host runs a copy of the other's \
@@ -197,7 +217,7 @@ reasons! {
     WrongCluster = "wrong-cluster",
     /// The certificate does not chain to the cluster CA, or its issuer was dismissed.
     WrongAuthority = "wrong-authority",
-    /// The certificate is expired or not yet valid, or the joining node's clock is too far off.
+    /// The certificate is not valid by the local clock, or the joining node's clock is too far off.
     Clock = "clock",
     /// The certificate is malformed or of the wrong type.
     Certificate = "certificate",
@@ -222,6 +242,10 @@ reasons! {
     Closed = "closed",
     /// Any other QUIC, TLS or request error.
     Protocol = "protocol",
+    /// The certificate has expired, and the member list does not make up for that.
+    Expired = "expired",
+    /// One end has blocked the other.
+    Blocked = "blocked",
 }
 
 impl FailureReason {
@@ -241,7 +265,9 @@ impl FailureReason {
             | Self::Clock
             | Self::Certificate
             | Self::NoCertificate
+            | Self::Expired
             | Self::Revoked
+            | Self::Blocked
             | Self::OwnIdentity
             | Self::Copied
             | Self::TokenUnknown

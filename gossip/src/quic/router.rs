@@ -15,7 +15,7 @@ use weft_model::NodeId;
 
 use super::{
     acceptor::Context,
-    directory::{Directory, evict_if_full},
+    directory::{Directory, PublicAddresses, evict_if_full},
     failure_log::FailureLog,
     link::Link,
     peer::{Command, Peer, Target},
@@ -93,6 +93,7 @@ pub(super) struct Router {
     pub(super) events: mpsc::Receiver<Event>,
     pub(super) revoked: watch::Receiver<BTreeSet<NodeId>>,
     pub(super) introductions: watch::Receiver<BTreeMap<NodeId, SocketAddr>>,
+    pub(super) public: watch::Receiver<PublicAddresses>,
     pub(super) to_keep: watch::Receiver<BTreeSet<NodeId>>,
     pub(super) published: watch::Sender<Arc<View>>,
     pub(super) peers: BTreeMap<Target, Running>,
@@ -127,6 +128,7 @@ impl Router {
                 Some(event) = self.events.recv() => Wake::Event(event),
                 Ok(()) = self.revoked.changed() => Wake::Revoked,
                 Ok(()) = self.introductions.changed() => Wake::Introductions,
+                Ok(()) = self.public.changed() => Wake::Introductions,
                 Ok(()) = self.to_keep.changed() => Wake::Keep,
                 _ = ticker.tick() => Wake::Keep,
                 Some((to, message)) = self.sends.recv() => Wake::Send(to, message),
@@ -234,6 +236,7 @@ impl Router {
         let mut peer = Peer::new(target, self.context.clone(), meter.clone());
         if let Target::Node(node) = target {
             peer.addresses.extend(self.directory.claim(node));
+            peer.public = self.directory.public(node);
             let known = PeerState { links: vec![], addresses: vec![], meter: meter.clone() };
             self.edit(|view| drop(view.peers.insert(node, known)));
         }
@@ -250,23 +253,40 @@ impl Router {
             }
             self.stop_unknown_dial(node);
         }
+        let public = self.public.borrow_and_update().clone();
+        for node in self.directory.set_public(public) {
+            if self.peers.contains_key(&Target::Node(node)) {
+                self.command(Target::Node(node), Command::Public(self.directory.public(node)));
+            }
+            self.stop_unknown_dial(node);
+        }
         self.maintain();
     }
 
-    /// Stops the task that dials the advertised address of `node` as an unknown peer, if `node` is
-    /// already connected. That task's queued messages then use the existing connection.
+    /// Stops the tasks that dial an advertised address of `node` as an unknown peer, if `node` is
+    /// already connected. Their queued messages then use the existing connection.
     fn stop_unknown_dial(&mut self, node: NodeId) {
-        let connected = !self.published.borrow().links(node).is_empty();
-        if let Some(address) = self.directory.claim(node).filter(|_| connected) {
+        if self.published.borrow().links(node).is_empty() {
+            return;
+        }
+        for address in self.directory.claim(node).into_iter().chain(self.directory.public(node)) {
             // Dropping the sender makes the peer task return its queued messages.
             self.peers.remove(&Target::Unknown(address));
         }
     }
 
-    /// Closes connections with expired certificates and keeps the requested members connected.
+    /// Closes connections that are no longer authorised, and keeps the requested members connected.
     fn maintain(&mut self) {
         let (own, now) = (self.context.own, self.context.clock.now());
-        self.close_where(|link, _| link.expired(own, now));
+        match self.context.gate.clone() {
+            Some(gate) => self.close_where(|link, _| gate.review(link, now)),
+            None => self.close_where(|link, _| link.expired(own, now)),
+        }
+        let view = self.published.borrow().clone();
+        let links = view.peers.values().flat_map(|known| &known.links);
+        for link in links.filter(|link| link.is_pass_outdated(now)) {
+            link.close("closed: the session has expired or the clock has changed");
+        }
         let kept = self.to_keep.borrow_and_update().clone();
         let revoked = self.revoked.borrow().clone();
         for node in kept.into_iter().filter(|node| *node != own && !revoked.contains(node)) {

@@ -59,8 +59,8 @@ impl Session {
         self.established
     }
 
-    /// Returns the earlier of the two certificates' expiry times. The session closes at that time,
-    /// and keys exported from it must no longer be used.
+    /// Returns the time at which the session closes, after which keys exported from it must not be
+    /// used. It depends on the certificates only if the peer is not on the member list.
     pub fn expires(&self) -> OffsetDateTime {
         self.expires
     }

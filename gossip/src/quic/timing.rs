@@ -1,10 +1,10 @@
 use std::time::Duration;
 
-/// Timeouts and intervals of the QUIC transport. The defaults suit hosts within one site.
+/// Timeouts and intervals of the QUIC transport.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
-    /// Timeout for the handshake, which takes two round trips. The same timeout applies again to
-    /// the server's hello.
+    /// Time without a completed handshake after which the next dial attempt starts. The handshake
+    /// takes two round trips, so a slow attempt continues in the background.
     pub dial: Duration,
     /// Maximum backoff between dial attempts while messages are queued.
     pub retry: Duration,
@@ -91,6 +91,8 @@ impl BackOff {
     }
 }
 
+/// The longest round-trip time that timeouts allow for: the supported 2 s, and a margin.
+pub(super) const MAX_RTT: Duration = Duration::from_secs(3);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MIN_SESSION_AGE: Duration = Duration::from_millis(100);
 

@@ -19,9 +19,13 @@ use rustls::{
 use time::OffsetDateTime;
 use tokio::sync::watch;
 use weft_model::{ClusterId, NodeId};
+use weft_replication::membership::{Credential, Signers};
 
 use super::{clock::Clock, refusal::Refusal};
-use crate::identity::{Certificate, Identity, PublicKey, Subject, Token, TokenId, Validity};
+use crate::{
+    Roster, Statements,
+    identity::{Certificate, Identity, PublicKey, Subject, Token, TokenId, Validity},
+};
 
 /// The authenticated identity of a connection's peer.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -44,6 +48,8 @@ pub(super) struct Trust {
     dismissed: watch::Receiver<Dismissed>,
     /// The local identity, which provides the trusted CAs and, on an issuer, the join tokens.
     identity: watch::Receiver<Identity>,
+    /// If set, the gate decides on a member's certificate after the handshake.
+    roster: Option<Roster>,
 }
 
 /// Dismissed issuers, each with the nodes whose certificates from that issuer stay valid.
@@ -72,12 +78,13 @@ impl Trust {
         clock: Clock,
         revoked: watch::Receiver<BTreeSet<NodeId>>,
         dismissed: watch::Receiver<Dismissed>,
+        roster: Option<Roster>,
     ) -> Self {
         let (cluster, node) = {
             let own = identity.borrow();
             (own.cluster(), own.node())
         };
-        Self { cluster, node, clock, revoked, dismissed, identity }
+        Self { cluster, node, clock, revoked, dismissed, identity, roster }
     }
 
     /// Verifies a member's client certificate and rejects the local node's own identity.
@@ -92,6 +99,12 @@ impl Trust {
     /// certificate, so that a suspected clone must first prove in the handshake that it holds the
     /// key.
     fn verify_node(&self, certificate: &Certificate) -> Result<NodeId, Refusal> {
+        if let Some(roster) = &self.roster {
+            let node = claimed_node(self.cluster, certificate)?;
+            self.refuse_revoked(node)?;
+            let is_blocked = roster.rules().blocked.contains(&node);
+            return if is_blocked { Err(Refusal::Blocked(node)) } else { Ok(node) };
+        }
         let anchor = Anchor::new(self.identity.borrow().authorities());
         let node = anchor.verify(self.cluster, certificate, self.clock.now())?;
         refuse_dismissed(certificate, node, &self.dismissed.borrow())?;
@@ -193,19 +206,7 @@ impl Anchor {
         certificate: &Certificate,
         now: OffsetDateTime,
     ) -> Result<NodeId, Refusal> {
-        let node = match *certificate.subject() {
-            Subject::Node { cluster: theirs, .. } if theirs != cluster => {
-                return Err(Refusal::WrongCluster { theirs, ours: cluster });
-            }
-            Subject::Node { node, .. } => node,
-            Subject::Joiner { .. } | Subject::Issuer { .. } | Subject::Authority => {
-                return Err(Refusal::NotOfThisKind);
-            }
-        };
-        let actual = certificate.public_key().node_id();
-        if node != actual {
-            return Err(Refusal::ForeignKey { claimed: node, actual });
-        }
+        let node = claimed_node(cluster, certificate)?;
         self.verify_signature(certificate)?;
         let validity = certificate.validity();
         if validity.contains(now) {
@@ -233,6 +234,54 @@ impl Anchor {
         .map_err(|_| refusal())
     }
 }
+
+/// Returns the node ID in `certificate` if it is a node certificate of `cluster` for that node's
+/// key. Does not verify the signature.
+fn claimed_node(cluster: ClusterId, certificate: &Certificate) -> Result<NodeId, Refusal> {
+    let node = match *certificate.subject() {
+        Subject::Node { cluster: theirs, .. } if theirs != cluster => {
+            return Err(Refusal::WrongCluster { theirs, ours: cluster });
+        }
+        Subject::Node { node, .. } => node,
+        Subject::Joiner { .. } | Subject::Issuer { .. } | Subject::Authority => {
+            return Err(Refusal::NotOfThisKind);
+        }
+    };
+    let actual = certificate.public_key().node_id();
+    if node != actual {
+        return Err(Refusal::ForeignKey { claimed: node, actual });
+    }
+    Ok(node)
+}
+
+/// Verifies `certificate` for the membership rules, against the CAs that `identity` trusts and
+/// their successors in `known`.
+pub fn credential(
+    identity: &Identity,
+    known: &Statements,
+    certificate: &Certificate,
+    now: OffsetDateTime,
+) -> Credential {
+    let successor = |ca: &Certificate| {
+        let (key, encoded) = known.successor_of(ca.authority())?;
+        Certificate::from_base64(encoded).ok().filter(|next| next.authority() == Some(key))
+    };
+    let successors = std::iter::successors(successor(identity.ca()), successor);
+    let mut authorities = identity.authorities().cloned().chain(successors.take(MAX_SUCCESSORS));
+    let validity = certificate.validity();
+    let signer = authorities.find(|ca| {
+        Anchor::new([ca]).verify(identity.cluster(), certificate, validity.from).is_ok()
+    });
+    let issuer = certificate.issuer().map(|issuer| issuer.public_key().node_id());
+    Credential {
+        node: certificate.public_key().node_id(),
+        signers: signer.map(|ca| Signers { authority: ca.authority(), issuer }),
+        is_current: validity.contains(now),
+    }
+}
+
+/// Maximum number of CA replacements to follow, which ends a cycle of them.
+const MAX_SUCCESSORS: usize = 64;
 
 /// Returns whether `certificate` chains to the current cluster CA, as opposed to a previous CA.
 pub fn is_by_present_authority(identity: &Identity, certificate: &Certificate) -> bool {

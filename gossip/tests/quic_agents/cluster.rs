@@ -119,10 +119,20 @@ impl Agent {
     }
 
     pub(crate) fn start_with(identity: Identity, edit: impl FnOnce(&mut QuicConfig)) -> Self {
+        Self::bound_by(identity, |mut config| {
+            edit(&mut config);
+            QuicCarrier::bind(config).unwrap()
+        })
+    }
+
+    pub(crate) fn bound_by(
+        identity: Identity,
+        bind: impl FnOnce(QuicConfig) -> QuicCarrier,
+    ) -> Self {
         let (revoked, watching) = watch::channel(BTreeSet::new());
         let clock_error = Arc::new(AtomicI64::new(0));
         let error = clock_error.clone();
-        let mut config = QuicConfig {
+        let config = QuicConfig {
             identity: identity.clone(),
             bind: LOOPBACK.parse().unwrap(),
             advertise: None,
@@ -136,8 +146,7 @@ impl Agent {
             read: None,
             timing: Timing::default(),
         };
-        edit(&mut config);
-        let carrier = Arc::new(QuicCarrier::bind(config).unwrap());
+        let carrier = Arc::new(bind(config));
         Self { identity, carrier, revoked, clock_error }
     }
 

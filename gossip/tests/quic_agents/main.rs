@@ -3,6 +3,7 @@
 #![expect(clippy::print_stdout, reason = "prints measurements for --nocapture")]
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
+mod addresses;
 mod carrier;
 mod cluster;
 mod failure;
@@ -14,5 +15,6 @@ mod nat;
 mod refusals;
 mod relay;
 mod restart;
+mod returning;
 mod sessions;
 mod unknown_peer;

@@ -44,12 +44,17 @@ impl Member {
             state: NodeState::Up,
             underlay_mtu: 1500,
             routes: vec![],
+            addresses: vec![],
             resolvers: vec![],
             sealing: None,
             interface_mtu: None,
             metrics: None,
             draining: false,
             capabilities: weft_model::Capabilities::default(),
+            issuer: None,
+            public_addresses: Vec::new(),
+            pinned_interface: None,
+            settings: None,
         };
         config.records = vec![(Key::Node, Record::Node(node))];
         let cancel = CancellationToken::new();

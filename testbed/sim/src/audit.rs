@@ -124,24 +124,13 @@ impl Audit {
         self.expect(fault.is_none(), || fault.unwrap_or_default());
     }
 
-    /// Checks that `host` attributes each address to at most one node. With `skips_validation`,
-    /// claims are not validated against the block owners' records.
-    pub(crate) fn observed(&mut self, host: usize, cluster: &Cluster, skips_validation: bool) {
+    /// Checks that `host` attributes each address to at most one node.
+    pub(crate) fn observed(&mut self, host: usize, cluster: &Cluster) {
         let mut owners = BTreeMap::new();
         for network in cluster.networks().map(|network| network.id) {
-            let claims: Vec<_> = if skips_validation {
-                let members = cluster.members();
-                let all = members.flat_map(|member| {
-                    let own = member.endpoints.get(&network).into_iter().flatten();
-                    own.map(move |(_, endpoint)| (endpoint, member.id))
-                });
-                all.flat_map(|(endpoint, node)| endpoint.ips().map(move |ip| (ip, node))).collect()
-            } else {
-                cluster
-                    .endpoints(network)
-                    .flat_map(|placed| placed.endpoint.ips().map(move |ip| (ip, placed.node)))
-                    .collect()
-            };
+            let claims = cluster
+                .endpoints(network)
+                .flat_map(|placed| placed.endpoint.ips().map(move |ip| (ip, placed.node)));
             for (ip, node) in claims {
                 let before = owners.insert((network, ip), node).filter(|before| *before != node);
                 self.expect(before.is_none(), || {

@@ -5,42 +5,49 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_desired::PROBE_NETWORK;
 use weft_model::{EndpointId, Liveness, Member, NetworkId, NodeId};
 
-use crate::{audit::Running, host::Host, resolver, workload::Workload, world::World};
+use crate::{
+    audit::Running,
+    host::{Host, Role},
+    resolver, trust_audit,
+    workload::Workload,
+    world::World,
+};
 
-/// Runs all convergence checks and returns the first failure.
+/// Runs all convergence checks on the members that are switched on, and returns the first failure.
 pub(crate) fn check(hosts: &[Host], world: &mut World, users: &Workload) -> Result<(), String> {
-    check_views(hosts)?;
+    let present: Vec<&Host> = hosts.iter().filter(|host| host.is_present()).collect();
+    check_views(hosts, &present)?;
+    trust_audit::check(hosts, &present, world)?;
     let removed: BTreeSet<NetworkId> = world.audit.removed_networks.clone();
-    for host in hosts {
-        check_networks(host, users)?;
+    for host in present {
+        check_published(host)?;
+        users.declarations.check(host, world)?;
         check_state(host, world, &removed)?;
-        check_kernel(host, world)?;
+        check_kernel(hosts, host, world)?;
     }
     check_names(hosts, world)
 }
 
-/// Checks that all nodes are alive and have identical cluster views.
-fn check_views(hosts: &[Host]) -> Result<(), String> {
+/// Checks that exactly the `present` nodes are alive, that they have identical records of each
+/// other, and that they have none of a host that is not a member.
+fn check_views(hosts: &[Host], present: &[&Host]) -> Result<(), String> {
     let mut first: Option<(usize, Vec<&Member>)> = None;
-    for host in hosts {
+    for host in present {
         let Some(agent) = &host.agent else {
             return Err(format!("the agent on n{} is not running", host.index));
         };
-        let view = agent.replicator.view();
-        let members: Vec<&Member> = view.members.values().map(AsRef::as_ref).collect();
-        let alive = members.iter().filter(|member| member.liveness == Liveness::Alive).count();
-        if alive != hosts.len() || members.len() != hosts.len() {
-            let unreachable = |other: &&Host| {
-                let member = view.members.get(&other.id);
-                member.is_none_or(|member| member.liveness != Liveness::Alive)
+        let mut members: Vec<&Member> = Vec::new();
+        for other in hosts {
+            let member = agent.replicator.view().members.get(&other.id);
+            let liveness = member.map(|member| member.liveness);
+            let is_right = match other.role {
+                Role::Member => (liveness == Some(Liveness::Alive)) == other.is_present(),
+                Role::Removed | Role::Intruder => liveness.is_none(),
             };
-            let unreachable: Vec<_> =
-                hosts.iter().filter(unreachable).map(|other| other.index).collect();
-            return Err(format!(
-                "n{} knows {} nodes and considers {unreachable:?} unreachable",
-                host.index,
-                members.len()
-            ));
+            if !is_right {
+                return Err(format!("n{} sees n{} as {liveness:?}", host.index, other.index));
+            }
+            members.extend(member.filter(|_| other.is_present()).map(AsRef::as_ref));
         }
         match &first {
             None => first = Some((host.index, members)),
@@ -57,11 +64,11 @@ fn check_views(hosts: &[Host]) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that `host` knows every network whose creation succeeded.
-fn check_networks(host: &Host, users: &Workload) -> Result<(), String> {
+/// Checks that `host` reports no failed publication.
+fn check_published(host: &Host) -> Result<(), String> {
     let Some(agent) = &host.agent else { return Ok(()) };
-    match users.created.iter().find(|id| agent.cluster.network(**id).is_none()) {
-        Some(id) => Err(format!("n{} does not know network {}", host.index, id.short())),
+    match agent.core.snapshot().unpublished.keys().next() {
+        Some(key) => Err(format!("n{} has not published {key}", host.index)),
         None => Ok(()),
     }
 }
@@ -92,8 +99,8 @@ fn check_state(
 }
 
 /// Checks that the kernel has exactly the ports of local containers and the routes to remote
-/// containers in their networks.
-fn check_kernel(host: &Host, world: &World) -> Result<(), String> {
+/// containers in their networks. Routes to a member that is switched off may remain.
+fn check_kernel(hosts: &[Host], host: &Host, world: &World) -> Result<(), String> {
     let expected: BTreeSet<EndpointId> = world.audit.kept(host.index).map(|(id, _)| *id).collect();
     let ports = host.kernel.ports.iter();
     let ports = ports.filter(|(_, port)| !world.audit.removed_networks.contains(&port.network));
@@ -115,7 +122,9 @@ fn check_kernel(host: &Host, world: &World) -> Result<(), String> {
                 host.index, network.name
             ));
         }
-        let remotes = network.remotes.values();
+        let is_off =
+            |node| hosts.iter().any(|h| h.id == node && h.role == Role::Member && h.is_off);
+        let remotes = network.remotes.values().filter(|station| !is_off(station.node));
         let found: BTreeSet<_> =
             remotes.flat_map(|station| station.ips.iter().map(|ip| (station.node, *ip))).collect();
         let expected = elsewhere.remove(id).unwrap_or_default();

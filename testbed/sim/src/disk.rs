@@ -6,11 +6,14 @@ use rand::Rng;
 use weft_control::{peer_cache::PeerCache, state::LocalState};
 use weft_model::{ClusterView, NodeId};
 
+use crate::identity::Identity;
+
 /// A host's simulated state directory. Completed writes survive any crash, and a write in progress
 /// may or may not survive.
 #[derive(Clone, Debug)]
 pub(crate) struct Disk {
     pub(crate) condition: Condition,
+    pub(crate) identity: Identity,
     /// The contents of the state file. On start they pass through the real JSON codec.
     state: Arc<LocalState>,
     writing: Option<Arc<LocalState>>,
@@ -35,9 +38,10 @@ pub(crate) enum Condition {
 }
 
 impl Disk {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(identity: Identity) -> Self {
         Self {
             condition: Condition::Fine,
+            identity,
             state: Arc::default(),
             writing: None,
             generation: None,
@@ -45,6 +49,10 @@ impl Disk {
             peers: PeerCache::default(),
             latest_view: None,
         }
+    }
+
+    pub(crate) fn is_writable(&self) -> bool {
+        matches!(self.condition, Condition::Fine | Condition::Slow)
     }
 
     /// Returns the contents of the state file.
@@ -86,8 +94,15 @@ impl Disk {
     }
 
     pub(crate) fn keep_peers(&mut self, view: &Arc<ClusterView>, unix: u64) {
-        if matches!(self.condition, Condition::Fine | Condition::Slow) {
+        if self.is_writable() {
             self.latest_view = Some((Arc::clone(view), unix));
+        }
+    }
+
+    /// Merges the latest view into the peer cache.
+    pub(crate) fn flush_peers(&mut self, me: NodeId) {
+        if let Some((view, unix)) = self.latest_view.take() {
+            self.peers.learn(&view, me, unix);
         }
     }
 
@@ -100,7 +115,7 @@ impl Disk {
     /// Loads the state for an agent that starts at `unix`. Returns `None` if the disk cannot record
     /// the new generation.
     pub(crate) fn start(&mut self, me: NodeId, unix: u64) -> Option<Found> {
-        if !matches!(self.condition, Condition::Fine | Condition::Slow) {
+        if !self.is_writable() {
             return None;
         }
         // Compute the generation in the same way as the real node identity.
@@ -108,9 +123,7 @@ impl Disk {
         let clock = u32::try_from(unix).expect("the clock is before the year 2106");
         let generation = previous.map_or(clock, |last| clock.max(last + 1));
         self.generation = Some(generation);
-        if let Some((view, unix)) = self.latest_view.take() {
-            self.peers.learn(&view, me, unix);
-        }
+        self.flush_peers(me);
         let (state, peers) = (self.state.as_ref(), &self.peers);
         let state = serde_json::to_vec(state).expect("the state serialises to JSON");
         let peers = serde_json::to_vec(peers).expect("the peer cache serialises to JSON");

@@ -1,20 +1,22 @@
-//! Fault injection: crashes, reboots, disk errors, partitions, clock jumps and false address
-//! claims.
+//! Fault injection: crashes, reboots, disk errors, partitions, clock jumps, failed publications,
+//! false address claims, and changes of the CA and the issuers.
 
 use std::time::Duration;
 
 use crate::{
     disk::Condition,
-    host::{Host, address},
+    host::{Host, address, pick_present},
+    identity::DAY_SECONDS,
     log::note,
+    membership::ROOT,
     simulation::Simulation,
 };
 
 impl Simulation {
     /// Injects one random fault or repairs an earlier one.
     pub(crate) fn inject_fault(&mut self) {
-        let index = self.world.below(self.hosts.len());
-        match self.world.below(100) {
+        let index = pick_present(&self.hosts, &mut self.world);
+        match self.world.below(115) {
             0..15 => self.kill(index),
             15..40 => {
                 let left = u32::try_from(self.world.below(12)).unwrap_or(0);
@@ -26,7 +28,7 @@ impl Simulation {
             45..46 => (0..self.hosts.len()).for_each(|index| self.reboot(index)),
             46..62 => self.change_disk(index),
             62..72 => {
-                let other = self.world.below(self.hosts.len());
+                let other = pick_present(&self.hosts, &mut self.world);
                 note!(self.world, index, "dropping all messages to n{other}");
                 self.world.network.cut(address(index), address(other));
             }
@@ -41,12 +43,15 @@ impl Simulation {
             90..94 => {
                 let days = [0, 1, 40][self.world.below(3)];
                 let clock = &mut self.hosts[index].clock;
-                *clock = INITIAL_UNIX_TIME + days * 86_400;
+                *clock = INITIAL_UNIX_TIME + days * DAY_SECONDS;
                 note!(self.world, index, "clock set to day {days}");
                 self.world.audit.forget_releases();
             }
             94..96 => self.hosts[index].is_slow ^= true,
             96..98 => self.claim(index),
+            100..107 => self.hosts[index].refuses_records ^= true,
+            107..112 => self.hosts[ROOT].replace_authority(&mut self.world),
+            112..115 => self.appoint(index),
             _ => {
                 self.world.duplicates = [0.0, 0.1, 0.5][self.world.below(3)];
                 let loss = [0.0, 0.05, 0.3][self.world.below(3)];
@@ -62,10 +67,19 @@ impl Simulation {
         self.hosts[index].kill(&mut self.world);
     }
 
-    fn reboot(&mut self, index: usize) {
+    pub(crate) fn reboot(&mut self, index: usize) {
         let Self { hosts, world, .. } = self;
         hosts[index].reboot(world);
         world.audit.running.retain(|_, running| running.host != index);
+    }
+
+    /// Makes a host the second issuer, unless there is one.
+    pub(crate) fn appoint(&mut self, index: usize) {
+        let node = self.hosts[index].id;
+        let root = &mut self.hosts[ROOT];
+        if index != ROOT && root.known().is_some_and(|known| known.issuers().is_empty()) {
+            root.appoint(&mut self.world, index, node);
+        }
     }
 
     fn change_disk(&mut self, index: usize) {
@@ -109,6 +123,7 @@ impl Simulation {
         for host in &mut self.hosts {
             host.disk.condition = Condition::Fine;
             host.is_slow = false;
+            host.refuses_records = false;
             if let Some(agent) = &mut host.agent {
                 agent.effects_left = None;
             }

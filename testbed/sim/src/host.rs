@@ -1,6 +1,7 @@
 //! A simulated host. Its disk and kernel outlive its agent, which may crash at any time.
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
@@ -16,16 +17,21 @@ use weft_control::{
 };
 use weft_desired::{Attached, Desired};
 use weft_ipam::Timing;
-use weft_model::{ClusterId, ClusterView, EndpointId, Key, Node, NodeId, NodeState, Record};
-use weft_replication::{Effect as Sending, Replicator};
+use weft_model::{ClusterId, ClusterView, EndpointId, Label, Node, NodeId, NodeState};
+use weft_replication::{Effect as Sending, Replicator, Statements};
 use weft_zone::Directory;
 
 use crate::{
     disk::Disk,
+    episodes::FORGET_AFTER,
+    faults::INITIAL_UNIX_TIME,
+    identity::{Identity, NodeSigner},
     kernel::Kernel,
     log::note,
     mutant::Mutant,
+    publication::Outcomes,
     resolver::check_answer,
+    transport::{Link, Packet},
     world::{Wake, WakeReason, World},
 };
 
@@ -33,6 +39,9 @@ use crate::{
 pub(crate) struct Host {
     pub(crate) index: usize,
     pub(crate) id: NodeId,
+    pub(crate) role: Role,
+    /// Whether the host is switched off, so that its agent cannot start.
+    pub(crate) is_off: bool,
     pub(crate) disk: Disk,
     pub(crate) kernel: Kernel,
     pub(crate) agent: Option<Agent>,
@@ -44,7 +53,18 @@ pub(crate) struct Host {
     pub(crate) is_restored: bool,
     /// Whether kernel reconciliation takes up to seconds instead of milliseconds.
     pub(crate) is_slow: bool,
-    starts: u32,
+    /// Whether half of the agent's writes to gossip fail.
+    pub(crate) refuses_records: bool,
+    pub(crate) starts: u32,
+}
+
+/// The standing of a host, as the operator intends it.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Role {
+    Member,
+    Removed,
+    /// A host that never joined, but has the key of a retired CA.
+    Intruder,
 }
 
 /// A simulated agent process.
@@ -52,6 +72,11 @@ pub(crate) struct Host {
 pub(crate) struct Agent {
     pub(crate) core: Controller,
     pub(crate) replicator: Replicator,
+    pub(crate) signer: Arc<NodeSigner>,
+    /// The statements that were last written to disk.
+    pub(crate) persisted: Arc<Statements>,
+    /// The connections to peers, by host index.
+    pub(crate) links: BTreeMap<usize, Link>,
     started: Duration,
     requests: u64,
     /// The last cluster view passed to the controller.
@@ -62,6 +87,8 @@ pub(crate) struct Agent {
     replicates_at: Duration,
     /// The cluster state from the controller's last snapshot.
     pub(crate) cluster: Arc<Cluster>,
+    /// The members that have been unreachable for a long time, from the same snapshot.
+    pub(crate) absent: BTreeSet<NodeId>,
     desired: Option<Arc<Desired>>,
     pass_scheduled: bool,
     pub(crate) directory: Option<Arc<Directory>>,
@@ -70,26 +97,34 @@ pub(crate) struct Agent {
 }
 
 impl Host {
-    pub(crate) fn new(index: usize) -> Self {
+    pub(crate) fn new(index: usize, role: Role) -> Self {
         Self {
             index,
             id: node_id(index),
-            disk: Disk::new(),
+            role,
+            is_off: role != Role::Member,
+            disk: Disk::new(Identity::joined(node_id(index), None, INITIAL_UNIX_TIME)),
             kernel: Kernel::default(),
             agent: None,
-            clock: 1_800_000_000,
+            clock: INITIAL_UNIX_TIME,
             copy: None,
             is_restored: false,
             is_slow: false,
+            refuses_records: false,
             starts: 0,
         }
     }
 
+    /// Returns whether the host is a member and is switched on.
+    pub(crate) fn is_present(&self) -> bool {
+        self.role == Role::Member && !self.is_off
+    }
+
     /// Starts the agent if it is stopped, and returns whether it is running. The start fails if the
-    /// state directory is not writable.
+    /// host is off or its state directory is not writable.
     pub(crate) fn start(&mut self, world: &mut World) -> bool {
-        if self.agent.is_some() {
-            return true;
+        if self.agent.is_some() || self.is_off {
+            return !self.is_off;
         }
         let Some(mut found) = self.disk.start(self.id, self.unix(world)) else {
             note!(world, self.index, "agent failed to start: disk is not writable");
@@ -135,15 +170,23 @@ impl Host {
             weft_replication::Config::new(self.id, ClusterId::from([9; 16]), found.generation);
         settings.previous_generation = found.previous;
         settings.mark = found.mark;
-        settings.seeds = (0..3).map(crate::host::address).collect();
+        settings.seeds = (0..SEEDS).map(crate::host::address).collect();
+        settings.statements.clone_from(&self.disk.identity.statements);
+        settings.timing.forget_after = FORGET_AFTER;
+        let signer = Arc::new(NodeSigner::new(&self.disk.identity));
+        settings.signer = signer.clone();
         settings.records = core.records().iter().map(|(key, own)| (*key, own.clone())).collect();
         let random = StdRng::from_seed(world.random.random());
         let replicator = Replicator::new(settings, address, random, world.instant());
         self.agent = Some(Agent {
             cluster: core.snapshot().cluster,
+            absent: BTreeSet::new(),
             core,
             replicator,
-            started: world.now,
+            signer,
+            persisted: Arc::default(),
+            links: BTreeMap::new(),
+            started: world.elapsed(),
             requests: 0,
             view: Arc::default(),
             view_update_scheduled: false,
@@ -155,6 +198,7 @@ impl Host {
         });
         self.after_replication(world);
         self.wake(world, Duration::ZERO, WakeReason::Tick);
+        self.wake(world, Duration::ZERO, WakeReason::Membership);
         true
     }
 
@@ -230,6 +274,10 @@ impl Host {
                 self.step(world, Event::Tick);
                 self.wake(world, TICK, WakeReason::Tick);
             }
+            WakeReason::Membership => {
+                self.maintain_membership(world);
+                self.wake(world, MEMBERSHIP_INTERVAL, WakeReason::Membership);
+            }
             // Ignore a stale timer that an earlier tick has superseded.
             WakeReason::Replicate if world.now < agent.replicates_at => {}
             WakeReason::Replicate => {
@@ -241,7 +289,8 @@ impl Host {
                 agent.view_update_scheduled = false;
                 let before = Arc::clone(&agent.view);
                 agent.view = Arc::clone(agent.replicator.view());
-                let view = Mutant::distort(world, &before, &agent.view);
+                let now = self.clock + world.elapsed().as_secs();
+                let view = Mutant::distort(world, &before, &agent.view, now);
                 self.step(world, Event::View(view));
             }
             WakeReason::Disk => {
@@ -256,7 +305,10 @@ impl Host {
                     self.step(world, Event::Disk(outcome));
                 }
             }
-            WakeReason::Publish(changes) => self.publish(world, changes),
+            WakeReason::Publish(changes) => {
+                let outcomes = self.publish(world, changes);
+                self.finish_publication(world, outcomes);
+            }
             WakeReason::Pass => self.pass(world),
             WakeReason::Kernel(work) => {
                 if let Some(result) = self.work(world, work) {
@@ -276,10 +328,20 @@ impl Host {
 
     /// Passes an event to the controller and executes the resulting effects.
     pub(crate) fn step(&mut self, world: &mut World, event: Event) {
+        let effects = self.apply(world, event);
+        self.execute_all(world, effects);
+    }
+
+    /// Passes an event to the controller and returns the effects.
+    pub(crate) fn apply(&mut self, world: &World, event: Event) -> Vec<Effect> {
         let unix = self.unix(world);
-        let Some(agent) = &mut self.agent else { return };
-        let now = Now { uptime: world.now - agent.started, unix };
-        for effect in agent.core.step(now, event) {
+        let Some(agent) = &mut self.agent else { return Vec::new() };
+        agent.core.step(Now { uptime: world.elapsed() - agent.started, unix }, event)
+    }
+
+    pub(crate) fn execute_all(&mut self, world: &mut World, effects: Vec<Effect>) {
+        let mut outcomes = Vec::new();
+        for effect in effects {
             let Some(agent) = &mut self.agent else { return };
             match &mut agent.effects_left {
                 Some(0) => {
@@ -289,11 +351,14 @@ impl Host {
                 Some(left) => *left -= 1,
                 None => {}
             }
-            self.execute(world, effect);
+            self.execute(world, effect, &mut outcomes);
+        }
+        if !outcomes.is_empty() {
+            self.finish_publication(world, outcomes);
         }
     }
 
-    fn execute(&mut self, world: &mut World, effect: Effect) {
+    fn execute(&mut self, world: &mut World, effect: Effect, outcomes: &mut Outcomes) {
         let Some(agent) = &mut self.agent else { return };
         match effect {
             Effect::Persist(state) => {
@@ -306,10 +371,13 @@ impl Host {
             Effect::Publish(changes) if world.is(Mutant::AnswersBeforePublish) => {
                 self.wake(world, Duration::from_millis(100), WakeReason::Publish(changes));
             }
-            Effect::Publish(changes) => self.publish(world, changes),
-            Effect::Program(desired) => {
+            Effect::Publish(changes) => outcomes.extend(self.publish(world, changes)),
+            Effect::Program(mut desired) => {
                 if world.is(Mutant::DropsPrograms) && agent.pass_scheduled {
                     return;
+                }
+                if world.is(Mutant::BelievesClaims) {
+                    Mutant::route_claims(Arc::make_mut(&mut desired), self.id, &agent.view);
                 }
                 agent.desired = Some(desired);
                 self.schedule_pass(world);
@@ -323,10 +391,10 @@ impl Host {
             }
             Effect::Show(snapshot) => {
                 if !self.is_restored && !Arc::ptr_eq(&agent.cluster, &snapshot.cluster) {
-                    let skips_validation = world.is(Mutant::BelievesClaims);
-                    world.audit.observed(self.index, &snapshot.cluster, skips_validation);
+                    world.audit.observed(self.index, &snapshot.cluster);
                     agent.cluster = Arc::clone(&snapshot.cluster);
                 }
+                agent.absent.clone_from(&snapshot.state.absent);
             }
             Effect::Kernel(work) => {
                 let takes = world.millis(1, 15);
@@ -355,20 +423,6 @@ impl Host {
         if let Some((&asker, _)) = asker {
             check_answer(self, world, asker, &name);
         }
-    }
-
-    fn publish(&mut self, world: &mut World, mut changes: Vec<(Key, Option<Record>)>) {
-        let Some(agent) = &mut self.agent else { return };
-        if world.is(Mutant::KeepsWithdrawn) {
-            let is_empty = |own: &Record| matches!(own, Record::Endpoints(all) if all.is_empty());
-            changes.retain(|(_, record)| record.as_ref().is_some_and(|own| !is_empty(own)));
-        }
-        let refused = agent.replicator.publish(world.instant(), changes);
-        let index = self.index;
-        world.audit.expect(refused.is_empty(), || {
-            format!("n{index} failed to publish records: {refused:?}")
-        });
-        self.after_replication(world);
     }
 
     fn schedule_pass(&mut self, world: &mut World) {
@@ -451,14 +505,11 @@ impl Host {
 
     /// Sends the replicator's queued messages, and schedules its next tick and any view update.
     pub(crate) fn after_replication(&mut self, world: &mut World) {
+        self.follow_statements(world);
         let Some(agent) = &mut self.agent else { return };
         while let Some(sending) = agent.replicator.poll() {
             if let Sending::Send { address: to, message, .. } = sending {
-                let now = world.instant();
-                if world.duplicates > 0.0 && world.random.random_bool(world.duplicates) {
-                    world.network.send(now, address(self.index), to, message.clone());
-                }
-                world.network.send(now, address(self.index), to, message);
+                world.send(address(self.index), to, Packet::Gossip(message));
             }
         }
         if agent.replicator.counters().forgotten_lives > 0 {
@@ -486,11 +537,16 @@ impl Host {
     }
 
     pub(crate) fn unix(&self, world: &World) -> u64 {
-        self.clock + world.now.as_secs()
+        self.clock + world.elapsed().as_secs()
     }
 }
 
 const TICK: Duration = Duration::from_millis(500);
+/// The interval of the membership tasks. It is shorter than the agent's, so that a CA replacement
+/// completes within the convergence timeout.
+const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of hosts whose addresses every agent has. An episode leaves at least one of them on.
+const SEEDS: usize = 6;
 /// Idle timeout of address blocks. It is short so that blocks often move between nodes.
 const IDLE: Duration = Duration::from_secs(3);
 
@@ -526,6 +582,16 @@ fn summarise(request: &Request) -> String {
     }
 }
 
+/// Returns the index of a random member that is switched on.
+pub(crate) fn pick_present(hosts: &[Host], world: &mut World) -> usize {
+    let present: Vec<_> = hosts.iter().filter(|host| host.is_present()).collect();
+    present[world.below(present.len())].index
+}
+
+pub(crate) fn node_name(index: usize) -> Label {
+    format!("n{index}").parse().expect("the node name is a valid label")
+}
+
 pub(crate) fn node_id(index: usize) -> NodeId {
     let mut bytes = [0xa0; 16];
     bytes[0] = u8::try_from(index).expect("the host index fits in one byte") + 1;
@@ -544,18 +610,23 @@ pub(crate) fn index(address: SocketAddr) -> usize {
 
 fn node_record(index: usize) -> Node {
     Node {
-        name: format!("n{index}").parse().expect("the node name is a valid label"),
+        name: node_name(index),
         vtep: address(index).ip().into(),
         address: address(index),
         version: "0.1.0".into(),
         state: NodeState::Up,
         underlay_mtu: 1500,
         routes: Vec::new(),
+        addresses: Vec::new(),
         resolvers: Vec::new(),
         sealing: None,
         interface_mtu: Some(1500),
         metrics: None,
         draining: false,
         capabilities: weft_model::Capabilities::all(),
+        issuer: None,
+        public_addresses: Vec::new(),
+        pinned_interface: None,
+        settings: None,
     }
 }

@@ -1,7 +1,7 @@
 //! A deterministic simulator that runs a whole cluster in one process, in virtual time.
 //!
-//! Each node runs the real controller, replication, IPAM and DNS logic against a simulated disk,
-//! kernel and network.
+//! Each node runs the real controller, replication, membership rules, IPAM and DNS logic against a
+//! simulated disk, kernel and network.
 //!
 //! [`run`] generates a workload, injects faults and checks invariants. Safety invariants must
 //! always hold, and the cluster must converge soon after the last fault. The same seed reproduces
@@ -10,16 +10,23 @@
 
 mod audit;
 mod convergence;
+mod declarations;
 mod disk;
+mod episodes;
 mod faults;
 mod host;
+mod identity;
 mod kernel;
 mod log;
+mod membership;
 mod mutant;
+mod publication;
 mod resolver;
 mod schedule;
 mod simulation;
 mod tampering;
+mod transport;
+mod trust_audit;
 mod workload;
 mod world;
 

@@ -4,14 +4,15 @@ use std::sync::Arc;
 
 use clap::ValueEnum;
 use weft_control::state::LocalState;
-use weft_model::ClusterView;
+use weft_desired::{Desired, RemoteEndpoint};
+use weft_model::{ClusterView, Key, NodeId, Record, Revised};
 
-use crate::world::World;
+use crate::{identity::DAY_SECONDS, world::World};
 
 /// A deliberate bug that the simulation must detect.
 ///
-/// Each mutant disables one safety rule by altering the controller's inputs or the execution of its
-/// effects, so the controller needs no test switches.
+/// Each mutant disables one safety rule by altering what a simulated node passes to the real code, or
+/// does with its results. Neither that code nor the checks have test switches.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 pub enum Mutant {
     /// Report writes as durable before they reach the disk.
@@ -34,10 +35,28 @@ pub enum Mutant {
     ReportsEarly,
     /// Drop desired-state updates that arrive during a reconciliation pass.
     DropsPrograms,
-    /// Accept every address claim without validation.
+    /// Program a route for every address claim, without validation.
     BelievesClaims,
     /// Sometimes replace the cluster view with an older one.
     GoesBack,
+    /// Do not renew a certificate because of its age.
+    SkipsRenewal,
+    /// Refuse a listed member whose certificate has expired.
+    RefusesExpired,
+    /// Keep no proof of a CA replacement for the members that missed it.
+    SkipsSuccession,
+    /// Do not sign the removals again before their CA is retired.
+    DropsRemovals,
+    /// Admit any certificate from a retired CA.
+    TrustsRetiredCa,
+    /// Honour the member list only while an issuer is reachable.
+    NeedsIssuer,
+    /// Do not return failed publications to the controller.
+    HidesFailedPublication,
+    /// Ignore the service and policy tombstones of peers after a year.
+    IgnoresOldTombstones,
+    /// Do not publish copies of the services and policies that other nodes wrote.
+    PublishesNoCopies,
 }
 
 impl Mutant {
@@ -56,13 +75,65 @@ impl Mutant {
         }
     }
 
-    /// Returns the view to pass to the controller, which may be stale under [`Self::GoesBack`].
+    /// Returns the view to pass to the controller, whose clock shows the Unix time `now`.
     pub(crate) fn distort(
         world: &mut World,
         before: &Arc<ClusterView>,
         view: &Arc<ClusterView>,
+        now: u64,
     ) -> Arc<ClusterView> {
         let goes_back = world.is(Self::GoesBack) && world.chance(0.3);
-        Arc::clone(if goes_back { before } else { view })
+        let mut view = Arc::clone(if goes_back { before } else { view });
+        if world.is(Self::IgnoresOldTombstones) {
+            for member in Arc::make_mut(&mut view).members.values_mut().map(Arc::make_mut) {
+                for services in member.services.values_mut() {
+                    services.retain(|_, record| !is_old_tombstone(record, now));
+                }
+                for policies in member.policies.values_mut() {
+                    policies.retain(|_, record| !is_old_tombstone(record, now));
+                }
+            }
+        }
+        view
     }
+
+    /// Removes the records that the mutant fails to publish from the `changes` of node `me`.
+    pub(crate) fn filter_records(
+        world: &World,
+        me: NodeId,
+        changes: &mut Vec<(Key, Option<Record>)>,
+    ) {
+        if world.is(Self::KeepsWithdrawn) {
+            let is_empty = |own: &Record| matches!(own, Record::Endpoints(all) if all.is_empty());
+            changes.retain(|(_, record)| record.as_ref().is_some_and(|own| !is_empty(own)));
+        }
+        if world.is(Self::PublishesNoCopies) {
+            for (_, record) in changes {
+                match record {
+                    Some(Record::Services(all)) => all.retain(|one| one.writer == me),
+                    Some(Record::Policies(all)) => all.retain(|one| one.writer == me),
+                    _ => {}
+                }
+            }
+        }
+    }
+
+    /// Makes node `me` route each MAC address to the last peer in `view` that claims it.
+    pub(crate) fn route_claims(desired: &mut Desired, me: NodeId, view: &ClusterView) {
+        for member in view.members.values().filter(|member| member.id != me) {
+            let Some(node) = &member.node else { continue };
+            for (id, endpoints) in &member.endpoints {
+                let Some(network) = desired.networks.get_mut(id) else { continue };
+                for claim in endpoints.values() {
+                    let ips = claim.ips().collect();
+                    let remote = RemoteEndpoint { node: member.id, vtep: node.vtep, ips };
+                    Arc::make_mut(network).remotes.insert(claim.mac, remote);
+                }
+            }
+        }
+    }
+}
+
+fn is_old_tombstone<T>(record: &Revised<T>, now: u64) -> bool {
+    record.defined().is_none() && record.revision + 365 * DAY_SECONDS < now
 }

@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use crate::{
     convergence,
-    host::Host,
+    host::{Host, Role, address, index, node_id, pick_present},
     log::note,
+    membership::ROOT,
     mutant::Mutant,
+    transport,
     workload::{self, Workload},
     world::World,
 };
@@ -52,11 +54,10 @@ pub fn explain(options: Options) -> (Result<(), Fault>, String) {
 impl Simulation {
     fn new(options: Options, log: bool) -> Self {
         let Options { seed, hosts, mutant } = options;
-        Self {
-            hosts: (0..hosts).map(Host::new).collect(),
-            world: World::new(seed, mutant, log),
-            users: Workload::default(),
-        }
+        let members = (0..hosts).map(|index| Host::new(index, Role::Member));
+        let mut all: Vec<_> = members.chain([Host::new(hosts, Role::Intruder)]).collect();
+        all[ROOT].list((1..hosts).map(|index| (index, node_id(index))));
+        Self { hosts: all, world: World::new(seed, mutant, log), users: Workload::default() }
     }
 
     fn run(&mut self) -> Result<(), Fault> {
@@ -68,15 +69,23 @@ impl Simulation {
             self.users.create_network(&mut self.hosts, &mut self.world, name);
             self.pass(Duration::from_millis(300))?;
         }
-        for _ in 0..PHASES {
+        if self.world.chance(0.5) {
+            let index = pick_present(&self.hosts, &mut self.world);
+            self.appoint(index);
+        }
+        for phase in 0..PHASES {
+            if phase > 0 {
+                let index = pick_present(&self.hosts, &mut self.world);
+                self.hosts[index].copy_disk(&mut self.world);
+                self.pass(Duration::from_millis(10))?;
+            }
             self.run_workload(Duration::from_secs(12))?;
             self.clear_faults();
             self.settle()?;
             self.restore_copies()?;
-            let index = self.world.below(self.hosts.len());
-            self.hosts[index].copy_disk(&mut self.world);
+            self.run_episode()?;
         }
-        Ok(())
+        self.run_episode()
     }
 
     /// Runs the workload with fault injection for `span`.
@@ -92,21 +101,29 @@ impl Simulation {
                 next_fault = self.world.now + self.world.millis(0, 2000);
             }
             self.lose_requests();
-            let index = self.world.below(self.hosts.len());
+            let index = pick_present(&self.hosts, &mut self.world);
             self.hosts[index].start(&mut self.world);
         }
         Ok(())
     }
 
     /// Restarts hosts from old copies of their disks and checks that their agents detect the
-    /// rollback and exit. Then restores the current disks and checks convergence.
+    /// rollback and exit, also if the network comes up late. Then restores the current disks and checks convergence.
     fn restore_copies(&mut self) -> Result<(), Fault> {
         let copied = |host: &&mut Host| host.copy.is_some();
         for host in self.hosts.iter_mut().filter(copied) {
             host.swap_disk(&mut self.world);
+            if self.world.chance(0.5) {
+                self.world.network.isolate([address(host.index)]);
+            }
             host.start(&mut self.world);
         }
-        self.pass(Duration::from_secs(2))?;
+        if !self.hosts.iter().any(|host| host.is_restored) {
+            return Ok(());
+        }
+        self.pass(Duration::from_secs(4))?;
+        self.world.network.heal();
+        self.pass(Duration::from_secs(4))?;
         for index in 0..self.hosts.len() {
             let host = &mut self.hosts[index];
             if !host.is_restored {
@@ -125,7 +142,7 @@ impl Simulation {
     }
 
     /// Advances time until the cluster converges, and fails after [`CONVERGENCE_TIMEOUT`].
-    fn settle(&mut self) -> Result<(), Fault> {
+    pub(crate) fn settle(&mut self) -> Result<(), Fault> {
         let cleared_at = self.world.now;
         loop {
             self.pass(Duration::from_millis(500))?;
@@ -142,7 +159,7 @@ impl Simulation {
     }
 
     /// Advances virtual time by `span` and processes all events that become due.
-    fn pass(&mut self, span: Duration) -> Result<(), Fault> {
+    pub(crate) fn pass(&mut self, span: Duration) -> Result<(), Fault> {
         let end = self.world.now + span;
         while let Some(next) = self.next().filter(|next| *next <= end) {
             self.world.now = next.max(self.world.now);
@@ -175,8 +192,8 @@ impl Simulation {
     fn process_next_event(&mut self) {
         let Self { hosts, world, users } = self;
         let host = if let Some(parcel) = world.network.receive(world.instant()) {
-            let host = crate::host::index(parcel.to);
-            hosts[host].receive(world, parcel.from, &parcel.message);
+            let host = index(parcel.to);
+            transport::deliver(hosts, world, parcel);
             host
         } else if let Some(wake) = world.schedule.take(world.now) {
             hosts[wake.host].on_wake(world, wake.start, wake.why);
@@ -185,12 +202,12 @@ impl Simulation {
             return;
         };
         users.take_answers(hosts, world);
-        if hosts[host].agent.is_none() {
+        if hosts.get(host).is_some_and(|host| host.agent.is_none()) {
             users.agent_died(host, hosts, world);
         }
     }
 
-    fn fault(&mut self, what: String) -> Fault {
+    pub(crate) fn fault(&mut self, what: String) -> Fault {
         note!(self.world, "*", "{what}");
         Fault { at: self.world.now, what }
     }

@@ -1,5 +1,5 @@
-//! The simulated workload. Users create networks, start and stop containers and resolve names, and
-//! they rely on every response.
+//! The simulated workload. Users declare networks, services and policies, start and stop containers
+//! and resolve names. They rely on every response.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +14,14 @@ use weft_control::{
 };
 use weft_model::{EndpointId, NetworkId, SandboxId};
 
-use crate::{audit::Running, host::Host, log::note, resolver, world::World};
+use crate::{
+    audit::Running,
+    declarations::{Declaration, Declarations},
+    host::{Host, pick_present},
+    log::note,
+    resolver,
+    world::World,
+};
 
 /// A request that awaits its response.
 #[derive(Debug)]
@@ -26,7 +33,9 @@ struct PendingRequest {
 #[derive(Debug)]
 enum RequestKind {
     Create,
-    Remove,
+    Remove { network: NetworkId, created: u64 },
+    Declare(NetworkId),
+    Withdraw(Declaration),
     Attach { sandbox: SandboxId, fresh: bool },
     Detach { endpoint: EndpointId, sandbox: SandboxId },
 }
@@ -34,15 +43,14 @@ enum RequestKind {
 #[derive(Debug, Default)]
 pub(crate) struct Workload {
     asked: BTreeMap<(usize, RequestId), PendingRequest>,
-    /// Networks that were reported as created and whose removal has not been requested.
-    pub(crate) created: BTreeSet<NetworkId>,
+    pub(crate) declarations: Declarations,
     containers: u32,
 }
 
 impl Workload {
     /// Performs one random user action.
     pub(crate) fn act(&mut self, hosts: &mut [Host], world: &mut World) {
-        match world.below(100) {
+        match world.below(115) {
             0..8 => {
                 let name = NETWORKS[world.below(NETWORKS.len())];
                 self.create_network(hosts, world, name);
@@ -50,6 +58,8 @@ impl Workload {
             8..10 => self.remove_network(hosts, world),
             10..50 => self.run(hosts, world),
             50..80 => self.stop(hosts, world),
+            80..91 => self.declare(&mut hosts[pick_present(hosts, world)], world),
+            91..95 => self.withdraw(hosts, world),
             _ => self.look_up(hosts, world),
         }
         self.take_answers(hosts, world);
@@ -70,7 +80,7 @@ impl Workload {
         let request = serde_json::json!({"name": name, "subnets": subnets});
         let request: weft_control::request::CreateNetwork =
             serde_json::from_value(request).expect("the JSON is a valid network request");
-        let first = world.below(hosts.len());
+        let first = pick_present(hosts, world);
         let count = if world.chance(0.7) { 1 } else { 3 };
         let length = hosts.len();
         for index in (first..first + count).map(|index| index % length) {
@@ -79,21 +89,39 @@ impl Workload {
         }
     }
 
-    fn remove_network(&mut self, hosts: &mut [Host], world: &mut World) {
-        let index = world.below(hosts.len());
-        let Some(agent) = &hosts[index].agent else { return };
+    /// Requests a new service or policy on `host`.
+    pub(crate) fn declare(&mut self, host: &mut Host, world: &mut World) {
+        let Some(agent) = &host.agent else { return };
         let networks: Vec<NetworkId> = agent.cluster.networks().map(|own| own.id).collect();
-        let Some(&id) = world.pick(&networks) else { return };
+        let Some(&network) = world.pick(&networks) else { return };
+        let request = self.declarations.declare(world, network);
+        let request = host.ask(world, request);
+        self.wait(host.index, request, RequestKind::Declare(network), world);
+    }
+
+    /// Requests the removal of a service or policy.
+    pub(crate) fn withdraw(&mut self, hosts: &mut [Host], world: &mut World) {
+        let index = pick_present(hosts, world);
+        let Some((declaration, request)) = self.declarations.withdraw(world) else { return };
+        let request = hosts[index].ask(world, request);
+        self.wait(index, request, RequestKind::Withdraw(declaration), world);
+    }
+
+    pub(crate) fn remove_network(&mut self, hosts: &mut [Host], world: &mut World) {
+        let index = pick_present(hosts, world);
+        let Some(agent) = &hosts[index].agent else { return };
+        let networks: Vec<_> = agent.cluster.networks().map(|own| (own.id, own.created)).collect();
+        let Some(&(id, created)) = world.pick(&networks) else { return };
         let force = world.chance(0.3);
         world.audit.removed_networks.insert(id);
-        self.created.remove(&id);
+        self.declarations.networks.remove(&id);
         let request = Request::RemoveNetwork { network: id.to_string(), force };
         let request = hosts[index].ask(world, request);
-        self.wait(index, request, RequestKind::Remove, world);
+        self.wait(index, request, RequestKind::Remove { network: id, created }, world);
     }
 
     pub(crate) fn run(&mut self, hosts: &mut [Host], world: &mut World) {
-        let index = world.below(hosts.len());
+        let index = pick_present(hosts, world);
         if hosts[index].agent.is_none() {
             return;
         }
@@ -206,7 +234,7 @@ impl Workload {
         match (what, answer) {
             (RequestKind::Create, Ok(Answer::Network(id))) => {
                 if !world.audit.removed_networks.contains(&id) {
-                    self.created.insert(id);
+                    self.declarations.networks.insert(id);
                 }
             }
             (RequestKind::Attach { sandbox, fresh }, Ok(Answer::Endpoint(id))) => {
@@ -225,7 +253,22 @@ impl Workload {
                 host.end_sandbox(world, &sandbox);
             }
             (RequestKind::Detach { sandbox, .. }, Err(_)) => host.end_sandbox(world, &sandbox),
-            (RequestKind::Create | RequestKind::Remove, _) => {}
+            (RequestKind::Remove { network, created }, Ok(_)) => {
+                self.declarations.removed_networks.insert(network, created);
+            }
+            (RequestKind::Declare(network), Ok(answer)) => {
+                self.declarations.acknowledge(network, answer);
+            }
+            (RequestKind::Withdraw(declaration), Ok(_)) => {
+                self.declarations.removed.insert(declaration);
+            }
+            (
+                RequestKind::Create
+                | RequestKind::Remove { .. }
+                | RequestKind::Declare(_)
+                | RequestKind::Withdraw(_),
+                _,
+            ) => {}
             (RequestKind::Attach { .. }, Ok(answer)) => {
                 world.audit.expect(false, || {
                     format!("unexpected response to an attach request: {answer:?}")
@@ -267,7 +310,11 @@ fn attached(
     if let Some(agent) = &host.agent {
         let published = agent.replicator.view().members.get(&host.id);
         let published = published.and_then(|own| own.endpoints.get(&endpoint.network)?.get(&id));
-        world.audit.expect(published.is_some(), || {
+        let is_reported = || {
+            let mut failed = agent.core.snapshot().unpublished.into_keys();
+            failed.any(|key| key.network() == Some(endpoint.network))
+        };
+        world.audit.expect(published.is_some() || is_reported(), || {
             format!(
                 "n{index} reported container {} as attached before publishing it",
                 endpoint.name

@@ -1,8 +1,10 @@
 //! The environment that all simulated hosts share, and the events that can be scheduled in it.
 
-use std::time::{Duration, Instant};
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
 
-use bytes::Bytes;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use weft_control::{
     KernelWork,
@@ -12,15 +14,20 @@ use weft_control::{
 use weft_model::{EndpointId, Key, Record};
 use weft_replication::network::Network;
 
-use crate::{audit::Audit, log::Log, mutant::Mutant, schedule::Schedule};
+use crate::{
+    audit::Audit, log::Log, mutant::Mutant, schedule::Schedule, transport::Packet,
+    trust_audit::TrustAudit,
+};
 
 /// State shared by all hosts: virtual time, the network and the random number generator.
 #[derive(Debug)]
 pub(crate) struct World {
     /// Virtual time since the start of the simulation.
     pub(crate) now: Duration,
+    /// Time that has passed on the hosts' clocks in addition to `now`, without any timer running.
+    pub(crate) skipped: Duration,
     epoch: Instant,
-    pub(crate) network: Network<Bytes>,
+    pub(crate) network: Network<Packet>,
     pub(crate) schedule: Schedule<Wake>,
     pub(crate) random: StdRng,
     /// Probability that a message is duplicated, from 0 to 1.
@@ -28,6 +35,7 @@ pub(crate) struct World {
     pub(crate) mutant: Option<Mutant>,
     pub(crate) log: Log,
     pub(crate) audit: Audit,
+    pub(crate) trust: TrustAudit,
     /// Agent responses that the workload has not processed yet, as host, request id and result.
     pub(crate) answers: Vec<(usize, RequestId, Result<Answer, Refusal>)>,
 }
@@ -44,6 +52,8 @@ pub(crate) struct Wake {
 #[derive(Debug)]
 pub(crate) enum WakeReason {
     Tick,
+    /// The periodic membership tasks are due.
+    Membership,
     /// The replicator's timer has expired.
     Replicate,
     /// The cluster view has changed.
@@ -62,6 +72,7 @@ impl World {
     pub(crate) fn new(seed: u64, mutant: Option<Mutant>, log: bool) -> Self {
         Self {
             now: Duration::ZERO,
+            skipped: Duration::ZERO,
             epoch: Instant::now(),
             network: Network::new(seed),
             schedule: Schedule::new(),
@@ -70,6 +81,7 @@ impl World {
             mutant,
             log: Log::new(log),
             audit: Audit::default(),
+            trust: TrustAudit::new(),
             answers: Vec::new(),
         }
     }
@@ -82,6 +94,20 @@ impl World {
     /// Converts one of the replicator's instants to time since the start of the simulation.
     pub(crate) fn since_start(&self, instant: Instant) -> Duration {
         instant.saturating_duration_since(self.epoch)
+    }
+
+    /// Returns the time since the start of the simulation, including the skipped time.
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.now + self.skipped
+    }
+
+    /// Sends a packet, which the network may duplicate.
+    pub(crate) fn send(&mut self, from: SocketAddr, to: SocketAddr, packet: Packet) {
+        let now = self.instant();
+        if self.duplicates > 0.0 && self.chance(self.duplicates) {
+            self.network.send(now, from, to, packet.clone());
+        }
+        self.network.send(now, from, to, packet);
     }
 
     pub(crate) fn is(&self, mutant: Mutant) -> bool {

@@ -1,4 +1,4 @@
-//! Runs a few of the seeds from `make sim`, and every seed that has exposed a bug.
+//! Runs the first seeds of `make sim`, every seed that has exposed a bug, and some planted bugs.
 
 use std::thread;
 
@@ -19,6 +19,25 @@ fn regression_seeds_pass() {
 }
 
 #[test]
+fn planted_lifecycle_bugs_are_found() {
+    for mutant in [
+        Mutant::SkipsRenewal,
+        Mutant::RefusesExpired,
+        Mutant::SkipsSuccession,
+        Mutant::DropsRemovals,
+        Mutant::TrustsRetiredCa,
+        Mutant::NeedsIssuer,
+        Mutant::HidesFailedPublication,
+        Mutant::IgnoresOldTombstones,
+        Mutant::PublishesNoCopies,
+    ] {
+        // These seeds pass without a mutant, so the mutant is the cause of any failure.
+        let fails = |seed| run(Options { seed, hosts: 5, mutant: Some(mutant) }).is_err();
+        assert!((0..SEEDS).any(fails), "{mutant:?} was not detected");
+    }
+}
+
+#[test]
 fn same_seed_reproduces_same_failure() {
     let options = Options { seed: 3, hosts: 3, mutant: Some(Mutant::LeavesPorts) };
     let outcome = run(options);
@@ -34,8 +53,8 @@ fn assert_passes(hosts: usize, seed: u64) {
     }
 }
 
-/// Number of seeds that a debug build runs in a few seconds.
-const SEEDS: u64 = 4;
+const SEEDS: u64 = 50;
 
 /// Node count and seed of each run that has exposed a bug.
-const REGRESSION_SEEDS: [(usize, u64); 5] = [(5, 4), (5, 12), (5, 24), (5, 476), (5, 478)];
+const REGRESSION_SEEDS: [(usize, u64); 6] =
+    [(5, 4), (5, 12), (5, 24), (5, 476), (5, 478), (5, 513)];

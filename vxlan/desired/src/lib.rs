@@ -4,6 +4,7 @@
 //! into the kernel and reports the result as a [`Status`]. This crate defines both types without
 //! async code or IO, so the core can be tested without a kernel.
 
+mod flows;
 mod network;
 mod path;
 mod policy;
@@ -12,6 +13,7 @@ mod services;
 mod services_status;
 mod status;
 
+pub use flows::{Flow, Flows};
 pub use network::{
     AddressPair, Desired, HostRules, IngressRoutes, OverlayNetwork, Port, RemoteEndpoint,
     Transport, Uplink,
@@ -20,7 +22,7 @@ pub use path::{
     PROBE_MTU, PROBE_NETWORK, ProbedHost, VxlanPath, VxlanPathState, VxlanPaths, probe_address,
     probe_mac, probe_vni,
 };
-pub use policy::{Connection, NetworkPolicy};
+pub use policy::{Connection, Decision, EgressConnection, EgressPolicy, NetworkPolicy, Verdict};
 pub use port::{
     AttachSpec, Attached, EXPOSED_PREFIX, FoundPort, PortLost, Prefix, Sandbox, SandboxState,
     exposed_name,

@@ -180,6 +180,9 @@ pub struct HostRules {
     pub vxlan_port: u16,
     /// This host's own VTEPs.
     pub local: BTreeSet<VtepAddr>,
+    /// The interface that the operator chose for the underlay. VXLAN packets that would reach a peer
+    /// through a gateway on another interface are dropped.
+    pub pinned_interface: Option<InterfaceName>,
     /// The VTEPs of current peers. VXLAN packets from any other source are dropped.
     pub vteps: BTreeSet<VtepAddr>,
     /// The UDP ports on which the tunnel receives encrypted packets. Empty if the host has no
@@ -196,6 +199,7 @@ impl Default for HostRules {
         Self {
             vxlan_port: 4789,
             local: BTreeSet::new(),
+            pinned_interface: None,
             vteps: BTreeSet::new(),
             sealed_ports: BTreeSet::new(),
             agent_port: None,

@@ -6,18 +6,29 @@ use std::{
     net::IpAddr,
 };
 
-use weft_model::{Label, PolicyPort};
+use ipnet::IpNet;
+use weft_model::{Label, MacAddr, PolicyPort};
 
-/// The rules that deny connections to local endpoints. Empty if all connections are allowed.
+/// The verdicts for connections to and from local endpoints. Empty if the network has no policies.
+///
+/// An entry with a port overrides the entry without one. A connection without an entry is allowed.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct NetworkPolicy {
     /// The policy group of each source address. The same rules apply to all members of a group.
     /// Unlisted addresses in the network belong to [`UNKNOWN`](Self::UNKNOWN).
     pub groups: BTreeMap<IpAddr, u32>,
-    /// The denied connections, each with the name of the policy that denies it. An entry without a
-    /// port covers all ports that are not in `allowed`.
+    /// The denied connections, each with the name of the policy that denies it.
     pub denied: BTreeMap<Connection, Label>,
+    /// The connections that are allowed but recorded, each with the name of its audit policy.
+    pub audited: BTreeMap<Connection, Label>,
     pub allowed: BTreeSet<Connection>,
+    /// The names of the policies behind the entries of `allowed`.
+    pub allowed_by: BTreeMap<Connection, Label>,
+    pub egress: EgressPolicy,
+    /// The verdict of each of the network's policies, including those that match no local endpoint.
+    pub verdicts: BTreeMap<Label, Verdict>,
+    /// Whether the kernel records [`Flows`](crate::Flows). Recording never affects a verdict.
+    pub record: bool,
 }
 
 /// A match on connections from a policy group to a local endpoint.
@@ -26,6 +37,43 @@ pub struct Connection {
     pub group: u32,
     pub to: IpAddr,
     pub port: Option<PolicyPort>,
+}
+
+/// The verdicts for connections that leave the network through its uplink.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct EgressPolicy {
+    /// The policy group of each local endpoint. The key is a MAC address, so that the group also
+    /// covers floating addresses and forwarded packets. Other senders belong to
+    /// [`NetworkPolicy::UNKNOWN`].
+    pub groups: BTreeMap<MacAddr, u32>,
+    /// The class of each destination prefix, which is never zero. An address belongs to the class of
+    /// the longest prefix that contains it. The same rules apply to all members of a class.
+    pub classes: BTreeMap<IpNet, u32>,
+    pub decisions: BTreeMap<EgressConnection, Decision>,
+}
+
+/// A match on connections from a policy group to a class of destinations.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub struct EgressConnection {
+    pub group: u32,
+    pub class: u32,
+    pub port: Option<PolicyPort>,
+}
+
+/// A verdict and the policy that is responsible for it.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub struct Decision {
+    pub verdict: Verdict,
+    pub policy: Option<Label>,
+}
+
+/// The outcome of a connection attempt. If several policies match, the lowest verdict applies.
+#[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
+pub enum Verdict {
+    Allowed,
+    Denied,
+    /// Allowed, although an audit policy would deny it.
+    Audited,
 }
 
 impl NetworkPolicy {
@@ -37,5 +85,28 @@ impl NetworkPolicy {
     /// Returns the addresses of local endpoints that have at least one deny rule.
     pub fn guarded(&self) -> BTreeSet<IpAddr> {
         self.denied.keys().map(|connection| connection.to).collect()
+    }
+
+    /// Returns the entries of `audited`, `denied` and `allowed` as one table.
+    pub fn decisions(&self) -> BTreeMap<Connection, Decision> {
+        let entry = |verdict, connection: &Connection, policy: Option<&Label>| {
+            (*connection, Decision { verdict, policy: policy.cloned() })
+        };
+        let audited = self.audited.iter().map(|(at, by)| entry(Verdict::Audited, at, Some(by)));
+        let denied = self.denied.iter().map(|(at, by)| entry(Verdict::Denied, at, Some(by)));
+        let allowed =
+            self.allowed.iter().map(|at| entry(Verdict::Allowed, at, self.allowed_by.get(at)));
+        audited.chain(denied).chain(allowed).collect()
+    }
+}
+
+impl Verdict {
+    /// Returns the name of the verdict in output and metrics.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Allowed => "allowed",
+            Self::Denied => "denied",
+            Self::Audited => "audited",
+        }
     }
 }

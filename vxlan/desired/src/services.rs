@@ -10,7 +10,9 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use weft_model::{EndpointId, Family, Label, MacAddr, NetworkId, NodeId, Protocol, Source, Spread};
+use weft_model::{
+    Cidr, EndpointId, Family, Label, MacAddr, NetworkId, NodeId, Protocol, Source, Spread,
+};
 
 /// The complete desired state of services on this host. Each value replaces the previous state.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -83,6 +85,9 @@ pub struct HostPublish {
     /// TCP ports served by a proxy that passes the client address to the backend with PROXY
     /// protocol version 2. Disjoint from `ports`.
     pub proxies: BTreeMap<HostPort, SocketAddr>,
+    /// The clients that may connect to each restricted port in `ports` or `proxies`. The ranges
+    /// are of the port's address family, and an empty list admits no client.
+    pub allow_from: BTreeMap<HostPort, Vec<Cidr>>,
     /// Published ports that other host processes were using at the last check. The agent leaves
     /// these ports free for a while after it starts, because the host may have rebooted and those
     /// processes may still be starting.

@@ -48,6 +48,7 @@ async fn main() -> Result<(), Failure> {
     let member = Peer {
         name: format!("node-{there}").parse()?,
         address: peer,
+        public: Vec::new(),
         offer: Some(offer),
         roots: vec![root],
         fault: None,

@@ -18,6 +18,8 @@ pub struct Peer {
     pub name: Label,
     /// The peer's VTEP address.
     pub address: IpAddr,
+    /// The public addresses that a NAT translates to `address`.
+    pub public: Vec<IpAddr>,
     /// The peer's tunnel parameters, or `None` if it does not support encrypted networks.
     pub offer: Option<Sealing>,
     /// The session roots shared with the peer, oldest first. Empty if there is no session.

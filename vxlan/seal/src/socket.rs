@@ -69,6 +69,12 @@ impl QueueSocket {
         }
         forbid_fragments(socket.as_fd(), address.ip()).map_err(failed("disable fragmentation"))?;
         let warning = raise_buffers(&socket, address);
+        // The address may be missing for now, for example while a VPN is down.
+        let freebind = match address {
+            SocketAddr::V4(_) => socket.set_freebind_v4(true),
+            SocketAddr::V6(_) => socket.set_freebind_v6(true),
+        };
+        freebind.map_err(failed("set IP_FREEBIND"))?;
         socket.bind(&address.into()).map_err(bound)?;
 
         // A default segment size of 0 changes nothing, but fails if the kernel lacks the option.

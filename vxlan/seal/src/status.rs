@@ -15,6 +15,9 @@ use crate::OffloadStatus;
 pub struct TunnelStatus {
     /// The local socket addresses, starting at queue 0.
     pub sockets: Vec<SocketAddr>,
+    /// The public address at which most peers see queue 0, if a NAT translates its address but not
+    /// its port.
+    pub observed: Option<IpAddr>,
     pub peers: BTreeMap<NodeId, PeerStatus>,
     pub offloads: Vec<OffloadStatus>,
     pub networks: BTreeMap<NetworkId, CarriedStatus>,

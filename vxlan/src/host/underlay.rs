@@ -1,5 +1,8 @@
 //! Inspects the underlay: the host's own interfaces, addresses and routes.
 
+mod addresses;
+mod link_changes;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -13,6 +16,8 @@ use netlink_packet_route::{
 use netlink_sys::{Socket, protocols::NETLINK_ROUTE};
 use weft_model::VtepAddr;
 
+pub use self::addresses::{HostAddress, InterfaceKind, host_addresses};
+pub(crate) use self::link_changes::LinkChanges;
 use crate::{
     EXPOSED_PREFIX, NetlinkError, Prefix,
     sys::{
@@ -36,6 +41,9 @@ pub struct Underlay {
     /// The destinations of the host's routes, which a new network should not overlap. Excludes
     /// default routes and routes to weft's networks.
     pub routes: Vec<IpNet>,
+    /// The host's addresses, sorted. Excludes loopback addresses, IPv6 link-local addresses and
+    /// those of weft's interfaces.
+    pub addresses: Vec<IpAddr>,
 }
 
 impl Underlay {
@@ -69,8 +77,37 @@ impl Underlay {
             subnet: subnet(*prefix),
             mtu: used.map(|link| link.mtu).min().unwrap_or(DEFAULT_MTU),
             routes: destinations(&routes, &links),
+            addresses: reachable(&addresses, &links),
         })
     }
+
+    /// Reads the state of `host` while it lacks its VTEP address, which was in `subnet` on `ifname`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a netlink request fails.
+    pub fn absent(ifname: &str, subnet: IpNet, host: &Namespace) -> Result<Self, UnderlayError> {
+        let mut netlink = Netlink::open(host)?;
+        let links = netlink.links()?;
+        Ok(Self {
+            ifname: ifname.to_owned(),
+            subnet,
+            mtu: links.get(ifname).map_or(DEFAULT_MTU, |link| link.mtu),
+            routes: destinations(&netlink.routes()?, &links),
+            addresses: reachable(&netlink.all_addresses()?, &links),
+        })
+    }
+}
+
+/// Returns the addresses at which a container can reach the host through its gateway.
+fn reachable(addresses: &[(u32, Prefix)], links: &BTreeMap<String, Link>) -> Vec<IpAddr> {
+    let is_routed = |ip: &IpAddr| match ip {
+        IpAddr::V4(ip) => !ip.is_loopback(),
+        IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local(),
+    };
+    let links = links.values().filter(|link| !is_ours(link));
+    let all = links.flat_map(|link| on(link.index, addresses)).map(|prefix| prefix.ip);
+    all.filter(is_routed).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// A subscription to changes of the host's interfaces, addresses and routes.
@@ -180,7 +217,7 @@ struct DefaultRoute {
 fn default_routes(routes: &[RouteMessage]) -> BTreeSet<DefaultRoute> {
     let routes = routes.iter().filter(|route| route.header.destination_prefix_length == 0);
     let found = routes.filter_map(|route| {
-        let v6 = route::gateway(route).is_some_and(|gateway| gateway.is_ipv6());
+        let v6 = route.header.address_family == netlink_packet_route::AddressFamily::Inet6;
         let link = route::out_interface(route)?;
         Some(DefaultRoute { v6, metric: metric(route), link, source: source(route) })
     });
@@ -216,15 +253,6 @@ pub(crate) fn link_mtus(
         }
     }
     Ok(found)
-}
-
-/// The interfaces on which packets from other hosts may arrive.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub(crate) struct UnderlayLinks {
-    /// The index of the egress interface towards each peer, where known.
-    pub(crate) towards: BTreeMap<VtepAddr, u32>,
-    /// The indexes of all interfaces that do not connect to local workloads.
-    pub(crate) all: BTreeSet<u32>,
 }
 
 /// Returns the indexes of the host's interfaces that do not connect to containers or virtual
@@ -327,6 +355,8 @@ pub enum UnderlayError {
         "no interface on this host has the address {vtep}: advertise one of the host's own addresses"
     )]
     NoSuchAddress { vtep: VtepAddr },
+    #[error("this host has no address on {0}: bring the interface up, or advertise another one")]
+    NoMatch(String),
     #[error("cannot detect an address to advertise to other hosts: set one with --advertise")]
     NoAddress,
     #[error("failed to read the host's interfaces and routes")]

@@ -2,7 +2,7 @@
 //! ports.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     sync::Arc,
 };
@@ -20,9 +20,9 @@ use weft_model::{Chain, Vni};
 use crate::{
     Desired, HostRules, OverlayNetwork, Table, Uplink,
     host::{
-        firewall::{self, KernelFirewall},
+        firewall::{Firewalls, forwarding::Confinement},
         published::{self, Claims, Proxies, PublishedPorts, Ranges},
-        underlay::{self, UnderlayLinks},
+        underlay::{self, LinkChanges},
     },
     reconciler::{
         events::{Change, Events},
@@ -30,7 +30,7 @@ use crate::{
         status::{PassContext, StatusWriter, Wake},
         vni_guard::Guard,
     },
-    rules,
+    rules::{self, HostState},
     sys::{
         namespace::{Directory, Namespace},
         netlink::Netlink,
@@ -56,6 +56,7 @@ enum Event {
     Stopped,
     Pass(Wake),
     Kernel,
+    Poll,
 }
 
 impl HostTask {
@@ -66,7 +67,10 @@ impl HostTask {
         let (mut wake, mut settled) = (Wake::Start, false);
         let mut changed = Some(Instant::now());
         let mut pending_events = None;
+        let mut link_changes = LinkChanges::open(&kernel.namespace);
         let mut failures = 0u32;
+        let mut poll = time::interval_at(Instant::now() + POLL, POLL);
+        poll.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
         loop {
             // As in the network task, changes caused by a new desired state do not count as
             // repairs.
@@ -100,6 +104,10 @@ impl HostTask {
                     Ok(held) => published.held.join(held),
                     Err(error) => published.error = Some(Chain(&error).to_string()),
                 }
+                if kernel.published.follow_proxies(&publish, &proxies) {
+                    wake = Wake::DesiredChanged;
+                    continue;
+                }
                 pending = published.pending
                     || published.error.is_some()
                     || published.held.is_incomplete();
@@ -127,11 +135,21 @@ impl HostTask {
                         Ok(()) => Event::Pass(Wake::DesiredChanged),
                         Err(_) => Event::Stopped,
                     },
+                    () = link_changes.changed() => {
+                        // The next pass lists the underlay interfaces again.
+                        kernel.state.underlay.clear();
+                        // It also reverts any pending change of the rules, which counts as a repair.
+                        match pending_events.take() {
+                            Some(_) => Event::Pass(Wake::KernelChanged),
+                            None => Event::Pass(Wake::DesiredChanged),
+                        }
+                    }
                     change = events.changed() => match change {
                         // This task does not manage the host's links.
                         Change::Links => continue,
                         Change::Rules | Change::Services => Event::Kernel,
                     },
+                    _ = poll.tick() => Event::Poll,
                     () = time::sleep_until(due) => match pending_events.take_if(|at| *at <= due) {
                         Some(_) => Event::Pass(Wake::KernelChanged),
                         None => Event::Pass(Wake::Resync),
@@ -140,6 +158,17 @@ impl HostTask {
                 match event {
                     Event::Stopped => return,
                     Event::Pass(wake) => break wake,
+                    Event::Poll => {
+                        let polled = task::spawn_blocking(move || (kernel.poll(), kernel));
+                        let Ok((has_changed, returned)) = polled.await else {
+                            tracing::error!("host poll panicked");
+                            return;
+                        };
+                        kernel = returned;
+                        if has_changed {
+                            break Wake::KernelChanged;
+                        }
+                    }
                     // Debounce, because changes usually come in bursts.
                     Event::Kernel => {
                         pending_events.get_or_insert_with(|| Instant::now() + DEBOUNCE);
@@ -183,12 +212,12 @@ pub(crate) struct HostKernel {
     published: PublishedPorts,
     /// The VNIs that the host's firewall rules protect.
     vnis: BTreeSet<Vni>,
-    links: UnderlayLinks,
-    /// The count of other programs' nftables transactions and whether uplinks existed, at the last
-    /// successful firewall pass.
-    firewall: Option<(u32, bool)>,
+    state: HostState,
+    firewalls: Firewalls,
+    /// Whether any network needs IPv4 forwarding, and IPv6 forwarding.
+    families: [bool; 2],
     /// The uplinks at the last successful pass over the forwarding sysctls.
-    forwarded: Option<Vec<Uplink>>,
+    forwarded: Vec<Uplink>,
 }
 
 impl HostKernel {
@@ -202,68 +231,81 @@ impl HostKernel {
             netlink: Netlink::open(&namespace)?,
             nft: Nft::open(&namespace)?,
             published: PublishedPorts::new(namespace.clone(), claims),
+            firewalls: Firewalls::new(namespace.clone()),
             namespace,
             directory,
             guard,
             rules: nft::RulesCache::default(),
             vnis: BTreeSet::new(),
-            links: UnderlayLinks::default(),
-            firewall: None,
-            forwarded: None,
+            state: HostState::default(),
+            families: [false; 2],
+            forwarded: Vec::new(),
         })
     }
 
     fn reconcile(&mut self, desired: &Desired, full_resync: bool) -> (Passes, Vec<String>) {
-        let mut passes = Passes::new();
-        // Install the firewall rules before enabling forwarding.
-        passes.insert(Table::Rules, self.reconcile_rules(desired, full_resync));
         let uplinks = desired.networks.values().filter(|network| !network.internal);
-        let uplinks: Vec<_> = uplinks.filter_map(|network| network.uplink.as_ref()).collect();
+        let uplinks: Vec<_> = uplinks.filter_map(|network| network.uplink.clone()).collect();
         let v4 = uplinks.iter().any(|uplink| uplink.v4.is_some());
         let v6 = uplinks.iter().any(|uplink| uplink.v6.is_some());
+        self.families = [v4, v6];
+        let read = self.read_host(&desired.host, full_resync);
+        let rules = self.reconcile_rules(desired, full_resync);
+        // Forwarding is safe only once the rules are in place.
+        let is_protected = read.is_ok() && rules.errors.is_empty();
+        let firewall = match read {
+            Ok(()) => self.firewalls.reconcile(&mut self.nft, v4 || v6, &desired.host.uplink_pools),
+            Err(source) => {
+                let error = TableError::Read { table: Table::Firewall.as_str(), source };
+                Pass { applied: 0, errors: vec![error] }
+            }
+        };
+        let mut passes = Passes::from([(Table::Rules, rules), (Table::Firewall, firewall)]);
         let mut sysctls = Vec::new();
-        let wanted = (v4 || v6).then(|| uplinks.into_iter().cloned().collect::<Vec<_>>());
-        if wanted.is_some() && (full_resync || self.forwarded != wanted) {
+        if (v4 || v6) && is_protected && (full_resync || self.forwarded != uplinks) {
             let egress_links = self.egress_links();
             let mut kernel = KernelSettings::of_host(&self.namespace, &egress_links);
             let pass = reconcile(&mut kernel, |found| {
-                let ops = sysctl::plan_forwarding(v4, v6, found);
+                let mut ops = sysctl::plan_forwarding(v4, v6, found);
+                if !ops.is_empty() {
+                    ops.extend(self.state.forwarding.restore());
+                }
                 sysctls = ops.iter().map(ToString::to_string).collect();
                 ops
             });
             if !sysctls.is_empty() {
                 tracing::info!(settings = ?sysctls, "changed sysctls to enable egress from networks");
             }
-            self.forwarded = wanted.filter(|_| pass.errors.is_empty());
+            self.forwarded = if pass.errors.is_empty() { uplinks } else { Vec::new() };
             passes.insert(Table::Sysctls, pass);
         }
-        self.reconcile_firewall(v4 || v6, full_resync, &mut passes);
         (passes, sysctls)
+    }
+
+    /// Reads the forwarding sysctls and the other firewalls, on which the host's rules depend.
+    fn read_host(&mut self, host: &HostRules, full_resync: bool) -> Result<(), KernelError> {
+        self.state.forwarding = Confinement::read(&self.namespace, self.families)?;
+        self.firewalls.refresh(&mut self.nft, full_resync)?;
+        self.state.tracks_tunnels = self.firewalls.need_tracking(host);
+        Ok(())
+    }
+
+    /// Returns whether state that sends no notifications has changed since the last pass.
+    fn poll(&mut self) -> bool {
+        let forwarding = Confinement::read(&self.namespace, self.families);
+        self.firewalls.poll() || forwarding.is_ok_and(|now| now != self.state.forwarding)
     }
 
     /// Returns the interfaces that have a default route, and the host ends of the uplinks.
     fn egress_links(&mut self) -> BTreeSet<String> {
-        let (Ok(routes), Ok(links)) = (self.netlink.default_routes(), self.netlink.links()) else {
+        let (Ok(routed), Ok(links)) = (self.netlink.default_links(), self.netlink.links()) else {
             // The next kernel read reports the error.
             return BTreeSet::new();
         };
-        let links = links.into_values().filter(|link| {
-            link.name.starts_with(HOST_PREFIX) || routes.iter().any(|(_, by)| *by == link.index)
-        });
+        let links = links
+            .into_values()
+            .filter(|link| link.name.starts_with(HOST_PREFIX) || routed.contains(&link.index));
         links.map(|link| link.name).collect()
-    }
-
-    /// Maintains the uplink exceptions in other firewalls. Unless `full_resync`, does nothing while no
-    /// other program has changed a rule.
-    fn reconcile_firewall(&mut self, uplinks: bool, full_resync: bool, passes: &mut Passes) {
-        let changes = self.nft.foreign_transactions().ok().map(|count| (count, uplinks));
-        if !full_resync && changes.is_some() && self.firewall == changes {
-            return;
-        }
-        let mut kernel = KernelFirewall(&mut self.nft);
-        let pass = reconcile(&mut kernel, |found| firewall::plan(uplinks, found));
-        self.firewall = changes.filter(|_| pass.errors.is_empty());
-        passes.insert(Table::Firewall, pass);
     }
 
     fn reconcile_published(&mut self, desired: &Desired) -> published::Outcome {
@@ -286,7 +328,7 @@ impl HostKernel {
         }
         self.vnis.extend(wanted);
         self.resolve_underlay_links(&desired.host, full_resync);
-        let (ruleset, elements) = rules::of_host(&desired.host, &self.vnis, &self.links);
+        let (ruleset, elements) = rules::of_host(&desired.host, &self.vnis, &self.state);
         let wanted = Some((&ruleset, &elements));
         let mut kernel = KernelRules {
             nft: &mut self.nft,
@@ -303,22 +345,28 @@ impl HostKernel {
     /// Looks up the egress interface of new peers, or of all peers if `all` is set. A missing or
     /// stale entry only makes the peer's packets traverse a few more rules.
     fn resolve_underlay_links(&mut self, host: &HostRules, all: bool) {
-        if all || self.links.all.is_empty() {
-            match underlay::links(&mut self.netlink) {
-                Ok(found) => self.links.all = found,
-                Err(error) => {
-                    tracing::warn!(error = %Chain(&error), "failed to list the underlay interfaces");
-                }
-            }
-        }
-        let towards = &mut self.links.towards;
+        let HostState { towards, underlay, .. } = &mut self.state;
         towards.retain(|vtep, _| !all && host.vteps.contains(vtep));
-        for &vtep in &host.vteps {
-            if !towards.contains_key(&vtep)
-                && let Ok(Some(link)) = self.netlink.egress_link(vtep.ip())
-            {
-                towards.insert(vtep, link);
+        let unknown = host.vteps.iter().filter(|vtep| !towards.contains_key(vtep));
+        let unknown: Vec<_> = unknown.copied().collect();
+        if !all && !underlay.is_empty() && unknown.is_empty() {
+            return;
+        }
+        let netlink = &mut self.netlink;
+        let (outer, links) = match underlay::links(netlink)
+            .and_then(|it| Ok((it, netlink.links()?)))
+        {
+            Ok(found) => found,
+            Err(error) => {
+                tracing::warn!(error = %Chain(&error), "failed to list the underlay interfaces");
+                return;
             }
+        };
+        let names: BTreeMap<_, _> = links.into_values().map(|it| (it.index, it.name)).collect();
+        *underlay = outer.iter().filter_map(|index| names.get(index).cloned()).collect();
+        for vtep in unknown {
+            let index = netlink.egress_link(vtep.ip()).ok().flatten();
+            towards.extend(index.and_then(|index| Some((vtep, names.get(&index)?.clone()))));
         }
     }
 
@@ -352,4 +400,6 @@ fn ranges(desired: &Desired) -> Ranges {
 }
 
 const RETRY: time::Duration = time::Duration::from_secs(1);
+/// The interval at which iptables-legacy and the forwarding sysctls are read.
+const POLL: time::Duration = time::Duration::from_secs(3);
 const DEBOUNCE: time::Duration = time::Duration::from_millis(20);

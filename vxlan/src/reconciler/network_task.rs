@@ -9,7 +9,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use weft_desired::{PortLost, SandboxState};
-use weft_model::{Chain, EndpointId, NetworkId};
+use weft_model::{Chain, EndpointId, NetworkId, recover};
 use weft_seal::Tunnel;
 
 use crate::{
@@ -238,7 +238,8 @@ impl NetworkTask {
         schedule: &mut Schedule,
     ) -> Option<Opened> {
         let PassInput { command, firewall_error, wake, scope } = input;
-        let opened = match self.opened(opened, target.network.is_some()) {
+        let desired = target.network.is_some();
+        let opened = match self.opened(opened, desired) {
             Ok(Some(opened)) => opened,
             Ok(None) => {
                 self.leave(schedule).await;
@@ -253,7 +254,7 @@ impl NetworkTask {
                 if let Some(command) = command {
                     fail(command, self.id, error);
                 }
-                self.fail(schedule);
+                self.abort(schedule, desired, reason);
                 return None;
             }
         };
@@ -261,10 +262,15 @@ impl NetworkTask {
         let (network, services) = (target.network.clone(), target.services.clone());
         let work = PassJob { kernel, target, command, firewall_error, scope };
         // The pass blocks only on the kernel, and never changes the pool thread's namespace.
-        let Ok(done) = task::spawn_blocking(move || work.run()).await else {
-            tracing::error!(network = %self.id, "network reconcile pass panicked");
-            self.fail(schedule);
-            return None;
+        // A panic discards this network's cached state, and does not affect other networks.
+        let done = task::spawn_blocking(move || recover(|| work.run())).await;
+        let done = match done.unwrap_or_else(|cancelled| Err(cancelled.to_string())) {
+            Ok(done) => done,
+            Err(panic) => {
+                tracing::error!(network = %self.id, %panic, "network reconcile pass panicked");
+                self.abort(schedule, desired, format!("internal error: {panic}"));
+                return None;
+            }
         };
         let PassOutput {
             kernel,
@@ -323,7 +329,6 @@ impl NetworkTask {
         }
         schedule.purge |= purge;
         let empty = ports.is_empty();
-        let desired = network.is_some();
         let flow_cache_off = kernel.flow_cache.off();
         let found = ObservedState { carriage, ports: ports.clone(), seen, flow_cache_off };
         self.context.status.network(self.id, network, found, &passes, pass_context);
@@ -389,6 +394,13 @@ impl NetworkTask {
         self.context.status.remove(self.id);
         // The send fails only during shutdown.
         let _ = self.context.idle.send(self.id).await;
+    }
+
+    /// Reports a pass that could not run, and postpones all timed work until the retry.
+    fn abort(&self, schedule: &mut Schedule, desired: bool, reason: String) {
+        self.context.status.network_failed(self.id, desired, reason);
+        self.fail(schedule);
+        schedule.sweep = schedule.resync;
     }
 
     /// Schedules a full resync after a failure, with exponential backoff.

@@ -13,7 +13,7 @@ use weft_desired::{Counters, Frontend, NetworkBalance, PortTraffic, SandboxState
 use weft_model::{Chain, EndpointId, Label, NetworkId};
 
 use crate::{
-    AttachSpec, Attached, Carriage, OverlayNetwork, Seen,
+    AttachSpec, Attached, Carriage, Flows, OverlayNetwork, Seen,
     reconciler::{
         network::{Goal, NetworkKernel, Passes},
         status::ServicesPass,
@@ -46,6 +46,7 @@ pub(crate) enum Command {
     Counters(Reply<BTreeMap<Frontend, Counters>, QueryError>),
     Connections(Reply<BTreeMap<Frontend, BTreeMap<SocketAddr, u64>>, QueryError>),
     Denied(Reply<BTreeMap<Label, u64>, QueryError>),
+    Flows(Reply<Flows, QueryError>),
     Traffic(Reply<BTreeMap<EndpointId, PortTraffic>, QueryError>),
 }
 
@@ -140,6 +141,10 @@ impl PassJob {
                     reply.send(policy.map_or(Ok(BTreeMap::new()), |policy| kernel.denied(policy))),
                 );
             }
+            Some(Command::Flows(reply)) => {
+                let flows = goal.as_ref().map(|goal| kernel.flows(&goal.network.policy));
+                drop(reply.send(flows.unwrap_or_else(|| Ok(Flows::default()))));
+            }
             Some(Command::Traffic(reply)) => drop(reply.send(kernel.traffic())),
             None => {}
         }
@@ -171,6 +176,7 @@ pub(crate) fn refuse(command: Command, network: NetworkId) {
         Command::Counters(reply) => drop(reply.send(Err(QueryError::NotServed { network }))),
         Command::Connections(reply) => drop(reply.send(Err(QueryError::NotServed { network }))),
         Command::Denied(reply) => drop(reply.send(Ok(BTreeMap::new()))),
+        Command::Flows(reply) => drop(reply.send(Ok(Flows::default()))),
         Command::Traffic(reply) => drop(reply.send(Ok(BTreeMap::new()))),
     }
 }
@@ -188,6 +194,7 @@ pub(crate) fn fail(command: Command, network: NetworkId, source: KernelError) {
         Command::Counters(reply) => drop(reply.send(Err(source.into()))),
         Command::Connections(reply) => drop(reply.send(Err(source.into()))),
         Command::Denied(reply) => drop(reply.send(Err(source.into()))),
+        Command::Flows(reply) => drop(reply.send(Err(source.into()))),
         Command::Traffic(reply) => drop(reply.send(Err(source.into()))),
     }
 }

@@ -102,6 +102,17 @@ impl StatusWriter {
         });
     }
 
+    /// Records that a pass over a network's tables could not run.
+    pub(crate) fn network_failed(&self, id: NetworkId, desired: bool, error: String) {
+        self.0.send_modify(|status| {
+            let entry = Arc::make_mut(status).networks.entry(id).or_default();
+            (entry.namespace, entry.desired) = (namespace_name(id), desired);
+            let links = entry.tables.entry(Table::Links).or_default();
+            links.failed += 1;
+            links.error = Some(error);
+        });
+    }
+
     /// Records a pass that applied `target` to a network's service tables.
     pub(crate) fn services(
         &self,

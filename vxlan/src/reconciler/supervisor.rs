@@ -16,7 +16,7 @@ use weft_model::{Chain, EndpointId, Label, NetworkId};
 use weft_seal::Tunnel;
 
 use crate::{
-    AttachSpec, Attached, Desired, Missing, Status, VxlanPaths,
+    AttachSpec, Attached, Desired, Flows, Missing, Status, VxlanPaths,
     host::{
         path_probe::ProbeTask,
         published::{Claims, HostPorts},
@@ -192,8 +192,8 @@ impl DataPlane {
         self.query(network, Command::Connections).await
     }
 
-    /// Returns the number of packets to local endpoints that each of the network's policies has
-    /// denied.
+    /// Returns the number of packets that each of the network's policies has denied on this host.
+    /// For an audit policy, this is the number that it would have denied.
     ///
     /// # Errors
     ///
@@ -201,6 +201,19 @@ impl DataPlane {
     pub async fn denied(&self, network: NetworkId) -> Result<BTreeMap<Label, u64>, QueryError> {
         match self.query(network, Command::Denied).await {
             Err(QueryError::NotServed { .. }) => Ok(BTreeMap::new()),
+            response => response,
+        }
+    }
+
+    /// Returns the flows that this host has recorded on a network. Dumps up to eight kernel sets of
+    /// [`Flows::CAPACITY`] elements.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel cannot be read.
+    pub async fn flows(&self, network: NetworkId) -> Result<Flows, QueryError> {
+        match self.query(network, Command::Flows).await {
+            Err(QueryError::NotServed { .. }) => Ok(Flows::default()),
             response => response,
         }
     }

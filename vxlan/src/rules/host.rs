@@ -2,15 +2,30 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_model::Vni;
+use weft_model::{Vni, VtepAddr};
 
 use super::{INET, ip, rules};
 use crate::{
     EXPOSED_PREFIX, HostRules,
-    host::underlay::UnderlayLinks,
+    host::firewall::forwarding::Confinement,
     sys::nft::{Chain, Declaration, Elements, Field, Ruleset, Table},
     tables::uplink::HOST_PREFIX,
 };
+
+/// The properties of the host that its rules depend on.
+///
+/// Interfaces are identified by name. `nft` lists an index as a name too, but cannot load such a
+/// listing while the interface does not exist, so a saved ruleset would fail at boot.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct HostState {
+    /// The egress interface towards each peer, where known.
+    pub(crate) towards: BTreeMap<VtepAddr, String>,
+    /// All interfaces that do not connect to local workloads.
+    pub(crate) underlay: BTreeSet<String>,
+    /// Whether another firewall needs conntrack to see tunnel packets.
+    pub(crate) tracks_tunnels: bool,
+    pub(crate) forwarding: Confinement,
+}
 
 /// Returns the host's ruleset and its set elements.
 ///
@@ -28,15 +43,15 @@ use crate::{
 pub(crate) fn of_host(
     host: &HostRules,
     vnis: &BTreeSet<Vni>,
-    links: &UnderlayLinks,
+    state: &HostState,
 ) -> (Ruleset, Elements) {
     let mut chains = Vec::new();
     let (mut sets, mut elements) = (Vec::new(), Elements::new());
     let mut prerouting = Vec::new();
     if !host.local.is_empty() {
         sets = tunnel_sets();
-        elements = tunnel_elements(host, vnis, links);
-        prerouting = tunnel_rules(host, &mut chains);
+        elements = tunnel_elements(host, vnis, state);
+        prerouting = tunnel_rules(host, state.tracks_tunnels, &mut chains);
     }
     // Uplinks enable `route_localnet` for local clients of published ports, so drop loopback
     // addresses that arrive from a network. These rules follow the tunnel lookups, because matching
@@ -49,7 +64,7 @@ pub(crate) fn of_host(
     );
     let hook = ["filter", "prerouting", "raw"];
     chains.push(Chain::hooked(INET, "prerouting", hook, prerouting));
-    chains.extend(forward_chains(host));
+    chains.extend(forward_chains(host, &state.forwarding));
     let masquerade = host
         .uplink_pools
         .iter()
@@ -67,11 +82,12 @@ pub(crate) fn host_tables() -> BTreeSet<Table> {
 /// Returns the prerouting rules for VXLAN and encrypted packets, starting with `TUNNEL_LOOKUPS`
 /// fast-path rules. Appends the other tunnel chains to `chains`.
 ///
-/// Tunnel packets bypass conntrack. Each inner flow has its own outer source port, so tracking
-/// would fill the host's table and slow every packet. Packets from non-peers are dropped before
-/// conntrack sees them.
-fn tunnel_rules(host: &HostRules, chains: &mut Vec<Chain>) -> Vec<String> {
+/// Tunnel packets bypass conntrack unless they must be `tracked`. Each inner flow has its own outer
+/// source port, so tracking fills the host's table and slows every packet. Packets from non-peers
+/// are dropped before conntrack sees them.
+fn tunnel_rules(host: &HostRules, tracked: bool, chains: &mut Vec<Chain>) -> Vec<String> {
     let HostRules { vxlan_port: port, local, sealed_ports, agent_port, .. } = host;
+    let accept = if tracked { "accept" } else { "notrack accept" };
     let own = |v4: bool| {
         let own: Vec<_> = local.iter().filter(|vtep| vtep.ip().is_ipv4() == v4).collect();
         let list = own.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
@@ -81,8 +97,8 @@ fn tunnel_rules(host: &HostRules, chains: &mut Vec<Chain>) -> Vec<String> {
     let mut checks = Vec::new();
     for (ip, n, own) in [("ip", 4, &own4), ("ip6", 6, &own6)] {
         checks.extend(own.iter().flat_map(|own| {
-            ["iif @underlay", "fib saddr . iif oif exists"]
-                .map(|link| format!("{ip} daddr {own} {ip} saddr @vteps{n} {link} notrack accept"))
+            ["iifname @underlay", "fib saddr . iif oif exists"]
+                .map(|link| format!("{ip} daddr {own} {ip} saddr @vteps{n} {link} {accept}"))
         }));
     }
     checks.extend([
@@ -94,13 +110,13 @@ fn tunnel_rules(host: &HostRules, chains: &mut Vec<Chain>) -> Vec<String> {
     chains.push(Chain::new(INET, "vxlan-in", checks));
 
     let mut prerouting = vec![
-        format!("udp dport {port} ip saddr . ip daddr . iif @tunnels4 notrack accept"),
-        format!("udp dport {port} ip6 saddr . ip6 daddr . iif @tunnels6 notrack accept"),
+        format!("udp dport {port} ip saddr . ip daddr . iifname @tunnels4 {accept}"),
+        format!("udp dport {port} ip6 saddr . ip6 daddr . iifname @tunnels6 {accept}"),
         "meta l4proto tcp accept".into(),
     ];
     let own_ports: Vec<_> = sealed_ports.iter().chain(agent_port).map(u16::to_string).collect();
     if !own_ports.is_empty() {
-        chains.extend(path_mtu_chains(&own_ports.join(", ")));
+        chains.extend(path_mtu_chains(&own_ports.join(", "), *port));
         prerouting.extend([
             "icmp type destination-unreachable icmp code frag-needed goto path-mtu4".into(),
             "icmpv6 type packet-too-big goto path-mtu6".into(),
@@ -109,9 +125,17 @@ fn tunnel_rules(host: &HostRules, chains: &mut Vec<Chain>) -> Vec<String> {
     prerouting
         .extend(["meta l4proto != udp accept".into(), format!("udp dport {port} goto vxlan-in")]);
     let mut output = vec![
-        format!("udp dport {port} ip daddr @vteps4 notrack accept"),
-        format!("udp dport {port} ip6 daddr @vteps6 notrack accept"),
+        format!("udp dport {port} ip daddr @vteps4 {accept}"),
+        format!("udp dport {port} ip6 daddr @vteps6 {accept}"),
     ];
+    // A VPN's routes may disappear before its address, and the default route would then carry VXLAN
+    // in clear text. A peer on a directly connected link is its own next hop.
+    for (ip, n, own) in [("ip", 4, &own4), ("ip6", 6, &own6)] {
+        let Some((own, interface)) = own.as_ref().zip(host.pinned_interface) else { continue };
+        let vxlan = format!("udp dport {port} {ip} saddr {own} {ip} daddr @vteps{n}");
+        let strays = format!("oifname != \"{interface}\" rt {ip} nexthop != @vteps{n}");
+        output.insert(0, format!("{vxlan} {strays} counter drop"));
+    }
     if !sealed_ports.is_empty() {
         let ports: Vec<_> = sealed_ports.iter().map(ToString::to_string).collect();
         let ports = format!("{{ {} }}", ports.join(", "));
@@ -122,7 +146,7 @@ fn tunnel_rules(host: &HostRules, chains: &mut Vec<Chain>) -> Vec<String> {
             prerouting.push(format!("{own} fib daddr type local counter drop"));
         }
         for (ip, own) in [("ip", own4), ("ip6", own6)] {
-            let Some(own) = own else { continue };
+            let Some(own) = own.filter(|_| !tracked) else { continue };
             prerouting.push(format!("udp dport {ports} {ip} daddr {own} notrack"));
             output.push(format!("udp sport {ports} {ip} saddr {own} notrack"));
         }
@@ -131,26 +155,29 @@ fn tunnel_rules(host: &HostRules, chains: &mut Vec<Chain>) -> Vec<String> {
     prerouting
 }
 
-/// Builds chains that drop ICMP "packet too big" messages about packets from weft's UDP `ports`.
+/// Builds chains that drop ICMP "packet too big" messages about packets from weft's UDP `ports`, or
+/// to the `vxlan` port.
 ///
-/// These sockets discover the path MTU themselves (RFC 8899). A forged message would make the
+/// weft discovers the path MTU with its own probes (RFC 8899). A forged message would make the
 /// kernel lower the MTU of all traffic to that peer, including VXLAN.
 ///
 /// The offsets refer to the packet quoted after the 8-byte ICMP header (RFC 792, RFC 4443 §3.2).
 /// weft sends no IP options or extension headers, so a quote that has them is forged.
-fn path_mtu_chains(ports: &str) -> [Chain; 2] {
+fn path_mtu_chains(ports: &str, vxlan: u16) -> [Chain; 2] {
     let v4 = vec![
         "@th,64,8 != 0x45 counter drop".into(),
         format!("@th,136,8 17 @th,224,16 {{ {ports} }} counter drop"),
+        format!("@th,136,8 17 @th,240,16 {vxlan} counter drop"),
     ];
     let v6 = vec![
         "@th,112,8 { 0, 43, 60 } counter drop".into(),
         format!("@th,112,8 17 @th,384,16 {{ {ports} }} counter drop"),
+        format!("@th,112,8 17 @th,400,16 {vxlan} counter drop"),
     ];
     [Chain::new(INET, "path-mtu4", v4), Chain::new(INET, "path-mtu6", v6)]
 }
 
-fn forward_chains(host: &HostRules) -> [Chain; 4] {
+fn forward_chains(host: &HostRules, confined: &Confinement) -> [Chain; 4] {
     let port = host.vxlan_port;
     let mut forward = Vec::new();
     if !host.local.is_empty() {
@@ -165,6 +192,10 @@ fn forward_chains(host: &HostRules) -> [Chain; 4] {
     for side in ["oifname", "iifname"] {
         forward.push(format!("{side} \"{EXPOSED_PREFIX}*\" goto exposed"));
     }
+    // These addresses are masqueraded, and firewalld accepts them from any interface.
+    let pools = host.uplink_pools.iter();
+    forward.extend(pools.map(|pool| format!("{} saddr {pool} counter drop", ip(pool))));
+    forward.extend(confinement_rules(confined));
     // Networks can reach each other only through published ports.
     let networks = vec![
         "ct status dnat accept".into(),
@@ -186,19 +217,32 @@ fn forward_chains(host: &HostRules) -> [Chain; 4] {
     ]
 }
 
+/// Returns the rules that drop traffic which the host did not forward before weft enabled
+/// forwarding.
+fn confinement_rules(Confinement { v4, v6, exempt }: &Confinement) -> Vec<String> {
+    let families = [("ipv4", v4), ("ipv6", v6)].into_iter().filter(|(_, confined)| **confined);
+    let drops = families.map(|(family, _)| format!("meta nfproto {family} counter drop"));
+    let exempt = exempt.iter().filter_map(|name| Field::name(name));
+    let exempt = exempt.map(|name| format!("meta nfproto ipv4 iifname {name} accept"));
+    // With `br_netfilter`, bridged frames pass this hook too.
+    let bridged = "meta iifkind \"bridge\" meta oifkind \"bridge\" accept";
+    (*v4 || *v6).then(|| bridged.to_owned()).into_iter().chain(exempt).chain(drops).collect()
+}
+
 fn tunnel_sets() -> Vec<Declaration> {
     let set = |name, key: &str| Declaration::set((INET, name), key);
     vec![
         set("vteps4", "type ipv4_addr"),
         set("vteps6", "type ipv6_addr"),
-        set("tunnels4", "type ipv4_addr . ipv4_addr . iface_index"),
-        set("tunnels6", "type ipv6_addr . ipv6_addr . iface_index"),
-        set("underlay", "type iface_index"),
-        set("vnis", &format!("typeof {VNI}")),
+        set("tunnels4", "type ipv4_addr . ipv4_addr . ifname"),
+        set("tunnels6", "type ipv6_addr . ipv6_addr . ifname"),
+        set("underlay", "type ifname"),
+        // This is a 32-bit integer. Old versions of `nft` cannot list the type of a raw payload.
+        set("vnis", "typeof tcp sequence"),
     ]
 }
 
-fn tunnel_elements(host: &HostRules, vnis: &BTreeSet<Vni>, links: &UnderlayLinks) -> Elements {
+fn tunnel_elements(host: &HostRules, vnis: &BTreeSet<Vni>, state: &HostState) -> Elements {
     let sets = ["vteps4", "vteps6", "tunnels4", "tunnels6", "underlay", "vnis"];
     let mut elements: Elements = sets.map(|name| ((INET, name), BTreeMap::new())).into();
     let mut add = |set, key| {
@@ -207,14 +251,16 @@ fn tunnel_elements(host: &HostRules, vnis: &BTreeSet<Vni>, links: &UnderlayLinks
     for vtep in &host.vteps {
         let v4 = vtep.ip().is_ipv4();
         add(if v4 { "vteps4" } else { "vteps6" }, vec![Field::Ip(vtep.ip())]);
-        let Some(&link) = links.towards.get(vtep) else { continue };
+        let Some(link) = state.towards.get(vtep).and_then(|name| Field::name(name)) else {
+            continue;
+        };
         for own in host.local.iter().filter(|own| own.ip().is_ipv4() == v4) {
-            let key = vec![Field::Ip(vtep.ip()), Field::Ip(own.ip()), Field::Link(link)];
+            let key = vec![Field::Ip(vtep.ip()), Field::Ip(own.ip()), link];
             add(if v4 { "tunnels4" } else { "tunnels6" }, key);
         }
     }
-    for &link in &links.all {
-        add("underlay", vec![Field::Link(link)]);
+    for link in state.underlay.iter().filter_map(|name| Field::name(name)) {
+        add("underlay", vec![link]);
     }
     for vni in vnis {
         add("vnis", vec![Field::Vni(*vni)]);
@@ -224,13 +270,11 @@ fn tunnel_elements(host: &HostRules, vnis: &BTreeSet<Vni>, links: &UnderlayLinks
 
 /// The number of fast-path rules that match known tunnels.
 const TUNNEL_LOOKUPS: usize = 2;
-/// The position of the VNI (RFC 7348 §5): after the 8-byte UDP header and 4 bytes of flags.
-const VNI: &str = "@th,96,24";
+/// The VNI (RFC 7348 §5) as a 32-bit integer. It follows the 8-byte UDP header and 4 bytes of flags.
+const VNI: &str = "@th,88,32 & 0xffffff";
 
 #[cfg(test)]
 mod tests {
-    use weft_model::VtepAddr;
-
     use super::*;
     use crate::rules::tests::vnis;
 
@@ -246,11 +290,14 @@ mod tests {
             vteps: vteps(&["192.0.2.2", "192.0.2.3"]),
             sealed_ports: BTreeSet::new(),
             agent_port: Some(6790),
+            pinned_interface: "wg0".parse().ok(),
             uplink_pools: vec!["169.254.192.0/18".parse().unwrap()],
         };
-        let towards = [("192.0.2.2".parse().unwrap(), 2)].into();
-        let links = UnderlayLinks { towards, all: [2, 3].into() };
-        let (ruleset, elements) = of_host(&host, &vnis(&[4097, 70_000]), &links);
+        let towards = [("192.0.2.2".parse().unwrap(), "eth0".into())].into();
+        let underlay = ["eth0".into(), "eth1".into()].into();
+        let forwarding = Confinement { v4: true, v6: false, exempt: ["wg0".into()].into() };
+        let state = HostState { towards, underlay, tracks_tunnels: false, forwarding };
+        let (ruleset, elements) = of_host(&host, &vnis(&[4097, 70_000]), &state);
         insta::assert_snapshot!(ruleset.replacement(&elements));
     }
 
@@ -262,7 +309,7 @@ mod tests {
             ..HostRules::default()
         };
         let (one, two) = (host(&["192.0.2.2"]), host(&["192.0.2.2", "192.0.2.3"]));
-        let of = |host| of_host(host, &vnis(&[4097]), &UnderlayLinks::default());
+        let of = |host| of_host(host, &vnis(&[4097]), &HostState::default());
         assert_eq!(of(&one).0, of(&two).0);
         assert_ne!(of(&one).1, of(&two).1);
     }
@@ -274,7 +321,7 @@ mod tests {
             sealed_ports: [6791, 6792].into(),
             ..HostRules::default()
         };
-        let script = |host| of_host(host, &BTreeSet::new(), &UnderlayLinks::default()).0.script();
+        let script = |host| of_host(host, &BTreeSet::new(), &HostState::default()).0.script();
         let all = script(&host);
         let named = all.lines().filter(|line| line.contains("port { 6791"));
         let named: Vec<_> = named.map(|line| line.split(" comment").next().unwrap()).collect();
@@ -291,7 +338,7 @@ mod tests {
     #[test]
     fn no_vtep_means_no_tunnel_rules() {
         let host = HostRules { sealed_ports: [6791].into(), ..HostRules::default() };
-        let script = of_host(&host, &vnis(&[4097]), &UnderlayLinks::default()).0.script();
+        let script = of_host(&host, &vnis(&[4097]), &HostState::default()).0.script();
         assert!(!script.contains("4789") && !script.contains("6791"), "{script}");
     }
 }

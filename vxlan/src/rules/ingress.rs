@@ -212,8 +212,8 @@ fn detect_moved(ip: &str) -> String {
 }
 
 const IPS: [&str; 2] = ["ip", "ip6"];
-/// Parameters of the hash that identifies a connection. A full IPv6 tuple is too large for a
-/// dynamic set key in `nft` 1.0.
+/// Parameters of the hash that identifies a connection, so that both address families share a set.
+/// An upgrade keeps the sets' contents, so the hash must not change.
 const MODULUS: &str = "mod 4294967295 seed 0x57656674";
 const SEED: u32 = 0x5765_6674;
 

@@ -10,9 +10,9 @@ mod policy;
 
 use ipnet::IpNet;
 
-pub(crate) use host::{host_tables, of_host};
+pub(crate) use host::{HostState, host_tables, of_host};
 pub(crate) use network::{FOREIGN, NetworkRules, network_tables};
-pub(crate) use policy::{COUNTED, denied_set, key};
+pub(crate) use policy::{has_policies, udp, verdict};
 
 use crate::sys::nft::Table;
 

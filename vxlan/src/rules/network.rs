@@ -1,10 +1,14 @@
 //! The firewall rules of a network's namespace.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv6Addr},
+};
 
 use ipnet::IpNet;
+use weft_seal::frame::link_local;
 
-use super::{BRIDGE_TABLE, INET, ingress, ip, policy, rules};
+use super::{BRIDGE_TABLE, INET, ingress, ip, policy::PolicyRules, rules};
 use crate::{
     OverlayNetwork, Port, Prefix,
     sys::nft::{Chain, Declaration, Elements, Field, Ruleset, SetId, Table},
@@ -33,6 +37,7 @@ impl NetworkRules {
         let mut sets: Vec<_> = PORT_SETS
             .map(|(name, key)| Declaration::set((BRIDGE_TABLE, name), &format!("typeof {key}")))
             .into();
+        sets.push(Declaration::map(TARGET_IDS, "typeof @th,64,128 : meta mark"));
         sets.extend(FOREIGN.map(|(set, key)| {
             let limits = "flags dynamic,timeout\n\t\tsize 64\n\t\ttimeout 2m";
             Declaration::set(set, &format!("typeof {key}\n\t\t{limits}"))
@@ -48,11 +53,11 @@ impl NetworkRules {
                 Declaration::set((INET, name), &definition)
             }));
         }
-        if !network.policy.denied.is_empty() {
-            sets.extend(policy::sets());
-            chains.extend(policy::chains(network));
-            elements.extend(policy::elements(&network.policy, ports.iter().map(|(_, port)| *port)));
-        }
+        let ports: Vec<_> = ports.iter().map(|(_, port)| *port).collect();
+        let policy = PolicyRules::of(network, &ports, has_egress(network));
+        sets.extend(policy.sets);
+        chains.extend(policy.chains);
+        elements.extend(policy.elements);
         let mut keep = Vec::new();
         if let Some(ingress) = ingress::Ingress::of(network, pools) {
             chains.extend(ingress.chains());
@@ -181,7 +186,13 @@ fn bridge_chains(network: &OverlayNetwork) -> Vec<Chain> {
     ]);
     let link_local = rules([
         "ip6 saddr fe80::1 counter drop",
-        "ip6 saddr { ::, fe80::/10 } iif . ether saddr @ports accept",
+        // An address with the EUI-64 marker belongs to one MAC address. Others have no known owner.
+        "ip6 saddr fe80::/10 @nh,152,16 != 0xfffe iif . ether saddr @ports accept",
+        // The unspecified address is valid only for the messages that configure an interface. A
+        // probe for a duplicate address can make the target's owner give that address up.
+        "ip6 saddr :: icmpv6 type nd-neighbor-solicit jump advertisement",
+        "ip6 saddr :: icmpv6 type { nd-neighbor-solicit, nd-router-solicit, mld-listener-report, \
+         mld2-listener-report } iif . ether saddr @ports accept",
     ]);
     let from_ip6 = from_ip6.into_iter().chain(foreign(false)).chain(link_local);
     let from_ip6 =
@@ -191,11 +202,12 @@ fn bridge_chains(network: &OverlayNetwork) -> Vec<Chain> {
             BRIDGE_TABLE,
             "advertisement",
             rules([
-                // The advertised target (RFC 4861 §4.4) must be the port's own address or a
-                // link-local address other than the gateway's.
+                // The target (RFC 4861 §4.3 and §4.4) must be one of the port's addresses, or a
+                // link-local address that is neither the gateway's nor derived from a MAC address.
                 "@th,64,128 0xfe800000000000000000000000000001 counter drop",
-                "@th,64,10 0x3fa return",
-                "iif . @th,64,128 @targets return",
+                "@th,64,10 0x3fa @th,152,16 != 0xfffe return",
+                "meta mark set @th,64,128 map @target-ids iif . meta mark @targets meta mark set 0 \
+                 return",
                 "counter drop",
             ]),
         ),
@@ -231,25 +243,44 @@ fn port_elements<'a>(
     if !network.forwarders.is_empty() {
         elements.insert(FORWARDERS, Default::default());
     }
+    let mut ids = TargetIds::default();
     let mut add = |set, key| drop(elements.entry(set).or_default().insert(key, Vec::new()));
     for (index, Port { mac, ips }) in ports {
         let forwards = network.forwarders.contains(mac);
+        let link_local = IpAddr::V6(link_local(*mac));
         let (link, mac) = (Field::Link(index), Field::Mac(*mac));
         if forwards {
             add(FORWARDERS, vec![link, mac]);
         }
         add(known, vec![link, mac]);
-        for &ip in ips {
+        for ip in ips.iter().copied().chain([link_local]) {
             match ip {
                 IpAddr::V4(_) => add(sources4, vec![link, mac, Field::Ip(ip)]),
                 IpAddr::V6(target) => {
                     add(sources6, vec![link, mac, Field::Ip(ip)]);
-                    add(targets, vec![link, Field::Target(target)]);
+                    add(targets, vec![link, Field::Mark(ids.of(target))]);
                 }
             }
         }
     }
+    let ids = ids.0.into_iter().map(|(id, ip)| (vec![Field::Target(ip)], vec![Field::Mark(id)]));
+    elements.insert(TARGET_IDS, ids.collect());
     elements
+}
+
+/// Assigns a distinct number to each IPv6 address of the ports.
+#[derive(Default)]
+struct TargetIds(BTreeMap<u32, Ipv6Addr>);
+
+impl TargetIds {
+    fn of(&mut self, ip: Ipv6Addr) -> u32 {
+        // Start from the low bits, so that other addresses rarely change this one's number.
+        let mut id = ip.to_bits() as u32;
+        while *self.0.entry(id).or_insert(ip) != ip {
+            id = id.wrapping_add(1);
+        }
+        id
+    }
 }
 
 /// The names and key layouts of the sets of permitted source addresses.
@@ -257,8 +288,12 @@ const PORT_SETS: [(&str, &str); 4] = [
     ("sources4", "iif . ether saddr . ip saddr"),
     ("sources6", "iif . ether saddr . ip6 saddr"),
     ("ports", "iif . ether saddr"),
-    ("targets", "iif . @th,64,128"),
+    ("targets", "iif . meta mark"),
 ];
+
+/// Maps the target of a neighbour discovery message to the number that stands for it in `targets`.
+/// Older versions of `nft` cannot concatenate the address itself.
+const TARGET_IDS: SetId = (BRIDGE_TABLE, "target-ids");
 
 /// The dynamic sets that record spoofed source addresses per port, with their key layouts.
 pub(crate) const FOREIGN: [(SetId, &str); 2] = [
@@ -308,6 +343,13 @@ mod tests {
         let pools = ["169.254.192.0/18".parse().unwrap()];
         let rules = NetworkRules::of(&network(false), &pools, [(5, &port)].into_iter());
         insta::assert_snapshot!(rules.ruleset.replacement(&rules.elements));
+    }
+
+    #[test]
+    fn addresses_with_equal_low_bits_get_distinct_ids() {
+        let mut ids = TargetIds::default();
+        let ips = ["fd00::7", "fd00::1:0:7", "fd00::8", "fd00::1:0:7"];
+        assert_eq!(ips.map(|ip| ids.of(ip.parse().unwrap())), [7, 8, 9, 8]);
     }
 
     #[test]

@@ -64,6 +64,12 @@ pub enum AttachError {
          another subnet, or remove the route"
     )]
     RouteTaken { subnet: IpNet, route: IpNet, ifname: String },
+    #[error(
+        "the network has no room on this host, because a Linux bridge has at most {} ports: use \
+         another host or network",
+        crate::limits::MAX_BRIDGE_PORTS
+    )]
+    BridgeFull,
     #[error("failed to {step} for endpoint {endpoint}")]
     Kernel { step: &'static str, endpoint: EndpointId, source: KernelError },
     #[error(
@@ -76,6 +82,11 @@ pub enum AttachError {
          interface: choose another MAC address"
     )]
     MacTaken { endpoint: EndpointId, mac: MacAddr },
+    #[error(
+        "cannot assign {ip}: this host's kernel runs without IPv6; boot it without \
+         ipv6.disable=1, or use a network without IPv6"
+    )]
+    NoIpv6 { ip: IpAddr },
     #[error(transparent)]
     Parent(#[from] ParentError),
     #[error("the data plane has stopped")]
@@ -164,7 +175,10 @@ impl SandboxLink {
                 Err(error) => {
                     // The veth pair may exist if a later request in the batch failed.
                     let _ = network_netlink.delete_link(&host_ifname);
-                    return Err(failed("create the port")(error));
+                    return Err(match error.errno() {
+                        Some(Errno::EXFULL) => AttachError::BridgeFull,
+                        _ => failed("create the port")(error),
+                    });
                 }
             }
         }
@@ -385,7 +399,9 @@ fn refuse_overlap(spec: &AttachSpec, host: &mut Netlink) -> Result<(), AttachErr
     let routes = host.routes().map_err(failed("list the host's routes"))?;
     for prefix in &spec.addresses {
         let Ok(subnet) = IpNet::new(prefix.ip, prefix.len).map(|net| net.trunc()) else { continue };
-        let overlaps = |net: &IpNet| net.contains(&subnet) || subnet.contains(net);
+        // Shorter prefixes, such as a VPN's 0.0.0.0/1, serve as default routes.
+        let overlaps =
+            |net: &IpNet| net.prefix_len() >= 8 && (net.contains(&subnet) || subnet.contains(net));
         if let Some((route, by)) =
             underlay::foreign_routes(&routes, &links).find(|(net, _)| overlaps(net))
         {
@@ -461,7 +477,7 @@ fn create(
     let label = Label { endpoint: spec.endpoint, identity, mtu: spec.mtu };
     let mut settings = link::named(host_ifname);
     let has_v6 = mtu >= link::MIN_MTU_V6.into();
-    settings.attributes.extend(has_v6.then(link::no_address_generation));
+    settings.attributes.extend(link::no_address_generation().filter(|_| has_v6));
     settings.attributes.extend([
         LinkAttribute::IfAlias(label.to_string()),
         link::port_settings(vec![InfoBridgePort::Learning(false)]),

@@ -6,6 +6,9 @@
 //! The table is owned by the netlink socket that created it (`NFT_TABLE_F_OWNER`, Linux 5.12). The
 //! kernel deletes the table when the socket closes, even if the agent is killed. A table loaded
 //! with `nft` would disappear when `nft` exits, so this module sends the rules over netlink.
+//!
+//! On older kernels the table has no owner. It is deleted when the redirect ends, and a killed
+//! agent leaves it for the next one to replace.
 
 use std::{
     fmt,
@@ -31,18 +34,32 @@ use crate::{
 /// or when the process exits.
 pub struct DnsRedirect {
     owner: Option<Socket>,
+    /// Whether the kernel deletes the table when the socket closes.
+    is_owned: bool,
 }
 
 impl DnsRedirect {
     /// Removes the redirect immediately. Blocks for about 15 ms, until no CPU uses the rules.
     pub fn end(mut self) {
-        self.owner = None;
+        self.release();
+    }
+
+    /// Returns the socket, after deleting the table if closing the socket would not.
+    fn release(&mut self) -> Option<Socket> {
+        let mut owner = self.owner.take()?;
+        let deletion = [nft::delete_table(REDIRECT)];
+        if !self.is_owned
+            && let Err((_, error)) = owner.execute_unacknowledged(nft::transaction(&deletion))
+        {
+            tracing::debug!(error = %Chain(&error), "failed to delete the DNS redirect");
+        }
+        Some(owner)
     }
 }
 
 impl Drop for DnsRedirect {
     fn drop(&mut self) {
-        let Some(owner) = self.owner.take() else { return };
+        let Some(owner) = self.release() else { return };
         match Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn_blocking(move || drop(owner))),
             Err(_) => drop(owner),
@@ -70,9 +87,27 @@ pub fn redirect_dns(
     udp: u16,
     tcp: u16,
 ) -> Result<DnsRedirect, KernelError> {
-    let rules = redirect_rules(resolver, udp, tcp);
-    let (owner, _) = sandbox.run(|| replace_table(REDIRECT, rules))?;
-    Ok(DnsRedirect { owner: Some(owner) })
+    let ports = (resolver, udp, tcp);
+    match redirect(sandbox, ports, NFT_TABLE_F_OWNER) {
+        Err(NetlinkError::Refused { errno: Errno::EINVAL | Errno::EOPNOTSUPP, .. }) => {
+            Ok(redirect(sandbox, ports, 0)?)
+        }
+        other => Ok(other?),
+    }
+}
+
+/// Installs the redirect in a table with the `NFT_TABLE_F_*` value `flags`.
+fn redirect(
+    sandbox: &Namespace,
+    (resolver, udp, tcp): (Ipv4Addr, u16, u16),
+    flags: u32,
+) -> Result<DnsRedirect, NetlinkError> {
+    let rules = redirect_rules(resolver, udp, tcp, flags);
+    let (owner, was_left) = sandbox.run(|| replace_table(REDIRECT, rules))?;
+    if was_left {
+        flush_queries(sandbox, resolver, |port| port != udp && port != tcp);
+    }
+    Ok(DnsRedirect { owner: Some(owner), is_owned: flags == NFT_TABLE_F_OWNER })
 }
 
 /// Drops DNS queries that arrive while no redirect is active, until [`refuse_dns`] is called.
@@ -85,22 +120,26 @@ pub fn redirect_dns(
 /// Fails if the sandbox no longer exists or the kernel rejects the rules.
 pub fn hold_dns(sandbox: &Namespace, resolver: Ipv4Addr) -> Result<(), KernelError> {
     let (_, was_held) = sandbox.run(|| replace_table(HELD, hold_rules(resolver)))?;
-    if was_held && let Err(error) = flush_dropped_queries(sandbox, resolver) {
-        let error = Chain(&error);
-        tracing::debug!(%error, "failed to flush conntrack entries of dropped DNS queries; their retries will time out");
+    if was_held {
+        flush_queries(sandbox, resolver, |port| port == DNS_PORT);
     }
     Ok(())
 }
 
-/// Deletes the conntrack entries of dropped queries, so that retries are redirected. NAT is decided
-/// by a connection's first packet, and clients retry from the same source port.
-fn flush_dropped_queries(sandbox: &Namespace, resolver: Ipv4Addr) -> Result<(), KernelError> {
-    let mut netfilter = Netfilter::open(sandbox)?;
-    let mut connections = conntrack::read(&mut netfilter)?;
+/// Deletes the conntrack entries of queries that went to a port that `is_closed`, so that retries
+/// are redirected. NAT is decided by a connection's first packet, and clients retry from the same
+/// source port.
+fn flush_queries(sandbox: &Namespace, resolver: Ipv4Addr, is_closed: impl Fn(u16) -> bool) {
     let dns_server = SocketAddr::from((resolver, DNS_PORT));
-    connections.retain(|connection| connection.to == dns_server && !connection.is_translated());
-    conntrack::delete(&mut netfilter, &connections.iter().collect::<Vec<_>>())?;
-    Ok(())
+    let flushed = Netfilter::open(sandbox).and_then(|mut netfilter| {
+        let mut queries = conntrack::read(&mut netfilter)?;
+        queries.retain(|query| query.to == dns_server && is_closed(query.from.port()));
+        conntrack::delete(&mut netfilter, &queries.iter().collect::<Vec<_>>())
+    });
+    if let Err(error) = flushed {
+        let error = Chain(&error);
+        tracing::debug!(%error, "failed to flush conntrack entries of dropped DNS queries; their retries will time out");
+    }
 }
 
 /// Removes the rules of [`hold_dns`], so that unredirected queries are refused again.
@@ -138,7 +177,7 @@ fn transact(changes: &[Request]) -> Result<Socket, NetlinkError> {
 }
 
 /// Builds `ip daddr RESOLVER udp dport 53 dnat to RESOLVER:PORT` and the same rule for TCP.
-fn redirect_rules(resolver: Ipv4Addr, udp: u16, tcp: u16) -> Vec<Request> {
+fn redirect_rules(resolver: Ipv4Addr, udp: u16, tcp: u16, flags: u32) -> Vec<Request> {
     let rule = |protocol, port: u16| {
         let mut rule = dns_query(resolver, protocol);
         rule.value(Register::ONE, &resolver.octets()).value(Register::TWO, &port.to_be_bytes());
@@ -146,7 +185,7 @@ fn redirect_rules(resolver: Ipv4Addr, udp: u16, tcp: u16) -> Vec<Request> {
         nft::new_rule(REDIRECT, "output", &rule.0)
     };
     vec![
-        nft::new_table(REDIRECT, NFT_TABLE_F_OWNER),
+        nft::new_table(REDIRECT, flags),
         nft::new_base_chain(REDIRECT, "output", "nat", NF_INET_LOCAL_OUT, PRIORITY),
         rule(Protocol::Udp, udp),
         rule(Protocol::Tcp, tcp),
@@ -198,19 +237,12 @@ const ICMP_DEST_UNREACH: u8 = 3;
 mod tests {
     use std::{net::UdpSocket, process::Command, time::Duration};
 
-    use nix::sched::{CloneFlags, unshare};
-
     use super::*;
 
     const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
-    /// Creates an empty network namespace.
     fn fresh() -> Namespace {
-        let made = std::thread::spawn(|| {
-            unshare(CloneFlags::CLONE_NEWNET).unwrap();
-            Namespace::current().unwrap()
-        });
-        made.join().unwrap()
+        Namespace::temporary().unwrap()
     }
 
     fn listed(namespace: &Namespace, table: Table) -> Option<String> {
@@ -267,6 +299,24 @@ mod tests {
             server.recv(&mut query).map(|length| query[..length].to_vec()).unwrap(),
             b"again"
         );
+    }
+
+    #[test]
+    fn unowned_redirect_is_replaced_after_crash_and_removed_on_drop() {
+        let namespace = fresh();
+        namespace.take_up_loopback().unwrap();
+        let bind = || namespace.run(|| Ok::<_, NetlinkError>(UdpSocket::bind((RESOLVER, 0))?));
+        let (server, client) = (bind().unwrap(), bind().unwrap());
+        // A killed agent only closes its socket.
+        redirect(&namespace, (RESOLVER, 1, 1), 0).unwrap().owner = None;
+        client.send_to(b"lost", (RESOLVER, 53)).unwrap();
+        let port = server.local_addr().unwrap().port();
+        let second = redirect(&namespace, (RESOLVER, port, port), 0).unwrap();
+        client.send_to(b"again", (RESOLVER, 53)).unwrap();
+        server.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+        assert_eq!(server.recv(&mut [0; 9]).unwrap(), b"again".len());
+        drop(second);
+        assert_eq!(listed(&namespace, REDIRECT), None);
     }
 
     #[test]

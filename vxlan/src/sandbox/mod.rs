@@ -7,4 +7,5 @@ pub(crate) mod attach;
 pub(crate) mod default_route;
 pub(crate) mod dns_redirect;
 pub(crate) mod macvlan;
+pub(crate) mod reject_route;
 pub(crate) mod shaping;

@@ -1,5 +1,9 @@
 //! Generates the static nftables rules of the load balancer. Services only change set elements,
 //! never these rules.
+//!
+//! Any change to this text makes an upgrade and a rollback reload the tables, which may refuse new
+//! connections for a moment. [`portable`](super::portable) encodes the rules of the slot maps
+//! again, and must be changed with them.
 
 use std::{borrow::Cow, collections::BTreeSet, net::IpAddr};
 

@@ -11,6 +11,7 @@ use super::{
         drop_chain, drop_collection, empty_chain, fill_chain, fill_collection, make_chain,
         make_collection,
     },
+    portable,
     set::{Element, Expiry, Set},
     slots::{self, SlotDiff, Slots},
 };
@@ -84,11 +85,11 @@ impl Change {
 impl Kernel<'_> {
     /// Creates or repairs the base ruleset.
     pub(crate) fn install(&mut self, base: &Ruleset) -> Result<(), KernelError> {
-        // nft 1.0 cannot add a rule for an existing slot map, so the inet table may have to be
-        // recreated. The bridge table is kept: without its sets, replies would skip reverse NAT and
-        // clients would reset their connections.
+        // If a set has another type, the inet table has to be recreated. The bridge table is kept:
+        // without its sets, replies would skip reverse NAT and clients would reset their
+        // connections.
         let attempts = [String::new(), nft::removal(&[INET].into())];
-        if attempts.into_iter().any(|first| self.nft.load(&(first + &base.script())).is_ok()) {
+        if attempts.into_iter().any(|first| self.load(first, base).is_ok()) {
             return Ok(());
         }
         // An existing set or hook has an incompatible type, so start from scratch.
@@ -97,7 +98,13 @@ impl Kernel<'_> {
 
     /// Deletes both service tables and loads the base ruleset.
     pub(crate) fn reinstall(&mut self, base: &Ruleset) -> Result<(), KernelError> {
-        self.nft.load(&(nft::removal(&TABLES.into()) + &base.script()))
+        self.load(nft::removal(&TABLES.into()), base)
+    }
+
+    /// Runs the script `first` and loads the base ruleset.
+    fn load(&mut self, first: String, base: &Ruleset) -> Result<(), KernelError> {
+        self.nft.load(&(first + &portable::script(base)))?;
+        Ok(self.nft.commit(&portable::requests(base, self.seed))?)
     }
 
     /// Deletes the service tables, if they exist.

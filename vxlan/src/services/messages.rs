@@ -18,16 +18,18 @@ pub(crate) fn make_chain(chain: &Chain) -> Request {
 }
 
 pub(crate) fn fill_chain(chain: &Chain) -> impl Iterator<Item = Request> {
-    chain.rules.iter().enumerate().map(|(index, expressions)| {
-        let mut rule = new_rule(INET, &chain.name, expressions);
-        let label = rule_label(&chain.name, index);
-        // Encode the label as an nft comment in the rule's user data.
-        let mut comment = vec![NFTNL_UDATA_RULE_COMMENT, label.len() as u8 + 1];
-        comment.extend(label.as_bytes());
-        comment.push(0);
-        rule.body.bytes(NFTA_RULE_USERDATA, &comment);
-        rule
-    })
+    let rules = chain.rules.iter().enumerate();
+    rules.map(|(index, rule)| labelled_rule(&chain.name, rule, &rule_label(&chain.name, index)))
+}
+
+/// Builds a request that appends a rule to `chain`, with `label` as its `nft` comment.
+pub(crate) fn labelled_rule(chain: &str, expressions: &Writer, label: &str) -> Request {
+    let mut rule = new_rule(INET, chain, expressions);
+    let mut comment = vec![NFTNL_UDATA_RULE_COMMENT, label.len() as u8 + 1];
+    comment.extend(label.as_bytes());
+    comment.push(0);
+    rule.body.bytes(NFTA_RULE_USERDATA, &comment);
+    rule
 }
 
 pub(crate) fn empty_chain(table: Table, name: &str) -> Request {
@@ -92,7 +94,7 @@ pub(crate) fn drop_chain(table: Table, name: &str) -> Request {
     request(NFT_MSG_DELCHAIN, Some(table), body)
 }
 
-fn address_type(family: Family) -> u32 {
+pub(crate) fn address_type(family: Family) -> u32 {
     match family {
         Family::V4 => TYPE_IPV4,
         Family::V6 => TYPE_IPV6,

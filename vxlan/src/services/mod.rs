@@ -16,6 +16,7 @@ mod jhash;
 mod kernel;
 mod maglev;
 mod messages;
+mod portable;
 mod set;
 mod slots;
 
@@ -154,6 +155,8 @@ impl Services {
                 continue;
             };
             outcome.counters_reset = !actual.elements.keys().any(|it| it.set.is_counted());
+            // The MAC of an idle endpoint is normally absent, so adding it is not a repair.
+            let differs = !change.is_empty();
             let seeds = endpoints(macs, &actual);
             let new_elements = change.new_elements.into_iter().chain(seeds).collect();
             let change = Change { new_elements, ..change };
@@ -162,7 +165,7 @@ impl Services {
             }
             match kernel.apply(&change) {
                 Ok(()) => {
-                    outcome.applied += 1;
+                    outcome.applied += u64::from(differs);
                     return Ok(outcome);
                 }
                 Err(error) if attempt >= ATTEMPTS => return Err(error),

@@ -24,6 +24,7 @@ use weft_desired::{PortTraffic, Traffic};
 use weft_model::MacvlanMode;
 
 use crate::sys::{
+    ipv6::has_ipv6,
     namespace::Namespace,
     netlink::{Netlink, NetlinkError, ignore_missing},
 };
@@ -214,10 +215,11 @@ pub(crate) fn vlan(name: &str, lower: u32, id: u16) -> LinkMessage {
     LinkVlan::new(name, lower, id).build()
 }
 
-/// Returns the attribute that disables automatic IPv6 link-local addresses.
-pub(crate) fn no_address_generation() -> LinkAttribute {
+/// Returns the attribute that disables automatic IPv6 link-local addresses, or `None` if the kernel
+/// has no IPv6.
+pub(crate) fn no_address_generation() -> Option<LinkAttribute> {
     let mode = AfSpecInet6::AddrGenMode(In6AddrGenMode::None);
-    LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(vec![mode])])
+    has_ipv6().then(|| LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(vec![mode])]))
 }
 
 /// The minimum IPv6 MTU in bytes (RFC 8200 §5). The kernel disables IPv6 on links with a smaller
@@ -323,10 +325,9 @@ impl Netlink {
     pub(crate) fn set_mtu(&mut self, name: &str, mtu: u32) -> Result<(), NetlinkError> {
         self.change_link(name, vec![LinkAttribute::Mtu(mtu)])?;
         // Use two requests, because a link whose MTU was below 1280 only now has IPv6 settings.
-        if mtu >= MIN_MTU_V6.into() {
-            self.change_link(name, vec![no_address_generation()])
-        } else {
-            Ok(())
+        match no_address_generation().filter(|_| mtu >= MIN_MTU_V6.into()) {
+            Some(attribute) => self.change_link(name, vec![attribute]),
+            None => Ok(()),
         }
     }
 

@@ -4,7 +4,7 @@ use std::{
     io,
     os::{
         fd::{AsFd, AsRawFd},
-        unix::fs::MetadataExt,
+        unix::fs::{MetadataExt, OpenOptionsExt},
     },
     path::{Path, PathBuf},
     sync::Arc,
@@ -14,7 +14,7 @@ use std::{
 use nix::{
     mount::{MntFlags, MsFlags, mount, umount2},
     sched::{CloneFlags, setns, unshare},
-    sys::statfs::{FsType, fstatfs},
+    sys::statfs::{FsType, fstatfs, statfs},
 };
 use tokio::sync::oneshot;
 use weft_model::NetworkId;
@@ -55,19 +55,28 @@ impl Namespace {
     /// unmount.
     pub fn open(path: impl Into<PathBuf>) -> Result<Self, NamespaceError> {
         let path = path.into();
-        let file = match File::open(&path) {
-            Ok(file) => file,
+        match open_nsfs(&path) {
+            Ok(Some(file)) => Ok(Self { file: Arc::new(file), path }),
+            Ok(None) => Err(NamespaceError::NotANamespace { path }),
             Err(source) if source.kind() == io::ErrorKind::NotFound => {
-                return Err(NamespaceError::Missing { path });
+                Err(NamespaceError::Missing { path })
             }
-            Err(source) => return Err(NamespaceError::Open { path, source }),
-        };
-        let filesystem = fstatfs(&file)
-            .map_err(|errno| NamespaceError::Open { path: path.clone(), source: errno.into() })?;
-        match filesystem.filesystem_type() {
-            FsType(libc::NSFS_MAGIC) => Ok(Self { file: Arc::new(file), path }),
-            _ => Err(NamespaceError::NotANamespace { path }),
+            Err(source) => Err(NamespaceError::Open { path, source }),
         }
+    }
+
+    /// Creates an empty namespace that is destroyed with its last handle or socket.
+    pub(crate) fn temporary() -> Result<Self, NamespaceError> {
+        let create = || {
+            unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| NamespaceError::Create {
+                path: CURRENT.into(),
+                source: errno.into(),
+            })?;
+            Self::current()
+        };
+        thread::scope(|scope| {
+            scope.spawn(create).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
     }
 
     /// Runs `f` inside the namespace and waits for the result. `f` must not leave the namespace.
@@ -123,12 +132,12 @@ impl Namespace {
         }
     }
 
-    /// Returns the namespace's cookie (`SO_NETNS_COOKIE`, Linux 5.14). Cookies are unique until the
-    /// host reboots, whereas inode numbers are reused immediately.
+    /// Returns the namespace's cookie. Cookies are unique until the host reboots, whereas the
+    /// inode numbers of namespaces are reused immediately.
     ///
     /// # Errors
     ///
-    /// Fails if the namespace cannot be entered or the kernel is too old.
+    /// Fails if the namespace cannot be entered.
     pub fn cookie(&self) -> Result<u64, NamespaceError> {
         self.run(|| {
             cookie::of_current()
@@ -175,6 +184,19 @@ impl Namespace {
             source: errno.into(),
         })
     }
+}
+
+/// Opens `path`, or returns `None` if it is not a namespace file.
+fn open_nsfs(path: &Path) -> io::Result<Option<File>> {
+    const NSFS: FsType = FsType(libc::NSFS_MAGIC);
+    // Check before opening: opening a FIFO blocks, and opening a device can have side effects.
+    if statfs(path)?.filesystem_type() != NSFS {
+        return Ok(None);
+    }
+    // The path may have been replaced since, so do not block, and check again.
+    let flags = libc::O_NONBLOCK | libc::O_NOCTTY;
+    let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
+    Ok((fstatfs(&file)?.filesystem_type() == NSFS).then_some(file))
 }
 
 fn identity(metadata: &Metadata) -> (u64, u64) {
@@ -287,7 +309,8 @@ impl Directory {
 /// Lazily opens each network namespace that is reachable through a visible mount or process.
 pub(crate) fn visible() -> impl Iterator<Item = Namespace> {
     // See `proc_pid_mountinfo(5)` for the format.
-    let table = fs::read_to_string("/proc/thread-self/mountinfo").unwrap_or_default();
+    let table = fs::read("/proc/thread-self/mountinfo").unwrap_or_default();
+    let table = String::from_utf8_lossy(&table);
     let mounts: Vec<_> = table.lines().filter_map(namespace_mount).collect();
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| {
         let pid: u32 = entry.file_name().to_str()?.parse().ok()?;
@@ -323,7 +346,7 @@ pub enum NamespaceError {
     NotANamespace { path: PathBuf },
     #[error("failed to open the network namespace {path}")]
     Open { path: PathBuf, source: io::Error },
-    #[error("failed to read the cookie of network namespace {path} (requires Linux 5.14)")]
+    #[error("failed to read the cookie of network namespace {path}")]
     Cookie { path: PathBuf, source: io::Error },
     #[error("failed to enter the network namespace {path} (requires CAP_SYS_ADMIN)")]
     Enter { path: PathBuf, source: io::Error },

@@ -77,6 +77,9 @@ pub(crate) enum TableError {
     Read { table: &'static str, source: KernelError },
     #[error("failed to apply `{op}` to kernel table {table}")]
     Apply { table: &'static str, op: String, source: KernelError },
+    /// Another firewall blocks weft's traffic. The text includes the remedy.
+    #[error("{0}")]
+    Blocked(String),
 }
 
 /// An error reading or changing the kernel's network configuration.
@@ -92,6 +95,10 @@ pub enum KernelError {
     Sysctl { path: String, source: io::Error },
     #[error("failed to run nft: install nftables (package `nftables`)")]
     NftMissing { source: io::Error },
+    #[error("`{command}` failed: {message}")]
+    Command { command: String, message: String },
+    #[error("failed to write {path}")]
+    File { path: &'static str, source: io::Error },
     #[error("cannot plan changes: {reason}")]
     Unplanned { reason: String },
     #[error(

@@ -1,6 +1,9 @@
 //! Reads, adds and deletes routes over rtnetlink.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+};
 
 use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
@@ -55,12 +58,17 @@ impl Netlink {
 
     /// Returns the gateway and interface index of each default route in the main table.
     pub(crate) fn default_routes(&mut self) -> Result<Vec<(IpAddr, u32)>, NetlinkError> {
-        let routes = self.routes()?.into_iter().filter_map(|route| {
-            (route.header.destination_prefix_length == 0)
-                .then(|| Some((gateway(&route)?, out_interface(&route)?)))
-                .flatten()
-        });
-        Ok(routes.collect())
+        let routes = self.unicast_routes()?;
+        let routes = routes.iter().filter(|route| is_main(route) && is_default(route));
+        Ok(routes.filter_map(|route| Some((gateway(route)?, out_interface(route)?))).collect())
+    }
+
+    /// Returns the index of each interface that can carry traffic to the Internet: those of the
+    /// default routes in any table, and of the two /1 routes with which VPNs override them.
+    pub(crate) fn default_links(&mut self) -> Result<BTreeSet<u32>, NetlinkError> {
+        let routes = self.unicast_routes()?;
+        let routes = routes.iter().filter(|route| route.header.destination_prefix_length <= 1);
+        Ok(routes.filter_map(out_interface).collect())
     }
 
     /// Returns whether `ip` has a local route, so that packets to it are delivered locally.
@@ -76,22 +84,39 @@ impl Netlink {
         }))
     }
 
-    /// Returns the IPv4 and IPv6 unicast routes of the main table.
+    /// Returns the IPv4 and IPv6 unicast routes of the main table, one for each next hop. For a
+    /// family without a default route there, it adds the default routes of the other tables.
     pub(crate) fn routes(&mut self) -> Result<Vec<RouteMessage>, NetlinkError> {
+        let mut routes = self.unicast_routes()?;
+        let defaults = routes.iter().filter(|route| is_main(route) && is_default(route));
+        let routed: Vec<_> = defaults.map(|route| route.header.address_family).collect();
+        routes.retain(|route| is_main(route) || !routed.contains(&route.header.address_family));
+        routes.retain(|route| is_main(route) || is_default(route));
+        Ok(routes)
+    }
+
+    /// Returns the unicast routes of all tables, one for each next hop.
+    fn unicast_routes(&mut self) -> Result<Vec<RouteMessage>, NetlinkError> {
         let mut found = Vec::new();
-        for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+        for (family, external) in EXTERNAL {
             let mut all = RouteMessage::default();
             all.header.address_family = family;
-            let routes = self.dump(&RouteNetlinkMessage::GetRoute(all))?;
-            found.extend(routes.into_iter().filter_map(|message| match message {
-                RouteNetlinkMessage::NewRoute(route)
-                    if route.header.table == RouteHeader::RT_TABLE_MAIN
-                        && route.header.kind == RouteType::Unicast =>
+            for message in self.dump(&RouteNetlinkMessage::GetRoute(all))? {
+                let RouteNetlinkMessage::NewRoute(route) = message else { continue };
+                // A kernel without IPv6 responds with the routes of the other families.
+                if route.header.kind != RouteType::Unicast || route.header.address_family != family
                 {
-                    Some(route)
+                    continue;
                 }
-                _ => None,
-            }));
+                for mut path in paths(route) {
+                    // With `nexthop_compat_mode=0`, a route has only the ID of a nexthop object.
+                    if is_default(&path) && out_interface(&path).is_none() {
+                        let link = self.egress_link(external)?;
+                        path.attributes.extend(link.map(RouteAttribute::Oif));
+                    }
+                    found.push(path);
+                }
+            }
         }
         Ok(found)
     }
@@ -154,6 +179,34 @@ impl Netlink {
     }
 }
 
+/// Splits a multipath route into one route for each next hop.
+fn paths(mut route: RouteMessage) -> Vec<RouteMessage> {
+    let mut hops = Vec::new();
+    route.attributes.retain_mut(|attribute| {
+        let RouteAttribute::MultiPath(own) = attribute else { return true };
+        hops.append(own);
+        false
+    });
+    if hops.is_empty() {
+        return vec![route];
+    }
+    let paths = hops.into_iter().map(|hop| {
+        let mut path = route.clone();
+        path.attributes.push(RouteAttribute::Oif(hop.interface_index));
+        path.attributes.extend(hop.attributes);
+        path
+    });
+    paths.collect()
+}
+
+fn is_main(route: &RouteMessage) -> bool {
+    route.header.table == RouteHeader::RT_TABLE_MAIN
+}
+
+fn is_default(route: &RouteMessage) -> bool {
+    route.header.destination_prefix_length == 0
+}
+
 pub(crate) fn gateway(route: &RouteMessage) -> Option<IpAddr> {
     route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Gateway(address) => ip(address),
@@ -194,3 +247,9 @@ pub(crate) fn default_route(index: u32, gateway: IpAddr) -> RouteMessage {
 }
 
 const LOOPBACK_METRIC: u32 = 4096;
+
+/// A documentation address of each family, for route lookups that only a default route matches.
+const EXTERNAL: [(AddressFamily, IpAddr); 2] = [
+    (AddressFamily::Inet, IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1))),
+    (AddressFamily::Inet6, IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1))),
+];

@@ -65,6 +65,9 @@ pub(crate) fn plan(desired: &Settings, actual: &Settings) -> Vec<Assign> {
         .collect()
 }
 
+/// The value that marks a host's forwarding sysctl as enabled by weft and not by the operator.
+pub(crate) const ENABLED_BY_WEFT: &str = "2";
+
 /// Returns the assignments that enable forwarding for egress traffic, globally and on every
 /// interface in `actual`.
 ///
@@ -76,13 +79,13 @@ pub(crate) fn plan_forwarding(v4: bool, v6: bool, actual: &Settings) -> Vec<Assi
     let is = |path: &str, value: &str| actual.get(path).is_some_and(|found| found == value);
     let mut ops = Vec::new();
     if v4 && is(V4, "0") {
-        ops.push(Assign { path: V4.into(), value: "1".into() });
+        ops.push(Assign { path: V4.into(), value: ENABLED_BY_WEFT.into() });
     }
     if v6 && is(V6, "0") {
         let listening =
             actual.iter().filter(|(path, value)| path.ends_with("/accept_ra") && *value == "1");
         ops.extend(listening.map(|(path, _)| Assign { path: path.clone(), value: "2".into() }));
-        ops.push(Assign { path: V6.into(), value: "1".into() });
+        ops.push(Assign { path: V6.into(), value: ENABLED_BY_WEFT.into() });
     }
     // Forwarding can be disabled per interface even while the global setting is on.
     for (family, general, wanted) in [("net/ipv4/conf/", V4, v4), ("net/ipv6/conf/", V6, v6)] {
@@ -90,7 +93,9 @@ pub(crate) fn plan_forwarding(v4: bool, v6: bool, actual: &Settings) -> Vec<Assi
             path.starts_with(family) && path.ends_with("/forwarding") && *value == "0"
         });
         let own = own.filter(|(path, _)| wanted && *path != general && !is(general, "0"));
-        ops.extend(own.map(|(path, _)| Assign { path: path.clone(), value: "1".into() }));
+        ops.extend(
+            own.map(|(path, _)| Assign { path: path.into(), value: ENABLED_BY_WEFT.into() }),
+        );
     }
     ops
 }
@@ -191,7 +196,7 @@ mod tests {
         ]);
         let ops: Vec<_> =
             plan_forwarding(true, true, &actual).iter().map(ToString::to_string).collect();
-        assert_eq!(ops, ["net/ipv6/conf/eth0/accept_ra=2", "net/ipv6/conf/all/forwarding=1"]);
+        assert_eq!(ops, ["net/ipv6/conf/eth0/accept_ra=2", "net/ipv6/conf/all/forwarding=2"]);
         assert!(plan_forwarding(true, false, &actual).is_empty());
     }
 
@@ -209,11 +214,11 @@ mod tests {
         let ops = |v6, forward| -> Vec<_> {
             plan_forwarding(true, v6, &actual(forward)).iter().map(ToString::to_string).collect()
         };
-        let [v4, v6] = ["ipv4", "ipv6"].map(|ip| format!("net/{ip}/conf/eth0.5/forwarding=1"));
+        let [v4, v6] = ["ipv4", "ipv6"].map(|ip| format!("net/{ip}/conf/eth0.5/forwarding=2"));
         assert_eq!(ops(true, "1"), [v4.clone(), v6]);
         assert_eq!(ops(false, "1"), [v4]);
         // Setting the global sysctl also sets the per-interface values.
-        assert_eq!(ops(false, "0"), ["net/ipv4/ip_forward=1"]);
+        assert_eq!(ops(false, "0"), ["net/ipv4/ip_forward=2"]);
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::{
 use crate::{
     OverlayNetwork, Prefix, Table,
     sys::{
+        ipv6::has_ipv6,
         link,
         namespace::Namespace,
         netlink::Netlink,
@@ -47,7 +48,7 @@ impl Links {
     pub(crate) fn of(network: &OverlayNetwork, connected: bool) -> Self {
         let vips = network.vips.iter().copied().map(Prefix::of_host);
         // A link with an MTU below 1280 has no IPv6 (RFC 8200 §5).
-        let router = (network.mtu >= link::MIN_MTU_V6).then_some(ROUTER);
+        let router = (has_ipv6() && network.mtu >= link::MIN_MTU_V6).then_some(ROUTER);
         Self {
             loopback_up: true,
             bridge: Some(Bridge::of(network)),

@@ -139,7 +139,7 @@ fn other_vnis_share_vxlan_port() {
         let one = one.restart().await;
         eventually("the VNI is removed from the rules", async || {
             let vnis = run(&one.namespace, "nft list set inet weft vnis");
-            if vnis.contains("0x") { Err(vnis) } else { Ok(()) }
+            if vnis.contains("elements") { Err(vnis) } else { Ok(()) }
         })
         .await;
     });

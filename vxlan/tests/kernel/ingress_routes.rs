@@ -119,13 +119,13 @@ fn publish(host: &Host, net: &Net, port: u16, container: u8) {
         chain pre {{
             type nat hook prerouting priority dstnat - 5;
             ip daddr 127.0.0.0/8 accept
-            jump to
+            jump published
         }}
-        chain out {{
+        chain output {{
             type nat hook output priority -105;
-            jump to
+            jump published
         }}
-        chain to {{
+        chain published {{
             fib daddr type local meta nfproto ipv4 meta l4proto {{ tcp, udp }} th dport {port} dnat ip to {end4}:{port}
             fib daddr type local meta nfproto ipv6 meta l4proto {{ tcp, udp }} th dport {port} dnat ip6 to [{end6}]:{port}
         }}
@@ -392,6 +392,30 @@ fn ingress_survives_restart_and_repairs_drift() {
                 })
                 .await;
             }
+        }
+    });
+}
+
+#[test]
+fn reload_during_warm_up_keeps_routers() {
+    in_lab(async |lab| {
+        let site = site(lab, Underlay::V4, false).await;
+        let Site { hosts, client, net, .. } = &site;
+        publish(&hosts[0], net, THERE, 2);
+        let mut stream = connect(&client.namespace, SocketAddr::from(([192, 0, 2, 1], THERE)));
+        for host in hosts {
+            host.desire_network(net.id(), |network| {
+                network.provisional = true;
+                network.ingress.as_mut().unwrap().routers.clear();
+            });
+            host.settled(net.id()).await;
+            let inside = host.network_namespace(net.id());
+            run(&inside, "nft add chain bridge weft former");
+            eventually("the rules are reloaded", async || {
+                attempt(&inside, "! nft list chain bridge weft former").map(drop)
+            })
+            .await;
+            echo_check(&mut stream, b"reloaded").unwrap();
         }
     });
 }

@@ -213,6 +213,19 @@ impl Host {
         self.desire(|desired| change(Arc::make_mut(desired.networks.get_mut(&id).unwrap())));
     }
 
+    /// Sets the policy of `net`, and waits until the kernel has the network's desired rules.
+    pub(crate) async fn enforce(&self, net: &Net, policy: NetworkPolicy) {
+        self.desire_network(net.id(), |network| network.policy = policy);
+        let wanted = Arc::clone(&self.desired.borrow().as_ref().unwrap().networks[&net.id()]);
+        eventually("the policy is applied", async || {
+            let status = self.plane.status().borrow().clone();
+            let network = status.networks.get(&net.id()).ok_or("no status")?;
+            let is_applied = network.in_force.protection.as_ref() == Some(&wanted);
+            if is_applied { Ok(()) } else { Err(format!("{:#?}", network.tables)) }
+        })
+        .await;
+    }
+
     /// Adds `network` to the desired state, with host rules that accept its peers.
     pub(crate) fn carry(&self, network: &Net, underlay: Underlay) {
         let overlay = network.on(self.n, underlay);
@@ -339,6 +352,7 @@ impl Net {
                 .into_iter()
                 .flat_map(|port| to.map(|to| connection(to, Some(port))))
                 .collect(),
+            ..NetworkPolicy::default()
         }
     }
 

@@ -1,6 +1,9 @@
-use std::{fs, time::Duration};
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
 
-use weft_vxlan::{SandboxState, namespace_name};
+use weft_vxlan::{SandboxState, Status, Table, namespace_name};
 
 use crate::lab::{Host, Net, Underlay, attempt, eventually, in_lab, ping, run};
 
@@ -28,6 +31,30 @@ fn lost_port_reports_sandbox_state() {
         lab.kill(ending);
         let event = lost.recv().await.unwrap();
         assert_eq!((event.endpoint, event.sandbox), (net.endpoint(2), SandboxState::Ended));
+    });
+}
+
+#[test]
+fn unopenable_namespace_is_reported_and_retried_with_backoff() {
+    in_lab(async |lab| {
+        let one = lab.host(1, &lab.wire());
+        let net = Net::new(1, &[(1, 1)]);
+        let obstacle = one.runtime_dir.join(namespace_name(net.id()));
+        fs::create_dir_all(&obstacle).unwrap();
+        one.carry(&net, Underlay::V4);
+
+        let mut status = one.plane.status();
+        let links =
+            |status: &Status| status.networks.get(&net.id())?.tables.get(&Table::Links).cloned();
+        let mut failed_at = async |count| {
+            let failed = status.wait_for(|now| links(now).is_some_and(|it| it.failed >= count));
+            assert!(links(&failed.await.unwrap()).unwrap().error.is_some());
+            Instant::now()
+        };
+        let first = failed_at(1).await;
+        assert!(failed_at(3).await >= first + Duration::from_millis(500), "the task spins");
+        fs::remove_dir(&obstacle).unwrap();
+        one.settled(net.id()).await;
     });
 }
 

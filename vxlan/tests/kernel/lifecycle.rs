@@ -175,7 +175,7 @@ fn egress_is_masqueraded_and_inbound_blocked() {
             sandboxes.push(sandbox);
         }
         let sysctls = one.plane.status().borrow().sysctls_changed.clone();
-        assert!(sysctls.contains("net/ipv4/ip_forward=1"), "{sysctls:?}");
+        assert!(sysctls.contains("net/ipv4/ip_forward=2"), "{sysctls:?}");
 
         // External hosts have no route to overlay or uplink addresses, so replies require
         // masquerading.
@@ -236,8 +236,7 @@ fn egress_passes_docker_firewall() {
         one.attach(net.spec(1, &sandbox)).await;
         let outside: IpAddr = "192.0.2.200".parse().unwrap();
         eventually("the external host replies", async || probe(&sandbox, outside).map(drop)).await;
-        // Docker flushes the chain when it restarts.
-        run(&one.namespace, "nft flush chain ip filter DOCKER-USER");
+        run(&one.namespace, "nft flush chain ip filter FORWARD");
         eventually("the external host replies again", async || probe(&sandbox, outside).map(drop))
             .await;
     });

@@ -1,151 +1,169 @@
-//! Tests of network policies.
+//! Tests of policies between endpoints.
 
-use std::{
-    io::{Read, Write},
-    net::{IpAddr, SocketAddr, SocketAddrV6, TcpListener, TcpStream, UdpSocket},
-    thread,
-    time::Duration,
+use std::net::{IpAddr, SocketAddrV6, UdpSocket};
+
+use weft_model::{PolicyPort, Protocol};
+use weft_seal::frame::link_local;
+use weft_vxlan::{Connection, Namespace, NetlinkError, NetworkPolicy};
+
+use crate::{
+    lab::{Host, Lab, Net, Underlay, attempt, in_lab, ping, probe, run},
+    traffic::{Udp, connect, echo, is_blocked, serve},
 };
 
-use weft_vxlan::{Namespace, NetlinkError, NetworkPolicy};
+/// Three containers with echo servers: `far` (1) on host 1, `server` (2) and `near` (3) on host 2.
+pub(crate) struct Scene {
+    pub(crate) wire: Namespace,
+    pub(crate) one: Host,
+    pub(crate) two: Host,
+    pub(crate) net: Net,
+    pub(crate) far: Namespace,
+    pub(crate) server: Namespace,
+    pub(crate) near: Namespace,
+}
 
-use crate::lab::{Net, Underlay, eventually, in_lab, ping, probe, run};
-
-/// Timeout for a connection or reply.
-const TIMEOUT: Duration = Duration::from_millis(500);
-
-/// Starts echo servers on TCP ports 80 and 81 and UDP port 53.
-fn serve(namespace: &Namespace) {
-    for port in [80, 81] {
-        let listener = namespace.run(|| Ok::<_, NetlinkError>(TcpListener::bind(("::", port))?));
-        let listener = listener.unwrap();
-        thread::spawn(move || {
-            for mut client in listener.incoming().flatten() {
-                thread::spawn(move || {
-                    let mut byte = [0];
-                    while client.read_exact(&mut byte).is_ok() && client.write_all(&byte).is_ok() {}
-                });
-            }
-        });
+pub(crate) async fn scene(lab: &Lab) -> Scene {
+    let (wire, one, two) = lab.two_hosts();
+    let mut net = Net::new(1, &[(1, 1), (2, 2), (3, 2)]);
+    net.internal = false;
+    for host in [&one, &two] {
+        host.carry(&net, Underlay::V4);
     }
-    let socket = namespace.run(|| Ok::<_, NetlinkError>(UdpSocket::bind(("::", 53))?)).unwrap();
-    thread::spawn(move || {
-        let mut byte = [0];
-        while let Ok((_, client)) = socket.recv_from(&mut byte) {
-            let _ = socket.send_to(&byte, client);
-        }
-    });
+    let [far, server, near] = ["far", "server", "near"].map(|name| lab.namespace(name));
+    one.attach(net.spec(1, &far)).await;
+    two.attach(net.spec(2, &server)).await;
+    two.attach(net.spec(3, &near)).await;
+    for host in [&one, &two] {
+        host.settled(net.id()).await;
+    }
+    [&far, &server, &near].into_iter().for_each(serve);
+    // Fill the neighbour caches, so that a later timeout means a denial.
+    for from in [&far, &near] {
+        net.ips(2).into_iter().for_each(|ip| Udp::to(from, ip).echo());
+    }
+    Scene { wire, one, two, net, far, server, near }
 }
 
-fn connect(from: &Namespace, to: SocketAddr) -> Result<TcpStream, NetlinkError> {
-    from.run(|| Ok(TcpStream::connect_timeout(&to, TIMEOUT)?))
+pub(crate) fn tcp(port: u16) -> Option<PolicyPort> {
+    Some(PolicyPort { protocol: Protocol::Tcp, port: port.try_into().unwrap() })
 }
 
-fn udp_request(from: &Namespace, to: IpAddr) -> Result<(), NetlinkError> {
-    let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-    let socket = from.run(|| Ok::<_, NetlinkError>(UdpSocket::bind(any)?))?;
-    socket.set_read_timeout(Some(TIMEOUT))?;
-    socket.send_to(&[7], (to, 53))?;
-    Ok(socket.recv(&mut [0]).map(drop)?)
+/// Returns the rules of a network with their handles, which change on a reload.
+pub(crate) fn rules(host: &Host, net: &Net) -> Vec<String> {
+    let list = "nft -a -s list table bridge weft; nft -a -s list table inet weft";
+    let shown = run(&host.network_namespace(net.id()), list);
+    shown.lines().filter(|line| line.contains("comment")).map(str::to_owned).collect()
 }
 
 #[test]
 fn policy_applies_to_local_and_remote_clients() {
     in_lab(async |lab| {
-        let (_wire, one, two) = lab.two_hosts();
-        let net = Net::new(1, &[(1, 1), (2, 2), (3, 2)]);
-        for host in [&one, &two] {
-            host.carry(&net, Underlay::V4);
-        }
-        let [far, guarded, near] = ["far", "guarded", "near"].map(|name| lab.namespace(name));
-        one.attach(net.spec(1, &far)).await;
-        two.attach(net.spec(2, &guarded)).await;
-        two.attach(net.spec(3, &near)).await;
-        [&far, &guarded, &near].into_iter().for_each(serve);
-        let mut open = connect(&far, (net.ips(2)[0], 81).into()).unwrap();
-
-        let policy = net.denying(&[1, 3], 2, Some(80));
-        two.desire_network(net.id(), |network| network.policy = policy);
+        let Scene { wire: _wire, one, two, net, far, server, near } = scene(lab).await;
+        let mut policy = net.denying(&[1, 3], 2, Some(80));
+        two.enforce(&net, policy.clone()).await;
         let [v4, v6] = net.ips(2);
-        eventually("the policy is applied", async || {
-            let answer = connect(&near, (v4, 81).into());
-            if answer.is_err() { Ok(()) } else { Err("the connection succeeded".into()) }
-        })
-        .await;
         for (from, own) in [(&far, 1), (&near, 3)] {
             for ip in [v4, v6] {
-                connect(from, (ip, 80).into()).unwrap();
-                assert!(connect(from, (ip, 81).into()).is_err(), "{ip}");
-                assert!(udp_request(from, ip).is_err() && probe(from, ip).is_err(), "{ip}");
+                connect(from, ip, 80);
+                assert!(is_blocked(from, (ip, 81)), "{ip}");
+                assert!(Udp::to(from, ip).is_blocked() && probe(from, ip).is_err(), "{ip}");
             }
             // The protected container can still connect out and receive replies.
             for ip in net.ips(own) {
-                connect(&guarded, (ip, 81).into()).unwrap();
-                udp_request(&guarded, ip).unwrap();
-                ping(&guarded, ip).unwrap();
+                echo(&connect(&server, ip, 81));
+                Udp::to(&server, ip).echo();
+                ping(&server, ip).unwrap();
             }
         }
-        open.write_all(&[1]).unwrap();
-        open.read_exact(&mut [0]).unwrap();
 
         // The policy cannot be bypassed through the gateway or a link-local address.
         run(&near, &format!("ip route add {v4} via 10.1.0.254"));
-        assert!(connect(&near, (v4, 81).into()).is_err());
-        connect(&near, (v4, 80).into()).unwrap();
-        let shown = run(&guarded, "ip -6 -o addr show dev eth0 scope link");
-        let local = shown.split_whitespace().find_map(|word| word.strip_suffix("/64")).unwrap();
-        let index: u32 = run(&near, "cat /sys/class/net/eth0/ifindex").trim().parse().unwrap();
-        let local = SocketAddrV6::new(local.parse().unwrap(), 80, 0, index);
-        assert!(connect(&near, local.into()).is_err());
+        connect(&near, v4, 80);
+        assert!(is_blocked(&near, (v4, 81)));
+        let index: u32 = run(&near, "ip -o link show eth0 | cut -d: -f1").trim().parse().unwrap();
+        let local = link_local(net.mac(2));
+        let own = net.ips(3)[1];
+        let link_local_pings = || {
+            [String::new(), format!("-I {own}")].map(|source| {
+                attempt(&near, &format!("ping -n -c 1 -W 1 {source} {local}%eth0")).is_ok()
+            })
+        };
+        assert!(is_blocked(&near, SocketAddrV6::new(local, 80, 0, index)));
+        assert_eq!(link_local_pings(), [false; 2]);
 
-        let denied = two.plane.denied(net.id()).await.unwrap();
-        assert!(denied[&"deny-1".parse().unwrap()] >= 10, "{denied:?}");
-        assert!(one.plane.denied(net.id()).await.unwrap().is_empty());
+        let denied = async |host: &Host| host.plane.denied(net.id()).await.unwrap();
+        let before = denied(&two).await;
+        assert!(before[&"deny-1".parse().unwrap()] >= 13, "{before:?}");
+        assert!(denied(&one).await.is_empty());
         let two = two.restart().await;
         two.settled(net.id()).await;
         assert_eq!(two.operations(), 0, "{:#?}", two.plane.status().borrow());
+        // Counters survive a reload.
+        policy.record = true;
+        two.enforce(&net, policy).await;
+        assert_eq!(denied(&two).await, before);
 
-        two.desire_network(net.id(), |network| network.policy = NetworkPolicy::default());
-        eventually("the policy is removed", async || {
-            connect(&far, (v4, 81).into()).map(drop).map_err(|error| error.to_string())
-        })
-        .await;
+        two.enforce(&net, NetworkPolicy::default()).await;
+        connect(&far, v4, 81);
         ping(&far, v6).unwrap();
+        assert_eq!(link_local_pings(), [true; 2]);
     });
 }
 
 #[test]
-fn policy_change_does_not_reload_rules() {
+fn floating_address_is_checked_only_on_its_holders_host() {
     in_lab(async |lab| {
-        let wire = lab.wire();
-        let one = lab.host(1, &wire);
-        let net = Net::local(1, &[(1, 1), (2, 1)]);
-        one.carry(&net, Underlay::V4);
-        for container in [1, 2] {
-            one.attach(net.spec(container, &lab.namespace(&format!("c{container}")))).await;
-        }
-        let rules = || {
-            let shown = run(&one.network_namespace(net.id()), "nft -a list table bridge weft");
-            let handles = shown.lines().filter(|line| line.contains("comment"));
-            handles.map(str::to_owned).collect::<Vec<_>>()
+        let Scene { wire: _wire, one, two, net, far, server, near } = scene(lab).await;
+        // `far` holds the address, and `server` may claim it.
+        let floating = IpAddr::from([10, 1, 0, 200]);
+        one.desire_network(net.id(), |network| {
+            network.ports.get_mut(&net.endpoint(1)).unwrap().ips.insert(floating);
+        });
+        one.enforce(&net, NetworkPolicy::default()).await;
+        two.desire_network(net.id(), |network| {
+            network.floating.insert(floating, Some(net.mac(1)));
+            network.ports.get_mut(&net.endpoint(2)).unwrap().ips.insert(floating);
+        });
+        let mut policy = NetworkPolicy::default();
+        let connection = Connection { group: NetworkPolicy::UNKNOWN, to: floating, port: None };
+        policy.denied.insert(connection, "deny-1".parse().unwrap());
+        two.enforce(&net, policy).await;
+        let hold = |holder: &Namespace, container| {
+            run(holder, &format!("ip addr add {floating}/32 dev eth0"));
+            let mac = net.mac(container);
+            run(&near, &format!("ip neigh replace {floating} lladdr {mac} dev eth0"));
         };
-        let mut before = Vec::new();
-        for allowed in [Some(80), Some(443), None] {
-            let policy = net.denying(&[1], 2, allowed);
-            one.desire_network(net.id(), |network| network.policy = policy);
-            let inside = one.network_namespace(net.id());
-            eventually("the policy's set elements are installed", async || {
-                let set = run(&inside, "nft list ruleset");
-                let (_, set) = set.split_once("set allowed4").ok_or("no rules")?;
-                let (set, _) = set.split_once('}').unwrap();
-                let wanted =
-                    allowed.map_or_else(|| "th dport\n\t".into(), |port| format!("tcp . {port}"));
-                if set.contains(&wanted) { Ok(()) } else { Err(set.to_owned()) }
-            })
-            .await;
-            let now = rules();
-            assert!(before.is_empty() || before == now, "{before:#?}\n{now:#?}");
-            before = now;
+        hold(&far, 1);
+        connect(&near, floating, 80);
+        // A datagram that left this host unchecked does not open a flow to the next holder.
+        let sender = Udp::between(&near, 5000, (floating, 5000).into());
+        let receiver = far.run(|| Ok::<_, NetlinkError>(UdpSocket::bind((floating, 5000))?));
+        let receiver = Udp(receiver.unwrap());
+        sender.send();
+        receiver.receive();
+        hold(&server, 2);
+        assert!(is_blocked(&near, (floating, 80)) && sender.is_blocked());
+        assert_eq!(two.plane.denied(net.id()).await.unwrap().into_values().sum::<u64>(), 2);
+    });
+}
+
+#[test]
+fn policy_count_changes_only_elements() {
+    in_lab(async |lab| {
+        let Scene { wire: _wire, two, net, near, .. } = scene(lab).await;
+        let mut policy = NetworkPolicy { record: true, ..net.denying(&[3], 2, Some(80)) };
+        two.enforce(&net, policy.clone()).await;
+        let before = rules(&two, &net);
+        for (port, to) in (1000..1100).flat_map(|port| net.ips(2).map(|ip| (port, ip))) {
+            let connection = Connection { group: port.into(), to, port: tcp(port) };
+            policy.denied.insert(connection, format!("deny-{port}").parse().unwrap());
+        }
+        policy.allowed = net.denying(&[3], 2, Some(81)).allowed;
+        two.enforce(&net, policy).await;
+        assert_eq!(rules(&two, &net), before);
+        for ip in net.ips(2) {
+            connect(&near, ip, 81);
+            assert!(is_blocked(&near, (ip, 80)));
         }
     });
 }

@@ -1,10 +1,48 @@
-use weft_vxlan::{Underlay, UnderlayChanges, UnderlayError, advertise_address, probe, successor};
+use weft_vxlan::{
+    Underlay, UnderlayChanges, UnderlayError, advertise_address, probe, probe_unless_restarted,
+    successor,
+};
 
 use crate::lab::{in_lab, run};
 
 #[test]
 fn preflight_passes_on_this_system() {
     assert_eq!(probe(), []);
+}
+
+#[test]
+#[ignore = "needs nft 0.9.8: run `make test-oldest-nft`"]
+fn preflight_passes_with_oldest_nft() {
+    in_lab(async |lab| {
+        let version = run(&lab.namespace("bare"), "nft --version");
+        assert!(version.contains("v0.9.8"), "{version}");
+        assert_eq!(probe(), []);
+    });
+}
+
+#[test]
+fn preflight_names_the_part_that_nft_rejects() {
+    in_lab(async |lab| {
+        let (bare, dir) = (lab.namespace("bare"), tempfile::tempdir().unwrap());
+        let (real, wrapper) = (dir.path().join("real"), dir.path().join("wrapper"));
+        let nft = run(&bare, "sh -c 'command -v nft'");
+        let (nft, real, wrapper) = (nft.trim(), real.display(), wrapper.display());
+        // Corrupt an expression that only the service rules use.
+        let script = format!("#!/bin/sh\nsed 's/reject with/missing with/' | {real} \"$@\"\n");
+        std::fs::write(wrapper.to_string(), script).unwrap();
+        run(
+            &bare,
+            &format!("cp {nft} {real} && chmod +x {wrapper} && mount --bind {wrapper} {nft}"),
+        );
+        let missing = probe();
+        assert_eq!(missing.iter().map(|it| it.feature).collect::<Vec<_>>(), ["services"]);
+        assert!(missing[0].reason.contains("syntax error"), "{missing:?}");
+
+        // A restarted agent does not repeat the check.
+        assert_eq!(probe_unless_restarted(&bare), missing);
+        run(&bare, &format!("{real} add table inet weft"));
+        assert_eq!(probe_unless_restarted(&bare), []);
+    });
 }
 
 #[test]

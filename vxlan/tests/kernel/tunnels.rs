@@ -73,6 +73,7 @@ impl LabTunnel {
             let peer = peers.entry(node(other.n)).or_insert_with(|| Peer {
                 name: format!("host{}", other.n).parse().unwrap(),
                 address: underlay.vtep(other.n).ip(),
+                public: Vec::new(),
                 offer: Some(handle.offer()),
                 roots: Vec::new(),
                 fault: None,

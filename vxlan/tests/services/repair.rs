@@ -113,10 +113,13 @@ fn external_changes_are_reverted() {
             let repairs = lab.one.status().repairs;
             let edit: String = edit;
             run(&inside, &edit);
-            let took = healed(&lab, repairs).await;
-            // The next periodic resync is ten minutes away, so this repair came from a
-            // notification.
-            assert!(took < Duration::from_secs(10), "{took:?} after `{edit}`");
+            // Client entries also expire by themselves, so restoring one is not counted.
+            if !edit.contains("weft-services clients") {
+                let took = healed(&lab, repairs).await;
+                // The next periodic resync is ten minutes away, so this repair came from a
+                // notification.
+                assert!(took < Duration::from_secs(10), "{took:?} after `{edit}`");
+            }
             eventually(&format!("the tables are restored after `{edit}`"), async || {
                 let now = listing();
                 let lacks = |a: &[String], b: &[String]| -> Vec<String> {

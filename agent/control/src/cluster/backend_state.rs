@@ -1,6 +1,6 @@
 //! Readiness of service backends, derived from node liveness, draining and health checks.
 
-use weft_model::{Condition, Endpoint, Label, Service, Verdict};
+use weft_model::{Condition, Endpoint, Label, Verdict};
 use weft_model::{Liveness, Member};
 
 /// The readiness of a backend. Only `Ready` backends receive new connections.
@@ -14,6 +14,8 @@ pub enum BackendState {
     Draining,
     /// The backend's node is unreachable or has left the cluster.
     Unreachable,
+    /// The backend is healthy, but another backend of its active/standby service is active.
+    Standby,
 }
 
 impl BackendState {
@@ -29,6 +31,7 @@ impl BackendState {
             Self::Unhealthy(_) => "unhealthy",
             Self::Draining => "draining",
             Self::Unreachable => "unreachable",
+            Self::Standby => "standby",
         }
     }
 }
@@ -39,10 +42,10 @@ pub(super) fn state(
     member: &Member,
     endpoint: &Endpoint,
     name: &Label,
-    service: Option<&Service>,
+    checked: bool,
 ) -> BackendState {
     match member.liveness {
-        Liveness::Alive => state_if_reachable(condition(member, endpoint), name, service),
+        Liveness::Alive => state_if_reachable(condition(member, endpoint), name, checked),
         Liveness::Suspect | Liveness::Left => BackendState::Unreachable,
     }
 }
@@ -50,9 +53,8 @@ pub(super) fn state(
 pub(super) fn state_if_reachable(
     condition: Option<&Condition>,
     name: &Label,
-    service: Option<&Service>,
+    checked: bool,
 ) -> BackendState {
-    let checked = service.is_some_and(|service| service.check.is_some());
     let verdict = condition.and_then(|condition| condition.verdicts.get(name));
     match verdict {
         _ if condition.is_some_and(|condition| condition.draining) => BackendState::Draining,

@@ -1,21 +1,28 @@
 //! Derives each network's services, backends and VIPs from the records of all members.
 
+mod label_faults;
+mod label_ports;
+mod standby;
+
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
     net::IpAddr,
 };
 
 use weft_model::{
-    AddressGrant, Condition, Endpoint, Label, Network, NetworkId, NodeId, PublishMode, Service,
-    ServiceRecord,
+    AddressGrant, Check, Condition, Endpoint, Label, Network, NetworkId, NetworkSettings, NodeId,
+    Prefer, Publication, PublishMode, Service, ServiceRecord,
 };
-use weft_model::{ClusterView, Liveness};
+use weft_model::{ClusterView, Liveness, Pending};
 
+pub use self::label_faults::{LabelFault, LabelFaultKind};
+use self::label_ports::Claim;
 use super::{
     Cluster, EndpointKey, Placed,
     backend_state::{BackendState, condition, state, state_if_reachable},
     vips::confirmed,
 };
+use crate::service_labels::ServiceLabels;
 
 /// A service with its validated VIPs and its backends on all nodes.
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +35,7 @@ pub struct ServiceView<'a> {
     /// The VIPs that the allocation tables confirm.
     pub vips: &'a [IpAddr],
     cluster: &'a Cluster,
-    backends: &'a [(EndpointKey, BackendState)],
+    derived: &'a DerivedService,
 }
 
 impl<'a> ServiceView<'a> {
@@ -37,13 +44,55 @@ impl<'a> ServiceView<'a> {
         defined(self.record?)
     }
 
+    /// Returns whether container labels define the service, which then has no definition.
+    pub fn is_from_labels(&self) -> bool {
+        self.derived.from_labels
+    }
+
     /// Returns the backends on all nodes, including those that are not ready.
     pub fn backends(&self) -> impl Iterator<Item = Backend<'a>> + use<'a> {
-        let (cluster, network) = (self.cluster, self.network);
-        self.backends.iter().map(move |(place, state)| {
-            let Placed { node, endpoint, .. } = cluster.placed(network, *place);
-            Backend { node, endpoint, state }
-        })
+        let view = *self;
+        self.derived.backends.iter().map(move |derived| view.backend(derived))
+    }
+
+    fn backend(&self, derived: &'a DerivedBackend) -> Backend<'a> {
+        let Placed { node, endpoint, .. } = self.cluster.placed(self.network, derived.key);
+        Backend { node, endpoint, state: &derived.state, derived }
+    }
+
+    /// Returns the published ports: those of the definition, or those that labels have obtained.
+    pub fn published(&self) -> impl Iterator<Item = &'a Publication> + use<'a> {
+        let declared = self.definition().into_iter().flat_map(|service| &service.published);
+        declared.chain(self.held_claims().map(|claim| &claim.publication))
+    }
+
+    fn held_claims(&self) -> impl Iterator<Item = &'a Claim> + use<'a> {
+        self.derived.claims.iter().filter(|claim| claim.lost_to.is_none())
+    }
+
+    /// Returns the backends behind a published port. A port from a label leads only to the
+    /// containers that have the label.
+    pub fn backends_of(
+        &self,
+        publication: &Publication,
+    ) -> impl Iterator<Item = Backend<'a>> + use<'a> {
+        let claim = self.held_claims().find(|claim| claim.publication == *publication);
+        let is_member =
+            move |at| claim.is_none_or(|claim| claim.members.binary_search(&at).is_ok());
+        self.backends().enumerate().filter(move |(at, _)| is_member(*at)).map(|(_, one)| one)
+    }
+
+    /// Returns the health check of `backend`: that of the definition, or that of its own labels.
+    pub fn check(&self, backend: &Backend<'a>) -> Option<&'a Check> {
+        backend.derived.check.as_deref().or_else(|| self.definition()?.check.as_ref())
+    }
+
+    /// Returns whether any backend has a health check, or would have one.
+    pub fn is_checked(&self) -> bool {
+        match self.definition() {
+            Some(service) => service.check.is_some(),
+            None => self.derived.backends.iter().any(|backend| backend.check.is_some()),
+        }
     }
 
     /// Returns whether `backend` receives new connections.
@@ -51,11 +100,30 @@ impl<'a> ServiceView<'a> {
     /// If `as_remembered` is set, a backend on an unreachable node counts with its last known
     /// state. Otherwise it receives no connections.
     pub fn gets_connections(&self, backend: &Backend<'_>, as_remembered: bool) -> bool {
-        match backend.state {
-            BackendState::Ready => true,
-            BackendState::Unreachable => as_remembered && self.is_ready_if_reachable(backend),
-            BackendState::Starting | BackendState::Unhealthy(_) | BackendState::Draining => false,
+        if as_remembered {
+            self.gets_connections_assuming(backend, |_| true)
+        } else {
+            backend.state.is_ready()
         }
+    }
+
+    /// Returns whether `backend` receives new connections if the unreachable backends that
+    /// `is_remembered` selects count with their last known state.
+    pub(crate) fn gets_connections_assuming(
+        &self,
+        backend: &Backend<'_>,
+        is_remembered: impl Fn(&Backend<'_>) -> bool,
+    ) -> bool {
+        let is_usable = |one: &Backend<'_>| match one.state {
+            BackendState::Ready | BackendState::Standby => true,
+            BackendState::Unreachable => is_remembered(one) && self.is_ready_if_reachable(one),
+            BackendState::Starting | BackendState::Unhealthy(_) | BackendState::Draining => false,
+        };
+        let is_outranked = || {
+            self.backends()
+                .any(|other| other.derived.outranks(backend.derived) && is_usable(&other))
+        };
+        is_usable(backend) && !(backend.prefer() == Prefer::Standby && is_outranked())
     }
 
     /// Returns the percentage of its weight that a ready backend gets, which is below 100 during
@@ -63,9 +131,8 @@ impl<'a> ServiceView<'a> {
     pub fn share(&self, backend: &Backend<'_>) -> u8 {
         let member = self.cluster.member(backend.node);
         let condition = member.and_then(|member| condition(member, backend.endpoint));
-        let is_checked = self.definition().is_some_and(|service| service.check.is_some());
         let verdict = condition
-            .filter(|_| is_checked)
+            .filter(|_| self.check(backend).is_some())
             .and_then(|condition| condition.verdicts.get(self.name));
         verdict.map_or(100, |verdict| verdict.share().max(1))
     }
@@ -74,14 +141,13 @@ impl<'a> ServiceView<'a> {
     fn is_ready_if_reachable(&self, backend: &Backend<'_>) -> bool {
         let Some(member) = self.cluster.member(backend.node) else { return false };
         let condition = condition(member, backend.endpoint);
-        state_if_reachable(condition, self.name, self.definition()).is_ready()
+        state_if_reachable(condition, self.name, self.check(backend).is_some()).is_ready()
     }
 
     /// Returns whether the service publishes a port in ingress mode, which requires its network on
     /// every host.
     pub fn is_ingress(&self) -> bool {
-        let published = self.definition().into_iter().flat_map(|service| &service.published);
-        published.into_iter().any(|port| port.mode == PublishMode::Ingress)
+        self.published().any(|port| port.mode == PublishMode::Ingress)
     }
 }
 
@@ -91,6 +157,15 @@ pub struct Backend<'a> {
     pub node: NodeId,
     pub endpoint: &'a Endpoint,
     pub state: &'a BackendState,
+    derived: &'a DerivedBackend,
+}
+
+impl Backend<'_> {
+    /// Returns the preference of the service's definition, or that of the labels in the backend's
+    /// project.
+    pub fn prefer(&self) -> Prefer {
+        self.derived.prefer
+    }
 }
 
 /// The derived state of one service.
@@ -100,17 +175,39 @@ pub(super) struct DerivedService {
     /// service.
     publisher: Option<NodeId>,
     vips: Vec<IpAddr>,
-    backends: Vec<(EndpointKey, BackendState)>,
+    backends: Vec<DerivedBackend>,
+    from_labels: bool,
+    /// The permitted ports in the backends' labels.
+    claims: Vec<Claim>,
 }
 
-/// The services of one network, with tombstones kept separately.
+#[derive(Clone, Debug)]
+struct DerivedBackend {
+    key: EndpointKey,
+    state: BackendState,
+    /// The health check in the container's labels.
+    check: Option<Box<Check>>,
+    prefer: Prefer,
+    /// The backend's place in an active/standby group.
+    rank: Option<standby::Rank>,
+}
+
+/// The services and settings of one network.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Services {
     current: BTreeMap<Label, DerivedService>,
-    removed: BTreeMap<Label, NodeId>,
+    /// The publishers of the records that define no service: tombstones and the settings.
+    unlisted: BTreeMap<Label, NodeId>,
+    settings: NetworkSettings,
 }
 
 impl Cluster {
+    /// Returns the features that the operator has enabled on `network`.
+    pub fn settings(&self, network: NetworkId) -> &NetworkSettings {
+        static NONE: NetworkSettings = NetworkSettings::NONE;
+        self.parts.get(&network).map_or(&NONE, |part| &part.services.settings)
+    }
+
     /// Returns the declared and implied services of `network`, sorted by name.
     pub fn services(&self, network: NetworkId) -> impl Iterator<Item = ServiceView<'_>> {
         let parts = self.parts.get(&network).into_iter();
@@ -136,19 +233,20 @@ impl Cluster {
             record: derived.publisher.and_then(|node| self.record_from(network, name, node)),
             vips: &derived.vips,
             cluster: self,
-            backends: &derived.backends,
+            derived,
         }
     }
 
-    /// Returns the latest revision of each service in `network`, including tombstones.
+    /// Returns the latest revision of each service in `network`, including tombstones and the record
+    /// of its settings.
     pub fn service_records(&self, network: NetworkId) -> impl Iterator<Item = &ServiceRecord> {
         let parts = self.parts.get(&network).into_iter();
         parts.map(|part| &part.services).flat_map(move |services| {
             let current = services.current.iter();
             let current = current.filter_map(|(name, derived)| Some((name, derived.publisher?)));
-            let removed = services.removed.iter().map(|(name, publisher)| (name, *publisher));
+            let unlisted = services.unlisted.iter().map(|(name, publisher)| (name, *publisher));
             current
-                .chain(removed)
+                .chain(unlisted)
                 .filter_map(move |(name, publisher)| self.record_from(network, name, publisher))
         })
     }
@@ -157,7 +255,7 @@ impl Cluster {
     pub fn service_record(&self, network: NetworkId, name: &Label) -> Option<&ServiceRecord> {
         let services = &self.parts.get(&network)?.services;
         let current = services.current.get(name).and_then(|derived| derived.publisher);
-        let publisher = current.or_else(|| services.removed.get(name).copied())?;
+        let publisher = current.or_else(|| services.unlisted.get(name).copied())?;
         self.record_from(network, name, publisher)
     }
 
@@ -210,9 +308,14 @@ pub(super) fn services(
     places: &[EndpointKey],
 ) -> Services {
     let mut services = Services::default();
+    let reserved = NetworkSettings::record_name(network.id);
     for (name, (record, publisher)) in latest(view, network.id) {
         match defined(record) {
-            None => drop(services.removed.insert(name.clone(), publisher)),
+            None => drop(services.unlisted.insert(name.clone(), publisher)),
+            Some(record) if *name == reserved => {
+                services.settings = NetworkSettings::from_record(record);
+                services.unlisted.insert(name.clone(), publisher);
+            }
             Some(_) => {
                 let derived =
                     DerivedService { publisher: Some(publisher), ..DerivedService::default() };
@@ -220,7 +323,13 @@ pub(super) fn services(
             }
         }
     }
-    add_backends(view, network.id, places, &mut services.current);
+    add_backends(view, network, places, &mut services);
+    for (name, derived) in &mut services.current {
+        let is_declared = definition(view, network.id, name, derived).is_some();
+        standby::elect(&mut derived.backends, is_declared, |key| {
+            endpoint_at(view, network.id, key)
+        });
+    }
     if !services.current.is_empty() {
         confirm_vips(view, network, ipam_records, places, &mut services.current);
     }
@@ -257,35 +366,79 @@ fn is_of(record: &ServiceRecord, network: NetworkId) -> bool {
     defined(record).is_none_or(|service| service.name == record.name && service.network == network)
 }
 
+fn definition<'a>(
+    view: &'a ClusterView,
+    network: NetworkId,
+    name: &Label,
+    derived: &DerivedService,
+) -> Option<&'a Service> {
+    defined(view.members.get(&derived.publisher?)?.services.get(&network)?.get(name)?)
+}
+
+fn endpoint_at(view: &ClusterView, network: NetworkId, key: EndpointKey) -> &Endpoint {
+    &view.members[&key.node].endpoints[&network][&key.endpoint]
+}
+
+/// Returns whether `endpoint` can be a backend. Docker reports aliases once the container has
+/// started, and it cannot serve before that.
+fn may_serve(endpoint: &Endpoint) -> bool {
+    Pending::of(&endpoint.labels) != Some(Pending::Aliases) && !endpoint.is_one_off()
+}
+
+/// Returns the name of the service that the labels of `endpoint` apply to.
+fn labelled_service(endpoint: &Endpoint) -> &Label {
+    endpoint.service.as_ref().unwrap_or(&endpoint.name)
+}
+
 /// Adds each endpoint as a backend of the service that it names. An endpoint that names no service
 /// backs every declared service matching its name or an alias.
+///
+/// If the network permits it, an endpoint's labels configure its service, unless that is declared.
 fn add_backends(
     view: &ClusterView,
-    network: NetworkId,
+    network: &Network,
     places: &[EndpointKey],
-    current: &mut BTreeMap<Label, DerivedService>,
+    Services { current, settings, .. }: &mut Services,
 ) {
     let declared: BTreeMap<String, Label> =
         current.keys().map(|name| (name.to_string(), name.clone())).collect();
-    for place in places {
-        let member = &view.members[&place.node];
-        let endpoint = &member.endpoints[&network][&place.endpoint];
-        let served: BTreeSet<&Label> = match &endpoint.service {
-            Some(service) => BTreeSet::from([service]),
+    for &key in places {
+        let endpoint = endpoint_at(view, network.id, key);
+        if !may_serve(endpoint) {
+            continue;
+        }
+        let mut served: BTreeMap<&Label, Option<ServiceLabels>> = match &endpoint.service {
+            Some(service) => [(service, None)].into(),
             None => {
-                let aliases = endpoint.aliases.iter().map(|alias| alias.as_str());
-                let names = aliases.chain([endpoint.name.as_str()]);
-                names.filter_map(|name| declared.get(name)).collect()
+                let names = endpoint.service_names().filter_map(|name| declared.get(name));
+                names.map(|name| (name, None)).collect()
             }
         };
-        for name in served {
-            let publisher = current.get(name).and_then(|derived| derived.publisher);
-            let service = publisher.and_then(|publisher| {
-                defined(view.members.get(&publisher)?.services.get(&network)?.get(name)?)
-            });
-            let state = state(member, endpoint, name, service);
+        let own = labelled_service(endpoint);
+        if !settings.label_ports.is_empty()
+            && !declared.contains_key(own.as_str())
+            && let Ok(Some(labels)) = ServiceLabels::parse(&endpoint.labels)
+        {
+            served.insert(own, Some(labels));
+        }
+        for (name, labels) in served {
             let derived = current.entry(name.clone()).or_default();
-            derived.backends.push((*place, state));
+            derived.from_labels |= labels.is_some();
+            let ServiceLabels { published, check, prefer } = labels.unwrap_or_default();
+            for publication in published {
+                if label_ports::refusal(&publication, network, settings).is_none() {
+                    derived.claim(publication, endpoint);
+                }
+            }
+            let service = definition(view, network.id, name, derived);
+            let checked = check.is_some() || service.is_some_and(|service| service.check.is_some());
+            derived.backends.push(DerivedBackend {
+                key,
+                state: state(&view.members[&key.node], endpoint, name, checked),
+                check: check.map(Box::new),
+                prefer: service.map(|service| service.prefer).or(prefer).unwrap_or_default(),
+                rank: None,
+            });
         }
     }
 }
@@ -317,5 +470,7 @@ fn confirm_vips(
     }
 }
 
+#[cfg(test)]
+mod label_tests;
 #[cfg(test)]
 mod tests;

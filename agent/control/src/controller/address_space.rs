@@ -6,7 +6,7 @@ use std::{
 };
 
 use weft_ipam::{Ask, Ipam, Lease, RestoreError, Timing, Unsaved, View};
-use weft_model::{AddressGrant, EndpointId, LoanRecord, Network, NetworkId, NodeId};
+use weft_model::{AddressGrant, EndpointId, LoanRecord, Network, NetworkId, NodeId, Unit};
 
 use super::{Controller, GRANT_DEADLINE, WaitReason};
 use crate::{
@@ -225,6 +225,9 @@ impl Controller {
         endpoint: EndpointId,
         ask: Ask,
     ) -> Result<AddressGrant, WaitReason> {
+        if let Ask::Fixed(ip) = ask {
+            self.admit_address(network, Unit::Address(ip))?;
+        }
         let cluster = &self.cache.cluster;
         let view = cluster.space_view(network.id);
         self.spaces.advanced.remove(&network.id);

@@ -1,6 +1,9 @@
 //! Validates attach requests and allocates the endpoint's addresses, MAC address and host ports.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use weft_ipam::Ask;
 use weft_model::{
@@ -15,7 +18,7 @@ use crate::{
     definition::DEFAULT_BRIDGE,
     projection::uplink_capacity,
     refusal::{Refusal, RefusalKind},
-    request::{Attach, AttachRequest},
+    request::{Attach, AttachRequest, PortRequest},
     state::{EndpointState, LocalEndpoint},
 };
 
@@ -48,7 +51,7 @@ impl Controller {
     ) -> Result<(), WaitReason> {
         let AttachRequest { attach: request, sandbox, reserved } = request;
         let Some(network) = self.cache.cluster.find_network(&request.network).cloned() else {
-            if request.network == DEFAULT_BRIDGE && !self.has_default_bridge() {
+            if request.network.eq_ignore_ascii_case(DEFAULT_BRIDGE) && !self.has_default_bridge() {
                 self.create_default_bridge()?;
             }
             return Err(WaitReason::Waits {
@@ -71,16 +74,13 @@ impl Controller {
         let addresses = self.addresses(&network, id, request)?;
         let mac = request.mac.unwrap_or_else(|| MacAddr::for_address(network.id, addresses[0].ip));
         self.check_mac(&network, id, mac)?;
-        let ports = self.host_ports_for(&network, &request.ports, scan)?;
+        let ports = self.host_ports_for(&network, &self.unpublished(request, sandbox), scan)?;
         self.allocate_uplink(&network)?;
 
         let may_have_route = request.default_route && !network.internal;
         let gateway_priority = may_have_route.then_some(request.gateway_priority);
         let endpoints = &self.state().endpoints;
         let default_route = endpoints.gets_default_route(sandbox, gateway_priority);
-        if default_route {
-            self.clear_default_route(sandbox);
-        }
         let endpoint = Endpoint {
             id,
             network: network.id,
@@ -89,12 +89,16 @@ impl Controller {
             mac,
             addresses,
             sandbox: sandbox.clone(),
-            seq: 0,
+            seq: self.next_endpoint_seq(),
             service: request.service()?,
             labels: request.labels.clone(),
             default_route: false,
             floating: BTreeMap::new(),
         };
+        self.admit_endpoint(&endpoint)?;
+        if default_route {
+            self.clear_default_route(sandbox);
+        }
         let local = LocalEndpoint {
             endpoint,
             sandbox: request.sandbox.clone(),
@@ -108,6 +112,24 @@ impl Controller {
         endpoints.by_id.insert(id, local);
         endpoints.orphans.remove(&id);
         Ok(())
+    }
+
+    /// Returns the requested ports that the sandbox does not publish yet. A runtime passes all of a
+    /// container's ports to each of its networks, and may attach those concurrently.
+    fn unpublished(&self, request: &Attach, sandbox: &SandboxId) -> Vec<PortRequest> {
+        let siblings = self.state().endpoints.by_id.values().filter(|local| {
+            request.is_from_engine()
+                && local.endpoint.sandbox == *sandbox
+                && local.state != EndpointState::Detaching
+        });
+        let published: BTreeSet<_> = siblings
+            .flat_map(|local| &local.ports)
+            .map(|port| (port.host_ip, Some(port.host_port), port.container_port, port.protocol))
+            .collect();
+        let is_new = |port: &&PortRequest| {
+            !published.contains(&(port.host_ip, port.host_port, port.container_port, port.protocol))
+        };
+        request.ports.iter().filter(is_new).copied().collect()
     }
 
     pub(super) fn check_network(&self, network: &Network) -> Result<(), Refusal> {

@@ -8,13 +8,15 @@ use std::{
     time::Duration,
 };
 
-use weft_model::{ClusterView, Key, Member, Network, NetworkId, NetworkRecord, NodeId, Record};
+use weft_model::{
+    ClusterView, Key, Label, Member, NetworkId, NetworkRecord, NodeId, Record, Revised,
+};
 
 use super::{Controller, future_revisions::without_future};
 use crate::{
     cluster::Cluster,
     peer_cache::PeerCache,
-    projection::{OwnRecords, carries, with_own},
+    projection::{OwnRecords, with_own},
     state::LocalState,
 };
 
@@ -22,6 +24,9 @@ use crate::{
 /// no kernel entries. Warm-up lasts up to `MAX_WARM_UP` while cached peers have not been seen.
 const MIN_WARM_UP: Duration = Duration::from_secs(2);
 const MAX_WARM_UP: Duration = Duration::from_secs(10);
+/// The age up to which a service or policy undoes the automatic removal of its network. An older
+/// one comes from a host that has missed its deletion.
+const RECENT_SECONDS: u64 = 86_400;
 
 /// The records of all nodes and the [`Cluster`] derived from them.
 #[derive(Debug)]
@@ -41,9 +46,9 @@ pub(crate) struct ClusterCache {
 }
 
 impl ClusterCache {
-    pub(crate) fn new(me: NodeId, peers: PeerCache, state: &LocalState) -> Self {
+    pub(crate) fn new(me: NodeId, peers: PeerCache, state: &LocalState, now: u64) -> Self {
         let (view, own) = (Arc::default(), OwnRecords::default());
-        let cluster = derive_cluster(&Cluster::default(), me, &view, &peers, &own, state);
+        let cluster = derive_cluster(&Cluster::default(), me, &view, &peers, &own, state, now);
         Self { view, peers, own, cluster: Arc::new(cluster), stale: true, has_future: false }
     }
 
@@ -59,6 +64,7 @@ impl ClusterCache {
         let is_new = others(&before) != others(&self.view)
             || !self.view.members.iter().all(is_known)
             || before.removed != self.view.removed
+            || before.listed != self.view.listed
             || before.successors != self.view.successors;
         if is_new {
             self.peers.forget_heard(&self.view);
@@ -99,13 +105,24 @@ impl ClusterCache {
     }
 }
 
-/// Returns `view` without the `Unused` tombstones of the networks in `used`.
-///
-/// `used` holds the networks with local endpoints, including endpoints that are not published yet.
+/// Returns `view` without the `Unused` tombstones of networks that came into use concurrently: those
+/// with a local endpoint, even an unpublished one, or with a recent service or policy.
 fn without_unused_tombstones(
     mut view: Arc<ClusterView>,
-    used: &BTreeSet<NetworkId>,
+    state: &LocalState,
+    now: u64,
 ) -> Arc<ClusterView> {
+    let is_declared = |id: &NetworkId| {
+        let members = view.members.values().map(|member| (&member.services, &member.policies));
+        members.chain([(&state.services.records, &state.policies)]).any(|(services, policies)| {
+            has_recent(services.get(id), now) || has_recent(policies.get(id), now)
+        })
+    };
+    let records = view.members.values().flat_map(|member| &member.networks);
+    let unused = records.filter(|(_, record)| **record == NetworkRecord::Unused);
+    let mut used: BTreeSet<NetworkId> = unused.map(|(id, _)| *id).collect();
+    let active = state.endpoints.networks();
+    used.retain(|id| active.contains(id) || is_declared(id));
     let is_wrong = |(id, record): (&NetworkId, &NetworkRecord)| {
         *record == NetworkRecord::Unused && used.contains(id)
     };
@@ -119,6 +136,11 @@ fn without_unused_tombstones(
     view
 }
 
+fn has_recent<T>(records: Option<&BTreeMap<Label, Revised<T>>>, now: u64) -> bool {
+    let mut records = records.into_iter().flat_map(BTreeMap::values);
+    records.any(|one| one.defined().is_some() && one.revision.abs_diff(now) < RECENT_SECONDS)
+}
+
 fn derive_cluster(
     before: &Cluster,
     me: NodeId,
@@ -126,6 +148,7 @@ fn derive_cluster(
     peers: &PeerCache,
     own: &OwnRecords,
     state: &LocalState,
+    now: u64,
 ) -> Cluster {
     let mut own = Cow::Borrowed(own);
     // Include recent removals that have not been published yet.
@@ -133,10 +156,7 @@ fn derive_cluster(
         let record = Record::Network(NetworkRecord::Unused);
         own.to_mut().public.insert(Key::Network(*id), record);
     }
-    let view = without_unused_tombstones(
-        with_own(&peers.complete(view), me, &own),
-        &state.endpoints.networks(),
-    );
+    let view = without_unused_tombstones(with_own(&peers.complete(view), me, &own), state, now);
     before.renew(view, &state.networks.by_id, &state.networks.gone())
 }
 
@@ -151,7 +171,15 @@ impl Controller {
         let ClusterCache { view, peers, own, cluster, .. } = &self.cache;
         let accepted = without_future(view, self.now.unix);
         let view = accepted.as_ref().unwrap_or(view);
-        let cluster = Arc::new(derive_cluster(cluster, me, view, peers, own, self.store.state()));
+        let cluster = Arc::new(derive_cluster(
+            cluster,
+            me,
+            view,
+            peers,
+            own,
+            self.store.state(),
+            self.now.unix,
+        ));
         self.cache.has_future = accepted.is_some();
         let state = self.store.state();
         if state.networks.by_id.keys().any(|id| cluster.is_removed(*id)) {
@@ -166,17 +194,8 @@ impl Controller {
         for id in used.copied().collect::<Vec<_>>() {
             self.store.state_mut().networks.forget_removal(id);
         }
-        let state = self.store.state();
-        let active = state.active_networks();
-        let carried = cluster.networks().filter(|network| carries(me, &active, network));
-        let by_id: BTreeMap<NetworkId, Network> =
-            carried.map(|network| (network.id, network.as_ref().clone())).collect();
-        if state.networks.by_id != by_id {
-            self.store.state_mut().networks.by_id = by_id;
-        }
         self.cache.cluster = cluster;
-        self.replicate_services();
-        self.replicate_policies();
+        self.replicate();
         self.allocate_uplinks();
     }
 

@@ -33,9 +33,21 @@ impl Controller {
         Ok(found)
     }
 
+    /// Stores the nodes that active/standby services have failed over from.
+    fn record_failovers(&mut self) {
+        if self.is_warming_up() {
+            return;
+        }
+        let lost = self.cache.cluster.lost_standby_nodes();
+        if self.state().services.lost != lost {
+            self.store.state_mut().services.lost = lost;
+        }
+    }
+
     /// Stores the latest health check results and deletes the drain and health state of removed
     /// endpoints.
     pub(super) fn record_verdicts(&mut self) {
+        self.record_failovers();
         let verdicts = merged_verdicts(self.state(), &self.cache.cluster, &self.host.verdicts);
         if self.state().endpoints.verdicts != verdicts {
             self.store.state_mut().endpoints.verdicts = verdicts;
@@ -61,8 +73,7 @@ fn merged_verdicts(
     for (id, local) in &state.endpoints.by_id {
         let network = local.endpoint.network;
         let is_checked = |service: &Label| {
-            let service = cluster.service(network, service).and_then(|view| view.definition());
-            service.is_some_and(|service| service.check.is_some())
+            cluster.service(network, service).is_some_and(|view| view.is_checked())
         };
         let before = state.endpoints.verdicts.get(id).into_iter().flatten();
         let now = found.get(id).into_iter().flat_map(|condition| &condition.verdicts);

@@ -1,10 +1,71 @@
-//! Tracks floating addresses, which containers claim by announcing them, as keepalived does.
+//! Tracks floating addresses, which containers move between themselves, as keepalived does.
+//!
+//! Each claim is a number, and the greatest one owns the address. Agents of every release compare
+//! claims in this way.
+//!
+//! | Claim | The container |
+//! |---|---|
+//! | A Unix time | has announced the address at that time |
+//! | [`ASSIGNED`] | has the address on its interface, but was not seen to announce it |
+//! | A lower counter | has announced the address, but does not have it on its interface |
+//!
+//! The last kind covers a container that has released the address. It is not deleted, because it
+//! also covers a virtual machine, whose addresses the agent cannot read.
+
+use std::net::IpAddr;
 
 use weft_desired::Status;
+use weft_model::EndpointId;
 
 use super::{Controller, replication::next_revision};
 
+/// The lowest claim of a container that has the address.
+pub(crate) const ASSIGNED: u64 = 1 << 24;
+
+/// The result of looking for a floating address on the interface of a local endpoint.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct FloatingReading {
+    pub endpoint: EndpointId,
+    pub ip: IpAddr,
+    /// The endpoint's claim before its interface was read.
+    pub claim: Option<u64>,
+    pub is_assigned: bool,
+}
+
+impl FloatingReading {
+    /// Returns whether the claim must change to match the interface.
+    pub fn contradicts_claim(&self) -> bool {
+        self.is_assigned != self.claim.is_some_and(|claim| claim >= ASSIGNED)
+    }
+}
+
 impl Controller {
+    /// Makes the claims of local endpoints match the addresses on their interfaces.
+    pub(super) fn correct_floating_claims(&mut self, readings: &[FloatingReading]) {
+        for reading in readings.iter().filter(|reading| reading.contradicts_claim()) {
+            let FloatingReading { endpoint: id, ip, claim, is_assigned } = *reading;
+            let Some(local) = self.state().endpoints.get(id) else { continue };
+            // An announcement since the reading is the newer evidence.
+            if local.endpoint.floating.get(&ip).copied() != claim {
+                continue;
+            }
+            let corrected = if is_assigned {
+                ASSIGNED
+            } else {
+                let all = self.cache.cluster.endpoints(local.endpoint.network);
+                let claims = all.filter_map(|placed| placed.endpoint.floating.get(&ip).copied());
+                let last = claims.filter(|claim| *claim < ASSIGNED).max();
+                next_revision(last, 0).min(ASSIGNED - 1)
+            };
+            let (name, network) = self.log_names(id);
+            tracing::info!(
+                name, network, endpoint = %id, %ip, is_assigned,
+                "floating address changed on the endpoint's interface"
+            );
+            self.local_mut(id).endpoint.floating.insert(ip, corrected);
+        }
+    }
+
     /// Records claims for the floating addresses that local endpoints have announced since the
     /// status `before`. Returns whether any claim was recorded.
     pub(super) fn record_floating_claims(&mut self, before: &Status) -> bool {
@@ -25,8 +86,11 @@ impl Controller {
                 if holder.is_some_and(|holder| old.is_none() || holder.endpoint == endpoint.id) {
                     continue;
                 }
-                let latest = holder.map(|holder| holder.taken);
-                taken.push((endpoint.id, *ip, next_revision(latest, self.now.unix)));
+                // Claims on unreachable nodes count too, because those nodes may return.
+                let all = self.cache.cluster.endpoints(*id);
+                let claims = all.filter_map(|placed| placed.endpoint.floating.get(ip).copied());
+                let latest = claims.fold(ASSIGNED, u64::max);
+                taken.push((endpoint.id, *ip, next_revision(Some(latest), self.now.unix)));
             }
         }
         for (id, ip, at) in &taken {

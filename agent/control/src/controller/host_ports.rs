@@ -38,7 +38,7 @@ impl Controller {
         for request in requests {
             check(network, request)?;
         }
-        choose(requests, scan, |place| self.owner_of_port(place, None))
+        choose(requests, scan, self.port_owners(None))
     }
 }
 

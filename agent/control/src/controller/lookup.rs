@@ -6,6 +6,7 @@ use weft_model::{EndpointId, NetworkId};
 
 use super::Controller;
 use crate::{
+    lookup::{self, Reference},
     refusal::{Refusal, RefusalKind},
     request::Description,
     state::LocalEndpoint,
@@ -23,25 +24,18 @@ impl Controller {
             None => None,
             Some(name) => Some(self.find_network(name)?),
         };
-        let name = text.to_ascii_lowercase();
+        let reference = Reference::new(text);
         let endpoints = self.state().endpoints.by_id.values();
         let found: BTreeSet<EndpointId> = endpoints
             .filter(|local| wanted.is_none_or(|network| network == local.endpoint.network))
-            .filter(|local| {
-                let id = local.endpoint.id.to_string();
-                local.endpoint.name.as_str() == name || (name.len() >= 8 && id.starts_with(&name))
-            })
+            .filter(|local| reference.matches(&local.endpoint.name, local.endpoint.id))
             .map(|local| local.endpoint.id)
             .collect();
         if found.is_empty() { Err(self.not_found_locally(text, wanted)) } else { Ok(found) }
     }
 
     pub(super) fn find_network(&self, name: &str) -> Result<NetworkId, Refusal> {
-        self.cache.cluster.find_network(name).map(|network| network.id).ok_or_else(|| {
-            Refusal::missing(format!(
-                "network {name} not found; list networks with `weft network ls`"
-            ))
-        })
+        lookup::network(&self.cache.cluster, name).map(|network| network.id)
     }
 
     pub(super) fn find_local(
@@ -71,15 +65,10 @@ impl Controller {
     /// known.
     fn not_found_locally(&self, text: &str, wanted: Option<NetworkId>) -> Refusal {
         let cluster = &self.cache.cluster;
-        let elsewhere = cluster
-            .networks()
-            .filter(|network| wanted.is_none_or(|id| id == network.id))
-            .flat_map(|network| cluster.endpoints(network.id))
-            .find(|placed| placed.endpoint.name.as_str() == text);
-        Refusal::missing(match elsewhere {
-            Some(placed) => format!(
+        Refusal::missing(match lookup::endpoint_node(cluster, text, wanted) {
+            Some(node) => format!(
                 "endpoint {text} is on node {}, not on this host; run the command on that node",
-                cluster.node_name(placed.node)
+                cluster.node_name(node)
             ),
             None => {
                 format!("endpoint {text} not found on this host; list endpoints with `weft ps`")

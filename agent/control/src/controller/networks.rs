@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use weft_model::{Capability, Liveness, Macvlan, Member, Network, NetworkId, NetworkRecord};
+use weft_model::{Capability, Label, Macvlan, Network, NetworkId};
 
 use super::Controller;
 use crate::{
@@ -14,9 +14,6 @@ use crate::{
     state::Networks,
 };
 
-/// The minimum time in seconds for which a network tombstone is published. Gossip converges much
-/// sooner.
-const MIN_TOMBSTONE_SECONDS: u64 = 60;
 /// The time in seconds for which IPAM state is kept after a network is removed as unused, in case a
 /// concurrent attach revives the network.
 const UNUSED_GRACE_SECONDS: u64 = 10;
@@ -51,6 +48,7 @@ impl Controller {
         let (me, cluster) = (self.config.host.me, &self.cache.cluster);
         let network = definition::define(request, fresh, me, cluster, self.now.unix)?;
         capabilities::require(cluster, capabilities::of_network(&network))?;
+        self.admit_network(&network)?;
         Ok(network)
     }
 
@@ -101,7 +99,8 @@ impl Controller {
                 ),
             ));
         }
-        tracing::info!(network = %found.name, %id, "network removed");
+        let deleted: Vec<_> = self.cache.cluster.declarations(id).map(Label::as_str).collect();
+        tracing::info!(network = %found.name, %id, ?deleted, "network removed");
         let now = self.now.unix;
         let networks = &mut self.store.state_mut().networks;
         if found.driver.is_local() {
@@ -114,7 +113,7 @@ impl Controller {
     }
 
     /// Removes a network created by a container engine, unless any host has an endpoint, service or
-    /// policy in it or this host has reserved an address. A concurrent attach on another host
+    /// policy in it or this host has reserved an address. A concurrent attach, service or policy
     /// revives the network.
     pub(super) fn end_network(&mut self, id: NetworkId) {
         let cluster = &self.cache.cluster;
@@ -126,8 +125,9 @@ impl Controller {
             return;
         }
         let is_reserved = self.spaces.of(id).is_some_and(|space| space.leases().next().is_some());
-        let is_declared = cluster.services(id).any(|service| service.definition().is_some())
-            || cluster.policies(id).next().is_some();
+        // A revived network would come back without the tombstones of its services and policies.
+        let is_declared =
+            cluster.declarations(id).next().is_some() || self.has_unsettled_removals(id);
         if is_reserved || is_declared || !self.users(id).is_empty() {
             return;
         }
@@ -185,36 +185,8 @@ impl Controller {
         if !self.state().networks.ended.is_empty() {
             self.store.state_mut().forget_ended();
         }
-        self.forget_removals();
+        self.expire_network_tombstones();
         self.release_parents();
-    }
-
-    /// Deletes old network tombstones once no member publishes the network's definition.
-    ///
-    /// Tombstones are kept while any member is unreachable, because that member may still have the
-    /// definition. Gossip drops a member after a day without contact.
-    fn forget_removals(&mut self) {
-        let (now, me, cluster) = (self.now.unix, self.config.host.me, &self.cache.cluster);
-        let others = || cluster.members().filter(|member| member.id != me);
-        if self.state().networks.removed.is_empty()
-            || self.is_warming_up()
-            || others().any(|member| member.liveness == Liveness::Suspect)
-        {
-            return;
-        }
-        let is_carried = |id: &NetworkId| {
-            let defined = |member: &Member| {
-                matches!(member.networks.get(id), Some(NetworkRecord::Defined(_)))
-            };
-            others().any(defined)
-        };
-        let is_old = |at: u64| at.saturating_add(MIN_TOMBSTONE_SECONDS) < now;
-        let removed = self.state().networks.removed.iter();
-        let old = removed.filter(|(id, at)| is_old(**at) && !is_carried(id));
-        let old: Vec<NetworkId> = old.map(|(id, _)| *id).collect();
-        for id in old {
-            self.store.state_mut().networks.forget_removal(id);
-        }
     }
 
     /// Deletes the VLAN interfaces that weft created for networks that no longer exist. A later

@@ -10,10 +10,11 @@ use std::{
 };
 
 use weft_desired::{Desired, DesiredServices, OverlayNetwork};
-use weft_model::{DnsName, Key, NetworkId, Record};
+use weft_model::{Capability, DnsName, Key, NetworkId, Record};
 
 use super::Controller;
 use crate::{
+    capabilities,
     cluster::Cluster,
     event::Effect,
     projection::{
@@ -129,24 +130,32 @@ impl Controller {
     /// only locally.
     pub(super) fn publish(&mut self) {
         let durable = self.store.durable();
-        let is_connected = |id| !self.kernel_ops.is_lost(id);
+        let is_connected = |id| {
+            let local = durable.endpoints.get(id);
+            !self.kernel_ops.is_lost(id)
+                && !local.is_some_and(|local| self.cache.cluster.must_withhold(&local.endpoint))
+        };
         let me = self.config.host.me;
         let mut own =
             own_records(me, &self.host.node, durable, self.spaces.ipam_records(), is_connected);
         let published = &self.cache.own().public;
-        keep_empty_buckets(&mut own.public, published, durable);
-        let set = own
-            .public
-            .iter()
-            .filter(|(key, record)| published.get(key) != Some(record))
-            .map(|(key, record)| (*key, Some(record.clone())));
-        let withdrawn =
-            published.keys().filter(|key| !own.public.contains_key(key)).map(|key| (*key, None));
-        let changes: Vec<_> = set.chain(withdrawn).collect();
+        if self.has_spare_quota() {
+            keep_empty_buckets(&mut own.public, published, durable);
+        }
+        let old_peers = capabilities::require(&self.cache.cluster, [Capability::DurableRecords]);
+        let old_peers = old_peers.err().map(|refusal| refusal.message);
+        let changes = self.publisher.update(published, &own.public, old_peers);
         if !changes.is_empty() {
             self.effects.push(Effect::Publish(changes));
         }
         self.cache.set_own(own);
+    }
+
+    pub(super) fn retry_publication(&mut self) {
+        let changes = self.publisher.retries(self.now.uptime);
+        if !changes.is_empty() {
+            self.effects.push(Effect::Publish(changes));
+        }
     }
 
     /// Stores drain acks for the endpoints that the local data plane no longer sends new
@@ -178,9 +187,15 @@ fn keep_empty_buckets(
             Key::Endpoints(..) => Record::Endpoints(Vec::new()),
             Key::Services(..) => Record::Services(Vec::new()),
             Key::Conditions(..) => Record::Conditions(Vec::new()),
+            Key::Listings(..) => Record::Listings(Vec::new()),
             Key::Drained(_) => Record::Drained(BTreeSet::new()),
             Key::Policies(_) => Record::Policies(Vec::new()),
-            Key::Node | Key::Network(_) | Key::Loan(_) | Key::Hold(_) | Key::Want(_) => continue,
+            Key::Node
+            | Key::Network(_)
+            | Key::Loan(_)
+            | Key::Hold(_)
+            | Key::Want(_)
+            | Key::Part(..) => continue,
         };
         if key.network().is_some_and(|network| state.networks.by_id.contains_key(&network)) {
             records.entry(*key).or_insert(empty);

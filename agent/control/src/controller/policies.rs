@@ -1,42 +1,28 @@
-//! Adds and removes network policies, and replicates those written by peers.
+//! Adds and removes network policies.
 
 use std::sync::Arc;
 
-use weft_model::{Driver, Label, Network, Policy, PolicyRecord, Revision};
+use weft_model::{Label, Network, Policy, PolicyRecord, Revision};
 
-use super::{
-    Controller,
-    replication::{next_revision, replicated_policies},
-};
-use crate::{
-    capabilities,
-    limits::{label_bytes, refuse_bulk},
-    refusal::Refusal,
-};
+use super::{Controller, replication::next_revision};
+use crate::{capabilities, policy_definition, refusal::Refusal};
 
-/// The maximum number of policies per network. All of them must fit in one gossip record.
+/// The maximum number of policies per network.
 const MAX_POLICIES: usize = 128;
-/// The maximum number of ports per policy.
-const MAX_POLICY_PORTS: usize = 64;
 
 impl Controller {
     /// Adds a policy and returns its name. The name is a hash of the content, so adding the same
     /// policy again creates no duplicate.
-    pub(super) fn add_policy(&mut self, network: &str, policy: Policy) -> Result<Label, Refusal> {
+    pub(super) fn add_policy(
+        &mut self,
+        network: &str,
+        policy: Policy,
+        owner: Option<&Label>,
+    ) -> Result<Label, Refusal> {
         let network = self.policy_network(network)?;
-        capabilities::require(&self.cache.cluster, capabilities::of_policy(&network))?;
-        for (field, selector) in [("from", &policy.from), ("to", &policy.to)] {
-            refuse_bulk(field, label_bytes(&selector.labels))?;
-        }
-        if policy.ports.len() > MAX_POLICY_PORTS {
-            let message = format!(
-                "policy has too many ports: {} (the limit is {MAX_POLICY_PORTS}); split it into \
-             several policies",
-                policy.ports.len()
-            );
-            return Err(Refusal::field("ports", message));
-        }
-        let name = name_of(&network, &policy);
+        let policy = policy_definition::checked(policy, &network)?;
+        capabilities::require(&self.cache.cluster, capabilities::of_policy(&network, &policy))?;
+        let name = name_of(&network, &policy, owner)?;
         let others = self.cache.cluster.policies(network.id).filter(|(other, _)| **other != name);
         if others.count() >= MAX_POLICIES {
             return Err(Refusal::conflict(
@@ -49,6 +35,7 @@ impl Controller {
                 ),
             ));
         }
+        self.admit_policy(&network, &policy)?;
         tracing::info!(policy = %name, network = %network.name, "policy added");
         self.write_policy(&network, name.clone(), Revision::Defined(policy));
         Ok(name)
@@ -67,35 +54,12 @@ impl Controller {
         Ok(())
     }
 
-    /// Updates the stored policy records to the latest revisions that this node replicates.
-    pub(super) fn replicate_policies(&mut self) {
-        let (me, now) = (self.config.host.me, self.now.unix);
-        let policies = replicated_policies(self.state(), &self.cache.cluster, me, now);
-        if self.state().policies != policies {
-            self.store.state_mut().policies = policies;
-        }
-    }
-
     /// Looks up a network, and fails if its driver does not support policies.
     fn policy_network(&self, text: &str) -> Result<Arc<Network>, Refusal> {
-        let network = self.cache.cluster.find_network(text).cloned().ok_or_else(|| Refusal {
-            field: Some("network"),
-            ..Refusal::missing(format!(
-                "network {text} not found; list networks with `weft network ls`, or create it \
-                 with `weft network create {text}`"
-            ))
-        })?;
-        match network.driver {
-            Driver::Overlay | Driver::Bridge => Ok(network),
-            Driver::Macvlan => Err(Refusal::field(
-                "network",
-                format!(
-                    "network {} does not support policies: weft cannot filter macvlan \
-                     traffic; use an overlay or bridge network",
-                    network.name
-                ),
-            )),
-        }
+        let network = crate::lookup::network(&self.cache.cluster, text)
+            .map_err(|refusal| Refusal { field: Some("network"), ..refusal })?;
+        policy_definition::check_driver(network)?;
+        Ok(Arc::clone(network))
     }
 
     /// Returns the latest revision of a policy, including a local write that is not published yet.
@@ -119,12 +83,20 @@ impl Controller {
     }
 }
 
-/// Derives a policy's name: its action followed by eight hex digits of a hash of the network id and
-/// the policy.
-fn name_of(network: &Network, policy: &Policy) -> Label {
+/// Derives a policy's name: its action, eight hex digits of a hash of the network id and the policy,
+/// and its owner.
+fn name_of(network: &Network, policy: &Policy, owner: Option<&Label>) -> Result<Label, Refusal> {
+    if owner.is_some_and(|owner| owner.as_str().len() > Policy::MAX_OWNER_LEN) {
+        let limit = Policy::MAX_OWNER_LEN;
+        return Err(Refusal::field(
+            "owner",
+            format!("the owner is longer than {limit} characters"),
+        ));
+    }
     let text = serde_json::to_vec(policy).expect("a policy serialises to JSON");
     let digest = network.id.digest(&text);
     let digits: String = digest.iter().take(4).map(|byte| format!("{byte:02x}")).collect();
-    let name = format!("{}-{digits}", policy.action.as_str());
-    name.parse().expect("the action and hex digits form a valid label")
+    let owner = owner.map(|owner| format!("-{owner}")).unwrap_or_default();
+    let name = format!("{}-{digits}{owner}", policy.action.as_str());
+    Ok(name.parse().expect("the action, hex digits and owner form a valid label"))
 }

@@ -1,19 +1,38 @@
-//! Selects the service and policy records that this node replicates, and expires their tombstones.
+//! Selects the networks, services, policies and tombstones that this node stores and publishes.
+//!
+//! A node stores the records that it wrote or uses, and those of the networks for which it is a
+//! [keeper](super::keepers). It drops any other copy only after every keeper publishes the record.
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_model::{
+    Label, Member, Network, NetworkId, NetworkRecord, NodeId, Policy, Revised, Service,
+    ServiceRecord,
 };
 
-use weft_model::{Label, NetworkId, NodeId, PolicyRecord, Revised, ServiceRecord};
-
+use super::{
+    Controller,
+    absences::{Absences, Object},
+    keepers::{Candidates, Keepers},
+};
 use crate::{cluster::Cluster, state::LocalState};
 
-/// The lifetime of a tombstone in seconds. Within this time each peer has either received the
-/// tombstone or, after a day without contact, been dropped from gossip.
+/// The minimum lifetime of a service or policy tombstone in seconds.
 const TOMBSTONE_TTL_SECONDS: u64 = 2 * 86_400;
-/// The maximum number of service or policy tombstones per network. The oldest expire first.
+/// The minimum lifetime of a network tombstone in seconds. Gossip converges much sooner.
+const NETWORK_TOMBSTONE_TTL_SECONDS: u64 = 60;
+/// The maximum number of service or policy tombstones per network that no member needs. The oldest
+/// expire first.
 const MAX_TOMBSTONES: usize = 1024;
+/// The maximum number of tombstones kept for absent members: of services or policies per network,
+/// and of networks per node. The oldest are kept, because they are the most likely to be needed.
+const MAX_OWED_TOMBSTONES: usize = 2048;
+/// The maximum number of networks that a keeper starts to store at once, before it checks its quota
+/// again. An isolated node is the keeper of every network.
+const MAX_ADOPTIONS: usize = 16;
+
+type ByName<T> = BTreeMap<Label, Revised<T>>;
+type ByNetwork<T> = BTreeMap<NetworkId, ByName<T>>;
 
 /// Returns the revision that follows `before`: the current Unix time in seconds, or `before + 1` if
 /// that is greater.
@@ -24,158 +43,293 @@ pub(super) fn next_revision(before: Option<u64>, now: u64) -> u64 {
     before.map_or(now, |before| now.max(before + 1))
 }
 
-/// Returns the latest revision of each service that this node replicates: services that it wrote,
-/// whose VIPs it holds, or in whose network it has endpoints.
-///
-/// A tombstone is dropped when it expires or exceeds the per-network limit, unless a member still
-/// publishes the removed service. All nodes apply the same rule, so none copies a dropped tombstone
-/// back from a peer.
-pub(super) fn replicated(
-    state: &LocalState,
-    cluster: &Cluster,
+/// Selects services or policies in code that handles both.
+struct Kind<T> {
+    published: fn(&Member) -> &ByNetwork<T>,
+    object: fn(&Label) -> Object<'_>,
+}
+
+const SERVICES: Kind<Box<Service>> =
+    Kind { published: |member| &member.services, object: |name| Object::Service(name) };
+const POLICIES: Kind<Policy> =
+    Kind { published: |member| &member.policies, object: |name| Object::Policy(name) };
+
+/// The inputs that decide which records this node stores.
+struct Selection<'a> {
     me: NodeId,
     now: u64,
-) -> BTreeMap<NetworkId, BTreeMap<Label, ServiceRecord>> {
-    let active = state.endpoints.networks();
-    let is_mine = |network: NetworkId, record: &ServiceRecord| {
+    state: &'a LocalState,
+    cluster: &'a Cluster,
+    absences: &'a Absences,
+    candidates: Candidates<'a>,
+}
+
+impl Controller {
+    /// Updates the stored networks, services and policies from the cluster.
+    pub(super) fn replicate(&mut self) {
+        self.observe_members();
+        self.absences.observe_objects(&self.cache.cluster, self.now);
+        let selection = self.selection();
+        let networks = selection.networks(if self.has_spare_quota() { MAX_ADOPTIONS } else { 0 });
+        let (services, policies) = (selection.services(&networks), selection.policies(&networks));
+        let state = self.state();
+        if (&state.networks.by_id, &state.services.records, &state.policies)
+            != (&networks, &services, &policies)
+        {
+            let state = self.store.state_mut();
+            (state.networks.by_id, state.services.records) = (networks, services);
+            state.policies = policies;
+        }
+        for id in self.selection().missing_network_tombstones() {
+            let networks = &mut self.store.state_mut().networks;
+            networks.removed.insert(id, self.now.unix);
+            networks.unused.extend(self.cache.cluster.is_unused(id).then_some(id));
+        }
+    }
+
+    /// Deletes the network tombstones that this node no longer has to publish.
+    pub(super) fn expire_network_tombstones(&mut self) {
+        self.observe_members();
+        if self.state().networks.removed.is_empty() || self.is_warming_up() {
+            return;
+        }
+        for id in self.selection().expired_network_tombstones() {
+            self.store.state_mut().networks.forget_removal(id);
+        }
+    }
+
+    /// Returns whether a member may still have a removed service or policy of `network`.
+    pub(super) fn has_unsettled_removals(&self, network: NetworkId) -> bool {
+        let (selection, cluster) = (self.selection(), &self.cache.cluster);
+        cluster.service_records(network).any(|one| selection.is_needed(&SERVICES, network, one))
+            || cluster
+                .policy_records(network)
+                .any(|one| selection.is_needed(&POLICIES, network, one))
+    }
+
+    fn observe_members(&mut self) {
+        let (cluster, stored) = (&self.cache.cluster, &self.store.state().absent);
+        let known = cluster.members().map(|member| member.id).chain(stored.iter().copied());
+        let peers = known.chain(cluster.listed_nodes()).filter(|id| *id != self.config.host.me);
+        self.absences.observe_members(cluster, peers, self.now);
+        let lasting = self.absences.lasting(stored, self.now);
+        if lasting != *stored && !self.is_warming_up() {
+            self.store.state_mut().absent = lasting;
+        }
+    }
+
+    fn selection(&self) -> Selection<'_> {
+        let (me, cluster) = (self.config.host.me, self.cache.cluster.as_ref());
+        Selection {
+            me,
+            now: self.now.unix,
+            state: self.state(),
+            cluster,
+            absences: &self.absences,
+            candidates: Candidates::new(cluster, me, self.is_warming_up()),
+        }
+    }
+}
+
+impl<'a> Selection<'a> {
+    fn peers(&self) -> impl Iterator<Item = &Member> {
+        self.cluster.members().filter(|member| member.id != self.me)
+    }
+
+    fn keepers(&self, network: &Network) -> Keepers<'a> {
+        self.candidates.keepers(network.id, &network.lenders)
+    }
+
+    fn is_own_service(&self, record: &ServiceRecord) -> bool {
         let lease = record.defined().and_then(|service| service.lease);
-        active.contains(&network)
-            || record.writer == me
-            || lease.is_some_and(|lease| lease.node == me)
-    };
-    let mut services = BTreeMap::new();
-    for network in cluster.networks().map(|network| network.id) {
-        let written = state.services.records.get(&network).cloned().unwrap_or_default();
-        let mut known = latest(written, cluster.service_records(network));
-        let others = cluster.members().filter(|member| member.id != me);
-        let peer_records: Vec<_> =
-            others.filter_map(|member| member.services.get(&network)).collect();
-        let expired = expired(&known, &peer_records, now);
-        known.retain(|name, record| is_mine(network, record) && !expired.contains(name));
-        if !known.is_empty() {
-            services.insert(network, known);
-        }
+        record.writer == self.me || lease.is_some_and(|lease| lease.node == self.me)
     }
-    services
-}
 
-/// Returns the policies that this node replicates: those it wrote and those of networks whose
-/// definition it stores. A policy therefore lives as long as its network, even if its writer
-/// leaves.
-pub(super) fn replicated_policies(
-    state: &LocalState,
-    cluster: &Cluster,
-    me: NodeId,
-    now: u64,
-) -> BTreeMap<NetworkId, BTreeMap<Label, PolicyRecord>> {
-    let mut policies = BTreeMap::new();
-    for network in cluster.networks().map(|network| network.id) {
-        let written = state.policies.get(&network).cloned().unwrap_or_default();
-        let mut known = latest(written, cluster.policy_records(network));
-        let others = cluster.members().filter(|member| member.id != me);
-        let peer_records: Vec<_> =
-            others.filter_map(|member| member.policies.get(&network)).collect();
-        let expired = expired(&known, &peer_records, now);
-        let is_carried = state.networks.by_id.contains_key(&network);
-        known.retain(|name, record| (is_carried || record.writer == me) && !expired.contains(name));
-        if !known.is_empty() {
-            policies.insert(network, known);
+    /// Returns the definitions to store, including at most `adoptions` new ones as a keeper.
+    fn networks(&self, mut adoptions: usize) -> BTreeMap<NetworkId, Network> {
+        let Self { me, state, .. } = *self;
+        let active = state.active_networks();
+        let mut selected = BTreeMap::new();
+        for network in self.cluster.networks() {
+            let id = network.id;
+            let mut services = state.services.records.get(&id).into_iter().flatten();
+            let mut policies = state.policies.get(&id).into_iter().flatten();
+            let is_needed = network.creator == me
+                || network.lenders.contains(&me)
+                || active.contains(&id)
+                || services.any(|(_, record)| self.is_own_service(record))
+                || policies.any(|(_, record)| record.writer == me);
+            let is_selected = if is_needed {
+                true
+            } else if state.networks.by_id.contains_key(&id) {
+                !self.keepers(network).have_taken_over(|member| defines(member, id))
+            } else if adoptions > 0 && self.keepers(network).includes_me() {
+                adoptions -= 1;
+                true
+            } else {
+                false
+            };
+            if is_selected {
+                selected.insert(id, Network::clone(network));
+            }
         }
+        selected
     }
-    policies
-}
 
-/// Merges records received from the cluster into the locally stored records, keeping the latest
-/// revision of each name.
-fn latest<'a, T: Clone + 'a>(
-    mut written: BTreeMap<Label, Revised<T>>,
-    received: impl Iterator<Item = &'a Revised<T>>,
-) -> BTreeMap<Label, Revised<T>> {
-    for received in received {
-        match written.get(&received.name) {
-            Some(written) if !received.supersedes(written) => {}
-            _ => drop(written.insert(received.name.clone(), received.clone())),
+    /// Returns the service records to store, given the `networks` that this node stores.
+    fn services(&self, networks: &BTreeMap<NetworkId, Network>) -> ByNetwork<Box<Service>> {
+        let active = self.state.endpoints.networks();
+        self.select(&SERVICES, &self.state.services.records, networks, |network, keepers| {
+            let wants_all = active.contains(&network) || keepers.includes_me();
+            let records = self.cluster.service_records(network);
+            records.map(|record| (record, wants_all || self.is_own_service(record))).collect()
+        })
+    }
+
+    fn policies(&self, networks: &BTreeMap<NetworkId, Network>) -> ByNetwork<Policy> {
+        self.select(&POLICIES, &self.state.policies, networks, |network, _| {
+            let wants_all = networks.contains_key(&network);
+            self.cluster.policy_records(network).map(|record| (record, wants_all)).collect()
+        })
+    }
+
+    /// Merges `stored` with the cluster's latest records, which `received` returns for a network
+    /// together with whether this node wants each of them.
+    fn select<T: Clone + 'a>(
+        &self,
+        kind: &Kind<T>,
+        stored: &ByNetwork<T>,
+        networks: &BTreeMap<NetworkId, Network>,
+        received: impl Fn(NetworkId, &Keepers<'_>) -> Vec<(&'a Revised<T>, bool)>,
+    ) -> ByNetwork<T> {
+        let is_relevant = |id: &NetworkId| stored.contains_key(id) || networks.contains_key(id);
+        let mut selected = BTreeMap::new();
+        for network in self.cluster.networks().filter(|network| is_relevant(&network.id)) {
+            let (id, keepers) = (network.id, self.keepers(network));
+            let stored = stored.get(&id);
+            let mut records = stored.cloned().unwrap_or_default();
+            let mut unwanted = Vec::new();
+            for (record, is_wanted) in received(id, &keepers) {
+                let own = stored.and_then(|stored| stored.get(&record.name));
+                if own.is_some_and(|own| own.supersedes(record)) {
+                    continue;
+                }
+                let publishes = |member: &Member| {
+                    let copy = published(kind, member, id, &record.name);
+                    copy.is_some_and(|copy| !record.supersedes(copy))
+                };
+                if !is_wanted && (own.is_none() || keepers.have_taken_over(publishes)) {
+                    unwanted.push(&record.name);
+                }
+                if own.is_none_or(|own| record.supersedes(own)) {
+                    records.insert(record.name.clone(), record.clone());
+                }
+            }
+            for name in self.expired(kind, id, &records).iter().chain(unwanted) {
+                records.remove(name);
+            }
+            if !records.is_empty() {
+                selected.insert(id, records);
+            }
         }
+        selected
     }
-    written
-}
 
-/// Returns the names of the tombstones in `known` that can be dropped, given the records that peers
-/// publish.
-fn expired<T>(
-    known: &BTreeMap<Label, Revised<T>>,
-    peer_records: &[&BTreeMap<Label, Revised<T>>],
-    now: u64,
-) -> BTreeSet<Label> {
-    let mut removals: Vec<_> = known.values().filter(|record| record.defined().is_none()).collect();
-    removals.sort_by_key(|record| Reverse((record.revision, &record.name)));
-    let is_expired = |(place, record): &(usize, &Revised<T>)| {
-        let is_old = record.revision.saturating_add(TOMBSTONE_TTL_SECONDS) < now;
-        let defines = |peer_records: &&BTreeMap<Label, Revised<T>>| {
-            peer_records.get(&record.name).is_some_and(|record| record.defined().is_some())
+    /// Returns the names of the tombstones in `records` that can be dropped. The same rule applies
+    /// to received tombstones, so a node does not copy a dropped one back from a peer.
+    fn expired<T>(
+        &self,
+        kind: &Kind<T>,
+        network: NetworkId,
+        records: &ByName<T>,
+    ) -> BTreeSet<Label> {
+        let mut tombstones: Vec<_> =
+            records.values().filter(|one| one.defined().is_none()).collect();
+        tombstones.sort_by_key(|record| (record.revision, &record.name));
+        let mut owed = 0;
+        tombstones.retain(|record| {
+            let is_owed = self.absences.is_owed(network, (kind.object)(&record.name));
+            owed += usize::from(is_owed);
+            !is_owed || owed > MAX_OWED_TOMBSTONES
+        });
+        let is_expired = |(place, record): &(usize, &Revised<T>)| {
+            let is_old = record.revision.saturating_add(TOMBSTONE_TTL_SECONDS) < self.now;
+            (is_old || *place >= MAX_TOMBSTONES) && !self.is_defined_by_peer(kind, network, record)
         };
-        (is_old || *place >= MAX_TOMBSTONES) && !peer_records.iter().any(defines)
-    };
-    let expired = removals.into_iter().enumerate().filter(is_expired);
-    expired.map(|(_, record)| record.name.clone()).collect()
+        let expired = tombstones.into_iter().rev().enumerate().filter(is_expired);
+        expired.map(|(_, record)| record.name.clone()).collect()
+    }
+
+    fn is_defined_by_peer<T>(
+        &self,
+        kind: &Kind<T>,
+        network: NetworkId,
+        record: &Revised<T>,
+    ) -> bool {
+        let mut copies =
+            self.peers().filter_map(|peer| published(kind, peer, network, &record.name));
+        copies.any(|copy| copy.defined().is_some())
+    }
+
+    fn is_needed<T>(&self, kind: &Kind<T>, network: NetworkId, tombstone: &Revised<T>) -> bool {
+        self.absences.is_owed(network, (kind.object)(&tombstone.name))
+            || self.is_defined_by_peer(kind, network, tombstone)
+    }
+
+    /// Returns the removed networks whose tombstone this node must start to store as a keeper.
+    fn missing_network_tombstones(&self) -> Vec<NetworkId> {
+        let own = &self.state.networks;
+        let is_missing = |id: &NetworkId| {
+            !own.removed.contains_key(id)
+                && !own.ended.contains(id)
+                && self.candidates.keepers(*id, &[]).includes_me()
+                && (self.absences.is_owed(*id, Object::Network)
+                    || self.peers().any(|peer| defines(peer, *id)))
+        };
+        let room = MAX_OWED_TOMBSTONES.saturating_sub(own.removed.len());
+        self.cluster.removed_networks().filter(is_missing).take(room).collect()
+    }
+
+    fn expired_network_tombstones(&self) -> Vec<NetworkId> {
+        let own = &self.state.networks;
+        let mut tombstones: Vec<_> = own.removed.iter().map(|(id, at)| (*at, *id)).collect();
+        tombstones.sort_unstable();
+        let is_expired = |&(place, (at, id)): &(usize, (u64, NetworkId))| {
+            let publishes = |member: &Member| match member.networks.get(&id) {
+                Some(NetworkRecord::Removed) => true,
+                Some(NetworkRecord::Unused) => own.unused.contains(&id),
+                Some(NetworkRecord::Defined(_)) | None => false,
+            };
+            let is_owed =
+                || place < MAX_OWED_TOMBSTONES && self.absences.is_owed(id, Object::Network);
+            at.saturating_add(NETWORK_TOMBSTONE_TTL_SECONDS) < self.now
+                && (self.candidates.keepers(id, &[]).have_taken_over(publishes)
+                    || !is_owed() && !self.peers().any(|peer| defines(peer, id)))
+        };
+        tombstones.into_iter().enumerate().filter(is_expired).map(|(_, (_, id))| id).collect()
+    }
+}
+
+fn defines(member: &Member, network: NetworkId) -> bool {
+    matches!(member.networks.get(&network), Some(NetworkRecord::Defined(_)))
+}
+
+fn published<'a, T>(
+    kind: &Kind<T>,
+    member: &'a Member,
+    network: NetworkId,
+    name: &Label,
+) -> Option<&'a Revised<T>> {
+    (kind.published)(member).get(&network)?.get(name)
 }
 
 #[cfg(test)]
 mod tests {
-    use weft_model::{Service, ServiceState};
-
     use super::*;
-    use crate::fixture::{Builder, network, node_id, state_with};
-
-    const NOW: u64 = 1_800_000_000;
-
-    fn label(name: &str) -> Label {
-        name.parse().unwrap()
-    }
-
-    fn nodes() -> Builder {
-        Builder::default().node(1).node(2).network(1, &network(1, "app"))
-    }
-
-    /// Returns the service names that node 1 replicates after node 2 has published the tombstones
-    /// in `removed`.
-    fn replicated_names(builder: Builder, removed: &[(&str, u64)]) -> Vec<String> {
-        let app = network(1, "app");
-        let remove = |builder: Builder, (name, at): &(&str, u64)| {
-            builder.service_record(2, app.id, &label(name), *at, ServiceState::Removed)
-        };
-        let cluster = removed.iter().fold(builder, remove).build();
-        let state = state_with(&app, "box", "10.1.0.8");
-        let replicated_names = replicated(&state, &cluster, node_id(1), NOW);
-        replicated_names
-            .into_values()
-            .flat_map(BTreeMap::into_keys)
-            .map(|name| name.to_string())
-            .collect()
-    }
-
-    #[test]
-    fn tombstone_expires_unless_peer_has_definition() {
-        let young = NOW - TOMBSTONE_TTL_SECONDS;
-        let removed = [("young", young), ("old", young - 1), ("missed", young - 1)];
-        assert_eq!(replicated_names(nodes(), &removed), ["young"]);
-        let missed = Service::bare(label("missed"), network(1, "app").id);
-        let missed = nodes().node(3).service(3, young - 9, &missed);
-        assert_eq!(replicated_names(missed, &removed), ["missed", "young"]);
-    }
-
-    #[test]
-    fn tombstone_limit_keeps_newest() {
-        let names: Vec<String> = (0..MAX_TOMBSTONES + 50).map(|n| format!("s{n:05}")).collect();
-        let removed: Vec<(&str, u64)> =
-            names.iter().zip(NOW - 5000..).map(|(name, at)| (name.as_str(), at)).collect();
-        let replicated_names = replicated_names(nodes(), &removed);
-        assert_eq!(replicated_names.len(), MAX_TOMBSTONES);
-        assert_eq!(replicated_names[0], names[50]);
-    }
 
     #[test]
     fn next_revision_supersedes_earlier_ones() {
+        const NOW: u64 = 1_800_000_000;
         assert_eq!(next_revision(None, NOW), NOW);
         assert_eq!(next_revision(Some(NOW - 7), NOW), NOW);
         // Covers two writes in one second, and a previous writer whose clock is ahead.

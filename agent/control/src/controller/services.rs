@@ -1,24 +1,27 @@
-//! Handles service requests, replicates service records, and allocates and releases VIPs.
+//! Handles service requests, and allocates and releases VIPs.
+
+mod settings;
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use weft_desired::HostPort;
 use weft_ipam::Ask;
 use weft_model::{
-    EndpointId, Family, Label, Network, NetworkId, Publication, PublishMode, Service,
-    ServiceRecord, ServiceState, VipLease,
+    EndpointId, Family, Label, Network, NetworkId, NetworkSettings, Publication, PublishMode,
+    Service, ServiceRecord, ServiceState, VipLease,
 };
 
 use super::{
     Controller, NETWORK_TIMEOUT,
     pending::WaitReason,
     port_scan::{PortScan, PortUse},
-    replication::{next_revision, replicated},
+    replication::next_revision,
 };
 use crate::{
     capabilities,
     cluster::{Cluster, ServiceView},
-    projection::{carried, host_ports, overlap},
+    port_index::PortIndex,
+    projection::{carried, host_ports},
     refusal::{Refusal, RefusalKind},
     request::{ServiceKey, ServiceName, ServiceOrder, Vip},
     service_definition::{Change, changed, check, ports_of},
@@ -38,13 +41,28 @@ impl Controller {
         let network = self.network_of(&name, order)?;
         self.check_network(&network)?;
         let key = ServiceKey { network: network.id, name: name.service };
+        if key.name == NetworkSettings::record_name(network.id) {
+            let message = format!("service name {} is reserved; choose another name", key.name);
+            return Err(Refusal::field("name", message).into());
+        }
         let current = self.current(&key).cloned();
+        let is_new = matches!(order, ServiceOrder::Create(_) | ServiceOrder::Publish { .. });
+        let view = self.cache.cluster.service(network.id, &key.name);
+        if current.is_none() && !is_new && view.is_some_and(|view| view.is_from_labels()) {
+            let message = format!(
+                "service {0} is defined by container labels; change the labels, or replace them \
+                 with `weft service create {0} --network {1}`",
+                key.name, network.name
+            );
+            return Err(Refusal::conflict("service", message).into());
+        }
         let Some(Change { mut service, vip }) = changed(current.as_ref(), order, &network)? else {
             self.remove_service(&key);
             return Ok(key);
         };
         check(&service, &vip, &network)?;
         capabilities::require(&self.cache.cluster, capabilities::of_service(&network, &service))?;
+        self.admit_service(&network, &service, current.as_ref())?;
         let before = current.as_ref().map_or(&[][..], |current| &current.published);
         self.check_ports_of(&service, before, scan)?;
         self.allocate_vips(id, &vip, &network, &mut service)?;
@@ -173,15 +191,19 @@ impl Controller {
         before: &[Publication],
         scan: &PortScan,
     ) -> Result<(), WaitReason> {
+        let owner_of = self.port_owners(Some((service.network, &service.name)));
         for port in ports_of(service) {
-            if let Some(owner) = self.owner_of_port(&port, Some((service.network, &service.name))) {
+            if let Some(owner) = owner_of(&port) {
                 return Err(Refusal::conflict("published", taken(&port, &owner)).into());
             }
         }
         // Scan only ingress ports. A host-mode port opens only on hosts with a backend, which may
         // exclude this host.
         let everywhere = |publication: &&Publication| publication.mode == PublishMode::Ingress;
-        let fresh = service.published.iter().filter(|entry| !before.contains(entry));
+        let is_bound = |entry: &Publication| {
+            before.iter().any(|own| own.listens_like(entry) && own.mode == entry.mode)
+        };
+        let fresh = service.published.iter().filter(|entry| !is_bound(entry));
         let mut unseen = BTreeSet::new();
         for publication in fresh.filter(everywhere) {
             let Publication { host_ip, protocol, port, .. } = *publication;
@@ -196,43 +218,35 @@ impl Controller {
         if unseen.is_empty() { Ok(()) } else { Err(WaitReason::PortsUnknown(unseen)) }
     }
 
-    /// Describes the service or local endpoint that publishes a port overlapping `port`, ignoring
-    /// the service `except`.
-    pub(super) fn owner_of_port(
-        &self,
-        port: &HostPort,
+    /// Returns a function that describes the declared service or local endpoint that publishes a
+    /// port, ignoring the service `except`. Ports from labels do not count, because they yield.
+    pub(super) fn port_owners<'a>(
+        &'a self,
         except: Option<(NetworkId, &Label)>,
-    ) -> Option<String> {
-        for network in self.cache.cluster.networks() {
-            let services = self.cache.cluster.services(network.id);
-            let others = services.filter(|view| except != Some((network.id, view.name)));
-            for other in others.filter_map(|view| view.definition()) {
-                if ports_of(other).any(|entry| overlap(&entry, port)) {
-                    return Some(format!("service {} in network {}", other.name, network.name));
-                }
-            }
-        }
-        self.state().endpoints.by_id.values().find_map(|local| {
-            let mut ports = local.ports.iter().flat_map(|published| {
-                host_ports(published.host_ip, published.protocol, published.host_port)
+    ) -> impl Fn(&HostPort) -> Option<String> + use<'a> {
+        let mut services = self.cache.cluster.declared_ports();
+        services.retain(|owner| except != Some((owner.network, &owner.name)));
+        let containers = PortIndex::of_containers(self.state());
+        move |port| {
+            let of_service = services.get(port).map(|owner| {
+                format!("service {} in network {}", owner.name, self.network_name(owner.network))
             });
-            ports.any(|other| overlap(&other, port)).then(|| {
-                format!(
-                    "container {} in network {} on this host",
-                    local.endpoint.name,
-                    self.network_name(local.endpoint.network)
-                )
+            of_service.or_else(|| {
+                let owner = containers.get(port)?;
+                let network = self.network_name(owner.network);
+                Some(format!("container {} in network {network} on this host", owner.name))
             })
-        })
+        }
     }
 
-    /// Updates the stored service records to the latest revisions that this node replicates.
-    pub(super) fn replicate_services(&mut self) {
-        let (me, now) = (self.config.host.me, self.now.unix);
-        let services = replicated(self.state(), &self.cache.cluster, me, now);
-        if self.state().services.records != services {
-            self.store.state_mut().services.records = services;
-        }
+    /// Returns the `seq` of a new endpoint: the time, raised above that of every known endpoint so
+    /// that a slow clock cannot make it the oldest.
+    pub(super) fn next_endpoint_seq(&self) -> u64 {
+        let cluster = &self.cache.cluster;
+        let placed = cluster.networks().flat_map(|network| cluster.endpoints(network.id));
+        let local = self.state().endpoints.by_id.values().map(|local| local.endpoint.seq);
+        let latest = placed.map(|placed| placed.endpoint.seq).chain(local).max();
+        latest.unwrap_or(0).saturating_add(1).max(self.now.unix)
     }
 
     /// Stores the set of published ports that other processes on this host have bound. Returns
@@ -314,7 +328,7 @@ impl Controller {
     }
 }
 
-/// Returns the only network that has a declared service called `name`. If `by_members` is set,
+/// Returns the only network that has a declared or labelled service called `name`. If `by_members` is set,
 /// endpoints with that name or service also match.
 fn find_service<'a>(
     cluster: &'a Cluster,
@@ -322,7 +336,7 @@ fn find_service<'a>(
     by_members: bool,
 ) -> Result<&'a Arc<Network>, Refusal> {
     let has = |network: &&Arc<Network>| {
-        let declared = cluster.service(network.id, name).is_some_and(|view| is_declared(&view));
+        let declared = cluster.service(network.id, name).is_some_and(|view| is_defined(&view));
         let mut endpoints = cluster.endpoints(network.id);
         declared
             || by_members
@@ -355,8 +369,8 @@ fn find_service<'a>(
     }
 }
 
-fn is_declared(view: &ServiceView<'_>) -> bool {
-    view.definition().is_some()
+fn is_defined(view: &ServiceView<'_>) -> bool {
+    view.definition().is_some() || view.is_from_labels()
 }
 
 /// Formats the error for a host port that `owner` has already published.

@@ -1,5 +1,10 @@
 //! Tests of a single controller: its responses to requests and the order of its effects.
 
+mod declarations;
+mod hosts;
+mod publication;
+mod settings;
+
 use std::collections::BTreeMap;
 
 use weft_desired::{Attached, DesiredServices};
@@ -504,7 +509,7 @@ fn transient_network_is_removed_when_unused_and_revived() {
     assert!(network(&lab).is_some() && lab.disk.networks.removed.is_empty());
     assert!(matches!(&lab.records[&Key::Network(id)], Record::Network(NetworkRecord::Defined(_))));
 
-    lab.others = ClusterView::default();
+    lab.others = ClusterView { removed: Arc::new([node_id(2)].into()), ..ClusterView::default() };
     lab.publish(Vec::new());
     end(&mut lab);
     lab.uptime += Duration::from_secs(90);

@@ -1,6 +1,8 @@
 //! Parses and validates network options (`--opt KEY=VALUE`).
 
-use weft_model::{Driver, Family, InterfaceName, Macvlan, MacvlanMode, NetworkOptions, Pool};
+use weft_model::{
+    Driver, Family, InterfaceName, Macvlan, MacvlanMode, NetworkOptions, Pool, parse,
+};
 
 use crate::{
     refusal::{Refusal, refuse},
@@ -27,7 +29,7 @@ pub(super) fn options(request: &CreateNetwork) -> Result<ParsedOptions, Refusal>
     for (key, value) in &request.options {
         match key.as_str() {
             "mtu" => {
-                let mtu = value.parse().ok().filter(|mtu| MTU_RANGE.contains(mtu));
+                let mtu = parse::trim(value).parse().ok().filter(|mtu| MTU_RANGE.contains(mtu));
                 let (least, most) = (MTU_RANGE.start(), MTU_RANGE.end());
                 let Some(mtu) = mtu else {
                     return refuse(
@@ -136,13 +138,14 @@ pub(super) fn check_ipv6_mtu(options: &NetworkOptions, pools: &[Pool]) -> Result
 }
 
 fn parent(name: &str) -> Result<InterfaceName, Refusal> {
-    name.parse().map_err(|error| {
+    parse::trim(name).parse().map_err(|error| {
         Refusal::field("options", format!("invalid option parent={name}: {error}"))
     })
 }
 
 fn mode(name: &str) -> Result<MacvlanMode, Refusal> {
-    let found = MacvlanMode::ALL.into_iter().find(|mode| mode.as_str() == name);
+    let choices = MacvlanMode::ALL.map(|mode| (mode.as_str(), mode));
+    let found = parse::keyword("mode", name, &choices).ok();
     found.ok_or_else(|| {
         let all = MacvlanMode::ALL.map(MacvlanMode::as_str).join(", ");
         Refusal::field(
@@ -157,11 +160,9 @@ const DOCKER_ICC: &str = "com.docker.network.bridge.enable_icc";
 
 /// Parses a boolean option. An empty value means true, as in Docker.
 fn parse_bool(key: &str, value: &str) -> Result<bool, Refusal> {
-    match value {
-        "" | "true" => Ok(true),
-        "false" => Ok(false),
-        _ => refuse("options", format!("invalid option {key}={value}: expected true or false")),
-    }
+    parse::switch(value).or_else(|error| {
+        refuse("options", format!("invalid option {key}={value}: expected {}", error.expected()))
+    })
 }
 
 /// Valid MTUs in bytes, from the datagram size that every IPv4 host must accept (RFC 791) to the

@@ -102,9 +102,9 @@ fn invalid_request_error_names_field_and_value() {
         (serde_json::json!({"options": {"mtuu": "1400"}}), "options", &["mtuu"]),
         (serde_json::json!({"labels": {"a": "x".repeat(300_000)}}), "labels", &["300001", "4096"]),
         (
-            serde_json::json!({"options": {"encrypted": "1"}}),
+            serde_json::json!({"options": {"encrypted": "maybe"}}),
             "options",
-            &["encrypted=1", "true or false"],
+            &["encrypted=maybe", "true or false"],
         ),
         (
             serde_json::json!({"encrypted": true, "options": {"encrypted": "false"}}),
@@ -179,7 +179,7 @@ fn local_network_checks_only_local_routes() {
         serde_json::json!({"encrypted": true}),
         serde_json::json!({"options": {"encrypted": "true"}}),
         serde_json::json!({"options": {"multicast": "true"}}),
-        serde_json::json!({"options": {"icc": "no"}}),
+        serde_json::json!({"options": {"icc": "maybe"}}),
         serde_json::json!({"driver": "macvlan", "options": {"icc": "false"}}),
     ] {
         assert!(local(bad.clone()).is_err(), "{bad}");

@@ -8,9 +8,7 @@ use std::{
 };
 
 use weft_desired::{NetworkBalance, OverlayNetwork};
-use weft_model::{
-    DnsName, Endpoint, EndpointId, Label, Network, NetworkId, NodeId, Protocol, SandboxId,
-};
+use weft_model::{DnsName, Endpoint, EndpointId, Label, Network, NetworkId, NodeId, SandboxId};
 use weft_zone::{
     Attachment, Backend, BackendPort, Client, Directory, Entry, NetworkNames, Service,
 };
@@ -198,8 +196,7 @@ impl DnsBuilder<'_> {
     fn implied(&self, service: ServiceView<'_>) -> Vec<Entry> {
         let mut projects: BTreeMap<Option<String>, Vec<IpAddr>> = BTreeMap::new();
         for backend in service.backends() {
-            let project = Entry::endpoint(backend.endpoint).project;
-            let ips = projects.entry(project).or_default();
+            let ips = projects.entry(backend.endpoint.project()).or_default();
             if self.is_ready(service, &backend) && self.has_endpoint(backend.node, backend.endpoint)
             {
                 ips.extend(backend.endpoint.ips());
@@ -231,8 +228,7 @@ impl DnsBuilder<'_> {
 
     /// Returns whether `backend` receives new connections, by the same rule as the load balancer.
     fn is_ready(&self, service: ServiceView<'_>, backend: &cluster::Backend<'_>) -> bool {
-        let as_remembered = self.warming_up && !self.state.services.has_drained(backend.endpoint);
-        service.gets_connections(backend, as_remembered)
+        self.state.services.sends_to(&service, backend, self.warming_up)
     }
 
     fn has_endpoint(&self, node: NodeId, endpoint: &Endpoint) -> bool {
@@ -273,20 +269,11 @@ fn ports(service: ServiceView<'_>, endpoint: &Endpoint) -> Vec<BackendPort> {
         })
         .collect();
     if declared.is_empty() {
-        endpoint.labels.get(PORT_LABEL).and_then(|text| port(text)).into_iter().collect()
+        let label = endpoint.labels.get(PORT_LABEL);
+        label.and_then(|text| BackendPort::parse(text)).into_iter().collect()
     } else {
         declared
     }
-}
-
-/// Parses a port such as `8080` or `53/udp`.
-fn port(text: &str) -> Option<BackendPort> {
-    let (number, protocol) = match text.split_once('/') {
-        Some((number, protocol)) => (number, protocol.parse().ok()?),
-        None => (text, Protocol::Tcp),
-    };
-    let port = number.parse::<std::num::NonZeroU16>().ok()?.get();
-    Some(BackendPort { protocol, port, target: port })
 }
 
 pub fn weight(endpoint: &Endpoint) -> u16 {

@@ -7,16 +7,18 @@ mod dns;
 mod networks;
 mod policies;
 mod probes;
+mod published_paths;
 mod records;
 mod services;
 
 pub use dns::{Kernel, NamesProjection, weight};
 pub use networks::{
-    HostContext, MIN_UNDERLAY_MTU, SealedPorts, desired_state, gateway_ips, mtu, uplink_capacity,
+    HostContext, MIN_UNDERLAY_MTU, SealedPorts, desired_state, gateway_ips, local_mtu, mtu,
+    uplink_capacity,
 };
 pub(crate) use networks::{desired_network, desired_state_reusing};
-pub use policies::{ISOLATION, policies_of, refusing};
-pub(crate) use records::carries;
+pub use policies::{ISOLATION, Ruling, Target, decide, policies_of, refusing};
+pub use published_paths::{PublishedPath, published_paths};
 pub use records::{Drained, OwnRecords, own_records, with_own};
 pub use services::{
     Acknowledged, carried, desired_services, drained, host_ports, is_local_only, overlap,

@@ -13,7 +13,7 @@ use weft_desired::{
     Transport, Uplink,
 };
 use weft_model::{
-    Driver, Endpoint, Family, MacAddr, Macvlan, Network, NetworkId, NodeId, VtepAddr,
+    Capability, Driver, Endpoint, Family, MacAddr, Macvlan, Network, NetworkId, NodeId, VtepAddr,
 };
 
 use super::{
@@ -105,6 +105,7 @@ pub(crate) fn desired_state_reusing(
         host: HostRules {
             vxlan_port: context.vxlan_port,
             local: BTreeSet::from([context.local]),
+            pinned_interface: cluster.node(context.me).and_then(|node| node.pinned_interface),
             vteps: peers.filter_map(|member| Some(member.node.as_ref()?.vtep)).collect(),
             sealed_ports: context.sealed.into_iter().flat_map(SealedPorts::all).collect(),
             agent_port: cluster.node(context.me).map(|node| node.address.port()),
@@ -194,13 +195,13 @@ fn overlay_network(
         id: network.id,
         name: network.name.clone(),
         transport: transport(context, network),
-        mtu: mtu(network, cluster),
+        mtu: local_mtu(context.me, network, cluster),
         gateway_mac: MacAddr::for_gateway(network.id),
         gateways: if network.driver.has_gateway() { gateways(network) } else { Vec::new() },
         vips: cluster.services(network.id).flat_map(|service| service.vips).copied().collect(),
         internal: network.internal,
         multicast: network.options.multicast,
-        policy: network_policy(cluster, state, network),
+        policy: network_policy(context.me, cluster, state, network),
         provisional: false,
         remotes,
         forwarders,
@@ -277,9 +278,27 @@ pub const MIN_UNDERLAY_MTU: u16 = 1280;
 
 /// Returns the MTU of `network` in bytes.
 ///
-/// Uses the `mtu` option if set, and otherwise the largest MTU that fits the underlay of every node
-/// that may participate. The result is never below the minimum for the network's IP families.
+/// Uses the `mtu` option if set, and otherwise the largest MTU that fits the underlay of every
+/// participating node, or of every node if none participates yet. The result is never below the
+/// minimum for the network's IP families.
 pub fn mtu(network: &Network, cluster: &Cluster) -> u16 {
+    let carriers = cluster.carriers(network.id);
+    mtu_among(network, cluster, |node| carriers.is_empty() || carriers.contains(&node))
+}
+
+/// Returns the MTU of `network` on node `me`. Unlike [`mtu`], it counts `me` as a participant before
+/// its first endpoint is published.
+pub fn local_mtu(me: NodeId, network: &Network, cluster: &Cluster) -> u16 {
+    let carriers = cluster.carriers(network.id);
+    mtu_among(network, cluster, |node| node == me || carriers.contains(&node))
+}
+
+fn mtu_among(network: &Network, cluster: &Cluster, participates: impl Fn(NodeId) -> bool) -> u16 {
+    // An older agent uses the smallest MTU of all nodes, and its containers drop larger packets.
+    let has_older_agent =
+        cluster.members().filter(|member| participates(member.id)).any(|member| {
+            member.node.as_ref().is_some_and(|node| !node.supports(Capability::ParticipantMtu))
+        });
     let around = |outer| match (network.driver, network.encrypted) {
         (Driver::Bridge | Driver::Macvlan, _) => 0,
         (Driver::Overlay, true) => outer + ENCRYPTED_OVERHEAD,
@@ -292,6 +311,7 @@ pub fn mtu(network: &Network, cluster: &Cluster) -> u16 {
     let carriers = cluster
         .members()
         .filter(|member| !network.driver.is_local() || member.id == network.creator)
+        .filter(|member| has_older_agent || participates(member.id))
         .filter_map(|member| member.node.as_ref());
     let floor = network.pool(Family::V6).map_or(MIN_MTU_V4, |_| MIN_MTU_V6);
     let least = carriers.map(fits).min();

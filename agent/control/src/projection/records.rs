@@ -6,11 +6,14 @@ use std::{
 };
 
 use weft_model::{
-    Bucket, ClusterView, Condition, Endpoint, EndpointId, HoldRecord, Key, LoanRecord, Member,
-    Network, NetworkId, NetworkRecord, Node, NodeId, Record, ServiceRecord, WantRecord,
+    Bucket, ClusterView, Condition, Endpoint, EndpointId, HoldRecord, Key, ListingPart, LoanRecord,
+    Member, NetworkId, NetworkRecord, Node, NodeId, Record, ServiceRecord, Verdict, WantRecord,
 };
 
 use crate::state::{EndpointState, LocalState};
+
+/// The maximum total size in bytes of the health check failure reasons of one endpoint.
+const MAX_REASON_BYTES: usize = 6 << 10;
 
 /// Drain acks: the draining endpoints that a node no longer sends new connections to, by network.
 pub type Drained = BTreeMap<NetworkId, BTreeSet<EndpointId>>;
@@ -38,6 +41,7 @@ pub fn own_records<'a>(
     };
     let mut all = all_records(me, node, state, ipam_records, is_connected);
     all.extend(service_records(state));
+    all.extend(listing_records(state));
     let is_known = |id: &NetworkId| state.networks.by_id.contains_key(id);
     let drained = state.services.drained.iter().filter(|(id, _)| is_known(id));
     all.extend(drained.map(|(id, gone)| (Key::Drained(*id), Record::Drained(gone.clone()))));
@@ -67,8 +71,7 @@ fn all_records<'a>(
     let node = Node { draining: state.endpoints.drains_all, ..node.clone() };
     let mut records = BTreeMap::from([(Key::Node, Record::Node(node))]);
 
-    let active = state.active_networks();
-    for network in state.networks.by_id.values().filter(|network| carries(me, &active, network)) {
+    for network in state.networks.by_id.values() {
         let record = NetworkRecord::Defined(network.clone());
         records.insert(Key::Network(network.id), Record::Network(record));
     }
@@ -128,11 +131,12 @@ fn service_records(state: &LocalState) -> BTreeMap<Key, Record> {
     let mut conditions: BTreeMap<Key, Vec<Condition>> = BTreeMap::new();
     for local in state.endpoints.by_id.values().filter(|e| e.state == EndpointState::Attached) {
         let Endpoint { id, network, .. } = local.endpoint;
-        let condition = Condition {
+        let mut condition = Condition {
             endpoint: id,
             draining: state.endpoints.is_draining(id),
             verdicts: state.endpoints.verdicts.get(&id).cloned().unwrap_or_default(),
         };
+        shorten_reasons(&mut condition);
         if condition.draining || !condition.verdicts.is_empty() {
             conditions.entry(Key::Conditions(network, Bucket::of(id))).or_default().push(condition);
         }
@@ -142,15 +146,34 @@ fn service_records(state: &LocalState) -> BTreeMap<Key, Record> {
     services.chain(conditions).collect()
 }
 
-/// Returns whether this node replicates the definition of `network`. A network stays known while
-/// its creator, one of its block owners or a node with endpoints in it remains in the cluster.
-pub(crate) fn carries(me: NodeId, active: &BTreeSet<NetworkId>, network: &Network) -> bool {
-    network.creator == me || network.lenders.contains(&me) || active.contains(&network.id)
+fn listing_records(state: &LocalState) -> impl Iterator<Item = (Key, Record)> {
+    let mut buckets: BTreeMap<Key, Vec<Arc<ListingPart>>> = BTreeMap::new();
+    for (id, parts) in &state.listings {
+        if let Some(local) = state.endpoints.get(*id) {
+            let key = Key::Listings(local.endpoint.network, Bucket::of(*id));
+            buckets.entry(key).or_default().extend(parts.iter().cloned());
+        }
+    }
+    buckets.into_iter().map(|(key, bucket)| (key, Record::Listings(bucket)))
+}
+
+/// Truncates failure reasons so that the condition fits in a record. An endpoint has one reason for
+/// each service that it backs.
+fn shorten_reasons(condition: &mut Condition) {
+    let limit = MAX_REASON_BYTES / condition.verdicts.len().max(1);
+    for verdict in condition.verdicts.values_mut() {
+        if let Verdict::Unhealthy(reason) = verdict
+            && reason.len() > limit
+        {
+            let end = (0..=limit).rfind(|end| reason.is_char_boundary(*end));
+            reason.replace_range(end.unwrap_or(0).., "…");
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use weft_model::Driver;
+    use weft_model::{Driver, Network};
 
     use super::*;
     use crate::{

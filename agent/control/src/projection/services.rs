@@ -1,7 +1,7 @@
 //! Computes the load balancer and published port configuration for this host's kernel.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
@@ -12,8 +12,8 @@ use weft_desired::{
     ServicesStatus, Uplink,
 };
 use weft_model::{
-    EndpointId, Family, Label, MacAddr, Network, NetworkId, NodeId, Protocol, Publication,
-    PublishMode, Service, Source, Spread,
+    Cidr, Endpoint, EndpointId, Family, Label, MacAddr, Network, NetworkId, NodeId, Prefer,
+    Protocol, Publication, PublishMode, RESET_AFTER, Service, Source, Spread,
 };
 
 use super::{
@@ -22,7 +22,8 @@ use super::{
     records::Drained,
 };
 use crate::{
-    cluster::{BackendState, Cluster, Placed, ServiceView},
+    cluster::{self, BackendState, Cluster, Placed, ServiceView},
+    port_index::PortIndex,
     request::PublishedPort,
     state::{EndpointState, LocalEndpoint, LocalState},
 };
@@ -39,7 +40,8 @@ pub fn desired_services(
     before: Option<&DesiredServices>,
     warming_up: bool,
 ) -> DesiredServices {
-    let view = View { context, cluster, state, warming_up };
+    let container_ports = &PortIndex::of_containers(state);
+    let view = View { context, cluster, state, container_ports, warming_up };
     let claimed = state.services.claimed.clone();
     let mut host = HostPublish { claimed, ..HostPublish::default() };
     let mut networks = BTreeMap::new();
@@ -48,11 +50,11 @@ pub fn desired_services(
             cluster.network(id).map(AsRef::as_ref).or_else(|| state.networks.by_id.get(&id));
         let Some(network) = network.filter(|n| n.driver.has_gateway()) else { continue };
         let (balance, ports) = view.network(network);
-        for (port, UplinkPort { to, proxied }) in ports {
-            if proxied {
-                host.proxies.entry(port).or_insert(to);
-            } else {
-                host.ports.entry(port).or_insert(to);
+        for (port, UplinkPort { to, proxied, allow_from }) in ports {
+            let ports = if proxied { &mut host.proxies } else { &mut host.ports };
+            if let Entry::Vacant(entry) = ports.entry(port) {
+                entry.insert(to);
+                host.allow_from.extend(allow_from.map(|ranges| (port, ranges)));
             }
         }
         if balance.frontends.is_empty() {
@@ -130,6 +132,10 @@ pub fn drained(
     drained
 }
 
+/// The backend id in the pool of a container's own port. The port has no other backend and stays
+/// open during a drain, so it must not count as a use of the endpoint.
+const OWN_PORT: [u8; 16] = [0; 16];
+
 fn is_backend(balance: &NetworkBalance, endpoint: EndpointId) -> bool {
     balance.frontends.values().any(|pool| pool.backends.contains_key(&endpoint))
 }
@@ -161,6 +167,7 @@ struct View<'a> {
     context: HostContext,
     cluster: &'a Cluster,
     state: &'a LocalState,
+    container_ports: &'a PortIndex<&'a Endpoint>,
     warming_up: bool,
 }
 
@@ -172,12 +179,15 @@ struct PublishedTarget {
     affinity: Option<Duration>,
     source: Source,
     proxied: bool,
+    /// The permitted clients of the port's address family. `None` permits all.
+    allow_from: Option<Vec<Cidr>>,
 }
 
 /// The uplink address that a host port forwards to, and whether it uses the PROXY protocol.
 struct UplinkPort {
     to: SocketAddr,
     proxied: bool,
+    allow_from: Option<Vec<Cidr>>,
 }
 
 impl View<'_> {
@@ -212,7 +222,10 @@ impl View<'_> {
             return silent;
         }
         for service in self.cluster.services(network.id) {
-            let Some(timeout) = service.definition().and_then(Service::patience) else { continue };
+            let of_labels = service.is_from_labels().then_some(RESET_AFTER);
+            let Some(timeout) = service.definition().map_or(of_labels, Service::patience) else {
+                continue;
+            };
             let unreachable =
                 service.backends().filter(|backend| *backend.state == BackendState::Unreachable);
             for ip in unreachable.flat_map(|backend| backend.endpoint.ips()) {
@@ -230,7 +243,7 @@ impl View<'_> {
             let mut add = |protocol, port: Option<u16>, target: Option<u16>| {
                 let pool = Pool {
                     service: service.name.clone(),
-                    backends: self.backends(service, family, target, false),
+                    backends: self.backends(service, service.backends(), family, target),
                     spread: definition.spread,
                     affinity: affinity(definition.affinity),
                     source: Source::Preserve,
@@ -253,32 +266,41 @@ impl View<'_> {
         service: &ServiceView<'_>,
         targets: &mut BTreeMap<HostPort, PublishedTarget>,
     ) {
-        let Some(definition) = service.definition() else { return };
-        let here = service.backends().any(|backend| backend.node == self.context.me);
-        for publication in &definition.published {
+        let definition = service.definition();
+        for publication in service.published() {
             let local_only = is_local_only(publication);
-            if local_only && !here {
+            let candidates = || {
+                let all = service.backends_of(publication);
+                all.filter(|backend| !local_only || backend.node == self.context.me)
+            };
+            if local_only && candidates().next().is_none() {
                 continue;
             }
             let (source, _) = source_in_force(service, publication);
             let Publication { protocol, port, host_ip, .. } = *publication;
             for at in host_ports(host_ip, protocol, port.get()) {
+                // A container's own port replaces an overlapping service port on its host.
+                if self.container_ports.get(&at).is_some() {
+                    continue;
+                }
                 let target = Some(publication.target.get());
+                let ranges = publication.allow_from.ranges().iter().copied();
+                let ranges = ranges.filter(|range| range.family() == at.family);
                 let target = PublishedTarget {
                     service: service.name.clone(),
-                    backends: self.backends(service, at.family, target, local_only),
-                    spread: definition.spread,
-                    affinity: affinity(definition.affinity),
+                    backends: self.backends(service, candidates(), at.family, target),
+                    spread: definition.map(|definition| definition.spread).unwrap_or_default(),
+                    affinity: affinity(definition.and_then(|definition| definition.affinity)),
                     source,
                     proxied: publication.proxy_protocol,
+                    allow_from: publication.is_restricted().then(|| ranges.collect()),
                 };
                 targets.entry(at).or_insert(target);
             }
         }
     }
 
-    /// Adds the ports published by individual local endpoints, which replace overlapping service
-    /// ports.
+    /// Adds the ports published by individual local endpoints.
     fn add_endpoint_ports(
         &self,
         network: &Network,
@@ -288,8 +310,7 @@ impl View<'_> {
         for local in attached.filter(|local| local.state == EndpointState::Attached) {
             for published in &local.ports {
                 let at = host_ports(published.host_ip, published.protocol, published.host_port);
-                for at in at {
-                    targets.retain(|other, _| !overlap(other, &at));
+                for at in at.filter(|at| network.pool(at.family).is_some()) {
                     targets.insert(at, self.target_of(local, published, at.family));
                 }
             }
@@ -311,7 +332,7 @@ impl View<'_> {
                 node: self.context.me,
                 local: true,
             };
-            (local.endpoint.id, backend)
+            (EndpointId::from(OWN_PORT), backend)
         });
         PublishedTarget {
             service: local.endpoint.name.clone(),
@@ -320,24 +341,32 @@ impl View<'_> {
             affinity: None,
             source: if local.default_route { Source::Preserve } else { Source::Snat },
             proxied: false,
+            allow_from: None,
         }
     }
 
-    /// Returns the backends that receive new connections, with their effective weights.
-    fn backends(
+    /// Returns the `candidates` that receive new connections, with their effective weights.
+    fn backends<'a>(
         &self,
-        service: &ServiceView<'_>,
+        service: &ServiceView<'a>,
+        candidates: impl Iterator<Item = cluster::Backend<'a>>,
         family: Family,
         port: Option<u16>,
-        local_only: bool,
     ) -> BTreeMap<EndpointId, Backend> {
         let me = self.context.me;
-        let ready = service.backends().filter(|own| {
-            let as_remembered = self.warming_up && !self.state.services.has_drained(own.endpoint);
-            service.gets_connections(own, as_remembered)
-        });
-        let ready = ready.filter(|backend| !local_only || backend.node == me);
-        let ready: Vec<_> = ready.map(|backend| (backend, service.share(&backend))).collect();
+        let ready =
+            candidates.filter(|one| self.state.services.sends_to(service, one, self.warming_up));
+        let mut ready: Vec<_> = ready.map(|backend| (backend, service.share(&backend))).collect();
+        // A backend in slow start must not get all of this host's connections.
+        let is_preferred = |(backend, share): &(cluster::Backend<'_>, u8)| {
+            backend.prefer() == Prefer::Local
+                && backend.node == me
+                && *share == 100
+                && weight(backend.endpoint) > 0
+        };
+        if ready.iter().any(is_preferred) {
+            ready.retain(|(backend, _)| backend.node == me);
+        }
         let is_full_weight = ready.iter().all(|(_, share)| *share == 100);
         let found = ready.into_iter().filter_map(|(backend, share)| {
             let ip = backend.endpoint.ips().find(|ip| Family::of(*ip) == family)?;
@@ -369,7 +398,7 @@ fn distinct(id: EndpointId, node: NodeId) -> EndpointId {
 /// Falls back to SNAT if any backend's default route uses another network, because that backend's
 /// replies to the client address would bypass the load balancer.
 pub fn source_in_force(service: &ServiceView<'_>, publication: &Publication) -> (Source, String) {
-    let stray = service.backends().find(|backend| !backend.endpoint.default_route);
+    let stray = service.backends_of(publication).find(|backend| !backend.endpoint.default_route);
     let source = match (publication.source, stray) {
         (Source::Snat, _) | (_, Some(_)) => Source::Snat,
         (source, None) => source,
@@ -418,11 +447,12 @@ fn through_uplink(
             !frontends.contains_key(&Frontend { ip, protocol: at.protocol, port: Some(port) })
         };
         let Some(port) = internal_port(&target.service, &at, is_free) else { continue };
-        let PublishedTarget { service, backends, spread, affinity, source, proxied } = target;
+        let PublishedTarget { service, backends, spread, affinity, source, proxied, allow_from } =
+            target;
         let pool = Pool { service, backends, spread, affinity, source };
         let frontend = Frontend { ip, protocol: at.protocol, port: Some(port) };
         frontends.insert(frontend, Arc::new(pool));
-        ports.insert(at, UplinkPort { to: SocketAddr::new(ip, port), proxied });
+        ports.insert(at, UplinkPort { to: SocketAddr::new(ip, port), proxied, allow_from });
     }
     ports
 }

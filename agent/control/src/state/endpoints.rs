@@ -7,7 +7,8 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use weft_model::{
-    AddressGrant, Endpoint, EndpointId, Label, MacAddr, Network, NetworkId, SandboxId, Verdict,
+    AddressGrant, Endpoint, EndpointId, Label, MacAddr, Network, NetworkId, Pending, SandboxId,
+    Verdict,
 };
 
 use crate::request::{PublishedPort, Sandbox};
@@ -49,12 +50,14 @@ pub struct Orphan {
 
 impl Orphan {
     /// Builds an endpoint record named `lost-ID`, so that peers can still reach the container.
-    /// `addresses` are the grants that this node holds for the orphan.
+    /// Its identity is unknown. `addresses` are the grants that this node holds for the orphan.
     pub(crate) fn endpoint(
         &self,
         id: EndpointId,
         addresses: Vec<AddressGrant>,
     ) -> Option<Endpoint> {
+        let mut labels = BTreeMap::new();
+        Pending::All.mark(&mut labels);
         let endpoint = Endpoint {
             id,
             network: self.network,
@@ -67,7 +70,7 @@ impl Orphan {
             sandbox: self.sandbox.clone().unwrap_or_else(|| id.to_string()),
             seq: 0,
             service: None,
-            labels: BTreeMap::new(),
+            labels,
             default_route: false,
             floating: BTreeMap::new(),
         };

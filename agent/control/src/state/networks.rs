@@ -9,7 +9,7 @@ use weft_model::{Network, NetworkId, NodeId};
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 pub struct Networks {
     /// The definitions that this node replicates: networks that it created, owns address blocks of,
-    /// or has endpoints in.
+    /// has endpoints, services or policies in, or is a keeper of.
     #[serde(default, rename = "networks")]
     pub by_id: BTreeMap<NetworkId, Network>,
     /// The network tombstones that this node publishes, each with the Unix time in seconds at which

@@ -4,13 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use weft_desired::HostPort;
-use weft_model::{Endpoint, EndpointId, Label, NetworkId, ServiceRecord};
+use weft_model::{Endpoint, EndpointId, Label, NetworkId, NodeId, ServiceRecord};
+
+use crate::cluster::{Backend, ServiceView};
 
 /// The persistent state of services on this node.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 pub struct Services {
     /// The service records that this node replicates, including tombstones: services that it wrote,
-    /// whose VIPs it holds, or in whose network it has endpoints.
+    /// whose VIPs it holds, or whose network it uses or keeps.
     #[serde(default, rename = "services", skip_serializing_if = "BTreeMap::is_empty")]
     pub records: BTreeMap<NetworkId, BTreeMap<Label, ServiceRecord>>,
     /// The VIP leases held by this node, by lease id. An entry is kept until the kernel stops
@@ -28,6 +30,10 @@ pub struct Services {
     /// leaves these ports to those processes, even if it starts first.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub claimed: BTreeSet<HostPort>,
+    /// The unreachable nodes that have backends of active/standby services. A restarted agent
+    /// assumes that its other cached peers are up, but must not fail back to these.
+    #[serde(default, rename = "lost_standby_nodes", skip_serializing_if = "BTreeSet::is_empty")]
+    pub lost: BTreeSet<NodeId>,
 }
 
 /// The service that a VIP lease on this node belongs to.
@@ -38,6 +44,22 @@ pub struct VipReservation {
 }
 
 impl Services {
+    /// Returns whether this host sends new connections to `backend`. While `warming_up`, backends
+    /// on peers that have not been seen yet keep their cached state.
+    pub fn sends_to(
+        &self,
+        service: &ServiceView<'_>,
+        backend: &Backend<'_>,
+        warming_up: bool,
+    ) -> bool {
+        if !warming_up {
+            return backend.state.is_ready();
+        }
+        service.gets_connections_assuming(backend, |other| {
+            !self.has_drained(other.endpoint) && !self.lost.contains(&other.node)
+        })
+    }
+
     /// Returns whether this host has acknowledged the drain of `endpoint`.
     pub fn has_drained(&self, endpoint: &Endpoint) -> bool {
         self.drained.get(&endpoint.network).is_some_and(|gone| gone.contains(&endpoint.id))

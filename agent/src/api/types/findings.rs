@@ -72,21 +72,30 @@ macro_rules! findings {
 findings! {
     // Findings about this host.
     StateUnwritable = "state-unwritable", Error;
+    RecordUnpublished = "record-unpublished", Error;
     NodeRemoved = "node-removed", Error;
     IdentityCopied = "identity-copied", Error;
     ClockDiffers = "clock-differs", Error;
     CertificateNotRenewed = "certificate-not-renewed", Warning;
+    CertificateExpired = "certificate-expired", Error;
+    NoIssuer = "no-issuer", Warning;
+    NodeIsolated = "node-isolated", Error;
+    UnderlayMissing = "underlay-missing", Error;
+    NodeBlocked = "node-blocked", Warning;
     KernelTable = "kernel-table", Error;
+    LimitNear = "limit-near", Warning;
     HostDrained = "host-drained", Warning;
     // Findings about other hosts.
     NodeSilent = "node-silent", Error;
     AgentUnreachable = "agent-unreachable", Error;
     NodeMtu = "node-mtu", Warning;
+    SettingDiffers = "setting-differs", Warning;
     NodeNewer = "node-newer", Warning;
     NodeOutdated = "node-outdated", Error;
     NodeOverBudget = "node-over-budget", Warning;
     // Findings about networks.
     NetworkDisabled = "network-disabled", Error;
+    AddressesLow = "addresses-low", Warning;
     NetworkParent = "network-parent", Error;
     VxlanUnreachable = "vxlan-unreachable", Error;
     VxlanNat = "vxlan-nat", Error;
@@ -95,15 +104,22 @@ findings! {
     EncryptedNodeUnreachable = "encrypted-node-unreachable", Error;
     EncryptionSlow = "encryption-slow", Warning;
     DockerNetwork = "docker-network", Error;
+    DockerApi = "docker-api", Error;
     // Findings about containers.
     ContainerUnknown = "container-unknown", Error;
     ContainerDisconnected = "container-disconnected", Error;
+    NomadRestartPolicy = "nomad-restart-policy", Warning;
+    LabelInvalid = "label-invalid", Warning;
+    IdentityUnknown = "identity-unknown", Error;
+    EgressBypass = "egress-bypass", Error;
     NamesUnanswered = "names-unanswered", Error;
     NameNeverAsked = "name-never-asked", Warning;
     SourceRefused = "source-refused", Warning;
     // Findings about services and published ports.
     ServiceDown = "service-down", Error;
     ServiceAddress = "service-address", Error;
+    LabelIgnored = "label-ignored", Warning;
+    LabelConflict = "label-conflict", Warning;
     PortTaken = "port-taken", Error;
 }
 

@@ -3,7 +3,8 @@ use std::net::IpAddr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_model::{
-    Check, EndpointId, Label, Labels, NetworkId, NodeId, Publication, ServicePort, Source, Spread,
+    Check, EndpointId, Label, Labels, NetworkId, NodeId, Prefer, Publication, ServicePort, Source,
+    Spread,
 };
 
 /// A service and its backends, as shown by `weft service ls` and `weft service inspect`.
@@ -13,10 +14,15 @@ pub struct ServiceStatus {
     pub network: Label,
     pub network_id: NetworkId,
     pub mode: ServiceMode,
+    /// Whether container labels define the service. Its mode is then `implied`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub from_labels: bool,
     /// The service's confirmed virtual IP addresses (VIPs), which DNS returns for its name.
     pub vips: Vec<IpAddr>,
     pub ports: Vec<ServicePort>,
     pub spread: Spread,
+    #[serde(default, skip_serializing_if = "Prefer::is_none")]
+    pub prefer: Prefer,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub affinity: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -70,7 +76,7 @@ pub struct BackendStatus {
     pub node: Label,
     pub node_id: NodeId,
     pub addresses: Vec<IpAddr>,
-    /// The backend's state: `ready`, `starting`, `unhealthy`, `draining` or `unreachable`.
+    /// The backend's state: `ready`, `standby`, `starting`, `unhealthy`, `draining` or `unreachable`.
     pub state: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,

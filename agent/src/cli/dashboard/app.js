@@ -1,14 +1,10 @@
 // The `weft dashboard` page: a read-only view of the agent's API.
+import { Table, get, hue, link, plural } from "./common.js";
+import { FlowDetails, ServiceMap, useFlows } from "./flows.js";
 import { html, render, useEffect, useState } from "./preact.js";
 
 const POLL_INTERVAL_MS = 2000;
 const RESOURCES = ["status", "nodes", "networks", "endpoints", "services"];
-
-async function get(path) {
-  const response = await fetch(path);
-  if (!response.ok) throw new Error(response.status === 401 ? "expired" : (await response.json()).error);
-  return response.json();
-}
 
 /** Fetches the cluster state and each service's traffic rate on this host since the previous poll. */
 async function poll(before) {
@@ -35,9 +31,6 @@ function route() {
   return { kind, id: id.join("/") };
 }
 
-const link = (kind, id) => `#/${kind}/${id.split("/").map(encodeURIComponent).join("/")}`;
-const hue = (text) => [...text].reduce((sum, c) => (sum * 31 + c.codePointAt(0)) % 360, 7);
-const plural = (n, one, many = one + "s") => `${n} ${n === 1 ? one : many}`;
 const ms = (value) => (value === undefined || value === null ? "" : `${value.toFixed(1)} ms`);
 
 function size(bytes) {
@@ -93,14 +86,6 @@ function Hosts({ state, matches, network }) {
       </article>`)}
     </div>
   </section>`;
-}
-
-function Table({ title, headings, children }) {
-  if (!children.length) return null;
-  return html`<section aria-label=${title}><h2>${title}</h2><div class="scroll"><table>
-    <thead><tr>${headings.map((text) => html`<th scope="col" class=${text.startsWith(">") ? "number" : ""}>${text.replace(">", "")}</th>`)}</tr></thead>
-    <tbody>${children}</tbody>
-  </table></div></section>`;
 }
 
 function Services({ state, matches, network }) {
@@ -219,18 +204,18 @@ function NetworkDetails({ state, id }) {
   <ul class="chips">${network.endpoints.map((endpoint) => html`<${Chip} state=${state} endpoint=${endpoint} />`)}</ul>`;
 }
 
-const DETAILS = { container: ContainerDetails, service: ServiceDetails, host: HostDetails, network: NetworkDetails };
+const DETAILS = { container: ContainerDetails, service: ServiceDetails, host: HostDetails, network: NetworkDetails, flows: FlowDetails };
 
 function title(state, { kind, id }) {
   const all = { container: state.endpoints, host: state.nodes, network: state.networks }[kind] ?? [];
   return all.find((one) => (one.id ?? one.name) === id)?.name ?? id.split("/").pop();
 }
 
-function Details({ state, at }) {
+function Details({ state, report, at }) {
   const Kind = DETAILS[at.kind];
   return html`<aside aria-label="Details">
     <h2><span>${title(state, at)} <small>${at.kind}</small></span><a href="#/" aria-label="Close">Close</a></h2>
-    <${Kind} state=${state} id=${at.id} />
+    <${Kind} state=${state} report=${report} id=${at.id} />
   </aside>`;
 }
 
@@ -248,6 +233,7 @@ function App() {
   const [at, setAt] = useState(route());
   const [search, setSearch] = useState("");
   const [network, setNetwork] = useState();
+  const report = useFlows();
   useEffect(() => {
     let last, timer;
     const refresh = async () => {
@@ -289,10 +275,11 @@ function App() {
             aria-pressed=${network === each.name} onClick=${() => setNetwork(network === each.name ? undefined : each.name)}>${each.name}</button>`)}
         </div></section>`}
         <${Hosts} state=${state} matches=${matches} network=${network} />
+        <${ServiceMap} report=${report} matches=${matches} network=${network} focus=${at.kind === "flows" && at.id} />
         <${Services} state=${state} matches=${matches} network=${network} />
         <${Networks} state=${state} matches=${matches} />
       </div>
-      ${open && html`<${Details} state=${state} at=${at} />`}
+      ${open && html`<${Details} state=${state} report=${report} at=${at} />`}
     </main>`;
 }
 

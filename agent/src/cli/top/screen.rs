@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     api::types::{NodeLiveness, NodeStatus, Severity, Status},
-    cli::nodes,
+    cli::{escape, nodes},
 };
 
 /// The sort order and scroll position of the screen.
@@ -53,7 +53,7 @@ impl Screen {
                 Severity::Error => Color::Red,
                 Severity::Warning => Color::Yellow,
             };
-            Line::styled(format!("! {}", finding.problem), colour)
+            Line::styled(format!("! {}", escape::line(&finding.problem)), colour)
         });
         let mut top: Vec<Line<'_>> = findings.take(MAX_FINDINGS).collect();
         if top.is_empty() {

@@ -2,12 +2,14 @@
 
 use std::{
     collections::BTreeSet,
+    fs,
     net::IpAddr,
     path::{Path, PathBuf},
     slice,
 };
 
 use serde_json::Value;
+use weft_dns::resolv_conf;
 use weft_model::{EndpointId, Family, Label};
 
 use super::{
@@ -15,6 +17,7 @@ use super::{
     conf::Conf,
     environment::{Args, Container, netns_exists},
     failure::{Code, Failure},
+    identity,
     result::CniResult,
 };
 use crate::{
@@ -25,9 +28,10 @@ use crate::{
     dns::sandboxes::DNS_LABEL,
     engines::{
         attachment::{AttachmentKey, attach, attachments_of, detach},
-        naming::Names,
+        labels,
         netns_state::NetnsState,
         network_config::DesiredNetworkError,
+        podman::labels::{Caller, at_attach},
         port_mapping::not_yet_published,
     },
     host::bandwidth::BANDWIDTH_LABEL,
@@ -87,9 +91,14 @@ impl Plugin {
             detach(&self.agent, &attached.endpoint).await?;
             return Err(failure);
         }
-        let result = before
-            .add(&attached, (&netns, ifname), &families)
-            .resolve_with(&attached, &self.conf.dns);
+        let mut dns = self.conf.dns.clone();
+        // Tasks on Nomad's bridge inherit the host's search list, but any list in a result replaces
+        // it. Other runtimes merge the two.
+        if args.nomad.alloc.is_some() && dns.search.is_empty() {
+            dns.search = host_search_domains();
+        }
+        let result =
+            before.add(&attached, (&netns, ifname), &families).resolve_with(&attached, &dns);
         Ok(result.render(self.conf.version))
     }
 
@@ -141,12 +150,9 @@ impl Plugin {
     }
 
     /// Handles GC by detaching this plugin's endpoints on the network, except the runtime's valid
-    /// attachments.
+    /// attachments. Without that list, any endpoint may be in use, so none is detached.
     pub(super) async fn gc(&self) -> Result<(), Failure> {
-        let Some(valid) = &self.conf.valid else {
-            let message = "GC requires cni.dev/valid-attachments; nothing was removed";
-            return Err(Failure::new(Code::Configuration, message));
-        };
+        let Some(valid) = &self.conf.valid else { return Ok(()) };
         let valid: BTreeSet<(&str, &str)> =
             valid.iter().map(|(container, ifname)| (container.as_str(), ifname.as_str())).collect();
         let attachments = attachments_of(&self.agent, ENGINE, &self.conf.name).await?;
@@ -205,15 +211,23 @@ impl Plugin {
         netns: &Path,
         args: &Args,
     ) -> Result<Attach, Failure> {
-        let names = names(&self.conf, container, args)?;
+        let names = identity::names(&self.conf, &container.id, args).map_err(|error| {
+            Failure::new(Code::Configuration, format!("invalid container name: {error}"))
+        })?;
         let addresses: Vec<IpAddr> =
             if self.conf.ips.is_empty() { args.ips.clone() } else { self.conf.ips.clone() };
-        let mut labels = self.key(container).labels();
+        let mut labels = identity::labels(&self.conf, args);
+        labels.extend(self.key(container).labels());
         if !self.conf.dns.nameservers.is_empty() {
             labels.insert(DNS_LABEL.to_owned(), self.conf.dns.nameservers.join(","));
         }
         if let Some(bandwidth) = self.conf.bandwidth {
             labels.insert(BANDWIDTH_LABEL.to_owned(), bandwidth.to_string());
+        }
+        // If Podman's process is not found, its container is attached with a pending identity.
+        let podman = Caller::find();
+        if podman.is_some() || args.is_from_podman {
+            labels = at_attach(podman, &container.id, labels).await;
         }
         Ok(Attach {
             network: self.conf.network.name.clone(),
@@ -225,14 +239,14 @@ impl Plugin {
             ifname: Some(self.ifname(container).to_owned()),
             default_route: self.conf.default_gateway.unwrap_or(true),
             gateway_priority: self.conf.gateway_priority,
-            service: names.service,
+            service: labels::service(&labels).or(names.service),
             labels,
             ports: self.ports(container).await?,
         })
     }
 
     /// Returns the requested port mappings that the container's other endpoints do not already
-    /// publish.
+    /// publish. The agent decides between concurrent calls.
     async fn ports(&self, container: &Container) -> Result<Vec<PortRequest>, Failure> {
         if self.conf.ports.is_empty() {
             return Ok(Vec::new());
@@ -288,25 +302,12 @@ impl Plugin {
     }
 }
 
-/// Names a container from `CNI_ARGS`, falling back to its Nomad allocation and then to its ID.
-fn names(conf: &Conf, container: &Container, args: &Args) -> Result<Names, Failure> {
-    let wrong = |error: weft_model::InvalidName| {
-        Failure::new(Code::Configuration, format!("invalid container name: {error}"))
-    };
-    let id = &container.id;
-    let nomad = &args.nomad;
-    let short = nomad.alloc.as_deref().and_then(|alloc| alloc.get(..8));
-    let service = nomad.group.as_deref().and_then(|group| group.parse().ok());
-    let allocation = service.as_ref().zip(short).map(|(group, short)| format!("{group}-{short}"));
-    let qualified = nomad.group.iter().zip(&nomad.job).map(|(group, job)| format!("{group}.{job}"));
-    // Skip the `group.job` alias if it is not a valid DNS name.
-    let qualified: Vec<String> =
-        qualified.filter(|name| name.parse::<weft_model::DnsName>().is_ok()).collect();
-    let name = args.name.as_deref().or(allocation.as_deref());
-    let names = Names::of(name, id).map_err(wrong)?;
-    let aliases = conf.aliases.iter().chain(&args.aliases).chain(&qualified);
-    let names = names.with_aliases(aliases, id).map_err(wrong)?;
-    Ok(Names { service, ..names })
+/// Returns the search domains of the host's resolver.
+fn host_search_domains() -> Vec<String> {
+    let text = fs::read("/etc/resolv.conf").unwrap_or_default();
+    let mut search = resolv_conf::parse(&String::from_utf8_lossy(&text), |_| None).search;
+    search.retain(|domain| domain != ".");
+    search
 }
 
 /// Returns whether an existing endpoint satisfies `request`.

@@ -4,10 +4,10 @@ use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
-use weft_model::{MacAddr, Subnet};
+use weft_model::{Labels, MacAddr, Subnet};
 
 use super::{
-    environment::{address, interface_name, is_name},
+    environment::{address, interface_name, is_name, mac_address},
     failure::{Code, Failure},
     keys::{self, VALID, is_empty, reject_unsupported, unsupported},
     result::Dns,
@@ -43,6 +43,7 @@ pub(super) struct Conf {
     pub(super) gateway_priority: i32,
     pub(super) dns: Dns,
     pub(super) aliases: Vec<String>,
+    pub(super) labels: Labels,
     pub(super) ips: Vec<IpAddr>,
     pub(super) mac: Option<MacAddr>,
     pub(super) bandwidth: Option<Bandwidth>,
@@ -85,22 +86,32 @@ struct RawConf {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct RuntimeConfig {
-    aliases: BTreeMap<String, Vec<String>>,
+    aliases: Option<Aliases>,
     ips: Vec<String>,
-    mac: Option<MacAddr>,
-    port_mappings: Option<Vec<PortMapped>>,
+    mac: String,
+    port_mappings: Vec<PortMapped>,
     #[serde(deserialize_with = "bandwidth")]
     bandwidth: Option<Bandwidth>,
-    dns: Option<RuntimeDns>,
+    dns: RuntimeDns,
+}
+
+/// The arguments of the `aliases` capability.
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "expected a list of names, or one list for each network")]
+enum Aliases {
+    /// The form in the CNI conventions.
+    List(Vec<String>),
+    /// The form that Podman sends.
+    ByNetwork(BTreeMap<String, Vec<String>>),
 }
 
 /// The arguments of the `dns` capability.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct RuntimeDns {
-    servers: Option<Vec<String>>,
-    searches: Option<Vec<String>>,
-    options: Option<Vec<String>>,
+    servers: Vec<String>,
+    searches: Vec<String>,
+    options: Vec<String>,
 }
 
 /// The arguments of the `bandwidth` capability. Rates are in bits per second and bursts in bits.
@@ -135,7 +146,16 @@ struct ConfArgs {
 #[serde(default)]
 struct CniArgs {
     ips: Vec<String>,
-    mac: Option<MacAddr>,
+    mac: String,
+    labels: Vec<ArgLabel>,
+}
+
+/// An entry of `args.cni.labels`, as the CNI conventions define it.
+#[derive(Deserialize)]
+struct ArgLabel {
+    key: String,
+    #[serde(default)]
+    value: String,
 }
 
 #[derive(Deserialize)]
@@ -194,7 +214,7 @@ impl Conf {
         }
         reject_unsupported(&json)?;
         let valid = json.get(VALID).map(valid_attachments).transpose()?;
-        let prev_result = json.get("prevResult").filter(|prev| !prev.is_null()).cloned();
+        let prev_result = json.get("prevResult").cloned();
         let raw: RawConf = serde_path_to_error::deserialize(Value::Object(json))
             .map_err(|error| invalid(format!("invalid {}: {}", error.path(), error.inner())))?;
         raw.into_conf(version, name, prev_result, valid)
@@ -209,12 +229,16 @@ impl RawConf {
         prev_result: Option<Value>,
         valid: Option<Vec<(String, String)>>,
     ) -> Result<Conf, Failure> {
-        let RuntimeConfig { mut aliases, ips, mac, port_mappings, bandwidth, dns } =
+        let RuntimeConfig { aliases, ips, mac, port_mappings, bandwidth, dns } =
             self.runtime_config;
-        let dns = with_runtime(self.dns, dns.unwrap_or_default())?;
+        let dns = with_runtime(self.dns, dns)?;
         let mut ports = Vec::new();
-        for mapped in port_mappings.into_iter().flatten() {
-            ports.extend(mapped.requests()?);
+        for mapped in port_mappings {
+            for request in mapped.requests()? {
+                if !ports.contains(&request) {
+                    ports.push(request);
+                }
+            }
         }
         let ifname = self.ifname.map(|name| interface_name("ifname", name)).transpose();
         let ifname = ifname.map_err(|Failure { message, .. }| invalid(message))?;
@@ -228,6 +252,11 @@ impl RawConf {
                 }
             }
         }
+        let macs = [("runtimeConfig.mac", mac), ("args.cni.mac", self.args.cni.mac)];
+        let mac = macs.iter().find(|(_, text)| !text.is_empty());
+        let mac = mac.map(|(key, text)| mac_address(key, text)).transpose();
+        let mac = mac.map_err(|Failure { message, .. }| invalid(message))?;
+        let labels = self.args.cni.labels.into_iter();
         Ok(Conf {
             version,
             socket: self.agent_socket.unwrap_or_else(|| config::DEFAULT_SOCKET.into()),
@@ -249,9 +278,14 @@ impl RawConf {
                 .gateway_priority
                 .unwrap_or_else(|| i32::from(self.is_default_gateway == Some(true))),
             dns,
-            aliases: aliases.remove(&name).unwrap_or_default(),
+            aliases: match aliases {
+                None => Vec::new(),
+                Some(Aliases::List(list)) => list,
+                Some(Aliases::ByNetwork(mut lists)) => lists.remove(&name).unwrap_or_default(),
+            },
+            labels: labels.map(|ArgLabel { key, value }| (key, value)).collect(),
             ips: addresses,
-            mac: mac.or(self.args.cni.mac),
+            mac,
             bandwidth,
             ports,
             prev_result,
@@ -267,9 +301,9 @@ impl RawConf {
 ///
 /// Fails if a name server is not an IP address.
 fn with_runtime(mut dns: Dns, runtime: RuntimeDns) -> Result<Dns, Failure> {
-    dns.nameservers.extend(runtime.servers.unwrap_or_default());
-    dns.search.extend(runtime.searches.unwrap_or_default());
-    dns.options.extend(runtime.options.unwrap_or_default());
+    dns.nameservers.extend(runtime.servers);
+    dns.search.extend(runtime.searches);
+    dns.options.extend(runtime.options);
     match dns.nameservers.iter().find(|server| server_address(server).is_none()) {
         None => Ok(dns),
         Some(server) => Err(invalid(format!("dns: name server {server:?} is not an IP address"))),
@@ -399,6 +433,13 @@ mod tests {
     }
 
     #[test]
+    fn labels_come_from_args() {
+        let labels = json!([{"Key": "role", "value": "db", "other": 1}]);
+        let conf = with(json!({"args": {"cni": {"labels": labels}}})).unwrap();
+        assert_eq!(conf.labels, Labels::from([("role".into(), "db".into())]));
+    }
+
+    #[test]
     fn go_style_capability_keys_are_accepted() {
         let conf = with(json!({
             "capabilities": {"bandwidth": true, "dns": true, "ipRanges": true, "portMappings": true},
@@ -417,6 +458,31 @@ mod tests {
         assert_eq!(conf.dns.search, ["corp"]);
         let none = json!({"runtimeConfig": {"bandwidth": {"ingressRate": 0}, "dns": null}});
         assert_eq!(with(none).unwrap().bandwidth, None);
+    }
+
+    #[test]
+    fn equivalent_forms_give_one_configuration() {
+        let runtime = |key: &str, value: Value| json!({"runtimeConfig": {key: value}});
+        let port =
+            |protocol: &str| json!({"hostPort": 53, "containerPort": 53, "protocol": protocol});
+        let attachments = json!([{"containerID": "a", "ifname": "eth0"}]);
+        for (form, plain) in [
+            (runtime("aliases", json!(["db"])), runtime("aliases", json!({"app": ["db"]}))),
+            (runtime("mac", json!("0200.5E10.0001")), runtime("mac", json!("02:00:5e:10:00:01"))),
+            (
+                runtime("portMappings", json!([port("tcp,udp"), port("UDP")])),
+                runtime("portMappings", json!([port("tcp"), port("udp")])),
+            ),
+            (json!({"cni.dev/attachments": attachments}), json!({VALID: attachments})),
+            (json!({"runtimeConfig": {"aliases": null, "ips": null, "mac": ""}}), json!({})),
+            (json!({"runtimeConfig": null, "args": null, "dns": {"search": null}}), json!({})),
+            (json!({"args": {"cni": {"ips": null, "other": 1}, "vendor": [1]}}), json!({})),
+            (runtime("cgroupPath", json!("/pods/a")), json!({})),
+            (runtime("io.kubernetes.cri.pod-annotations", json!({"a": "b"})), json!({})),
+            (json!({"ipMasq": true, "ipam": {"type": ""}}), json!({})),
+        ] {
+            assert_eq!(with(form.clone()).unwrap(), with(plain).unwrap(), "{form}");
+        }
     }
 
     #[test]
@@ -459,6 +525,8 @@ mod tests {
             (json!({"name": ""}), Code::Configuration, "name"),
             (json!({"name": "a b"}), Code::Configuration, "a b"),
             (json!({"colour": "red"}), Code::UnsupportedField, "colour: \"red\""),
+            (json!({"ipMasq": false}), Code::UnsupportedField, "ipMasq"),
+            (json!({"runtimeConfig": {"aliases": "db"}}), Code::Configuration, "list of names"),
             (json!({"ipam": {"type": "host-local"}}), Code::UnsupportedField, "host-local"),
             (mapping("protocol", json!("sctp")), Code::UnsupportedField, "80/sctp"),
             (mapping("hostIP", json!("lo")), Code::Configuration, "lo"),

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use weft_model::MacAddr;
+use weft_model::{Labels, MacAddr, parse};
 
 use super::failure::{Code, Failure};
 
@@ -34,9 +34,13 @@ pub(super) struct Args {
     /// The container name, from `WEFT_NAME` or else `K8S_POD_NAME`, which Podman also sets.
     pub(super) name: Option<String>,
     pub(super) aliases: Vec<String>,
+    pub(super) labels: Labels,
     pub(super) ips: Vec<IpAddr>,
     pub(super) mac: Option<MacAddr>,
     pub(super) nomad: Nomad,
+    /// Whether the arguments describe a Podman container. Podman sets `K8S_POD_NAME`, but no
+    /// Kubernetes namespace or UID. Podman 3 repeats the name as the namespace.
+    pub(super) is_from_podman: bool,
 }
 
 /// The allocation details that Nomad passes in `CNI_ARGS`.
@@ -45,6 +49,7 @@ pub(super) struct Nomad {
     pub(super) alloc: Option<String>,
     pub(super) group: Option<String>,
     pub(super) job: Option<String>,
+    pub(super) namespace: Option<String>,
 }
 
 impl Call {
@@ -102,36 +107,42 @@ impl Call {
 
 impl Args {
     /// Parses `KEY=VALUE;KEY=VALUE`.
-    fn parse(text: &str) -> Result<Self, Failure> {
+    pub(super) fn parse(text: &str) -> Result<Self, Failure> {
         let mut args = Self::default();
         let (mut unknown, mut ignore, mut pod) = (Vec::new(), false, None);
-        for pair in text.split(';').filter(|pair| !pair.is_empty()) {
+        let (mut pod_namespace, mut pod_uid) = (None, None);
+        for pair in text.split(';').map(parse::trim).filter(|pair| !pair.is_empty()) {
             let Some((key, value)) = pair.split_once('=') else {
                 return invalid(format!("CNI_ARGS: invalid argument {pair:?}: expected KEY=VALUE"));
             };
+            let (key, value) = (parse::trim(key), parse::trim(value));
             let some = || Some(value.to_owned()).filter(|value| !value.is_empty());
             match key {
-                "IgnoreUnknown" => ignore = matches!(value, "1" | "true" | "TRUE" | "True" | "t"),
+                "IgnoreUnknown" => ignore = parse::boolean(value) == Ok(true),
                 "WEFT_NAME" => args.name = some(),
-                "WEFT_ALIASES" => args.aliases = list(value).map(str::to_owned).collect(),
+                "WEFT_ALIASES" => args.aliases = parse::list(value).map(str::to_owned).collect(),
+                "WEFT_LABELS" => args.labels = parse::list(value).map(label).collect(),
                 "K8S_POD_NAME" => pod = some(),
                 "IP" => {
-                    let ips = list(value).map(|ip| address("CNI_ARGS: IP", ip));
+                    let ips = parse::list(value).map(|ip| address("CNI_ARGS: IP", ip));
                     args.ips = ips.collect::<Result<_, _>>()?;
                 }
                 "MAC" if !value.is_empty() => {
-                    let mac = value.parse();
-                    args.mac =
-                        Some(mac.map_err(|error| failed(format!("CNI_ARGS: MAC: {error}")))?);
+                    args.mac = Some(mac_address("CNI_ARGS: MAC", value)?);
                 }
                 "MAC" => {}
                 "NOMAD_ALLOC_ID" => args.nomad.alloc = some(),
                 "NOMAD_GROUP_NAME" => args.nomad.group = some(),
                 "NOMAD_JOB_ID" => args.nomad.job = some(),
-                "K8S_POD_NAMESPACE" | "K8S_POD_INFRA_CONTAINER_ID" | "K8S_POD_UID" => {}
+                "NOMAD_NAMESPACE" => args.nomad.namespace = some(),
+                "K8S_POD_NAMESPACE" => pod_namespace = some(),
+                "K8S_POD_UID" => pod_uid = some(),
+                "K8S_POD_INFRA_CONTAINER_ID" | "NOMAD_REGION" => {}
                 other => unknown.push(other),
             }
         }
+        args.is_from_podman =
+            pod.is_some() && pod_uid.is_none() && (pod_namespace.is_none() || pod_namespace == pod);
         args.name = args.name.or(pod);
         if unknown.is_empty() || ignore {
             Ok(args)
@@ -144,14 +155,26 @@ impl Args {
     }
 }
 
-fn list(text: &str) -> impl Iterator<Item = &str> {
-    text.split(',').map(str::trim).filter(|item| !item.is_empty())
+/// Parses `KEY=VALUE`. As in Docker, `KEY` alone has an empty value.
+fn label(text: &str) -> (String, String) {
+    let (key, value) = text.split_once('=').unwrap_or((text, ""));
+    (parse::trim(key).to_owned(), parse::trim(value).to_owned())
 }
 
 /// Parses an IP address with an optional prefix length.
 pub(super) fn address(of: &str, text: &str) -> Result<IpAddr, Failure> {
     let ip = text.split_once('/').map_or(text, |(ip, _)| ip);
-    ip.parse().map_err(|_| failed(format!("{of}: invalid IP address {text:?}")))
+    parse::address(ip).map_err(|_| failed(format!("{of}: invalid IP address {text:?}")))
+}
+
+/// Parses a MAC address in the notations of Go's `net.ParseMAC`, including `0200.5e10.0001`.
+pub(super) fn mac_address(of: &str, text: &str) -> Result<MacAddr, Failure> {
+    let groups: Option<Vec<_>> = text.split('.').map(|group| group.split_at_checked(2)).collect();
+    let parsed = match groups.as_deref() {
+        Some([(a, b), (c, d), (e, f)]) => format!("{a}:{b}:{c}:{d}:{e}:{f}").parse(),
+        _ => text.parse(),
+    };
+    parsed.map_err(|error| failed(format!("{of}: {error}")))
 }
 
 /// Validates a container ID (CNI 1.1, section *Parameters*).
@@ -242,6 +265,27 @@ mod tests {
         assert_eq!(args.name.as_deref(), Some("c1"));
         assert_eq!(args.mac.unwrap().to_string(), "02:11:22:33:44:55");
         assert_eq!(args.ips.len(), 2);
+    }
+
+    #[test]
+    fn podman_is_told_apart_from_kubernetes() {
+        for (text, is_podman) in [
+            ("K8S_POD_NAME=web", true),
+            ("K8S_POD_NAME=web;K8S_POD_NAMESPACE=web;K8S_POD_UID=", true),
+            ("K8S_POD_NAME=web;K8S_POD_NAMESPACE=default", false),
+            ("K8S_POD_NAME=web;K8S_POD_NAMESPACE=web;K8S_POD_UID=17", false),
+            ("WEFT_NAME=web", false),
+        ] {
+            assert_eq!(Args::parse(text).unwrap().is_from_podman, is_podman, "{text}");
+        }
+    }
+
+    #[test]
+    fn args_tolerate_blanks_and_carry_labels() {
+        let args =
+            Args::parse(" IgnoreUnknown = Yes; OTHER=1; WEFT_LABELS=role=db, gpu ;").unwrap();
+        let expected = [("role".into(), "db".into()), ("gpu".into(), String::new())];
+        assert_eq!(args.labels, Labels::from(expected));
     }
 
     #[test]

@@ -8,9 +8,12 @@ use super::failure::{Code, Failure};
 /// The key under which GC lists the attachments that the runtime still uses.
 pub(super) const VALID: &str = "cni.dev/valid-attachments";
 
+/// The spelling of [`VALID`] in the first edition of CNI 1.1. libcni sends both.
+const FORMER_VALID: &str = "cni.dev/attachments";
+
 /// The top-level keys that weft supports or ignores. Other keys are rejected, unless a dot or slash
 /// marks them as vendor-specific.
-const KEYS: [&str; 23] = [
+const KEYS: [&str; 25] = [
     "cniVersion",
     "cniVersions",
     "name",
@@ -34,13 +37,16 @@ const KEYS: [&str; 23] = [
     "ipam",
     "disableCheck",
     "disableGC",
+    "loadOnlyInlinedPlugins",
+    "ipMasq",
 ];
 
-/// The supported `runtimeConfig` keys, one per capability.
-const RUNTIME_KEYS: [&str; 6] = ["aliases", "ips", "mac", "portMappings", "bandwidth", "dns"];
+/// The `runtimeConfig` keys that weft supports or ignores, one per capability.
+const RUNTIME_KEYS: [&str; 7] =
+    ["aliases", "ips", "mac", "portMappings", "bandwidth", "dns", "cgroupPath"];
 
 /// The known keys of each nested object, by JSON pointer (RFC 6901).
-const KEYS_BY_POINTER: [(&str, &[&str]); 9] = [
+const KEYS_BY_POINTER: [(&str, &[&str]); 10] = [
     ("", &KEYS),
     ("/runtimeConfig", &RUNTIME_KEYS),
     ("/runtimeConfig/portMappings", &["hostPort", "containerPort", "protocol", "hostIP"]),
@@ -48,11 +54,12 @@ const KEYS_BY_POINTER: [(&str, &[&str]); 9] = [
     ("/runtimeConfig/dns", &["servers", "searches", "options"]),
     ("/dns", &["nameservers", "domain", "search", "options"]),
     ("/args", &["cni"]),
-    ("/args/cni", &["ips", "mac"]),
+    ("/args/cni", &["ips", "mac", "labels"]),
+    ("/args/cni/labels", &["key", "value"]),
     ("/cni.dev~1valid-attachments", &["containerID", "ifname"]),
 ];
 
-/// Parses a configuration and converts every known key to its canonical case.
+/// Parses a configuration, converts every known key to its canonical case and removes null fields.
 ///
 /// # Errors
 ///
@@ -63,6 +70,12 @@ pub(super) fn read(input: &[u8]) -> Result<Map<String, Value>, Failure> {
     };
     let mut json: Value =
         serde_json::from_slice(input).map_err(|error| no_json(format!(": {error}")))?;
+    if let Some(former) = json.as_object_mut().and_then(|fields| fields.remove(FORMER_VALID))
+        && json.get(VALID).is_none()
+    {
+        json[VALID] = former;
+    }
+    remove_nulls(&mut json);
     for (place, known) in KEYS_BY_POINTER {
         if let Some(value) = json.pointer_mut(place) {
             normalise_case(value, known);
@@ -71,6 +84,18 @@ pub(super) fn read(input: &[u8]) -> Result<Map<String, Value>, Failure> {
     match json {
         Value::Object(fields) => Ok(fields),
         _ => Err(no_json(String::new())),
+    }
+}
+
+/// Removes null fields, which Go treats as absent. A null list of valid attachments is empty.
+fn remove_nulls(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+        Value::Object(fields) => {
+            fields.retain(|key, value| key == VALID || !value.is_null());
+            fields.values_mut().for_each(remove_nulls);
+        }
+        _ => {}
     }
 }
 
@@ -97,8 +122,8 @@ fn normalise_case(value: &mut Value, known: &[&str]) {
 ///
 /// Fails on an unknown key, an unsupported capability or a non-empty `ipam` section.
 pub(super) fn reject_unsupported(json: &Map<String, Value>) -> Result<(), Failure> {
-    let foreign = |key: &&String| !KEYS.contains(&key.as_str()) && !key.contains(['.', '/']);
-    if let Some(key) = json.keys().find(foreign) {
+    let is_unknown = |key: &str, known: &[&str]| !known.contains(&key) && !key.contains(['.', '/']);
+    if let Some(key) = json.keys().find(|key| is_unknown(key, &KEYS)) {
         return Err(unsupported(format!(
             "{key}: {} is not supported; remove it from the network configuration",
             json[key.as_str()]
@@ -106,11 +131,19 @@ pub(super) fn reject_unsupported(json: &Map<String, Value>) -> Result<(), Failur
     }
     let runtime = json.get("runtimeConfig").and_then(Value::as_object).into_iter().flatten();
     for (key, value) in runtime {
-        if !RUNTIME_KEYS.contains(&key.as_str()) && !is_empty(value) {
+        if is_unknown(key, &RUNTIME_KEYS) && !is_empty(value) {
             return Err(unsupported(format!(
                 "runtimeConfig.{key}: {value} is not supported; remove {key} from capabilities"
             )));
         }
+    }
+    let is_set = |key: &str| json.get(key).is_some_and(|value| *value == true);
+    if json.contains_key("ipMasq") && is_set("ipMasq") == is_set("internal") {
+        return Err(unsupported(format!(
+            "ipMasq: {} is not supported; remove it, because weft masquerades on exactly those \
+             networks that are not internal",
+            json["ipMasq"]
+        )));
     }
     match json.get("ipam").filter(|ipam| !is_empty(ipam)) {
         None => Ok(()),
@@ -121,13 +154,14 @@ pub(super) fn reject_unsupported(json: &Map<String, Value>) -> Result<(), Failur
     }
 }
 
-/// Returns whether `value` is null or an empty collection. Go serialises a nil slice as null.
+/// Returns whether `value` holds only the zero values that Go writes for unset fields.
 pub(super) fn is_empty(value: &Value) -> bool {
     match value {
         Value::Null => true,
         Value::Array(items) => items.is_empty(),
-        Value::Object(fields) => fields.is_empty(),
-        Value::Bool(_) | Value::Number(_) | Value::String(_) => false,
+        Value::Object(fields) => fields.values().all(is_empty),
+        Value::String(text) => text.is_empty(),
+        Value::Bool(_) | Value::Number(_) => false,
     }
 }
 

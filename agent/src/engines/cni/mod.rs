@@ -9,6 +9,7 @@ mod calls;
 mod conf;
 mod environment;
 mod failure;
+mod identity;
 mod keys;
 mod result;
 mod version;
@@ -198,7 +199,8 @@ mod tests {
         let conf = r#"{"cniVersion":"1.1.0","name":"app","agent_socket":"/nonexistent/weft.sock"}"#;
         for (command, code) in [
             ("ADD", Some(Code::UnknownContainer)),
-            ("GC", Some(Code::Configuration)),
+            // GC without a list of valid attachments removes nothing.
+            ("GC", None),
             ("STATUS", Some(Code::NotAvailable)),
             // DEL succeeds without an agent, because a deleted namespace leaves no interface
             // behind.

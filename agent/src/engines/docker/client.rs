@@ -20,7 +20,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{net::UnixStream, time};
 use tokio_util::task::TaskTracker;
 
-use super::protocol::EngineId;
+use super::protocol::{EngineId, nullable};
+use crate::api::client::encode;
 
 /// A Docker Engine API client. Each request opens a new connection.
 #[derive(Clone, Debug)]
@@ -73,6 +74,18 @@ pub(super) struct Member {
     pub(super) endpoint_id: EngineId,
 }
 
+/// An entry in the response to `GET /containers/json`.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct ContainerSummary {
+    #[serde(default)]
+    pub(super) id: String,
+    pub(super) network_settings: Option<NetworkSettings>,
+    /// The container's names, each with a leading slash.
+    names: Option<Vec<String>>,
+    labels: Option<BTreeMap<String, String>>,
+}
+
 /// The response to `GET /containers/ID/json`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -80,6 +93,9 @@ pub(super) struct ContainerInspect {
     pub(super) id: String,
     /// The container name, with a leading slash.
     pub(super) name: String,
+    /// The ID of the container's image.
+    #[serde(default)]
+    pub(super) image: String,
     pub(super) config: ContainerConfig,
     pub(super) network_settings: NetworkSettings,
     #[serde(default)]
@@ -111,6 +127,9 @@ pub(super) struct ContainerConfig {
     /// The stop timeout in seconds.
     #[serde(default)]
     pub(super) stop_timeout: Option<u64>,
+    /// The exposed ports, with keys such as `80/tcp`.
+    #[serde(default)]
+    pub(super) exposed_ports: Option<BTreeMap<String, serde::de::IgnoredAny>>,
     #[serde(default)]
     pub(super) labels: Option<BTreeMap<String, String>>,
 }
@@ -118,7 +137,10 @@ pub(super) struct ContainerConfig {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct NetworkSettings {
+    /// The path of the container's network namespace.
     #[serde(default)]
+    pub(super) sandbox_key: PathBuf,
+    #[serde(default, deserialize_with = "nullable")]
     pub(super) networks: BTreeMap<String, EndpointSettings>,
 }
 
@@ -135,6 +157,13 @@ pub(super) struct EndpointSettings {
     /// The endpoint's DNS names. Added in API version 1.44.
     #[serde(rename = "DNSNames", default)]
     pub(super) dns_names: Option<Vec<String>>,
+    /// Added in API version 1.48.
+    #[serde(default)]
+    pub(super) gw_priority: i64,
+    #[serde(default)]
+    pub(super) gateway: String,
+    #[serde(rename = "IPv6Gateway", default)]
+    pub(super) gateway_v6: String,
 }
 
 /// One event from the `GET /events` stream.
@@ -185,11 +214,52 @@ impl Client {
         self.call(Method::GET, &format!("/containers/{id}/json"), None).await
     }
 
+    pub(super) async fn running_containers(&self) -> Result<Vec<ContainerSummary>, ClientError> {
+        self.call(Method::GET, "/containers/json", None).await
+    }
+
+    /// Returns the labels of an image, which its containers inherit.
+    pub(super) async fn image_labels(
+        &self,
+        id: &str,
+    ) -> Result<BTreeMap<String, String>, ClientError> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "PascalCase")]
+        struct Image {
+            config: Option<ContainerConfig>,
+        }
+        let image: Image = self.call(Method::GET, &format!("/images/{id}/json"), None).await?;
+        Ok(image.config.and_then(|config| config.labels).unwrap_or_default())
+    }
+
+    /// Returns the labels of the container `name`, or `None` if Docker does not list it.
+    ///
+    /// Unlike an inspection, this does not wait for a container that is starting.
+    pub(super) async fn labels_of(
+        &self,
+        name: &str,
+    ) -> Result<Option<BTreeMap<String, String>>, ClientError> {
+        let filters = serde_json::json!({"name": [format!("^/?{}$", name.replace('.', r"\."))]});
+        let path = format!("/containers/json?all=true&filters={}", encode(&filters.to_string()));
+        let listed: Vec<ContainerSummary> = self.call(Method::GET, &path, None).await?;
+        let found = listed.into_iter().find(|container| {
+            container.names.iter().flatten().any(|own| own.strip_prefix('/') == Some(name))
+        });
+        Ok(found.map(|container| container.labels.unwrap_or_default()))
+    }
+
     pub(super) async fn create_network(&self, body: &impl Serialize) -> Result<(), ClientError> {
         let body = serde_json::to_vec(body).expect("the request is serialisable");
         let _: serde_json::Value =
             self.call(Method::POST, "/networks/create", Some(body.into())).await?;
         Ok(())
+    }
+
+    /// Sets a container's restart policy to `no`.
+    pub(super) async fn disable_restart(&self, name: &str) -> Result<(), ClientError> {
+        let body = Bytes::from_static(br#"{"RestartPolicy":{"Name":"no"}}"#);
+        let path = format!("/containers/{}/update", encode(name));
+        self.call::<serde_json::Value>(Method::POST, &path, Some(body)).await.map(drop)
     }
 
     /// Removes a Docker network by name or ID.
@@ -388,7 +458,7 @@ impl ClientError {
 }
 
 /// The newest Docker API version that this client has been tested with.
-const MAX_API_VERSION: &str = "1.45";
+const MAX_API_VERSION: &str = "1.48";
 /// The timeout of one Docker API request. Inspecting a container blocks until it has finished
 /// starting.
 const DEADLINE: Duration = Duration::from_secs(10);
@@ -402,7 +472,7 @@ mod tests {
     #[test]
     fn negotiation_picks_lower_api_version() {
         for (daemon, expected) in
-            [("1.41", "1.41"), ("1.45", "1.45"), ("1.52", "1.45"), ("2.0", "1.45")]
+            [("1.41", "1.41"), ("1.45", "1.45"), ("1.52", "1.48"), ("2.0", "1.48")]
         {
             assert_eq!(negotiate(daemon), expected);
         }

@@ -9,8 +9,9 @@ use std::{
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use weft_model::{Driver, Family, Label, Network, Subnet};
+use weft_model::{Driver, Family, Label, Network, Subnet, parse};
 
+use super::identifiers::GATEWAY_OPTION;
 use crate::{
     api::types,
     host::bandwidth::{BANDWIDTH_LABEL, Bandwidth},
@@ -79,7 +80,7 @@ impl DesiredNetwork {
             };
             match key.as_str() {
                 "weft.network" => wanted.name = Some(network_name(value)?),
-                "weft.gateway" => wanted.gateway = switch(key, value)?,
+                GATEWAY_OPTION => wanted.gateway = switch(key, value)?,
                 "weft.multicast" => wanted.multicast = switch(key, value)?,
                 "weft.synced" | "weft.wished" => wanted.synced = switch(key, value)?,
                 "weft.keep" => wanted.keep = switch(key, value)?,
@@ -90,8 +91,13 @@ impl DesiredNetwork {
                     wanted.bandwidth = Some(bandwidth);
                 }
                 "encrypted" => wanted.encrypted = switch(key, value)?,
+                // Docker applies these itself, whatever the driver.
+                "com.docker.network.enable_ipv4"
+                | "com.docker.network.enable_ipv6"
+                | "com.docker.network.advertise_addr_nmsgs"
+                | "com.docker.network.advertise_addr_ms" => {}
                 "com.docker.network.driver.mtu" => {
-                    let mtu = value.parse().map_err(|_| {
+                    let mtu = parse::trim(value).parse().map_err(|_| {
                         Refusal::field(
                             "options",
                             format!("invalid option {key}={value}: expected a number of bytes, such as 1400"),
@@ -183,9 +189,12 @@ impl DesiredNetwork {
                     found.push(format!("it also has subnet {0} (add {option} {0})", pool.subnet));
                 }
                 (Some(range), None) => {
-                    let option = if family == Family::V6 { "--ipv6" } else { "--subnet" };
+                    let remedy = match family {
+                        Family::V4 => "add --ipv4=false, which needs Docker 28",
+                        Family::V6 => "remove --ipv6",
+                    };
                     found.push(format!(
-                        "it has no {family} subnet, but {} was requested (remove {option})",
+                        "it has no {family} subnet, but {} was requested ({remedy})",
                         range.subnet
                     ));
                 }
@@ -254,7 +263,7 @@ impl Range {
 
 /// Parses the name of a weft network.
 pub(super) fn network_name(text: &str) -> Result<Label, Refusal> {
-    text.parse().map_err(|error| {
+    parse::name(text).map_err(|error| {
         Refusal::field(
             "options",
             format!("{error}; set a valid network name with -o weft.network=NAME"),
@@ -263,12 +272,11 @@ pub(super) fn network_name(text: &str) -> Result<Label, Refusal> {
 }
 
 /// Parses a boolean option. An empty value means true.
-fn switch(key: &str, value: &str) -> Result<bool, Refusal> {
-    match value {
-        "" | "true" => Ok(true),
-        "false" => Ok(false),
-        _ => refuse("options", format!("invalid option {key}={value}: expected true or false")),
-    }
+pub(super) fn switch(key: &str, value: &str) -> Result<bool, Refusal> {
+    parse::switch(value).map_err(|error| {
+        let expected = error.expected();
+        Refusal::field("options", format!("invalid option {key}={value}: expected {expected}"))
+    })
 }
 
 #[cfg(test)]
@@ -303,7 +311,7 @@ mod tests {
     fn options_parse_and_invalid_ones_fail() {
         let wanted = read(json!({
             "weft.network": "app", "encrypted": "", "weft.multicast": "true",
-            "com.docker.network.driver.mtu": "1400",
+            "com.docker.network.driver.mtu": "1400", "com.docker.network.advertise_addr_ms": "500",
         }))
         .unwrap();
         let request = wanted.definition("app".parse().unwrap());

@@ -18,6 +18,7 @@ use weft_vxlan::DataPlane;
 use super::{
     client::Client,
     desired::DesiredNetwork,
+    lookup_order::LookupOrder,
     name_conflicts::DockerNetworks,
     pools,
     protocol::EngineId,
@@ -55,6 +56,7 @@ pub(super) struct Driver {
     pub(super) unsynced: Mutex<Vec<Found>>,
     /// Docker networks with other drivers, cached to detect name conflicts with weft networks.
     pub(super) listed: Mutex<DockerNetworks>,
+    lookup_order: Mutex<LookupOrder>,
     /// Other nodes' findings about weft networks that the local Docker daemon uses.
     pub(super) peer_findings: Mutex<BTreeMap<NodeId, Vec<Finding>>>,
     /// Serialises finding or creating a weft network, because Docker's calls run concurrently.
@@ -92,6 +94,7 @@ impl Driver {
             unusable: Mutex::default(),
             unsynced: Mutex::default(),
             listed: Mutex::default(),
+            lookup_order: Mutex::default(),
             peer_findings: Mutex::default(),
             binding: tokio::sync::Mutex::default(),
             bridging: tokio::sync::Mutex::default(),
@@ -106,6 +109,10 @@ impl Driver {
 
     pub(super) fn snapshots(&self) -> Snapshots {
         self.snapshots.clone()
+    }
+
+    pub(super) fn lookup_order(&self) -> MutexGuard<'_, LookupOrder> {
+        self.lookup_order.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns a snapshot that reflects every request already sent to the control task.
@@ -314,8 +321,18 @@ impl Driver {
         self.snapshot().state.endpoints.of(network).next().is_none()
     }
 
+    /// Removes a network unless it has services or policies, whose deletion Docker cannot confirm
+    /// with the user.
+    pub(super) async fn remove_undeclared(&self, network: NetworkId) -> Result<(), Refusal> {
+        if self.snapshot().cluster.declarations(network).next().is_some() {
+            tracing::warn!(%network, "keeping a network that has services or policies");
+            return Ok(());
+        }
+        self.control.remove_network(network.to_string(), false).await
+    }
+
     async fn remove_superseded(&self, network: NetworkId) {
-        if let Err(refusal) = self.control.remove_network(network.to_string(), false).await {
+        if let Err(refusal) = self.remove_undeclared(network).await {
             tracing::warn!(%network, %refusal, "failed to remove superseded network");
         }
     }

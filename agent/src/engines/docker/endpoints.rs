@@ -3,7 +3,7 @@
 use std::{net::IpAddr, path::Path};
 
 use tokio::time;
-use weft_model::{Chain, EndpointId, Family, Label, MacAddr, Network};
+use weft_model::{Chain, EndpointId, Family, Label, Labels, MacAddr, Network};
 
 use super::{
     client::NetworkInspect,
@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     api::types::{Attach, PublishedPort, Sandbox},
-    engines::{naming::use_id, retry::with_retry},
+    engines::{labels, naming::use_id, retry::with_retry},
     host::clock,
 };
 use weft_control::refusal::{Refusal, RefusalKind, refuse};
@@ -50,7 +50,7 @@ impl Driver {
     }
 
     /// Handles `Join` by creating the interface, which Docker moves into the sandbox, and
-    /// publishing the container's name.
+    /// publishing the container's name and labels.
     pub(super) async fn join(&self, req: Join) -> Result<Joined, Refusal> {
         let id = &req.endpoint_id;
         let docker = self.docker_network(&req.network_id).await?;
@@ -118,7 +118,9 @@ impl Driver {
             // Docker publishes the ports itself, through `docker_gwbridge`.
             return Ok(());
         }
-        let requests = ports::requests(&req.options)?;
+        let mut requests = ports::requests(&req.options)?;
+        let network = self.bind(&req.network_id).await?;
+        ports::limit_to_family(&mut requests, &req.options, &network);
         let id = &req.endpoint_id;
         let endpoint = self.joined(id).await.ok_or_else(|| {
             Refusal::missing(format!(
@@ -213,8 +215,11 @@ impl Driver {
             Err(_) => None,
         };
         let members = listing.iter().flat_map(|listing| listing.containers.values());
-        let name = members.clone().find(|member| member.endpoint_id == *id);
-        let description = names::at_join(name.map(|member| member.name.as_str()), id);
+        let member = members.clone().find(|member| member.endpoint_id == *id);
+        let name = member.map(|member| member.name.as_str());
+        let container_labels = self.labels_of(name).await;
+        let selected = labels::selected(&self.snapshot().cluster, network.id);
+        let description = names::at_join(name, container_labels, id, &selected);
         if let Some(listing) = &listing {
             self.remove_stale_endpoints(&req.network_id, listing, &description.name).await?;
         }
@@ -268,6 +273,16 @@ impl Driver {
                 Err(refusal)
             }
         }
+    }
+
+    /// Returns the labels of a container that is joining, so that policies apply to its first
+    /// packet. Returns `None` if Docker does not provide them in time.
+    async fn labels_of(&self, container: Option<&str>) -> Option<Labels> {
+        let listed = time::timeout(API_TIMEOUT, self.client.labels_of(container?)).await.ok()?;
+        listed.unwrap_or_else(|error| {
+            tracing::debug!(container, error = %Chain(&error), "failed to get container labels from Docker, deferring");
+            None
+        })
     }
 
     async fn attach_with_retry(

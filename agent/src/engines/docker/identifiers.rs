@@ -10,6 +10,8 @@ const SWARM_PLUGIN: &str = "weft-swarm";
 pub(super) const ADDRESS_SPACE: &str = "weft";
 /// The label that marks a network to be created in Docker on every host.
 pub const DOCKER_LABEL: &str = "weft.docker";
+/// The Docker network option that routes containers' egress through weft.
+pub(super) const GATEWAY_OPTION: &str = "weft.gateway";
 
 /// Returns whether `driver` names a weft driver. A managed plugin's name may include a registry
 /// prefix and a tag.
@@ -22,4 +24,10 @@ pub(super) fn is_weft_driver(driver: &str) -> bool {
 /// Returns whether `network` must exist in Docker on every host.
 pub(super) fn is_synced(network: &Network) -> bool {
     network.labels.get(DOCKER_LABEL).is_some_and(|value| value == "true")
+}
+
+/// Returns whether `network` is one of Docker's built-in networks. These cannot be removed and have
+/// no DNS names.
+pub(super) fn is_predefined(network: &str) -> bool {
+    ["bridge", "host", "none"].contains(&network)
 }

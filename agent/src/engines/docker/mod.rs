@@ -2,16 +2,19 @@
 //!
 //! `plugin` receives Docker's calls and dispatches them to the shared `driver`, which sends
 //! requests to the control task. `registry` persists the state that Docker sends only once.
-//! `watcher` follows Docker's events to get details that plugin calls omit, such as container names
-//! and labels. `resolver` serves DNS inside each container.
+//! `watcher` follows Docker's events and has `containers` fetch details that plugin calls omit,
+//! such as aliases and health. `resolver` serves DNS inside each container.
 
 mod addresses;
 mod client;
+mod containers;
 mod desired;
+mod details;
 mod driver;
 mod endpoints;
 mod gateway_bridge;
 mod identifiers;
+mod lookup_order;
 mod name_conflicts;
 mod names;
 mod network_sync;
@@ -114,6 +117,14 @@ impl Handle {
     /// Subscribes to the Docker container and health status of each local endpoint.
     pub fn containers(&self) -> watch::Receiver<Arc<EngineContainers>> {
         self.driver.containers.subscribe()
+    }
+
+    /// Sets a container's restart policy to `no`. Succeeds if the container does not exist.
+    pub(crate) async fn disable_restart(&self, name: &str) -> Result<(), String> {
+        match self.driver.client.disable_restart(name).await {
+            Err(error) if !error.is_missing() => Err(Chain(&error).to_string()),
+            _ => Ok(()),
+        }
     }
 
     /// Stops a container and waits until it has exited.

@@ -8,7 +8,7 @@ use weft_model::{Driver, Label, NetworkId};
 
 use super::{
     client::NetworkInspect,
-    identifiers::{is_synced, is_weft_driver},
+    identifiers::{is_predefined, is_synced, is_weft_driver},
 };
 use crate::api::{
     findings::{Found, found},
@@ -24,15 +24,11 @@ pub(super) struct DockerNetworks {
     pub(super) bound: BTreeSet<NetworkId>,
 }
 
-/// Docker's built-in networks, which cannot be removed.
-const PREDEFINED: [&str; 3] = ["bridge", "host", "none"];
-
 impl DockerNetworks {
     /// Replaces the cached Docker networks, ignoring built-in networks and weft's own.
     pub(super) fn update(&mut self, mut networks: Vec<NetworkInspect>) {
-        networks.retain(|network| {
-            !is_weft_driver(&network.driver) && !PREDEFINED.contains(&network.name.as_str())
-        });
+        networks
+            .retain(|network| !is_weft_driver(&network.driver) && !is_predefined(&network.name));
         self.foreign = networks;
     }
 

@@ -2,39 +2,47 @@
 //! Performs no I/O.
 
 use weft_dns::LINKS_LABEL;
-use weft_model::{DnsName, Label, Labels};
+use weft_model::{DnsName, Label, Labels, Pending};
 
 use super::{
     client::{ContainerInspect, EndpointSettings},
     protocol::EngineId,
 };
-use crate::engines::naming::Names;
-use weft_control::{
-    limits::{MAX_FIELD_BYTES, label_bytes},
-    request::Description,
+use crate::engines::{
+    labels::{self, Selected},
+    naming::Names,
 };
+use weft_control::{limits::MAX_FIELD_BYTES, request::Description};
 
-const PROJECT: &str = "com.docker.compose.project";
+pub(super) const PROJECT: &str = "com.docker.compose.project";
 const SERVICE: &str = "com.docker.compose.service";
+const ONE_OFF: &str = "com.docker.compose.oneoff";
 const STACK: &str = "com.docker.stack.namespace";
 const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
-/// The label that assigns a container to a weft service. Overrides the Compose and Swarm service
-/// labels.
-const OWN_SERVICE: &str = "weft.service";
-/// The labels that determine a container's service.
-const SERVICE_LABELS: [&str; 5] = [PROJECT, SERVICE, STACK, SWARM_SERVICE, OWN_SERVICE];
 
-/// Describes an endpoint at `Join` time, when only the container name is known.
-pub(super) fn at_join(name: Option<&str>, endpoint: &EngineId) -> Description {
-    let Names { name, aliases, service } = container_name(name, endpoint.short());
-    Description { name, aliases, service, labels: Labels::new() }
+/// Describes an endpoint at `Join` time. The container's aliases are not known yet, and neither are
+/// its name and labels if Docker's API did not respond.
+pub(super) fn at_join(
+    name: Option<&str>,
+    container_labels: Option<Labels>,
+    endpoint: &EngineId,
+    selected: &Selected,
+) -> Description {
+    let Names { name, aliases, .. } = container_name(name, endpoint.short());
+    let mut own = Labels::new();
+    (if container_labels.is_some() { Pending::Aliases } else { Pending::All }).mark(&mut own);
+    let labels = container_labels.unwrap_or_default();
+    let service = Service::of(&labels).name;
+    Description { name, aliases, service, labels: labels::for_record(labels, own, selected) }
 }
 
 /// Describes an endpoint from a container inspection, including its aliases, Compose or Swarm
-/// service, and labels.
+/// service, and labels. `defaults` are labels that apply unless the container sets them.
 pub(super) fn description(
     container: &ContainerInspect,
     settings: &EndpointSettings,
+    defaults: Labels,
+    selected: &Selected,
 ) -> Description {
     let id = container.id.get(..12).unwrap_or(&container.id);
     let name = container.name.trim_start_matches('/');
@@ -57,7 +65,28 @@ pub(super) fn description(
             aliases.push(alias);
         }
     }
-    Description { name, aliases, service, labels: trim_labels(labels) }
+    Description { name, aliases, service, labels: labels::for_record(labels, defaults, selected) }
+}
+
+/// Returns whether the container has a Compose service label without the alias that Compose adds.
+/// The label may then come from its image, because Compose also labels the images that it builds.
+pub(super) fn lacks_service_alias(container: &ContainerInspect) -> bool {
+    let Some(labels) = &container.config.labels else { return false };
+    let networks = container.network_settings.networks.values();
+    let mut aliases = networks.flat_map(|settings| settings.aliases.iter().flatten());
+    !is_one_off(labels) && labels.get(SERVICE).is_some_and(|name| aliases.all(|own| own != name))
+}
+
+/// Removes a container's Compose labels if it inherited them from its image.
+pub(super) fn remove_inherited(labels: &mut Labels, image: &Labels) {
+    if labels.get(SERVICE) == image.get(SERVICE) {
+        labels.retain(|key, _| !key.starts_with("com.docker.compose."));
+    }
+}
+
+/// Returns whether `docker compose run` started the container.
+fn is_one_off(labels: &Labels) -> bool {
+    labels.get(ONE_OFF).is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
 /// A container's service membership.
@@ -70,7 +99,7 @@ struct Service {
 
 impl Service {
     /// Derives the service from container labels. Swarm names a stack's service `STACK_SERVICE`,
-    /// while the stack file calls it `SERVICE`.
+    /// while the stack file calls it `SERVICE`. The label `weft.service` overrides both.
     fn of(labels: &Labels) -> Self {
         let of_swarm = labels.get(SWARM_SERVICE).map(|whole| match labels.get(STACK) {
             Some(stack) => {
@@ -81,10 +110,11 @@ impl Service {
         });
         let of_compose =
             || labels.get(SERVICE).map(|name| (name.as_str(), labels.get(PROJECT), None));
-        let own = labels.get(OWN_SERVICE).and_then(|name| name.parse().ok());
+        let own = labels::service(labels);
         let Some((name, project, whole)) = of_swarm.or_else(of_compose) else {
             return Self { name: own, others: Vec::new() };
         };
+        let project = project.filter(|_| !is_one_off(labels));
         let qualified = project.map(|project| format!("{name}.{project}"));
         let others = qualified.into_iter().chain(whole).collect();
         Self { name: own.or_else(|| name.parse().ok()), others }
@@ -97,21 +127,6 @@ fn container_name(name: Option<&str>, short_id: &str) -> Names {
     Names::of(name, short_id).unwrap_or_else(|_| by_id())
 }
 
-/// Trims labels to the record size limit. First keeps only service, `weft.*` and `prometheus.io/*`
-/// labels, then only service labels, then none.
-pub(super) fn trim_labels(mut labels: Labels) -> Labels {
-    let is_of_service = |key: &str| SERVICE_LABELS.contains(&key);
-    let is_discovery_label =
-        |key: &str| ["weft.", "prometheus.io/"].iter().any(|own| key.starts_with(own));
-    if label_bytes(&labels) > MAX_FIELD_BYTES {
-        labels.retain(|key, _| is_of_service(key) || is_discovery_label(key));
-    }
-    if label_bytes(&labels) > MAX_FIELD_BYTES {
-        labels.retain(|key, _| is_of_service(key));
-    }
-    if label_bytes(&labels) > MAX_FIELD_BYTES { Labels::new() } else { labels }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -121,7 +136,7 @@ mod tests {
     fn inspected(json: serde_json::Value) -> Description {
         let container: ContainerInspect = serde_json::from_value(json).unwrap();
         let settings = container.network_settings.networks["app"].clone();
-        description(&container, &settings)
+        description(&container, &settings, Labels::new(), &Selected::new())
     }
 
     fn texts(names: &[DnsName]) -> Vec<&str> {
@@ -162,6 +177,30 @@ mod tests {
     }
 
     #[test]
+    fn only_compose_replicas_get_service_names() {
+        let container = |one_off: &str, aliases: &[&str]| {
+            json!({
+                "Id": "be8560d729bc80c8", "Name": "/job",
+                "Config": {"Labels": {PROJECT: "shop", SERVICE: "web", ONE_OFF: one_off, "a": "b"}},
+                "NetworkSettings": {"Networks": {"app": {"EndpointID": "aa", "Aliases": aliases}}},
+            })
+        };
+        let run = inspected(container("True", &[]));
+        assert_eq!((run.service.unwrap().as_str(), run.aliases), ("web", vec![]));
+        for (one_off, aliases, expected) in
+            [("False", &["web"][..], false), ("True", &[], false), ("False", &["www"], true)]
+        {
+            let container = serde_json::from_value(container(one_off, aliases)).unwrap();
+            assert_eq!(lacks_service_alias(&container), expected, "{container:?}");
+        }
+        let mut labels = inspected(container("False", &[])).labels;
+        remove_inherited(&mut labels, &Labels::new());
+        assert_eq!(labels.len(), 4);
+        remove_inherited(&mut labels, &Labels::from([(SERVICE.to_owned(), "web".to_owned())]));
+        assert_eq!(Vec::from_iter(labels.keys()), ["a"]);
+    }
+
+    #[test]
     fn container_links_become_a_label() {
         let found = inspected(json!({
             "Id": "be8560d729bc80c8", "Name": "/web", "Config": {},
@@ -194,11 +233,22 @@ mod tests {
     #[test]
     fn dotted_name_becomes_alias() {
         let endpoint: EngineId = "6ba33e5566275fef".to_owned().try_into().unwrap();
-        let dotted = at_join(Some("web.1"), &endpoint);
+        let joined = |name| at_join(name, None, &endpoint, &Selected::new());
+        let dotted = joined(Some("web.1"));
         assert_eq!((dotted.name.as_str(), texts(&dotted.aliases)), ("6ba33e556627", vec!["web.1"]));
-        assert_eq!(at_join(Some("web_1"), &endpoint).name.as_str(), "web_1");
-        assert_eq!(at_join(Some("web_"), &endpoint).name.as_str(), "web_");
-        assert_eq!(at_join(None, &endpoint).name.as_str(), "6ba33e556627");
+        assert_eq!(joined(Some("web_1")).name.as_str(), "web_1");
+        assert_eq!(joined(Some("web_")).name.as_str(), "web_");
+        assert_eq!(joined(None).name.as_str(), "6ba33e556627");
+    }
+
+    #[test]
+    fn join_marks_the_missing_part_of_the_identity() {
+        let endpoint: EngineId = "6ba33e5566275fef".to_owned().try_into().unwrap();
+        let joined = |labels| at_join(Some("web-1"), labels, &endpoint, &Selected::new());
+        assert_eq!(Pending::of(&joined(None).labels), Some(Pending::All));
+        let listed = joined(Some(Labels::from([(SERVICE.to_owned(), "web".to_owned())])));
+        assert_eq!(Pending::of(&listed.labels), Some(Pending::Aliases));
+        assert_eq!(listed.service.unwrap().as_str(), "web");
     }
 
     #[test]
@@ -208,7 +258,7 @@ mod tests {
             "Id": "be8560d729bc80c8", "Name": "/web",
             "Config": {"Labels": {
                 "big": "x".repeat(9000), "com.docker.compose.service": "web",
-                "prometheus.io/scrape": "true", "weft.port": "80",
+                "prometheus.io/scrape": "true", "weft.port": "80", "role": "db",
             }},
             "NetworkSettings": {"Networks": {"app": {"EndpointID": "aa", "Aliases": aliases}}},
         }));
@@ -217,6 +267,6 @@ mod tests {
         );
         assert!(found.aliases.len() > 100);
         let kept: Vec<_> = found.labels.keys().map(String::as_str).collect();
-        assert_eq!(kept, ["com.docker.compose.service", "prometheus.io/scrape", "weft.port"]);
+        assert_eq!(kept, [SERVICE, "prometheus.io/scrape", "role", "weft.omitted", "weft.port"]);
     }
 }

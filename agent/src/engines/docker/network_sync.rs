@@ -13,8 +13,9 @@ use weft_model::{Chain, Family, Network, NetworkId};
 
 use super::{
     client::ClientError,
+    desired::switch,
     driver::Driver,
-    identifiers::{DOCKER_LABEL, PLUGIN, is_synced},
+    identifiers::{DOCKER_LABEL, GATEWAY_OPTION, PLUGIN, is_synced},
     protocol::EngineId,
 };
 use crate::api::{
@@ -22,8 +23,9 @@ use crate::api::{
     types::{CreateNetwork, FindingId},
 };
 use weft_control::{
+    capabilities::DOCKER_GATEWAY_LABEL,
     cluster::Cluster,
-    refusal::{Refusal, RefusalKind},
+    refusal::{Refusal, RefusalKind, refuse},
 };
 
 /// The maximum time to wait for the local Docker daemon to create a synced network.
@@ -53,6 +55,14 @@ impl Driver {
         let unavailable = |why: String| Refusal::new(RefusalKind::Unavailable, why);
         self.client.ping().await.map_err(|error| unavailable(Chain(&error).to_string()))?;
         request.labels.insert(DOCKER_LABEL.into(), "true".into());
+        if let Some(value) = request.options.remove(GATEWAY_OPTION)
+            && switch(GATEWAY_OPTION, &value)?
+        {
+            if request.internal {
+                return refuse("options", "-o weft.gateway cannot be combined with --internal");
+            }
+            request.labels.insert(DOCKER_GATEWAY_LABEL.into(), "true".into());
+        }
         let id = self.control.create_network(request).await?;
         let mut changed = self.changed.subscribe();
         let made = time::timeout(CREATE_TIMEOUT, async {
@@ -64,7 +74,7 @@ impl Driver {
         made.await.map_err(|_| {
             unavailable(format!(
                 "the weft network was created, but the local Docker daemon did not add it \
-                 within {CREATE_TIMEOUT:?}; run `journalctl -u weft` for details"
+                 within {CREATE_TIMEOUT:?}; run `weft status` for details"
             ))
         })?;
         Ok(id)
@@ -141,6 +151,10 @@ impl Driver {
 /// conflict.
 fn creation_finding(network: &Network, error: &ClientError) -> Found {
     let name = &network.name;
+    let needs_28 = match network.pool(Family::V4) {
+        Some(_) => "",
+        None => "upgrade Docker to version 28 or later, which an IPv6-only network needs; ",
+    };
     found(
         FindingId::DockerNetwork,
         format!("network {name}"),
@@ -150,8 +164,8 @@ fn creation_finding(network: &Network, error: &ClientError) -> Found {
             Chain(error)
         ),
         format!(
-            "if another Docker network has this name, run `docker network rm {name}`; the \
-             weft network is then added within 30 s"
+            "{needs_28}if another Docker network has this name, run `docker network rm {name}`; \
+             the weft network is then added within 30 s"
         ),
     )
 }
@@ -186,13 +200,18 @@ fn creation(network: &Network) -> Value {
             json!(range)
         })
         .collect();
+    let mut options = json!({"weft.network": network.name, "weft.synced": "true"});
+    if network.labels.contains_key(DOCKER_GATEWAY_LABEL) {
+        options[GATEWAY_OPTION] = json!("true");
+    }
     json!({
         "Name": network.name,
         "CheckDuplicate": true,
         "Driver": PLUGIN,
         "Internal": network.internal,
+        "EnableIPv4": network.pool(Family::V4).is_some(),
         "EnableIPv6": network.pool(Family::V6).is_some(),
         "IPAM": {"Driver": PLUGIN, "Config": ranges},
-        "Options": {"weft.network": network.name, "weft.synced": "true"},
+        "Options": options,
     })
 }

@@ -67,10 +67,12 @@ impl Driver {
     }
 
     /// Handles `FreeNetwork` by removing the weft network, unless the user named it with `-o
-    /// weft.network`.
+    /// weft.network` or it has services or policies.
     pub(super) async fn free_network(&self, req: DeleteNetwork) -> Result<(), Refusal> {
         let name = swarm_name(None, &req.network_id);
-        match self.control.remove_network(name.to_string(), false).await {
+        let network = self.snapshot().cluster.find_network(name.as_str()).map(|found| found.id);
+        let Some(network) = network else { return Ok(()) };
+        match self.remove_undeclared(network).await {
             Err(refusal) if refusal.kind == RefusalKind::Missing => Ok(()),
             other => other,
         }

@@ -1,10 +1,13 @@
 //! Parses the port mappings that Docker passes for a container. Performs no I/O.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    net::{Ipv4Addr, Ipv6Addr},
+};
 
 use serde::Deserialize as _;
 use serde_json::Value;
-use weft_model::Protocol;
+use weft_model::{Family, Network, Protocol};
 
 use super::protocol::PortBinding;
 use crate::api::types::PortRequest;
@@ -12,6 +15,8 @@ use weft_control::refusal::{Refusal, refuse};
 
 /// The endpoint option that holds Docker's port mappings.
 const PORT_MAP: &str = "com.docker.network.portmap";
+/// The option that Docker 28 sets if different endpoints are a container's IPv4 and IPv6 gateways.
+const SPLIT_GATEWAYS: &str = "com.docker.network.driver.private.no_proxy_6to4";
 
 /// Parses a container's port mappings. Sorts fixed host ports first, then ranges, then dynamic
 /// ports, so that a flexible mapping cannot take a port that another mapping needs. Docker sends
@@ -29,6 +34,23 @@ pub(super) fn requests(options: &BTreeMap<String, Value>) -> Result<Vec<PortRequ
     let mut requests = requests.iter().map(request).collect::<Result<Vec<_>, _>>()?;
     requests.sort_by_key(flexibility);
     Ok(requests)
+}
+
+/// Leaves the other IP family's host ports to the container's other gateway, if it can have one.
+/// Docker passes all mappings to both gateways.
+pub(super) fn limit_to_family(
+    requests: &mut Vec<PortRequest>,
+    options: &BTreeMap<String, Value>,
+    network: &Network,
+) {
+    let is_split = options.get(SPLIT_GATEWAYS) == Some(&Value::Bool(true));
+    let any = match (network.pool(Family::V4), network.pool(Family::V6)) {
+        (None, _) => Ipv6Addr::UNSPECIFIED.into(),
+        (_, None) if is_split => Ipv4Addr::UNSPECIFIED.into(),
+        _ => return,
+    };
+    requests
+        .retain_mut(|request| Family::of(*request.host_ip.get_or_insert(any)) == Family::of(any));
 }
 
 /// Returns the number of alternative host ports that `request` accepts.
@@ -86,6 +108,19 @@ mod tests {
         assert_eq!((any.host_ip, any.host_port), (Some([127, 0, 0, 1].into()), None));
         assert_eq!((any.protocol, any.host_port_last), (Protocol::Udp, None));
         assert_eq!((range.host_port, range.host_port_last), (Some(9000), Some(9009)));
+    }
+
+    #[test]
+    fn split_gateways_publish_their_own_family() {
+        let network = weft_control::fixture::network(1, "four");
+        let map = json!([{"Proto": 6, "Port": 80}, {"Proto": 6, "Port": 81, "HostIP": "::1"}]);
+        for (is_split, expected) in [(false, 2), (true, 1)] {
+            let mut requests = read(map.clone()).unwrap();
+            let options = BTreeMap::from([(SPLIT_GATEWAYS.to_owned(), json!(is_split))]);
+            limit_to_family(&mut requests, &options, &network);
+            assert_eq!(requests.len(), expected);
+            assert_eq!(requests[0].host_ip, is_split.then_some([0, 0, 0, 0].into()));
+        }
     }
 
     #[test]

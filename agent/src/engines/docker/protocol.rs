@@ -285,7 +285,7 @@ where
 }
 
 /// Deserialises null as the default value, because Go serialises a nil map or slice as null.
-fn nullable<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+pub(super) fn nullable<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
     T: Deserialize<'de> + Default,

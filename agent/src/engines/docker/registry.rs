@@ -11,7 +11,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
-use weft_gossip::identity::{FileError, write_atomic};
+use weft_gossip::identity::{FileError, add_checksum, verify_checksum, write_atomic};
 use weft_model::{EndpointId, Label, MacAddr, NetworkId};
 
 use super::{
@@ -98,7 +98,8 @@ impl Registry {
         let path = state_dir.join("docker.json");
         let known = match fs::read(&path) {
             Ok(bytes) => {
-                let stored: Versioned = serde_json::from_slice(&bytes)
+                let stored: Versioned = verify_checksum(&bytes)
+                    .and_then(|()| serde_json::from_slice(&bytes))
                     .map_err(|source| RegistryError::Invalid { path: path.clone(), source })?;
                 match stored.version {
                     VERSION => stored.known,
@@ -131,7 +132,7 @@ impl Registry {
         if *known != changed {
             let stored = Versioned { version: VERSION, known: changed };
             let bytes = serde_json::to_vec(&stored).expect("the registry is serialisable");
-            write_atomic(&self.path, &bytes)
+            write_atomic(&self.path, &add_checksum(bytes))
                 .map_err(|source| RegistryError::Unwritable { path: self.path.clone(), source })?;
             *known = stored.known;
         }
@@ -178,7 +179,11 @@ mod tests {
 
         let again = Registry::open(dir.path()).unwrap();
         assert_eq!(again.read(|known| known.networks.get(&id).cloned()).await, Some(network));
-        fs::write(dir.path().join("docker.json"), "{\"version\":1,\"netw").unwrap();
-        assert!(matches!(Registry::open(dir.path()), Err(RegistryError::Invalid { .. })));
+        let path = dir.path().join("docker.json");
+        let flipped = fs::read_to_string(&path).unwrap().replace("4d4a", "4d4c");
+        for damaged in [&flipped, "{\"version\":1,\"netw"] {
+            fs::write(&path, damaged).unwrap();
+            assert!(matches!(Registry::open(dir.path()), Err(RegistryError::Invalid { .. })));
+        }
     }
 }

@@ -4,7 +4,8 @@
 
 use std::{
     collections::BTreeMap,
-    fs, io,
+    fs::File,
+    io::{self, BufRead, BufReader},
     net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, UdpSocket},
     path::{Path, PathBuf},
     sync::Arc,
@@ -14,12 +15,12 @@ use std::{
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 use weft_dns::Fallback;
-use weft_model::{Chain, NetworkId};
+use weft_model::{Chain, NetworkId, Protocol};
 use weft_vxlan::{DnsRedirect, KernelError, Namespace, NamespaceError, redirect_dns};
 
 use super::driver::Driver;
 use crate::{
-    dns::{ListenError, Listeners, sandboxes::upstream_from},
+    dns::{ListenError, Listeners, sandboxes::upstream_at},
     host::clock,
 };
 
@@ -41,7 +42,8 @@ type DnsClient = (NetworkId, IpAddr);
 /// Docker's DNS server again.
 pub(super) async fn serve(driver: Arc<Driver>, listeners: Listeners, stop: CancellationToken) {
     let mut changed = driver.changed.subscribe();
-    let mut resolvers = Resolvers { listeners, served: BTreeMap::new(), pending: BTreeMap::new() };
+    let (served, pending) = Default::default();
+    let mut resolvers = Resolvers { driver: &driver, listeners, served, pending };
     let mut resync = clock::every(RESYNC);
     loop {
         resolvers.serve_all(dns_clients(&driver).await).await;
@@ -73,7 +75,8 @@ async fn dns_clients(driver: &Driver) -> BTreeMap<PathBuf, Vec<DnsClient>> {
         .await
 }
 
-struct Resolvers {
+struct Resolvers<'a> {
+    driver: &'a Driver,
     listeners: Listeners,
     served: BTreeMap<PathBuf, Served>,
     /// Sandboxes in which DNS interception could not be set up yet.
@@ -92,7 +95,7 @@ struct Served {
     _redirect: DnsRedirect,
 }
 
-impl Resolvers {
+impl Resolvers<'_> {
     async fn serve_all(&mut self, wanted: BTreeMap<PathBuf, Vec<DnsClient>>) {
         let ended: Vec<PathBuf> =
             self.served.keys().filter(|path| !wanted.contains_key(*path)).cloned().collect();
@@ -131,18 +134,18 @@ impl Resolvers {
     async fn serve(&self, path: &Path, client: DnsClient) -> Result<Served, ServeError> {
         let namespace = Namespace::open(path)?;
         let inside = namespace.clone();
-        let (sockets, docker) = namespace
+        let sockets = namespace
             .run_async(move || -> Result<_, ServeError> {
-                let docker = Ports::of_docker()?.ok_or(ServeError::NoResolver)?;
                 let socket = SocketAddrV4::new(RESOLVER, 0);
-                Ok(((UdpSocket::bind(socket)?, TcpListener::bind(socket)?), docker))
+                Ok((UdpSocket::bind(socket)?, TcpListener::bind(socket)?))
             })
             .await?;
         let socket = sockets.0.local_addr()?;
         let (udp, tcp) = (socket.port(), sockets.1.local_addr()?.port());
         let (network, ip) = client;
-        let fallback = docker.fallback(&inside);
-        self.listeners.listen_in_sandbox(client, vec![fallback], sockets).await?;
+        let docker = docker_resolver(&inside, udp, tcp);
+        let networks = self.driver.lookup_order().subscribe(path);
+        self.listeners.listen_in_engine(client, docker, networks, sockets).await?;
         let redirected =
             tokio::task::spawn_blocking(move || redirect_dns(&inside, RESOLVER, udp, tcp));
         match redirected.await.unwrap_or_else(|p| std::panic::resume_unwind(p.into_panic())) {
@@ -191,42 +194,34 @@ impl Resolvers {
     }
 }
 
-/// The real ports of Docker's embedded DNS server, which differ in each sandbox.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-struct Ports {
-    udp: u16,
-    tcp: u16,
-}
-
-impl Ports {
-    /// Finds Docker's DNS server in the calling thread's network namespace. Returns `None` if it is
-    /// not listening yet.
-    fn of_docker() -> io::Result<Option<Self>> {
-        let udp = fs::read_to_string("/proc/thread-self/net/udp")?;
-        let tcp = fs::read_to_string("/proc/thread-self/net/tcp")?;
-        Ok(port_of(&udp, UNCONNECTED)
-            .zip(port_of(&tcp, LISTEN))
-            .map(|(udp, tcp)| Self { udp, tcp }))
-    }
-
-    fn fallback(self, sandbox: &Namespace) -> Fallback {
-        upstream_from(sandbox, (RESOLVER, self.udp).into(), (RESOLVER, self.tcp).into())
-    }
+/// Returns Docker's embedded DNS server in `sandbox`, where weft listens on the ports `udp` and
+/// `tcp`. Docker's ports are looked up for each query, because they change when the daemon restarts
+/// with live restore.
+fn docker_resolver(sandbox: &Namespace, udp: u16, tcp: u16) -> Fallback {
+    upstream_at(sandbox, move |protocol| {
+        let (table, state, own) = match protocol {
+            Protocol::Udp => ("/proc/thread-self/net/udp", UNCONNECTED, udp),
+            Protocol::Tcp => ("/proc/thread-self/net/tcp", LISTEN, tcp),
+        };
+        let port = port_of(BufReader::new(File::open(table)?), state, own);
+        let port = port.ok_or_else(|| io::Error::other("Docker's DNS server is not listening"))?;
+        Ok((RESOLVER, port).into())
+    })
 }
 
 /// A socket state in `/proc/net` (include/net/tcp_states.h).
 const UNCONNECTED: &str = "07";
 const LISTEN: &str = "0A";
 
-/// Returns the local port of the socket bound to 127.0.0.11 in a `/proc/net` table.
-fn port_of(table: &str, state: &str) -> Option<u16> {
+/// Returns the local port of a socket bound to 127.0.0.11 in a `/proc/net` table, other than `own`.
+fn port_of(table: impl BufRead, state: &str, own: u16) -> Option<u16> {
     // The kernel prints the address as a native-endian integer.
     let resolver = format!("{:08X}:", u32::from_ne_bytes(RESOLVER.octets()));
-    table.lines().skip(1).find_map(|line| {
+    table.lines().map_while(Result::ok).skip(1).find_map(|line| {
         let mut fields = line.split_whitespace().skip(1);
         let (local, _remote, found) = (fields.next()?, fields.next()?, fields.next()?);
         let port = local.strip_prefix(&resolver).filter(|_| found == state)?;
-        u16::from_str_radix(port, 16).ok()
+        u16::from_str_radix(port, 16).ok().filter(|port| *port != own)
     })
 }
 
@@ -235,8 +230,6 @@ fn port_of(table: &str, state: &str) -> Option<u16> {
 enum ServeError {
     #[error(transparent)]
     Namespace(#[from] NamespaceError),
-    #[error("Docker's embedded DNS server is not listening in the sandbox")]
-    NoResolver,
     #[error("cannot open a DNS socket in the sandbox")]
     Socket(#[from] io::Error),
     #[error(transparent)]
@@ -257,8 +250,8 @@ mod tests {
 
     #[test]
     fn docker_dns_port_is_found() {
-        assert_eq!(port_of(UDP, UNCONNECTED), Some(0x9C41));
-        assert_eq!(port_of(UDP, LISTEN), None);
-        assert_eq!(port_of("", UNCONNECTED), None);
+        assert_eq!(port_of(UDP.as_bytes(), UNCONNECTED, 1), Some(0x9C41));
+        assert_eq!(port_of(UDP.as_bytes(), UNCONNECTED, 0x9C41), None);
+        assert_eq!(port_of(UDP.as_bytes(), LISTEN, 1), None);
     }
 }

@@ -5,7 +5,7 @@
 //! plugin call returns.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
@@ -13,31 +13,22 @@ use std::{
 
 use tokio::{sync::Semaphore, time};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_model::{Chain, Endpoint, EndpointId, Labels, NetworkId};
+use weft_model::{Chain, EndpointId};
 use weft_vxlan::Namespace;
 
 use super::{
     client::{ClientError, Event, Events, NetworkInspect},
     driver::Driver,
-    identifiers::is_weft_driver,
-    names,
+    identifiers::{is_predefined, is_weft_driver},
     network_sync::{Refused, synced_networks},
     protocol::EngineId,
-    registry::{RegistryState, SandboxAttachment},
 };
 use crate::{
     api::types::Sandbox,
-    engines::naming::use_id,
-    health::{EngineContainer, EngineHealth},
-    host::{
-        bandwidth::{BANDWIDTH_LABEL, Bandwidth},
-        clock,
-    },
+    engines::labels::{self, Selected},
+    host::clock,
 };
-use weft_control::{
-    refusal::{Refusal, RefusalKind},
-    request::Description,
-};
+use weft_control::{Snapshot, refusal::Refusal};
 
 /// The interval between full resyncs with Docker, regardless of events.
 const RESYNC: Duration = Duration::from_secs(30);
@@ -59,6 +50,7 @@ pub(super) async fn follow(driver: Arc<Driver>, tracker: TaskTracker, stop: Canc
         stop,
         ours: BTreeSet::new(),
         orphans: BTreeSet::new(),
+        oversized: BTreeMap::new(),
         failed: Failed::default(),
         inspections: Inspections::default(),
     };
@@ -99,6 +91,8 @@ struct Watcher {
     ours: BTreeSet<String>,
     /// The weft endpoints that were missing from the Docker registry at the last resync.
     orphans: BTreeSet<EndpointId>,
+    /// The selectors for which the labels of each oversized endpoint were last fitted.
+    oversized: BTreeMap<EndpointId, Selected>,
     /// Failed operations, which are not retried before the next resync.
     failed: Failed,
     inspections: Inspections,
@@ -145,8 +139,10 @@ impl Watcher {
                 event = events.next() => Wake::Event(event),
                 Ok(()) = changed.changed() => Wake::Changed,
                 Ok(()) = snapshots.changed() => {
+                    let snapshot = Arc::clone(&snapshots.borrow_and_update());
+                    self.refit_labels(&snapshot);
                     // Ignore cluster changes that do not affect the set of synced networks.
-                    let now = synced_networks(&snapshots.borrow_and_update().cluster);
+                    let now = synced_networks(&snapshot.cluster);
                     if now == synced {
                         continue;
                     }
@@ -194,9 +190,17 @@ impl Watcher {
                     self.describe(container);
                 }
             }
-            ("container", "start" | "rename") if self.ours.contains(id) => {
-                self.describe(id.clone())
+            // Names on Docker's own networks can take precedence over names on weft networks.
+            ("network", "connect" | "disconnect")
+                if attribute("type").is_some_and(|driver| !is_weft_driver(&driver))
+                    && attribute("name").is_some_and(|name| !is_predefined(&name)) =>
+            {
+                if let Some(container) = attribute("container") {
+                    self.describe(container);
+                }
             }
+            ("container", "rename") => self.describe(id.clone()),
+            ("container", "start") if self.ours.contains(id) => self.describe(id.clone()),
             ("container", "kill") if self.ours.contains(id) => {
                 self.drain(id.clone(), attribute("signal").unwrap_or_default());
             }
@@ -212,6 +216,21 @@ impl Watcher {
             _ => {}
         }
         false
+    }
+
+    /// Inspects the containers with oversized labels again if policies now select other labels.
+    fn refit_labels(&mut self, snapshot: &Snapshot) {
+        let before = std::mem::take(&mut self.oversized);
+        let containers = Arc::clone(&self.driver.containers.borrow());
+        for (id, container) in containers.iter() {
+            let endpoint = snapshot.state.endpoints.get(*id).map(|local| &local.endpoint);
+            let Some(endpoint) = endpoint.filter(|own| labels::is_oversized(own)) else { continue };
+            let selected = labels::selected(&snapshot.cluster, endpoint.network);
+            if before.get(id) != Some(&selected) {
+                self.describe(container.id.clone());
+            }
+            self.oversized.insert(*id, selected);
+        }
     }
 
     /// Drains a container that is about to stop. Runs in a separate task, because the control task
@@ -307,6 +326,15 @@ impl Watcher {
                 }
             }
         }
+        match self.driver.client.running_containers().await {
+            Ok(running) => {
+                let outdated = self.driver.lookup_order().outdated(&running);
+                outdated.into_iter().for_each(|container| self.describe(container));
+            }
+            Err(error) => {
+                tracing::debug!(error = %Chain(&error), "failed to list Docker containers")
+            }
+        }
         for (network, ip) in self.driver.old_reservations(ABANDONED_AFTER) {
             report(self.driver.release_reservation(network, ip).await);
         }
@@ -366,117 +394,6 @@ impl Watcher {
             report(self.driver.detach(*id).await);
         }
         self.orphans = orphans;
-    }
-}
-
-impl Driver {
-    /// Updates the names, labels, bandwidth limit and health of a container's endpoints from a
-    /// Docker inspection.
-    async fn describe(&self, container: &str) -> Result<(), Refusal> {
-        let inspected = match self.client.container(container).await {
-            Ok(inspected) => inspected,
-            // The container has been removed.
-            Err(error) if error.is_missing() => return Ok(()),
-            Err(error) => {
-                let why = Chain(&error).to_string();
-                return Err(Refusal::new(RefusalKind::Unavailable, why));
-            }
-        };
-        let mut endpoints = BTreeSet::new();
-        for settings in inspected.network_settings.networks.values() {
-            let Ok(id) = EngineId::try_from(settings.endpoint_id.clone()) else { continue };
-            let joined = self
-                .registry
-                .read(|known| known.endpoints.get(&id).and_then(|e| e.joined.clone()))
-                .await;
-            let Some(joined) = joined else { continue };
-            endpoints.insert(joined.endpoint);
-            let mut description = names::description(&inspected, settings);
-            if let Some(bandwidth) = self.bandwidth_of(&id).await {
-                let label = description.labels.entry(BANDWIDTH_LABEL.to_owned());
-                label.or_insert_with(|| bandwidth.to_string());
-                description.labels = names::trim_labels(description.labels);
-            }
-            let snapshot = self.snapshot();
-            let Some(local) = snapshot.state.endpoints.by_id.get(&joined.endpoint) else {
-                continue;
-            };
-            let network = local.endpoint.network;
-            self.limit(network, &joined, &description.labels).await;
-            self.update_endpoint(joined.endpoint, &local.endpoint, description, &inspected.id)
-                .await?;
-        }
-        let health = inspected.state.health.as_ref().map(|h| EngineHealth::from_docker(&h.status));
-        self.note_container(&inspected.id, &endpoints, health.unwrap_or_default());
-        Ok(())
-    }
-
-    /// Applies `description` to an endpoint of container `id` if it differs. Falls back to the
-    /// container ID if another local container has the name.
-    async fn update_endpoint(
-        &self,
-        endpoint: EndpointId,
-        now: &Endpoint,
-        mut description: Description,
-        id: &str,
-    ) -> Result<(), Refusal> {
-        if description.is_of(now) {
-            return Ok(());
-        }
-        match self.control.describe(endpoint, description.clone()).await {
-            Err(Refusal { kind: RefusalKind::Conflict, field: Some("name"), .. }) => {
-                use_id(&mut description.name, &mut description.aliases, id);
-                if description.is_of(now) {
-                    Ok(())
-                } else {
-                    self.control.describe(endpoint, description).await
-                }
-            }
-            outcome => outcome,
-        }
-    }
-
-    /// Returns the per-container bandwidth limit of the endpoint's Docker network.
-    async fn bandwidth_of(&self, endpoint: &EngineId) -> Option<Bandwidth> {
-        let bandwidth = |known: &RegistryState| {
-            let endpoint = known.endpoints.get(endpoint)?;
-            known.networks.get(&endpoint.network)?.wanted.bandwidth
-        };
-        self.registry.read(bandwidth).await
-    }
-
-    /// Applies the bandwidth limit from a container's labels. This must wait until Docker has moved
-    /// the interface into the sandbox.
-    async fn limit(&self, network: NetworkId, joined: &SandboxAttachment, labels: &Labels) {
-        let limited = async {
-            let Some(bandwidth) = Bandwidth::of(labels)? else { return Ok(()) };
-            let sandbox = Namespace::open(&joined.sandbox)
-                .map_err(|error| Refusal::field("sandbox", Chain(&error).to_string()))?;
-            bandwidth.apply(&self.plane, network, joined.endpoint, sandbox).await
-        };
-        if let Err(refusal) = limited.await {
-            tracing::warn!(sandbox = %joined.sandbox.display(), %refusal, "failed to apply container bandwidth limit");
-        }
-    }
-
-    /// Records a container's endpoints and health status.
-    fn note_container(&self, id: &str, endpoints: &BTreeSet<EndpointId>, health: EngineHealth) {
-        self.containers.send_if_modified(|known| {
-            let mut now = known.as_ref().clone();
-            now.retain(|endpoint, container| container.id != id || endpoints.contains(endpoint));
-            for endpoint in endpoints {
-                now.insert(*endpoint, EngineContainer { id: id.to_owned(), health });
-            }
-            let changed = **known != now;
-            if changed {
-                *known = Arc::new(now);
-            }
-            changed
-        });
-    }
-
-    fn forget_container(&self, id: &str) {
-        self.note_container(id, &BTreeSet::new(), EngineHealth::Unchecked);
     }
 }
 

@@ -3,9 +3,10 @@
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
-use weft_model::{Family, Labels, MacAddr, Subnet};
+use weft_model::{Family, Labels, MacAddr, Subnet, parse};
+use weft_vxlan::Reject;
 
 use super::{ENGINE, Failure};
 use crate::{
@@ -45,9 +46,33 @@ pub(super) struct Network {
 #[derive(Clone, Debug, Deserialize)]
 pub(super) struct Route {
     pub(super) destination: IpNet,
-    pub(super) gateway: IpAddr,
+    /// The next hop, which only a unicast route has.
+    #[serde(default)]
+    pub(super) gateway: Option<IpAddr>,
     #[serde(default)]
     pub(super) metric: Option<u32>,
+    #[serde(default)]
+    route_type: Option<String>,
+}
+
+impl Route {
+    /// Returns how the route discards packets, or `None` for a unicast route.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the type is unknown.
+    pub(super) fn reject(&self) -> Result<Option<Reject>, Failure> {
+        let Some(text) = self.route_type.as_deref().filter(|text| !text.is_empty()) else {
+            return Ok(None);
+        };
+        let types = [
+            ("unicast", None),
+            ("blackhole", Some(Reject::Blackhole)),
+            ("unreachable", Some(Reject::Unreachable)),
+            ("prohibit", Some(Reject::Prohibit)),
+        ];
+        parse::keyword("route type", text, &types).map_err(|error| Failure(error.to_string()))
+    }
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -113,10 +138,15 @@ pub(super) struct NetworkOptions {
     pub(super) interface_name: String,
     #[serde(default)]
     pub(super) static_ips: Option<Vec<IpAddr>>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "mac_or_empty")]
     pub(super) static_mac: Option<MacAddr>,
     #[serde(default)]
     options: Option<BTreeMap<String, String>>,
+}
+
+fn mac_or_empty<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<MacAddr>, D::Error> {
+    let text = Option::<String>::deserialize(deserializer)?.filter(|text| !text.is_empty());
+    text.map(|text| text.parse().map_err(serde::de::Error::custom)).transpose()
 }
 
 /// The output of `setup`.
@@ -166,7 +196,7 @@ pub(super) struct Options {
 
 /// Returns the weft network name from a Podman network's `weft.network` option.
 pub(crate) fn network_option(options: &Value) -> Option<&str> {
-    options.get(NETWORK)?.as_str()
+    options.get(NETWORK)?.as_str().map(parse::trim)
 }
 
 /// The network responsible for publishing a container's ports.
@@ -198,7 +228,7 @@ impl Network {
         };
         for (key, value) in self.options.iter().flatten() {
             match key.as_str() {
-                NETWORK => options.network = Some(value.clone()),
+                NETWORK => options.network = Some(parse::trim(value).to_owned()),
                 AGENT_SOCKET => options.socket = value.into(),
                 "keep" => options.keep = switch(key, value)?,
                 "bandwidth" | BANDWIDTH_LABEL => {
@@ -211,8 +241,11 @@ impl Network {
                 "encrypted" => options.encrypted = Some(switch(key, value)?),
                 "no_default_route" => options.default_route = !switch(key, value)?,
                 "metric" => {
-                    let metric: i32 =
-                        value.parse().ok().filter(|metric| *metric >= 0).ok_or_else(|| {
+                    let metric: i32 = parse::trim(value)
+                        .parse()
+                        .ok()
+                        .filter(|metric| *metric >= 0)
+                        .ok_or_else(|| {
                             Failure(format!(
                                 "invalid option metric={value}: expected a non-negative number, \
                              such as 100"
@@ -220,13 +253,17 @@ impl Network {
                         })?;
                     options.gateway_priority = METRIC - metric;
                 }
-                "ports" if value == "here" => options.ports = Some(Ports::Here),
-                "ports" if value == "elsewhere" => options.ports = Some(Ports::Elsewhere),
+                "ports" => {
+                    let choices = [("here", Ports::Here), ("elsewhere", Ports::Elsewhere)];
+                    let ports = parse::keyword("option", value, &choices);
+                    options.ports = Some(ports.map_err(|error| invalid(key, value, &error))?);
+                }
                 "mtu" => {
-                    let mtu = value.parse().map_err(|_| {
+                    let mtu = parse::trim(value).parse().map_err(|_| {
                         Failure(format!("invalid option mtu={value}: expected a number of bytes"))
                     })?;
-                    options.mtu = Some(mtu);
+                    // As on a bridge network, 0 selects the default.
+                    options.mtu = Some(mtu).filter(|mtu| *mtu != 0);
                 }
                 _ => {
                     return Err(Failure(format!(
@@ -381,11 +418,11 @@ impl NetworkSetup {
 }
 
 fn switch(key: &str, value: &str) -> Result<bool, Failure> {
-    match value {
-        "" | "1" | "true" => Ok(true),
-        "0" | "false" => Ok(false),
-        _ => Err(Failure(format!("invalid option {key}={value}: expected true or false"))),
-    }
+    parse::switch(value).map_err(|error| invalid(key, value, &error))
+}
+
+fn invalid(key: &str, value: &str, error: &parse::InvalidValue) -> Failure {
+    Failure(format!("invalid option {key}={value}: expected {}", error.expected()))
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! container. Input and output are JSON. Like the [CNI plugin](super::cni), this plugin is
 //! stateless.
 
+pub(crate) mod labels;
 mod messages;
 
 use std::{io::Write, path::Path, process::ExitCode};
@@ -11,10 +12,13 @@ use std::{io::Write, path::Path, process::ExitCode};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use weft_model::Chain;
-use weft_vxlan::{Namespace, add_route};
+use weft_vxlan::{Namespace, add_reject_route, add_route};
 
 pub(super) use self::messages::network_option;
-use self::messages::{Network, NetworkSetup, NetworkTeardown, Options, Route};
+use self::{
+    labels::Caller,
+    messages::{Network, NetworkSetup, NetworkTeardown, Options, Route},
+};
 use super::{
     attachment::attach,
     naming::Names,
@@ -95,7 +99,9 @@ async fn set_up(setup: &NetworkSetup, netns: &Path) -> Result<Value, Failure> {
     let options = setup.network.options()?;
     setup.check()?;
     let agent = Client::new(&options.socket);
-    let request = request(setup, &options, netns)?;
+    let mut request = request(setup, &options, netns)?;
+    request.labels = labels::at_attach(Caller::find(), &setup.container_id, request.labels).await;
+    request.service = super::labels::service(&request.labels);
     let connected = with_retry(|| connect(&agent, setup, &request)).await;
     let connected = match connected {
         // The weft network was deleted as unused while Podman still had it, so recreate it.
@@ -136,17 +142,25 @@ fn is_network_missing(error: &ClientError) -> bool {
 }
 
 fn add(route: &Route, netns: &Path, ifname: &str) -> Result<(), Failure> {
-    let Route { destination, gateway, metric } = *route;
-    let added = Namespace::open(netns)
-        .map_err(Into::into)
-        .and_then(|sandbox| add_route(&sandbox, ifname, destination, gateway, metric));
-    added.map_err(|error| {
-        let why = Chain(&error);
-        Failure(format!(
-            "cannot add --route {destination},{gateway}: {why}; the gateway must be in the \
-             network's subnet"
-        ))
-    })
+    let Route { destination, gateway, metric, .. } = *route;
+    let sandbox = Namespace::open(netns).map_err(|error| Failure(Chain(&error).to_string()))?;
+    match (route.reject()?, gateway) {
+        (Some(kind), _) => add_reject_route(&sandbox, destination, kind, metric).map_err(|error| {
+            Failure(format!("cannot add --route {destination}: {}", Chain(&error)))
+        }),
+        (None, None) => {
+            Err(Failure(format!("cannot add --route {destination}: it has no gateway")))
+        }
+        (None, Some(gateway)) => {
+            add_route(&sandbox, ifname, destination, gateway, metric).map_err(|error| {
+                let why = Chain(&error);
+                Failure(format!(
+                    "cannot add --route {destination},{gateway}: {why}; the gateway must be in \
+                     the network's subnet"
+                ))
+            })
+        }
+    }
 }
 
 async fn tear_down(teardown: &NetworkTeardown) -> Result<(), Failure> {
@@ -159,7 +173,8 @@ fn request(setup: &NetworkSetup, options: &Options, netns: &Path) -> Result<Atta
         |error: weft_model::InvalidName| Failure(format!("invalid container name: {error}"));
     let id = &setup.container_id;
     let given = &setup.network_options;
-    let names = Names::of(setup.container_name.as_deref(), id).map_err(invalid)?;
+    let name = setup.container_name.as_deref().filter(|name| !name.is_empty());
+    let names = Names::of(name, id).map_err(invalid)?;
     let names = names.with_aliases(given.aliases.iter().flatten(), id).map_err(invalid)?;
     Ok(Attach {
         network: setup.network.wanted(options).name,

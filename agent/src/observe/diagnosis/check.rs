@@ -26,6 +26,7 @@ impl Diagnosis {
         steps.extend(examined.await.unwrap_or_default());
         self.check_peers(&mut steps, &snapshot).await;
         self.check_containers(&mut steps, &snapshot).await;
+        self.report.limits.refresh().await;
         for finding in self.report.findings(&self.report.encryption()) {
             steps.failed(finding.id.as_str(), finding.problem, finding.remedy);
         }

@@ -18,6 +18,7 @@ use crate::{
     api::types::{Attached, Step},
     engines::netns_state::NetnsState,
     health::connections::listening,
+    text_file,
 };
 
 /// The timeout of a test DNS query.
@@ -154,7 +155,7 @@ async fn resolver(steps: &mut Steps, attached: &Attached, sandbox: &Namespace) {
     let (reference, namespace) = (attached.reference.clone(), sandbox.clone());
     let text = spawn_blocking(move || {
         let root = root_of(reference.as_ref(), &namespace)?;
-        fs::read_to_string(inside(&root, "etc/resolv.conf")).ok()
+        text_file::read_lossy(inside(&root, "etc/resolv.conf")).ok()
     });
     let Ok(Some(text)) = text.await else {
         return steps.unknown(

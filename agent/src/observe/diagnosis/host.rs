@@ -3,26 +3,22 @@
 
 use std::{
     collections::BTreeSet,
-    fs,
-    net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket},
-    process::Command,
-    time::Duration,
+    net::{Ipv4Addr, UdpSocket},
 };
 
-use serde_json::Value;
-use weft_dns::{ask_server, resolv_conf};
 use weft_model::Chain;
-use weft_vxlan::{Namespace, Underlay, advertise_address, probe};
+use weft_vxlan::{Namespace, Preflight, Underlay};
 
-use super::Steps;
-use crate::config::{AGENT_PORT, Config};
-
-const TIMEOUT: Duration = Duration::from_secs(2);
+use super::{
+    Steps,
+    firewall::{self, ClusterPorts, list},
+};
+use crate::config::Config;
 
 /// Runs all host checks, blocking for up to a few seconds. If the agent is `running`, it holds the
 /// UDP ports, so the port check is skipped.
 pub fn examine(steps: &mut Steps, config: &Config, running: bool) {
-    let missing = probe();
+    let Preflight { required: missing, optional } = Preflight::run();
     for what in &missing {
         steps.failed(
             "kernel",
@@ -33,19 +29,20 @@ pub fn examine(steps: &mut Steps, config: &Config, running: bool) {
     if missing.is_empty() {
         steps.passed("kernel", "the kernel supports all required features");
     }
-    let agent = config.listen.map_or(AGENT_PORT, |listen| listen.port());
-    let mut ports = vec![agent, config.vxlan_port];
-    ports.extend(config.encryption.then_some(config.sealed_port));
-    if !running {
-        check_ports_free(steps, &ports);
+    for what in optional {
+        steps.unknown("optional", what.to_string());
     }
-    firewall(steps, &ports);
+    let ports = ClusterPorts::of(config);
+    if !running {
+        check_ports_free(steps, &ports.used);
+    }
+    firewall::check(steps, config, &ports);
     underlay(steps, config);
-    resolvers(steps);
+    super::resolvers::check(steps, config);
 }
 
 /// Checks that no other process is using the UDP ports.
-fn check_ports_free(steps: &mut Steps, ports: &[u16]) {
+fn check_ports_free(steps: &mut Steps, ports: &BTreeSet<u16>) {
     let bound = |port: &u16| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, *port));
     let taken: Vec<String> =
         ports.iter().filter_map(|port| Some(format!("{port} ({})", bound(port).err()?))).collect();
@@ -61,48 +58,11 @@ fn check_ports_free(steps: &mut Steps, ports: &[u16]) {
     }
 }
 
-/// Reports input chains whose policy is `drop`. The rules in those chains are not evaluated.
-fn firewall(steps: &mut Steps, ports: &[u16]) {
-    let listed = Command::new("nft").args(["--json", "list", "chains"]).output();
-    let listed = listed.ok().filter(|output| output.status.success());
-    let Some(listed) = listed.and_then(|output| serde_json::from_slice(&output.stdout).ok()) else {
-        return steps.unknown("firewall", "cannot list the firewall chains with `nft list chains`");
-    };
-    let closed = closed_chains(&listed);
-    if closed.is_empty() {
-        steps.passed("firewall", "no input chain has a drop policy")
-    } else {
-        steps.unknown(
-            "firewall",
-            format!(
-                "drop policy in {}; make sure that UDP ports {} are allowed from the other hosts",
-                closed.into_iter().collect::<Vec<_>>().join(", "),
-                list(ports)
-            ),
-        )
-    }
-}
-
-/// Returns the input chains with policy `drop` from the output of `nft --json list chains`.
-fn closed_chains(listed: &Value) -> BTreeSet<String> {
-    let objects = listed["nftables"].as_array().into_iter().flatten();
-    let chains = objects.map(|object| &object["chain"]);
-    let closed = chains.filter(|chain| chain["hook"] == "input" && chain["policy"] == "drop");
-    let name = |chain: &Value| {
-        let word = |key: &str| chain[key].as_str().unwrap_or_default().to_owned();
-        format!("chain {} {} {}", word("family"), word("table"), word("name"))
-    };
-    closed.map(name).collect()
-}
-
 /// Checks that this host has an underlay address to advertise.
 fn underlay(steps: &mut Steps, config: &Config) {
     let found = Namespace::current().map_err(|error| Chain(&error).to_string()).and_then(|host| {
-        let vtep = match config.advertise {
-            Some(ip) => Ok(ip.into()),
-            None => advertise_address(&host),
-        };
-        let found = vtep.and_then(|vtep| Ok((vtep, Underlay::of(vtep, &[], &host)?)));
+        let found = crate::host::underlay_address::current(config, &host);
+        let found = found.and_then(|ip| Ok((ip, Underlay::of(ip.into(), &[], &host)?)));
         found.map_err(|error| Chain(&error).to_string())
     });
     match found {
@@ -115,56 +75,5 @@ fn underlay(steps: &mut Steps, config: &Config) {
         Err(why) => {
             steps.failed("underlay", why, "pass one of this host's addresses with --advertise")
         }
-    }
-}
-
-/// Checks that the host's DNS servers respond. Containers' queries for external names are forwarded
-/// to them.
-fn resolvers(steps: &mut Steps) {
-    let text = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    let index_of = |name: &str| nix::net::if_::if_nametoindex(name).ok();
-    let servers = resolv_conf::parse(&text, index_of).servers;
-    if servers.is_empty() {
-        return steps.unknown(
-            "resolvers",
-            "/etc/resolv.conf lists no DNS server, so containers can resolve only cluster names",
-        );
-    }
-    for server in servers {
-        check_dns_server(steps, server);
-    }
-}
-
-fn check_dns_server(steps: &mut Steps, server: SocketAddr) {
-    let ip: IpAddr = server.ip();
-    // Any response is enough. A server can answer `localhost` without recursion (RFC 6761 §6.3).
-    match ask_server(server, "localhost", TIMEOUT) {
-        Ok(_) => steps.passed("resolvers", format!("DNS server {ip} responds")),
-        Err(error) => steps.failed(
-            "resolvers",
-            format!("DNS server {ip} from /etc/resolv.conf does not respond: {error}"),
-            "start the server or remove it from /etc/resolv.conf; until then, it delays \
-             containers' queries for external names",
-        ),
-    }
-}
-
-fn list(ports: &[u16]) -> String {
-    ports.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn input_chain_with_drop_policy_is_found() {
-        let listed = serde_json::json!({"nftables": [
-            {"metainfo": {"version": "1.0.9"}},
-            {"chain": {"family": "inet", "table": "fw", "name": "in", "hook": "input", "policy": "drop"}},
-            {"chain": {"family": "inet", "table": "fw", "name": "out", "hook": "output", "policy": "drop"}},
-            {"chain": {"family": "inet", "table": "ok", "name": "in", "hook": "input", "policy": "accept"}},
-        ]});
-        assert_eq!(closed_chains(&listed), BTreeSet::from(["chain inet fw in".to_owned()]));
     }
 }

@@ -5,6 +5,7 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use weft_control::{
     Snapshot,
     cluster::Placed,
+    lookup,
     projection::refusing,
     refusal::{Refusal, RefusalKind},
     state::{EndpointState, LocalEndpoint},
@@ -42,11 +43,7 @@ impl Diagnosis {
                 return self.read(&snapshot, start.node, &path).await;
             }
         }
-        let named = |member: &&weft_model::Member| {
-            let name = member.node.as_ref().map(|node| node.name.as_str());
-            name == Some(target) || (target.len() >= 8 && member.id.to_string().starts_with(target))
-        };
-        if let Some(member) = snapshot.cluster.members().find(named) {
+        if let Some(member) = lookup::optional_node(&snapshot.cluster, target)? {
             if member.id == snapshot.me {
                 let why = format!("{target} is this host; run `weft check` to test it");
                 return Err(Refusal::new(RefusalKind::Invalid, why));
@@ -253,17 +250,19 @@ impl Diagnosis {
     }
 
     /// Returns a local endpoint on `network` to send test packets from. If `name` is given, the
-    /// endpoint must have that name.
+    /// endpoint must match it.
     pub(super) fn start<'a>(
         &self,
         snapshot: &'a Snapshot,
         network: &Network,
         name: Option<&str>,
     ) -> Option<&'a LocalEndpoint> {
+        let named = name.map(|name| find_endpoints(snapshot, name));
+        let is_named = |id| named.iter().flatten().any(|(_, placed)| placed.endpoint.id == id);
         let mut here = snapshot.state.endpoints.of(network.id);
         here.find(|local| {
             local.state == EndpointState::Attached
-                && name.is_none_or(|name| local.endpoint.name.as_str() == name)
+                && (name.is_none() || is_named(local.endpoint.id))
         })
     }
 

@@ -13,13 +13,14 @@ use super::Diagnosis;
 use crate::api::client::Client;
 
 /// The API paths that other members may request. None of them changes state.
-const READABLE: [&str; 11] = [
+const READABLE: [&str; 12] = [
     "/v1/status",
     "/v1/nodes",
     "/v1/networks",
     "/v1/endpoints",
     "/v1/services",
     "/v1/events",
+    "/v1/flows/local",
     "/v1/look",
     "/v1/underlay",
     "/v1/ping",
@@ -93,7 +94,9 @@ mod tests {
     #[tokio::test]
     async fn peers_can_read_only_allowed_paths() {
         let read = reader("/nonexistent/weft.sock".into());
-        for path in ["/v1/tokens", "/v1/status/../tokens", "http://h/v1/status", "\n", ""] {
+        for path in
+            ["/v1/tokens", "/v1/flows", "/v1/status/../tokens", "http://h/v1/status", "\n", ""]
+        {
             let refused = read(path.to_owned()).await.unwrap_err();
             assert!(
                 refused.contains("other nodes") || refused.contains("invalid request path"),

@@ -1,6 +1,8 @@
 //! `weft trace`: follows a connection through DNS, service VIP, backend, FDB entry, host, interface
 //! and socket, and then attempts the connection.
 
+mod access;
+
 use std::{
     io,
     net::{IpAddr, SocketAddr, TcpStream},
@@ -10,7 +12,7 @@ use std::{
 use weft_control::{
     Snapshot,
     cluster::{Placed, ServiceView},
-    projection::refusing,
+    projection::Target,
     refusal::Refusal,
     state::LocalEndpoint,
 };
@@ -159,10 +161,15 @@ impl Trace<'_> {
                         network.name
                     ),
                 ),
-                None => self.steps.unknown(
-                    "network",
-                    format!("{ip} is outside all weft networks, so {from} uses its default route"),
-                ),
+                None => {
+                    self.steps.unknown(
+                        "network",
+                        format!(
+                            "{ip} is outside all weft networks, so {from} uses its default route"
+                        ),
+                    );
+                    self.follow_outside(ip, policy_port(port));
+                }
             };
         };
         self.local = start;
@@ -183,8 +190,10 @@ impl Trace<'_> {
         if let Some(service) = cluster.services(network.id).find(|its| its.vips.contains(&ip)) {
             return self.follow_service(network, service, ip, port).await;
         }
-        let mut endpoints = cluster.endpoints(network.id);
-        match endpoints.find(|its| its.endpoint.ips().any(|own| own == ip)) {
+        // The latest claim owns a floating address.
+        let users = cluster.endpoints(network.id);
+        let users = users.filter(|its| its.endpoint.usable_ips(network).any(|own| own == ip));
+        match users.max_by_key(|its| (its.endpoint.floating.get(&ip), its.node)) {
             Some(target) => self.follow_endpoint(network, target, port).await,
             None => self.steps.failed(
                 "address",
@@ -231,7 +240,16 @@ impl Trace<'_> {
                 "run `weft status --details` and check the services table; the agent keeps retrying",
             );
         }
-        let backends = || service.backends().filter(|backend| backend.state.is_ready());
+        let pools = applied.into_iter().flat_map(|applied| &applied.frontends);
+        let pools = pools.filter(|(at, _)| at.ip == ip).map(|(_, pool)| pool);
+        // With `--prefer local`, this host may use only some of the ready backends.
+        let backends = || {
+            let ready = service.backends().filter(|backend| backend.state.is_ready());
+            ready.filter(|backend| {
+                backend.prefer() != weft_model::Prefer::Local
+                    || pools.clone().any(|pool| pool.backends.contains_key(&backend.endpoint.id))
+            })
+        };
         let ready = backends().count();
         if ready == 0 {
             let states = service.backends();
@@ -261,20 +279,9 @@ impl Trace<'_> {
     async fn follow_endpoint(&mut self, network: &Network, target: Placed<'_>, port: Option<Port>) {
         let Self { diagnosis, snapshot, local, .. } = *self;
         let (id, name) = (target.endpoint.id, &target.endpoint.name);
-        let ends = (&local.endpoint, target.endpoint);
-        if let Some(policy) = refusing(&snapshot.cluster, network, ends, policy_port(port)) {
-            return self.steps.failed(
-                "policy",
-                format!(
-                    "policy {policy} on network {} denies connections from {} to {name}",
-                    network.name, local.endpoint.name
-                ),
-                format!(
-                    "run `weft policy ls` to review the policy, and add an exception with \
-                     `weft policy allow {}`",
-                    network.name
-                ),
-            );
+        let ends = (&local.endpoint, Target::Endpoint(target.endpoint));
+        if !self.policy(network, ends, policy_port(port)) {
+            return;
         }
         if target.node != snapshot.me {
             if !self.forwarding(network, target) {

@@ -204,7 +204,7 @@ fn backends(cluster: &Cluster) -> BTreeMap<Key, BTreeMap<&'static str, usize>> {
     all
 }
 
-const STATES: [&str; 5] = ["ready", "starting", "unhealthy", "draining", "unreachable"];
+const STATES: [&str; 6] = ["ready", "standby", "starting", "unhealthy", "draining", "unreachable"];
 
 /// Returns the metric key of a backend pool. A pool for a single container's port gets the empty
 /// name, because container names must not become labels.

@@ -12,19 +12,20 @@ use weft_control::{
 use weft_gossip::quic::{FailureReason, LastFailure};
 use weft_model::{Liveness, Network, NodeId};
 
-use super::{Report, label, paths, services::services};
+use super::{Report, label, paths, records, services::services};
 use crate::{
     api::{
         findings::{Found, found},
         types::{EncryptionStatus, Finding, FindingId, TableStatus},
     },
     encryption::findings_of,
-    engines::docker::Handle,
+    engines::{audit, docker::Handle},
     membership::tokens::rfc3339,
+    observe::{limits::Sample, subnets},
 };
 
 /// The time for which a connection failure keeps producing a finding.
-const FAILURE_WINDOW: time::Duration = time::Duration::minutes(2);
+pub(super) const FAILURE_WINDOW: time::Duration = time::Duration::minutes(2);
 
 /// The remaining certificate lifetime below which renewal must have failed repeatedly.
 const RENEWAL_FAILED: time::Duration = time::Duration::days(3);
@@ -39,19 +40,27 @@ impl Report {
         all.extend(disk(&snapshot));
         all.extend(certificate(self.certificate_expires(), now));
         all.extend(members(cluster, *me));
+        all.extend(super::underlay::findings(cluster, *me));
         all.extend(outdated(cluster, self.gossip.statements().borrow().iter().next().is_some()));
         let has_session = |node| self.carrier.session(node).is_some();
         all.extend(agents(cluster, *me, has_session, &failures, now));
         all.extend(self.removal(*me, &failures));
-        all.extend(clock(&failures, now));
+        all.extend(self.membership(cluster, now));
         all.extend(copied(&failures, now));
         all.extend(self.gossip());
         all.extend(networks(cluster));
         all.extend(over_budget_addresses(cluster));
+        all.extend(subnets::findings(cluster));
+        all.extend(self.limits.samples().iter().filter_map(Sample::finding));
+        all.extend(records::unpublished(&snapshot));
         all.extend(services(cluster));
+        all.extend(super::services::label_findings(&snapshot));
         all.extend(names(&snapshot));
         all.extend(orphans(&snapshot));
         all.extend(disconnected(&snapshot));
+        all.extend(audit::invalid_labels(&snapshot));
+        all.extend(self.audit.borrow().iter().cloned());
+        all.extend(self.docker_api.current());
         all.extend(refused_sources(&snapshot, &self.plane.status().borrow()));
         all.extend(self.dns_failures(cluster));
         all.extend(self.published_ports());
@@ -214,32 +223,13 @@ fn certificate(expires: OffsetDateTime, now: OffsetDateTime) -> Option<Found> {
             FindingId::CertificateNotRenewed,
             "this host",
             format!(
-                "this node's certificate expires at {} and has not been renewed",
+                "this node's certificate is valid until {} and has not been renewed",
                 rfc3339(expires)
             ),
             "run `weft nodes` and check that the host that ran `weft init`, or a node listed \
              by `weft issuer ls`, is alive",
         )
     })
-}
-
-/// Reports clock skew, detected from certificates that one host accepts and the other rejects.
-fn clock(failures: &BTreeMap<SocketAddr, LastFailure>, now: OffsetDateTime) -> Option<Found> {
-    let mut refused = failures.iter().filter(|(_, last)| {
-        last.failure.reason == FailureReason::Clock && (now - last.at).abs() < FAILURE_WINDOW
-    });
-    let (address, last) = refused.next()?;
-    let more = match refused.count() {
-        0 => String::new(),
-        more => format!(" (and {more} others)"),
-    };
-    Some(found(
-        FindingId::ClockDiffers,
-        "this host",
-        format!("the clocks of this host and {address}{more} differ: {}", last.failure),
-        "correct the wrong clock (check with `timedatectl`); the certificate is then renewed \
-         automatically",
-    ))
 }
 
 /// Reports hosts that use the identity of another node, or of this node.

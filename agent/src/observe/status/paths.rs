@@ -61,7 +61,10 @@ impl Readings<'_> {
 
     fn fault(&self, node: NodeId, path: &VxlanPath) -> Option<Fault> {
         let seen = self.seen.get(&node);
+        let settings = self.cluster.node(node).and_then(|node| node.settings.as_ref());
         match path.state {
+            // Different ports have their own finding.
+            _ if settings.is_some_and(|settings| settings.vxlan_port != path.port) => None,
             VxlanPathState::Unknown => None,
             VxlanPathState::Works => path
                 .narrow
@@ -137,7 +140,25 @@ impl Readings<'_> {
                 ),
             ),
         };
-        found(id, format!("node {names}"), problem, remedy)
+        let hints =
+            if id == FindingId::VxlanUnreachable { self.hints(&nodes) } else { String::new() };
+        found(id, format!("node {names}"), problem, remedy + &hints)
+    }
+
+    /// Returns the possible causes of lost packets to `nodes` other than a firewall, as clauses.
+    fn hints(&self, nodes: &BTreeSet<NodeId>) -> String {
+        let mut hints = String::new();
+        if nodes
+            .iter()
+            .filter_map(|node| self.cluster.node(*node))
+            .any(|node| node.settings.is_none())
+        {
+            hints += "; check that `vxlan_port` is the same on the hosts";
+        }
+        if let Some(interface) = self.cluster.node(self.me).and_then(|own| own.pinned_interface) {
+            hints += &format!("; check that the routes to the hosts use {interface}");
+        }
+        hints
     }
 
     /// Returns a phrase, such as `network app`, that names the unencrypted networks that this node
@@ -157,7 +178,7 @@ impl Readings<'_> {
 }
 
 /// Formats the first few `items` as an English list, followed by the number of omitted items.
-fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
+pub(super) fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
     let mut items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
     let more = items.len().saturating_sub(MAX_LISTED);
     if more > 0 {

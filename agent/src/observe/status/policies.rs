@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use weft_control::{projection::policies_of, refusal::Refusal};
-use weft_model::Network;
+use weft_model::{Network, Selector};
 
 use super::{Report, find};
 use crate::api::types::PolicyStatus;
@@ -27,8 +27,15 @@ impl Report {
             // Ignore a failure to read the counters, because kernel errors are reported as
             // findings.
             let refused = self.plane.denied(network.id).await.unwrap_or_default();
+            let count = |selector: &Selector| {
+                let endpoints = snapshot.cluster.endpoints(network.id);
+                let identities = endpoints.map(|placed| snapshot.cluster.identity(placed.endpoint));
+                identities.filter(|identity| selector.matches(*identity).is_certain()).count()
+            };
             found.extend(policies.into_iter().map(|(name, policy)| PolicyStatus {
                 refused: refused.get(&name).copied().unwrap_or_default(),
+                sources: Some(count(&policy.from)),
+                destinations: (!policy.is_egress()).then(|| count(&policy.to)),
                 name,
                 network: network.name.clone(),
                 network_id: network.id,

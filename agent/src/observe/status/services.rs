@@ -1,10 +1,13 @@
 //! The status and findings of services and published ports.
 
+mod label_findings;
+
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use weft_desired::{HostPort, HostPublish, ServicesStatus};
-use weft_model::{EndpointId, Label, Network, Publication};
+use weft_model::{Label, Network, Publication};
 
+pub(super) use self::label_findings::label_findings;
 use super::{Report, find, label};
 use crate::api::{
     findings::{Found, found},
@@ -16,6 +19,7 @@ use crate::api::{
 use weft_control::{
     Snapshot,
     cluster::{Backend, BackendState, Cluster, ServiceView},
+    lookup::Reference,
     projection::{host_ports, is_local_only, source_in_force, weight},
     refusal::Refusal,
     request::ServiceKey,
@@ -132,13 +136,10 @@ impl Report {
     /// including the published ports of services that those endpoints back.
     pub fn ports(&self, endpoint: &str) -> Result<Vec<PublishedPort>, Refusal> {
         let snapshot = self.snapshot();
-        let is_match = |id: EndpointId, name: &Label| {
-            name.as_str() == endpoint
-                || (endpoint.len() >= 8 && id.to_string().starts_with(endpoint))
-        };
+        let wanted = Reference::new(endpoint);
         let here = snapshot.state.endpoints.by_id.values();
         let here: Vec<_> =
-            here.filter(|local| is_match(local.endpoint.id, &local.endpoint.name)).collect();
+            here.filter(|local| wanted.matches(&local.endpoint.name, local.endpoint.id)).collect();
         if here.is_empty() {
             return Err(Refusal::missing(format!(
                 "endpoint {endpoint} not found on this host; run `weft ps` to list endpoints"
@@ -160,9 +161,9 @@ impl Report {
             };
             local.ports.iter().copied().for_each(&mut add);
             for service in snapshot.cluster.services(local.endpoint.network) {
-                let serves = service.backends().any(|b| b.endpoint.id == local.endpoint.id);
-                let published = service.definition().filter(|_| serves);
-                let published = published.into_iter().flat_map(|service| &service.published);
+                let published = service.published().filter(|its| {
+                    service.backends_of(its).any(|backend| backend.endpoint.id == local.endpoint.id)
+                });
                 published.for_each(|its| {
                     add(PublishedPort {
                         host_ip: its.host_ip,
@@ -193,7 +194,12 @@ impl Reading<'_> {
         let network =
             cluster.network(service.network).expect("a service belongs to a known network");
         let definition = service.definition();
-        let published = definition.map_or(&[][..], |definition| &definition.published);
+        let of_labels = || service.backends().map(|backend| backend.prefer()).max();
+        let prefer = definition.map(|definition| definition.prefer).or_else(of_labels);
+        let check = match definition {
+            Some(definition) => definition.check.as_ref(),
+            None => service.backends().find_map(|backend| service.check(&backend)),
+        };
         ServiceStatus {
             name: service.name.clone(),
             network: network.name.clone(),
@@ -203,13 +209,15 @@ impl Reading<'_> {
                 Some(definition) if definition.vips.is_empty() => ServiceMode::Dnsrr,
                 Some(_) => ServiceMode::Vip,
             },
+            from_labels: service.is_from_labels(),
             vips: service.vips.to_vec(),
             ports: definition.map_or_else(Vec::new, |definition| definition.ports.clone()),
             spread: definition.map(|definition| definition.spread).unwrap_or_default(),
+            prefer: prefer.unwrap_or_default(),
             affinity: definition.and_then(|definition| definition.affinity),
-            check: definition.and_then(|definition| definition.check.clone()),
+            check: check.cloned(),
             reset_after: definition.and_then(|definition| definition.reset_after),
-            published: published.iter().map(|its| self.publication(service, its)).collect(),
+            published: service.published().map(|its| self.publication(service, its)).collect(),
             labels: definition.map(|definition| definition.labels.clone()).unwrap_or_default(),
             backends: service.backends().map(|backend| self.backend(service, &backend)).collect(),
             revision: service.record.map_or(0, |record| record.revision),
@@ -235,7 +243,8 @@ impl Reading<'_> {
                 BackendState::Ready
                 | BackendState::Starting
                 | BackendState::Draining
-                | BackendState::Unreachable => None,
+                | BackendState::Unreachable
+                | BackendState::Standby => None,
             },
             weight: if backend.state.is_ready() { weight(endpoint) } else { 0 },
             connections: None,
@@ -256,7 +265,7 @@ impl Reading<'_> {
         {
             return format!("{port} is in use by {owner}");
         }
-        let is_backed = service.backends().any(|backend| backend.node == self.snapshot.me);
+        let is_backed = service.backends_of(its).any(|backend| backend.node == self.snapshot.me);
         match ports.iter().any(|port| host.open.contains(port)) {
             true => "open".into(),
             false if is_local_only(its) && !is_backed => "closed: no backend on this host".into(),
@@ -273,9 +282,12 @@ pub(super) fn services(cluster: &Cluster) -> Vec<Found> {
     let mut all = Vec::new();
     for network in cluster.networks() {
         for service in cluster.services(network.id) {
-            let Some(definition) = service.definition() else { continue };
+            let definition = service.definition();
+            if definition.is_none() && !service.is_from_labels() {
+                continue;
+            }
             let name = format!("service {} of network {}", service.name, network.name);
-            if service.vips.len() < definition.vips.len() {
+            if definition.is_some_and(|definition| service.vips.len() < definition.vips.len()) {
                 all.push(found(
                     FindingId::ServiceAddress,
                     &name,
@@ -322,7 +334,8 @@ fn first(states: &[&BackendState]) -> String {
         BackendState::Ready
         | BackendState::Starting
         | BackendState::Draining
-        | BackendState::Unreachable => None,
+        | BackendState::Unreachable
+        | BackendState::Standby => None,
     });
     reason.map_or_else(String::new, |reason| format!(": {reason}"))
 }

@@ -145,6 +145,7 @@ fn not_ready(state: Option<&BackendState>) -> Option<String> {
         BackendState::Starting => Some("its health check has not passed yet".into()),
         BackendState::Draining => Some("the container is drained".into()),
         BackendState::Unreachable => Some("its node is unreachable".into()),
+        BackendState::Standby => Some("it is a standby, and another backend is active".into()),
     }
 }
 
@@ -183,6 +184,7 @@ mod tests {
             state: Arc::new(LocalState::default()),
             warming_up: false,
             disk_failure: None,
+            unpublished: [].into(),
             disconnected: BTreeMap::new(),
         };
         let status = weft_vxlan::Status::default();

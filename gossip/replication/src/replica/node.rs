@@ -12,7 +12,7 @@ use super::ApplyResult;
 use crate::{
     Key, OverBudget, Record, Signer,
     budget::{Resource, Usage},
-    sync::{Incarnation, NodeDelta, Summary, Value},
+    sync::{Incarnation, NODE_DELTA_BYTES, NodeDelta, Summary, Value, is_relayable},
     table::{
         CERTIFICATE_KEY, Content, Header, MARK_KEY, Signed, Total, decode, decode_certificate,
         incarnation_of, is_signed, peek, supports_digest_hash, version_of,
@@ -61,6 +61,15 @@ struct UnsignedState {
 struct RefetchState {
     progress: bool,
     count: u8,
+}
+
+/// The reason why a signed value was not stored.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Unverified {
+    /// The writer's certificate, or the CA that signed it, has not arrived yet. Anti-entropy sends
+    /// the value again.
+    Early,
+    Forged,
 }
 
 #[derive(Debug)]
@@ -117,8 +126,10 @@ impl NodeRecords {
             let header = peek(&value.text);
             return ApplyResult { changed: self.set(value, header, now), forged: 0 };
         }
-        let Some((ver, changed)) = self.apply_signed(value, signer, now) else {
-            return ApplyResult { changed: false, forged: 1 };
+        let (ver, changed) = match self.apply_signed(value, signer, now) {
+            Ok(applied) => applied,
+            Err(Unverified::Early) => return ApplyResult::default(),
+            Err(Unverified::Forged) => return ApplyResult { changed: false, forged: 1 },
         };
         if incarnation_of(ver) == self.number && version_of(ver) == self.version + 1 {
             self.version += 1;
@@ -142,14 +153,22 @@ impl NodeRecords {
         if delta.from > self.version {
             return applied;
         }
-        let mut last = 0;
+        if self.key.is_none() {
+            // Older agents send a renewed certificate after the records that were written before it.
+            let certificate = delta.values.iter().find(|value| &*value.key == CERTIFICATE_KEY);
+            self.key = certificate.and_then(|value| self.verify(value, signer).ok());
+        }
+        let (mut last, mut has_gap) = (0, false);
         for value in delta.values {
             match self.apply_signed(value, Some(signer), now) {
-                Some((ver, changed)) => {
-                    last = ver;
+                Ok((ver, changed)) => {
+                    if !has_gap {
+                        last = ver;
+                    }
                     applied.changed |= changed;
                 }
-                None => applied.forged += 1,
+                Err(Unverified::Early) => has_gap = true,
+                Err(Unverified::Forged) => applied.forged += 1,
             }
         }
         if incarnation_of(last) == self.number {
@@ -163,17 +182,17 @@ impl NodeRecords {
     }
 
     /// Verifies and stores a signed value. Returns its write number and whether the records
-    /// changed, or `None` if the signature is invalid.
+    /// changed.
     fn apply_signed(
         &mut self,
         mut value: Value,
         signer: Option<&dyn Signer>,
         now: Instant,
-    ) -> Option<(u64, bool)> {
+    ) -> Result<(u64, bool), Unverified> {
         let header = peek(&value.text);
         let incarnation = incarnation_of(header.ver);
         if incarnation < self.number {
-            return Some((header.ver, false));
+            return Ok((header.ver, false));
         }
         if let Some(old) = self.entries.get_mut(&value.key)
             && old.ver >= header.ver
@@ -181,18 +200,10 @@ impl NodeRecords {
             if old.ver == header.ver {
                 old.version = version_of(header.ver);
             }
-            return Some((header.ver, false));
+            return Ok((header.ver, false));
         }
         if let Some(signer) = signer {
-            let signed = Signed::read(&value.key, &value.text)?;
-            let key = match &*value.key {
-                CERTIFICATE_KEY => signer.key_of(self.node, &decode_certificate(&value.text)?)?,
-                _ => self.key?,
-            };
-            if !signed.is_by(&key, signer) {
-                return None;
-            }
-            self.key = Some(key);
+            self.key = Some(self.verify(&value, signer)?);
         }
         if incarnation > self.number {
             self.begin(incarnation);
@@ -202,7 +213,22 @@ impl NodeRecords {
         }
         self.refetch = RefetchState { progress: true, count: 0 };
         value.version = version_of(header.ver);
-        Some((header.ver, self.set(value, header, now)))
+        Ok((header.ver, self.set(value, header, now)))
+    }
+
+    /// Verifies the signature of `value` and returns the writer's public key.
+    fn verify(&self, value: &Value, signer: &dyn Signer) -> Result<[u8; 32], Unverified> {
+        let signed = Signed::read(&value.key, &value.text).ok_or(Unverified::Forged)?;
+        let check = |key| signed.is_by(&key, signer).then_some(key).ok_or(Unverified::Forged);
+        if &*value.key != CERTIFICATE_KEY {
+            return check(self.key.ok_or(Unverified::Early)?);
+        }
+        let certificate = decode_certificate(&value.text).ok_or(Unverified::Forged)?;
+        match signer.key_of(self.node, &certificate) {
+            Some(key) => check(key),
+            // A known writer can renew with a new CA before this node has learnt of that CA.
+            None => check(self.key.ok_or(Unverified::Forged)?).and(Err(Unverified::Early)),
+        }
     }
 
     /// Starts tracking a new incarnation. Values of the previous incarnation stay visible until the
@@ -260,7 +286,8 @@ impl NodeRecords {
     fn set(&mut self, value: Value, header: Header, now: Instant) -> bool {
         let Value { key, text, version, tombstone } = value;
         let ver = header.ver;
-        if self.forgotten.as_ref().is_some_and(|forgotten| ver <= forgotten.to) {
+        let is_forgotten = self.forgotten.as_ref().is_some_and(|forgotten| ver <= forgotten.to);
+        if is_forgotten || !is_relayable(&key, &text) {
             return false;
         }
         if let Some(old) = self.entries.get_mut(&key)
@@ -312,7 +339,9 @@ impl NodeRecords {
     /// Drops unconfirmed entries once the confirmed entries match the writer's total. Returns
     /// whether any entry was dropped.
     fn drop_missing(&mut self) -> bool {
-        if !self.is_complete() {
+        // Release 0ab3e75 signs running totals at startup, so any prefix of its first writes looks
+        // complete. It writes the node record last.
+        if !self.is_complete() || self.entries.get(NODE_KEY).is_some_and(|node| node.version == 0) {
             return false;
         }
         self.over = None;
@@ -396,15 +425,19 @@ impl NodeRecords {
         let mut missing: Vec<_> =
             self.entries.iter().filter(|(_, entry)| lacking.contains(&entry.version)).collect();
         missing.sort_unstable_by_key(|(_, entry)| entry.version);
-        let mut values: Vec<Value> = Vec::with_capacity(missing.len());
+        // A faulty writer can reuse a write number, but peers reject a delta that repeats a version.
+        missing.dedup_by_key(|(_, entry)| entry.version);
+        let needs_certificate =
+            from == 0 && missing.first().is_some_and(|(key, _)| &***key != CERTIFICATE_KEY);
+        let first = missing.first().map_or(0, |(_, entry)| entry.version);
+        let certificate = self.leading_certificate().filter(|_| needs_certificate && first > 1);
+        *left = left.saturating_sub(
+            NODE_DELTA_BYTES + certificate.as_ref().map_or(0, Value::encoded_bytes),
+        );
+        let mut values: Vec<Value> = Vec::with_capacity(missing.len() + 1);
         let mut to = self.version;
         for (key, entry) in missing {
-            let value = Value {
-                key: Arc::clone(key),
-                text: Arc::clone(&entry.text),
-                version: entry.version,
-                tombstone: entry.deleted_at.is_some(),
-            };
+            let value = entry.value(key);
             let bytes = value.encoded_bytes();
             if bytes > *left {
                 *left = 0;
@@ -414,7 +447,15 @@ impl NodeRecords {
             *left -= bytes;
             values.push(value);
         }
+        values.splice(..0, certificate);
         Some(NodeDelta { incarnation: ours.incarnation, dropped_to, from, to, values })
+    }
+
+    /// Returns a copy of the certificate to send ahead of the values that were written before its
+    /// renewal. The copy takes version 1, which belonged to the incarnation's first certificate.
+    fn leading_certificate(&self) -> Option<Value> {
+        let (key, entry) = self.entries.get_key_value(CERTIFICATE_KEY)?;
+        is_signed(self.number).then(|| Value { version: 1, ..entry.value(key) })
     }
 
     pub(super) fn expire(&mut self, now: Instant, grace: Duration) {
@@ -500,6 +541,15 @@ impl NodeRecords {
 }
 
 impl Entry {
+    fn value(&self, key: &Arc<str>) -> Value {
+        Value {
+            key: Arc::clone(key),
+            text: Arc::clone(&self.text),
+            version: self.version,
+            tombstone: self.deleted_at.is_some(),
+        }
+    }
+
     fn usage(&self, key: &str) -> Usage {
         let record = match &self.content {
             Content::Record(record) => Some(&**record),

@@ -2,10 +2,11 @@ use proptest::prelude::*;
 use weft_model::{HoldRecord, NetworkId, WantRecord};
 
 use super::*;
-use crate::table::{encode, tombstone};
+use crate::table::{encode, encode_certificate, sign, tombstone};
 use crate::{
     Unsigned,
     own_records::{OwnRecords, Written},
+    sync::Sync,
 };
 
 #[test]
@@ -62,14 +63,16 @@ fn unsigned_resync_deletes_absent_records() {
 #[test]
 fn missed_tombstone_triggers_refetch() {
     let (now, grace) = (Instant::now(), Duration::from_secs(60));
-    let mut own = OwnRecords::new(1, 0, Arc::new(Unsigned));
+    let mut own = OwnRecords::new(1, 0, Arc::new(Unsigned), [].into()).0;
     let mut writer = Replica::new(node(1), Arc::new(Unsigned));
     let mut reader = Replica::new(node(2), Arc::new(Unsigned));
     for written in own.all() {
         keep(&mut writer, &written);
     }
     let mut publish = |writer: &mut Replica, changes| {
-        own.write(changes).written.iter().for_each(|written| keep(writer, written));
+        for written in own.write(changes).written {
+            keep(writer, &written);
+        }
     };
     let sync = |reader: &mut Replica, writer: &Replica| {
         for delta in writer.delta(ALL, &reader.digest(ALL, |_, _| 0), node(0), 1 << 16) {
@@ -95,6 +98,44 @@ fn missed_tombstone_triggers_refetch() {
     }
     assert_eq!(sync(&mut reader, &writer), 1);
     assert_eq!(writer.delta(ALL, &reader.digest(ALL, |_, _| 0), node(0), 1 << 16), []);
+}
+
+#[test]
+fn records_stay_while_a_restarted_writer_is_partly_received() {
+    let record = || Record::Want(WantRecord::default().into());
+    let run = |generation, count| {
+        let records = (1..=count).map(|n| (want(n), record())).collect();
+        OwnRecords::new(generation, 7, Arc::new(Unsigned), records).0.all()
+    };
+    let mut replica = Replica::new(node(0), Arc::new(Unsigned));
+    let mut count_after = |written: &Written| {
+        keep(&mut replica, written);
+        replica.records(node(1)).count()
+    };
+    assert_eq!(run(1, 4).iter().map(&mut count_after).last(), Some(4));
+    assert_eq!(run(2, 3).iter().map(&mut count_after).collect::<Vec<_>>(), [4, 4, 4, 4, 3]);
+}
+
+#[test]
+fn running_totals_count_as_complete_only_with_the_node_record() {
+    let mut replica = Replica::new(node(0), Arc::new(Unsigned));
+    let mut run = |generation: u64, keys: &[&str]| {
+        let (mut total, mut counts) = (crate::table::Total::default(), Vec::new());
+        for (ver, key) in ((generation << 32) + 1..).zip(keys) {
+            total.add(ver);
+            let envelope = match key.parse() {
+                Ok(Key::Node) => format!(r#"{{"v":99,"ver":{ver},"body":0}}"#),
+                Ok(key) => value(key, ver),
+                Err(_) => encode_certificate(&Unsigned.certificate(), ver),
+            };
+            push(&mut replica, node(1), key, &sign(key, &envelope, total, &Unsigned));
+            counts.push(replica.records(node(1)).count());
+        }
+        counts
+    };
+    let (first, second) = (want(1).to_string(), want(2).to_string());
+    assert_eq!(run(1, &["cert", &first, &second, "node"]), [0, 1, 2, 2]);
+    assert_eq!(run(2, &["cert", &first, "node"]), [2, 2, 1]);
 }
 
 #[test]
@@ -184,7 +225,7 @@ fn push(replica: &mut Replica, node: NodeId, key: &str, text: &str) -> bool {
 
 #[test]
 fn relayed_record_needs_valid_signature() {
-    let mut own = OwnRecords::new(1, 0, Arc::new(ChecksumSigner(1)));
+    let mut own = OwnRecords::new(1, 0, Arc::new(ChecksumSigner(1)), [].into()).0;
     own.write(vec![(want(1), Some(Record::Want(WantRecord::default().into())))]);
     let all: Vec<_> = own.all().iter().map(|w| (w.key.to_string(), w.value.to_string())).collect();
     let [certificate, record] = &all[..] else { panic!("{all:?}") };
@@ -196,14 +237,71 @@ fn relayed_record_needs_valid_signature() {
     assert_eq!(applied(&[(1, certificate), (2, record)]), (0, 1));
     assert_eq!(
         applied(&[(2, record)]),
-        (1, 0),
-        "a record cannot be verified without the certificate"
+        (0, 0),
+        "a record that arrives before the certificate is neither accepted nor forged"
     );
+    assert_eq!(applied(&[(2, record), (3, certificate)]), (0, 1));
     let altered = (record.0.clone(), record.1.replace("[]", "[ ]"));
     assert_ne!(altered, *record);
     assert_eq!(applied(&[(1, certificate), (2, &altered)]), (1, 0));
     let moved = (want(2).to_string(), record.1.clone());
     assert_eq!(applied(&[(1, certificate), (2, &moved)]), (1, 0));
+}
+
+#[test]
+fn push_before_certificate_is_fetched_again() {
+    let mut own = OwnRecords::new(1, 0, Arc::new(ChecksumSigner(1)), [].into()).0;
+    own.write(vec![(want(1), Some(Record::Want(WantRecord::default().into())))]);
+    let mut replica = Replica::new(node(0), Arc::new(ChecksumSigner(0)));
+    for written in own.all().iter().rev() {
+        assert_eq!(keep(&mut replica, written).forged, 0);
+    }
+    assert_eq!(replica.digest(ALL, |_, _| 0)[0].version, 1);
+}
+
+#[test]
+fn certificate_from_unknown_ca_is_fetched_again() {
+    let signer = ChecksumSigner(1);
+    let value =
+        |key: &str, text: String| (key.to_owned(), sign(key, &text, <_>::default(), &signer));
+    let first = value("cert", encode_certificate(&[1], 1 << 32 | 1));
+    let renewed = value("cert", encode_certificate(b"unknown CA", 1 << 32 | 2));
+    let later = value("later", tombstone(1 << 32 | 3));
+    let mut replica = Replica::new(node(0), Arc::new(ChecksumSigner(0)));
+    replica.apply(delta(1 << 32, 0, &[(1, &first)]), node(5), Instant::now());
+    let rest = delta(1 << 32, 1, &[(2, &renewed), (3, &later)]);
+    assert_eq!(replica.apply(rest, node(5), Instant::now()).forged, 0);
+    assert_eq!(replica.certificates().collect::<Vec<_>>(), [(node(1), vec![1])]);
+    assert_eq!(replica.digest(ALL, |_, _| 0)[0].version, 1);
+}
+
+#[test]
+fn delta_starts_with_renewed_certificate_and_fits_budget() {
+    let mut own = OwnRecords::new(1, 0, Arc::new(Unsigned), [].into()).0;
+    let mut writer = Replica::new(node(1), Arc::new(Unsigned));
+    let record = || Some(Record::Want(WantRecord::default().into()));
+    own.write((1..=5).map(|n| (want(n), record())).collect());
+    for written in own.all().into_iter().chain([own.write_certificate()]) {
+        keep(&mut writer, &written);
+    }
+    let framing = Sync::Ack { delta: Vec::new() }.encode().len() + 3;
+    for limit in 0..1500 {
+        let delta = writer.delta(ALL, &[], node(0), limit);
+        assert!(limit < 1000 || !delta.is_empty());
+        for NodeDelta { values, .. } in &delta {
+            assert!(&*values[0].key == "cert" && values.len() > 1, "{values:?}");
+        }
+        let message = Sync::Ack { delta };
+        assert!(message.encode().len() <= framing + limit);
+        assert_eq!(Sync::decode(&message.encode()).unwrap(), message);
+    }
+}
+
+#[test]
+fn oversized_relayed_value_is_not_stored() {
+    let large = ("future".to_owned(), "x".repeat(crate::MAX_VALUE_BYTES + 1));
+    let mut replica = Replica::new(node(0), Arc::new(Unsigned));
+    assert!(!replica.apply(delta(7, 0, &[(1, &large)]), node(1), Instant::now()).changed);
 }
 
 /// An insecure test signer whose signature is a checksum seeded with the node number.
@@ -237,9 +335,9 @@ impl Signer for ChecksumSigner {
     }
 }
 
-fn keep(replica: &mut Replica, written: &Written) {
+fn keep(replica: &mut Replica, written: &Written) -> ApplyResult {
     let (key, text) = (written.key.clone(), written.value.clone());
-    replica.take(node(1), Value { key, text, version: 0, tombstone: false }, Instant::now());
+    replica.take(node(1), Value { key, text, version: 0, tombstone: false }, Instant::now())
 }
 
 fn ip(n: u8) -> std::net::IpAddr {

@@ -33,7 +33,7 @@ impl Replicator {
                 }
             }
             Sync::Syn { groups, digest, .. } => {
-                self.inbound_syncs.insert(from);
+                let is_first = self.inbound_syncs.insert(from);
                 self.note_digest(from, &digest, now);
                 let ours = self.digest(groups);
                 // A sender that omits itself from its digest is running the stale-state check and
@@ -44,11 +44,18 @@ impl Replicator {
                 let delta = self.delta(groups, &digest, waits.then_some(from), room);
                 let answer = Sync::SynAck { groups, digest: ours, delta };
                 self.send(from, Kind::Gossip, &answer.encode());
+                // The sender may be the only reachable peer, so run the stale-state check with it.
+                if is_first && self.stale_check.is_some() {
+                    self.send(from, Kind::Gossip, &self.syn(Groups::ALL).encode());
+                }
             }
             Sync::SynAck { groups, digest, delta } => {
                 let own = self.config.node;
-                let is_known = !groups.contain(own)
-                    || digest.iter().any(|summary| summary.incarnation.node == own);
+                // A peer that has forgotten this node still lists it, but has no records to send.
+                let has_records = |summary: &Summary| {
+                    summary.incarnation.node == own && summary.dropped_to < summary.version
+                };
+                let is_known = !groups.contain(own) || digest.iter().any(has_records);
                 let has_own_records = delta.iter().any(|delta| delta.incarnation.node == own);
                 self.note_digest(from, &digest, now);
                 self.apply(from, delta, now);
@@ -214,9 +221,8 @@ impl Replicator {
     /// the current run, even if the generation matches.
     fn detect_stale_state(&mut self, delta: &NodeDelta) -> bool {
         let Some(stale_check) = self.stale_check else { return false };
-        let mark = self.own.mark();
         let is_later = |value: &&Value| {
-            let marked = &*value.key == MARK_KEY && decode_mark(&value.text) > mark;
+            let marked = &*value.key == MARK_KEY && decode_mark(&value.text) > stale_check.mark;
             marked || (peek(&value.text).ver >> 32) as u32 > stale_check.last
         };
         let is_found = delta.values.iter().filter(is_later).any(|value| self.replica.is_own(value));
@@ -230,7 +236,7 @@ impl Replicator {
 
     /// Ends the stale-state check and pushes all local records, unless the state directory is
     /// stale.
-    pub(super) fn finish_stale_check(&mut self) {
+    fn finish_stale_check(&mut self) {
         if self.stale_check.is_some_and(|stale_check| !stale_check.is_stale) {
             self.stale_check = None;
             let alive: Vec<_> = self.detector.alive().collect();
@@ -322,5 +328,5 @@ const TRIES_PER_ROUND: f64 = 4.0;
 /// Byte budget for the values in one message.
 const DELTA_BYTES: usize = 64 * 1024;
 /// Byte budget for the digest and values of a SYN-ACK. The rest of the message is reserved for
-/// per-node delta headers.
+/// framing and for the longer digest entries of IPv6 nodes.
 const ANSWER_BYTES: usize = MAX_SYNC_BYTES - 8 * 1024;

@@ -21,7 +21,7 @@ impl Replicator {
     /// Returns the time at which the next timer is due.
     pub(super) fn next_tick(&self, now: Instant) -> Instant {
         let soonest = now + self.config.timing.gossip_interval / TICKS_PER_INTERVAL;
-        if self.leaving.is_some() || self.stale_check.is_some() {
+        if self.leaving.is_some() {
             return soonest;
         }
         let silence = self.detector.next_silence(self.config.timing.ping_after());

@@ -1,17 +1,25 @@
 //! Distributes and applies signed statements, such as node removals.
 
-use std::{collections::BTreeMap, sync::Arc, time::Instant};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+    time::Instant,
+};
 
 use weft_model::NodeId;
 
 use super::Replicator;
 use crate::{
     frame::{self, Kind},
-    statement::{Decision, Exchange, Statement, Statements, removed_peers},
+    statement::{Decision, Exchange, Learnt, Statement, Statements, removed_peers},
 };
 
+/// Number of rounds between offers of an unchanged member list.
+const QUIET_ROUNDS: u64 = 16;
+
 impl Replicator {
-    /// Applies a statement and sends it to all live members. Returns `false` if the statement is
+    /// Applies a decision and sends it to all live members. Returns `false` if the statement is
     /// not signed by the cluster CA or an authorised issuer.
     pub fn decide(&mut self, now: Instant, statement: Statement) -> bool {
         let mut known = Statements::clone(&self.statements);
@@ -28,12 +36,33 @@ impl Replicator {
         let message = frame::build_frame(Kind::Statements, &message.encode());
         let first = self.outbox.post(message.clone(), receivers, now);
         first.into_iter().for_each(|node| self.post(node, Kind::Statements, message.clone()));
-        if self.apply_statement(statement.clone()) == Some(true) {
-            self.report(&statement);
-        }
-        self.refresh_view(now);
-        self.note_change(now);
+        self.learn(now, &[statement]);
         true
+    }
+
+    /// Verifies and applies statements without pushing them: those that a peer sent before it was
+    /// admitted, and the entries that this node has signed. Anti-entropy distributes them.
+    pub fn learn(&mut self, now: Instant, statements: &[Statement]) {
+        if self.apply_statements(statements) {
+            self.refresh_view(now);
+            self.note_change(now);
+        }
+    }
+
+    /// Hides `nodes` and their records from the view, in place of the nodes blocked before. Their
+    /// records are still relayed, because other members may not have blocked them.
+    pub fn block(&mut self, now: Instant, nodes: BTreeSet<NodeId>) {
+        self.view.dirty.extend(nodes.symmetric_difference(&self.view.blocked));
+        self.view.blocked = Arc::new(nodes);
+        self.refresh_view(now);
+    }
+
+    /// Contacts the agent at `address`, and retries in later rounds until it responds.
+    pub fn add_seed(&mut self, address: SocketAddr) {
+        if !self.config.seeds.contains(&address) {
+            self.config.seeds.push(address);
+        }
+        self.start_sync(None, address);
     }
 
     /// Returns the certificate that each member has published, in the format of
@@ -56,53 +85,70 @@ impl Replicator {
     /// Sends the digest of the local statement set to `node`.
     pub(super) fn offer_statements(&mut self, node: NodeId) {
         if let Some(summary) = self.statements.summary() {
+            // Every cluster has a member list, so skip most offers while nothing changes.
+            let is_quiet = self.schedule.idle_from <= self.schedule.last_round
+                && !self.view.dirty.contains(&node);
+            let is_list_only = matches!(summary, Exchange::Digest { count: 0, .. });
+            if is_quiet && is_list_only && !self.counters.rounds.is_multiple_of(QUIET_ROUNDS) {
+                return;
+            }
             self.send(node, Kind::Statements, &summary.encode());
         }
     }
 
     pub(super) fn compare_statements(&mut self, from: NodeId, exchange: Exchange) {
         if let Exchange::Statements(statements) = &exchange {
-            for statement in statements {
-                match self.apply_statement(statement.clone()) {
-                    Some(true) => self.report(statement),
-                    Some(false) => {}
-                    None => {
-                        self.counters.forged += 1;
-                        tracing::debug!(%from, "rejected a statement that is not signed by the cluster CA or an issuer");
-                    }
-                }
-            }
+            self.apply_statements(statements);
         }
         for answer in self.statements.answer(&exchange) {
             self.send(from, Kind::Statements, &answer.encode());
         }
     }
 
-    /// Stores and applies a statement. Returns whether the statement is new, or `None` if it fails
-    /// verification.
-    pub(super) fn apply_statement(&mut self, statement: Statement) -> Option<bool> {
-        let decision = statement.decision();
-        let signer = Arc::clone(&self.config.signer);
-        let new = Arc::make_mut(&mut self.statements).add(statement, &*signer)?;
-        match decision.filter(|_| new) {
-            Some(Decision::Remove { node, .. }) if node != self.config.node => {
+    /// Stores and applies the statements from the previous run.
+    pub(super) fn restore_statements(&mut self, statements: Vec<Statement>) {
+        for statement in statements {
+            if Arc::make_mut(&mut self.statements).add(statement, &*self.config.signer).is_none() {
+                tracing::error!("ignoring a stored statement that is not signed by the cluster CA");
+            }
+        }
+        self.show_statements();
+    }
+
+    /// Stores and applies statements. Returns whether any of them is new.
+    fn apply_statements(&mut self, statements: &[Statement]) -> bool {
+        let mut known = Statements::clone(&self.statements);
+        let Learnt { new, forged } = known.learn(statements, &*self.config.signer);
+        if forged > 0 {
+            self.counters.forged += forged;
+            tracing::debug!(
+                "rejected a statement that is not signed by the cluster CA or an issuer"
+            );
+        }
+        if new.is_empty() {
+            return false;
+        }
+        self.statements = Arc::new(known);
+        for statement in &new {
+            if let Some(Decision::Remove { node, .. }) = statement.decision()
+                && node != self.config.node
+            {
                 self.replica.remove(node);
                 self.detector.forget(node);
                 self.addresses.remove(&node);
                 self.view.dirty.insert(node);
-                self.view.removed = removed_peers(&self.statements, self.config.node);
-                self.view.successors = Arc::new(self.statements.successors().clone());
             }
-            Some(
-                Decision::Remove { .. }
-                | Decision::Appoint { .. }
-                | Decision::Dismiss { .. }
-                | Decision::Replace { .. }
-                | Decision::Retire { .. },
-            )
-            | None => {}
+            self.report(statement);
         }
-        Some(new)
+        self.show_statements();
+        true
+    }
+
+    /// Copies the removed and the listed nodes to the next view.
+    fn show_statements(&mut self) {
+        self.view.removed = removed_peers(&self.statements, self.config.node);
+        self.view.successors = Arc::new(self.statements.successors().clone());
+        self.view.listed = Arc::new(self.statements.members().into_keys().collect());
     }
 
     fn report(&self, statement: &Statement) {

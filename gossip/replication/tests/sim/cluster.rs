@@ -379,6 +379,7 @@ fn expected_member(n: u16, records: &BTreeMap<Key, Record>) -> Member {
         wants: BTreeMap::new(),
         services: BTreeMap::new(),
         conditions: BTreeMap::new(),
+        listings: BTreeMap::new(),
         drained: BTreeMap::new(),
         policies: BTreeMap::new(),
         unknown_keys: 0,
@@ -407,6 +408,7 @@ fn expected_member(n: u16, records: &BTreeMap<Key, Record>) -> Member {
                     known.insert(condition.endpoint, condition);
                 }
             }
+            (Some(_), Record::Listings(_)) => member.add(*key, record),
             (Some(id), Record::Drained(endpoints)) => {
                 drop(member.drained.insert(id, endpoints));
             }
@@ -455,12 +457,17 @@ pub(crate) fn node_record(n: u16) -> Record {
         state: NodeState::Up,
         underlay_mtu: 1500,
         routes: vec![],
+        addresses: vec![],
         resolvers: vec![],
         sealing: None,
         interface_mtu: None,
         metrics: None,
         draining: false,
         capabilities: weft_model::Capabilities::default(),
+        issuer: None,
+        public_addresses: vec![],
+        pinned_interface: None,
+        settings: None,
     })
 }
 

@@ -114,6 +114,53 @@ fn over_quota_member_is_reported_and_capped() {
     assert!(!cluster.view(1).members[&node(2)].endpoints.is_empty());
 }
 
+#[test]
+fn pushed_key_cannot_break_relayed_deltas() {
+    for key in ["", "two words", "clé"] {
+        assert_deltas_survive(&[(key, 3, 0)]);
+    }
+}
+
+#[test]
+fn pushed_size_cannot_break_relayed_deltas() {
+    assert_deltas_survive(&[("future", 3, 70_000)]);
+    assert_deltas_survive(&[(&"k".repeat(70_000), 3, 0)]);
+}
+
+#[test]
+fn reused_write_number_cannot_break_relayed_deltas() {
+    assert_deltas_survive(&[("one", 3, 0), ("other", 3, 0)]);
+}
+
+/// Pushes `values`, given as key, version and padding, from node 3 to node 1. Node 2 must still
+/// receive the records of node 4 through the deltas of node 1.
+fn assert_deltas_survive(values: &[(&str, u64, usize)]) {
+    let mut cluster = Cluster::of(4, 6);
+    cluster.kill(3);
+    cluster.cut(2, 4);
+    cluster.inject(3, 1, push(values));
+    cluster.run(Duration::from_millis(5));
+    let (key, record) = endpoint(1, 7, 1);
+    cluster.publish(4, vec![(key, Some(record))]);
+    cluster.run(Duration::from_secs(3));
+    assert_eq!(cluster.running[&2].replicator.counters().rejected, 0);
+    assert!(has_endpoint(&cluster.view(2), 4, 1, 7));
+}
+
+/// Builds a push of signed values from their key, version and number of padding bytes.
+fn push(values: &[(&str, u64, usize)]) -> Bytes {
+    let mut body = vec![1, 0, 0, 0, 0, 0, 0, 0, 0];
+    for &(key, version, padding) in values {
+        let (ver, padding) = (FIRST << 32 | version, "x".repeat(padding));
+        let value = format!(r#"{{"v":1,"ver":{ver},"record":"{padding}","of":[0,0],"sig":""}}"#);
+        for text in [key, &value] {
+            body.extend(u32::try_from(text.len()).unwrap().to_be_bytes());
+            body.extend(text.as_bytes());
+        }
+    }
+    [&[2], &zstd::bulk::compress(&body, 1).unwrap()[..]].concat().into()
+}
+
 const FIRST: u64 = FIRST_GENERATION as u64;
 
 /// Builds a SYN whose digest claims the given (node, incarnation, heartbeat) entries.

@@ -200,6 +200,30 @@ fn stale_disk_is_detected_by_marker() {
 }
 
 #[test]
+fn stale_disk_is_detected_after_long_isolation() {
+    // Node 4 has no seeds, so its first contact is inbound.
+    let mut cluster = Cluster::configured(9, |config| {
+        if config.node == node(4) && config.previous_generation.is_some() {
+            config.seeds.clear();
+        }
+    });
+    cluster.start_all(4);
+    for n in [2, 4] {
+        cluster.set_mark(n, 600);
+        cluster.run(Duration::from_secs(1));
+        let records = cluster.crash(n);
+        cluster.network.isolate([address(n)]);
+        cluster.start(n, records);
+        cluster.run(Duration::from_secs(60));
+        cluster.set_mark(n, 1200);
+        cluster.network.heal();
+        cluster.run(Duration::from_secs(5));
+        assert_eq!(cluster.running[&n].replicator.counters().forgotten_lives, 1, "node {n}");
+        cluster.crash(n);
+    }
+}
+
+#[test]
 fn stale_disk_is_detected_by_generation() {
     let mut cluster = Cluster::of(4, 6);
     for (stale_disks, found) in [(false, 0), (true, 1)] {

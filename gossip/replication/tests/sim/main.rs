@@ -13,5 +13,6 @@ mod fuzz;
 mod lifecycle;
 mod partial_partition;
 mod removal;
+mod renewal;
 mod timing;
 mod traffic;

@@ -11,14 +11,14 @@ use socket2::SockAddr;
 use tokio::sync::mpsc;
 use weft_model::NodeId;
 
-use super::{Event, keyring::Keyring, report};
+use super::{Event, keyring::Keyring, observed::Observed, report};
 use crate::{
     DropReason, Members, TunnelStatus,
     counters::WorkerTraffic,
     key::{Content, HEADER, Header, Meta, QueueId, RootId, TAG},
     mmsg,
     path::{
-        Action, Config, PathTable, Payload, PeerRecord, Probe, Relayed, Reply, UdpPath, Via,
+        Action, Config, PathTable, Payload, PeerRecord, Probe, Relayed, Reply, Route, UdpPath, Via,
         unrelayable,
     },
     routes::Session,
@@ -40,6 +40,7 @@ pub(super) struct ControlLoop {
     unconfirmed: BTreeMap<NodeId, BTreeSet<RootId>>,
     /// The peer for each local socket and remote address, used to attribute socket errors.
     destinations: BTreeMap<(usize, SocketAddr), NodeId>,
+    observed: Observed,
     /// Whether a session root may have been added or confirmed.
     roots_changed: bool,
     /// Whether the routes or the status may have changed.
@@ -67,6 +68,7 @@ impl ControlLoop {
             records: BTreeMap::new(),
             unconfirmed: BTreeMap::new(),
             destinations: BTreeMap::new(),
+            observed: Observed::default(),
             roots_changed: true,
             routes_changed: true,
             members_changed: false,
@@ -147,6 +149,9 @@ impl ControlLoop {
 
     fn execute(&mut self, now: Instant, action: Action) {
         match action {
+            // A peer at another site may have the same private address as this node.
+            Action::Probe { via: Via::Udp(path), .. }
+                if self.shared.sockets.iter().any(|own| own.local() == path.remote) => {}
             Action::Probe { peer, via, id, size, root } => {
                 let epochs = self.epochs(now, peer, root);
                 let packet = Probe { id, size, epochs }.packet();
@@ -190,7 +195,9 @@ impl ControlLoop {
             Content::Probe => self.reply_to_probe(now, &session, via, body, packet.len()),
             Content::ProbeReply => Reply::decode(body).is_ok_and(|reply| {
                 self.path_table.heard(now, peer, via);
-                self.path_table.replied(now, peer, reply.id);
+                if self.path_table.replied(now, peer, reply.id) {
+                    self.note_observed(peer, via, &reply);
+                }
                 true
             }),
             Content::Relayed => self.take_relayed(now, peer, via, &meta, body),
@@ -212,6 +219,14 @@ impl ControlLoop {
         };
         if !valid {
             self.opened_counters().dropped(DropReason::Malformed, 1);
+        }
+    }
+
+    /// Records the address at which `peer` sees queue 0, if `via` is the path in use.
+    fn note_observed(&mut self, peer: NodeId, via: Via, reply: &Reply) {
+        let is_used = self.path_table.route(peer).is_some_and(|route| route.via() == Some(via));
+        if is_used && let Via::Udp(UdpPath { socket: 0, .. }) = via {
+            self.observed.note(peer, self.shared.sockets[0].local(), reply.observed);
         }
     }
 
@@ -366,6 +381,7 @@ impl ControlLoop {
             if let Some(offer) = &peer.offer {
                 let record = PeerRecord {
                     address: SocketAddr::new(peer.address, offer.port),
+                    public: std::array::from_fn(|at| peer.public.get(at).copied()),
                     queues: offer.lanes.max(1),
                     relay: offer.relay,
                     busy: busy.contains(&id),
@@ -409,9 +425,12 @@ impl ControlLoop {
             self.shared.stop.wake_all();
         }
 
+        let is_direct = |route: &Route| route.up && route.relay.is_none();
+        self.observed.retain(|peer| self.path_table.route(peer).is_some_and(is_direct));
         let shared = &self.shared;
         let status = TunnelStatus {
             sockets: shared.sockets.iter().map(|socket| socket.local()).collect(),
+            observed: self.observed.address(),
             peers: report::status(now, &self.members, &self.keys, &self.path_table),
             offloads: shared.offloads.status(|offload| shared.used(offload).read()),
             networks: shared.networks.status(),

@@ -5,6 +5,7 @@
 
 mod control_loop;
 mod keyring;
+mod observed;
 mod report;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};

@@ -42,7 +42,7 @@ pub use fragment::Fragments;
 pub use headers::{Fragment, Headers, Ip, L4, Malformed, Network, Tcp, Transport, unicast_mac};
 pub use neighbour_proxy::{Answer, announcement, answer};
 pub use slot::{Built, MAX_PIECES};
-pub use source::{RemoteEndpoints, Spoofed, check_source};
+pub use source::{RemoteEndpoints, Spoofed, check_source, link_local};
 pub use split::{Part, Splitter};
 pub use too_big::{Excess, Gateway, Remedy, TokenBucket, too_big};
 pub use vnet::{Checksum, Gso, GsoKind, InvalidVnet, VNET_LEN, VnetHeader};

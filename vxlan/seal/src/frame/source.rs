@@ -85,7 +85,7 @@ fn announced(frame: &[u8], ip: &Ip) -> Option<IpAddr> {
 }
 
 /// Returns the EUI-64 link-local address for `mac`.
-fn link_local(mac: MacAddr) -> Ipv6Addr {
+pub fn link_local(mac: MacAddr) -> Ipv6Addr {
     let [a, b, c, d, e, f] = mac.octets();
     Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f])
 }

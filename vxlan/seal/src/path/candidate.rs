@@ -33,8 +33,9 @@ const SILENT_AFTER: Duration = Duration::from_secs(3);
 /// The minimum interval between unscheduled probes.
 const MIN_REPROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The number of recent probes for which replies are accepted.
-const MAX_TRACKED_PROBES: usize = 8;
+/// The number of recent probes for which replies are accepted. It covers the probes that a new path
+/// gets during a round trip of several seconds.
+const MAX_TRACKED_PROBES: usize = 32;
 
 /// The liveness and round-trip time of one candidate path to a peer.
 #[derive(Debug)]
@@ -60,12 +61,21 @@ pub(super) struct PathCandidate {
 /// The origin of a candidate path.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Source {
-    /// The address is in the peer's record.
+    /// The address is the local address in the peer's record.
     Record,
+    /// The address is a public address in the peer's record.
+    Public,
     /// An authentic packet arrived from the address.
     Observed,
     /// The path goes through a node that offers to relay.
     Relay,
+}
+
+impl Source {
+    /// Returns whether the address is in the peer's record.
+    pub(super) fn is_advertised(self) -> bool {
+        matches!(self, Self::Record | Self::Public)
+    }
 }
 
 #[derive(Debug)]

@@ -1,8 +1,8 @@
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use weft_model::NodeId;
+use weft_model::{Node, NodeId};
 
 use super::candidate::{
     ACTIVE_PROBE_INTERVAL, FIRST_PROBE_TIMEOUT, IDLE_PROBE_INTERVAL, MAX_PROBE_BACKOFF,
@@ -20,6 +20,9 @@ const RELAY_AFTER: Duration = Duration::from_secs(1);
 
 /// The time that a relay has to deliver a probe reply from the peer.
 const RELAY_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// The timeout for a relay that has failed before, which may only have been slow.
+const SLOW_RELAY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time for which an unresponsive route stays in use when there is no alternative.
 const STALE_ROUTE_LIFETIME: Duration = Duration::from_secs(30);
@@ -48,6 +51,8 @@ const MIN_MTU: u16 = 1280;
 pub struct PeerRecord {
     /// The address of the peer's queue 0. Its other queues use consecutive ports.
     pub address: SocketAddr,
+    /// The public addresses that a NAT translates to `address`, with the same ports.
+    pub public: [Option<IpAddr>; Node::MAX_PUBLIC_ADDRESSES],
     /// The peer's number of queues, at least one.
     pub queues: u8,
     /// Whether the peer offers to relay.
@@ -159,11 +164,12 @@ impl Peer {
             return;
         }
         let before = std::mem::replace(&mut self.record, record);
-        if (before.address, before.queues) != (record.address, record.queues) {
+        let paths = |record: PeerRecord| (record.address, record.public, record.queues);
+        if paths(before) != paths(record) {
             self.candidates
-                .retain(|candidate| candidate.source != Source::Record || candidate.is_live());
+                .retain(|candidate| !candidate.source.is_advertised() || candidate.is_live());
             for candidate in &mut self.candidates {
-                if candidate.source == Source::Record {
+                if candidate.source.is_advertised() {
                     candidate.source = Source::Observed;
                 }
             }
@@ -240,7 +246,10 @@ impl Peer {
 
     /// Records that `relay` reported the peer as unreachable.
     pub(super) fn refused(&mut self, now: Instant, relay: NodeId) {
-        self.relays.penalise(now, relay);
+        // The relay refuses every packet in flight, which counts as one failure.
+        if !self.relays.is_penalised(now, relay) {
+            self.relays.penalise(now, relay);
+        }
         self.candidates.retain(|candidate| candidate.via != Via::Relay(relay));
     }
 
@@ -264,13 +273,16 @@ impl Peer {
     }
 
     fn add_record(&mut self, now: Instant, sockets: u8) {
-        let PeerRecord { address, queues, .. } = self.record;
-        for socket in 0..sockets {
-            let port = address.port().wrapping_add(u16::from(socket % queues.max(1)));
-            let via = Via::Udp(UdpPath { socket, remote: SocketAddr::new(address.ip(), port) });
-            match self.candidates.iter_mut().find(|candidate| candidate.via == via) {
-                Some(candidate) => candidate.source = Source::Record,
-                None => self.candidates.push(PathCandidate::new(now, via, Source::Record)),
+        let PeerRecord { address, public, queues, .. } = self.record;
+        let public = public.into_iter().flatten().map(|ip| (ip, Source::Public));
+        for (ip, source) in [(address.ip(), Source::Record)].into_iter().chain(public) {
+            for socket in 0..sockets {
+                let port = address.port().wrapping_add(u16::from(socket % queues.max(1)));
+                let via = Via::Udp(UdpPath { socket, remote: SocketAddr::new(ip, port) });
+                match self.candidates.iter_mut().find(|candidate| candidate.via == via) {
+                    Some(candidate) => candidate.source = source,
+                    None => self.candidates.push(PathCandidate::new(now, via, source)),
+                }
             }
         }
     }
@@ -284,7 +296,7 @@ impl Peer {
             Via::Relay(_) => false,
         };
         let mut here: Vec<_> = self.candidates.iter_mut().filter(|t| same_socket(t)).collect();
-        if here.iter().any(|candidate| candidate.source == Source::Record && candidate.is_live()) {
+        if here.iter().any(|candidate| candidate.source.is_advertised() && candidate.is_live()) {
             return;
         }
         // The peer's address may have changed, so revalidate the socket's live paths.
@@ -356,7 +368,8 @@ impl Peer {
             if !wanted || !context.offers.contains_key(&relay) {
                 return false;
             }
-            let failed = !candidate.is_live() && now - candidate.since() >= RELAY_TIMEOUT;
+            let timeout = if relays.has_failed(relay) { SLOW_RELAY_TIMEOUT } else { RELAY_TIMEOUT };
+            let failed = !candidate.is_live() && now - candidate.since() >= timeout;
             if failed {
                 relays.penalise(now, relay);
             }
@@ -396,8 +409,8 @@ impl Peer {
             .or_else(|| self.stale_route(context))
     }
 
-    /// Selects a live path for `socket`. Prefers the address in the peer's record, then a path
-    /// without recent loss, then the path already in use.
+    /// Selects a live path for `socket`. Prefers the peer's local address, then a public one, then
+    /// a path without recent loss, then the path already in use.
     fn choose_path(&self, socket: u8) -> Option<&PathCandidate> {
         let live = self.candidates.iter().filter(|candidate| match candidate.via {
             Via::Udp(path) => path.socket == socket && candidate.is_live(),
@@ -407,6 +420,7 @@ impl Peer {
             let in_use = self.chosen.get(&socket) == Some(&candidate.via);
             (
                 candidate.source == Source::Record,
+                candidate.source == Source::Public,
                 candidate.lost() == 0,
                 in_use,
                 candidate.answered(),
@@ -429,7 +443,7 @@ impl Peer {
             Via::Udp(_) => None,
             Via::Relay(relay) => Some(relay),
         };
-        let by_record = candidates.iter().all(|candidate| candidate.source == Source::Record);
+        let by_record = candidates.iter().all(|candidate| candidate.source.is_advertised());
         let kind = match relay {
             Some(_) => Kind::Relay,
             None if by_record => Kind::Direct,

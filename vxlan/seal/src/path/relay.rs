@@ -81,7 +81,12 @@ impl RelaySelector {
         relays.into_iter().map(|(.., relay)| relay).collect()
     }
 
-    fn is_penalised(&self, now: Instant, relay: NodeId) -> bool {
+    /// Returns whether `relay` has failed since it last worked.
+    pub(super) fn has_failed(&self, relay: NodeId) -> bool {
+        self.penalties.contains_key(&relay)
+    }
+
+    pub(super) fn is_penalised(&self, now: Instant, relay: NodeId) -> bool {
         self.penalties.get(&relay).is_some_and(|penalty| now < penalty.until)
     }
 }

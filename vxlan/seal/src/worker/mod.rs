@@ -15,14 +15,7 @@ mod seal_worker;
 mod sealers;
 mod writer;
 
-use std::{
-    any::Any,
-    io,
-    panic::{AssertUnwindSafe, catch_unwind},
-    sync::Arc,
-    thread,
-    time::Duration,
-};
+use std::{io, sync::Arc, thread, time::Duration};
 
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
@@ -73,10 +66,10 @@ pub(crate) fn start(
             let (shared, mut work) = (shared, work);
             while !shared.stop.is_set() {
                 priority::raise();
-                let why = match catch_unwind(AssertUnwindSafe(&mut work)) {
+                let why = match weft_model::recover(&mut work) {
                     Ok(Ok(())) => continue,
                     Ok(Err(error)) => error.to_string(),
-                    Err(panic) => format!("panic: {}", message(&*panic)),
+                    Err(panic) => format!("panic: {panic}"),
                 };
                 shared.worker_failed(&name, &why);
                 // Pause to avoid a busy loop if the failure repeats.
@@ -85,14 +78,6 @@ pub(crate) fn start(
         }
     };
     thread.spawn(body).map(drop).map_err(|source| StartError::Thread { name, source })
-}
-
-fn message(panic: &(dyn Any + Send)) -> &str {
-    panic
-        .downcast_ref::<String>()
-        .map(String::as_str)
-        .or_else(|| panic.downcast_ref::<&str>().copied())
-        .unwrap_or("no message")
 }
 
 const RESTART_PAUSE: Duration = Duration::from_millis(100);

@@ -134,7 +134,14 @@ impl Lab {
         let offer = Sealing { relay: true, ..self.host(one).tunnel.offer() };
         let name = format!("host-{other}").parse().unwrap();
         let address = self.address(other);
-        Peer { name, address, offer: Some(offer), roots: Vec::new(), fault: None }
+        Peer {
+            name,
+            address,
+            public: Vec::new(),
+            offer: Some(offer),
+            roots: Vec::new(),
+            fault: None,
+        }
     }
 
     /// Adds a new session between every pair of hosts.

@@ -46,6 +46,10 @@ struct Opened {
 
 impl ProbeTask {
     pub(crate) async fn run(mut self, stop: CancellationToken) {
+        if !crate::has_ipv6() {
+            // Keep the result channel open.
+            return stop.cancelled().await;
+        }
         let mut prober = Prober::default();
         let (mut opened, mut hosts) = (None, BTreeMap::new());
         let (mut next_poll, mut published_at) = (Instant::now(), Instant::now());

@@ -54,6 +54,8 @@ struct Peer {
     next: Instant,
     /// The sequence numbers and send times of outstanding small probes, oldest first.
     pending: Vec<(u16, Instant)>,
+    /// The most recent probes that timed out. On a slow path, their replies still arrive.
+    expired: Vec<(u16, Instant)>,
     /// The send time of the first probe since the last reply.
     unanswered_since: Option<Instant>,
     /// The number of consecutive small probes that timed out.
@@ -154,6 +156,7 @@ impl Peer {
             sequence: 0,
             next: now + spread,
             pending: Vec::new(),
+            expired: Vec::new(),
             unanswered_since: None,
             lost: 0,
             request_seen: None,
@@ -170,10 +173,13 @@ impl Peer {
     fn replied(&mut self, now: Instant, sequence: u16) {
         self.answered = Some(now);
         if !self.mtu.reply(now, sequence.into()) {
-            let Some(at) = self.pending.iter().position(|(sent, _)| *sent == sequence) else {
+            let take = |probes: &mut Vec<(u16, Instant)>| {
+                let at = probes.iter().position(|(sent, _)| *sent == sequence)?;
+                Some(probes.remove(at).1)
+            };
+            let Some(sent) = take(&mut self.pending).or_else(|| take(&mut self.expired)) else {
                 return;
             };
-            let (_, sent) = self.pending.remove(at);
             self.rtt = Some(now - sent);
             self.count(false);
         }
@@ -185,8 +191,9 @@ impl Peer {
     }
 
     fn due(&mut self, now: Instant, pace: Pace) -> impl Iterator<Item = (u16, u16)> + use<> {
-        while self.pending.first().is_some_and(|(_, sent)| now >= *sent + REPLY_TIMEOUT) {
-            self.pending.remove(0);
+        self.expired.retain(|(_, sent)| now < *sent + FAILURE_TIMEOUT);
+        while self.pending.first().is_some_and(|(_, sent)| now >= *sent + self.reply_timeout()) {
+            self.expired.push(self.pending.remove(0));
             self.lost += 1;
             self.count(true);
             if self.lost < MAX_LOSSES {
@@ -215,6 +222,10 @@ impl Peer {
             (self.sequence, SMALL)
         });
         full.into_iter().chain(small)
+    }
+
+    fn reply_timeout(&self) -> Duration {
+        (self.rtt.unwrap_or_default() * 3 / 2).clamp(REPLY_TIMEOUT, FAILURE_TIMEOUT)
     }
 
     fn check_failure(&mut self, now: Instant) {
@@ -256,7 +267,7 @@ impl Peer {
     }
 
     fn deadline(&self) -> Instant {
-        let pending = self.pending.first().map(|(_, sent)| *sent + REPLY_TIMEOUT);
+        let pending = self.pending.first().map(|(_, sent)| *sent + self.reply_timeout());
         let full = (self.state == VxlanPathState::Works).then(|| self.mtu.deadline());
         pending.into_iter().chain(full).fold(self.next, Instant::min)
     }
@@ -288,7 +299,7 @@ fn overhead(vtep: VtepAddr) -> u16 {
 const INTERVAL: Duration = Duration::from_secs(3);
 /// Interval between small probes after a loss.
 const RETRY: Duration = Duration::from_millis(500);
-/// Timeout for the reply to a small probe.
+/// The minimum timeout for the reply to a small probe.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// A path fails after this many consecutive lost probes and [`FAILURE_TIMEOUT`] without a reply.
 const MAX_LOSSES: u32 = 4;
@@ -386,6 +397,31 @@ mod tests {
         assert!(world.now - path.since > Duration::from_secs(3590));
         // Bytes per minute, excluding replies and encapsulation.
         assert!(world.sent / 60 < 20_000, "{}", world.sent / 60);
+    }
+
+    #[test]
+    fn round_trip_of_two_seconds_is_not_a_failure() {
+        let (mut world, rtt) = (World::new(), Duration::from_secs(2));
+        let mut in_flight = std::collections::VecDeque::new();
+        for _ in 0..600 {
+            world.now += Duration::from_millis(100);
+            while let Some(&(due, sequence)) = in_flight.front()
+                && due <= world.now
+            {
+                in_flight.pop_front();
+                world.prober.replied(world.now, probe_address(PEER), sequence);
+            }
+            for probe in world.prober.due(world.now) {
+                in_flight.push_back((world.now + rtt, probe.sequence));
+            }
+            let path = world.path();
+            assert!(
+                matches!(path.state, VxlanPathState::Unknown | VxlanPathState::Works),
+                "{path:?}"
+            );
+        }
+        let path = world.path();
+        assert_eq!((path.rtt, path.loss_percent, path.narrow), (Some(rtt), 0, false));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Published host ports. Each port is reserved with a socket and forwarded to its service's network
 //! by DNAT or by a proxy.
 
+mod allow_from;
 mod claims;
 mod owner;
 mod proxy;
@@ -14,8 +15,8 @@ use weft_desired::{HostPort, HostPublish};
 use weft_model::{Chain, Protocol};
 
 pub use self::reservation::HostPorts;
+use self::{allow_from::Restrictions, reservation::Reserver, table::Ports};
 pub(crate) use self::{claims::Claims, proxy::Proxies, reservation::Reservations, table::Ranges};
-use self::{reservation::Reserver, table::Ports};
 use crate::{
     Namespace,
     services::conntrack::{self, Connection},
@@ -31,6 +32,10 @@ pub(crate) struct PublishedPorts {
     namespace: Namespace,
     holder: Reserver,
     ranges: Ranges,
+    /// The restrictions of the ports that weft serves. Ports of other processes are not filtered.
+    restrictions: Restrictions,
+    /// The ports on which a proxy listens.
+    proxied: BTreeSet<HostPort>,
     rules: Ruleset,
     known: RulesCache,
     /// Previous port mappings whose conntrack entries have not been flushed yet.
@@ -57,7 +62,9 @@ impl PublishedPorts {
             namespace,
             holder: Reserver::new(claims),
             ranges: Ranges::new(),
-            rules: table::rules(&Ranges::new()),
+            restrictions: Restrictions::new(),
+            proxied: BTreeSet::new(),
+            rules: table::rules(&Ranges::new(), &Restrictions::new()),
             known: RulesCache::default(),
             gone: Ports::new(),
             flush_pending: false,
@@ -71,10 +78,6 @@ impl PublishedPorts {
         desired: &HostPublish,
         ranges: Ranges,
     ) -> Outcome {
-        if self.ranges != ranges {
-            self.rules = table::rules(&ranges);
-            self.ranges = ranges;
-        }
         let held = match self.holder.follow(&self.namespace, desired) {
             Ok(held) => held,
             Err(error) => {
@@ -85,6 +88,12 @@ impl PublishedPorts {
         };
         let free = desired.ports.iter().filter(|(port, _)| !held.taken.contains_key(port));
         let open: Ports = free.map(|(port, to)| (*port, *to)).collect();
+        let mut restrictions = desired.allow_from.clone();
+        restrictions.retain(|port, _| open.contains_key(port) || self.proxied.contains(port));
+        if (&self.ranges, &self.restrictions) != (&ranges, &restrictions) {
+            self.rules = table::rules(&ranges, &restrictions);
+            (self.ranges, self.restrictions) = (ranges, restrictions);
+        }
         let Pass { applied, errors } = self.reconcile_table(nft, &open);
         self.flush_pending |= applied > 0;
         if self.flush_pending && errors.is_empty() {
@@ -100,9 +109,17 @@ impl PublishedPorts {
         Outcome { held, open: open.into_keys().collect(), applied, error, pending }
     }
 
+    /// Records the ports on which a proxy listens. Returns whether their restrictions need another
+    /// pass. The proxy checks its clients too, so they are restricted in the meantime.
+    pub(crate) fn follow_proxies(&mut self, desired: &HostPublish, proxies: &Proxies) -> bool {
+        let before = mem::replace(&mut self.proxied, proxies.open().collect());
+        before.symmetric_difference(&self.proxied).any(|port| desired.allow_from.contains_key(port))
+    }
+
     fn reconcile_table(&mut self, nft: &mut Nft, open: &Ports) -> Pass {
         let elements: Elements = table::elements(open);
         let wanted = Some((&self.rules, &elements));
+        let is_needed = !open.is_empty() || !self.restrictions.is_empty();
         let mut kernel = KernelRules {
             nft,
             known: &mut self.known,
@@ -112,7 +129,7 @@ impl PublishedPorts {
         let mut before = Ports::new();
         let pass = reconcile(&mut kernel, |held| {
             before = table::ports(held);
-            if held.is_absent() && open.is_empty() {
+            if held.is_absent() && !is_needed {
                 // Do not create the table until the host publishes a port.
                 Vec::new()
             } else {
@@ -125,8 +142,8 @@ impl PublishedPorts {
         pass
     }
 
-    /// Deletes UDP conntrack entries that disagree with `ports`. An entry keeps its original NAT
-    /// mapping for as long as the client keeps sending.
+    /// Deletes UDP conntrack entries that disagree with `ports` or their restrictions. An entry
+    /// keeps its original NAT mapping for as long as the client keeps sending.
     fn flush_misdirected(&self, nft: &mut Nft, ports: &Ports) -> Result<(), NetfilterError> {
         let udp = |port: &HostPort| port.protocol == Protocol::Udp;
         if !ports.keys().chain(self.gone.keys()).any(udp) {
@@ -137,6 +154,8 @@ impl PublishedPorts {
         let connections = conntrack::read(&mut nft.socket)?;
         let misdirected = |connection: &&Connection| {
             conntrack::is_misdirected(connection, ports, &self.gone, is_local)
+                || is_local(connection.to.ip())
+                    && allow_from::is_revoked(connection, &self.restrictions)
         };
         let misdirected: Vec<&Connection> = connections.iter().filter(misdirected).collect();
         conntrack::delete(&mut nft.socket, &misdirected).map(drop)

@@ -134,7 +134,8 @@ fn inode(link: &Path) -> Option<u64> {
 /// Returns the process from which the other holders of a socket inherited it.
 fn first(holders: &[u32]) -> Option<Owner> {
     let read = |pid: u32, file: &str| {
-        fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default()
+        let bytes = fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
+        String::from_utf8_lossy(&bytes).into_owned()
     };
     let is_child =
         |pid: &u32| parent(&read(*pid, "stat")).is_some_and(|parent| holders.contains(&parent));

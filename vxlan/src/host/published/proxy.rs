@@ -4,6 +4,9 @@
 //! The proxy connects to the same target that DNAT would use, so backend selection, health checks
 //! and draining work as they do for other ports.
 
+mod relay;
+mod slots;
+
 use std::{
     collections::BTreeMap,
     io,
@@ -14,7 +17,7 @@ use std::{
 
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::{
-    io::{AsyncWriteExt as _, copy_bidirectional_with_sizes},
+    io::AsyncWriteExt as _,
     net::{TcpListener, TcpSocket, TcpStream},
     runtime::{Builder, Handle, Runtime},
     sync::{Semaphore, watch},
@@ -22,8 +25,11 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_desired::{HostPort, HostPublish};
+use weft_model::Cidr;
 
+use self::slots::Slots;
 use super::{
+    allow_from::admits,
     claims::{BindResults, Claims},
     reservation::{Reservations, address_of},
 };
@@ -37,7 +43,7 @@ pub(crate) struct Proxies {
     is_own: bool,
     tracker: TaskTracker,
     stop: CancellationToken,
-    permits: Arc<Semaphore>,
+    shared_slots: Arc<Semaphore>,
     listeners: BTreeMap<HostPort, Listening>,
     claims: Claims,
     threads: Threads,
@@ -51,7 +57,15 @@ struct Threads(Option<Runtime>);
 /// A handle to one port's listener. Dropping it stops new connections and keeps existing ones open.
 #[derive(Debug)]
 struct Listening {
-    to: watch::Sender<SocketAddr>,
+    route: watch::Sender<Route>,
+}
+
+/// The destination and the permitted clients of a proxied port.
+#[derive(Debug)]
+struct Route {
+    to: SocketAddr,
+    /// `None` permits all clients.
+    allow_from: Option<Vec<Cidr>>,
 }
 
 /// The state shared by all connections of a proxied port.
@@ -59,7 +73,7 @@ struct Listening {
 struct Context {
     namespace: Namespace,
     is_own: bool,
-    permits: Arc<Semaphore>,
+    slots: Slots,
 }
 
 impl Proxies {
@@ -70,13 +84,12 @@ impl Proxies {
         stop: CancellationToken,
     ) -> Self {
         let is_own = Namespace::current().is_ok_and(|current| current.is(&namespace));
-        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         Self {
             namespace,
             is_own,
             tracker,
             stop,
-            permits,
+            shared_slots: Slots::shared(),
             listeners: BTreeMap::new(),
             claims,
             threads: Threads::default(),
@@ -90,14 +103,16 @@ impl Proxies {
     ) -> Result<Reservations, NamespaceError> {
         let now = Instant::now();
         self.claims.renew(wanted, now);
+        let route = |port: HostPort| Route {
+            to: wanted.proxies[&port],
+            allow_from: wanted.allow_from.get(&port).cloned(),
+        };
         let wanted = &wanted.proxies;
         self.listeners.retain(|port, _| wanted.contains_key(port));
         let mut missing = Vec::new();
-        for (&port, &to) in wanted {
+        for &port in wanted.keys() {
             match self.listeners.get(&port) {
-                Some(Listening { to: current }) => {
-                    current.send_if_modified(|current| std::mem::replace(current, to) != to);
-                }
+                Some(listening) => drop(listening.route.send_replace(route(port))),
                 None => missing.push(port),
             }
         }
@@ -113,9 +128,9 @@ impl Proxies {
         self.claims = claims;
         let mut held = Reservations { taken: left, pending: false };
         for (port, opened) in attempts {
-            let to = wanted[&port];
-            let started = opened
-                .and_then(|socket| self.start(port, to, socket).map_err(|error| (None, error)));
+            let started = opened.and_then(|socket| {
+                self.start(port, route(port), socket).map_err(|error| (None, error))
+            });
             if let Err(why) = started {
                 held.refuse(port, &why);
             }
@@ -131,7 +146,7 @@ impl Proxies {
     fn start(
         &mut self,
         port: HostPort,
-        to: SocketAddr,
+        route: Route,
         listener: std::net::TcpListener,
     ) -> io::Result<()> {
         let threads = self.threads.handle()?;
@@ -139,13 +154,16 @@ impl Proxies {
             let _inside = threads.enter();
             TcpListener::from_std(listener)?
         };
-        let (to, followed) = watch::channel(to);
-        let Self { namespace, is_own, permits, tracker, stop, .. } = self;
-        let context =
-            Context { namespace: namespace.clone(), is_own: *is_own, permits: Arc::clone(permits) };
+        let (route, followed) = watch::channel(route);
+        let Self { namespace, is_own, shared_slots, tracker, stop, .. } = self;
+        let context = Context {
+            namespace: namespace.clone(),
+            is_own: *is_own,
+            slots: Slots::new(shared_slots),
+        };
         let accepting = accept(listener, followed, context, tracker.clone(), stop.clone());
         tracker.spawn_on(accepting, &threads);
-        self.listeners.insert(port, Listening { to });
+        self.listeners.insert(port, Listening { route });
         Ok(())
     }
 }
@@ -172,18 +190,18 @@ impl Drop for Threads {
 /// Accepts connections until the port is unpublished or the agent stops.
 async fn accept(
     listener: TcpListener,
-    mut to: watch::Receiver<SocketAddr>,
+    mut route: watch::Receiver<Route>,
     context: Context,
     tracker: TaskTracker,
     stop: CancellationToken,
 ) {
     loop {
         // At the connection limit, new clients wait in the listen backlog.
-        let Ok(permits) = Arc::clone(&context.permits).acquire_owned().await else { return };
-        let accepted = tokio::select! {
+        let next = async { (context.slots.acquire().await, listener.accept().await) };
+        let (slot, accepted) = tokio::select! {
             () = stop.cancelled() => return,
-            accepted = listener.accept() => accepted,
-            () = gone(&mut to) => return,
+            next = next => next,
+            () = gone(&mut route) => return,
         };
         let (client, peer) = match accepted {
             Ok(accepted) => accepted,
@@ -195,9 +213,15 @@ async fn accept(
                 continue;
             }
         };
-        let (to, context, stop) = (*to.borrow(), context.clone(), stop.clone());
+        // Only a relay that completes closes the connection normally. Any other end resets it.
+        let _ = client.set_zero_linger();
+        // The kernel drops other clients first, unless its rules are not installed yet.
+        if !admits(route.borrow().allow_from.as_ref(), peer.ip()) {
+            continue;
+        }
+        let (to, context, stop) = (route.borrow().to, context.clone(), stop.clone());
         tracker.spawn(async move {
-            let relayed = relay(client, peer, to, &context);
+            let relayed = serve(client, peer, to, &context);
             let outcome = tokio::select! {
                 () = stop.cancelled() => return,
                 outcome = relayed => outcome,
@@ -205,19 +229,19 @@ async fn accept(
             if let Err(error) = outcome {
                 tracing::debug!(%error, "proxied connection failed");
             }
-            drop(permits);
+            drop(slot);
         });
     }
 }
 
 /// Waits until the port is no longer proxied.
-async fn gone(to: &mut watch::Receiver<SocketAddr>) {
-    while to.changed().await.is_ok() {}
+async fn gone(route: &mut watch::Receiver<Route>) {
+    while route.changed().await.is_ok() {}
 }
 
 /// Connects to the backend, sends the PROXY header, and copies data until both sides close.
-async fn relay(
-    mut client: TcpStream,
+async fn serve(
+    client: TcpStream,
     peer: SocketAddr,
     to: SocketAddr,
     context: &Context,
@@ -228,22 +252,8 @@ async fn relay(
         backend.write_all(&header).await?;
         Ok::<_, io::Error>(backend)
     };
-    let connected = match time::timeout(CONNECT_TIMEOUT, connected).await {
-        Ok(connected) => connected,
-        Err(_) => Err(io::ErrorKind::TimedOut.into()),
-    };
-    let mut backend = match connected {
-        Ok(backend) => backend,
-        Err(error) => {
-            // Reset the client's connection, which is the closest match to a refused connection.
-            client.set_zero_linger()?;
-            return Err(error);
-        }
-    };
-    for stream in [&client, &backend] {
-        stream.set_nodelay(true)?;
-    }
-    copy_bidirectional_with_sizes(&mut client, &mut backend, BUFFER, BUFFER).await.map(drop)
+    let backend = time::timeout(CONNECT_TIMEOUT, connected).await??;
+    relay::relay(client, backend).await
 }
 
 impl Context {
@@ -306,10 +316,7 @@ const VERSION_2_PROXY: u8 = 0x21;
 const TCP_OVER_IPV4: u8 = 0x11;
 const TCP_OVER_IPV6: u8 = 0x21;
 
-/// Maximum number of connections across all ports. Each uses two file descriptors and two buffers.
-const MAX_CONNECTIONS: usize = 8192;
 const BACKLOG: i32 = 1024;
-const BUFFER: usize = 32 << 10;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 

@@ -97,6 +97,8 @@ impl Reservations {
             // No process listens on the port, so it can be forwarded even though it is not yet
             // reserved.
             (Some(PortUse::Connections), _) => self.pending = true,
+            // No process can use an IPv6 port on a kernel without IPv6.
+            (None, error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => {}
             (None, error) => {
                 tracing::debug!(%port, %error, "failed to reserve published port");
                 self.pending = true;

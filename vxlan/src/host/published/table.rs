@@ -9,10 +9,11 @@ use ipnet::IpNet;
 use weft_desired::HostPort;
 use weft_model::{Family, Protocol};
 
+use super::allow_from::{self, Restrictions};
 use crate::{
     services::USER,
     sys::nft::{
-        ActualRules, Chain, Declaration, Elements, Field, Ruleset, SetId, Table, protocol_number,
+        ActualRules, Chain, Declaration, Elements, Field, Ruleset, SetId, Table, protocol_of,
     },
     tables::uplink::HOST_PREFIX,
 };
@@ -34,30 +35,31 @@ pub(crate) const TABLE: Table = Table::inet("weft-publish");
 /// Three kinds of traffic are masqueraded so that replies return through the host: connections from
 /// the host itself, connections from one uplink to the same or another uplink, and external clients
 /// whose address lies in the target network's subnet.
-pub(super) fn rules(ranges: &Ranges) -> Ruleset {
+pub(super) fn rules(ranges: &Ranges, restrictions: &Restrictions) -> Ruleset {
     let key = |family: Family| match family {
         Family::V4 => "ipv4_addr",
         Family::V6 => "ipv6_addr",
     };
     let sets = SETS.map(|(set, family, bound)| {
         let ip = key(family);
-        let bound = if bound { format!("{ip} . ") } else { String::new() };
-        Declaration::map(
-            set,
-            &format!("type {bound}inet_proto . inet_service : {ip} . inet_service"),
-        )
+        let first = if bound.is_some() { ip } else { "inet_proto" };
+        Declaration::map(set, &format!("type {first} . inet_service : {ip} . inet_service"))
     });
     let published = SETS.map(|((_, map), family, bound)| {
         let (ip, nfproto) = match family {
             Family::V4 => ("ip", "ipv4"),
             Family::V6 => ("ip6", "ipv6"),
         };
-        let bound = if bound { format!("{ip} daddr . ") } else { String::new() };
+        let (protocols, key) = match bound {
+            Some(protocol) => (protocol.to_string(), format!("{ip} daddr . {protocol} dport")),
+            None => ("{ tcp, udp }".to_owned(), "meta l4proto . th dport".to_owned()),
+        };
         format!(
-            "fib daddr type local meta nfproto {nfproto} dnat {ip} to {bound}meta l4proto . th dport \
-             map @{map}"
+            "meta nfproto {nfproto} meta l4proto {protocols} fib daddr type local \
+             dnat {ip} addr . port to {key} map @{map}"
         )
     });
+    let published = allow_from::rules(restrictions).chain(published).collect();
     let jump = "jump published".to_owned();
     let prerouting =
         vec!["ip daddr 127.0.0.0/8 accept".into(), "ip6 daddr ::1 accept".into(), jump.clone()];
@@ -72,7 +74,7 @@ pub(super) fn rules(ranges: &Ranges) -> Ruleset {
         })
     }));
     let chains = vec![
-        Chain::new(TABLE, "published", published.into()),
+        Chain::new(TABLE, "published", published),
         Chain::hooked(TABLE, "prerouting", ["nat", "prerouting", "dstnat - 5"], prerouting),
         Chain::hooked(TABLE, "output", ["nat", "output", "-105"], vec![jump]),
         Chain::hooked(TABLE, "postrouting", ["nat", "postrouting", "srcnat - 5"], postrouting),
@@ -85,10 +87,9 @@ pub(super) fn elements(ports: &Ports) -> Elements {
     let mut elements: Elements = SETS.iter().map(|(set, ..)| (*set, BTreeMap::new())).collect();
     for (port, to) in ports {
         let HostPort { ip, family, protocol, port } = *port;
-        let key = ip.map(Field::Ip).into_iter();
-        let key = key.chain([Field::Protocol(protocol), Field::Port(port)]).collect();
+        let key = vec![ip.map_or(Field::Protocol(protocol), Field::Ip), Field::Port(port)];
         let value = vec![Field::Ip(to.ip()), Field::Port(to.port())];
-        elements.entry(set(family, ip.is_some())).or_default().insert(key, value);
+        elements.entry(set(family, ip.and(Some(protocol)))).or_default().insert(key, value);
     }
     elements
 }
@@ -104,13 +105,19 @@ pub(super) fn ports(held: &ActualRules) -> Ports {
     ports
 }
 
-fn decode(family: Family, bound: bool, key: &[u8], value: &[u8]) -> Option<(HostPort, SocketAddr)> {
-    let (ip, rest) =
-        if bound { address(family, key).map(|(ip, rest)| (Some(ip), rest))? } else { (None, key) };
-    let (&[number, ..], rest) = rest.split_first_chunk::<4>()?;
-    let protocol =
-        [Protocol::Tcp, Protocol::Udp].into_iter().find(|p| protocol_number(*p) == number)?;
-    let port = HostPort { ip, family, protocol, port: u16::from_be_bytes(*rest.first_chunk()?) };
+fn decode(
+    family: Family,
+    bound: Option<Protocol>,
+    key: &[u8],
+    value: &[u8],
+) -> Option<(HostPort, SocketAddr)> {
+    let (ip, protocol, rest) = match bound {
+        Some(protocol) => address(family, key).map(|(ip, rest)| (Some(ip), protocol, rest))?,
+        None => (None, protocol_of(*key.first()?)?, key.get(4..)?),
+    };
+    // Keys of release 0ab3e75 can be longer.
+    let &[high, low, _, _] = rest else { return None };
+    let port = HostPort { ip, family, protocol, port: u16::from_be_bytes([high, low]) };
     let (to, rest) = address(family, value)?;
     Some((port, SocketAddr::new(to, u16::from_be_bytes(*rest.first_chunk()?))))
 }
@@ -122,18 +129,21 @@ fn address(family: Family, bytes: &[u8]) -> Option<(IpAddr, &[u8])> {
     }
 }
 
-fn set(family: Family, bound: bool) -> SetId {
+fn set(family: Family, bound: Option<Protocol>) -> SetId {
     let found = SETS.iter().find(|(_, of, to)| (*of, *to) == (family, bound));
     found.map(|(set, ..)| *set).expect("SETS covers every family and binding")
 }
 
-/// The DNAT maps, each with its family and whether it matches a specific host address.
-/// Address-specific maps are checked first.
-const SETS: [(SetId, Family, bool); 4] = [
-    ((TABLE, "bound4"), Family::V4, true),
-    ((TABLE, "bound6"), Family::V6, true),
-    ((TABLE, "any4"), Family::V4, false),
-    ((TABLE, "any6"), Family::V6, false),
+/// The DNAT maps, each with its family and, if it matches a specific host address, its protocol.
+/// Address-specific maps are checked first. The protocol is not part of their keys, because `nft`
+/// 0.9.8 cannot declare a map whose key has more fields than its value.
+const SETS: [(SetId, Family, Option<Protocol>); 6] = [
+    ((TABLE, "bound4"), Family::V4, Some(Protocol::Tcp)),
+    ((TABLE, "bound6"), Family::V6, Some(Protocol::Tcp)),
+    ((TABLE, "bound-udp4"), Family::V4, Some(Protocol::Udp)),
+    ((TABLE, "bound-udp6"), Family::V6, Some(Protocol::Udp)),
+    ((TABLE, "any4"), Family::V4, None),
+    ((TABLE, "any6"), Family::V6, None),
 ];
 
 #[cfg(test)]
@@ -157,7 +167,7 @@ mod tests {
         ]
         .into();
         let elements = elements(&ports);
-        assert!(elements.values().all(|set| set.len() == 1), "{elements:?}");
+        assert!(elements.values().all(|set| set.len() <= 1), "{elements:?}");
         let mut found = Ports::new();
         for (id, family, bound) in SETS {
             for (key, value) in &elements[&id] {

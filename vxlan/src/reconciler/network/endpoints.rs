@@ -14,6 +14,7 @@ use crate::{
         macvlan,
     },
     sys::{
+        ipv6::has_ipv6,
         link::Link,
         reconcile::{KernelError, KernelTable},
     },
@@ -104,6 +105,9 @@ impl NetworkKernel {
         goal: &Goal<'_>,
         spec: &AttachSpec,
     ) -> (Result<Attached, AttachError>, Passes) {
+        if let Some(prefix) = spec.addresses.iter().find(|at| at.ip.is_ipv6() && !has_ipv6()) {
+            return (Err(AttachError::NoIpv6 { ip: prefix.ip }), Passes::new());
+        }
         if let Transport::Macvlan { parent, mode, mtu } = goal.network.transport {
             let passes = self.reconcile(goal);
             let result = match passes.get(&Table::Links).and_then(|pass| pass.errors.first()) {

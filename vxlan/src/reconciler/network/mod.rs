@@ -4,7 +4,9 @@ mod balancing;
 mod caching;
 mod discovery;
 mod endpoints;
+mod ipv4_only;
 mod policy;
+mod udp_flows;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,6 +26,7 @@ use crate::{
     sandbox::macvlan,
     services::Services,
     sys::{
+        ipv6,
         namespace::{Directory, Namespace, namespace_name},
         netlink::Netlink,
         nft::{self, KernelRules, Nft},
@@ -100,6 +103,8 @@ pub(crate) struct NetworkKernel {
     /// The ports that were unwanted at the last check for orphans.
     orphans: BTreeSet<EndpointId>,
     owners: Owners,
+    /// The endpoints' addresses at the last pass.
+    addresses: udp_flows::Addresses,
     seen: Seen,
 }
 
@@ -128,6 +133,19 @@ impl NetworkKernel {
         let HostResources { directory, host, tunnel, seed } = resources;
         let name = namespace_name(id);
         let namespace = if wanted { directory.ensure(&name)?.0 } else { directory.open(&name)? };
+        Self::new(id, namespace, host, tunnel.clone(), *seed)
+    }
+
+    /// Prepares to reconcile network `id` in `namespace`. See [`HostResources`] for the other
+    /// arguments.
+    pub(crate) fn new(
+        id: NetworkId,
+        namespace: Namespace,
+        host: &Namespace,
+        tunnel: Result<Tunnel, Missing>,
+        seed: u32,
+    ) -> Result<Self, KernelError> {
+        ipv6::enable(&namespace)?;
         let mut inside = Netlink::open(&namespace)?;
         Ok(Self {
             id,
@@ -137,9 +155,9 @@ impl NetworkKernel {
             nft: Nft::open(&namespace)?,
             namespace,
             host_namespace: host.clone(),
-            tunnel: TunnelPort::new(id, tunnel.clone()),
+            tunnel: TunnelPort::new(id, tunnel),
             rules: nft::RulesCache::default(),
-            services: Services::new(*seed),
+            services: Services::new(seed),
             has_services: true,
             flow_cache: FlowCache::default(),
             cache: KernelCache::default(),
@@ -149,6 +167,7 @@ impl NetworkKernel {
             present: BTreeMap::new(),
             orphans: BTreeSet::new(),
             owners: Owners::default(),
+            addresses: BTreeSet::new(),
             seen: Seen::default(),
         })
     }
@@ -156,7 +175,8 @@ impl NetworkKernel {
     /// Runs one pass over all tables in dependency order. Unless `goal` requests a reread, the cost
     /// is proportional to the changes.
     pub(crate) fn reconcile(&mut self, goal: &Goal<'_>) -> Passes {
-        let Goal { network, pools, reread, full_resync, .. } = *goal;
+        let Goal { pools, reread, full_resync, .. } = *goal;
+        let network = &*ipv4_only::supported(goal.network);
         let full_resync = full_resync || !self.settled;
         if reread || full_resync {
             let sysctls = self.cache.sysctls && !full_resync;
@@ -360,6 +380,11 @@ impl NetworkKernel {
     ) {
         let ports = ports.values().map(|port| (port.index, &port.identity));
         let NetworkRules { ruleset, elements, keep } = NetworkRules::of(network, pools, ports);
+        if !self.settled
+            && let Err(error) = self.convert_released_flows(network)
+        {
+            tracing::warn!(network = %self.id, error = %Chain(&error), "failed to keep the previous release's IPv6 UDP flows");
+        }
         let desired = Some((&ruleset, &elements));
         let mut kernel = KernelRules {
             nft: &mut self.nft,
@@ -367,7 +392,11 @@ impl NetworkKernel {
             tables: network_tables(),
             desired,
         };
-        let pass = reconcile(&mut kernel, |held| nft::plan(desired, held, &keep));
+        let mut pass = reconcile(&mut kernel, |held| nft::plan(desired, held, &keep));
+        if let Err(source) = self.delete_stale_flows(network) {
+            let op = "delete the UDP flows of removed endpoints".to_owned();
+            pass.errors.push(TableError::Apply { table: Table::Rules.as_str(), op, source });
+        }
         passes.insert(Table::Rules, pass);
     }
 

@@ -1,49 +1,109 @@
-//! Reads the counters of packets that policies denied.
+//! Reads the counters and flows that the policy rules record.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use weft_model::Label;
 
 use super::NetworkKernel;
 use crate::{
-    NetworkPolicy,
+    Decision, Flow, Flows, NetworkPolicy, Verdict,
     reconciler::supervisor::QueryError,
-    rules::{COUNTED, denied_set, key},
+    rules::verdict::{self, HITS, RECORDED, TABLES, UNRECORDED},
     services::element_counter,
     sys::{
         nft::{
-            bytes, elements, elements_of, nested,
-            uapi::{NFTA_DATA_VALUE, NFTA_SET_ELEM_KEY},
+            SetId, attribute, elements, elements_of, long, nested, protocol_of,
+            uapi::{NFTA_DATA_VALUE, NFTA_SET_ELEM_EXPIRATION, NFTA_SET_ELEM_KEY},
         },
         reconcile::KernelError,
     },
 };
 
+/// An element of a dynamic set with counters.
+struct Counted {
+    packets: u64,
+    expires_in: Duration,
+}
+
 impl NetworkKernel {
-    /// Returns the number of denied packets per policy since the rules were last loaded.
+    /// Returns the number of packets that each deny or audit policy has matched.
     pub(crate) fn denied(
         &mut self,
         policy: &NetworkPolicy,
     ) -> Result<BTreeMap<Label, u64>, QueryError> {
+        let names = names(policy);
         let mut denied = BTreeMap::new();
-        if policy.denied.is_empty() {
-            return Ok(denied);
-        }
-        let mut packets: BTreeMap<_, BTreeMap<Vec<u8>, u64>> = BTreeMap::new();
-        for (table, name) in COUNTED {
-            let gather = |found: &mut BTreeMap<_, _>, body: &[u8]| {
-                found.extend(elements(body).filter_map(|element| {
-                    let key = nested(element, &[NFTA_SET_ELEM_KEY, NFTA_DATA_VALUE])?.to_vec();
-                    Some((key, element_counter(element).packets))
-                }));
-            };
-            let found = self.nft.socket.gather(&elements_of(table, name), gather);
-            packets.insert((table, name), found.map_err(KernelError::from)?);
-        }
-        for (connection, policy) in &policy.denied {
-            let counted = packets[&denied_set(connection)].get(&bytes(&key(connection)));
-            *denied.entry(policy.clone()).or_default() += counted.copied().unwrap_or_default();
+        for (table, _) in TABLES {
+            for (key, Counted { packets, .. }) in self.counted((table, HITS))? {
+                let name = key.first_chunk().and_then(|mark| names.get(&u32::from_ne_bytes(*mark)));
+                if let Some(name) = name {
+                    *denied.entry((*name).clone()).or_default() += packets;
+                }
+            }
         }
         Ok(denied)
     }
+
+    /// Returns the recorded flows.
+    pub(crate) fn flows(&mut self, policy: &NetworkPolicy) -> Result<Flows, QueryError> {
+        let names = names(policy);
+        let mut found = Flows::default();
+        for (table, egress) in TABLES {
+            for set in RECORDED.into_iter().flatten() {
+                let recorded = self.counted((table, set))?;
+                let flows = recorded.iter().filter_map(|(key, at)| flow(key, at, egress, &names));
+                found.flows.extend(flows);
+            }
+            let lost = self.counted((table, UNRECORDED))?;
+            found.unrecorded += lost.values().map(|counted| counted.packets).sum::<u64>();
+        }
+        Ok(found)
+    }
+
+    /// Reads a set by key, because a dump can repeat elements while packets add others.
+    fn counted(&mut self, (table, set): SetId) -> Result<BTreeMap<Vec<u8>, Counted>, KernelError> {
+        let gather = |found: &mut BTreeMap<_, _>, body: &[u8]| {
+            found.extend(elements(body).filter_map(|element| {
+                let key = nested(element, &[NFTA_SET_ELEM_KEY, NFTA_DATA_VALUE])?.to_vec();
+                let millis = attribute(element, NFTA_SET_ELEM_EXPIRATION).and_then(long);
+                let expires_in = Duration::from_millis(millis.unwrap_or_default());
+                Some((key, Counted { packets: element_counter(element).packets, expires_in }))
+            }));
+        };
+        Ok(self.nft.socket.gather(&elements_of(table, set), gather)?)
+    }
+}
+
+/// Returns the names of the policies by packet mark.
+fn names(policy: &NetworkPolicy) -> BTreeMap<u32, &Label> {
+    let mut verdicts: BTreeMap<_, _> =
+        policy.denied.values().map(|name| (name, Verdict::Denied)).collect();
+    verdicts.extend(policy.verdicts.iter().map(|(name, verdict)| (name, *verdict)));
+    let mark =
+        |name: &Label, verdict| verdict::mark(&Decision { verdict, policy: Some(name.clone()) });
+    verdicts.into_iter().map(|(name, verdict)| (mark(name, verdict), name)).collect()
+}
+
+/// Decodes a recorded flow. The key holds two addresses, then the protocol, port and mark in four
+/// bytes each.
+fn flow(key: &[u8], at: &Counted, egress: bool, names: &BTreeMap<u32, &Label>) -> Option<Flow> {
+    let (addresses, rest) = key.split_last_chunk::<12>()?;
+    let [protocol, _, _, _, high, low, _, _, mark @ ..] = *rest;
+    let mark = u32::from_ne_bytes(mark);
+    let (from, to) = addresses.split_at(addresses.len() / 2);
+    let ip = |bytes: &[u8]| match <[u8; 4]>::try_from(bytes) {
+        Ok(v4) => Some(IpAddr::from(v4)),
+        Err(_) => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),
+    };
+    Some(Flow {
+        from: ip(from)?,
+        to: ip(to)?,
+        protocol,
+        port: protocol_of(protocol).map(|_| u16::from_be_bytes([high, low])),
+        egress,
+        verdict: verdict::of_mark(mark),
+        policy: names.get(&mark).map(|name| (*name).clone()),
+        count: at.packets,
+        idle: Flows::RETENTION.saturating_sub(at.expires_in),
+    })
 }

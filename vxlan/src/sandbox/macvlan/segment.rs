@@ -29,7 +29,7 @@ pub(crate) fn ensure(namespace: &Namespace, mtu: Option<u16>) -> Result<ParentLi
     netlink.change_link(SWITCH_PORT, vec![LinkAttribute::Controller(bridge)])?;
     for end in [PARENT, SWITCH_PORT] {
         let mtu = mtu.map(|mtu| LinkAttribute::Mtu(mtu.into()));
-        let settings = mtu.into_iter().chain([link::no_address_generation()]);
+        let settings = mtu.into_iter().chain(link::no_address_generation());
         netlink.change_link(end, settings.collect())?;
         netlink.set_up(end)?;
     }

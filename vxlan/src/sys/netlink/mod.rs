@@ -3,7 +3,10 @@
 mod socket;
 mod subscription;
 
-use std::io;
+use std::{
+    hash::{DefaultHasher, Hasher as _},
+    io,
+};
 
 use netlink_packet_core::{NetlinkDeserializable, NetlinkHeader, Parseable as _};
 use netlink_packet_route::RouteNetlinkMessage;
@@ -60,7 +63,7 @@ impl Netlink {
         &mut self,
         message: &RouteNetlinkMessage,
     ) -> Result<Vec<T>, NetlinkError> {
-        self.0.dump(message, |entries: &mut Vec<T>, entry| entries.extend(decode(entry)))
+        self.0.dump_merged(message, |entry| Some((identity(&entry), decode(entry)?)))
     }
 
     /// Dumps the entries that match `message`, filtered by the kernel (`NETLINK_GET_STRICT_CHK`,
@@ -85,6 +88,18 @@ impl Netlink {
     ) -> Result<T, NetlinkError> {
         self.0.get(&message, decode)
     }
+}
+
+/// Returns a value that identifies an entry across dumps. A link has counters that change, so only
+/// its index is used. Other entries are compared whole.
+fn identity(entry: &Message<'_>) -> u64 {
+    /// The position of `ifi_index` in `struct ifinfomsg`.
+    const IFI_INDEX: std::ops::Range<usize> = 4..8;
+    let payload = entry.payload();
+    let index = payload.get(IFI_INDEX).filter(|_| entry.message_type() == libc::RTM_NEWLINK);
+    let mut hasher = DefaultHasher::new();
+    hasher.write(index.unwrap_or(payload));
+    hasher.finish()
 }
 
 /// Decodes a message's payload, or logs the reason and returns `None`.

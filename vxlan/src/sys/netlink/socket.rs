@@ -4,7 +4,7 @@
 //! returns and an asynchronous socket would gain nothing. Responses are passed to the caller
 //! undecoded, which lets it skip the attributes that it does not need.
 
-use std::{io, time::Duration};
+use std::{collections::BTreeSet, io, time::Duration};
 
 use netlink_packet_core::{
     Emitable as _, NLM_F_ACK, NLM_F_ACK_TLVS, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST,
@@ -34,6 +34,15 @@ pub(crate) struct Socket {
 
 /// A received message, borrowed from the receive buffer.
 pub(crate) type Message<'a> = NetlinkBuffer<&'a [u8]>;
+
+/// The outcome of one dump attempt.
+enum Dump<T> {
+    Consistent(T),
+    /// The table changed during the dump, so entries may be missing or repeated.
+    Interrupted(T),
+    /// The dump ended early.
+    Aborted,
+}
 
 impl Socket {
     /// Opens a socket in the calling thread's network namespace.
@@ -129,24 +138,65 @@ impl Socket {
         collect: impl Fn(&mut T, Message<'_>),
     ) -> Result<T, NetlinkError> {
         for _ in 0..DUMP_ATTEMPTS {
-            let (mut entries, mut interrupted) = (T::default(), false);
-            let result = self.exchange(request, NLM_F_DUMP, |message| {
-                interrupted |= message.flags() & NLM_F_DUMP_INTR != 0;
-                if let NLMSG_ERROR | NLMSG_DONE = message.message_type() {
-                    return Some(status(&message));
-                }
-                collect(&mut entries, message);
-                None
-            });
-            match result {
-                Ok(()) if !interrupted => return Ok(entries),
-                Ok(())
-                | Err(NetlinkError::Overrun | NetlinkError::Refused { errno: Errno::EINTR, .. }) => {
-                }
-                Err(error) => return Err(error),
+            if let Dump::Consistent(entries) = self.dump_once(request, &collect)? {
+                return Ok(entries);
             }
         }
         Err(NetlinkError::Interrupted)
+    }
+
+    /// Dumps a table that may change continuously, such as the links of a busy container host.
+    /// `entry` returns the identity and the decoded value of an entry.
+    ///
+    /// If every attempt is interrupted, returns their union. A change makes the kernel skip only
+    /// entries at its current position, so an entry that exists throughout is practically never
+    /// missed by all attempts. The result may include entries that were deleted meanwhile.
+    pub(crate) fn dump_merged<T>(
+        &mut self,
+        request: &impl NetlinkSerializable,
+        entry: impl Fn(Message<'_>) -> Option<(u64, T)>,
+    ) -> Result<Vec<T>, NetlinkError> {
+        let collect =
+            |entries: &mut Vec<(u64, T)>, message: Message<'_>| entries.extend(entry(message));
+        let mut merged = None;
+        for _ in 0..DUMP_ATTEMPTS {
+            match self.dump_once(request, &collect)? {
+                Dump::Consistent(entries) => {
+                    merged = Some(entries);
+                    break;
+                }
+                Dump::Interrupted(entries) => {
+                    merged = Some(union(entries, merged.unwrap_or_default()));
+                }
+                Dump::Aborted => {}
+            }
+        }
+        let entries = merged.ok_or(NetlinkError::Interrupted)?;
+        Ok(entries.into_iter().map(|(_, value)| value).collect())
+    }
+
+    fn dump_once<T: Default>(
+        &mut self,
+        request: &impl NetlinkSerializable,
+        collect: &impl Fn(&mut T, Message<'_>),
+    ) -> Result<Dump<T>, NetlinkError> {
+        let (mut entries, mut interrupted) = (T::default(), false);
+        let result = self.exchange(request, NLM_F_DUMP, |message| {
+            interrupted |= message.flags() & NLM_F_DUMP_INTR != 0;
+            if let NLMSG_ERROR | NLMSG_DONE = message.message_type() {
+                return Some(status(&message));
+            }
+            collect(&mut entries, message);
+            None
+        });
+        match result {
+            Ok(()) if interrupted => Ok(Dump::Interrupted(entries)),
+            Ok(()) => Ok(Dump::Consistent(entries)),
+            Err(NetlinkError::Overrun | NetlinkError::Refused { errno: Errno::EINTR, .. }) => {
+                Ok(Dump::Aborted)
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Sends one request and passes its responses to `on_response` until that returns a result.
@@ -209,6 +259,12 @@ impl Socket {
         messages(&buffer[..length]).for_each(on_message);
         Ok(())
     }
+}
+
+/// Returns one entry for each identity, preferring those of `newer`.
+fn union<T>(newer: Vec<(u64, T)>, older: Vec<(u64, T)>) -> Vec<(u64, T)> {
+    let mut seen = BTreeSet::new();
+    newer.into_iter().chain(older).filter(|(identity, _)| seen.insert(*identity)).collect()
 }
 
 /// Splits a datagram into messages, stopping at the first truncated one.
@@ -295,6 +351,12 @@ mod tests {
 
         assert_eq!(first.unwrap(), NLMSG_DONE);
         assert_eq!(dumped.unwrap_err().errno(), Some(Errno::ENODEV));
+    }
+
+    #[test]
+    fn union_keeps_skipped_entries_and_newest_values() {
+        let merged = union(vec![(1, "new"), (3, "c"), (3, "c")], vec![(1, "old"), (2, "b")]);
+        assert_eq!(merged, [(1, "new"), (3, "c"), (2, "b")]);
     }
 
     #[test]

@@ -4,6 +4,8 @@
 //! Service chains are named after a digest of these bytes, so changing the encoding replaces every
 //! such chain on upgrade.
 
+use std::ops::Range;
+
 use weft_model::{Family, Protocol};
 
 use super::{Writer, goto, protocol_number, uapi::*};
@@ -30,13 +32,17 @@ pub(crate) struct Expressions(pub(crate) Writer);
 impl Expressions {
     /// Matches packets of `family` and `protocol`.
     pub(crate) fn only(&mut self, family: Family, protocol: Protocol) -> &mut Self {
-        self.meta(NFT_META_NFPROTO, Register::ONE).equals(Register::ONE, &[nfproto(family)]);
-        self.l4proto(protocol_number(protocol))
+        self.family(family).l4proto(protocol_number(protocol))
+    }
+
+    /// Matches packets of `family`.
+    pub(crate) fn family(&mut self, family: Family) -> &mut Self {
+        self.meta(NFT_META_NFPROTO, Register::ONE).equals(Register::ONE, &[nfproto(family)])
     }
 
     /// Matches packets with the IP protocol number `protocol`.
     pub(crate) fn l4proto(&mut self, protocol: u8) -> &mut Self {
-        self.meta(NFT_META_L4PROTO, Register::ONE).equals(Register::ONE, &[protocol])
+        self.protocol(Register::ONE).equals(Register::ONE, &[protocol])
     }
 
     /// Matches packets that have `value` at byte `offset` of the `NFT_PAYLOAD_*` header `base`.
@@ -52,30 +58,72 @@ impl Expressions {
         self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length, to)
     }
 
+    pub(crate) fn destination_address(&mut self, family: Family, to: Register) -> &mut Self {
+        let (offset, length) = match family {
+            Family::V4 => (16, 4),
+            Family::V6 => (24, 16),
+        };
+        self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length, to)
+    }
+
+    pub(crate) fn protocol(&mut self, to: Register) -> &mut Self {
+        self.meta(NFT_META_L4PROTO, to)
+    }
+
+    pub(crate) fn source_port(&mut self, to: Register) -> &mut Self {
+        self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, 2, to)
+    }
+
+    pub(crate) fn destination_port(&mut self, to: Register) -> &mut Self {
+        self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2, to)
+    }
+
     /// Stores the Jenkins hash of `length` bytes at `from`, scaled to below `modulus`, in `to`.
     pub(crate) fn hash(
         &mut self,
-        (from, length): (Register, u32),
+        from: (Register, u32),
         to: Register,
         modulus: u32,
+        seed: u32,
+    ) -> &mut Self {
+        self.hash_in(from, to, 0..modulus, seed)
+    }
+
+    /// Like [`hash`](Self::hash), but scales the hash to `range`.
+    pub(crate) fn hash_in(
+        &mut self,
+        (from, length): (Register, u32),
+        to: Register,
+        range: Range<u32>,
         seed: u32,
     ) -> &mut Self {
         self.push("hash", |data| {
             data.number(NFTA_HASH_SREG, from.0);
             data.number(NFTA_HASH_DREG, to.0);
             data.number(NFTA_HASH_LEN, length);
-            data.number(NFTA_HASH_MODULUS, modulus);
+            data.number(NFTA_HASH_MODULUS, range.end - range.start);
             data.number(NFTA_HASH_SEED, seed);
             data.number(NFTA_HASH_TYPE, NFT_HASH_JENKINS);
+            if range.start > 0 {
+                data.number(NFTA_HASH_OFFSET, range.start);
+            }
         })
     }
 
     /// Stores a random number below `modulus` in `to`.
     pub(crate) fn random(&mut self, to: Register, modulus: u32) -> &mut Self {
+        self.random_in(to, 0..modulus)
+    }
+
+    /// Stores a random number from `range` in `to`.
+    pub(crate) fn random_in(&mut self, to: Register, range: Range<u32>) -> &mut Self {
         self.push("numgen", |data| {
             data.number(NFTA_NG_DREG, to.0);
-            data.number(NFTA_NG_MODULUS, modulus);
+            data.number(NFTA_NG_MODULUS, range.end - range.start);
             data.number(NFTA_NG_TYPE, NFT_NG_RANDOM);
+            if range.start > 0 {
+                data.number(NFTA_NG_OFFSET, range.start);
+            }
         })
     }
 
@@ -98,10 +146,15 @@ impl Expressions {
 
     /// Looks up register `key` in the verdict map `map` and applies the verdict, if any.
     pub(crate) fn dispatched(&mut self, map: &str, key: Register) -> &mut Self {
+        self.mapped(map, key, Register::VERDICT)
+    }
+
+    /// Matches if `map` contains register `key`, and stores the value in `to`.
+    pub(crate) fn mapped(&mut self, map: &str, key: Register, to: Register) -> &mut Self {
         self.push("lookup", |data| {
             data.text(NFTA_LOOKUP_SET, map);
             data.number(NFTA_LOOKUP_SREG, key.0);
-            data.number(NFTA_LOOKUP_DREG, Register::VERDICT.0);
+            data.number(NFTA_LOOKUP_DREG, to.0);
         })
     }
 

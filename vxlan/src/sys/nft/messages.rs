@@ -142,3 +142,8 @@ pub(crate) const ELEMENTS_EACH: usize = 256;
 pub(crate) const TYPE_INTEGER: u32 = 4;
 pub(crate) const TYPE_IPV4: u32 = 7;
 pub(crate) const TYPE_IPV6: u32 = 8;
+pub(crate) const TYPE_INET_PROTOCOL: u32 = 12;
+pub(crate) const TYPE_INET_SERVICE: u32 = 13;
+pub(crate) const TYPE_MARK: u32 = 19;
+/// The bits that each field occupies in the type id of a concatenation.
+pub(crate) const TYPE_BITS: u32 = 6;

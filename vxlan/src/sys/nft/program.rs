@@ -48,5 +48,8 @@ fn run(arguments: &[&str], input: &str) -> Result<Output, KernelError> {
 }
 
 fn stderr_text(output: &Output) -> String {
-    String::from_utf8_lossy(&output.stderr).trim().to_owned()
+    match String::from_utf8_lossy(&output.stderr).trim() {
+        "" => output.status.to_string(),
+        text => text.to_owned(),
+    }
 }

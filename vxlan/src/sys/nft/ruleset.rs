@@ -55,11 +55,15 @@ pub(crate) type Elements = BTreeMap<SetId, BTreeMap<Vec<Field>, Vec<Field>>>;
 pub(crate) enum Field {
     /// An interface index.
     Link(u32),
+    /// An interface name, padded with zeros.
+    Name([u8; libc::IFNAMSIZ]),
     Mac(MacAddr),
     Ip(IpAddr),
     Protocol(Protocol),
     Port(u16),
     Mark(u32),
+    /// A packet priority, which `nft` calls a class id.
+    Priority(u32),
     Vni(Vni),
     /// The target address of a neighbour advertisement, for which `nft` 1.0 has no type.
     Target(Ipv6Addr),
@@ -92,20 +96,30 @@ impl Ruleset {
         Self { extra_script: script, ..self }
     }
 
+    /// Removes a set and a chain that the caller loads by other means. The labels of the remaining
+    /// rules do not change.
+    pub(crate) fn omit(&mut self, set: &str, chain: &str) {
+        self.sets.retain(|other| other.name != set);
+        self.chains.retain(|other| other.name != chain);
+    }
+
     /// Returns an `nft -f` script that creates missing objects and replaces the rules of each
     /// chain. Existing set elements are kept.
     pub(crate) fn script(&self) -> String {
         self.tables().into_iter().fold(self.extra_script.to_owned(), |mut script, table| {
-            let _ = writeln!(script, "table {table} {{");
-            for set in self.sets.iter().filter(|set| set.table == table) {
-                let _ = writeln!(script, "\t{} {{\n{}\t}}", set.kind(), set.definition);
-            }
+            let _ = writeln!(script, "add table {table}");
+            script.extend(
+                self.sets.iter().filter(|set| set.table == table).map(Declaration::command),
+            );
             for chain in self.chains_of(table) {
-                let hook = chain.hook.as_ref().map(|hook| format!("\t\t{hook}\n"));
-                let _ =
-                    writeln!(script, "\tchain {} {{\n{}\t}}", chain.name, hook.unwrap_or_default());
+                let hook = chain.hook.as_ref().map(|hook| format!(" {{ {hook} }}"));
+                let _ = writeln!(
+                    script,
+                    "add chain {table} {}{}",
+                    chain.name,
+                    hook.unwrap_or_default()
+                );
             }
-            script += "}\n";
             for chain in self.chains_of(table) {
                 let _ = writeln!(script, "flush chain {table} {}", chain.name);
             }
@@ -123,7 +137,12 @@ impl Ruleset {
 
     /// Returns an `nft -f` script that recreates the tables with only this ruleset and `elements`.
     pub(crate) fn replacement(&self, elements: &Elements) -> String {
-        let mut script = removal(&self.tables()) + &self.script();
+        removal(&self.tables()) + &self.script_with(elements)
+    }
+
+    /// Returns the [`script`](Self::script), followed by the commands that add `elements`.
+    pub(crate) fn script_with(&self, elements: &Elements) -> String {
+        let mut script = self.script();
         for ((table, name), elements) in elements.iter().filter(|(_, all)| !all.is_empty()) {
             let listed: Vec<_> = elements.iter().map(|(key, value)| print(key, value)).collect();
             let _ = writeln!(script, "add element {table} {name} {{ {} }}", listed.join(", "));
@@ -138,6 +157,12 @@ impl Ruleset {
     /// Returns the names of the declared sets and maps.
     pub(crate) fn set_names(&self) -> BTreeSet<(Table, &str)> {
         self.sets.iter().map(|set| (set.table, set.name.as_ref())).collect()
+    }
+
+    /// Returns the names of the sets and maps that the rules fill from traffic.
+    pub(crate) fn dynamic_sets(&self) -> BTreeSet<(Table, &str)> {
+        let dynamic = self.sets.iter().filter(|set| set.definition.contains("flags dynamic"));
+        dynamic.map(|set| (set.table, set.name.as_ref())).collect()
     }
 
     /// Returns the label of each rule, by table and chain.
@@ -199,23 +224,36 @@ impl Declaration {
         Self { is_map: true, ..Self::set(id, key_and_value) }
     }
 
-    fn kind(&self) -> String {
-        format!("{} {}", if self.is_map { "map" } else { "set" }, self.name)
+    /// Returns the `nft` command that creates the set or map unless it exists. `nft` 0.9.8 crashes
+    /// if sets are declared in the block of an existing table instead.
+    pub(crate) fn command(&self) -> String {
+        let Self { table, name, is_map, definition } = self;
+        format!("add {} {table} {name} {{\n{definition}}}\n", if *is_map { "map" } else { "set" })
     }
 }
 
 impl Field {
+    /// Returns the field for an interface name, unless `nft` cannot quote the name.
+    pub(crate) fn name(name: &str) -> Option<Self> {
+        let mut bytes = [0; libc::IFNAMSIZ];
+        bytes.get_mut(..name.len())?.copy_from_slice(name.as_bytes());
+        (!name.contains(['"', '*', '\\'])).then_some(Self::Name(bytes))
+    }
+
     /// Encodes the field as the kernel stores it: metadata in host byte order, and packet fields in
     /// network byte order.
     fn bytes(self) -> Vec<u8> {
         match self {
-            Self::Link(number) | Self::Mark(number) => number.to_ne_bytes().into(),
+            Self::Link(number) | Self::Mark(number) | Self::Priority(number) => {
+                number.to_ne_bytes().into()
+            }
+            Self::Name(bytes) => bytes.into(),
             Self::Mac(mac) => mac.octets().into(),
             Self::Ip(IpAddr::V4(ip)) => ip.octets().into(),
             Self::Ip(IpAddr::V6(ip)) | Self::Target(ip) => ip.octets().into(),
             Self::Protocol(protocol) => vec![protocol_number(protocol)],
             Self::Port(port) => port.to_be_bytes().into(),
-            Self::Vni(vni) => u32::from(vni).to_be_bytes()[1..].into(),
+            Self::Vni(vni) => u32::from(vni).to_be_bytes().into(),
         }
     }
 }
@@ -250,11 +288,15 @@ impl fmt::Display for Field {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Link(index) => index.fmt(f),
+            Self::Name(bytes) => {
+                write!(f, "\"{}\"", String::from_utf8_lossy(bytes).trim_end_matches('\0'))
+            }
             Self::Mac(mac) => mac.fmt(f),
             Self::Ip(ip) => ip.fmt(f),
             Self::Protocol(protocol) => protocol.fmt(f),
             Self::Port(port) => port.fmt(f),
             Self::Mark(mark) => write!(f, "{mark:#x}"),
+            Self::Priority(id) => write!(f, "\"{:x}:{:x}\"", id >> 16, id & 0xffff),
             Self::Vni(vni) => vni.fmt(f),
             Self::Target(ip) => write!(f, "{:#034x}", u128::from(*ip)),
         }

@@ -3,10 +3,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
+    fmt::{self, Write as _},
 };
 
 use weft_desired::Table as Reconciled;
+use weft_model::Chain;
 
 use super::{
     ChainLabels, Elements, Nft, Ruleset, SetId, Table, Value, change_elements, elements_of, nested,
@@ -43,12 +44,32 @@ impl ActualRules {
         let contents = self.elements.get(&set).into_iter().flatten();
         contents.map(|(key, value)| (key.as_slice(), value.as_slice()))
     }
+
+    /// Returns an `nft -f` script that deletes everything except the sets in `kept`, or `None` if
+    /// none of them exists.
+    fn clearing(&self, kept: &BTreeSet<(Table, &str)>) -> Option<String> {
+        let is_kept = |(table, name): &&(Table, String)| kept.contains(&(*table, name.as_str()));
+        let tables: BTreeSet<_> = self.sets.iter().filter(is_kept).map(|set| set.0).collect();
+        let mut script = removal(&(&self.tables - &tables));
+        for table in &tables {
+            // Rules refer to sets and chains, and maps can refer to chains.
+            let _ = writeln!(script, "flush table {table}");
+            for (_, set) in self.sets.iter().filter(|set| set.0 == *table && !is_kept(set)) {
+                let _ = writeln!(script, "delete set {table} {set}");
+            }
+            for (_, chain) in self.chains.keys().filter(|chain| chain.0 == *table) {
+                let _ = writeln!(script, "delete chain {table} {chain}");
+            }
+        }
+        (!tables.is_empty()).then_some(script)
+    }
 }
 
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum RulesOp {
-    /// Replace the tables with the desired rules and elements.
-    Load { digest: String },
+    /// Replace the tables with the desired rules and elements. Dynamic sets and those in `keep`
+    /// retain their contents.
+    Load { digest: String, keep: Vec<SetId> },
     /// Add and delete set elements in one transaction.
     Change(Vec<SetChange>),
     /// Delete the tables.
@@ -75,7 +96,7 @@ pub(crate) fn plan(
     };
     let sets = actual.sets.iter().map(|(table, name)| (*table, name.as_str()));
     if actual.chains != ruleset.labels() || !sets.eq(ruleset.set_names()) {
-        return vec![RulesOp::Load { digest: ruleset.digest().to_owned() }];
+        return vec![RulesOp::Load { digest: ruleset.digest().to_owned(), keep: keep.to_vec() }];
     }
     let none = Contents::new();
     let differences = elements.iter().filter_map(|(set, wanted)| {
@@ -148,8 +169,12 @@ impl KernelRules<'_> {
         // Taking the cache forces the next pass to reread the kernel if this operation fails.
         let Some((foreign, mut actual)) = self.known.0.take() else { return Ok(()) };
         match (op, self.desired) {
-            (RulesOp::Load { .. }, Some((ruleset, elements))) => {
-                self.nft.load(&(removal(&self.tables) + &ruleset.replacement(elements)))?;
+            (RulesOp::Load { keep, .. }, Some((ruleset, elements))) => {
+                self.load(ruleset, elements, &actual, keep)?;
+                if !keep.is_empty() {
+                    // The next pass must read which elements were retained.
+                    return Ok(());
+                }
                 let sets = ruleset.set_names().into_iter();
                 actual = ActualRules {
                     tables: ruleset.tables(),
@@ -190,6 +215,26 @@ impl KernelRules<'_> {
         self.known.0 = Some((foreign, actual));
         Ok(())
     }
+
+    /// Replaces everything except the contents of the dynamic sets and of `keep`, in one transaction.
+    fn load(
+        &mut self,
+        ruleset: &Ruleset,
+        elements: &Elements,
+        actual: &ActualRules,
+        keep: &[SetId],
+    ) -> Result<(), KernelError> {
+        let mut kept = ruleset.dynamic_sets();
+        kept.extend(keep.iter().copied());
+        if let Some(clearing) = actual.clearing(&kept) {
+            let Err(error) = self.nft.load(&(clearing + &ruleset.script_with(elements))) else {
+                return Ok(());
+            };
+            // Another program may have changed a set's definition.
+            tracing::warn!(error = %Chain(&error), "failed to reload nftables rules in place; recreating the tables");
+        }
+        self.nft.load(&(removal(&self.tables) + &ruleset.replacement(elements)))
+    }
 }
 
 /// Reads the keys of a dynamic set.
@@ -214,7 +259,7 @@ fn encode(elements: &BTreeMap<Vec<super::Field>, Vec<super::Field>>) -> Contents
 impl fmt::Display for RulesOp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Load { digest } => write!(f, "load all rules ({digest})"),
+            Self::Load { digest, .. } => write!(f, "load all rules ({digest})"),
             Self::Delete => f.write_str("delete the tables"),
             Self::Change(changes) => {
                 for (index, SetChange { set: (table, name), gone, new }) in

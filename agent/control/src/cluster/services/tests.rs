@@ -216,7 +216,7 @@ fn ingress_port_makes_all_nodes_participate() {
     let app = network(1, "app");
     let carriers = |mode: Option<PublishMode>| {
         let mut service = web(&app);
-        service.published.extend(mode.map(|mode| weft_model::Publication {
+        service.published.extend(mode.map(|mode| Publication {
             protocol: weft_model::Protocol::Tcp,
             port: 80.try_into().unwrap(),
             target: 80.try_into().unwrap(),
@@ -224,6 +224,7 @@ fn ingress_port_makes_all_nodes_participate() {
             host_ip: None,
             source: weft_model::Source::Preserve,
             proxy_protocol: false,
+            allow_from: Default::default(),
         }));
         let cluster = nodes(3).network(1, &app).endpoint(2, &app, "web", "10.1.0.8");
         let cluster = cluster.change(3, |member| member.liveness = Liveness::Suspect);
@@ -237,7 +238,7 @@ fn ingress_port_makes_all_nodes_participate() {
 #[test]
 fn internal_or_disabled_network_skips_idle_nodes() {
     let mut service = web(&network(1, "app"));
-    service.published.push(weft_model::Publication {
+    service.published.push(Publication {
         protocol: weft_model::Protocol::Tcp,
         port: 80.try_into().unwrap(),
         target: 80.try_into().unwrap(),
@@ -245,6 +246,7 @@ fn internal_or_disabled_network_skips_idle_nodes() {
         host_ip: None,
         source: weft_model::Source::Preserve,
         proxy_protocol: false,
+        allow_from: Default::default(),
     });
     let carriers = |app: &Network, other: Option<&Network>| {
         let mut cluster = nodes(3).network(1, app).endpoint(2, app, "web", "10.1.0.8");

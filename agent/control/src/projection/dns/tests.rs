@@ -1,7 +1,7 @@
 use weft_desired::{Frontend, Pool};
 use weft_model::Liveness;
 use weft_model::{
-    AddressGrant, Condition, MacAddr, Service as Definition, ServicePort, ServiceRecord,
+    AddressGrant, Condition, MacAddr, Protocol, Service as Definition, ServicePort, ServiceRecord,
     ServiceState, Source, Spread, Unit,
 };
 
@@ -252,6 +252,6 @@ fn backend_ports_fall_back_to_label() {
     service.ports.push(udp);
     assert_eq!(ports(declared(cluster(&app), service)), [port(Protocol::Udp, 53, 5353)]);
     for (text, protocol) in [("53/udp", Some(Protocol::Udp)), ("53/sctp", None), ("0", None)] {
-        assert_eq!(super::port(text).map(|port| port.protocol), protocol, "{text}");
+        assert_eq!(BackendPort::parse(text).map(|port| port.protocol), protocol, "{text}");
     }
 }

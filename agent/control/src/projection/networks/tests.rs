@@ -1,5 +1,7 @@
+use weft_model::Capabilities;
+
 use super::*;
-use crate::fixture::{Builder, host_context, network, state_with};
+use crate::fixture::{Builder, host_context, network, node_id, state_with};
 
 #[test]
 fn only_networks_with_local_endpoints_are_desired() {
@@ -46,7 +48,7 @@ fn transport_follows_encryption_flag() {
         assert_eq!(carried.transport.vni(), (!encrypted).then_some(app.vni));
         assert_eq!(carried.mtu, if encrypted { 1418 } else { 1450 });
         let nodes: Vec<_> = carried.remotes.values().map(|s| s.node).collect();
-        assert_eq!(nodes, [crate::fixture::node_id(2)]);
+        assert_eq!(nodes, [node_id(2)]);
         assert_eq!(desired.host.sealed_ports, BTreeSet::from([6791, 6792]));
 
         // A host without encryption support must not fall back to plain VXLAN.
@@ -146,6 +148,22 @@ fn mtu_follows_smallest_underlay_unless_set() {
 }
 
 #[test]
+fn mtu_ignores_nodes_outside_network() {
+    let app = network(1, "app");
+    let cluster = || {
+        let nodes = Builder::default().node(1).node(2).network(1, &app);
+        nodes.change_node(2, |node| node.underlay_mtu = 1400).endpoint(1, &app, "web", "10.1.0.8")
+    };
+    let without = cluster().build();
+    assert_eq!(mtu(&app, &without), 1450);
+    assert_eq!([1, 2].map(|n| local_mtu(node_id(n), &app, &without)), [1450, 1350]);
+    let older = cluster().change_node(1, |node| node.capabilities = Capabilities::default());
+    assert_eq!(mtu(&app, &older.build()), 1350);
+    let with = cluster().endpoint(2, &app, "db", "10.1.0.9").build();
+    assert_eq!((mtu(&app, &with), local_mtu(node_id(1), &app, &with)), (1350, 1350));
+}
+
+#[test]
 fn local_network_has_host_mtu_and_no_remotes() {
     let app = Network { driver: Driver::Bridge, ..network(1, "app") };
     let cluster =
@@ -222,7 +240,7 @@ fn peer_cannot_steal_derived_mac() {
         let state = state_with(&app, "web", "10.1.0.8");
         let desired = desired_state(host_context(), &cluster, &state, false);
         let endpoint = &desired.networks[&app.id].remotes[&mac];
-        assert_eq!(endpoint.node, crate::fixture::node_id(2));
+        assert_eq!(endpoint.node, node_id(2));
     }
 }
 

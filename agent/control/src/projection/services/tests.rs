@@ -19,6 +19,7 @@ fn publication(port: u16, mode: PublishMode) -> Publication {
         host_ip: None,
         source: Source::Preserve,
         proxy_protocol: false,
+        allow_from: Default::default(),
     }
 }
 
@@ -257,6 +258,30 @@ fn drain_is_acked_once_latest_state_applies() {
     assert!(acknowledged(&before, &Drained::new()).is_empty());
     assert_eq!(acknowledged(&wanted, &Drained::new()), gone);
     assert!(acknowledged(&before, &gone).is_empty());
+}
+
+#[test]
+fn own_port_stays_open_and_does_not_delay_drain() {
+    let app = network(1, "app");
+    let mut state = state_with(&app, "web", "10.1.0.8");
+    let own = PublishedPort {
+        host_ip: None,
+        host_port: 8080,
+        container_port: 80,
+        protocol: Protocol::Tcp,
+    };
+    state.endpoints.by_id.values_mut().for_each(|local| local.ports = vec![own]);
+    let id = endpoint(&app, "web", "10.1.0.8").id;
+    let condition = Condition { endpoint: id, draining: true, verdicts: BTreeMap::new() };
+    let cluster = two(&app).condition(1, &app, condition).build();
+    let desired = project(&cluster, &state, false);
+    let balance = &desired.networks[&app.id];
+    assert_eq!(backends(balance.frontends.values().next().unwrap()), ["10.1.0.8:80 here"]);
+    let mut status = ServicesStatus::default();
+    status.networks.entry(app.id).or_default().applied = Some(Arc::clone(balance));
+    let before = Acknowledged { drained: &Drained::new(), held: false };
+    let acks = drained(&cluster, &[app.id].into(), &desired, &status, before);
+    assert_eq!(acks, Drained::from([(app.id, [id].into())]));
 }
 
 #[test]

@@ -302,7 +302,7 @@ proptest! {
                 Input::Pass(ms) => now += Duration::from_millis(ms.into()),
                 Input::Peers { number, queues, relay, busy } => {
                     let address = ([10, 0, 0, number], 6791).into();
-                    let record = PeerRecord { address, queues, relay, busy };
+                    let record = PeerRecord { address, public: [None; 2], queues, relay, busy };
                     if peers.insert(node(number), record).is_some_and(|before| before == record) {
                         peers.remove(&node(number));
                     }

@@ -126,3 +126,35 @@ fn peer_leaving_nat_uses_recorded_address() {
     world.run(DELAY);
     assert_eq!(world.paths(1, 2), ["0>10.0.0.2:6791"]);
 }
+
+#[test]
+fn public_address_is_used_only_while_local_one_is_unreachable() {
+    let mut world = world((1, 1));
+    world.give_public_address(1);
+    world.exchange_records(true);
+    world.run(10 * SECOND);
+    assert_eq!(world.paths(2, 1), ["0>10.0.0.1:6791"]);
+    world.unrouted.insert([10, 0, 0, 1].into());
+    world.wait(20 * SECOND, |world| world.paths(2, 1) == ["0>203.0.113.1:6791"]);
+    assert_eq!(world.route(2, 1).unwrap().kind, Kind::Direct);
+    world.unrouted.clear();
+    world.wait(70 * SECOND, |world| world.paths(2, 1) == ["0>10.0.0.1:6791"]);
+}
+
+#[test]
+fn paths_are_stable_with_round_trip_of_two_seconds() {
+    let mut direct = world((2, 2));
+    direct.delay = SECOND;
+    let mut relayed = world((2, 2));
+    relayed.delay = SECOND / 2;
+    relayed.add(3, 2, 1500, true);
+    relayed.cut(1, 2);
+    for mut world in [direct, relayed] {
+        world.exchange_records(true);
+        world.run(30 * SECOND);
+        world.routes.clear();
+        world.run(120 * SECOND);
+        assert_eq!(world.routes, []);
+        assert!(world.route(1, 2).unwrap().up && world.route(2, 1).unwrap().up);
+    }
+}

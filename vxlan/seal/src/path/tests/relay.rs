@@ -113,10 +113,8 @@ fn new_session_retries_relay_immediately() {
     world.cut(1, 2);
     world.exchange_records(true);
     world.run(SECOND / 2);
-    for _ in 0..8 {
-        world.with_table(1, |table, now| table.cannot_relay(now, node(2), node(3)));
-    }
-    world.run(10 * SECOND);
+    world.with_table(1, |table, now| table.cannot_relay(now, node(2), node(3)));
+    world.run(SECOND);
     assert_eq!(relay_of(&world, 1, 2), None);
     let root = Root::new(&[1; 32], Role::Dialler, world.now + SECOND).id();
     world.with_table(1, |table, now| table.unconfirmed(now, node(2), &BTreeSet::from([root])));

@@ -7,7 +7,7 @@ use weft_model::NodeId;
 use super::super::route::datagram_overhead;
 use super::super::{Action, Config, PathTable, PeerRecord, Route, UdpPath, Via, relay_overhead};
 
-/// The one-way delay of every link.
+/// The default one-way delay.
 pub(super) const DELAY: Duration = Duration::from_millis(5);
 
 /// The idle timeout of a NAT mapping. Only outbound packets refresh a mapping.
@@ -29,6 +29,10 @@ pub(super) struct World {
     pub(super) cut: BTreeSet<(NodeId, NodeId)>,
     /// The path MTU in bytes between all nodes.
     pub(super) mtu: u16,
+    /// The one-way delay of every link.
+    pub(super) delay: Duration,
+    /// The destination addresses that are not routed.
+    pub(super) unrouted: BTreeSet<IpAddr>,
     /// The packet loss in percent.
     pub(super) loss: u64,
     rng: u64,
@@ -42,6 +46,8 @@ struct Host {
     table: PathTable,
     config: Config,
     nat: Option<Nat>,
+    /// An address that a 1:1 NAT translates to the host's.
+    public: Option<IpAddr>,
 }
 
 /// A NAT that maps each socket to its own port and admits only addresses that the socket has sent
@@ -84,6 +90,8 @@ impl World {
             sequence: 0,
             cut: BTreeSet::new(),
             mtu: 1500,
+            delay: DELAY,
+            unrouted: BTreeSet::new(),
             loss: 0,
             rng: 1,
             sent: Vec::new(),
@@ -97,12 +105,16 @@ impl World {
         let (own, underlay) = (node(number), IpAddr::from([10, 0, 0, number]));
         let config = Config { own, underlay, underlay_mtu, sockets, relay };
         let table = PathTable::new(config.clone());
-        self.hosts.insert(own, Host { table, config, nat: None });
+        self.hosts.insert(own, Host { table, config, nat: None, public: None });
     }
 
     pub(super) fn put_behind_nat(&mut self, number: u8) {
         let public = Ipv4Addr::new(198, 51, 100, number);
         self.host(number).nat = Some(Nat { public, generation: 0, open: BTreeMap::new() });
+    }
+
+    pub(super) fn give_public_address(&mut self, number: u8) {
+        self.host(number).public = Some(IpAddr::from([203, 0, 113, number]));
     }
 
     /// Drops all mappings of a node's NAT and switches it to new public ports.
@@ -241,7 +253,7 @@ impl World {
                 if let Some((at, arrival)) = self.carry(from, path, size)
                     && at == to
                 {
-                    self.queue(DELAY, Packet { to, from, arrival: Via::Udp(arrival), body });
+                    self.queue(self.delay, Packet { to, from, arrival: Via::Udp(arrival), body });
                 }
             }
             Via::Relay(relay) => self.relay(from, relay, to, body, size),
@@ -262,12 +274,12 @@ impl World {
                     return;
                 };
                 assert_eq!(at, to);
-                self.queue(2 * DELAY, Packet { to, from, arrival: Via::Relay(relay), body });
+                self.queue(2 * self.delay, Packet { to, from, arrival: Via::Relay(relay), body });
             }
             Err(refused) if refused.is_answered() => {
                 let body = Body::CannotRelay { to };
                 let back = Via::Udp(first.unwrap());
-                self.queue(2 * DELAY, Packet { to: from, from: relay, arrival: back, body });
+                self.queue(2 * self.delay, Packet { to: from, from: relay, arrival: back, body });
             }
             Err(_) => {}
         }
@@ -277,6 +289,9 @@ impl World {
     /// or `None` if the datagram is lost.
     fn carry(&mut self, from: NodeId, path: UdpPath, size: u16) -> Option<(NodeId, UdpPath)> {
         let now = self.now;
+        if self.unrouted.contains(&path.remote.ip()) {
+            return None;
+        }
         let sender = self.hosts.get_mut(&from).unwrap();
         let underlay = sender.config.underlay;
         let source = match &mut sender.nat {
@@ -335,6 +350,7 @@ impl Host {
     fn record(&self, busy: bool) -> PeerRecord {
         PeerRecord {
             address: SocketAddr::new(self.config.underlay, PORT),
+            public: [self.public, None],
             queues: self.config.sockets,
             relay: self.config.relay,
             busy,
@@ -343,7 +359,7 @@ impl Host {
 
     fn owns(&self, address: IpAddr) -> bool {
         match &self.nat {
-            None => self.config.underlay == address,
+            None => self.config.underlay == address || self.public == Some(address),
             Some(nat) => IpAddr::from(nat.public) == address,
         }
     }

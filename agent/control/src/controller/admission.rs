@@ -1,0 +1,216 @@
+//! Refuses requests whose result this node could not publish.
+//!
+//! Sizes are measured as JSON before compression. The limits leave room for requests in progress
+//! and for records that the node copies from its peers.
+
+use std::sync::Arc;
+
+use serde::Serialize;
+use weft_ipam::Layout;
+use weft_model::{
+    Bucket, Capability, Endpoint, EndpointId, Key, ListingPart, Member, Network, NetworkId, Policy,
+    Service, Unit,
+};
+
+use super::Controller;
+use crate::{
+    capabilities,
+    limits::{MAX_ITEM_BYTES, MAX_RECORD_BYTES, json_bytes},
+    refusal::{Refusal, RefusalKind},
+    request::Description,
+};
+
+/// The maximum size of a node's endpoints, listings, services or policies in one network. Their 64
+/// records hold 2.75 MiB.
+const MAX_GROUP_BYTES: usize = 2 << 20;
+const MAX_NODE_BYTES: usize = Member::MAX_BYTES / 4 * 3;
+const MAX_NODE_RECORDS: usize = Member::MAX_RECORDS / 8 * 7;
+/// The maximum number of entries in one allocation table, and the number that fits in one record.
+const MAX_DELEGATIONS: usize = 16_384;
+const MAX_UNSPLIT_DELEGATIONS: usize = 2048;
+/// The JSON size of a policy's name, revision and writer.
+const REVISION_BYTES: usize = 128;
+
+impl Controller {
+    pub(super) fn admit_network(&self, network: &Network) -> Result<(), Refusal> {
+        self.admit(network, Key::Network(network.id), "network", network, None)
+    }
+
+    pub(super) fn admit_description(
+        &self,
+        id: EndpointId,
+        description: &Description,
+    ) -> Result<(), Refusal> {
+        description.check()?;
+        let Some(local) = self.state().endpoints.get(id) else { return Ok(()) };
+        let Description { name, aliases, service, labels } = description.clone();
+        self.admit_endpoint(&Endpoint { name, aliases, service, labels, ..local.endpoint.clone() })
+    }
+
+    pub(super) fn admit_endpoint(&self, endpoint: &Endpoint) -> Result<(), Refusal> {
+        let Some(network) = self.cache.cluster.network(endpoint.network) else { return Ok(()) };
+        let endpoints = &self.state().endpoints;
+        let before = endpoints.get(endpoint.id).map(|local| &local.endpoint);
+        let count = endpoints.by_id.len() + endpoints.orphans.len();
+        if before.is_none() && !network.driver.is_local() && count >= Member::MAX_ENDPOINTS {
+            return Err(exhausted(format!(
+                "cannot attach {}: this host has reached the limit of {} endpoints; run the \
+                 container on another host",
+                endpoint.name,
+                Member::MAX_ENDPOINTS
+            )));
+        }
+        let key = Key::Endpoints(network.id, Bucket::of(endpoint.id));
+        self.admit(network, key, "endpoint", endpoint, before)
+    }
+
+    pub(super) fn admit_listing(
+        &self,
+        network: NetworkId,
+        id: EndpointId,
+        parts: &[Arc<ListingPart>],
+    ) -> Result<(), Refusal> {
+        let Some(network) = self.cache.cluster.network(network) else { return Ok(()) };
+        let state = self.state();
+        let growth =
+            json_bytes(&parts).saturating_sub(state.listings.get(&id).map_or(0, json_bytes));
+        if network.driver.is_local() || growth == 0 {
+            return Ok(());
+        }
+        // Many listings arrive at once when the API is enabled, so count the unpublished ones too.
+        let durable = &self.store.durable().listings;
+        let unpublished = state.listings.iter().filter(|(id, all)| durable.get(id) != Some(all));
+        let growth = growth + unpublished.map(|(_, all)| json_bytes(all)).sum::<usize>();
+        self.admit_growth(
+            network,
+            Key::Listings(network.id, Bucket::of(id)),
+            "listing",
+            growth,
+            true,
+        )
+    }
+
+    pub(super) fn admit_service(
+        &self,
+        network: &Network,
+        service: &Service,
+        before: Option<&Service>,
+    ) -> Result<(), Refusal> {
+        let key = Key::Services(network.id, Bucket::named(&service.name));
+        self.admit(network, key, "service", service, before)
+    }
+
+    pub(super) fn admit_policy(&self, network: &Network, policy: &Policy) -> Result<(), Refusal> {
+        let existing = self.known_policies(network.id);
+        let before = existing.iter().copied().find(|other| *other == policy);
+        self.admit(network, Key::Policies(network.id), "policy", policy, before)?;
+        let bytes =
+            existing.into_iter().chain([policy]).map(|one| json_bytes(one) + REVISION_BYTES);
+        if before.is_none() && !network.driver.is_local() && bytes.sum::<usize>() > MAX_RECORD_BYTES
+        {
+            self.require_split_tables(&format!("the policies of network {}", network.name))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the policies of `network`, including local writes that are not published yet.
+    fn known_policies(&self, network: NetworkId) -> Vec<&Policy> {
+        let stored = self.state().policies.get(&network);
+        let received = self.cache.cluster.policy_records(network);
+        let received = received.filter(|one| stored.is_none_or(|all| !all.contains_key(&one.name)));
+        let records = stored.into_iter().flat_map(|all| all.values()).chain(received);
+        records.filter_map(|record| record.defined()).collect()
+    }
+
+    /// Checks that the block owner's allocation table has room for a static address. Tables never
+    /// shrink, but an address that was requested before needs no new entry.
+    pub(super) fn admit_address(&self, network: &Network, unit: Unit) -> Result<(), Refusal> {
+        let owner = Layout::after(network, self.cache.successors()).lender(unit);
+        let table =
+            owner.and_then(|owner| self.cache.cluster.member(owner)?.loans.get(&network.id));
+        let entries = table.filter(|table| !table.loans.contains_key(&unit));
+        let entries = entries.map_or(0, |table| table.loans.len());
+        if network.driver.is_local() || entries < MAX_UNSPLIT_DELEGATIONS {
+            return Ok(());
+        }
+        if entries >= MAX_DELEGATIONS {
+            return Err(exhausted(format!(
+                "cannot allocate {unit}: its block owner has reached the limit of \
+                 {MAX_DELEGATIONS} different addresses in network {}; reuse an earlier address, or \
+                 let weft choose one",
+                network.name
+            )));
+        }
+        self.require_split_tables(&format!("the static addresses of network {}", network.name))
+    }
+
+    fn require_split_tables(&self, subject: &str) -> Result<(), Refusal> {
+        capabilities::require(&self.cache.cluster, [Capability::DurableRecords]).map_err(
+            |refusal| {
+                let message = format!("{subject} would exceed one record, and {}", refusal.message);
+                Refusal { message, ..refusal }
+            },
+        )
+    }
+
+    /// Checks that `item` can replace `before` in the group of `key`. A change that adds no bytes
+    /// always passes, so that state above a limit can be reduced.
+    fn admit<T: Serialize>(
+        &self,
+        network: &Network,
+        key: Key,
+        kind: &str,
+        item: &T,
+        before: Option<&T>,
+    ) -> Result<(), Refusal> {
+        let bytes = json_bytes(item);
+        let growth = bytes.saturating_sub(before.map_or(0, json_bytes));
+        if network.driver.is_local() || growth == 0 {
+            return Ok(());
+        }
+        if bytes > MAX_ITEM_BYTES {
+            let message = format!(
+                "the {kind} is too large: {bytes} bytes as JSON (the limit is {MAX_ITEM_BYTES}); \
+                 remove labels, aliases, addresses or ports"
+            );
+            return Err(Refusal::new(RefusalKind::Invalid, message));
+        }
+        self.admit_growth(network, key, kind, growth, before.is_none())
+    }
+
+    /// Checks that the group of `key` and this node's quota have room for `growth` more bytes.
+    fn admit_growth(
+        &self,
+        network: &Network,
+        key: Key,
+        kind: &str,
+        growth: usize,
+        is_new: bool,
+    ) -> Result<(), Refusal> {
+        let publisher = &self.publisher;
+        let limit = if publisher.group_bytes(key) + growth > MAX_GROUP_BYTES {
+            format!("{MAX_GROUP_BYTES} bytes of {kind} records in network {}", network.name)
+        } else if publisher.bytes() + growth > MAX_NODE_BYTES {
+            format!("{MAX_NODE_BYTES} bytes of records")
+        } else if is_new && publisher.records().len() >= MAX_NODE_RECORDS {
+            format!("{MAX_NODE_RECORDS} records")
+        } else {
+            return Ok(());
+        };
+        Err(exhausted(format!(
+            "cannot publish the {kind}: this host has reached the limit of {limit}; remove unused \
+             containers, services, policies or networks"
+        )))
+    }
+
+    /// Returns whether this node uses less than half of its quota, and so may store records that it
+    /// does not need itself.
+    pub(super) fn has_spare_quota(&self) -> bool {
+        self.publisher.records().len() < Member::MAX_RECORDS / 2
+            && self.publisher.bytes() < Member::MAX_BYTES / 2
+    }
+}
+
+fn exhausted(message: String) -> Refusal {
+    Refusal::new(RefusalKind::Conflict, message)
+}

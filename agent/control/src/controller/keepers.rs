@@ -1,0 +1,93 @@
+//! Chooses the keepers of each network: the nodes that store its definition, services, policies and
+//! tombstones even if they do not use it.
+//!
+//! Every node derives the keepers from the live members, so a lost keeper is replaced at once. The
+//! number of copies does not grow with the cluster.
+
+use std::collections::BTreeMap;
+
+use weft_model::{Capability, Liveness, Member, NetworkId, NodeId};
+
+use crate::cluster::Cluster;
+
+const KEEPERS: usize = 3;
+
+/// The members that can act as keepers.
+pub(super) struct Candidates<'a> {
+    me: NodeId,
+    members: BTreeMap<NodeId, &'a Member>,
+    warming_up: bool,
+}
+
+/// The keepers of one network.
+pub(super) struct Keepers<'a> {
+    members: Vec<&'a Member>,
+    includes_me: bool,
+    warming_up: bool,
+}
+
+impl<'a> Candidates<'a> {
+    /// During warm-up, suspect members count as live. Otherwise a restarted node would copy every
+    /// network before it has reached its peers.
+    pub(super) fn new(cluster: &'a Cluster, me: NodeId, warming_up: bool) -> Self {
+        let is_candidate = |member: &&Member| {
+            let is_live = member.liveness == Liveness::Alive
+                || warming_up && member.liveness == Liveness::Suspect;
+            is_live
+                && member
+                    .node
+                    .as_ref()
+                    .is_some_and(|node| node.supports(Capability::DurableRecords))
+        };
+        let members = cluster.members().filter(is_candidate);
+        Self { me, members: members.map(|member| (member.id, member)).collect(), warming_up }
+    }
+
+    /// Returns the first three candidates among `block_owners`, which store the definition anyway,
+    /// and the nodes that follow the network's id in id order. Part of the wire format.
+    pub(super) fn keepers(&self, network: NetworkId, block_owners: &[NodeId]) -> Keepers<'a> {
+        let start = NodeId::from(*network.as_bytes());
+        let ring = self.members.range(start..).chain(self.members.range(..start));
+        let owners = block_owners.iter().filter_map(|id| self.members.get(id));
+        let others = ring.filter(|(id, _)| !block_owners.contains(id)).map(|(_, member)| member);
+        let members: Vec<&Member> = owners.chain(others).take(KEEPERS).copied().collect();
+        let includes_me = members.iter().any(|member| member.id == self.me);
+        Keepers { members, includes_me, warming_up: self.warming_up }
+    }
+}
+
+impl Keepers<'_> {
+    pub(super) fn includes_me(&self) -> bool {
+        self.includes_me
+    }
+
+    /// Returns whether this node may drop its copy of a record: it is not a keeper, and every
+    /// keeper `publishes` the record.
+    pub(super) fn have_taken_over(&self, publishes: impl Fn(&Member) -> bool) -> bool {
+        !self.includes_me && !self.warming_up && self.members.iter().all(|member| publishes(member))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{Builder, network_id, node_id};
+
+    #[test]
+    fn keepers_are_live_block_owners_then_successors() {
+        let cluster = (1..=9).fold(Builder::default(), Builder::node);
+        let cluster = cluster
+            .change(2, |member| member.liveness = Liveness::Suspect)
+            .change_node(9, |node| node.capabilities = <_>::default())
+            .build();
+        let keepers = |warming_up, owners: &[u8]| {
+            let owners: Vec<_> = owners.iter().copied().map(node_id).collect();
+            let candidates = Candidates::new(&cluster, node_id(1), warming_up);
+            let members = candidates.keepers(network_id(8), &owners).members;
+            members.iter().map(|member| member.id.as_bytes()[0]).collect::<Vec<_>>()
+        };
+        assert_eq!(keepers(false, &[5, 2, 9, 4, 7, 6]), [5, 4, 7]);
+        assert_eq!(keepers(false, &[2, 8]), [8, 1, 3]);
+        assert_eq!(keepers(true, &[]), [8, 1, 2]);
+    }
+}

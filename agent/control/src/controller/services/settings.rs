@@ -1,0 +1,43 @@
+//! Changes the settings of a network, which are stored in a reserved service record.
+
+use std::sync::Arc;
+
+use weft_model::{NetworkId, NetworkSettings, ServiceState};
+
+use crate::{
+    Controller, capabilities, lookup,
+    refusal::Refusal,
+    request::{ServiceKey, UpdateNetwork},
+    settings_definition,
+};
+
+impl Controller {
+    pub(in crate::controller) fn update_network(
+        &mut self,
+        network: &str,
+        update: UpdateNetwork,
+    ) -> Result<NetworkId, Refusal> {
+        let network = Arc::clone(lookup::network(&self.cache.cluster, network)?);
+        let key =
+            ServiceKey { network: network.id, name: NetworkSettings::record_name(network.id) };
+        let before = self.current(&key).map(NetworkSettings::from_record).unwrap_or_default();
+        let settings = settings_definition::updated(&before, update)?;
+        if settings == before {
+            return Ok(network.id);
+        }
+        // An older node must not prevent turning a feature off.
+        let in_use = capabilities::of_settings(&network, &before);
+        let needed = capabilities::of_settings(&network, &settings).into_iter();
+        capabilities::require(&self.cache.cluster, needed.filter(|one| !in_use.contains(one)))?;
+        let state = if settings == NetworkSettings::NONE {
+            ServiceState::Removed
+        } else {
+            let record = settings.to_record(network.id);
+            self.admit_service(&network, &record, self.current(&key))?;
+            ServiceState::Defined(Box::new(record))
+        };
+        tracing::info!(network = %network.name, ?settings, "network settings updated");
+        self.write_service(&key, state);
+        Ok(network.id)
+    }
+}

@@ -1,0 +1,123 @@
+//! Validates the policies that users request.
+
+use weft_model::{Driver, Network, Policy, PolicyAction};
+
+use crate::{
+    limits::{label_bytes, refuse_bulk, refuse_reserved},
+    refusal::{Refusal, refuse},
+};
+
+/// The maximum number of ports per policy.
+const MAX_PORTS: usize = 64;
+/// The maximum number of address ranges per policy.
+const MAX_RANGES: usize = 64;
+
+/// Fails if the driver of `network` does not support policies.
+pub(crate) fn check_driver(network: &Network) -> Result<(), Refusal> {
+    match network.driver {
+        Driver::Overlay | Driver::Bridge => Ok(()),
+        Driver::Macvlan => refuse(
+            "network",
+            format!(
+                "network {} does not support policies: weft cannot filter macvlan traffic; use an \
+                 overlay or bridge network",
+                network.name
+            ),
+        ),
+    }
+}
+
+/// Returns `policy` with its ranges sorted, so that their order does not change its name.
+pub(crate) fn checked(mut policy: Policy, network: &Network) -> Result<Policy, Refusal> {
+    policy.to_cidr.sort();
+    policy.to_cidr.dedup();
+    for (field, selector) in [("from", &policy.from), ("to", &policy.to)] {
+        refuse_bulk(field, label_bytes(&selector.labels))?;
+        refuse_reserved(field, &selector.labels)?;
+        if selector.labels.contains_key("") {
+            return refuse(field, format!("selector `{field}` has a label without a key"));
+        }
+    }
+    for (field, items, count, limit) in [
+        ("ports", "ports", policy.ports.len(), MAX_PORTS),
+        ("to_cidr", "address ranges", policy.to_cidr.len(), MAX_RANGES),
+    ] {
+        if count > limit {
+            return refuse(
+                field,
+                format!(
+                    "policy has too many {items}: {count} (the limit is {limit}); split it into \
+                     several policies"
+                ),
+            );
+        }
+    }
+    if policy.audit && policy.action == PolicyAction::Allow {
+        return refuse("audit", "only a deny policy can be an audit policy".to_owned());
+    }
+    if policy.is_egress() {
+        check_egress(&policy, network)?;
+    }
+    Ok(policy)
+}
+
+fn check_egress(policy: &Policy, network: &Network) -> Result<(), Refusal> {
+    let name = &network.name;
+    let inside = policy
+        .to_cidr
+        .iter()
+        .find(|range| network.pools.iter().any(|pool| pool.subnet.net().contains(&range.net())));
+    let why = match inside {
+        _ if !policy.to.is_any() => {
+            "a policy cannot have both --to and --to-cidr; add one policy for each".to_owned()
+        }
+        Some(range) => format!(
+            "{range} is inside network {name}, and --to-cidr matches only addresses outside it; \
+             select containers with --to"
+        ),
+        None if network.internal && policy.action == PolicyAction::Allow => {
+            format!("network {name} is internal, so no policy can allow egress from it")
+        }
+        None => return Ok(()),
+    };
+    refuse("to_cidr", why)
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_model::{Labels, Selector};
+
+    use super::*;
+    use crate::fixture::network;
+
+    fn egress(ranges: &[&str]) -> Policy {
+        let to_cidr = ranges.iter().map(|range| range.parse().unwrap()).collect();
+        Policy { to_cidr, ..Policy::new(PolicyAction::Allow) }
+    }
+
+    #[test]
+    fn order_of_ranges_does_not_matter() {
+        let policy = checked(egress(&["::/0", "10.0.0.0/8", "::/0"]), &network(1, "app"));
+        assert_eq!(policy, Ok(egress(&["10.0.0.0/8", "::/0"])));
+    }
+
+    #[test]
+    fn policy_without_clear_effect_is_refused() {
+        let app = network(1, "app");
+        let internal = Network { internal: true, ..app.clone() };
+        let labelled = |key: &str| {
+            let labels = Labels::from([(key.to_owned(), "true".to_owned())]);
+            Policy { to: Selector { name: None, labels }, ..egress(&[]) }
+        };
+        for (policy, network, field) in [
+            (Policy { to: "db".parse().unwrap(), ..egress(&["::/0"]) }, &app, "to_cidr"),
+            (egress(&["::/0", "10.1.0.8"]), &app, "to_cidr"),
+            (egress(&["::/0"]), &internal, "to_cidr"),
+            (Policy { audit: true, ..egress(&[]) }, &app, "audit"),
+            (labelled("weft=audit"), &app, "to"),
+            (labelled(""), &app, "to"),
+        ] {
+            assert_eq!(checked(policy, network).unwrap_err().field, Some(field));
+        }
+    }
+}

@@ -1,0 +1,253 @@
+use proptest::{prelude::*, sample::subsequence};
+use serde_json::{from_value, json};
+use weft_desired::EgressConnection;
+use weft_model::{Labels, Pending, PolicyRecord, Protocol, Revision, Service};
+
+use super::*;
+use crate::{
+    fixture::{Builder, endpoint, network, node_id, state_with},
+    state::Orphan,
+};
+
+/// A container: its `role` label (`None` while its identity is pending), and whether it may claim
+/// the floating address.
+type Container = (Option<&'static str>, bool);
+
+/// Node 1 of a cluster in which it has the first two containers, and node 2 the others.
+struct Scene {
+    app: Network,
+    cluster: Cluster,
+    state: LocalState,
+    endpoints: Vec<Endpoint>,
+}
+
+impl Scene {
+    /// Containers with the role `db` back a service whose port 80 is published on port 8080.
+    fn new(containers: &[Container], policies: &[Policy]) -> Self {
+        let mut app = network(1, "app");
+        app.pools[0].aux.insert("floating".into(), ip(FLOATING));
+        let published = json!([{"protocol": "tcp", "port": 8080, "target": 80, "mode": "ingress"}]);
+        let published = from_value(published).unwrap();
+        let db = Service { published, ..Service::bare("db".parse().unwrap(), app.id) };
+        let mut cluster = Builder::default().node(1).node(2).network(1, &app).service(1, 1, &db);
+        let (mut state, mut endpoints) = (LocalState::default(), Vec::new());
+        for (n, (role, floats)) in containers.iter().enumerate() {
+            let (name, ip) = (format!("c{n}"), format!("10.1.0.{}", 10 + n));
+            let mut own = endpoint(&app, &name, &ip);
+            match role {
+                Some(role) => drop(own.labels.insert("role".into(), (*role).into())),
+                None => Pending::All.mark(&mut own.labels),
+            }
+            own.labels.extend(floats.then(|| ("weft.floating".into(), FLOATING.into())));
+            own.service = (*role == Some("db")).then(|| db.name.clone());
+            let node = if n < LOCAL { 1 } else { 2 };
+            cluster = cluster.endpoint(node, &app, &name, &ip);
+            cluster = cluster.change_endpoint(node, &app, &ip, |it| it.clone_from(&own));
+            if node == 1 {
+                let mut local = state_with(&app, &name, &ip).endpoints.by_id;
+                local.values_mut().for_each(|it| it.endpoint.clone_from(&own));
+                state.endpoints.by_id.extend(local);
+            }
+            endpoints.push(own);
+        }
+        let cluster = cluster.change(2, |member| {
+            let record = |(n, policy): (usize, &Policy)| {
+                let name: Label = format!("p{n}").parse().unwrap();
+                let state = Revision::Defined(policy.clone());
+                (name.clone(), PolicyRecord { name, revision: 1, writer: node_id(2), state })
+            };
+            member.policies.insert(app.id, policies.iter().enumerate().map(record).collect());
+        });
+        Self { app, cluster: cluster.build(), state, endpoints }
+    }
+
+    fn compile(&self) -> NetworkPolicy {
+        network_policy(node_id(1), &self.cluster, &self.state, &self.app)
+    }
+}
+
+/// Looks up a connection to a local address as the kernel does.
+fn inbound(
+    compiled: &NetworkPolicy,
+    from: IpAddr,
+    to: IpAddr,
+    port: Option<PolicyPort>,
+) -> Verdict {
+    let group = compiled.groups.get(&from).copied().unwrap_or(NetworkPolicy::UNKNOWN);
+    let decisions = compiled.decisions();
+    let found = [port, None].map(|port| decisions.get(&Connection { group, to, port }));
+    found.into_iter().flatten().next().map_or(Verdict::Allowed, |it| it.verdict)
+}
+
+/// Looks up an egress connection as the kernel does.
+fn outbound(
+    compiled: &NetworkPolicy,
+    from: &Endpoint,
+    to: IpAddr,
+    port: Option<PolicyPort>,
+) -> Verdict {
+    let egress = &compiled.egress;
+    let group = egress.groups.get(&from.mac).copied().unwrap_or(NetworkPolicy::UNKNOWN);
+    let covering = egress.classes.iter().filter(|(prefix, _)| prefix.contains(&to));
+    let class = covering.max_by_key(|(prefix, _)| prefix.prefix_len()).map_or(0, |(_, it)| *it);
+    let found =
+        [port, None].map(|port| egress.decisions.get(&EgressConnection { group, class, port }));
+    found.into_iter().flatten().next().map_or(Verdict::Allowed, |it| it.verdict)
+}
+
+/// The reference model. `to` is a role, or an address outside the network.
+fn expected(
+    policies: &[Policy],
+    from: Option<&str>,
+    to: Result<Option<&str>, IpAddr>,
+    port: Option<PolicyPort>,
+) -> Verdict {
+    let any = |action, audit| {
+        let selects = |selector: &Selector, role: Option<&str>| match selector.labels.get("role") {
+            Some(wanted) => role.map_or(action == PolicyAction::Deny, |role| role == wanted),
+            None => true,
+        };
+        policies.iter().any(|it| {
+            let reaches = match to {
+                Ok(role) => !it.is_egress() && selects(&it.to, role),
+                Err(ip) => it.covers_address(ip),
+            };
+            let is_kind = it.action == action && it.audit == audit;
+            is_kind && reaches && selects(&it.from, from) && it.covers_port(port)
+        })
+    };
+    if any(PolicyAction::Allow, false) {
+        Verdict::Allowed
+    } else if any(PolicyAction::Deny, false) {
+        Verdict::Denied
+    } else if any(PolicyAction::Deny, true) {
+        Verdict::Audited
+    } else {
+        Verdict::Allowed
+    }
+}
+
+fn worst(verdicts: impl Iterator<Item = Verdict>) -> Verdict {
+    verdicts.filter(|it| *it != Verdict::Allowed).min().unwrap_or(Verdict::Allowed)
+}
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+fn tcp(number: u16) -> PolicyPort {
+    PolicyPort { protocol: Protocol::Tcp, port: number.try_into().unwrap() }
+}
+
+fn selector(role: Option<&str>) -> Selector {
+    let labels: Labels = role.map(|role| ("role".into(), role.into())).into_iter().collect();
+    Selector { name: None, labels }
+}
+
+fn any_role() -> impl Strategy<Value = Option<&'static str>> {
+    prop::sample::select(vec![None, Some("api"), Some("db"), Some("web")])
+}
+
+fn any_policy() -> impl Strategy<Value = Policy> {
+    let cidrs = vec!["0.0.0.0/0", "192.0.0.0/8", "192.0.2.0/24", "192.0.2.2", "2001:db8::/32"];
+    let cidrs = prop_oneof![Just(Vec::new()), subsequence(cidrs, 1..3)];
+    let ports = subsequence(vec![tcp(80), tcp(81), tcp(8080)], 0..3);
+    (0..3, any_role(), any_role(), ports, cidrs).prop_map(|(kind, from, to, ports, cidrs)| Policy {
+        action: if kind == 0 { PolicyAction::Allow } else { PolicyAction::Deny },
+        audit: kind == 2,
+        from: selector(from),
+        to: selector(to.filter(|_| cidrs.is_empty())),
+        ports,
+        to_cidr: cidrs.iter().map(|cidr| cidr.parse().unwrap()).collect(),
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(200))]
+
+    #[test]
+    fn compiled_verdicts_match_reference_model(
+        containers in prop::collection::vec((any_role(), any::<bool>()), 4),
+        policies in prop::collection::vec(any_policy(), 0..7),
+    ) {
+        let scene = Scene::new(&containers, &policies);
+        let Scene { app, cluster, endpoints, .. } = &scene;
+        let compiled = scene.compile();
+        prop_assert_eq!(compiled.record, !policies.is_empty());
+        // The addresses of the first `count` containers, each with the roles that may use it.
+        let holders = |count| {
+            let mut all: BTreeMap<IpAddr, Vec<Option<&str>>> = BTreeMap::new();
+            for (endpoint, (role, _)) in endpoints.iter().zip(&containers).take(count) {
+                endpoint.usable_ips(app).for_each(|ip| all.entry(ip).or_default().push(*role));
+            }
+            all
+        };
+        let mut sources = holders(containers.len());
+        sources.insert(ip("10.1.0.99"), vec![None]);
+        for port in [None, Some(tcp(80)), Some(tcp(81)), Some(tcp(8080)), Some(tcp(9))] {
+            let model = |from, to| expected(&policies, from, to, port);
+            for (to, targets) in holders(LOCAL) {
+                for (from, senders) in &sources {
+                    let pairs = senders.iter().flat_map(|a| targets.iter().map(move |b| (*a, *b)));
+                    let verdict = worst(pairs.map(|(from, to)| model(from, Ok(to))));
+                    prop_assert_eq!(inbound(&compiled, *from, to, port), verdict);
+                }
+                prop_assert_eq!(inbound(&compiled, ip("10.1.0.1"), to, port), Verdict::Allowed);
+            }
+            for (n, (from, (role, _))) in endpoints.iter().zip(&containers).enumerate().take(LOCAL) {
+                let decided = |to| {
+                    decide(cluster, app, from, to, port).map_or(Verdict::Allowed, |it| it.verdict)
+                };
+                for (to, (other, _)) in endpoints.iter().zip(&containers) {
+                    prop_assert_eq!(decided(Target::Endpoint(to)), model(*role, Ok(*other)));
+                }
+                let is_backend = |(m, it): (usize, &Container)| m != n && it.0 == Some("db");
+                let has_backend = containers.iter().enumerate().any(is_backend);
+                for to in ["8.8.8.8", "192.1.0.1", "192.0.2.1", "192.0.2.2", "192.0.2.3", "2001:db8::1"] {
+                    let is_host = ["192.0.2.1", "192.0.2.2"].contains(&to);
+                    let published = (is_host && has_backend && port == Some(tcp(8080)))
+                        .then(|| expected(&policies, *role, Ok(Some("db")), Some(tcp(80))));
+                    let direct = model(*role, Err(ip(to)));
+                    prop_assert_eq!(decided(Target::Outside(ip(to))), direct);
+                    let verdict = worst(published.into_iter().chain([direct]));
+                    prop_assert_eq!(outbound(&compiled, from, ip(to), port), verdict, "{}", to);
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn ruling_names_policy_and_reports_incomplete_identity() {
+    let deny = Policy { from: selector(Some("web")), ..Policy::new(PolicyAction::Deny) };
+    let Scene { app, cluster, endpoints, .. } =
+        Scene::new(&[(Some("db"), false), (Some("web"), false), (None, false)], &[deny]);
+    let ruling = |from| decide(&cluster, &app, from, Target::Endpoint(&endpoints[0]), None);
+    let denied = |is_certain| {
+        Some(Ruling { verdict: Verdict::Denied, policy: "p0".parse().unwrap(), is_certain })
+    };
+    assert_eq!(
+        endpoints.iter().map(ruling).collect::<Vec<_>>(),
+        [None, denied(true), denied(false)]
+    );
+}
+
+#[test]
+fn port_is_protected_from_attach_until_deletion() {
+    let mut scene = Scene::new(&[(Some("db"), false), (Some("db"), false)], &[]);
+    scene.app.options.isolated = true;
+    let endpoints = &mut scene.state.endpoints;
+    let states = [EndpointState::Attaching, EndpointState::Detaching];
+    endpoints.by_id.values_mut().zip(states).for_each(|(local, state)| local.state = state);
+    let ips = vec![ip("10.1.0.12")];
+    let orphan =
+        Orphan { network: scene.app.id, mac: None, ips, sandbox: None, container: String::new() };
+    endpoints.orphans.insert([9; 16].into(), orphan);
+    let compiled = scene.compile();
+    assert_eq!(compiled.guarded(), ["10.1.0.10", "10.1.0.11", "10.1.0.12"].map(ip).into());
+    assert!(compiled.denied.values().all(|name| name.as_str() == ISOLATION));
+}
+
+/// The number of containers on node 1.
+const LOCAL: usize = 2;
+const FLOATING: &str = "10.1.0.200";

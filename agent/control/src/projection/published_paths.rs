@@ -1,0 +1,128 @@
+//! Lists the published ports that lead back into a network, so that policies also apply to
+//! containers that connect through a host's address.
+
+use std::{collections::BTreeSet, net::IpAddr, num::NonZeroU16};
+
+use weft_model::{Endpoint, Family, Network, Node, NodeId, PolicyPort};
+
+use super::services::{host_ports, is_local_only};
+use crate::{cluster::Cluster, state::LocalState};
+
+/// A published port, as a container of its network can reach it.
+#[derive(Clone, Debug)]
+pub struct PublishedPath<'a> {
+    /// The host addresses that accept connections.
+    pub addresses: BTreeSet<IpAddr>,
+    /// The host port.
+    pub port: PolicyPort,
+    /// The port on the backends.
+    pub target: PolicyPort,
+    /// The endpoints that may receive the connection, whether or not they are ready.
+    pub backends: Vec<&'a Endpoint>,
+}
+
+/// Returns the ports of the network's services on all hosts, and the ports of its containers on the
+/// host `me`. Peers do not share the ports of their containers.
+pub fn published_paths<'a>(
+    me: NodeId,
+    cluster: &'a Cluster,
+    state: &'a LocalState,
+    network: &Network,
+) -> Vec<PublishedPath<'a>> {
+    let mut paths = Vec::new();
+    for service in cluster.services(network.id) {
+        for publication in service.published() {
+            let hosts: BTreeSet<NodeId> = if is_local_only(publication) {
+                service.backends_of(publication).map(|backend| backend.node).collect()
+            } else if network.driver.is_local() {
+                [me].into()
+            } else {
+                cluster.members().map(|member| member.id).collect()
+            };
+            let hosts = hosts.into_iter().filter_map(|id| cluster.node(id));
+            let port = PolicyPort { protocol: publication.protocol, port: publication.port };
+            paths.push(PublishedPath {
+                addresses: listening(network, hosts, publication.host_ip, port),
+                port,
+                target: PolicyPort { port: publication.target, ..port },
+                backends: service
+                    .backends_of(publication)
+                    .map(|backend| backend.endpoint)
+                    .collect(),
+            });
+        }
+    }
+    for local in state.endpoints.of(network.id) {
+        paths.extend(local.ports.iter().filter_map(|published| {
+            let protocol = published.protocol;
+            let port = PolicyPort { protocol, port: NonZeroU16::new(published.host_port)? };
+            Some(PublishedPath {
+                addresses: listening(network, cluster.node(me), published.host_ip, port),
+                port,
+                target: PolicyPort { protocol, port: NonZeroU16::new(published.container_port)? },
+                backends: vec![&local.endpoint],
+            })
+        }));
+    }
+    paths.retain(|path| !path.addresses.is_empty() && !path.backends.is_empty());
+    paths
+}
+
+/// Returns the addresses of `hosts` that a port bound to `host_ip` listens on, and that the
+/// network's containers reach through their gateway.
+fn listening<'a>(
+    network: &Network,
+    hosts: impl IntoIterator<Item = &'a Node>,
+    host_ip: Option<IpAddr>,
+    port: PolicyPort,
+) -> BTreeSet<IpAddr> {
+    let all: BTreeSet<IpAddr> = match host_ip.filter(|ip| !ip.is_unspecified()) {
+        Some(ip) => [ip].into(),
+        None => {
+            let of = |node: &'a Node| node.addresses.iter().copied().chain([node.vtep.ip()]);
+            hosts.into_iter().flat_map(of).collect()
+        }
+    };
+    let is_reached = |ip: &IpAddr| {
+        let family = Family::of(*ip);
+        host_ports(host_ip, port.protocol, port.port.get()).any(|at| at.family == family)
+            && !ip.is_loopback()
+            && network.pool(family).is_some()
+            && network.pool_of(*ip).is_none()
+    };
+    all.into_iter().filter(is_reached).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+    use weft_model::Service;
+
+    use super::*;
+    use crate::fixture::{Builder, network, node_id};
+
+    #[test]
+    fn path_has_every_address_that_listens() {
+        let app = network(1, "app");
+        let ips = |all: &[&str]| all.iter().map(|ip| ip.parse().unwrap()).collect::<Vec<IpAddr>>();
+        let addresses = |mode: &str, host_ip: Option<&str>| {
+            let port = json!([{"protocol": "tcp", "port": 8080, "target": 80, "mode": mode,
+                "host_ip": host_ip}]);
+            let published = from_value(port).unwrap();
+            let db = Service { published, ..Service::bare("db".parse().unwrap(), app.id) };
+            let cluster = Builder::default().node(1).node(2).network(1, &app);
+            let cluster = cluster
+                .change_node(1, |node| node.addresses = ips(&["172.17.0.1", "2001:db8::1"]))
+                .endpoint(2, &app, "db", "10.1.0.8")
+                .service(1, 1, &db)
+                .build();
+            let state = LocalState::default();
+            let paths = published_paths(node_id(1), &cluster, &state, &app);
+            paths.into_iter().flat_map(|path| path.addresses).collect::<Vec<_>>()
+        };
+        assert_eq!(addresses("ingress", None), ips(&["172.17.0.1", "192.0.2.1", "192.0.2.2"]));
+        assert_eq!(addresses("host", Some("0.0.0.0")), ips(&["192.0.2.2"]));
+        assert_eq!(addresses("ingress", Some("203.0.113.9")), ips(&["203.0.113.9"]));
+        assert_eq!(addresses("ingress", Some("127.0.0.1")), ips(&[]));
+    }
+}

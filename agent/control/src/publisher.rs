@@ -1,0 +1,195 @@
+//! Turns changes to this node's records into gossip writes, and tracks the writes that failed.
+//!
+//! The [projection](crate::projection::own_records) builds records of any size. The publisher moves
+//! the entries that do not fit to other keys, which readers merge again.
+
+mod layout;
+mod routes;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    time::Duration,
+};
+
+use weft_model::{Key, Record};
+
+use self::layout::{group_of, lay_out, slots};
+pub(crate) use self::routes::bounded;
+use crate::limits::{MAX_RECORD_BYTES, json_bytes};
+
+pub(crate) type Records = BTreeMap<Key, Record>;
+
+/// The delay before a failed write is retried. It is multiplied for each `RETRY_BATCH` writes.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const RETRY_BATCH: usize = 64;
+
+/// The records that gossip should hold for this node.
+#[derive(Debug, Default)]
+pub(crate) struct Publisher {
+    records: Records,
+    /// The JSON size in bytes of each record.
+    sizes: BTreeMap<Key, usize>,
+    /// The groups that exceed one record somewhere, by the first key of each group.
+    overflowing: BTreeSet<Key>,
+    /// The reason that tables should stay in one record: a peer that reads no parts.
+    old_peers: Option<String>,
+    /// The tables that gossip refused as one record. They are split regardless of `old_peers`.
+    too_large: BTreeSet<Key>,
+    /// The groups to lay out again although their entries have not changed.
+    outdated: BTreeSet<Key>,
+    /// The error of each key whose last write failed.
+    failed: BTreeMap<Key, String>,
+    /// The keys to include in the next batch.
+    due: BTreeSet<Key>,
+    retry_at: Option<Duration>,
+}
+
+impl Publisher {
+    pub(crate) fn records(&self) -> &Records {
+        &self.records
+    }
+
+    /// Returns the total JSON size of all records in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.sizes.values().sum()
+    }
+
+    /// Returns the total JSON size in bytes of the records that share their entries with `key`.
+    pub(crate) fn group_bytes(&self, key: Key) -> usize {
+        slots(key).iter().filter_map(|slot| self.sizes.get(slot)).sum()
+    }
+
+    /// Returns the writes for a change of this node's records from `before` to `after`.
+    ///
+    /// `old_peers` describes the peers that read each table from a single record, if there are any.
+    pub(crate) fn update(
+        &mut self,
+        before: &Records,
+        after: &Records,
+        old_peers: Option<String>,
+    ) -> Vec<(Key, Option<Record>)> {
+        if self.old_peers.is_some() != old_peers.is_some() {
+            self.too_large.clear();
+            self.outdated.extend(&self.overflowing);
+        }
+        self.old_peers = old_peers;
+        let set = after.iter().filter(|(key, record)| before.get(key) != Some(record));
+        let withdrawn = before.keys().filter(|key| !after.contains_key(key));
+        let changed: Vec<Key> = set.map(|(key, _)| key).chain(withdrawn).copied().collect();
+        for key in changed {
+            let (group, record) = (group_of(key), after.get(&key));
+            let bytes = record.map_or(0, json_bytes);
+            if bytes > MAX_RECORD_BYTES || self.overflowing.contains(&group) {
+                self.outdated.insert(group);
+            } else {
+                self.set(key, record.cloned(), bytes);
+            }
+        }
+        for group in mem::take(&mut self.outdated) {
+            self.lay_out(group, after);
+        }
+        self.take_due()
+    }
+
+    fn lay_out(&mut self, group: Key, wanted: &Records) {
+        let slots = slots(group);
+        let keeps_whole = self.old_peers.is_some()
+            && slots.last().is_some_and(|slot| matches!(slot, Key::Part(..)))
+            && !self.too_large.contains(&group);
+        let mut laid_out = if keeps_whole {
+            wanted.get(&group).map(|record| (group, record.clone())).into_iter().collect()
+        } else {
+            lay_out(&slots, wanted, &self.records)
+        };
+        self.overflowing.remove(&group);
+        for slot in slots {
+            let record = laid_out.remove(&slot);
+            let differs = record.as_ref() != wanted.get(&slot);
+            if record.as_ref() != self.records.get(&slot) {
+                let bytes = record.as_ref().map_or(0, json_bytes);
+                self.set(slot, record, bytes);
+            }
+            if differs || self.is_oversized(slot) {
+                self.overflowing.insert(group);
+            }
+        }
+    }
+
+    fn set(&mut self, key: Key, record: Option<Record>, bytes: usize) {
+        self.due.insert(key);
+        if let Some(record) = record {
+            self.sizes.insert(key, bytes);
+            self.records.insert(key, record);
+        } else {
+            self.sizes.remove(&key);
+            self.records.remove(&key);
+        }
+    }
+
+    fn is_oversized(&self, key: Key) -> bool {
+        self.sizes.get(&key).is_some_and(|bytes| *bytes > MAX_RECORD_BYTES)
+    }
+
+    fn take_due(&mut self) -> Vec<(Key, Option<Record>)> {
+        let due = mem::take(&mut self.due).into_iter();
+        due.map(|key| (key, self.records.get(&key).cloned())).collect()
+    }
+
+    /// Includes every record in the next batch.
+    pub(crate) fn write_all(&mut self) {
+        self.due.extend(self.records.keys());
+    }
+
+    /// Stores the outcome of a batch. Returns whether the set of failures changed.
+    pub(crate) fn finish(
+        &mut self,
+        outcomes: Vec<(Key, Result<(), String>)>,
+        now: Duration,
+    ) -> bool {
+        let mut changed = false;
+        for (key, outcome) in outcomes {
+            let Err(error) = outcome else {
+                changed |= self.failed.remove(&key).is_some();
+                continue;
+            };
+            if self.is_oversized(key) && self.too_large.insert(key) {
+                self.outdated.insert(group_of(key));
+            }
+            if self.failed.get(&key) != Some(&error) {
+                tracing::warn!(%key, error, "failed to publish a record; retrying");
+                self.failed.insert(key, error);
+                changed = true;
+            }
+        }
+        if !self.failed.is_empty() {
+            let batches = self.failed.len().div_ceil(RETRY_BATCH) as u32;
+            self.retry_at.get_or_insert(now + RETRY_DELAY * batches);
+        }
+        changed
+    }
+
+    /// Returns the failed writes if it is time to retry them.
+    pub(crate) fn retries(&mut self, now: Duration) -> Vec<(Key, Option<Record>)> {
+        if self.retry_at.take_if(|at| *at <= now).is_none() {
+            return Vec::new();
+        }
+        self.due.extend(self.failed.keys());
+        self.take_due()
+    }
+
+    /// Returns the records that some or all peers lack, each with the reason.
+    pub(crate) fn unpublished(&self) -> BTreeMap<Key, String> {
+        let mut unpublished = self.failed.clone();
+        if let Some(old_peers) = &self.old_peers {
+            for key in self.too_large.intersection(&self.overflowing) {
+                let reason = || format!("record {key} had to be split, and {old_peers}");
+                unpublished.entry(*key).or_insert_with(reason);
+            }
+        }
+        unpublished
+    }
+}
+
+#[cfg(test)]
+mod tests;

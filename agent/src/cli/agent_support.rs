@@ -1,0 +1,54 @@
+//! Checks that the running agent knows a request field.
+//!
+//! After a package upgrade, the previous agent runs until it is restarted. Release 0ab3e75 ignores
+//! unknown fields, so it would open a restricted port to all clients.
+
+use serde_json::Value;
+use weft_model::{Policy, Prefer, Publication};
+
+use super::Client;
+
+/// Fails unless the agent's API description has `field` in `schema`. `option` names the flag.
+pub(super) async fn require_field(
+    agent: &Client,
+    (schema, field): (&str, &str),
+    option: &str,
+) -> anyhow::Result<()> {
+    let api: Value = agent.get("/v1/openapi.json").await?;
+    anyhow::ensure!(
+        api["components"]["schemas"][schema]["properties"].get(field).is_some(),
+        "the agent on this host does not support {option}; restart it with `systemctl restart \
+         weft` to finish the upgrade"
+    );
+    Ok(())
+}
+
+/// Fails if a preference is set and the agent would ignore it.
+pub(super) async fn require_for_preference(
+    agent: &Client,
+    prefer: Option<Prefer>,
+) -> anyhow::Result<()> {
+    if prefer.is_some_and(|prefer| !prefer.is_none()) {
+        require_field(agent, ("CreateService", "prefer"), "--prefer").await?;
+    }
+    Ok(())
+}
+
+/// Fails if the agent would ignore a field of `policy`.
+pub(super) async fn require_for_policy(agent: &Client, policy: &Policy) -> anyhow::Result<()> {
+    if policy.is_egress() {
+        require_field(agent, ("Policy", "to_cidr"), "--to-cidr").await?;
+    }
+    if policy.audit {
+        require_field(agent, ("Policy", "audit"), "--audit").await?;
+    }
+    Ok(())
+}
+
+/// Fails if one of `ports` is restricted and the agent would ignore that.
+pub(super) async fn require_for_ports(agent: &Client, ports: &[Publication]) -> anyhow::Result<()> {
+    if ports.iter().any(Publication::is_restricted) {
+        require_field(agent, ("Publication", "allow_from"), "--allow-from").await?;
+    }
+    Ok(())
+}

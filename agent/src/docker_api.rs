@@ -1,0 +1,209 @@
+//! The read-only, cluster-wide Docker API, which proxies and monitoring tools use for discovery.
+//!
+//! On each host, `listings` publishes the labels and ports of local containers. This module derives
+//! a `catalogue` of each enabled network from the records of all hosts, and `server` serves it on
+//! the network's socket.
+
+mod catalogue;
+mod events;
+mod filters;
+mod json;
+mod listings;
+mod routes;
+mod server;
+mod socket;
+
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::{
+    sync::watch,
+    time::{self, Instant},
+};
+use tokio_util::{
+    sync::{CancellationToken, DropGuard},
+    task::TaskTracker,
+};
+use weft_control::{Snapshot, cluster::Cluster};
+use weft_model::{Label, Network, NetworkId};
+
+use self::catalogue::Feed;
+use crate::{
+    api::{
+        findings::{Found, found},
+        types::FindingId,
+    },
+    config::Config,
+    control::{Control, Snapshots},
+    engines::docker,
+};
+
+/// The directory of the sockets, beside the agent's API socket.
+const DIRECTORY: &str = "docker-api";
+/// The time without new records after which a restarted agent has caught up with its peers. Large
+/// clusters need several gossip rounds.
+const CATCH_UP_QUIET: Duration = Duration::from_millis(1500);
+const MAX_CATCH_UP: Duration = Duration::from_secs(20);
+const CATCH_UP_POLL: Duration = Duration::from_millis(100);
+/// The delay before a failed operation is tried again.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// The current findings about sockets and about containers that cannot be listed.
+#[derive(Clone)]
+pub(crate) struct Findings([watch::Receiver<Vec<Found>>; 2]);
+
+impl Findings {
+    pub(crate) fn current(&self) -> Vec<Found> {
+        self.0.iter().flat_map(|source| source.borrow().clone()).collect()
+    }
+}
+
+/// Publishes the listings of local containers and serves the API of each enabled network, until
+/// `stop`.
+pub(crate) fn start(
+    config: &Config,
+    control: Control,
+    snapshots: &Snapshots,
+    docker: Option<docker::Handle>,
+    tracker: &TaskTracker,
+    stop: &CancellationToken,
+) -> Findings {
+    let (unlisted, of_containers) = watch::channel(Vec::new());
+    let publish = listings::follow(control, snapshots.clone(), docker, unlisted);
+    tracker.spawn(stop.child_token().run_until_cancelled_owned(publish));
+    let (unbound, of_sockets) = watch::channel(Vec::new());
+    let sockets = Sockets {
+        root: config.socket.with_file_name(DIRECTORY),
+        tracker: tracker.clone(),
+        served: BTreeMap::new(),
+        previous: None,
+    };
+    let serve = sockets.follow(snapshots.clone(), unbound);
+    tracker.spawn(stop.child_token().run_until_cancelled_owned(serve));
+    Findings([of_containers, of_sockets])
+}
+
+/// The sockets of the networks that have the API enabled.
+struct Sockets {
+    root: PathBuf,
+    tracker: TaskTracker,
+    served: BTreeMap<NetworkId, Served>,
+    /// The cluster from which the catalogues were last derived.
+    previous: Option<Arc<Cluster>>,
+}
+
+/// A running server. Dropping it stops the server.
+struct Served {
+    name: Label,
+    feed: watch::Sender<Feed>,
+    _stop: DropGuard,
+}
+
+impl Sockets {
+    async fn follow(mut self, mut snapshots: Snapshots, findings: watch::Sender<Vec<Found>>) {
+        let mut catch_up = Some(CatchUp::new());
+        loop {
+            let snapshot = Arc::clone(&snapshots.borrow_and_update());
+            let failures = self.bind(&snapshot.cluster);
+            catch_up.take_if(|catch_up| catch_up.is_over(&snapshot));
+            let pause = if catch_up.is_some() {
+                CATCH_UP_POLL
+            } else {
+                self.update(&snapshot.cluster);
+                if failures.is_empty() { Duration::MAX } else { RETRY_DELAY }
+            };
+            findings.send_replace(failures);
+            if let Ok(Err(_)) = time::timeout(pause, snapshots.changed()).await {
+                return;
+            }
+        }
+    }
+
+    /// Opens and closes sockets to match the cluster. Returns a finding for each failure.
+    fn bind(&mut self, cluster: &Cluster) -> Vec<Found> {
+        let is_enabled = |id| {
+            cluster.network(id).is_some()
+                && cluster.conflict(id).is_none()
+                && cluster.settings(id).docker_api.is_some()
+        };
+        self.served.retain(|id, served| {
+            if !is_enabled(*id) {
+                socket::remove(&self.root, &served.name);
+            }
+            is_enabled(*id)
+        });
+        let mut failures = Vec::new();
+        for network in cluster.networks().filter(|network| is_enabled(network.id)) {
+            let Entry::Vacant(entry) = self.served.entry(network.id) else { continue };
+            match socket::bind(&self.root, &network.name) {
+                Ok(listener) => {
+                    let ((feed, updates), stop) =
+                        (watch::channel(Feed::default()), CancellationToken::new());
+                    let tracker = self.tracker.clone();
+                    self.tracker.spawn(server::serve(listener, updates, tracker, stop.clone()));
+                    entry.insert(Served {
+                        name: network.name.clone(),
+                        feed,
+                        _stop: stop.drop_guard(),
+                    });
+                    self.previous = None;
+                }
+                Err(error) => failures.push(self.bind_failure(network, &error)),
+            }
+        }
+        failures
+    }
+
+    fn bind_failure(&self, network: &Network, error: &std::io::Error) -> Found {
+        let (name, path) = (&network.name, socket::path(&self.root, &network.name));
+        found(
+            FindingId::DockerApi,
+            format!("network {name}"),
+            format!("cannot serve the Docker API of network {name} at {}: {error}", path.display()),
+            "remove whatever occupies that path, and mount the socket's directory into containers \
+             instead of the socket itself",
+        )
+    }
+
+    fn update(&mut self, cluster: &Arc<Cluster>) {
+        let previous = self.previous.replace(Arc::clone(cluster));
+        for (id, served) in &self.served {
+            if !previous.as_ref().is_some_and(|previous| previous.shares(cluster, *id)) {
+                served.feed.send_if_modified(|feed| feed.update(cluster, *id));
+            }
+        }
+    }
+}
+
+/// Tracks the arrival of records after the agent starts. Requests wait until that is over, because
+/// a proxy drops every container that a list omits.
+struct CatchUp {
+    started: Instant,
+    /// The highest number of entries so far, and the time at which it was reached.
+    peak: (usize, Instant),
+}
+
+impl CatchUp {
+    fn new() -> Self {
+        Self { started: Instant::now(), peak: (0, Instant::now()) }
+    }
+
+    fn is_over(&mut self, snapshot: &Snapshot) -> bool {
+        let cluster = &snapshot.cluster;
+        let members = cluster.members().filter(|member| cluster.is_alive(member.id));
+        let entries = members.map(|member| {
+            let endpoints = member.endpoints.values().map(BTreeMap::len);
+            endpoints.chain(member.listings.values().map(BTreeMap::len)).sum::<usize>()
+        });
+        let entries: usize = entries.sum();
+        if entries > self.peak.0 {
+            self.peak = (entries, Instant::now());
+        }
+        !snapshot.warming_up
+            && (self.peak.1.elapsed() >= CATCH_UP_QUIET || self.started.elapsed() >= MAX_CATCH_UP)
+    }
+}

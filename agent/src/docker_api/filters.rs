@@ -1,0 +1,114 @@
+//! Parses and applies the `filters` parameter of the Docker Engine API.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use weft_model::Network;
+
+use super::catalogue::{Container, Event};
+
+/// The filters that each route supports.
+pub(super) const OF_CONTAINERS: &[&str] = &["id", "label", "name", "network", "status"];
+pub(super) const OF_EVENTS: &[&str] = &["container", "event", "label", "scope", "type"];
+pub(super) const OF_NETWORKS: &[&str] = &["driver", "id", "name", "scope"];
+
+/// The accepted values of each filter.
+#[derive(Debug, Default)]
+pub(super) struct Filters(BTreeMap<String, Vec<String>>);
+
+/// Docker accepts the values of a filter in two encodings.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Values {
+    List(Vec<String>),
+    Set(BTreeMap<String, bool>),
+}
+
+impl Filters {
+    /// Parses `text`. An unsupported filter is an error, because ignoring it would widen the result.
+    pub(super) fn parse(text: &str, supported: &[&str]) -> Result<Self, String> {
+        if text.is_empty() {
+            return Ok(Self::default());
+        }
+        let given: BTreeMap<String, Values> =
+            serde_json::from_str(text).map_err(|error| format!("invalid filters: {error}"))?;
+        let mut filters = BTreeMap::new();
+        for (key, values) in given {
+            if !supported.contains(&key.as_str()) {
+                return Err(format!("invalid filter {key:?}: expected {}", supported.join(", ")));
+            }
+            let values: Vec<String> = match values {
+                Values::List(values) => values,
+                Values::Set(values) => values.into_keys().collect(),
+            };
+            if key == "name"
+                && let Some(name) = values.iter().find(|name| !is_plain(name))
+            {
+                return Err(format!("invalid name filter {name:?}: only ^ and $ are supported"));
+            }
+            if !values.is_empty() {
+                filters.insert(key, values);
+            }
+        }
+        Ok(Self(filters))
+    }
+
+    pub(super) fn match_container(&self, network: &Network, container: &Container) -> bool {
+        let name = container.name.as_str();
+        self.match_labels(container)
+            && self.any("id", |id| container.id.to_string().starts_with(id))
+            && self.any("name", |text| has_name(name, text) || has_name(&format!("/{name}"), text))
+            && self.any("network", |text| is_network(network, text))
+            && self.any("status", |status| status == "running")
+    }
+
+    pub(super) fn match_event(&self, event: &Event) -> bool {
+        self.match_labels(&event.container)
+            && self.any("container", |text| is_container(&event.container, text))
+            && self.any("event", |action| action == event.action)
+            && self.any("scope", |scope| scope == "local")
+            && self.any("type", |kind| kind == "container")
+    }
+
+    pub(super) fn match_network(&self, network: &Network) -> bool {
+        self.any("driver", |driver| driver == "weft")
+            && self.any("id", |id| network.id.to_string().starts_with(id))
+            && self.any("name", |text| has_name(network.name.as_str(), text))
+            && self.any("scope", |scope| scope == "local")
+    }
+
+    /// Returns whether the filter `key` is absent or one of its values matches.
+    fn any(&self, key: &str, matches: impl Fn(&str) -> bool) -> bool {
+        self.0.get(key).is_none_or(|values| values.iter().any(|value| matches(value)))
+    }
+
+    /// Returns whether the container has every label, each given as `KEY` or `KEY=VALUE`.
+    fn match_labels(&self, container: &Container) -> bool {
+        let labels = &container.listing.labels;
+        self.0.get("label").into_iter().flatten().all(|text| match text.split_once('=') {
+            Some((key, value)) => labels.get(key).is_some_and(|own| own == value),
+            None => labels.contains_key(text),
+        })
+    }
+}
+
+/// Returns whether `text` is the container's name or a prefix of its ID.
+pub(super) fn is_container(container: &Container, text: &str) -> bool {
+    container.name.as_str() == text || container.id.to_string().starts_with(text)
+}
+
+pub(super) fn is_network(network: &Network, text: &str) -> bool {
+    network.name.as_str() == text || network.id.to_string().starts_with(text)
+}
+
+/// Returns whether a name filter, which Docker treats as a regular expression, is literal text
+/// with optional anchors.
+fn is_plain(pattern: &str) -> bool {
+    let text = pattern.strip_prefix('^').unwrap_or(pattern);
+    let text = text.strip_suffix('$').unwrap_or(text);
+    text.chars().all(|c| c.is_alphanumeric() || "/-_".contains(c))
+}
+
+fn has_name(name: &str, pattern: &str) -> bool {
+    format!("^{name}$").contains(pattern)
+}

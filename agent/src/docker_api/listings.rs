@@ -1,0 +1,202 @@
+//! Publishes a listing for each local container in a network that has the API enabled.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use serde::de::IgnoredAny;
+use tokio::{
+    sync::watch,
+    task::JoinSet,
+    time::{self, Instant},
+};
+use weft_control::{
+    Snapshot,
+    cluster::Listing,
+    request::Sandbox,
+    state::{EndpointState, LocalEndpoint},
+};
+use weft_model::{EndpointId, Labels, Pending, Protocol, parse};
+
+use super::RETRY_DELAY;
+use crate::{
+    api::{
+        findings::{Found, found},
+        types::FindingId,
+    },
+    control::{Control, Snapshots},
+    engines::{attachment::engine_of, docker, labels, podman},
+    health::{EngineContainer, EngineHealth},
+};
+
+/// The maximum number of containers that are inspected concurrently.
+const MAX_UPDATES: usize = 16;
+/// The maximum number of exposed ports per protocol. An image can expose a whole range.
+const MAX_PORTS: usize = 1024;
+
+/// Everything that can change a container's listing.
+#[derive(Clone)]
+struct Inputs {
+    local: LocalEndpoint,
+    prefixes: BTreeSet<String>,
+    /// The Docker container behind the endpoint.
+    container: Option<EngineContainer>,
+}
+
+/// The latest update of a container's listing.
+struct Update {
+    inputs: Inputs,
+    is_running: bool,
+    /// Whether the last finished update stored a listing, or the time and reason of its failure.
+    outcome: Result<bool, (Instant, String)>,
+}
+
+/// Keeps the listings up to date, and reports the containers that cannot be listed.
+pub(super) async fn follow(
+    control: Control,
+    mut snapshots: Snapshots,
+    docker: Option<docker::Handle>,
+    findings: watch::Sender<Vec<Found>>,
+) {
+    let mut containers = match &docker {
+        Some(docker) => docker.containers(),
+        None => watch::channel(Arc::default()).1,
+    };
+    let mut updates: BTreeMap<EndpointId, Update> = BTreeMap::new();
+    let mut running = JoinSet::new();
+    loop {
+        let snapshot = Arc::clone(&snapshots.borrow_and_update());
+        let known = Arc::clone(&containers.borrow_and_update());
+        let wanted = wanted(&snapshot);
+        updates.retain(|id, update| update.is_running || wanted.contains_key(id));
+        for (id, (local, prefixes)) in wanted {
+            let (container, before) = (known.get(&id), updates.get(&id));
+            // After a restart, the stored listing stays until Docker has reported the container.
+            let is_unknown = matches!(local.sandbox, Sandbox::Engine(_)) && container.is_none();
+            let is_current = before.is_some_and(|Update { inputs, is_running, outcome }| {
+                let is_valid = match outcome {
+                    Ok(is_stored) => *is_stored == snapshot.state.listings.contains_key(&id),
+                    Err((at, _)) => at.elapsed() < RETRY_DELAY,
+                };
+                let given = (&inputs.local, &inputs.prefixes, inputs.container.as_ref());
+                *is_running || is_valid && given == (local, prefixes, container)
+            });
+            if is_unknown || is_current || running.len() >= MAX_UPDATES {
+                continue;
+            }
+            let (local, prefixes, container) =
+                (local.clone(), prefixes.clone(), container.cloned());
+            let inputs = Inputs { local, prefixes, container };
+            running.spawn(publish(control.clone(), docker.clone(), inputs.clone()));
+            let outcome = before.map_or(Ok(false), |before| before.outcome.clone());
+            updates.insert(id, Update { inputs, is_running: true, outcome });
+        }
+        findings.send_replace(updates.values().filter_map(|one| failure(&snapshot, one)).collect());
+        tokio::select! {
+            changed = snapshots.changed() => if changed.is_err() { return },
+            Ok(()) = containers.changed() => {}
+            Some(Ok((id, outcome))) = running.join_next() => {
+                if let Some(update) = updates.get_mut(&id) {
+                    update.is_running = false;
+                    update.outcome = outcome.map_err(|why| (Instant::now(), why));
+                }
+            }
+            () = time::sleep(RETRY_DELAY), if updates.values().any(|one| one.outcome.is_err()) => {}
+        }
+    }
+}
+
+/// Returns the local containers that should have a listing, each with its network's label prefixes.
+fn wanted(snapshot: &Snapshot) -> BTreeMap<EndpointId, (&LocalEndpoint, &BTreeSet<String>)> {
+    let all = snapshot.state.endpoints.by_id.iter().filter_map(|(id, local)| {
+        let prefixes = snapshot.cluster.settings(local.endpoint.network).docker_api.as_ref()?;
+        let is_container = local.state == EndpointState::Attached
+            && local.sandbox != Sandbox::Host
+            && Pending::of(&local.endpoint.labels).is_none()
+            && !local.endpoint.is_one_off();
+        is_container.then_some((*id, (local, prefixes)))
+    });
+    all.collect()
+}
+
+fn failure(snapshot: &Snapshot, update: &Update) -> Option<Found> {
+    let ((_, why), endpoint) = (update.outcome.as_ref().err()?, &update.inputs.local.endpoint);
+    let (name, network) = (&endpoint.name, &snapshot.cluster.network(endpoint.network)?.name);
+    Some(found(
+        FindingId::DockerApi,
+        format!("container {name} in network {network}"),
+        format!("cannot update container {name} in the Docker API of network {network}: {why}"),
+        format!(
+            "check that the container engine responds; if the labels are too large, remove some or \
+             select fewer with `weft network update {network} --docker-api PREFIX`"
+        ),
+    ))
+}
+
+/// Updates one listing. Returns whether the container now has one.
+async fn publish(
+    control: Control,
+    docker: Option<docker::Handle>,
+    inputs: Inputs,
+) -> (EndpointId, Result<bool, String>) {
+    let id = inputs.local.endpoint.id;
+    let outcome = async {
+        let listing = read(docker.as_ref(), &inputs).await?;
+        let is_listed = listing.is_some();
+        if let Err(refusal) = control.set_listing(id, listing).await {
+            // The previous listing lacks labels, which could include a proxy's access rules.
+            let _ = control.set_listing(id, None).await;
+            return Err(refusal.message);
+        }
+        Ok(is_listed)
+    };
+    (id, outcome.await)
+}
+
+/// Reads a container's listing. Returns `None` while Docker's health check has not passed.
+async fn read(docker: Option<&docker::Handle>, inputs: &Inputs) -> Result<Option<Listing>, String> {
+    let Inputs { local, prefixes, container } = inputs;
+    let (labels, mut ports) = match container.as_ref().zip(docker) {
+        Some((container, docker)) => match container.health {
+            EngineHealth::Starting | EngineHealth::Unhealthy => return Ok(None),
+            EngineHealth::Unchecked | EngineHealth::Healthy => {
+                docker.details(&container.id).await?
+            }
+        },
+        None => read_other(local).await?,
+    };
+    ports.extend(labels.get("weft.port").cloned());
+    ports.extend(
+        local.ports.iter().map(|port| format!("{}/{}", port.container_port, port.protocol)),
+    );
+    let of = |protocol| {
+        let all = ports.iter().filter_map(|text| port(text)).filter(|(_, own)| *own == protocol);
+        let all: BTreeSet<u16> = all.map(|(number, _)| number).collect();
+        all.into_iter().take(MAX_PORTS).collect()
+    };
+    let mut listing = Listing { labels, tcp: of(Protocol::Tcp), udp: of(Protocol::Udp) };
+    listing.retain_labels(prefixes);
+    Ok(Some(listing))
+}
+
+/// Returns the labels and exposed ports of a container that Docker does not manage.
+async fn read_other(local: &LocalEndpoint) -> Result<(Labels, Vec<String>), String> {
+    let mut all = local.endpoint.labels.clone();
+    let Some((_, container)) = engine_of(&local.endpoint.labels) else {
+        return Ok((all, Vec::new()));
+    };
+    if labels::is_oversized(&local.endpoint) {
+        all.extend(podman::labels::inspect(container).await?);
+    }
+    // A CNI endpoint does not name its runtime, so this fails for those that Podman does not manage.
+    let ports: Result<Option<BTreeMap<String, IgnoredAny>>, _> =
+        podman::labels::inspect_field(container, ".NetworkSettings.Ports").await;
+    Ok((all, ports.ok().flatten().unwrap_or_default().into_keys().collect()))
+}
+
+/// Parses a port such as `80` or `53/udp`.
+fn port(text: &str) -> Option<(u16, Protocol)> {
+    let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+    Some((parse::port(number).ok()?.get(), parse::protocol(protocol).ok()?))
+}

@@ -1,0 +1,176 @@
+//! Answers the requests on one network's socket.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{
+    Json,
+    body::Body,
+    extract::Query,
+    http::{HeaderValue, Method, StatusCode, Uri, header::CONTENT_TYPE},
+    response::{IntoResponse as _, Response},
+};
+use serde::Deserialize;
+use serde_json::json;
+use tokio::{
+    sync::{Mutex, watch},
+    task::spawn_blocking,
+    time::Instant,
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use super::{
+    catalogue::{Catalogue, Container, Feed},
+    events::Subscription,
+    filters::{self, Filters},
+    json,
+};
+
+type Failure = (StatusCode, String);
+
+/// The state that all connections to one socket share.
+pub(super) struct Api {
+    feed: watch::Receiver<Feed>,
+    tracker: TaskTracker,
+    stop: CancellationToken,
+    /// Held while a list is encoded, so that one socket occupies at most one thread.
+    encoding: Arc<Mutex<()>>,
+    /// The time of the latest response with containers.
+    pub(super) last_read: watch::Sender<Option<Instant>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Parameters {
+    filters: String,
+    since: String,
+    until: String,
+}
+
+impl Api {
+    pub(super) fn new(
+        feed: watch::Receiver<Feed>,
+        tracker: TaskTracker,
+        stop: CancellationToken,
+    ) -> Self {
+        Self { feed, tracker, stop, encoding: Arc::default(), last_read: watch::Sender::new(None) }
+    }
+
+    pub(super) async fn respond(&self, method: &Method, uri: &Uri) -> Response {
+        let mut response = self.route(method, uri).await.unwrap_or_else(|(status, message)| {
+            (status, Json(json!({"message": message}))).into_response()
+        });
+        response.headers_mut().insert("api-version", HeaderValue::from_static(json::API_VERSION));
+        response.headers_mut().insert("ostype", HeaderValue::from_static("linux"));
+        response
+    }
+
+    async fn route(&self, method: &Method, uri: &Uri) -> Result<Response, Failure> {
+        if !matches!(*method, Method::GET | Method::HEAD) {
+            let message = format!("{method} is not allowed: weft's Docker API is read-only");
+            return Err((StatusCode::METHOD_NOT_ALLOWED, message));
+        }
+        let Query(Parameters { filters, since, until }) =
+            Query::try_from_uri(uri).map_err(|error| invalid(error.body_text()))?;
+        let filters = |supported: &[&str]| Filters::parse(&filters, supported).map_err(invalid);
+        let is_version = |word: &&str| word.starts_with("v1.");
+        let words = uri.path().split('/').filter(|word| !word.is_empty()).skip_while(is_version);
+        let words: Vec<&str> = words.collect();
+        let value = match words[..] {
+            ["_ping"] => return Ok("OK".into_response()),
+            ["version"] => json::version(),
+            ["info"] => json::info(&*self.catalogue().await?),
+            ["containers", "json"] => return self.list(filters(filters::OF_CONTAINERS)?).await,
+            ["containers", text, "json"] => {
+                let catalogue = self.catalogue().await?;
+                self.last_read.send_replace(Some(Instant::now()));
+                json::inspection(&catalogue.network, find(&catalogue, text)?)
+            }
+            ["events"] => {
+                let (filters, since, until) =
+                    (filters(filters::OF_EVENTS)?, time(&since)?, time(&until)?);
+                let lines =
+                    Subscription { filters, since, until }.start(self.feed.clone(), &self.tracker);
+                return Ok(json_response(Body::new(lines)));
+            }
+            ["networks"] => {
+                let (filters, catalogue) =
+                    (filters(filters::OF_NETWORKS)?, self.catalogue().await?);
+                let found = Some(&*catalogue.network).filter(|own| filters.match_network(own));
+                found.into_iter().map(json::network).collect()
+            }
+            ["networks", text] => match &*self.catalogue().await?.network {
+                network if filters::is_network(network, text) => json::network(network),
+                _ => return Err((StatusCode::NOT_FOUND, format!("network {text} not found"))),
+            },
+            _ => {
+                let message = format!("weft's Docker API does not serve {}", uri.path());
+                return Err((StatusCode::NOT_FOUND, message));
+            }
+        };
+        Ok(Json(value).into_response())
+    }
+
+    async fn list(&self, filters: Filters) -> Result<Response, Failure> {
+        let turn = Arc::clone(&self.encoding).lock_owned().await;
+        let catalogue = self.catalogue().await?;
+        // A client inspects each listed container, and drops those whose inspection fails.
+        if self.stop.is_cancelled() {
+            return Err(stopping());
+        }
+        self.last_read.send_replace(Some(Instant::now()));
+        let encoded = spawn_blocking(move || {
+            let (_turn, network) = (turn, &catalogue.network);
+            let all = catalogue.containers.values();
+            let found = all.filter(|container| filters.match_container(network, container));
+            let entries: Vec<_> =
+                found.map(|one| json::summary(network, one).to_string()).collect();
+            format!("[{}]\n", entries.join(","))
+        });
+        Ok(json_response(encoded.await.map_err(|_| stopping())?.into()))
+    }
+
+    /// Returns the catalogue. Waits while the agent catches up with its peers.
+    async fn catalogue(&self) -> Result<Arc<Catalogue>, Failure> {
+        let mut feed = self.feed.clone();
+        let ready = feed.wait_for(|feed| feed.catalogue.is_some()).await;
+        ready.ok().and_then(|feed| feed.catalogue.clone()).ok_or_else(stopping)
+    }
+}
+
+/// Finds a container by its ID, its name or a prefix of its ID.
+fn find<'a>(catalogue: &'a Catalogue, text: &str) -> Result<&'a Container, Failure> {
+    if let Some(container) = text.parse().ok().and_then(|id| catalogue.containers.get(&id)) {
+        return Ok(container);
+    }
+    let all = || catalogue.containers.values();
+    let mut found: Vec<_> = all().filter(|one| one.name.as_str() == text).collect();
+    if found.is_empty() {
+        found.extend(all().filter(|one| filters::is_container(one, text)));
+    }
+    match found[..] {
+        [container] => Ok(container),
+        [] => Err((StatusCode::NOT_FOUND, format!("No such container: {text}"))),
+        _ => Err(invalid(format!("{text} matches {} containers; use the ID", found.len()))),
+    }
+}
+
+/// Parses a Unix time in seconds. An empty text means no time.
+fn time(text: &str) -> Result<Option<Duration>, Failure> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let time = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    time.map(Some).ok_or_else(|| invalid(format!("invalid Unix timestamp {text:?}")))
+}
+
+fn json_response(body: Body) -> Response {
+    ([(CONTENT_TYPE, "application/json")], body).into_response()
+}
+
+fn invalid(message: String) -> Failure {
+    (StatusCode::BAD_REQUEST, message)
+}
+
+fn stopping() -> Failure {
+    (StatusCode::SERVICE_UNAVAILABLE, "weft's Docker API is shutting down".to_owned())
+}

@@ -1,0 +1,183 @@
+//! Reports local containers whose labels or policies do not work as intended.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use tokio::{sync::watch, task::spawn_blocking, time::Instant};
+use tokio_util::sync::CancellationToken;
+use weft_control::{
+    Snapshot,
+    cluster::Cluster,
+    request::Sandbox,
+    state::{EndpointState, LocalEndpoint},
+};
+use weft_model::{Endpoint, EndpointId, Label, Match, Pending, Selector};
+
+use super::{egress_paths, labels, netns_state::NetnsState};
+use crate::{
+    api::{
+        findings::{Found, found},
+        types::FindingId,
+    },
+    control::Snapshots,
+    host::{clock, sandbox::Locate as _},
+};
+
+const INTERVAL: Duration = Duration::from_millis(500);
+/// The time for which an identity may be unknown, and a new container's interfaces may change.
+const START_GRACE: Duration = Duration::from_secs(5);
+/// The interval at which the interfaces of a running container are read again.
+const INTERFACE_REFRESH: Duration = Duration::from_secs(10);
+
+/// Returns the subject of a finding about an endpoint.
+pub(super) fn subject(name: &Label, network: &Label) -> String {
+    format!("container {name} in network {network}")
+}
+
+/// Returns a finding for each local endpoint that has invalid `weft.*` labels.
+pub(crate) fn invalid_labels(snapshot: &Snapshot) -> impl Iterator<Item = Found> {
+    containers(snapshot).filter_map(|LocalEndpoint { endpoint, .. }| {
+        let network = snapshot.cluster.network(endpoint.network)?;
+        let invalid = labels::invalid(&endpoint.labels, network).into_iter();
+        let reasons: Vec<_> = invalid.map(|(key, why)| format!("label {key:?}: {why}")).collect();
+        (!reasons.is_empty()).then(|| {
+            found(
+                FindingId::LabelInvalid,
+                subject(&endpoint.name, &network.name),
+                format!("container {} has an invalid {}", endpoint.name, reasons.join("; ")),
+                "correct or remove the label, then create the container again",
+            )
+        })
+    })
+}
+
+/// Publishes the findings about containers that policies do not cover exactly, together with
+/// those from `nomad`, until `stop`.
+pub(crate) async fn follow(
+    snapshots: Snapshots,
+    mut nomad: watch::Receiver<Vec<Found>>,
+    findings: watch::Sender<Vec<Found>>,
+    stop: CancellationToken,
+) {
+    let mut tick = clock::every(INTERVAL);
+    let mut audit = Audit::default();
+    let mut last: Option<Arc<Snapshot>> = None;
+    while stop.run_until_cancelled(tick.tick()).await.is_some() {
+        let snapshot = Arc::clone(&snapshots.borrow());
+        let is_same = last.as_ref().is_some_and(|last| Arc::ptr_eq(last, &snapshot))
+            && !nomad.has_changed().unwrap_or(false);
+        if is_same && audit.next.is_none_or(|next| Instant::now() < next) {
+            continue;
+        }
+        audit.next = None;
+        let mut all = audit.unknown_identities(&snapshot);
+        all.extend(audit.bypasses(&snapshot).await);
+        all.extend(nomad.borrow_and_update().iter().cloned());
+        findings.send_replace(all);
+        last = Some(snapshot);
+    }
+}
+
+#[derive(Default)]
+struct Audit {
+    /// The time since which a policy cannot be decided for each endpoint.
+    undecided: BTreeMap<EndpointId, Instant>,
+    /// The sandboxes of the endpoints that egress policies select.
+    sandboxes: BTreeMap<EndpointId, Reading>,
+    /// The time at which the findings can change without a new snapshot.
+    next: Option<Instant>,
+}
+
+struct Reading {
+    first: Instant,
+    expires: Instant,
+    inside: NetnsState,
+}
+
+impl Audit {
+    fn wake_at(&mut self, at: Instant) {
+        self.next = Some(self.next.map_or(at, |next| next.min(at)));
+    }
+
+    fn unknown_identities(&mut self, snapshot: &Snapshot) -> Vec<Found> {
+        let before = std::mem::take(&mut self.undecided);
+        let mut all = Vec::new();
+        for local in containers(snapshot) {
+            let id = local.endpoint.id;
+            let Some(finding) = unknown_identity(&snapshot.cluster, local) else { continue };
+            let since = before.get(&id).copied().unwrap_or_else(Instant::now);
+            self.undecided.insert(id, since);
+            if since.elapsed() < START_GRACE {
+                self.wake_at(since + START_GRACE);
+            } else {
+                all.push(finding);
+            }
+        }
+        all
+    }
+
+    async fn bypasses(&mut self, snapshot: &Snapshot) -> Vec<Found> {
+        let mut before = std::mem::take(&mut self.sandboxes);
+        let mut all = Vec::new();
+        for local in containers(snapshot) {
+            if egress_paths::restrictions(&snapshot.cluster, &local.endpoint).next().is_none() {
+                continue;
+            }
+            let reading = match before.remove(&local.endpoint.id) {
+                Some(reading) if Instant::now() < reading.expires => reading,
+                stale => read(local, stale.map_or_else(Instant::now, |stale| stale.first)).await,
+            };
+            all.extend(egress_paths::bypass(snapshot, local, &reading.inside));
+            self.wake_at(reading.expires);
+            self.sandboxes.insert(local.endpoint.id, reading);
+        }
+        all
+    }
+}
+
+/// Reads the interfaces of an endpoint's sandbox. A sandbox that does not exist has none.
+async fn read(local: &LocalEndpoint, first: Instant) -> Reading {
+    let path = local.sandbox.path();
+    let inside = spawn_blocking(move || NetnsState::read(&path).ok()).await.ok().flatten();
+    let valid_for = if first.elapsed() < START_GRACE { INTERVAL } else { INTERFACE_REFRESH };
+    Reading { first, expires: Instant::now() + valid_for, inside: inside.unwrap_or_default() }
+}
+
+fn containers(snapshot: &Snapshot) -> impl Iterator<Item = &LocalEndpoint> {
+    let all = snapshot.state.endpoints.by_id.values();
+    all.filter(|local| local.state == EndpointState::Attached && local.sandbox != Sandbox::Host)
+}
+
+fn unknown_identity(cluster: &Cluster, local: &LocalEndpoint) -> Option<Found> {
+    let endpoint = &local.endpoint;
+    let (cause, remedy) = match (Pending::of(&endpoint.labels), &local.sandbox) {
+        (Some(_), Sandbox::Engine(_)) => (
+            "Docker has not reported its labels and aliases",
+            "check that `docker inspect` responds and that docker_socket in weft.toml is correct",
+        ),
+        (Some(_), _) => (
+            "Podman has not reported its labels",
+            "check that `podman inspect` finds the container as root without further options, or \
+             restart the container",
+        ),
+        (None, _) if labels::is_oversized(endpoint) => (
+            "it has too many labels to publish",
+            "check that the container engine responds, or remove labels from the container",
+        ),
+        (None, _) => return None,
+    };
+    let policy = undecided_policy(cluster, endpoint)?;
+    let (name, network) = (&endpoint.name, &cluster.network(endpoint.network)?.name);
+    let problem = format!(
+        "cannot determine whether policy {policy} selects container {name}, because {cause}; deny \
+         policies that might select it apply, and allow policies do not"
+    );
+    Some(found(FindingId::IdentityUnknown, subject(name, network), problem, remedy))
+}
+
+fn undecided_policy<'a>(cluster: &'a Cluster, endpoint: &Endpoint) -> Option<&'a Label> {
+    let identity = cluster.identity(endpoint);
+    let is_unknown =
+        |own: &Selector| identity.matches(own.name.as_ref(), &own.labels) == Match::Unknown;
+    let mut policies = cluster.policies(endpoint.network);
+    Some(policies.find(|(_, policy)| is_unknown(&policy.from) || is_unknown(&policy.to))?.0)
+}

@@ -1,0 +1,130 @@
+//! Keeps the labels of endpoints up to date, except Docker's, which its watcher updates.
+//!
+//! Labels change when Podman reports them late, when a new policy selects one that did not fit into
+//! the record, or when an earlier release stored a spelling that is not canonical.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use tokio::time::{self, Instant};
+use tokio_util::sync::CancellationToken;
+use weft_control::{
+    request::{Description, Sandbox},
+    state::{EndpointState, LocalEndpoint},
+};
+use weft_model::{Chain, EndpointId, Labels, OMITTED_LABEL, PENDING_LABEL, Pending};
+use weft_vxlan::{DataPlane, Namespace};
+
+use super::{
+    attachment::engine_of,
+    labels::{self, Selected},
+    podman,
+};
+use crate::{
+    control::{Control, Snapshots},
+    host::{bandwidth::Bandwidth, sandbox::Locate as _},
+};
+
+/// The delay before an update that failed is tried again.
+const RETRY_DELAY: Duration = Duration::from_secs(15);
+
+/// The last update of an endpoint.
+enum Outcome {
+    /// The labels were fitted for these selectors.
+    Done(Selected),
+    Failed(Instant),
+}
+
+/// Updates labels until `stop`.
+pub(crate) async fn follow(
+    control: Control,
+    mut snapshots: Snapshots,
+    plane: DataPlane,
+    stop: CancellationToken,
+) {
+    let mut outcomes: BTreeMap<EndpointId, Outcome> = BTreeMap::new();
+    let work = async {
+        // Earlier releases wrote to the state only before this agent started.
+        let mut is_first = true;
+        loop {
+            let snapshot = Arc::clone(&snapshots.borrow_and_update());
+            let endpoints = &snapshot.state.endpoints.by_id;
+            outcomes.retain(|id, _| endpoints.contains_key(id));
+            for (id, local) in endpoints.iter().filter(|(_, local)| is_managed(local)) {
+                let result = if let Some(container) = incomplete_container(local) {
+                    let selected = labels::selected(&snapshot.cluster, local.endpoint.network);
+                    match outcomes.get(id) {
+                        Some(Outcome::Done(before)) if *before == selected => continue,
+                        Some(Outcome::Failed(at)) if at.elapsed() < RETRY_DELAY => continue,
+                        _ => {}
+                    }
+                    let result = read_again(&control, &plane, local, container, &selected).await;
+                    let failed = |_: &String| Outcome::Failed(Instant::now());
+                    let outcome = result.as_ref().map_or_else(failed, |()| Outcome::Done(selected));
+                    outcomes.insert(*id, outcome);
+                    result
+                } else if is_first {
+                    let mut labels = local.endpoint.labels.clone();
+                    labels::normalise(&mut labels);
+                    update(&control, local, labels).await
+                } else {
+                    Ok(())
+                };
+                if let Err(why) = result {
+                    let name = &local.endpoint.name;
+                    tracing::warn!(%name, %why, "failed to update container labels");
+                }
+            }
+            is_first = false;
+            if let Ok(Err(_)) = time::timeout(RETRY_DELAY, snapshots.changed()).await {
+                return;
+            }
+        }
+    };
+    stop.run_until_cancelled(work).await;
+}
+
+fn is_managed(local: &LocalEndpoint) -> bool {
+    local.state == EndpointState::Attached && !matches!(local.sandbox, Sandbox::Engine(_))
+}
+
+/// Returns the ID of the Podman container if the endpoint lacks some of its labels.
+fn incomplete_container(local: &LocalEndpoint) -> Option<&str> {
+    let endpoint = &local.endpoint;
+    let is_incomplete = Pending::of(&endpoint.labels).is_some() || labels::is_oversized(endpoint);
+    Some(engine_of(&endpoint.labels).filter(|_| is_incomplete)?.1)
+}
+
+/// Reads a container's labels from Podman and applies them to its endpoint.
+async fn read_again(
+    control: &Control,
+    plane: &DataPlane,
+    local: &LocalEndpoint,
+    container: &str,
+    selected: &Selected,
+) -> Result<(), String> {
+    let endpoint = &local.endpoint;
+    let mut own = endpoint.labels.clone();
+    own.retain(|key, _| key != PENDING_LABEL && key != OMITTED_LABEL);
+    let labels = labels::for_record(podman::labels::inspect(container).await?, own, selected);
+    let bandwidth = Bandwidth::of(&labels).ok().flatten();
+    update(control, local, labels).await?;
+    let Some(bandwidth) = bandwidth else { return Ok(()) };
+    let sandbox = Namespace::open(local.sandbox.path());
+    let sandbox = sandbox.map_err(|error| Chain(&error).to_string())?;
+    let applied = bandwidth.apply(plane, endpoint.network, endpoint.id, sandbox).await;
+    applied.map_err(|refusal| refusal.message)
+}
+
+async fn update(control: &Control, local: &LocalEndpoint, labels: Labels) -> Result<(), String> {
+    let endpoint = &local.endpoint;
+    if labels == endpoint.labels {
+        return Ok(());
+    }
+    let description = Description {
+        name: endpoint.name.clone(),
+        aliases: endpoint.aliases.clone(),
+        service: endpoint.service.clone().or_else(|| labels::service(&labels)),
+        labels,
+    };
+    control.describe(endpoint.id, description).await.map_err(|refusal| refusal.message)
+}

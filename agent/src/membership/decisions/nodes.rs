@@ -1,0 +1,131 @@
+//! The API operations on nodes that need no statement: rename, block and connect.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use time::OffsetDateTime;
+use tokio::time::timeout;
+use weft_control::{
+    lookup::Reference,
+    refusal::{Refusal, RefusalKind},
+};
+use weft_gossip::{
+    Carrier as _, Liveness,
+    identity::{Certificate, NODE_VALIDITY, Validity},
+};
+use weft_model::{Chain, Label, NodeId};
+
+use super::{Decisions, WRITE_TIMEOUT, conflict, failed};
+use crate::membership::renewal;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Decisions {
+    /// Renames this node, or another node if this one is an issuer.
+    pub async fn rename(&self, text: &str, name: Label) -> Result<(), Refusal> {
+        let (node, old) = self.member(text)?;
+        if old == name {
+            return Ok(());
+        }
+        if self.members().iter().any(|member| member.name == name) {
+            return Err(conflict(format!(
+                "node name {name} is already in use; choose another name, or remove that node \
+                 with `weft node rm {name}`"
+            )));
+        }
+        let cannot = |why: String| conflict(format!("cannot rename {old}: {why}"));
+        if node == self.me {
+            let obtained = renewal::obtain(&self.carrier, &self.gossip, &name).await;
+            let certificate = obtained.map_err(|error| cannot(error.to_string()))?;
+            self.carrier.rename(name.clone(), certificate).map_err(|error| failed(&error))?;
+        } else {
+            let (address, certificate) = self.certify(node, &old, &name).await?;
+            let sent = self.carrier.rename_peer(node, address, &certificate).await;
+            sent.map_err(|failure| cannot(failure.text))?;
+        }
+        // The node has persisted its name, so a late record only delays what `weft nodes` shows.
+        let mut snapshots = self.snapshots.clone();
+        let shown = snapshots.wait_for(|now| now.cluster.node_name(node) == name.as_str());
+        let _ = timeout(WRITE_TIMEOUT, shown).await;
+        Ok(())
+    }
+
+    /// Returns the address of the peer `node`, and a certificate for it with the name `new`.
+    async fn certify(
+        &self,
+        node: NodeId,
+        old: &Label,
+        new: &Label,
+    ) -> Result<(SocketAddr, Certificate), Refusal> {
+        let issuer = self.carrier.identity().issuer().cloned().ok_or_else(|| {
+            conflict(format!(
+                "only issuers can rename other nodes; run this command on {old} or on an issuer"
+            ))
+        })?;
+        let certificates = self.gossip.certificates().await.map_err(|error| failed(&error))?;
+        let current = certificates.get(&node).and_then(|der| Certificate::from_chain(der).ok());
+        let cluster = Arc::clone(&self.snapshots.borrow().cluster);
+        let alive = cluster.member(node).filter(|member| member.liveness == Liveness::Alive);
+        let Some((record, current)) = alive.and_then(|member| member.node.as_ref()).zip(current)
+        else {
+            return Err(conflict(format!("cannot rename {old} while it is unreachable")));
+        };
+        // The releases that do not publish their role cannot be renamed either.
+        if record.issuer.is_none() {
+            return Err(conflict(format!("cannot rename {old}: upgrade weft on that host first")));
+        }
+        let validity = Validity::starting(OffsetDateTime::now_utc(), NODE_VALIDITY);
+        Ok((record.address, issuer.authority.issue(&current.public_key(), new, validity)))
+    }
+
+    /// Makes this host refuse a node and ignore its records, without removing it from the cluster.
+    pub async fn block(&self, text: &str) -> Result<(), Refusal> {
+        let Some((node, name)) = self.find(text)? else { return Ok(()) };
+        if node == self.me {
+            return Err(conflict(format!("cannot block {name} because it is this node")));
+        }
+        self.set_blocked(node, Some(name)).await
+    }
+
+    pub async fn unblock(&self, text: &str) -> Result<(), Refusal> {
+        let (wanted, mut blocked) = (Reference::new(text), self.local.blocked());
+        blocked.retain(|node, name| wanted.matches(name, *node));
+        match blocked.keys().collect::<Vec<_>>().as_slice() {
+            [node] => self.set_blocked(**node, None).await,
+            [] => Err(Refusal::missing(format!(
+                "{text} is not blocked on this host; run `weft node members` to list blocked nodes"
+            ))),
+            _ => Err(conflict(format!("{text} matches several blocked nodes; specify the ID"))),
+        }
+    }
+
+    async fn set_blocked(&self, node: NodeId, name: Option<Label>) -> Result<(), Refusal> {
+        let set = self.local.set_blocked(node, name).await;
+        set.map_err(|error| Refusal::new(RefusalKind::Failed, Chain(error.as_ref()).to_string()))
+    }
+
+    /// Contacts the agent at `address`, and waits until it is connected.
+    pub async fn connect(&self, address: SocketAddr) -> Result<(), Refusal> {
+        let ip = address.ip();
+        let is_own = address == self.carrier.address();
+        if is_own || ip.is_unspecified() || ip.is_multicast() || address.port() == 0 {
+            let message = format!("{address} is not the address of another host's agent");
+            return Err(Refusal::field("address", message));
+        }
+        let mut changes = self.carrier.changes();
+        self.gossip.add_seed(address).await.map_err(|error| failed(&error))?;
+        let connected = async {
+            while !self.carrier.peers().iter().any(|peer| peer.address == address) {
+                changes.next().await;
+            }
+        };
+        timeout(CONNECT_TIMEOUT, connected).await.map_err(|_| {
+            let last = self.carrier.last_failures().remove(&address);
+            let why = last.map_or_else(|| "no response".to_owned(), |last| last.failure.text);
+            let port = address.port();
+            conflict(format!(
+                "cannot connect to {address}: {why}; check that an agent of this cluster runs \
+                 there and that UDP port {port} is open. This agent keeps trying"
+            ))
+        })
+    }
+}

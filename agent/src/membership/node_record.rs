@@ -1,0 +1,51 @@
+//! Publishes the parts of this node's identity that can change while the agent runs: its name, its
+//! issuer role and its certificate.
+
+use time::OffsetDateTime;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use weft_gossip::{
+    Gossip,
+    identity::{Certificate, Identity},
+};
+use weft_model::Node;
+
+/// Sends each `observed` node record to `complete`, with the current name and role, and publishes
+/// each certificate that succeeds `published`. Runs until `stop` is cancelled.
+pub async fn follow(
+    mut observed: watch::Receiver<Node>,
+    mut identities: watch::Receiver<Identity>,
+    complete: watch::Sender<Node>,
+    gossip: Gossip,
+    mut published: Certificate,
+    stop: CancellationToken,
+) {
+    loop {
+        let identity = identities.borrow_and_update().clone();
+        let node = Node {
+            name: identity.name().clone(),
+            issuer: Some(can_issue(&identity, OffsetDateTime::now_utc())),
+            ..observed.borrow_and_update().clone()
+        };
+        complete.send_if_modified(|current| std::mem::replace(current, node.clone()) != node);
+        if published != *identity.certificate() {
+            if gossip.renew_certificate().await.is_err() {
+                return;
+            }
+            published = identity.certificate().clone();
+        }
+        tokio::select! {
+            () = stop.cancelled() => return,
+            Ok(()) = observed.changed() => {}
+            Ok(()) = identities.changed() => {}
+        }
+    }
+}
+
+/// Returns whether this node can sign certificates that peers accept. Peers check the expiry of an
+/// appointed issuer's certificate, but not that of the cluster CA.
+pub fn can_issue(identity: &Identity, now: OffsetDateTime) -> bool {
+    identity.issuer().is_some_and(|issuer| {
+        issuer.authority.is_root() || now < issuer.authority.certificate().validity().until
+    })
+}

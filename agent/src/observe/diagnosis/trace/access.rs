@@ -1,0 +1,171 @@
+//! The trace steps that explain access control: policies and `--allow-from`.
+
+use std::net::IpAddr;
+
+use weft_control::projection::{Ruling, Target, decide, host_ports, published_paths};
+use weft_model::{Endpoint, Family, Network, Node, PolicyPort, Publication};
+use weft_vxlan::Verdict;
+
+use super::Trace;
+
+impl Trace<'_> {
+    /// Reports the policy that decides a connection. Returns whether the connection may proceed.
+    pub(super) fn policy(
+        &mut self,
+        network: &Network,
+        (from, to): (&Endpoint, Target<'_>),
+        port: Option<PolicyPort>,
+    ) -> bool {
+        let (name, exception) = match to {
+            Target::Endpoint(to) => (to.name.to_string(), format!("--to {}", to.name)),
+            Target::Outside(ip) => (ip.to_string(), format!("--to-cidr {ip}")),
+        };
+        let ruling = decide(&self.snapshot.cluster, network, from, to, port);
+        let Some(Ruling { verdict, policy, is_certain }) = ruling else { return true };
+        let policy = format!("policy {policy} on network {}", network.name);
+        let connections = format!("connections from {} to {name}", from.name);
+        let reason = if is_certain { "" } else { INCOMPLETE };
+        match verdict {
+            Verdict::Allowed => {
+                self.steps.passed("policy", format!("{policy} allows {connections}"))
+            }
+            Verdict::Audited => self.steps.passed(
+                "policy",
+                format!("audit {policy} records {connections} and would deny them{reason}"),
+            ),
+            Verdict::Denied => {
+                let port = port.map(|it| format!(" --port {}/{}", it.port, it.protocol));
+                let remedy = if is_certain {
+                    format!(
+                        "run `weft policy ls` to review the policy, or add an exception with `weft \
+                         policy allow {} --from {} {exception}{}`",
+                        network.name,
+                        from.name,
+                        port.unwrap_or_default()
+                    )
+                } else {
+                    "try again shortly; if the denial stays, run `weft status` on the containers' \
+                     hosts"
+                        .to_owned()
+                };
+                self.steps.failed(
+                    "policy",
+                    format!("{policy} denies {connections}{reason}"),
+                    remedy,
+                );
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Checks a connection that leaves the container by its default route.
+    pub(super) fn follow_outside(&mut self, ip: IpAddr, port: Option<PolicyPort>) {
+        let Self { snapshot, local, .. } = *self;
+        let own = snapshot.state.endpoints.by_id.values();
+        for own in own.filter(|its| its.endpoint.sandbox == local.endpoint.sandbox) {
+            let Some(network) = snapshot.cluster.network(own.endpoint.network) else { continue };
+            let from = &own.endpoint;
+            if own.default_route {
+                if !self.egress(network, from, ip, port) {
+                    return;
+                }
+            } else if let Some(Ruling {
+                verdict: Verdict::Denied | Verdict::Audited, policy, ..
+            }) = decide(&snapshot.cluster, network, from, Target::Outside(ip), port)
+            {
+                let evidence = format!(
+                    "policy {policy} matches {ip} but is bypassed, because the default route of {} \
+                     does not use network {}",
+                    from.name, network.name
+                );
+                self.steps.unknown("policy", evidence);
+            }
+        }
+        if let Some(port) = port {
+            self.allow_from(ip, port);
+        }
+    }
+
+    /// Applies the policies for the backends of a published port at `ip`, then the egress policies.
+    fn egress(
+        &mut self,
+        network: &Network,
+        from: &Endpoint,
+        ip: IpAddr,
+        port: Option<PolicyPort>,
+    ) -> bool {
+        let snapshot = self.snapshot;
+        let paths = published_paths(snapshot.me, &snapshot.cluster, &snapshot.state, network);
+        for path in paths.iter().filter(|it| Some(it.port) == port && it.addresses.contains(&ip)) {
+            let target = Some(path.target);
+            let verdict = |to: &Endpoint| {
+                let ruling = decide(&snapshot.cluster, network, from, Target::Endpoint(to), target);
+                ruling.map(|ruling| ruling.verdict)
+            };
+            let others = || path.backends.iter().copied().filter(|to| to.id != from.id);
+            let with = |wanted| others().find(|to| verdict(to) == Some(wanted));
+            if let Some(to) = with(Verdict::Denied).or_else(|| with(Verdict::Audited)) {
+                let evidence = format!("{ip} publishes port {} of {}", path.target.port, to.name);
+                self.steps.passed("published", evidence);
+                if !self.policy(network, (from, Target::Endpoint(to)), target) {
+                    return false;
+                }
+            }
+        }
+        self.policy(network, (from, Target::Outside(ip)), port)
+    }
+
+    /// Reports whether a restricted port at `ip` admits the container.
+    fn allow_from(&mut self, ip: IpAddr, port: PolicyPort) {
+        let Self { snapshot, local, .. } = *self;
+        let (cluster, from) = (&snapshot.cluster, &local.endpoint.name);
+        let Some(here) = cluster.node(snapshot.me) else { return };
+        let mut nodes = cluster.members().filter_map(|member| member.node.as_ref());
+        if !nodes.any(|node| addresses(node).any(|own| own == ip)) {
+            return;
+        }
+        let listens = |it: &&Publication| {
+            (it.protocol, it.port) == (port.protocol, port.port)
+                && host_ports(it.host_ip, it.protocol, it.port.get())
+                    .any(|at| at.family == Family::of(ip) && at.ip.is_none_or(|own| own == ip))
+        };
+        let mut services = cluster.networks().flat_map(|network| cluster.services(network.id));
+        let found = services.find_map(|view| Some((view.name, view.published().find(listens)?)));
+        let Some((service, publication)) = found.filter(|(_, it)| it.is_restricted()) else {
+            return;
+        };
+        let ranges = publication.allow_from.ranges();
+        let list: Vec<_> = ranges.iter().map(ToString::to_string).collect();
+        let rule = format!(
+            "port {}/{} of service {service} admits only {}",
+            port.port,
+            port.protocol,
+            list.join(", ")
+        );
+        if addresses(here).any(|own| own == ip) {
+            let evidence = format!("{rule}; {from} arrives with an address internal to this host");
+            return self.steps.unknown("allow-from", evidence);
+        }
+        let mut sources = addresses(here).filter(|own| Family::of(*own) == Family::of(ip));
+        if sources.any(|own| ranges.iter().any(|range| range.contains(own))) {
+            let evidence = format!("{rule}, which includes an address of {}", here.name);
+            self.steps.passed("allow-from", evidence);
+        } else {
+            self.steps.failed(
+                "allow-from",
+                format!("{rule}, but {from} arrives with an address of {}", here.name),
+                format!(
+                    "connect to {service} by name, or add this host to the port's --allow-from"
+                ),
+            );
+        }
+    }
+}
+
+/// The reason for a ruling that rests on an unknown identity.
+const INCOMPLETE: &str = ", because a container's name or labels are not known yet";
+
+fn addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
+    node.addresses.iter().copied().chain([node.vtep.ip()])
+}

@@ -1,0 +1,67 @@
+use std::{fmt, sync::Arc};
+
+use weft_control::cluster::Cluster;
+use weft_model::{Family, NetworkId};
+use weft_vxlan::limits::Usage;
+
+use super::Writer;
+use crate::observe::{limits::Sample, subnets};
+
+/// The usage of the host's limited resources, and of each subnet.
+#[derive(Debug)]
+pub(super) struct Reading {
+    samples: Arc<[Sample]>,
+    subnets: Vec<(NetworkId, Family, Usage)>,
+}
+
+impl Reading {
+    pub(super) fn take(cluster: &Cluster, samples: Arc<[Sample]>) -> Self {
+        let subnets = cluster.networks().flat_map(|network| {
+            let pools = subnets::usage(cluster, network).into_iter();
+            pools.map(|(family, usage)| (network.id, family, usage))
+        });
+        Self { samples, subnets: subnets.collect() }
+    }
+
+    pub(super) fn encode(
+        &self,
+        out: &mut Writer<'_, '_>,
+        label: impl Fn(NetworkId) -> Option<(&'static str, String)>,
+    ) -> fmt::Result {
+        let label = &label;
+        let resources = |read: fn(Usage) -> u64| {
+            self.samples.iter().filter_map(move |sample| {
+                let network = match &sample.network {
+                    Some((id, _)) => label(*id)?,
+                    None => ("network", String::new()),
+                };
+                Some(([network, ("resource", sample.resource.as_str().into())], read(sample.usage)))
+            })
+        };
+        out.gauges(
+            "resource_used",
+            "Current usage of a limited resource on this host",
+            resources(|usage| usage.used),
+        )?;
+        out.gauges(
+            "resource_limit",
+            "Limit of a resource on this host",
+            resources(|usage| usage.limit),
+        )?;
+        let subnets = |read: fn(Usage) -> u64| {
+            self.subnets.iter().filter_map(move |(id, family, usage)| {
+                Some(([label(*id)?, ("family", family.to_string().to_lowercase())], read(*usage)))
+            })
+        };
+        out.gauges(
+            "ipam_subnet_addresses",
+            "Addresses of the subnet that weft can assign automatically",
+            subnets(|usage| usage.limit),
+        )?;
+        out.gauges(
+            "ipam_subnet_used_addresses",
+            "Automatically assignable addresses that are in use in the whole cluster",
+            subnets(|usage| usage.used),
+        )
+    }
+}

@@ -1,0 +1,130 @@
+//! Findings about service labels that have no effect.
+
+use std::collections::BTreeSet;
+
+use weft_control::{
+    Snapshot,
+    cluster::{Cluster, LabelFault, LabelFaultKind},
+    port_index::PortIndex,
+    projection::host_ports,
+    request::ServiceKey,
+};
+use weft_model::{NetworkId, Protocol, Publication};
+
+use crate::api::{
+    findings::{Found, found},
+    types::FindingId,
+};
+
+/// Returns one finding for each service and port, even if its replicas have different faults.
+pub(in crate::observe::status) fn label_findings(snapshot: &Snapshot) -> Vec<Found> {
+    let cluster = &snapshot.cluster;
+    let mut all: Vec<_> = cluster.label_faults().iter().map(|it| describe(cluster, it)).collect();
+    all.extend(replaced_ports(snapshot));
+    let mut seen = BTreeSet::new();
+    all.retain(|finding| seen.insert((finding.id, finding.subject.clone())));
+    all
+}
+
+fn describe(cluster: &Cluster, LabelFault { service, kind }: &LabelFault) -> Found {
+    let (name, network) = (&service.name, network_name(cluster, service.network));
+    let subject = service_name(cluster, service);
+    let of_port = |port| format!("port {} of {subject}", port_name(port));
+    let (id, subject, problem, remedy) = match kind {
+        LabelFaultKind::NotEnabled => (
+            FindingId::LabelIgnored,
+            subject,
+            "its containers have service labels, but the network does not allow them".to_owned(),
+            format!("allow them with `weft network update {network} --label-ports PORTS`"),
+        ),
+        LabelFaultKind::PortNotAllowed(port) => {
+            let allowed = cluster.settings(service.network).label_ports.iter();
+            let ports: Vec<_> = allowed.map(ToString::to_string).chain([port_name(port)]).collect();
+            (
+                FindingId::LabelIgnored,
+                of_port(port),
+                "the network does not allow this port in the label weft.publish".to_owned(),
+                format!(
+                    "allow it with `weft network update {network} --label-ports {}`",
+                    ports.join(",")
+                ),
+            )
+        }
+        LabelFaultKind::PortUnusable(why) => (
+            FindingId::LabelIgnored,
+            subject,
+            why.clone(),
+            "correct the label weft.publish, and recreate the containers".to_owned(),
+        ),
+        LabelFaultKind::Declared => (
+            FindingId::LabelConflict,
+            subject,
+            "its containers' labels differ from its declaration, which takes precedence".to_owned(),
+            format!(
+                "remove the labels, or the declaration with `weft service rm {name} --network {network}`"
+            ),
+        ),
+        LabelFaultKind::PortHeld(port, holder) => (
+            FindingId::LabelConflict,
+            of_port(port),
+            if holder == service {
+                "its containers claim the port with different settings or from different \
+                 projects, and only those that match the oldest one receive connections"
+                    .to_owned()
+            } else {
+                format!("{} already publishes the port", service_name(cluster, holder))
+            },
+            "choose another port in the label weft.publish, or remove the other user".to_owned(),
+        ),
+        LabelFaultKind::PreferenceDiffers => (
+            FindingId::LabelConflict,
+            subject,
+            "its containers differ in the label weft.prefer, so the most restrictive value applies"
+                .to_owned(),
+            "give all replicas the same value".to_owned(),
+        ),
+    };
+    found(id, &subject, format!("{subject}: {problem}"), remedy)
+}
+
+/// Reports ports from labels that a container on this host publishes for itself.
+fn replaced_ports(Snapshot { cluster, state, .. }: &Snapshot) -> Vec<Found> {
+    let services = cluster.networks().flat_map(|network| cluster.services(network.id));
+    let services: Vec<_> = services.filter(|service| service.is_from_labels()).collect();
+    if services.is_empty() {
+        return Vec::new();
+    }
+    let containers = PortIndex::of_containers(state);
+    let mut all = Vec::new();
+    for service in services {
+        for port in service.published() {
+            let mut places = host_ports(port.host_ip, port.protocol, port.port.get());
+            let Some(owner) = places.find_map(|at| containers.get(&at)) else { continue };
+            let key = ServiceKey { network: service.network, name: service.name.clone() };
+            let subject = format!("port {} of {}", port_name(port), service_name(cluster, &key));
+            all.push(found(
+                FindingId::LabelConflict,
+                &subject,
+                format!("{subject}: container {} publishes the port on this host", owner.name),
+                "choose another port in the label weft.publish, or for that container",
+            ));
+        }
+    }
+    all
+}
+
+fn service_name(cluster: &Cluster, service: &ServiceKey) -> String {
+    format!("service {} of network {}", service.name, network_name(cluster, service.network))
+}
+
+fn network_name(cluster: &Cluster, id: NetworkId) -> String {
+    cluster.network(id).map_or_else(|| id.short(), |network| network.name.to_string())
+}
+
+/// Formats the host port as `--label-ports` accepts it.
+fn port_name(port: &Publication) -> String {
+    match port.protocol {
+        Protocol::Tcp => port.port.to_string(),
+        Protocol::Udp => format!("{}/udp", port.port),
+    }
+}

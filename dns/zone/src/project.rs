@@ -1,0 +1,46 @@
+//! Project scope: decides which entries answer a client when several projects use the same name.
+//!
+//! Projects are written as [`Endpoint::project`](weft_model::Endpoint::project) returns them. Only
+//! Nomad jobs have a namespace.
+
+use crate::{former::is_short_id, key::below};
+
+const DEFAULT_NAMESPACE: &str = "default";
+
+/// The distance between a client's project and an entry's project. Only the closest entries answer.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) enum Distance {
+    SameProject,
+    /// The entry is in the client's namespace, or has no namespace.
+    SameNamespace,
+    OtherNamespace,
+}
+
+impl Distance {
+    pub(crate) fn between(client: Option<&str>, entry: Option<&str>) -> Self {
+        let own = client.and_then(job).map_or(DEFAULT_NAMESPACE, |(namespace, _)| namespace);
+        match entry.and_then(job) {
+            _ if client.is_some() && client == entry => Self::SameProject,
+            Some((namespace, _)) if namespace != own => Self::OtherNamespace,
+            _ => Self::SameNamespace,
+        }
+    }
+}
+
+/// Returns whether another namespace may answer for `key`, given without the network's name.
+///
+/// A Nomad job never gets another namespace's answer for `GROUP`, `tasks.GROUP` or a group of its
+/// own job. Otherwise production would use staging's database while its own is down.
+pub(crate) fn may_leave_namespace(client: Option<&str>, key: &str) -> bool {
+    let Some((_, job)) = client.and_then(job) else { return true };
+    let key = key.strip_suffix(".tasks").unwrap_or(key);
+    let mut job: Vec<&str> = job.split('.').collect();
+    job.reverse();
+    let in_own_job = below(key, &job.join(".").to_ascii_lowercase());
+    is_short_id(key) || key.contains('.') && in_own_job.is_none_or(|group| group.contains('.'))
+}
+
+/// Splits the project of a Nomad job into its namespace and job ID.
+fn job(project: &str) -> Option<(&str, &str)> {
+    project.split_once('/')
+}

@@ -1,0 +1,76 @@
+//! Selects the SRV records (RFC 2782) that a client may see.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use rand::{Rng, seq::SliceRandom};
+use weft_model::DnsName;
+
+use super::{Lookup, Target, View, split_srv_prefix};
+use crate::{
+    key::Key,
+    network::NetworkNames,
+    project::{Distance, may_leave_namespace},
+    service::{Backend, SrvPort, ports_of},
+};
+
+impl<'a> View<'a> {
+    /// Looks up the SRV targets of `<service>` or `tasks.<service>`, optionally prefixed with
+    /// `_port._protocol`. Falls back to an ordinary lookup if no backend matches.
+    pub(crate) fn find_backends(&self, name: &Key, rng: &mut impl Rng) -> Lookup {
+        let mut targets = self.targets(name).unwrap_or_default();
+        targets.shuffle(rng);
+        if targets.is_empty() {
+            self.find(name, rng)
+        } else {
+            Lookup::Targets { targets, zone: name.label_count() }
+        }
+    }
+
+    fn targets(&self, name: &Key) -> Option<Vec<Target>> {
+        let key = name.below(&self.directory.domain_key).unwrap_or(name.as_str());
+        let (owner, wanted) = match split_srv_prefix(key) {
+            Some((owner, port, protocol)) => (owner, Some(SrvPort::parse(port, protocol)?)),
+            None => (key, None),
+        };
+        let (network, backends) = self.backends(owner)?;
+        let mut targets = Vec::new();
+        for backend in backends {
+            let full = format!("{}.{}.{}", backend.target, network.name(), self.domain());
+            let Ok(name) = full.parse::<DnsName>() else { continue };
+            let entry = network.entries(backend.target.as_str()).next();
+            let named = entry.map_or(&[][..], |entry| &entry.named_ports);
+            let ports = ports_of(backend, named, wanted.as_ref());
+            targets.extend(ports.into_iter().map(|port| Target {
+                name: name.clone(),
+                port: port.target,
+                weight: backend.weight,
+                addresses: backend.addresses.clone(),
+            }));
+        }
+        Some(targets)
+    }
+
+    /// Returns the backends of the service `key` that `tasks.<service>` resolves to, so that both
+    /// record types have the same project scope.
+    fn backends(&self, key: &str) -> Option<(&'a NetworkNames, Vec<&'a Backend>)> {
+        let candidates = self.names().filter_map(|network| {
+            let service = network.services(key).next()?;
+            let tasks = Key::of(["tasks", service.name.as_str()].into_iter());
+            let distance = network.entries(tasks.as_str()).map(|entry| self.distance(entry)).min();
+            Some((distance, network, service, tasks))
+        });
+        let (distance, network, service, tasks) =
+            candidates.min_by_key(|(distance, ..)| *distance)?;
+        if distance == Some(Distance::OtherNamespace)
+            && !may_leave_namespace(self.project, service.name.as_str())
+        {
+            return None;
+        }
+        let farther = network.entries(tasks.as_str());
+        let farther = farther.filter(|entry| Some(self.distance(entry)) != distance);
+        let hidden: BTreeSet<&IpAddr> = farther.flat_map(|entry| &entry.addresses).collect();
+        let is_visible =
+            |backend: &&Backend| !backend.addresses.iter().any(|ip| hidden.contains(ip));
+        Some((network, service.backends.iter().filter(is_visible).collect()))
+    }
+}

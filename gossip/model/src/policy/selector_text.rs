@@ -1,0 +1,144 @@
+//! The text form of a selector, such as `db,env=prod`.
+//!
+//! Conditions are separated by commas. Other punctuation in a label is percent-encoded, because
+//! that survives a shell and keeps a table cell in one word.
+
+use std::{
+    fmt::{self, Write as _},
+    str::FromStr,
+};
+
+use super::Selector;
+use crate::parse;
+
+impl fmt::Display for Selector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_any() {
+            return f.write_str("*");
+        }
+        let labels = self.labels.iter().map(|(key, value)| {
+            // A value may contain `=`, but a leading one would read as the `==` operator.
+            format!("{}={}", encode(key, |_| false), encode(value, |at| at > 0))
+        });
+        let all: Vec<_> = self.name.iter().map(ToString::to_string).chain(labels).collect();
+        f.write_str(&all.join(","))
+    }
+}
+
+impl FromStr for Selector {
+    type Err = InvalidSelector;
+
+    fn from_str(text: &str) -> Result<Self, InvalidSelector> {
+        let mut selector = Self::default();
+        for condition in text.split(',').map(parse::trim) {
+            add(&mut selector, condition)
+                .map_err(|why| InvalidSelector { text: text.to_owned(), why })?;
+        }
+        Ok(selector)
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("invalid selector {text:?}: {why}")]
+pub struct InvalidSelector {
+    text: String,
+    why: String,
+}
+
+fn add(selector: &mut Selector, condition: &str) -> Result<(), String> {
+    match condition.split_once('=') {
+        None if condition == "*" => Ok(()),
+        None if condition.is_empty() => {
+            Err("a condition is empty; use NAME, KEY=VALUE, or * for all containers".into())
+        }
+        None => match selector.name.replace(condition.parse().map_err(|why| format!("{why}"))?) {
+            None => Ok(()),
+            Some(_) => Err("all conditions must match, so there can be only one name; add a \
+                            policy for each name"
+                .into()),
+        },
+        Some((key, _)) if key.trim_end().ends_with(['!', '<', '>', '~']) => {
+            Err("labels can only be compared with =; to make an exception to a deny policy, add \
+                 an allow policy"
+                .into())
+        }
+        Some(("", _)) => Err("a label has no key".into()),
+        Some((key, value)) => {
+            let value = value.strip_prefix('=').unwrap_or(value);
+            let key = decode(key.trim_end())?;
+            match selector.labels.insert(key.clone(), decode(value.trim_start())?) {
+                None => Ok(()),
+                Some(_) => Err(format!("label {key:?} is specified more than once")),
+            }
+        }
+    }
+}
+
+/// Percent-encodes `text`. `keeps_equals` decides by byte offset whether a `=` stays as it is.
+fn encode(text: &str, keeps_equals: impl Fn(usize) -> bool) -> String {
+    let mut encoded = String::new();
+    for (at, byte) in text.bytes().enumerate() {
+        let is_plain = byte.is_ascii_alphanumeric() || b"-_./:@+".contains(&byte);
+        if is_plain || byte == b'=' && keeps_equals(at) {
+            encoded.push(byte.into());
+        } else {
+            let _ = write!(encoded, "%{byte:02X}");
+        }
+    }
+    encoded
+}
+
+/// Reverses [`encode`]. A `%` without two hexadecimal digits stands for itself.
+fn decode(text: &str) -> Result<String, String> {
+    let (mut decoded, mut rest) = (Vec::new(), text.as_bytes());
+    while let [first, after @ ..] = rest {
+        let mut byte = [*first];
+        rest = match after.split_at_checked(2) {
+            Some((digits, after)) if *first == b'%' && digits.iter().all(u8::is_ascii_hexdigit) => {
+                hex::decode_to_slice(digits, &mut byte).expect("two hexadecimal digits are a byte");
+                after
+            }
+            _ => after,
+        };
+        decoded.extend(byte);
+    }
+    String::from_utf8(decoded)
+        .map_err(|_| format!("{text:?} does not decode to UTF-8; write a literal % as %25"))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn commas_separate_conditions() {
+        for (text, shown) in [
+            ("*", "*"),
+            ("role=db, env = prod", "env=prod,role=db"),
+            ("role==db,db", "db,role=db"),
+            ("role=a=b,tier=", "role=a=b,tier="),
+            ("zones=a%2cb,load=50%", "load=50%25,zones=a%2Cb"),
+        ] {
+            assert_eq!(text.parse::<Selector>().unwrap().to_string(), shown);
+        }
+        for bad in ["", "db,", "a,b", "=b", "a=1,a=2", "no name", "role!=web", "a in (b)", "a=%ff"]
+        {
+            assert!(bad.parse::<Selector>().is_err(), "{bad}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn printed_selector_keeps_its_meaning(
+            name in proptest::option::of("[a-z]{1,5}"),
+            labels in proptest::collection::btree_map("[a2C%=,!* \né]{1,4}", "[a2C%=,!* \né]{0,4}", 0..3),
+        ) {
+            let selector = Selector { name: name.map(|name| name.parse().unwrap()), labels };
+            let text = selector.to_string();
+            prop_assert!(text.bytes().all(|byte| byte.is_ascii_graphic()));
+            prop_assert_eq!(text.parse::<Selector>().unwrap(), selector);
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! The encoding of a policy in gossip records and on disk.
+//!
+//! Release 0ab3e75 drops unknown fields when it replicates a record, and would enforce what is left
+//! of an egress or audit policy between containers. These settings are therefore stored as reserved
+//! labels of the `to` selector. That release preserves them, and finds no matching destination.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{Policy, PolicyAction, PolicyPort, Selector};
+
+const EGRESS: &str = "weft=egress";
+const AUDIT: &str = "weft=audit";
+
+#[derive(Deserialize, JsonSchema, Serialize)]
+pub(super) struct StoredPolicy {
+    action: PolicyAction,
+    #[serde(default, skip_serializing_if = "Selector::is_any")]
+    from: Selector,
+    #[serde(default, skip_serializing_if = "Selector::is_any")]
+    to: Selector,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    ports: Vec<PolicyPort>,
+}
+
+impl From<Policy> for StoredPolicy {
+    fn from(Policy { action, from, mut to, ports, to_cidr, audit }: Policy) -> Self {
+        if !to_cidr.is_empty() {
+            let ranges: Vec<_> = to_cidr.iter().map(ToString::to_string).collect();
+            to.labels.insert(EGRESS.into(), ranges.join(","));
+        }
+        if audit {
+            to.labels.insert(AUDIT.into(), "true".into());
+        }
+        Self { action, from, to, ports }
+    }
+}
+
+impl From<StoredPolicy> for Policy {
+    /// A reserved label that cannot be decoded stays in the selector, which then matches nothing.
+    fn from(StoredPolicy { action, from, mut to, ports }: StoredPolicy) -> Self {
+        let ranges = to.labels.get(EGRESS).map(|text| text.split(',').map(str::parse).collect());
+        let to_cidr: Vec<_> = ranges.and_then(Result::ok).unwrap_or_default();
+        let audit = to.labels.get(AUDIT).is_some_and(|value| value == "true");
+        for (key, is_decoded) in [(EGRESS, !to_cidr.is_empty()), (AUDIT, audit)] {
+            if is_decoded {
+                to.labels.remove(key);
+            }
+        }
+        Self { action, from, to, ports, to_cidr, audit }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoding_matches_golden() {
+        let deny = Policy::new(PolicyAction::Deny);
+        let to_cidr = ["192.0.2.0/24", "::/0"].map(|range| range.parse().unwrap()).into();
+        let egress = Policy { from: "web".parse().unwrap(), to_cidr, ..deny.clone() };
+        for (policy, golden) in [
+            (deny.clone(), r#"{"action":"deny"}"#),
+            (
+                egress,
+                r#"{"action":"deny","from":{"name":"web"},"to":{"labels":{"weft=egress":"192.0.2.0/24,::/0"}}}"#,
+            ),
+            (
+                Policy { to: "role=db".parse().unwrap(), audit: true, ..deny },
+                r#"{"action":"deny","to":{"labels":{"role":"db","weft=audit":"true"}}}"#,
+            ),
+        ] {
+            assert_eq!(serde_json::to_string(&policy).unwrap(), golden);
+            assert_eq!(serde_json::from_str::<Policy>(golden).unwrap(), policy);
+        }
+    }
+
+    #[test]
+    fn undecodable_ranges_never_select_all() {
+        let text = r#"{"action":"allow","to":{"labels":{"weft=egress":"::/0,example.com"}}}"#;
+        let policy: Policy = serde_json::from_str(text).unwrap();
+        assert!(!policy.is_egress() && !policy.to.is_any());
+        assert_eq!(serde_json::to_string(&policy).unwrap(), text);
+    }
+}

@@ -1,0 +1,157 @@
+//! Applies the membership rules to connections.
+//!
+//! With a gate, the TLS handshake proves only that the peer holds the key of its node ID. The gate
+//! then exchanges statements with the peer, and decides with the knowledge of both sides. No
+//! message is read and no key is exported before that.
+
+use std::{sync::Arc, time::Duration};
+
+use time::OffsetDateTime;
+use tokio::sync::{Semaphore, watch};
+use tokio_util::task::TaskTracker;
+use weft_replication::membership::{Credential, Denial, Grounds, Signers};
+
+use super::{
+    acceptor::{protocol, refuse},
+    catch_up,
+    clock::Clock,
+    instance::Instance,
+    link::{Link, presented},
+    refusal::{Failure, Refusal},
+    timing::MAX_RTT,
+    tls::ALPN_CATCH_UP,
+    trust::credential,
+};
+use crate::{
+    Roster, Statements,
+    identity::{BACKDATING, Identity, NODE_VALIDITY},
+};
+
+#[derive(Clone, Debug)]
+pub(super) struct Gate {
+    pub(super) roster: Roster,
+    identity: watch::Receiver<Identity>,
+    clock: Clock,
+    instance: Instance,
+    /// Permits for exchanges with peers whose certificate this node cannot verify yet.
+    strangers: Arc<Semaphore>,
+}
+
+/// The facts on which the gate admitted a connection.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pass {
+    signers: Option<Signers>,
+    /// The time at which the connection closes and its keys expire.
+    pub(super) expires: OffsetDateTime,
+    /// The peer's clock minus the local clock. `None` for a `weft/1` peer.
+    pub(super) clock_offset: Option<time::Duration>,
+    /// `None` for a `weft/1` peer.
+    pub(super) instance: Option<Instance>,
+}
+
+impl Gate {
+    pub(super) fn new(
+        roster: Roster,
+        identity: watch::Receiver<Identity>,
+        clock: Clock,
+        instance: Instance,
+    ) -> Self {
+        Self {
+            roster,
+            identity,
+            clock,
+            instance,
+            strangers: Arc::new(Semaphore::new(MAX_STRANGERS)),
+        }
+    }
+
+    /// Returns `link` if its peer is a member. Otherwise closes the connection.
+    pub(super) async fn admit(&self, link: Link, tracker: &TaskTracker) -> Result<Link, Failure> {
+        let connection = &link.connection;
+        let refused = |refusal| refuse(connection, &refusal);
+        let certificate = presented(connection).map_err(refused)?;
+        let verify = |known: &Statements| {
+            credential(&self.identity.borrow(), known, &certificate, self.clock.now())
+        };
+        self.roster.attached().await;
+        let before = self.roster.statements();
+        let mut peer = verify(&before);
+        let (mut clock_offset, mut instance) = (None, None);
+        if protocol(connection).is_some_and(|alpn| alpn == ALPN_CATCH_UP) {
+            let may_read = self.roster.rules().may_read_statements(&before, &peer);
+            let permit = if may_read {
+                None
+            } else {
+                let permit = self.strangers.clone().try_acquire_owned();
+                let permit = Arc::new(permit.map_err(|_| refused(self.untrusted()))?);
+                // Hold the permit for a minimum time, which limits the rate of such exchanges.
+                let held = permit.clone();
+                tracker.spawn(async move {
+                    tokio::time::sleep(STRANGER_INTERVAL).await;
+                    drop(held);
+                });
+                Some(permit)
+            };
+            let now = self.clock.now().unix_timestamp();
+            let received =
+                catch_up::exchange(connection, &before, may_read, now, self.instance).await?;
+            instance = received.instance;
+            clock_offset = Some(time::Duration::seconds(received.clock.saturating_sub(now)));
+            if !received.statements.is_empty() {
+                self.roster.learn(received.statements).await.map_err(|_| refused(Refusal::Busy))?;
+            }
+            drop(permit);
+        }
+        self.roster.opened().await;
+        let known = self.roster.statements();
+        if !Arc::ptr_eq(&known, &before) {
+            peer = verify(&known);
+        }
+        let expires = match self.roster.rules().admit(&known, &peer) {
+            Ok(Grounds::Listed) => self.clock.now() + NODE_VALIDITY,
+            Ok(Grounds::Certified) => link.peer.validity.until,
+            Err(denial) => return Err(refused(self.refusal(denial, &link, clock_offset))),
+        };
+        Ok(link.with_pass(Pass { signers: peer.signers, expires, clock_offset, instance }))
+    }
+
+    /// Returns the reason to close `link` if its peer is no longer a member.
+    pub(super) fn review(&self, link: &Link, now: OffsetDateTime) -> Option<Refusal> {
+        let pass = link.pass?;
+        let is_current = link.peer.validity.contains(now);
+        let peer = Credential { node: link.peer.node, signers: pass.signers, is_current };
+        let denial = self.roster.rules().admit(&self.roster.statements(), &peer).err()?;
+        Some(self.refusal(denial, link, pass.clock_offset))
+    }
+
+    fn refusal(&self, denial: Denial, link: &Link, offset: Option<time::Duration>) -> Refusal {
+        let (node, validity, now) = (link.peer.node, link.peer.validity, self.clock.now());
+        let clocks_differ = offset.is_some_and(|offset| offset.abs() > BACKDATING);
+        match denial {
+            Denial::Removed => Refusal::Revoked(node),
+            Denial::Blocked => Refusal::Blocked(node),
+            Denial::UntrustedAuthority => self.untrusted(),
+            Denial::DismissedIssuer(issuer) => Refusal::Dismissed(issuer),
+            Denial::Expired if clocks_differ || now < validity.from => {
+                Refusal::Clock { holder: node, validity, now }
+            }
+            Denial::Expired => {
+                let is_strict = self.roster.rules().strict_expiry;
+                Refusal::Expired { holder: node, until: validity.until, is_strict }
+            }
+        }
+    }
+
+    fn untrusted(&self) -> Refusal {
+        Refusal::WrongAuthority { ours: self.identity.borrow().ca().public_key().fingerprint() }
+    }
+}
+
+/// Returns the timeout for the statement exchange, the initial hold and the server's hello together.
+/// They take up to four round trips.
+pub(super) fn gate_timeout(link: &Link) -> Duration {
+    Duration::from_secs(5) + 4 * link.connection.rtt().min(MAX_RTT)
+}
+
+const MAX_STRANGERS: usize = 4;
+const STRANGER_INTERVAL: Duration = Duration::from_millis(500);

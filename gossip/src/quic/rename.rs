@@ -1,0 +1,117 @@
+//! Renames a node. The proof of a new name is a certificate for it, so only an issuer can grant one.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use rustls::sign::CertifiedKey;
+use time::OffsetDateTime;
+use tokio::sync::watch;
+use weft_model::{Chain, Label, NodeId};
+use weft_replication::membership::Rules;
+
+use super::{
+    QuicCarrier,
+    acceptor::Context,
+    enrolment::Response,
+    query::MemberRequest,
+    refusal::{Failure, Refusal},
+    tls,
+    trust::credential,
+};
+use crate::{
+    Statements,
+    identity::{Certificate, Identity, IdentityError},
+};
+
+/// The local identity, and the certificate chain that handshakes present for it.
+#[derive(Clone, Debug)]
+pub(super) struct Own {
+    pub(super) identity: watch::Sender<Identity>,
+    pub(super) presented: watch::Sender<Arc<CertifiedKey>>,
+}
+
+impl Own {
+    pub(super) fn replace(&self, identity: Identity) {
+        self.presented.send_replace(tls::member_key(&identity));
+        self.identity.send_replace(identity);
+    }
+
+    fn rename(&self, name: Label, certificate: Certificate) -> Result<(), IdentityError> {
+        let identity = self.identity.borrow().renamed(name, certificate)?;
+        self.replace(identity);
+        Ok(())
+    }
+}
+
+impl QuicCarrier {
+    /// Persists a new name for this node, with the `certificate` that an issuer signed for it.
+    pub fn rename(&self, name: Label, certificate: Certificate) -> Result<(), IdentityError> {
+        self.own.rename(name, certificate)
+    }
+
+    /// Sends `node` a certificate with its new name, and waits until the node has persisted it.
+    ///
+    /// # Errors
+    /// Fails if the node is unreachable, rejects the certificate or cannot be renamed.
+    pub async fn rename_peer(
+        &self,
+        node: NodeId,
+        address: SocketAddr,
+        certificate: &Certificate,
+    ) -> Result<(), Failure> {
+        let request = MemberRequest::Rename { rename: certificate.to_pem() };
+        self.request(node, address, &request).await.map(drop)
+    }
+}
+
+/// Serves a request to adopt the name in the certificate `pem`.
+pub(super) fn serve(context: &Context, pem: &str) -> Response {
+    let known = context.gate.as_ref().map(|gate| gate.roster.statements()).unwrap_or_default();
+    let identity = context.identity.borrow().clone();
+    let renamed = verify(&identity, &known, pem, context.clock.now()).and_then(|(name, proof)| {
+        let stored = context.local.rename(name, proof);
+        stored.map_err(|error| Refusal::Internal(Chain(&error).to_string()))
+    });
+    renamed.map_or_else(|refusal| Response::refused(&refusal), |()| Response::Told(String::new()))
+}
+
+fn verify(
+    identity: &Identity,
+    known: &Statements,
+    pem: &str,
+    now: OffsetDateTime,
+) -> Result<(Label, Certificate), Refusal> {
+    let certificate = Certificate::from_pem(pem.as_bytes())?;
+    let strict = Rules { strict_expiry: true, ..Rules::default() };
+    let is_valid = strict.admit(known, &credential(identity, known, &certificate, now)).is_ok();
+    // Members see each other's certificates, and must not be able to replay an earlier name.
+    let is_recent = certificate.validity().from >= identity.certificate().validity().from;
+    let is_own = certificate.public_key() == identity.key().public_key();
+    match certificate.name().and_then(|name| name.parse().ok()) {
+        Some(name) if is_valid && is_recent && is_own => Ok((name, certificate)),
+        Some(_) | None => {
+            Err(Refusal::Request("certificate is outdated or untrusted; check the clocks".into()))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::identity::{Authority, NODE_VALIDITY, Validity};
+
+    #[test]
+    fn name_needs_recent_certificate_from_cluster_ca() {
+        let (dir, now) = (tempfile::tempdir().unwrap(), OffsetDateTime::now_utc());
+        let own = Identity::init(dir.path(), "old".parse().unwrap(), NODE_VALIDITY, now).unwrap();
+        let is_accepted = |authority: &Authority, days_ago| {
+            let validity = Validity::starting(now - time::Duration::days(days_ago), NODE_VALIDITY);
+            let issued =
+                authority.issue(&own.key().public_key(), &"new".parse().unwrap(), validity);
+            verify(&own, &Statements::default(), &issued.to_pem(), now).is_ok()
+        };
+        let authority = &own.issuer().unwrap().authority;
+        assert!(is_accepted(authority, 0));
+        assert!(!is_accepted(authority, 1), "an earlier certificate was replayed");
+        assert!(!is_accepted(&Authority::generate(own.cluster(), now), 0));
+    }
+}

@@ -1,0 +1,147 @@
+//! Reads and changes the filter tables of iptables-legacy, through its own programs.
+
+use std::fs;
+
+use super::{
+    ruleset::{Chain, Key, MARK, Rule, Table, Test, Verdict},
+    run,
+};
+use crate::{KernelError, Namespace, sys::nft::uapi::*};
+
+/// Reads the filter tables that exist. Listing another one would create it.
+pub(super) fn read(namespace: &Namespace) -> Result<Vec<Table>, KernelError> {
+    namespace.run(|| {
+        let mut tables = Vec::new();
+        for (family, file) in
+            [(NFPROTO_IPV4, "ip_tables_names"), (NFPROTO_IPV6, "ip6_tables_names")]
+        {
+            let names = fs::read_to_string(format!("/proc/thread-self/net/{file}"));
+            if names.is_ok_and(|names| names.lines().any(|name| name == TABLE)) {
+                // Unlike `iptables -S`, this does not take the lock that other programs need.
+                let saved = run(&format!("{}-save", program(family)), &["-t", TABLE], "")?;
+                tables.push(parse(family, &saved));
+            }
+        }
+        Ok(tables)
+    })
+}
+
+/// Applies iptables `commands`, one per line, to the filter table in one transaction.
+pub(super) fn load(namespace: &Namespace, family: u8, commands: &str) -> Result<(), KernelError> {
+    let program = format!("{}-restore", program(family));
+    let script = format!("*{TABLE}\n{commands}\nCOMMIT\n");
+    namespace.run(|| run(&program, &["--noflush", "--wait=2"], &script).map(drop))
+}
+
+pub(super) fn program(family: u8) -> &'static str {
+    if family == NFPROTO_IPV6 { "ip6tables-legacy" } else { "iptables-legacy" }
+}
+
+const TABLE: &str = "filter";
+
+/// Parses the output of `iptables-save`.
+pub(super) fn parse(family: u8, saved: &str) -> Table {
+    let mut table = Table { family, name: TABLE.into(), is_legacy: true, ..Table::default() };
+    for line in saved.lines() {
+        match words(line).as_slice() {
+            ["-A", name, options @ ..] => {
+                let rule = parse_rule(options, &table);
+                table.chains.entry((*name).into()).or_default().rules.push(rule);
+            }
+            [name, policy, ..] if name.starts_with(':') => {
+                let hook = match *name {
+                    ":INPUT" => Some(NF_INET_LOCAL_IN),
+                    ":FORWARD" => Some(NF_INET_FORWARD),
+                    ":OUTPUT" => Some(NF_INET_LOCAL_OUT),
+                    _ => None,
+                };
+                let chain = Chain { hook, drops: *policy == "DROP", rules: Vec::new() };
+                table.chains.insert(name[1..].into(), chain);
+            }
+            _ => {}
+        }
+    }
+    table
+}
+
+/// Splits a line at spaces outside double quotes. The quotes are kept.
+fn words(line: &str) -> Vec<&str> {
+    let (mut quoted, mut escaped) = (false, false);
+    let words = line.split(|c| {
+        quoted ^= c == '"' && !escaped;
+        escaped = c == '\\' && !escaped;
+        c == ' ' && !quoted
+    });
+    words.filter(|word| !word.is_empty()).collect()
+}
+
+fn parse_rule(options: &[&str], table: &Table) -> Rule {
+    let mut rule = Rule::default();
+    let (mut words, mut negated) = (options.iter().copied().peekable(), false);
+    while let Some(option) = words.next() {
+        if option == "!" {
+            negated = true;
+            continue;
+        }
+        let value = words.next_if(|word| !word.starts_with(['-', '!'])).unwrap_or_default();
+        match option {
+            "-j" | "-g" => {
+                match value {
+                    "ACCEPT" => rule.verdict = Verdict::Accept,
+                    "DROP" | "REJECT" => rule.verdict = Verdict::Drop,
+                    "RETURN" => rule.verdict = Verdict::Return,
+                    "LOG" | "NFLOG" => rule.logs = true,
+                    _ if !table.chains.contains_key(value) => rule.tests.push(Test::OTHER),
+                    _ if option == "-j" => rule.verdict = Verdict::Jump(value.into()),
+                    _ => rule.verdict = Verdict::Goto(value.into()),
+                }
+                // The remaining options belong to the target.
+                break;
+            }
+            "-m" if ["comment", "udp", "multiport", "conntrack", "state"].contains(&value) => {}
+            "--comment" => rule.is_marked = value.trim_matches('"') == MARK,
+            "-i" | "-o" => {
+                rule.matches_output = option == "-o";
+                let name = value.strip_suffix('+').map_or_else(|| format!("{value}\0"), Into::into);
+                rule.tests.push(Test::equals(Key::InterfaceName, name.as_bytes(), negated));
+            }
+            "-p" => {
+                let is_udp = value == "udp";
+                // Only UDP matters, so any other number stands for the other protocols.
+                let protocol = if is_udp { libc::IPPROTO_UDP as u8 } else { 0 };
+                rule.tests.push(Test::equals(Key::Protocol, &[protocol], negated));
+            }
+            "--dport" | "--dports" | "--ports" => {
+                let ranges = value.split(',').filter_map(|range| {
+                    let (low, high) = range.split_once(':').unwrap_or((range, range));
+                    Some((low.parse().ok()?, high.parse().ok()?))
+                });
+                rule.tests.push(Test::ports(ranges, negated));
+            }
+            "--ctstate" | "--state" => {
+                let has = |state| value.split(',').any(|listed| listed == state);
+                rule.tests.push(Test::states(has("NEW"), has("UNTRACKED"), negated));
+            }
+            _ => rule.tests.push(Test::OTHER),
+        }
+        negated = false;
+    }
+    rule
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// Builds a table from `iptables-save` lines, separated by semicolons.
+    pub(in super::super) fn table(lines: &str) -> Table {
+        parse(NFPROTO_IPV4, &lines.replace(';', "\n"))
+    }
+
+    #[test]
+    fn quoted_text_is_not_parsed_as_options() {
+        let table = table(r#":INPUT DROP; -A INPUT -m comment --comment "a \" -j DROP" -j ACCEPT"#);
+        let accept = Rule { verdict: Verdict::Accept, ..Rule::default() };
+        assert_eq!(table.chains["INPUT"].rules, [accept]);
+    }
+}

@@ -1,0 +1,153 @@
+//! Works beside the other firewalls on the host.
+//!
+//! An `accept` in one chain does not override a `drop` in another, so weft's own table cannot admit
+//! its traffic. The agent therefore reads the other firewalls and adapts to them.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | [`ruleset`] | A model of another firewall's rules, read by [`nftables`] and [`legacy`] |
+//! | [`exceptions`] | Lets egress and published ports pass a default drop |
+//! | [`firewalld`] | Does the same through a firewalld policy |
+//! | [`ports`] | Evaluates the rules for the cluster ports, and builds commands that open them |
+//! | [`forwarding`] | Confines IP forwarding to weft's networks if only weft needs it |
+
+mod exceptions;
+mod firewalld;
+pub(crate) mod forwarding;
+mod legacy;
+mod nftables;
+pub(crate) mod ports;
+mod ruleset;
+
+use std::{
+    io::Write as _,
+    mem,
+    process::{Command, Stdio},
+};
+
+use ipnet::IpNet;
+
+use self::{exceptions::Update, ruleset::Table};
+use crate::{
+    HostRules, Namespace,
+    sys::{
+        nft::Nft,
+        reconcile::{KernelError, Pass, TableError},
+    },
+};
+
+/// The other firewalls in the host's namespace, as last read.
+pub(crate) struct Firewalls {
+    namespace: Namespace,
+    nftables: Vec<Table>,
+    legacy: Vec<Table>,
+    /// The count of other programs' nftables transactions at the last read. `None` forces a read.
+    transactions: Option<u32>,
+    policy: firewalld::Policy,
+}
+
+impl Firewalls {
+    pub(crate) fn new(namespace: Namespace) -> Self {
+        Self {
+            namespace,
+            nftables: Vec::new(),
+            legacy: Vec::new(),
+            transactions: None,
+            policy: firewalld::Policy::default(),
+        }
+    }
+
+    /// Reads the firewalls. Unless `full_resync`, does nothing while no rule has changed.
+    pub(crate) fn refresh(&mut self, nft: &mut Nft, full_resync: bool) -> Result<(), KernelError> {
+        let known = self.transactions.take().filter(|_| !full_resync);
+        let transactions = nft.foreign_transactions()?;
+        if known.is_none() {
+            self.poll();
+        }
+        if known != Some(transactions) {
+            self.nftables = nftables::read(&mut nft.socket)?;
+        }
+        self.transactions = Some(transactions);
+        Ok(())
+    }
+
+    /// Reads iptables-legacy, which sends no notifications. Returns whether its rules changed.
+    pub(crate) fn poll(&mut self) -> bool {
+        // The agent's container image has no iptables. `weft check` reports that.
+        let Ok(tables) = legacy::read(&self.namespace) else { return false };
+        mem::replace(&mut self.legacy, tables) != self.legacy
+    }
+
+    /// Returns whether a firewall accepts tunnel packets only if conntrack has seen them.
+    pub(crate) fn need_tracking(&self, host: &HostRules) -> bool {
+        self.nftables.iter().chain(&self.legacy).any(|table| ports::needs_tracking(table, host))
+    }
+
+    /// Updates weft's exceptions. `wanted` is whether the host has any uplinks, whose addresses
+    /// come from `pools`.
+    pub(crate) fn reconcile(&mut self, nft: &mut Nft, wanted: bool, pools: &[IpNet]) -> Pass {
+        let mut pass = Pass::default();
+        let is_reloading = firewalld::is_reloading(&self.nftables);
+        for table in self.nftables.iter().chain(&self.legacy) {
+            if is_reloading && table.name.starts_with(firewalld::TABLE) {
+                continue;
+            }
+            // An older agent's exceptions stay until the policy replaces them.
+            if table.name == firewalld::TABLE
+                && let Some(problem) = self.policy.reconcile(table, pools, &self.namespace)
+                && wanted
+            {
+                pass.errors.push(TableError::Blocked(problem));
+                continue;
+            }
+            let Some(update) = Update::plan(table, wanted) else { continue };
+            if table.is_owned {
+                if !table.mentions_uplinks() {
+                    pass.errors.push(TableError::Blocked(format!(
+                        "nftables table {table} drops egress and published ports, and belongs to \
+                         another process; make that program accept forwarded traffic from and to \
+                         the interfaces wfu*"
+                    )));
+                }
+                continue;
+            }
+            let script = update.to_string();
+            let applied = if table.is_legacy {
+                legacy::load(&self.namespace, table.family, &script)
+            } else {
+                nft.load(&script)
+            };
+            self.transactions = None;
+            match applied {
+                Ok(()) => pass.applied += 1,
+                Err(source) => {
+                    let (table, op) = (crate::Table::Firewall.as_str(), script.replace('\n', "; "));
+                    pass.errors.push(TableError::Apply { table, op, source });
+                }
+            }
+        }
+        pass
+    }
+}
+
+/// Runs `program` with `input` on its standard input, and returns its standard output.
+fn run(program: &str, arguments: &[&str], input: &str) -> Result<String, KernelError> {
+    let failed = |message: String| {
+        let command = [&[program], arguments].concat().join(" ");
+        KernelError::Command { command, message }
+    };
+    let mut command = Command::new(program);
+    command.args(arguments).env("LC_ALL", "C");
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().map_err(|error| failed(error.to_string()))?;
+    if let Some(mut stdin) = child.stdin.take() {
+        // If the program exits early, its exit status has the reason.
+        let _ = stdin.write_all(input.as_bytes());
+    }
+    let output = child.wait_with_output().map_err(|error| failed(error.to_string()))?;
+    if !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        return Err(failed(format!("{} ({})", stderr.trim(), output.status)));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}

@@ -1,0 +1,308 @@
+//! Decodes the nftables filter tables of other programs, including those of iptables-nft
+//! (`include/uapi/linux/netfilter/nf_tables.h` and `xt_*.h`).
+
+use std::{collections::BTreeMap, ops::Bound};
+
+use super::ruleset::{Chain, Key, MARK, Range, Rule, Table, Test, Verdict, between};
+use crate::sys::nft::{
+    self, Netfilter, NetfilterError, Request, Response, Writer, attribute, attributes, nested,
+    number, text, uapi::*,
+};
+
+/// Reads every table that filters IP input, output or forwarded packets, except weft's own.
+pub(super) fn read(socket: &mut Netfilter) -> Result<Vec<Table>, NetfilterError> {
+    let mut tables = BTreeMap::new();
+    for Response { family, body } in dump(socket, NFT_MSG_GETTABLE, NFPROTO_UNSPEC, &[])? {
+        let name = string(&body, NFTA_TABLE_NAME);
+        let flags = integer(&body, NFTA_TABLE_FLAGS).unwrap_or(0);
+        let is_owned = flags & NFT_TABLE_F_OWNER != 0;
+        let is_ip = [NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6].contains(&family);
+        if is_ip && flags & NFT_TABLE_F_DORMANT == 0 && !name.starts_with(MARK) {
+            let table = Table { family, name: name.clone(), is_owned, ..Table::default() };
+            tables.insert((family, name), table);
+        }
+    }
+    for Response { family, body } in dump(socket, NFT_MSG_GETCHAIN, NFPROTO_UNSPEC, &[])? {
+        let Some(table) = tables.get_mut(&(family, string(&body, NFTA_CHAIN_TABLE))) else {
+            continue;
+        };
+        let hook = nested(&body, &[NFTA_CHAIN_HOOK, NFTA_HOOK_HOOKNUM]).and_then(number);
+        let chain = Chain {
+            hook: hook.filter(|hook| {
+                [NF_INET_LOCAL_IN, NF_INET_FORWARD, NF_INET_LOCAL_OUT].contains(hook)
+                    && string(&body, NFTA_CHAIN_TYPE) == "filter"
+            }),
+            drops: integer(&body, NFTA_CHAIN_POLICY) == Some(NF_DROP),
+            rules: Vec::new(),
+        };
+        table.chains.insert(string(&body, NFTA_CHAIN_NAME), chain);
+    }
+    let mut tables: Vec<_> = tables.into_values().collect();
+    tables.retain(|table| table.chains.values().any(|chain| chain.hook.is_some()));
+    for Table { family, name, chains, .. } in &mut tables {
+        let selector = [(NFTA_RULE_TABLE, name.as_str())];
+        for Response { body, .. } in dump(socket, NFT_MSG_GETRULE, *family, &selector)? {
+            let rules = decode(&body, |set| read_set(socket, *family, name, set))?;
+            if let Some(chain) = chains.get_mut(&string(&body, NFTA_RULE_CHAIN)) {
+                chain.rules.extend(rules);
+            }
+        }
+    }
+    Ok(tables)
+}
+
+fn dump(
+    socket: &mut Netfilter,
+    kind: u16,
+    family: u8,
+    selector: &[(u16, &str)],
+) -> Result<Vec<Response>, NetfilterError> {
+    let mut body = Writer::default();
+    selector.iter().for_each(|(attribute, value)| body.text(*attribute, value));
+    socket.dump(&Request { family, ..nft::request(kind, None, body) })
+}
+
+/// The elements of a set or verdict map.
+type Set = Vec<(Range, Verdict)>;
+
+fn read_set(
+    socket: &mut Netfilter,
+    family: u8,
+    table: &str,
+    set: &str,
+) -> Result<Set, NetfilterError> {
+    let selector = [(NFTA_SET_ELEM_LIST_TABLE, table), (NFTA_SET_ELEM_LIST_SET, set)];
+    let responses = dump(socket, NFT_MSG_GETSETELEM, family, &selector)?;
+    let elements = responses.iter().flat_map(|response| nft::elements(&response.body));
+    let mut elements: Vec<_> = elements
+        .map(|element| {
+            let flags = integer(element, NFTA_SET_ELEM_FLAGS).unwrap_or(0);
+            let data = attribute(element, NFTA_SET_ELEM_DATA).unwrap_or_default();
+            (value(element, NFTA_SET_ELEM_KEY), flags & NFT_SET_ELEM_INTERVAL_END == 0, data)
+        })
+        .collect();
+    // An interval is a start element, followed by the first value after it.
+    elements.sort_unstable();
+    let has_intervals = elements.iter().any(|(_, is_start, _)| !is_start);
+    let starts = elements.iter().enumerate().filter(|(_, (_, is_start, _))| *is_start);
+    let ranges = starts.map(|(index, (start, _, data))| {
+        let end = match elements.get(index + 1) {
+            _ if !has_intervals => Bound::Included(start.to_vec()),
+            Some((end, ..)) => Bound::Excluded(end.to_vec()),
+            None => Bound::Unbounded,
+        };
+        ((Bound::Included(start.to_vec()), end), verdict(data).unwrap_or_default())
+    });
+    Ok(ranges.collect())
+}
+
+/// Decodes a rule. A verdict map adds one rule for each of its entries.
+fn decode(
+    body: &[u8],
+    mut read_set: impl FnMut(&str) -> Result<Set, NetfilterError>,
+) -> Result<Vec<Rule>, NetfilterError> {
+    let comment = attribute(body, NFTA_RULE_USERDATA).and_then(nft::comment);
+    let mut rule = Rule {
+        handle: attribute(body, NFTA_RULE_HANDLE).and_then(nft::long).unwrap_or_default(),
+        is_marked: comment.as_deref() == Some(MARK),
+        ..Rule::default()
+    };
+    let mut entries = Vec::new();
+    // The value in the register, and the number of loads since the last comparison.
+    let (mut loaded, mut loads) = (Test::OTHER, 0);
+    for (_, expression) in attributes(attribute(body, NFTA_RULE_EXPRESSIONS).unwrap_or_default()) {
+        let data = attribute(expression, NFTA_EXPR_DATA).unwrap_or_default();
+        match string(expression, NFTA_EXPR_NAME).as_str() {
+            "counter" => {}
+            "objref" if integer(data, NFTA_OBJREF_IMM_TYPE) == Some(NFT_OBJECT_COUNTER) => {}
+            "log" => rule.logs = true,
+            "reject" => rule.verdict = Verdict::Drop,
+            "match" => decode_match(&mut rule, data),
+            "target" => match string(data, NFTA_TARGET_NAME).as_str() {
+                "LOG" | "NFLOG" => rule.logs = true,
+                "REJECT" => rule.verdict = Verdict::Drop,
+                _ => rule.tests.push(Test::OTHER),
+            },
+            "immediate" => match attribute(data, NFTA_IMMEDIATE_DATA).and_then(verdict) {
+                Some(verdict) => rule.verdict = verdict,
+                None => rule.tests.push(Test::OTHER),
+            },
+            "bitwise" => loaded.mask = Some(value(data, NFTA_BITWISE_MASK).to_vec()),
+            "cmp" => {
+                let constant = value(data, NFTA_CMP_DATA).to_vec();
+                let operator = integer(data, NFTA_CMP_OP);
+                let range = match operator {
+                    Some(NFT_CMP_LT) => (Bound::Unbounded, Bound::Excluded(constant)),
+                    Some(NFT_CMP_LTE) => (Bound::Unbounded, Bound::Included(constant)),
+                    Some(NFT_CMP_GT) => (Bound::Excluded(constant), Bound::Unbounded),
+                    Some(NFT_CMP_GTE) => (Bound::Included(constant), Bound::Unbounded),
+                    _ => between(&constant, &constant),
+                };
+                let negated = operator == Some(NFT_CMP_NEQ);
+                rule.tests.push(Test { ranges: vec![range], negated, ..loaded.clone() });
+                loads = 0;
+            }
+            "range" => {
+                let range =
+                    between(value(data, NFTA_RANGE_FROM_DATA), value(data, NFTA_RANGE_TO_DATA));
+                let negated = integer(data, NFTA_RANGE_OP) == Some(NFT_RANGE_NEQ);
+                rule.tests.push(Test { ranges: vec![range], negated, ..loaded.clone() });
+                loads = 0;
+            }
+            "lookup" => {
+                let is_verdict_map = integer(data, NFTA_LOOKUP_DREG) == Some(NFT_REG_VERDICT);
+                // Address sets can be very large, and their contents do not matter.
+                let is_read = is_verdict_map || loaded.key != Key::Other;
+                let set =
+                    if is_read { read_set(&string(data, NFTA_LOOKUP_SET))? } else { Set::new() };
+                if is_verdict_map {
+                    entries.extend(set.into_iter().map(|(range, verdict)| {
+                        let mut entry = Rule { verdict, ..rule.clone() };
+                        entry.tests.push(Test { ranges: vec![range], ..loaded.clone() });
+                        entry
+                    }));
+                    rule.tests.push(Test::OTHER);
+                } else {
+                    let ranges = set.into_iter().map(|(range, _)| range).collect();
+                    let flags = integer(data, NFTA_LOOKUP_FLAGS).unwrap_or(0);
+                    let negated = flags & NFT_LOOKUP_F_INV != 0;
+                    rule.tests.push(Test { ranges, negated, ..loaded.clone() });
+                }
+                loads = 0;
+            }
+            name => {
+                let key = loaded_key(name, data);
+                // Several loads in a row form a concatenation.
+                loaded = Test { key: if loads == 0 { key } else { Key::Other }, ..Test::OTHER };
+                loads += usize::from(LOADS.contains(&name));
+                if key == Key::Other {
+                    rule.tests.push(Test::OTHER);
+                }
+            }
+        }
+    }
+    entries.push(rule);
+    Ok(entries)
+}
+
+/// The expressions that load a packet property into a register.
+const LOADS: [&str; 3] = ["meta", "ct", "payload"];
+
+fn loaded_key(expression: &str, data: &[u8]) -> Key {
+    let payload = [NFTA_PAYLOAD_BASE, NFTA_PAYLOAD_OFFSET, NFTA_PAYLOAD_LEN];
+    match expression {
+        "meta" => match integer(data, NFTA_META_KEY) {
+            Some(NFT_META_NFPROTO) => Key::Family,
+            Some(NFT_META_L4PROTO) => Key::Protocol,
+            Some(NFT_META_IIF | NFT_META_OIF) => Key::InterfaceIndex,
+            Some(NFT_META_IIFNAME | NFT_META_OIFNAME) => Key::InterfaceName,
+            _ => Key::Other,
+        },
+        "ct" => match integer(data, NFTA_CT_KEY) {
+            Some(NFT_CT_STATE) => Key::State,
+            Some(NFT_CT_STATUS) => Key::Status,
+            _ => Key::Other,
+        },
+        "payload" => match payload.map(|kind| integer(data, kind).unwrap_or(0)) {
+            // The protocol fields of IPv4 and IPv6.
+            [NFT_PAYLOAD_NETWORK_HEADER, 9 | 6, 1] => Key::Protocol,
+            [NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2] => Key::Port,
+            [NFT_PAYLOAD_TRANSPORT_HEADER, 0, 4] => Key::Ports,
+            _ => Key::Other,
+        },
+        _ => Key::Other,
+    }
+}
+
+/// Decodes an iptables match. The offsets are those of the match's structure in `xt_NAME.h`.
+fn decode_match(rule: &mut Rule, data: &[u8]) {
+    let info = attribute(data, NFTA_MATCH_INFO).unwrap_or_default();
+    let byte = |at: usize| info.get(at).copied().unwrap_or(0);
+    let word = |at: usize| u16::from_ne_bytes([byte(at), byte(at + 1)]);
+    let revision = integer(data, NFTA_MATCH_REV).unwrap_or(0);
+    let test = match string(data, NFTA_MATCH_NAME).as_str() {
+        // `iptables-restore` stores a saved comment as a match.
+        "comment" => {
+            rule.is_marked = info.split(|byte| *byte == 0).next() == Some(MARK.as_bytes());
+            return;
+        }
+        "udp" => {
+            rule.tests.extend(((word(0), word(2)) != (0, u16::MAX)).then_some(Test::OTHER));
+            Test::ports([(word(4), word(6))], byte(8) & XT_UDP_INV_DSTPT != 0)
+        }
+        "multiport" if revision == 1 && byte(0) != XT_MULTIPORT_SOURCE => {
+            let port = |index: usize| word(2 + 2 * index);
+            // A flag marks a port as the start of a range.
+            let last = |index: usize| port(index + usize::from(byte(32 + index) != 0));
+            let ranges = (0..usize::from(byte(1))).map(|index| (port(index), last(index)));
+            Test::ports(ranges, byte(47) != 0)
+        }
+        "conntrack" if revision >= 2 && word(146) & XT_CONNTRACK_STATE != 0 => {
+            let has = |state: u16| word(150) & state != 0;
+            let negated = word(148) & XT_CONNTRACK_STATE != 0;
+            Test::states(has(XT_CONNTRACK_STATE_NEW), has(XT_CONNTRACK_STATE_UNTRACKED), negated)
+        }
+        _ => Test::OTHER,
+    };
+    rule.tests.push(test);
+}
+
+fn verdict(data: &[u8]) -> Option<Verdict> {
+    let verdict = attribute(data, NFTA_DATA_VERDICT)?;
+    Some(match integer(verdict, NFTA_VERDICT_CODE)? {
+        NF_ACCEPT => Verdict::Accept,
+        NF_DROP => Verdict::Drop,
+        NFT_RETURN => Verdict::Return,
+        NFT_JUMP => Verdict::Jump(string(verdict, NFTA_VERDICT_CHAIN)),
+        NFT_GOTO => Verdict::Goto(string(verdict, NFTA_VERDICT_CHAIN)),
+        _ => Verdict::Continue,
+    })
+}
+
+fn string(data: &[u8], kind: u16) -> String {
+    attribute(data, kind).map(text).unwrap_or_default()
+}
+
+fn integer(data: &[u8], kind: u16) -> Option<u32> {
+    attribute(data, kind).and_then(number)
+}
+
+fn value(data: &[u8], kind: u16) -> &[u8] {
+    nested(data, &[kind, NFTA_DATA_VALUE]).unwrap_or_default()
+}
+
+const NFT_TABLE_F_DORMANT: u32 = 1;
+const NFT_JUMP: u32 = (-3_i32).cast_unsigned();
+const NFT_RETURN: u32 = (-5_i32).cast_unsigned();
+const NFTA_SET_ELEM_FLAGS: u16 = 3;
+const NFT_SET_ELEM_INTERVAL_END: u32 = 1;
+const NFTA_BITWISE_MASK: u16 = 4;
+const NFT_CMP_NEQ: u32 = 1;
+const NFT_CMP_LT: u32 = 2;
+const NFT_CMP_LTE: u32 = 3;
+const NFT_CMP_GT: u32 = 4;
+const NFT_CMP_GTE: u32 = 5;
+const NFTA_CT_KEY: u16 = 2;
+const NFT_CT_STATE: u32 = 0;
+const NFT_CT_STATUS: u32 = 2;
+const NFTA_LOOKUP_FLAGS: u16 = 5;
+const NFT_LOOKUP_F_INV: u32 = 1;
+const NFT_META_IIF: u32 = 4;
+const NFT_META_OIF: u32 = 5;
+const NFT_META_IIFNAME: u32 = 6;
+const NFT_META_OIFNAME: u32 = 7;
+const NFTA_OBJREF_IMM_TYPE: u16 = 1;
+const NFT_OBJECT_COUNTER: u32 = 1;
+const NFTA_RANGE_OP: u16 = 2;
+const NFTA_RANGE_FROM_DATA: u16 = 3;
+const NFTA_RANGE_TO_DATA: u16 = 4;
+const NFT_RANGE_NEQ: u32 = 1;
+const NFTA_MATCH_NAME: u16 = 1;
+const NFTA_MATCH_REV: u16 = 2;
+const NFTA_MATCH_INFO: u16 = 3;
+const NFTA_TARGET_NAME: u16 = 1;
+const XT_UDP_INV_DSTPT: u8 = 2;
+const XT_MULTIPORT_SOURCE: u8 = 0;
+const XT_CONNTRACK_STATE: u16 = 1;
+const XT_CONNTRACK_STATE_NEW: u16 = 1 << 3;
+const XT_CONNTRACK_STATE_UNTRACKED: u16 = 1 << 8;

@@ -1,0 +1,394 @@
+//! Evaluates other firewalls' input and output chains for the cluster's UDP ports, and builds the
+//! commands that open them.
+
+use std::collections::BTreeSet;
+
+use weft_model::VtepAddr;
+
+use super::{
+    firewalld, legacy, nftables,
+    ruleset::{Chain, Key, MAX_DEPTH, Rule, STATE_NEW, STATE_UNTRACKED, Table, Test, Verdict},
+    run,
+};
+use crate::{
+    HostRules, KernelError, Namespace,
+    sys::{
+        netlink::Netlink,
+        nft::{Netfilter, uapi::*},
+    },
+};
+
+/// A firewall chain that denies some UDP traffic from or to other hosts.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct PortFilter {
+    /// The firewall's name, such as `ufw` or `nftables chain inet filter input`.
+    pub firewall: String,
+    /// Whether the chain filters outgoing packets.
+    pub outbound: bool,
+    /// The ports for which the chain has no accept rule.
+    pub closed: BTreeSet<u16>,
+    /// The ports in `closed` that a more general rule, such as one for a subnet, may accept.
+    pub uncertain: BTreeSet<u16>,
+    /// Shell commands that open the `closed` ports, each with the command that reverts it.
+    pub commands: Vec<(String, String)>,
+    /// Whether the effect of the commands survives a reboot.
+    pub persistent: bool,
+}
+
+impl PortFilter {
+    /// Evaluates the firewalls in `host` for UDP `ports` on the underlay interface `ifname`, which
+    /// has the address `vtep`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the rules cannot be read.
+    pub fn find(
+        host: &Namespace,
+        vtep: VtepAddr,
+        ifname: &str,
+        ports: &BTreeSet<u16>,
+    ) -> Result<Vec<Self>, KernelError> {
+        let mut tables = nftables::read(&mut Netfilter::open(host)?)?;
+        tables.extend(legacy::read(host)?);
+        let interface = Some((ifname, Netlink::open(host)?.index(ifname)?));
+        let packet = Packet { family: family(vtep), interface, port: 0, state: STATE_NEW };
+        let filters = tables.iter().flat_map(|table| {
+            let chains = host_chains(table, packet.family);
+            chains.filter_map(move |(name, chain)| Self::of(table, name, chain, packet, ports))
+        });
+        Ok(filters.collect())
+    }
+
+    fn of(
+        table: &Table,
+        name: &str,
+        chain: &Chain,
+        packet: Packet<'_>,
+        ports: &BTreeSet<u16>,
+    ) -> Option<Self> {
+        // The agent turns conntrack on for the tunnel ports if the rules need it.
+        let access = |port| {
+            let states = [STATE_NEW, STATE_UNTRACKED];
+            let [new, untracked] = states.map(|state| Packet { port, state, ..packet });
+            evaluate(table, chain, new).access.max(evaluate(table, chain, untracked).access)
+        };
+        let select = |wanted: &[Access]| -> BTreeSet<u16> {
+            ports.iter().copied().filter(|port| wanted.contains(&access(*port))).collect()
+        };
+        let closed = select(&[Access::Closed, Access::Uncertain]);
+        if closed.is_empty() && access(0) == Access::Open {
+            return None;
+        }
+        let outbound = chain.hook == Some(NF_INET_LOCAL_OUT);
+        let is_ufw =
+            |rule: &Rule| matches!(&rule.verdict, Verdict::Jump(to) if to.starts_with("ufw"));
+        let (firewall, commands, persistent) = if table.name == firewalld::TABLE {
+            ("firewalld".into(), firewalld_commands(table, packet, &closed), true)
+        } else if chain.rules.iter().any(is_ufw) {
+            let direction = if outbound { " out" } else { "" };
+            let rule = format!("allow{direction} {}/udp", ranges(&closed, ':').join(","));
+            ("ufw".into(), vec![(format!("ufw {rule}"), format!("ufw delete {rule}"))], true)
+        } else {
+            let (firewall, command) = rule_command(table, name, chain, &closed);
+            (firewall, vec![command], false)
+        };
+        let commands = if closed.is_empty() { Vec::new() } else { commands };
+        let uncertain = select(&[Access::Uncertain]);
+        Some(Self { firewall, outbound, closed, uncertain, commands, persistent })
+    }
+}
+
+/// Changes the runtime and the permanent settings, so that no reload is needed.
+fn firewalld_commands(
+    table: &Table,
+    packet: Packet<'_>,
+    ports: &BTreeSet<u16>,
+) -> Vec<(String, String)> {
+    let dispatch = ["filter_INPUT_ZONES", "filter_INPUT_POLICIES"];
+    let rules = dispatch.iter().filter_map(|name| table.chains.get(*name)).flat_map(|it| &it.rules);
+    let mut rules = rules.filter(|rule| packet.matches(rule) == Some(true));
+    let zone = rules.find_map(|rule| match &rule.verdict {
+        Verdict::Jump(to) | Verdict::Goto(to) => {
+            to.strip_prefix("filter_IN_").filter(|zone| !zone.starts_with("policy_"))
+        }
+        _ => None,
+    });
+    let zone = zone.map(|zone| format!(" --zone={zone}")).unwrap_or_default();
+    let command = |scope: &str, verb: &str| {
+        let options = ranges(ports, '-').into_iter().map(|it| format!("--{verb}-port={it}/udp"));
+        format!("firewall-cmd{scope}{zone} {}", options.collect::<Vec<_>>().join(" "))
+    };
+    ["", " --permanent"].map(|scope| (command(scope, "add"), command(scope, "remove"))).into()
+}
+
+/// Returns the firewall's name, and a command that adds a rule after the chain's explicit rules.
+fn rule_command(
+    table: &Table,
+    name: &str,
+    chain: &Chain,
+    ports: &BTreeSet<u16>,
+) -> (String, (String, String)) {
+    let position = table.default_verdict(chain, &chain.rules.iter().collect::<Vec<_>>()).position;
+    let iptables = match table.family {
+        family if table.is_legacy => Some(legacy::program(family)),
+        _ if table.name != "filter" || !["INPUT", "OUTPUT"].contains(&name) => None,
+        NFPROTO_IPV4 => Some("iptables-nft"),
+        NFPROTO_IPV6 => Some("ip6tables-nft"),
+        _ => None,
+    };
+    if let Some(program) = iptables.filter(|program| run(program, &["--version"], "").is_ok()) {
+        let rule =
+            format!("-p udp -m multiport --dports {} -j ACCEPT", ranges(ports, ':').join(","));
+        let insert = format!("{program} -I {name} {} {rule}", position + 1);
+        return (
+            format!("{program} chain {name}"),
+            (insert, format!("{program} -D {name} {rule}")),
+        );
+    }
+    let place = match chain.rules.get(position) {
+        Some(rule) => format!("insert rule {table} {name} position {}", rule.handle),
+        None => format!("add rule {table} {name}"),
+    };
+    let ports = ranges(ports, '-').join(", ");
+    let insert = format!("nft '{place} udp dport {{ {ports} }} accept comment \"weft ports\"'");
+    let delete = format!(
+        "nft -a list chain {table} {name} | \
+         sed -n 's/.* comment \"weft ports\" #/delete rule {table} {name}/p' | nft -f -"
+    );
+    (format!("nftables chain {table} {name}"), (insert, delete))
+}
+
+/// Formats `ports`, with consecutive ones as a range.
+fn ranges(ports: &BTreeSet<u16>, separator: char) -> Vec<String> {
+    let ports: Vec<u16> = ports.iter().copied().collect();
+    let runs = ports.chunk_by(|port, next| next - port == 1);
+    runs.map(|run| match run {
+        [first, .., last] => format!("{first}{separator}{last}"),
+        _ => run[0].to_string(),
+    })
+    .collect()
+}
+
+/// Returns whether `table` admits tunnel packets only through rules for new connections, which do
+/// not match packets that bypass conntrack.
+pub(super) fn needs_tracking(table: &Table, host: &HostRules) -> bool {
+    let needs = |chain: &Chain, family: u8, port: u16| {
+        let [new, untracked] = [STATE_NEW, STATE_UNTRACKED]
+            .map(|state| evaluate(table, chain, Packet { family, interface: None, port, state }));
+        untracked.access != Access::Open
+            && (new.access, new.accept_rules) > (untracked.access, untracked.accept_rules)
+    };
+    let ports = || host.sealed_ports.iter().copied().chain([host.vxlan_port]);
+    host.local.iter().copied().map(family).any(|family| {
+        host_chains(table, family).any(|(_, chain)| ports().any(|port| needs(chain, family, port)))
+    })
+}
+
+/// Iterates over the input and output chains that see packets of `family`.
+fn host_chains(table: &Table, family: u8) -> impl Iterator<Item = (&String, &Chain)> {
+    let applies = [family, NFPROTO_INET].contains(&table.family);
+    table.chains.iter().filter(move |(_, chain)| {
+        applies && matches!(chain.hook, Some(NF_INET_LOCAL_IN | NF_INET_LOCAL_OUT))
+    })
+}
+
+fn family(vtep: VtepAddr) -> u8 {
+    if vtep.ip().is_ipv4() { NFPROTO_IPV4 } else { NFPROTO_IPV6 }
+}
+
+/// The first UDP packet of a flow between two hosts.
+#[derive(Clone, Copy, Debug)]
+struct Packet<'a> {
+    family: u8,
+    /// The name and index of the underlay interface, if known.
+    interface: Option<(&'a str, u32)>,
+    port: u16,
+    state: u32,
+}
+
+impl Packet<'_> {
+    /// Returns whether `rule` matches, or `None` if that depends on something unknown.
+    fn matches(self, rule: &Rule) -> Option<bool> {
+        let mut result = Some(true);
+        for test in &rule.tests {
+            match self.passes(test) {
+                Some(true) => {}
+                Some(false) => return Some(false),
+                None => result = None,
+            }
+        }
+        result
+    }
+
+    fn passes(self, test: &Test) -> Option<bool> {
+        Some(match test.key {
+            Key::Family => test.holds(&[self.family]),
+            Key::Protocol => test.holds(&[libc::IPPROTO_UDP as u8]),
+            Key::Port => test.holds(&self.port.to_be_bytes()),
+            Key::Ports => test.holds(&[self.port.to_be_bytes(); 2].concat()),
+            Key::State => test.holds(&self.state.to_ne_bytes()),
+            Key::Status => test.holds(&[]),
+            Key::InterfaceName => test.holds(self.interface?.0.as_bytes()),
+            Key::InterfaceIndex => test.holds(&self.interface?.1.to_ne_bytes()),
+            Key::Other => return None,
+        })
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+enum Access {
+    #[default]
+    Closed,
+    /// Accepted under an unknown condition, by a rule that does not name the port.
+    Uncertain,
+    /// Accepted always, or by a rule that names the port.
+    Open,
+}
+
+/// The best case for a packet over all paths through a chain.
+#[derive(Debug, Default)]
+struct Evaluation {
+    access: Access,
+    /// The number of accept rules that the packet may match.
+    accept_rules: usize,
+}
+
+fn evaluate(table: &Table, chain: &Chain, packet: Packet<'_>) -> Evaluation {
+    let mut result = Evaluation::default();
+    let path = Path { is_certain: true, names_port: false, depth: MAX_DEPTH };
+    if result.walk(table, chain, packet, path) && !chain.drops {
+        result.access = Access::Open;
+    }
+    result
+}
+
+/// The matches that led to a chain.
+#[derive(Clone, Copy, Debug)]
+struct Path {
+    is_certain: bool,
+    names_port: bool,
+    /// The number of further jumps to follow.
+    depth: u8,
+}
+
+impl Evaluation {
+    /// Evaluates `chain`, and returns whether the packet may leave it without a verdict.
+    fn walk(&mut self, table: &Table, chain: &Chain, packet: Packet<'_>, path: Path) -> bool {
+        let mut returns = false;
+        for rule in &chain.rules {
+            let is_certain = match packet.matches(rule) {
+                Some(false) => continue,
+                matches => matches.is_some(),
+            };
+            let path = Path {
+                is_certain: path.is_certain && is_certain,
+                names_port: path.names_port
+                    || rule.tests.iter().any(|test| test.key == Key::Port && !test.negated),
+                depth: path.depth.saturating_sub(1),
+            };
+            let mut enter = |name: &str| match table.chains.get(name) {
+                Some(chain) if path.depth > 0 => self.walk(table, chain, packet, path),
+                _ => true,
+            };
+            match &rule.verdict {
+                Verdict::Continue => continue,
+                Verdict::Jump(name) if enter(name) => continue,
+                Verdict::Jump(_) | Verdict::Drop => {}
+                Verdict::Goto(name) => returns |= enter(name),
+                Verdict::Return => returns = true,
+                Verdict::Accept => {
+                    let is_open = path.is_certain || path.names_port;
+                    let access = if is_open { Access::Open } else { Access::Uncertain };
+                    self.access = self.access.max(access);
+                    self.accept_rules += 1;
+                }
+            }
+            if is_certain {
+                return returns;
+            }
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use nix::sched::{CloneFlags, unshare};
+
+    use super::*;
+
+    /// Runs `commands` in a new namespace. Returns the access to the VXLAN port on `eth0`, and
+    /// whether it needs conntrack.
+    fn assess(commands: &str) -> (Access, bool) {
+        let assess = || {
+            unshare(CloneFlags::CLONE_NEWNET).unwrap();
+            let host = Namespace::current().unwrap();
+            run("sh", &["-ec", commands], "").unwrap();
+            let mut tables = nftables::read(&mut Netfilter::open(&host).unwrap()).unwrap();
+            tables.extend(legacy::read(&host).unwrap());
+            let [table] = tables.as_slice() else { panic!("{tables:?}") };
+            let (_, chain) = host_chains(table, NFPROTO_IPV4).next().unwrap();
+            let interface = Some(("eth0", 2));
+            let packet = Packet { family: NFPROTO_IPV4, interface, port: 4789, state: STATE_NEW };
+            let local = ["192.0.2.1".parse().unwrap()].into();
+            let tracked = needs_tracking(table, &HostRules { local, ..HostRules::default() });
+            (evaluate(table, chain, packet).access, tracked)
+        };
+        thread::scope(|scope| scope.spawn(assess).join().unwrap())
+    }
+
+    #[test]
+    fn nftables_rules_are_evaluated() {
+        for (rules, access, tracked) in [
+            (
+                "iif lo accept; ct status dnat accept; iifname \"docker*\" accept",
+                Access::Closed,
+                false,
+            ),
+            ("ct state vmap { established : accept, invalid : drop }", Access::Closed, false),
+            ("ct state new tcp dport 4789 accept; udp dport 4790 accept", Access::Closed, false),
+            ("udp dport { 1-4788, 4790-5000 } accept", Access::Closed, false),
+            ("udp dport 4789 drop; accept", Access::Closed, false),
+            ("meta nfproto ipv6 accept; udp sport 67 udp dport 68 accept", Access::Closed, false),
+            ("ip saddr 192.0.2.0/24 accept", Access::Uncertain, false),
+            ("ip saddr . udp dport { 192.0.2.2 . 4789 } accept", Access::Uncertain, false),
+            ("ip saddr 192.0.2.0/24 ct state new accept", Access::Uncertain, true),
+            ("ip saddr 192.0.2.0/24 udp dport 4000-5000 accept", Access::Open, false),
+            ("ct state { new, untracked } udp dport { 53, 4789 } accept", Access::Open, false),
+            ("ct state new udp dport { 4789, 6790-6794 } accept", Access::Open, true),
+            ("ct state vmap { new : jump allowed }", Access::Open, true),
+            ("iifname vmap { \"eth0\" : goto allowed }", Access::Open, false),
+            ("ct state != new drop; jump allowed", Access::Open, true),
+        ] {
+            let commands = format!(
+                "nft 'table inet fw {{ chain allowed {{ udp dport 4789 accept; }}; \
+                 chain in {{ type filter hook input priority 0; policy drop; {rules}; }}; }}'"
+            );
+            assert_eq!(assess(&commands), (access, tracked), "{rules}");
+        }
+    }
+
+    #[test]
+    fn iptables_rules_are_evaluated() {
+        for (rule, access, tracked) in [
+            ("-i lo", Access::Closed, false),
+            ("-m conntrack --ctstate ESTABLISHED,RELATED", Access::Closed, false),
+            ("-p tcp --dport 4789 -m state --state NEW", Access::Closed, false),
+            ("-p udp ! --dport 4789", Access::Closed, false),
+            ("-p udp -m multiport --dports 1:4788,4790", Access::Closed, false),
+            ("-s 192.0.2.0/24", Access::Uncertain, false),
+            ("-i eth+", Access::Open, false),
+            ("-p udp -m multiport --dports 53,4000:5000", Access::Open, false),
+            ("-p udp --dport 4789 -m conntrack --ctstate NEW,UNTRACKED", Access::Open, false),
+            ("-p udp --dport 4789 -m state --state NEW", Access::Open, true),
+        ] {
+            for program in ["iptables-nft", "iptables-legacy"] {
+                let commands =
+                    format!("{program} -P INPUT DROP; {program} -A INPUT {rule} -j ACCEPT");
+                assert_eq!(assess(&commands), (access, tracked), "{program} {rule}");
+            }
+        }
+    }
+}

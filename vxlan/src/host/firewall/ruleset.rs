@@ -1,0 +1,244 @@
+//! A model of another firewall's filter rules, common to nftables and iptables-legacy.
+//!
+//! The model has only the matches that weft needs to understand. Any other match is [`Test::OTHER`],
+//! which may or may not hold for a packet.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    ops::{Bound, RangeBounds as _},
+};
+
+use crate::{
+    sys::nft::uapi::{NFPROTO_IPV4, NFPROTO_IPV6},
+    tables::uplink::HOST_PREFIX,
+};
+
+/// The comment on the rules that weft adds to other firewalls.
+pub(super) const MARK: &str = "weft";
+/// The kernel's limit on nested jumps.
+pub(super) const MAX_DEPTH: u8 = 16;
+/// The conntrack state bits of nftables.
+pub(super) const STATE_NEW: u32 = 8;
+pub(super) const STATE_UNTRACKED: u32 = 64;
+
+#[derive(Debug, Default, Eq, PartialEq)]
+pub(super) struct Table {
+    /// The address family (`NFPROTO_*`).
+    pub(super) family: u8,
+    pub(super) name: String,
+    pub(super) is_legacy: bool,
+    /// Whether only the process that created the table may change it.
+    pub(super) is_owned: bool,
+    pub(super) chains: BTreeMap<String, Chain>,
+}
+
+#[derive(Debug, Default, Eq, PartialEq)]
+pub(super) struct Chain {
+    /// The `NF_INET_*` hook of a base chain of type `filter`.
+    pub(super) hook: Option<u32>,
+    /// Whether the chain's policy is `drop`.
+    pub(super) drops: bool,
+    pub(super) rules: Vec<Rule>,
+}
+
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub(super) struct Rule {
+    /// The nftables handle. Each entry of a verdict map is a rule with the same handle.
+    pub(super) handle: u64,
+    pub(super) tests: Vec<Test>,
+    pub(super) verdict: Verdict,
+    pub(super) logs: bool,
+    /// Whether an iptables-legacy rule matches on the output interface.
+    pub(super) matches_output: bool,
+    /// Whether the rule's comment is [`MARK`].
+    pub(super) is_marked: bool,
+}
+
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub(super) enum Verdict {
+    #[default]
+    Continue,
+    Accept,
+    /// A drop or a reject.
+    Drop,
+    Return,
+    Jump(String),
+    Goto(String),
+}
+
+/// A packet property that a rule matches on.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Key {
+    Family,
+    Protocol,
+    /// The destination port.
+    Port,
+    /// The source and destination ports.
+    Ports,
+    /// The conntrack state.
+    State,
+    /// The conntrack status flags, such as `dnat`.
+    Status,
+    /// The name of the input or output interface.
+    InterfaceName,
+    InterfaceIndex,
+    Other,
+}
+
+/// A range of values in the kernel's encoding.
+pub(super) type Range = (Bound<Vec<u8>>, Bound<Vec<u8>>);
+
+/// One match of a rule. It holds if the masked value is in one of the ranges.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(super) struct Test {
+    pub(super) key: Key,
+    pub(super) mask: Option<Vec<u8>>,
+    pub(super) ranges: Vec<Range>,
+    pub(super) negated: bool,
+}
+
+impl Test {
+    pub(super) const OTHER: Self =
+        Self { key: Key::Other, mask: None, ranges: Vec::new(), negated: false };
+
+    pub(super) fn equals(key: Key, value: &[u8], negated: bool) -> Self {
+        Self { key, mask: None, ranges: vec![between(value, value)], negated }
+    }
+
+    pub(super) fn ports(ranges: impl IntoIterator<Item = (u16, u16)>, negated: bool) -> Self {
+        let ranges = ranges.into_iter();
+        let ranges = ranges.map(|(low, high)| between(&low.to_be_bytes(), &high.to_be_bytes()));
+        Self { key: Key::Port, mask: None, ranges: ranges.collect(), negated }
+    }
+
+    /// Builds the match for an iptables state list, given the two states that matter.
+    pub(super) fn states(new: bool, untracked: bool, negated: bool) -> Self {
+        let states = [(new, STATE_NEW), (untracked, STATE_UNTRACKED)].into_iter();
+        let states = states.filter(|(listed, _)| *listed).map(|(_, state)| state.to_ne_bytes());
+        let ranges = states.map(|state| between(&state, &state)).collect();
+        Self { key: Key::State, mask: None, ranges, negated }
+    }
+
+    /// Returns whether the match holds for `value`. A shorter constant matches as a prefix.
+    pub(super) fn holds(&self, value: &[u8]) -> bool {
+        let mut value = value.to_vec();
+        value.iter_mut().zip(self.mask.iter().flatten()).for_each(|(byte, mask)| *byte &= mask);
+        if let Some(constant) = self.constants().next() {
+            value.resize(constant.len(), 0);
+        }
+        self.ranges.iter().any(|range| range.contains(&value)) != self.negated
+    }
+
+    /// Iterates over the values that the match compares with.
+    pub(super) fn constants(&self) -> impl Iterator<Item = &[u8]> {
+        self.ranges.iter().flat_map(|(low, high)| [low, high]).filter_map(|bound| match bound {
+            Bound::Included(value) | Bound::Excluded(value) => Some(value.as_slice()),
+            Bound::Unbounded => None,
+        })
+    }
+}
+
+pub(super) fn between(low: &[u8], high: &[u8]) -> Range {
+    (Bound::Included(low.to_vec()), Bound::Included(high.to_vec()))
+}
+
+impl Rule {
+    /// Returns whether weft added the rule. An operator's rule may have the same comment.
+    pub(super) fn is_exception(&self) -> bool {
+        let is_all_uplinks =
+            |test: &Test| *test == Test::equals(Key::InterfaceName, HOST_PREFIX.as_bytes(), false);
+        self.is_marked
+            && self.verdict == Verdict::Accept
+            && matches!(self.tests.as_slice(), [test] if is_all_uplinks(test))
+    }
+}
+
+impl Table {
+    /// Returns whether a rule that weft did not add matches on weft's uplinks.
+    pub(super) fn mentions_uplinks(&self) -> bool {
+        let rules = self.chains.values().flat_map(|chain| &chain.rules);
+        let tests = rules.filter(|rule| !rule.is_exception()).flat_map(|rule| &rule.tests);
+        let names = tests.filter(|test| test.key == Key::InterfaceName);
+        names.flat_map(Test::constants).any(|name| name == HOST_PREFIX.as_bytes())
+    }
+
+    /// Returns the default verdict of `chain`, whose rules are `rules`.
+    ///
+    /// It starts at the first rule that ends evaluation for every packet, or else at the policy.
+    /// Logging rules directly before that point belong to it, because they report denied packets.
+    pub(super) fn default_verdict(&self, chain: &Chain, rules: &[&Rule]) -> DefaultVerdict {
+        let roles: Vec<_> = rules.iter().map(|rule| self.role(rule, MAX_DEPTH)).collect();
+        let is_final = |role: &Role| matches!(role, Role::Accept | Role::Drop);
+        let end = match roles.iter().position(is_final) {
+            // A drop at the top of a chain that drops anyway is meant to block everything.
+            Some(0) if chain.drops && roles[0] == Role::Drop && roles.len() > 1 => roles.len(),
+            end => end.unwrap_or(roles.len()),
+        };
+        let before = roles[..end].iter().enumerate().rev();
+        let passive = before.take_while(|(_, role)| matches!(role, Role::Empty | Role::Log));
+        let position = passive.filter(|(_, role)| **role == Role::Log).map(|(at, _)| at).min();
+        DefaultVerdict {
+            position: position.unwrap_or(end),
+            drops: roles.get(end).map_or(chain.drops, |role| *role == Role::Drop),
+        }
+    }
+
+    fn role(&self, rule: &Rule, depth: u8) -> Role {
+        match &rule.verdict {
+            Verdict::Continue if rule.logs => Role::Log,
+            _ if !rule.tests.is_empty() => Role::Explicit,
+            Verdict::Continue => Role::Empty,
+            Verdict::Accept => Role::Accept,
+            Verdict::Drop => Role::Drop,
+            // Docker reserves this chain for the operator's own rules.
+            Verdict::Jump(name) | Verdict::Goto(name) if name != DOCKER_USER && depth > 0 => {
+                let rules = self.chains.get(name).into_iter().flat_map(|chain| &chain.rules);
+                let mut role = Role::Empty;
+                for rule in rules {
+                    match self.role(rule, depth - 1) {
+                        Role::Empty => {}
+                        Role::Log => role = Role::Log,
+                        other => return other,
+                    }
+                }
+                role
+            }
+            Verdict::Return | Verdict::Jump(_) | Verdict::Goto(_) => Role::Explicit,
+        }
+    }
+}
+
+pub(super) const DOCKER_USER: &str = "DOCKER-USER";
+
+/// The treatment of packets that no explicit rule of a chain decides.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DefaultVerdict {
+    /// The number of rules before it.
+    pub(super) position: usize,
+    pub(super) drops: bool,
+}
+
+/// The effect of a rule, including the chain that it jumps to.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Role {
+    Empty,
+    Log,
+    /// Accepts every packet.
+    Accept,
+    /// Drops every packet.
+    Drop,
+    /// Decides for some packets only.
+    Explicit,
+}
+
+impl fmt::Display for Table {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let family = match self.family {
+            NFPROTO_IPV4 => "ip",
+            NFPROTO_IPV6 => "ip6",
+            _ => "inet",
+        };
+        write!(f, "{family} {}", self.name)
+    }
+}

@@ -1,0 +1,208 @@
+//! Checks the host's kernel and `nft` by building a [`sample`] network with the production code, in
+//! temporary namespaces.
+
+mod sample;
+
+use std::{
+    fmt::Display, net::Ipv4Addr, os::fd::AsRawFd as _, path::Path, sync::Arc, time::Duration,
+};
+
+use weft_model::Chain;
+use weft_seal::{OffloadSwitches, Tap};
+
+use crate::{
+    Sandbox, Table,
+    host::published::{Claims, PublishedPorts, Ranges},
+    reconciler::{
+        network::{Goal, NetworkKernel},
+        pass::{RereadScope, Target},
+    },
+    rules::{self, HostState},
+    sandbox::dns_redirect::{hold_dns, redirect_dns},
+    sys::{
+        ipv6::has_ipv6,
+        namespace::{Namespace, NamespaceError},
+        nft::{self, Nft},
+        reconcile::{KernelError, Missing},
+    },
+};
+
+/// The features that this host lacks.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct Preflight {
+    /// The features without which the data plane cannot run.
+    pub required: Vec<Missing>,
+    /// The features that only some networks need, or that only affect performance.
+    pub optional: Vec<Missing>,
+}
+
+impl Preflight {
+    /// Tests the required and the optional features. Blocks for a fraction of a second.
+    pub fn run() -> Self {
+        let mut found = Self::default();
+        found.test_required();
+        if found.required.is_empty()
+            && let Ok(namespace) = Namespace::temporary()
+        {
+            found.optional.extend(namespace.run(optional).unwrap_or_default());
+        }
+        found
+    }
+
+    fn test_required(&mut self) {
+        if let Err(error) = self.build() {
+            let feature = match error {
+                KernelError::NftMissing { .. } => NFT,
+                KernelError::Netfilter(_) => RULES,
+                _ => NAMESPACES,
+            };
+            self.required.push(missing(feature, Chain(&error)));
+        }
+    }
+
+    /// Builds the sample and records each part that fails. Returns an error if it cannot continue.
+    fn build(&mut self) -> Result<(), KernelError> {
+        let host = Namespace::temporary()?;
+        nft::version()?;
+        self.build_host(&host)?;
+        let sandbox = Namespace::temporary()?;
+        self.build_network(&host, &sandbox)?;
+
+        if let Err(error) = sandbox.cookie() {
+            self.required.push(missing(NAMESPACES, Chain(&error)));
+        }
+        let resolver = Ipv4Addr::new(127, 0, 0, 11);
+        let redirect = redirect_dns(&sandbox, resolver, 5353, 5353);
+        if let Err(error) = redirect.and_then(|_| hold_dns(&sandbox, resolver)) {
+            self.required.push(missing(DNS, Chain(&error)));
+        }
+        Ok(())
+    }
+
+    fn build_host(&mut self, host: &Namespace) -> Result<(), KernelError> {
+        let vnis = sample::network().transport.vni().into_iter().collect();
+        let (ruleset, elements) = rules::of_host(&sample::host(), &vnis, &HostState::default());
+        if let Err(error) = nft::load(host, &ruleset.script_with(&elements)) {
+            self.required.push(missing(HOST_RULES, Chain(&error)));
+        }
+        let mut ports = PublishedPorts::new(host.clone(), Claims::new(Duration::ZERO));
+        let outcome = ports.reconcile(&mut Nft::open(host)?, &sample::published(), Ranges::new());
+        self.required.extend(outcome.error.map(|error| missing(PUBLISHED, error)));
+        Ok(())
+    }
+
+    fn build_network(&mut self, host: &Namespace, sandbox: &Namespace) -> Result<(), KernelError> {
+        let target = Target {
+            network: Some(Arc::new(sample::network())),
+            pools: Arc::new(sample::host().uplink_pools),
+            services: Some(Arc::new(sample::services())),
+            keep_unknown: false,
+        };
+        let goal = Goal {
+            network: &sample::network(),
+            pools: &target.pools,
+            services: target.services.as_deref(),
+            reread: false,
+            full_resync: false,
+        };
+        let no_tunnel = Err(missing(ENCRYPTION, "the sample network is not encrypted"));
+        let mut kernel =
+            NetworkKernel::new(goal.network.id, Namespace::temporary()?, host, no_tunnel, 0)?;
+
+        let path = format!("/proc/self/fd/{}", sandbox.file().as_raw_fd());
+        let (attached, passes) =
+            kernel.attach(&goal, &sample::endpoint(Sandbox::Path(path.into())));
+        // Later tables depend on earlier ones, so the first failure is the cause.
+        let failed = passes.iter().find_map(|(table, pass)| Some((table, pass.errors.first()?)));
+        self.required.extend(match (failed, attached) {
+            (Some((table, error)), _) => Some(missing(feature_of(*table), Chain(error))),
+            (None, Err(error)) => Some(missing(LINKS, Chain(&error))),
+            (None, Ok(_)) => None,
+        });
+        let scope = RereadScope { connections: true, ..RereadScope::default() };
+        let error = kernel.reconcile_services(&target, scope).0.and_then(|pass| pass.error);
+        self.required.extend(error.map(|error| missing(SERVICES, error)));
+        self.optional.extend(kernel.flow_cache.off().map(|reason| missing(FLOW_CACHE, reason)));
+        Ok(())
+    }
+}
+
+/// Tests every feature that the data plane requires, and returns the missing ones. Blocks for a
+/// fraction of a second.
+pub fn probe() -> Vec<Missing> {
+    let mut found = Preflight::default();
+    found.test_required();
+    found.required
+}
+
+/// Like [`probe`], but tests nothing if `host` still has the rules of an earlier agent. Containers
+/// may then be waiting for DNS and encryption, and the reconcilers report anything that fails.
+pub fn probe_unless_restarted(host: &Namespace) -> Vec<Missing> {
+    match Nft::open(host).and_then(|mut nft| nft.present(&rules::host_tables())) {
+        Ok(tables) if !tables.is_empty() => Vec::new(),
+        _ => probe(),
+    }
+}
+
+/// Tests the optional features that the sample does not use, in the calling thread's namespace.
+fn optional() -> Result<Vec<Missing>, NamespaceError> {
+    let mut found = Vec::new();
+    match Tap::ensure("probe0", 1, OffloadSwitches::ALL_ON) {
+        Ok(tap) => {
+            let off = tap.offloads().iter().filter(|(_, state)| !state.is_on());
+            found.extend(off.map(|(name, state)| missing(OFFLOADS, format!("{name} is {state}"))));
+        }
+        Err(error) => found.push(missing(ENCRYPTION, Chain(&error))),
+    }
+    if !has_ipv6() {
+        found.push(missing(IPV6, "the kernel runs without IPv6"));
+    } else if !Path::new("/proc/sys/net/ipv6/conf/all/accept_untracked_na").exists() {
+        found.push(missing(FLOATING_IPV6, "the kernel has no accept_untracked_na setting"));
+    }
+    Ok(found)
+}
+
+fn missing((feature, remedy): Feature, reason: impl Display) -> Missing {
+    // `nft` prints up to ten errors, each followed by an excerpt of the script.
+    let reason = reason.to_string().lines().next().unwrap_or_default().to_owned();
+    Missing { feature, remedy, reason }
+}
+
+fn feature_of(table: Table) -> Feature {
+    match table {
+        Table::Links | Table::Ports | Table::Mtu | Table::Fdb | Table::Neighbours => LINKS,
+        Table::Uplink => UPLINKS,
+        Table::Ingress => ("policy routing", "use a kernel with CONFIG_IP_MULTIPLE_TABLES"),
+        Table::Rules | Table::Firewall => RULES,
+        Table::Sysctls => ("network sysctls", "mount /proc/sys read-write"),
+    }
+}
+
+/// The name of a feature, and the remedy if it is missing.
+type Feature = (&'static str, &'static str);
+
+const NAMESPACES: Feature = (
+    "network namespaces",
+    "run as root, or grant CAP_SYS_ADMIN and CAP_NET_ADMIN, with procfs mounted on /proc",
+);
+const NFT: Feature = ("nft", "install nftables");
+const LINKS: Feature =
+    ("virtual interfaces", "install and load the kernel modules bridge, veth and vxlan");
+const UPLINKS: Feature = ("egress", "load the kernel module veth, and mount /proc/sys read-write");
+const HOST_RULES: Feature = ("the host's firewall rules", NFTABLES);
+const PUBLISHED: Feature = ("published ports", NFTABLES);
+const RULES: Feature = ("network rules and policies", NFTABLES);
+const SERVICES: Feature = ("services", NFTABLES);
+const DNS: Feature = ("DNS redirection", NFTABLES);
+const NFTABLES: &str = "use nftables 0.9.8 or later and Linux 5.10 or later, with the kernel's \
+    nft_* and nf_conntrack_netlink modules installed; reboot if the kernel has been upgraded";
+
+const FLOW_CACHE: Feature =
+    ("flow cache", "networks work without it, but use more CPU for each packet");
+const OFFLOADS: Feature =
+    ("offload", "encrypted networks work without it, but are faster with Linux 6.2 or later");
+const ENCRYPTION: Feature = ("encryption", "encrypted networks need access to /dev/net/tun");
+const IPV6: Feature =
+    ("IPv6", "boot without ipv6.disable=1 to use IPv6 networks and VXLAN path probes");
+const FLOATING_IPV6: Feature =
+    ("floating IPv6 addresses", "use Linux 5.19 or later if containers move IPv6 addresses");

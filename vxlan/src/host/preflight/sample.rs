@@ -1,0 +1,171 @@
+//! The desired state that the preflight check builds. It enables every kind of rule: a VXLAN
+//! network with egress and ingress, an endpoint, services, a published port and policies.
+
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    sync::Arc,
+    time::Duration,
+};
+
+use ipnet::{IpNet, Ipv4Net};
+use weft_desired::{Backend, Frontend, HostPort, HostPublish, NetworkBalance, Pool, probe_vni};
+use weft_model::{
+    EndpointId, Family, Label, MacAddr, NetworkId, NodeId, Protocol, Source, Spread, VtepAddr,
+};
+
+use crate::{
+    AddressPair, AttachSpec, Connection, Decision, EgressConnection, HostRules, IngressRoutes,
+    NetworkPolicy, OverlayNetwork, Prefix, RemoteEndpoint, Sandbox, Transport, Uplink, Verdict,
+    sys::ipv6::has_ipv6,
+};
+
+pub(super) fn host() -> HostRules {
+    HostRules {
+        local: [vtep(1)].into(),
+        vteps: [vtep(2)].into(),
+        sealed_ports: [6791].into(),
+        agent_port: Some(6790),
+        uplink_pools: vec![Ipv4Net::new_assert(UPLINK.host, 31).into()],
+        ..HostRules::default()
+    }
+}
+
+pub(super) fn published() -> HostPublish {
+    let port = HostPort { ip: None, family: Family::V4, protocol: Protocol::Udp, port: PORT };
+    let clients = "192.0.2.0/24".parse().expect("the range is valid");
+    HostPublish {
+        ports: [(port, (UPLINK.network, PORT).into())].into(),
+        allow_from: [(port, vec![clients])].into(),
+        ..HostPublish::default()
+    }
+}
+
+pub(super) fn network() -> OverlayNetwork {
+    let remote = RemoteEndpoint { node: node(2), vtep: vtep(2), ips: ips(REMOTE).collect() };
+    OverlayNetwork {
+        id: id(),
+        name: name(),
+        transport: Transport::Vxlan {
+            vni: probe_vni(),
+            local: vtep(1),
+            port: host().vxlan_port,
+            dont_fragment: false,
+        },
+        mtu: 1450,
+        gateway_mac: MacAddr::for_gateway(id()),
+        gateways: prefixes(GATEWAY),
+        vips: ips(VIP).collect(),
+        internal: false,
+        multicast: false,
+        policy: policy(),
+        provisional: false,
+        remotes: [(mac(REMOTE), remote)].into(),
+        forwarders: [mac(LOCAL)].into(),
+        floating: Default::default(),
+        flood: Default::default(),
+        ports: Default::default(),
+        uplink: Some(Uplink { v4: Some(UPLINK), v6: None }),
+        ingress: Some(IngressRoutes {
+            own: node(1),
+            routers: [(node(2), vtep(2))].into(),
+            addresses: ips(ROUTER).collect(),
+        }),
+    }
+}
+
+pub(super) fn endpoint(sandbox: Sandbox) -> AttachSpec {
+    AttachSpec {
+        network: id(),
+        endpoint: EndpointId::from([LOCAL; 16]),
+        sandbox,
+        ifname: None,
+        mac: mac(LOCAL),
+        addresses: prefixes(LOCAL),
+        gateways: ips(GATEWAY).collect(),
+        mtu: None,
+    }
+}
+
+/// Returns two frontends on the VIP, one of them with session affinity.
+pub(super) fn services() -> NetworkBalance {
+    let backend = |host: u8| {
+        let local = host == LOCAL;
+        let backend = Backend { ip: ipv4(host), port: None, weight: 1, node: node(host), local };
+        (EndpointId::from([host; 16]), backend)
+    };
+    let frontend = |(protocol, affinity)| {
+        let pool = Pool {
+            service: name(),
+            backends: [LOCAL, REMOTE].map(backend).into(),
+            spread: Spread::Hash,
+            affinity,
+            source: Source::Preserve,
+        };
+        (Frontend { ip: ipv4(VIP), protocol, port: Some(PORT) }, Arc::new(pool))
+    };
+    let kinds = [(Protocol::Tcp, None), (Protocol::Udp, Some(Duration::from_secs(60)))];
+    NetworkBalance {
+        gateway_mac: MacAddr::for_gateway(id()),
+        gateways: ips(GATEWAY).collect(),
+        frontends: kinds.map(frontend).into(),
+        silent: Default::default(),
+    }
+}
+
+/// Returns an inbound and an egress deny policy, with flow recording.
+fn policy() -> NetworkPolicy {
+    let (group, class) = (2, 1);
+    let mut policy = NetworkPolicy { record: true, ..NetworkPolicy::default() };
+    policy.groups.extend(ips(REMOTE).map(|ip| (ip, group)));
+    policy.denied.extend(ips(LOCAL).map(|to| (Connection { group, to, port: None }, name())));
+    policy.egress.groups.insert(mac(LOCAL), group);
+    policy.egress.classes.insert(IpNet::from(vtep(2).ip()), class);
+    let decision = Decision { verdict: Verdict::Denied, policy: Some(name()) };
+    policy.egress.decisions.insert(EgressConnection { group, class, port: None }, decision);
+    policy
+}
+
+fn ipv4(host: u8) -> IpAddr {
+    [198, 51, 100, host].into()
+}
+
+/// Returns the addresses with the host part `host`, in each family that the kernel supports.
+fn ips(host: u8) -> impl Iterator<Item = IpAddr> {
+    let ipv6 = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, host.into());
+    [ipv4(host)].into_iter().chain(has_ipv6().then_some(ipv6.into()))
+}
+
+fn prefixes(host: u8) -> Vec<Prefix> {
+    ips(host).map(|ip| Prefix { ip, len: if ip.is_ipv4() { 24 } else { 64 } }).collect()
+}
+
+fn mac(host: u8) -> MacAddr {
+    MacAddr::try_from([2, 0, 0, 0, 0, host]).expect("the address is unicast")
+}
+
+fn vtep(host: u8) -> VtepAddr {
+    IpAddr::from([192, 0, 2, host]).into()
+}
+
+fn node(number: u8) -> NodeId {
+    NodeId::from([number; 16])
+}
+
+fn id() -> NetworkId {
+    NetworkId::from(*b"weft-preflight\0\0")
+}
+
+fn name() -> Label {
+    "preflight".parse().expect("the name is a valid label")
+}
+
+// The host parts of the network's addresses.
+const GATEWAY: u8 = 1;
+const LOCAL: u8 = 2;
+const REMOTE: u8 = 3;
+const VIP: u8 = 4;
+const ROUTER: u8 = 5;
+
+const PORT: u16 = 80;
+const UPLINK: AddressPair<Ipv4Addr> =
+    AddressPair { host: Ipv4Addr::new(169, 254, 192, 0), network: Ipv4Addr::new(169, 254, 192, 1) };

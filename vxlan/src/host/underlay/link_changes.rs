@@ -1,0 +1,41 @@
+//! Wakes the host's reconciler when the set of underlay interfaces may have changed.
+
+use std::{future::pending, time::Duration};
+
+use netlink_sys::protocols::NETLINK_ROUTE;
+use tokio::time::{self, Instant};
+use weft_model::Chain;
+
+use crate::sys::{namespace::Namespace, netlink::Subscription};
+
+/// A rate-limited subscription to the host's link and address changes.
+pub(crate) struct LinkChanges {
+    /// `None` if subscribing failed. The periodic resync then finds the changes.
+    subscription: Option<Subscription>,
+    /// The time at which to report a change that has arrived.
+    due: Option<Instant>,
+}
+
+impl LinkChanges {
+    /// Must be called inside a tokio runtime.
+    pub(crate) fn open(host: &Namespace) -> Self {
+        let groups = [libc::RTNLGRP_LINK, libc::RTNLGRP_IPV4_IFADDR, libc::RTNLGRP_IPV6_IFADDR];
+        let subscription = Subscription::open(host, NETLINK_ROUTE, &groups).inspect_err(|error| {
+            tracing::warn!(error = %Chain(error), "failed to subscribe to interface changes");
+        });
+        Self { subscription: subscription.ok(), due: None }
+    }
+
+    /// Completes [`DELAY`] after a change. Cancel-safe.
+    pub(crate) async fn changed(&mut self) {
+        let Some(subscription) = &self.subscription else { return pending().await };
+        if self.due.is_none() {
+            subscription.next((), |_| Some(())).await;
+        }
+        time::sleep_until(*self.due.get_or_insert_with(|| Instant::now() + DELAY)).await;
+        self.due = None;
+    }
+}
+
+/// Limits the rate of link dumps on a host where containers start and stop continuously.
+const DELAY: Duration = Duration::from_millis(500);

@@ -1,0 +1,126 @@
+//! Policy rules for connections that leave the network through its uplink.
+//!
+//! A lookup needs the source's group and the destination's class at once. The group is kept in the
+//! packet's priority and the class in its mark. The uplink's veth clears both.
+
+use std::{
+    collections::BTreeMap,
+    net::{Ipv4Addr, Ipv6Addr},
+};
+
+use ipnet::IpNet;
+
+use super::{FAMILIES, PolicyRules, look_up, verdict};
+use crate::{
+    EgressConnection, NetworkPolicy,
+    rules::INET,
+    sys::nft::{Chain, Declaration, Field, SetId},
+    tables::uplink::UPLINK,
+};
+
+pub(super) fn add(all: &mut PolicyRules, policy: &NetworkPolicy) {
+    let egress = &policy.egress;
+    all.declare(Declaration::map, GROUPS, "ether_addr : classid");
+    for (mac, group) in &egress.groups {
+        all.insert(GROUPS, vec![Field::Mac(*mac)], Some(Field::Priority(*group)));
+    }
+    for (map, port) in VERDICTS.into_iter().zip([" . inet_proto . inet_service", ""]) {
+        all.declare(Declaration::map, map, &format!("classid . mark{port} : mark"));
+    }
+    for (EgressConnection { group, class, port }, decision) in &egress.decisions {
+        let key = (Field::Priority(*group), Field::Mark(*class), *port);
+        all.insert_verdict(VERDICTS, key, verdict::mark(decision));
+    }
+
+    let mut rules = vec![
+        format!("meta priority set {}", Field::Priority(NetworkPolicy::UNKNOWN)),
+        format!("meta priority set ether saddr map @{}", GROUPS.1),
+    ];
+    // The ranges are part of the rules, because kernels differ in how they update interval sets.
+    for ((ip, _), is_v6) in FAMILIES.into_iter().zip([false, true]) {
+        let ranges = ranges(&egress.classes, is_v6).into_iter().map(|(first, last, class)| {
+            let ends = if first == last { vec![first] } else { vec![first, last] };
+            let ends: Vec<_> = ends.into_iter().map(|end| address(end, is_v6)).collect();
+            format!("{} : {class}", ends.join("-"))
+        });
+        let ranges = ranges.collect::<Vec<_>>().join(", ");
+        rules.push(format!("meta mark set {ip} daddr map {{ {ranges} }}"));
+    }
+    rules.extend(look_up("meta priority . meta mark", VERDICTS));
+    // Conntrack confirms a connection once its first packet has passed.
+    let first = format!("oifname \"{UPLINK}\" ct status & confirmed == 0 goto check");
+    all.chains.extend([
+        Chain::new(INET, "check", rules),
+        Chain::hooked(INET, "connect", ["filter", "forward", "10"], vec![first]),
+    ]);
+    verdict::add(all, INET, policy.record);
+}
+
+/// Splits an address family into disjoint ranges, each with the class of its longest prefix.
+/// Addresses outside all prefixes have class zero.
+fn ranges(classes: &BTreeMap<IpNet, u32>, is_v6: bool) -> Vec<(u128, u128, u32)> {
+    let max = if is_v6 { u128::MAX } else { u32::MAX.into() };
+    let mut prefixes: Vec<_> =
+        classes.iter().filter(|(prefix, _)| prefix.addr().is_ipv6() == is_v6).collect();
+    // Two prefixes are either nested or disjoint, so each one splits a single earlier range.
+    prefixes.sort_by_key(|(prefix, _)| prefix.prefix_len());
+    let mut starts = BTreeMap::from([(0, 0)]);
+    for (prefix, class) in prefixes {
+        let (first, last) = match prefix {
+            IpNet::V4(net) => (net.network().to_bits().into(), net.broadcast().to_bits().into()),
+            IpNet::V6(net) => (net.network().to_bits(), net.broadcast().to_bits()),
+        };
+        let outer = starts.range(..=first).next_back().map_or(0, |(_, class)| *class);
+        if last < max {
+            starts.entry(last + 1).or_insert(outer);
+        }
+        starts.insert(first, *class);
+    }
+    let ends = starts.keys().skip(1).map(|next| next - 1).chain([max]);
+    starts.iter().zip(ends).map(|((first, class), last)| (*first, last, *class)).collect()
+}
+
+/// Formats an address. IPv6 addresses are written in full, because older versions of `nft` cannot
+/// parse an embedded IPv4 address.
+fn address(bits: u128, is_v6: bool) -> String {
+    if is_v6 {
+        Ipv6Addr::from_bits(bits).segments().map(|segment| format!("{segment:x}")).join(":")
+    } else {
+        Ipv4Addr::from_bits(bits as u32).to_string()
+    }
+}
+
+const GROUPS: SetId = (INET, "groups");
+const VERDICTS: [SetId; 2] = [(INET, "port-verdicts"), (INET, "verdicts")];
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn ranges_follow_longest_prefix(
+            is_v6: bool,
+            prefixes in prop::collection::vec((any::<u8>(), 0..=8_u8), 0..12),
+        ) {
+            let shift = if is_v6 { 120 } else { 24 };
+            let ip = |bits| address(bits, is_v6).parse::<IpAddr>().unwrap();
+            let prefix = |(top, len)| IpNet::new(ip(u128::from(top) << shift), len).unwrap().trunc();
+            let classes: BTreeMap<_, _> = prefixes.into_iter().map(prefix).zip(1..).collect();
+            let ranges = ranges(&classes, is_v6);
+            for top in 0..=255_u128 {
+                for bits in [top << shift, (top << shift) | ((1 << shift) - 1)] {
+                    let covering = classes.iter().filter(|(net, _)| net.contains(&ip(bits)));
+                    let longest = covering.max_by_key(|(net, _)| net.prefix_len());
+                    let found = ranges.iter().filter(|(first, last, _)| (*first..=*last).contains(&bits));
+                    let found: Vec<_> = found.map(|(_, _, class)| *class).collect();
+                    prop_assert_eq!(found, [longest.map_or(0, |(_, class)| *class)]);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Policy rules for connections to local endpoints. They run as a packet leaves the bridge, after
+//! any DNAT.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use ipnet::IpNet;
+
+use super::{FAMILIES, LATER_FRAGMENT, PolicyRules, has_policies, look_up, udp, verdict};
+use crate::{
+    Connection, NetworkPolicy, OverlayNetwork, Port,
+    rules::{BRIDGE_TABLE, ip, rules},
+    sys::nft::{Chain, Declaration, Field, SetId},
+    tables::vtep::device,
+};
+
+pub(super) fn add(all: &mut PolicyRules, network: &OverlayNetwork, ports: &[&Port]) {
+    let subnets = network.gateways.iter().filter_map(|at| IpNet::new(at.ip, at.len).ok());
+    let subnets: Vec<_> = subnets.map(|subnet| subnet.trunc()).collect();
+    let is_checked = has_policies(network);
+    let to_port = device(network.transport).map(|name| format!("oifname != \"{name}\" "));
+    let to_port = to_port.unwrap_or_default();
+    let mut entry = Vec::new();
+    if is_checked {
+        // Only the first packet of a TCP connection is checked.
+        entry.push("tcp flags & (syn | ack) != syn accept".to_owned());
+        // Policies cannot refer to link-local addresses, which would otherwise bypass them.
+        entry.extend(["saddr", "daddr"].map(|side| {
+            let link_local = format!("ip6 {side} fe80::/10 ip6 saddr != fe80::1");
+            format!("{link_local} ether daddr @{} jump link-local", GUARDED_MACS.1)
+        }));
+        let link_local = rules(["icmpv6 type != echo-request return", "drop"]);
+        all.chains.push(Chain::new(BRIDGE_TABLE, "link-local", link_local));
+        all.chains.extend([0, 1].map(check));
+        verdict::add(all, BRIDGE_TABLE, network.policy.record);
+        add_sets(all, &network.policy, ports);
+    }
+    let mut tracked = Vec::new();
+    for subnet in subnets {
+        let (ip, family) = (ip(&subnet), usize::from(subnet.addr().is_ipv6()));
+        let mut delivered = to_port.clone();
+        if is_checked {
+            delivered += &format!("{ip} daddr @{} ", LOCAL[family].1);
+            // Policies do not apply to sources outside the network's subnets.
+            entry.push(format!("{ip} saddr {subnet} {delivered}jump {}", CHECK[family]));
+        }
+        let track = udp::track(family, &delivered, is_checked.then_some(GUARDED[family]));
+        let internal = format!("{ip} saddr {subnet} {ip} daddr {subnet}");
+        tracked.push(format!("{internal} goto {}", track.name));
+        all.chains.push(track);
+    }
+    all.sets.extend(udp::sets(is_checked));
+    all.chains.push(Chain::new(BRIDGE_TABLE, "track-udp", tracked));
+    entry.push("meta l4proto udp goto track-udp".to_owned());
+    // Run after all other users of the packet mark, because these rules overwrite it.
+    let hook = ["filter", "postrouting", "400"];
+    all.chains.push(Chain::hooked(BRIDGE_TABLE, "connect", hook, entry));
+}
+
+/// Builds the chain that drops a denied packet and returns for all others.
+fn check(family: usize) -> Chain {
+    let (ip, _) = FAMILIES[family];
+    // Later fragments and ICMP other than echo requests cannot open a connection.
+    let harmless =
+        [LATER_FRAGMENT[family].to_owned(), format!("{} type != echo-request", ICMP[family])];
+    let passed = harmless.into_iter().chain(udp::established(family));
+    let mut rules: Vec<_> = passed.map(|condition| format!("{condition} return")).collect();
+    rules.extend([
+        format!("meta mark set {}", NetworkPolicy::UNKNOWN),
+        format!("meta mark set {ip} saddr map @{}", GROUPS[family].1),
+        format!("meta mark {} return", NetworkPolicy::GATEWAY),
+    ]);
+    rules.extend(look_up(&format!("meta mark . {ip} daddr"), VERDICTS[family]));
+    Chain::new(BRIDGE_TABLE, CHECK[family], rules)
+}
+
+fn add_sets(all: &mut PolicyRules, policy: &NetworkPolicy, ports: &[&Port]) {
+    all.declare(Declaration::set, GUARDED_MACS, "ether_addr");
+    for (family, (_, address)) in FAMILIES.into_iter().enumerate() {
+        all.declare(Declaration::set, LOCAL[family], address);
+        all.declare(Declaration::set, GUARDED[family], address);
+        all.declare(Declaration::map, GROUPS[family], &format!("{address} : mark"));
+        for (map, port) in VERDICTS[family].into_iter().zip([" . inet_proto . inet_service", ""]) {
+            all.declare(Declaration::map, map, &format!("mark . {address}{port} : mark"));
+        }
+    }
+    let family = |ip: IpAddr| usize::from(ip.is_ipv6());
+    let mut local: BTreeSet<IpAddr> = ports.iter().flat_map(|port| &port.ips).copied().collect();
+    for (Connection { group, to, port }, decision) in policy.decisions() {
+        local.insert(to);
+        let key = (Field::Mark(group), Field::Ip(to), port);
+        all.insert_verdict(VERDICTS[family(to)], key, verdict::mark(&decision));
+    }
+    let guarded = policy.guarded();
+    for (sets, ips) in [(LOCAL, &local), (GUARDED, &guarded)] {
+        for ip in ips {
+            all.insert(sets[family(*ip)], vec![Field::Ip(*ip)], None);
+        }
+    }
+    for port in ports.iter().filter(|port| !port.ips.is_disjoint(&guarded)) {
+        all.insert(GUARDED_MACS, vec![Field::Mac(port.mac)], None);
+    }
+    for (ip, group) in &policy.groups {
+        all.insert(GROUPS[family(*ip)], vec![Field::Ip(*ip)], Some(Field::Mark(*group)));
+    }
+}
+
+const CHECK: [&str; 2] = ["check4", "check6"];
+const ICMP: [&str; 2] = ["icmp", "icmpv6"];
+
+/// The addresses of all local endpoints.
+const LOCAL: [SetId; 2] = [(BRIDGE_TABLE, "local4"), (BRIDGE_TABLE, "local6")];
+/// The addresses of the local endpoints that deny some connections.
+const GUARDED: [SetId; 2] = [(BRIDGE_TABLE, "guarded4"), (BRIDGE_TABLE, "guarded6")];
+const GUARDED_MACS: SetId = (BRIDGE_TABLE, "guarded-macs");
+const GROUPS: [SetId; 2] = [(BRIDGE_TABLE, "groups4"), (BRIDGE_TABLE, "groups6")];
+const VERDICTS: [[SetId; 2]; 2] = [
+    [(BRIDGE_TABLE, "port-verdicts4"), (BRIDGE_TABLE, "verdicts4")],
+    [(BRIDGE_TABLE, "port-verdicts6"), (BRIDGE_TABLE, "verdicts6")],
+];

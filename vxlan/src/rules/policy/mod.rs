@@ -1,0 +1,145 @@
+//! The rules that enforce network policies and record flows.
+//!
+//! Policies are map elements, so a connection traverses the same rules regardless of their number.
+//! [`inbound`] and [`egress`] look up a connection's verdict and store it in the packet mark.
+//! [`verdict`] then counts, records and applies it.
+
+mod egress;
+mod inbound;
+pub(crate) mod udp;
+pub(crate) mod verdict;
+
+use weft_model::PolicyPort;
+
+use crate::{
+    NetworkPolicy, OverlayNetwork, Port,
+    sys::nft::{Chain, Declaration, Elements, Field, SetId},
+};
+
+/// The policy rules of one network.
+#[derive(Debug, Default)]
+pub(super) struct PolicyRules {
+    pub(super) sets: Vec<Declaration>,
+    pub(super) chains: Vec<Chain>,
+    pub(super) elements: Elements,
+}
+
+impl PolicyRules {
+    /// Builds the rules for `network`. A network without policies only tracks UDP flows.
+    pub(super) fn of(network: &OverlayNetwork, ports: &[&Port], has_egress: bool) -> Self {
+        let mut rules = Self::default();
+        inbound::add(&mut rules, network, ports);
+        if has_egress && has_policies(network) {
+            egress::add(&mut rules, &network.policy);
+        }
+        rules
+    }
+
+    /// Declares a set or map whose contents the reconciler manages.
+    fn declare(&mut self, declare: fn(SetId, &str) -> Declaration, id: SetId, kind: &str) {
+        self.sets.push(declare(id, &format!("type {kind}")));
+        self.elements.entry(id).or_default();
+    }
+
+    fn insert(&mut self, set: SetId, key: Vec<Field>, value: Option<Field>) {
+        self.elements.entry(set).or_default().insert(key, value.into_iter().collect());
+    }
+
+    /// Adds a verdict to the first of two maps if it has a port, and to the second otherwise.
+    fn insert_verdict(
+        &mut self,
+        [by_port, any_port]: [SetId; 2],
+        (source, destination, port): (Field, Field, Option<PolicyPort>),
+        mark: u32,
+    ) {
+        let mut key = vec![source, destination];
+        if let Some(PolicyPort { protocol, port }) = port {
+            key.extend([Field::Protocol(protocol), Field::Port(port.get())]);
+        }
+        self.insert(if port.is_some() { by_port } else { any_port }, key, Some(Field::Mark(mark)));
+    }
+}
+
+/// Returns whether the network needs the rules that look up verdicts.
+pub(crate) fn has_policies(network: &OverlayNetwork) -> bool {
+    network.policy != NetworkPolicy::default()
+}
+
+/// Builds the rules that look up the verdict for `key` and apply it.
+fn look_up(key: &str, [(_, by_port), (_, any_port)]: [SetId; 2]) -> [String; 3] {
+    let decide = verdict::DECIDE;
+    [
+        format!("meta mark set {key} . meta l4proto . th dport map @{by_port} goto {decide}"),
+        format!("meta mark set {key} map @{any_port} goto {decide}"),
+        format!("meta mark set 0 goto {decide}"),
+    ]
+}
+
+/// The nftables protocol name and address type of IPv4 and IPv6.
+const FAMILIES: [(&str, &str); 2] = [("ip", "ipv4_addr"), ("ip6", "ipv6_addr")];
+/// Matches all fragments but the first, for each address family.
+const LATER_FRAGMENT: [&str; 2] = ["ip frag-off & 0x1fff != 0", "frag frag-off != 0"];
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use ipnet::IpNet;
+
+    use super::*;
+    use crate::{
+        Connection, Decision, EgressConnection, Prefix, Verdict,
+        rules::tests::{network, port},
+        sys::nft::Ruleset,
+    };
+
+    /// Returns the rules for `count` inbound and `count` egress policies.
+    fn rules(count: u8, record: bool) -> (Ruleset, Elements) {
+        let port = port(&["10.0.0.7", "fd00::7"]);
+        let prefix = |ip: &str, len| Prefix { ip: ip.parse().unwrap(), len };
+        let mut network = network(false);
+        network.gateways = vec![prefix("10.0.0.1", 24), prefix("fd00::1", 64)];
+        let policy = &mut network.policy;
+        policy.record = record;
+        for n in 1..=count {
+            let name = format!("p{n}").parse::<weft_model::Label>().unwrap();
+            let (group, to) = (u32::from(n) + 1, IpAddr::from([10, 0, 0, 7]));
+            policy.groups.insert(IpAddr::from([10, 0, 0, n]), group);
+            policy.denied.insert(Connection { group, to, port: None }, name.clone());
+            policy.egress.groups.insert(port.mac, group);
+            for prefix in [format!("198.51.{n}.0/24"), format!("2001:db8:{n}::/48")] {
+                policy.egress.classes.insert(prefix.parse::<IpNet>().unwrap(), group);
+            }
+            let decision = Decision { verdict: Verdict::Audited, policy: Some(name) };
+            let connection = EgressConnection { group, class: group, port: None };
+            policy.egress.decisions.insert(connection, decision);
+        }
+        let PolicyRules { sets, chains, elements } = PolicyRules::of(&network, &[&port], true);
+        (Ruleset::new(sets, chains), elements)
+    }
+
+    /// A reload keeps dynamic sets by name, so a set whose definition changes needs a new name.
+    #[test]
+    fn policy_rules_match_snapshot() {
+        let (ruleset, elements) = rules(1, true);
+        insta::assert_snapshot!(ruleset.replacement(&elements));
+    }
+
+    #[test]
+    fn rule_count_does_not_depend_on_policy_count() {
+        let counts = |count| {
+            let labels = rules(count, true).0.labels();
+            labels.into_iter().map(|(chain, rules)| (chain, rules.len())).collect::<Vec<_>>()
+        };
+        assert_eq!(counts(1), counts(200));
+    }
+
+    #[test]
+    fn network_without_policies_only_tracks_udp() {
+        let (ruleset, elements) = rules(0, false);
+        let sets: Vec<_> = ruleset.set_names().into_iter().map(|(_, name)| name).collect();
+        assert_eq!(sets, ["udp4", "udp6"]);
+        assert!(elements.is_empty());
+        assert!(!rules(1, false).0.script().contains("flows"));
+    }
+}

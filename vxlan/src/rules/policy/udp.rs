@@ -1,0 +1,107 @@
+//! Tracks UDP flows on the bridge, where conntrack is not available on every kernel.
+//!
+//! Every network tracks its flows, so that they survive the network's first policy. Any container
+//! can fill that set. Protected endpoints therefore have a second set for the replies to their own
+//! datagrams.
+
+use std::{collections::BTreeMap, fmt::Write as _, net::IpAddr};
+
+use super::{FAMILIES, LATER_FRAGMENT};
+use crate::{
+    rules::BRIDGE_TABLE,
+    sys::nft::{Chain, Declaration, SetId},
+};
+
+pub(super) fn sets(has_policies: bool) -> Vec<Declaration> {
+    let mut sets = Vec::new();
+    for (family, (_, address)) in FAMILIES.into_iter().enumerate() {
+        let key = format!("type {address} . {address} . inet_service . inet_service");
+        let definition = format!("{key}\n\t\t{LIMITS}\n\t\tgc-interval 30s");
+        sets.push(Declaration::set(FLOWS[family], &definition));
+        if has_policies {
+            sets.push(answers(family));
+        }
+    }
+    sets
+}
+
+fn answers(family: usize) -> Declaration {
+    let [sent, _] = keys(ADDRESSES[family]);
+    Declaration::set(ANSWERS[family], &format!("typeof {sent}\n\t\t{LIMITS}"))
+}
+
+/// Returns an `nft -f` script that adds the `released` keys of [`RELEASED_ANSWERS6`] to the current
+/// set. `ips` are the network's addresses.
+pub(crate) fn conversion(released: &[Vec<u8>], ips: impl Iterator<Item = IpAddr>) -> String {
+    let by_suffix: BTreeMap<_, _> = ips
+        .filter_map(|ip| match ip {
+            IpAddr::V4(_) => None,
+            IpAddr::V6(ip) => Some(((ip.to_bits() as u32).to_be_bytes(), ip)),
+        })
+        .collect();
+    let convert = |key: &Vec<u8>| {
+        let ([from, to, source, destination], []) = key.as_chunks::<4>() else { return None };
+        let [source, destination] =
+            [source, destination].map(|port| u16::from_be_bytes([port[0], port[1]]));
+        Some(format!(
+            "{} . {} . {source} . {destination}",
+            by_suffix.get(from)?,
+            by_suffix.get(to)?
+        ))
+    };
+    let (mut script, (table, name)) = (answers(1).command(), ANSWERS[1]);
+    for key in released.iter().filter_map(convert) {
+        let _ = writeln!(script, "add element {table} {name} {{ {key} }}");
+    }
+    script
+}
+
+/// Builds the chain that records a datagram that has passed the policies.
+///
+/// Every datagram permits replies. It permits more datagrams in its own direction only if it
+/// matches `delivered`, because this host does not check packets for other hosts.
+pub(super) fn track(family: usize, delivered: &str, guarded: Option<SetId>) -> Chain {
+    let ((ip, _), (_, flows), (_, answers)) = (FAMILIES[family], FLOWS[family], ANSWERS[family]);
+    let [same, reply] = keys(ADDRESSES[family]);
+    let mut rules = vec![
+        // Older kernels would read the payload of a later fragment as its ports.
+        format!("{} return", LATER_FRAGMENT[family]),
+        format!("update @{flows} {{ {reply} }}"),
+        format!("{delivered}update @{flows} {{ {same} }}"),
+    ];
+    rules.extend(
+        guarded.map(|(_, guarded)| format!("{ip} saddr @{guarded} update @{answers} {{ {same} }}")),
+    );
+    Chain::new(BRIDGE_TABLE, ["track-udp4", "track-udp6"][family], rules)
+}
+
+/// Builds the matches for datagrams of established flows.
+pub(super) fn established(family: usize) -> [String; 2] {
+    let ((_, flows), (_, answers)) = (FLOWS[family], ANSWERS[family]);
+    let [same, answer] = keys(ADDRESSES[family]);
+    [format!("{same} @{flows}"), format!("{answer} @{answers} update @{answers} {{ {answer} }}")]
+}
+
+/// Returns the sets that hold flows of `ip`. Their keys start with two addresses.
+pub(crate) fn sets_of(ip: IpAddr) -> [SetId; 2] {
+    [FLOWS, ANSWERS].map(|sets| sets[usize::from(ip.is_ipv6())])
+}
+
+/// Returns the set key of a datagram and that of its reply.
+fn keys([source, destination]: [&str; 2]) -> [String; 2] {
+    [
+        format!("{source} . {destination} . udp sport . udp dport"),
+        format!("{destination} . {source} . udp dport . udp sport"),
+    ]
+}
+
+const ADDRESSES: [[&str; 2]; 2] = [["ip saddr", "ip daddr"], ["ip6 saddr", "ip6 daddr"]];
+
+/// The datagrams that belong to an established flow.
+const FLOWS: [SetId; 2] = [(BRIDGE_TABLE, "udp4"), (BRIDGE_TABLE, "udp6")];
+/// The datagrams that protected endpoints have sent.
+const ANSWERS: [SetId; 2] = [(BRIDGE_TABLE, "answers4"), (BRIDGE_TABLE, "full-answers6")];
+/// The IPv6 set of release 0ab3e75, whose keys hold only the low 4 bytes of each address.
+pub(crate) const RELEASED_ANSWERS6: SetId = (BRIDGE_TABLE, "answers6");
+/// The size and idle timeout of the sets. The timeout matches conntrack's for UDP streams.
+const LIMITS: &str = "flags dynamic,timeout\n\t\ttimeout 2m\n\t\tsize 65536";

@@ -1,0 +1,94 @@
+//! Counts, records and applies the verdict in a packet's mark.
+//!
+//! The mark's top two bits hold the verdict. The other bits are a hash of the policy's name, so
+//! recorded flows keep their meaning when other policies change or the agent restarts.
+
+use sha2::{Digest as _, Sha256};
+
+use super::{FAMILIES, PolicyRules};
+use crate::{
+    Decision, Flows, Verdict,
+    rules::{BRIDGE_TABLE, INET},
+    sys::nft::{Chain, Declaration, Table},
+};
+
+/// Adds the [`DECIDE`] chain to `table`. It drops denied packets and returns for all others.
+pub(super) fn add(all: &mut PolicyRules, table: Table, record: bool) {
+    let definition = format!("type mark\n\t\tflags dynamic\n\t\tsize {MAX_COUNTED_POLICIES}");
+    all.sets.push(Declaration::set((table, HITS), &definition));
+    let mut rules =
+        vec![format!("meta mark & {VERDICT_BITS:#x} != 0 add @{HITS} {{ meta mark counter }}")];
+    if record {
+        // Recording has its own chain, so that a full set cannot affect the verdict.
+        rules.push("jump record".to_owned());
+        add_recording(all, table);
+    }
+    rules.push(format!("meta mark & {DENIED:#x} != 0 drop"));
+    all.chains.push(Chain::new(table, DECIDE, rules));
+}
+
+fn add_recording(all: &mut PolicyRules, table: Table) {
+    let mut declare = |name, key: &str| {
+        let (size, timeout) = (Flows::CAPACITY, Flows::RETENTION.as_secs());
+        let limits = format!("size {size}\n\t\ttimeout {timeout}s\n\t\tgc-interval 1m");
+        let definition = format!("type {key}\n\t\tflags dynamic,timeout\n\t\t{limits}");
+        all.sets.push(Declaration::set((table, name), &definition));
+    };
+    let mut rules = Vec::new();
+    for ((ip, address), names) in FAMILIES.into_iter().zip(RECORDED) {
+        for (name, is_allowed) in names.into_iter().zip(["==", "!="]) {
+            declare(name, &format!("{address} . {address} . inet_proto . inet_service . mark"));
+            // Other protocols have no port, and get zero instead.
+            for (has_port, port) in [("", "th dport"), ("!= ", "th dport & 0")] {
+                rules.push(format!(
+                    "meta mark & {VERDICT_BITS:#x} {is_allowed} 0 meta l4proto {has_port}{{ tcp, udp }} \
+                     update @{name} {{ {ip} saddr . {ip} daddr . meta l4proto . {port} . meta mark \
+                     counter }} return"
+                ));
+            }
+        }
+    }
+    declare(UNRECORDED, "mark");
+    rules.push(format!("update @{UNRECORDED} {{ meta mark & {VERDICT_BITS:#x} counter }}"));
+    all.chains.push(Chain::new(table, "record", rules));
+}
+
+/// Returns the packet mark for `decision`.
+pub(crate) fn mark(Decision { verdict, policy }: &Decision) -> u32 {
+    let hash = policy.as_ref().map_or(0, |name| {
+        let [a, b, c, d, ..]: [u8; 32] = Sha256::digest(name.as_str()).into();
+        u32::from_be_bytes([a, b, c, d]) & !VERDICT_BITS
+    });
+    match verdict {
+        Verdict::Allowed => hash,
+        Verdict::Denied => DENIED | hash,
+        Verdict::Audited => AUDITED | hash,
+    }
+}
+
+/// Returns the verdict in a packet mark.
+pub(crate) fn of_mark(mark: u32) -> Verdict {
+    match mark & VERDICT_BITS {
+        0 => Verdict::Allowed,
+        AUDITED => Verdict::Audited,
+        _ => Verdict::Denied,
+    }
+}
+
+pub(super) const DECIDE: &str = "decide";
+
+/// The tables that contain the sets below, each with whether it filters egress.
+pub(crate) const TABLES: [(Table, bool); 2] = [(BRIDGE_TABLE, false), (INET, true)];
+/// The set that counts denied and audited packets by mark.
+pub(crate) const HITS: &str = "hits";
+/// The sets of recorded flows for each address family. Allowed flows have their own, so that they
+/// cannot crowd out denied and audited ones.
+pub(crate) const RECORDED: [[&str; 2]; 2] =
+    [["flows-allowed4", "flows-denied4"], ["flows-allowed6", "flows-denied6"]];
+/// The set that counts the packets that could not be recorded.
+pub(crate) const UNRECORDED: &str = "flows-lost";
+
+const DENIED: u32 = 1 << 31;
+const AUDITED: u32 = 1 << 30;
+const VERDICT_BITS: u32 = DENIED | AUDITED;
+const MAX_COUNTED_POLICIES: u32 = 65_536;

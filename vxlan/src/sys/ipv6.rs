@@ -1,0 +1,29 @@
+//! Detects kernels that run without IPv6.
+
+use std::{fs, sync::LazyLock};
+
+use nix::{
+    errno::Errno,
+    sys::socket::{AddressFamily, SockFlag, SockType, socket},
+};
+
+use crate::sys::namespace::{Namespace, NamespaceError};
+
+/// Returns whether the kernel supports IPv6. It does not if it was booted with `ipv6.disable=1`.
+pub fn has_ipv6() -> bool {
+    static SUPPORTED: LazyLock<bool> = LazyLock::new(|| {
+        let opened = socket(AddressFamily::Inet6, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None);
+        !matches!(opened, Err(Errno::EAFNOSUPPORT))
+    });
+    *SUPPORTED
+}
+
+/// Enables IPv6 on the future interfaces of a network's namespace. New namespaces have it disabled
+/// if the kernel was booted with `ipv6.disable_ipv6=1`.
+pub(crate) fn enable(namespace: &Namespace) -> Result<(), NamespaceError> {
+    namespace.run(|| {
+        // If this fails, the network either needs no IPv6 address or reports the failure to add one.
+        let _ = fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "0");
+        Ok(())
+    })
+}

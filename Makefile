@@ -5,6 +5,7 @@ PREVIOUS_RELEASE ?= 0ab3e75
 TESTBED = target/debug/weft-testbed
 BENCH = target/release/weft-testbed
 SIM = target/release/weft-sim
+PROGRAMS = $(CURDIR)/target/programs
 
 help: ## List these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -18,25 +19,51 @@ release: ## Build an optimised weft binary
 demo: deps build ## Run a three-host demo in network namespaces; KEEP=1 leaves it running
 	$(TESTBED) demo $(if $(KEEP),--keep)
 
+demo-ingress: recipe-deps build ## Serve https://shop.test from three lab hosts with Docker, Traefik and an ACME test server
+	WEFT_PROGRAMS=$(PROGRAMS) $(TESTBED) demo-ingress
+
 test: deps engine-deps web-deps check-monitoring ## Run the unit, simulation, kernel and end-to-end tests
 	RUST_BACKTRACE=0 testbed/run-tests
 	testbed/rust-api
+	$(MAKE) test-oldest-nft
+
+test-oldest-nft: deps ## Load every kind of rule with nft 0.9.8
+	nft=$$(testbed/platforms/oldest-nft) && PATH=$$nft:$$PATH \
+	$(CARGO) test --workspace --test kernel preflight_passes_with_oldest_nft -- --ignored
+
+test-platforms: test-oldest-nft test-firewalls ## Test under Debian's kernels in QEMU, and beside firewalls; PLATFORMS=... selects
+	@deploy/deps.sh cross
+	testbed/platforms/run $(PLATFORMS)
 
 test-upgrade: deps build ## Upgrade three hosts from the previous release and roll them back, under traffic
 	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && WEFT_PREVIOUS=$$previous \
 	$(CARGO) test --workspace --test compat rolling_upgrade -- --ignored
+
+test-firewalls: deps engine-deps build ## Test beside ufw, firewalld 1.x and 2.x, nftables and iptables-legacy
+	testbed/firewalls-tree target/firewalls
+	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && WEFT_PREVIOUS=$$previous \
+	WEFT_FIREWALLS=$(CURDIR)/target/firewalls RUST_BACKTRACE=0 \
+	$(CARGO) test --workspace --test operator firewalls:: -- --include-ignored --test-threads=1
 
 record-release: export WEFT_RECORD_RELEASE = $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 record-release: deps build ## Add this version's surface and state to the compatibility snapshots
 	$(CARGO) test --workspace --test compat _kept
 	testbed/rust-api
 
-test-engines-next: deps engine-deps build ## Test with Debian 13's Docker and Podman (downloads 700 MB once)
+test-engines-next: deps engine-deps current-programs build ## Test with Docker 28, Nomad, and Debian 13's Docker and Podman (downloads 1 GB once)
+	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
+	$(CARGO) test -p weft-testbed --test docker differential:: -- --include-ignored --test-threads=1
+	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
+	$(CARGO) test -p weft-testbed --test cni nomad_clients -- --ignored --test-threads=1
 	testbed/engines-tree target/engines/trixie
 	WEFT_ENGINES_TREE=$(CURDIR)/target/engines/trixie/tree RUST_BACKTRACE=0 WEFT_PROJECTS=200 \
-	$(CARGO) test -p weft-testbed --test docker -- --test-threads=1 --skip plugin:: --skip networks::
+	$(CARGO) test -p weft-testbed --test docker -- --test-threads=1 --skip plugin:: --skip networks:: --skip differential::
 	WEFT_ENGINES_TREE=$(CURDIR)/target/engines/trixie/tree RUST_BACKTRACE=0 \
 	$(CARGO) test -p weft-testbed --test podman -- --test-threads=1 --ignored
+
+test-recipes: recipe-deps build ## Test the ingress recipes with Traefik, Caddy, keepalived, WireGuard and Prometheus
+	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
+	$(CARGO) test --workspace --test services -- --ignored --test-threads=1 recipes:: docker_api::
 
 test-clients: deps build ## Test DNS with glibc, musl, Go, Java, Node.js, c-ares and systemd-resolved
 	@deploy/deps.sh clients
@@ -94,11 +121,17 @@ bench-dns: deps name-deps bench-build ## Compare the DNS server with unbound and
 bench-docker: deps engine-deps bench-build ## Compare weft with Docker Swarm's overlay network
 	$(BENCH) bench-docker
 
+bench-docker-api: deps bench-build ## Measure the cluster-wide Docker API with 1,000 containers
+	$(BENCH) bench-docker-api $(BENCH_OPTIONS)
+
 bench-ingress: deps engine-deps web-deps bench-build ## Compare VIPs and published ports with HAProxy and docker-proxy
 	$(BENCH) bench-ingress $(BENCH_OPTIONS)
 
 bench-plain: deps bench-build ## Compare throughput with a hand-made VXLAN overlay
 	$(BENCH) bench-plain
+
+bench-policy: deps bench-build ## Measure the connection rate with 1 and 100 policies, with and without flow recording
+	$(BENCH) bench-policy
 
 bench-sealed: deps bench-deps bench-build ## Compare encrypted networks with kernel VXLAN, WireGuard and Nebula
 	$(BENCH) bench-sealed $(if $(PICTURE),--picture $(PICTURE)) $(BENCH_OPTIONS)
@@ -132,13 +165,24 @@ test-dashboard: deps build ## Test the dashboard in Chromium
 	@deploy/deps.sh browser
 	RUST_BACKTRACE=0 $(CARGO) test -p weft-testbed --test operator dashboard:: -- --ignored
 
+test-alerts: deps web-deps build ## Raise every shipped alert in Prometheus, with real agents
+	RUST_BACKTRACE=0 $(CARGO) test --workspace --test operator alerts:: -- --ignored
+
+test-systemd: deps engine-deps build ## Test the main features under the systemd unit, and weft node add
+	@deploy/deps.sh packages
+	testbed/systemd-tree target/systemd
+	testbed/firewalls-tree target/firewalls
+	WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd WEFT_FIREWALLS=$(CURDIR)/target/firewalls RUST_BACKTRACE=0 \
+	$(CARGO) test --workspace --test operator systemd:: -- --ignored --test-threads=1
+
+test-install: export WEFT_ALSO_FOR =
 test-install: dist engine-deps build ## Test the release packages on fresh systemd hosts
 	testbed/systemd-tree target/systemd
 	WEFT_PACKAGES=$(CURDIR)/target/packages WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd RUST_BACKTRACE=0 \
 	$(CARGO) test -p weft-testbed --test operator install:: -- --ignored --test-threads=1
 
 dist: deps ## Build the release files: static binary, packages, image and checksums
-	@deploy/deps.sh packages
+	@deploy/deps.sh packages cross
 	deploy/dist.sh target/packages
 
 deps:
@@ -147,8 +191,14 @@ deps:
 engine-deps:
 	@deploy/deps.sh engines
 
+current-programs:
+	testbed/current-programs $(PROGRAMS)
+
 web-deps:
 	@deploy/deps.sh web
+
+recipe-deps: deps engine-deps web-deps current-programs
+	@deploy/deps.sh recipes
 
 name-deps:
 	@deploy/deps.sh names
@@ -160,4 +210,4 @@ clean: ## Remove leftover labs and all build output
 sweep: ## Remove leftover labs
 	@if [ -x $(TESTBED) ]; then $(TESTBED) sweep; else echo "nothing to remove: the testbed is not built"; fi
 
-.PHONY: test-upgrade record-release docker-plugin help build release demo test test-clients test-engines-next test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-check bench-converge bench-dns bench-docker bench-ingress bench-plain bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps web-deps name-deps clean sweep
+.PHONY: demo-ingress test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-platforms test-upgrade record-release docker-plugin help build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-check bench-converge bench-dns bench-docker bench-ingress bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep

@@ -1,6 +1,8 @@
 //! The `make demo` walkthrough: builds a three-host lab, runs weft commands as a user would, and
 //! checks their results.
 
+pub(crate) mod ingress;
+
 use std::{
     net::IpAddr,
     path::PathBuf,

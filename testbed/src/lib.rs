@@ -34,14 +34,16 @@ mod inspect;
 mod lab;
 mod markdown;
 pub mod report;
+mod site;
 mod traffic;
 mod wait;
 
-pub use engine::{Containerd, Docker, Engine, IMAGE, Podman, make_image};
+pub use engine::{Containerd, Docker, Engine, IMAGE, Podman, current_program, make_image};
 pub use inspect::{
     api::{ApiAnswer, api_call, plugin_call},
     capture::Capture,
     cpu::{CpuSpent, CpuTime},
+    docker_api::{DockerApi, DockerEvents},
     encryption::{PeerView, SealingView},
     markers::Marker,
     metrics::Metrics,
@@ -64,6 +66,7 @@ pub use lab::{
     underlay::{Family, Wire},
 };
 pub use markdown::{Block, Note};
+pub use site::{Page, Site, Visitor};
 pub use traffic::{
     bulk::{Bulk, bulk},
     dns::{DnsReply, Question, query},

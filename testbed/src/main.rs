@@ -17,15 +17,19 @@ enum Command {
         #[arg(long)]
         keep: bool,
     },
+    /// Run a three-host demo of HTTPS ingress with Docker, Traefik and an ACME test server
+    DemoIngress,
     Bench(benches::all::Options),
     BenchAgent(benches::agent::Options),
     /// Measure the time from an attach until another host resolves and reaches the container
     BenchConverge,
     /// Compare weft with Docker Swarm's overlay network
     BenchDocker,
+    BenchDockerApi(benches::docker_api::Options),
     BenchIngress(benches::ingress::Options),
     /// Compare throughput with a hand-configured VXLAN overlay
     BenchPlain,
+    BenchPolicy(benches::policy::Options),
     BenchSealed(benches::sealed::Options),
     /// Remove labs whose process has exited
     Sweep,
@@ -39,12 +43,15 @@ enum Command {
 fn main() -> ExitCode {
     let done = match Command::parse() {
         Command::Demo { keep } => demo::run(keep),
+        Command::DemoIngress => demo::ingress::run(),
         Command::Bench(options) => benches::all::run(&options),
         Command::BenchAgent(options) => benches::agent::run(&options),
         Command::BenchConverge => benches::converge::run(),
         Command::BenchDocker => benches::docker::run(),
+        Command::BenchDockerApi(options) => benches::docker_api::run(&options),
         Command::BenchIngress(options) => benches::ingress::run(&options),
         Command::BenchPlain => benches::plain::run(),
+        Command::BenchPolicy(options) => benches::policy::run(&options),
         Command::BenchSealed(options) => benches::sealed::run(&options),
         Command::Sweep => sweep(&std::env::temp_dir()).map(|swept| {
             for dir in swept {

@@ -23,6 +23,8 @@ pub enum Note {
     NotRun(String),
     /// `<!-- first: SCRIPT -->`: runs the script before the block, to set up its prerequisites.
     First(String),
+    /// `<!-- save as: FILE -->`: writes the block to a file for the page's commands.
+    SaveAs(String),
     /// `<!-- where WORD: SCRIPT -->`: replaces the example value WORD with the script's output.
     Where(String, String),
 }
@@ -77,6 +79,7 @@ impl Note {
         let (kind, text) = line.strip_prefix("<!-- ")?.strip_suffix(" -->")?.split_once(": ")?;
         match (kind, kind.strip_prefix("where ")) {
             ("not run", _) => Some(Self::NotRun(text.to_owned())),
+            ("save as", _) => Some(Self::SaveAs(text.to_owned())),
             ("first", _) => Some(Self::First(text.to_owned())),
             (_, Some(word)) => Some(Self::Where(word.to_owned(), text.to_owned())),
             _ => None,

@@ -131,12 +131,12 @@ fn idle(lab: &Lab, span: Duration) -> anyhow::Result<Idle> {
     })
 }
 
-struct Usage {
+pub(super) struct Usage {
     at: Instant,
     /// CPU time in hundredths of a second, including exited threads and children
     /// (proc_pid_stat(5)).
     ticks: f64,
-    kibibytes: f64,
+    pub(super) kibibytes: f64,
     file_kibibytes: f64,
 }
 
@@ -145,7 +145,7 @@ impl Usage {
         lab.hosts().iter().map(|host| Self::of(host)).collect()
     }
 
-    fn of(host: &Host) -> anyhow::Result<Self> {
+    pub(super) fn of(host: &Host) -> anyhow::Result<Self> {
         let text = host.sh("cd /proc/$(pgrep -f '^weft agent')
              awk '{ print $14 + $15 + $16 + $17 }' stat
              awk '/^(VmRSS|RssFile)/ { print $2 }' status")?;

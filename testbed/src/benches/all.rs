@@ -27,13 +27,14 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let own = std::env::current_exe()?;
     let [names, gossip] = ["bench", "scale"].map(|name| own.with_file_name("examples").join(name));
-    let runs: [(&str, &Path, &str); 8] = [
+    let runs: [(&str, &Path, &str); 9] = [
         ("attach", &own, "bench-converge"),
         ("plain networks", &own, "bench-plain"),
         ("encrypted networks", &own, "bench-sealed --wire segmenting --rounds 3 --seconds 2"),
         ("services", &own, "bench-ingress --rounds 7"),
         ("DNS", &names, ""),
         ("Docker", &own, "bench-docker"),
+        ("Docker API", &own, "bench-docker-api"),
         ("gossip", &gossip, ""),
         ("agent", &own, "bench-agent"),
     ];

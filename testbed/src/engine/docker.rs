@@ -13,8 +13,11 @@ use std::{
 
 use anyhow::Context as _;
 
-use super::{Engine, IMAGE, cgroups, image, tree};
+use super::{Engine, IMAGE, cgroups, current_program, image, programs, tree};
 use crate::{Container, Host, Lab, eventually, lab::command::Ran};
+
+/// Script that runs its arguments with the directory `$0` first in `PATH`.
+const PREPEND_PATH: &str = r#"export PATH="$0:$PATH" DOCKER_CLI_HINTS=false; exec "$@""#;
 
 /// A Docker daemon with the test image loaded. Dropping it powers off its host.
 #[derive(Debug)]
@@ -24,12 +27,15 @@ pub struct Docker {
     cgroup: String,
     /// The root file system of another distribution that provides the daemon and the client.
     tree: Option<PathBuf>,
+    /// The directory with the downloaded daemon, client and Compose.
+    programs: Option<String>,
     entered: Mutex<Option<Child>>,
 }
 
 impl Docker {
     /// Starts a daemon on host `index` of `lab` and imports the test image. If `WEFT_ENGINES_TREE`
-    /// names another distribution's root file system, Docker runs from there.
+    /// names another distribution's root file system, Docker runs from there. Otherwise it is the
+    /// release in `WEFT_PROGRAMS` if that is set, or else the installed one.
     ///
     /// # Errors
     ///
@@ -44,7 +50,9 @@ impl Docker {
             .context("the lab directory has no UTF-8 name")?;
         let cgroup = format!("{name}-{}", host.name());
         let tree = std::env::var_os("WEFT_ENGINES_TREE").map(PathBuf::from);
-        let docker = Self { host, cgroup, tree, entered: Mutex::default() };
+        let programs = programs::directory().filter(|_| tree.is_none());
+        let programs = programs.map(|_| current_program("bin")).transpose()?;
+        let docker = Self { host, cgroup, tree, programs, entered: Mutex::default() };
         docker.start_daemon(&[])?;
         let tar = image::make(lab.dir())?.display().to_string();
         docker.run_args(&["import", "-c", "CMD [\"/bin/sh\"]", &tar, IMAGE])?;
@@ -144,6 +152,17 @@ impl Docker {
         self.try_within(&command.chain(args.split_whitespace()).collect::<Vec<_>>())?.ok()
     }
 
+    /// Runs a shell script on the host, with this release of `docker` and `docker-compose` in its
+    /// `PATH`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the host is powered off. A non-zero exit code is not an error: see [`Ran::ok`].
+    pub fn script(&self, script: &str) -> anyhow::Result<Ran> {
+        let bin = self.programs.as_deref().unwrap_or("/usr/bin");
+        self.try_within(&["sh", "-c", PREPEND_PATH, bin, "sh", "-ec", script])
+    }
+
     /// Runs a shell script in a container's network namespace, using the host's tools.
     ///
     /// # Errors
@@ -189,10 +208,11 @@ impl Docker {
         all[all.len().saturating_sub(lines)..].join("\n")
     }
 
-    /// Prefixes `command` so that it runs in the alternative root file system, if one is set.
+    /// Prefixes `command` so that it uses the selected release of Docker.
     fn within(&self, command: &[&str]) -> Vec<String> {
         let prefix = self.tree.iter().flat_map(|_| tree::ENTER_TREE);
-        prefix.chain(command.iter().copied()).map(str::to_owned).collect()
+        let path = self.programs.iter().flat_map(|bin| ["sh", "-c", PREPEND_PATH, bin.as_str()]);
+        prefix.chain(path).chain(command.iter().copied()).map(str::to_owned).collect()
     }
 
     fn try_within(&self, command: &[&str]) -> anyhow::Result<Ran> {
@@ -217,7 +237,8 @@ impl Engine for Docker {
     fn try_run_args(&self, args: &[&str]) -> anyhow::Result<Ran> {
         // Prefer the client that was installed with the daemon.
         let own = "/usr/bin/docker";
-        let client = if Path::new(own).exists() { own } else { "docker" };
+        let client =
+            if self.programs.is_none() && Path::new(own).exists() { own } else { "docker" };
         self.try_within(&[&[client], args].concat())
     }
 }

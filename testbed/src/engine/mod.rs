@@ -8,6 +8,7 @@ mod containerd;
 mod docker;
 mod image;
 mod podman;
+mod programs;
 mod tree;
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
@@ -21,6 +22,7 @@ pub use containerd::Containerd;
 pub use docker::Docker;
 pub use image::{IMAGE, make as make_image};
 pub use podman::Podman;
+pub use programs::current_program;
 
 /// Timeout for DNS changes, and for cleanup after an engine removes a container.
 const TIMEOUT: Duration = Duration::from_secs(20);

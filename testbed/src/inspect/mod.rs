@@ -5,6 +5,7 @@
 pub(crate) mod api;
 pub(crate) mod capture;
 pub(crate) mod cpu;
+pub(crate) mod docker_api;
 pub(crate) mod encryption;
 pub(crate) mod markers;
 pub(crate) mod metrics;

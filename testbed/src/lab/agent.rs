@@ -48,7 +48,6 @@ impl Agent {
                     .flat_map(|path| ["--config".as_ref(), path.as_os_str()]),
             )
             .env("NOTIFY_SOCKET", &notify)
-            .env("RUST_LOG", std::env::var("RUST_LOG").unwrap_or_else(|_| "info".into()))
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)

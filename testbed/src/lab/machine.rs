@@ -106,6 +106,8 @@ exec unshare --mount --uts --pid --ipc --cgroup --fork --kill-child=KILL --propa
   mount -t tmpfs tmpfs tmp
   tr -d - </proc/sys/kernel/random/uuid >etc/machine-id
   rm -f var/lib/dbus/machine-id etc/resolv.conf
+  # These units would change the kernel that all labs share.
+  for unit in sysctl binfmt modules-load; do ln -sf /dev/null etc/systemd/system/systemd-$unit.service; done
   echo "$name" >etc/hostname
   echo "127.0.0.1 localhost $name" >etc/hosts
   : >etc/resolv.conf

@@ -70,8 +70,10 @@ fn agent_restart_leaves_kernel_state_unchanged() -> anyhow::Result<()> {
 
     let host = lab.host(1);
     let links = app.sh(host, "ip -o link show")?;
-    // Include the handles, which change if a table is reloaded.
-    let rules = "nft -a list ruleset | sed 's/counter packets [0-9]* bytes [0-9]*//'";
+    // Include the handles, which change if a table is reloaded. Every agent reloads the table that
+    // holds DNS queries, which is atomic and has no state.
+    let rules = "nft -a list ruleset | sed -e 's/counter packets [0-9]* bytes [0-9]*//' \
+                 -e '/^table inet weft_dns_pause/,/^}/d'";
     let rules_before = app.sh(host, rules)? + &host.sh(rules)?;
     for how in [Stop::Killed, Stop::Gracefully] {
         let events = host.dir().join("events");

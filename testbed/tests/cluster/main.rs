@@ -1,6 +1,9 @@
 //! Cluster membership, and failures of agents, hosts and the underlay.
 
+mod agent_health;
+mod declarations;
 mod failures;
 mod harness;
 mod members;
+mod outages;
 mod underlay;

@@ -60,7 +60,8 @@ fn interrupted_calls_leak_no_endpoints() -> anyhow::Result<()> {
     }
     Call::new(host, "ADD", &db, "a").ifname("eth1").ok()?;
     ensure!(local_endpoints(host)? == 4, "expected four endpoints");
-    Call::new(host, "GC", &app, "").refused(7, "cni.dev/valid-attachments")?;
+    Call::new(host, "GC", &app, "").ok()?;
+    ensure!(local_endpoints(host)? == 4, "GC without a list removed an endpoint");
     let mut keep = app.clone();
     keep["cni.dev/valid-attachments"] = json!([{"containerID": "b", "ifname": "eth0"}]);
     ensure!(Call::new(host, "GC", &keep, "").ok()?.is_null(), "GC should print nothing");

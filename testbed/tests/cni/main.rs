@@ -8,6 +8,7 @@ mod leftovers;
 mod lxc;
 mod networks;
 mod nomad;
+mod nomad_clients;
 mod ports;
 
 use std::time::Duration;

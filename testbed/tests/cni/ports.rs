@@ -158,6 +158,23 @@ fn ports_publish_once_and_reject_invalid_mappings() -> anyhow::Result<()> {
     is_free(host, 8080)?;
     Call::new(host, "DEL", &db, "web").ifname("eth1").ok()?;
 
+    // go-cni calls ADD for all networks at once.
+    for _ in 0..4 {
+        let both = [(&app, "eth0"), (&db, "eth1")];
+        thread::scope(|scope| {
+            let adds = both.map(|(conf, ifname)| {
+                scope.spawn(move || Call::new(host, "ADD", conf, "web").ifname(ifname).ok())
+            });
+            let mut adds = adds.into_iter();
+            adds.try_for_each(|add| add.join().expect("the ADD thread should not panic").map(drop))
+        })?;
+        reached(&lab, By::Tcp, at, "web")?;
+        for (conf, ifname) in both {
+            Call::new(host, "DEL", conf, "web").ifname(ifname).ok()?;
+        }
+        is_free(host, 8080)?;
+    }
+
     let internal = with_ports("inner", &mapping);
     Call::new(host, "ADD", &internal, "web").refused(7, "internal")?;
     let sctp = json!([{"hostPort": 8080, "containerPort": TARGET, "protocol": "sctp"}]);

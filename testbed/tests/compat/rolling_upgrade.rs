@@ -1,5 +1,8 @@
 //! Upgrades three hosts one at a time and rolls them back, under traffic.
 
+mod access_control;
+mod kernel_state;
+
 use std::{
     env, fs,
     io::{self, Read as _, Write as _},

@@ -5,3 +5,4 @@ mod data_port;
 mod flows;
 mod paths;
 mod refusals;
+mod sites;

@@ -70,7 +70,8 @@ fn relay_forwards_without_seeing_plaintext() -> anyhow::Result<()> {
 
 #[test]
 fn keys_are_exchanged_without_direct_path() -> anyhow::Result<()> {
-    let lab = Lab::builder().hosts(3).build()?;
+    // A relayed QUIC datagram does not fit the MTU of h3 whole, which h2 cannot see from its own path.
+    let lab = Lab::builder().hosts(3).mtu(3, 1280).build()?;
     lab.partition(&[2], &[3])?;
     lab.form_cluster()?;
     lab.create_network("secret --encrypted --subnet 10.213.77.0/24")?;

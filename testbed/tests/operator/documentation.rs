@@ -60,7 +60,7 @@ fn documented_commands_succeed() -> anyhow::Result<()> {
         let mut blocks = Block::read(&page)?;
         blocks.retain(|block| {
             let is_run = !block.notes.iter().any(|note| matches!(note, Note::NotRun(_)));
-            block.language == "sh" && is_run
+            block.language == "sh" && is_run || file_name(block).is_some()
         });
         if let Err(error) = run(&blocks) {
             failures.push(format!("{}:{error:#}", page.display()));
@@ -92,6 +92,9 @@ fn run(blocks: &[Block]) -> anyhow::Result<()> {
 }
 
 fn run_block(lab: &Lab, dir: &Path, block: &Block) -> anyhow::Result<()> {
+    if let Some(name) = file_name(block) {
+        return Ok(fs::write(dir.join(name), &block.text)?);
+    }
     let sh = |host: u8, command: &str| {
         let script = format!("cd {}\n{command}", dir.display());
         eventually(RETRY_TIMEOUT, command, || lab.host(host).sh(&script))
@@ -122,6 +125,14 @@ fn run_block(lab: &Lab, dir: &Path, block: &Block) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns the name under which the reader saves a block.
+fn file_name(block: &Block) -> Option<&str> {
+    block.notes.iter().find_map(|note| match note {
+        Note::SaveAs(name) => Some(name.as_str()),
+        _ => None,
+    })
 }
 
 /// Starts Docker with stand-ins for the `nginx` and `alpine` images, because a lab has no registry.

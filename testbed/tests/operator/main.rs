@@ -1,9 +1,18 @@
 //! Operating weft: installation, CLI, findings, dashboard and documented commands.
 
+mod alerts;
+mod apply;
 mod commands;
 mod dashboard;
 mod documentation;
 mod findings;
+mod firewalls;
+mod host_settings;
 mod install;
+mod json_output;
+mod limits;
 mod network_move;
+mod strict_api;
+mod systemd;
 mod troubleshooting;
+mod user_text;

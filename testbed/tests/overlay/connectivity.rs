@@ -85,9 +85,11 @@ fn mtu_fits_smallest_underlay() -> anyhow::Result<()> {
     ensure!(app.mtu_bytes == 1350, "expected 1400 minus 50 bytes of VXLAN over IPv4: {app:?}");
     let containers = one_on_each_host(&lab, "app")?;
     for container in &containers {
-        let mtu = container.sh("cat /sys/class/net/eth0/mtu || ip -o link show eth0")?;
-        let links = container.sh("ip -o link show eth0")?;
-        ensure!(links.contains("mtu 1350"), "{}: {mtu} {links}", container.name());
+        eventually(TIMEOUT, &format!("{} has an MTU of 1350", container.name()), || {
+            let link = container.sh("ip -o link show eth0")?;
+            ensure!(link.contains("mtu 1350 "), "{link}");
+            Ok(())
+        })?;
     }
 
     let file = lab.dir().join("underlay.pcap");
@@ -109,7 +111,7 @@ fn mtu_fits_smallest_underlay() -> anyhow::Result<()> {
 }
 
 #[test]
-fn mtu_shrinks_when_smaller_host_joins() -> anyhow::Result<()> {
+fn mtu_shrinks_when_smaller_host_participates() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).mtu(3, 1400).build()?;
     lab.form_cluster_of(2)?;
     let first = lab.host(1);
@@ -126,6 +128,15 @@ fn mtu_shrinks_when_smaller_host_joins() -> anyhow::Result<()> {
     one.reaches("c2", TIMEOUT)?;
 
     lab.join(3)?;
+    lab.wait_all_alive(TIMEOUT)?;
+    let link = one.sh("ip -o link show eth0")?;
+    ensure!(link.contains("mtu 1450 "), "h3 has no container on the network: {link}");
+    let three = lab.host(3).container("c3")?;
+    let attached = three.attach("app", "")?;
+    ensure!(
+        attached.mtu_bytes == 1350,
+        "expected 1400 minus 50 bytes of VXLAN over IPv4: {attached:?}"
+    );
     for container in [&one, &two] {
         eventually(TIMEOUT, &format!("{} has the new MTU", container.name()), || {
             let link = container.sh("ip -o link show eth0")?;
@@ -133,12 +144,6 @@ fn mtu_shrinks_when_smaller_host_joins() -> anyhow::Result<()> {
             Ok(())
         })?;
     }
-    let three = lab.host(3).container("c3")?;
-    let attached = three.attach("app", "")?;
-    ensure!(
-        attached.mtu_bytes == 1350,
-        "expected 1400 minus 50 bytes of VXLAN over IPv4: {attached:?}"
-    );
     for (from, to) in [(&one, &three), (&three, &two), (&two, &one)] {
         from.reaches(to.name(), TIMEOUT)?;
         for ip in to.on("app")?.ips() {

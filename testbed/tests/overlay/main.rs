@@ -2,8 +2,11 @@
 
 mod addresses;
 mod connectivity;
+mod floating;
+mod flows;
 mod local_networks;
 mod macvlan;
 mod macvlan_lifecycle;
 mod macvlan_limits;
 mod policy;
+mod verdicts;

@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{Container, Lab, eventually};
+use weft_testbed::{Container, Echo, Lab, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -50,6 +50,87 @@ fn policies_apply_cluster_wide_and_count_drops() -> anyhow::Result<()> {
 
     lab.host(2).weft(&format!("policy rm app {denied}"))?.ok()?;
     eventually(TIMEOUT, "connections to db are allowed again", || connect(&cron, ip, 81))?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn listed_selectors_are_valid_input_and_counted() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    lab.create_network("app")?;
+    let host = lab.host(1);
+    let db = host.container("db")?;
+    db.attach("app", "--label env=prod --label zones=a,b")?;
+
+    let added = host.weft("policy deny app --to zones=a%2Cb --to env=prod --port 80,53/udp")?;
+    ensure!(added.stderr.is_empty(), "{added}");
+    let table = host.weft("policy ls")?.ok()?;
+    let row: Vec<&str> = table.lines().last().context("no row")?.split_whitespace().collect();
+    let [name, _, action, from, to, ports, _, "enforce", "1", "1"] = row[..] else {
+        anyhow::bail!("unexpected row: {table}");
+    };
+    let again =
+        host.weft(&format!("policy {action} app --from {from} --to {to} --port {ports}"))?;
+    ensure!(again.ok()? == name, "the listed policy has another meaning");
+
+    for command in ["policy deny app --from env=test", "policy ls"] {
+        let ran = host.weft(command)?;
+        ensure!(ran.code == 0 && ran.stderr.contains("--from env=test matches no"), "{ran}");
+    }
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn egress_audit_and_published_ports_are_enforced_and_traced() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    lab.create_network("app --subnet 10.40.0.0/24")?;
+    let host = lab.host(1);
+    let (db, web) = (lab.host(2).container("db")?, host.container("web")?);
+    for container in [&db, &web] {
+        container.attach("app", "")?;
+    }
+    let _echo = Echo::start(&db, 80)?;
+    let outside = lab.router();
+    let listen = || Ok([80, 81].map(|port| TcpListener::bind((outside, port))));
+    let _listeners = weft_testbed::in_network_namespace(&lab.underlay_namespace(), listen)?;
+    let run = |command: &str| host.weft(command)?.ok();
+    let expect = |ip: IpAddr, port: u16, is_open: bool, words: &str| {
+        eventually(TIMEOUT, &format!("{ip}:{port} is open: {is_open}"), || {
+            ensure!(connect(&web, ip, port).is_ok() == is_open);
+            Ok(())
+        })?;
+        if !words.is_empty() {
+            let ran = host.weft(&format!("trace web {ip}:{port}"))?;
+            ensure!((ran.code == 0) == is_open && ran.stdout.contains(words), "{ran}");
+        }
+        Ok(())
+    };
+
+    let audit = run("policy deny app --from web --to-cidr 0.0.0.0/0 --audit")?;
+    expect(outside, 80, true, &format!("audit policy {audit}"))?;
+    let deny = run("policy deny app --from web --to-cidr 0.0.0.0/0")?;
+    let allow = run(&format!("policy allow app --from web --to-cidr {outside} --port 80"))?;
+    expect(outside, 81, false, &deny)?;
+    expect(outside, 80, true, &allow)?;
+    web.reaches("db", TIMEOUT)?;
+
+    // An egress allow does not open a published port whose backend the source may not reach.
+    let second: IpAddr = "203.0.113.1".parse()?;
+    host.sh(&format!("ip address add {second}/32 dev lo"))?;
+    run("policy allow app --to-cidr 0.0.0.0/0")?;
+    run("publish db 80 --network app --port 8080")?;
+    run("publish db 80 --network app --port 8081 --allow-from 198.51.100.0/24")?;
+    let remote = lab.host(2).address();
+    for ip in [host.address(), remote, second] {
+        expect(ip, 8080, true, "")?;
+    }
+    expect(remote, 8081, false, "admits only 198.51.100.0/24")?;
+    let deny = run("policy deny app --from web --to db --port 80")?;
+    for (ip, words) in [(host.address(), ""), (second, ""), (remote, deny.as_str())] {
+        expect(ip, 8080, false, words)?;
+    }
+    expect(outside, 81, true, "")?;
     lab.finish();
     Ok(())
 }

@@ -2,5 +2,6 @@
 
 mod basics;
 mod health;
+mod labels;
 mod netavark;
 mod quadlet;

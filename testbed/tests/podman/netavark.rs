@@ -160,11 +160,21 @@ fn recorded_podman_calls_attach_container() -> anyhow::Result<()> {
     host.weft("network rm lead")?.ok()?;
     let mut late = second.clone();
     (late["container_id"], late["container_name"]) = (json!("ab12"), json!("nv4"));
-    late["network"]["routes"] = json!([{"destination": "10.9.0.0/16", "gateway": "10.94.0.9"}]);
+    late["network"]["routes"] = json!([
+        {"destination": "10.9.0.0/16", "gateway": "10.94.0.9"},
+        {"destination": "10.8.0.0/16", "route_type": "blackhole", "metric": null},
+    ]);
+    late["network_options"]["static_mac"] = json!("");
+    late["network"]["options"]["ports"] = json!("here");
+    late["port_mappings"] =
+        json!([{"host_port": 8053, "container_port": 53, "protocol": "tcp,udp", "range": 0}]);
     late["network"]["network_dns_servers"] = json!(["10.94.0.9"]);
     ok(host, &b, &late)?;
     let routes = host.sh("ip -n b route")?;
     ensure!(routes.contains("10.9.0.0/16 via 10.94.0.9 dev eth1"), "{routes}");
+    ensure!(routes.contains("blackhole 10.8.0.0/16"), "{routes}");
+    let shown = host.weft("port nv4")?.ok()?;
+    ensure!(shown.contains("53/tcp") && shown.contains("53/udp"), "{shown}");
     ok(host, &["teardown", "/run/netns/b"], &late)?;
     late["network"]["routes"] = json!([{"destination": "10.9.0.0/16", "gateway": "10.1.0.9"}]);
     refused(host, &b, &late, &["--route 10.9.0.0/16,10.1.0.9"])?;

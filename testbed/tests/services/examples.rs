@@ -140,50 +140,6 @@ fn commands(path: &Path) -> anyhow::Result<Vec<String>> {
     Ok(commands)
 }
 
-/// Traefik is not packaged, so this test does not run it. It checks only that the files have the
-/// documented structure and refer to the web example's service.
-#[test]
-fn traefik_example_has_expected_structure() -> anyhow::Result<()> {
-    let main = paths(&fs::read_to_string(example("traefik/traefik.yml"))?);
-    ensure!(
-        main == ["entryPoints.web.address=:8082", "providers.file.filename=dynamic.yml"],
-        "{main:?}"
-    );
-    let dynamic = paths(&fs::read_to_string(example("traefik/dynamic.yml"))?);
-    let expected = [
-        "http.routers.web.entryPoints.-=web",
-        "http.routers.web.rule=PathPrefix(`/`)",
-        "http.routers.web.service=web",
-        "http.services.web.loadBalancer.servers.-.url=http://web.appnet.weft.internal",
-    ];
-    ensure!(dynamic == expected, "{dynamic:?}");
-    Ok(())
-}
-
-/// Flattens simple block-style YAML into one `KEY.KEY=VALUE` string per value.
-fn paths(yaml: &str) -> Vec<String> {
-    let mut found = Vec::new();
-    let mut above: Vec<(usize, String)> = Vec::new();
-    let lines =
-        yaml.lines().filter(|line| !line.trim().is_empty() && !line.trim().starts_with('#'));
-    for line in lines {
-        let depth = line.len() - line.trim_start().len();
-        above.retain(|(other, _)| *other < depth);
-        let mut text = line.trim();
-        if let Some(item) = text.strip_prefix("- ") {
-            above.push((depth, "-".into()));
-            text = item;
-        }
-        let prefix: String = above.iter().map(|(_, key)| format!("{key}.")).collect();
-        match text.split_once(": ").or_else(|| text.strip_suffix(':').map(|key| (key, ""))) {
-            Some((key, "")) => above.push((depth, key.to_owned())),
-            Some((key, value)) => found.push(format!("{prefix}{key}={}", value.trim_matches('"'))),
-            None => found.push(format!("{}={text}", prefix.trim_end_matches('.'))),
-        }
-    }
-    found
-}
-
 fn get(from: &Host, url: &str) -> anyhow::Result<String> {
     let address = url.strip_prefix("http://").and_then(|rest| rest.strip_suffix('/'));
     let (ip, port) =
@@ -198,6 +154,6 @@ fn get(from: &Host, url: &str) -> anyhow::Result<String> {
     Ok(body.trim().to_owned())
 }
 
-fn example(path: &str) -> PathBuf {
+pub(crate) fn example(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/examples").join(path)
 }

@@ -1,8 +1,12 @@
 //! Services: VIPs, published ports, health checks and draining.
 
+mod allow_from;
+mod docker_api;
 mod drain;
 mod examples;
 mod health;
 mod ingress;
+mod labels;
+mod recipes;
 mod soak;
 mod vips;

@@ -1,0 +1,139 @@
+//! Benchmark of the cost of policies and flow recording.
+
+use std::{
+    net::{IpAddr, SocketAddr, TcpStream},
+    time::Duration,
+};
+
+use anyhow::{Context as _, ensure};
+use weft_testbed::{
+    Container, Lab, NetworkView, Stop, eventually,
+    report::{Figure, Target},
+};
+
+use super::path_cost::{Operation, Path, measure};
+
+/// Measure the connection rate with 1 and 100 policies, with and without flow recording
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// Number of rounds; each round measures every path for a millisecond
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u16).range(1..))]
+    rounds: u16,
+}
+
+/// The name of each path, its number of policies, and whether it records flows.
+const CASES: [(&str, u16, bool); 6] = [
+    ("no policy", 0, false),
+    ("no policy (control)", 0, false),
+    ("1 policy", 1, false),
+    ("100 policies", 100, false),
+    ("1 policy, recording", 1, true),
+    ("100 policies, recording", 100, true),
+];
+/// The results for the connection rate, each as the indexes of a path and its base in [`CASES`].
+const FIGURES: [(&str, usize, usize); 2] =
+    [("policy_connect_100_of_1", 3, 2), ("policy_connect_recording_100_of_1", 5, 4)];
+const PORT: u16 = 80;
+/// Policy number `n` denies the client this port plus `n`.
+const DENIED_PORTS: u16 = 1000;
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+#[expect(clippy::print_stdout, reason = "benchmarks print their results")]
+pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    let build = |(index, case)| Network::build(&lab, index, case);
+    let networks = CASES.into_iter().enumerate().map(build).collect::<anyhow::Result<Vec<_>>>()?;
+    // The kernel forwards without the agents, which would add noise and restore removed rules.
+    lab.hosts().iter().try_for_each(|host| host.stop_agent(Stop::Killed))?;
+    for (network, (_, policies, records)) in networks.iter().zip(CASES) {
+        if policies > 0 && !records {
+            network.stop_recording()?;
+        }
+    }
+
+    let paths = networks.iter().map(Network::path).collect::<anyhow::Result<Vec<_>>>()?;
+    println!("{} rounds between two hosts; medians with 95% intervals", options.rounds);
+    let mut figures = Vec::new();
+    for operation in [Operation::Connect, Operation::RoundTrip, Operation::Datagram] {
+        let rates = measure(&paths, operation, options.rounds.into())?;
+        println!("\n{:<26}{:>10}   relative to no policy", format!("{operation:?}"), "per second");
+        for (path, own) in paths.iter().zip(&rates) {
+            println!("{:<26}{:>10.0}   {}", path.name, own.median(), own.relative_to(&rates[0]));
+        }
+        for (name, path, base) in FIGURES.into_iter().filter(|_| operation == Operation::Connect) {
+            let ratio = rates[path].relative_to(&rates[base]);
+            println!("{} relative to {}: {ratio}", paths[path].name, paths[base].name);
+            let target = Target::AtLeast(0.97);
+            figures.push(Figure { name, value: ratio.median, unit: "x", target });
+        }
+    }
+    for (network, (name, _, records)) in networks.iter().zip(CASES) {
+        ensure!(network.has_recorded()? == records, "recording should be {records} for {name:?}");
+    }
+    println!();
+    figures.iter().for_each(|figure| println!("{figure}"));
+    lab.finish();
+    Ok(())
+}
+
+/// A network with a client on one host and a server on the other.
+struct Network {
+    name: &'static str,
+    view: NetworkView,
+    client: Container,
+    server: Container,
+    address: IpAddr,
+}
+
+impl Network {
+    fn build(
+        lab: &Lab,
+        index: usize,
+        (name, policies, _): (&'static str, u16, bool),
+    ) -> anyhow::Result<Self> {
+        let view = lab.create_network(&format!("n{index} --subnet 10.40.{index}.0/24"))?;
+        let client = lab.host(1).container(&format!("client{index}"))?;
+        let server = lab.host(2).container(&format!("server{index}"))?;
+        client.attach(&view.name, "--label role=client")?;
+        let address = server.attach(&view.name, "--label role=server")?.ips().next();
+        let address = address.context("the server has no address")?;
+        client.reaches(&address.to_string(), TIMEOUT)?;
+        // Every policy matches both containers, so each adds an entry to the kernel's maps.
+        let deny = format!("policy deny {} --from role=client --to role=server", view.name);
+        for number in 1..=policies {
+            lab.host(2).weft(&format!("{deny} --port {}", DENIED_PORTS + number))?.ok()?;
+        }
+        if policies > 0 {
+            let denied = SocketAddr::new(address, DENIED_PORTS + policies);
+            eventually(TIMEOUT, "the last policy drops connections", || {
+                client.inside(|| {
+                    let result = TcpStream::connect_timeout(&denied, Duration::from_millis(300));
+                    let kind = result.err().map(|error| error.kind());
+                    ensure!(kind == Some(std::io::ErrorKind::TimedOut), "got {kind:?}");
+                    Ok(())
+                })
+            })?;
+        }
+        Ok(Self { name, view, client, server, address })
+    }
+
+    fn path(&self) -> anyhow::Result<Path> {
+        let (client, server) = (self.client.namespace()?, self.server.namespace()?);
+        let target = SocketAddr::new(self.address, PORT);
+        Ok(Path { name: self.name, client, server, target, listen: target })
+    }
+
+    /// Removes the rule that starts recording, because no option turns recording off.
+    fn stop_recording(&self) -> anyhow::Result<()> {
+        let script = "chain='bridge weft decide'
+            handle=$(nft -a list chain $chain | sed -n 's/.*jump record.*# handle //p')
+            nft delete rule $chain handle $handle";
+        self.view.sh(self.server.host(), script).map(drop)
+    }
+
+    /// Returns whether the server's host has recorded the measured connections.
+    fn has_recorded(&self) -> anyhow::Result<bool> {
+        let table = self.view.sh(self.server.host(), "nft -nn list table bridge weft")?;
+        Ok(table.contains(&format!("{} . 6 . {PORT} . ", self.address)))
+    }
+}

@@ -1,0 +1,137 @@
+//! Evaluates the shipped alerts in Prometheus, against real agents. Run with `make test-alerts`.
+
+use std::{collections::BTreeSet, fs, net::UdpSocket, time::Duration};
+
+use anyhow::{Context as _, ensure};
+use serde_json::Value;
+use weft_testbed::{Daemon, Host, Lab, Stop, eventually, holds_for, pace};
+
+const RULES: &str = include_str!("../../../deploy/monitoring/rules.yml");
+const TIMEOUT: Duration = Duration::from_secs(90);
+
+#[test]
+#[ignore = "takes about a minute: run `make test-alerts`"]
+fn every_alert_fires_for_its_fault_and_not_before() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(3).build()?;
+    let [one, two, three] = [1, 2, 3].map(|index| lab.host(index));
+    for host in lab.hosts() {
+        host.configure("metrics = '0.0.0.0:9480'\ndns_upstream = ['127.0.0.9']")?;
+    }
+    lab.form_cluster_of(2)?;
+    // The lab's own parent of an agent would stay suspended after the agent gets SIGSTOP.
+    two.stop_agent(Stop::Gracefully)?;
+    let start =
+        format!("weft agent --config {}/weft.toml & echo $! >/run/pid; wait", two.dir().display());
+    let _second_agent = Daemon::start(two, "second", &["sh", "-c", &start])?;
+    eventually(TIMEOUT, "the agent on h2 responds", || two.weft("nodes")?.ok())?;
+    one.weft("network create roomy --subnet 10.40.0.0/24")?.ok()?;
+    one.weft("network create small --subnet 10.41.0.0/29")?.ok()?;
+    let run = |host: &Host, network: &str, count: usize| {
+        host.sh(&format!(
+            "for n in $(seq {count}); do
+               weft run --network {network} --name {}-$n -d -- sleep 600
+             done",
+            host.name()
+        ))
+    };
+    // This fills h2's address block, but not the subnet.
+    run(two, "roomy", 8)?;
+    let client = one.container("client")?;
+    client.attach("roomy", "")?;
+
+    // rules_test.yml covers the waiting times, so remove them here.
+    let rules = RULES.lines().filter(|line| !line.trim_start().starts_with("for:"));
+    let dir = one.dir().display();
+    fs::write(one.dir().join("rules.yml"), rules.collect::<Vec<_>>().join("\n"))?;
+    let configuration = "global: {scrape_interval: 1s, evaluation_interval: 1s}\n\
+         rule_files: [rules.yml]\n\
+         scrape_configs: [{job_name: weft, file_sd_configs: [{files: [targets.json]}]}]\n";
+    fs::write(one.dir().join("prometheus.yml"), configuration)?;
+    let scrape = |count: usize| {
+        let hosts = lab.hosts()[..count].iter();
+        let targets: Vec<_> = hosts.map(|host| format!("{}:9480", host.address())).collect();
+        fs::write(one.dir().join("targets.json"), format!("[{{\"targets\": {targets:?}}}]"))
+    };
+    scrape(2)?;
+    let command = format!(
+        "cd {dir}; exec prometheus --config.file=prometheus.yml \
+                           --storage.tsdb.path=tsdb --web.listen-address=127.0.0.1:9090"
+    );
+    let _prometheus = Daemon::start(one, "prometheus", &["sh", "-c", &command])?;
+    eventually(TIMEOUT, "both agents are scraped and no alert fires", || {
+        ensure!(query(one, "weft_ipam_subnet_addresses{network='roomy'}")?.len() == 2);
+        is_quiet(one)
+    })?;
+    holds_for(Duration::from_secs(3), "no alert fires", || is_quiet(one))?;
+
+    let mut tested = BTreeSet::new();
+    // Repeats `provoke` until the alert `name` fires with `labels`.
+    let mut expect =
+        |name: &'static str, labels: &str, provoke: &dyn Fn() -> anyhow::Result<()>| {
+            tested.insert(name);
+            eventually(TIMEOUT, &format!("{name} fires"), || {
+                provoke()?;
+                pace(Duration::from_millis(200));
+                let firing = query(one, &format!("ALERTS{{alertname='{name}',{labels}}}"))?;
+                ensure!(firing.len() == 1, "{:?}", query(one, "ALERTS")?);
+                Ok(())
+            })
+        };
+    let wait = || Ok(());
+    let [first, second, third] =
+        [one, two, three].map(|h| format!("instance='{}:9480'", h.address()));
+
+    run(one, "small", 5)?;
+    expect("WeftAddressesRunOut", "network='small'", &wait)?;
+    let others = query(one, "ALERTS{network!='small'}")?;
+    ensure!(others.is_empty(), "a full subnet also raised {others:?}");
+
+    two.weft("drain h2")?.ok()?;
+    expect("WeftWarning", "id='host-drained'", &wait)?;
+
+    // The upstream server never responds, so the client's queries pile up.
+    let _upstream = one.inside(|| Ok(UdpSocket::bind("127.0.0.9:53")?))?;
+    let socket = client.inside(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+    let question = b"\x00\x01\x01\0\0\x01\0\0\0\0\0\0\x03www\x07example\0\0\x01\0\x01";
+    expect("WeftNamesRefused", &first, &|| {
+        for _ in 0..20 {
+            (0..50).try_for_each(|_| socket.send_to(question, "127.0.0.11:53").map(drop))?;
+            pace(Duration::from_millis(10));
+        }
+        Ok(())
+    })?;
+
+    let stall = "kill -STOP $(cat /run/pid); sleep 2.5; kill -CONT $(cat /run/pid); sleep 1";
+    expect("WeftAgentStalls", &second, &|| two.sh(stall).map(drop))?;
+
+    two.sh("kill -KILL $(cat /run/pid)")?;
+    expect("WeftAgentDown", &second, &wait)?;
+    expect("WeftError", "id='agent-unreachable'", &wait)?;
+
+    // h3 forms its own cluster with a clock that is 25 days behind.
+    let past = "export LD_PRELOAD=$(ls /usr/lib/*/faketime/libfaketimeMT.so.1)
+        export FAKETIME=-25d FAKETIME_DONT_FAKE_MONOTONIC=1
+        weft init; exec weft agent --metrics 0.0.0.0:9480";
+    let _agent = Daemon::start(three, "agent", &["sh", "-c", past])?;
+    scrape(3)?;
+    expect("WeftCertificateEnds", "", &wait)?;
+    ensure!(query(one, &format!("ALERTS{{alertname='WeftCertificateEnds',{third}}}"))?.len() == 1);
+
+    let shipped = RULES.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
+    ensure!(tested == shipped.collect(), "rules.yml has other alerts than {tested:?}");
+    lab.finish();
+    Ok(())
+}
+
+fn is_quiet(prometheus: &Host) -> anyhow::Result<()> {
+    let firing = query(prometheus, "ALERTS")?;
+    ensure!(firing.is_empty(), "{firing:?}");
+    Ok(())
+}
+
+fn query(prometheus: &Host, expression: &str) -> anyhow::Result<Vec<Value>> {
+    let (url, query) = ("http://127.0.0.1:9090/api/v1/query", format!("query={expression}"));
+    let text = prometheus.exec(&["curl", "-fsS", url, "--data-urlencode", &query])?.ok()?;
+    let response: Value = serde_json::from_str(&text)?;
+    response["data"]["result"].as_array().cloned().with_context(|| text)
+}

@@ -1,0 +1,89 @@
+//! `weft apply` and `weft export` against real agents.
+
+use std::{fs, net::TcpListener, time::Duration};
+
+use anyhow::ensure;
+use weft_testbed::{Host, Lab, Ran, eventually};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+const SHOP: &str = r#"[network.shop]
+encrypted = true
+ipv6 = true
+icc = false
+label-ports = "8000-8099"
+
+[network.shop.service.web]
+port = "80:8080"
+publish = ["8080:80", "published=8443,target=443,allow-from=192.0.2.0/24"]
+check = "http:8080/health"
+reset-after = "9s"
+
+[[network.shop.policy]]
+action = "allow"
+to = "web"
+port = [8080, 80]
+"#;
+
+fn apply(host: &Host, text: &str, options: &str) -> anyhow::Result<Ran> {
+    let file = host.dir().join("weft-objects.toml");
+    fs::write(&file, text)?;
+    host.weft(&format!("apply -f {} {options}", file.display()))
+}
+
+fn export(host: &Host) -> anyhow::Result<String> {
+    host.weft("export")?.ok()
+}
+
+#[test]
+fn export_applies_without_changes_and_prune_spares_other_objects() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    h1.sh("weft network create manual --label a=b
+           weft service create db --network manual --vip none --affinity 10m -p 5432
+           weft policy deny manual --to db")?;
+    h1.container("box")?.attach("manual", "--service implied")?;
+    let manual = export(h1)?;
+    let planned = apply(h1, SHOP, "--dry-run")?.ok()?;
+    ensure!(export(h1)? == manual, "the dry run changed something");
+    let applied = apply(h1, SHOP, "")?.ok()?;
+    ensure!(applied.lines().count() == 4 && planned.starts_with(&applied), "{planned}\n{applied}");
+
+    let exported = export(h1)?;
+    eventually(TIMEOUT, "h2 exports the same", || {
+        ensure!(export(h2)? == exported);
+        Ok(())
+    })?;
+    let revisions = || h2.sh("weft service ls --format json | grep '\"revision\"'");
+    let before = revisions()?;
+    let windows = format!("\u{feff}{}", exported.replace('\n', "\r\n"));
+    for text in [SHOP, &exported, &windows] {
+        let output = apply(h2, text, "--prune")?.ok()?;
+        ensure!(output.trim() == "no changes", "{output}");
+    }
+    ensure!(revisions()? == before, "a service was rewritten");
+
+    let open = "[network.shop.service.web]\npublish = '8443:443'";
+    apply(h2, open, "--prune")?.ok()?;
+    let output = apply(h2, open, "--prune")?.ok()?;
+    ensure!(output.trim() == "no changes", "{output}");
+    apply(h2, "", "--prune")?.ok()?;
+    ensure!(export(h2)? == manual, "pruning left {}", export(h2)?);
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn change_that_the_agent_refuses_reverses_the_earlier_ones() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    let host = lab.host(1);
+    apply(host, &format!("{SHOP}[network.shop.service.old]\npublish = '7000'"), "")?.ok()?;
+    let before = export(host)?;
+    let _listener = host.inside(|| Ok(TcpListener::bind("0.0.0.0:9000")?))?;
+    let text = SHOP.replace("8080:80", "8081:80").replace("[8080, 80]", "81")
+        + "[network.new.service.api]\npublish = '9000'";
+    apply(host, &text, "--prune")?.refused(1, &["nothing was changed", ".toml:17:", "9000"])?;
+    ensure!(export(host)? == before, "{}", export(host)?);
+    lab.finish();
+    Ok(())
+}

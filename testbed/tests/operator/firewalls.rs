@@ -1,0 +1,187 @@
+//! weft beside the host's own firewall. `make test-firewalls` runs the ignored tests.
+
+mod forwarding;
+mod products;
+mod purge;
+mod scene;
+mod upgrade;
+
+use anyhow::{Context as _, ensure};
+use serde_json::Value;
+use weft_testbed::{Host, Lab, eventually};
+
+use self::{
+    products::{FIREWALLD_1, FIREWALLD_2, Firewall, IPTABLES_LEGACY, IPTABLES_NFT, NFTABLES, UFW},
+    scene::{Outside, Scene, TIMEOUT, blocked, connect},
+};
+
+#[test]
+fn works_beside_nftables() -> anyhow::Result<()> {
+    works_beside(&NFTABLES)
+}
+
+#[test]
+#[ignore = "slow: run `make test-firewalls`"]
+fn works_beside_iptables_nft() -> anyhow::Result<()> {
+    works_beside(&IPTABLES_NFT)
+}
+
+#[test]
+#[ignore = "slow: run `make test-firewalls`"]
+fn works_beside_iptables_legacy() -> anyhow::Result<()> {
+    works_beside(&IPTABLES_LEGACY)
+}
+
+#[test]
+#[ignore = "needs ufw: run `make test-firewalls`"]
+fn works_beside_ufw() -> anyhow::Result<()> {
+    works_beside(&UFW)
+}
+
+#[test]
+#[ignore = "needs firewalld: run `make test-firewalls`"]
+fn works_beside_firewalld_1() -> anyhow::Result<()> {
+    works_beside(&FIREWALLD_1)
+}
+
+#[test]
+#[ignore = "needs firewalld: run `make test-firewalls`"]
+fn works_beside_firewalld_2() -> anyhow::Result<()> {
+    works_beside(&FIREWALLD_2)
+}
+
+/// Takes a host with `firewall` from its first `weft check` to a purge.
+fn works_beside(firewall: &Firewall) -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(2).build()?;
+    let host = lab.host(2);
+    firewall.start(host)?;
+    let mut steps = firewall_steps(host)?;
+    steps.retain(|step| step["outcome"] != "passed");
+    ensure!(steps.iter().any(|step| step["outcome"] == "failed"), "{steps:?}");
+    for step in steps {
+        ensure!(step["evidence"].to_string().contains(firewall.name), "{step}");
+        host.sh(step["remedy"].as_str().context("the step has no remedy")?)?;
+    }
+    let steps = firewall_steps(host)?;
+    ensure!(steps.iter().all(|step| step["outcome"] == "passed"), "{steps:?}");
+
+    lab.form_cluster()?;
+    let outside = Outside::start(&lab)?;
+    let scene = Scene::create(&lab)?;
+    scene.works(&outside)?;
+    scene.policy_applies()?;
+    let client = scene.client()?;
+    scene::listen(&host.namespace()?, 7000)?;
+    let exposed = connect(&client, None, (host.address(), 7000));
+    ensure!(exposed.is_err(), "a container reaches a host port that the firewall closes");
+
+    connect(&client, None, outside.banned())?;
+    host.sh(firewall.ban)?;
+    for reload in ["true", firewall.reload] {
+        host.sh(reload)?;
+        scene.works(&outside)?;
+        blocked("banned egress", || connect(&client, None, outside.banned()))?;
+        if firewall.bans_clients {
+            let (from, to) = (Some(outside.banned().0), (host.address(), scene::PUBLISHED));
+            blocked("a banned client", || connect(&lab.underlay_namespace(), from, to))?;
+        }
+    }
+    // The firewall's service loads a saved ruleset before any interface exists.
+    host.sh(firewall.boot)?;
+    host.weft("status --wait 30s")?.ok()?;
+
+    purge::purge(host, purge::UNINSTALL)?;
+    let left = host.sh(&format!("{}; ls -R /etc/firewalld 2>&1 || true", purge::RULES))?;
+    ensure!(!["wfu", "weft.xml", "169.254.192"].iter().any(|it| left.contains(it)), "{left}");
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn stateful_allow_rules_match_tunnel_traffic() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    let (outside, scene) = (Outside::start(&lab)?, Scene::create(&lab)?);
+    let host = lab.host(2);
+    let bypasses = || anyhow::Ok(host.sh("nft list table inet weft")?.contains("notrack"));
+    ensure!(bypasses()?, "tunnel traffic is tracked without a firewall");
+    host.sh("for chain in INPUT OUTPUT; do
+               iptables-nft -A $chain -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT
+               iptables-nft -A $chain -p udp -m multiport --dports 4789,6790:6794 \
+                 -m conntrack --ctstate NEW -j ACCEPT
+               iptables-nft -A $chain -p tcp -j ACCEPT
+               iptables-nft -P $chain DROP
+             done")?;
+    scene.works(&outside)?;
+    host.sh("iptables-nft -P INPUT ACCEPT; iptables-nft -P OUTPUT ACCEPT")?;
+    eventually(TIMEOUT, "tunnel traffic bypasses conntrack again", || {
+        ensure!(bypasses()?);
+        Ok(())
+    })?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn open_firewall_keeps_explicit_denials() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    let host = lab.host(1);
+    NFTABLES.start(host)?;
+    host.sh("nft insert rule inet filter input udp dport 4789 drop")?;
+    host.weft("up --open-firewall")?.refused(1, &["4789", "inet filter input"])?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs ufw and firewalld: run `make test-firewalls`"]
+fn purge_closes_ports_that_up_opened() -> anyhow::Result<()> {
+    for firewall in [&UFW, &FIREWALLD_1] {
+        let lab = Lab::builder().hosts(1).build()?;
+        let host = lab.host(1);
+        firewall.start(host)?;
+        lab.form_cluster()?;
+        host.weft("up --open-firewall")?.ok()?;
+        host.sh(firewall.reload)?;
+        ensure!(host.sh(purge::RULES)?.contains("4789"), "{}", firewall.name);
+        purge::purge(host, purge::UNINSTALL)?;
+        for command in ["true", firewall.reload] {
+            host.sh(command)?;
+            let rules = host.sh(purge::RULES)?;
+            ensure!(!rules.contains("4789"), "{rules}");
+        }
+        lab.finish();
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs firewalld: run `make test-firewalls`"]
+fn firewalld_is_not_reloaded_over_runtime_settings() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(1).build()?;
+    let host = lab.host(1);
+    FIREWALLD_2.start(host)?;
+    let ban = "--zone=drop --query-source=192.0.2.1";
+    host.sh(&format!("firewall-cmd {}", ban.replace("query", "add")))?;
+    lab.form_cluster()?;
+    lab.create_network("app")?;
+    let client = host.container("client")?;
+    client.attach("app", "")?;
+    let remedy = ["firewall-cmd --runtime-to-permanent", "firewall-cmd --reload"];
+    eventually(TIMEOUT, "status explains the remedy", || host.finding("kernel-table", &remedy))?;
+    for command in remedy {
+        host.sh(&format!("firewall-cmd {ban}; {command}"))?;
+    }
+    let outside = Outside::start(&lab)?;
+    eventually(TIMEOUT, "egress works", || connect(&client.namespace()?, None, outside.allowed()))?;
+    host.weft("status --wait 30s")?.ok()?;
+    lab.finish();
+    Ok(())
+}
+
+fn firewall_steps(host: &Host) -> anyhow::Result<Vec<Value>> {
+    let ran = host.weft("check --format json")?;
+    let mut steps: Vec<Value> = serde_json::from_str(&ran.stdout).context(ran.to_string())?;
+    steps.retain(|step| step["part"] == "firewall");
+    ensure!(!steps.is_empty(), "{ran}");
+    Ok(steps)
+}

@@ -1,0 +1,84 @@
+//! `weft flows`: recording, filters, watching and incomplete reports.
+
+use std::{
+    net::{IpAddr, TcpListener, TcpStream, UdpSocket},
+    time::Duration,
+};
+
+use anyhow::{Context as _, ensure};
+use serde_json::Value;
+use weft_testbed::{Container, Daemon, Host, Lab, Stop, eventually};
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+#[test]
+fn flows_are_reported_across_hosts_with_their_gaps() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    lab.create_network("app --subnet 10.40.0.0/24")?;
+    let host = lab.host(1);
+    let (web, db) = (host.container("web")?, lab.host(2).container("db")?);
+    web.attach("app", "")?;
+    let ip = db.attach("app", "")?.ips().next().context("db has no address")?;
+    let _listener = db.inside(|| Ok(TcpListener::bind((ip, 80))?))?;
+    web.reaches("db", TIMEOUT)?;
+
+    host.weft("flows nonesuch")?.refused(1, &["nonesuch"])?;
+    host.weft("flows app")?.refused(0, &["`weft policy deny app --audit`"])?;
+    let audit = host.weft("policy deny app --audit")?.ok()?;
+    let deny = host.weft("policy deny app --to db --port 53/udp")?.ok()?;
+    let allow = host.weft("policy allow app --from web --port 80")?.ok()?;
+    let connect = || web.inside(|| Ok(TcpStream::connect((ip, 80))?));
+    let allowed = format!("app web db 80/tcp allowed {allow}");
+    let audited = format!("app web db icmp audited {audit}");
+    let denied = format!("app web db 53/udp denied {deny}");
+    eventually(TIMEOUT, "h1 lists the flows that h2 recorded", || {
+        connect()?;
+        web.ping("db")?;
+        send(&web, ip, 53..54)?;
+        let table = host.weft("flows")?.ok()?;
+        [&allowed, &audited, &denied].into_iter().try_for_each(|row| count(&table, row).map(drop))
+    })?;
+    let table = host.weft("flows app --denied")?.ok()?;
+    ensure!(count(&table, &audited)? > 0 && count(&table, &denied)? > 0, "{table}");
+    ensure!(!table.contains("allowed"), "{table}");
+
+    let watch = Daemon::start(host, "watch", &["weft", "flows", "--watch"])?;
+    let before = eventually(TIMEOUT, "the watch starts", || count(&watch.log(), &allowed))?;
+    (0..3).try_for_each(|_| connect().map(drop))?;
+    eventually(TIMEOUT, "the watch counts three more connections", || {
+        let log = watch.log();
+        ensure!(count(&log, &allowed)? == before + 3, "{log}");
+        ensure!(log.lines().filter(|line| line.contains(&deny)).count() == 1, "{log}");
+        Ok(())
+    })?;
+    drop(watch);
+
+    eventually(TIMEOUT, "a port scan fills the table on h2", || {
+        send(&web, ip, 1000..6000)?;
+        has_gap(host, "full")
+    })?;
+    lab.host(2).stop_agent(Stop::Killed)?;
+    eventually(TIMEOUT, "h2 is reported as unreachable", || has_gap(host, "unreachable"))?;
+    host.weft("flows")?.refused(0, &["flows from h2 are missing"])?;
+    lab.finish();
+    Ok(())
+}
+
+fn send(from: &Container, to: IpAddr, mut ports: std::ops::Range<u16>) -> anyhow::Result<()> {
+    let socket = from.inside(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+    Ok(ports.try_for_each(|port| socket.send_to(b"x", (to, port)).map(drop))?)
+}
+
+/// Returns the count in the last line of `table` whose other cells are `row`.
+fn count(table: &str, row: &str) -> anyhow::Result<u64> {
+    let lines = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "));
+    let found = lines.rev().find_map(|line| line.strip_prefix(row)?.trim().parse().ok());
+    found.with_context(|| format!("no row {row:?} in:\n{table}"))
+}
+
+fn has_gap(host: &Host, reason: &str) -> anyhow::Result<()> {
+    let gaps = host.weft_json("flows")?["gaps"].take();
+    let is_expected = |gap: &Value| gap["node"] == "h2" && gap["reason"] == reason;
+    ensure!(gaps.as_array().is_some_and(|gaps| gaps.iter().any(is_expected)), "{gaps}");
+    Ok(())
+}

@@ -1,0 +1,116 @@
+//! Services from labels, backend preference and readiness, as an external client sees them.
+
+use std::{
+    collections::BTreeSet,
+    net::{SocketAddr, TcpListener},
+    time::Duration,
+};
+
+use anyhow::ensure;
+use weft_testbed::{By, Container, Echo, Lab, Stop, api_call, eventually};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+const LABELS: &str = "--service web --label weft.publish=8080:7000 --label weft.check=tcp:7000 \
+                      --label weft.check.interval=200ms";
+
+fn backend(lab: &Lab, host: u8, name: &str, options: &str) -> anyhow::Result<(Container, Echo)> {
+    let container = lab.host(host).container(name)?;
+    let echo = Echo::start(&container, 7000)?;
+    container.attach("app", options)?;
+    Ok((container, echo))
+}
+
+/// Waits until port 8080 of `host` leads to exactly the backends in `expected`.
+fn leads_to(lab: &Lab, host: u8, expected: &[&str]) -> anyhow::Result<()> {
+    let target = SocketAddr::new(lab.host(host).address(), 8080);
+    eventually(TIMEOUT, &format!("{target} leads to {expected:?}"), || {
+        let ask = |_| Ok(By::Tcp.ask(&lab.underlay_namespace(), target)?.name);
+        let names: BTreeSet<String> = (0..16).map(ask).collect::<anyhow::Result<_>>()?;
+        ensure!(names.iter().eq(expected), "{names:?}");
+        Ok(())
+    })
+}
+
+fn readiness(lab: &Lab, host: u8, query: &str, status: u16, reason: &str) -> anyhow::Result<()> {
+    eventually(TIMEOUT, &format!("/v1/ready{query} returns {status}"), || {
+        let answer = api_call(lab.host(host), "GET", &format!("/v1/ready{query}"), "")?;
+        ensure!(answer.status == status && answer.body.to_string().contains(reason), "{answer:?}");
+        Ok(())
+    })
+}
+
+fn finding(lab: &Lab, host: u8, id: &str, words: &[&str]) -> anyhow::Result<()> {
+    eventually(TIMEOUT, id, || lab.host(host).finding(id, words)).map(drop)
+}
+
+#[test]
+fn labelled_service_lives_as_long_as_its_containers() -> anyhow::Result<()> {
+    let lab = Lab::cluster(3)?;
+    lab.create_network("app")?;
+    let (one, first) = backend(&lab, 1, "one", LABELS)?;
+    finding(&lab, 1, "label-ignored", &["web", "--label-ports"])?;
+    readiness(&lab, 1, "?port=8080", 503, "not published")?;
+
+    let _listener = lab.host(3).inside(|| Ok(TcpListener::bind("0.0.0.0:8080")?))?;
+    lab.host(1).weft("network update app --label-ports 8080-8089")?.ok()?;
+    leads_to(&lab, 2, &["one"])?;
+    readiness(&lab, 2, "?port=8080", 200, "true")?;
+    finding(&lab, 3, "port-taken", &["8080"])?;
+    readiness(&lab, 3, "", 503, "another process")?;
+    ensure!(lab.host(2).weft("service ls")?.ok()?.contains("labels"));
+    lab.host(2).weft("service rm web")?.refused(1, &["container labels"])?;
+
+    let (two, _second) = backend(&lab, 2, "two", LABELS)?;
+    let (late, _third) = backend(&lab, 2, "late", "--label weft.publish=8080:7000")?;
+    finding(&lab, 2, "label-conflict", &["service late", "service web"])?;
+    leads_to(&lab, 2, &["one", "two"])?;
+    late.detach("app")?;
+    drop(first);
+    two.detach("app")?;
+    readiness(&lab, 2, "?port=8080", 503, "no ready backend")?;
+    finding(&lab, 2, "service-down", &["web"])?;
+
+    one.detach("app")?;
+    readiness(&lab, 2, "?port=8080", 503, "not published")?;
+    eventually(TIMEOUT, "the port is free", || {
+        lab.host(2).inside(|| Ok(TcpListener::bind("0.0.0.0:8080")?))
+    })?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn preference_selects_backends_and_fails_over() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    lab.create_network("app --label-ports 8080")?;
+    let _one =
+        backend(&lab, 1, "one", &format!("{LABELS} --label weft.prefer=local -p 9090:7000"))?;
+    leads_to(&lab, 2, &["one"])?;
+    let _two = backend(&lab, 2, "two", &format!("{LABELS} --label weft.prefer=local"))?;
+    leads_to(&lab, 2, &["two"])?;
+    leads_to(&lab, 1, &["one"])?;
+
+    // The container's own port must not hold up the drain.
+    lab.host(1).weft("drain h1")?.ok()?;
+    readiness(&lab, 1, "", 503, "drained")?;
+    leads_to(&lab, 1, &["two"])?;
+    lab.host(1).weft("drain h1 --undo")?.ok()?;
+    readiness(&lab, 1, "", 200, "true")?;
+    lab.host(1).sh("curl -fsS http://127.0.0.1:9480/v1/ready?port=9090")?;
+
+    lab.host(2).weft("service create web --network app -p 8080:7000 --prefer standby")?.ok()?;
+    leads_to(&lab, 2, &["one"])?;
+    leads_to(&lab, 1, &["one"])?;
+    ensure!(lab.host(2).weft("service inspect web")?.ok()?.matches("standby").count() == 2);
+    lab.host(1).power_off()?;
+    leads_to(&lab, 2, &["two"])?;
+
+    // A restarted agent must not fail back to the lost host while it waits for its peers.
+    lab.host(2).stop_agent(Stop::Killed)?;
+    lab.host(2).start_agent()?;
+    readiness(&lab, 2, "?port=8080", 200, "true")?;
+    let target = SocketAddr::new(lab.host(2).address(), 8080);
+    ensure!(By::Tcp.ask(&lab.underlay_namespace(), target)?.name == "two");
+    lab.finish();
+    Ok(())
+}

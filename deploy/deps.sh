@@ -4,11 +4,13 @@
 #   bpf        to compile the flow cache
 #   browser    to try the dashboard
 #   clients    languages that look names up in their own way
+#   cross      the C toolchain for arm64, and what builds virtual machines
 #   engines    container engines that tests run
 #   lint       the linters of make check
 #   names      another resolver, and what measures them
 #   packages   what makes and tries packages
 #   peers      what benchmarks compare with
+#   recipes    the ACME test server, keepalived and WireGuard
 #   web        what serves, spreads, scrapes and loads in tests and benchmarks
 # Nothing is started.
 set -eu
@@ -34,11 +36,13 @@ need socat socat
 need dnsmasq dnsmasq-base
 need dig bind9-dnsutils
 need conntrack conntrack
+need iptables-legacy iptables
 need unshare util-linux
 need ps procps
 need valgrind valgrind
 need curl curl
 need openssl openssl
+need faketime faketime
 for word in "$@"; do
   case $word in
     bpf)
@@ -48,6 +52,11 @@ for word in "$@"; do
       ;;
     browser)
       need chromium chromium
+      ;;
+    cross)
+      need aarch64-linux-gnu-gcc gcc-aarch64-linux-gnu
+      [ "$(uname -m)" = aarch64 ] || [ -e /usr/aarch64-linux-gnu/include/stdlib.h ] || missing="$missing libc6-dev-arm64-cross"
+      need busybox busybox-static
       ;;
     engines)
       need dockerd docker.io
@@ -86,13 +95,19 @@ for word in "$@"; do
       need debootstrap debootstrap
       need ansible-playbook ansible-core
       ;;
+    recipes)
+      need pebble pebble
+      need keepalived keepalived
+      need wg-quick wireguard-tools
+      need wireguard-go wireguard-go
+      ;;
     web)
       need nginx nginx-light
       need wrk wrk
       need haproxy haproxy
       need prometheus prometheus
       ;;
-    *) echo "deps.sh: $word is none of bpf, browser, clients, engines, lint, names, packages, peers, web" >&2; exit 2 ;;
+    *) echo "deps.sh: $word is none of bpf, browser, clients, cross, engines, lint, names, packages, peers, recipes, web" >&2; exit 2 ;;
   esac
 done
 

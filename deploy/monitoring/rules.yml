@@ -15,7 +15,8 @@ groups:
           summary: "weft reports {{ $labels.id }} on {{ $labels.instance }}"
           description: "The agent has reported an error for 2 minutes. Run `weft status` on the host for the cause and the fix."
       - alert: WeftWarning
-        expr: max by (id, instance) (weft_finding{severity="warning"}) > 0
+        # Every host reports addresses-low. WeftAddressesRunOut fires once for the cluster instead.
+        expr: max by (id, instance) (weft_finding{severity="warning", id!="addresses-low"}) > 0
         for: 30m
         labels:
           severity: warning
@@ -40,8 +41,9 @@ groups:
           description: "Node certificates are valid for 30 days and renew after 20, so renewal is failing. Check that the CA node or another issuer is running and reachable."
       - alert: WeftAddressesRunOut
         expr: >-
-          sum by (network, family) (weft_ipam_free_addresses)
-          / sum by (network, family) (weft_ipam_owned_addresses) < 0.1
+          min by (network, family) (
+            (weft_ipam_subnet_addresses - weft_ipam_subnet_used_addresses) / weft_ipam_subnet_addresses
+          ) < 0.1
         for: 10m
         labels:
           severity: warning

@@ -49,15 +49,15 @@ tests:
 
   - interval: 1m
     input_series:
-      # The alert uses the total over all hosts, so one host without free addresses does not trigger it.
-      - series: weft_ipam_owned_addresses{network="app", family="ipv4", instance="h1:9480"}
-        values: 100x30
-      - series: weft_ipam_free_addresses{network="app", family="ipv4", instance="h1:9480"}
-        values: 0x30
-      - series: weft_ipam_owned_addresses{network="app", family="ipv4", instance="h2:9480"}
-        values: 100x30
-      - series: weft_ipam_free_addresses{network="app", family="ipv4", instance="h2:9480"}
-        values: 90x14 10x15
+      # Every host reports the usage of the whole cluster, and the alert fires once.
+      - series: weft_ipam_subnet_addresses{network="app", family="ipv4", instance="h1:9480"}
+        values: 200x30
+      - series: weft_ipam_subnet_used_addresses{network="app", family="ipv4", instance="h1:9480"}
+        values: 180x14 190x15
+      - series: weft_ipam_subnet_addresses{network="app", family="ipv4", instance="h2:9480"}
+        values: 200x30
+      - series: weft_ipam_subnet_used_addresses{network="app", family="ipv4", instance="h2:9480"}
+        values: 180x14 190x15
       - series: weft_gossip_frozen_total{instance="h1:9480"}
         values: 0+1x30
       - series: weft_dns_limited_total{network="app", kind="query", result="refused", instance="h1:9480"}

@@ -1,4 +1,4 @@
-# CNI paths for Nomad clients. Copy deploy/cni/weft-ports.conflist to /etc/cni/net.d. Nomad reads
+# CNI paths for Nomad clients. Copy deploy/cni/weft.conflist to /etc/cni/net.d. Nomad reads
 # that directory at startup and on SIGHUP.
 
 client {

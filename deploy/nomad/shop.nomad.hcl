@@ -1,12 +1,12 @@
-# Two groups on weft's network `app`. Containers on the network can resolve an allocation by its group
-# name, by GROUP.JOB (web.shop), or by its group name with the first eight characters of its id.
+# Two groups on weft's network `app`. Within the job, `web` resolves to the group's allocations. Other
+# jobs use GROUP.JOB (web.shop). The static port needs two Nomad clients for the two allocations.
 
 job "shop" {
   group "web" {
     count = 2
 
     network {
-      mode = "cni/app-ports"
+      mode = "cni/app"
 
       port "http" {
         static = 8080

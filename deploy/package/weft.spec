@@ -1,10 +1,11 @@
-# The binary is prebuilt. dist.sh defines its path (program_) and the source directory (source_).
+# dist.sh defines the paths of the prebuilt binary (program_), of a binary that runs on the build
+# host (installer_), and of the source directory (source_).
 Name: weft
 Version: %{version_}
 Release: 1
 Summary: Container overlay network for hosts without Kubernetes
 License: Apache-2.0
-Requires: iproute, nftables >= 1.0.1
+Requires: iproute, nftables >= 0.9.8
 AutoReqProv: no
 %global debug_package %{nil}
 %global __strip /bin/true
@@ -16,7 +17,8 @@ by gossip and program VXLAN in the kernel. They also provide DNS, load balancing
 encryption. It works with Docker, Podman, containerd, Nomad and plain processes, on 3 to 500 hosts.
 
 %install
-%{program_} install --prefix /usr --root %{buildroot}
+%{installer_} install --prefix /usr --root %{buildroot}
+install -m 0755 %{program_} %{buildroot}/usr/bin/weft
 install -D -m 0644 %{source_}/LICENSE %{buildroot}/usr/share/licenses/weft/LICENSE
 
 %post

@@ -1,6 +1,6 @@
 # The only server is the service's VIP, and the kernel picks a backend for each connection.
-# Traefik uses the system resolver, which resolves the name only in a container on the network.
-# If Traefik runs on a host, replace the name with the VIP from `weft service ls`.
+# To run Traefik on a host, run `weft expose NETWORK` and replace `web` in the URL with the VIP from
+# `weft service ls`.
 http:
   routers:
     web:
@@ -11,5 +11,10 @@ http:
   services:
     web:
       loadBalancer:
+        serversTransport: no-keep-alive
         servers:
-          - url: "http://web.appnet.weft.internal"
+          - url: "http://web"
+  serversTransports:
+    # A reused connection would send every request to one backend, even while that backend drains.
+    no-keep-alive:
+      maxIdleConnsPerHost: -1

@@ -1,0 +1,27 @@
+#!/bin/sh
+# Builds the static release binary for MACHINE and prints its path. MACHINE is this host's
+# architecture, as `uname -m` prints it, or aarch64.
+set -eu
+machine=${1:?usage: build-static.sh MACHINE}
+cd "$(dirname "$0")/.."
+target=$machine-unknown-linux-gnu
+dir=$PWD/target
+
+if [ "$machine" != "$(uname -m)" ]; then
+  [ "$machine" = aarch64 ] || { echo "build-static.sh: cannot cross-compile for $machine" >&2; exit 2; }
+  export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
+fi
+if [ ! -d "$(rustc --print target-libdir --target "$target")" ]; then
+  if command -v micromamba >/dev/null; then
+    # The standard library must match the compiler, so both come from conda-forge.
+    dir=$dir/cross
+    [ -d "$dir/toolchain/lib/rustlib/$target" ] ||
+      micromamba create -qy -p "$dir/toolchain" -c conda-forge rust=1.94 "rust-std-$target=1.94" >&2
+    PATH=$dir/toolchain/bin:$PATH
+  else
+    rustup target add "$target" >&2
+  fi
+fi
+RUSTFLAGS='-C target-feature=+crt-static' \
+  cargo build --locked --profile dist --target "$target" --target-dir "$dir" -p weft-agent
+echo "$dir/$target/dist/weft"

@@ -20,8 +20,14 @@ const char source_digest[] SEC("source") = SOURCE_DIGEST;
 
 // How long a cache entry is valid before a packet must take the slow path again.
 #define LIFETIME_NS 100000000
-// A flow is cached after the slow path has forwarded this many packets identically, without a pause.
-#define THRESHOLD 32
+// One in this many packets without an entry creates one. Most short flows therefore never pay for an
+// insertion. It is prime, so that flows that take turns are all sampled.
+#define SAMPLING 31
+// An entry is used after the slow path has forwarded this many packets identically, without a pause.
+#define THRESHOLD 16
+// The number of hints. A hint lasts at least 2^HINT_SHIFT ns, which must exceed LIFETIME_NS.
+#define HINTS 8192
+#define HINT_SHIFT 27
 // The verdict that passes a packet on to other filters and the slow path.
 #define PASS TC_ACT_UNSPEC
 
@@ -65,6 +71,13 @@ struct entry {
 struct pending {
 	struct __sk_buff *skb;
 	struct packet packet;
+	__u32 unsampled; // packets without an entry since the last sample
+};
+
+// For each hash of a port pair, the period in which an entry with those ports was last learnt, or 0.
+// Packets without a current hint skip the lookup in `flows`, which costs much more.
+struct hints {
+	__u16 period[HINTS];
 };
 
 // The key and value of the `frontends` map. Keep their layout in sync with counters.rs.
@@ -90,6 +103,7 @@ struct traffic {
 	} name SEC(".maps")
 
 MAP(flows, LRU_HASH, struct flow, struct entry, 4096, 0);
+MAP(hints, ARRAY, __u32, struct hints, 1, 0);
 MAP(pending, PERCPU_ARRAY, __u32, struct pending, 1, 0);
 MAP(frontends, HASH, struct frontend, struct traffic, 32768, BPF_F_NO_PREALLOC);
 
@@ -241,12 +255,9 @@ static __always_inline long rewrite(struct __sk_buff *skb, const struct headers 
 	return failed;
 }
 
-// Looks up a packet's egress headers. Returns false if the packet must take the slow path.
-static __always_inline bool look_up(const struct packet *packet, struct headers *out)
+// Reads a packet's egress headers from its entry. Returns false if the packet must take the slow path.
+static __always_inline bool look_up(const struct entry *entry, const struct packet *packet, struct headers *out)
 {
-	struct entry *entry = packet->begins_or_ends ? NULL : bpf_map_lookup_elem(&flows, &packet->headers.flow);
-	if (!entry)
-		return false;
 	// An LRU map reuses evicted entries immediately, so copy first and then check the entry's flow.
 	*out = entry->out;
 	asm volatile("" ::: "memory");
@@ -258,6 +269,44 @@ static __always_inline struct pending *pending_here(void)
 {
 	__u32 only = 0;
 	return bpf_map_lookup_elem(&pending, &only);
+}
+
+// Returns the hint that both directions of a flow share.
+static __always_inline __u16 *hint_of(const struct flow *flow)
+{
+	__u32 only = 0;
+	struct hints *all = bpf_map_lookup_elem(&hints, &only);
+	__u32 hash = bpf_ntohs(flow->port[SOURCE] ^ flow->port[DESTINATION]);
+	return all ? &all->period[(hash ^ hash >> 13) % HINTS] : NULL;
+}
+
+// Returns the number of the period that contains `now`. It is never 0.
+static __always_inline __u16 period_of(__u64 now)
+{
+	return now >> HINT_SHIFT | 0x8000;
+}
+
+static __always_inline void set_hint(const struct flow *flow, __u64 now)
+{
+	__u16 *hint = hint_of(flow);
+	if (hint)
+		*hint = period_of(now);
+}
+
+// Returns false if neither direction of the flow has a valid entry.
+static __always_inline bool has_hint(const struct flow *flow)
+{
+	__u16 *hint = hint_of(flow);
+	__u16 period = hint ? *hint : 0;
+	return period && ((period_of(bpf_ktime_get_coarse_ns()) - period) & 0x7fff) <= 1;
+}
+
+static __always_inline bool is_sampled(struct pending *slow)
+{
+	if (++slow->unsampled < SAMPLING)
+		return false;
+	slow->unsampled = 0;
+	return true;
 }
 
 // Ingress hook: forwards a packet from the cache, or records it for `weft_learn`.
@@ -272,9 +321,16 @@ int weft_forward(struct __sk_buff *skb)
 	if (!parse(skb, &packet))
 		return PASS;
 
+	struct entry *entry = NULL;
+	bool is_hinted = has_hint(&packet.headers.flow);
+	if (is_hinted && !packet.begins_or_ends)
+		entry = bpf_map_lookup_elem(&flows, &packet.headers.flow);
+	if (packet.begins_or_ends ? !is_hinted : !entry && !is_sampled(slow))
+		return PASS;
 	struct headers cached;
-	if (!look_up(&packet, &cached)) {
-		*slow = (struct pending){ skb, packet };
+	if (!entry || !look_up(entry, &packet, &cached)) {
+		slow->skb = skb;
+		slow->packet = packet;
 		return PASS;
 	}
 
@@ -317,8 +373,10 @@ int weft_learn(struct __sk_buff *skb)
 	// ingress link but may reuse the sk_buff of a dropped packet.
 	bool is_pending = slow->skb == skb && skb->ingress_ifindex;
 	slow->skb = NULL;
+	if (!is_pending)
+		return PASS;
 	struct packet packet = {};
-	if (!is_pending || !parse(skb, &packet) || packet.size != slow->packet.size)
+	if (!parse(skb, &packet) || packet.size != slow->packet.size)
 		return PASS;
 
 	const struct headers *in = &slow->packet.headers;
@@ -327,6 +385,9 @@ int weft_learn(struct __sk_buff *skb)
 		return PASS;
 	}
 	__u64 now = bpf_ktime_get_coarse_ns();
+	// Replies arrive with the egress ports, and their FIN must delete this entry too.
+	set_hint(&in->flow, now);
+	set_hint(&packet.headers.flow, now);
 	struct entry *entry = bpf_map_lookup_elem(&flows, &in->flow);
 	if (entry && SAME(entry->in, *in) && SAME(entry->out, packet.headers) &&
 	    now < entry->expires + LIFETIME_NS) {

@@ -60,7 +60,8 @@ pub enum Refusal {
     )]
     Kept { network: Label, ip: IpAddr, node: NodeId },
     #[error(
-        "node {} has not delegated addresses in network {network} to this node yet: try again",
+        "node {} has not delegated addresses in network {network} to this node yet: run \
+         `weft status` on that node, and try again",
         asked.short()
     )]
     Waiting { network: Label, asked: NodeId },

@@ -8,7 +8,7 @@ use std::{
 use weft_ipam::{Ask, Ipam, Lease, RestoreError, Timing, Unsaved, View};
 use weft_model::{AddressGrant, EndpointId, LoanRecord, Network, NetworkId, NodeId, Unit};
 
-use super::{Controller, GRANT_DEADLINE, WaitReason};
+use super::{Controller, DELEGATION_DEADLINE, GRANT_DEADLINE, WaitReason};
 use crate::{
     cluster::{Cluster, NetworkState, ServiceView},
     refusal::{Refusal, RefusalKind},
@@ -238,6 +238,9 @@ impl Controller {
             let reason = Refusal::new(RefusalKind::Unavailable, message);
             let field = Some("addresses");
             match why {
+                weft_ipam::Refusal::Waiting { .. } => {
+                    WaitReason::Waits { reason, timeout: DELEGATION_DEADLINE }
+                }
                 why if why.may_pass() => WaitReason::Waits { reason, timeout: GRANT_DEADLINE },
                 weft_ipam::Refusal::InUse { .. } => {
                     WaitReason::Refused(Refusal { kind: RefusalKind::Conflict, field, ..reason })

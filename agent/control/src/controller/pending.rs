@@ -108,6 +108,10 @@ impl Controller {
                     }
                 },
                 WaitReason::PortsUnknown(ports) => {
+                    // The wait for an address, which precedes the scan, may have been long.
+                    if pending.scan.is_unused() {
+                        pending.since = self.now.uptime;
+                    }
                     if pending.scan.begin() {
                         self.kernel(KernelWork::ScanPorts { request: pending.id, ports });
                     }

@@ -33,6 +33,11 @@ impl PortScan {
         }
     }
 
+    /// Returns whether no scan has been started.
+    pub(crate) fn is_unused(&self) -> bool {
+        !self.under_way && self.seen.is_empty()
+    }
+
     /// Marks a scan as running. Returns `false` if a scan was already running.
     pub(crate) fn begin(&mut self) -> bool {
         !mem::replace(&mut self.under_way, true)

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use weft_desired::{Attached, DesiredServices};
 use weft_ipam::Timing;
-use weft_model::{ClusterView, Key, Member, NetworkRecord, NodeId, Record};
+use weft_model::{ClusterView, Key, Liveness, Member, NetworkRecord, NodeId, Record};
 
 use super::*;
 use crate::{
@@ -312,7 +312,7 @@ fn successor_inherits_blocks_except_used_addresses() {
     lab.others = ClusterView::clone(&others.endpoint(3, &app, "db", "10.1.0.2").view());
     lab.publish(Vec::new());
     assert!(lab.attach("early").is_none(), "the request must wait for the block owner");
-    lab.uptime += Duration::from_secs(20);
+    lab.uptime += DELEGATION_DEADLINE;
     lab.step(Event::Tick);
 
     lab.others.members.remove(&gone);
@@ -334,6 +334,28 @@ fn successor_inherits_blocks_except_used_addresses() {
     // The successor must publish the network definition, because it may be the last node that has
     // it.
     assert!(lab.records.contains_key(&Key::Network(app.id)));
+}
+
+#[test]
+fn attach_waits_longer_for_reachable_block_owner() {
+    for (liveness, deadline) in
+        [(Liveness::Alive, DELEGATION_DEADLINE), (Liveness::Suspect, GRANT_DEADLINE)]
+    {
+        let (owner, mut app) = (node_id(2), network(1, "app"));
+        (app.creator, app.lenders) = (owner, vec![owner]);
+        let mut lab = Lab::new();
+        let others = Builder::default().node(2).network(2, &app);
+        lab.others = ClusterView::clone(&others.change(2, |it| it.liveness = liveness).view());
+        lab.uptime += Duration::from_secs(60);
+        lab.publish(Vec::new());
+        assert!(lab.attach("web").is_none());
+        lab.uptime += deadline - Duration::from_secs(1);
+        lab.step(Event::Tick);
+        assert!(lab.answers.is_empty(), "{:?}", lab.answers);
+        lab.uptime += Duration::from_secs(1);
+        lab.step(Event::Tick);
+        assert!(lab.answers[&2].is_err());
+    }
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use weft_desired::{Desired, DesiredServices, OverlayNetwork};
+use weft_desired::{Desired, DesiredServices, NetworkBalance, OverlayNetwork};
 use weft_model::{Capability, DnsName, Key, NetworkId, Record};
 
 use super::Controller;
@@ -30,6 +30,8 @@ pub(crate) struct Outputs {
     desired: Option<Arc<Desired>>,
     sources: Option<Sources>,
     names: NamesProjection,
+    /// The inputs of the last DNS directory.
+    resolved: Option<(Sources, Applied)>,
     /// The uptime of the last reconcile pass, and whether that pass ran during warm-up.
     settled: (Duration, bool),
     /// Networks kept in the kernel without local containers, with the uptime at which each became
@@ -45,10 +47,29 @@ struct Sources {
     provisional: bool,
 }
 
+/// The forwarding and service state that the data plane has applied to each network.
+type Applied = Vec<(NetworkId, Option<Arc<OverlayNetwork>>, Option<Arc<NetworkBalance>>)>;
+
+impl PartialEq for Sources {
+    /// Compares by identity, which is cheap and suffices to detect a repetition.
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.cluster, &other.cluster)
+            && Arc::ptr_eq(&self.state, &other.state)
+            && self.provisional == other.provisional
+    }
+}
+
 impl Outputs {
     pub(crate) fn new(domain: DnsName) -> Self {
         let (names, settled) = (NamesProjection::new(domain), (Duration::ZERO, true));
-        Self { desired: None, sources: None, names, settled, unused: BTreeMap::new() }
+        Self {
+            desired: None,
+            sources: None,
+            names,
+            resolved: None,
+            settled,
+            unused: BTreeMap::new(),
+        }
     }
 
     pub(crate) fn settled(&self) -> (Duration, bool) {
@@ -95,9 +116,11 @@ impl Controller {
         let provisional = self.is_warming_up();
         let (host, cluster, durable) =
             (self.config.host, &self.cache.cluster, self.store.durable());
-        let services =
-            desired_services(host, cluster, durable, self.outputs.services(), provisional);
-        let sources = Sources { cluster: Arc::clone(cluster), state: durable.share(), provisional };
+        let sources = self.sources();
+        let services = match self.outputs.services() {
+            Some(before) if self.outputs.sources.as_ref() == Some(&sources) => before.clone(),
+            before => desired_services(host, cluster, durable, before, provisional),
+        };
         let kept = |network| self.outputs.unchanged(network, &sources);
         let networks = desired_state_reusing(host, cluster, durable, provisional, kept);
         let mut desired = Desired { services, ..networks };
@@ -118,12 +141,28 @@ impl Controller {
     }
 
     /// Emits the DNS directory, based on the state that the data plane has applied rather than the
-    /// desired state.
+    /// desired state. Does nothing if its inputs have not changed.
     pub(super) fn emit_dns(&mut self) {
+        let status = &self.host.data_plane;
+        let applied = self.cache.cluster.networks().map(|network| {
+            let (overlay, services) = (&status.networks, &status.services.networks);
+            let forwarding = overlay.get(&network.id).and_then(|it| it.in_force.forwarding.clone());
+            (network.id, forwarding, services.get(&network.id).and_then(|it| it.applied.clone()))
+        });
+        let inputs = Some((self.sources(), applied.collect()));
+        if self.outputs.resolved == inputs {
+            return;
+        }
+        self.outputs.resolved = inputs;
         let kernel = Kernel { data_plane: &self.host.data_plane, warming_up: self.is_warming_up() };
         let (me, durable) = (self.config.host.me, self.store.durable());
         let directory = self.outputs.names.directory(me, &self.cache.cluster, durable, kernel);
         self.effects.push(Effect::Resolve(Arc::new(directory)));
+    }
+
+    fn sources(&self) -> Sources {
+        let (cluster, state) = (Arc::clone(&self.cache.cluster), self.store.durable().share());
+        Sources { cluster, state, provisional: self.is_warming_up() }
     }
 
     /// Publishes this node's changed records to peers. Records of host-local networks are applied

@@ -100,6 +100,7 @@ impl ControlLoop {
                 let path = UdpPath { socket: socket as u8, remote: from };
                 self.path_table.heard(now, peer, Via::Udp(path));
             }
+            Event::PeerUsed { peer } => self.path_table.used(now, peer),
             Event::Relay { to, packet } => match self.path_table.route(to).and_then(|r| r.relay) {
                 Some(relay) => self.send_relayed(now, relay, to, Payload::Packet, &packet),
                 None => self.sealed_counters().dropped(DropReason::NoPath, 1),

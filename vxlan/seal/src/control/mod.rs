@@ -29,6 +29,8 @@ pub(crate) enum Event {
     Received { socket: usize, from: SocketAddr, packet: Vec<u8> },
     /// An authentic packet from `peer` arrived on `socket`. Reported about once per second.
     PeerSeen { peer: NodeId, socket: usize, from: SocketAddr },
+    /// A frame was sent to `peer`. Reported about once per second.
+    PeerUsed { peer: NodeId },
     /// A packet sealed for `to` must be sent through a relay.
     Relay { to: NodeId, packet: Vec<u8> },
     /// A packet of `len` bytes exceeded the MTU of the underlay link.

@@ -36,6 +36,9 @@ const BACKUP_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval between MTU probes to a peer that shares no encrypted network with this node.
 const IDLE_MTU_INTERVAL: Duration = Duration::from_secs(300);
 
+/// The time for which a peer counts as active after a frame was sent to it.
+const ACTIVE_WINDOW: Duration = Duration::from_secs(30);
+
 /// The number of unanswered probes, about 2.5 seconds' worth, after which an observed address is
 /// discarded.
 const OBSERVED_TRIES: u32 = 7;
@@ -68,6 +71,8 @@ pub(super) struct Context<'a> {
     pub(super) config: &'a Config,
     /// The peers that are available as relays.
     pub(super) offers: &'a BTreeMap<NodeId, Offer>,
+    /// The probe interval for peers without traffic. It grows with the number of peers.
+    pub(super) rotation: Duration,
 }
 
 /// A collector that assigns ids to the probes requested during one step.
@@ -101,6 +106,10 @@ pub(super) struct Peer {
     /// The last working route, and the last time it was known to work.
     last_working: Option<(Route, Instant)>,
     wake: Instant,
+    /// The time at which a frame was last reported as sent to the peer.
+    used: Option<Instant>,
+    /// The lower bound on probe intervals at the last step. Zero if the peer needs the full rate.
+    slowdown: Duration,
 }
 
 /// The path to which an MTU measurement applies.
@@ -132,6 +141,8 @@ impl Peer {
             route: None,
             last_working: None,
             wake: now,
+            used: None,
+            slowdown: Duration::ZERO,
         };
         peer.add_record(now, sockets);
         peer
@@ -176,12 +187,24 @@ impl Peer {
             self.add_record(now, sockets);
         }
         if record.busy && !before.busy {
-            self.candidates
-                .iter_mut()
-                .for_each(|candidate| candidate.limit_interval(now, ACTIVE_PROBE_INTERVAL));
-            if let Some((_, mtu)) = &mut self.mtu {
-                mtu.limit_interval(now, ACTIVE_PROBE_INTERVAL);
-            }
+            self.limit_intervals(now, ACTIVE_PROBE_INTERVAL);
+        }
+    }
+
+    /// Records that a frame was sent to the peer.
+    pub(super) fn mark_used(&mut self, now: Instant) {
+        self.used = Some(now);
+        // The paths were last checked long ago.
+        if self.slowdown > ACTIVE_PROBE_INTERVAL {
+            self.limit_intervals(now, Duration::ZERO);
+        }
+    }
+
+    /// Brings the next probes forward to at most `interval` from now.
+    fn limit_intervals(&mut self, now: Instant, interval: Duration) {
+        self.candidates.iter_mut().for_each(|candidate| candidate.limit_interval(now, interval));
+        if let Some((_, mtu)) = &mut self.mtu {
+            mtu.limit_interval(now, interval);
         }
     }
 
@@ -218,9 +241,13 @@ impl Peer {
 
     /// Applies a probe reply. Returns whether `id` matches a recent probe to this peer.
     pub(super) fn replied(&mut self, now: Instant, id: u32) -> bool {
-        let cadence = self.cadence();
+        let (cadence, slowdown) = (self.cadence(), self.slowdown);
         let mut known = false;
         for candidate in &mut self.candidates {
+            // Any other path may cross a NAT, whose mapping the probes keep open.
+            let is_routed = candidate.source == Source::Record;
+            let slowdown = if is_routed { slowdown } else { slowdown.min(IDLE_PROBE_INTERVAL) };
+            let cadence = cadence.max(slowdown);
             if candidate.reply(now, id, cadence) {
                 known = true;
                 if let Via::Relay(relay) = candidate.via {
@@ -256,6 +283,8 @@ impl Peer {
     /// Sends due probes and selects the route. Returns whether the route changed, ignoring its
     /// round-trip time.
     pub(super) fn step(&mut self, context: &Context<'_>, out: &mut ProbeRequests<'_>) -> bool {
+        let is_active = self.used.is_some_and(|at| context.now < at + ACTIVE_WINDOW);
+        self.slowdown = if is_active { Duration::ZERO } else { context.rotation };
         self.prune_observed(context.now);
         self.probe(context.now, out);
         self.try_relay(context, out);
@@ -493,7 +522,7 @@ impl Peer {
         if let Some(candidate) = candidate.filter(|_| route.up) {
             mtu.expire(now, candidate.answered());
             let cadence = if self.record.busy { ACTIVE_PROBE_INTERVAL } else { IDLE_MTU_INTERVAL };
-            if let Some(size) = mtu.due(now, cadence) {
+            if let Some(size) = mtu.due(now, cadence.max(self.slowdown)) {
                 // Pair the large probe with a small probe, to distinguish an MTU limit from a dead
                 // path.
                 let small = out.probe(candidate.via, SMALL, None);

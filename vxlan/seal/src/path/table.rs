@@ -1,6 +1,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use weft_model::NodeId;
 
@@ -8,6 +8,10 @@ use super::peer::{Context, Peer, PeerRecord, ProbeRequests};
 use super::relay::{Offer, Unrelayed};
 use super::route::{Route, Via};
 use crate::key::RootId;
+
+/// The share of the rotation that each peer adds. With up to 20 peers, the rotation is no longer
+/// than the interval for active peers.
+const TURN: Duration = Duration::from_millis(100);
 
 /// The local node's settings for the path table.
 #[derive(Clone, Debug)]
@@ -106,6 +110,13 @@ impl PathTable {
     /// For other packets, once per second is enough. Extra calls only cost CPU time.
     pub fn heard(&mut self, now: Instant, peer: NodeId, via: Via) {
         self.update_peer(now, peer, |peer| peer.mark_seen(now, via));
+    }
+
+    /// Records that a frame was sent to the peer. Call this every few seconds while frames flow.
+    ///
+    /// Other peers are probed in rotation, so that their number does not affect the probe rate.
+    pub fn used(&mut self, now: Instant, peer: NodeId) {
+        self.update_peer(now, peer, |peer| peer.mark_used(now));
     }
 
     /// Records an authentic [`Reply`](super::Reply) from the peer, received over any path. Returns
@@ -207,8 +218,9 @@ impl PathTable {
     }
 
     fn step(&mut self, now: Instant, id: NodeId) {
+        let rotation = TURN.saturating_mul(u32::try_from(self.peers.len()).unwrap_or(u32::MAX));
         let Some(peer) = self.peers.get_mut(&id) else { return };
-        let context = Context { now, config: &self.config, offers: &self.offers };
+        let context = Context { now, config: &self.config, offers: &self.offers, rotation };
         let mut out = ProbeRequests { peer: id, ids: &mut self.ids, actions: &mut self.actions };
         let changed = peer.step(&context, &mut out);
         self.due.insert((peer.wake(), id));

@@ -1,4 +1,5 @@
 use std::{
+    collections::BTreeSet,
     io::{IoSlice, Write},
     net::IpAddr,
     sync::Arc,
@@ -10,6 +11,7 @@ use weft_model::NodeId;
 use super::{outbox::Outbox, sealers::Sealers};
 use crate::{
     DropReason, Forwarding, RemoteEndpoint,
+    control::Event,
     counters::WorkerTraffic,
     frame::{
         Answer, Excess, Fragments, Gateway, Headers, Network, Part, Remedy, Splitter, TokenBucket,
@@ -30,6 +32,8 @@ pub(super) struct Encap {
     sealers: Sealers,
     outbox: Outbox,
     reports: TokenBucket,
+    /// The peers that were reported to the control thread as used since the given time.
+    used: (Instant, BTreeSet<NodeId>),
 }
 
 /// A frame read from a TAP. Sealing overwrites its contents.
@@ -59,6 +63,7 @@ impl Encap {
             sealers: Sealers::new(queue, shared.config.limits),
             outbox: Outbox::new(Arc::clone(&shared), queue),
             reports: TokenBucket::new(REPORT_BURST, REPORT_INTERVAL, now),
+            used: (now, BTreeSet::new()),
             shared,
         }
     }
@@ -66,6 +71,9 @@ impl Encap {
     /// Starts a batch by loading the time and routes that all its frames use.
     pub(super) fn begin(&mut self) {
         self.now = Instant::now();
+        if self.now - self.used.0 >= USED_REPORT_INTERVAL {
+            self.used = (self.now, BTreeSet::new());
+        }
         let newest = self.shared.routes.load();
         if !Arc::ptr_eq(&newest, &self.routes) {
             self.routes = Arc::clone(&newest);
@@ -150,6 +158,9 @@ impl Encap {
                     .get(&mac)
                     .filter(|own| may_receive(&headers, own, forwarding));
                 let node = endpoint.ok_or(DropReason::UnknownDestination)?.node;
+                if self.used.1.insert(node) {
+                    self.shared.notify_control(Event::PeerUsed { peer: node });
+                }
                 self.seal(Target { network, node, route: routes.to(node)? }, &mut frame)
             }
         }
@@ -387,6 +398,9 @@ fn gateway(forwarding: &Forwarding) -> Gateway {
 /// The TAP read buffer size: a vnet header, Ethernet with two VLAN tags and the largest IPv6
 /// packet.
 pub(super) const READ_BUFFER_LEN: usize = VNET_LEN + 14 + 8 + 40 + 65_535;
+
+/// The interval at which a peer that gets frames is reported to the control thread.
+const USED_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The burst size of the rate limit on ICMP "too big" errors.
 const REPORT_BURST: u32 = 32;

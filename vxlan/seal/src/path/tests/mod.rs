@@ -4,4 +4,5 @@ mod behaviour;
 mod mtu;
 mod nat;
 mod relay;
+mod scale;
 mod world;

@@ -2,6 +2,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
     net::IpAddr,
+    time::Duration,
 };
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE};
@@ -20,6 +21,7 @@ use crate::{
         reconcile::{KernelError, KernelTable},
     },
     tables::{
+        neighbours,
         ports::Ports,
         vtep::{TAP, VXLAN},
     },
@@ -179,6 +181,34 @@ impl KernelFdb<'_> {
         Ok(indexes)
     }
 }
+
+/// Returns the VTEPs to which the namespace's VXLAN device has sent a frame within `window`.
+pub(crate) fn used_vteps(
+    netlink: &mut Netlink,
+    window: Duration,
+) -> Result<BTreeSet<VtepAddr>, NetlinkError> {
+    let mut all = NeighbourMessage::default();
+    all.header.family = AddressFamily::Bridge;
+    all.header.ifindex = netlink.index(VXLAN)?;
+    let used = |message| {
+        let RouteNetlinkMessage::NewNeighbour(entry) = message else { return None };
+        let (mut destination, mut is_used) = (None, false);
+        for attribute in &entry.attributes {
+            match attribute {
+                NeighbourAttribute::Destination(address) => destination = vtep(address),
+                NeighbourAttribute::CacheInfo(ages) => is_used = CLOCK_TICK * ages.used < window,
+                _ => {}
+            }
+        }
+        // Flooded frames go to every host, so they do not single out a path.
+        destination.filter(|_| is_used && neighbours::mac(&entry).is_some())
+    };
+    let entries = netlink.dump_matching(&RouteNetlinkMessage::GetNeighbour(all))?;
+    Ok(entries.into_iter().filter_map(used).collect())
+}
+
+/// The unit of the ages in `struct nda_cacheinfo`: one tick of `USER_HZ`.
+const CLOCK_TICK: Duration = Duration::from_millis(10);
 
 fn learn(fdb: &mut Fdb, port: &str, entry: &NeighbourMessage) {
     let state = u16::from(entry.header.state);
@@ -369,5 +399,24 @@ mod tests {
         let ops = plan(&at(2), &at(1));
         let script = ops.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n");
         insta::assert_snapshot!(script, @"replace 02:00:00:00:00:07 dev vx0 dst 192.0.2.2 self static");
+    }
+
+    #[test]
+    fn vtep_is_used_only_after_traffic() {
+        let namespace = crate::Namespace::temporary().unwrap();
+        // The echo request is sent even though it gets no reply.
+        let script = "ip link add vx0 up type vxlan id 7 dstport 4789
+            ip address add 10.0.0.1/24 dev vx0
+            for n in 2 3; do
+                bridge fdb add 02:00:00:00:00:0$n dev vx0 dst 192.0.2.$n self static
+                ip neigh add 10.0.0.$n lladdr 02:00:00:00:00:0$n dev vx0
+            done
+            sleep 2; ping -c 1 -W 0.01 10.0.0.2 || true";
+        let used = namespace.run(|| {
+            let mut shell = std::process::Command::new("sh");
+            assert!(shell.args(["-ec", script]).output()?.status.success());
+            used_vteps(&mut Netlink::here()?, Duration::from_secs(2))
+        });
+        assert_eq!(used.unwrap(), ["192.0.2.2".parse().unwrap()].into());
     }
 }

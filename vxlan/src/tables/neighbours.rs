@@ -107,16 +107,24 @@ impl KernelTable for KernelNeighbours<'_> {
 }
 
 pub(crate) fn pair(entry: &NeighbourMessage) -> Option<(IpAddr, MacAddr)> {
-    let ip = entry.attributes.iter().find_map(|attribute| match attribute {
+    ip(entry).zip(mac(entry))
+}
+
+pub(crate) fn ip(entry: &NeighbourMessage) -> Option<IpAddr> {
+    entry.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => Some(IpAddr::V4(*ip)),
         NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => Some(IpAddr::V6(*ip)),
         _ => None,
-    })?;
-    let mac = entry.attributes.iter().find_map(|attribute| match attribute {
+    })
+}
+
+/// Returns the entry's MAC address, if it is a unicast address.
+pub(crate) fn mac(entry: &NeighbourMessage) -> Option<MacAddr> {
+    let octets = entry.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::LinkLayerAddress(bytes) => <[u8; 6]>::try_from(bytes.as_slice()).ok(),
         _ => None,
     })?;
-    Some((ip, MacAddr::try_from(mac).ok()?))
+    MacAddr::try_from(octets).ok()
 }
 
 fn request(op: &NeighbourOp, device: u32) -> Request {

@@ -9,7 +9,12 @@
 mod prober;
 mod socket;
 
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::{
     sync::watch,
@@ -18,7 +23,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use weft_desired::{Desired, PROBE_NETWORK, ProbedHost, VxlanPaths};
-use weft_model::{Chain, NodeId};
+use weft_model::{Chain, NetworkId, NodeId, VtepAddr};
 
 use self::{
     prober::{Prober, Target},
@@ -27,7 +32,11 @@ use self::{
 use crate::{
     NamespaceError,
     host::underlay::{UnderlayChanges, link_mtus},
-    sys::namespace::{Directory, Namespace, namespace_name},
+    sys::{
+        namespace::{Directory, Namespace, namespace_name},
+        netlink::Netlink,
+    },
+    tables::fdb::used_vteps,
 };
 
 /// The task that probes the hosts on the probe network and publishes the results.
@@ -75,6 +84,10 @@ impl ProbeTask {
                 }
                 let targets = if opened.is_some() { &targets } else { &BTreeMap::new() };
                 prober.set_targets(Instant::now().into_std(), targets);
+                if prober.rotates() {
+                    let active = self.active_vteps().await;
+                    prober.set_active(Instant::now().into_std(), &active);
+                }
             }
             if let Some(Opened { socket, .. }) = &mut opened {
                 // Read pending replies first, so that an overloaded host does not report its peers
@@ -144,6 +157,22 @@ impl ProbeTask {
         hosts.iter().map(target).collect()
     }
 
+    /// Returns the hosts to which a plain network has recently sent traffic.
+    async fn active_vteps(&self) -> BTreeSet<VtepAddr> {
+        let desired = self.desired.borrow().clone();
+        let networks = desired.iter().flat_map(|desired| desired.networks.values());
+        let plain = networks.filter(|one| one.id != PROBE_NETWORK && one.transport.vni().is_some());
+        let plain: Vec<NetworkId> = plain.map(|network| network.id).collect();
+        let directory = self.directory.clone();
+        // A network that cannot be read has no traffic, or has its own finding.
+        let used = move |network| {
+            let namespace = directory.open(&namespace_name(network)).ok()?;
+            used_vteps(&mut Netlink::open(&namespace).ok()?, ACTIVE_WINDOW).ok()
+        };
+        let all = spawn_blocking(move || plain.into_iter().filter_map(used).flatten().collect());
+        all.await.unwrap_or_default()
+    }
+
     /// Returns the open namespace and socket, reopening them if the namespace was recreated.
     async fn opened(&self, opened: Option<Opened>) -> Option<Opened> {
         let now = self.directory.open(&namespace_name(PROBE_NETWORK)).ok()?;
@@ -169,10 +198,12 @@ enum OpenError {
     Socket(#[from] io::Error),
 }
 
-/// Interval between checks for underlay changes. Without a change, interface MTUs are reread at the
-/// longer interval below.
+/// Interval between checks for traffic and for underlay changes. Without a change, interface MTUs
+/// are reread at the longer interval below.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+/// The time for which a host counts as active after traffic was sent to it.
+const ACTIVE_WINDOW: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_millis(200);
 /// Minimum interval between published results while replies are arriving. Each reply changes the
 /// round-trip time.

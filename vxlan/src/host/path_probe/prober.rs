@@ -1,8 +1,12 @@
 //! The path probe state machine: schedules probes and interprets replies. Does no I/O and reads no
 //! clock.
+//!
+//! Peers that carry traffic are probed at a fixed interval. Idle peers take turns, so their total
+//! probe rate does not depend on their number.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    mem,
     net::Ipv6Addr,
     time::{Duration, Instant},
 };
@@ -43,12 +47,16 @@ pub(super) struct Prober {
 struct Pace {
     small: Duration,
     full_size: Duration,
+    /// The longest time between two probes from the peer, which may consider this host idle.
+    inbound: Duration,
 }
 
 #[derive(Debug)]
 struct Peer {
     node: NodeId,
     target: Target,
+    /// Whether this host has recently sent container traffic to the peer.
+    is_active: bool,
     sequence: u16,
     /// The time at which the next small probe is due.
     next: Instant,
@@ -82,6 +90,22 @@ impl Prober {
         }
     }
 
+    /// Returns whether there are so many peers that idle ones are probed less often.
+    pub(super) fn rotates(&self) -> bool {
+        self.rotation() > INTERVAL
+    }
+
+    /// Sets the peers that carry traffic, by their VTEP addresses.
+    pub(super) fn set_active(&mut self, now: Instant, vteps: &BTreeSet<VtepAddr>) {
+        for peer in self.peers.values_mut() {
+            let was_active = mem::replace(&mut peer.is_active, vteps.contains(&peer.target.vtep));
+            if peer.is_active && !was_active {
+                peer.next = peer.next.min(now + stagger(peer.node));
+                peer.mtu.limit_interval(now, FULL_SIZE_INTERVAL + stagger(peer.node));
+            }
+        }
+    }
+
     /// Records an echo reply.
     pub(super) fn replied(&mut self, now: Instant, from: Ipv6Addr, sequence: u16) {
         if let Some(peer) = self.peers.get_mut(&from) {
@@ -99,9 +123,16 @@ impl Prober {
     /// Expires timed-out probes and returns the probes to send. The caller must first record all
     /// replies that have arrived.
     pub(super) fn due(&mut self, now: Instant) -> Vec<Probe> {
-        let pace = self.pace(now);
+        let age = now - *self.epoch.get_or_insert(now);
+        let (active, rotation, rotates) = (self.pace(age), self.rotation(), self.rotates());
         let mut probes = Vec::new();
-        for (&to, peer) in &mut self.peers {
+        for (rank, (&to, peer)) in (0..).zip(&mut self.peers) {
+            let pace = if rotates && !peer.is_active {
+                let turn = until_turn(age, rank, rotation);
+                Pace { small: turn, full_size: turn, ..active }
+            } else {
+                active
+            };
             let due = peer.due(now, pace);
             probes.extend(due.map(|(sequence, size)| Probe { to, sequence, size }));
         }
@@ -110,16 +141,22 @@ impl Prober {
 
     /// Shortens probe intervals by up to a second so that probes are sent in batches. A wakeup
     /// costs more than sending a probe.
-    fn pace(&mut self, now: Instant) -> Pace {
-        let peers = u32::try_from(self.peers.len()).unwrap_or(u32::MAX);
+    fn pace(&self, age: Duration) -> Pace {
+        let active = self.peers.values().filter(|peer| peer.is_active || !self.rotates()).count();
+        let peers = u32::try_from(active).unwrap_or(u32::MAX);
         let step = Duration::from_secs(1) / peers.div_ceil(BATCH_SIZE).next_power_of_two();
-        let age = now - *self.epoch.get_or_insert(now);
         let aligned = |span: Duration| {
             span - Duration::from_nanos(((age + span).as_nanos() % step.as_nanos()) as u64)
         };
         // Limit the total rate of full-size probes, regardless of the number of hosts.
         let full_size = FULL_SIZE_INTERVAL.max(FULL_SIZE_PACE.saturating_mul(peers));
-        Pace { small: aligned(INTERVAL), full_size: aligned(full_size) }
+        let inbound = INTERVAL.max(self.rotation());
+        Pace { small: aligned(INTERVAL), full_size: aligned(full_size), inbound }
+    }
+
+    /// Returns the time in which every idle peer has one turn, in whole seconds.
+    fn rotation(&self) -> Duration {
+        Duration::from_secs((self.peers.len() as u64).div_ceil(TURNS_PER_SECOND))
     }
 
     /// Returns whether any small probe is outstanding.
@@ -148,13 +185,12 @@ impl Peer {
         let overhead = overhead(target.vtep);
         let floor = if target.vtep.ip().is_ipv4() { MIN_MTU_V4 } else { MIN_MTU_V6 };
         let ceiling = target.link_mtu.max(floor).saturating_sub(overhead).min(PROBE_MTU);
-        // Stagger the first probes across peers.
-        let spread = INTERVAL * u32::from(node.as_bytes()[15]) / 1024;
         Self {
             node,
             target,
+            is_active: false,
             sequence: 0,
-            next: now + spread,
+            next: now + stagger(node),
             pending: Vec::new(),
             expired: Vec::new(),
             unanswered_since: None,
@@ -200,7 +236,7 @@ impl Peer {
                 self.next = now;
             }
         }
-        self.check_failure(now);
+        self.check_failure(now, pace.inbound);
 
         let mut full = None;
         if self.state == VxlanPathState::Works {
@@ -228,7 +264,7 @@ impl Peer {
         (self.rtt.unwrap_or_default() * 3 / 2).clamp(REPLY_TIMEOUT, FAILURE_TIMEOUT)
     }
 
-    fn check_failure(&mut self, now: Instant) {
+    fn check_failure(&mut self, now: Instant, inbound: Duration) {
         let Some(unanswered_since) = self.unanswered_since.filter(|_| self.lost >= MAX_LOSSES)
         else {
             return;
@@ -243,10 +279,9 @@ impl Peer {
             self.next = self.next.min(now + RETRY);
             return;
         }
-        // The peer probes at the same interval, so a recent request shows that the inbound path
-        // works.
+        // A recent request shows that the inbound path works.
         let request_seen =
-            self.request_seen.is_some_and(|at| at > unanswered_since && now < at + 2 * INTERVAL);
+            self.request_seen.is_some_and(|at| at > unanswered_since && now < at + 2 * inbound);
         self.enter(
             now,
             if request_seen { VxlanPathState::NotDelivered } else { VxlanPathState::NotReceived },
@@ -290,6 +325,18 @@ impl Peer {
     }
 }
 
+/// Returns the delay of a peer's first probe, which spreads the probes of many peers.
+fn stagger(node: NodeId) -> Duration {
+    INTERVAL * u32::from(node.as_bytes()[15]) / 1024
+}
+
+/// Returns the time from `age` until the next turn of the peer at position `rank`.
+fn until_turn(age: Duration, rank: u64, rotation: Duration) -> Duration {
+    let (turn, period) = (rank / TURNS_PER_SECOND, rotation.as_secs());
+    let seconds = period - (age.as_secs() + period - turn) % period;
+    Duration::from_secs(age.as_secs() + seconds) - age
+}
+
 /// Returns the VXLAN overhead in bytes: Ethernet 14, VXLAN 8, UDP 8, and the outer IP header.
 fn overhead(vtep: VtepAddr) -> u16 {
     if vtep.ip().is_ipv4() { 50 } else { 70 }
@@ -297,6 +344,8 @@ fn overhead(vtep: VtepAddr) -> u16 {
 
 /// Interval between small probes to one host.
 const INTERVAL: Duration = Duration::from_secs(3);
+/// The number of idle peers that get a small and a full-size probe each second.
+const TURNS_PER_SECOND: u64 = 10;
 /// Interval between small probes after a loss.
 const RETRY: Duration = Duration::from_millis(500);
 /// The minimum timeout for the reply to a small probe.
@@ -483,28 +532,54 @@ mod tests {
 
     #[test]
     fn full_size_probes_share_rate_limit() {
-        let large = batches(500).into_iter().flatten().filter(|probe| probe.size > SMALL).count();
-        assert!(large <= 100 * 10, "{large} in 100 s");
+        for active in [0, 500] {
+            let probes = batches(500, active).into_iter().flatten();
+            let large = probes.filter(|probe| probe.size > SMALL).count();
+            assert!(large <= 100 * 10, "{large} in 100 s");
+        }
+    }
+
+    #[test]
+    fn idle_probe_traffic_does_not_grow_with_hosts() {
+        let [few, many] = [100, 1000].map(|hosts| batches(hosts, 0).concat());
+        let bytes = |probes: &[Probe]| probes.iter().map(|one| u64::from(one.size)).sum::<u64>();
+        assert!(many.len() <= few.len() && bytes(&many) <= bytes(&few), "{}", many.len());
+        assert_eq!(many.iter().map(|probe| probe.to).collect::<BTreeSet<_>>().len(), 1000);
+    }
+
+    #[test]
+    fn active_peer_keeps_its_interval_among_1000_hosts() {
+        let probes = batches(1000, 1).concat();
+        let small =
+            probes.iter().filter(|one| one.to == probe_address(node(0)) && one.size == SMALL);
+        assert!(small.count() >= 100 / 3);
     }
 
     #[test]
     fn probes_are_sent_in_bounded_batches() {
-        assert!(batches(40).len() <= 100, "{}", batches(40).len());
-        let most = batches(500).iter().map(Vec::len).max();
-        assert!(most <= Some(100), "{most:?}");
+        assert!(batches(40, 40).len() <= 100, "{}", batches(40, 40).len());
+        for active in [0, 500] {
+            let most = batches(500, active).iter().map(Vec::len).max();
+            assert!(most <= Some(100), "{most:?}");
+        }
+    }
+
+    fn node(n: u32) -> NodeId {
+        let mut bytes = [0; 16];
+        bytes[..4].copy_from_slice(&n.to_be_bytes());
+        bytes[15] = (n * 37) as u8;
+        NodeId::new(bytes)
     }
 
     /// Returns the probe batches sent to `hosts` healthy peers during 100 seconds, after a warm-up.
-    fn batches(hosts: u64) -> Vec<Vec<Probe>> {
+    /// The first `active` peers carry traffic.
+    fn batches(hosts: u32, active: u32) -> Vec<Vec<Probe>> {
         let (mut prober, start) = (Prober::default(), Instant::now());
-        let vtep = "192.0.2.2".parse().unwrap();
-        let target = |n: u64| {
-            let mut bytes = [0; 16];
-            bytes[..8].copy_from_slice(&n.to_be_bytes());
-            bytes[15] = (n * 37) as u8;
-            (NodeId::new(bytes), Target { vtep, port: 4789, link_mtu: 1500 })
-        };
+        let vtep = |n: u32| VtepAddr::from(std::net::IpAddr::V4((0x0a00_0001 + n).into()));
+        let target = |n| (node(n), Target { vtep: vtep(n), port: 4789, link_mtu: 1500 });
         prober.set_targets(start, &(0..hosts).map(target).collect());
+        prober.due(start).iter().for_each(|probe| prober.replied(start, probe.to, probe.sequence));
+        prober.set_active(start, &(0..active).map(vtep).collect());
         let (mut now, mut batches) = (start, Vec::new());
         while now < start + Duration::from_secs(110) {
             now = now.max(prober.deadline().unwrap());

@@ -3,9 +3,15 @@ use std::{
     io,
     os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use nix::fcntl::{Flock, FlockArg};
+use tokio::time::{Instant, sleep};
+
+/// The time that a starting agent waits for its predecessor to exit.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+const LOCK_RETRY: Duration = Duration::from_millis(20);
 
 /// An exclusive lock on a state directory. It is released when dropped, or when the process
 /// crashes.
@@ -15,6 +21,19 @@ pub struct StateLock {
 }
 
 impl StateLock {
+    /// Like [`take`](Self::take), but gives an exiting agent a few seconds to release the lock.
+    pub(crate) async fn wait(state_dir: &Path) -> Result<Self, StateLockError> {
+        let deadline = Instant::now() + LOCK_TIMEOUT;
+        loop {
+            match Self::take(state_dir) {
+                Err(StateLockError::InUse { .. }) if Instant::now() < deadline => {
+                    sleep(LOCK_RETRY).await;
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
     /// Locks the state directory, restricts its permissions, and removes leftover temporary files.
     ///
     /// # Errors
@@ -86,6 +105,18 @@ mod tests {
         assert!(matches!(second, Err(StateLockError::InUse { .. })), "{second:?}");
         drop(first);
         StateLock::take(dir.path()).unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_agent_waits_for_exiting_agent() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = StateLock::take(dir.path()).unwrap();
+        assert!(matches!(StateLock::wait(dir.path()).await, Err(StateLockError::InUse { .. })));
+        let exit = async {
+            sleep(LOCK_TIMEOUT / 2).await;
+            drop(first);
+        };
+        tokio::join!(StateLock::wait(dir.path()), exit).0.unwrap();
     }
 
     #[test]

@@ -68,6 +68,9 @@ pub struct Config {
     /// Seconds for which a released address is quarantined before it is allocated automatically
     /// again.
     pub address_rest: u32,
+    /// The maximum number of egress connections of each container address. The default depends on
+    /// the size of the host's conntrack table.
+    pub connection_limit: Option<NonZeroU32>,
     /// Whether this host supports encrypted networks.
     pub encryption: bool,
     /// The UDP port of queue 0 for encrypted traffic. Queue N uses this port plus N.
@@ -118,6 +121,7 @@ impl Default for Config {
             dns_domains: BTreeMap::new(),
             uplink_pool: Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 192, 0), 18),
             address_rest: 60,
+            connection_limit: None,
             encryption: true,
             sealed_port: SEALED_PORT,
             sealed_queues: None,
@@ -231,6 +235,11 @@ impl Config {
             // Each queue has two threads, so use one queue for every two cores.
             u8::try_from((cores / 2).clamp(2, 4).min(cores)).expect("at most 4")
         })
+    }
+
+    /// Returns the configured or default limit on the egress connections of a container address.
+    pub fn connection_limit(&self) -> NonZeroU32 {
+        self.connection_limit.unwrap_or_else(weft_vxlan::limits::default_connection_limit)
     }
 
     pub fn quarantine(&self) -> Duration {

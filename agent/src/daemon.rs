@@ -75,7 +75,7 @@ async fn serve(config: Config) -> anyhow::Result<Exit> {
     let signals = Signals::register()?;
     let identity = Identity::load(&config.state_dir)?;
     // Take the lock and the socket first, so that a second agent fails before it changes anything.
-    let _lock = StateLock::take(&config.state_dir)?;
+    let _lock = StateLock::wait(&config.state_dir).await?;
     let socket = socket::bind(&config.socket, config.socket_group.as_deref()).await?;
     let host = Namespace::current()?;
     let missing: Vec<_> = probe_unless_restarted(&host).iter().map(ToString::to_string).collect();
@@ -186,7 +186,7 @@ impl Agent {
         let Workloads { docker, drains, audit, docker_api } =
             Workloads::start(env, &control, &snapshots, &listeners, verdicts).await?;
 
-        let limits = limits::Limits::new(snapshots.clone(), env.config.runtime_dir.clone());
+        let limits = limits::Limits::new(snapshots.clone(), &env.config);
         env.spawn(|stop| limits.clone().run(stop));
         let report = Report {
             control: control.clone(),

@@ -46,7 +46,7 @@ pub use reconciler::supervisor::{Config, DataPlane, DetachError, QueryError, Sta
 pub use sandbox::{
     attach::AttachError,
     default_route::set_default_routes,
-    dns_redirect::{DnsRedirect, hold_dns, redirect_dns, refuse_dns},
+    dns_redirect::{DnsRedirect, hold_dns, redirect_dns, refuse_dns, rewrite_dns},
     macvlan::{ParentError, Parents},
     reject_route::{Reject, add_reject_route},
     shaping::{TokenBucket, limit_port},

@@ -52,6 +52,7 @@ impl LocalHost {
             runtime_dir: config.runtime_dir.clone(),
             host: Some(host.clone()),
             tunnel: encryption.tunnel().cloned().map_err(Clone::clone),
+            connection_limit: config.connection_limit(),
             ..weft_vxlan::Config::default()
         };
         let plane = DataPlane::start(plane_config, desired_updates, tracker, stop)?;

@@ -21,7 +21,7 @@ use std::{
 
 use tokio::{
     sync::{Mutex, Notify, mpsc},
-    task::spawn_blocking,
+    task::{JoinSet, spawn_blocking},
     time,
 };
 use tokio_util::{
@@ -32,8 +32,7 @@ use weft_control::state::{EndpointState, LocalEndpoint, LocalState};
 use weft_dns::Fallback;
 use weft_model::{Chain, Endpoint, Label, NetworkId, Protocol, SandboxId};
 use weft_vxlan::{
-    DnsRedirect, KernelError, Namespace, NamespaceError, NetlinkError, Process, hold_dns,
-    redirect_dns,
+    DnsRedirect, KernelError, Namespace, NamespaceError, NetlinkError, Process, rewrite_dns,
 };
 
 use super::{
@@ -59,6 +58,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The capacity of the channel that reports exited sandboxes.
 const EXIT_CAPACITY: usize = 256;
+/// The number of sandboxes that are set up at once. Each mostly waits for the kernel.
+const CONCURRENCY: usize = 32;
 
 /// Identifies a sandbox as a DNS client by its address on one network. The directory maps that
 /// address to the sandbox's other networks.
@@ -96,14 +97,23 @@ struct Served {
 
 type Sockets = (UdpSocket, TcpListener);
 
+/// The sockets and rules of a sandbox, before the DNS server uses them.
+struct Prepared {
+    namespace: Namespace,
+    inode: Inode,
+    sockets: Sockets,
+    redirect: DnsRedirect,
+}
+
 /// A sandbox that needs a DNS listener.
+#[derive(Clone)]
 pub(crate) struct DnsSandbox {
     sandbox: SandboxId,
     /// The name of the sandbox's first endpoint, for log messages.
     name: Label,
     reference: Sandbox,
     /// The sandbox's address on each of its networks. One identifies the client, and the others
-    /// replace it if the sandbox leaves that network.
+    /// replace it if the sandbox leaves that network. Never empty.
     clients: Vec<ClientAddr>,
     /// The upstream DNS servers for external names. If empty, the host's servers are used.
     resolvers: Vec<SocketAddr>,
@@ -141,6 +151,28 @@ impl DnsSandbox {
         });
         let opened = opened.await.unwrap_or_else(|panic| resume_unwind(panic.into_panic()));
         opened.ok_or(ServeError::Ended)
+    }
+
+    /// Opens the sockets in the sandbox and redirects its queries to them.
+    async fn prepare(&self) -> Result<Prepared, ServeError> {
+        let namespace = self.open().await?;
+        let inode = inode(namespace.path()).ok_or(ServeError::Ended)?;
+        let inside = namespace.clone();
+        let prepare = move || {
+            if has_resolver(&fs::read_to_string("/proc/thread-self/net/udp")?) {
+                return Err(ServeError::Taken);
+            }
+            // 127.0.0.11 exists only while the loopback interface is up.
+            inside.take_up_loopback()?;
+            let bind = |port| -> io::Result<Sockets> {
+                Ok((UdpSocket::bind((RESOLVER, port))?, TcpListener::bind((RESOLVER, port))?))
+            };
+            let sockets = bind(PORT).or_else(|_| bind(0))?;
+            let (udp, tcp) = (sockets.0.local_addr()?.port(), sockets.1.local_addr()?.port());
+            let redirect = rewrite_dns(&inside, RESOLVER, udp, tcp)?;
+            Ok(Prepared { namespace: inside, inode, sockets, redirect })
+        };
+        namespace.run_async(prepare).await
     }
 
     /// Returns the sandbox's upstream DNS servers. They are queried from inside the sandbox,
@@ -209,9 +241,13 @@ impl SandboxListeners {
     pub async fn keep(self, mut snapshots: Snapshots, stop: CancellationToken) {
         let mut last_poll = time::Instant::now();
         let mut unserved = BTreeSet::new();
+        let mut state = Arc::clone(&snapshots.borrow().state);
+        let mut dns_sandboxes = dns_sandboxes(&state);
         loop {
-            let state = Arc::clone(&snapshots.borrow_and_update().state);
-            let dns_sandboxes = dns_sandboxes(&state);
+            let latest = Arc::clone(&snapshots.borrow_and_update().state);
+            if !Arc::ptr_eq(&latest, &state) {
+                (dns_sandboxes, state) = (self::dns_sandboxes(&latest), latest);
+            }
             self.retain(&dns_sandboxes).await;
             self.ending.lock().await.retain(|sandbox, ending| {
                 let is_leaving = |local: &LocalEndpoint| {
@@ -223,14 +259,11 @@ impl SandboxListeners {
                 !ending.is_finished()
             });
             unserved.retain(|sandbox| dns_sandboxes.contains_key(sandbox));
-            for dns_sandbox in dns_sandboxes.values().filter(|dns_sandbox| !dns_sandbox.pending) {
-                if unserved.contains(&dns_sandbox.sandbox) {
-                    continue;
-                }
-                if let Err(error) = self.serve(dns_sandbox).await {
-                    dns_sandbox.log_failure(&error);
-                    unserved.insert(dns_sandbox.sandbox.clone());
-                }
+            let ready = dns_sandboxes.values();
+            let ready = ready.filter(|one| !one.pending && !unserved.contains(&one.sandbox));
+            for (dns_sandbox, error) in self.serve_all(ready.collect()).await {
+                dns_sandbox.log_failure(&error);
+                unserved.insert(dns_sandbox.sandbox.clone());
             }
             let is_watched = |served: &Served| served.watch.is_some();
             let all_watched = self.served.lock().await.values().all(is_watched);
@@ -243,13 +276,9 @@ impl SandboxListeners {
                 () = time::sleep_until(last_poll + pause), if !dns_sandboxes.is_empty() => {
                     last_poll = time::Instant::now();
                     let ended = self.close_exited().await;
-                    for dns_sandbox in dns_sandboxes.values() {
-                        if unserved.contains(&dns_sandbox.sandbox)
-                            && self.serve(dns_sandbox).await.is_ok()
-                        {
-                            unserved.remove(&dns_sandbox.sandbox);
-                        }
-                    }
+                    let retried = dns_sandboxes.values().filter(|one| unserved.contains(&one.sandbox));
+                    let failed = self.serve_all(retried.collect()).await;
+                    unserved = failed.into_iter().map(|(one, _)| one.sandbox.clone()).collect();
                     unserved.extend(ended);
                 }
             }
@@ -263,58 +292,72 @@ impl SandboxListeners {
     /// Fails if the sandbox no longer exists, already has a DNS server at 127.0.0.11, or a socket
     /// or firewall operation fails.
     pub(crate) async fn serve(&self, dns_sandbox: &DnsSandbox) -> Result<(), ServeError> {
+        self.serve_all(vec![dns_sandbox]).await.pop().map_or(Ok(()), |(_, error)| Err(error))
+    }
+
+    /// Starts the listeners of several sandboxes concurrently, and returns the failures.
+    async fn serve_all<'a>(&self, all: Vec<&'a DnsSandbox>) -> Vec<(&'a DnsSandbox, ServeError)> {
         let mut served = self.served.lock().await;
-        let Some(&client) = dns_sandbox.clients.first() else { return Ok(()) };
-        if let Some(found) = served.get_mut(&dns_sandbox.sandbox) {
-            if dns_sandbox.clients.contains(&found.client) {
-                return Ok(());
-            }
-            // The sandbox has left the network that identified it, so register it under another
-            // address.
-            let sockets = (found.sockets.0.try_clone()?, found.sockets.1.try_clone()?);
-            let before = std::mem::replace(&mut found.client, client);
-            self.listeners.unlisten_in_sandbox(before.0, before.1).await;
-            let resolvers = dns_sandbox.resolvers_from(&Namespace::open(&found.path)?);
-            return Ok(self.listeners.listen_in_sandbox(client, resolvers, sockets).await?);
+        let (known, new): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|one| served.contains_key(&one.sandbox));
+        let mut failed = Vec::new();
+        for dns_sandbox in known {
+            let Some(found) = served.get_mut(&dns_sandbox.sandbox) else { continue };
+            let updated = self.update_client(dns_sandbox, found).await;
+            failed.extend(updated.err().map(|error| (dns_sandbox, error)));
         }
-        let ending = self.ending.lock().await.remove(&dns_sandbox.sandbox);
-        if let Some(ending) = ending {
-            ending.finish().await;
-        }
-        let namespace = dns_sandbox.open().await?;
-        let path = namespace.path().to_owned();
-        let inode = inode(&path).ok_or(ServeError::Ended)?;
-        let inside = namespace.clone();
-        let opened = namespace.run_async(move || -> Result<_, ServeError> {
-            if has_resolver(&fs::read_to_string("/proc/thread-self/net/udp")?) {
-                return Err(ServeError::Taken);
+        for batch in new.chunks(CONCURRENCY) {
+            let mut preparing = JoinSet::new();
+            for (index, &dns_sandbox) in batch.iter().enumerate() {
+                let ending = self.ending.lock().await.remove(&dns_sandbox.sandbox);
+                let dns_sandbox = dns_sandbox.clone();
+                preparing.spawn(async move {
+                    if let Some(ending) = ending {
+                        ending.finish().await;
+                    }
+                    (index, dns_sandbox.prepare().await)
+                });
             }
-            // 127.0.0.11 exists only while the loopback interface is up.
-            inside.take_up_loopback()?;
-            let bind = |port| -> io::Result<Sockets> {
-                Ok((UdpSocket::bind((RESOLVER, port))?, TcpListener::bind((RESOLVER, port))?))
-            };
-            let sockets = bind(PORT).or_else(|_| bind(0))?;
-            let (udp, tcp) = (sockets.0.local_addr()?.port(), sockets.1.local_addr()?.port());
-            let redirect = redirect_dns(&inside, RESOLVER, udp, tcp)?;
-            hold_dns(&inside, RESOLVER)?;
-            Ok((redirect, sockets))
-        });
-        let (redirect, sockets) = opened.await?;
-        let kept = (sockets.0.try_clone()?, sockets.1.try_clone()?);
+            // A task is cancelled only when the runtime shuts down, and a panic ends the agent.
+            while let Some(Ok((index, prepared))) = preparing.join_next().await {
+                let dns_sandbox = batch[index];
+                match async { self.listen(dns_sandbox, prepared?).await }.await {
+                    Ok(entry) => drop(served.insert(dns_sandbox.sandbox.clone(), entry)),
+                    Err(error) => failed.push((dns_sandbox, error)),
+                }
+            }
+        }
+        failed
+    }
+
+    /// Registers a sandbox under another address if it has left the network that identified it.
+    async fn update_client(
+        &self,
+        dns_sandbox: &DnsSandbox,
+        served: &mut Served,
+    ) -> Result<(), ServeError> {
+        if dns_sandbox.clients.contains(&served.client) {
+            return Ok(());
+        }
+        let sockets = (served.sockets.0.try_clone()?, served.sockets.1.try_clone()?);
+        let (network, ip) = std::mem::replace(&mut served.client, dns_sandbox.clients[0]);
+        self.listeners.unlisten_in_sandbox(network, ip).await;
+        let resolvers = dns_sandbox.resolvers_from(&Namespace::open(&served.path)?);
+        Ok(self.listeners.listen_in_sandbox(served.client, resolvers, sockets).await?)
+    }
+
+    /// Passes a sandbox's sockets to the DNS server.
+    async fn listen(
+        &self,
+        dns_sandbox: &DnsSandbox,
+        Prepared { namespace, inode, sockets, redirect }: Prepared,
+    ) -> Result<Served, ServeError> {
+        let (client, path) = (dns_sandbox.clients[0], namespace.path().to_owned());
+        let copies = (sockets.0.try_clone()?, sockets.1.try_clone()?);
         let resolvers = dns_sandbox.resolvers_from(&namespace);
-        self.listeners.listen_in_sandbox(client, resolvers, sockets).await?;
-        let entry = Served {
-            client,
-            is_known: false,
-            inode,
-            watch: self.watch(&path),
-            path,
-            sockets: kept,
-            redirect,
-        };
-        served.insert(dns_sandbox.sandbox.clone(), entry);
-        Ok(())
+        self.listeners.listen_in_sandbox(client, resolvers, copies).await?;
+        let watch = self.watch(&path);
+        Ok(Served { client, is_known: false, inode, path, sockets, watch, redirect })
     }
 
     /// Records that attaching a sandbox failed, so that its listener is closed once the sandbox is

@@ -2,7 +2,9 @@
 
 use std::{
     collections::BTreeMap,
-    path::{Path, PathBuf},
+    net::IpAddr,
+    num::NonZeroU32,
+    path::PathBuf,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -13,6 +15,7 @@ use tokio::{
     time::timeout,
 };
 use tokio_util::sync::CancellationToken;
+use weft_control::cluster::Cluster;
 use weft_model::{Family, Label, NetworkId};
 use weft_vxlan::{
     Namespace, NetlinkError,
@@ -25,6 +28,7 @@ use crate::{
         findings::{Found, found},
         types::FindingId,
     },
+    config::Config,
     control::Snapshots,
     host::clock,
 };
@@ -125,8 +129,41 @@ impl Sample {
     }
 }
 
+fn connection_limit_reached(
+    cluster: &Cluster,
+    (network, ip): (NetworkId, IpAddr),
+    limit: NonZeroU32,
+) -> Option<Found> {
+    let owner =
+        cluster.endpoints(network).find(|placed| placed.endpoint.ips().any(|own| own == ip));
+    // A container that forwards traffic also sends from other addresses.
+    let subject = owner.map_or_else(
+        || format!("address {ip}"),
+        |placed| format!("container {}", placed.endpoint.name),
+    );
+    let network = &cluster.network(network)?.name;
+    let problem = format!(
+        "new egress connections of {subject} on network {network} were dropped in the last five \
+         minutes, because it is at or near the limit of {limit}"
+    );
+    let remedy = format!(
+        "if this load is expected, set `connection_limit = {}` in weft.toml and restart the \
+         agent; keep net.netfilter.nf_conntrack_max at least twice as high",
+        limit.get().saturating_mul(2)
+    );
+    Some(found(FindingId::ConnectionLimit, subject, problem, remedy))
+}
+
 fn is_high(Usage { used, limit }: Usage) -> bool {
     used.saturating_mul(100) >= limit.saturating_mul(WARNING_PERCENT)
+}
+
+/// The result of one round of sampling.
+#[derive(Debug, Default)]
+struct Reading {
+    samples: Arc<[Sample]>,
+    /// The networks and addresses that have recently reached the connection limit.
+    limited: Vec<(NetworkId, IpAddr)>,
 }
 
 /// A handle to the samples. Clones share them.
@@ -136,17 +173,33 @@ pub(crate) struct Limits {
     /// The directory that holds the networks' namespaces.
     runtime_dir: PathBuf,
     sampler: Arc<Mutex<Sampler>>,
-    latest: watch::Sender<Arc<[Sample]>>,
+    connection_limit: NonZeroU32,
+    latest: watch::Sender<Reading>,
 }
 
 impl Limits {
-    pub(crate) fn new(snapshots: Snapshots, runtime_dir: PathBuf) -> Self {
-        let latest = watch::Sender::new(Arc::default());
-        Self { snapshots, runtime_dir, sampler: Arc::default(), latest }
+    pub(crate) fn new(snapshots: Snapshots, config: &Config) -> Self {
+        Self {
+            snapshots,
+            runtime_dir: config.runtime_dir.clone(),
+            sampler: Arc::default(),
+            connection_limit: config.connection_limit(),
+            latest: watch::Sender::default(),
+        }
+    }
+
+    /// Reports the resources that are near their limit, and the containers that have reached the
+    /// connection limit.
+    pub(crate) fn findings(&self, cluster: &Cluster) -> Vec<Found> {
+        let latest = self.latest.borrow();
+        let limited = latest.limited.iter().filter_map(|&(network, ip)| {
+            connection_limit_reached(cluster, (network, ip), self.connection_limit)
+        });
+        latest.samples.iter().filter_map(Sample::finding).chain(limited).collect()
     }
 
     pub(crate) fn samples(&self) -> Arc<[Sample]> {
-        Arc::clone(&self.latest.borrow())
+        Arc::clone(&self.latest.borrow().samples)
     }
 
     /// Renews the samples. If the kernel is slow, the earlier ones stay in use for now.
@@ -156,13 +209,17 @@ impl Limits {
             let cluster = Arc::clone(&self.snapshots.borrow().cluster);
             let (runtime_dir, latest) = (self.runtime_dir.clone(), self.latest.clone());
             let sample = move || {
-                let mut samples = sampler.host();
+                let (mut samples, mut limited) = (sampler.host(), Vec::new());
                 for network in cluster.networks() {
                     // A network that this host does not use has no namespace.
-                    let own = sample_network(&runtime_dir, (network.id, network.name.clone()));
+                    let path = runtime_dir.join(namespace_name(network.id));
+                    let Ok(namespace) = Namespace::open(path) else { continue };
+                    let own = sample_network(&namespace, (network.id, network.name.clone()));
                     samples.extend(own.unwrap_or_default());
+                    let sources = limits::limited_sources(&namespace).unwrap_or_default();
+                    limited.extend(sources.into_iter().map(|ip| (network.id, ip)));
                 }
-                latest.send_replace(samples.into());
+                latest.send_replace(Reading { samples: samples.into(), limited });
             };
             spawn_blocking(sample).await
         };
@@ -205,14 +262,13 @@ impl Sampler {
 }
 
 fn sample_network(
-    runtime_dir: &Path,
+    namespace: &Namespace,
     network: (NetworkId, Label),
 ) -> Result<Vec<Sample>, NetlinkError> {
-    let namespace = Namespace::open(runtime_dir.join(namespace_name(network.0)))?;
     namespace.run(|| {
         let usage = [
             (Resource::Conntrack, limits::conntrack()),
-            (Resource::BridgePorts, limits::bridge_ports(&namespace)?),
+            (Resource::BridgePorts, limits::bridge_ports(namespace)?),
         ];
         let sample = |(kind, usage): (_, Option<Usage>)| {
             Some(Sample::new(kind, Some(network.clone()), usage?))

@@ -1,9 +1,12 @@
 //! Usage metrics and warnings for the host's limited resources.
 
-use std::time::Duration;
+use std::{
+    net::{SocketAddr, UdpSocket},
+    time::Duration,
+};
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{Lab, eventually};
+use weft_testbed::{Container, Lab, Stop, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -62,6 +65,56 @@ fn usage_is_exported_and_reported_before_the_limit() -> anyhow::Result<()> {
     }
     ensure!(metrics.sum("weft_resource_used", &["bridge_ports"]) == 1023.0);
     ensure!(metrics.sum("weft_resource_used", &["neighbours_ipv4"]) > 0.0);
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn connection_limit_confines_one_container_and_is_reported() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(2).build()?;
+    let (host, outside) = (lab.host(1), lab.host(2));
+    host.configure("connection_limit = 1024")?;
+    lab.form_cluster_of(1)?;
+    host.weft("network create app --subnet 10.40.0.0/24")?.ok()?;
+    let (busy, calm) = (host.container("busy")?, host.container("calm")?);
+    busy.attach("app", "--ip 10.40.0.7")?;
+    calm.attach("app", "")?;
+    // Opens UDP flows to consecutive ports, and returns how many the host tracks.
+    let open = |from: &Container, count: u16| -> anyhow::Result<usize> {
+        let tracked = || anyhow::Ok(host.sh("conntrack -L -p udp 2>/dev/null")?.lines().count());
+        let before = tracked()?;
+        from.inside(|| {
+            let socket = UdpSocket::bind("0.0.0.0:0")?;
+            let send = |port| socket.send_to(b"x", SocketAddr::new(outside.address(), port));
+            Ok((20_000..20_000 + count).try_for_each(|port| send(port).map(drop))?)
+        })?;
+        Ok(tracked()? - before)
+    };
+    for container in [&busy, &calm] {
+        container.reaches(&outside.address().to_string(), TIMEOUT)?;
+    }
+
+    ensure!(open(&busy, 400)? == 400);
+    ensure!(host.findings("connection-limit")?.is_empty());
+    let more = open(&busy, 3000)?;
+    ensure!((500..=700).contains(&more), "{more} further flows passed");
+    ensure!(open(&calm, 400)? == 400);
+    host.finding("connection-limit", &["container busy", "1024", "connection_limit = 2048"])?;
+
+    // The next owner of the address does not inherit the count.
+    busy.detach("app")?;
+    let next = host.container("next")?;
+    next.attach("app", "--ip 10.40.0.7")?;
+    next.reaches(&outside.address().to_string(), TIMEOUT)?;
+    ensure!(open(&next, 400)? == 400);
+
+    host.stop_agent(Stop::Gracefully)?;
+    host.configure("connection_limit = 16384")?;
+    host.start_agent()?;
+    eventually(TIMEOUT, "the raised limit applies", || {
+        ensure!(open(&next, 1500)? == 1500);
+        Ok(())
+    })?;
     lab.finish();
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Reads the usage of the kernel tables that limit a host, and raises the limits that are too low
 //! for containers.
 
-use std::{fs, io, path::Path};
+use std::{fs, io, net::IpAddr, num::NonZeroU32, path::Path};
 
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
@@ -10,10 +10,22 @@ use netlink_packet_route::{
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use weft_model::Family;
 
-use crate::{Namespace, NetlinkError, sys::netlink::Netlink, tables::bridge::BRIDGE};
+use crate::{
+    KernelError, Namespace, NetlinkError,
+    rules::connection_limit::LIMITED,
+    sys::{
+        netlink::Netlink,
+        nft::{self, Nft},
+    },
+    tables::bridge::BRIDGE,
+};
 
 /// The number of ports of a Linux bridge. Port numbers have 10 bits, and 0 is reserved.
 pub const MAX_BRIDGE_PORTS: u64 = 1023;
+
+/// The default limit on the egress connections of a container address: a quarter of the conntrack
+/// table of a host with more than 4 GiB of memory.
+pub const DEFAULT_CONNECTION_LIMIT: NonZeroU32 = NonZeroU32::new(65_536).expect("not zero");
 
 /// Each neighbour table sysctl, with the kernel's default and the value that replaces it. The
 /// kernel allocates entries on demand.
@@ -130,6 +142,26 @@ pub fn conntrack() -> Option<Usage> {
         fs::read_to_string(path).ok()?.trim().parse().ok()
     };
     Some(Usage { used: read("count")?, limit: read("max").filter(|limit| *limit > 0)? })
+}
+
+/// Returns [`DEFAULT_CONNECTION_LIMIT`], or half of the host's conntrack table if that is less.
+pub fn default_connection_limit() -> NonZeroU32 {
+    let half = conntrack().and_then(|table| NonZeroU32::new(u32::try_from(table.limit / 2).ok()?));
+    half.map_or(DEFAULT_CONNECTION_LIMIT, |half| half.min(DEFAULT_CONNECTION_LIMIT))
+}
+
+/// Returns the addresses in a network's namespace that have reached the connection limit in the
+/// last five minutes.
+///
+/// # Errors
+///
+/// Fails if the nftables sets cannot be read.
+pub fn limited_sources(network: &Namespace) -> Result<Vec<IpAddr>, KernelError> {
+    let mut nft = Nft::open(network)?;
+    let [v4, v6] = LIMITED.map(|set| nft::keys(&mut nft, set));
+    let v4 = v4?.into_iter().filter_map(|key| <[u8; 4]>::try_from(key).ok().map(IpAddr::from));
+    let v6 = v6?.into_iter().filter_map(|key| <[u8; 16]>::try_from(key).ok().map(IpAddr::from));
+    Ok(v4.chain(v6).collect())
 }
 
 /// Returns the ports of the bridge in a network's namespace, or `None` if it has no bridge.

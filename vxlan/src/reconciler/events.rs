@@ -1,19 +1,21 @@
 //! The kernel notifications that wake the reconcilers.
 
-use std::{collections::BTreeSet, future::pending, net::IpAddr};
+use std::{collections::BTreeSet, future::pending, mem, net::IpAddr};
 
-use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
+use weft_model::MacAddr;
 
 use crate::{
     services::SERVICES_TABLE,
     sys::{
+        link::{self, Link},
         namespace::Namespace,
         netlink::{Message, NetlinkError, Subscription, decode},
         nft::{self, Netfilter, uapi::NFNLGRP_NFTABLES},
         reconcile::KernelError,
     },
-    tables::neighbours::pair,
+    tables::{neighbours, ports},
 };
 
 /// The rtnetlink and nftables notifications of one namespace.
@@ -24,12 +26,29 @@ pub(crate) struct Events {
     parents: Option<Subscription>,
     /// Floating addresses, for which a new neighbour entry means a new owner.
     floating: BTreeSet<IpAddr>,
+    suspects: Suspects,
+}
+
+/// Single objects that the kernel has reported as changed or deleted.
+///
+/// These notifications do not identify their cause, and most come from the agent's own changes.
+/// Checking the objects is much cheaper than reading all tables.
+#[derive(Debug, Default)]
+pub(crate) struct Suspects {
+    /// The names of the changed ports.
+    pub(crate) ports: BTreeSet<String>,
+    /// The MAC addresses of the deleted FDB entries.
+    pub(crate) fdb: BTreeSet<MacAddr>,
+    /// The interface indexes and addresses of the deleted neighbour entries.
+    pub(crate) neighbours: BTreeSet<(u32, IpAddr)>,
 }
 
 /// The kind of kernel state that changed. If several nftables changes are queued, the greatest is
 /// reported.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum Change {
+    /// Only the objects in [`Suspects`], or state that every pass reads.
+    Suspects,
     Links,
     /// Any nftables table except the service tables.
     Rules,
@@ -44,7 +63,13 @@ impl Events {
         let route = Subscription::open(namespace, NETLINK_ROUTE, &ROUTE_GROUPS)?;
         let rules = Subscription::open(namespace, NETLINK_NETFILTER, &[NFNLGRP_NFTABLES])?;
         rules.ignore_port(own.port())?;
-        Ok(Self { route, rules, parents: None, floating: BTreeSet::new() })
+        Ok(Self {
+            route,
+            rules,
+            parents: None,
+            floating: BTreeSet::new(),
+            suspects: Suspects::default(),
+        })
     }
 
     /// Also subscribes to link deletions in the host's namespace.
@@ -60,10 +85,16 @@ impl Events {
         self.floating = addresses.copied().collect();
     }
 
+    /// Returns the objects that have changed since the last call.
+    pub(crate) fn take_suspects(&mut self) -> Suspects {
+        mem::take(&mut self.suspects)
+    }
+
     /// Waits for a change and drains pending notifications. Cancel-safe: only irrelevant
     /// notifications are ever consumed without being reported.
     pub(crate) async fn changed(&mut self) -> Change {
-        let route = |message: Message<'_>| route_change(message, &self.floating);
+        let route =
+            |message: Message<'_>| route_change(message, &self.floating, &mut self.suspects);
         let parent_deleted = async {
             let Some(parents) = &self.parents else { return pending().await };
             let deleted = |message: Message<'_>| message.message_type() == libc::RTM_DELLINK;
@@ -79,20 +110,53 @@ impl Events {
 
 /// Classifies an rtnetlink notification. New neighbour entries are the reconcilers' own writes,
 /// unless they are for a `floating` address.
-fn route_change(message: Message<'_>, floating: &BTreeSet<IpAddr>) -> Option<Change> {
-    let relevant = match message.message_type() {
+fn route_change(
+    message: Message<'_>,
+    floating: &BTreeSet<IpAddr>,
+    suspects: &mut Suspects,
+) -> Option<Change> {
+    let is_noted = match message.message_type() {
         libc::RTM_NEWNEIGH if !floating.is_empty() => match decode(message)? {
-            RouteNetlinkMessage::NewNeighbour(entry) => floating.contains(&pair(&entry)?.0),
-            _ => false,
+            RouteNetlinkMessage::NewNeighbour(entry) => {
+                return floating.contains(&neighbours::pair(&entry)?.0).then_some(Change::Suspects);
+            }
+            _ => return None,
         },
-        libc::RTM_NEWLINK
-        | libc::RTM_DELLINK
-        | libc::RTM_DELNEIGH
-        | libc::RTM_DELRULE
-        | libc::RTM_DELNSID => true,
-        _ => false,
+        // A bridge recomputes its offloads whenever it gains or loses a port.
+        libc::RTM_NEWLINK if link::is_offload_change(message.payload()) => return None,
+        libc::RTM_NEWLINK | libc::RTM_DELLINK => suspects.note_link(message).is_some(),
+        libc::RTM_DELNEIGH => suspects.note_entry(message).is_some(),
+        libc::RTM_DELNSID => true,
+        libc::RTM_DELRULE => false,
+        _ => return None,
     };
-    relevant.then_some(Change::Links)
+    Some(if is_noted { Change::Suspects } else { Change::Links })
+}
+
+impl Suspects {
+    /// Records a link notification. Returns `None` unless it concerns a port.
+    fn note_link(&mut self, message: Message<'_>) -> Option<()> {
+        let Link { name, .. } = decode(message)?;
+        (ports::is_host_name(&name) && self.has_room()).then_some(())?;
+        self.ports.insert(name);
+        Some(())
+    }
+
+    /// Records a deleted FDB or neighbour entry. Returns `None` if it cannot be checked singly.
+    fn note_entry(&mut self, message: Message<'_>) -> Option<()> {
+        let RouteNetlinkMessage::DelNeighbour(entry) = decode(message)? else { return None };
+        self.has_room().then_some(())?;
+        if entry.header.family == AddressFamily::Bridge {
+            self.fdb.insert(neighbours::mac(&entry)?);
+        } else {
+            self.neighbours.insert((entry.header.ifindex, neighbours::ip(&entry)?));
+        }
+        Some(())
+    }
+
+    fn has_room(&self) -> bool {
+        self.ports.len() + self.fdb.len() + self.neighbours.len() < MAX_SUSPECTS
+    }
 }
 
 fn rule_change(message: Message<'_>) -> Option<Change> {
@@ -100,6 +164,8 @@ fn rule_change(message: Message<'_>) -> Option<Change> {
     Some(if table == SERVICES_TABLE { Change::Services } else { Change::Rules })
 }
 
+/// The number of changed objects from which a pass reads all tables instead.
+const MAX_SUSPECTS: usize = 256;
 const ROUTE_GROUPS: [u32; 5] = [
     libc::RTNLGRP_LINK,
     libc::RTNLGRP_NEIGH,
@@ -110,12 +176,35 @@ const ROUTE_GROUPS: [u32; 5] = [
 
 #[cfg(test)]
 mod tests {
-    use std::{thread, time::Duration};
+    use std::{process::Command, thread, time::Duration};
 
     use nix::sched::{CloneFlags, unshare};
     use tokio::time::timeout;
 
     use super::*;
+
+    #[tokio::test]
+    async fn only_changes_beyond_ports_need_full_reread() {
+        let namespace = Namespace::temporary().unwrap();
+        let ip = |commands: &str| {
+            let run =
+                || Ok::<_, NetlinkError>(Command::new("sh").args(["-ec", commands]).status()?);
+            assert!(namespace.run(run).unwrap().success(), "{commands}");
+        };
+        ip("ip link add br0 type bridge; ip link add v01 type veth peer name v02
+            ip link add v03 master br0 type veth peer name v04; ip link set br0 address 02:00:00:00:00:01");
+        let mut events = Events::open(&namespace, &Netfilter::open(&namespace).unwrap()).unwrap();
+        let limit = Duration::from_secs(5);
+
+        ip("ip neigh add 10.0.0.7 lladdr 02:00:00:00:00:07 dev v01; ip link set v02 master br0
+            ip neigh del 10.0.0.7 dev v01");
+        assert_eq!(timeout(limit, events.changed()).await, Ok(Change::Suspects));
+        let Suspects { ports, neighbours, .. } = events.take_suspects();
+        assert_eq!((ports, neighbours.len()), (["v02".to_owned()].into(), 1));
+
+        ip("ip link set br0 mtu 1400");
+        assert_eq!(timeout(limit, events.changed()).await, Ok(Change::Links));
+    }
 
     #[tokio::test]
     async fn foreign_rule_changes_are_classified_by_table() {

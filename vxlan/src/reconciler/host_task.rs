@@ -146,7 +146,7 @@ impl HostTask {
                     }
                     change = events.changed() => match change {
                         // This task does not manage the host's links.
-                        Change::Links => continue,
+                        Change::Suspects | Change::Links => continue,
                         Change::Rules | Change::Services => Event::Kernel,
                     },
                     _ = poll.tick() => Event::Poll,

@@ -14,7 +14,7 @@ use weft_seal::Tunnel;
 
 use crate::{
     reconciler::{
-        events::{Change, Events},
+        events::{Change, Events, Suspects},
         network::{HostResources, NetworkKernel},
         pass::{Command, PassJob, PassOutput, RereadScope, Target, fail, refuse},
         status::{ObservedState, PassContext, StatusWriter, Wake},
@@ -120,12 +120,12 @@ impl Schedule {
         let since = Instant::now();
         let first = PendingEvents { scope: RereadScope::default(), since, due: since + DEBOUNCE };
         let scope = &mut self.pending_events.get_or_insert(first).scope;
+        scope.suspects = true;
         scope.links |= change == Change::Links;
         scope.services |= change == Change::Services;
     }
 
-    /// Delays the pending reread during a burst of attaches, which trigger netlink events
-    /// themselves. Each attach would otherwise wait for all tables to be read.
+    /// Delays the pending pass during a burst of attaches, which trigger netlink events themselves.
     fn postpone(&mut self) {
         if let Some(PendingEvents { since, due, .. }) = &mut self.pending_events {
             *due = (Instant::now() + DEBOUNCE).min(*since + MAX_DEBOUNCE);
@@ -260,7 +260,10 @@ impl NetworkTask {
         };
         let Opened { kernel, mut events } = opened;
         let (network, services) = (target.network.clone(), target.services.clone());
-        let work = PassJob { kernel, target, command, firewall_error, scope };
+        let suspects = if scope.suspects { events.take_suspects() } else { Suspects::default() };
+        let connection_limit = self.context.resources.connection_limit;
+        let work =
+            PassJob { kernel, target, command, firewall_error, scope, suspects, connection_limit };
         // The pass blocks only on the kernel, and never changes the pool thread's namespace.
         // A panic discards this network's cached state, and does not affect other networks.
         let done = task::spawn_blocking(move || recover(|| work.run())).await;

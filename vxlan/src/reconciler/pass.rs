@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
+    num::NonZeroU32,
     sync::Arc,
     time::Duration,
 };
@@ -15,6 +16,7 @@ use weft_model::{Chain, EndpointId, Label, NetworkId};
 use crate::{
     AttachSpec, Attached, Carriage, Flows, OverlayNetwork, Seen,
     reconciler::{
+        events::Suspects,
         network::{Goal, NetworkKernel, Passes},
         status::ServicesPass,
         supervisor::{DetachError, QueryError},
@@ -53,6 +55,8 @@ pub(crate) enum Command {
 /// The kernel state that a pass rereads instead of trusting its cache.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) struct RereadScope {
+    /// The single objects that kernel notifications have named.
+    pub(crate) suspects: bool,
     /// Links, FDB and neighbour entries, and routes.
     pub(crate) links: bool,
     /// The service tables, if another program has changed any rule.
@@ -74,6 +78,8 @@ pub(crate) struct PassJob {
     /// set.
     pub(crate) firewall_error: Option<String>,
     pub(crate) scope: RereadScope,
+    pub(crate) suspects: Suspects,
+    pub(crate) connection_limit: NonZeroU32,
 }
 
 /// The output of a pass.
@@ -93,12 +99,15 @@ pub(crate) struct PassOutput {
 
 impl PassJob {
     pub(crate) fn run(self) -> PassOutput {
-        let Self { mut kernel, target, command, firewall_error, scope } = self;
+        let Self { mut kernel, target, command, firewall_error, scope, suspects, connection_limit } =
+            self;
+        let is_current = kernel.check(&suspects, target.network.as_deref());
         let goal = target.network.as_deref().map(|network| Goal {
             network,
             pools: &target.pools,
             services: target.services.as_deref(),
-            reread: scope.links || scope.all,
+            connection_limit,
+            reread: !is_current || scope.links || scope.all,
             full_resync: scope.all,
         });
         let mut passes = Passes::new();
@@ -150,7 +159,7 @@ impl PassJob {
         }
         // An attach has already run a pass.
         if let Some(goal) = goal.as_ref().filter(|_| passes.is_empty()) {
-            passes = kernel.reconcile(goal);
+            passes = kernel.reconcile_unless_applied(goal, &target);
         }
         if scope.orphans && !target.keep_unknown {
             kernel.remove_orphans(target.network.as_deref());

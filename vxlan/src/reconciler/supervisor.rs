@@ -1,6 +1,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
+    num::NonZeroU32,
     path::PathBuf,
     sync::Arc,
     time::Duration,
@@ -18,6 +19,7 @@ use weft_seal::Tunnel;
 use crate::{
     AttachSpec, Attached, Desired, Flows, Missing, Status, VxlanPaths,
     host::{
+        limits,
         path_probe::ProbeTask,
         published::{Claims, HostPorts},
     },
@@ -55,6 +57,8 @@ pub struct Config {
     pub seed: u32,
     /// The delay before publishing a port that another process has just released.
     pub claims_last: Duration,
+    /// The maximum number of egress connections of each container address.
+    pub connection_limit: NonZeroU32,
 }
 
 impl Default for Config {
@@ -70,6 +74,7 @@ impl Default for Config {
             }),
             seed: 0x7765_6674,
             claims_last: Duration::from_secs(60),
+            connection_limit: limits::default_connection_limit(),
         }
     }
 }
@@ -143,6 +148,7 @@ impl DataPlane {
                     host: host.clone(),
                     tunnel: config.tunnel,
                     seed: config.seed,
+                    connection_limit: config.connection_limit,
                 },
                 resync: config.resync,
                 status: status.clone(),

@@ -3,6 +3,7 @@
 //! These are pure functions of the desired state. The [`reconciler`](crate::reconciler) loads the
 //! result through [`sys::nft`](crate::sys::nft).
 
+pub(crate) mod connection_limit;
 mod host;
 mod ingress;
 mod network;
@@ -11,7 +12,7 @@ mod policy;
 use ipnet::IpNet;
 
 pub(crate) use host::{HostState, host_tables, of_host};
-pub(crate) use network::{FOREIGN, NetworkRules, network_tables};
+pub(crate) use network::{FOREIGN, NetworkRules, has_egress, network_tables};
 pub(crate) use policy::{has_policies, udp, verdict};
 
 use crate::sys::nft::Table;

@@ -3,12 +3,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv6Addr},
+    num::NonZeroU32,
 };
 
 use ipnet::IpNet;
 use weft_seal::frame::link_local;
 
-use super::{BRIDGE_TABLE, INET, ingress, ip, policy::PolicyRules, rules};
+use super::{BRIDGE_TABLE, INET, connection_limit, ingress, ip, policy::PolicyRules, rules};
 use crate::{
     OverlayNetwork, Port, Prefix,
     sys::nft::{Chain, Declaration, Elements, Field, Ruleset, SetId, Table},
@@ -30,9 +31,10 @@ impl NetworkRules {
     pub(crate) fn of<'a>(
         network: &OverlayNetwork,
         pools: &[IpNet],
+        connection_limit: NonZeroU32,
         ports: impl Iterator<Item = (u32, &'a Port)>,
     ) -> Self {
-        let mut chains = gateway_chains(network, pools);
+        let mut chains = gateway_chains(network, pools, connection_limit);
         chains.extend(bridge_chains(network));
         let mut sets: Vec<_> = PORT_SETS
             .map(|(name, key)| Declaration::set((BRIDGE_TABLE, name), &format!("typeof {key}")))
@@ -48,10 +50,7 @@ impl NetworkRules {
             sets.push(Declaration::set(FORWARDERS, "typeof iif . ether saddr"));
         }
         if has_egress(network) {
-            sets.extend(FLOW_SETS.map(|(name, key)| {
-                let definition = format!("type {key}\n\t\tflags dynamic\n\t\tsize {MAX_SENDERS}");
-                Declaration::set((INET, name), &definition)
-            }));
+            sets.extend(connection_limit::sets());
         }
         let ports: Vec<_> = ports.iter().map(|(_, port)| *port).collect();
         let policy = PolicyRules::of(network, &ports, has_egress(network));
@@ -79,7 +78,7 @@ pub(crate) fn network_tables() -> BTreeSet<Table> {
 }
 
 /// Builds the gateway's input, forward and NAT chains.
-fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet]) -> Vec<Chain> {
+fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet], limit: NonZeroU32) -> Vec<Chain> {
     // Containers must not reach uplink addresses, whether the host's end or another network's.
     let kept_from_ports = pools.iter().map(|pool| format!("{} daddr {pool} drop", ip(pool)));
     let mut from_ports = vec![
@@ -91,11 +90,7 @@ fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet]) -> Vec<Chain> {
     ];
     from_ports.extend(kept_from_ports.clone());
     if has_egress(network) {
-        // Limit connections per container, because each also uses a conntrack entry on the host.
-        from_ports.extend([("flows4", "ip"), ("flows6", "ip6")].map(|(set, ip)| {
-            let count = format!("{ip} saddr ct count over {MAX_FLOWS}");
-            format!("ct state new add @{set} {{ {count} }} counter drop")
-        }));
+        from_ports.extend(connection_limit::rules(limit));
     }
     let outside = vec![
         format!("oifname \"{BRIDGE}\" ct state established,related accept"),
@@ -145,7 +140,7 @@ fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet]) -> Vec<Chain> {
 }
 
 /// Returns whether containers on the network can reach external addresses.
-fn has_egress(network: &OverlayNetwork) -> bool {
+pub(crate) fn has_egress(network: &OverlayNetwork) -> bool {
     network.uplink.is_some() && !network.internal
 }
 
@@ -308,24 +303,17 @@ const FORWARDERS: SetId = (BRIDGE_TABLE, "forwarders");
 const NEVER_FOREIGN_V4: &str = "0.0.0.0/8, 127.0.0.0/8, 169.254.0.0/16, 224.0.0.0/3";
 const NEVER_FOREIGN_V6: &str = "::/127, fe80::/10, ff00::/8";
 
-/// The sets that count egress connections per source address.
-const FLOW_SETS: [(&str, &str); 2] = [("flows4", "ipv4_addr"), ("flows6", "ipv6_addr")];
-/// Maximum number of egress connections per address: one sixteenth of a host's default conntrack
-/// table.
-const MAX_FLOWS: u32 = 16_384;
-/// Maximum number of source addresses whose connections are counted.
-const MAX_SENDERS: u32 = 65_536;
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{
         Transport,
+        limits::DEFAULT_CONNECTION_LIMIT as LIMIT,
         rules::tests::{network, port},
     };
 
     fn script(network: &OverlayNetwork) -> String {
-        NetworkRules::of(network, &[], [].into_iter()).ruleset.script()
+        NetworkRules::of(network, &[], LIMIT, [].into_iter()).ruleset.script()
     }
 
     #[test]
@@ -341,7 +329,7 @@ mod tests {
     fn anti_spoofing_rules_match_snapshot() {
         let port = port(&["10.0.0.7", "fd00::7"]);
         let pools = ["169.254.192.0/18".parse().unwrap()];
-        let rules = NetworkRules::of(&network(false), &pools, [(5, &port)].into_iter());
+        let rules = NetworkRules::of(&network(false), &pools, LIMIT, [(5, &port)].into_iter());
         insta::assert_snapshot!(rules.ruleset.replacement(&rules.elements));
     }
 
@@ -355,8 +343,9 @@ mod tests {
     #[test]
     fn new_port_changes_only_elements() {
         let (one, two) = (port(&["10.0.0.7"]), port(&["10.0.0.8"]));
-        let of =
-            |ports: &[(u32, &Port)]| NetworkRules::of(&network(false), &[], ports.iter().copied());
+        let of = |ports: &[(u32, &Port)]| {
+            NetworkRules::of(&network(false), &[], LIMIT, ports.iter().copied())
+        };
         let (before, after) = (of(&[(5, &one)]), of(&[(5, &one), (6, &two)]));
         assert_eq!(before.ruleset, after.ruleset);
         assert_ne!(before.elements, after.elements);
@@ -372,7 +361,7 @@ mod tests {
             ..network(false)
         };
         let rules = |network| {
-            let rules = NetworkRules::of(&network, &[], [(5, &port)].into_iter());
+            let rules = NetworkRules::of(&network, &[], LIMIT, [(5, &port)].into_iter());
             rules.ruleset.replacement(&rules.elements)
         };
         let (without, with) = (rules(network(&[])), rules(network(&[port.mac])));

@@ -291,6 +291,7 @@ fn declaration(set: Set) -> Declaration {
     };
     let definition = format!("\t\t{key}{value}\n{expiry}{counter}");
     Declaration {
+        is_cleared: false,
         table: set.table(),
         name: set.to_string().into(),
         is_map: set.data().is_some(),

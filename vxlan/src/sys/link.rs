@@ -162,6 +162,16 @@ impl Link {
     }
 }
 
+/// Returns whether the `payload` of a link notification reports only changed offload features.
+pub(crate) fn is_offload_change(payload: &[u8]) -> bool {
+    const IFLA_EVENT_FEATURES: u32 = 2;
+    let Ok(header) = LinkHeader::parse(payload) else { return false };
+    NlasIterator::new(&payload[header.buffer_len()..]).flatten().any(|attribute| {
+        attribute.kind() == libc::IFLA_EVENT
+            && attribute.value() == IFLA_EVENT_FEATURES.to_ne_bytes()
+    })
+}
+
 /// Builds a link message that selects the link by name. The index stays zero.
 pub(crate) fn named(name: &str) -> LinkMessage {
     LinkUnspec::new_with_name(name).build()

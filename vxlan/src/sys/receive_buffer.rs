@@ -24,6 +24,11 @@ impl ReceiveBuffer {
         buffer.resize(SIZE, 0);
         Self(buffer)
     }
+
+    /// Frees the thread's cached buffer.
+    pub(crate) fn release() {
+        FREE.take();
+    }
 }
 
 impl Drop for ReceiveBuffer {

@@ -86,6 +86,11 @@ pub(crate) fn host_name(endpoint: EndpointId) -> String {
     format!("{NAME_PREFIX}{}", endpoint.short())
 }
 
+/// Returns whether `name` has the form that [`host_name`] returns.
+pub(crate) fn is_host_name(name: &str) -> bool {
+    name.strip_prefix(NAME_PREFIX).is_some_and(|id| id.bytes().all(|byte| byte.is_ascii_hexdigit()))
+}
+
 /// A port's endpoint id, addresses and MTU setting, stored in the link alias.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Label {
@@ -169,7 +174,7 @@ pub(crate) fn read(netlink: &mut Netlink) -> Result<Ports, NetlinkError> {
     Ok(links.values().filter_map(|link| port(link, bridge)).collect())
 }
 
-/// Adds the port called `name` to the cache `known`, if the cache is populated.
+/// Rereads the port called `name` into the cache `known`, if the cache is populated.
 pub(crate) fn learn(
     known: &mut Option<Ports>,
     name: &str,
@@ -177,7 +182,9 @@ pub(crate) fn learn(
 ) -> Result<(), NetlinkError> {
     if let Some(ports) = known {
         let bridge = netlink.index(BRIDGE)?;
-        ports.extend(port(&netlink.link(name)?, Some(bridge)));
+        let link = netlink.find_link(name)?;
+        ports.retain(|_, port| port.name != name);
+        ports.extend(link.and_then(|link| port(&link, Some(bridge))));
     }
     Ok(())
 }

@@ -370,7 +370,9 @@ fn ingress_survives_restart_and_repairs_drift() {
             for host in &restarted[..2] {
                 let inside = host.network_namespace(net.id());
                 let look = || {
-                    let rules = "nft -s list table bridge weft && nft -s list table inet weft";
+                    // A reload recreates the connection counts, which moves them in the listing.
+                    let rules = "nft -s list table bridge weft && nft -s list table inet weft \
+                                 | sed '/set flows[46] {/,/^$/d'";
                     let routes = "ip rule && ip -6 rule && ip route show table 100 && ip neigh show dev br0 nud permanent";
                     attempt(&inside, &format!("{rules} && {routes}"))
                 };

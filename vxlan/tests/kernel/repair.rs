@@ -68,6 +68,25 @@ fn unbridged_port_is_restored() {
 }
 
 #[test]
+fn downed_port_and_its_fdb_entry_are_restored() {
+    for (table, damage) in [
+        (Table::Ports, "ip link set PORT down"),
+        (Table::Fdb, "bridge fdb del MAC dev PORT master"),
+    ] {
+        in_lab(async move |lab| {
+            heals(lab, table, |host, net| {
+                let damage = damage.replace("PORT", &format!("v{}", net.endpoint(1).short()));
+                run(
+                    &host.network_namespace(net.id()),
+                    &damage.replace("MAC", &net.mac(1).to_string()),
+                );
+            })
+            .await;
+        });
+    }
+}
+
+#[test]
 fn deleted_fdb_and_neighbours_are_restored() {
     in_lab(async |lab| {
         heals(lab, Table::Neighbours, |host, net| {

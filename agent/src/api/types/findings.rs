@@ -84,6 +84,7 @@ findings! {
     NodeBlocked = "node-blocked", Warning;
     KernelTable = "kernel-table", Error;
     LimitNear = "limit-near", Warning;
+    ConnectionLimit = "connection-limit", Warning;
     HostDrained = "host-drained", Warning;
     // Findings about other hosts.
     NodeSilent = "node-silent", Error;

@@ -21,7 +21,7 @@ use crate::{
     encryption::findings_of,
     engines::{audit, docker::Handle},
     membership::tokens::rfc3339,
-    observe::{limits::Sample, subnets},
+    observe::subnets,
 };
 
 /// The time for which a connection failure keeps producing a finding.
@@ -51,7 +51,7 @@ impl Report {
         all.extend(networks(cluster));
         all.extend(over_budget_addresses(cluster));
         all.extend(subnets::findings(cluster));
-        all.extend(self.limits.samples().iter().filter_map(Sample::finding));
+        all.extend(self.limits.findings(cluster));
         all.extend(records::unpublished(&snapshot));
         all.extend(services(cluster));
         all.extend(super::services::label_findings(&snapshot));

@@ -13,12 +13,13 @@ use weft_seal::{OffloadSwitches, Tap};
 use crate::{
     Sandbox, Table,
     host::published::{Claims, PublishedPorts, Ranges},
+    limits::DEFAULT_CONNECTION_LIMIT,
     reconciler::{
         network::{Goal, NetworkKernel},
         pass::{RereadScope, Target},
     },
     rules::{self, HostState},
-    sandbox::dns_redirect::{hold_dns, redirect_dns},
+    sandbox::dns_redirect::{redirect_dns, rewrite_dns},
     sys::{
         ipv6::has_ipv6,
         namespace::{Namespace, NamespaceError},
@@ -72,8 +73,9 @@ impl Preflight {
             self.required.push(missing(NAMESPACES, Chain(&error)));
         }
         let resolver = Ipv4Addr::new(127, 0, 0, 11);
-        let redirect = redirect_dns(&sandbox, resolver, 5353, 5353);
-        if let Err(error) = redirect.and_then(|_| hold_dns(&sandbox, resolver)) {
+        // A sandbox can have only one redirect, so the second kind goes to the scratch host.
+        let redirect = redirect_dns(&host, resolver, 5353, 5353);
+        if let Err(error) = redirect.and_then(|_| rewrite_dns(&sandbox, resolver, 5353, 5353)) {
             self.required.push(missing(DNS, Chain(&error)));
         }
         Ok(())
@@ -102,6 +104,7 @@ impl Preflight {
             network: &sample::network(),
             pools: &target.pools,
             services: target.services.as_deref(),
+            connection_limit: DEFAULT_CONNECTION_LIMIT,
             reread: false,
             full_resync: false,
         };

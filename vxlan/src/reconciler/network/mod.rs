@@ -2,13 +2,18 @@
 
 mod balancing;
 mod caching;
+mod connection_counts;
 mod discovery;
 mod endpoints;
 mod ipv4_only;
 mod policy;
+mod suspects;
 mod udp_flows;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    num::NonZeroU32,
+};
 
 use ipnet::IpNet;
 use weft_desired::NetworkBalance;
@@ -58,6 +63,8 @@ pub(crate) struct HostResources {
     pub(crate) tunnel: Result<Tunnel, Missing>,
     /// The cluster-wide hash seed for backend selection.
     pub(crate) seed: u32,
+    /// The maximum number of egress connections of each container address.
+    pub(crate) connection_limit: NonZeroU32,
 }
 
 /// The inputs of one reconcile pass.
@@ -66,6 +73,7 @@ pub(crate) struct Goal<'a> {
     pub(crate) network: &'a OverlayNetwork,
     pub(crate) pools: &'a [IpNet],
     pub(crate) services: Option<&'a NetworkBalance>,
+    pub(crate) connection_limit: NonZeroU32,
     /// Whether to discard cached kernel state, because another program may have changed it.
     pub(crate) reread: bool,
     /// Whether to also reread state that rarely changes: sysctls and the MTUs inside sandboxes.
@@ -105,6 +113,9 @@ pub(crate) struct NetworkKernel {
     owners: Owners,
     /// The endpoints' addresses at the last pass.
     addresses: udp_flows::Addresses,
+    counts: connection_counts::Counts,
+    /// The inputs of the last pass. Another pass with the same inputs has nothing to do.
+    applied: Option<suspects::PassInputs>,
     seen: Seen,
 }
 
@@ -130,7 +141,7 @@ impl NetworkKernel {
         resources: &HostResources,
         wanted: bool,
     ) -> Result<Self, KernelError> {
-        let HostResources { directory, host, tunnel, seed } = resources;
+        let HostResources { directory, host, tunnel, seed, .. } = resources;
         let name = namespace_name(id);
         let namespace = if wanted { directory.ensure(&name)?.0 } else { directory.open(&name)? };
         Self::new(id, namespace, host, tunnel.clone(), *seed)
@@ -168,6 +179,8 @@ impl NetworkKernel {
             orphans: BTreeSet::new(),
             owners: Owners::default(),
             addresses: BTreeSet::new(),
+            counts: connection_counts::Counts::new(),
+            applied: None,
             seen: Seen::default(),
         })
     }
@@ -175,7 +188,8 @@ impl NetworkKernel {
     /// Runs one pass over all tables in dependency order. Unless `goal` requests a reread, the cost
     /// is proportional to the changes.
     pub(crate) fn reconcile(&mut self, goal: &Goal<'_>) -> Passes {
-        let Goal { pools, reread, full_resync, .. } = *goal;
+        let Goal { reread, full_resync, .. } = *goal;
+        self.applied = None;
         let network = &*ipv4_only::supported(goal.network);
         let full_resync = full_resync || !self.settled;
         if reread || full_resync {
@@ -217,7 +231,7 @@ impl NetworkKernel {
         }
 
         // Apply the rules before creating the uplink, so that egress is never unfiltered.
-        self.reconcile_rules(network, pools, &ports, &mut passes);
+        self.reconcile_rules(network, goal, &ports, &mut passes);
         self.reconcile_ingress(network, &mut passes);
         self.reconcile_uplink(network, &mut passes);
         self.reconcile_flow_cache(goal, &ports);
@@ -374,12 +388,13 @@ impl NetworkKernel {
     fn reconcile_rules(
         &mut self,
         network: &OverlayNetwork,
-        pools: &[IpNet],
+        goal: &Goal<'_>,
         ports: &Ports,
         passes: &mut Passes,
     ) {
         let ports = ports.values().map(|port| (port.index, &port.identity));
-        let NetworkRules { ruleset, elements, keep } = NetworkRules::of(network, pools, ports);
+        let NetworkRules { ruleset, elements, keep } =
+            NetworkRules::of(network, goal.pools, goal.connection_limit, ports);
         if !self.settled
             && let Err(error) = self.convert_released_flows(network)
         {
@@ -395,6 +410,10 @@ impl NetworkKernel {
         let mut pass = reconcile(&mut kernel, |held| nft::plan(desired, held, &keep));
         if let Err(source) = self.delete_stale_flows(network) {
             let op = "delete the UDP flows of removed endpoints".to_owned();
+            pass.errors.push(TableError::Apply { table: Table::Rules.as_str(), op, source });
+        }
+        if let Err(source) = self.forget_dead_connections(network) {
+            let op = "reset the connection counts".to_owned();
             pass.errors.push(TableError::Apply { table: Table::Rules.as_str(), op, source });
         }
         passes.insert(Table::Rules, pass);

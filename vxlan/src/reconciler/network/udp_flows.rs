@@ -13,10 +13,7 @@ use crate::{
     OverlayNetwork,
     rules::{has_policies, udp},
     sys::{
-        nft::{
-            Field, SetId, Value, bytes, change_elements, keys,
-            uapi::{NFT_MSG_DELSETELEM, NFT_MSG_NEWSETELEM},
-        },
+        nft::{Field, SetId, bytes, keys},
         reconcile::KernelError,
     },
 };
@@ -41,17 +38,11 @@ impl NetworkKernel {
                 }
             }
         }
-        for (set @ (table, name), ips) in departed {
+        for (set, ips) in departed {
             let width = ips.first().map_or(1, Vec::len);
             let is_stale = |key: &Vec<u8>| key.chunks(width).take(2).any(|ip| ips.contains(ip));
             let stale = keys(&mut self.nft, set)?.into_iter().filter(is_stale);
-            let stale: Vec<_> = stale.map(|key| (key, Value::None)).collect();
-            for batch in stale.chunks(MAX_BATCH_ELEMENTS) {
-                // Add each element first, because deleting one that has just expired is an error.
-                let kinds = [NFT_MSG_NEWSETELEM, NFT_MSG_DELSETELEM];
-                let requests = kinds.map(|kind| change_elements(kind, table, name, batch));
-                self.nft.commit(&requests.concat())?;
-            }
+            self.nft.delete_expiring(set, stale.collect())?;
         }
         self.addresses = current;
         Ok(())
@@ -81,5 +72,3 @@ fn addresses(network: &OverlayNetwork) -> Addresses {
     let all = local.chain(remote).flat_map(|(ips, id)| ips.iter().map(move |ip| (*ip, id)));
     all.filter(|(ip, _)| !network.floating.contains_key(ip)).collect()
 }
-
-const MAX_BATCH_ELEMENTS: usize = 4096;

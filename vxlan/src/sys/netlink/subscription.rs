@@ -59,7 +59,7 @@ impl Subscription {
     pub(crate) async fn next<T: Copy + Ord>(
         &self,
         lost: T,
-        classify: impl Fn(Message<'_>) -> Option<T>,
+        mut classify: impl FnMut(Message<'_>) -> Option<T>,
     ) -> T {
         loop {
             let first = poll_fn(|context| {
@@ -69,9 +69,12 @@ impl Subscription {
                     return Poll::Ready(Some(lost));
                 }
                 let free = free.len();
-                Poll::Ready(messages(&buffer[..buffer.len() - free]).filter_map(&classify).max())
+                Poll::Ready(
+                    messages(&buffer[..buffer.len() - free]).filter_map(&mut classify).max(),
+                )
             });
-            if let Some(class) = first.await.max(drain(self.0.socket_ref(), lost, &classify)) {
+            let first = first.await;
+            if let Some(class) = first.max(drain(self.0.socket_ref(), lost, &mut classify)) {
                 return class;
             }
         }
@@ -88,13 +91,13 @@ pub(crate) fn subscribe(socket: &mut netlink_sys::Socket, groups: &[u32]) -> io:
 pub(crate) fn drain<T: Copy + Ord>(
     socket: &netlink_sys::Socket,
     lost: T,
-    classify: impl Fn(Message<'_>) -> Option<T>,
+    mut classify: impl FnMut(Message<'_>) -> Option<T>,
 ) -> Option<T> {
     let (mut found, mut buffer) = (None, ReceiveBuffer::take());
     loop {
         match socket.recv(&mut &mut buffer[..], libc::MSG_DONTWAIT) {
             Ok(length) => {
-                found = messages(&buffer[..length]).filter_map(&classify).max().max(found)
+                found = messages(&buffer[..length]).filter_map(&mut classify).max().max(found)
             }
             Err(error) => match error.raw_os_error() {
                 Some(libc::EAGAIN) => return found,

@@ -40,6 +40,11 @@ impl Expressions {
         self.meta(NFT_META_NFPROTO, Register::ONE).equals(Register::ONE, &[nfproto(family)])
     }
 
+    /// Matches frames of the Ethernet type `ethertype`.
+    pub(crate) fn ethertype(&mut self, ethertype: u16) -> &mut Self {
+        self.meta(NFT_META_PROTOCOL, Register::ONE).equals(Register::ONE, &ethertype.to_be_bytes())
+    }
+
     /// Matches packets with the IP protocol number `protocol`.
     pub(crate) fn l4proto(&mut self, protocol: u8) -> &mut Self {
         self.protocol(Register::ONE).equals(Register::ONE, &[protocol])
@@ -197,6 +202,22 @@ impl Expressions {
             if let Some(port) = port {
                 data.number(NFTA_NAT_REG_PROTO_MIN, port.0);
             }
+        })
+    }
+
+    /// Writes `port` at byte `offset` of the transport header, and updates the checksum.
+    pub(crate) fn set_port(&mut self, protocol: Protocol, offset: u32, port: u16) -> &mut Self {
+        let checksum_offset = match protocol {
+            Protocol::Tcp => 16,
+            Protocol::Udp => 6,
+        };
+        self.value(Register::ONE, &port.to_be_bytes()).push("payload", |data| {
+            data.number(NFTA_PAYLOAD_SREG, Register::ONE.0);
+            data.number(NFTA_PAYLOAD_BASE, NFT_PAYLOAD_TRANSPORT_HEADER);
+            data.number(NFTA_PAYLOAD_OFFSET, offset);
+            data.number(NFTA_PAYLOAD_LEN, 2);
+            data.number(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);
+            data.number(NFTA_PAYLOAD_CSUM_OFFSET, checksum_offset);
         })
     }
 

@@ -58,6 +58,18 @@ pub(crate) fn new_base_chain(
     request
 }
 
+/// Builds a request that creates a `netdev` chain for the frames that arrive on `device`.
+pub(crate) fn new_ingress_chain(table: Table, name: &str, device: &str) -> Request {
+    let mut request = new_chain(table, name);
+    request.body.nest(NFTA_CHAIN_HOOK, |attributes| {
+        attributes.number(NFTA_HOOK_HOOKNUM, NF_NETDEV_INGRESS);
+        attributes.number(NFTA_HOOK_PRIORITY, 0);
+        attributes.text(NFTA_HOOK_DEV, device);
+    });
+    request.body.text(NFTA_CHAIN_TYPE, "filter");
+    request
+}
+
 /// Builds a request that appends a rule to `chain`.
 pub(crate) fn new_rule(table: Table, chain: &str, expressions: &Writer) -> Request {
     let mut body = Writer::default();
@@ -116,6 +128,11 @@ pub(crate) fn elements_of(table: Table, set: &str) -> Request {
     body.text(NFTA_SET_ELEM_LIST_TABLE, table.name);
     body.text(NFTA_SET_ELEM_LIST_SET, set);
     request(NFT_MSG_GETSETELEM, Some(table), body)
+}
+
+/// Builds a request that deletes all elements of a set.
+pub(crate) fn flush_elements(table: Table, set: &str) -> Request {
+    request(NFT_MSG_DELSETELEM, Some(table), elements_of(table, set).body)
 }
 
 /// Iterates over the set elements in one dump response.

@@ -47,6 +47,8 @@ pub(crate) enum Family {
     Bridge,
     /// IPv4 packets.
     Ip,
+    /// Frames on single interfaces.
+    Netdev,
 }
 
 impl Table {
@@ -62,12 +64,17 @@ impl Table {
         Self { family: Family::Bridge, name }
     }
 
+    pub(crate) const fn netdev(name: &'static str) -> Self {
+        Self { family: Family::Netdev, name }
+    }
+
     /// Returns the `NFPROTO_*` value of the table's family.
     pub(crate) fn number(self) -> u8 {
         match self.family {
             Family::Inet => NFPROTO_INET,
             Family::Bridge => NFPROTO_BRIDGE,
             Family::Ip => NFPROTO_IPV4,
+            Family::Netdev => NFPROTO_NETDEV,
         }
     }
 }
@@ -78,6 +85,7 @@ impl std::fmt::Display for Table {
             Family::Inet => "inet",
             Family::Bridge => "bridge",
             Family::Ip => "ip",
+            Family::Netdev => "netdev",
         };
         write!(f, "{family} {}", self.name)
     }
@@ -118,6 +126,21 @@ impl Nft {
             self.commits = self.commits.wrapping_add(1);
         }
         Ok(())
+    }
+
+    /// Deletes elements from a set whose elements the kernel may remove at any time.
+    pub(crate) fn delete_expiring(
+        &mut self,
+        (table, name): SetId,
+        keys: Vec<Vec<u8>>,
+    ) -> Result<(), NetfilterError> {
+        const MAX_BATCH_ELEMENTS: usize = 4096;
+        let items: Vec<_> = keys.into_iter().map(|key| (key, Value::None)).collect();
+        items.chunks(MAX_BATCH_ELEMENTS).try_for_each(|batch| {
+            // Add each element first, because deleting one that has just expired is an error.
+            let kinds = [NFT_MSG_NEWSETELEM, NFT_MSG_DELSETELEM];
+            self.commit(&kinds.map(|kind| change_elements(kind, table, name, batch)).concat())
+        })
     }
 
     /// Returns a wrapping count of other programs' transactions in the namespace. While the count

@@ -42,6 +42,8 @@ pub(crate) struct Declaration {
     pub(crate) is_map: bool,
     /// The body of the declaration, in `nft` syntax.
     pub(crate) definition: String,
+    /// Whether a reload discards the elements that the rules have added.
+    pub(crate) is_cleared: bool,
 }
 
 /// A set or map, identified by table and name.
@@ -159,10 +161,10 @@ impl Ruleset {
         self.sets.iter().map(|set| (set.table, set.name.as_ref())).collect()
     }
 
-    /// Returns the names of the sets and maps that the rules fill from traffic.
+    /// Returns the names of the sets and maps that the rules fill from traffic and a reload keeps.
     pub(crate) fn dynamic_sets(&self) -> BTreeSet<(Table, &str)> {
         let dynamic = self.sets.iter().filter(|set| set.definition.contains("flags dynamic"));
-        dynamic.map(|set| (set.table, set.name.as_ref())).collect()
+        dynamic.filter(|set| !set.is_cleared).map(|set| (set.table, set.name.as_ref())).collect()
     }
 
     /// Returns the label of each rule, by table and chain.
@@ -216,7 +218,13 @@ impl Chain {
 impl Declaration {
     /// Declares a set. `key` is its type in `nft` syntax.
     pub(crate) fn set((table, name): SetId, key: &str) -> Self {
-        Self { table, name: name.into(), is_map: false, definition: format!("\t\t{key}\n") }
+        let definition = format!("\t\t{key}\n");
+        Self { table, name: name.into(), is_map: false, definition, is_cleared: false }
+    }
+
+    /// Makes a reload recreate this dynamic set instead of keeping it.
+    pub(crate) fn cleared_on_reload(self) -> Self {
+        Self { is_cleared: true, ..self }
     }
 
     /// Declares a map. `key_and_value` is its type in `nft` syntax.
@@ -227,7 +235,7 @@ impl Declaration {
     /// Returns the `nft` command that creates the set or map unless it exists. `nft` 0.9.8 crashes
     /// if sets are declared in the block of an existing table instead.
     pub(crate) fn command(&self) -> String {
-        let Self { table, name, is_map, definition } = self;
+        let Self { table, name, is_map, definition, .. } = self;
         format!("add {} {table} {name} {{\n{definition}}}\n", if *is_map { "map" } else { "set" })
     }
 }
@@ -242,31 +250,30 @@ impl Field {
 
     /// Encodes the field as the kernel stores it: metadata in host byte order, and packet fields in
     /// network byte order.
-    fn bytes(self) -> Vec<u8> {
+    fn encode(self, out: &mut Vec<u8>) {
         match self {
             Self::Link(number) | Self::Mark(number) | Self::Priority(number) => {
-                number.to_ne_bytes().into()
+                out.extend(number.to_ne_bytes());
             }
-            Self::Name(bytes) => bytes.into(),
-            Self::Mac(mac) => mac.octets().into(),
-            Self::Ip(IpAddr::V4(ip)) => ip.octets().into(),
-            Self::Ip(IpAddr::V6(ip)) | Self::Target(ip) => ip.octets().into(),
-            Self::Protocol(protocol) => vec![protocol_number(protocol)],
-            Self::Port(port) => port.to_be_bytes().into(),
-            Self::Vni(vni) => u32::from(vni).to_be_bytes().into(),
+            Self::Name(bytes) => out.extend(bytes),
+            Self::Mac(mac) => out.extend(mac.octets()),
+            Self::Ip(IpAddr::V4(ip)) => out.extend(ip.octets()),
+            Self::Ip(IpAddr::V6(ip)) | Self::Target(ip) => out.extend(ip.octets()),
+            Self::Protocol(protocol) => out.push(protocol_number(protocol)),
+            Self::Port(port) => out.extend(port.to_be_bytes()),
+            Self::Vni(vni) => out.extend(u32::from(vni).to_be_bytes()),
         }
     }
 }
 
 /// Encodes a key or value. Each field of a concatenation is padded to four bytes.
 pub(crate) fn bytes(fields: &[Field]) -> Vec<u8> {
-    if let [only] = fields {
-        return only.bytes();
-    }
-    let mut all = Vec::new();
+    let mut all = Vec::with_capacity(fields.len() * size_of::<Ipv6Addr>());
     for field in fields {
-        all.extend(field.bytes());
-        all.resize(all.len().next_multiple_of(4), 0);
+        field.encode(&mut all);
+        if fields.len() > 1 {
+            all.resize(all.len().next_multiple_of(4), 0);
+        }
     }
     all
 }

@@ -103,7 +103,7 @@ check: ## Check formatting, lints, dependency rules and licences
 	.ci/walls
 	target/tools/bin/cargo-deny --log-level error check bans licenses sources
 
-bench: deps engine-deps web-deps name-deps bench-deps bench-build ## Run all benchmarks; the table and chart go to target/bench
+bench: deps engine-deps web-deps name-deps bench-deps bench-build ## Run the main benchmarks; the table and chart go to target/bench
 	$(BENCH) bench
 
 bench-check: deps ## Compare instruction counts with the recorded ones; KEEP=1 records new counts
@@ -126,6 +126,12 @@ bench-docker-api: deps bench-build ## Measure the cluster-wide Docker API with 1
 
 bench-ingress: deps engine-deps web-deps bench-build ## Compare VIPs and published ports with HAProxy and docker-proxy
 	$(BENCH) bench-ingress $(BENCH_OPTIONS)
+
+bench-latency: deps bench-deps bench-build ## Compare the round-trip time of encrypted networks with other tunnels
+	$(BENCH) bench-latency
+
+bench-paths: deps engine-deps bench-build ## Compare the cost of packets and connections with hand-made networks and Swarm
+	$(BENCH) bench-paths $(BENCH_OPTIONS)
 
 bench-plain: deps bench-build ## Compare throughput with a hand-made VXLAN overlay
 	$(BENCH) bench-plain
@@ -210,4 +216,4 @@ clean: ## Remove leftover labs and all build output
 sweep: ## Remove leftover labs
 	@if [ -x $(TESTBED) ]; then $(TESTBED) sweep; else echo "nothing to remove: the testbed is not built"; fi
 
-.PHONY: demo-ingress test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-platforms test-upgrade record-release docker-plugin help build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-check bench-converge bench-dns bench-docker bench-ingress bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep
+.PHONY: demo-ingress test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-platforms test-upgrade record-release docker-plugin help build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep

@@ -27,6 +27,8 @@ enum Command {
     BenchDocker,
     BenchDockerApi(benches::docker_api::Options),
     BenchIngress(benches::ingress::Options),
+    BenchLatency(benches::sealed::latency::Options),
+    BenchPaths(benches::paths::Options),
     /// Compare throughput with a hand-configured VXLAN overlay
     BenchPlain,
     BenchPolicy(benches::policy::Options),
@@ -50,6 +52,8 @@ fn main() -> ExitCode {
         Command::BenchDocker => benches::docker::run(),
         Command::BenchDockerApi(options) => benches::docker_api::run(&options),
         Command::BenchIngress(options) => benches::ingress::run(&options),
+        Command::BenchLatency(options) => benches::sealed::latency::run(&options),
+        Command::BenchPaths(options) => benches::paths::run(&options),
         Command::BenchPlain => benches::plain::run(),
         Command::BenchPolicy(options) => benches::policy::run(&options),
         Command::BenchSealed(options) => benches::sealed::run(&options),

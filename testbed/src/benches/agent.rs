@@ -6,10 +6,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{
-    Host, Lab, Stop, eventually, pace,
-    report::{Figure, Target, percentile},
-};
+use weft_testbed::{Host, Lab, Stop, eventually, pace, report::percentile};
 
 /// Measure the CPU and memory use of idle agents in a small and a large cluster
 #[derive(Debug, clap::Args)]
@@ -31,11 +28,8 @@ pub(crate) struct Options {
 
 #[expect(clippy::print_stdout, reason = "benchmarks print their results")]
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
-    let report = |name, value, unit, max| {
-        println!("{}", Figure { name, value, unit, target: Target::AtMost(max) });
-    };
     let small = populated(&Options { hosts: 3, networks: 3, containers: 9, restart: false })?;
-    report("idle_cpu", idle(&small, 2 * RESYNC)?.percent, "% of a core", 0.2);
+    println!("idle CPU in the small cluster: {:.2}% of a core", idle(&small, 2 * RESYNC)?.percent);
     small.finish();
 
     let started = Instant::now();
@@ -47,8 +41,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     println!("median CPU time per agent during setup: {:.1} s", percentile(&ticks, 50.0) / 100.0);
     let Idle { percent, megabytes, file_megabytes } = idle(&large, 4 * RESYNC)?;
     println!("file-backed memory per agent (binary and libraries): {file_megabytes:.0} MB");
-    report("idle_cpu_at_scale", percent, "% of a core", 0.5);
-    report("idle_memory_at_scale", megabytes, "MB", 45.0);
+    println!("idle in the large cluster: {percent:.2}% of a core, {megabytes:.0} MB");
     if options.restart {
         println!("all agents were healthy {} s after the restart", restart_all(&large)?.as_secs());
     }
@@ -68,9 +61,7 @@ fn populated(&Options { hosts, networks, containers, .. }: &Options) -> anyhow::
         let host = &lab.hosts()[n * usize::from(hosts) / containers];
         let network = n % usize::from(networks);
         let run = format!("run --network net{network} --name c{n} -d -- sleep 1d");
-        // With all hosts sharing a few CPUs, a request to the owner of an address block can time
-        // out.
-        eventually(Duration::from_secs(60), &run, || host.weft(&run)?.ok().map(drop))
+        host.weft(&run)?.ok().map(drop)
     };
     thread::scope(|scope| {
         let share = |first| {

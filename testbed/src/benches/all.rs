@@ -1,5 +1,5 @@
-//! Runs every benchmark in a separate process and collects the results in a table and a chart. A
-//! benchmark that fails is listed as missing.
+//! Runs the comparisons in separate processes and collects the results in a table and a chart. A
+//! benchmark that fails is listed as missing. Those that start a thousand containers are left out.
 
 use std::{
     fmt::Write as _,
@@ -15,7 +15,7 @@ use clap::Args;
 
 use super::chart::{Bar, Panel, svg};
 
-/// Run all benchmarks and write a table and a chart of the results
+/// Run the main benchmarks and write a table and a chart of the results
 #[derive(Args, Debug)]
 pub(crate) struct Options {
     /// Output directory for benchmarks.md and benchmarks.svg
@@ -27,16 +27,19 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let own = std::env::current_exe()?;
     let [names, gossip] = ["bench", "scale"].map(|name| own.with_file_name("examples").join(name));
-    let runs: [(&str, &Path, &str); 9] = [
+    let tunnels = "bench-sealed --wire segmenting --rounds 3 --seconds 2 --load tcp1,udp64 \
+                   --only vxlan,sealed,wireguard-go,nebula,boringtun";
+    let runs: [(&str, &Path, &str); 10] = [
+        ("paths", &own, "bench-paths"),
+        ("policies", &own, "bench-policy"),
         ("attach", &own, "bench-converge"),
         ("plain networks", &own, "bench-plain"),
-        ("encrypted networks", &own, "bench-sealed --wire segmenting --rounds 3 --seconds 2"),
-        ("services", &own, "bench-ingress --rounds 7"),
+        ("encrypted networks", &own, tunnels),
+        ("encrypted round trips", &own, "bench-latency"),
+        ("services", &own, "bench-ingress --rounds 5"),
         ("DNS", &names, ""),
         ("Docker", &own, "bench-docker"),
-        ("Docker API", &own, "bench-docker-api"),
         ("gossip", &gossip, ""),
-        ("agent", &own, "bench-agent"),
     ];
     let started = Instant::now();
     let (mut rows, mut missing) = (Vec::new(), Vec::new());

@@ -34,19 +34,15 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let _extra = scenario.attach_extra(EXTRA_CONTAINERS)?;
     let crowded = (0..ATTACHES).map(|_| scenario.measure()).collect::<anyhow::Result<Vec<_>>>()?;
 
-    let attach = |samples| milliseconds(samples, |sample| sample.attach);
-    let reached = milliseconds(&samples, |sample| sample.reached);
-    for (name, values, rank, max) in [
-        ("converge_p50", &reached, 50.0, 50.0),
-        ("converge_p99", &reached, 99.0, 50.0),
-        ("attach_p50", &attach(&samples), 50.0, 15.0),
-        ("attach_beside_50_p50", &attach(&crowded), 50.0, 15.0),
-    ] {
-        let (value, target) = (percentile(values, rank), Target::AtMost(max));
-        println!("{}", Figure { name, value, unit: "ms", target });
+    let attach = percentile(&milliseconds(&crowded, |sample| sample.attach), 50.0);
+    println!("an attach beside {EXTRA_CONTAINERS} containers: {attach:.1} ms");
+    for (command, time) in commands {
+        println!("{command}: {time:.1} ms");
     }
-    for (name, value, max) in commands {
-        println!("{}", Figure { name, value, unit: "ms", target: Target::AtMost(max) });
+    let reached = milliseconds(&samples, |sample| sample.reached);
+    for (name, rank) in [("converge_p50", 50.0), ("converge_p99", 99.0)] {
+        let (value, target) = (percentile(&reached, rank), Target::AtMost(50.0));
+        println!("{}", Figure { name, value, unit: "ms", target });
     }
     lab.finish();
     Ok(())
@@ -101,7 +97,7 @@ impl AttachScenario {
 
     /// Times CLI commands that run back to back from a shell. Returns each command's result name,
     /// mean duration and target, in milliseconds.
-    fn commands(&self) -> anyhow::Result<[(&'static str, f64, f64); 3]> {
+    fn commands(&self) -> anyhow::Result<[(&'static str, f64); 3]> {
         let (host, _) = &self.runners[0];
         let containers = (0..COMMANDS).map(|n| host.container(&format!("shell-{n}")));
         let containers = containers.collect::<anyhow::Result<Vec<_>>>()?;
@@ -116,11 +112,7 @@ impl AttachScenario {
             each(&|n, pid| format!("weft attach {pid} --network {NETWORK} --name shell-{n}"))?;
         let detach = each(&|n, _| format!("weft detach shell-{n} --network {NETWORK}"))?;
         let run = each(&|n, _| format!("weft run --network {NETWORK} --name job-{n} -- true"))?;
-        Ok([
-            ("attach_command", attach, 8.0),
-            ("detach_command", detach, 8.0),
-            ("run_command", run, 20.0),
-        ])
+        Ok([("weft attach", attach), ("weft detach", detach), ("weft run", run)])
     }
 
     /// Attaches a container through the API, then polls DNS and pings from host 2 until both

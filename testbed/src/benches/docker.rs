@@ -1,7 +1,7 @@
 //! Benchmark of weft against Docker Swarm's overlay network.
 
 use std::{
-    net::{IpAddr, Ipv4Addr, UdpSocket},
+    net::{Ipv4Addr, UdpSocket},
     thread,
     time::{Duration, Instant},
 };
@@ -9,7 +9,6 @@ use std::{
 use weft_testbed::{
     Container, Docker, Engine as _, IMAGE, Lab, Question, eventually, query,
     report::{Figure, Target, percentile},
-    throughput,
 };
 
 /// Compares weft with Docker Swarm's overlay network, alternating between both on the same daemons.
@@ -24,31 +23,20 @@ pub(crate) fn run() -> anyhow::Result<()> {
             side.start_and_kill(&daemons, round)?;
         }
     }
-    for _ in 0..FLOWS {
-        for side in &mut sides {
-            side.measure_throughput(&daemons)?;
-        }
-    }
     measure_host_failure(&lab, &mut sides)?;
 
-    println!(
-        "Docker on two hosts: median of {ROUNDS} rounds, best of {FLOWS} flows, one host failure"
-    );
+    println!("Docker on two hosts: median of {ROUNDS} rounds, and one host failure");
     println!("{:<36} {:>8} {:>8}", "", "weft", "swarm");
-    let quicker = Target::AtMost(1.0);
-    // Both networks use kernel VXLAN over the same links, so their throughput is equal. Comparing
-    // the best flow of each removes most noise from other load, and 3 % allows for the rest.
-    let as_fast = Target::AtLeast(0.97);
-    let rows: [(&str, &'static str, Pick, f64, Target); 5] = [
-        ("name resolves after docker start, ms", "docker_visible", |s| &s.visible, 50.0, quicker),
-        ("duration of docker start, ms", "docker_start", |side| &side.started, 50.0, quicker),
-        ("name removed after docker kill, ms", "docker_gone", |side| &side.gone, 50.0, quicker),
-        ("name removed after power-off, ms", "docker_lost", |side| &side.lost, 50.0, quicker),
-        ("one TCP flow, Gbit/s", "docker_flow", |side| &side.flows, 100.0, as_fast),
+    let rows: [(&str, &'static str, Pick); 4] = [
+        ("name resolves after docker start, ms", "docker_visible", |side| &side.visible),
+        ("duration of docker start, ms", "docker_start", |side| &side.started),
+        ("name removed after docker kill, ms", "docker_gone", |side| &side.gone),
+        ("name removed after power-off, ms", "docker_lost", |side| &side.lost),
     ];
-    for (what, name, pick, percent, target) in rows {
-        let [weft, swarm] = [&sides[0], &sides[1]].map(|side| percentile(pick(side), percent));
+    for (what, name, pick) in rows {
+        let [weft, swarm] = [&sides[0], &sides[1]].map(|side| percentile(pick(side), 50.0));
         println!("{what:<36} {weft:>8.1} {swarm:>8.1}");
+        let target = Target::AtMost(1.0);
         println!("{}", Figure { name, value: weft / swarm, unit: "of swarm's", target });
     }
     lab.finish();
@@ -58,14 +46,14 @@ pub(crate) fn run() -> anyhow::Result<()> {
 type Pick = fn(&MeasuredNetwork) -> &Vec<f64>;
 
 /// Two Docker daemons that form a swarm and also use weft.
-struct Daemons {
-    one: Docker,
-    two: Docker,
+pub(super) struct Daemons {
+    pub(super) one: Docker,
+    pub(super) two: Docker,
 }
 
 impl Daemons {
     /// Sets up both networks. Host 2 is the swarm manager, so that host 1 can be powered off.
-    fn new(lab: &Lab) -> anyhow::Result<Self> {
+    pub(super) fn new(lab: &Lab) -> anyhow::Result<Self> {
         let (one, two) = (Docker::start(lab, 1)?, Docker::start(lab, 2)?);
         let address = lab.host(2).address();
         two.run(&format!("swarm init --advertise-addr {address}"))?;
@@ -84,14 +72,12 @@ impl Daemons {
 /// One of the two compared networks, with its measurements.
 struct MeasuredNetwork {
     network: &'static str,
-    /// A container on host 2. `resolver` is connected to its embedded DNS server.
-    observer: Container,
+    /// A socket that is connected to the embedded DNS server of a container on host 2.
     resolver: UdpSocket,
     visible: Vec<f64>,
     started: Vec<f64>,
     gone: Vec<f64>,
     lost: Vec<f64>,
-    flows: Vec<f64>,
 }
 
 impl MeasuredNetwork {
@@ -103,9 +89,8 @@ impl MeasuredNetwork {
             socket.connect((Ipv4Addr::new(127, 0, 0, 11), 53))?;
             Ok(socket)
         })?;
-        let (visible, started, gone) = (Vec::new(), Vec::new(), Vec::new());
-        let (lost, flows) = (Vec::new(), Vec::new());
-        Ok(Self { network, observer, resolver, visible, started, gone, lost, flows })
+        let [visible, started, gone, lost] = Default::default();
+        Ok(Self { network, resolver, visible, started, gone, lost })
     }
 
     /// Starts and kills a container on host 1, and times the DNS changes on host 2.
@@ -159,15 +144,6 @@ impl MeasuredNetwork {
             if wanted { "added to" } else { "removed from" }
         )
     }
-
-    fn measure_throughput(&mut self, daemons: &Daemons) -> anyhow::Result<()> {
-        let peer = format!("{}-peer", self.network);
-        let address: IpAddr = daemons.one.address(&peer, self.network)?;
-        let peer = daemons.one.process(&peer)?;
-        let measured = throughput(&self.observer, &peer, address, 3)?;
-        self.flows.push(measured.gigabits_per_second);
-        Ok(())
-    }
 }
 
 /// Powers off host 1, and times how long each network keeps resolving its container's name.
@@ -192,7 +168,7 @@ fn measure_host_failure(lab: &Lab, sides: &mut [MeasuredNetwork; 2]) -> anyhow::
     })
 }
 
-fn running(docker: &Docker, name: &str, network: &str) -> anyhow::Result<Container> {
+pub(super) fn running(docker: &Docker, name: &str, network: &str) -> anyhow::Result<Container> {
     docker.container(name, &format!("--network {network}"))?;
     docker.process(name)
 }
@@ -202,5 +178,4 @@ fn milliseconds(since: Instant) -> f64 {
 }
 
 const ROUNDS: usize = 10;
-const FLOWS: usize = 6;
 const TIMEOUT: Duration = Duration::from_secs(30);

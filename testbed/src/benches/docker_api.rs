@@ -84,7 +84,7 @@ fn populated(count: usize) -> anyhow::Result<Lab> {
         let labels = (0..LABELS).map(label).collect::<Vec<_>>().join(" ");
         let run =
             format!("run --network app --name c{n} --label weft.port=80 {labels} -d -- sleep 1d");
-        eventually(TIMEOUT, &run, || host.weft(&run)?.ok().map(drop))
+        host.weft(&run)?.ok().map(drop)
     };
     thread::scope(|scope| {
         let shares = lab.hosts().iter().enumerate().map(|(first, host)| {

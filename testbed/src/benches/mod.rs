@@ -8,6 +8,7 @@ pub(crate) mod docker;
 pub(crate) mod docker_api;
 pub(crate) mod ingress;
 mod path_cost;
+pub(crate) mod paths;
 pub(crate) mod plain;
 pub(crate) mod policy;
 pub(crate) mod sealed;

@@ -4,10 +4,13 @@
 //! system call and no scheduler delay is measured. The paths take turns of one millisecond, so
 //! drift in the machine's speed affects all of them alike. Include a copy of the first path as a
 //! control: its ratio shows the remaining noise.
+//!
+//! A userspace tunnel adds its own threads, so only round trips are meaningful on such a path.
 
 use std::{
     fmt,
     fs::File,
+    hash::{BuildHasher as _, RandomState},
     io::Read as _,
     net::SocketAddr,
     path::PathBuf,
@@ -17,14 +20,18 @@ use std::{
 use anyhow::{Context as _, ensure};
 use nix::{
     sched::{CloneFlags, CpuSet, sched_getcpu, sched_setaffinity, setns},
+    sys::socket::{setsockopt, sockopt},
     unistd::Pid,
 };
 use socket2::{Domain, Socket, Type};
-use weft_testbed::{in_network_namespace, report::percentile};
+use weft_testbed::{CONGESTION_CONTROL, Container, in_network_namespace, pace, report::percentile};
 
 const TURN: Duration = Duration::from_millis(1);
 const WARM_UP_ROUNDS: usize = 20;
 const MESSAGE_BYTES: usize = 64;
+const BULK_BYTES: usize = 64 << 10;
+/// The size of the socket buffers, which must hold a whole bulk message.
+const BUFFER_BYTES: usize = 4 << 20;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A path from a client to a server.
@@ -47,8 +54,12 @@ pub(crate) enum Operation {
     Connect,
     /// Exchanges a request and a response on an established TCP connection.
     RoundTrip,
+    /// Like `RoundTrip`, but after a pause in which the CPUs and any tunnel threads go to sleep.
+    LoneRoundTrip,
     /// Sends one UDP datagram.
     Datagram,
+    /// Sends 64 KiB on an established TCP connection.
+    Bulk,
 }
 
 /// The operations per second of one path, in each round.
@@ -61,6 +72,19 @@ pub(crate) struct Ratio {
     pub(crate) median: f64,
     low: f64,
     high: f64,
+}
+
+impl Path {
+    /// Creates a path without NAT between two containers.
+    pub(crate) fn between(
+        name: &'static str,
+        client: &Container,
+        server: &Container,
+        target: SocketAddr,
+    ) -> anyhow::Result<Self> {
+        let (client, server) = (client.namespace()?, server.namespace()?);
+        Ok(Self { name, client, server, target, listen: target })
+    }
 }
 
 /// Measures `operation` on all `paths` for `rounds` rounds. Returns the rates in the same order.
@@ -78,11 +102,13 @@ pub(crate) fn measure(
         sched_setaffinity(Pid::from_raw(0), &cpu)?;
         let failed = |path: &Path| format!("{operation:?} failed on the path {:?}", path.name);
         let open = |path| Ends::open(path, operation).with_context(|| failed(path));
-        let all = paths.iter().map(open).collect::<anyhow::Result<Vec<_>>>()?;
+        let mut all = paths.iter().map(open).collect::<anyhow::Result<Vec<_>>>()?;
         let mut rates: Vec<_> = paths.iter().map(|_| Rates(Vec::new())).collect();
+        let (mut order, shuffle) = (Vec::from_iter(0..paths.len()), RandomState::new());
         for round in 0..WARM_UP_ROUNDS + rounds {
-            // Rotate the order, so that no path always runs first.
-            for index in (0..paths.len()).map(|turn| (round + turn) % paths.len()) {
+            // Shuffle the order, because a path runs faster after one that shares its code.
+            order.sort_by_key(|index| shuffle.hash_one((round, *index)));
+            for &index in &order {
                 let rate = all[index].take_turn().with_context(|| failed(&paths[index]))?;
                 rates[index].0.extend((round >= WARM_UP_ROUNDS).then_some(rate));
             }
@@ -121,6 +147,7 @@ struct Ends {
     listener: Socket,
     client: Socket,
     server: Socket,
+    message: Vec<u8>,
 }
 
 impl Ends {
@@ -129,6 +156,7 @@ impl Ends {
         setns(File::open(&path.server)?, CloneFlags::CLONE_NEWNET)?;
         let listener = socket(path.listen, kind)?;
         listener.set_reuse_address(true)?;
+        setsockopt(&listener, sockopt::RcvBufForce, &BUFFER_BYTES)?;
         listener.bind(&path.listen.into())?;
         let namespace = File::open(&path.client)?;
         setns(&namespace, CloneFlags::CLONE_NEWNET)?;
@@ -140,34 +168,45 @@ impl Ends {
             listener.listen(128)?;
             connect(path.target, &listener)?
         };
-        Ok(Self { operation, namespace, target: path.target, listener, client, server })
+        let message =
+            vec![0; if operation == Operation::Bulk { BULK_BYTES } else { MESSAGE_BYTES }];
+        if operation == Operation::Bulk {
+            client.set_tcp_nodelay(true)?;
+            setsockopt(&client, sockopt::SndBufForce, &BUFFER_BYTES)?;
+        }
+        Ok(Self { operation, namespace, target: path.target, listener, client, server, message })
     }
 
     /// Repeats the operation for one turn, and returns the operations per second.
-    fn take_turn(&self) -> anyhow::Result<f64> {
+    fn take_turn(&mut self) -> anyhow::Result<f64> {
         setns(&self.namespace, CloneFlags::CLONE_NEWNET)?;
+        let is_lone = self.operation == Operation::LoneRoundTrip;
+        if is_lone {
+            pace(TURN);
+        }
         let (start, mut count) = (Instant::now(), 0.0);
         loop {
             self.operate()?;
             count += 1.0;
             let elapsed = start.elapsed();
-            if elapsed >= TURN {
+            if is_lone || elapsed >= TURN {
                 return Ok(count / elapsed.as_secs_f64());
             }
         }
     }
 
-    fn operate(&self) -> anyhow::Result<()> {
+    fn operate(&mut self) -> anyhow::Result<()> {
+        let Self { client, server, message, .. } = self;
         match self.operation {
             Operation::Connect => {
                 let (client, server) = connect(self.target, &self.listener)?;
-                round_trip(&client, &server)?;
+                round_trip(&client, &server, message)?;
                 // The server closes first, so that TIME_WAIT does not use up the client's ports.
                 drop(server);
                 Ok(())
             }
-            Operation::RoundTrip => round_trip(&self.client, &self.server),
-            Operation::Datagram => transfer(&self.client, &self.server),
+            Operation::RoundTrip | Operation::LoneRoundTrip => round_trip(client, server, message),
+            Operation::Datagram | Operation::Bulk => transfer(client, server, message),
         }
     }
 }
@@ -176,6 +215,9 @@ fn socket(address: SocketAddr, kind: Type) -> anyhow::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind, None)?;
     socket.set_read_timeout(Some(TIMEOUT))?;
     socket.set_write_timeout(Some(TIMEOUT))?;
+    if kind == Type::STREAM {
+        socket.set_tcp_congestion(CONGESTION_CONTROL.as_bytes())?;
+    }
     Ok(socket)
 }
 
@@ -186,15 +228,14 @@ fn connect(target: SocketAddr, listener: &Socket) -> anyhow::Result<(Socket, Soc
     Ok((client, listener.accept()?.0))
 }
 
-fn round_trip(client: &Socket, server: &Socket) -> anyhow::Result<()> {
-    transfer(client, server)?;
-    transfer(server, client)
+fn round_trip(client: &Socket, server: &Socket, message: &mut [u8]) -> anyhow::Result<()> {
+    transfer(client, server, message)?;
+    transfer(server, client, message)
 }
 
-fn transfer(from: &Socket, mut to: &Socket) -> anyhow::Result<()> {
-    let mut message = [0; MESSAGE_BYTES];
-    from.send(&message)?;
-    Ok(to.read_exact(&mut message)?)
+fn transfer(from: &Socket, mut to: &Socket, message: &mut [u8]) -> anyhow::Result<()> {
+    ensure!(from.send(message)? == message.len(), "the socket's buffer is too small");
+    Ok(to.read_exact(message)?)
 }
 
 #[cfg(test)]

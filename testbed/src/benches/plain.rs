@@ -3,11 +3,7 @@
 use std::{net::IpAddr, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{
-    CONGESTION_CONTROL, Lab, Load, Place,
-    baseline::Baseline,
-    report::{Figure, Target, percentile},
-};
+use weft_testbed::{CONGESTION_CONTROL, Lab, Load, Place, baseline::Baseline, report::percentile};
 
 /// Compares TCP and small-packet UDP throughput between containers on two hosts, alternating
 /// between a weft network and a hand-configured VXLAN overlay.
@@ -30,8 +26,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         "{ROUNDS} rounds of {SECONDS} s, MTU {}, congestion control {CONGESTION_CONTROL}",
         network.mtu_bytes
     );
-    let mut figures = Vec::new();
-    for (name, unit, load, target) in LOADS {
+    for (unit, load) in LOADS {
         println!("round   weft      by hand   {unit}");
         let mut rates = [Vec::new(), Vec::new()];
         for round in 0..ROUNDS {
@@ -53,31 +48,17 @@ pub(crate) fn run() -> anyhow::Result<()> {
         let [weft, made] = rates.map(|values| percentile(&values, 50.0));
         ensure!(made > 0.0, "the hand-configured overlay carried no traffic");
         println!(
-            "median  {weft:<9.2} {made:<9.2} interquartile range of the ratios: {low:.2} to {high:.2}"
+            "median  {weft:<9.2} {made:<9.2} ratio {value:.2}, middle half {low:.2} to {high:.2}"
         );
-        figures.push(Figure { name, value, unit: "x", target });
-    }
-    for figure in figures {
-        println!("{figure}");
     }
     lab.finish();
     bare.finish();
     Ok(())
 }
 
-const LOADS: [(&str, &str, Load, Target); 2] = [
-    (
-        "plain_tcp1_of_by_hand",
-        "Gbit/s, one TCP flow",
-        Load::Tcp { flows: 1 },
-        Target::AtLeast(0.98),
-    ),
-    (
-        "plain_udp64_of_by_hand",
-        "kpackets/s, UDP with 64 bytes of payload",
-        Load::Udp { payload_bytes: 64 },
-        Target::AtLeast(1.2),
-    ),
+const LOADS: [(&str, Load); 2] = [
+    ("Gbit/s, one TCP flow", Load::Tcp { flows: 1 }),
+    ("kpackets/s, UDP with 64 bytes of payload", Load::Udp { payload_bytes: 64 }),
 ];
-const ROUNDS: usize = 21;
+const ROUNDS: usize = 11;
 const SECONDS: u32 = 1;

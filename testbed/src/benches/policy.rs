@@ -118,9 +118,7 @@ impl Network {
     }
 
     fn path(&self) -> anyhow::Result<Path> {
-        let (client, server) = (self.client.namespace()?, self.server.namespace()?);
-        let target = SocketAddr::new(self.address, PORT);
-        Ok(Path { name: self.name, client, server, target, listen: target })
+        Path::between(self.name, &self.client, &self.server, SocketAddr::new(self.address, PORT))
     }
 
     /// Removes the rule that starts recording, because no option turns recording off.

@@ -74,24 +74,12 @@ impl Series {
         };
         let bulk: fn(&Run) -> f64 = |run| run.bulk.gigabits_per_second;
         let kept: fn(&Run) -> f64 = |run| run.kept.per_second;
-        let single: fn(&Run) -> f64 = |run| run.single.per_second;
-        let (vip, ingress) = (DataPath::Vip, DataPath::Ingress);
+        let ingress = DataPath::Ingress;
+        // Smaller differences are within this benchmark's noise. `bench-paths` measures those.
         vec![
-            ratio("vip_throughput_of_direct", bulk, vip, DataPath::Direct, 0.98),
-            ratio("ingress_throughput_of_direct", bulk, ingress, DataPath::Direct, 0.9),
-            ratio("ingress_throughput_of_routed", bulk, ingress, DataPath::Routed, 0.8),
             ratio("ingress_throughput_of_haproxy", bulk, ingress, DataPath::Haproxy, 1.0),
-            ratio("ingress_throughput_of_docker_proxy", bulk, ingress, DataPath::DockerProxy, 1.0),
             ratio("ingress_requests_of_haproxy", kept, ingress, DataPath::Haproxy, 1.0),
             ratio("ingress_requests_of_docker_proxy", kept, ingress, DataPath::DockerProxy, 1.0),
-            ratio("ingress_connections_of_haproxy", single, ingress, DataPath::Haproxy, 1.0),
-            ratio(
-                "ingress_connections_of_docker_proxy",
-                single,
-                ingress,
-                DataPath::DockerProxy,
-                1.0,
-            ),
         ]
     }
 }

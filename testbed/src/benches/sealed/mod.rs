@@ -1,6 +1,7 @@
 //! Benchmark of encrypted networks against other tunnels, interleaved in one run on one topology.
 
 mod contender;
+pub(crate) mod latency;
 mod nebula;
 mod summary;
 mod wireguard;
@@ -9,9 +10,7 @@ use std::{collections::BTreeMap, fmt, fs, path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use clap::{Args, ValueEnum};
-use weft_testbed::{
-    CONGESTION_CONTROL, Capture, CpuTime, Lab, Load, Wire, pace, report::percentile,
-};
+use weft_testbed::{CONGESTION_CONTROL, Capture, CpuTime, Lab, Load, Wire, pace};
 
 use contender::{Contender, Ends, Underlay, versions};
 use summary::{Sample, Series, Summary};
@@ -69,8 +68,6 @@ pub(crate) enum Workload {
     Tcp4,
     Udp64,
     Udp1300,
-    /// Round-trip time at 1,000 pings per second
-    Ping,
 }
 
 impl fmt::Display for LinkType {
@@ -89,22 +86,19 @@ impl fmt::Display for Workload {
             Self::Tcp4 => "4 TCP flows",
             Self::Udp64 => "UDP, 64-byte payload",
             Self::Udp1300 => "UDP, 1300-byte packets",
-            Self::Ping => "round trip, 1,000 pings/s",
         })
     }
 }
 
 impl Workload {
-    /// Returns the iperf3 load, or `None` for the ping workload.
-    fn load(self) -> Option<Load> {
+    fn load(self) -> Load {
         match self {
-            Self::Tcp1 => Some(Load::Tcp { flows: 1 }),
-            Self::Tcp4 => Some(Load::Tcp { flows: 4 }),
-            Self::Udp64 => Some(Load::Udp { payload_bytes: 64 }),
+            Self::Tcp1 => Load::Tcp { flows: 1 },
+            Self::Tcp4 => Load::Tcp { flows: 4 },
+            Self::Udp64 => Load::Udp { payload_bytes: 64 },
             // 1300 bytes with the UDP and IPv4 headers, which fits the smallest MTU of all data
             // paths.
-            Self::Udp1300 => Some(Load::Udp { payload_bytes: 1272 }),
-            Self::Ping => None,
+            Self::Udp1300 => Load::Udp { payload_bytes: 1272 },
         }
     }
 
@@ -223,8 +217,8 @@ impl LinkBench<'_> {
         load: Workload,
         idle: f64,
     ) -> anyhow::Result<Sample> {
-        let Some(iperf) = load.load() else { return self.ping(row, ends) };
-        let carried = iperf
+        let carried = load
+            .load()
             .run(&ends.from, &ends.to, ends.address, self.seconds, idle)
             .with_context(|| format!("{row}, {load}, over {}", self.wire))?;
         let figures = if load.is_tcp() {
@@ -242,21 +236,6 @@ impl LinkBench<'_> {
         let cost = carried.cpu_seconds_per_gigabyte();
         println!("  {row:<14} {load:<27} {figures}   {cost:>7.3} CPU s/GB");
         Ok(Sample::new(load, &carried))
-    }
-
-    /// Measures the median round-trip time in microseconds.
-    #[expect(clippy::print_stdout, reason = "benchmarks print their results")]
-    fn ping(&self, row: Contender, ends: &Ends) -> anyhow::Result<Sample> {
-        let (count, target) = (1000 * self.seconds, ends.address.to_string());
-        let argv = ["ping", "-n", "-i", "0.001", "-c", &count.to_string(), &target];
-        let text = ends.from.exec(&argv)?.ok()?;
-        let times = text.lines().filter_map(|line| line.split("time=").nth(1)?.split(' ').next());
-        let times: Vec<f64> = times.filter_map(|time| time.parse().ok()).collect();
-        ensure!(!times.is_empty(), "{row}: no ping replies");
-        let micros = percentile(&times, 50.0) * 1e3;
-        println!("  {row:<14} {:<27} {micros:>8.1} µs", Workload::Ping);
-        let loss = 1.0 - times.len() as f64 / f64::from(count);
-        Ok(Sample { rate: micros, loss, ..Sample::default() })
     }
 }
 

@@ -1,0 +1,117 @@
+//! The hand-configured baselines.
+
+use std::net::SocketAddr;
+
+use weft_testbed::{Container, Lab, baseline::Baseline};
+
+use super::{CONTAINER_PORT, EGRESS_PORT, PUBLISHED_PORT};
+use crate::benches::path_cost::Path;
+
+/// Two hosts with a hand-made VXLAN overlay and routed containers.
+pub(super) struct Overlay {
+    lab: Lab,
+    vxlan: Baseline,
+    routed: [Container; 2],
+}
+
+impl Overlay {
+    /// Builds the hosts. Like any host whose containers have egress, each has a masquerade rule.
+    pub(super) fn build(mtu_bytes: u16) -> anyhow::Result<Self> {
+        let lab = Lab::builder().hosts(2).build()?;
+        let vxlan = Baseline::build(&lab, mtu_bytes)?;
+        let route = |index: u8| -> anyhow::Result<Container> {
+            let (host, far) = (lab.host(index), 3 - index);
+            let container = host.container("routed")?;
+            let (pid, peer) = (container.pid(), lab.host(far).address());
+            host.sh(&format!(
+                "ip netns exec hand sh -c '{NO_BRIDGE_FILTER}'
+                 sysctl -qw net.ipv4.ip_forward=1
+                 ip link add routed up type veth peer name eth0 netns {pid}
+                 ip address add 10.8.{index}.1/24 dev routed
+                 ip route add 10.8.{far}.0/24 via {peer}
+                 nft '{MASQUERADE}'"
+            ))?;
+            container.sh(&configure(&format!("10.8.{index}")))?;
+            Ok(container)
+        };
+        let routed = [route(1)?, route(2)?];
+        Ok(Self { lab, vxlan, routed })
+    }
+
+    pub(super) fn vxlan(&self, name: &'static str) -> anyhow::Result<Path> {
+        let Baseline { one, other, address_of_other } = &self.vxlan;
+        Path::between(name, one, other, SocketAddr::new(*address_of_other, CONTAINER_PORT))
+    }
+
+    pub(super) fn routed(&self) -> anyhow::Result<Path> {
+        let [one, other] = &self.routed;
+        Path::between("routed, no overlay", one, other, ([10, 8, 2, 2], CONTAINER_PORT).into())
+    }
+
+    pub(super) fn finish(self) {
+        self.lab.finish();
+    }
+}
+
+/// A host with a container on a bridge with masquerading and DNAT, like Docker's, and an external
+/// host.
+pub(super) struct Bridge {
+    lab: Lab,
+    container: Container,
+}
+
+impl Bridge {
+    pub(super) fn build() -> anyhow::Result<Self> {
+        let lab = Lab::builder().hosts(2).build()?;
+        let container = lab.host(1).container("bridged")?;
+        let pid = container.pid();
+        lab.host(1).sh(&format!(
+            "{NO_BRIDGE_FILTER}
+             sysctl -qw net.ipv4.ip_forward=1
+             ip link add br0 up type bridge
+             ip address add 10.7.0.1/24 dev br0
+             ip link add port master br0 up type veth peer name eth0 netns {pid}
+             nft '{MASQUERADE}
+                  add chain ip nat in {{ type nat hook prerouting priority dstnat; }}
+                  add rule ip nat in iifname eth0 meta l4proto {{ tcp, udp }} \
+                      th dport {PUBLISHED_PORT} dnat to 10.7.0.2:{CONTAINER_PORT}'"
+        ))?;
+        container.sh(&configure("10.7.0"))?;
+        Ok(Self { lab, container })
+    }
+
+    pub(super) fn published(&self, name: &'static str) -> anyhow::Result<Path> {
+        Ok(Path {
+            name,
+            client: self.lab.host(2).namespace()?,
+            server: self.container.namespace()?,
+            target: SocketAddr::new(self.lab.host(1).address(), PUBLISHED_PORT),
+            listen: ([0, 0, 0, 0], CONTAINER_PORT).into(),
+        })
+    }
+
+    pub(super) fn egress(&self, name: &'static str) -> anyhow::Result<Path> {
+        let (client, server) = (self.container.namespace()?, self.lab.host(2).namespace()?);
+        let target = SocketAddr::new(self.lab.host(2).address(), EGRESS_PORT);
+        Ok(Path { name, client, server, target, listen: target })
+    }
+
+    pub(super) fn finish(self) {
+        self.lab.finish();
+    }
+}
+
+/// Returns a script that gives a container the second address of a /24, and a default route.
+fn configure(prefix: &str) -> String {
+    format!(
+        "ip address add {prefix}.2/24 dev eth0
+         ip link set eth0 up
+         ip route add default via {prefix}.1"
+    )
+}
+
+const MASQUERADE: &str = "add table ip nat
+    add chain ip nat out { type nat hook postrouting priority srcnat; }
+    add rule ip nat out ip saddr 10.7.0.0/24 oifname eth0 masquerade";
+/// Keeps bridged frames out of the IP firewall, as weft does. The setting needs `br_netfilter`.
+const NO_BRIDGE_FILTER: &str = "sysctl -qew net.bridge.bridge-nf-call-iptables=0";

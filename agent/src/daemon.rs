@@ -175,6 +175,7 @@ impl Agent {
             file,
             desired,
             directory,
+            served: names.clone(),
         };
         let (task, control, snapshots) = control::Task::new(core, inputs, outputs, &env.tracker);
         env.spawn(|stop| sandbox_listeners.keep(snapshots.clone(), stop));

@@ -53,6 +53,8 @@ pub struct Outputs {
     /// The desired kernel state. `None` until the core has computed it for the first time.
     pub desired: watch::Sender<Option<Arc<Desired>>>,
     pub directory: watch::Sender<Arc<Directory>>,
+    /// The directory that the DNS server uses, which follows `directory`.
+    pub served: watch::Receiver<Arc<Directory>>,
 }
 
 /// The task that owns the [`Controller`], feeds it events and executes its effects.
@@ -242,7 +244,13 @@ impl Task {
                 return Some(Event::Published(outcomes.collect()));
             }
             Effect::Program(desired) => drop(self.outputs.desired.send_replace(Some(desired))),
-            Effect::Resolve(directory) => drop(self.outputs.directory.send_replace(directory)),
+            Effect::Resolve(directory) => {
+                // A response to an attach may follow, and its client expects the name to resolve.
+                self.outputs.served.mark_unchanged();
+                self.outputs.directory.send_replace(directory);
+                // The wait fails only during shutdown.
+                let _ = self.outputs.served.changed().await;
+            }
             Effect::Show(snapshot) => {
                 self.outputs.listeners.retain(&snapshot.state.endpoints.networks());
                 self.snapshot.send_replace(snapshot);

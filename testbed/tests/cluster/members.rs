@@ -233,7 +233,10 @@ fn containers_survive_ca_rotation_and_state_loss() -> anyhow::Result<()> {
 
 #[test]
 fn container_cannot_spoof_icmp_or_exhaust_conntrack() -> anyhow::Result<()> {
-    let lab = Lab::cluster(2)?;
+    let lab = Lab::builder().hosts(2).build()?;
+    // The default depends on the machine's memory.
+    lab.host(1).configure("connection_limit = 16384")?;
+    lab.form_cluster()?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let container = lab.host(1).container("c1")?;
     container.attach("app", "")?;

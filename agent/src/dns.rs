@@ -4,6 +4,7 @@
 //! for that server: [`Listeners`] on the gateway addresses in each network's namespace, and
 //! [`sandboxes`] at 127.0.0.11 inside each container.
 
+pub(crate) mod failures;
 pub mod history;
 mod hold;
 mod netns_paths;
@@ -33,6 +34,7 @@ pub struct Listeners {
     served: Arc<std::sync::Mutex<BTreeMap<NetworkId, Served>>>,
     /// The last error of each network whose listener failed to start.
     faults: Arc<std::sync::Mutex<BTreeMap<NetworkId, String>>>,
+    pub(crate) container_failures: failures::Failures,
     tracker: TaskTracker,
 }
 
@@ -45,7 +47,8 @@ struct Served {
 impl Listeners {
     pub fn new(plane: DataPlane, server: Server, tracker: TaskTracker) -> Self {
         let server = Arc::new(Mutex::new(server));
-        Self { plane, server, served: Arc::default(), faults: Arc::default(), tracker }
+        let (served, faults, container_failures) = Default::default();
+        Self { plane, server, served, faults, container_failures, tracker }
     }
 
     /// Returns the data plane, which owns the namespaces that the sockets are bound in.

@@ -10,7 +10,7 @@
 //! endpoints. The kernel then deletes the namespace.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fs, io,
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
     panic::resume_unwind,
@@ -37,6 +37,7 @@ use weft_vxlan::{
 
 use super::{
     ListenError, Listeners,
+    failures::Failure,
     hold::RuleRemoval,
     netns_paths::{Inode, find_reference, inode},
 };
@@ -240,7 +241,7 @@ impl SandboxListeners {
     /// Keeps a DNS listener in each sandbox of the latest snapshot until `stop` is cancelled.
     pub async fn keep(self, mut snapshots: Snapshots, stop: CancellationToken) {
         let mut last_poll = time::Instant::now();
-        let mut unserved = BTreeSet::new();
+        let mut unserved = BTreeMap::new();
         let mut state = Arc::clone(&snapshots.borrow().state);
         let mut dns_sandboxes = dns_sandboxes(&state);
         loop {
@@ -258,12 +259,12 @@ impl SandboxListeners {
                 }
                 !ending.is_finished()
             });
-            unserved.retain(|sandbox| dns_sandboxes.contains_key(sandbox));
+            unserved.retain(|sandbox, _| dns_sandboxes.contains_key(sandbox));
             let ready = dns_sandboxes.values();
-            let ready = ready.filter(|one| !one.pending && !unserved.contains(&one.sandbox));
+            let ready = ready.filter(|one| !one.pending && !unserved.contains_key(&one.sandbox));
             for (dns_sandbox, error) in self.serve_all(ready.collect()).await {
                 dns_sandbox.log_failure(&error);
-                unserved.insert(dns_sandbox.sandbox.clone());
+                unserved.insert(dns_sandbox.sandbox.clone(), self.report(dns_sandbox, &error));
             }
             let is_watched = |served: &Served| served.watch.is_some();
             let all_watched = self.served.lock().await.values().all(is_watched);
@@ -272,17 +273,26 @@ impl SandboxListeners {
             tokio::select! {
                 () = stop.cancelled() => return,
                 changed = snapshots.changed() => if changed.is_err() { return },
-                () = self.process_exited.notified() => unserved.extend(self.close_exited().await),
+                () = self.process_exited.notified() => {
+                    unserved.extend(self.close_exited().await.into_iter().map(|id| (id, None)));
+                }
                 () = time::sleep_until(last_poll + pause), if !dns_sandboxes.is_empty() => {
                     last_poll = time::Instant::now();
                     let ended = self.close_exited().await;
-                    let retried = dns_sandboxes.values().filter(|one| unserved.contains(&one.sandbox));
+                    let retried = dns_sandboxes.values().filter(|one| unserved.contains_key(&one.sandbox));
                     let failed = self.serve_all(retried.collect()).await;
-                    unserved = failed.into_iter().map(|(one, _)| one.sandbox.clone()).collect();
-                    unserved.extend(ended);
+                    let failed = failed.iter().map(|(one, error)| (one.sandbox.clone(), self.report(one, error)));
+                    unserved = failed.chain(ended.into_iter().map(|id| (id, None))).collect();
                 }
             }
         }
+    }
+
+    /// Reports a failure in `weft status` until the result is dropped, unless the sandbox has exited
+    /// or has its own DNS server.
+    fn report(&self, dns_sandbox: &DnsSandbox, error: &ServeError) -> Option<Arc<Failure>> {
+        (!matches!(error, ServeError::Ended | ServeError::Taken))
+            .then(|| self.listeners.container_failures.record(dns_sandbox.clients[0], error))
     }
 
     /// Starts the DNS listener in a sandbox. Idempotent.

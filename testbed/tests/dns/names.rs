@@ -40,6 +40,29 @@ fn found(host: &Host, options: &str, name: &str) -> anyhow::Result<String> {
 }
 
 #[test]
+fn failed_listener_is_reported_until_it_starts() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    lab.create_network("app")?;
+    let host = lab.host(1);
+    let web = host.container("web")?;
+    // Without a loopback address, the agent cannot bind 127.0.0.11.
+    web.sh("ip link set lo up && ip address flush dev lo")?;
+    web.attach("app", "")?;
+    eventually(TIMEOUT, "the failure is reported", || {
+        host.finding("names-unanswered", &["container web", "DNS socket"])
+    })?;
+
+    web.sh("ip address add 127.0.0.1/8 dev lo")?;
+    eventually(TIMEOUT, "the finding clears", || {
+        ensure!(host.findings("names-unanswered")?.is_empty());
+        Ok(())
+    })?;
+    ensure!(!web.resolve("web")?.is_empty());
+    lab.finish();
+    Ok(())
+}
+
+#[test]
 fn upstream_honours_options_and_sees_no_overlay_names() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
     let [one, two, three] = lab.hosts() else { unreachable!() };

@@ -50,6 +50,32 @@ fn daemon_crash_recovers_and_removes_stale_endpoints() -> anyhow::Result<()> {
 }
 
 #[test]
+fn failed_dns_listener_is_reported_until_it_starts() -> anyhow::Result<()> {
+    let (lab, dockers) = Docker::on_cluster(1)?;
+    let (host, docker) = (lab.host(1), &dockers[0]);
+    docker.create_network("app")?;
+    docker.container("web", "--network app")?;
+    let sandbox = docker.run("inspect --format {{.NetworkSettings.SandboxKey}} web")?;
+    let ip = |args: &str| host.sh(&format!("nsenter --net={} ip {args}", sandbox.trim()));
+
+    // Without a loopback address, the next agent cannot bind 127.0.0.11.
+    host.stop_agent(Stop::Gracefully)?;
+    ip("address flush dev lo")?;
+    host.start_agent()?;
+    eventually(2 * TIMEOUT, "the failure is reported", || {
+        host.finding("names-unanswered", &["container web", "DNS socket"])
+    })?;
+
+    ip("address add 127.0.0.1/8 dev lo")?;
+    eventually(TIMEOUT, "the finding clears", || {
+        ensure!(host.findings("names-unanswered")?.is_empty());
+        Ok(())
+    })?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
 fn live_restore_keeps_names() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(1)?;
     let [docker] = &dockers[..] else { unreachable!() };

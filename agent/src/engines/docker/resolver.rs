@@ -20,7 +20,7 @@ use weft_vxlan::{DnsRedirect, KernelError, Namespace, NamespaceError, redirect_d
 
 use super::driver::Driver;
 use crate::{
-    dns::{ListenError, Listeners, sandboxes::upstream_at},
+    dns::{ListenError, Listeners, failures::Failure, sandboxes::upstream_at},
     host::clock,
 };
 
@@ -85,7 +85,8 @@ struct Resolvers<'a> {
 
 struct PendingSandbox {
     since: Instant,
-    reported: bool,
+    /// Keeps the failure in `weft status`.
+    reported: Option<Arc<Failure>>,
 }
 
 struct Served {
@@ -113,7 +114,7 @@ impl Resolvers<'_> {
                     self.pending.remove(&path);
                     self.served.insert(path, served);
                 }
-                Err(error) => self.note_failure(path, &error),
+                Err(error) => self.note_failure(path, dns_clients[0], &error),
             }
         }
     }
@@ -175,14 +176,13 @@ impl Resolvers<'_> {
         self.listeners.unlisten_in_sandbox(network, ip).await;
     }
 
-    fn note_failure(&mut self, path: PathBuf, error: &ServeError) {
+    fn note_failure(&mut self, path: PathBuf, client: DnsClient, error: &ServeError) {
         let sandbox = path.display().to_string();
-        let new = || PendingSandbox { since: Instant::now(), reported: false };
+        let new = || PendingSandbox { since: Instant::now(), reported: None };
         let pending = self.pending.entry(path).or_insert_with(new);
         // Failures are expected while Docker is still setting up the sandbox.
-        if pending.since.elapsed() > FAST_POLL_WINDOW
-            && !std::mem::replace(&mut pending.reported, true)
-        {
+        if pending.since.elapsed() > FAST_POLL_WINDOW && pending.reported.is_none() {
+            pending.reported = Some(self.listeners.container_failures.record(client, error));
             let error = Chain(error);
             tracing::warn!(%sandbox, %error, "failed to serve DNS in Docker sandbox; containers on other hosts will not resolve");
         }

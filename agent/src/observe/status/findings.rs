@@ -63,6 +63,7 @@ impl Report {
         all.extend(self.docker_api.current());
         all.extend(refused_sources(&snapshot, &self.plane.status().borrow()));
         all.extend(self.dns_failures(cluster));
+        all.extend(self.container_dns_failures(&snapshot));
         all.extend(self.published_ports());
         all.extend(kernel(&self.tables()));
         all.extend(self.parents(cluster));
@@ -175,6 +176,26 @@ impl Report {
             })
         });
         faults.collect()
+    }
+
+    /// Reports containers whose own DNS listener is not running.
+    fn container_dns_failures(&self, snapshot: &Snapshot) -> Vec<Found> {
+        let failures = self.listeners.container_failures.current();
+        let endpoints = snapshot.state.endpoints.by_id.values().map(|local| &local.endpoint);
+        let affected = endpoints.filter_map(|endpoint| {
+            let failure = failures.iter().find(|failure| {
+                failure.network == endpoint.network
+                    && endpoint.ips().any(|ip| ip == failure.address)
+            })?;
+            let name = &endpoint.name;
+            Some(found(
+                FindingId::NamesUnanswered,
+                format!("container {name}"),
+                format!("cluster DNS is down in container {name}: {}", failure.error),
+                "the agent keeps retrying; restart the container if the problem persists",
+            ))
+        });
+        affected.collect()
     }
 
     /// Reports peers that VXLAN packets cannot reach, or can reach only below the interface MTU.

@@ -108,6 +108,16 @@ fn connection_limit_confines_one_container_and_is_reported() -> anyhow::Result<(
     next.reaches(&outside.address().to_string(), TIMEOUT)?;
     ensure!(open(&next, 400)? == 400);
 
+    // The limit also applies when no further container can be recorded for the finding.
+    let others: Vec<_> = (0..1024).map(|n| format!("10.99.{}.{}", n / 256, n % 256)).collect();
+    host.sh(&format!(
+        "ip netns exec $(ls /run/netns | grep ^weft-) nft \
+         'flush set inet weft limited4; add element inet weft limited4 {{ {} }}'",
+        others.join(",")
+    ))?;
+    let more = open(&calm, 3000)?;
+    ensure!((500..=700).contains(&more), "{more} further flows passed");
+
     host.stop_agent(Stop::Gracefully)?;
     host.configure("connection_limit = 16384")?;
     host.start_agent()?;

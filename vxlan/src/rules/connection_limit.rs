@@ -42,13 +42,17 @@ pub(super) fn rules(limit: NonZeroU32) -> Vec<String> {
         let ((_, set), (_, limited)) = (LISTS[family], LIMITED[family]);
         rules.push(format!(
             "add @{set} {{ {ip} saddr . meta mark ct count over {length} }} \
-             update @{limited} {{ {ip} saddr }} counter drop"
+             meta mark set {OVER_LIMIT} update @{limited} {{ {ip} saddr }}"
         ));
     }
+    // The drop is a separate rule, because `update` ends its rule when the set is full.
+    rules.push(format!("meta mark {OVER_LIMIT} counter drop"));
     rules.push("meta mark set 0".to_owned());
     rules
 }
 
+/// The mark of a packet whose list is full. No list has this number.
+const OVER_LIMIT: u32 = u32::MAX;
 /// Longer lists fill more evenly, but each entry costs a new connection about 0.5 µs.
 const MAX_LIST_LENGTH: u32 = 64;
 /// The maximum number of lists. A list exists only while it has a connection.

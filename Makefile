@@ -84,11 +84,14 @@ openapi: ## Regenerate docs/openapi.json after an API change
 docs: ## Regenerate docs/reference/cli.md after a change to commands or help
 	WEFT_WRITE_DOCS=1 $(CARGO) test -p weft-agent --lib cli_reference
 
-bpf: ## Recompile the flow cache after a change to program.c
-	@deploy/deps.sh bpf
+bpf: ## Recompile the flow cache after a change to program.c, and load it under Debian's kernels
+	@deploy/deps.sh bpf cross
 	cd vxlan/src/flow_cache && clang -target bpfel -O2 -g -Wall -Werror -fno-strict-aliasing \
 		-fdebug-compilation-dir=. -I/usr/include/$$(cc -dumpmachine) \
 		-DSOURCE_DIGEST=\"$$(sha256sum program.c | cut -c-64)\" -c program.c && llvm-strip -g program.o
+	for suite in bookworm trixie; do \
+		testbed/platforms/vm $$suite amd64 vxlan/src/flow_cache/program.o testbed/platforms/verify-bpf || exit 1; \
+	done
 
 check-monitoring: web-deps ## Check and test the Prometheus alerting rules
 	promtool check rules deploy/monitoring/rules.yml

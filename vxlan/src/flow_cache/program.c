@@ -277,7 +277,10 @@ static __always_inline __u16 *hint_of(const struct flow *flow)
 	__u32 only = 0;
 	struct hints *all = bpf_map_lookup_elem(&hints, &only);
 	__u32 hash = bpf_ntohs(flow->port[SOURCE] ^ flow->port[DESTINATION]);
-	return all ? &all->period[(hash ^ hash >> 13) % HINTS] : NULL;
+	hash ^= hash >> 13;
+	// Keep the modulo last. Older verifiers do not know the range of a byte-swapped value.
+	asm volatile("" : "+r"(hash));
+	return all ? &all->period[hash % HINTS] : NULL;
 }
 
 // Returns the number of the period that contains `now`. It is never 0.

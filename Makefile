@@ -52,14 +52,14 @@ record-release: deps build ## Add this version's surface and state to the compat
 
 test-engines-next: deps engine-deps current-programs build ## Test with Docker 28, Nomad, and Debian 13's Docker and Podman (downloads 1 GB once)
 	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
-	$(CARGO) test -p weft-testbed --test docker differential:: -- --include-ignored --test-threads=1
+	$(CARGO) test --workspace --test docker differential:: -- --include-ignored --test-threads=1
 	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
-	$(CARGO) test -p weft-testbed --test cni nomad_clients -- --ignored --test-threads=1
+	$(CARGO) test --workspace --test cni nomad_clients -- --ignored --test-threads=1
 	testbed/engines-tree target/engines/trixie
 	WEFT_ENGINES_TREE=$(CURDIR)/target/engines/trixie/tree RUST_BACKTRACE=0 WEFT_PROJECTS=200 \
-	$(CARGO) test -p weft-testbed --test docker -- --test-threads=1 --skip plugin:: --skip networks:: --skip differential::
+	$(CARGO) test --workspace --test docker -- --test-threads=1 --skip plugin:: --skip networks:: --skip differential::
 	WEFT_ENGINES_TREE=$(CURDIR)/target/engines/trixie/tree RUST_BACKTRACE=0 \
-	$(CARGO) test -p weft-testbed --test podman -- --test-threads=1 --ignored
+	$(CARGO) test --workspace --test podman -- --test-threads=1 --ignored
 
 test-recipes: recipe-deps build ## Test the ingress recipes with Traefik, Caddy, keepalived, WireGuard and Prometheus
 	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
@@ -69,8 +69,8 @@ test-clients: deps build ## Test DNS with glibc, musl, Go, Java, Node.js, c-ares
 	@deploy/deps.sh clients
 	testbed/resolved-tree target/resolved
 	WEFT_RESOLVED_TREE=$(CURDIR)/target/resolved RUST_BACKTRACE=0 \
-	$(CARGO) test -p weft-testbed --test dns names:: -- --ignored --nocapture
-	RUST_BACKTRACE=0 $(CARGO) test -p weft-testbed --test cni nomad -- --ignored
+	$(CARGO) test --workspace --test dns names:: -- --ignored --nocapture
+	RUST_BACKTRACE=0 $(CARGO) test --workspace --test cni nomad -- --ignored
 
 sim: ## Simulate 1,000 five-node and 20 fifty-node clusters, then check that planted bugs are found
 	$(CARGO) build --release -p weft-sim
@@ -172,7 +172,7 @@ install: release ## Install the binary, systemd unit and configuration on this h
 
 test-dashboard: deps build ## Test the dashboard in Chromium
 	@deploy/deps.sh browser
-	RUST_BACKTRACE=0 $(CARGO) test -p weft-testbed --test operator dashboard:: -- --ignored
+	RUST_BACKTRACE=0 $(CARGO) test --workspace --test operator dashboard:: -- --ignored
 
 test-alerts: deps web-deps build ## Raise every shipped alert in Prometheus, with real agents
 	RUST_BACKTRACE=0 $(CARGO) test --workspace --test operator alerts:: -- --ignored
@@ -188,7 +188,7 @@ test-install: export WEFT_ALSO_FOR =
 test-install: dist engine-deps build ## Test the release packages on fresh systemd hosts
 	testbed/systemd-tree target/systemd
 	WEFT_PACKAGES=$(CURDIR)/target/packages WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd RUST_BACKTRACE=0 \
-	$(CARGO) test -p weft-testbed --test operator install:: -- --ignored --test-threads=1
+	$(CARGO) test --workspace --test operator install:: -- --ignored --test-threads=1
 
 dist: deps ## Build the release files: static binary, packages, image and checksums
 	@deploy/deps.sh packages cross

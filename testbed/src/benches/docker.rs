@@ -130,13 +130,21 @@ impl MeasuredNetwork {
         })
     }
 
+    /// Returns the milliseconds from `start` until the name's presence in DNS equals `wanted`. An
+    /// absence counts only if it lasts, because a late response looks the same.
     fn wait_for(&self, name: &str, wanted: bool, start: Instant) -> anyhow::Result<f64> {
+        let mut since = None;
         while start.elapsed() < TIMEOUT {
             // Docker's DNS server does not respond to queries for unknown names here.
             let reply = query(&self.resolver, name, Question::A, Duration::from_millis(10));
             let found = reply.is_ok_and(|reply| !reply.addresses.is_empty());
-            if found == wanted {
-                return Ok(milliseconds(start));
+            if found != wanted {
+                since = None;
+                continue;
+            }
+            let since = *since.get_or_insert_with(|| milliseconds(start));
+            if found || milliseconds(start) - since >= MIN_ABSENCE_MS {
+                return Ok(since);
             }
         }
         anyhow::bail!(
@@ -178,4 +186,5 @@ fn milliseconds(since: Instant) -> f64 {
 }
 
 const ROUNDS: usize = 10;
+const MIN_ABSENCE_MS: f64 = 500.0;
 const TIMEOUT: Duration = Duration::from_secs(30);

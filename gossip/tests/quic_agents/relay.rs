@@ -168,8 +168,14 @@ async fn direct_path_replaces_relay_without_gap() {
     );
     let mut all = one.agent.carrier.sessions(two.node()).into_iter();
     assert!(all.any(|session| session.relayed()), "{}", one.agent.state());
-    one.agent.until("relayed session closed", |_| (!relayed[0].is_live()).then_some(())).await;
-    assert!(direct.iter().all(Session::is_live));
+    let closed = |_: &QuicCarrier| {
+        assert!(status(one, two).is_some() && status(two, one).is_some(), "a session is missing");
+        (!relayed[0].is_live()).then_some(())
+    };
+    one.agent.until("relayed session closed", closed).await;
+    // If both members dialled at once, the other direction's session may have won since.
+    let [kept, _] = lab.agreed(false).await;
+    assert!(kept.id() == direct[0].id() || kept.dialled() != direct[0].dialled());
     assert!(status(one, two).is_some_and(|peer| !peer.relayed));
 
     let before = lab.memory_relay.carried();

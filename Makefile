@@ -70,7 +70,7 @@ test-clients: deps build ## Test DNS with glibc, musl, Go, Java, Node.js, c-ares
 	testbed/resolved-tree target/resolved
 	WEFT_RESOLVED_TREE=$(CURDIR)/target/resolved RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test dns names:: -- --ignored --nocapture
-	RUST_BACKTRACE=0 $(CARGO) test --workspace --test cni nomad -- --ignored
+	RUST_BACKTRACE=0 $(CARGO) test --workspace --test cni nomad:: -- --ignored
 
 sim: ## Simulate 1,000 five-node and 20 fifty-node clusters, then check that planted bugs are found
 	$(CARGO) build --release -p weft-sim

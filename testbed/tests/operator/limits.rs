@@ -38,11 +38,12 @@ fn usage_is_exported_and_reported_before_the_limit() -> anyhow::Result<()> {
     run("more --ip 10.40.0.100")?.refused(1, &["1023 ports"])?;
 
     let agent = format!("$(cat {}/agent.pid)", host.dir().display());
-    let open: u64 = host.sh(&format!("ls /proc/{agent}/fd | wc -l"))?.parse()?;
-    host.sh(&format!("prlimit --pid {agent} --nofile={}:", open * 6 / 5))?;
-    let files = eventually(TIMEOUT, "both limits are reported", || {
+    let (open, files) = eventually(TIMEOUT, "both limits are reported", || {
+        // A count can include files that are about to close, so each attempt counts again.
+        let open: u64 = host.sh(&format!("ls /proc/{agent}/fd | wc -l"))?.parse()?;
+        host.sh(&format!("prlimit --pid {agent} --nofile={}:", open * 6 / 5))?;
         host.finding("limit-near", &["network app", "1023 of 1023 ports"])?;
-        host.finding("limit-near", &["open_files"])
+        anyhow::Ok((open, host.finding("limit-near", &["open_files"])?))
     })?;
     host.sh(files["remedy"]
         .as_str()

@@ -76,7 +76,7 @@ impl HostTask {
             // repairs.
             if desired.has_changed().unwrap_or(false) {
                 changed = Some(Instant::now());
-                if matches!(wake, Wake::KernelChanged | Wake::Resync) {
+                if wake.expects_no_changes() {
                     wake = Wake::DesiredChanged;
                 }
             }
@@ -85,6 +85,7 @@ impl HostTask {
             if let Some(desired) = wanted {
                 let publish = Arc::clone(&desired.services.host);
                 let full_resync = matches!(wake, Wake::Start | Wake::Resync);
+                let HostState { underlay, towards, .. } = kernel.state.clone();
                 let pass = task::spawn_blocking(move || {
                     let made = kernel.reconcile(&desired, full_resync);
                     let published = kernel.reconcile_published(&desired);
@@ -96,7 +97,10 @@ impl HostTask {
                 };
                 kernel = returned;
                 let since = changed.map(|changed| changed.elapsed());
-                let repaired = published.applied > 0 && settled && wake == Wake::KernelChanged;
+                // Rule changes that follow the underlay interfaces are not repairs either.
+                if (&underlay, &towards) != (&kernel.state.underlay, &kernel.state.towards) {
+                    wake = Wake::DesiredChanged;
+                }
                 status.host(&passes, sysctls, PassContext { wake, settled, since });
                 settled = passes.values().all(|pass| pass.errors.is_empty());
 
@@ -112,7 +116,7 @@ impl HostTask {
                     || published.error.is_some()
                     || published.held.is_incomplete();
                 published.open.extend(proxies.open());
-                write_published(&status, &publish, published, repaired);
+                write_published(&status, &publish, published);
             }
             if settled {
                 (changed, failures) = (None, 0)
@@ -136,13 +140,10 @@ impl HostTask {
                         Err(_) => Event::Stopped,
                     },
                     () = link_changes.changed() => {
-                        // The next pass lists the underlay interfaces again.
-                        kernel.state.underlay.clear();
-                        // It also reverts any pending change of the rules, which counts as a repair.
-                        match pending_events.take() {
-                            Some(_) => Event::Pass(Wake::KernelChanged),
-                            None => Event::Pass(Wake::DesiredChanged),
-                        }
+                        kernel.links_changed = true;
+                        // This pass also reverts any pending change of the rules.
+                        pending_events = None;
+                        Event::Pass(Wake::KernelChanged)
                     }
                     change = events.changed() => match change {
                         // This task does not manage the host's links.
@@ -182,19 +183,14 @@ impl HostTask {
     }
 }
 
-fn write_published(
-    status: &StatusWriter,
-    desired: &Arc<HostPublish>,
-    outcome: published::Outcome,
-    repaired: bool,
-) {
-    if repaired {
+fn write_published(status: &StatusWriter, desired: &Arc<HostPublish>, outcome: published::Outcome) {
+    if outcome.repaired {
         tracing::warn!("restored published port rules that another program changed");
     }
     if let Some(error) = &outcome.error {
         tracing::warn!(%error, "failed to apply published ports");
     }
-    let published::Outcome { held, open, error, .. } = outcome;
+    let published::Outcome { held, open, error, repaired, .. } = outcome;
     let taken = held.taken.iter().map(|(port, taken)| (*port, taken.holder())).collect();
     let now = HostServicesStatus { open, taken, error, ..HostServicesStatus::default() };
     status.published(desired, now, repaired);
@@ -213,6 +209,8 @@ pub(crate) struct HostKernel {
     /// The VNIs that the host's firewall rules protect.
     vnis: BTreeSet<Vni>,
     state: HostState,
+    /// Whether the next pass must list the underlay interfaces again.
+    links_changed: bool,
     firewalls: Firewalls,
     /// Whether any network needs IPv4 forwarding, and IPv6 forwarding.
     families: [bool; 2],
@@ -238,6 +236,7 @@ impl HostKernel {
             rules: nft::RulesCache::default(),
             vnis: BTreeSet::new(),
             state: HostState::default(),
+            links_changed: true,
             families: [false; 2],
             forwarded: Vec::new(),
         })
@@ -349,7 +348,7 @@ impl HostKernel {
         towards.retain(|vtep, _| !all && host.vteps.contains(vtep));
         let unknown = host.vteps.iter().filter(|vtep| !towards.contains_key(vtep));
         let unknown: Vec<_> = unknown.copied().collect();
-        if !all && !underlay.is_empty() && unknown.is_empty() {
+        if !all && !self.links_changed && unknown.is_empty() {
             return;
         }
         let netlink = &mut self.netlink;
@@ -362,6 +361,7 @@ impl HostKernel {
                 return;
             }
         };
+        self.links_changed = false;
         let names: BTreeMap<_, _> = links.into_values().map(|it| (it.index, it.name)).collect();
         *underlay = outer.iter().filter_map(|index| names.get(index).cloned()).collect();
         for vtep in unknown {

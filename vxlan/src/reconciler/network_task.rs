@@ -172,7 +172,7 @@ impl NetworkTask {
             // are not drift repairs.
             if self.target.has_changed().unwrap_or(false) {
                 schedule.changed = Some(Instant::now());
-                if matches!(input.wake, Wake::KernelChanged | Wake::Resync) {
+                if input.wake.expects_no_changes() {
                     input.wake = Wake::DesiredChanged;
                 }
             }
@@ -210,7 +210,7 @@ impl NetworkTask {
                         Err(_) => Event::Stopped,
                     },
                     received = self.commands.recv() => match received {
-                        Some(command) => Event::Pass(Wake::Command, Some(command)),
+                        Some(command) => Event::Pass(command.wake(), Some(command)),
                         None => Event::Stopped,
                     },
                     () = tap_lost(&mut broken, self.id) => Event::Kernel(Change::Links),

@@ -18,7 +18,7 @@ use crate::{
     reconciler::{
         events::Suspects,
         network::{Goal, NetworkKernel, Passes},
-        status::ServicesPass,
+        status::{ServicesPass, Wake},
         supervisor::{DetachError, QueryError},
     },
     sandbox::attach::AttachError,
@@ -50,6 +50,19 @@ pub(crate) enum Command {
     Denied(Reply<BTreeMap<Label, u64>, QueryError>),
     Flows(Reply<Flows, QueryError>),
     Traffic(Reply<BTreeMap<EndpointId, PortTraffic>, QueryError>),
+}
+
+impl Command {
+    pub(crate) fn wake(&self) -> Wake {
+        match self {
+            Self::Attach(..) | Self::Detach(..) | Self::Purge(_) => Wake::Command,
+            Self::Counters(_)
+            | Self::Connections(_)
+            | Self::Denied(_)
+            | Self::Flows(_)
+            | Self::Traffic(_) => Wake::Query,
+        }
+    }
 }
 
 /// The kernel state that a pass rereads instead of trusting its cache.

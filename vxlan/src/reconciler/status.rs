@@ -25,11 +25,20 @@ pub(crate) enum Wake {
     /// The first pass after the agent started.
     Start,
     DesiredChanged,
-    /// An attach, detach or query command.
+    /// An attach, detach or purge.
     Command,
+    /// A request for counters, connections or flows.
+    Query,
     /// A kernel notification.
     KernelChanged,
     Resync,
+}
+
+impl Wake {
+    /// Returns whether the pass has no changes of its own to make, so that any change repairs drift.
+    pub(crate) fn expects_no_changes(self) -> bool {
+        matches!(self, Self::Query | Self::KernelChanged | Self::Resync)
+    }
 }
 
 /// The circumstances of a pass, used to compute drift and lag.
@@ -223,7 +232,7 @@ fn count(
     PassContext { wake, settled, since }: PassContext,
 ) {
     let converged = passes.values().all(|pass| pass.errors.is_empty());
-    let is_drift = settled && matches!(wake, Wake::KernelChanged | Wake::Resync);
+    let is_drift = settled && wake.expects_no_changes();
     for (&table, pass) in passes {
         let entry = tables.entry(table).or_default();
         entry.applied += pass.applied;

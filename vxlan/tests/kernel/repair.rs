@@ -118,6 +118,47 @@ fn flushed_rules_are_restored() {
 }
 
 #[test]
+fn repair_during_query_is_counted() {
+    in_lab(async |lab| {
+        let (_wire, one, _two) = lab.two_hosts();
+        let net = Net::new(1, &[(1, 1)]);
+        one.carry(&net, Underlay::V4);
+        let sandbox = lab.namespace("sandbox");
+        one.attach(net.spec(1, &sandbox)).await;
+        one.settled(net.id()).await;
+        run(&one.network_namespace(net.id()), "nft flush chain bridge weft prerouting");
+        // The query arrives before the debounced pass for the notification.
+        one.plane.traffic(net.id()).await.unwrap();
+        eventually("the repair is counted", async || {
+            match one.plane.status().borrow().networks[&net.id()].tables[&Table::Rules].drift {
+                0 => Err("no drift".into()),
+                _ => Ok(()),
+            }
+        })
+        .await;
+    });
+}
+
+#[test]
+fn new_underlay_interface_is_not_drift() {
+    in_lab(async |lab| {
+        let (_wire, one, _two) = lab.two_hosts();
+        let net = Net::new(1, &[(1, 1), (2, 2)]);
+        one.carry(&net, Underlay::V4);
+        one.settled(net.id()).await;
+        let rules = || one.plane.status().borrow().host[&Table::Rules].clone();
+        let before = rules();
+        run(&one.namespace, "ip link add eth1 type veth peer name eth2");
+        run(&one.namespace, "ip addr add 198.51.100.1/24 dev eth1");
+        eventually("the rules follow the interface", async || {
+            (rules().applied > before.applied).then_some(()).ok_or_else(|| format!("{:?}", rules()))
+        })
+        .await;
+        assert_eq!(rules().drift, before.drift);
+    });
+}
+
+#[test]
 fn unmounted_namespace_is_remounted() {
     in_lab(async |lab| {
         let (_wire, one, _two) = lab.two_hosts();

@@ -8,8 +8,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tokio_util::task::TaskTracker;
 use weft_model::{Protocol, Source};
-use weft_vxlan::Namespace;
+use weft_vxlan::{Namespace, Table};
 
 use crate::{
     lab::{GATEWAYS, attempt, eventually, run},
@@ -221,6 +222,31 @@ fn published_port_rules_are_repaired() {
             .await;
         }
         connection.check_alive().unwrap();
+    });
+}
+
+#[test]
+fn repair_during_interface_change_is_counted() {
+    on_site(async |site| {
+        site.open(&[PublishedPort::new(PORT, &[2])]).await;
+        let gate = &site.hosts[&1];
+        let drift = || gate.plane.status().borrow().host[&Table::Rules].drift;
+        // The data plane handles simultaneous events in random order, so try several times.
+        for round in 0..8 {
+            let before = (gate.status().repairs, drift());
+            run(&gate.namespace, &format!("ip link set eth0 alias round{round}"));
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            // Block the only worker thread until the delayed pass for the interface is due.
+            let host = gate.namespace.clone();
+            let harm = async move { run(&host, "sleep 0.5; nft flush ruleset") };
+            TaskTracker::new().spawn(harm).await.unwrap();
+            eventually("both repairs are counted", async || {
+                let now = (gate.status().repairs, drift());
+                let is_counted = now.0 > before.0 && now.1 > before.1;
+                is_counted.then_some(()).ok_or_else(|| format!("{before:?} became {now:?}"))
+            })
+            .await;
+        }
     });
 }
 

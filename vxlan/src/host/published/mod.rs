@@ -38,6 +38,8 @@ pub(crate) struct PublishedPorts {
     proxied: BTreeSet<HostPort>,
     rules: Ruleset,
     known: RulesCache,
+    /// The port mappings that the last pass applied, unless it failed or `rules` has since changed.
+    applied: Option<Ports>,
     /// Previous port mappings whose conntrack entries have not been flushed yet.
     gone: Ports,
     /// Whether a conntrack flush is pending.
@@ -49,8 +51,8 @@ pub(crate) struct Outcome {
     pub(crate) held: Reservations,
     /// The ports that are being forwarded.
     pub(crate) open: BTreeSet<HostPort>,
-    /// The number of changes applied to the nftables table.
-    pub(crate) applied: u64,
+    /// Whether the pass reverted another program's change to the nftables table.
+    pub(crate) repaired: bool,
     pub(crate) error: Option<String>,
     /// Whether unfinished work should be retried soon.
     pub(crate) pending: bool,
@@ -66,6 +68,7 @@ impl PublishedPorts {
             proxied: BTreeSet::new(),
             rules: table::rules(&Ranges::new(), &Restrictions::new()),
             known: RulesCache::default(),
+            applied: None,
             gone: Ports::new(),
             flush_pending: false,
         }
@@ -83,7 +86,7 @@ impl PublishedPorts {
             Err(error) => {
                 let error = Some(Chain(&error).to_string());
                 let (held, open) = (Reservations::default(), BTreeSet::new());
-                return Outcome { held, open, applied: 0, error, pending: true };
+                return Outcome { held, open, repaired: false, error, pending: true };
             }
         };
         let free = desired.ports.iter().filter(|(port, _)| !held.taken.contains_key(port));
@@ -93,8 +96,11 @@ impl PublishedPorts {
         if (&self.ranges, &self.restrictions) != (&ranges, &restrictions) {
             self.rules = table::rules(&ranges, &restrictions);
             (self.ranges, self.restrictions) = (ranges, restrictions);
+            self.applied = None;
         }
         let Pass { applied, errors } = self.reconcile_table(nft, &open);
+        let repaired = applied > 0 && self.applied.as_ref() == Some(&open);
+        self.applied = errors.is_empty().then(|| open.clone());
         self.flush_pending |= applied > 0;
         if self.flush_pending && errors.is_empty() {
             match self.flush_misdirected(nft, &open) {
@@ -106,7 +112,7 @@ impl PublishedPorts {
         }
         let error = errors.first().map(|error| Chain(error).to_string());
         let pending = self.flush_pending || held.is_incomplete() || error.is_some();
-        Outcome { held, open: open.into_keys().collect(), applied, error, pending }
+        Outcome { held, open: open.into_keys().collect(), repaired, error, pending }
     }
 
     /// Records the ports on which a proxy listens. Returns whether their restrictions need another

@@ -8,6 +8,8 @@ use std::{
 use anyhow::ensure;
 use weft_testbed::{Capture, Datagram, Forger, Host, Lab, Pair, Wire, eventually, pace, transfer};
 
+use crate::drops;
+
 const PORT: u16 = 6791;
 
 #[test]
@@ -21,6 +23,7 @@ fn invalid_packets_are_dropped_and_counted() -> anyhow::Result<()> {
     lab.form_cluster()?;
     lab.create_network("secret --encrypted --subnet 10.213.77.0/24")?;
     let pair = Pair::attach(&lab, "secret", "walrus")?;
+    drops::settled(|| Ok([refused(lab.host(1))?, refused(lab.host(3))?]))?;
 
     let file = lab.dir().join("real.pcap");
     let real = Capture::start(&lab.underlay_namespace(), "p1", "udp", file)?;

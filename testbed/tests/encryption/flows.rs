@@ -4,8 +4,10 @@ use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use anyhow::ensure;
 use weft_testbed::{
-    Bulk, Capture, Flow, Host, Lab, Pair, PingStream, Sequence, Stop, bulk, eventually, pace,
+    Bulk, Capture, Flow, Host, Lab, Pair, PingStream, Sequence, Stop, bulk, eventually,
 };
+
+use crate::drops;
 
 /// The data port of queue 0.
 const PORT: u16 = 6791;
@@ -145,14 +147,7 @@ fn tcp_stream_survives_agent_restart() -> anyhow::Result<()> {
 /// Transfers `bytes` and checks that no packet fails to decrypt. Returns the transfer's result and
 /// the number of rekeys.
 fn measured(lab: &Lab, pair: &Pair, bytes: u64) -> anyhow::Result<(Bulk, u64)> {
-    // Right after connecting, one peer may still use a key that the other lacks.
-    let mut before = None;
-    let refused = eventually(Duration::from_secs(60), "the drop counters stop changing", || {
-        let now = refused(lab)?;
-        pace(Duration::from_secs(2));
-        ensure!(before.replace(now.clone()).as_ref() == Some(&now), "{now:?}");
-        Ok(now)
-    })?;
+    let refused = drops::settled(|| refused(lab))?;
     let keys = rekeys(lab.host(1))?;
     let run = bulk(&pair.one, &pair.two, pair.far, bytes)?;
     // A packet lost to rekeying would show up as a decryption failure.

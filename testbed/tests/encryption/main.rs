@@ -2,6 +2,7 @@
 
 mod confidentiality;
 mod data_port;
+mod drops;
 mod flows;
 mod paths;
 mod refusals;

@@ -28,3 +28,10 @@ pub(crate) mod api {
 pub(crate) mod engines {
     pub use crate::engines::network_cleanup as ending;
 }
+
+pub(crate) mod health {
+    /// Draining of local endpoints.
+    pub mod drain {
+        pub use crate::drain::{Drains, unacknowledged};
+    }
+}

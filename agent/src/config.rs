@@ -3,6 +3,8 @@
 //! The flags of `weft agent` override the file. The [`daemon`](crate::daemon) reads the result
 //! once, at startup.
 
+pub(crate) mod selector;
+
 use std::{
     collections::BTreeMap,
     io,
@@ -18,7 +20,8 @@ use weft_dns::{Resolvers, resolv_conf};
 use weft_model::{DnsName, Suite, parse};
 use weft_seal::{Offload, OffloadSwitches};
 
-use crate::{host::advertise::Selector, text_file};
+use self::selector::Selector;
+use crate::text_file;
 
 /// The default UDP port for QUIC connections between agents.
 pub const AGENT_PORT: u16 = 6790;

@@ -5,6 +5,7 @@
 //! resulting effects in order. Slow effects (disk writes and kernel operations) run in separate
 //! tasks, and their results return to the core as events.
 
+pub(crate) mod floating;
 mod kernel;
 mod state_file;
 mod task;
@@ -12,12 +13,11 @@ mod task;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    sync::Arc,
 };
 
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use weft_control::{
-    FloatingReading, Snapshot,
+    FloatingReading,
     cluster::Listing,
     refusal::{Refusal, RefusalKind},
     request::{
@@ -33,15 +33,13 @@ pub use self::{
     task::{Inputs, Outputs, Task},
 };
 
+pub use crate::snapshots::Snapshots;
 use crate::{
-    engines::labels,
     host::{bandwidth::Bandwidth, sandbox::Locate},
+    labels,
 };
 
 const REQUEST_CAPACITY: usize = 256;
-
-/// A watch channel with the latest snapshot of the cluster and local state.
-pub type Snapshots = watch::Receiver<Arc<Snapshot>>;
 
 /// This node's address usage, by network.
 pub type SpaceUsage = BTreeMap<NetworkId, Vec<SpaceStatus>>;

@@ -41,14 +41,14 @@ use self::{
 use crate::{
     config::Config,
     control::{self, Inputs, Outputs},
-    engines::docker::{Docker, peer_findings},
+    engines::docker::Docker,
     host::{
         logging, restart, socket,
         state_dir::StateLock,
         underlay,
         underlay_address::{self, Selection},
     },
-    observe::{diagnosis::Diagnosis, events, limits, status::Report},
+    observe::{diagnosis::Diagnosis, events, limits, peer_findings, status::Report},
     server::Api,
 };
 

@@ -13,13 +13,17 @@ pub mod control;
 pub mod daemon;
 pub mod dns;
 mod docker_api;
+mod drain;
 pub mod encryption;
 pub mod engines;
 pub mod health;
 pub mod host;
+mod labels;
 pub mod membership;
+mod metrics_writer;
 pub mod observe;
 pub mod server;
+mod snapshots;
 mod text_file;
 mod version;
 

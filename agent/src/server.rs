@@ -41,8 +41,8 @@ use super::{
 };
 use crate::{
     control::Control,
+    drain::Drains,
     engines::docker::Handle,
-    health::drain::Drains,
     membership::{decisions::Decisions, tokens::Tokens},
     observe::{diagnosis::Diagnosis, events::Events, status::Report},
 };

@@ -3,6 +3,8 @@
 //! A request that needs a [`Capability`] is refused while any node lacks it. A node that joins or
 //! is rolled back after the feature came into use is reported by [`outdated`].
 
+mod withholding;
+
 use std::collections::BTreeSet;
 
 use weft_model::{

@@ -25,9 +25,10 @@ use weft_model::{
 
 pub use self::{
     backend_state::BackendState,
-    listings::Listing,
     services::{Backend, LabelFault, LabelFaultKind, ServiceView},
 };
+pub use crate::listing::Listing;
+use crate::{floating_claim::ASSIGNED, reference::Reference};
 
 /// An immutable snapshot of the cluster, derived from the records that this node has.
 #[derive(Clone, Debug, Default)]
@@ -181,7 +182,7 @@ impl Cluster {
     /// Finds a network by its name, its container engine name, its id, or a unique id prefix of at
     /// least four characters.
     pub fn find_network(&self, text: &str) -> Option<&Arc<Network>> {
-        let wanted = crate::lookup::Reference::new(text);
+        let wanted = Reference::new(text);
         if let Some(id) = self.names.get(wanted.name()) {
             return self.network(*id);
         }
@@ -285,7 +286,7 @@ impl Cluster {
             for ip in endpoint.may_take(network) {
                 let holder = floating.entry(ip).or_default();
                 let claim = endpoint.floating.get(&ip).map(|taken| FloatingHolder {
-                    is_serving: alive && *taken >= crate::controller::ASSIGNED,
+                    is_serving: alive && *taken >= ASSIGNED,
                     taken: *taken,
                     node,
                     endpoint: endpoint.id,

@@ -47,7 +47,7 @@ use weft_desired::Status;
 use weft_ipam::{RestoreError, Timing};
 use weft_model::{DnsName, EndpointId, Key, NetworkId, Node, Record};
 
-pub(crate) use self::floating::ASSIGNED;
+pub use self::exposure::HOST_SANDBOX;
 use self::{
     absences::Absences,
     address_space::AddressSpaces,
@@ -57,7 +57,6 @@ use self::{
     pending::{PendingRequest, WaitReason},
     requests::Requests,
 };
-pub use self::{exposure::HOST_SANDBOX, floating::FloatingReading};
 use crate::{
     event::{Effect, Event, KernelWork, Now, Snapshot, Verdicts},
     peer_cache::PeerCache,

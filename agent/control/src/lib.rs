@@ -22,13 +22,17 @@ pub mod definition;
 mod event;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
+mod floating_claim;
+mod host_port;
 pub mod limits;
+mod listing;
 pub mod lookup;
 pub mod peer_cache;
 mod policy_definition;
 pub mod port_index;
 pub mod projection;
 mod publisher;
+mod reference;
 pub mod refusal;
 pub mod request;
 mod service_definition;
@@ -38,9 +42,11 @@ pub mod state;
 mod store;
 pub mod syntax;
 pub mod validate;
+mod weight;
 
-pub use controller::{Config, Controller, FloatingReading, GRANT_DEADLINE, HOST_SANDBOX, Start};
+pub use controller::{Config, Controller, GRANT_DEADLINE, HOST_SANDBOX, Start};
 pub use event::{
     AttachWork, DefaultRoute, Effect, Event, KernelResult, KernelWork, Now, Snapshot, Verdicts,
 };
+pub use floating_claim::FloatingReading;
 pub use store::Durable;

@@ -3,12 +3,9 @@
 use std::collections::BTreeMap;
 
 use weft_desired::HostPort;
-use weft_model::{Endpoint, Protocol};
+use weft_model::Protocol;
 
-use crate::{
-    projection::{host_ports, overlap},
-    state::LocalState,
-};
+use crate::host_port::overlap;
 
 /// Host ports, each with an owner of type `T`.
 #[derive(Debug)]
@@ -35,17 +32,5 @@ impl<T> FromIterator<(HostPort, T)> for PortIndex<T> {
         let mut index = Self(BTreeMap::new());
         ports.into_iter().for_each(|(port, owner)| index.insert(port, owner));
         index
-    }
-}
-
-impl<'a> PortIndex<&'a Endpoint> {
-    /// Indexes the ports that this host's containers publish for themselves.
-    pub fn of_containers(state: &'a LocalState) -> Self {
-        let ports = state.endpoints.by_id.values().flat_map(|local| {
-            let ports = local.ports.iter();
-            let ports = ports.flat_map(|it| host_ports(it.host_ip, it.protocol, it.host_port));
-            ports.map(move |port| (port, &local.endpoint))
-        });
-        ports.collect()
     }
 }

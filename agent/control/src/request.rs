@@ -20,8 +20,9 @@ use weft_model::{
 };
 
 use crate::{
-    cluster::Listing,
+    floating_claim::FloatingReading,
     limits::{MAX_PORTS, label_bytes, refuse_bulk, too_many_ports},
+    listing::Listing,
     refusal::{Refusal, refuse},
 };
 
@@ -56,7 +57,7 @@ pub enum Request {
     /// Publishes or withdraws the Docker API listing of a local endpoint.
     SetListing(EndpointId, Option<Listing>),
     /// Makes the floating address claims of local endpoints match their interfaces.
-    CorrectFloating(Vec<crate::FloatingReading>),
+    CorrectFloating(Vec<FloatingReading>),
     Detach {
         endpoint: String,
         network: Option<String>,

@@ -11,8 +11,8 @@ use weft_model::{
 };
 
 use crate::{
+    host_port::{host_ports, overlap},
     limits::{label_bytes, refuse_bulk, refuse_reserved},
-    projection::host_ports,
     refusal::{Refusal, refuse},
     request::ServiceOrder,
     request::{CreateService, UpdateService, Vip},
@@ -289,7 +289,7 @@ fn check_publication(
         .flat_map(|other| host_ports(other.host_ip, other.protocol, other.port.get()))
         .collect();
     for one in own {
-        if others.iter().any(|other| crate::projection::overlap(&one, other)) {
+        if others.iter().any(|other| overlap(&one, other)) {
             return Err(Refusal::conflict(
                 "published",
                 format!(

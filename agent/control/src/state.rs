@@ -14,9 +14,9 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use weft_model::{EndpointId, Label, ListingPart, NetworkId, NodeId, PolicyRecord};
+use weft_model::{Endpoint, EndpointId, Label, ListingPart, NetworkId, NodeId, PolicyRecord};
 
-use crate::request::Sandbox;
+use crate::{host_port::host_ports, port_index::PortIndex, request::Sandbox};
 
 pub use self::{
     endpoints::{EndpointState, Endpoints, LocalEndpoint, Orphan},
@@ -97,5 +97,17 @@ impl LocalState {
                 || uplinks.contains_key(id)
                 || endpoints.of(*id).next().is_some()
         });
+    }
+}
+
+impl<'a> PortIndex<&'a Endpoint> {
+    /// Indexes the ports that this host's containers publish for themselves.
+    pub fn of_containers(state: &'a LocalState) -> Self {
+        let ports = state.endpoints.by_id.values().flat_map(|local| {
+            let ports = local.ports.iter();
+            let ports = ports.flat_map(|it| host_ports(it.host_ip, it.protocol, it.host_port));
+            ports.map(move |port| (port, &local.endpoint))
+        });
+        ports.collect()
     }
 }

@@ -5,6 +5,7 @@
 
 pub(crate) mod client;
 pub(crate) mod findings;
+pub(crate) mod peer_reads;
 pub(crate) mod progress;
 pub mod types;
 

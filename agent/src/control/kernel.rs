@@ -20,8 +20,8 @@ use crate::{
         Listeners,
         sandboxes::{DnsSandbox, SandboxListeners},
     },
-    engines::{self, netns_state::NetnsState},
-    host::{bandwidth::Bandwidth, sandbox::Locate},
+    host::{bandwidth::Bandwidth, netns_state::NetnsState, sandbox::Locate},
+    labels,
 };
 
 /// The handles needed to execute kernel operations.
@@ -139,7 +139,7 @@ impl Kernel {
                 sandbox.map_err(|error| Refusal::field("sandbox", Chain(&error).to_string()))?;
             bandwidth.apply(&self.plane, network, endpoint.endpoint.id, sandbox).await?;
         }
-        if engines::is_chained(&endpoint.endpoint.labels) {
+        if labels::is_chained(&endpoint.endpoint.labels) {
             self.poll_mac(&endpoint, attached.ifname.clone());
         }
         Ok(attached)

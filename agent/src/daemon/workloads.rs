@@ -9,16 +9,16 @@ use weft_control::Verdicts;
 use super::Environment;
 use crate::{
     api::findings::Found,
-    control::{Control, Snapshots},
+    control::{Control, Snapshots, floating},
     dns::Listeners,
     docker_api,
+    drain::Drains,
     engines::{
         audit,
         docker::{Docker, Places},
         network_cleanup, nomad, relabel,
     },
-    health::{self, drain::Drains},
-    host::floating,
+    health,
 };
 
 pub(super) struct Workloads {

@@ -41,7 +41,7 @@ use super::{
     hold::RuleRemoval,
     netns_paths::{Inode, find_reference, inode},
 };
-use crate::{api::types::Sandbox, control::Snapshots, host::sandbox::Locate as _};
+use crate::{api::types::Sandbox, host::sandbox::Locate as _, snapshots::Snapshots};
 
 /// The DNS server address inside every sandbox.
 pub const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);

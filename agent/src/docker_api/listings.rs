@@ -26,8 +26,9 @@ use crate::{
         types::FindingId,
     },
     control::{Control, Snapshots},
-    engines::{attachment::engine_of, docker, labels, podman},
+    engines::{docker, podman},
     health::{EngineContainer, EngineHealth},
+    labels::{self, engine_of},
 };
 
 /// The maximum number of containers that are inspected concurrently.

@@ -5,7 +5,7 @@ use weft_seal::{Counters, Traffic};
 
 use crate::{
     api::types::{EncryptionStatus, OffloadReport, SealedPeer},
-    observe::metrics::{NO_LABELS, Writer},
+    metrics_writer::{NO_LABELS, Writer},
 };
 
 /// A point-in-time sample of the encrypted tunnel's status and counters.

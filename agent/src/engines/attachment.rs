@@ -11,11 +11,10 @@ use crate::{
         types::{Attach, Attached, EndpointStatus},
     },
     engines::naming::use_id,
+    labels::{CONTAINER, ENGINE},
 };
 
-const ENGINE: &str = "weft.engine";
 const NETWORK: &str = "weft.engine.network";
-const CONTAINER: &str = "weft.engine.container";
 const IFNAME: &str = "weft.engine.ifname";
 
 /// The identity of an attachment, in the container engine's terms.
@@ -104,11 +103,6 @@ pub(crate) async fn attach(
         }
         outcome => outcome,
     }
-}
-
-/// Returns the engine name and container ID recorded in an endpoint's labels.
-pub(crate) fn engine_of(labels: &Labels) -> Option<(&str, &str)> {
-    Some((labels.get(ENGINE)?, labels.get(CONTAINER)?))
 }
 
 /// Returns the local endpoints that `engine` created on its network `network`, each with its

@@ -12,14 +12,15 @@ use weft_control::{
 };
 use weft_model::{Endpoint, EndpointId, Label, Match, Pending, Selector};
 
-use super::{egress_paths, labels, netns_state::NetnsState};
+use super::egress_paths;
 use crate::{
     api::{
         findings::{Found, found},
         types::FindingId,
     },
     control::Snapshots,
-    host::{clock, sandbox::Locate as _},
+    host::{clock, netns_state::NetnsState, sandbox::Locate as _},
+    labels,
 };
 
 const INTERVAL: Duration = Duration::from_millis(500);

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use weft_control::{Snapshot, cluster::Cluster, request::Sandbox, state::LocalEndpoint};
 use weft_model::{Cidr, Endpoint, Label, Policy, PolicyAction};
 
-use super::netns_state::{InterfaceState, NetnsState};
 use crate::api::{
     findings::{Found, found},
     types::FindingId,
 };
+use crate::host::netns_state::{InterfaceState, NetnsState};
 
 /// Returns the policies that deny or audit some egress of `endpoint`.
 pub(super) fn restrictions<'a>(

@@ -5,14 +5,12 @@
 //! endpoints. The Docker driver runs inside the agent and calls the control task directly. The CNI
 //! and netavark plugins are short-lived processes that use the agent's API.
 
-pub(crate) mod attachment;
+mod attachment;
 pub(crate) mod audit;
 pub mod cni;
 pub mod docker;
 mod egress_paths;
-pub(crate) mod labels;
 mod naming;
-pub(crate) mod netns_state;
 pub mod network_cleanup;
 mod network_config;
 pub(crate) mod nomad;
@@ -23,8 +21,6 @@ mod retry;
 mod stdin;
 
 use std::{ffi::OsStr, path::Path};
-
-use weft_model::Labels;
 
 pub use crate::compat::engines::*;
 
@@ -53,11 +49,6 @@ impl Role {
             () => Self::Weft,
         }
     }
-}
-
-/// Returns whether an endpoint was created through CNI, where other plugins may run after weft's.
-pub(crate) fn is_chained(labels: &Labels) -> bool {
-    attachment::engine_of(labels).is_some_and(|(engine, _)| engine == cni::ENGINE)
 }
 
 #[cfg(test)]

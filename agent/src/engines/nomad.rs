@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use weft_control::state::{EndpointState, LocalEndpoint};
 use weft_model::EndpointId;
 
-use super::{attachment::engine_of, cni, docker::Handle};
+use super::{cni, docker::Handle};
 use crate::{
     api::{
         findings::{Found, found},
@@ -20,6 +20,7 @@ use crate::{
     },
     control::Snapshots,
     host::sandbox::Locate as _,
+    labels::engine_of,
 };
 
 /// The delay before an update that failed is tried again.

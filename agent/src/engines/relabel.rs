@@ -14,14 +14,11 @@ use weft_control::{
 use weft_model::{Chain, EndpointId, Labels, OMITTED_LABEL, PENDING_LABEL, Pending};
 use weft_vxlan::{DataPlane, Namespace};
 
-use super::{
-    attachment::engine_of,
-    labels::{self, Selected},
-    podman,
-};
+use super::podman;
 use crate::{
     control::{Control, Snapshots},
     host::{bandwidth::Bandwidth, sandbox::Locate as _},
+    labels::{self, Selected, engine_of},
 };
 
 /// The delay before an update that failed is tried again.

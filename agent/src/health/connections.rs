@@ -15,7 +15,7 @@ use weft_vxlan::{Namespace, NamespaceError};
 /// # Errors
 ///
 /// Fails if the namespace cannot be entered.
-pub(super) async fn count(
+pub(crate) async fn count(
     namespace: &Namespace,
     ips: BTreeSet<IpAddr>,
     ports: BTreeSet<u16>,

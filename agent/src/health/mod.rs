@@ -1,4 +1,4 @@
-//! Health checks and draining for the service backends on this host.
+//! Health checks for the service backends on this host.
 //!
 //! Each host probes only its own backends. The [`Checker`] turns probe results into verdicts and
 //! sends them to the core, which publishes them to peers. Every host then derives a backend's state
@@ -6,7 +6,6 @@
 
 mod checker;
 pub(crate) mod connections;
-pub mod drain;
 mod engine;
 mod exec;
 mod failure;
@@ -31,6 +30,7 @@ use self::{
     probe::EndpointProber,
     targets::targets,
 };
+pub use crate::compat::health::*;
 use crate::control::Snapshots;
 use weft_control::{Snapshot, Verdicts};
 

@@ -7,7 +7,7 @@ use std::{
 
 use weft_model::{Check, Endpoint, EndpointId, Label, NetworkId, Probe};
 
-use crate::{api::types::Sandbox, engines::attachment};
+use crate::{api::types::Sandbox, labels};
 use weft_control::{Snapshot, state::EndpointState};
 
 /// The key of a health check: one endpoint as a backend of one service.
@@ -100,7 +100,7 @@ fn engine(sandbox: &Sandbox, endpoint: &Endpoint) -> Option<Engine> {
     if let Sandbox::Engine(_) = sandbox {
         return Some(Engine::Docker);
     }
-    match attachment::engine_of(&endpoint.labels)? {
+    match labels::engine_of(&endpoint.labels)? {
         ("podman", container) => Some(Engine::Podman(container.to_owned())),
         _ => None,
     }

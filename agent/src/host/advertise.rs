@@ -1,7 +1,6 @@
 //! The advertised underlay address, as given to `weft init` or `weft join`.
 
 mod option;
-mod selector;
 
 use std::{
     io,
@@ -13,8 +12,9 @@ use std::{
 use serde::{Deserialize, Serialize};
 use weft_gossip::identity::{FileError, read, write_atomic};
 
-pub use self::{option::AdvertiseOption, selector::Selector};
+pub use self::option::AdvertiseOption;
 use crate::config::AGENT_PORT;
+pub use crate::config::selector::Selector;
 
 /// This host's advertised underlay address, with the agent's port if it is not the default.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]

@@ -6,9 +6,9 @@
 pub mod advertise;
 pub mod bandwidth;
 pub mod clock;
-pub(crate) mod floating;
 mod journal;
 pub mod logging;
+pub(crate) mod netns_state;
 pub mod orphans;
 pub mod private_files;
 pub mod process;

@@ -19,7 +19,7 @@ use weft_gossip::{
 };
 use weft_model::{Label, NodeId};
 
-use crate::{config::Config, observe::diagnosis};
+use crate::{api::peer_reads, config::Config};
 
 /// The cluster view. It is set once gossip has started, which is after the transport is bound.
 pub type ViewCell = Arc<OnceLock<watch::Receiver<Arc<ClusterView>>>>;
@@ -118,7 +118,7 @@ pub fn quic_config(
         dismissed,
         admission: Some(admission),
         relay,
-        read: Some(diagnosis::reader(config.socket.clone())),
+        read: Some(peer_reads::reader(config.socket.clone())),
         timing: quic::Timing::default(),
     }
 }

@@ -21,7 +21,7 @@ use weft_gossip::quic::QuicCarrier;
 use weft_model::{EndpointId, Label, Network, Protocol};
 use weft_vxlan::Namespace;
 
-pub use self::remote::reader;
+pub use crate::api::peer_reads::reader;
 use crate::{
     api::types::{Outcome, Step},
     config::Config,

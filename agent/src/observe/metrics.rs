@@ -7,11 +7,10 @@ mod exposition;
 mod limits;
 mod paths;
 mod services;
-mod totals;
 
 use std::{
     collections::BTreeMap,
-    fmt::{self, Write as _},
+    fmt,
     sync::{Arc, Mutex, PoisonError},
 };
 
@@ -21,20 +20,18 @@ use axum::{
     routing::get,
 };
 use prometheus_client::{
-    collector::Collector,
-    encoding::{DescriptorEncoder, EncodeMetric},
-    metrics::{MetricType, counter::ConstCounter, gauge::ConstGauge, info::Info},
-    registry::{Registry, Unit},
+    collector::Collector, encoding::DescriptorEncoder, metrics::info::Info, registry::Registry,
 };
 use weft_gossip::Gossip;
 use weft_model::{Network, NetworkId};
 
-use self::{exposition::Format, totals::Totals};
+use self::exposition::Format;
 use crate::{
     api::types::{FindingId, NodeLiveness},
     control::{Control, SpaceUsage},
     dns::Listeners,
     encryption::{self, Encryption},
+    metrics_writer::{NO_LABELS, Totals, Writer},
     observe::status::Report,
 };
 use weft_control::cluster::Cluster;
@@ -413,99 +410,6 @@ fn deprecated_name(table: weft_vxlan::Table) -> Option<&'static str> {
         weft_vxlan::Table::Ingress => Some("transit"),
         weft_vxlan::Table::Firewall => Some("docker"),
         _ => None,
-    }
-}
-
-pub(crate) const NO_LABELS: [(&str, String); 0] = [];
-
-/// Encodes metric families, keeping counters monotonic through [`Totals`].
-pub(crate) struct Writer<'a, 'b> {
-    encoder: &'a mut DescriptorEncoder<'b>,
-    totals: &'a Mutex<Totals>,
-}
-
-impl Writer<'_, '_> {
-    pub(crate) fn gauge(&mut self, name: &str, help: &str, value: impl Number) -> fmt::Result {
-        self.gauges(name, help, [(NO_LABELS, value)])
-    }
-
-    pub(crate) fn gauges<const L: usize, N: Number>(
-        &mut self,
-        name: &str,
-        help: &str,
-        rows: impl IntoIterator<Item = ([(&'static str, String); L], N)>,
-    ) -> fmt::Result {
-        let rows = rows.into_iter().map(|(labels, n)| (labels, ConstGauge::new(n.signed())));
-        self.family(name, help, MetricType::Gauge, rows)
-    }
-
-    pub(crate) fn float_gauges<const L: usize>(
-        &mut self,
-        name: &str,
-        help: &str,
-        rows: impl IntoIterator<Item = ([(&'static str, String); L], f64)>,
-    ) -> fmt::Result {
-        let rows = rows.into_iter().map(|(labels, value)| (labels, ConstGauge::new(value)));
-        self.family(name, help, MetricType::Gauge, rows)
-    }
-
-    pub(crate) fn counters<const L: usize>(
-        &mut self,
-        name: &str,
-        help: &str,
-        rows: impl IntoIterator<Item = ([(&'static str, String); L], u64)>,
-    ) -> fmt::Result {
-        let mut totals = self.totals.lock().unwrap_or_else(PoisonError::into_inner);
-        let rows: Vec<_> = rows
-            .into_iter()
-            .map(|(labels, n)| {
-                let key = labels.iter().fold(name.to_owned(), |mut key, (label, value)| {
-                    let _ = write!(key, "\n{label}={value}");
-                    key
-                });
-                (labels, ConstCounter::new(totals.total(key, n)))
-            })
-            .collect();
-        drop(totals);
-        self.family(name, help, MetricType::Counter, rows)
-    }
-
-    fn family<const L: usize>(
-        &mut self,
-        name: &str,
-        help: &str,
-        kind: MetricType,
-        rows: impl IntoIterator<Item = ([(&'static str, String); L], impl EncodeMetric)>,
-    ) -> fmt::Result {
-        let no_unit: Option<&Unit> = None;
-        let mut encoder = self.encoder.encode_descriptor(name, help, no_unit, kind)?;
-        for (labels, metric) in rows {
-            metric.encode(encoder.encode_family(&labels)?)?;
-        }
-        Ok(())
-    }
-}
-
-/// An integer type that can be converted to a gauge value, saturating at `i64::MAX`.
-pub(crate) trait Number {
-    fn signed(self) -> i64;
-}
-
-impl Number for i64 {
-    fn signed(self) -> i64 {
-        self
-    }
-}
-
-impl Number for u64 {
-    fn signed(self) -> i64 {
-        i64::try_from(self).unwrap_or(i64::MAX)
-    }
-}
-
-impl Number for usize {
-    fn signed(self) -> i64 {
-        i64::try_from(self).unwrap_or(i64::MAX)
     }
 }
 

@@ -8,6 +8,7 @@ pub mod events;
 pub mod flows;
 pub(crate) mod limits;
 pub mod metrics;
+pub(crate) mod peer_findings;
 pub mod scrape;
 pub mod status;
 mod subnets;

@@ -17,13 +17,12 @@ use crate::{
     cluster::{self, Cluster, NetworkState, ServiceView},
     request::Sandbox,
     state::{LocalEndpoint, LocalState, Orphan},
+    weight::weight,
 };
 
 /// The label that sets an endpoint's port, such as `8080` or `53/udp`, when its service declares no
 /// ports.
 const PORT_LABEL: &str = "weft.port";
-/// The label that sets an endpoint's load-balancing weight.
-const WEIGHT_LABEL: &str = "weft.weight";
 
 /// Builds the DNS directory, reusing the names of unchanged networks.
 #[derive(Debug)]
@@ -274,10 +273,6 @@ fn ports(service: ServiceView<'_>, endpoint: &Endpoint) -> Vec<BackendPort> {
     } else {
         declared
     }
-}
-
-pub fn weight(endpoint: &Endpoint) -> u16 {
-    endpoint.labels.get(WEIGHT_LABEL).and_then(|text| text.parse().ok()).unwrap_or(1)
 }
 
 fn index(network: &Network, contents: &Contents) -> NetworkNames {

@@ -11,7 +11,7 @@ mod published_paths;
 mod records;
 mod services;
 
-pub use dns::{Kernel, NamesProjection, weight};
+pub use dns::{Kernel, NamesProjection};
 pub use networks::{
     HostContext, MIN_UNDERLAY_MTU, SealedPorts, desired_state, gateway_ips, local_mtu, mtu,
     uplink_capacity,
@@ -21,8 +21,11 @@ pub use policies::{ISOLATION, Ruling, Target, decide, policies_of, refusing};
 pub use published_paths::{PublishedPath, published_paths};
 pub use records::{Drained, OwnRecords, own_records, with_own};
 pub use services::{
-    Acknowledged, carried, desired_services, drained, host_ports, is_local_only, overlap,
-    source_in_force,
+    Acknowledged, carried, desired_services, drained, is_local_only, source_in_force,
 };
 
-pub use crate::compat::projection::*;
+pub use crate::{
+    compat::projection::*,
+    host_port::{host_ports, overlap},
+    weight::weight,
+};

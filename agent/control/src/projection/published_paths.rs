@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, net::IpAddr, num::NonZeroU16};
 
 use weft_model::{Endpoint, Family, Network, Node, NodeId, PolicyPort};
 
-use super::services::{host_ports, is_local_only};
-use crate::{cluster::Cluster, state::LocalState};
+use super::services::is_local_only;
+use crate::{cluster::Cluster, host_port::host_ports, state::LocalState};
 
 /// A published port, as a container of its network can reach it.
 #[derive(Clone, Debug)]

@@ -17,15 +17,16 @@ use weft_model::{
 };
 
 use super::{
-    dns::weight,
     networks::{HostContext, uplink},
     records::Drained,
 };
 use crate::{
     cluster::{self, BackendState, Cluster, Placed, ServiceView},
+    host_port::host_ports,
     port_index::PortIndex,
     request::PublishedPort,
     state::{EndpointState, LocalEndpoint, LocalState},
+    weight::weight,
 };
 
 /// Computes the desired load balancer state and the published ports of every network that this host
@@ -138,28 +139,6 @@ const OWN_PORT: [u8; 16] = [0; 16];
 
 fn is_backend(balance: &NetworkBalance, endpoint: EndpointId) -> bool {
     balance.frontends.values().any(|pool| pool.backends.contains_key(&endpoint))
-}
-
-/// Expands a published port into one [`HostPort`] for each address family that it covers.
-///
-/// No `host_ip` means all addresses of both families. An unspecified address (`0.0.0.0` or `::`)
-/// means all addresses of that family.
-pub fn host_ports(
-    host_ip: Option<IpAddr>,
-    protocol: Protocol,
-    port: u16,
-) -> impl Iterator<Item = HostPort> {
-    let families = [Family::V4, Family::V6].into_iter();
-    let families =
-        families.filter(move |family| host_ip.is_none_or(|ip| Family::of(ip) == *family));
-    let ip = host_ip.filter(|ip| !ip.is_unspecified());
-    families.map(move |family| HostPort { ip, family, protocol, port })
-}
-
-/// Returns whether two host ports could match the same connection.
-pub fn overlap(one: &HostPort, other: &HostPort) -> bool {
-    let same_place = one.ip.is_none() || other.ip.is_none() || one.ip == other.ip;
-    same_place && (one.family, one.protocol, one.port) == (other.family, other.protocol, other.port)
 }
 
 #[derive(Clone, Copy)]

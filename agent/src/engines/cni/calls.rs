@@ -28,13 +28,12 @@ use crate::{
     dns::sandboxes::DNS_LABEL,
     engines::{
         attachment::{AttachmentKey, attach, attachments_of, detach},
-        labels,
-        netns_state::NetnsState,
         network_config::DesiredNetworkError,
         podman::labels::{Caller, at_attach},
         port_mapping::not_yet_published,
     },
-    host::bandwidth::BANDWIDTH_LABEL,
+    host::{bandwidth::BANDWIDTH_LABEL, netns_state::NetnsState},
+    labels,
 };
 
 const REMEDY: &str = "\"create\": true in the network configuration";

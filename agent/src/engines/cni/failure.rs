@@ -5,9 +5,8 @@ use weft_model::Chain;
 
 use crate::{
     api::client::ClientError,
-    engines::{
-        netns_state::NetnsStateError, network_config::DesiredNetworkError, retry::Transient,
-    },
+    engines::{network_config::DesiredNetworkError, retry::Transient},
+    host::netns_state::NetnsStateError,
 };
 
 /// A failed CNI operation.

@@ -16,9 +16,10 @@ use super::{
     registry::{RegistryState, SandboxAttachment},
 };
 use crate::{
-    engines::{labels, naming::use_id},
+    engines::naming::use_id,
     health::{EngineContainer, EngineHealth},
     host::bandwidth::{BANDWIDTH_LABEL, Bandwidth},
+    labels,
 };
 use weft_control::{
     refusal::{Refusal, RefusalKind},

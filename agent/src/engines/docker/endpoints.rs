@@ -17,8 +17,9 @@ use super::{
 };
 use crate::{
     api::types::{Attach, PublishedPort, Sandbox},
-    engines::{labels, naming::use_id, retry::with_retry},
+    engines::{naming::use_id, retry::with_retry},
     host::clock,
+    labels,
 };
 use weft_control::refusal::{Refusal, RefusalKind, refuse};
 

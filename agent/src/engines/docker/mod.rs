@@ -19,7 +19,6 @@ mod name_conflicts;
 mod names;
 mod network_sync;
 mod networks;
-pub(crate) mod peer_findings;
 mod plugin;
 mod pools;
 mod ports;
@@ -30,16 +29,16 @@ mod stopping;
 mod watcher;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
-    sync::{Arc, PoisonError},
+    sync::{Arc, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_model::{Chain, NetworkId};
+use weft_model::{Chain, NetworkId, NodeId};
 
 pub use self::{identifiers::DOCKER_LABEL, registry::RegistryError};
 
@@ -99,8 +98,11 @@ impl Handle {
 
     /// Returns other nodes' findings about networks that the local Docker daemon uses.
     pub(crate) fn peer_findings(&self) -> Vec<Finding> {
-        let found = self.driver.peer_findings.lock().unwrap_or_else(PoisonError::into_inner);
-        found.values().flatten().cloned().collect()
+        self.lock_peer_findings().values().flatten().cloned().collect()
+    }
+
+    pub(crate) fn lock_peer_findings(&self) -> MutexGuard<'_, BTreeMap<NodeId, Vec<Finding>>> {
+        self.driver.peer_findings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Removes and returns the weft networks that the local Docker daemon released at least `age`

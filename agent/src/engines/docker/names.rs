@@ -8,9 +8,9 @@ use super::{
     client::{ContainerInspect, EndpointSettings},
     protocol::EngineId,
 };
-use crate::engines::{
+use crate::{
+    engines::naming::Names,
     labels::{self, Selected},
-    naming::Names,
 };
 use weft_control::{limits::MAX_FIELD_BYTES, request::Description};
 

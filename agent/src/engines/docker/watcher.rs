@@ -25,8 +25,8 @@ use super::{
 };
 use crate::{
     api::types::Sandbox,
-    engines::labels::{self, Selected},
     host::clock,
+    labels::{self, Selected},
 };
 use weft_control::{Snapshot, refusal::Refusal};
 

@@ -12,8 +12,8 @@ use weft_model::{Labels, Pending};
 
 use crate::{
     dns::sandboxes::{DNS_LABEL, RESOLVER},
-    engines::labels,
     health::podman_command,
+    labels,
 };
 
 /// The longest that reading the labels may delay a container's start.

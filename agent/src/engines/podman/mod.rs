@@ -101,7 +101,7 @@ async fn set_up(setup: &NetworkSetup, netns: &Path) -> Result<Value, Failure> {
     let agent = Client::new(&options.socket);
     let mut request = request(setup, &options, netns)?;
     request.labels = labels::at_attach(Caller::find(), &setup.container_id, request.labels).await;
-    request.service = super::labels::service(&request.labels);
+    request.service = crate::labels::service(&request.labels);
     let connected = with_retry(|| connect(&agent, setup, &request)).await;
     let connected = match connected {
         // The weft network was deleted as unused while Podman still had it, so recreate it.

@@ -16,8 +16,8 @@ use weft_vxlan::{Namespace, NamespaceError};
 use super::{Diagnosis, Port, Steps, echo::echo, in_query, milliseconds, sandbox_of};
 use crate::{
     api::types::{Attached, Step},
-    engines::netns_state::NetnsState,
     health::connections::listening,
+    host::netns_state::NetnsState,
     text_file,
 };
 

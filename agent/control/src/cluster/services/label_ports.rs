@@ -11,8 +11,8 @@ use weft_model::{
 
 use super::{Cluster, DerivedService};
 use crate::{
+    host_port::host_ports,
     port_index::PortIndex,
-    projection::host_ports,
     request::{ServiceKey, Vip},
     service_definition::{check, ports_of},
 };

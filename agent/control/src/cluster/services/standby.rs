@@ -11,7 +11,7 @@ use std::{
 use weft_model::{Endpoint, EndpointId, Liveness, NodeId, Prefer};
 
 use super::{BackendState, Cluster, DerivedBackend, EndpointKey};
-use crate::projection::weight;
+use crate::weight::weight;
 
 /// A backend's place among those that can replace each other.
 #[derive(Clone, Copy, Debug)]

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use weft_model::{NetworkId, NetworkSettings, ServiceState};
 
 use crate::{
-    Controller, capabilities, lookup,
+    capabilities,
+    controller::Controller,
+    lookup,
     refusal::Refusal,
     request::{ServiceKey, UpdateNetwork},
     settings_definition,

@@ -5,6 +5,7 @@ use weft_model::{Check, Condition, Probe, Service, ServicePort, Verdict};
 
 use super::*;
 use crate::fixture::{Builder, endpoint, host_context, network, state_with};
+use crate::host_port::overlap;
 
 fn port(number: u16) -> NonZeroU16 {
     NonZeroU16::new(number).unwrap()

@@ -19,6 +19,13 @@ use weft_model::{
 
 use crate::{dns::sandboxes::server_address, host::bandwidth::Bandwidth};
 
+/// The label that names the plugin which created an endpoint.
+pub(crate) const ENGINE: &str = "weft.engine";
+/// The label that holds the engine's ID for the container.
+pub(crate) const CONTAINER: &str = "weft.engine.container";
+/// The value of [`ENGINE`] for the CNI plugin.
+pub(crate) const CNI: &str = "cni";
+
 /// The labels that a network's policies select, as pairs of key and value.
 pub(crate) type Selected = BTreeSet<(String, String)>;
 
@@ -80,6 +87,16 @@ pub(crate) fn service(labels: &Labels) -> Option<Label> {
     parse::name(labels.get(SERVICE_LABEL)?).ok()
 }
 
+/// Returns the engine name and container ID recorded in an endpoint's labels.
+pub(crate) fn engine_of(labels: &Labels) -> Option<(&str, &str)> {
+    Some((labels.get(ENGINE)?, labels.get(CONTAINER)?))
+}
+
+/// Returns whether an endpoint was created through CNI, where other plugins may run after weft's.
+pub(crate) fn is_chained(labels: &Labels) -> bool {
+    engine_of(labels).is_some_and(|(engine, _)| engine == CNI)
+}
+
 /// Returns the labels that the policies of `network` select.
 pub(crate) fn selected(cluster: &Cluster, network: NetworkId) -> Selected {
     let selectors = cluster.policies(network).flat_map(|(_, policy)| [&policy.from, &policy.to]);
@@ -123,7 +140,7 @@ pub(crate) fn invalid<'a>(labels: &'a Labels, network: &Network) -> Vec<(&'a str
 
 /// Returns whether only weft may set the label.
 fn is_reserved(key: &str) -> bool {
-    [PENDING_LABEL, OMITTED_LABEL, "weft.engine"].contains(&key) || key.starts_with("weft.engine.")
+    [PENDING_LABEL, OMITTED_LABEL, ENGINE].contains(&key) || key.starts_with("weft.engine.")
 }
 
 fn name(text: &str) -> Result<String, String> {

@@ -12,12 +12,13 @@ use nix::{
 use tokio::sync::watch;
 use weft_model::{Chain, EndpointId, NetworkId, NodeId};
 
-use super::{EngineContainers, connections};
 use crate::{
     api::types::{Drain, DrainStatus, Sandbox, WaitedFor},
     control::{Control, Snapshots},
-    engines::{attachment, docker},
+    engines::docker,
+    health::{EngineContainers, connections},
     host::sandbox::Locate,
+    labels,
 };
 use weft_control::{
     Snapshot,
@@ -114,7 +115,7 @@ impl Drains {
         let refuse = |remedy: String| {
             Err(Refusal::field("target", format!("weft cannot stop {name}: {remedy}")))
         };
-        match (&local.sandbox, attachment::engine_of(&local.endpoint.labels)) {
+        match (&local.sandbox, labels::engine_of(&local.endpoint.labels)) {
             (_, Some((engine, container))) => refuse(format!(
                 "it is managed by {engine}; drain it without --stop, then stop container \
                  {container} with {engine}"

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 /// The accumulated value of each counter series.
 #[derive(Debug, Default)]
-pub(super) struct Totals {
+pub(crate) struct Totals {
     counts: BTreeMap<String, Count>,
     /// The number of scrapes so far.
     readings: u64,
@@ -25,7 +25,7 @@ struct Count {
 
 impl Totals {
     /// Starts a new scrape, and discards the counters that have been absent for a long time.
-    pub(super) fn begin(&mut self) {
+    pub(crate) fn begin(&mut self) {
         self.readings += 1;
         let readings = self.readings;
         self.counts.retain(|_, count| readings - count.seen < RETENTION_SCRAPES);

@@ -1,16 +1,16 @@
 //! Polls other nodes for findings about Docker networks that this host also has. A user who created
 //! a network here then sees that containers on another host are not attached to it.
 
-use std::{collections::BTreeMap, sync::PoisonError, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time;
 use tokio_util::sync::CancellationToken;
 use weft_control::cluster::Cluster;
 use weft_model::{Label, Liveness, NodeId};
 
-use super::Handle;
 use crate::{
     api::types::{Finding, FindingId, Status},
+    engines::docker::Handle,
     observe::diagnosis::Diagnosis,
 };
 
@@ -46,7 +46,7 @@ async fn poll(docker: &Handle, diagnosis: &Diagnosis, last: &mut Option<NodeId>)
         }
     }
     *last = polled.last().copied().or(*last);
-    let mut peers = docker.driver.peer_findings.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut peers = docker.lock_peer_findings();
     peers.extend(read);
     peers.retain(|node, found| {
         found.retain(|finding| is_about(finding, &known));

@@ -12,11 +12,8 @@ use weft_control::{
     state::{EndpointState, LocalEndpoint},
 };
 
-use super::{clock, sandbox::Locate as _};
-use crate::{
-    control::{Control, Snapshots},
-    engines::netns_state::NetnsState,
-};
+use super::{Control, Snapshots};
+use crate::host::{clock, netns_state::NetnsState, sandbox::Locate as _};
 
 const INTERVAL: Duration = Duration::from_millis(500);
 

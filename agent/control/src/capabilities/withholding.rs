@@ -1,0 +1,59 @@
+//! Withholds the records that would let an endpoint bypass a deny policy on an older node.
+
+use weft_model::{Capability, Endpoint, Match, Pending, PolicyAction, Selector};
+
+use super::require;
+use crate::cluster::Cluster;
+
+impl Cluster {
+    /// Returns whether publishing `endpoint` now could let it bypass a deny policy on an older
+    /// node. Such a node reads a pending identity as one without labels, but applies every deny
+    /// policy to an address that it has no record of.
+    pub(crate) fn must_withhold(&self, endpoint: &Endpoint) -> bool {
+        let is_unknown = |selector: &Selector| {
+            self.identity(endpoint).matches(selector.name.as_ref(), &selector.labels)
+                == Match::Unknown
+        };
+        Pending::of(&endpoint.labels) == Some(Pending::All)
+            && self.network(endpoint.network).is_some_and(|network| !network.driver.is_local())
+            && self
+                .policies(endpoint.network)
+                .any(|(_, policy)| policy.action == PolicyAction::Deny && is_unknown(&policy.from))
+            && require(self, [Capability::PartialIdentity]).is_err()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_model::{Capabilities, Label, Policy, PolicyRecord, Revision};
+
+    use super::*;
+    use crate::fixture::{Builder, endpoint, network, node_id};
+
+    #[test]
+    fn pending_endpoint_is_withheld_only_from_older_nodes_with_a_deny_policy() {
+        let app = network(1, "app");
+        for (pending, action, is_old, expected) in [
+            (Pending::All, PolicyAction::Deny, true, true),
+            (Pending::All, PolicyAction::Deny, false, false),
+            (Pending::All, PolicyAction::Allow, true, false),
+            (Pending::Aliases, PolicyAction::Deny, true, false),
+        ] {
+            let policy = Policy { from: "role=guest".parse().unwrap(), ..Policy::new(action) };
+            let name: Label = "guests".parse().unwrap();
+            let state = Revision::Defined(policy);
+            let record =
+                PolicyRecord { name: name.clone(), revision: 1, writer: node_id(2), state };
+            let mut cluster = Builder::default().node(1).node(2).network(1, &app);
+            cluster =
+                cluster.change(2, |own| drop(own.policies.insert(app.id, [(name, record)].into())));
+            if is_old {
+                cluster =
+                    cluster.change_node(2, |node| node.capabilities = Capabilities::default());
+            }
+            let mut guest = endpoint(&app, "guest", "10.1.0.8");
+            pending.mark(&mut guest.labels);
+            assert_eq!(cluster.build().must_withhold(&guest), expected, "{pending:?} {action:?}");
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Serves other members' read-only requests to this node's API.
+
+use std::{path::PathBuf, sync::Arc};
+
+use axum::http::Uri;
+use serde_json::Value;
+use weft_gossip::quic::{Read, Reading};
+use weft_model::Chain;
+
+use super::client::Client;
+
+/// The API paths that other members may request. None of them changes state.
+const READABLE: [&str; 12] = [
+    "/v1/status",
+    "/v1/nodes",
+    "/v1/networks",
+    "/v1/endpoints",
+    "/v1/services",
+    "/v1/events",
+    "/v1/flows/local",
+    "/v1/look",
+    "/v1/underlay",
+    "/v1/ping",
+    "/v1/trace",
+    "/v1/traffic",
+];
+
+/// Returns a handler that serves other members' read requests from the local API socket.
+pub fn reader(socket: PathBuf) -> Read {
+    Arc::new(move |path: String| -> Reading {
+        let client = Client::new(&socket);
+        Box::pin(async move {
+            let uri: Uri = path.parse().map_err(|_| "invalid request path".to_owned())?;
+            if !READABLE.contains(&uri.path()) || uri.authority().is_some() {
+                return Err(format!("{} is not available to other nodes", uri.path()));
+            }
+            let read = client.get::<Value>(&path).await;
+            read.map(|value| value.to_string()).map_err(|error| Chain(&error).to_string())
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn peers_can_read_only_allowed_paths() {
+        let read = reader("/nonexistent/weft.sock".into());
+        for path in
+            ["/v1/tokens", "/v1/flows", "/v1/status/../tokens", "http://h/v1/status", "\n", ""]
+        {
+            let refused = read(path.to_owned()).await.unwrap_err();
+            assert!(
+                refused.contains("other nodes") || refused.contains("invalid request path"),
+                "{refused}"
+            );
+        }
+        let tried = read("/v1/status?a=b".to_owned()).await.unwrap_err();
+        assert!(tried.contains("weft.sock") || tried.contains("cluster"), "{tried}");
+    }
+}

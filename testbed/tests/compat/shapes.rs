@@ -13,6 +13,9 @@ const OPEN_LABELS: [&str; 5] = ["network", "peer", "reason", "service", "version
 const VOLATILE_FIELDS: [&str; 7] =
     ["drops", "flow_cache_off", "released", "unreachable", "waits_for", "wants", "warnings"];
 
+/// JSON fields that exist only for a while.
+const TRANSIENT_FIELDS: [&str; 1] = ["absent"];
+
 /// Adds the path and type of every value in `value`.
 pub(crate) fn json(path: &str, value: &Value, lines: &mut Lines) {
     let kind = match value {
@@ -29,7 +32,7 @@ pub(crate) fn json(path: &str, value: &Value, lines: &mut Lines) {
                 let path = format!("{path}.{}", mask(key));
                 if VOLATILE_FIELDS.contains(&key.as_str()) {
                     lines.insert(path);
-                } else {
+                } else if !TRANSIENT_FIELDS.contains(&key.as_str()) {
                     json(&path, field, lines);
                 }
             }

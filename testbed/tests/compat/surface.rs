@@ -4,7 +4,9 @@ use std::{fs, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
-use weft_testbed::{Echo, Flow, Host, Lab, Stop, api_call, eventually, pace, plugin_call};
+use weft_testbed::{
+    DockerApi, Echo, Flow, Host, Lab, Stop, api_call, eventually, pace, plugin_call,
+};
 
 use crate::{
     shapes,
@@ -21,6 +23,11 @@ const SETUP: &[&str] = &[
      --label a=b --reset-after 9s",
     "policy deny app --to db",
     "policy allow app --from web --to db --port 5432",
+    "policy deny app --from db --to-cidr 192.0.2.0/24 --port 443",
+    "policy deny app --to web --audit",
+    "network update app --label-ports 9000-9009 --docker-api traefik.",
+    "service create pair --network app --port 80 --prefer standby \
+     -p published=8082,target=80,allow-from=192.0.2.0/24",
     "expose app",
     "token create --uses 2",
     "issuer add h2",
@@ -29,9 +36,12 @@ const SETUP: &[&str] = &[
 /// Commands that change nothing, so they can be repeated until the cluster has converged.
 const QUERIES: &[&str] = &[
     "authority ls",
+    "events",
+    "flows",
     "issuer ls",
     "network inspect app --verbose",
     "network ls",
+    "node members",
     "nodes",
     "policy ls",
     "port web1",
@@ -61,6 +71,13 @@ const CHANGES: &[&str] = &[
     "detach idle",
     "detach box",
     "network rm tmp",
+    "apply -f /run/shop.toml --dry-run",
+    "apply -f /run/shop.toml",
+    "apply -f /run/empty.toml --prune",
+    "apply -f /run/missing.toml",
+    "export",
+    "node rename h2 other",
+    "node rename other h2",
     "hide app",
     "issuer rm h2",
     "network inspect missing",
@@ -68,6 +85,16 @@ const CHANGES: &[&str] = &[
     "no-such-command",
     "nodes --socket /run/missing.sock",
 ];
+
+/// Creates the namespaces and files that `CHANGES` use.
+const PREPARE_CHANGES: &str = r#"
+ip netns add box
+ip netns add idle
+echo 'owner = "shop"' | tee /run/empty.toml >/run/shop.toml
+echo '[network.store]
+service.cart.port = 80
+policy = [{ action = "deny", to = "cart" }]' >>/run/shop.toml
+"#;
 
 const LIST_KERNEL_OBJECTS: &str = r#"
 list() {
@@ -92,7 +119,11 @@ fn released_surface_is_kept() -> anyhow::Result<()> {
     let mut containers = Vec::new();
     for (index, host) in (1..).zip(lab.hosts()) {
         let container = host.container(&format!("web{index}"))?;
-        container.attach("app", "--service web --alias www --label weft.scrape=true -p 8081:80")?;
+        container.attach(
+            "app",
+            "--service web --alias www --label weft.scrape=true -p 8081:80 \
+             --label traefik.enable=true --label weft.port=80",
+        )?;
         container.attach("secret", "")?;
         containers.push((Echo::start(&container, 80)?, container));
     }
@@ -107,6 +138,8 @@ fn released_surface_is_kept() -> anyhow::Result<()> {
     eventually(TIMEOUT, "the service answers", || {
         local.exec(&["bash", "-c", "cat </dev/tcp/web.app/80"])?.ok()
     })?;
+    let labelled = host.container("labelled")?;
+    labelled.attach("app", "--service blog --label weft.publish=9000:80")?;
     // An unknown destination creates the drop counter, and a detached name creates `names.json`.
     ensure!(local.ping("10.42.0.200").is_err(), "an unused address answers");
     let former = host.container("former")?;
@@ -123,13 +156,14 @@ fn released_surface_is_kept() -> anyhow::Result<()> {
         seen.query(host)?;
         snapshot::check("metrics", &seen.metrics)?;
         snapshot::check("kernel", &seen.kernel)?;
+        snapshot::check("docker-api", &seen.docker_api)?;
         snapshot::check("state-files", &seen.state_files)?;
         snapshot::check("queries", &seen.queries)
     })?;
     let document = api_call(host, "GET", "/v1/openapi.json", "")?.body;
     snapshot::check("http-api", &shapes::openapi(&document))?;
 
-    host.sh("ip netns add box; ip netns add idle")?;
+    host.sh(PREPARE_CHANGES)?;
     for command in CHANGES {
         seen.run(host, command, "")?;
     }
@@ -145,6 +179,9 @@ fn released_surface_is_kept() -> anyhow::Result<()> {
     seen.commands.insert(format!("weft status (node down) exits {}", status.code));
     let findings = &serde_json::from_str::<Value>(&status.stdout)?["findings"];
     shapes::json("weft status (node down) .findings", findings, &mut seen.commands);
+    for command in ["node block h2", "node unblock h2", "node rm h2"] {
+        seen.run(host, command, "")?;
+    }
     snapshot::check("commands", &seen.commands)?;
     lab.finish();
     Ok(())
@@ -155,6 +192,7 @@ fn released_surface_is_kept() -> anyhow::Result<()> {
 struct Observed {
     commands: Lines,
     queries: Lines,
+    docker_api: Lines,
     metrics: Lines,
     kernel: Lines,
     state_files: Lines,
@@ -169,10 +207,15 @@ impl Observed {
         for command in QUERIES {
             run(host, command, "", &mut self.queries)?;
         }
-        for path in ["/v1/sd/prometheus", "/v1/networks/missing"] {
+        for path in ["/v1/ready", "/v1/sd/prometheus", "/v1/networks/missing"] {
             let response = api_call(host, "GET", path, "")?;
             let name = format!("GET {path} {} ", response.status);
             shapes::json(&name, &response.body, &mut self.queries);
+        }
+        let docker = DockerApi::of(host, "app")?;
+        for path in ["/version", "/info", "/containers/json", "/containers/web1/json", "/networks"]
+        {
+            shapes::json(&format!("GET {path} "), &docker.get(path)?, &mut self.docker_api);
         }
         shapes::metrics(host.metrics()?.text(), &mut self.metrics);
         let objects = host.sh(LIST_KERNEL_OBJECTS)?;

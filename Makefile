@@ -1,17 +1,20 @@
 # Builds, tests and benchmarks weft. Targets that run labs or install Debian packages need root.
 
 CARGO ?= cargo
-PREVIOUS_RELEASE ?= 0ab3e75
+# The commits of 0.2.0 and 0.1.0.
+PREVIOUS_RELEASE ?= 0fa0e6cc
+RELEASE_0_1_0 = 0ab3e75
 TESTBED = target/debug/weft-testbed
 BENCH = target/release/weft-testbed
 SIM = target/release/weft-sim
+SEED := $(shell shuf -i 1-1000000000 -n 1)
 PROGRAMS = $(CURDIR)/target/programs
 
 help: ## List these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 build: ## Build weft and the testbed (dev profile)
-	$(CARGO) build --workspace --bins
+	$(CARGO) build --workspace --bin weft --bin weft-testbed
 
 release: ## Build an optimised weft binary
 	$(CARGO) build --release -p weft-agent
@@ -23,7 +26,8 @@ demo-ingress: recipe-deps build ## Serve https://shop.test from three lab hosts 
 	WEFT_PROGRAMS=$(PROGRAMS) $(TESTBED) demo-ingress
 
 test: deps engine-deps web-deps check-monitoring ## Run the unit, simulation, kernel and end-to-end tests
-	RUST_BACKTRACE=0 testbed/run-tests
+	testbed/run-tests
+	$(CARGO) test --workspace --doc
 	testbed/rust-api
 	$(MAKE) test-oldest-nft
 
@@ -36,7 +40,8 @@ test-platforms: test-oldest-nft test-firewalls ## Test under Debian's kernels in
 	testbed/platforms/run $(PLATFORMS)
 
 test-upgrade: deps build ## Upgrade three hosts from the previous release and roll them back, under traffic
-	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && WEFT_PREVIOUS=$$previous \
+	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && older=$$(testbed/build-release $(RELEASE_0_1_0)) && \
+	WEFT_PREVIOUS=$$previous WEFT_0_1_0=$$older \
 	$(CARGO) test --workspace --test compat rolling_upgrade -- --ignored
 
 test-firewalls: deps engine-deps build ## Test beside ufw, firewalld 1.x and 2.x, nftables and iptables-legacy
@@ -72,10 +77,11 @@ test-clients: deps build ## Test DNS with glibc, musl, Go, Java, Node.js, c-ares
 	$(CARGO) test --workspace --test dns names:: -- --ignored --nocapture
 	RUST_BACKTRACE=0 $(CARGO) test --workspace --test cni nomad:: -- --ignored
 
-sim: ## Simulate 1,000 five-node and 20 fifty-node clusters, then check that planted bugs are found
+sim: ## Run the property tests and 1,020 simulated clusters from a new seed, then check that planted bugs are found; SEED=n repeats a run
+	PROPTEST_RNG_SEED=$(SEED) testbed/run-tests -E 'kind(lib) | binary(machine) | binary(resolver)'
 	$(CARGO) build --release -p weft-sim
-	$(SIM) --seeds 1000
-	$(SIM) --seeds 20 --nodes 50
+	$(SIM) --from $(SEED) --seeds 1000
+	$(SIM) --from $(SEED) --seeds 20 --nodes 50
 	$(SIM) --seeds 1000 --mutants
 
 openapi: ## Regenerate docs/openapi.json after an API change

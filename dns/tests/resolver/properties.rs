@@ -9,6 +9,7 @@ use proptest::{
     prelude::*,
     sample::{select, subsequence},
 };
+use rand::{SeedableRng as _, rngs::StdRng};
 use weft_dns::{Asker, Attachment, Client, Directory, Reply, Transport, answer};
 
 use crate::fixture::*;
@@ -118,7 +119,7 @@ proptest! {
         packet in vec(any::<u8>(), 0..300),
         asker in any_asker(),
     ) {
-        let reply = answer(&packet, &asker, shared_directory(), TTL, &mut rand::rng());
+        let reply = answer(&packet, &asker, shared_directory(), TTL, &mut StdRng::seed_from_u64(0));
         check(&packet, &asker, &reply)?;
     }
 
@@ -143,7 +144,7 @@ proptest! {
         if cuts {
             packet.truncate(cut.index(packet.len()));
         }
-        let reply = answer(&packet, &asker, shared_directory(), TTL, &mut rand::rng());
+        let reply = answer(&packet, &asker, shared_directory(), TTL, &mut StdRng::seed_from_u64(0));
         check(&packet, &asker, &reply)?;
     }
 
@@ -162,7 +163,7 @@ proptest! {
         directory.clients.insert((asker.network, asker.address), Arc::new(client));
 
         let seen = if attached.is_empty() { vec![at] } else { attached };
-        let reply = answer(&query(&name, rtype), &asker, &directory, TTL, &mut rand::rng());
+        let reply = answer(&query(&name, rtype), &asker, &directory, TTL, &mut StdRng::seed_from_u64(0));
         let Reply::Answer { message, .. } = &reply else {
             return Ok(());
         };
@@ -186,7 +187,7 @@ proptest! {
         asker in any_asker(),
     ) {
         let packet = query(&name, rtype);
-        let reply = answer(&packet, &asker, shared_directory(), TTL, &mut rand::rng());
+        let reply = answer(&packet, &asker, shared_directory(), TTL, &mut StdRng::seed_from_u64(0));
         if let Reply::Answer { message, .. } = reply {
             prop_assert_eq!(&message[12..packet.len()], &packet[12..]);
             prop_assert_eq!(Message::from_slice(&message).unwrap().header().opcode(), Opcode::QUERY);

@@ -1,4 +1,4 @@
-//! Runs egress policies, audit policies and restricted ports beside release 0ab3e75, which has
+//! Runs egress policies, audit policies and restricted ports beside release 0.1.0, which has
 //! none of them.
 
 use std::{env, fs, net::SocketAddr, path::Path, time::Duration};
@@ -22,10 +22,10 @@ const COMMANDS: [&str; 4] = [
 ];
 
 #[test]
-#[ignore = "needs the previous release: run `make test-upgrade`"]
-fn previous_release_neither_misreads_nor_loses_restrictions() -> anyhow::Result<()> {
-    let previous = env::var_os("WEFT_PREVIOUS").context("WEFT_PREVIOUS is not set")?;
-    let previous = fs::canonicalize(previous).context("cannot find WEFT_PREVIOUS")?;
+#[ignore = "needs release 0.1.0: run `make test-upgrade`"]
+fn older_release_neither_misreads_nor_loses_restrictions() -> anyhow::Result<()> {
+    let previous = env::var_os("WEFT_0_1_0").context("WEFT_0_1_0 is not set")?;
+    let previous = fs::canonicalize(previous).context("cannot find WEFT_0_1_0")?;
     let lab = Lab::builder().hosts(2).build()?;
     let (first, late) = (lab.host(1), lab.host(2));
     let current = fs::read_link(first.dir().join("bin/weft"))?;

@@ -66,10 +66,7 @@ fn kernel_state_is_adopted_without_refusing_connections() -> anyhow::Result<()> 
                 while !is_done.load(Ordering::Relaxed) {
                     connect()?;
                     pace(Duration::from_millis(1));
-                    // The previous release forgets UDP flows whenever it loads its rules.
-                    if binary == &current {
-                        stream()?;
-                    }
+                    stream()?;
                 }
                 anyhow::Ok(())
             });

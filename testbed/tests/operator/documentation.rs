@@ -30,6 +30,7 @@ fn code_blocks_have_a_language() -> anyhow::Result<()> {
 fn relative_links_resolve() -> anyhow::Result<()> {
     let mut pages = pages()?;
     pages.extend(markdown_files(&root()?.join("deploy"))?);
+    pages.push(root()?.join("testbed/README.md"));
     let (mut checked, mut broken) = (0, Vec::new());
     for page in &pages {
         let text = prose(page)?;

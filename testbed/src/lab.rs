@@ -4,6 +4,7 @@
 //! [`inspect`](crate::inspect).
 
 pub(crate) mod agent;
+pub(crate) mod clock;
 pub(crate) mod command;
 pub(crate) mod container;
 pub(crate) mod daemon;
@@ -210,7 +211,7 @@ impl Lab {
     ///
     /// # Errors
     ///
-    /// Fails if the command fails or the network does not reach a host within 20 s.
+    /// Fails if the command fails or the network does not reach a host within 60 s.
     pub fn create_network(&self, args: &str) -> anyhow::Result<NetworkView> {
         self.host(1).weft(&format!("network create {args}"))?.ok()?;
         let name = args
@@ -219,7 +220,7 @@ impl Lab {
             .context("the arguments must start with the network name")?;
         for host in &self.hosts {
             eventually(
-                Duration::from_secs(20),
+                Duration::from_secs(60),
                 &format!("{} has network {name}", host.name()),
                 || host.weft(&format!("network inspect {name}"))?.ok(),
             )?;

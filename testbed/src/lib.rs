@@ -50,6 +50,8 @@ pub use inspect::{
     network::NetworkView,
     recording::{Datagram, Recording},
 };
+#[doc(hidden)]
+pub use lab::clock::{Clock, set_clock};
 pub use lab::{
     Builder, Lab,
     agent::Stop,
@@ -78,4 +80,6 @@ pub use traffic::{
     sequence::{Arrived, Sequence, SequenceSummary},
     web::{Pressure, Requests, Served, WebServer},
 };
+#[doc(hidden)]
+pub use wait::poll_every;
 pub use wait::{eventually, holds_for, pace};

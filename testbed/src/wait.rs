@@ -6,7 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Polls `probe` until it succeeds and returns its value.
+/// Polls `probe` until it succeeds and returns its value. The pauses grow with the wait, so the
+/// return can be late by a quarter of the wait. To measure a latency, use [`poll_every`].
 ///
 /// # Errors
 ///
@@ -14,24 +15,53 @@ use std::{
 pub fn eventually<T, E: Display>(
     deadline: Duration,
     what: &str,
+    probe: impl FnMut() -> Result<T, E>,
+) -> anyhow::Result<T> {
+    poll(backoff, deadline, what, probe)
+}
+
+/// Like [`eventually`], with a fixed pause between the probes.
+///
+/// # Errors
+///
+/// See [`eventually`].
+#[doc(hidden)]
+pub fn poll_every<T, E: Display>(
+    pause: Duration,
+    deadline: Duration,
+    what: &str,
+    probe: impl FnMut() -> Result<T, E>,
+) -> anyhow::Result<T> {
+    poll(|_| pause, deadline, what, probe)
+}
+
+fn poll<T, E: Display>(
+    pause: impl Fn(Duration) -> Duration,
+    deadline: Duration,
+    what: &str,
     mut probe: impl FnMut() -> Result<T, E>,
 ) -> anyhow::Result<T> {
     let start = Instant::now();
     loop {
-        let state = match probe() {
+        // A slow probe reports an old state, so only one that starts after the deadline is final.
+        let is_last = start.elapsed() >= deadline;
+        match probe() {
             Ok(found) => return Ok(found),
-            Err(state) => state,
-        };
-        if start.elapsed() > deadline {
-            anyhow::bail!(
+            Err(state) if is_last => anyhow::bail!(
                 "timed out after {deadline:?} waiting until {what}; last error: {state:#}"
-            );
+            ),
+            Err(_) => pace(pause(start.elapsed())),
         }
-        pace(Duration::from_millis(5));
     }
 }
 
-/// Polls `probe` throughout `span`, to check that a condition stays true.
+/// Returns the pause before the next probe of a wait that has lasted `waited`. Many probes start a
+/// program, and would take CPU time from the lab that they wait for.
+fn backoff(waited: Duration) -> Duration {
+    (waited / 4).clamp(Duration::from_millis(5), Duration::from_millis(500))
+}
+
+/// Polls `probe` throughout `span` and once after it, to check that a condition stays true.
 ///
 /// # Errors
 ///
@@ -42,16 +72,16 @@ pub fn holds_for<E: Display>(
     mut probe: impl FnMut() -> Result<(), E>,
 ) -> anyhow::Result<()> {
     let start = Instant::now();
-    while start.elapsed() < span {
+    loop {
+        let waited = start.elapsed();
         if let Err(state) = probe() {
-            anyhow::bail!(
-                "condition \"{what}\" stopped holding after {:?}: {state:#}",
-                start.elapsed()
-            );
+            anyhow::bail!("condition \"{what}\" stopped holding after {waited:?}: {state:#}");
         }
-        pace(Duration::from_millis(20));
+        if waited >= span {
+            return Ok(());
+        }
+        pace(backoff(waited).min(span.saturating_sub(start.elapsed())));
     }
-    Ok(())
 }
 
 /// Sleeps for `span` to pace a poll or a sender. To wait for a condition, use [`eventually`].
@@ -84,6 +114,9 @@ impl Ticker {
 /// The longest delay that a sender makes up for by sending the missed packets.
 const MAX_CATCH_UP: Duration = Duration::from_millis(10);
 
+/// The timeout for a reply that must arrive. It bounds a failing test, and is no speed target.
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -98,6 +131,18 @@ mod tests {
             error.contains("the port opens") && error.contains("connection refused"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn minute_of_waiting_takes_few_probes() {
+        let times = std::iter::successors(Some(Duration::ZERO), |&at| Some(at + backoff(at)));
+        let probes = times.take_while(|at| at.as_secs() < 60).count();
+        assert!((120..150).contains(&probes), "{probes}");
+    }
+
+    #[test]
+    fn empty_span_is_still_probed() {
+        assert!(holds_for(Duration::ZERO, "the port is open", || Err("refused")).is_err());
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use weft_testbed::{
-    DockerApi, Host, Lab, Stop, api_call, eventually, pace,
+    DockerApi, Host, Lab, Stop, api_call, pace, poll_every,
     report::{Figure, Target, percentile},
 };
 
@@ -37,8 +37,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let before = Usage::of(host)?.kibibytes;
     let enabling = timed(|| {
         host.weft("network update app --docker-api traefik.")?.ok()?;
-        eventually(TIMEOUT, "the API lists all containers", || {
-            pace(Duration::from_millis(200));
+        poll_every(Duration::from_millis(200), TIMEOUT, "the API lists all containers", || {
             lists_all(&api, count)
         })
     })?;
@@ -58,7 +57,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     host.stop_agent(Stop::Killed)?;
     host.start_agent()?;
     let waited = timed(|| {
-        let names = eventually(TIMEOUT, "the API responds", || api.names())?;
+        let names =
+            poll_every(Duration::from_millis(5), TIMEOUT, "the API responds", || api.names())?;
         ensure!(
             names.len() == count,
             "the first list after a restart has {} containers",

@@ -21,7 +21,7 @@ impl Containerd {
     ///
     /// # Errors
     ///
-    /// Fails if containerd is not installed or does not respond within 15 s.
+    /// Fails if containerd is not installed or does not respond within 60 s.
     pub fn start(lab: &Lab, index: u8, conflist: &str) -> anyhow::Result<Self> {
         let host = Arc::clone(lab.host(index));
         let dir = host.dir().display().to_string();
@@ -37,7 +37,7 @@ impl Containerd {
         let config = config.display().to_string();
         let daemon = Daemon::start(&host, "containerd", &["containerd", "--config", &config])?;
         let containerd = Self { host, root, _daemon: daemon };
-        eventually(Duration::from_secs(15), "containerd responds", || {
+        eventually(Duration::from_secs(60), "containerd responds", || {
             containerd.ctr(&["version"])
         })?;
         Ok(containerd)

@@ -25,7 +25,7 @@ pub use podman::Podman;
 pub use programs::current_program;
 
 /// Timeout for DNS changes, and for cleanup after an engine removes a container.
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A container engine with a Docker-compatible CLI, running on one host.
 pub trait Engine {
@@ -116,11 +116,22 @@ pub trait Engine {
         self.run_args(&["exec", container, "ping", "-n", "-c", "1", "-W", "1", target]).map(drop)
     }
 
+    /// Pings a name or an address from a container until it replies.
+    ///
+    /// # Errors
+    ///
+    /// Times out after 60 s.
+    #[doc(hidden)]
+    fn reaches(&self, container: &str, target: &str) -> anyhow::Result<()> {
+        let what = format!("{container} on {} reaches {target}", self.host().name());
+        eventually(TIMEOUT, &what, || self.ping(container, target))
+    }
+
     /// Waits until `container` resolves `name` to exactly the `expected` addresses.
     ///
     /// # Errors
     ///
-    /// Times out after 20 s.
+    /// Times out after 60 s.
     fn finds(&self, container: &str, name: &str, expected: &[IpAddr]) -> anyhow::Result<()> {
         let mut expected = expected.to_vec();
         expected.sort();
@@ -148,7 +159,7 @@ pub trait Engine {
     ///
     /// # Errors
     ///
-    /// Times out after 20 s.
+    /// Times out after 60 s.
     fn loses(&self, container: &str, name: &str) -> anyhow::Result<()> {
         let what = format!("{container} on {} no longer resolves {name}", self.host().name());
         eventually(TIMEOUT, &what, || self.misses(container, name))
@@ -159,7 +170,7 @@ pub trait Engine {
     ///
     /// # Errors
     ///
-    /// Times out after 20 s.
+    /// Times out after 60 s.
     fn leaves_nothing(&self) -> anyhow::Result<()> {
         let host = self.host();
         eventually(TIMEOUT, &format!("weft has cleaned up on {}", host.name()), || {

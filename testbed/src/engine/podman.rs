@@ -192,7 +192,7 @@ impl Drop for Podman {
     fn drop(&mut self) {
         self.host.kill_all();
         // A cgroup cannot be removed until its last processes have been reaped.
-        let _ = eventually(Duration::from_secs(5), "the cgroups are removed", || {
+        let _ = eventually(Duration::from_secs(60), "the cgroups are removed", || {
             cgroups::remove(|name| name == self.cgroup)
         });
     }

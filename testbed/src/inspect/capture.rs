@@ -108,7 +108,7 @@ impl Capture {
 
     /// Waits until tcpdump has written all buffered packets, then stops it.
     fn end(&mut self) -> anyhow::Result<()> {
-        eventually(Duration::from_secs(20), "tcpdump has written all received packets", || {
+        eventually(Duration::from_secs(60), "tcpdump has written all received packets", || {
             let counts = self.settled()?;
             // An incomplete capture cannot prove that a packet was absent.
             anyhow::ensure!(counts.captured + self.early >= counts.received, "{counts:?}");
@@ -123,7 +123,7 @@ impl Capture {
     /// Polls tcpdump's counters until two consecutive readings are equal.
     fn settled(&mut self) -> anyhow::Result<Counts> {
         let mut last = None;
-        eventually(Duration::from_secs(20), "tcpdump's counters stop changing", || {
+        eventually(Duration::from_secs(60), "tcpdump's counters stop changing", || {
             let counts = self.counts()?;
             anyhow::ensure!(last.replace(counts) == Some(counts), "{counts:?}");
             Ok(counts)

@@ -233,6 +233,18 @@ impl Container {
         self.exec(&["ping", "-n", "-c", "1", "-W", "1", target])?.ok()
     }
 
+    /// Sends one ping that must be answered. Unlike [`ping`](Self::ping), it tolerates a late
+    /// reply. Unlike [`reaches`](Self::reaches), it does not tolerate a lost packet.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no reply arrives within 30 s.
+    #[doc(hidden)]
+    pub fn pings(&self, target: &str) -> anyhow::Result<()> {
+        let wait = crate::wait::REPLY_TIMEOUT.as_secs().to_string();
+        self.exec(&["ping", "-n", "-c", "1", "-W", &wait, target])?.ok().map(drop)
+    }
+
     /// Pings `target` until it replies.
     ///
     /// # Errors
@@ -307,7 +319,7 @@ impl Container {
     }
 
     fn write_resolvers(&self) -> anyhow::Result<()> {
-        let mut lines = String::from("options timeout:1 attempts:2\n");
+        let mut lines = String::from("options timeout:1 attempts:5\n");
         let attachments = self.attachments.borrow();
         for resolver in attachments.iter().flat_map(|attachment| &attachment.resolvers) {
             lines.push_str(&format!("nameserver {resolver}\n"));

@@ -354,6 +354,8 @@ fi
 resolv=$(readlink -f /etc/resolv.conf)
 mount -t tmpfs -o mode=755 tmpfs /run
 mkdir -p /run/netns /run/lock
+# Programs name shared memory after their PID, which repeats on other hosts.
+mount -t tmpfs tmpfs /dev/shm
 if [ ! -e "$resolv" ]; then mkdir -p "$(dirname "$resolv")"; : >"$resolv"; fi
 mount --bind "$dir/resolv.conf" "$resolv"
 mount --bind "$dir/lib" /var/lib

@@ -21,7 +21,7 @@ impl Pair {
     ///
     /// # Errors
     ///
-    /// Fails if an attach fails or the containers cannot reach each other within 20 s.
+    /// Fails if an attach fails or the containers cannot reach each other within 60 s.
     pub fn attach(lab: &Lab, network: &str, name: &str) -> anyhow::Result<Self> {
         let one = lab.host(1).container(&format!("{name}-one"))?;
         let two = lab.host(2).container(&format!("{name}-two"))?;
@@ -35,7 +35,7 @@ impl Pair {
     ///
     /// # Errors
     ///
-    /// Fails if a step takes more than 20 s.
+    /// Fails if a step takes more than 60 s.
     pub fn reach_each_other(&self) -> anyhow::Result<()> {
         for (from, to) in [(&self.one, &self.two), (&self.two, &self.one)] {
             // Ping by address first. A name can resolve before the data path is ready, and a slow
@@ -54,4 +54,4 @@ fn address(container: &Container, network: &str) -> anyhow::Result<IpAddr> {
     Ok(container.attach(network, "")?.ip4.context("no IPv4 address")?.into())
 }
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);

@@ -83,10 +83,29 @@ impl By {
     ///
     /// Fails if no reply arrives within a second.
     pub fn ask(self, from: &Path, target: SocketAddr) -> anyhow::Result<Answer> {
+        self.ask_within(Duration::from_secs(1), from, target)
+    }
+
+    /// Like [`ask`](Self::ask), for a request that must be answered. It tolerates a late reply.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no reply arrives within 30 s.
+    #[doc(hidden)]
+    pub fn request(self, from: &Path, target: SocketAddr) -> anyhow::Result<Answer> {
+        self.ask_within(crate::wait::REPLY_TIMEOUT, from, target)
+    }
+
+    fn ask_within(
+        self,
+        timeout: Duration,
+        from: &Path,
+        target: SocketAddr,
+    ) -> anyhow::Result<Answer> {
         let text = in_network_namespace(from, || match self {
             Self::Tcp => {
-                let mut stream = TcpStream::connect_timeout(&target, TIMEOUT)?;
-                stream.set_read_timeout(Some(TIMEOUT))?;
+                let mut stream = TcpStream::connect_timeout(&target, timeout)?;
+                stream.set_read_timeout(Some(timeout))?;
                 let mut text = String::new();
                 stream.read_to_string(&mut text)?;
                 Ok(text)
@@ -98,7 +117,7 @@ impl By {
                     Ipv6Addr::UNSPECIFIED.into()
                 };
                 let socket = UdpSocket::bind((any, 0))?;
-                socket.set_read_timeout(Some(TIMEOUT))?;
+                socket.set_read_timeout(Some(timeout))?;
                 socket.connect(target)?;
                 socket.send(b"who?")?;
                 let mut buffer = [0; 512];
@@ -155,4 +174,3 @@ fn is_quiet(kind: ErrorKind) -> bool {
 
 /// The interval at which a server thread checks its stop flag.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const TIMEOUT: Duration = Duration::from_secs(1);

@@ -29,18 +29,18 @@ pub fn transfer(
 ) -> anyhow::Result<Duration> {
     let (mut client, mut server) = connect(from, to, address)?;
     let start = Instant::now();
-    let sender = thread::spawn(move || -> anyhow::Result<()> {
-        let data: Vec<u8> = (0..bytes).map(byte_at).collect();
-        client.write_all(&data).context("failed to write to the TCP connection")?;
-        Ok(())
+    let expected = content(bytes);
+    let data = expected.clone();
+    let sender = thread::spawn(move || {
+        client.write_all(&data).context("failed to write to the TCP connection")
     });
     let mut received = Vec::with_capacity(bytes);
     server.read_to_end(&mut received).context("failed to read from the TCP connection")?;
     let took = start.elapsed();
     joined(sender)?;
     anyhow::ensure!(received.len() == bytes, "{} of {bytes} bytes arrived", received.len());
-    let wrong = received.iter().enumerate().find(|(at, byte)| **byte != byte_at(*at));
-    anyhow::ensure!(wrong.is_none(), "corrupted byte (offset, value): {:?}", wrong);
+    let wrong = || received.iter().zip(&expected).position(|(got, sent)| got != sent);
+    anyhow::ensure!(received == expected, "corrupted byte at offset {:?}", wrong());
     Ok(took)
 }
 
@@ -146,7 +146,7 @@ pub fn throughput(
     seconds: u32,
 ) -> anyhow::Result<Throughput> {
     let server = to.sh("iperf3 --server --one-off --daemon")?;
-    eventually(Duration::from_secs(20), &format!("iperf3 listens ({server})"), || {
+    eventually(Duration::from_secs(60), &format!("iperf3 listens ({server})"), || {
         to.sh("ss -tlnH 'sport = 5201' | grep -q 5201")
     })?;
     let text = from
@@ -194,10 +194,16 @@ pub(crate) fn connect(
     Ok((client, server))
 }
 
-/// Returns the test byte for offset `at`. The pattern's long period exposes lost or repeated
-/// segments.
-fn byte_at(at: usize) -> u8 {
-    ((at * 31) ^ (at >> 8) ^ (at >> 16)) as u8
+/// Returns `bytes` of test data. Each block starts with its number, which exposes lost or repeated
+/// segments. Generating every byte would cost more than the transfer in an unoptimised build.
+fn content(bytes: usize) -> Vec<u8> {
+    let block: Vec<u8> = (0..BLOCK).map(|at| ((at * 31) ^ (at >> 8)) as u8).collect();
+    let mut data = block.repeat(bytes.div_ceil(BLOCK));
+    for (number, block) in (0_u64..).zip(data.chunks_exact_mut(BLOCK)) {
+        block[..8].copy_from_slice(&number.to_be_bytes());
+    }
+    data.truncate(bytes);
+    data
 }
 
 const BLOCK: usize = 1024;

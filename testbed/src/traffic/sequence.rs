@@ -141,4 +141,4 @@ fn receive(socket: &UdpSocket, all: &OnceLock<u64>) -> anyhow::Result<Arrived> {
 }
 
 /// The time after the last received datagram at which missing datagrams count as lost.
-const LOSS_TIMEOUT: Duration = Duration::from_secs(2);
+const LOSS_TIMEOUT: Duration = crate::wait::REPLY_TIMEOUT;

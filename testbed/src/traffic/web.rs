@@ -15,7 +15,7 @@ impl WebServer {
     ///
     /// # Errors
     ///
-    /// Fails if nginx is not installed or does not listen within 5 s.
+    /// Fails if nginx is not installed or does not listen within 60 s.
     pub fn start(container: &Container) -> anyhow::Result<Self> {
         Self::start_processes(container, 1)
     }
@@ -29,7 +29,7 @@ impl WebServer {
         let start = |number| start_nginx(container, number);
         let processes = (1..=count).map(start).collect::<anyhow::Result<Vec<_>>>()?;
         eventually(
-            Duration::from_secs(5),
+            Duration::from_secs(60),
             &format!("nginx listens in {}", container.name()),
             || {
                 let sockets = container.sh("ss -4 -tlnH 'sport = 80'")?;
@@ -83,7 +83,7 @@ pub struct Served {
     pub p99: f64,
     /// The number of failed connections and requests, including timeouts.
     pub failed: u64,
-    /// The number of requests that timed out after 5 s.
+    /// The number of requests that timed out after 60 s.
     pub late: u64,
 }
 

@@ -15,8 +15,8 @@ const CLOSED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4);
 /// Returns a configuration with short upstream timeouts.
 fn short_timeouts() -> Config {
     let upstream = UpstreamLimits {
-        attempt: Duration::from_millis(500),
-        deadline: Duration::from_secs(2),
+        attempt: Duration::from_secs(1),
+        deadline: Duration::from_secs(4),
         ..UpstreamLimits::default()
     };
     Config { upstream, ..Config::default() }
@@ -25,7 +25,7 @@ fn short_timeouts() -> Config {
 #[tokio::test]
 async fn external_name_is_forwarded() {
     let stub = Stub::start();
-    let harness = Harness::start(Config::default(), vec![stub.address]);
+    let harness = Harness::start(without_timeouts(), vec![stub.address]);
     let packet = query("wWw.Example.com", Rtype::A);
 
     // Simulate a server that does not preserve the case of the name.
@@ -52,7 +52,7 @@ async fn external_name_is_forwarded() {
 #[tokio::test]
 async fn single_label_waits_for_complete_directory() {
     let stub = Stub::start();
-    let harness = Harness::start(Config::default(), vec![stub.address]);
+    let harness = Harness::start(without_timeouts(), vec![stub.address]);
     let known = |incomplete| {
         let mut directory = directory();
         directory.incomplete = incomplete;
@@ -82,7 +82,7 @@ async fn single_label_waits_for_complete_directory() {
 #[tokio::test]
 async fn failed_single_label_query_gets_nxdomain() {
     let stub = Stub::start();
-    let harness = Harness::start(Config::default(), vec![stub.address]);
+    let harness = Harness::start(without_timeouts(), vec![stub.address]);
     let packet = query("nosuch", Rtype::A);
     for rcode in [Rcode::SERVFAIL, Rcode::REFUSED] {
         let (got, _) =
@@ -100,7 +100,7 @@ async fn failed_single_label_query_gets_nxdomain() {
 #[tokio::test]
 async fn search_domain_cannot_shadow_cluster_name() {
     let stub = Stub::start();
-    let harness = Harness::start(Config::default(), vec![stub.address]);
+    let harness = Harness::start(without_timeouts(), vec![stub.address]);
     let lost = weft_dns::Entry::new(vec!["lost".parse().unwrap()], Vec::new());
     let web = weft_dns::Entry::new(vec!["web".parse().unwrap()], vec![ip("10.32.0.2")]);
     let mut directory = directory();
@@ -125,7 +125,7 @@ async fn search_domain_cannot_shadow_cluster_name() {
 #[tokio::test]
 async fn upstream_queries_randomise_id_and_port() {
     let stub = Stub::start();
-    let harness = Harness::start(Config::default(), vec![stub.address]);
+    let harness = Harness::start(without_timeouts(), vec![stub.address]);
     let packet = query("example.com", Rtype::A);
     let (mut ids, mut ports) = (BTreeSet::new(), BTreeSet::new());
     for _ in 0..32 {
@@ -144,7 +144,7 @@ async fn upstream_queries_randomise_id_and_port() {
 #[tokio::test]
 async fn mismatched_replies_are_ignored() {
     let stub = Stub::start();
-    let harness = Harness::start(Config::default(), vec![stub.address]);
+    let harness = Harness::start(without_timeouts(), vec![stub.address]);
     let serve = async {
         let (sent, from) = stub.next_udp().await;
         let mut wrong_id = reply_with(&sent, Rcode::NOERROR, 2);
@@ -261,7 +261,7 @@ async fn forwarding_loops_terminate() {
 #[tokio::test]
 async fn domain_uses_its_own_servers() {
     let (public, own) = (Stub::start(), Stub::start());
-    let harness = Harness::start(Config::default(), Vec::new());
+    let harness = Harness::start(without_timeouts(), Vec::new());
     let mut resolvers = weft_dns::Resolvers::from(vec![public.address]);
     resolvers.domains.insert("work.example".parse().unwrap(), vec![own.address]);
     harness.upstream.send_replace(resolvers);
@@ -276,7 +276,7 @@ async fn domain_uses_its_own_servers() {
 #[tokio::test]
 async fn first_failure_is_returned_when_all_fail() {
     let (first, second) = (Stub::start(), Stub::start());
-    let harness = Harness::start(Config::default(), vec![first.address, second.address]);
+    let harness = Harness::start(without_timeouts(), vec![first.address, second.address]);
     let packet = query("example.com", Rtype::A);
     let (got, _, _) = tokio::join!(
         harness.ask_udp(&packet),
@@ -303,7 +303,7 @@ async fn unanswered_query_fails_after_two_rounds() {
 #[tokio::test]
 async fn missing_upstream_gives_nxdomain() {
     let stub = Stub::start();
-    let harness = Harness::start(Config::default(), vec![]);
+    let harness = Harness::start(without_timeouts(), vec![]);
     let packet = query("example.com", Rtype::A);
     // The answer has no SOA record, so it is not cached.
     assert_eq!(line_of(&harness.ask_udp(&packet).await), "NXDOMAIN");
@@ -324,7 +324,7 @@ async fn missing_upstream_gives_nxdomain() {
 async fn queries_over_client_limit_are_queued() {
     let stub = Stub::start();
     let queries = Share { per_port: 1, waiting: 1, total: 10 };
-    let upstream = UpstreamLimits { queries, ..UpstreamLimits::default() };
+    let upstream = UpstreamLimits { queries, ..without_timeouts().upstream };
     let harness = Harness::start(Config { upstream, ..Config::default() }, vec![stub.address]);
     let [first, second, third] =
         ["a.example", "b.example", "c.example"].map(|n| query(n, Rtype::A));
@@ -347,7 +347,7 @@ async fn queries_over_client_limit_are_queued() {
 #[tokio::test]
 async fn tcp_query_is_forwarded_over_tcp() {
     let stub = Stub::start();
-    let harness = Harness::start(Config::default(), vec![stub.address]);
+    let harness = Harness::start(without_timeouts(), vec![stub.address]);
     let packet = query("example.com", Rtype::A);
     let (got, sent) = tokio::join!(
         harness.ask_tcp(&packet),
@@ -360,7 +360,7 @@ async fn tcp_query_is_forwarded_over_tcp() {
 #[tokio::test]
 async fn oversized_upstream_reply_sets_tc() {
     let stub = Stub::start();
-    let harness = Harness::start(Config::default(), vec![stub.address]);
+    let harness = Harness::start(without_timeouts(), vec![stub.address]);
     let packet = query("example.com", Rtype::A);
 
     // One server exceeds the payload limit, and the other sets the TC bit itself.

@@ -54,7 +54,7 @@ impl Harness {
                 "timed out waiting for counters: {:?}",
                 self.counts()
             );
-            tokio::task::yield_now().await;
+            time::sleep(Duration::from_millis(5)).await;
         }
     }
 
@@ -71,6 +71,14 @@ impl Harness {
         write_frame(&mut stream, packet).await;
         read_frame(&mut stream).await.expect("the server should answer")
     }
+}
+
+/// Returns a configuration in which no connection or upstream query times out during a test.
+pub(crate) fn without_timeouts() -> Config {
+    let mut config = Config::default();
+    let hour = Duration::from_secs(3600);
+    (config.tcp.idle, config.upstream.attempt, config.upstream.deadline) = (hour, hour, 3 * hour);
+    config
 }
 
 /// Binds a UDP and a TCP socket to the same free port on 127.0.0.1.
@@ -180,4 +188,4 @@ pub(crate) fn reply_with(query: &[u8], rcode: Rcode, count: u8) -> Vec<u8> {
 }
 
 /// Timeout for each test step, long enough for a busy machine.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);

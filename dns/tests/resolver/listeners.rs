@@ -11,7 +11,7 @@ use crate::{fixture::*, harness::*};
 
 #[tokio::test]
 async fn udp_and_tcp_queries_are_counted() {
-    let harness = Harness::start(Config::default(), vec![]);
+    let harness = Harness::start(without_timeouts(), vec![]);
     for (name, expected) in [
         ("web1", "10.32.0.2"),
         ("nope.weft.internal", "NXDOMAIN weft.internal"),
@@ -31,7 +31,7 @@ async fn udp_and_tcp_queries_are_counted() {
 
 #[tokio::test]
 async fn directory_update_applies_to_next_query() {
-    let harness = Harness::start(Config::default(), vec![]);
+    let harness = Harness::start(without_timeouts(), vec![]);
     let packet = query("later.app.weft.internal", Rtype::A);
     assert_eq!(line_of(&harness.ask_udp(&packet).await), "NXDOMAIN weft.internal");
 
@@ -45,7 +45,7 @@ async fn directory_update_applies_to_next_query() {
 
 #[tokio::test]
 async fn truncated_answer_is_complete_over_tcp() {
-    let harness = Harness::start(Config::default(), vec![]);
+    let harness = Harness::start(without_timeouts(), vec![]);
     harness.directory.send_modify(|directory| {
         let name = "web".parse().unwrap();
         let backend = |last| {
@@ -67,7 +67,7 @@ async fn truncated_answer_is_complete_over_tcp() {
 
 #[tokio::test]
 async fn fragmented_pipelined_queries_are_answered() {
-    let harness = Harness::start(Config::default(), vec![]);
+    let harness = Harness::start(without_timeouts(), vec![]);
     let mut stream = harness.connect().await;
     let packet = query("web1", Rtype::A);
     let frame = [(packet.len() as u16).to_be_bytes().as_slice(), &packet].concat();
@@ -91,7 +91,7 @@ async fn fragmented_pipelined_queries_are_answered() {
 #[tokio::test]
 async fn slow_upstream_does_not_block_pipeline() {
     let stub = Stub::start();
-    let harness = Harness::start(Config::default(), vec![stub.address]);
+    let harness = Harness::start(without_timeouts(), vec![stub.address]);
     let mut stream = harness.connect().await;
     write_frame(&mut stream, &query("example.com", Rtype::A)).await;
     write_frame(&mut stream, &query("web1", Rtype::A)).await;
@@ -130,8 +130,8 @@ async fn trickling_connection_times_out() {
 async fn pending_query_suspends_idle_timeout() {
     let (silent, good) = (Stub::start(), Stub::start());
     let config = Config {
-        tcp: TcpLimits { idle: Duration::from_millis(50), ..TcpLimits::default() },
-        upstream: UpstreamLimits { attempt: Duration::from_secs(2), ..UpstreamLimits::default() },
+        tcp: TcpLimits { idle: Duration::from_secs(1), ..TcpLimits::default() },
+        upstream: UpstreamLimits { attempt: Duration::from_secs(2), ..without_timeouts().upstream },
         ..Config::default()
     };
     let harness = Harness::start(config, vec![silent.address, good.address]);
@@ -171,7 +171,7 @@ async fn connections_over_client_limit_are_queued() {
 
 #[tokio::test]
 async fn non_queries_are_dropped_and_counted() {
-    let harness = Harness::start(Config::default(), vec![]);
+    let harness = Harness::start(without_timeouts(), vec![]);
     let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.send_to(&[1, 2, 3], harness.address).await.unwrap();
     let mut response = query("web1", Rtype::A);
@@ -186,7 +186,7 @@ async fn non_queries_are_dropped_and_counted() {
 
 #[tokio::test]
 async fn unlisten_closes_all_sockets() {
-    let mut harness = Harness::start(Config::default(), vec![]);
+    let mut harness = Harness::start(without_timeouts(), vec![]);
     let (udp, tcp) = socket_pair();
     let other = harness.server.listen(network(BACK), udp, tcp).unwrap();
     assert_eq!(harness.server.listening().count(), 2);
@@ -211,7 +211,7 @@ async fn unlisten_closes_all_sockets() {
 
 #[tokio::test]
 async fn sandbox_listener_ignores_source_address() {
-    let mut harness = Harness::start(Config::default(), vec![]);
+    let mut harness = Harness::start(without_timeouts(), vec![]);
     let packet = query("db", Rtype::A);
     assert_eq!(line_of(&harness.ask_udp(&packet).await), "10.32.0.9");
 
@@ -231,7 +231,7 @@ async fn sandbox_listener_ignores_source_address() {
 #[tokio::test]
 async fn sandbox_resolver_is_used_on_internal_network() {
     let (host, own) = (Stub::start(), Stub::start());
-    let mut harness = Harness::start(Config::default(), vec![host.address]);
+    let mut harness = Harness::start(without_timeouts(), vec![host.address]);
     let to = own.address;
     let fallback = Fallback {
         udp: Arc::new(move || {
@@ -265,7 +265,7 @@ async fn sandbox_resolver_is_used_on_internal_network() {
 
 #[tokio::test]
 async fn duplicate_listener_is_rejected() {
-    let mut harness = Harness::start(Config::default(), vec![]);
+    let mut harness = Harness::start(without_timeouts(), vec![]);
     let (udp, tcp) = socket_pair();
     let twin = (udp.try_clone().unwrap(), tcp.try_clone().unwrap());
     harness.server.listen(network(APP), udp, tcp).unwrap();
@@ -276,7 +276,7 @@ async fn duplicate_listener_is_rejected() {
 #[tokio::test]
 async fn cancellation_stops_all_tasks() {
     let stub = Stub::start();
-    let harness = Harness::start(Config::default(), vec![stub.address]);
+    let harness = Harness::start(without_timeouts(), vec![stub.address]);
     let mut stream = harness.connect().await;
     write_frame(&mut stream, &query("example.com", Rtype::A)).await;
     let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();

@@ -7,7 +7,7 @@ use weft_gossip::{
 };
 
 use crate::{
-    cluster::{Agent, Cluster, TIMEOUT, settled},
+    cluster::{Agent, Cluster, TIMEOUT, settled, without_timeouts},
     gateway::{Gateway, Sink},
 };
 
@@ -210,11 +210,10 @@ async fn unreachable_peer_queue_is_bounded() {
     // A socket that is never read acts as a black hole.
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let black_hole = silent.local_addr().unwrap();
-    let begin = Instant::now();
+    // The transport's tasks cannot run during this loop, so a send that blocked would never return.
     for _ in 0..1000 {
         beta.carrier.send(black_hole, "lost".into());
     }
-    assert!(begin.elapsed() < TIMEOUT, "{:?}", begin.elapsed());
 
     let dropped = |c: &weft_gossip::quic::QuicCarrier| {
         (c.traffic().dropped_outgoing >= 1000 - 16).then_some(())
@@ -252,6 +251,7 @@ async fn redials_are_limited_to_six() {
         (carrier.failures().get(&FailureReason::Timeout) >= Some(&70)).then_some(())
     })
     .await;
+    // A slow machine can only lengthen this span.
     assert!(begin.elapsed() >= dial * (1 + 30 / 6), "{:?}", begin.elapsed());
     beta.send(&cluster.issuer, "hello");
     cluster.issuer.recv().await;
@@ -259,13 +259,12 @@ async fn redials_are_limited_to_six() {
 
 #[tokio::test]
 async fn shutdown_flushes_messages_and_notifies_peer() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_with(|config| config.timing = without_timeouts());
     let beta = cluster.member("beta").await;
     beta.send(&cluster.issuer, "first");
     cluster.issuer.recv().await;
     beta.send(&cluster.issuer, vec![1; 300_000]);
     beta.send(&cluster.issuer, "last words");
-    let begin = Instant::now();
     beta.carrier.shutdown(TIMEOUT).await;
     let mut lengths = [0, 0];
     for length in &mut lengths {
@@ -274,12 +273,6 @@ async fn shutdown_flushes_messages_and_notifies_peer() {
     lengths.sort_unstable();
     assert_eq!(lengths, [10, 300_000]);
     cluster.issuer.until("disconnected", |c| c.peers().is_empty().then_some(())).await;
-    let silence = Timing::default().silence;
-    assert!(
-        begin.elapsed() < silence,
-        "the peer timed out instead of receiving a close: {:?}",
-        begin.elapsed()
-    );
 }
 
 #[tokio::test]

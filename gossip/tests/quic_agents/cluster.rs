@@ -95,7 +95,7 @@ impl Cluster {
             name: name.parse().unwrap(),
             bind: LOOPBACK.parse().unwrap(),
             now: OffsetDateTime::now_utc(),
-            limit: Duration::from_secs(10),
+            limit: TIMEOUT,
         }
     }
 
@@ -174,17 +174,17 @@ impl Agent {
         what: &str,
         mut read: impl FnMut(&QuicCarrier) -> Option<T>,
     ) -> T {
-        let end = Instant::now() + TIMEOUT;
+        let start = Instant::now();
         loop {
             if let Some(value) = read(&self.carrier) {
                 return value;
             }
             assert!(
-                Instant::now() < end,
+                start.elapsed() < TIMEOUT,
                 "timed out after {TIMEOUT:?} waiting for: {what}\n{}",
                 self.state()
             );
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            back_off(start).await;
         }
     }
 
@@ -204,6 +204,19 @@ impl Agent {
             self.carrier.traffic()
         )
     }
+}
+
+/// Pauses a wait that began at `start`, for longer as the wait goes on.
+pub(crate) async fn back_off(start: Instant) {
+    let pause = (start.elapsed() / 4).clamp(Duration::from_millis(2), Duration::from_millis(100));
+    tokio::time::sleep(pause).await;
+}
+
+/// Returns timing under which no connection times out during a test, so that a test can pass only
+/// without waiting for such a timeout.
+pub(crate) fn without_timeouts() -> Timing {
+    let hour = Duration::from_secs(3600);
+    Timing { silence: hour, keep_alive: hour, idle: hour, ..Timing::default() }
 }
 
 /// Runs `check` repeatedly for `span`.
@@ -242,4 +255,4 @@ pub(crate) async fn settled<T: PartialEq + Debug>(
 }
 
 /// Timeout for every wait in these tests.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);

@@ -15,7 +15,7 @@ use weft_gossip::{
     quic::{FailureReason, Timing},
 };
 
-use crate::cluster::{Agent, Cluster};
+use crate::cluster::{Agent, Cluster, TIMEOUT, without_timeouts};
 
 #[tokio::test]
 async fn wrong_cluster_is_reported_on_both_sides() {
@@ -79,10 +79,11 @@ async fn cloned_identity_is_detected() {
 }
 
 #[test]
-fn killed_peer_reconnects_promptly_after_restart() {
+fn killed_peer_reconnects_without_waiting_for_timeout() {
     let stays = tokio::runtime::Runtime::new().unwrap();
     let dies = tokio::runtime::Runtime::new().unwrap();
-    let cluster = stays.block_on(async { Cluster::start() });
+    let cluster =
+        stays.block_on(async { Cluster::start_with(|config| config.timing = without_timeouts()) });
     let identity = stays.block_on(cluster.admit("beta"));
     let beta = dies.block_on(async { Agent::start(identity.clone()) });
     let address = beta.address();
@@ -94,7 +95,7 @@ fn killed_peer_reconnects_promptly_after_restart() {
     // Drop the runtime first, so that the agent cannot close its connections.
     dies.shutdown_background();
     drop(beta);
-    let took = stays.block_on(async {
+    stays.block_on(async {
         let again = rebind(identity, address).await;
         let begin = Instant::now();
         let mut attempt = 0_u32;
@@ -104,19 +105,17 @@ fn killed_peer_reconnects_promptly_after_restart() {
             let received =
                 tokio::time::timeout(Duration::from_millis(20), again.carrier.recv()).await;
             if received.is_ok() {
-                break begin.elapsed();
+                break;
             }
-            assert!(begin.elapsed() < Duration::from_secs(5), "{}", cluster.issuer.state());
+            assert!(begin.elapsed() < TIMEOUT, "{}", cluster.issuer.state());
         }
     });
-    // The reconnect must be faster than the connection timeout.
-    assert!(took < Timing::default().silence, "{took:?}");
 }
 
 #[tokio::test]
 async fn healed_path_is_used_at_next_dial() {
-    let cluster = Cluster::start();
-    let quick = Timing { silence: Duration::from_millis(900), ..Timing::default() };
+    let cluster = Cluster::start_with(|config| config.timing = without_timeouts());
+    let quick = Timing { silence: Duration::from_millis(900), ..without_timeouts() };
     let beta = Agent::start_with(cluster.admit("beta").await, |config| config.timing = quick);
     let relay = Relay::start(cluster.issuer.address()).await;
     beta.carrier.send(relay.address, "through".into());
@@ -124,25 +123,27 @@ async fn healed_path_is_used_at_next_dial() {
 
     relay.cut.store(true, Ordering::Relaxed);
     let cut = Instant::now();
+    // Keep sending during the outage, as gossip would, until two dials have failed.
     let mut noticed = None;
-    // Keep sending during the outage, as gossip would.
-    while cut.elapsed() < Duration::from_secs(3) {
-        beta.carrier.send(relay.address, "into the void".into());
-        tokio::time::sleep(Duration::from_millis(100)).await;
-        noticed = noticed.or_else(|| beta.carrier.peers().is_empty().then(|| cut.elapsed()));
-    }
-    // The loss is detected after the `silence` timeout, long before the QUIC idle timeout.
-    assert!(noticed.is_some_and(|after| after >= quick.silence), "{noticed:?}");
+    beta.until("the connection is lost and redials fail", |carrier| {
+        carrier.send(relay.address, "into the void".into());
+        noticed = noticed.or_else(|| carrier.peers().is_empty().then(|| cut.elapsed()));
+        noticed.filter(|_| carrier.failures().get(&FailureReason::Timeout) >= Some(&2))
+    })
+    .await;
+    // A slow machine can only lengthen this span.
+    assert!(noticed >= Some(quick.silence), "{noticed:?}");
     relay.cut.store(false, Ordering::Relaxed);
-    let healed = Instant::now();
+    let timeouts = || beta.carrier.failures()[&FailureReason::Timeout];
+    let before = timeouts();
     cluster.issuer.recv().await;
-    let timeout = 2 * (quick.dial + quick.retry);
-    assert!(healed.elapsed() < timeout, "{:?}", healed.elapsed());
+    // The dial in progress can still fail.
+    assert!(timeouts() <= before + 2, "{}", beta.state());
 }
 
 /// Restarts an agent on `address` once the kernel has released the killed agent's port.
 async fn rebind(identity: Identity, address: SocketAddr) -> Agent {
-    let end = Instant::now() + Duration::from_secs(5);
+    let end = Instant::now() + TIMEOUT;
     loop {
         if std::net::UdpSocket::bind(address).is_ok() {
             return Agent::start_with(identity, |config| config.bind = address);

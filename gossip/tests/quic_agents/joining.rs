@@ -1,13 +1,12 @@
 use std::{net::SocketAddr, sync::atomic::Ordering, time::Duration};
 
 use time::OffsetDateTime;
-use tokio::time::Instant;
 use weft_gossip::{
     identity::{Grant, Identity, IdentityError},
     quic::{Attempt, FailureReason, JoinError},
 };
 
-use crate::cluster::{Agent, Cluster};
+use crate::cluster::{Agent, Cluster, TIMEOUT};
 
 /// Returns the per-seed failures of a rejected join.
 fn attempts(error: JoinError) -> Vec<Attempt> {
@@ -160,18 +159,17 @@ async fn unreachable_seed_is_reported_and_skipped() {
     let mut token = cluster.token();
     token.seeds = vec![silent.local_addr().unwrap()];
     let mut join = cluster.join("beta", token.clone());
-    let join_limit = Duration::from_secs(1);
-    join.limit = join_limit;
-    let begin = Instant::now();
+    join.limit = Duration::from_secs(1);
     let text = Box::pin(join.run()).await.unwrap_err().to_string();
-    assert!(begin.elapsed() < 5 * join_limit, "{:?}", begin.elapsed());
+
     let named = format!("{}: no response within 1.0 s", token.seeds[0]);
     assert!(text.contains(&named), "{text}");
 
     token.seeds.push(cluster.issuer.address());
     let mut join = cluster.join("beta", token);
-    join.limit = Duration::from_secs(4);
-    Box::pin(join.run()).await.unwrap();
+    // The first seed never times out, so the join must try the second in the meantime.
+    join.limit = Duration::from_secs(3600);
+    tokio::time::timeout(TIMEOUT, Box::pin(join.run())).await.unwrap().unwrap();
 }
 
 #[tokio::test]

@@ -1,6 +1,5 @@
 //! Tests the QUIC transport with real certificates and sockets on ephemeral loopback ports.
 
-#![expect(clippy::print_stdout, reason = "prints measurements for --nocapture")]
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod addresses;

@@ -1,12 +1,12 @@
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use weft_gossip::{
     Carrier,
-    quic::{QuicCarrier, SessionId, Timing},
+    quic::{FailureReason, QuicCarrier, SessionId, Timing},
 };
 
 use crate::{
-    cluster::{Agent, Cluster, throughout},
+    cluster::{Agent, Cluster, throughout, without_timeouts},
     gateway::{Gateway, Sink},
     member::{Member, all_alive},
 };
@@ -81,7 +81,7 @@ async fn node_behind_nat_uses_outbound_connection() {
 
 #[tokio::test]
 async fn connection_survives_nat_rebinding() {
-    let site = Site::start(Timing::default()).await;
+    let site = Site::start(without_timeouts()).await;
     for _ in 0..3 {
         let (session, peers) = (site.session_id(), site.outside.agent.carrier.peers());
         site.nat.forget_mappings();
@@ -91,8 +91,7 @@ async fn connection_survives_nat_rebinding() {
         };
         site.outside.agent.until("peer migrated to the new port", moved).await;
         assert_eq!(site.session_id(), session, "{}", site.outside.agent.state());
-        let took = site.outside.replicate_to(&site.inside).await;
-        assert!(took < Timing::default().silence, "{took:?}");
+        site.outside.replicate_to(&site.inside).await;
         site.assert_alive();
     }
     assert_eq!(site.black_hole.packets(), 0);
@@ -102,7 +101,7 @@ async fn connection_survives_nat_rebinding() {
 async fn session_rotates_through_nat() {
     let quick = Duration::from_millis(500);
     let timing =
-        Timing { session_age: 2 * quick, linger: quick, overlap: quick, ..Timing::default() };
+        Timing { session_age: 2 * quick, linger: quick, overlap: quick, ..without_timeouts() };
     let site = Site::start(timing).await;
     let first = site.session_id();
     site.outside
@@ -111,8 +110,7 @@ async fn session_rotates_through_nat() {
         .await;
     site.nat.forget_mappings();
     site.watch(Duration::from_secs(3)).await;
-    let took = site.outside.replicate_to(&site.inside).await;
-    assert!(took < Timing::default().silence, "{took:?}");
+    site.outside.replicate_to(&site.inside).await;
     assert_eq!(site.black_hole.packets(), 0);
 }
 
@@ -123,11 +121,17 @@ async fn lost_nat_peer_is_redialled_with_backoff() {
     let suspect = |_: &_| (!site.outside.sees_alive(&site.inside)).then_some(());
     site.outside.agent.until("suspect", suspect).await;
     site.black_hole.packets();
-    let span = Duration::from_secs(6);
-    tokio::time::sleep(span).await;
+    let timeouts = |carrier: &QuicCarrier| {
+        carrier.failures().get(&FailureReason::Timeout).copied().unwrap_or(0)
+    };
+    let (before, start) = (timeouts(&site.outside.agent.carrier), Instant::now());
+    site.outside
+        .agent
+        .until("two dials have failed", |now| (timeouts(now) >= before + 2).then_some(()))
+        .await;
     // Each dial attempt lasts one second and sends a few packets, followed by a backoff.
-    let packets = site.black_hole.packets();
-    assert!((1..60).contains(&packets), "{packets}");
+    let packets = site.black_hole.packets() as u64;
+    assert!((1..10 * (start.elapsed().as_secs() + 1)).contains(&packets), "{packets}");
 
     site.nat.unblock_all();
     all_alive(&[&site.inside, &site.outside]).await;

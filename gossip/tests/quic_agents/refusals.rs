@@ -199,8 +199,11 @@ async fn spoofed_initial_packet_is_not_amplified() {
     let spoofed = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     spoofed.send_to(&first[..length], cluster.issuer.address()).await.unwrap();
 
-    let mut received = 0;
     let mut buffer = [0; 65_536];
+    let mut received = tokio::time::timeout(crate::cluster::TIMEOUT, spoofed.recv(&mut buffer))
+        .await
+        .unwrap()
+        .unwrap();
     while let Ok(Ok(more)) =
         tokio::time::timeout(Duration::from_secs(1), spoofed.recv(&mut buffer)).await
     {

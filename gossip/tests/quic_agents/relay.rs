@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use tokio::{sync::mpsc, task::JoinSet, time::Instant};
+use tokio::{sync::mpsc, task::JoinSet};
 use weft_gossip::{
     identity::Identity,
     quic::{PeerStatus, QuicCarrier, RELAYED_BYTES, RelayPath, Session, Timing},
@@ -211,7 +211,7 @@ async fn failed_relay_does_not_break_gossip() {
 #[tokio::test]
 async fn separated_peers_gossip_through_third_member() {
     let lab = Lab::start(false).await;
-    lab.watch(Duration::from_secs(8)).await;
+    lab.watch(Duration::from_secs(4)).await;
     let [one, two] = &lab.cut_off;
     one.replicate_to(two).await;
     two.replicate_to(one).await;
@@ -261,14 +261,14 @@ async fn ipv4_and_ipv6_hosts_connect_over_relay() {
         here.carrier.introduce(there.node(), there.address());
         here.carrier.keep([there.node()].into());
     }
-    let begin = Instant::now();
+
     let both = |_: &QuicCarrier| {
         let here = four.carrier.session(six.node())?;
         let there = six.carrier.session(four.node())?;
         (here.relayed() && here.id() == there.id()).then_some(())
     };
     four.until("agreed", both).await;
-    println!("RESULT relay_after_ms={}", begin.elapsed().as_millis());
+
     // Direct IPv4 connections still work alongside the relay.
     four.send(&cluster.issuer, "hello");
     assert_eq!(cluster.issuer.recv().await.address, four.address());

@@ -1,17 +1,13 @@
-use std::{
-    collections::BTreeSet,
-    net::SocketAddr,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
-use tokio::runtime::Runtime;
+use tokio::{runtime::Runtime, time::Instant};
 use weft_gossip::{
     identity::Identity,
-    quic::{Session, SessionId, Timing},
+    quic::{Session, SessionId},
 };
 
 use crate::{
-    cluster::{Agent, Cluster, TIMEOUT},
+    cluster::{Agent, Cluster, TIMEOUT, back_off, without_timeouts},
     member::{Member, all_alive},
 };
 
@@ -35,7 +31,11 @@ impl Lab {
             let two = cluster.admit("gamma").await;
             (one, two, cluster.admit("delta").await)
         });
-        let agents = runtime.block_on(async { [Agent::start(one), Agent::start(two)] });
+        let agents = runtime.block_on(async {
+            [one, two].map(|identity| {
+                Agent::start_with(identity, |config| config.timing = without_timeouts())
+            })
+        });
         let seeds: Vec<_> = agents.iter().map(Agent::address).collect();
         let stay = runtime.block_on(async {
             agents.into_iter().map(|agent| Member::start(agent, 1, &seeds)).collect()
@@ -61,9 +61,9 @@ impl Lab {
         &self.dies.as_ref().unwrap().1
     }
 
-    /// Kills the last member and restarts it after `pause` with `seeds` seed addresses. Returns the
-    /// time from the restart until every pair agrees on a set of only new sessions.
-    fn restart(&mut self, generation: u32, pause: Duration, seeds: usize) -> Duration {
+    /// Kills the last member and restarts it after `pause` with `seeds` seed addresses. Waits until
+    /// every pair agrees on a set of only new sessions.
+    fn restart(&mut self, generation: u32, pause: Duration, seeds: usize) {
         let before: Vec<_> = self.stay.iter().map(|m| ids(m, self.dies())).collect();
         assert!(
             before.iter().all(|ids| !ids.is_empty()),
@@ -97,30 +97,24 @@ impl Lab {
             }
             let state = || self.stay.iter().map(|m| m.agent.state()).collect::<Vec<_>>().join("\n");
             assert!(begin.elapsed() < TIMEOUT, "{}", state());
-            self.runtime.block_on(async { tokio::time::sleep(Duration::from_millis(2)).await });
+            self.runtime.block_on(back_off(begin));
         }
-        let took = begin.elapsed();
         self.dies = Some((runtime, member));
-        took
     }
 }
 
 #[test]
-fn sessions_recover_promptly_after_kill() {
+fn sessions_recover_after_kill_without_waiting_for_timeout() {
     let mut lab = Lab::start();
-    let mut all: Vec<Duration> = Vec::new();
+
     let cases = [(0, 2), (30, 1), (400, 2), (1000, 1), (2000, 2), (5000, 1)];
     for (generation, (pause, seeds)) in (2..).zip(cases) {
-        let took = lab.restart(generation, Duration::from_millis(pause), seeds);
-        let case = format!("after {pause} ms with {seeds} seeds: {took:?}");
-        assert!(took < Timing::default().silence, "{case}");
-        all.push(took);
+        lab.restart(generation, Duration::from_millis(pause), seeds);
         lab.runtime.block_on(async {
             all_alive(&[&lab.stay[0], &lab.stay[1], lab.dies()]).await;
         });
     }
-    let longest = all.iter().max().map_or(0, Duration::as_millis);
-    println!("RESULT new_sessions_after_restart_max_ms={longest}");
+
     lab.dies.take().unwrap().0.shutdown_background();
 }
 

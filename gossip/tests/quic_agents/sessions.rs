@@ -27,7 +27,7 @@ async fn session_rotation_overlaps_without_loss() {
             break;
         }
         assert!(
-            begin.elapsed() < 2 * TIMEOUT,
+            begin.elapsed() < TIMEOUT,
             "timed out with {overlapped} overlaps and sessions {seen:?}"
         );
         beta.send(&gamma, sent.to_be_bytes().to_vec());

@@ -1,4 +1,4 @@
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc};
 
 use quinn::{
     ClientConfig, Connection, ConnectionError, Endpoint, crypto::rustls::QuicClientConfig,
@@ -54,7 +54,7 @@ impl UnknownPeer {
     /// Connects to the server and returns the error with which the server closes the connection.
     pub(crate) async fn refusal(&self, by: SocketAddr) -> String {
         let error = match self.connect(by).await {
-            Ok(connection) => tokio::time::timeout(Duration::from_secs(5), connection.closed())
+            Ok(connection) => tokio::time::timeout(crate::cluster::TIMEOUT, connection.closed())
                 .await
                 .expect("the server closes the connection"),
             Err(error) => error,

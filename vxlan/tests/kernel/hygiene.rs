@@ -93,6 +93,22 @@ fn non_peer(lab: &Lab, wire: &Namespace) -> Namespace {
 }
 
 #[test]
+fn new_interface_joins_underlay_without_resync() {
+    in_lab(async |lab| {
+        let (wire, net) = (lab.wire(), Net::new(1, &[(1, 1), (2, 2)]));
+        let one = lab.host(1, &wire);
+        one.carry(&net, Underlay::V4);
+        one.settled(net.id()).await;
+        run(&one.namespace, "ip link add late up type veth peer name other");
+        run(&one.namespace, "ip address add 198.51.100.1/24 dev late");
+        eventually("VXLAN is accepted on the new interface", async || {
+            attempt(&one.namespace, "nft list set inet weft underlay | grep -w late").map(drop)
+        })
+        .await;
+    });
+}
+
+#[test]
 fn other_vnis_share_vxlan_port() {
     in_lab(async |lab| {
         let Hosts { wire, one, net, .. } = scene(lab).await;
@@ -276,7 +292,7 @@ fn multicast_floods_when_enabled() {
             run(&sandbox, "echo 0 > /proc/sys/net/ipv4/icmp_echo_ignore_broadcasts");
             sandboxes.push(sandbox);
         }
-        let answer = run(&sandboxes[0], "ping -n -b -c 1 -W 2 10.1.0.255");
+        let answer = run(&sandboxes[0], "ping -n -b -c 1 -W 30 10.1.0.255");
         assert!(answer.contains("10.1.0.2"), "{answer}");
         // The raw offsets skip the UDP and VXLAN headers to match the inner EtherType and
         // destination MAC.

@@ -78,22 +78,13 @@ pub(crate) fn at(namespace: &Namespace) -> String {
 
 /// Polls until `condition` holds. On timeout, panics with the condition's last error.
 pub(crate) async fn eventually(what: &str, condition: impl AsyncFn() -> Result<(), String>) {
-    eventually_within(Duration::from_secs(60), what, condition).await;
-}
-
-/// Like [`eventually`], with an explicit timeout.
-pub(crate) async fn eventually_within(
-    most: Duration,
-    what: &str,
-    condition: impl AsyncFn() -> Result<(), String>,
-) {
-    let deadline = Instant::now() + most;
+    let start = Instant::now();
     loop {
-        let state = match condition().await {
-            Ok(()) => return,
-            Err(state) => state,
-        };
-        assert!(Instant::now() < deadline, "timed out waiting until {what}\n{state}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        let is_last = start.elapsed() > Duration::from_secs(60);
+        let Err(state) = condition().await else { return };
+        assert!(!is_last, "timed out waiting until {what}\n{state}");
+        // Back off, because many conditions start a program.
+        let pause = start.elapsed() / 4;
+        tokio::time::sleep(pause.clamp(Duration::from_millis(5), Duration::from_millis(250))).await;
     }
 }

@@ -20,7 +20,7 @@ use weft_vxlan::{
     Table, Transport, Uplink, namespace_name,
 };
 
-pub(crate) use crate::isolation::{at, attempt, eventually, eventually_within, run};
+pub(crate) use crate::isolation::{at, attempt, eventually, run};
 use crate::{
     isolation::{self, run_isolated},
     tunnels::{self, LabTunnel},

@@ -1,12 +1,10 @@
-use std::time::Duration;
-
 use weft_desired::{PROBE_MTU, PROBE_NETWORK, ProbedHost, probe_address, probe_mac, probe_vni};
 use weft_vxlan::{
     Namespace, OverlayNetwork, Prefix, RemoteEndpoint, Transport, VxlanPath, VxlanPathState,
     namespace_name,
 };
 
-use crate::lab::{Host, Lab, Net, Underlay, eventually, eventually_within, in_lab, node, run};
+use crate::lab::{Host, Lab, Net, Underlay, eventually, in_lab, node, run};
 
 /// Configures `host` to probe the other host, as the agent does when they share an unencrypted
 /// network.
@@ -43,9 +41,8 @@ fn probe(host: &Host, underlay: Underlay) {
     });
 }
 
-async fn shows(host: &Host, what: &str, seconds: u64, wanted: impl Fn(&VxlanPath) -> bool) {
-    let most = Duration::from_secs(seconds);
-    eventually_within(most, &format!("host {} reports: {what}", host.n), async || {
+async fn shows(host: &Host, what: &str, wanted: impl Fn(&VxlanPath) -> bool) {
+    eventually(&format!("host {} reports: {what}", host.n), async || {
         let paths = host.plane.paths().borrow().clone();
         match paths.get(&node(3 - host.n)) {
             Some(path) if wanted(path) => Ok(()),
@@ -61,7 +58,7 @@ async fn probing(lab: &Lab, underlay: Underlay) -> (Namespace, Host, Host) {
         probe(host, underlay);
     }
     for host in [&one, &two] {
-        shows(host, "the path works", 10, |path| {
+        shows(host, "the path works", |path| {
             path.state == VxlanPathState::Works && path.rtt.is_some() && !path.narrow
         })
         .await;
@@ -74,8 +71,8 @@ fn narrow_hop_lowers_path_mtu() {
     in_lab(async |lab| {
         let (wire, one, _two) = probing(lab, Underlay::V6).await;
         run(&wire, "ip link set h2 mtu 1400");
-        shows(&one, "the path MTU is below the link MTU", 10, |path| path.narrow).await;
-        shows(&one, "the path MTU is 1400", 30, |path| path.path_mtu == 1400).await;
+        shows(&one, "the path MTU is below the link MTU", |path| path.narrow).await;
+        shows(&one, "the path MTU is 1400", |path| path.path_mtu == 1400).await;
     });
 }
 
@@ -87,10 +84,10 @@ fn blocked_port_is_reported_with_direction() {
         run(&one.namespace, "nft add chain inet fw in '{ type filter hook input priority 0; }'");
         run(&one.namespace, "nft add rule inet fw in udp dport 4789 drop");
         let of = |state| move |path: &VxlanPath| path.state == state;
-        shows(&one, "inbound packets are lost", 10, of(VxlanPathState::NotReceived)).await;
-        shows(&two, "outbound packets are lost", 10, of(VxlanPathState::NotDelivered)).await;
+        shows(&one, "inbound packets are lost", of(VxlanPathState::NotReceived)).await;
+        shows(&two, "outbound packets are lost", of(VxlanPathState::NotDelivered)).await;
         run(&one.namespace, "nft delete table inet fw");
-        shows(&two, "the path works again", 10, of(VxlanPathState::Works)).await;
+        shows(&two, "the path works again", of(VxlanPathState::Works)).await;
 
         // Probing stops when the last shared network is removed.
         one.desire(|desired| {

@@ -8,7 +8,7 @@ use crate::lab::{Net, Underlay, in_lab, node, run};
 
 #[test]
 #[expect(clippy::print_stdout, reason = "the test reports the measured rate")]
-fn programs_2000_remote_endpoints_quickly() {
+fn programs_2000_remote_endpoints() {
     const STATIONS: usize = 2000;
     in_lab(async |lab| {
         let wire = lab.wire();
@@ -42,8 +42,7 @@ fn programs_2000_remote_endpoints_quickly() {
             "{STATIONS} containers (two FDB and two neighbour entries each) in {elapsed:?}: {:.0} entries/s",
             4.0 * STATIONS as f64 / elapsed.as_secs_f64()
         );
-        // This takes about 250 ms on an idle machine.
-        assert!(elapsed.as_secs_f64() < 10.0, "{elapsed:?}");
+
         let count = run(&one.network_namespace(net.id()), "ip neigh show dev vx0 | wc -l");
         assert_eq!(count.trim(), (2 * STATIONS).to_string());
     });

@@ -65,7 +65,7 @@ const MARK: &[u8] = b"not to be seen by anybody";
 fn send_marks(sandbox: &Namespace, net: &Net) {
     let pattern: String = MARK[..16].iter().map(|byte| format!("{byte:02x}")).collect();
     for ip in net.ips(2) {
-        run(sandbox, &format!("ping -n -c 3 -i 0.05 -W 2 -s 600 -p {pattern} {ip}"));
+        run(sandbox, &format!("ping -n -c 3 -i 0.05 -w 30 -s 600 -p {pattern} {ip}"));
     }
 }
 
@@ -113,7 +113,7 @@ fn nothing_shows_on_the_underlay(underlay: Underlay) {
         send_marks(&pair.sandboxes[0], &pair.net);
         // Also send the largest packet that the MTU allows.
         let payload = 1500 - underlay.overhead() - 32 - 28;
-        run(&pair.sandboxes[0], &format!("ping -n -c 1 -W 2 -M do -s {payload} 10.1.0.2"));
+        run(&pair.sandboxes[0], &format!("ping -n -c 1 -W 30 -M do -s {payload} 10.1.0.2"));
         let frames = capture.frames();
         assert!(frames.len() >= 14, "{} frames", frames.len());
         assert_eq!(shown(&frames, &pair.net), [""; 0]);
@@ -212,13 +212,13 @@ fn encrypted_multicast_floods_when_enabled() {
         for sandbox in sandboxes {
             run(sandbox, "echo 0 > /proc/sys/net/ipv4/icmp_echo_ignore_broadcasts");
         }
-        let answer = run(&sandboxes[0], "ping -n -b -c 1 -W 2 10.1.0.255");
+        let answer = run(&sandboxes[0], "ping -n -b -c 1 -W 30 10.1.0.255");
         assert!(answer.contains("10.1.0.2"), "{answer}");
         // The remote host receives broadcasts, but no ARP or neighbour solicitations.
         let capture = Capture::on(&two.network_namespace(net.id()));
         let _ = probe(&sandboxes[0], "10.1.0.99".parse().unwrap());
         let _ = probe(&sandboxes[0], "fd00:1::99".parse().unwrap());
-        run(&sandboxes[0], "ping -n -b -c 1 -W 2 10.1.0.255");
+        run(&sandboxes[0], "ping -n -b -c 1 -W 30 10.1.0.255");
         let frames = capture.frames();
         let of_type = |kind: [u8; 2]| {
             let theirs = |frame: &&Vec<u8>| frame[6..12] == net.mac(1).octets();

@@ -30,6 +30,8 @@ impl Stream {
         let send = move || {
             while !stopped.load(Ordering::Relaxed) {
                 sender.write_all(&[7; 8 << 10]).unwrap();
+                // A sender at full speed would fill the machine, and the captures.
+                thread::park_timeout(std::time::Duration::from_millis(5));
             }
         };
         let receive = move || {
@@ -48,7 +50,7 @@ impl Stream {
         let before = self.received.load(Ordering::Relaxed);
         eventually("the connection transfers more data", async || {
             let now = self.received.load(Ordering::Relaxed);
-            if now > before + (4 << 20) { Ok(()) } else { Err(format!("{before} {now}")) }
+            if now > before + (256 << 10) { Ok(()) } else { Err(format!("{before} {now}")) }
         })
         .await;
     }

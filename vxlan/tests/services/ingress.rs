@@ -5,7 +5,7 @@ use std::{
     io::{Read as _, Write as _},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpStream},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use tokio_util::task::TaskTracker;
@@ -203,7 +203,7 @@ fn published_port_rules_are_repaired() {
             let list = || attempt(&gate.namespace, "nft -s list table inet weft-publish");
             let before = Ok(list().unwrap());
             run(&gate.namespace, harm);
-            let start = Instant::now();
+
             eventually(harm, async || {
                 if gate.status().repairs > repairs && list() == before {
                     Ok(())
@@ -212,7 +212,7 @@ fn published_port_rules_are_repaired() {
                 }
             })
             .await;
-            assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
+
             // The host's other tables are repaired separately, so retry.
             eventually("clients are served", async || {
                 request(&site.client, Protocol::Tcp, to)
@@ -254,9 +254,9 @@ fn repair_during_interface_change_is_counted() {
 /// client's address.
 fn proxied(from: &Namespace, to: (IpAddr, u16)) -> Result<(Vec<u8>, SocketAddr), Failed> {
     let mut stream = from.run(|| Ok::<_, Failed>(TcpStream::connect(to)?))?;
-    stream.set_read_timeout(Some(Duration::from_secs(3)))?;
+    stream.set_read_timeout(Some(crate::traffic::TIMEOUT))?;
     // Send more than the buffers hold, to exercise backpressure.
-    let words: Vec<u8> = (0..4 << 20).map(|n: u32| n.to_le_bytes()[1]).collect();
+    let words = (0..1 << 16).map(|n: u32| n.to_le_bytes()[1]).collect::<Vec<_>>().repeat(64);
     let (mut sender, sent) = (stream.try_clone()?, words.clone());
     let saying = thread::spawn(move || {
         sender.write_all(&sent).and_then(|()| sender.shutdown(Shutdown::Write))

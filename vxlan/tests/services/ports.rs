@@ -2,10 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem::MaybeUninit,
     net::{IpAddr, TcpListener, UdpSocket},
-    time::{Duration, Instant},
 };
 
+use nix::mount::{MsFlags, mount};
+use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use weft_desired::HostPort;
 use weft_model::{Family, Protocol};
 use weft_vxlan::Namespace;
@@ -13,7 +15,7 @@ use weft_vxlan::Namespace;
 use crate::{
     lab::{eventually, run},
     site::{PublishedPort, addresses, on_site},
-    traffic::{Failed, UdpClient, request},
+    traffic::{Failed, RequestError, UdpClient, request},
 };
 
 const PORT: u16 = 8080;
@@ -107,20 +109,27 @@ fn port_scan_reads_processes_once() {
             let (ip, family, protocol) = (None, Family::V6, Protocol::Tcp);
             numbers.map(|port| HostPort { ip, family, protocol, port }).collect()
         };
-        let scan = |count: u16| {
-            let start = Instant::now();
-            let taken = gate.plane.host_ports().scan(&ports(count)).unwrap();
-            let took = start.elapsed();
-            let own = std::process::id();
-            let is_own = |taken: &weft_desired::Taken| {
-                taken.owner.as_ref().is_some_and(|owner| owner.pid == own)
-            };
-            assert!(taken.len() == usize::from(count) && taken.values().all(is_own), "{taken:?}");
-            took
+        // Only this test uses a new instance of procfs, so its events come from the scan.
+        mount(Some("proc"), "/proc", Some("proc"), MsFlags::empty(), None::<&str>).unwrap();
+        let watcher = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).unwrap();
+        // Watch closes too, because inotify merges identical consecutive events.
+        inotify::add_watch(&watcher, "/proc", WatchFlags::OPEN | WatchFlags::CLOSE_NOWRITE)
+            .unwrap();
+
+        let taken = gate.plane.host_ports().scan(&ports(400)).unwrap();
+        let own = std::process::id();
+        let is_own = |taken: &weft_desired::Taken| {
+            taken.owner.as_ref().is_some_and(|owner| owner.pid == own)
         };
-        let best = |count| (0..5).map(|_| scan(count)).min().unwrap();
-        let (one, all) = (best(1), best(400));
-        assert!(all < one * 40 + Duration::from_millis(20), "{one:?} for one, {all:?} for 400");
+        assert!(taken.len() == 400 && taken.values().all(is_own), "{taken:?}");
+        let (mut buffer, mut listings) = ([MaybeUninit::uninit(); 4096], 0);
+        let mut events = inotify::Reader::new(&watcher, &mut buffer);
+        while let Ok(event) = events.next() {
+            let is_listing =
+                event.file_name().is_none() && event.events().contains(ReadFlags::OPEN);
+            listings += usize::from(is_listing);
+        }
+        assert_eq!(listings, 1);
         drop(listeners);
     });
 }
@@ -187,9 +196,11 @@ fn remote_address_is_not_hijacked() {
             );
             run(
                 second,
-                &format!("nft add rule inet closed in th dport {PORT} meta l4proto tcp drop"),
+                &format!(
+                    "nft add rule inet closed in th dport {PORT} meta l4proto tcp reject with tcp reset"
+                ),
             );
-            assert!(request(first, Protocol::Tcp, (others, PORT)).is_err());
+            assert_eq!(request(first, Protocol::Tcp, (others, PORT)), Err(RequestError::Refused));
             run(second, "nft delete table inet closed");
         }
     });

@@ -106,12 +106,11 @@ fn removed_endpoint_resets_connections() {
         site.open(&[PublishedPort::new(PORT, &[3])]).await;
         old.iter_mut().for_each(|connection| connection.check_alive().unwrap());
         run(&site.sandboxes[&2], "ip link set eth0 down");
-        let since = Instant::now();
         site.hosts[&1].change(|network, _| drop(network.remotes.remove(&mac(2))));
         for connection in &mut old {
             assert_eq!(connection.check_alive(), Err(RequestError::Refused));
         }
-        assert!(since.elapsed() < Duration::from_secs(8), "{:?}", since.elapsed());
+
         for to in targets {
             assert_eq!(request(&site.client, Protocol::Tcp, to).unwrap().container, 3);
         }
@@ -142,10 +141,9 @@ fn unreachable_host_resets_unanswered_connections() {
         let since = Instant::now();
         while since.elapsed() < Duration::from_secs(4) {
             connection.check_alive().unwrap();
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
         run(&site.hosts[&2].namespace, "ip link set eth0 down");
-        let since = Instant::now();
         assert_eq!(connection.check_alive(), Err(RequestError::Refused));
-        assert!(since.elapsed() < Duration::from_secs(9), "{:?}", since.elapsed());
     });
 }

@@ -1,6 +1,5 @@
 use std::time::Duration;
 
-use tokio::time::Instant;
 use weft_model::Protocol;
 use weft_vxlan::Namespace;
 
@@ -9,15 +8,14 @@ use crate::{
     traffic::{TcpClient, request, request_many, serve},
 };
 
-/// Waits until host 1 counts another repair, and returns how long that took.
-async fn healed(lab: &Lab, repairs: u64) -> Duration {
-    let since = Instant::now();
+/// Waits until host 1 counts another repair. The next periodic resync is ten minutes away, so the
+/// repair must come from a notification.
+async fn healed(lab: &Lab, repairs: u64) {
     eventually("the service tables are repaired", async || {
         let status = lab.one.status();
         if status.repairs > repairs { Ok(()) } else { Err(format!("{status:?}")) }
     })
     .await;
-    since.elapsed()
 }
 
 /// Returns the name of the map that holds a frontend's slots, and one slot in `nft` syntax.
@@ -115,10 +113,7 @@ fn external_changes_are_reverted() {
             run(&inside, &edit);
             // Client entries also expire by themselves, so restoring one is not counted.
             if !edit.contains("weft-services clients") {
-                let took = healed(&lab, repairs).await;
-                // The next periodic resync is ten minutes away, so this repair came from a
-                // notification.
-                assert!(took < Duration::from_secs(10), "{took:?} after `{edit}`");
+                healed(&lab, repairs).await;
             }
             eventually(&format!("the tables are restored after `{edit}`"), async || {
                 let now = listing();

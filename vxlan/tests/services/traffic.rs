@@ -167,7 +167,7 @@ impl UdpClient {
         let to = SocketAddr::from(to);
         let socket = sandbox.run(|| Ok::<_, Failed>(bound(Type::DGRAM, source, to)?)).unwrap();
         let socket = UdpSocket::from(socket);
-        socket.set_read_timeout(Some(TIMEOUT / 10)).unwrap();
+        socket.set_read_timeout(Some(UDP_TIMEOUT)).unwrap();
         socket.connect(to).unwrap();
         Self(socket)
     }
@@ -175,7 +175,7 @@ impl UdpClient {
     fn open(to: SocketAddr) -> Result<Self, RequestError> {
         let any: IpAddr = if to.is_ipv4() { [0; 4].into() } else { [0; 16].into() };
         let socket = UdpSocket::bind((any, 0)).unwrap();
-        socket.set_read_timeout(Some(TIMEOUT / 10)).unwrap();
+        socket.set_read_timeout(Some(UDP_TIMEOUT)).unwrap();
         socket.connect(to).map_err(|error| classify(&error))?;
         Ok(Self(socket))
     }
@@ -258,5 +258,7 @@ pub(crate) enum Failed {
     Socket(#[from] io::Error),
 }
 
-/// Timeout for a connection or reply.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a TCP connection or reply.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for a UDP reply. It is shorter, because tests wait for it when they expect a drop.
+const UDP_TIMEOUT: Duration = Duration::from_secs(2);

@@ -109,7 +109,7 @@ fn network_number_collision_disables_both() {
     one.tunnel.carry(tap, Arc::new(rival.clone()));
 
     let status = one.tunnel.status();
-    let refused = eventually(Duration::from_secs(30), || {
+    let refused = eventually(Duration::from_secs(60), || {
         let networks = status.borrow().networks.clone();
         let faults = networks.values().filter(|network| network.fault.is_some()).count();
         (faults == 2).then_some(())

@@ -50,7 +50,7 @@ fn session_rotation_keeps_traffic_flowing() {
         let [one, two] = [lab.host(1), lab.host(2)];
         thread::scope(|scope| {
             let stream = scope.spawn(|| {
-                stream::tcp(&one.container, &two.container, &inner_v4(2), 64 << 20);
+                stream::tcp(&one.container, &two.container, &inner_v4(2), 16 << 20);
             });
             one.reaches(2);
             stream.join().unwrap();

@@ -1,7 +1,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    sync::{Arc, mpsc},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -266,7 +266,7 @@ impl Host {
 
     /// Waits until the status of peer `of` satisfies the predicate.
     pub(crate) fn until(&self, of: u8, predicate: impl Fn(&PeerStatus) -> bool) -> PeerStatus {
-        let found = eventually(Duration::from_secs(30), || {
+        let found = eventually(Duration::from_secs(60), || {
             self.status(of).filter(|status| predicate(status))
         });
         found.unwrap_or_else(|| {
@@ -284,7 +284,7 @@ impl Host {
 
     /// Waits until the counters satisfy the predicate.
     pub(crate) fn until_counted(&self, predicate: impl Fn(&Counters) -> bool) -> Counters {
-        let found = eventually(Duration::from_secs(30), || {
+        let found = eventually(Duration::from_secs(60), || {
             Some(self.counters()).filter(|counters| predicate(counters))
         });
         found.unwrap_or_else(|| {
@@ -299,7 +299,7 @@ impl Host {
     /// Asserts that this host's container can ping the container on host `other`, retrying until a
     /// timeout.
     pub(crate) fn reaches(&self, other: u8) {
-        let answered = eventually(Duration::from_secs(30), || {
+        let answered = eventually(Duration::from_secs(60), || {
             self.container.pings(&inner_v4(other), 56).then_some(())
         });
         assert!(
@@ -316,7 +316,7 @@ impl Host {
         let Self { tracker, _stop: stop, tunnel, .. } = self;
         drop(stop);
         tracker.close();
-        let ended = eventually(Duration::from_secs(30), || tracker.is_empty().then_some(()));
+        let ended = eventually(Duration::from_secs(60), || tracker.is_empty().then_some(()));
         assert!(ended.is_some(), "{} threads are still running", tracker.len());
         drop(tunnel);
     }
@@ -324,14 +324,18 @@ impl Host {
 
 /// Polls a closure until it returns `Some` or `limit` elapses.
 pub(crate) fn eventually<T>(limit: Duration, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
-    let deadline = Instant::now() + limit;
-    let (_never, pause) = mpsc::channel::<()>();
+    let start = Instant::now();
     loop {
+        let is_last = start.elapsed() > limit;
         let answer = poll();
-        if answer.is_some() || Instant::now() > deadline {
+        if answer.is_some() || is_last {
             return answer;
         }
-        let _ = pause.recv_timeout(Duration::from_millis(5));
+        // Back off, because some closures start a program.
+        let pause = start.elapsed() / 4;
+        std::thread::park_timeout(
+            pause.clamp(Duration::from_millis(5), Duration::from_millis(250)),
+        );
     }
 }
 

@@ -14,20 +14,20 @@ fn data(mtu: usize) -> usize {
 fn lower_path_mtu_is_reported_to_containers() {
     let lab = Lab::new(Options::default());
     let [one, two] = [lab.host(1), lab.host(2)];
-    assert!(one.container.pings(&inner_v4(2), data(1398)));
+    one.container.assert_pings(&inner_v4(2), data(1398));
 
     for host in [one, two] {
         host.namespace.ip("link set eth0 mtu 1400");
     }
     // An oversized packet makes the tunnel detect the new MTU immediately.
-    let reported = eventually(Duration::from_secs(30), || {
+    let reported = eventually(Duration::from_secs(60), || {
         let output = one.container.ping(&inner_v4(2), data(1398));
         let text = format!("{output:?}");
         (text.contains("Frag needed") || text.contains("too long")).then_some(text)
     });
     assert!(reported.is_some(), "{:#?}", one.status(2));
     one.until(2, |status| status.path_mtu == Some(1400));
-    assert!(one.container.pings(&inner_v4(2), data(1400 - 82)));
+    one.container.assert_pings(&inner_v4(2), data(1400 - 82));
     stream::tcp(&one.container, &two.container, &inner_v4(2), 4 << 20);
     stream::tcp(&one.container, &two.container, &inner_v6(2), 4 << 20);
     // Datagrams without DF are fragmented.

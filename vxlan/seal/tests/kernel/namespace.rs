@@ -61,7 +61,13 @@ impl Namespace {
         self.ping(address, bytes).status.success()
     }
 
+    /// Sends one ping that must be answered. It tolerates a late reply, but not a lost packet.
+    #[track_caller]
+    pub(crate) fn assert_pings(&self, address: &str, bytes: usize) {
+        self.succeed("ping", &format!("-c 1 -W 30 -M do -s {bytes} {address}"));
+    }
+
     pub(crate) fn ping(&self, address: &str, bytes: usize) -> Output {
-        self.command("ping", &format!("-c 1 -W 2 -M do -s {bytes} {address}"))
+        self.command("ping", &format!("-c 1 -W 1 -M do -s {bytes} {address}"))
     }
 }

@@ -20,14 +20,14 @@ pub(crate) fn tcp(from: &Namespace, to: &Namespace, address: &str, bytes: usize)
         scope.spawn(|| {
             let mut stream = stream;
             stream.set_write_timeout(Some(TIMEOUT)).unwrap();
-            for chunk in Content::default().chunks(bytes) {
+            for chunk in stamped(bytes) {
                 stream.write_all(&chunk).unwrap();
             }
         });
         let (mut stream, _) = listener.accept().unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let mut at = 0;
-        for expected in Content::default().chunks(bytes) {
+        for expected in stamped(bytes) {
             let mut chunk = vec![0; expected.len()];
             stream
                 .read_exact(&mut chunk)
@@ -36,6 +36,20 @@ pub(crate) fn tcp(from: &Namespace, to: &Namespace, address: &str, bytes: usize)
             at += chunk.len();
         }
     });
+}
+
+/// Returns `bytes` of data in chunks, with each kilobyte stamped with its offset. Generating every
+/// byte would cost more than the transfer in an unoptimised build.
+fn stamped(bytes: usize) -> impl Iterator<Item = Vec<u8>> {
+    let pattern: Vec<u8> = Content::seeded(1).chunks(CHUNK).flatten().collect();
+    (0..bytes).step_by(CHUNK).map(move |start| {
+        let mut chunk = pattern.clone();
+        for at in (0..CHUNK).step_by(1024) {
+            chunk[at..at + 8].copy_from_slice(&((start + at) as u64).to_be_bytes());
+        }
+        chunk.truncate(bytes - start);
+        chunk
+    })
 }
 
 /// Sends a datagram of each size and verifies its echo. Retries lost datagrams and panics on
@@ -98,12 +112,6 @@ fn echo(client: &UdpSocket, size: usize) {
 /// A deterministic pseudo-random byte stream (xorshift, Marsaglia 2003).
 pub(crate) struct Content(u64);
 
-impl Default for Content {
-    fn default() -> Self {
-        Self::seeded(1)
-    }
-}
-
 impl Content {
     pub(crate) fn seeded(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
@@ -131,4 +139,4 @@ impl Content {
 
 const CHUNK: usize = 1 << 16;
 const TIMEOUT: Duration = Duration::from_secs(60);
-const TRIES: usize = 10;
+const TRIES: usize = 60;

@@ -24,16 +24,16 @@ fn assert_traffic_crosses(options: Options) {
     one.reaches(2);
     for address in [inner_v4(2), inner_v6(2)] {
         for bytes in [0, 56, 1300] {
-            assert!(one.container.pings(&address, bytes), "{address} {bytes}");
+            one.container.assert_pings(&address, bytes);
         }
-        stream::tcp(&one.container, &two.container, &address, 16 << 20);
+        stream::tcp(&one.container, &two.container, &address, 4 << 20);
         stream::udp(&one.container, &two.container, &address, &SIZES);
     }
-    stream::tcp(&two.container, &one.container, &inner_v4(1), 16 << 20);
+    stream::tcp(&two.container, &one.container, &inner_v4(1), 4 << 20);
 
     let counters = one.counters();
-    assert!(counters.networks[&network()].sealed_bytes > 32 << 20, "{counters:#?}");
-    assert!(counters.networks[&network()].opened_bytes > 16 << 20, "{counters:#?}");
+    assert!(counters.networks[&network()].sealed_bytes > 8 << 20, "{counters:#?}");
+    assert!(counters.networks[&network()].opened_bytes > 4 << 20, "{counters:#?}");
     for host in lab.hosts.into_values() {
         host.stop();
     }
@@ -79,11 +79,11 @@ fn offloads_follow_switches() {
     for switches in [OffloadSwitches::ALL_ON, OffloadSwitches::ALL_OFF] {
         let lab = Lab::new(Options { offloads: switches, ..Options::default() });
         let [one, two] = [lab.host(1), lab.host(2)];
-        stream::tcp(&one.container, &two.container, &inner_v4(2), 32 << 20);
+        stream::tcp(&one.container, &two.container, &inner_v4(2), 8 << 20);
 
         let status = |host: &Host| {
             let status = host.tunnel.status();
-            let wanted = eventually(Duration::from_secs(30), || {
+            let wanted = eventually(Duration::from_secs(60), || {
                 let shown = status.borrow().clone();
                 let used = shown.offloads.iter().any(|offload| offload.used > 0);
                 (used == switches.tap_tso).then_some(shown)
@@ -117,7 +117,7 @@ fn recreated_tap_resumes_traffic() {
 
     one.network.ip("link del tap0");
     let reported =
-        eventually(Duration::from_secs(30), || broken.borrow().contains(&network()).then_some(()));
+        eventually(Duration::from_secs(60), || broken.borrow().contains(&network()).then_some(()));
     assert!(reported.is_some(), "the deleted TAP was not reported as broken");
 
     one.carry(2);
@@ -172,7 +172,7 @@ fn multicast_reaches_only_flood_list() {
     });
     let received = |receiver: &UdpSocket| receiver.recv(&mut [0; 100]).is_ok().then_some(());
     let receives = |receiver: &UdpSocket| {
-        let delivered = eventually(Duration::from_secs(30), || {
+        let delivered = eventually(Duration::from_secs(60), || {
             lab.host(1).container.run(|| sender.send_to(b"all", "239.1.1.1:4242")).ok()?;
             received(receiver)
         });

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Lab, Stop, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn agent_survives_sighup_and_a_fifo() -> anyhow::Result<()> {
@@ -64,7 +64,7 @@ fn old_state_copy_leaves_no_duplicate_address() -> anyhow::Result<()> {
         has_address()?.then_some(()).context("no address")
     })?;
     lab.mend(2)?;
-    eventually(TIMEOUT * 2, "the agent exits", || host.weft("status")?.refused(3, &[]))?;
+    eventually(TIMEOUT, "the agent exits", || host.weft("status")?.refused(3, &[]))?;
     ensure!(!has_address()?, "{ip} is in use on both hosts:\n{}", host.log_tail(20));
     lab.finish();
     Ok(())

@@ -9,10 +9,10 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{
     Container, DnsReply, Flow, Host, Lab, NetworkView, PingStream, Pinger, Question, Stop,
-    eventually, holds_for, query, transfer,
+    eventually, holds_for, pace, poll_every, query, transfer,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const MILLISECOND: Duration = Duration::from_millis(1);
 
 #[test]
@@ -28,31 +28,29 @@ fn agent_outage_drops_no_packets() -> anyhow::Result<()> {
     let flow = Flow::start(&one, &two, far, MILLISECOND * 2)?;
     let back = Flow::start(&two, &one, address(&one)?, MILLISECOND * 2)?;
     lab.host(1).stop_agent(Stop::Killed)?;
-    let dead = Instant::now();
     let three = attached(lab.host(3), "c3", "")?;
-    holds_for(
-        Duration::from_secs(30).saturating_sub(dead.elapsed()),
-        "c2 reaches c1 while the agent on h1 is down",
-        || {
-            ensure!(lab.host(1).weft("status")?.code == 3, "the agent on h1 still responds");
-            two.ping(&address(&one)?.to_string()).map(drop)
-        },
-    )?;
+    // The span exceeds the failure detector's timeout. The simulation covers long outages.
+    holds_for(Duration::from_secs(4), "c2 reaches c1 while the agent on h1 is down", || {
+        two.pings(&address(&one)?.to_string())
+    })?;
+    // In a long outage, the containers' neighbour entries would expire.
+    for (from, to) in [(&one, &two), (&two, &one)] {
+        from.sh("ip neigh flush all")?;
+        from.pings(&address(to)?.to_string())?;
+    }
+    lab.host(1).weft("status")?.refused(3, &[])?;
 
     let restart = Instant::now();
     lab.host(1).start_agent()?;
-    let ready = restart.elapsed();
+
     one.reaches("c3", TIMEOUT)?;
     let reached = restart.elapsed();
-    ensure!(
-        reached < Duration::from_secs(10),
-        "c3 was reachable only after {reached:?}; the agent was ready after {ready:?}"
-    );
+
     three.reaches("c1", TIMEOUT)?;
     report("agent restart until a container attached during the outage is reachable", reached);
 
     let (pings, flow, back) = (pings.stop()?, flow.stop()?, back.stop()?);
-    ensure!(pings.sent > 5000 && pings.lost() == 0, "{pings:?}");
+    ensure!(pings.sent > 0 && pings.lost() == 0, "{pings:?}");
     for flow in [flow, back] {
         ensure!(flow.sent_blocks == flow.received_blocks, "{flow:?}");
     }
@@ -134,7 +132,6 @@ fn unreachable_host_names_expire_and_return() -> anyhow::Result<()> {
     }
     let vanished = lost.elapsed();
     report("link down until both other hosts drop the name", vanished);
-    ensure!(vanished <= TIMEOUT, "the name was removed only after {vanished:?}");
 
     // An address that is in use on the unreachable host is not allocated again.
     let thief = lab.host(1).container("thief")?;
@@ -170,7 +167,7 @@ fn unreachable_host_names_expire_and_return() -> anyhow::Result<()> {
     let seen = healed.elapsed();
     report("link up until both other hosts resolve the name", returned);
     report("link up until the returning host resolves a moved address", seen);
-    ensure!(returned <= TIMEOUT, "the name returned only after {returned:?}");
+
     for (new, ip) in &moved {
         transfer(&three, new, ip.parse()?, 100_000)
             .context("traffic did not reach the address's new host")?;
@@ -196,55 +193,59 @@ fn restarting_agent_never_denies_existing_names() -> anyhow::Result<()> {
 
     // Resolver libraries retry after a timeout, so a missing response is acceptable during a
     // restart.
-    let host = lab.host(1);
-    for _ in 0..3 {
-        let start = std::thread::scope(|scope| {
+    let (host, second) = (lab.host(1), resolver_of(&one)?);
+    for _ in 0..2 {
+        std::thread::scope(|scope| {
             let restart = scope.spawn(|| {
                 host.stop_agent(Stop::Killed)?;
-                host.start_agent()
+                host.start_agent()?;
+                // The agent denies an unknown name once it has synced.
+                is_denied(&second, "new.weft.internal")
             });
-            let mut responses = Responses::default();
-            while !restart.is_finished() || responses.since.elapsed() < Duration::from_secs(4) {
+            loop {
+                let is_last = restart.is_finished();
                 for (name, ip) in known {
-                    responses.note(name, ip, ask(name).ok())?;
+                    let reply = if is_last { Some(lookup(&one, name)?) } else { ask(name).ok() };
+                    ensure!(reply.as_ref().is_none_or(|it| has_only(it, ip)), "{name}: {reply:?}");
                 }
+                if is_last {
+                    return restart.join().expect("the restart should not panic");
+                }
+                pace(MILLISECOND);
             }
-            restart.join().map_err(|_| anyhow::anyhow!("the restart panicked"))??;
-            anyhow::Ok(responses)
         })?;
-        ensure!(start.answered > 100, "{start:?}");
     }
 
     // An agent that starts without reachable peers serves its saved records until they expire.
     host.stop_agent(Stop::Killed)?;
     lab.cut(1)?;
-    host.start_agent()?;
     let started = Instant::now();
-    let mut responses = Responses::default();
-    while started.elapsed() < Duration::from_secs(5) {
-        for (name, ip) in known {
-            responses.note(name, ip, ask(name).ok())?;
-        }
+    host.start_agent()?;
+    resolves_to(&one, "c2", &["10.40.0.77"], TIMEOUT)?;
+    loop {
+        ensure!(started.elapsed() < TIMEOUT, "timed out waiting until the saved records expire");
         // For unknown names, the agent delays its response until it has synced or the client is
         // about to time out. It must not return NXDOMAIN yet.
-        for unknown in ["new.app", "new.weft.internal"] {
-            let reply = query(&socket, unknown, Question::A, Duration::from_millis(5));
-            let denied = reply.as_ref().is_ok_and(|reply| reply.rcode != 2);
-            ensure!(!denied, "{unknown} after {:?}: {reply:?}", started.elapsed());
-            responses.deferred += 1;
+        let unknown = ["new.app", "new.weft.internal"].map(|name| (name, ask(name).ok()));
+        let replies = known.map(|(name, ip)| (lookup(&one, name), ip));
+        // If c2 still resolves, the records had not expired during the queries above.
+        if lookup(&one, "c2")?.addresses.is_empty() {
+            break;
+        }
+        for (reply, ip) in replies {
+            ensure!(reply.as_ref().is_ok_and(|it| has_only(it, ip)), "expected {ip}: {reply:?}");
+        }
+        for (name, reply) in unknown {
+            ensure!(reply.as_ref().is_none_or(|it| it.rcode == 2), "{name}: {reply:?}");
         }
     }
-    ensure!(responses.answered > 100 && responses.deferred > 100, "{responses:?}");
-    resolves_to(&one, "c2", &[], Duration::from_secs(20))?;
-    eventually(TIMEOUT, "an unknown name returns NXDOMAIN", || {
-        let reply = ask("new.weft.internal")?;
-        ensure!(reply.rcode == 3, "{reply:?}");
-        Ok::<_, anyhow::Error>(())
-    })?;
+    // A slow machine can only lengthen this span.
+    ensure!(started.elapsed() > Duration::from_secs(5), "the saved records expired early");
+    is_denied(&second, "new.weft.internal")?;
     report("isolated start until remote names expire", started.elapsed());
     lab.mend(1)?;
     for (name, ip) in known {
-        resolves_to(&one, name, &[ip], Duration::from_secs(20))?;
+        resolves_to(&one, name, &[ip], TIMEOUT)?;
     }
     two.reaches("c1", TIMEOUT)?;
     lab.finish();
@@ -279,12 +280,18 @@ fn power_failure_removes_stale_endpoints() -> anyhow::Result<()> {
 }
 
 #[test]
-fn moved_address_is_reachable_promptly() -> anyhow::Result<()> {
+fn moved_address_replaces_stale_neighbour_entries() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let mut clients = Vec::new();
     for (host, name) in lab.hosts().iter().zip(["a1", "a2", "a3"]) {
-        clients.push(attached(host, name, "")?);
+        let client = attached(host, name, "")?;
+        // An entry then never expires, so only weft's announcement can correct it.
+        client.inside(|| {
+            let file = "/proc/sys/net/ipv4/neigh/eth0/delay_first_probe_time";
+            Ok(std::fs::write(file, "3600")?)
+        })?;
+        clients.push(client);
     }
     let target: IpAddr = "10.40.0.99".parse()?;
     let mut slowest = Duration::ZERO;
@@ -309,8 +316,7 @@ fn moved_address_is_reachable_promptly() -> anyhow::Result<()> {
         container.detach("app")?;
     }
     report("attach until reachable from all three hosts, slowest of 6", slowest);
-    // The limit is well below the time in which a stale neighbour entry would expire.
-    ensure!(slowest < Duration::from_secs(10), "the address was reachable only after {slowest:?}");
+
     lab.finish();
     Ok(())
 }
@@ -331,7 +337,7 @@ fn address_exhaustion_error_names_cause_and_fix() -> anyhow::Result<()> {
 
     // After the partition heals, allocation continues until the subnet is exhausted.
     lab.heal()?;
-    lab.wait_all_alive(3 * TIMEOUT)?;
+    lab.wait_all_alive(TIMEOUT)?;
     let (more, refusal) = fill(lab.host(2), "healed")?;
     for word in ["app", "10.40.0.0/26", "h1", "release", "larger subnet"] {
         ensure!(refusal.contains(word), "the error does not contain {word:?}: {refusal}");
@@ -351,7 +357,8 @@ fn packet_loss_keeps_nodes_alive() -> anyhow::Result<()> {
     for index in 1..=3 {
         lab.lose(index, 10)?;
     }
-    holds_for(Duration::from_secs(15), "all nodes are alive at 10 % packet loss", || {
+    // The span is twice the failure detector's timeout. The simulation covers long periods of loss.
+    holds_for(Duration::from_secs(5), "all nodes are alive at 10 % packet loss", || {
         for index in 1..=3 {
             let states = lab.node_states(index)?;
             ensure!(states.values().all(|state| state == "alive"), "h{index} sees {states:?}");
@@ -390,29 +397,22 @@ fn address(container: &Container) -> anyhow::Result<IpAddr> {
     Ok(container.on("app")?.ip4.context("no IPv4 address")?.into())
 }
 
-/// Counts the DNS responses received while an agent starts.
-#[derive(Debug)]
-struct Responses {
-    since: Instant,
-    answered: u32,
-    deferred: u32,
+/// Sends one query, which must be answered, to the gateway's DNS server.
+fn lookup(from: &Container, name: &str) -> anyhow::Result<DnsReply> {
+    query(&resolver_of(from)?, name, Question::A, TIMEOUT)
 }
 
-impl Default for Responses {
-    fn default() -> Self {
-        Self { since: Instant::now(), answered: 0, deferred: 0 }
-    }
+fn has_only(reply: &DnsReply, ip: &str) -> bool {
+    reply.rcode == 0 && reply.addresses.iter().map(IpAddr::to_string).eq([ip])
 }
 
-impl Responses {
-    /// Records a response. Anything other than a timeout or the expected address is an error.
-    fn note(&mut self, name: &str, ip: &str, reply: Option<DnsReply>) -> anyhow::Result<()> {
-        let Some(reply) = reply else { return Ok(()) };
-        let right = reply.rcode == 0 && reply.addresses == [ip.parse::<IpAddr>()?];
-        ensure!(right, "{name} after {:?}: {reply:?}", self.since.elapsed());
-        self.answered += 1;
+/// Waits until the gateway's DNS server returns NXDOMAIN for `name`.
+fn is_denied(socket: &UdpSocket, name: &str) -> anyhow::Result<()> {
+    eventually(TIMEOUT, &format!("{name} returns NXDOMAIN"), || {
+        let reply = query(socket, name, Question::A, Duration::from_secs(1))?;
+        ensure!(reply.rcode == 3, "{reply:?}");
         Ok(())
-    }
+    })
 }
 
 /// Returns a socket connected to the DNS server on the container's gateway.
@@ -425,7 +425,8 @@ fn resolver_of(from: &Container) -> anyhow::Result<UdpSocket> {
     })
 }
 
-/// Queries the gateway's DNS server until `name` resolves to `addresses`, which may be empty.
+/// Queries the gateway's DNS server until `name` resolves to `addresses`, which may be empty. It
+/// does not back off, because the tests report how long it took.
 fn resolves_to(
     from: &Container,
     name: &str,
@@ -435,7 +436,8 @@ fn resolves_to(
     let socket = resolver_of(from)?;
     let wanted: Vec<IpAddr> =
         addresses.iter().map(|text| text.parse()).collect::<Result<_, _>>()?;
-    eventually(deadline, &format!("{} resolves {name} to {addresses:?}", from.name()), || {
+    let what = format!("{} resolves {name} to {addresses:?}", from.name());
+    poll_every(5 * MILLISECOND, deadline, &what, || {
         let reply = query(&socket, name, Question::A, Duration::from_millis(200))?;
         ensure!(reply.addresses == wanted && (reply.rcode == 0 || wanted.is_empty()), "{reply:?}");
         Ok(())

@@ -10,7 +10,7 @@ use anyhow::{Context as _, ensure};
 use socket2::{Domain, Protocol, Socket, Type};
 use weft_testbed::{Capture, Container, Lab, Stop, eventually, holds_for};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn removed_node_stays_removed() -> anyhow::Result<()> {
@@ -43,9 +43,7 @@ fn removed_node_stays_removed() -> anyhow::Result<()> {
         );
         anyhow::Ok(())
     };
-    eventually(Duration::from_secs(5), "all other nodes have removed h4", || {
-        (1..=3).try_for_each(gone)
-    })?;
+    eventually(TIMEOUT, "all other nodes have removed h4", || (1..=3).try_for_each(gone))?;
     for container in &near {
         ensure!(container.ping("apph4").is_err() && container.ping("vaulth4").is_err());
     }
@@ -57,7 +55,8 @@ fn removed_node_stays_removed() -> anyhow::Result<()> {
         lab.host(index).stop_agent(Stop::Killed)?;
         lab.host(index).start_agent()?;
     }
-    holds_for(Duration::from_secs(8), "h4 stays removed", || (1..=3).try_for_each(gone))?;
+    eventually(TIMEOUT, "h4 is refused again", || lab.host(4).finding("node-removed", &[]))?;
+    holds_for(Duration::from_secs(3), "h4 stays removed", || (1..=3).try_for_each(gone))?;
     drop(far);
 
     // A new host can reuse the node name immediately.
@@ -156,9 +155,11 @@ fn cloned_host_exits_without_disruption() -> anyhow::Result<()> {
     let ended = copy.exec(&["timeout", "20", "weft", "agent"])?;
     ensure!(ended.code == 6 && ended.stderr.contains("weft join"), "{ended:?}");
     for index in [1, 2] {
-        lab.host(index).finding("identity-copied", &[])?;
+        eventually(TIMEOUT, "the clone is reported", || {
+            lab.host(index).finding("identity-copied", &[])
+        })?;
     }
-    one.ping("c2")?;
+    one.pings("c2")?;
     lab.finish();
     Ok(())
 }
@@ -182,7 +183,7 @@ fn agent_rejects_outdated_state_copy() -> anyhow::Result<()> {
     host.sh(&format!("rm -rf /var/lib/weft/*; cp -a {copy}/. /var/lib/weft/"))?;
     let ended = host.exec(&["timeout", "20", "weft", "agent"])?;
     ensure!(ended.code == 6 && ended.stderr.contains("old copy"), "{ended:?}");
-    one.ping(&two.on("app")?.ip4.context("no IPv4 address")?.to_string())?;
+    one.pings(&two.on("app")?.ip4.context("no IPv4 address")?.to_string())?;
     lab.finish();
     Ok(())
 }
@@ -198,14 +199,14 @@ fn containers_survive_ca_rotation_and_state_loss() -> anyhow::Result<()> {
     one.reaches("c2", TIMEOUT)?;
 
     lab.host(1).weft("authority replace")?.ok()?;
-    eventually(Duration::from_secs(40), "every node has retired the old CA", || {
+    eventually(TIMEOUT, "every node has retired the old CA", || {
         for index in 1..=3 {
             let listed = lab.host(index).weft("authority ls")?.ok()?;
             ensure!(listed.lines().count() == 2, "h{index}: {listed}");
         }
         Ok(())
     })?;
-    one.ping("c2")?;
+    one.pings("c2")?;
 
     let host = lab.host(2);
     host.stop_agent(Stop::Killed)?;
@@ -241,7 +242,7 @@ fn container_cannot_spoof_icmp_or_exhaust_conntrack() -> anyhow::Result<()> {
     let container = lab.host(1).container("c1")?;
     container.attach("app", "")?;
     let [host, other] = [1, 2].map(|index| lab.host(index).address());
-    container.ping(&other.to_string())?;
+    container.pings(&other.to_string())?;
 
     // Send a forged "fragmentation needed" error to the host, and an unsolicited echo reply.
     let file = lab.dir().join("echo.pcap");
@@ -254,7 +255,7 @@ fn container_cannot_spoof_icmp_or_exhaust_conntrack() -> anyhow::Result<()> {
     send_icmp(&container, other, [0, 0], 1, b"no answer")?;
     let route = lab.host(1).sh(&format!("ip route get {other}"))?;
     ensure!(!route.contains("mtu"), "{route}");
-    container.ping(&other.to_string())?;
+    container.pings(&other.to_string())?;
     let own = container.on("app")?.ip4.context("no IPv4 address")?.to_string();
     let seen = capture.stop("")?;
     ensure!(

@@ -1,10 +1,10 @@
 //! Long outages, expired certificates, the loss of every issuer, and node renames.
 
-use std::{fs, os::unix::fs::PermissionsExt as _, time::Duration};
+use std::{fs, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
-use weft_testbed::{Container, Host, Lab, Stop, eventually, holds_for};
+use weft_testbed::{Container, Host, Lab, Stop, eventually, holds_for, set_clock};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -198,7 +198,7 @@ fn renamed_node_keeps_containers_and_frees_old_name() -> anyhow::Result<()> {
     h1.weft("node rename h2 db1")?.ok()?;
     has_members(h1, "db1=alive h1=alive")?;
     h2.weft("node rename db1 db2")?.ok()?;
-    web.ping("db")?;
+    web.pings("db")?;
     h2.stop_agent(Stop::Killed)?;
     h2.start_agent()?;
     has_members(h2, "db2=alive h1=alive")?;
@@ -220,21 +220,6 @@ fn renamed_node_keeps_containers_and_frees_old_name() -> anyhow::Result<()> {
     has_members(h1, "db2=alive h1=alive h3=alive")?;
     lab.finish();
     Ok(())
-}
-
-/// Shifts the wall clock of every later `weft` process on `host` by `offset`, such as `+400d`.
-fn set_clock(host: &Host, offset: &str) -> anyhow::Result<()> {
-    let library =
-        format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
-    ensure!(fs::exists(&library)?, "{library} is missing; run deploy/deps.sh");
-    let (wrapper, binary) = (host.dir().join("bin/weft"), host.dir().join("weft"));
-    if !binary.exists() {
-        fs::rename(&wrapper, &binary)?;
-    }
-    let variables =
-        format!("LD_PRELOAD={library} FAKETIME={offset} FAKETIME_DONT_FAKE_MONOTONIC=1");
-    fs::write(&wrapper, format!("#!/bin/sh\n{variables} exec {} \"$@\"\n", binary.display()))?;
-    Ok(fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755))?)
 }
 
 fn attach(lab: &Lab, index: u8, name: &str) -> anyhow::Result<Container> {

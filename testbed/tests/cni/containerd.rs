@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use weft_testbed::{Containerd, Lab, Stop, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const CONFLIST: &str = include_str!("../../../deploy/cni/weft.conflist");
 
 #[test]
@@ -22,7 +22,7 @@ fn containerd_containers_connect_across_hosts() -> anyhow::Result<()> {
     web.reaches("default-client.app", TIMEOUT)?;
     let routes = web.sh("ip route")?;
     ensure!(routes.contains("default via 10.40.0.1 dev eth0"), "{routes}");
-    web.ping(&lab.router().to_string())?;
+    web.pings(&lab.router().to_string())?;
 
     // Removing a container removes its endpoint, even if its namespace still exists.
     one.remove("web")?;
@@ -37,7 +37,7 @@ fn containerd_containers_connect_across_hosts() -> anyhow::Result<()> {
     // While the agent is down, running containers stay connected and new ones fail to start.
     lab.host(1).stop_agent(Stop::Killed)?;
     let address = again.sh("ip -o -4 addr show eth0 | awk '{print $4}' | cut -d/ -f1")?;
-    client.ping(&address)?;
+    client.pings(&address)?;
     ensure!(
         one.container("late", "10.40.0.1").is_err(),
         "a container started while the agent was down"

@@ -4,16 +4,18 @@
 use std::{
     collections::BTreeSet,
     fs,
+    io::Write as _,
+    net::TcpStream,
     path::{Path, PathBuf},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use weft_testbed::{Container, Daemon, Host, Lab, Stop, WebServer, eventually, holds_for};
 
-const TIMEOUT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn exposed_host_persists_until_hidden() -> anyhow::Result<()> {
@@ -91,7 +93,6 @@ fn exposed_host_persists_until_hidden() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[expect(clippy::print_stdout, reason = "prints measurements for --nocapture")]
 #[test]
 fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
@@ -112,9 +113,8 @@ fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
     let prometheus = Prometheus::start(scraper)?;
     let all: BTreeSet<String> =
         ["c1", "c2", "c3", "h1", "h2", "h3"].into_iter().map(str::to_owned).collect();
-    let start = Instant::now();
+
     prometheus.wait_for_targets(&all)?;
-    println!("3 containers and 3 agents were up after {:?}", start.elapsed());
     for name in ["c1", "c2", "c3"] {
         let found =
             prometheus.get(&format!("query?query=weft_example%7Binstance%3D%22{name}%22%7D"))?;
@@ -126,27 +126,23 @@ fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
     }
 
     let gone = exporters.remove(1);
-    let start = Instant::now();
+
     gone.container.kill();
     // Stop the container's nginx too, because it would keep the namespace alive.
     drop(gone);
     let mut expected = all.clone();
     expected.remove("c2");
     prometheus.wait_for_targets(&expected)?;
-    println!("the killed container's target was removed after {:?}", start.elapsed());
 
-    let start = Instant::now();
     exporters.push(Exporter::start(lab.host(3), "c4")?);
     expected.insert("c4".into());
     prometheus.wait_for_targets(&expected)?;
-    println!("the new container was scraped after {:?}", start.elapsed());
 
     // The targets on a failed host stay listed as down, so that an alert can fire.
-    let start = Instant::now();
+
     lab.host(3).power_off()?;
     let down: BTreeSet<String> = ["c3", "c4", "h3"].map(str::to_owned).into();
     prometheus.wait_for_targets_down(&expected, &down)?;
-    println!("the powered-off host's targets were down after {:?}", start.elapsed());
     holds_for(Duration::from_secs(5), "the failed host's targets stay listed", || {
         prometheus.check_targets(&expected, &down)
     })?;
@@ -157,7 +153,6 @@ fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[expect(clippy::print_stdout, reason = "prints measurements for --nocapture")]
 #[test]
 fn haproxy_and_nginx_track_backends_by_dns() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
@@ -177,8 +172,7 @@ fn haproxy_and_nginx_track_backends_by_dns() -> anyhow::Result<()> {
     host.sh("mkdir -p /var/lib/nginx")?;
     let nginx = Daemon::start(host, "nginx", &["nginx", "-p", &prefix, "-c", &text(&nginx)])?;
 
-    let answers = |proxy: &str, port: u16, expected: &[&str]| -> anyhow::Result<Duration> {
-        let start = Instant::now();
+    let answers = |proxy: &str, port: u16, expected: &[&str]| {
         let expected: BTreeSet<String> = expected.iter().map(|name| (*name).to_owned()).collect();
         let log = || format!("{} {}", haproxy.log(), nginx.log());
         eventually(TIMEOUT, &format!("{proxy} balances across {expected:?}"), || {
@@ -188,14 +182,12 @@ fn haproxy_and_nginx_track_backends_by_dns() -> anyhow::Result<()> {
             }
             ensure!(seen == expected, "{seen:?} {}", log());
             Ok::<_, anyhow::Error>(())
-        })?;
-        Ok(start.elapsed())
+        })
     };
     let both = |what: &str, expected: &[&str]| -> anyhow::Result<()> {
-        let haproxy = answers("HAProxy", 8083, expected)?;
-        let nginx = answers("nginx", 8081, expected)?;
-        println!("{what}: HAProxy updated after {haproxy:?}, nginx at most {nginx:?} later");
-        Ok(())
+        answers("HAProxy", 8083, expected)
+            .and_then(|()| answers("nginx", 8081, expected))
+            .context(what.to_owned())
     };
     both("two backends", &["web1", "web2"])?;
     backends.push(web(lab.host(3), "web3")?);
@@ -374,7 +366,7 @@ impl Prometheus {
         down: &BTreeSet<String>,
     ) -> anyhow::Result<()> {
         let what = format!("Prometheus has the targets {expected:?}, with {down:?} down");
-        eventually(Duration::from_secs(20), &what, || self.check_targets(expected, down))
+        eventually(TIMEOUT, &what, || self.check_targets(expected, down))
     }
 
     fn check_targets(
@@ -417,12 +409,10 @@ fn address(host: &Host, network: &str) -> anyhow::Result<String> {
 
 /// Sends a GET request to a loopback port on `host` and returns the response body.
 fn http_get(host: &Host, port: u16, path: &str) -> anyhow::Result<String> {
-    let ask = format!(
-        "exec 3<>/dev/tcp/127.0.0.1/{port}
-         printf 'GET {} HTTP/1.0\\r\\nHost: localhost\\r\\n\\r\\n' >&3; cat <&3",
-        path.replace('%', "%%")
-    );
-    let answer = host.exec(&["bash", "-ec", &ask])?.ok()?;
+    let mut stream = host.inside(|| Ok(TcpStream::connect(("127.0.0.1", port))?))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes())?;
+    let answer = std::io::read_to_string(stream)?;
     let (head, body) = answer.split_once("\r\n\r\n").context("malformed HTTP response")?;
     ensure!(head.contains(" 200 "), "{answer}");
     Ok(body.to_owned())

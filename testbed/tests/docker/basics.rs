@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use weft_testbed::{Docker, Engine as _, Lab, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Follows the scenario of Docker's networking tutorial. Three of four containers share one
 /// network, and one of the three also shares a second network with the fourth.
@@ -50,10 +50,10 @@ fn run_isolation_scenario(lab: &Lab, placed: [&Docker; 4]) -> anyhow::Result<()>
     ] {
         for (name, address) in names {
             docker.finds(container, name, &[*address])?;
-            docker.ping(container, name)?;
+            docker.reaches(container, name)?;
         }
         // Each container has egress to the underlay.
-        docker.ping(container, &router)?;
+        docker.reaches(container, &router)?;
     }
     for (docker, container, name) in
         [(one, "alpine1", "alpine3"), (two, "alpine2", "alpine3"), (three, "alpine3", "alpine1")]
@@ -73,7 +73,7 @@ fn run_isolation_scenario(lab: &Lab, placed: [&Docker; 4]) -> anyhow::Result<()>
         four.ping("alpine4", &a3.to_string()).is_err(),
         "alpine4 still reaches the disconnected network"
     );
-    four.ping("alpine4", "alpine2")?;
+    four.reaches("alpine4", "alpine2")?;
 
     // Renaming a container updates DNS.
     two.run("rename alpine2 renamed")?;
@@ -104,11 +104,11 @@ fn names_follow_container_stop_and_start() -> anyhow::Result<()> {
         one.leaves_nothing()?;
         one.run("start web")?;
         two.finds("client", "web", &[one.address("web", "app")?])?;
-        two.ping("client", "www")?;
+        two.reaches("client", "www")?;
     }
     one.run("restart -t 0 web")?;
     two.finds("client", "www", &[one.address("web", "app")?])?;
-    two.ping("client", "web")?;
+    two.reaches("client", "web")?;
     // A container that exits on its own also loses its name.
     one.run("run --rm --name once --network app weft-test true")?;
     two.loses("client", "once")?;
@@ -126,7 +126,7 @@ fn network_is_created_and_removed_in_every_daemon() -> anyhow::Result<()> {
     let shown = two.run("network inspect app")?;
     ensure!(shown.contains("10.84.0.0/24") && shown.contains("\"Internal\": true"), "{shown}");
     two.container("client", "--network app")?;
-    two.ping("client", "web")?;
+    two.reaches("client", "web")?;
     lab.host(2).weft("network rm app")?.refused(1, &["web on h1", "client on h2"])?;
     for (docker, name) in [(one, "web"), (two, "client")] {
         docker.run(&format!("rm -f {name}"))?;

@@ -5,22 +5,23 @@ use std::{fs, path::Path, thread, time::Duration};
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Docker, Engine as _, IMAGE, eventually};
 
-/// The number of concurrent projects per host.
-const CONCURRENCY: usize = 4;
-/// The total number of projects, unless `WEFT_PROJECTS` is set.
-const PROJECTS: usize = 16;
+use crate::networks::{RELEASE_GRACE, with_clock};
 
-/// Timeout for the removal of a network after the last Docker daemon has removed it.
-const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for the expiry of a network's tombstone, which is kept for unreachable hosts.
-const TOMBSTONE_TIMEOUT: Duration = Duration::from_secs(100);
+/// The number of concurrent projects per host.
+const CONCURRENCY: usize = 2;
+/// The total number of projects, unless `WEFT_PROJECTS` is set.
+const PROJECTS: usize = 8;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The time for which an agent keeps a network's tombstone.
+const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Both hosts use the same project names at the same time.
 #[test]
 fn project_churn_leaks_no_state() -> anyhow::Result<()> {
     let projects = std::env::var("WEFT_PROJECTS").ok();
     let projects: usize = projects.map_or(Ok(PROJECTS), |number| number.parse())?;
-    let (lab, dockers) = Docker::on_cluster(2)?;
+    let (lab, dockers, mut clock) = with_clock()?;
     let names: Vec<String> = (0..CONCURRENCY).map(|worker| format!("ci-{worker}")).collect();
     for name in &names {
         fs::create_dir(lab.dir().join(name))?;
@@ -45,15 +46,18 @@ fn project_churn_leaks_no_state() -> anyhow::Result<()> {
             .into_iter()
             .try_for_each(|worker| worker.join().expect("the build thread should not panic"))
     })?;
-    for docker in &dockers {
-        docker.leaves_nothing()?;
-        let host = docker.host();
-        eventually(REMOVAL_TIMEOUT, "all project networks are removed", || {
+    dockers.iter().try_for_each(Docker::leaves_nothing)?;
+    clock.advance(RELEASE_GRACE)?;
+    for host in lab.hosts() {
+        eventually(TIMEOUT, "all project networks are removed", || {
             let networks = host.weft("network ls")?.ok()?;
             ensure!(!networks.contains("ci-"), "{networks}");
             Ok(())
         })?;
-        eventually(TOMBSTONE_TIMEOUT, "the state files no longer mention the projects", || {
+    }
+    clock.advance(TOMBSTONE_LIFETIME)?;
+    for host in lab.hosts() {
+        eventually(TIMEOUT, "the state files no longer mention the projects", || {
             let state = host.sh("cat /var/lib/weft/state.json /var/lib/weft/docker.json")?;
             ensure!(!state.contains("ci-") && state.len() < 2000, "{state}");
             Ok(())

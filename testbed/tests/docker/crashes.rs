@@ -5,7 +5,7 @@ use std::{net::IpAddr, thread, time::Duration};
 use anyhow::ensure;
 use weft_testbed::{Docker, Engine as _, PingStream, Stop, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn daemon_crash_recovers_and_removes_stale_endpoints() -> anyhow::Result<()> {
@@ -17,12 +17,12 @@ fn daemon_crash_recovers_and_removes_stale_endpoints() -> anyhow::Result<()> {
     one.container("web", "--network app --restart always")?;
     one.container("gone", "--network app")?;
     two.container("client", "--network app")?;
-    two.ping("client", "web")?;
+    two.reaches("client", "web")?;
 
     one.stop_daemon("KILL")?;
     one.start_daemon(&[])?;
-    eventually(Duration::from_secs(20), "web is reachable again", || two.ping("client", "web"))?;
-    eventually(Duration::from_secs(20), "the container `gone` no longer resolves", || {
+    eventually(TIMEOUT, "web is reachable again", || two.ping("client", "web"))?;
+    eventually(TIMEOUT, "the container `gone` no longer resolves", || {
         two.misses("client", "gone")
     })?;
     eventually(TIMEOUT, "only one endpoint remains on h1", || {
@@ -35,11 +35,11 @@ fn daemon_crash_recovers_and_removes_stale_endpoints() -> anyhow::Result<()> {
     // Containers stay connected through an agent crash, and the restarted agent serves Docker
     // again.
     lab.host(1).stop_agent(Stop::Killed)?;
-    two.ping("client", &one.address("web", "app")?.to_string())?;
+    two.reaches("client", &one.address("web", "app")?.to_string())?;
     lab.host(1).start_agent()?;
     one.finds("web", "client", &[two.address("client", "app")?])?;
     one.container("late", "--network app")?;
-    two.ping("client", "late")?;
+    two.reaches("client", "late")?;
     lab.host(1).stop_agent(Stop::Gracefully)?;
     // With the agent stopped, Docker's embedded DNS server answers the container's queries.
     ensure!(one.resolve("web", "late")?.len() == 1, "Docker's DNS server did not take over");
@@ -62,7 +62,7 @@ fn failed_dns_listener_is_reported_until_it_starts() -> anyhow::Result<()> {
     host.stop_agent(Stop::Gracefully)?;
     ip("address flush dev lo")?;
     host.start_agent()?;
-    eventually(2 * TIMEOUT, "the failure is reported", || {
+    eventually(TIMEOUT, "the failure is reported", || {
         host.finding("names-unanswered", &["container web", "DNS socket"])
     })?;
 
@@ -98,8 +98,8 @@ fn live_restore_keeps_names() -> anyhow::Result<()> {
     is_named("www")?;
     docker.start_daemon(&["--live-restore"])?;
     docker.container("second", "--network app")?;
-    docker.ping("second", "www")?;
-    docker.ping("web", "second")?;
+    docker.reaches("second", "www")?;
+    docker.reaches("web", "second")?;
     docker.run("rm -f web second")?;
     docker.leaves_nothing()?;
     lab.finish();
@@ -127,7 +127,7 @@ fn containers_return_after_power_failure() -> anyhow::Result<()> {
     one.start_daemon(&[])?;
     let web = eventually(TIMEOUT, "web is running", || one.address("web", "app"))?;
     two.finds("client", "www", &[web])?;
-    two.ping("client", "web")?;
+    two.reaches("client", "web")?;
     two.misses("client", "gone")?;
     lab.finish();
     Ok(())
@@ -221,7 +221,7 @@ fn agent_restart_delays_docker_but_not_traffic() -> anyhow::Result<()> {
             started.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })?;
         two.finds("client", name, &[one.address(name, "app")?])?;
-        two.ping("client", name)?;
+        two.reaches("client", name)?;
     }
     let summary = pings.stop()?;
     ensure!(summary.lost() == 0, "{summary:?}");

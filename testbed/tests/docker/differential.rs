@@ -17,7 +17,7 @@ use weft_testbed::{Daemon, Docker, Engine as _, Lab, current_program, eventually
 
 const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/docker/differential");
 const GUIDE: &str = include_str!("../../../docs/guides/docker.md");
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn core_scenarios_match_bridge() -> anyhow::Result<()> {

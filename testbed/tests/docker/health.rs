@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use weft_testbed::{Docker, Engine as _, Host, IMAGE, api_call, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn backend_state_follows_docker_events() -> anyhow::Result<()> {

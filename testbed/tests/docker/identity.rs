@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Container, Docker, Engine as _, Host, IMAGE, Lab, Stop, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A container that records the names that clients send to it, over TCP and in DNS queries.
 struct Server {

@@ -3,20 +3,30 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use weft_testbed::{Docker, Engine as _, Host, Lab, eventually};
+use weft_testbed::{Clock, Docker, Engine as _, Host, Lab, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout for the removal of a network after the last Docker daemon has removed it.
-const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The time for which an agent keeps a network after the last Docker daemon has removed it.
+pub(crate) const RELEASE_GRACE: Duration = Duration::from_secs(30);
+
+/// Builds a cluster of two hosts with Docker, whose clock the test can advance.
+pub(crate) fn with_clock() -> anyhow::Result<(Lab, [Docker; 2], Clock)> {
+    let lab = Lab::builder().hosts(2).build()?;
+    let clock = Clock::install(&lab)?;
+    lab.form_cluster()?;
+    let dockers = [Docker::start(&lab, 1)?, Docker::start(&lab, 2)?];
+    Ok((lab, dockers, clock))
+}
 
 /// Returns whether `network` exists according to the agent on `host`.
 fn has(host: &Host, network: &str) -> anyhow::Result<bool> {
     Ok(host.weft(&format!("network inspect {network}"))?.code == 0)
 }
 
-/// Waits until `network` has been removed from the cluster.
-fn ends(host: &Host, network: &str) -> anyhow::Result<()> {
-    eventually(REMOVAL_TIMEOUT, &format!("{network} is removed"), || {
+/// Skips the grace period, and waits until `network` has been removed from the cluster.
+fn ends(clock: &mut Clock, host: &Host, network: &str) -> anyhow::Result<()> {
+    clock.advance(RELEASE_GRACE)?;
+    eventually(TIMEOUT, &format!("{network} is removed"), || {
         ensure!(!has(host, network)?, "the network still exists");
         Ok(())
     })
@@ -38,7 +48,7 @@ fn unusual_docker_names_work_across_hosts() -> anyhow::Result<()> {
         two.finds("client", "job-", &[one.address("job-", network)?])?;
         // A long name is truncated to the 63 bytes of a DNS label.
         two.finds("client", &runner[..63], &[one.address(&runner, network)?])?;
-        two.ping("client", "job-")?;
+        two.reaches("client", "job-")?;
         ensure!(has(lab.host(2), network)?, "network {network} does not exist on h2");
         for (docker, name) in [(one, "job-"), (one, &*runner), (two, "client")] {
             docker.run(&format!("rm -f {name}"))?;
@@ -61,8 +71,8 @@ fn unusual_docker_names_work_across_hosts() -> anyhow::Result<()> {
 
 #[test]
 fn network_lifetime_follows_docker_daemons() -> anyhow::Result<()> {
-    let (lab, dockers) = Docker::on_cluster(2)?;
-    let [one, two] = &dockers[..] else { unreachable!() };
+    let (lab, dockers, mut clock) = with_clock()?;
+    let [one, two] = &dockers;
     for docker in &dockers {
         docker.create_network("app")?;
         docker.container("web", "--network app")?;
@@ -77,13 +87,17 @@ fn network_lifetime_follows_docker_daemons() -> anyhow::Result<()> {
     one.create_network("app")?;
     one.run("run --rm --network app weft-test true")?;
     one.run("network rm app")?;
-    ends(lab.host(1), "app")?;
+    ends(&mut clock, lab.host(1), "app")?;
     ensure!(has(lab.host(1), "kept")?, "a network with weft.keep=true was removed");
+    eventually(TIMEOUT, "h2 learns of the removal", || {
+        ensure!(!has(lab.host(2), "app")?);
+        Ok(())
+    })?;
     two.run("start web")?;
     one.create_network("app")?;
     one.container("client", "--network app")?;
     one.finds("client", "web", &[two.address("web", "app")?])?;
-    one.ping("client", "web")?;
+    one.reaches("client", "web")?;
     for (docker, name) in [(one, "client"), (two, "web")] {
         docker.run(&format!("rm -f {name}"))?;
         docker.run("network rm app")?;
@@ -92,7 +106,7 @@ fn network_lifetime_follows_docker_daemons() -> anyhow::Result<()> {
     two.create_network("--subnet 10.78.0.0/24 app")?;
     two.run("run --rm --network app weft-test true")?;
     two.run("network rm app")?;
-    ends(lab.host(2), "app")?;
+    ends(&mut clock, lab.host(2), "app")?;
     lab.finish();
     Ok(())
 }
@@ -105,10 +119,10 @@ fn docker_gwbridge_avoids_cluster_subnets() -> anyhow::Result<()> {
         // Use the subnet that Docker would choose for docker_gwbridge by default.
         docker.create_network("--subnet 172.18.0.0/16 first")?;
         docker.container(name, "--network first")?;
-        docker.ping(name, &lab.router().to_string())?;
+        docker.reaches(name, &lab.router().to_string())?;
     }
-    one.ping("aa", "bb")?;
-    two.ping("bb", "aa")?;
+    one.reaches("aa", "bb")?;
+    two.reaches("bb", "aa")?;
     let shown = one.run("network inspect docker_gwbridge")?;
     ensure!(!shown.contains("172.18."), "{shown}");
     lab.finish();

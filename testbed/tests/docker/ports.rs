@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{By, Daemon, Docker, Echo, Engine as _, Lab, Stop, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The port on which the containers listen.
 const TARGET: u16 = 7000;
 

@@ -5,9 +5,9 @@ use std::{fs, net::IpAddr, time::Duration};
 use anyhow::ensure;
 use weft_testbed::{Docker, Engine as _, IMAGE, Lab, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for swarm operations, which are asynchronous and slow.
-const SWARM_TIMEOUT: Duration = Duration::from_secs(30);
+const SWARM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// In a swarm, Docker allocates the addresses and serves DNS, and weft carries the traffic.
 #[test]
@@ -19,7 +19,7 @@ fn swarm_network_spans_all_nodes() -> anyhow::Result<()> {
     two.container("client", "--network far")?;
     two.finds("client", "www", &[one.address("web", "far")?])?;
     eventually(TIMEOUT, "web is reachable", || two.ping("client", "web"))?;
-    one.ping("web", "client")?;
+    one.reaches("web", "client")?;
     let shown = lab.host(2).weft("ps")?.ok()?;
     ensure!(shown.contains("web") && shown.contains("swarm-"), "{shown}");
 

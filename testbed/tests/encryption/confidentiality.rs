@@ -12,7 +12,7 @@ use weft_testbed::{
     transfer,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The data port of queue 0, the only queue in these tests.
 const SEALED_PORT: u16 = 6791;
 
@@ -35,8 +35,11 @@ fn no_plaintext_across_rekeys_and_restarts() -> anyhow::Result<()> {
     let rekeys = || anyhow::Ok(lab.host(1).metrics()?.sum("weft_sealed_rekeys_total", &[]));
     let before = rekeys()?;
     bulk(one, two, *far, 12_000_000)?;
-    let taken = rekeys()? - before;
-    ensure!(taken >= 3.0, "only {taken} rekeys in 12 MB");
+    eventually(TIMEOUT, "the rekeys are counted", || {
+        let taken = rekeys()? - before;
+        ensure!(taken >= 3.0, "only {taken} rekeys in 12 MB");
+        Ok(())
+    })?;
     send_markers(one, two, "secret")?;
 
     for how in [Stop::Gracefully, Stop::Killed] {
@@ -240,7 +243,7 @@ fn send_markers_within(
     for ip in to.on(network)?.ips() {
         let target = ip.to_string();
         let wait = format!("-W{}", timeout.as_secs_f64());
-        let ping = ["ping", "-n", "-c2", "-i0.2", &wait, "-s200", "-p", &pattern, &target];
+        let ping = ["ping", "-n", "-c1", &wait, "-s200", "-p", &pattern, &target];
         let (echoed, streamed) = (from.exec(&ping)?.ok().map(drop), stream(from, to, ip, timeout));
         done = done.and(echoed).and(streamed);
         let unspecified = if ip.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };

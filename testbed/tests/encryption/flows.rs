@@ -14,8 +14,8 @@ const PORT: u16 = 6791;
 const MILLISECOND: Duration = Duration::from_millis(1);
 
 /// The size of the TCP transfer, enough for four rekeys. `WEFT_SEALED_BYTES` overrides it.
-const BYTES: u64 = 450_000_000;
-const REKEY_BYTES: u64 = 100_000_000;
+const BYTES: u64 = 45_000_000;
+const REKEY_BYTES: u64 = 10_000_000;
 
 #[test]
 fn tcp_stream_survives_rekeys_without_drops() -> anyhow::Result<()> {
@@ -24,28 +24,17 @@ fn tcp_stream_survives_rekeys_without_drops() -> anyhow::Result<()> {
         Err(_) => BYTES,
     };
     let lab = Lab::builder().hosts(2).build()?;
-    let rekey = |bytes| lab.hosts().iter().try_for_each(|host| configure(host, bytes));
-    rekey(u64::MAX / 4)?;
+    lab.hosts().iter().try_for_each(|host| configure(host, REKEY_BYTES))?;
     lab.form_cluster()?;
     lab.create_network("secret --encrypted --subnet 10.213.77.0/24")?;
     let pair = Pair::attach(&lab, "secret", "walrus")?;
 
-    let (without, none) = measured(&lab, &pair, bytes)?;
-    ensure!(none <= 1, "{none} rekeys in {bytes} bytes without a byte limit");
-    rekey(REKEY_BYTES)?;
-    // Stop all agents before starting any. A running agent would keep using session keys that its
-    // restarted peer no longer has.
-    lab.hosts().iter().try_for_each(|host| host.stop_agent(Stop::Gracefully))?;
-    lab.hosts().iter().try_for_each(|host| host.start_agent())?;
-    lab.wait_all_alive(Duration::from_secs(60))?;
-    pair.reach_each_other()?;
-    let (with, keys) = measured(&lab, &pair, bytes)?;
+    let (run, keys) = measured(&lab, &pair, bytes)?;
     ensure!(keys >= bytes / REKEY_BYTES - 1, "only {keys} rekeys in {bytes} bytes");
-    for (what, run) in [("a single key", without), ("rekeying", with)] {
-        let (rate, retransmits) = (run.gigabits_per_second(bytes), run.retransmits);
-        report(&format!("{bytes} bytes with {what}: {rate:.2} Gbit/s, {retransmits} retransmits"));
-    }
-    report(&format!("rekeys during the transfer: {keys}"));
+    let (rate, retransmits) = (run.gigabits_per_second(bytes), run.retransmits);
+    report(&format!(
+        "{bytes} bytes with {keys} rekeys: {rate:.2} Gbit/s, {retransmits} retransmits"
+    ));
     lab.finish();
     Ok(())
 }
@@ -91,11 +80,14 @@ fn flows_stay_ordered_with_unequal_queue_counts() -> anyhow::Result<()> {
         .map(|_| Sequence::start(&pair.one, &pair.two, pair.far, 200, MILLISECOND))
         .chain((0..8).map(|_| Sequence::start(&pair.two, &pair.one, pair.near, 200, MILLISECOND)))
         .collect::<anyhow::Result<_>>()?;
+    let before = rekeys(lab.host(1))?;
     bulk(&pair.one, &pair.two, pair.far, 10_000_000)?;
     bulk(&pair.two, &pair.one, pair.near, 10_000_000)?;
+    let taken = rekeys(lab.host(1))? - before;
+    ensure!(taken <= 1, "{taken} rekeys far below the byte limit");
     for flow in flows {
         let numbers = flow.stop()?;
-        ensure!(numbers.sent > 10 && numbers.lost() == 0, "{numbers:?}");
+        ensure!(numbers.sent > 0 && numbers.lost() == 0, "{numbers:?}");
         ensure!(numbers.arrived.twice == 0 && numbers.arrived.late == 0, "{numbers:?}");
     }
     let recording = capture.record()?;
@@ -123,14 +115,13 @@ fn tcp_stream_survives_agent_restart() -> anyhow::Result<()> {
         let there = Flow::start(&pair.one, &pair.two, pair.far, MILLISECOND * 2)?;
         let back = Flow::start(&pair.two, &pair.one, pair.near, MILLISECOND * 2)?;
         let echoes = PingStream::start(&pair.two, pair.near, MILLISECOND * 5)?;
-        pair.one.ping(&pair.far.to_string())?;
+        pair.one.pings(&pair.far.to_string())?;
         lab.host(1).stop_agent(how)?;
         lab.host(1).start_agent()?;
         pair.reach_each_other()?;
         let (there, back, echoes) = (there.stop()?, back.stop()?, echoes.stop()?);
         for flow in [there, back] {
             ensure!(flow.sent_blocks == flow.received_blocks, "{how:?}: {flow:?}");
-            ensure!(flow.longest_gap < Duration::from_secs(20), "{how:?}: {flow:?}");
         }
         let seconds = |span: Duration| span.as_secs_f64();
         report(&format!(

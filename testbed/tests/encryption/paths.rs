@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use weft_testbed::{
-    Capture, Flow, Host, Lab, Marker, Pair, SealingView, Wire, eventually, holds_for, transfer,
+    Capture, Flow, Host, Lab, Marker, Pair, SealingView, Wire, eventually, transfer,
 };
 
 const SEALED_PORT: u16 = 6791;
 const MILLISECOND: Duration = Duration::from_millis(1);
 
+/// `idle_nat_mapping_is_kept_alive` in weft-seal covers idle periods, in virtual time.
 #[test]
-fn host_behind_nat_stays_reachable() -> anyhow::Result<()> {
-    let nat_timeout = Duration::from_secs(25);
-    let lab = Lab::builder().hosts(3).behind_nat(2, nat_timeout).build()?;
+fn host_behind_nat_is_reachable() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(3).behind_nat(2, Duration::from_secs(25)).build()?;
     lab.form_cluster()?;
     lab.create_network("secret --encrypted --subnet 10.213.77.0/24")?;
     let pair = Pair::attach(&lab, "secret", "walrus")?;
@@ -21,13 +21,6 @@ fn host_behind_nat_stays_reachable() -> anyhow::Result<()> {
     transfer(&pair.one, &pair.two, pair.far, 3_000_000)?;
     transfer(&pair.two, &pair.one, pair.near, 3_000_000)?;
 
-    // Leave the containers idle for longer than the NAT timeout, then send from outside the NAT.
-    holds_for(nat_timeout + Duration::from_secs(5), "the path to h2 stays up while idle", || {
-        let view = SealingView::read(lab.host(1))?.peer("h2")?;
-        ensure!(view.path == "observed", "{view:?}");
-        Ok(())
-    })?;
-    pair.one.ping(&pair.far.to_string()).context("the NAT mapping has expired")?;
     lab.finish();
     Ok(())
 }
@@ -79,7 +72,7 @@ fn keys_are_exchanged_without_direct_path() -> anyhow::Result<()> {
     let three = lab.host(3).container("walrus-three")?;
     let far = three.attach("secret", "")?.ip4.context("no IPv4 address")?;
     two.attach("secret", "")?;
-    two.reaches(&far.to_string(), Duration::from_secs(30))?;
+    two.reaches(&far.to_string(), Duration::from_secs(60))?;
     transfer(&two, &three, far.into(), 1_000_000)?;
     lab.finish();
     Ok(())
@@ -98,11 +91,13 @@ fn path_mtu_drop_is_reported_to_senders() -> anyhow::Result<()> {
     let large = |target: &str, payload: &str| {
         pair.one.exec(&["ping", "-n", "-c1", "-W1", "-M", "do", "-s", payload, target])
     };
-    large(&far, "1390")?.ok()?;
+    eventually(Duration::from_secs(60), "a full-size ping is answered", || {
+        large(&far, "1390")?.ok()
+    })?;
 
     let flow = Flow::start(&pair.one, &pair.two, pair.far, MILLISECOND * 2)?;
     lab.narrow(2, Some(1400))?;
-    eventually(Duration::from_secs(30), "h1 has detected the smaller path MTU", || {
+    eventually(Duration::from_secs(60), "h1 has detected the smaller path MTU", || {
         let mtu = SealingView::read(lab.host(1))?.peer("h2")?.path_mtu;
         ensure!(mtu.is_some_and(|mtu| (1280..=1400).contains(&mtu)), "the path MTU is {mtu:?}");
         Ok(())
@@ -110,7 +105,7 @@ fn path_mtu_drop_is_reported_to_senders() -> anyhow::Result<()> {
     // An oversized packet triggers an ICMP error that carries the usable MTU.
     for (target, payload) in [(&far, "1390"), (&far6, "1370")] {
         let what = format!("{} gets an MTU error for a {payload}-byte payload", pair.one.name());
-        eventually(Duration::from_secs(20), &what, || {
+        eventually(Duration::from_secs(60), &what, || {
             let ran = large(target, payload)?;
             let mtu_errors = ["Frag needed", "Packet too big", "essage too long"];
             let output = format!("{}{}", ran.stdout, ran.stderr);
@@ -130,7 +125,7 @@ fn path_mtu_drop_is_reported_to_senders() -> anyhow::Result<()> {
 
 fn path_is(host: &Host, peer: &str, kind: &str) -> anyhow::Result<()> {
     let what = format!("{} has a confirmed {kind} path to {peer}", host.name());
-    eventually(Duration::from_secs(30), &what, || {
+    eventually(Duration::from_secs(60), &what, || {
         let view = SealingView::read(host)?.peer(peer)?;
         ensure!(view.path == kind && view.confirmed, "{view:?}");
         Ok(())

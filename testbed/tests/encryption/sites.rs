@@ -7,7 +7,7 @@ use anyhow::{Context as _, ensure};
 use weft_testbed::{Block, Container, Host, Lab, Stop, eventually};
 
 const GUIDE: &str = "../docs/guides/nat-and-vpns.md";
-const TIMEOUT: Duration = Duration::from_secs(40);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn cloud_and_home_hosts_form_full_mesh() -> anyhow::Result<()> {

@@ -5,7 +5,7 @@ use std::{fs, net::TcpListener, time::Duration};
 use anyhow::ensure;
 use weft_testbed::{Host, Lab, Ran, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const SHOP: &str = r#"[network.shop]
 encrypted = true

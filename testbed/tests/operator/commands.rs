@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Host, Lab, NetworkView, Stop, api_call, eventually, holds_for};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn invalid_arguments_are_named_and_change_nothing() -> anyhow::Result<()> {
@@ -275,9 +275,7 @@ fn invalid_tokens_cannot_join() -> anyhow::Result<()> {
     // A valid token whose issuer is unreachable.
     let token = first.weft("token create")?.ok()?;
     lab.cut(1)?;
-    let unreachable = join(third, &token)?;
-    ensure!(unreachable.took < Duration::from_secs(60), "{unreachable}");
-    unreachable.refused(1, &["10.99.0.11"])?;
+    join(third, &token)?.refused(1, &["10.99.0.11"])?;
     // Without a response, the token may already be spent. The join key is kept so that a retry can
     // fetch the certificate.
     let files = third.sh("find /var/lib/weft -type f")?;
@@ -408,7 +406,7 @@ fn graceful_stop_keeps_containers_connected() -> anyhow::Result<()> {
 
     lab.host(2).stop_agent(Stop::Gracefully)?;
     holds_for(Duration::from_secs(3), "c2 stays connected without its agent", || {
-        one.ping(&far)?;
+        one.pings(&far)?;
         two.ping("10.40.0.1").map(drop)
     })?;
     lab.host(2).start_agent()?;

@@ -13,7 +13,7 @@ use anyhow::{Context as _, ensure};
 use weft_testbed::{Block, Docker, Engine as _, IMAGE, Lab, Note, eventually};
 
 /// Time for which a failing command is retried, because a change may not have reached its host yet.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn code_blocks_have_a_language() -> anyhow::Result<()> {

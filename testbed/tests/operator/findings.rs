@@ -1,14 +1,12 @@
-//! Checks which hosts report an injected fault in `weft status`, and how quickly.
+//! Checks which hosts report an injected fault in `weft status`.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{Host, Lab, Stop, eventually};
+use weft_testbed::{Lab, Stop, eventually};
 
-/// Timeout for a fault to appear as a finding.
-const DETECTION: Duration = Duration::from_secs(10);
-/// Timeout for findings to clear after a fault is repaired.
-const ALL_CLEAR: Duration = Duration::from_secs(60);
+/// The tests of the failure detector and the path prober bound detection times, in virtual time.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 type Act<'a> = &'a dyn Fn() -> anyhow::Result<()>;
 
@@ -63,19 +61,12 @@ fn faults_raise_findings_and_repairs_clear_them() -> anyhow::Result<()> {
         ),
     ];
     for (what, inject, repair, finding, places) in faults {
-        let start = Instant::now();
         inject()?;
         for &place in places {
             let host = lab.host(place);
-            let output =
-                eventually(DETECTION, &format!("the finding {finding} appears ({what})"), || {
-                    found(host, finding)
-                })?;
-            report(&format!(
-                "{what}: {} reports after {:?}: {output}",
-                host.name(),
-                start.elapsed()
-            ));
+            eventually(TIMEOUT, &format!("the finding {finding} appears ({what})"), || {
+                host.finding(finding, &[])
+            })?;
         }
         repair()?;
         all_clear(&lab).with_context(|| format!("findings remain after the repair of: {what}"))?;
@@ -83,7 +74,7 @@ fn faults_raise_findings_and_repairs_clear_them() -> anyhow::Result<()> {
 
     // If the control port is blocked, agents relay through another node and `weft nodes` shows it.
     close("6790")?;
-    eventually(ALL_CLEAR, "h1 reaches h2 through a relay", || {
+    eventually(TIMEOUT, "h1 reaches h2 through a relay", || {
         let nodes = one.weft_json("nodes")?;
         let h2 = nodes.as_array().into_iter().flatten().find(|node| node["name"] == "h2");
         ensure!(h2.is_some_and(|node| node["relayed"] == true), "{nodes}");
@@ -93,21 +84,10 @@ fn faults_raise_findings_and_repairs_clear_them() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the problem and the remedy of the finding `id` on `host`.
-fn found(host: &Host, id: &str) -> anyhow::Result<String> {
-    let found = host.finding(id, &[])?;
-    Ok(format!("{} ({})", found["problem"], found["remedy"]))
-}
-
 /// Waits until no host reports a finding.
 fn all_clear(lab: &Lab) -> anyhow::Result<()> {
     for host in lab.hosts() {
-        eventually(ALL_CLEAR, "`weft status` reports no findings", || host.weft("status")?.ok())?;
+        eventually(TIMEOUT, "`weft status` reports no findings", || host.weft("status")?.ok())?;
     }
     Ok(())
-}
-
-#[expect(clippy::print_stdout, reason = "prints measurements for --nocapture")]
-fn report(what: &str) {
-    println!("{what}");
 }

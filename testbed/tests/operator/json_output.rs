@@ -100,7 +100,7 @@ fn every_command_prints_json() -> anyhow::Result<()> {
     run("uninstall", "--root $DIR/root");
 
     let dashboard = Daemon::start(host, "dashboard", &["weft", "dashboard", "--format", "json"])?;
-    eventually(Duration::from_secs(30), "the dashboard prints its URL as JSON", || {
+    eventually(Duration::from_secs(60), "the dashboard prints its URL as JSON", || {
         let printed: Value = serde_json::from_str(&dashboard.log())?;
         printed["url"].as_str().map(drop).context("no URL")
     })?;

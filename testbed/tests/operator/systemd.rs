@@ -5,7 +5,7 @@ use std::{env, fs, path::Path, time::Duration};
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Lab, Machine, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Boots a system on each host, with `weft` and `busybox` in /root.
 fn boot(lab: &Lab) -> anyhow::Result<Vec<Machine>> {

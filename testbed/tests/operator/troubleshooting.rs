@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use weft_testbed::{Echo, Host, Lab, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn diagnostics_name_the_failing_step() -> anyhow::Result<()> {
@@ -33,8 +33,11 @@ fn diagnostics_name_the_failing_step() -> anyhow::Result<()> {
         (two, "trace client web"),
     ];
     for (host, command) in healthy {
-        let failed = failed(host, command)?;
-        ensure!(failed.is_empty(), "{command} on {}: {failed:?}", host.name());
+        eventually(TIMEOUT, &format!("`weft {command}` succeeds on {}", host.name()), || {
+            let failed = failed(host, command)?;
+            ensure!(failed.is_empty(), "{failed:?}");
+            Ok(())
+        })?;
     }
     let bundle = one.sh("weft bundle - | tar -t")?;
     ensure!(bundle.contains("weft/h2/events.json") && !bundle.contains(".error"), "{bundle}");

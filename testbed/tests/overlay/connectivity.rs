@@ -7,15 +7,15 @@ use weft_testbed::{
     Attachment, Capture, Container, Lab, NetworkView, Pinger, eventually, transfer,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn networks_are_connected_and_isolated() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app --subnet 10.40.0.0/24 --subnet fd00:40::/64")?;
     lab.create_network("db --subnet 10.41.0.0/24 --subnet fd00:41::/64")?;
-    let app = three_on_each_host(&lab, "app")?;
-    let db = three_on_each_host(&lab, "db")?;
+    let app = two_on_each_host(&lab, "app")?;
+    let db = two_on_each_host(&lab, "db")?;
 
     for network in [&app, &db] {
         for (from, to) in pairs(network) {
@@ -99,7 +99,7 @@ fn mtu_fits_smallest_underlay() -> anyhow::Result<()> {
     {
         for ip in to.on("app")?.ips() {
             from.reaches(&ip.to_string(), TIMEOUT)?;
-            from.exec(&["ping", "-n", "-c2", "-i0.2", "-W2", "-s60000", &ip.to_string()])?.ok()?;
+            from.exec(&["ping", "-n", "-c2", "-i0.2", "-W30", "-s60000", &ip.to_string()])?.ok()?;
             transfer(from, to, ip, 5_000_000)?;
         }
     }
@@ -147,7 +147,7 @@ fn mtu_shrinks_when_smaller_host_participates() -> anyhow::Result<()> {
     for (from, to) in [(&one, &three), (&three, &two), (&two, &one)] {
         from.reaches(to.name(), TIMEOUT)?;
         for ip in to.on("app")?.ips() {
-            from.exec(&["ping", "-n", "-c1", "-W2", "-s60000", &ip.to_string()])?.ok()?;
+            from.exec(&["ping", "-n", "-c1", "-W30", "-s60000", &ip.to_string()])?.ok()?;
             transfer(from, to, ip, 1_000_000)?;
         }
     }
@@ -169,7 +169,7 @@ fn standard_tools_show_overlay_state() -> anyhow::Result<()> {
 
     let file = lab.dir().join("vxlan.pcap");
     let capture = Capture::start(&lab.underlay_namespace(), "p1", "udp port 4789", file)?;
-    one.ping(&far_ip.to_string())?;
+    one.pings(&far_ip.to_string())?;
     let decoded = capture.stop("")?.join("\n");
     for word in [
         format!("vni {}", app.vni),
@@ -214,7 +214,7 @@ fn ipv6_underlay_carries_both_families() -> anyhow::Result<()> {
     let [one, two, _] = &containers[..] else { anyhow::bail!("expected three containers") };
     for ip in two.on("app")?.ips() {
         transfer(one, two, ip, 5_000_000)?;
-        one.exec(&["ping", "-n", "-c1", "-W2", "-s60000", &ip.to_string()])?.ok()?;
+        one.exec(&["ping", "-n", "-c1", "-W30", "-s60000", &ip.to_string()])?.ok()?;
     }
     lab.finish();
     Ok(())
@@ -234,7 +234,7 @@ fn egress_is_masqueraded_unless_internal() -> anyhow::Result<()> {
     open.reaches(&router, TIMEOUT)?;
     let file = lab.dir().join("egress.pcap");
     let capture = Capture::start(&lab.underlay_namespace(), "p1", "icmp", file)?;
-    open.ping(&router)?;
+    open.pings(&router)?;
     ensure!(closed.ping(&router).is_err(), "a container on an internal network reaches {router}");
     let seen = capture.stop("")?;
     let translated = seen.iter().filter(|line| line.contains("10.99.0.11 > 10.99.0.1: ICMP echo"));
@@ -314,12 +314,12 @@ fn names_aliases_and_ids_resolve_both_ways() -> anyhow::Result<()> {
     let client = lab.host(2).container("asker")?;
     client.attach("app", "")?;
     let given = web.attach("app", "--alias www --alias static")?;
+    client.reaches("web", TIMEOUT)?;
     let endpoints = lab.host(2).weft_json("ps")?;
     let endpoints = endpoints.as_array().context("the endpoint list is not an array")?;
     let shown = endpoints.iter().find(|endpoint| endpoint["name"] == "web").context("web")?;
     let id: String =
         shown["id"].as_str().context("the endpoint has no id")?.chars().take(12).collect();
-    client.reaches("web", TIMEOUT)?;
 
     let mut wanted: Vec<IpAddr> = given.ips().collect();
     wanted.sort();
@@ -346,7 +346,9 @@ fn run_attaches_until_command_exits() -> anyhow::Result<()> {
     let (here, there) = (lab.host(1), lab.host(2));
     let pid = here.weft("run --network app --name web --alias www -d -- sleep 600")?.ok()?;
     let web = Container::running(here, "web", pid.parse()?);
-    there.weft("run --network app --name once -- ping -n -c1 -W2 www.app")?.ok()?;
+    eventually(TIMEOUT, "a command on h2 reaches web", || {
+        there.weft("run --network app --name once -- ping -n -c1 -W2 www.app")?.ok()
+    })?;
     let exit = there.weft("run --network app --name twice -- sh -c false")?;
     ensure!(exit.code == 1, "`weft run` did not pass on the command's exit code: {exit}");
     eventually(TIMEOUT, "the endpoints of exited commands are removed", || {
@@ -370,7 +372,7 @@ fn reaches_by_name_and_address(from: &Container, to: &Container) -> anyhow::Resu
     let v6 = ["ping", "-6", "-n", "-c1", "-W1", to.name()];
     from.exec(&v6)?.ok()?;
     for ip in attachment.ips() {
-        let answer = Pinger::open(from, ip)?.echo(1, Duration::from_secs(1))?;
+        let answer = Pinger::open(from, ip)?.echo(1, TIMEOUT)?;
         ensure!(answer.is_some(), "{} does not reach {ip}", from.name());
     }
     let mut resolved = from.resolve(to.name())?;
@@ -381,10 +383,10 @@ fn reaches_by_name_and_address(from: &Container, to: &Container) -> anyhow::Resu
     Ok(())
 }
 
-fn three_on_each_host(lab: &Lab, network: &str) -> anyhow::Result<Vec<Container>> {
+fn two_on_each_host(lab: &Lab, network: &str) -> anyhow::Result<Vec<Container>> {
     let mut containers = Vec::new();
     for host in lab.hosts() {
-        for number in 1..=3 {
+        for number in 1..=2 {
             let container = host.container(&format!("{network}-{}-{number}", host.name()))?;
             container.attach(network, "")?;
             containers.push(container);

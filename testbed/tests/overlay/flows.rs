@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use weft_testbed::{Container, Daemon, Host, Lab, Stop, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn flows_are_reported_across_hosts_with_their_gaps() -> anyhow::Result<()> {
@@ -33,7 +33,7 @@ fn flows_are_reported_across_hosts_with_their_gaps() -> anyhow::Result<()> {
     let denied = format!("app web db 53/udp denied {deny}");
     eventually(TIMEOUT, "h1 lists the flows that h2 recorded", || {
         connect()?;
-        web.ping("db")?;
+        web.pings("db")?;
         send(&web, ip, 53..54)?;
         let table = host.weft("flows")?.ok()?;
         [&allowed, &audited, &denied].into_iter().try_for_each(|row| count(&table, row).map(drop))

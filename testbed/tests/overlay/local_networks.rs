@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use weft_testbed::{Lab, NetworkView, Stop, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn bridge_network_is_local_to_its_host() -> anyhow::Result<()> {
@@ -36,19 +36,19 @@ fn bridge_network_is_local_to_its_host() -> anyhow::Result<()> {
         container.attach("lan", "")?;
     }
     for ip in two.on("lan")?.ips() {
-        one.ping(&ip.to_string())?;
+        one.pings(&ip.to_string())?;
     }
-    one.ping("two")?;
-    two.ping("one.lan")?;
+    one.pings("two")?;
+    two.pings("one.lan")?;
     ensure!(one.resolve("far").is_err(), "a container on another host's bridge network resolves");
     // Egress goes through the host.
-    one.ping(&there.address().to_string())?;
+    one.pings(&there.address().to_string())?;
     far.attach("app", "--service www")?;
 
     // A running container joins an overlay network, then leaves the bridge network.
     one.attach("app", "")?;
     one.reaches("far", TIMEOUT)?;
-    one.ping("two")?;
+    one.pings("two")?;
     let shown = here.weft_json("network inspect --verbose app")?;
     let has = |pointer: &str, value: &str| {
         let found = shown.pointer(pointer).and_then(|found| found.as_str());
@@ -62,7 +62,7 @@ fn bridge_network_is_local_to_its_host() -> anyhow::Result<()> {
     one.detach("lan")?;
     let neighbour = two.on("lan")?.ip4.expect("the network has an IPv4 subnet").to_string();
     ensure!(one.ping(&neighbour).is_err(), "the detached network is still reachable");
-    one.ping("far")?;
+    one.pings("far")?;
     one.attach("lan", "")?;
 
     let refusal = here.weft("network rm lan")?;
@@ -77,7 +77,7 @@ fn bridge_network_is_local_to_its_host() -> anyhow::Result<()> {
         Ok(())
     })?;
     // Removing the network on h2 does not affect the network on h1.
-    one.ping("two")?;
+    one.pings("two")?;
     there.weft(create)?.ok()?;
     lab.finish();
     Ok(())
@@ -94,7 +94,7 @@ fn bridge_network_survives_agent_crash() -> anyhow::Result<()> {
     }
     let before = NetworkView::read(host, "lan")?;
     host.stop_agent(Stop::Killed)?;
-    one.ping(&two.on("lan")?.ip4.expect("the network has an IPv4 subnet").to_string())?;
+    one.pings(&two.on("lan")?.ip4.expect("the network has an IPv4 subnet").to_string())?;
     host.start_agent()?;
     eventually(TIMEOUT, "names resolve again", || one.ping("two"))?;
     let after = NetworkView::read(host, "lan")?;
@@ -118,7 +118,7 @@ fn icc_false_allows_only_egress() -> anyhow::Result<()> {
         let (one, two) = (host.container("one")?, host.container("two")?);
         for container in [&one, &two] {
             container.attach(network, "")?;
-            container.ping(&outside)?;
+            container.pings(&outside)?;
         }
         for (from, to) in [(&one, &two), (&two, &one)] {
             let ip = to.on(network)?.ip4.expect("the network has an IPv4 subnet").to_string();
@@ -153,7 +153,7 @@ fn default_bridge_is_created_on_demand() -> anyhow::Result<()> {
         ensure!(named == Some(name) && shown.pointer("/0/Scope").is_some(), "{shown}");
     }
     for host in lab.hosts() {
-        let run = format!("run --network bridge --name web -- ping -n -c1 -W2 {outside}");
+        let run = format!("run --network bridge --name web -- ping -n -c1 -W30 {outside}");
         host.weft(&run)?.ok()?;
         let bridge = NetworkView::read(host, "bridge")?;
         ensure!(bridge.subnets == ["10.48.0.0/24"], "{bridge:?}");
@@ -190,7 +190,7 @@ fn run_supports_host_none_and_container_modes() -> anyhow::Result<()> {
     let web_on_app = NetworkView::read(here, "app")?;
     ensure!(addresses.contains("10.40.0."), "{addresses}");
     ensure!(web_on_app.endpoints == ["far", "web"], "{web_on_app:?}");
-    here.weft(&format!("{beside} -- ping -n -c1 -W2 far"))?.ok()?;
+    here.weft(&format!("{beside} -- ping -n -c1 -W30 far"))?.ok()?;
     // When the container joins another network, processes that share its namespace see the
     // interface.
     here.weft("attach container:web --network db --name web")?.ok()?;
@@ -210,7 +210,7 @@ fn run_supports_host_none_and_container_modes() -> anyhow::Result<()> {
     // first.
     let keeper = here.weft(&format!("{beside} -d -- sleep 600"))?.ok()?;
     here.sh(&format!("kill -KILL {web}"))?;
-    far.ping("web")?;
+    far.pings("web")?;
     here.sh(&format!("kill -KILL {keeper}"))?;
     eventually(TIMEOUT, "the endpoints are removed after the last process exits", || {
         let app = NetworkView::read(there, "app")?;
@@ -288,7 +288,7 @@ fn default_route_follows_gw_priority() -> anyhow::Result<()> {
     // Attaching a network with a higher priority moves a running container's default route.
     box1.attach("lan", "--gw-priority 7")?;
     default_route_via("10.60.0.1")?;
-    box1.ping(&outside)?;
+    box1.pings(&outside)?;
     let v6 = box1.sh("ip -6 route show default")?;
     ensure!(
         v6.contains("via fd00:40::1 "),
@@ -296,12 +296,12 @@ fn default_route_follows_gw_priority() -> anyhow::Result<()> {
     );
     box1.detach("lan")?;
     eventually(TIMEOUT, "the default route returns to app", || default_route_via("10.40.0.1"))?;
-    box1.ping(&outside)?;
+    box1.pings(&outside)?;
     box1.attach("lan", "--gw-priority 0")?;
     default_route_via("10.40.0.1")?;
     box1.detach("app")?;
     eventually(TIMEOUT, "the default route moves to lan", || default_route_via("10.60.0.1"))?;
-    box1.ping(&outside)?;
+    box1.pings(&outside)?;
     // A default route that weft did not install is left unchanged.
     box1.sh("ip route replace default via 10.60.0.77")?;
     box1.attach("app", "--gw-priority 9")?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Lab, Lan, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for namespace cleanup, which the kernel serialises across the whole machine.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -51,13 +51,13 @@ fn containers_appear_on_parent_link() -> anyhow::Result<()> {
     );
     ensure!(attached.resolvers == ["127.0.0.11".parse::<std::net::IpAddr>()?], "{attached:?}");
     Lan::meet(&one, &two, "lan")?;
-    one.ping("two")?;
-    two.ping("one.lan")?;
+    one.pings("two")?;
+    two.pings("one.lan")?;
     for container in [&one, &two] {
-        container.ping("10.70.0.1")?;
-        container.ping("fd00:70::1")?;
+        container.pings("10.70.0.1")?;
+        container.pings("fd00:70::1")?;
         // An off-link address is reached through the LAN's own gateway.
-        container.ping("198.51.100.7")?;
+        container.pings("198.51.100.7")?;
     }
     let neighbours = lan.machine("ip neigh show dev eth0")?;
     for attached in [one.on("lan")?, two.on("lan")?] {
@@ -74,7 +74,7 @@ s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.bind((\"0.0.0.0\", 53))'
     let mac = "02:70:00:00:00:99";
     let mut run: Vec<_> = "run --network lan --ip 10.70.0.9 --name task --mac".split(' ').collect();
     run.extend([mac, "--", "sh", "-ec"]);
-    run.push("ping -n -c1 -W2 10.70.0.1 >/dev/null; getent ahostsv4 two");
+    run.push("ping -n -c1 -W30 10.70.0.1 >/dev/null; getent ahostsv4 two");
     let output = host.weft_args(&run)?.ok()?;
     ensure!(output.starts_with("10.70.0.66 "), "{output}");
     ensure!(lan.machine("ip neigh show 10.70.0.9")?.contains(mac));
@@ -118,7 +118,7 @@ fn macvlan_mode_controls_reachability() -> anyhow::Result<()> {
         create(mode)?;
         let [one, two] = lan.pair("lan")?;
         for container in [&one, &two] {
-            container.ping("10.70.0.1")?;
+            container.pings("10.70.0.1")?;
         }
         ensure!(
             Lan::meet(&one, &two, "lan").is_err(),
@@ -194,8 +194,8 @@ fn macvlan_combines_with_other_drivers() -> anyhow::Result<()> {
     one.attach("app", "--gw-priority 3")?;
     default_route_via("10.40.0.1")?;
     one.reaches("far", TIMEOUT)?;
-    one.ping("two")?;
-    one.ping("10.70.0.1")?;
+    one.pings("two")?;
+    one.pings("10.70.0.1")?;
     one.attach("inner", "")?;
     default_route_via("10.40.0.1")?;
     one.attach("second", "--gw-priority 9")?;
@@ -207,8 +207,8 @@ fn macvlan_combines_with_other_drivers() -> anyhow::Result<()> {
     one.detach("app")?;
     one.detach("inner")?;
     eventually(TIMEOUT, "the default route returns to lan", || default_route_via("10.70.0.1"))?;
-    one.ping("198.51.100.7")?;
-    one.ping("two")?;
+    one.pings("198.51.100.7")?;
+    one.pings("two")?;
     // After a container leaves its first network, DNS keeps working for its remaining network.
     two.detach("lan")?;
     ensure!(two.resolve("one").is_err(), "a name on the detached network still resolves");
@@ -221,7 +221,7 @@ fn macvlan_combines_with_other_drivers() -> anyhow::Result<()> {
     let routes = host.weft(&format!("{run} -- ip route show default"))?.ok()?;
     ensure!(routes.starts_with("default via 10.70.0.1 "), "{routes}");
     for name in ["far", "one"] {
-        host.weft(&format!("{run}-{name} -- ping -n -c1 -W2 {name}"))?.ok()?;
+        host.weft(&format!("{run}-{name} -- ping -n -c1 -W30 {name}"))?.ok()?;
     }
     lab.finish();
     Ok(())

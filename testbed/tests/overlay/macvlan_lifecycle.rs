@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use weft_testbed::{Lab, Lan, NetworkView, Stop, eventually, holds_for};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for namespace cleanup, which the kernel serialises across the whole machine.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -23,7 +23,7 @@ fn endpoints_survive_agent_and_end_with_namespace() -> anyhow::Result<()> {
         let known = NetworkView::read(host, "lan")?;
         host.stop_agent(how)?;
         Lan::meet(&one, &two, "lan")?;
-        one.ping("10.70.0.1")?;
+        one.pings("10.70.0.1")?;
         // One container exits while the agent is down.
         if let Some(ends) = ends {
             ends.kill();
@@ -46,7 +46,7 @@ fn endpoints_survive_agent_and_end_with_namespace() -> anyhow::Result<()> {
     // A namespace outlives its first process while another process uses it.
     let web = host.weft("run --network lan --name web -d -- sleep 600")?.ok()?;
     let beside = "run --network container:web --name beside";
-    host.weft(&format!("{beside} -- ping -n -c1 -W2 one"))?.ok()?;
+    host.weft(&format!("{beside} -- ping -n -c1 -W30 one"))?.ok()?;
     let keeper = host.weft(&format!("{beside} -d -- sleep 600"))?.ok()?;
     host.sh(&format!("kill -KILL {web}"))?;
     one.reaches("web", TIMEOUT)?;
@@ -112,7 +112,7 @@ fn container_churn_leaks_no_descriptors() -> anyhow::Result<()> {
     let round = |round: u8| -> anyhow::Result<()> {
         host.sh(&format!(
             "for n in 1 2 3 4 5 6 7 8; do
-               weft run --network lan --name r{round}-$n -- ping -n -c1 -W2 one >/dev/null &
+               weft run --network lan --name r{round}-$n -- ping -n -c1 -W30 one >/dev/null &
                pids=\"$pids $!\"
              done
              for pid in $pids; do wait $pid; done"
@@ -131,7 +131,7 @@ fn container_churn_leaks_no_descriptors() -> anyhow::Result<()> {
     for _ in 0..8 {
         one.detach("lan")?;
         one.attach("lan", "")?;
-        one.ping("one")?;
+        one.pings("one")?;
     }
     let now = descriptors()?;
     ensure!(now <= before + 2, "{now} descriptors, up from {before}");

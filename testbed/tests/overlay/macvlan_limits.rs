@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use weft_testbed::{Lab, Lan, Stop, eventually, holds_for, plugin_call};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for namespace cleanup, which the kernel serialises across the whole machine.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 const PODMAN_5: &str = include_str!("../../../agent/tests/engines/podman-5.4.jsonl");
@@ -37,8 +37,8 @@ fn cni_and_netavark_attach_but_docker_is_rejected() -> anyhow::Result<()> {
     let mut checked = conf.clone();
     checked["prevResult"] = added;
     call("CHECK", &checked)?;
-    one.ping("box")?;
-    host.sh("ip netns exec box ping -n -c1 -W2 10.70.0.1")?;
+    one.pings("box")?;
+    host.sh("ip netns exec box ping -n -c1 -W30 10.70.0.1")?;
     call("DEL", &conf)?;
     ensure!(one.resolve("box").is_err(), "the name still resolves after DEL");
 
@@ -60,7 +60,7 @@ fn cni_and_netavark_attach_but_docker_is_rejected() -> anyhow::Result<()> {
     ensure!(answer["dns_server_ips"] == json!(["127.0.0.11"]), "{answer}");
     let name =
         setup["container_name"].as_str().context("the recorded call has no container name")?;
-    one.ping(name)?;
+    one.pings(name)?;
     netavark("teardown")?;
     ensure!(one.resolve(name).is_err(), "the name still resolves after teardown");
 
@@ -117,13 +117,13 @@ fn invalid_macvlan_options_are_rejected() -> anyhow::Result<()> {
     ensure!(shown.pointer("/0/Internal") == Some(&true.into()), "{shown}");
     let [one, two] = lan.pair("alone")?;
     Lan::meet(&one, &two, "alone")?;
-    one.ping("two")?;
+    one.pings("two")?;
     ensure!(
         one.sh("ip route show default")?.is_empty(),
         "the internal network has a default route"
     );
     one.attach("lan", "")?;
-    one.ping("10.70.0.1")?;
+    one.pings("10.70.0.1")?;
     let findings = || Ok::<_, anyhow::Error>(host.status()?["findings"].to_string());
     ensure!(!findings()?.contains("lan0"), "{}", findings()?);
     host.sh("ip link set lan0 down")?;
@@ -170,7 +170,7 @@ fn vlan_parent_is_created_if_kernel_supports_it() -> anyhow::Result<()> {
     ensure!(there("lan0.50")?, "the VLAN interface was not created");
     let one = host.container("one")?;
     one.attach("fifty", "")?;
-    one.ping("10.50.0.1")?;
+    one.pings("10.50.0.1")?;
     host.stop_agent(Stop::Killed)?;
     host.start_agent()?;
     eventually(TIMEOUT, "names resolve again", || one.ping("one"))?;

@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Container, Echo, Lab, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn connect(from: &Container, to: IpAddr, port: u16) -> anyhow::Result<()> {
     from.inside(|| {
@@ -40,7 +40,7 @@ fn policies_apply_cluster_wide_and_count_drops() -> anyhow::Result<()> {
     })?;
     eventually(TIMEOUT, "the allow rule lets api connect to port 80", || connect(&api, ip, 80))?;
     ensure!(connect(&cron, ip, 80).is_err() && api.ping(&ip.to_string()).is_err());
-    db.ping("api")?;
+    db.pings("api")?;
 
     let listed = lab.host(2).weft_json("policy ls app")?;
     let listed = listed.as_array().context("the policy list is not an array")?;

@@ -25,7 +25,7 @@ use self::{
     site::{Member, NETWORK, OUTSIDE, Path, Route, Site, host_of},
 };
 
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The wait for responses while a change may still be on its way to the kernel.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 const MIN_ROUNDS: usize = 8;

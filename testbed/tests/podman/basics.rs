@@ -5,7 +5,7 @@ use std::{net::IpAddr, time::Duration};
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Engine as _, Lab, Podman, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const PLAIN: &str = include_str!("../../../deploy/cni/weft.conflist");
 const PORTS: &str = include_str!("../../../deploy/cni/weft-ports.conflist");
 
@@ -56,8 +56,8 @@ fn cni_containers_connect_across_hosts() -> anyhow::Result<()> {
     for name in ["c1", "first", "c1.app"] {
         resolves(two, "c2", name)?;
     }
-    one.ping("c1", "c2")?;
-    two.ping("c2", "first")?;
+    one.reaches("c1", "c2")?;
+    two.reaches("c2", "first")?;
     one.loses("c1", "d1")?;
     let mac = two.sh("c2", "ip link show eth0")?;
     ensure!(mac.contains("02:11:22:33:44:55"), "{mac}");
@@ -65,13 +65,13 @@ fn cni_containers_connect_across_hosts() -> anyhow::Result<()> {
     // Connect a running container to a second network, with an alias.
     two.run("network connect --alias late db c2")?;
     resolves(two, "d1", "late")?;
-    two.ping("d1", "c2")?;
-    two.ping("c2", "d1")?;
+    two.reaches("d1", "c2")?;
+    two.reaches("c2", "d1")?;
     let routes = two.sh("c2", "ip route")?;
     ensure!(routes.contains("10.41.0.0/24 dev eth1"), "{routes}");
     two.run("network disconnect db c2")?;
     two.loses("d1", "late")?;
-    one.ping("c1", "c2")?;
+    one.reaches("c1", "c2")?;
 
     // A restarted container keeps its name.
     one.run("restart -t 0 c1")?;
@@ -115,7 +115,7 @@ fn published_ports_and_names_work_together() -> anyhow::Result<()> {
     one.run("restart -t 0 direct")?;
     answers(&lab, 8089)?;
     resolves(two, "client", "web")?;
-    two.ping("client", "web")?;
+    two.reaches("client", "web")?;
     resolves(one, "web", "client")?;
     one.run("rm -f -t 0 web direct")?;
     two.loses("client", "web")?;
@@ -149,8 +149,8 @@ fn netavark_containers_connect_across_hosts() -> anyhow::Result<()> {
     for name in ["c1", "first", "c1.app"] {
         resolves(&two, "c2", name)?;
     }
-    one.ping("c1", "c2")?;
-    two.ping("c2", "first")?;
+    one.reaches("c1", "c2")?;
+    two.reaches("c2", "first")?;
     let mac = two.sh("c2", "ip link show eth0")?;
     ensure!(mac.contains("02:11:22:33:44:55"), "{mac}");
 
@@ -160,14 +160,14 @@ fn netavark_containers_connect_across_hosts() -> anyhow::Result<()> {
         resolves(&two, "s2", "s1")?.to_string() == "10.93.0.66",
         "s1 resolves to the wrong address"
     );
-    two.ping("s2", "s1")?;
+    two.reaches("s2", "s1")?;
     one.loses("c1", "s1")?;
     two.run("network connect --alias late shop c2")?;
     resolves(&one, "s1", "late")?;
-    one.ping("s1", "c2")?;
+    one.reaches("s1", "c2")?;
     two.run("network disconnect shop c2")?;
     one.loses("s1", "late")?;
-    two.ping("c2", "c1")?;
+    two.reaches("c2", "c1")?;
     one.run("restart -t 0 c1")?;
     eventually(TIMEOUT, "c1 is reachable after its restart", || two.ping("c2", "c1"))?;
 

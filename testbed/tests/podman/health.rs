@@ -7,7 +7,7 @@ use serde_json::Value;
 use weft_testbed::{Engine as _, Host, Lab, Podman, eventually};
 
 const PLAIN: &str = include_str!("../../../deploy/cni/weft.conflist");
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Without systemd, Podman has no timer for health checks, so weft runs them at its own interval.
 const CHECK: &str = "--health-interval disable --health-cmd";
 
@@ -49,7 +49,8 @@ fn netavark_health_check_sets_backend_state() -> anyhow::Result<()> {
 fn lab() -> anyhow::Result<Lab> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
-    let check = "--check engine --check-interval 300ms --check-rise 1 --check-fall 1";
+    let check =
+        "--check engine --check-interval 1s --check-timeout 30s --check-rise 1 --check-fall 1";
     lab.host(2).weft(&format!("service create web --network app --vip none {check}"))?.ok()?;
     Ok(lab)
 }

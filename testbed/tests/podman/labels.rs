@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use weft_testbed::{Engine as _, Lab, Podman, eventually};
 
 const PLAIN: &str = include_str!("../../../deploy/cni/weft.conflist");
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn labels_apply_from_the_first_packet() -> anyhow::Result<()> {

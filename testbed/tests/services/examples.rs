@@ -4,7 +4,8 @@
 use std::{
     collections::BTreeSet,
     fs,
-    net::IpAddr,
+    io::Write as _,
+    net::{IpAddr, TcpStream},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -12,7 +13,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Block, Daemon, Host, Lab, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn web_example_balances_from_every_host() -> anyhow::Result<()> {
@@ -142,13 +143,11 @@ fn commands(path: &Path) -> anyhow::Result<Vec<String>> {
 
 fn get(from: &Host, url: &str) -> anyhow::Result<String> {
     let address = url.strip_prefix("http://").and_then(|rest| rest.strip_suffix('/'));
-    let (ip, port) =
-        address.and_then(|at| at.split_once(':')).context("the URL has no host and port")?;
-    let ask = format!(
-        "exec 3<>/dev/tcp/{ip}/{port}
-         printf 'GET / HTTP/1.0\\r\\nHost: web\\r\\n\\r\\n' >&3; cat <&3"
-    );
-    let answer = from.exec(&["timeout", "2", "bash", "-ec", &ask])?.ok()?;
+    let address = address.context("the URL has no host and port")?.parse()?;
+    let mut stream = from.inside(|| Ok(TcpStream::connect_timeout(&address, TIMEOUT)?))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.write_all(b"GET / HTTP/1.0\r\nHost: web\r\n\r\n")?;
+    let answer = std::io::read_to_string(stream)?;
     let (head, body) = answer.split_once("\r\n\r\n").context("malformed HTTP response")?;
     ensure!(head.contains(" 200 "), "{answer}");
     Ok(body.trim().to_owned())

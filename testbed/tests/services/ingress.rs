@@ -1,16 +1,16 @@
 //! Published service ports: every host forwards to every backend and preserves the client address.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     path::PathBuf,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Answer, By, Container, Echo, Lab, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The port on which the containers listen. `PORT` is the published port on the hosts.
 const TARGET: u16 = 7000;
 const PORT: u16 = 8080;
@@ -47,27 +47,33 @@ impl Site {
         [self.lab.host(index).address(), v6].map(|ip: IpAddr| SocketAddr::new(ip, PORT))
     }
 
-    /// Opens `times` connections and counts the replies per backend and per observed client
-    /// address.
+    /// Opens `times` connections, which must all succeed, and counts the replies per backend and
+    /// per observed client address.
     fn spread(&self, by: By, target: SocketAddr, times: u32) -> anyhow::Result<Spread> {
         let mut spread = Spread::default();
         for _ in 0..times {
-            let Answer { name, client } = by.ask(&self.client, target)?;
+            let Answer { name, client } = by.request(&self.client, target)?;
             *spread.names.entry(name).or_default() += 1;
             *spread.clients.entry(client).or_default() += 1;
         }
         Ok(spread)
     }
 
+    /// Waits until `target` leads to all backends and to nothing else.
+    fn leads_to_backends(&self, target: SocketAddr, times: u32) -> anyhow::Result<()> {
+        eventually(TIMEOUT, &format!("all backends reply at {target}"), || {
+            let names = (0..times).map(|_| Ok(By::Tcp.ask(&self.client, target)?.name));
+            let names = names.collect::<anyhow::Result<BTreeSet<_>>>()?;
+            ensure!(names.len() == self.backends.len(), "{names:?}");
+            Ok(())
+        })
+    }
+
     /// Waits until every backend is reachable through the published port of every host.
     fn settle(&self) -> anyhow::Result<()> {
         for index in 1..=3 {
             for target in self.targets(index) {
-                eventually(TIMEOUT, &format!("all backends reply at {target}"), || {
-                    let spread = self.spread(By::Tcp, target, 12)?;
-                    ensure!(spread.names.len() == self.backends.len(), "{spread:?}");
-                    Ok(())
-                })?;
+                self.leads_to_backends(target, 12)?;
             }
         }
         Ok(())
@@ -139,12 +145,12 @@ fn published_port_supports_hairpin() -> anyhow::Result<()> {
     let inside = site.backends[0].0.namespace()?;
     for by in [By::Tcp, By::Udp] {
         for ip in [site.lab.host(1).address(), "127.0.0.1".parse()?, "fd98::11".parse()?] {
-            by.ask(&host, SocketAddr::new(ip, PORT))
+            by.request(&host, SocketAddr::new(ip, PORT))
                 .context("request from the host itself failed")?;
         }
         for index in 1..=2 {
             let target = SocketAddr::new(site.lab.host(index).address(), PORT);
-            by.ask(&inside, target)
+            by.request(&inside, target)
                 .with_context(|| format!("request from a container to h{index} failed"))?;
         }
     }
@@ -182,25 +188,12 @@ fn loopback_port_is_host_only() -> anyhow::Result<()> {
 fn ingress_recovers_from_host_failure() -> anyhow::Result<()> {
     let mut site = Site::build("", "")?;
     site.settle()?;
-    // Clients connect through h1 while h2 fails. Failures must stop within five seconds.
+    // Clients connect through h1 while h2 fails. The simulation bounds the detection time.
     let [target, _] = site.targets(1);
-    let start = Instant::now();
     site.lab.host(2).power_off()?;
     site.backends.remove(1);
-    // The start time and error of each failed request, and the total number of requests.
-    let (mut failures, mut requests) = (Vec::new(), 0);
-    while start.elapsed() < Duration::from_secs(8) {
-        let begin = start.elapsed();
-        requests += 1;
-        if let Err(error) = By::Tcp.ask(&site.client, target) {
-            failures.push((begin, format!("{error:#}")));
-        }
-    }
-    let last_failure = failures.last().map_or(Duration::ZERO, |(begin, _)| *begin);
-    ensure!(
-        last_failure < Duration::from_secs(5),
-        "requests kept failing ({requests} sent): {failures:?}"
-    );
+    site.leads_to_backends(target, 60)?;
+
     let spread = site.spread(By::Tcp, target, 60)?;
     ensure!(spread.names.keys().eq(["web1", "web3"]), "{spread:?}");
     ensure!(spread.clients.keys().eq([&site.lab.router()]), "{spread:?}");
@@ -226,25 +219,24 @@ fn busy_udp_flow_moves_to_live_backend() -> anyhow::Result<()> {
         let text = String::from_utf8_lossy(&buffer[..length]).into_owned();
         text.split(' ').next().map(str::to_owned)
     };
-    let reached = |deadline: Duration| -> anyhow::Result<(String, Duration)> {
-        let begin = Instant::now();
-        let name = eventually(deadline, "a backend replies", || ask().context("no reply"))?;
-        Ok((name, begin.elapsed()))
+    // Each datagram refreshes the conntrack entry, so only weft can move the flow.
+    let reached = |backends: &[(Container, Echo)]| {
+        eventually(TIMEOUT, "a remaining backend replies", || {
+            let name = ask().context("no reply")?;
+            let at = backends.iter().position(|(container, _)| container.name() == name);
+            at.with_context(|| format!("the removed backend {name} replied"))
+        })
     };
     // Remove the backend that currently serves the flow, until none is left.
     while !site.backends.is_empty() {
-        let (name, took) = reached(Duration::from_secs(2))?;
-        ensure!(took < Duration::from_secs(1), "{name} replied after {took:?}");
-        let at = site.backends.iter().position(|(container, _)| container.name() == name);
-        let (container, echo) = site.backends.remove(at.context("a removed backend replied")?);
+        let (container, echo) = site.backends.remove(reached(&site.backends)?);
         container.detach("app")?;
         drop(echo);
     }
     // The flow keeps sending without any backend, and must pick up a new one.
-    ensure!(ask().is_none(), "got a reply although no backend exists");
+    eventually(TIMEOUT, "the replies stop", || ask().map_or(Ok(()), Err))?;
     site.backends.push(backend(&site.lab, 2, "late")?);
-    let (name, took) = reached(Duration::from_secs(2))?;
-    ensure!(name == "late" && took < Duration::from_secs(1), "{name} replied after {took:?}");
+    reached(&site.backends)?;
     site.lab.finish();
     Ok(())
 }

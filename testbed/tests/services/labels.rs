@@ -9,9 +9,9 @@ use std::{
 use anyhow::ensure;
 use weft_testbed::{By, Container, Echo, Lab, Stop, api_call, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const LABELS: &str = "--service web --label weft.publish=8080:7000 --label weft.check=tcp:7000 \
-                      --label weft.check.interval=200ms";
+                      --label weft.check.interval=200ms --label weft.check.timeout=30s";
 
 fn backend(lab: &Lab, host: u8, name: &str, options: &str) -> anyhow::Result<(Container, Echo)> {
     let container = lab.host(host).container(name)?;

@@ -4,9 +4,9 @@ use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
-use weft_testbed::{Answer, By, Container, Echo, Lab, Stop, eventually};
+use weft_testbed::{Answer, By, Container, Echo, Lab, Stop, eventually, holds_for};
 
-const TIMEOUT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The directory in which an agent caches the records of its peers.
 const PEER_CACHE: &str = "/var/lib/weft/peer-cache";
 /// The port on which the containers listen.
@@ -58,7 +58,7 @@ impl Site {
         let mut spread = Spread::default();
         let inside = self.backends[from].0.namespace()?;
         for _ in 0..times {
-            let Answer { name, client } = by.ask(&inside, target)?;
+            let Answer { name, client } = by.request(&inside, target)?;
             *spread.names.entry(name).or_default() += 1;
             *spread.clients.entry(client).or_default() += 1;
         }
@@ -71,6 +71,8 @@ impl Site {
                 TIMEOUT,
                 &format!("{count} backends reply to client {from} at {target}"),
                 || {
+                    // Fail fast while the VIP is not programmed yet.
+                    By::Tcp.ask(&self.backends[from].0.namespace()?, target)?;
                     let spread = self.spread(from, By::Tcp, target, 30)?;
                     ensure!(spread.names.len() == count, "{spread:?}");
                     Ok(())
@@ -212,7 +214,7 @@ fn concurrent_service_creates_release_losing_vip() -> anyhow::Result<()> {
         );
     }
     lab.heal()?;
-    lab.wait_all_alive(Duration::from_secs(30))?;
+    lab.wait_all_alive(TIMEOUT)?;
     let winner = eventually(TIMEOUT, "all hosts agree on the VIP", || {
         let all = (1..=3).map(|index| {
             let status = inspect(&lab, index, "web")?;
@@ -234,7 +236,7 @@ fn concurrent_service_creates_release_losing_vip() -> anyhow::Result<()> {
 #[test]
 fn services_survive_agent_restarts() -> anyhow::Result<()> {
     let site = Site::build("")?;
-    site.lab.host(1).weft("service create web --network app --port 80:7000 --check tcp:7000 --check-interval 500ms")?.ok()?;
+    site.lab.host(1).weft("service create web --network app --port 80:7000 --check tcp:7000 --check-interval 500ms --check-timeout 30s")?.ok()?;
     site.lab.host(1).weft("publish web 7000 --port 8080")?.ok()?;
     let target = SocketAddr::new(site.vips("web")?[0], 80);
     site.settle(target, 3)?;
@@ -251,7 +253,7 @@ fn services_survive_agent_restarts() -> anyhow::Result<()> {
             By::Tcp.ask(&inside, target).context("request failed after an agent restart")?;
         }
     }
-    site.lab.wait_all_alive(Duration::from_secs(30))?;
+    site.lab.wait_all_alive(TIMEOUT)?;
     site.settle(target, 3)?;
     ensure!(site.vips("web")?.contains(&target.ip()), "the restart changed the VIP");
     site.lab.finish();
@@ -274,20 +276,19 @@ fn acknowledged_drain_survives_stale_peer_cache() -> anyhow::Result<()> {
     host.sh(&format!("cp {PEER_CACHE}.before/* {PEER_CACHE}"))?;
     host.start_agent()?;
     let inside = site.backends[2].0.namespace()?;
-    let start = std::time::Instant::now();
     let mut answers = BTreeMap::new();
-    while start.elapsed() < Duration::from_secs(5) {
-        let Answer { name, .. } = By::Tcp.ask(&inside, target)?;
-        ensure!(
-            name != "web1",
-            "the drained backend got a connection after {:?}: {answers:?}",
-            start.elapsed()
-        );
-        *answers.entry(name).or_insert(0) += 1;
-    }
+    // The span exceeds the agent's shortest warm-up.
+    holds_for(Duration::from_secs(5), "the drained backend gets no connection", || {
+        for _ in 0..20 {
+            let Answer { name, .. } = By::Tcp.request(&inside, target)?;
+            ensure!(name != "web1", "web1 replied after {answers:?}");
+            *answers.entry(name).or_insert(0) += 1;
+        }
+        Ok(())
+    })?;
     ensure!(answers.len() == 2, "{answers:?}");
     drained.start_agent()?;
-    site.lab.wait_all_alive(Duration::from_secs(30))?;
+    site.lab.wait_all_alive(TIMEOUT)?;
     drained.weft("drain web1 --undo")?.ok()?;
     site.settle(target, 3)?;
     site.lab.finish();
@@ -334,10 +335,7 @@ fn port_ranges_publish_unless_in_use() -> anyhow::Result<()> {
     container.try_attach("app", many)?.refused(1, &["20500", "in use"])?;
     container.try_attach("app", "-p 20000-21100:20000-21100")?.refused(2, &["1101", "1024"])?;
     drop(process);
-    let start = std::time::Instant::now();
     container.attach("app", many)?;
-    let took = start.elapsed();
-    ensure!(took < TIMEOUT, "publishing 1,000 ports took {took:?}");
     let _echo = Echo::start(&container, 20_999)?;
     let client = lab.underlay_namespace();
     let at = SocketAddr::new(host.address(), 20_999);

@@ -13,6 +13,7 @@
 mod cluster;
 mod controller;
 mod data_plane;
+mod forwarding;
 mod http;
 mod panics;
 mod resolver;
@@ -181,6 +182,9 @@ impl Agent {
         env.spawn(|stop| sandbox_listeners.keep(snapshots.clone(), stop));
         encryption.follow(Arc::clone(&carrier), snapshots.clone(), revoked, env.stop.child_token());
         env.spawn(|stop| task.run(plane.lost(), stop));
+        env.spawn(|stop| {
+            forwarding::report(plane.paths(), snapshots.clone(), gossip.clone(), stop)
+        });
 
         let decisions =
             cluster::start_decisions(env, &carrier, &gossip, &snapshots, decisions_kept, &local);

@@ -236,7 +236,7 @@ impl Targets {
 /// its network that have not acknowledged the drain.
 ///
 /// Unreachable nodes are excluded. They cannot acknowledge, and their clients are cut off by the
-/// same fault.
+/// same fault. A host whose agent is stopped is included, because its kernel keeps balancing.
 pub fn unacknowledged(
     cluster: &Cluster,
     network: NetworkId,

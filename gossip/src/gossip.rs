@@ -128,6 +128,16 @@ impl Gossip {
         self.request(|reply| Command::Seed { address, reply }).await
     }
 
+    /// Sets the peers whose data plane answers path probes, each with the address of its agent.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the gossip task has stopped.
+    #[doc(hidden)]
+    pub async fn set_forwarding(&self, peers: BTreeMap<NodeId, SocketAddr>) -> Result<(), Stopped> {
+        self.request(|reply| Command::Forwarding { peers, reply }).await
+    }
+
     pub(crate) async fn block(&self, nodes: BTreeSet<NodeId>) -> Result<(), Stopped> {
         self.request(|reply| Command::Block { nodes, reply }).await
     }
@@ -240,6 +250,7 @@ enum Command {
     Learn { statements: Vec<Statement>, reply: oneshot::Sender<()> },
     Seed { address: SocketAddr, reply: oneshot::Sender<()> },
     Block { nodes: BTreeSet<NodeId>, reply: oneshot::Sender<()> },
+    Forwarding { peers: BTreeMap<NodeId, SocketAddr>, reply: oneshot::Sender<()> },
     Mark { mark: u64, reply: oneshot::Sender<()> },
     Renewed { reply: oneshot::Sender<()> },
     Certificates { reply: oneshot::Sender<BTreeMap<NodeId, Vec<u8>>> },
@@ -376,6 +387,10 @@ impl<C: Carrier> Task<C> {
                 }
                 Command::Block { nodes, reply } => {
                     self.replicator.block(now, nodes);
+                    let _ = reply.send(());
+                }
+                Command::Forwarding { peers, reply } => {
+                    self.replicator.set_forwarding(peers);
                     let _ = reply.send(());
                 }
                 Command::Mark { mark, reply } => {

@@ -34,7 +34,7 @@ pub fn require(
     needed.into_iter().try_for_each(|capability| check(cluster.members(), capability))
 }
 
-/// Checks that every other live node would apply the removal of `removed`.
+/// Checks that every other running agent would apply the removal of `removed`.
 ///
 /// Unreachable nodes do not count. Otherwise two lost nodes would block each other's removal.
 ///
@@ -42,8 +42,7 @@ pub fn require(
 ///
 /// A conflict that names the nodes to upgrade.
 pub fn require_for_removal(cluster: &Cluster, removed: NodeId) -> Result<(), Refusal> {
-    let is_affected = |member: &&Member| member.id != removed && member.liveness == Liveness::Alive;
-    check(cluster.members().filter(is_affected), Capability::Membership)
+    check(cluster.running().filter(|member| member.id != removed), Capability::Membership)
 }
 
 /// Returns each node that lacks capabilities which the cluster uses, with those capabilities.

@@ -17,7 +17,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use weft_model::{ClusterView, Liveness, Member};
+use weft_model::{AgentLiveness, ClusterView, Liveness, Member};
 use weft_model::{
     Endpoint, EndpointId, Label, MacAddr, Network, NetworkId, NetworkRecord, Node, NodeId,
     PolicyRecord, Vni,
@@ -163,12 +163,26 @@ impl Cluster {
         self.node(id).map_or_else(|| id.short(), |node| node.name.to_string())
     }
 
+    /// Returns whether the node's host is alive, so that its containers are reachable. Its agent
+    /// may be stopped.
     pub fn is_alive(&self, id: NodeId) -> bool {
         self.member(id).is_some_and(|member| member.liveness == Liveness::Alive)
     }
 
     pub fn alive(&self) -> BTreeSet<NodeId> {
         self.members().filter(|m| m.liveness == Liveness::Alive).map(|m| m.id).collect()
+    }
+
+    /// Returns the state of the node's agent.
+    #[doc(hidden)]
+    pub fn agent(&self, id: NodeId) -> AgentLiveness {
+        self.view.agent(id)
+    }
+
+    /// Returns the members whose agent is running, so that they receive records and requests.
+    #[doc(hidden)]
+    pub fn running(&self) -> impl Iterator<Item = &Member> {
+        self.view.running()
     }
 
     pub fn networks(&self) -> impl Iterator<Item = &Arc<Network>> {
@@ -315,12 +329,13 @@ fn part(view: &ClusterView, network: &Network) -> NetworkState {
 
 /// Returns the old and new records of each member that changed.
 ///
-/// Returns `None` if the membership, the set of removed nodes or their successors changed.
+/// Returns `None` if the membership, the stopped or removed nodes, or their successors changed.
 fn changes<'a>(
     before: &'a ClusterView,
     after: &'a ClusterView,
 ) -> Option<Vec<(&'a Member, &'a Member)>> {
     if !before.members.keys().eq(after.members.keys())
+        || before.stopped != after.stopped
         || before.removed != after.removed
         || before.successors != after.successors
     {
@@ -472,12 +487,11 @@ fn places(
 /// Collects the IPAM records that all members have published for `network`.
 fn ipam_records(view: &ClusterView, network: NetworkId) -> weft_ipam::View<'_> {
     let members = || view.members.values();
-    let live = members().filter(|member| member.liveness == Liveness::Alive);
     weft_ipam::View {
         loans: members().filter_map(|m| Some((m.id, &**m.loans.get(&network)?))).collect(),
         holds: members().filter_map(|m| Some((m.id, &**m.holds.get(&network)?))).collect(),
         wants: members().filter_map(|m| Some((m.id, &**m.wants.get(&network)?))).collect(),
-        live: live.map(|member| member.id).collect(),
+        live: view.running().map(|member| member.id).collect(),
         nodes: view.members.len(),
         revoked: BTreeSet::clone(&view.removed),
         successors: BTreeMap::clone(&view.successors),

@@ -383,10 +383,10 @@ fn free_vni(id: NetworkId, cluster: &Cluster) -> Vni {
         .expect("the candidates are unbounded")
 }
 
-/// Chooses a network's block owners from the live nodes and this node. Hashing with the network id
-/// spreads networks over nodes and gives the same result on every node.
+/// Chooses a network's block owners from this node and the running agents. Hashing with the network
+/// id spreads networks over nodes and gives the same result on every node.
 fn lenders(id: NetworkId, me: NodeId, cluster: &Cluster) -> Vec<NodeId> {
-    let mut nodes: Vec<NodeId> = cluster.alive().into_iter().chain([me]).collect();
+    let mut nodes: Vec<NodeId> = cluster.running().map(|member| member.id).chain([me]).collect();
     nodes.sort_by_cached_key(|node| id.digest(node.as_bytes()));
     nodes.dedup();
     nodes.truncate(MAX_BLOCK_OWNERS);

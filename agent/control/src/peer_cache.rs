@@ -35,6 +35,8 @@ pub struct PeerCache {
 struct CachedPeer {
     /// The time the peer was last seen, in Unix seconds on this host's clock.
     heard: u64,
+    /// Whether the peer's host was alive when its entry was last updated.
+    was_alive: bool,
     member: Arc<Member>,
 }
 
@@ -47,6 +49,8 @@ struct StoredCache {
 #[derive(Deserialize, Serialize)]
 struct StoredPeer {
     heard: u64,
+    #[serde(default = "assume_alive")]
+    was_alive: bool,
     node: Node,
     networks: BTreeMap<NetworkId, NetworkRecord>,
     endpoints: BTreeMap<NetworkId, Vec<Arc<Endpoint>>>,
@@ -61,9 +65,13 @@ struct StoredPeer {
     policies: BTreeMap<NetworkId, Vec<PolicyRecord>>,
 }
 
+fn assume_alive() -> bool {
+    true
+}
+
 impl PeerCache {
-    /// Returns `view` extended with every cached peer that gossip has not reported yet, marked as
-    /// suspect.
+    /// Returns `view` extended with every cached peer that gossip has not reported yet. Such a peer
+    /// is suspect, unless `view` shows that its host is up without an agent.
     pub fn complete(&self, view: &Arc<ClusterView>) -> Arc<ClusterView> {
         let missing: Vec<_> = self.nodes.iter().filter(|(id, _)| !is_seen(view, **id)).collect();
         if missing.is_empty() {
@@ -71,7 +79,9 @@ impl PeerCache {
         }
         let mut whole = ClusterView::clone(view);
         for (id, peer) in missing {
-            whole.members.insert(*id, peer.as_suspect());
+            let is_up = view.stopped.contains(id);
+            let liveness = if is_up { Liveness::Alive } else { Liveness::Suspect };
+            whole.members.insert(*id, peer.with_liveness(liveness));
         }
         Arc::new(whole)
     }
@@ -91,6 +101,11 @@ impl PeerCache {
     /// Returns whether `view` has a node record for every cached peer.
     pub fn are_all_in(&self, view: &ClusterView) -> bool {
         self.nodes.keys().all(|id| is_seen(view, *id))
+    }
+
+    /// Returns the peers whose host was alive when the previous agent run ended.
+    pub(crate) fn last_alive(&self) -> BTreeSet<NodeId> {
+        self.nodes.iter().filter(|(_, peer)| peer.was_alive).map(|(id, _)| *id).collect()
     }
 
     /// Returns whether the cache has records of `node`.
@@ -116,12 +131,15 @@ impl PeerCache {
             if member.node.is_none() {
                 continue;
             }
-            let is_unreachable = member.liveness != Liveness::Alive;
-            let before = self.nodes.get(&member.id).map(|peer| peer.heard);
-            let is_current =
-                |heard: &u64| is_unreachable || heard.abs_diff(now) < LAST_SEEN_STEP_SECONDS;
-            let heard = before.filter(is_current).unwrap_or(now);
-            self.nodes.insert(member.id, CachedPeer { heard, member: Arc::clone(member) });
+            let heard = self.nodes.get(&member.id).map_or(now, |peer| peer.heard);
+            let peer = CachedPeer { heard, was_alive: false, member: Arc::clone(member) };
+            self.nodes.insert(member.id, peer);
+        }
+        for (id, peer) in &mut self.nodes {
+            peer.was_alive = view.stopped.contains(id) || view.agent(*id).is_running();
+            if peer.was_alive && peer.heard.abs_diff(now) >= LAST_SEEN_STEP_SECONDS {
+                peer.heard = now;
+            }
         }
         self.nodes.retain(|_, peer| {
             !peer.member.loans.is_empty() || peer.heard.saturating_add(PEER_TTL_SECONDS) > now
@@ -136,19 +154,19 @@ fn is_seen(view: &ClusterView, id: NodeId) -> bool {
 }
 
 impl CachedPeer {
-    /// Returns the cached member, marked as suspect.
-    fn as_suspect(&self) -> Arc<Member> {
-        if self.member.liveness == Liveness::Suspect {
+    fn with_liveness(&self, liveness: Liveness) -> Arc<Member> {
+        if self.member.liveness == liveness {
             return Arc::clone(&self.member);
         }
-        Arc::new(Member { liveness: Liveness::Suspect, ..Member::clone(&self.member) })
+        Arc::new(Member { liveness, ..Member::clone(&self.member) })
     }
 }
 
 impl From<CachedPeer> for StoredPeer {
-    fn from(CachedPeer { heard, member }: CachedPeer) -> Self {
+    fn from(CachedPeer { heard, was_alive, member }: CachedPeer) -> Self {
         Self {
             heard,
+            was_alive,
             node: member.node.clone().expect("only peers with a node record are cached"),
             networks: member.networks.clone(),
             endpoints: listed(&member.endpoints),
@@ -165,7 +183,8 @@ impl From<CachedPeer> for StoredPeer {
 impl From<StoredCache> for PeerCache {
     fn from(StoredCache { nodes }: StoredCache) -> Self {
         let cached = |(id, peer): (NodeId, StoredPeer)| {
-            (id, CachedPeer { heard: peer.heard, member: Arc::new(peer.member(id)) })
+            let StoredPeer { heard, was_alive, .. } = peer;
+            (id, CachedPeer { heard, was_alive, member: Arc::new(peer.member(id)) })
         };
         Self { nodes: nodes.into_iter().map(cached).collect() }
     }
@@ -231,6 +250,17 @@ mod tests {
         assert_eq!(member.liveness, Liveness::Suspect);
         assert_eq!(member.endpoints, full_view().members[&node_id(2)].endpoints);
         assert_eq!(cache.complete(&full_view()), full_view());
+    }
+
+    #[test]
+    fn cached_peer_with_stopped_agent_is_alive_and_never_expires() {
+        let mut cache = PeerCache::default();
+        cache.learn(&full_view(), node_id(1), 100);
+        let mut alone = Builder::default().node(1).view();
+        Arc::make_mut(&mut alone).stopped = Arc::new([node_id(2)].into());
+        cache.learn(&alone, node_id(1), 100 + 2 * PEER_TTL_SECONDS);
+        assert_eq!(cache.complete(&alone).agent(node_id(2)), weft_model::AgentLiveness::Stopped);
+        assert_eq!(cache.last_alive(), [node_id(2)].into());
     }
 
     #[test]

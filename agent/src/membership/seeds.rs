@@ -11,7 +11,7 @@ use std::{
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use weft_gossip::{
-    ClusterView, Gossip, Liveness,
+    ClusterView, Gossip,
     identity::{Identity, read, write_atomic},
 };
 use weft_model::{Chain, Node, NodeId};
@@ -91,7 +91,7 @@ pub fn seeds(identity: &Identity, state_dir: &Path, own: SocketAddr) -> Vec<Sock
     seeds.into_iter().collect()
 }
 
-/// Publishes the addresses of live members, this node's first, and persists those of its peers.
+/// Publishes the addresses of running agents, this node's first, and persists those of its peers.
 /// Runs until `stop` is cancelled.
 ///
 /// An empty list is never written, so an agent that starts in isolation does not forget its peers.
@@ -139,10 +139,7 @@ fn live(view: &ClusterView, me: NodeId) -> Vec<SocketAddr> {
 }
 
 fn live_peers(view: &ClusterView, me: NodeId) -> impl Iterator<Item = &Node> {
-    let others = view.members.values().filter(move |member| member.id != me);
-    others
-        .filter(|member| member.liveness == Liveness::Alive)
-        .filter_map(|member| member.node.as_ref())
+    view.running().filter(move |member| member.id != me).filter_map(|member| member.node.as_ref())
 }
 
 #[cfg(test)]
@@ -156,7 +153,7 @@ mod tests {
             .node(1)
             .node(2)
             .node(3)
-            .change(1, |member| member.liveness = Liveness::Suspect)
+            .change(1, |member| member.liveness = weft_model::Liveness::Suspect)
             .change_node(3, |node| node.public_addresses = vec![[203, 0, 113, 3].into()])
             .view();
         let addresses: Vec<_> = live(&view, node_id(3)).iter().map(ToString::to_string).collect();

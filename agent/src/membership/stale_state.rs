@@ -11,7 +11,7 @@ use weft_gossip::{
     identity::Identity,
     quic::{FailureReason, QuicCarrier},
 };
-use weft_model::{Chain, Liveness, Member};
+use weft_model::{Chain, Member};
 
 use crate::host::clock;
 
@@ -83,11 +83,9 @@ pub async fn keep_marks(identity: Identity, gossip: Gossip, stop: CancellationTo
         let generation = gossip.counters().generation;
         let now = clock::unix_seconds();
         // An old copy that recorded a new mark while isolated would look current after a restart.
-        let is_peer = |member: &Arc<Member>| {
-            member.id != identity.node() && member.liveness == Liveness::Alive
-        };
+        let is_peer = |member: &Member| member.id != identity.node();
         let due = now >= mark.saturating_add(MARK_SECONDS)
-            && gossip.view().borrow().members.values().any(is_peer);
+            && gossip.view().borrow().running().any(is_peer);
         let written = match (generation > kept, due) {
             (true, _) => identity.keep_generation(generation).map(|()| kept = generation),
             (false, true) => identity.keep_mark(now).map(|()| mark = now),

@@ -164,6 +164,5 @@ fn free_name(
 }
 
 fn live_addresses(view: &ClusterView) -> Vec<SocketAddr> {
-    let alive = view.members.values().filter(|member| member.liveness == Liveness::Alive);
-    alive.filter_map(|member| member.node.as_ref()).map(|node| node.address).collect()
+    view.running().filter_map(|member| member.node.as_ref()).map(|node| node.address).collect()
 }

@@ -168,7 +168,7 @@ fn known_gap(cluster: &Cluster, peer: NodeId) -> Option<FlowGap> {
         cluster.node(peer).is_some_and(|node| !node.supports(Capability::AuditPolicies));
     let (reason, why) = if is_outdated {
         (FlowGapReason::Outdated, "its release does not record flows; upgrade weft there")
-    } else if !cluster.is_alive(peer) {
+    } else if !cluster.agent(peer).is_running() {
         (FlowGapReason::Unreachable, "the node is unreachable; run `weft nodes`")
     } else {
         return None;

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use tokio::time;
 use tokio_util::sync::CancellationToken;
 use weft_control::cluster::Cluster;
-use weft_model::{Label, Liveness, NodeId};
+use weft_model::{Label, NodeId};
 
 use crate::{
     api::types::{Finding, FindingId, Status},
@@ -54,9 +54,9 @@ async fn poll(docker: &Handle, diagnosis: &Diagnosis, last: &mut Option<NodeId>)
     });
 }
 
-/// Returns the next batch of live peers in the rotation, starting after `last`.
+/// Returns the next batch of running peers in the rotation, starting after `last`.
 fn next(cluster: &Cluster, me: NodeId, last: Option<NodeId>) -> Vec<NodeId> {
-    let others = cluster.members().filter(|m| m.id != me && m.liveness == Liveness::Alive);
+    let others = cluster.running().filter(|member| member.id != me);
     let mut others: Vec<NodeId> = others.map(|member| member.id).collect();
     others.sort_by_key(|id| (last.is_some_and(|last| *id <= last), *id));
     others.truncate(BATCH_SIZE);

@@ -65,11 +65,12 @@ async fn discover(
     Ok((headers, Json(targets(&snapshot.cluster, Selection { network, role }))))
 }
 
-/// Returns whether this node has peers and all of them are unreachable.
+/// Returns whether this node has peers and none of their agents is reachable.
 fn is_cut_off(snapshot: &Snapshot) -> bool {
     let others = snapshot.cluster.members().filter(|member| member.id != snapshot.me);
     let mut present = others.filter(|member| member.liveness != Liveness::Left).peekable();
-    present.peek().is_some() && present.all(|member| member.liveness == Liveness::Suspect)
+    present.peek().is_some()
+        && present.all(|member| !snapshot.cluster.agent(member.id).is_running())
 }
 
 /// The response header that is set, with a reason, if the target list may be out of date.

@@ -19,8 +19,8 @@ pub struct View<'a> {
     pub loans: BTreeMap<NodeId, &'a LoanRecord>,
     pub holds: BTreeMap<NodeId, &'a HoldRecord>,
     pub wants: BTreeMap<NodeId, &'a WantRecord>,
-    /// Nodes that the failure detector considers alive. Liveness affects where requests go, never
-    /// the ownership of an address.
+    /// Nodes whose agent is running. This affects where requests go, never the ownership of an
+    /// address.
     pub live: BTreeSet<NodeId>,
     /// Number of nodes in the cluster, including unreachable ones. In a large cluster, a node keeps
     /// a reserve only in networks where it has had an endpoint.

@@ -64,6 +64,8 @@ pub use service::{
     VipLease,
 };
 pub use subnet::{InvalidSubnet, Subnet};
+#[doc(hidden)]
+pub use view::AgentLiveness;
 pub use view::{ClusterView, Liveness, Member};
 pub use vni::{InvalidVni, Vni};
 pub use vtep::VtepAddr;

@@ -25,6 +25,29 @@ pub struct ClusterView {
     pub listed: Arc<BTreeSet<NodeId>>,
     /// Nodes that are blocked on this host. They are not in `members`, but keep their addresses.
     pub blocked: Arc<BTreeSet<NodeId>>,
+    /// Nodes whose host is up while their agent does not respond. After a restart of the local
+    /// agent, `members` may lack them.
+    #[doc(hidden)]
+    pub stopped: Arc<BTreeSet<NodeId>>,
+}
+
+impl ClusterView {
+    /// Returns the state of the agent on `node`.
+    #[doc(hidden)]
+    pub fn agent(&self, node: NodeId) -> AgentLiveness {
+        match self.members.get(&node).map(|member| member.liveness) {
+            Some(Liveness::Alive) if self.stopped.contains(&node) => AgentLiveness::Stopped,
+            Some(Liveness::Alive) => AgentLiveness::Running,
+            Some(Liveness::Suspect | Liveness::Left) | None => AgentLiveness::Unreachable,
+        }
+    }
+
+    /// Returns the members whose agent is running.
+    #[doc(hidden)]
+    pub fn running(&self) -> impl Iterator<Item = &Member> {
+        let members = self.members.values().map(AsRef::as_ref);
+        members.filter(|member: &&Member| self.agent(member.id).is_running())
+    }
 }
 
 /// A cluster member and its latest known records.
@@ -55,7 +78,10 @@ pub struct Member {
     pub undecodable: usize,
 }
 
-/// The reachability of a member, as seen by this node.
+/// The reachability of a member's host, as seen by this node.
+///
+/// Traffic depends on it. It does not show that the member's agent runs, because the kernel
+/// forwards and answers probes without one.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Liveness {
     Alive,
@@ -63,6 +89,24 @@ pub enum Liveness {
     Suspect,
     /// The member has announced a graceful shutdown.
     Left,
+}
+
+/// The state of a member's agent, as seen by this node. The delivery of records and the responses
+/// to requests depend on it.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum AgentLiveness {
+    Running,
+    /// The host is alive, but its agent has stopped, hangs or is behind a firewall.
+    Stopped,
+    /// The host is suspect or unknown, or the member has left.
+    Unreachable,
+}
+
+impl AgentLiveness {
+    pub fn is_running(self) -> bool {
+        self == Self::Running
+    }
 }
 
 impl Member {

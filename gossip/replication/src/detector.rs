@@ -3,16 +3,18 @@
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
+    mem,
     time::{Duration, Instant},
 };
 
 use weft_model::NodeId;
 
-/// Failure detector that classifies each peer as alive or suspect.
+/// Failure detector that classifies each peer's host as alive or suspect, and its agent as running
+/// or not.
 ///
-/// A peer stays alive while there is evidence for it: a packet from its agent, a probe response
-/// from its kernel, or increasing heartbeats reported by several members. With [`MIN_QUORUM_PEERS`]
-/// or more live peers, a single member can neither keep a dead node alive nor get a live node
+/// A packet from the agent, or increasing heartbeats reported by several members, are evidence for
+/// both. A probe response from the kernel is evidence only for the host. With [`MIN_QUORUM_PEERS`]
+/// or more running peers, a single member can neither keep a dead node alive nor get a live node
 /// marked suspect. Time during which the local agent was stalled does not count against peers.
 #[derive(Debug)]
 pub(crate) struct Detector {
@@ -32,6 +34,7 @@ pub(crate) struct DetectorTiming {
     /// Tick delay above which the local agent counts as stalled.
     pub(crate) stall: Duration,
     /// Time without a sign of life after which a peer becomes suspect.
+    /// If its host answers probes, its agent counts as stopped after twice that time.
     pub(crate) suspect_after: Duration,
 }
 
@@ -39,6 +42,8 @@ pub(crate) struct DetectorTiming {
 #[derive(Debug, Default, Eq, PartialEq)]
 pub(crate) struct TickResult {
     pub(crate) suspects: Vec<NodeId>,
+    /// The peers whose agent has timed out while their host is alive.
+    pub(crate) stopped: Vec<NodeId>,
     /// Whether the local agent was stalled before this tick.
     pub(crate) stalled: bool,
 }
@@ -48,14 +53,64 @@ pub(crate) type Beat = (u64, u64);
 
 #[derive(Debug)]
 struct Peer {
-    /// Time of the last sign of life, or of the first report of this peer.
+    /// Time of the last sign of life from the host, or of the first report of this peer.
     last_seen: Instant,
+    /// Time of the last sign of life from the agent. Never later than `last_seen`.
+    last_heard: Instant,
     /// Time of the last packet received directly from this peer.
     last_direct: Instant,
     reports: Reports,
-    /// `Some` while the peer is suspect. Holds the first heartbeat reported since then, which is
-    /// the baseline for detecting recovery.
-    suspect: Option<Option<Beat>>,
+    state: State,
+    /// The first heartbeat reported since the agent timed out, which is the baseline for detecting
+    /// recovery.
+    baseline: Option<Beat>,
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum State {
+    Running,
+    /// The agent has timed out, but the host has answered probes ever since.
+    Stopped,
+    /// The host was suspect, and its data plane shows that it has not rebooted.
+    Forwarding,
+    /// The host has timed out.
+    Suspect,
+    /// The host is suspect, because this agent has had no evidence since it started.
+    Unseen,
+}
+
+impl Peer {
+    fn new(state: State, now: Instant) -> Self {
+        let reports = Reports::default();
+        Self { last_seen: now, last_heard: now, last_direct: now, reports, state, baseline: None }
+    }
+
+    fn is_running(&self) -> bool {
+        self.state == State::Running
+    }
+
+    fn is_alive(&self) -> bool {
+        match self.state {
+            State::Running | State::Stopped | State::Forwarding => true,
+            State::Suspect | State::Unseen => false,
+        }
+    }
+
+    /// Records evidence that the agent runs. Returns whether that is a change.
+    fn hear(&mut self, now: Instant) -> bool {
+        (self.last_seen, self.last_heard, self.baseline) = (now, now, None);
+        mem::replace(&mut self.state, State::Running) != State::Running
+    }
+
+    /// Returns the start of the next timeout, or `None` for a suspect. Probe responses postpone
+    /// the timeout of a running agent by at most `grace`.
+    fn quiet_since(&self, grace: Duration) -> Option<Instant> {
+        match self.state {
+            State::Running => Some(self.last_seen.min(self.last_heard + grace)),
+            State::Stopped | State::Forwarding => Some(self.last_seen),
+            State::Suspect | State::Unseen => None,
+        }
+    }
 }
 
 /// The two highest heartbeats reported for a node by distinct members.
@@ -73,36 +128,38 @@ impl Detector {
         Self { timing, peers: BTreeMap::new(), due: now }
     }
 
-    /// Records a packet received directly from `node`. Returns `true` if the node was suspect or
-    /// unknown.
+    /// Records a packet received directly from `node`. Returns `true` if its agent did not count
+    /// as running.
     pub(crate) fn record_packet(&mut self, node: NodeId, now: Instant) -> bool {
-        match self.peers.entry(node) {
-            Entry::Vacant(vacant) => {
-                vacant.insert(Peer {
-                    last_seen: now,
-                    last_direct: now,
-                    reports: Reports::default(),
-                    suspect: None,
-                });
-                true
-            }
-            Entry::Occupied(mut peer) => {
-                (peer.get_mut().last_seen, peer.get_mut().last_direct) = (now, now);
-                peer.get_mut().suspect.take().is_some()
-            }
-        }
+        let peer = self.peers.entry(node).or_insert_with(|| Peer::new(State::Unseen, now));
+        peer.last_direct = now;
+        peer.hear(now)
     }
 
-    /// Records a probe response from the host of `node`. The response keeps a live node alive but
-    /// does not revive a suspect node, because the host may have rebooted.
-    pub(crate) fn host_answered(&mut self, node: NodeId, now: Instant) {
-        if let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.suspect.is_none()) {
-            peer.last_seen = now;
+    /// Records a probe response from the host of `node`. Returns `true` if it revives a suspect.
+    ///
+    /// A suspect host may have rebooted and lost its containers, so it counts as alive only while
+    /// it also `forwards` overlay traffic.
+    pub(crate) fn host_answered(&mut self, node: NodeId, forwards: bool, now: Instant) -> bool {
+        if forwards {
+            self.add_relayed(node, now);
         }
+        let Some(peer) = self.peers.get_mut(&node) else { return false };
+        let was_alive = peer.is_alive();
+        match peer.state {
+            State::Running | State::Stopped => {}
+            State::Suspect if now < peer.last_seen + FORWARDING_LAG => return false,
+            State::Forwarding | State::Suspect | State::Unseen if forwards => {
+                peer.state = State::Forwarding;
+            }
+            State::Forwarding | State::Suspect | State::Unseen => return false,
+        }
+        peer.last_seen = now;
+        !was_alive
     }
 
     /// Records a heartbeat of `node` reported by the member `by`. `witnesses` is the number of
-    /// members that could report on `node`. Returns `true` if the report revives a suspect node.
+    /// members that could report on `node`. Returns `true` if the agent is running again.
     pub(crate) fn reported(
         &mut self,
         node: NodeId,
@@ -124,26 +181,26 @@ impl Detector {
         if newest <= before || before == Beat::default() {
             return false;
         }
-        let Some(since) = &mut peer.suspect else {
+        if peer.is_running() {
             // Reports can arrive late, so estimate when the heartbeat was generated. The factor 3/2
             // allows for a busy agent whose heartbeats are slower than the interval.
             let beats = if newest.0 == before.0 { newest.1 - before.1 } else { u64::MAX };
             let beats = u32::try_from(beats).unwrap_or(u32::MAX).min(MAX_CREDITED_BEATS);
-            peer.last_seen = now.min(peer.last_seen + beats * self.timing.beat * 3 / 2);
+            let credit = beats * self.timing.beat * 3 / 2;
+            peer.last_seen = now.min(peer.last_seen + credit);
+            peer.last_heard = now.min(peer.last_heard + credit);
             return false;
-        };
+        }
         // Members may hold different final heartbeats for a long-dead node, so require several new
         // heartbeats before reviving the node.
-        let (incarnation, count) = *since.get_or_insert(newest);
+        let (incarnation, count) = *peer.baseline.get_or_insert(newest);
         if newest.0 > incarnation {
-            *since = Some(newest);
+            peer.baseline = Some(newest);
         }
         if newest.0 != incarnation || newest.1 < count + REVIVING_BEATS {
             return false;
         }
-        peer.last_seen = now;
-        peer.suspect = None;
-        true
+        peer.hear(now)
     }
 
     /// Returns the highest confirmed heartbeat of `node` in incarnation `number`, or zero.
@@ -158,7 +215,7 @@ impl Detector {
         let is_recent = |peer: &Peer| {
             let renewed =
                 peer.reports.renewed.is_some_and(|at| now < at + RECENT_BEATS * self.timing.beat);
-            peer.suspect.is_none() && renewed
+            peer.is_running() && renewed
         };
         if self.peers.get(&node).is_some_and(is_recent) { self.beat(node, number) } else { 0 }
     }
@@ -167,26 +224,42 @@ impl Detector {
     /// node was unknown.
     pub(crate) fn add_relayed(&mut self, node: NodeId, now: Instant) -> bool {
         let Entry::Vacant(vacant) = self.peers.entry(node) else { return false };
-        vacant.insert(Peer {
-            last_seen: now,
-            last_direct: now,
-            reports: Reports::default(),
-            suspect: Some(None),
-        });
+        vacant.insert(Peer::new(State::Unseen, now));
         true
     }
 
+    /// Returns whether the host of `node` is alive.
     pub(crate) fn is_alive(&self, node: NodeId) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.suspect.is_none())
+        self.peers.get(&node).is_some_and(Peer::is_alive)
     }
 
+    /// Returns whether the agent of `node` is running.
+    pub(crate) fn is_running(&self, node: NodeId) -> bool {
+        self.peers.get(&node).is_some_and(Peer::is_running)
+    }
+
+    /// Returns the peers whose host is alive.
     pub(crate) fn alive(&self) -> impl Iterator<Item = NodeId> {
-        self.peers.iter().filter(|(_, peer)| peer.suspect.is_none()).map(|(&node, _)| node)
+        self.select(Peer::is_alive)
+    }
+
+    /// Returns the peers whose agent is running.
+    pub(crate) fn running(&self) -> impl Iterator<Item = NodeId> {
+        self.select(Peer::is_running)
+    }
+
+    /// Returns the peers whose host is alive while their agent is not running.
+    pub(crate) fn stopped(&self) -> impl Iterator<Item = NodeId> {
+        self.select(|peer| peer.is_alive() && !peer.is_running())
+    }
+
+    fn select(&self, is_wanted: impl Fn(&Peer) -> bool) -> impl Iterator<Item = NodeId> {
+        self.peers.iter().filter(move |(_, peer)| is_wanted(peer)).map(|(&node, _)| node)
     }
 
     /// Returns whether every live peer has sent a packet directly to this node within `span`.
     pub(crate) fn all_direct_within(&self, span: Duration, now: Instant) -> bool {
-        let mut alive = self.peers.values().filter(|peer| peer.suspect.is_none());
+        let mut alive = self.peers.values().filter(|peer| peer.is_alive());
         alive.all(|peer| now.duration_since(peer.last_direct) < span)
     }
 
@@ -196,15 +269,13 @@ impl Detector {
     }
 
     pub(crate) fn suspects(&self) -> impl Iterator<Item = NodeId> {
-        self.peers.iter().filter(|(_, peer)| peer.suspect.is_some()).map(|(&node, _)| node)
+        self.select(|peer| !peer.is_alive())
     }
 
-    /// Returns the live peers that have shown no sign of life for `span`.
+    /// Returns the live peers that are at least `span` into their timeout.
     pub(crate) fn silent(&self, span: Duration, now: Instant) -> impl Iterator<Item = NodeId> {
-        let silent = move |peer: &Peer| now.duration_since(peer.last_seen) >= span;
-        let peers =
-            self.peers.iter().filter(move |(_, peer)| peer.suspect.is_none() && silent(peer));
-        peers.map(|(&node, _)| node)
+        let grace = self.timing.suspect_after;
+        self.select(move |peer| peer.quiet_since(grace).is_some_and(|since| since + span <= now))
     }
 
     /// Returns the time since the last sign of life from `node`, or since the node was first
@@ -217,10 +288,11 @@ impl Detector {
         self.peers.remove(&node);
     }
 
-    /// Returns the earliest time at which a live peer will have shown no sign of life for `span`.
+    /// Returns the earliest time at which a live peer will be `span` into its timeout.
     pub(crate) fn next_silence(&self, span: Duration) -> Option<Instant> {
-        let alive = self.peers.values().filter(|peer| peer.suspect.is_none());
-        alive.map(|peer| peer.last_seen + span).min()
+        let quiet =
+            self.peers.values().filter_map(|one| one.quiet_since(self.timing.suspect_after));
+        quiet.min().map(|since| since + span)
     }
 
     /// Sets the expected time of the next [`tick`](Self::tick). A later tick means that the local
@@ -229,7 +301,7 @@ impl Detector {
         self.due = due;
     }
 
-    /// Marks the peers that have timed out as suspect and returns them.
+    /// Marks the peers that have timed out as suspect or stopped, and returns them.
     pub(crate) fn tick(&mut self, now: Instant) -> TickResult {
         let DetectorTiming { slack, stall, suspect_after, .. } = self.timing;
         let late = now.saturating_duration_since(self.due);
@@ -237,15 +309,21 @@ impl Detector {
             // The local agent received nothing during the stall, so extend every peer's timeout.
             for peer in self.peers.values_mut() {
                 peer.last_seen = now.min(peer.last_seen + late);
+                peer.last_heard = now.min(peer.last_heard + late);
             }
         }
-        let suspects: Vec<_> = self.silent(suspect_after, now).collect();
-        for node in &suspects {
-            if let Some(peer) = self.peers.get_mut(node) {
-                peer.suspect = Some(None);
+        let mut result = TickResult { stalled: late > stall, ..TickResult::default() };
+        for node in self.silent(suspect_after, now).collect::<Vec<_>>() {
+            let Some(peer) = self.peers.get_mut(&node) else { continue };
+            if peer.last_seen + suspect_after <= now {
+                peer.state = State::Suspect;
+                result.suspects.push(node);
+            } else {
+                peer.state = State::Stopped;
+                result.stopped.push(node);
             }
         }
-        TickResult { suspects, stalled: late > stall }
+        result
     }
 }
 
@@ -272,7 +350,9 @@ impl Reports {
     }
 }
 
-/// Number of live peers from which a reported heartbeat needs confirmation by a second member.
+/// The time for which path probes can still report a dead host as forwarding.
+const FORWARDING_LAG: Duration = Duration::from_secs(8);
+/// Number of running peers from which a reported heartbeat needs confirmation by a second member.
 const MIN_QUORUM_PEERS: usize = 3;
 const REVIVING_BEATS: u64 = 4;
 /// Number of heartbeat intervals for which a heartbeat counts as recent.
@@ -308,7 +388,7 @@ mod tests {
         let mut clock = Clock::new();
         clock.hear([1, 2]);
         clock.now += Duration::from_secs(60);
-        assert_eq!(clock.detector.tick(clock.now), TickResult { suspects: vec![], stalled: true });
+        assert_eq!(clock.detector.tick(clock.now), TickResult { stalled: true, ..<_>::default() });
         assert_eq!(clock.run(Duration::from_secs(2), |_, _| {}), []);
         assert_eq!(clock.run(Duration::from_secs(10), |clock, _| clock.hear([1, 2])), []);
     }
@@ -360,14 +440,38 @@ mod tests {
     }
 
     #[test]
-    fn host_probe_sustains_but_never_revives() {
+    fn host_probe_sustains_host_but_not_agent() {
         let mut clock = Clock::new();
         clock.hear([1]);
-        let answers = |clock: &mut Clock, _| clock.detector.host_answered(node(1), clock.now);
-        assert_eq!(clock.run(Duration::from_secs(20), answers), []);
+        assert_eq!(clock.run(Duration::from_secs(5), |clock, _| clock.answer(false)), []);
+        assert!(clock.detector.is_running(node(1)), "a restart must not count as a stop");
+        assert_eq!(clock.run(Duration::from_secs(20), |clock, _| clock.answer(false)), []);
+        assert_eq!(clock.detector.stopped().collect::<Vec<_>>(), [node(1)]);
+        assert!(clock.detector.record_packet(node(1), clock.now));
+        assert_eq!(clock.detector.stopped().count(), 0);
+    }
+
+    #[test]
+    fn suspect_host_is_alive_only_while_it_forwards() {
+        let mut clock = Clock::new();
+        clock.hear([1]);
         assert_eq!(clock.run(Duration::from_secs(4), |_, _| {}).len(), 1);
-        clock.detector.host_answered(node(1), clock.now);
+        clock.answer(true);
+        assert!(!clock.detector.is_alive(node(1)), "the path state may predate a reboot");
+        clock.run(Duration::from_secs(20), |clock, _| clock.answer(false));
         assert!(!clock.detector.is_alive(node(1)));
+        assert_eq!(clock.run(Duration::from_secs(20), |clock, _| clock.answer(true)), []);
+        assert_eq!(clock.detector.stopped().collect::<Vec<_>>(), [node(1)]);
+        assert_eq!(clock.run(Duration::from_secs(4), |clock, _| clock.answer(false)).len(), 1);
+    }
+
+    #[test]
+    fn unknown_host_that_forwards_is_alive_at_once() {
+        let mut clock = Clock::new();
+        clock.answer(false);
+        assert_eq!(clock.detector.known(), 0);
+        clock.answer(true);
+        assert_eq!(clock.detector.stopped().collect::<Vec<_>>(), [node(1)]);
     }
 
     struct Clock {
@@ -386,6 +490,10 @@ mod tests {
             for n in nodes {
                 self.detector.record_packet(node(n), self.now);
             }
+        }
+
+        fn answer(&mut self, forwards: bool) {
+            self.detector.host_answered(node(1), forwards, self.now);
         }
 
         fn report(&mut self, of: u8, by: u8, beat: u64) -> bool {

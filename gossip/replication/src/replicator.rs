@@ -46,6 +46,8 @@ pub struct Replicator {
     detector: Detector,
     /// Last known address of each member.
     addresses: BTreeMap<NodeId, SocketAddr>,
+    /// The agent address of each peer whose data plane answers path probes.
+    forwarding: BTreeMap<NodeId, SocketAddr>,
     outbox: Outbox,
     leaving: Option<LeaveAnnouncement>,
     stale_check: Option<StaleCheck>,
@@ -167,6 +169,7 @@ impl Replicator {
             statements: Arc::default(),
             detector: Detector::new(detector_timing, now),
             addresses: BTreeMap::new(),
+            forwarding: BTreeMap::new(),
             outbox: Outbox::new(push_slice),
             leaving: None,
             heartbeat: 1,
@@ -245,7 +248,7 @@ impl Replicator {
         let written = self.own.write(vec![(Key::Node, Some(Record::Node(node)))]).written;
         self.apply_local(&written, now);
         let receivers = self.receivers(&written);
-        let waiting = receivers.iter().copied().collect();
+        let waiting = self.detector.running().collect();
         let pushes = self.push(&written, LEAVE_ACK, receivers, now);
         let timeout = self.config.timing.leave_timeout;
         self.leaving = Some(LeaveAnnouncement::new(waiting, pushes, now, timeout));
@@ -257,7 +260,7 @@ impl Replicator {
     pub fn left(&self, now: Instant) -> Option<usize> {
         match &self.leaving {
             Some(leaving) => leaving.outcome(now),
-            None => Some(self.detector.alive().count()),
+            None => Some(self.detector.running().count()),
         }
     }
 
@@ -391,7 +394,22 @@ impl Replicator {
 
     /// Records that the host of `node` responded to a probe.
     pub fn host_answered(&mut self, now: Instant, node: NodeId) {
-        self.detector.host_answered(node, now);
+        let forwards = self.forwarding.contains_key(&node) && !self.is_removed(node);
+        if self.detector.host_answered(node, forwards, now) {
+            tracing::info!(%node, "member's host is up, but its agent does not respond");
+            self.view.dirty.insert(node);
+            self.refresh_view(now);
+        }
+    }
+
+    /// Sets the peers whose data plane answers path probes, each with the address of its agent.
+    ///
+    /// A reboot destroys the data plane, so such a host still has its containers. It counts as
+    /// alive while it answers host probes, even if this agent has never reached its agent.
+    #[doc(hidden)]
+    pub fn set_forwarding(&mut self, peers: BTreeMap<NodeId, SocketAddr>) {
+        self.forwarding = peers;
+        self.probe_forwarding_suspects();
     }
 
     /// Returns a snapshot of the counters and gauges.
@@ -424,13 +442,16 @@ impl Replicator {
         let is_alive = |node| node == own || self.detector.is_alive(node);
         let members = refreshed(&self.view.current, own, dirty, &self.replica, is_alive);
         let removed = Arc::clone(&self.view.removed);
-        if members.is_some() || !same {
+        // A peer is dirty whenever it enters or leaves this set.
+        let stopped: BTreeSet<_> = self.detector.stopped().collect();
+        if members.is_some() || !same || stopped != *self.view.current.stopped {
+            let stopped = Arc::new(stopped);
             let mut members = members.unwrap_or_else(|| self.view.current.members.clone());
             let (listed, blocked) = (Arc::clone(&self.view.listed), Arc::clone(&self.view.blocked));
             members.retain(|node, _| !blocked.contains(node));
             let successors = Arc::clone(&self.view.successors);
             self.view.current =
-                Arc::new(ClusterView { members, removed, successors, listed, blocked });
+                Arc::new(ClusterView { members, removed, successors, listed, blocked, stopped });
             self.note_change(now);
         }
     }
@@ -444,7 +465,7 @@ impl Replicator {
         }
     }
 
-    /// Sends the statement digest and all local records to a node that has just become alive.
+    /// Sends the statement digest and all local records to a node whose agent is running again.
     fn on_peer_alive(&mut self, node: NodeId) {
         self.view.dirty.insert(node);
         self.replica.recall(node);
@@ -462,8 +483,12 @@ impl Replicator {
             tracing::info!(%node, "member timed out and is now suspect");
             self.view.dirty.insert(node);
         }
-        // Ping unresponsive peers before marking them suspect. After another half interval without
-        // a response, send two pings per tick.
+        for node in verdict.stopped {
+            tracing::info!(%node, "member's host is up, but its agent does not respond");
+            self.view.dirty.insert(node);
+        }
+        // Ping unresponsive peers before they time out. After another half interval without a
+        // response, send two pings per tick.
         let Timing { gossip_interval, .. } = self.config.timing;
         let silence = self.config.timing.ping_after();
         let ping = Push { ack: PING, records: Vec::new() }.encode();
@@ -476,6 +501,11 @@ impl Replicator {
             }
             targets.into_iter().for_each(|node| self.send(node, Kind::Push, &ping));
         }
+    }
+
+    fn probe_forwarding_suspects(&mut self) {
+        let suspects = self.forwarding.iter().filter(|(node, _)| !self.detector.is_alive(**node));
+        self.effects.extend(suspects.map(|(&node, &address)| Effect::ProbeHost { node, address }));
     }
 
     fn forget_expired_members(&mut self, now: Instant) {

@@ -1,9 +1,12 @@
 //! Decides which tombstones an absent member may still need.
 //!
-//! A member can return after any time with the definitions that it had when it left. A tombstone is
-//! therefore *owed* while a member that may have seen the definition has missed the removal. An
-//! object that was created after the member left needs no such tombstone, so churn during a long
-//! absence accumulates nothing.
+//! A member can return after any time with the records that it had when its agent stopped. An old
+//! definition would revive a removed object. An old tombstone would remove a network that was
+//! created again with the same ID, which no node does while it knows the tombstone.
+//!
+//! A tombstone is therefore *owed* while a member that may have seen the object is absent, whether
+//! or not the member has seen the removal. An object that was created after the member left needs
+//! no such tombstone, so churn during a long absence accumulates nothing.
 //!
 //! Times are seconds of uptime, which a clock change does not affect. After a restart, every
 //! tombstone is owed to every absent member.
@@ -34,48 +37,42 @@ pub(super) enum Object<'a> {
     Policy(&'a Label),
 }
 
-/// The absences of members and the lifetimes of declarations, as this node has observed them.
+/// The absences of members and the ages of declarations, as this node has observed them.
 #[derive(Debug, Default)]
 pub(crate) struct Absences {
-    /// The members that have been alive for long enough to have received every tombstone.
+    /// The members whose agent has run for long enough to have received every tombstone.
     present: BTreeSet<NodeId>,
     absent: BTreeMap<NodeId, Absence>,
-    networks: BTreeMap<NetworkId, Lifetimes>,
+    networks: BTreeMap<NetworkId, Objects>,
 }
 
 #[derive(Debug)]
 struct Absence {
     since: u64,
     last_seen: u64,
-    /// The time at which the member became alive again, if it is alive.
+    /// The time at which the member's agent was reached again, if it is running.
     back_since: Option<u64>,
 }
 
 #[derive(Debug, Default)]
-struct Lifetimes {
+struct Objects {
     /// The state from which `services` and `policies` were last updated.
     source: Option<Arc<NetworkState>>,
-    network: Lifetime,
-    services: BTreeMap<Label, Lifetime>,
-    policies: BTreeMap<Label, Lifetime>,
+    network: Created,
+    services: BTreeMap<Label, Created>,
+    policies: BTreeMap<Label, Created>,
 }
 
-/// The default applies to an object whose creation this node has not observed.
+/// The time at which an object was first defined. The default applies to an object whose creation
+/// this node has not observed.
 #[derive(Clone, Copy, Debug, Default)]
-struct Lifetime {
-    created: u64,
-    removed: Option<u64>,
-}
+struct Created(u64);
 
-impl Lifetime {
-    /// Starts the lifetime of an object that was written at the Unix time `written`.
-    fn since(written: u64, now: Now) -> Self {
+impl Created {
+    /// Converts the Unix time at which the object was `written`.
+    fn at(written: u64, now: Now) -> Self {
         let age = now.unix.saturating_sub(written);
-        Self { created: now.uptime.as_secs().saturating_sub(age), removed: None }
-    }
-
-    fn observe(&mut self, is_removed: bool, now: Now) {
-        self.removed = is_removed.then(|| self.removed.unwrap_or(now.uptime.as_secs()));
+        Self(now.uptime.as_secs().saturating_sub(age))
     }
 }
 
@@ -93,18 +90,18 @@ impl Absences {
             self.absent.entry(id).or_insert_with(|| absence(0));
         }
         self.present.retain(|id| {
-            let is_alive = cluster.is_alive(*id);
-            if !is_alive {
+            let is_running = cluster.agent(*id).is_running();
+            if !is_running {
                 self.absent.insert(*id, absence(now));
             }
-            is_alive
+            is_running
         });
         self.absent.retain(|id, absence| {
-            let is_alive = cluster.is_alive(*id);
-            if is_alive || absence.back_since.is_some() {
+            let is_running = cluster.agent(*id).is_running();
+            if is_running || absence.back_since.is_some() {
                 absence.last_seen = now;
             }
-            absence.back_since = is_alive.then(|| absence.back_since.unwrap_or(now));
+            absence.back_since = is_running.then(|| absence.back_since.unwrap_or(now));
             let is_back = absence.back_since.is_some_and(|at| at + CONVERGENCE_SECONDS <= now);
             if is_back {
                 self.present.insert(*id);
@@ -123,56 +120,50 @@ impl Absences {
         absent.filter(|(id, one)| stored.contains(id) || lasts(one)).map(|(id, _)| *id).collect()
     }
 
-    /// Updates the lifetimes of all networks, services and policies.
+    /// Updates the creation times of all networks, services and policies.
     pub(super) fn observe_objects(&mut self, cluster: &Cluster, now: Now) {
         self.networks.retain(|id, _| cluster.network(*id).is_some() || cluster.is_removed(*id));
         for id in cluster.removed_networks() {
-            let lifetimes = self.networks.entry(id).or_default();
-            *lifetimes = Lifetimes { network: lifetimes.network, ..Lifetimes::default() };
-            lifetimes.network.observe(true, now);
+            let objects = self.networks.entry(id).or_default();
+            *objects = Objects { network: objects.network, ..Objects::default() };
         }
         for network in cluster.networks() {
-            let lifetimes = self.networks.entry(network.id).or_insert_with(|| Lifetimes {
-                network: Lifetime::since(network.created, now),
-                ..Lifetimes::default()
+            let objects = self.networks.entry(network.id).or_insert_with(|| Objects {
+                network: Created::at(network.created, now),
+                ..Objects::default()
             });
-            lifetimes.network.observe(false, now);
             let source = cluster.part(network.id);
-            if lifetimes.source.as_ref().map(Arc::as_ptr) != source.map(Arc::as_ptr) {
-                lifetimes.source = source.cloned();
-                observe(&mut lifetimes.services, cluster.service_records(network.id), now);
-                observe(&mut lifetimes.policies, cluster.policy_records(network.id), now);
+            if objects.source.as_ref().map(Arc::as_ptr) != source.map(Arc::as_ptr) {
+                objects.source = source.cloned();
+                observe(&mut objects.services, cluster.service_records(network.id), now);
+                observe(&mut objects.policies, cluster.policy_records(network.id), now);
             }
         }
     }
 
-    /// Returns whether an absent member may have the definition of a removed object.
+    /// Returns whether an absent member may have a record of a removed object.
     pub(super) fn is_owed(&self, network: NetworkId, object: Object<'_>) -> bool {
-        let lifetime = self.networks.get(&network).and_then(|lifetimes| match object {
-            Object::Network => Some(&lifetimes.network),
-            Object::Service(name) => lifetimes.services.get(name),
-            Object::Policy(name) => lifetimes.policies.get(name),
+        let created = self.networks.get(&network).and_then(|objects| match object {
+            Object::Network => Some(&objects.network),
+            Object::Service(name) => objects.services.get(name),
+            Object::Policy(name) => objects.policies.get(name),
         });
-        let Lifetime { created, removed } = lifetime.copied().unwrap_or_default();
-        self.absent.values().any(|absence| {
-            created <= absence.last_seen + CONVERGENCE_SECONDS
-                && removed.is_none_or(|removed| absence.since <= removed + CONVERGENCE_SECONDS)
-        })
+        let Created(created) = created.copied().unwrap_or_default();
+        self.absent.values().any(|absence| created <= absence.last_seen + CONVERGENCE_SECONDS)
     }
 }
 
 fn observe<'a, T: 'a>(
-    lifetimes: &mut BTreeMap<Label, Lifetime>,
+    times: &mut BTreeMap<Label, Created>,
     records: impl Iterator<Item = &'a Revised<T>>,
     now: Now,
 ) {
-    let mut before = mem::take(lifetimes);
+    let mut before = mem::take(times);
     for record in records {
-        let (name, mut lifetime) = before.remove_entry(&record.name).unwrap_or_else(|| {
-            let defined = record.defined().map(|_| Lifetime::since(record.revision, now));
+        let (name, created) = before.remove_entry(&record.name).unwrap_or_else(|| {
+            let defined = record.defined().map(|_| Created::at(record.revision, now));
             (record.name.clone(), defined.unwrap_or_default())
         });
-        lifetime.observe(record.defined().is_none(), now);
-        lifetimes.insert(name, lifetime);
+        times.insert(name, created);
     }
 }

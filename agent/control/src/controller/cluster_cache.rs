@@ -9,7 +9,7 @@ use std::{
 };
 
 use weft_model::{
-    ClusterView, Key, Label, Member, NetworkId, NetworkRecord, NodeId, Record, Revised,
+    ClusterView, Key, Label, Liveness, Member, NetworkId, NetworkRecord, NodeId, Record, Revised,
 };
 
 use super::{Controller, future_revisions::without_future};
@@ -24,6 +24,9 @@ use crate::{
 /// no kernel entries. Warm-up lasts up to `MAX_WARM_UP` while cached peers have not been seen.
 const MIN_WARM_UP: Duration = Duration::from_secs(2);
 const MAX_WARM_UP: Duration = Duration::from_secs(10);
+/// The time that probes get to find the hosts that were alive before the restart. Peers relay the
+/// records of a stopped agent sooner.
+const PROBING: Duration = Duration::from_secs(5);
 /// The age up to which a service or policy undoes the automatic removal of its network. An older
 /// one comes from a host that has missed its deletion.
 const RECENT_SECONDS: u64 = 86_400;
@@ -35,6 +38,8 @@ pub(crate) struct ClusterCache {
     view: Arc<ClusterView>,
     /// Cached records of peers that have not been seen since the agent started.
     peers: PeerCache,
+    /// The peers that were alive before the restart, and have not been alive since.
+    awaited: BTreeSet<NodeId>,
     /// This node's public and private records. They take effect locally without a round trip
     /// through gossip.
     own: OwnRecords,
@@ -49,7 +54,8 @@ impl ClusterCache {
     pub(crate) fn new(me: NodeId, peers: PeerCache, state: &LocalState, now: u64) -> Self {
         let (view, own) = (Arc::default(), OwnRecords::default());
         let cluster = derive_cluster(&Cluster::default(), me, &view, &peers, &own, state, now);
-        Self { view, peers, own, cluster: Arc::new(cluster), stale: true, has_future: false }
+        let (awaited, cluster) = (peers.last_alive(), Arc::new(cluster));
+        Self { view, peers, awaited, own, cluster, stale: true, has_future: false }
     }
 
     /// Stores a new gossip view. Returns whether any peer's records or the membership changed.
@@ -65,9 +71,18 @@ impl ClusterCache {
             || !self.view.members.iter().all(is_known)
             || before.removed != self.view.removed
             || before.listed != self.view.listed
+            || before.stopped != self.view.stopped
             || before.successors != self.view.successors;
         if is_new {
             self.peers.forget_heard(&self.view);
+            let is_suspect = |id: &NodeId| {
+                let member = self.view.members.get(id);
+                member.map_or_else(
+                    || self.peers.contains(*id),
+                    |member| member.liveness == Liveness::Suspect,
+                )
+            };
+            self.awaited.retain(is_suspect);
             self.stale = true;
         }
         is_new
@@ -203,7 +218,9 @@ impl Controller {
     /// records.
     pub(super) fn is_warming_up(&self) -> bool {
         let age = self.now.uptime;
-        let ClusterCache { view, peers, .. } = &self.cache;
-        age < MIN_WARM_UP || (age < MAX_WARM_UP && !peers.are_all_in(view))
+        let ClusterCache { view, peers, awaited, .. } = &self.cache;
+        age < MIN_WARM_UP
+            || (age < PROBING && !awaited.is_empty())
+            || (age < MAX_WARM_UP && !peers.are_all_in(view))
     }
 }

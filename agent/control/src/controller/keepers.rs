@@ -1,8 +1,8 @@
 //! Chooses the keepers of each network: the nodes that store its definition, services, policies and
 //! tombstones even if they do not use it.
 //!
-//! Every node derives the keepers from the live members, so a lost keeper is replaced at once. The
-//! number of copies does not grow with the cluster.
+//! Every node derives the keepers from the running agents, so a lost keeper is replaced at once.
+//! The number of copies does not grow with the cluster.
 
 use std::collections::BTreeMap;
 
@@ -27,11 +27,11 @@ pub(super) struct Keepers<'a> {
 }
 
 impl<'a> Candidates<'a> {
-    /// During warm-up, suspect members count as live. Otherwise a restarted node would copy every
+    /// During warm-up, suspect members count as running. Otherwise a restarted node would copy every
     /// network before it has reached its peers.
     pub(super) fn new(cluster: &'a Cluster, me: NodeId, warming_up: bool) -> Self {
         let is_candidate = |member: &&Member| {
-            let is_live = member.liveness == Liveness::Alive
+            let is_live = cluster.agent(member.id).is_running()
                 || warming_up && member.liveness == Liveness::Suspect;
             is_live
                 && member

@@ -80,6 +80,10 @@ impl Controller {
             (state.networks.by_id, state.services.records) = (networks, services);
             state.policies = policies;
         }
+        // A tombstone from the peer cache may have expired, and its ID may be in use again.
+        if self.is_warming_up() {
+            return;
+        }
         for id in self.selection().missing_network_tombstones() {
             let networks = &mut self.store.state_mut().networks;
             networks.removed.insert(id, self.now.unix);

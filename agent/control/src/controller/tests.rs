@@ -4,6 +4,7 @@ mod declarations;
 mod hosts;
 mod publication;
 mod settings;
+mod stopped_agents;
 
 use std::collections::BTreeMap;
 

@@ -54,7 +54,7 @@ impl Decisions {
         let changed = view.members.values().filter_map(|member| {
             let name = &member.node.as_ref()?.name;
             // The records of an unreachable member may predate its last rename.
-            let is_renamed = |old| old != name && member.liveness == Liveness::Alive;
+            let is_renamed = |old| old != name && view.agent(member.id).is_running();
             listed.get(&member.id).is_none_or(is_renamed).then(|| (member.id, name.clone()))
         });
         let changed: Vec<_> = changed.collect();

@@ -9,7 +9,7 @@ use weft_control::{
     refusal::{Refusal, RefusalKind},
 };
 use weft_gossip::{
-    Carrier as _, Liveness,
+    Carrier as _,
     identity::{Certificate, NODE_VALIDITY, Validity},
 };
 use weft_model::{Chain, Label, NodeId};
@@ -64,9 +64,8 @@ impl Decisions {
         let certificates = self.gossip.certificates().await.map_err(|error| failed(&error))?;
         let current = certificates.get(&node).and_then(|der| Certificate::from_chain(der).ok());
         let cluster = Arc::clone(&self.snapshots.borrow().cluster);
-        let alive = cluster.member(node).filter(|member| member.liveness == Liveness::Alive);
-        let Some((record, current)) = alive.and_then(|member| member.node.as_ref()).zip(current)
-        else {
+        let record = cluster.node(node).filter(|_| cluster.agent(node).is_running());
+        let Some((record, current)) = record.zip(current) else {
             return Err(conflict(format!("cannot rename {old} while it is unreachable")));
         };
         // The releases that do not publish their role cannot be renamed either.

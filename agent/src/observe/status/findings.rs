@@ -10,7 +10,7 @@ use weft_control::{
     state::Orphan,
 };
 use weft_gossip::quic::{FailureReason, LastFailure};
-use weft_model::{Liveness, Network, NodeId};
+use weft_model::{AgentLiveness, Liveness, Network, NodeId};
 
 use super::{Report, label, paths, records, services::services};
 use crate::{
@@ -321,7 +321,8 @@ fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
     all
 }
 
-/// Reports live nodes whose agent this node cannot connect to, either directly or through a relay.
+/// Reports live nodes whose agent has stopped, or to which this node cannot connect, either directly
+/// or through a relay.
 fn agents(
     cluster: &Cluster,
     me: NodeId,
@@ -337,16 +338,23 @@ fn agents(
         // retried soon.
         let is_recent =
             |last: &&LastFailure| last.count > 1 && (now - last.at).abs() < FAILURE_WINDOW;
-        let last = failures.get(&node.address).filter(is_recent)?;
+        let last = failures.get(&node.address).filter(is_recent);
         let silent = [FailureReason::Timeout, FailureReason::Unreachable, FailureReason::Closed];
-        (silent.contains(&last.failure.reason) && !has_session(member.id)).then(|| {
+        let why = match last {
+            // Other failures have their own findings.
+            Some(last) if !silent.contains(&last.failure.reason) => None,
+            Some(last) if !has_session(member.id) => Some(last.failure.to_string()),
+            Some(_) | None => (cluster.agent(member.id) == AgentLiveness::Stopped)
+                .then(|| "it does not respond".to_owned()),
+        };
+        why.map(|why| {
             found(
                 FindingId::AgentUnreachable,
                 format!("node {}", node.name),
                 format!(
                     "cannot connect to the agent on {} at {}: {}; its containers keep \
                      running, but this host may miss updates about them",
-                    node.name, node.address, last.failure
+                    node.name, node.address, why
                 ),
                 format!(
                     "run `systemctl start weft` on that host, and allow UDP port {} in the \
@@ -562,6 +570,11 @@ mod tests {
         };
         assert_eq!(found(false, 2, 0), 1);
         assert_eq!([found(true, 2, 0), found(false, 1, 0), found(false, 2, 3)], [0; 3]);
+
+        let mut view = Builder::default().node(1).node(2).view();
+        Arc::make_mut(&mut view).stopped = Arc::new([node_id(2)].into());
+        let stopped = Cluster::resolve(view, &BTreeMap::new(), &[].into());
+        assert_eq!(agents(&stopped, node_id(1), |_| true, &BTreeMap::new(), now).len(), 1);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use weft_gossip::{
     identity::BACKDATING,
     quic::{FailureReason, LastFailure},
 };
-use weft_model::{Liveness, Member, NodeId};
+use weft_model::{Member, NodeId};
 
 use super::{Report, findings::FAILURE_WINDOW};
 use crate::{
@@ -47,7 +47,7 @@ impl Report {
         let me = self.snapshot().me;
         let is_reachable = |member: &Member| {
             let fails = member.node.as_ref().is_some_and(|node| recent.contains_key(&node.address));
-            member.liveness == Liveness::Alive
+            cluster.agent(member.id).is_running()
                 && (!fails || self.carrier.session(member.id).is_some())
         };
         let mut issuers = cluster.members().filter(|one| one.id != me && may_be_issuer(one));

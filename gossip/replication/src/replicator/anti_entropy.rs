@@ -133,7 +133,7 @@ impl Replicator {
 
     /// Feeds the heartbeats in the digest of `from` to the failure detector.
     pub(super) fn note_digest(&mut self, from: NodeId, digest: &[Summary], now: Instant) {
-        let witnesses = self.detector.alive().count();
+        let witnesses = self.detector.running().count();
         for summary in digest {
             let node = summary.incarnation.node;
             let beat = (summary.incarnation.number, summary.heartbeat);
@@ -244,8 +244,8 @@ impl Replicator {
         }
     }
 
-    /// Runs one anti-entropy round: syncs with a few live members, retries suspects and seeds, and
-    /// probes unresponsive hosts.
+    /// Runs one anti-entropy round: syncs with a few running agents, retries the other members and
+    /// the seeds, and probes unresponsive hosts.
     ///
     /// If `is_idle` is set, syncs with every member except those that started an exchange since the
     /// last round, which are already up to date.
@@ -253,7 +253,7 @@ impl Replicator {
         self.counters.rounds += 1;
         self.syn_sent.clear();
         self.heartbeat += 1;
-        let alive: Vec<_> = self.detector.alive().collect();
+        let running: Vec<_> = self.detector.running().collect();
         // Skip unresponsive peers. They are being pinged, and responsive peers can report their
         // heartbeats.
         let silence = self.config.timing.ping_after();
@@ -261,13 +261,13 @@ impl Replicator {
         let mut inbound_syncs = std::mem::take(&mut self.inbound_syncs);
         inbound_syncs.retain(|_| is_idle);
         let is_left_out = |node: &NodeId| silent.contains(node) || inbound_syncs.contains(node);
-        let responsive: Vec<_> = alive.iter().filter(|node| !is_left_out(node)).collect();
-        let count = match alive.len() {
+        let responsive: Vec<_> = running.iter().filter(|node| !is_left_out(node)).collect();
+        let count = match running.len() {
             all if is_idle => all,
             all if all < MIN_DIGEST_HASH_PEERS => 2,
             _ => EXCHANGES,
         };
-        let use_hashes = alive.len() >= MIN_DIGEST_HASH_PEERS && self.stale_check.is_none();
+        let use_hashes = running.len() >= MIN_DIGEST_HASH_PEERS && self.stale_check.is_none();
         let partners: Vec<_> =
             responsive.choose_multiple(&mut self.rng, 2 * count).map(|n| **n).collect();
         for (place, node) in partners.into_iter().enumerate() {
@@ -285,9 +285,9 @@ impl Replicator {
         }
         // Scale the probability so that the whole cluster makes only a few reconnection attempts
         // per round.
-        let share = (TRIES_PER_ROUND / (1.0 + alive.len() as f64)).min(1.0);
-        let suspects: Vec<_> = self.detector.suspects().collect();
-        if let Some(&node) = suspects.choose(&mut self.rng)
+        let share = (TRIES_PER_ROUND / (1.0 + running.len() as f64)).min(1.0);
+        let lost: Vec<_> = self.detector.suspects().chain(self.detector.stopped()).collect();
+        if let Some(&node) = lost.choose(&mut self.rng)
             && let Some(&address) = self.addresses.get(&node)
         {
             let silence = self.detector.silence(node, now);
@@ -298,7 +298,7 @@ impl Replicator {
             }
         }
         let reached: BTreeSet<_> =
-            alive.iter().filter_map(|node| self.addresses.get(node)).collect();
+            running.iter().filter_map(|node| self.addresses.get(node)).collect();
         let silent: Vec<_> =
             self.config.seeds.iter().filter(|seed| !reached.contains(seed)).copied().collect();
         if let Some(&seed) = silent.choose(&mut self.rng)
@@ -311,10 +311,13 @@ impl Replicator {
             // A node behind NAT sends from an address other than its advertised one. A probe to the
             // advertised address could then reach an unrelated host.
             let seen_at = self.addresses.get(&node).copied();
-            if let Some(address) = self.replica.address(node).filter(|own| seen_at == Some(*own)) {
+            let direct = self.replica.address(node).filter(|own| seen_at == Some(*own));
+            let forwarding = self.forwarding.get(&node).filter(|_| !self.detector.is_running(node));
+            if let Some(address) = direct.or_else(|| forwarding.copied()) {
                 self.effects.push_back(Effect::ProbeHost { node, address });
             }
         }
+        self.probe_forwarding_suspects();
         self.counters.digest_bytes = self.replica.digest_bytes();
     }
 }

@@ -78,8 +78,12 @@ fn node_stays_alive_until_host_powers_off() {
             assert!(has_endpoint(&view, 4, 1, 7));
         }
     }
+    let running = |cluster: &Cluster| [1, 2, 3].map(|n| cluster.view(n).running().count());
+    assert_eq!(running(&cluster), [3; 3]);
     cluster.start(4, records);
     cluster.converge(Duration::from_secs(3));
+    cluster.run(Duration::from_secs(3));
+    assert_eq!(running(&cluster), [4; 3]);
 
     cluster.kill(4);
     cluster.run(Duration::from_secs(10));
@@ -88,6 +92,19 @@ fn node_stays_alive_until_host_powers_off() {
         let wrong = (1..=3).find(|&n| liveness(&cluster.view(n), 4) != Some(Liveness::Suspect));
         wrong.map(|n| format!("node {n} has not marked node 4 as suspect"))
     });
+}
+
+#[test]
+fn stopped_agents_are_no_witnesses() {
+    let mut cluster = Cluster::of(5, 1);
+    for n in [4, 5] {
+        cluster.kill(n);
+    }
+    cluster.run(Duration::from_secs(10));
+    // Only node 2 can report the heartbeats of nodes 1 and 3 to each other.
+    cluster.cut(1, 3);
+    cluster.run(Duration::from_secs(30));
+    assert_eq!([1, 2, 3].map(|n| cluster.view(n).running().count()), [3; 3]);
 }
 
 #[test]

@@ -19,6 +19,8 @@ pub(super) struct Hosts {
     running: BTreeMap<u8, Running>,
     disks: BTreeMap<u8, LocalState>,
     removed: BTreeSet<NodeId>,
+    /// The last records of the hosts that are up without an agent.
+    stopped: BTreeMap<NodeId, Arc<Member>>,
     /// The hosts that advertise the capabilities of release 0ab3e75.
     pub(super) old: BTreeSet<u8>,
     /// Selects writes to refuse, in addition to those that exceed the size limit.
@@ -40,6 +42,7 @@ impl Hosts {
             running: BTreeMap::new(),
             disks: BTreeMap::new(),
             removed: BTreeSet::new(),
+            stopped: BTreeMap::new(),
             old: BTreeSet::new(),
             refuses: |_| false,
             answer: None,
@@ -52,6 +55,7 @@ impl Hosts {
     /// Starts host `n` from its stored state, without a peer cache.
     pub(super) fn start(&mut self, n: u8) {
         let me = node_id(n);
+        self.stopped.remove(&me);
         let config = Config {
             host: HostContext { me, ..host_context() },
             timing: Timing::default(),
@@ -84,6 +88,13 @@ impl Hosts {
 
     pub(super) fn stop(&mut self, n: u8) {
         self.running.remove(&n);
+        self.stopped.remove(&node_id(n));
+        self.gossip();
+    }
+
+    /// Stops the agent of host `n`. The host stays alive until [`Self::stop`].
+    pub(super) fn stop_agent(&mut self, n: u8) {
+        self.stopped.insert(node_id(n), self.running.remove(&n).unwrap().member);
         self.gossip();
     }
 
@@ -188,7 +199,8 @@ impl Hosts {
         for _ in 0..50 {
             let members = self.running.iter().map(|(n, host)| (node_id(*n), host.member.clone()));
             let view = Arc::new(ClusterView {
-                members: members.collect(),
+                members: members.chain(self.stopped.clone()).collect(),
+                stopped: Arc::new(self.stopped.keys().copied().collect()),
                 removed: Arc::new(self.removed.clone()),
                 ..ClusterView::default()
             });

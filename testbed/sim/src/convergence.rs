@@ -13,7 +13,7 @@ use crate::{
     world::World,
 };
 
-/// Runs all convergence checks on the members that are switched on, and returns the first failure.
+/// Runs all convergence checks on the members whose agent runs, and returns the first failure.
 pub(crate) fn check(hosts: &[Host], world: &mut World, users: &Workload) -> Result<(), String> {
     let present: Vec<&Host> = hosts.iter().filter(|host| host.is_present()).collect();
     check_views(hosts, &present)?;
@@ -28,8 +28,8 @@ pub(crate) fn check(hosts: &[Host], world: &mut World, users: &Workload) -> Resu
     check_names(hosts, world)
 }
 
-/// Checks that exactly the `present` nodes are alive, that they have identical records of each
-/// other, and that they have none of a host that is not a member.
+/// Checks that exactly the `present` agents count as running, that they have identical records of
+/// each other, and that they have none of a host that is not a member.
 fn check_views(hosts: &[Host], present: &[&Host]) -> Result<(), String> {
     let mut first: Option<(usize, Vec<&Member>)> = None;
     for host in present {
@@ -40,12 +40,18 @@ fn check_views(hosts: &[Host], present: &[&Host]) -> Result<(), String> {
         for other in hosts {
             let member = agent.replicator.view().members.get(&other.id);
             let liveness = member.map(|member| member.liveness);
+            let is_running = agent.replicator.view().agent(other.id).is_running();
             let is_right = match other.role {
-                Role::Member => (liveness == Some(Liveness::Alive)) == other.is_present(),
+                Role::Member if other.is_stopped => !is_running,
+                Role::Member if other.is_present() => is_running,
+                Role::Member => liveness != Some(Liveness::Alive),
                 Role::Removed | Role::Intruder => liveness.is_none(),
             };
             if !is_right {
-                return Err(format!("n{} sees n{} as {liveness:?}", host.index, other.index));
+                return Err(format!(
+                    "n{} sees n{} as {liveness:?} (agent running: {is_running})",
+                    host.index, other.index
+                ));
             }
             members.extend(member.filter(|_| other.is_present()).map(AsRef::as_ref));
         }
@@ -99,7 +105,7 @@ fn check_state(
 }
 
 /// Checks that the kernel has exactly the ports of local containers and the routes to remote
-/// containers in their networks. Routes to a member that is switched off may remain.
+/// containers in their networks. Routes to a member without an agent are not checked.
 fn check_kernel(hosts: &[Host], host: &Host, world: &World) -> Result<(), String> {
     let expected: BTreeSet<EndpointId> = world.audit.kept(host.index).map(|(id, _)| *id).collect();
     let ports = host.kernel.ports.iter();
@@ -110,7 +116,9 @@ fn check_kernel(hosts: &[Host], host: &Host, world: &World) -> Result<(), String
         return Err(format!("the kernel of n{} has missing or extra ports {differ:?}", host.index));
     }
     let mut elsewhere: BTreeMap<NetworkId, BTreeSet<(NodeId, std::net::IpAddr)>> = BTreeMap::new();
-    for running in world.audit.running.values().filter(|running| running.host != host.index) {
+    let is_checked =
+        |running: &&Running| running.host != host.index && !hosts[running.host].is_stopped;
+    for running in world.audit.running.values().filter(is_checked) {
         let own = elsewhere.entry(running.network).or_default();
         own.extend(running.ips.iter().map(|ip| (crate::host::node_id(running.host), *ip)));
     }
@@ -122,9 +130,9 @@ fn check_kernel(hosts: &[Host], host: &Host, world: &World) -> Result<(), String
                 host.index, network.name
             ));
         }
-        let is_off =
-            |node| hosts.iter().any(|h| h.id == node && h.role == Role::Member && h.is_off);
-        let remotes = network.remotes.values().filter(|station| !is_off(station.node));
+        let is_absent =
+            |node| hosts.iter().any(|h| h.id == node && h.role == Role::Member && !h.is_present());
+        let remotes = network.remotes.values().filter(|station| !is_absent(station.node));
         let found: BTreeSet<_> =
             remotes.flat_map(|station| station.ips.iter().map(|ip| (station.node, *ip))).collect();
         let expected = elsewhere.remove(id).unwrap_or_default();
@@ -140,7 +148,7 @@ fn check_kernel(hosts: &[Host], host: &Host, world: &World) -> Result<(), String
 }
 
 /// Checks that every host with a container resolves and routes to all containers in the same
-/// network.
+/// network. A stopped agent cannot learn of new containers, so its host is left out.
 fn check_names(hosts: &[Host], world: &mut World) -> Result<(), String> {
     let running: Vec<Running> = world
         .audit
@@ -150,11 +158,16 @@ fn check_names(hosts: &[Host], world: &mut World) -> Result<(), String> {
         .cloned()
         .collect();
     let mut asked = BTreeSet::new();
-    for own in &running {
+    let is_stopped = |one: &&Running| hosts[one.host].is_stopped;
+    let skipped: BTreeSet<_> = running.iter().filter(is_stopped).map(|one| &one.name).collect();
+    for own in running.iter().filter(|own| !is_stopped(own)) {
         if !asked.insert((own.host, own.network)) {
             continue;
         }
-        for other in running.iter().filter(|other| other.network == own.network) {
+        for other in running
+            .iter()
+            .filter(|other| other.network == own.network && !skipped.contains(&other.name))
+        {
             resolver::check_exactly(&hosts[own.host], world, own, &other.name)?;
         }
     }

@@ -12,7 +12,8 @@ use weft_model::{Label, NetworkId};
 
 use crate::{host::Host, world::World};
 
-/// A service or a policy. Its name is never reused, so no two requests compete for it.
+/// A service or a policy. Its name is reused only after its removal has reached all running agents,
+/// so no two requests compete for it.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct Declaration {
     network: NetworkId,
@@ -35,15 +36,37 @@ pub(crate) struct Declarations {
     pub(crate) removed_networks: BTreeMap<NetworkId, u64>,
     declared: BTreeSet<Declaration>,
     pub(crate) removed: BTreeSet<Declaration>,
+    /// The removed networks, services and policies that were gone at the last convergence.
+    settled_networks: BTreeSet<NetworkId>,
+    settled: BTreeSet<Declaration>,
+    /// The name in the request that created each service or policy.
+    sources: BTreeMap<Declaration, String>,
     count: u32,
 }
 
 impl Declarations {
-    /// Returns a request for a new service or policy in `network`.
-    pub(crate) fn declare(&mut self, world: &mut World, network: NetworkId) -> Request {
-        self.count += 1;
-        let (name, network) = (format!("d{}", self.count), network.to_string());
-        if world.chance(0.5) {
+    /// Returns a request for a service or policy in `network`, with the name that it uses. The
+    /// object is new, or repeats a removed one.
+    pub(crate) fn declare(&mut self, world: &mut World, network: NetworkId) -> (Request, String) {
+        let gone: Vec<_> = self.settled.iter().filter(|one| one.network == network).collect();
+        let reused = world.pick(&gone).map(|one| Declaration::clone(one));
+        let (kind, name) = match reused.filter(|_| world.chance(0.6)) {
+            Some(old) => {
+                self.settled.remove(&old);
+                self.removed.remove(&old);
+                (old.kind, self.sources[&old].clone())
+            }
+            None => {
+                self.count += 1;
+                ([Kind::Policy, Kind::Service][world.below(2)], format!("d{}", self.count))
+            }
+        };
+        (Self::request(world, network, kind, &name), name)
+    }
+
+    fn request(world: &mut World, network: NetworkId, kind: Kind, name: &str) -> Request {
+        let network = network.to_string();
+        if kind == Kind::Policy {
             let policy = serde_json::from_value(json!({"action": "allow", "from": {"name": name}}));
             return Request::AddPolicy { network, policy: policy.expect("the policy is valid") };
         }
@@ -53,13 +76,44 @@ impl Declarations {
     }
 
     /// Records the response to a request from [`Self::declare`].
-    pub(crate) fn acknowledge(&mut self, network: NetworkId, answer: Answer) {
+    pub(crate) fn acknowledge(&mut self, network: NetworkId, source: String, answer: Answer) {
         let (kind, name) = match answer {
             Answer::Service(key) => (Kind::Service, key.name),
             Answer::Policy(name) => (Kind::Policy, name),
             other => panic!("unexpected response to a declaration: {other:?}"),
         };
-        self.declared.insert(Declaration { network, kind, name });
+        let declaration = Declaration { network, kind, name };
+        self.sources.insert(declaration.clone(), source);
+        self.declared.insert(declaration);
+    }
+
+    /// Records that the cluster has converged, so that every acknowledged removal is complete.
+    pub(crate) fn settle(&mut self) {
+        self.settled_networks = self.removed_networks.keys().copied().collect();
+        self.settled.clone_from(&self.removed);
+    }
+
+    /// Records that a network was created. If it has the ID of one whose removal was complete, it
+    /// must stay, and must not have the declarations of its predecessor.
+    pub(crate) fn acknowledge_network(&mut self, world: &mut World, id: NetworkId) {
+        if self.settled_networks.remove(&id) {
+            self.removed_networks.remove(&id);
+            self.removed.extend(self.declared.iter().filter(|one| one.network == id).cloned());
+            self.declared.retain(|one| one.network != id);
+            world.audit.removed_networks.remove(&id);
+            world.audit.running.retain(|_, running| running.network != id);
+            world.audit.forget_releases();
+        }
+        if !world.audit.removed_networks.contains(&id) {
+            self.networks.insert(id);
+        }
+    }
+
+    /// Records that the removal of a network was requested, so that it may exist or not.
+    pub(crate) fn doubt_network(&mut self, world: &mut World, id: NetworkId) {
+        world.audit.removed_networks.insert(id);
+        self.networks.remove(&id);
+        self.settled_networks.remove(&id);
     }
 
     /// Picks a service or policy, and returns it with the request that removes it.

@@ -15,9 +15,9 @@ use crate::{
 /// hours, because [`Simulation::skip`] does not advance the replicator's clock.
 pub(crate) const FORGET_AFTER: Duration = Duration::from_secs(15);
 /// The interval at which the replicator looks for members to forget.
-const FORGET_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const FORGET_INTERVAL: Duration = Duration::from_secs(10);
 const OUTAGE_DAYS: u64 = 400;
-const SECOND: Duration = Duration::from_secs(1);
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
 impl Simulation {
     /// Runs one random episode.
@@ -26,7 +26,7 @@ impl Simulation {
         self.hosts.iter_mut().for_each(|host| host.clock = latest);
         self.world.audit.forget_releases();
         self.replicate()?;
-        match self.world.below(6) {
+        match self.world.below(8) {
             0 => self.age()?,
             1 | 2 => {
                 let index = pick_present(&self.hosts, &mut self.world);
@@ -34,7 +34,8 @@ impl Simulation {
             }
             3 => self.outage(&self.issuers())?,
             4 => self.cluster_outage()?,
-            _ => self.remove_host()?,
+            5 => self.remove_host()?,
+            _ => self.stopped_agent()?,
         }
         self.try_outsiders()
     }
@@ -157,7 +158,7 @@ impl Simulation {
         Ok(())
     }
 
-    fn run_quiet_workload(&mut self) -> Result<(), Fault> {
+    pub(crate) fn run_quiet_workload(&mut self) -> Result<(), Fault> {
         for _ in 0..8 {
             self.users.act(&mut self.hosts, &mut self.world);
             let pause = self.world.millis(0, 400);
@@ -167,32 +168,32 @@ impl Simulation {
     }
 
     /// Waits until every acknowledged change has reached the other hosts and their disks.
-    fn replicate(&mut self) -> Result<(), Fault> {
+    pub(crate) fn replicate(&mut self) -> Result<(), Fault> {
         self.settle()?;
         self.pass(SECOND / 2)
     }
 
     /// Advances the wall clocks and the agents' uptime by `days`, without running any timer.
-    fn skip(&mut self, days: u64) {
+    pub(crate) fn skip(&mut self, days: u64) {
         note!(self.world, "*", "{days} days pass");
         self.hosts.iter_mut().for_each(|host| host.disk.flush_peers(host.id));
         self.world.skipped += Duration::from_secs(days * DAY_SECONDS);
         self.world.audit.forget_releases();
     }
 
-    fn power_off(&mut self, index: usize) {
+    pub(crate) fn power_off(&mut self, index: usize) {
         note!(self.world, index, "host switched off");
         self.reboot(index);
-        self.hosts[index].is_off = true;
+        (self.hosts[index].is_off, self.hosts[index].is_stopped) = (true, false);
         self.lose_requests();
     }
 
     /// Starts the agents of `hosts` in a random order.
-    fn power_on(&mut self, mut hosts: Vec<usize>) -> Result<(), Fault> {
+    pub(crate) fn power_on(&mut self, mut hosts: Vec<usize>) -> Result<(), Fault> {
         self.lose_requests();
         while !hosts.is_empty() {
             let host = &mut self.hosts[hosts.swap_remove(self.world.below(hosts.len()))];
-            host.is_off = false;
+            (host.is_off, host.is_stopped) = (false, false);
             host.start(&mut self.world);
             let pause = self.world.millis(0, 2500) / u32::try_from(self.hosts.len()).unwrap_or(1);
             self.pass(pause)?;
@@ -200,7 +201,7 @@ impl Simulation {
         Ok(())
     }
 
-    fn present(&self) -> Vec<usize> {
+    pub(crate) fn present(&self) -> Vec<usize> {
         self.hosts.iter().filter(|host| host.is_present()).map(|host| host.index).collect()
     }
 

@@ -17,6 +17,7 @@ impl Simulation {
     pub(crate) fn inject_fault(&mut self) {
         let index = pick_present(&self.hosts, &mut self.world);
         match self.world.below(115) {
+            0..3 if self.present().len() > 2 => self.stop_agent(index),
             0..15 => self.kill(index),
             15..40 => {
                 let left = u32::try_from(self.world.below(12)).unwrap_or(0);
@@ -122,6 +123,7 @@ impl Simulation {
         self.heal_network();
         for host in &mut self.hosts {
             host.disk.condition = Condition::Fine;
+            host.is_stopped = false;
             host.is_slow = false;
             host.refuses_records = false;
             if let Some(agent) = &mut host.agent {

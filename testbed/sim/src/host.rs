@@ -29,6 +29,7 @@ use crate::{
     kernel::Kernel,
     log::note,
     mutant::Mutant,
+    probes::Probe,
     publication::Outcomes,
     resolver::check_answer,
     transport::{Link, Packet},
@@ -42,6 +43,8 @@ pub(crate) struct Host {
     pub(crate) role: Role,
     /// Whether the host is switched off, so that its agent cannot start.
     pub(crate) is_off: bool,
+    /// Whether the agent stays stopped, while the host and its containers keep running.
+    pub(crate) is_stopped: bool,
     pub(crate) disk: Disk,
     pub(crate) kernel: Kernel,
     pub(crate) agent: Option<Agent>,
@@ -77,6 +80,8 @@ pub(crate) struct Agent {
     pub(crate) persisted: Arc<Statements>,
     /// The connections to peers, by host index.
     pub(crate) links: BTreeMap<usize, Link>,
+    /// The time of the last reply on each working path, by host index.
+    pub(crate) path_replies: BTreeMap<usize, Duration>,
     started: Duration,
     requests: u64,
     /// The last cluster view passed to the controller.
@@ -89,7 +94,7 @@ pub(crate) struct Agent {
     pub(crate) cluster: Arc<Cluster>,
     /// The members that have been unreachable for a long time, from the same snapshot.
     pub(crate) absent: BTreeSet<NodeId>,
-    desired: Option<Arc<Desired>>,
+    pub(crate) desired: Option<Arc<Desired>>,
     pass_scheduled: bool,
     pub(crate) directory: Option<Arc<Directory>>,
     /// Number of effects to execute before an injected crash.
@@ -103,6 +108,7 @@ impl Host {
             id: node_id(index),
             role,
             is_off: role != Role::Member,
+            is_stopped: false,
             disk: Disk::new(Identity::joined(node_id(index), None, INITIAL_UNIX_TIME)),
             kernel: Kernel::default(),
             agent: None,
@@ -115,16 +121,16 @@ impl Host {
         }
     }
 
-    /// Returns whether the host is a member and is switched on.
+    /// Returns whether the host is a member whose agent is meant to run.
     pub(crate) fn is_present(&self) -> bool {
-        self.role == Role::Member && !self.is_off
+        self.role == Role::Member && !self.is_off && !self.is_stopped
     }
 
     /// Starts the agent if it is stopped, and returns whether it is running. The start fails if the
-    /// host is off or its state directory is not writable.
+    /// host is off, the agent must stay stopped, or its state directory is not writable.
     pub(crate) fn start(&mut self, world: &mut World) -> bool {
-        if self.agent.is_some() || self.is_off {
-            return !self.is_off;
+        if self.agent.is_some() || self.is_off || self.is_stopped {
+            return self.agent.is_some();
         }
         let Some(mut found) = self.disk.start(self.id, self.unix(world)) else {
             note!(world, self.index, "agent failed to start: disk is not writable");
@@ -186,6 +192,7 @@ impl Host {
             signer,
             persisted: Arc::default(),
             links: BTreeMap::new(),
+            path_replies: BTreeMap::new(),
             started: world.elapsed(),
             requests: 0,
             view: Arc::default(),
@@ -272,6 +279,7 @@ impl Host {
                 let view = Arc::clone(agent.replicator.view());
                 self.disk.keep_peers(&view, self.unix(world));
                 self.step(world, Event::Tick);
+                self.probe_paths(world);
                 self.wake(world, TICK, WakeReason::Tick);
             }
             WakeReason::Membership => {
@@ -508,9 +516,12 @@ impl Host {
         self.follow_statements(world);
         let Some(agent) = &mut self.agent else { return };
         while let Some(sending) = agent.replicator.poll() {
-            if let Sending::Send { address: to, message, .. } = sending {
-                world.send(address(self.index), to, Packet::Gossip(message));
-            }
+            let (to, packet) = match sending {
+                Sending::Send { address, message, .. } => (address, Packet::Gossip(message)),
+                Sending::ProbeHost { address, .. } => (address, Packet::Probe(Probe::Host)),
+                Sending::Introduce { .. } => continue,
+            };
+            world.send(address(self.index), to, packet);
         }
         if agent.replicator.counters().forgotten_lives > 0 {
             note!(world, self.index, "agent exited: its state is an old copy");
@@ -582,7 +593,7 @@ fn summarise(request: &Request) -> String {
     }
 }
 
-/// Returns the index of a random member that is switched on.
+/// Returns the index of a random member whose agent is meant to run.
 pub(crate) fn pick_present(hosts: &[Host], world: &mut World) -> usize {
     let present: Vec<_> = hosts.iter().filter(|host| host.is_present()).collect();
     present[world.below(present.len())].index

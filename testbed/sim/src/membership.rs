@@ -3,7 +3,7 @@
 
 use std::{iter, sync::Arc};
 
-use weft_model::{Liveness, NodeId};
+use weft_model::NodeId;
 use weft_replication::{
     Decision, Entry, Statement, Statements,
     membership::{Rules, Signers, is_renewal_due},
@@ -84,8 +84,7 @@ impl Host {
             return self.present(world, Certificate::issue(self.id, signers, self.unix(world)));
         }
         let Some(agent) = &self.agent else { return };
-        let members = agent.replicator.view().members.values();
-        let peers = members.filter(|one| one.id != self.id && one.liveness == Liveness::Alive);
+        let peers = agent.replicator.view().running().filter(|one| one.id != self.id);
         for peer in peers.filter_map(|peer| peer.node.as_ref()) {
             world.send(address(self.index), peer.address, Packet::Renew);
         }

@@ -57,6 +57,10 @@ pub enum Mutant {
     IgnoresOldTombstones,
     /// Do not publish copies of the services and policies that other nodes wrote.
     PublishesNoCopies,
+    /// Count an agent as running while its host answers probes.
+    TakesHostForAgent,
+    /// Do not pass the results of path probes to the failure detector.
+    IgnoresPathProbes,
 }
 
 impl Mutant {
@@ -84,6 +88,10 @@ impl Mutant {
     ) -> Arc<ClusterView> {
         let goes_back = world.is(Self::GoesBack) && world.chance(0.3);
         let mut view = Arc::clone(if goes_back { before } else { view });
+        if world.is(Self::TakesHostForAgent) {
+            let ClusterView { members, stopped, .. } = Arc::make_mut(&mut view);
+            Arc::make_mut(stopped).retain(|node| !members.contains_key(node));
+        }
         if world.is(Self::IgnoresOldTombstones) {
             for member in Arc::make_mut(&mut view).members.values_mut().map(Arc::make_mut) {
                 for services in member.services.values_mut() {

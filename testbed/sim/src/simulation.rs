@@ -147,7 +147,10 @@ impl Simulation {
         loop {
             self.pass(Duration::from_millis(500))?;
             match convergence::check(&self.hosts, &mut self.world, &self.users) {
-                Ok(()) => return Ok(()),
+                Ok(()) => {
+                    self.users.declarations.settle();
+                    return Ok(());
+                }
                 Err(what) if self.world.now >= cleared_at + CONVERGENCE_TIMEOUT => {
                     return Err(self.fault(format!(
                         "not converged {CONVERGENCE_TIMEOUT:?} after the last fault: {what}"

@@ -3,7 +3,6 @@
 //! connection.
 
 use bytes::Bytes;
-use weft_model::Liveness;
 use weft_replication::{
     membership::{Denial, Rules},
     network::Parcel,
@@ -14,6 +13,7 @@ use crate::{
     identity::Certificate,
     membership::ROOT,
     mutant::Mutant,
+    probes::Probe,
     world::World,
 };
 
@@ -23,6 +23,8 @@ pub(crate) enum Packet {
     /// A request for a new certificate. Only an issuer responds.
     Renew,
     Renewed(Certificate),
+    /// A probe or its reply, which needs no connection.
+    Probe(Probe),
 }
 
 /// An agent's end of a connection.
@@ -40,6 +42,9 @@ pub(crate) fn deliver(hosts: &mut [Host], world: &mut World, parcel: Parcel<Pack
     else {
         return;
     };
+    if let Packet::Probe(probe) = parcel.message {
+        return receiver.receive_probe(world, sender.index, probe);
+    }
     if !connect(sender, receiver, world) {
         return;
     }
@@ -54,6 +59,7 @@ pub(crate) fn deliver(hosts: &mut [Host], world: &mut World, parcel: Parcel<Pack
             }
         }
         Packet::Renewed(certificate) => receiver.present(world, certificate),
+        Packet::Probe(_) => {}
     }
 }
 
@@ -113,9 +119,10 @@ impl Host {
     fn sees_issuer(&self) -> bool {
         let Some(agent) = &self.agent else { return false };
         let issuers = agent.replicator.statements().issuers();
-        agent.replicator.view().members.values().any(|member| {
-            member.liveness == Liveness::Alive
-                && (member.id == node_id(ROOT) || issuers.contains_key(&member.id))
-        })
+        agent
+            .replicator
+            .view()
+            .running()
+            .any(|member| member.id == node_id(ROOT) || issuers.contains_key(&member.id))
     }
 }

@@ -12,7 +12,7 @@ use weft_control::{
     request::{Answer, Attach, AttachRequest, Request, RequestId, Sandbox},
     state::EndpointState,
 };
-use weft_model::{EndpointId, NetworkId, SandboxId};
+use weft_model::{EndpointId, Network, NetworkId, SandboxId};
 
 use crate::{
     audit::Running,
@@ -34,7 +34,7 @@ struct PendingRequest {
 enum RequestKind {
     Create,
     Remove { network: NetworkId, created: u64 },
-    Declare(NetworkId),
+    Declare(NetworkId, String),
     Withdraw(Declaration),
     Attach { sandbox: SandboxId, fresh: bool },
     Detach { endpoint: EndpointId, sandbox: SandboxId },
@@ -71,6 +71,8 @@ impl Workload {
         // cut quarantines short.
         let subnets = match name {
             "small" => vec!["10.77.0.0/28".to_owned()],
+            REUSED_NETWORK if hosts.len() <= 16 => vec!["10.79.0.0/24".to_owned()],
+            REUSED_NETWORK => vec!["10.79.0.0/20".to_owned()],
             _ if hosts.len() <= 16 => Vec::new(),
             _ => {
                 let index = NETWORKS.iter().position(|own| *own == name).unwrap_or_default();
@@ -94,9 +96,13 @@ impl Workload {
         let Some(agent) = &host.agent else { return };
         let networks: Vec<NetworkId> = agent.cluster.networks().map(|own| own.id).collect();
         let Some(&network) = world.pick(&networks) else { return };
-        let request = self.declarations.declare(world, network);
+        self.declare_in(host, world, network);
+    }
+
+    pub(crate) fn declare_in(&mut self, host: &mut Host, world: &mut World, network: NetworkId) {
+        let (request, name) = self.declarations.declare(world, network);
         let request = host.ask(world, request);
-        self.wait(host.index, request, RequestKind::Declare(network), world);
+        self.wait(host.index, request, RequestKind::Declare(network, name), world);
     }
 
     /// Requests the removal of a service or policy.
@@ -110,30 +116,47 @@ impl Workload {
     pub(crate) fn remove_network(&mut self, hosts: &mut [Host], world: &mut World) {
         let index = pick_present(hosts, world);
         let Some(agent) = &hosts[index].agent else { return };
-        let networks: Vec<_> = agent.cluster.networks().map(|own| (own.id, own.created)).collect();
-        let Some(&(id, created)) = world.pick(&networks) else { return };
+        let networks: Vec<_> = agent.cluster.networks().cloned().collect();
+        let Some(network) = world.pick(&networks) else { return };
         let force = world.chance(0.3);
-        world.audit.removed_networks.insert(id);
-        self.declarations.networks.remove(&id);
-        let request = Request::RemoveNetwork { network: id.to_string(), force };
-        let request = hosts[index].ask(world, request);
-        self.wait(index, request, RequestKind::Remove { network: id, created }, world);
+        self.remove(&mut hosts[index], world, network, force);
+    }
+
+    pub(crate) fn remove(
+        &mut self,
+        host: &mut Host,
+        world: &mut World,
+        network: &Network,
+        force: bool,
+    ) {
+        let Network { id, created, .. } = *network;
+        self.declarations.doubt_network(world, id);
+        let request = host.ask(world, Request::RemoveNetwork { network: id.to_string(), force });
+        self.wait(host.index, request, RequestKind::Remove { network: id, created }, world);
     }
 
     pub(crate) fn run(&mut self, hosts: &mut [Host], world: &mut World) {
         let index = pick_present(hosts, world);
-        if hosts[index].agent.is_none() {
+        let network = NETWORKS[world.below(NETWORKS.len())];
+        // Reuse some names, as restarted containers do.
+        let name = world.chance(0.2).then(|| format!("web{}", world.below(3)));
+        self.run_on(&mut hosts[index], world, network, name);
+    }
+
+    /// Starts a container in `network` on `host`. Its name is unique by default.
+    pub(crate) fn run_on(
+        &mut self,
+        host: &mut Host,
+        world: &mut World,
+        network: &str,
+        name: Option<String>,
+    ) {
+        if host.agent.is_none() {
             return;
         }
         self.containers += 1;
-        let network = NETWORKS[world.below(NETWORKS.len())];
         let sandbox = format!("/run/netns/c{}", self.containers);
-        // Reuse some names, as restarted containers do.
-        let name = if world.chance(0.2) {
-            format!("web{}", world.below(3))
-        } else {
-            format!("c{}", self.containers)
-        };
+        let name = name.unwrap_or_else(|| format!("c{}", self.containers));
         let fixed = (network == "small" && world.chance(0.5))
             .then(|| IpAddr::from([10, 77, 0, 2 + u8::try_from(world.below(12)).unwrap_or(0)]));
         let attach: Attach = serde_json::from_value(serde_json::json!({
@@ -141,11 +164,11 @@ impl Workload {
             "addresses": fixed.into_iter().collect::<Vec<_>>(),
         }))
         .expect("the JSON is a valid attach request");
-        hosts[index].kernel.sandboxes.insert(sandbox.clone());
+        host.kernel.sandboxes.insert(sandbox.clone());
         let fresh = fixed.is_none() && network != "small";
         let request = AttachRequest { attach, sandbox: sandbox.clone(), reserved: Vec::new() };
-        let id = hosts[index].ask(world, Request::Attach(request));
-        self.wait(index, id, RequestKind::Attach { sandbox, fresh }, world);
+        let id = host.ask(world, Request::Attach(request));
+        self.wait(host.index, id, RequestKind::Attach { sandbox, fresh }, world);
     }
 
     /// Picks a random container and detaches it, lets it exit or deletes its interface.
@@ -154,6 +177,7 @@ impl Workload {
         let Some(&endpoint) = world.pick(&running) else { return };
         let Running { host, sandbox, name, .. } = world.audit.running[&endpoint].clone();
         match world.below(10) {
+            _ if hosts[host].is_stopped => {}
             0 => hosts[host].delete_port(world, endpoint),
             1..5 => {
                 note!(world, host, "container {name} exited");
@@ -233,9 +257,7 @@ impl Workload {
     ) {
         match (what, answer) {
             (RequestKind::Create, Ok(Answer::Network(id))) => {
-                if !world.audit.removed_networks.contains(&id) {
-                    self.declarations.networks.insert(id);
-                }
+                self.declarations.acknowledge_network(world, id);
             }
             (RequestKind::Attach { sandbox, fresh }, Ok(Answer::Endpoint(id))) => {
                 attached(host, world, id, &sandbox, fresh.then_some(since));
@@ -256,8 +278,8 @@ impl Workload {
             (RequestKind::Remove { network, created }, Ok(_)) => {
                 self.declarations.removed_networks.insert(network, created);
             }
-            (RequestKind::Declare(network), Ok(answer)) => {
-                self.declarations.acknowledge(network, answer);
+            (RequestKind::Declare(network, name), Ok(answer)) => {
+                self.declarations.acknowledge(network, name, answer);
             }
             (RequestKind::Withdraw(declaration), Ok(_)) => {
                 self.declarations.removed.insert(declaration);
@@ -265,7 +287,7 @@ impl Workload {
             (
                 RequestKind::Create
                 | RequestKind::Remove { .. }
-                | RequestKind::Declare(_)
+                | RequestKind::Declare(..)
                 | RequestKind::Withdraw(_),
                 _,
             ) => {}
@@ -339,6 +361,8 @@ fn attached(
 
 /// The names of the simulated networks. `small` has a /28 subnet, so it runs out of addresses.
 pub(crate) const NETWORKS: [&str; 4] = ["app", "db", "lan", "small"];
+/// The name of a network that episodes remove and create again.
+pub(crate) const REUSED_NETWORK: &str = "jobs";
 /// The minimum quarantine that the checks require. It is shorter than the agent's, because it is
 /// measured from the removal of the port.
 const QUARANTINE: Duration = Duration::from_secs(20);

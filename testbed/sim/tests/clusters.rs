@@ -30,6 +30,8 @@ fn planted_lifecycle_bugs_are_found() {
         Mutant::HidesFailedPublication,
         Mutant::IgnoresOldTombstones,
         Mutant::PublishesNoCopies,
+        Mutant::TakesHostForAgent,
+        Mutant::IgnoresPathProbes,
     ] {
         // These seeds pass without a mutant, so the mutant is the cause of any failure.
         let fails = |seed| run(Options { seed, hosts: 5, mutant: Some(mutant) }).is_err();

@@ -84,6 +84,10 @@ sim: ## Run the property tests and 1,020 simulated clusters from a new seed, the
 	$(SIM) --from $(SEED) --seeds 20 --nodes 50
 	$(SIM) --seeds 1000 --mutants
 
+soak: deps engine-deps build ## Run random operations and faults on real clusters; SEEDS=... selects seeds or step files
+	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && WEFT_PREVIOUS=$$previous \
+	RUST_BACKTRACE=0 $(TESTBED) soak --out target/soak $(SOAK_OPTIONS) $(SEEDS)
+
 openapi: ## Regenerate docs/openapi.json after an API change
 	WEFT_WRITE_OPENAPI=1 $(CARGO) test -p weft-agent --lib openapi
 
@@ -225,4 +229,4 @@ clean: ## Remove leftover labs and all build output
 sweep: ## Remove leftover labs
 	@if [ -x $(TESTBED) ]; then $(TESTBED) sweep; else echo "nothing to remove: the testbed is not built"; fi
 
-.PHONY: demo-ingress test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-platforms test-upgrade record-release docker-plugin help build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep
+.PHONY: soak demo-ingress test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-platforms test-upgrade record-release docker-plugin help build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep

@@ -39,6 +39,8 @@ mod traffic;
 mod wait;
 
 pub use engine::{Containerd, Docker, Engine, IMAGE, Podman, current_program, make_image};
+#[doc(hidden)]
+pub use inspect::api::docker_call;
 pub use inspect::{
     api::{ApiAnswer, api_call, plugin_call},
     capture::Capture,

@@ -1,7 +1,9 @@
-//! The `weft-testbed` binary, which runs the demo and the benchmarks and removes leftover labs.
+//! The `weft-testbed` binary, which runs the demo, the benchmarks and the soak test, and removes
+//! leftover labs.
 
 mod benches;
 mod demo;
+mod soak;
 
 use std::process::ExitCode;
 
@@ -33,6 +35,7 @@ enum Command {
     BenchPlain,
     BenchPolicy(benches::policy::Options),
     BenchSealed(benches::sealed::Options),
+    Soak(soak::Options),
     /// Remove labs whose process has exited
     Sweep,
 }
@@ -57,6 +60,7 @@ fn main() -> ExitCode {
         Command::BenchPlain => benches::plain::run(),
         Command::BenchPolicy(options) => benches::policy::run(&options),
         Command::BenchSealed(options) => benches::sealed::run(&options),
+        Command::Soak(options) => soak::run(&options),
         Command::Sweep => sweep(&std::env::temp_dir()).map(|swept| {
             for dir in swept {
                 println!("removed {}", dir.display());

@@ -35,6 +35,17 @@ pub fn plugin_call(host: &Host, method: &str, body: &str) -> anyhow::Result<ApiA
     exchange(host, "/run/docker/plugins/weft.sock", "POST", &format!("/{method}"), body)
 }
 
+/// Sends one request to the Docker daemon of `host`.
+///
+/// # Errors
+///
+/// See [`api_call`].
+#[doc(hidden)]
+pub fn docker_call(host: &Host, method: &str, path: &str, body: &str) -> anyhow::Result<ApiAnswer> {
+    exchange(host, "/run/docker.sock", method, path, body)
+}
+
+/// Sends one request. HTTP/1.0 avoids chunked responses.
 fn exchange(
     host: &Host,
     socket: &str,
@@ -45,11 +56,12 @@ fn exchange(
     let socket = format!("/proc/{}/root{socket}", host.pid()?);
     let mut stream =
         UnixStream::connect(&socket).with_context(|| format!("cannot connect to {socket}"))?;
-    stream.set_read_timeout(Some(Duration::from_secs(60)))?;
+    // An attach can wait for 60 s before it fails.
+    stream.set_read_timeout(Some(Duration::from_secs(120)))?;
     let length = body.len();
     write!(
         stream,
-        "{method} {path} HTTP/1.1\r\nhost: weft\r\nconnection: close\r\n\
+        "{method} {path} HTTP/1.0\r\nhost: weft\r\nconnection: close\r\n\
          content-type: application/json\r\ncontent-length: {length}\r\n\r\n{body}"
     )?;
     let mut text = String::new();

@@ -7,8 +7,9 @@ use std::{
 };
 
 use anyhow::Context as _;
+use nix::sys::signal::{SIGCONT, SIGSTOP, killpg};
 
-use crate::{Host, eventually};
+use crate::{Host, eventually, lab::holder::pid_of};
 
 /// The signal that stops an agent.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -83,6 +84,11 @@ impl Agent {
                 Err(error) => Err(error.to_string()),
             }
         })
+    }
+
+    /// Stops or continues the agent together with `nsenter`, which stops whenever its child does.
+    pub(crate) fn freeze(&self, frozen: bool) -> nix::Result<()> {
+        killpg(pid_of(self.entered.id()), if frozen { SIGSTOP } else { SIGCONT })
     }
 
     pub(crate) fn keep(&mut self) {

@@ -71,6 +71,16 @@ impl Host {
         Ok(network_namespace_of(self.pid()?))
     }
 
+    /// Returns the host's root directory, as seen from outside the host.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the host is powered off.
+    #[doc(hidden)]
+    pub fn root(&self) -> anyhow::Result<PathBuf> {
+        Ok(format!("/proc/{}/root", self.pid()?).into())
+    }
+
     /// Runs a command on the host with a timeout of one minute.
     ///
     /// # Errors
@@ -213,6 +223,17 @@ impl Host {
         agent.with_context(|| format!("no agent is running on {}", self.name))?.stop(self, how)
     }
 
+    /// Suspends the agent with SIGSTOP, or resumes it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no agent is running.
+    #[doc(hidden)]
+    pub fn freeze_agent(&self, frozen: bool) -> anyhow::Result<()> {
+        let context = || format!("no agent is running on {}", self.name);
+        locked(&self.agent).as_ref().with_context(context)?.freeze(frozen).with_context(context)
+    }
+
     /// Returns the last `lines` lines of the agent's log.
     pub fn log_tail(&self, lines: usize) -> String {
         let log = fs::read_to_string(self.log_path()).unwrap_or_default();
@@ -244,6 +265,8 @@ impl Host {
 
     /// Kills every process on the host. The kernel deletes the host's links some time later.
     pub(crate) fn kill_all(&self) {
+        // The host cannot exit until `nsenter` has reaped the agent.
+        let _ = self.freeze_agent(false);
         if let Some(mut holder) = locked(&self.holder).take() {
             holder.kill();
         }

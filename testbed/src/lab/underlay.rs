@@ -222,7 +222,10 @@ END'",
         self.holder.keep()
     }
 
-    fn apply(&self) -> anyhow::Result<()> {
+    fn apply(&mut self) -> anyhow::Result<()> {
+        // A host's port disappears when it powers off, and older kernels reject a chain without one.
+        let links = std::fs::read_to_string(format!("/proc/{}/net/dev", self.pid()))?;
+        self.ports.retain(|index, _| links.contains(&format!(" p{index}:")));
         let mut process = self
             .enter("nft", &["-f", "-"])
             .stdin(Stdio::piped())

@@ -1,0 +1,170 @@
+//! Compares a healed cluster with the model.
+//!
+//! Each phase repeats until it finds no difference or the timeout expires, so a busy machine makes
+//! a run slow but not wrong.
+
+mod connections;
+mod declarations;
+mod kernel;
+mod leftovers;
+mod names;
+mod probes;
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use rand::{SeedableRng as _, rngs::StdRng};
+
+use self::leftovers::Baseline;
+use super::{
+    journal::Journal,
+    model::{Container, Model, NetworkId},
+    node::Power,
+    outcome::{Failure, Outcome, Violation, need, repeat},
+    world::World,
+};
+
+/// The backends that receive new connections, by network and service name.
+type Active = BTreeMap<(NetworkId, String), Vec<Container>>;
+
+/// The differences that one attempt of a phase has found.
+type Differences = Outcome<Vec<Violation>>;
+
+pub(super) struct Checker<'a> {
+    world: &'a World,
+    journal: &'a Journal,
+    timeout: Duration,
+    baseline: Baseline,
+    rng: StdRng,
+}
+
+impl<'a> Checker<'a> {
+    /// Records the idle state of a cluster that has just formed.
+    pub(super) fn new(world: &'a World, journal: &'a Journal, timeout: Duration) -> Outcome<Self> {
+        let baseline = Baseline::read(world)?;
+        Ok(Self { world, journal, timeout, baseline, rng: StdRng::seed_from_u64(0) })
+    }
+
+    /// Heals the cluster, checks all of its behaviour, and starts the traffic for the next round.
+    pub(super) fn check(&mut self) -> Outcome {
+        let world = self.world;
+        for node in world.running() {
+            if !node.is_running(node.agent_pid()?) {
+                return Err(Failure::violation("agent-exited", format!("h{}", node.number)));
+            }
+        }
+        world.heal()?;
+        self.converge(|| declarations::settle(world))?;
+        if self.stop_unrouted_previous()? {
+            self.converge(|| declarations::settle(world))?;
+        }
+        let model = world.model().clone();
+        self.converge(|| kernel::default_routes(world, &model))?;
+        let probes = self.check_traffic(&model)?;
+        self.converge(|| declarations::findings(world, &model))?;
+        if world.dismiss_conflicts()? {
+            let model = world.model().clone();
+            self.converge(|| declarations::findings(world, &model))?;
+        }
+        self.converge(|| kernel::compare(world, &model))?;
+        self.journal.count("streams", world.traffic.reset_echoes());
+        // TCP's retransmission timeout grows up to two minutes during an outage.
+        self.converge_within(self.timeout * 2, || Ok(world.traffic.stalled()))?;
+        connections::start_traffic(world, &model, &probes, &mut self.rng);
+        world.clear_faults();
+        Ok(())
+    }
+
+    /// Checks that the other hosts report the one host that is off or has no agent, and that they
+    /// stop using a host that is off.
+    pub(super) fn check_degraded(&self) -> Outcome {
+        let world = self.world;
+        let powers = world.nodes.iter().map(|node| node.power());
+        let down: Vec<_> = powers.filter(|power| *power != Power::Up).collect();
+        need(down.len() == 1 && down != [Power::Evicted] && world.count_faults() == 1)?;
+        let model = world.model().clone();
+        need(model.doubts.is_empty())?;
+        self.converge(|| declarations::outage_findings(world))?;
+        if down == [Power::Off] && model.services().count() == model.vips.len() {
+            self.check_traffic(&model)?;
+        }
+        Ok(())
+    }
+
+    /// Removes everything, and compares each host with its state after joining.
+    pub(super) fn check_empty(&mut self) -> Outcome {
+        let world = self.world;
+        world.heal()?;
+        let model = world.model().clone();
+        model.containers.values().try_for_each(|container| world.stop(container, false))?;
+        self.check()?;
+        let model = world.model().clone();
+        for (_, network) in model.networks() {
+            world.remove_network(&world.nodes[0], &network.name)?;
+        }
+        self.check()?;
+        self.converge(|| self.baseline.leftovers(world))
+    }
+
+    /// Checks backends, DNS and connections, and returns the connections that it has tried.
+    fn check_traffic(&self, model: &Model) -> Outcome<Vec<probes::Probe>> {
+        let (world, mut active) = (self.world, Active::new());
+        self.converge(|| declarations::backends(world, model, &mut active))?;
+        self.converge(|| names::compare(world, model, &active))?;
+        world.traffic.set_flows(Vec::new());
+        let probes = probes::plan(world, model, &active);
+        self.journal.count("connections", probes.len());
+        // Denials prove little until the permitted connections work.
+        let (denied, permitted) = probes.iter().partition(|probe| probe.allowed.contains(&None));
+        for group in [permitted, denied] {
+            let mut attempts = connections::Attempts::new(group);
+            self.converge(|| Ok(attempts.attempt()))?;
+        }
+        Ok(probes)
+    }
+
+    /// Stops the containers that release 0.2.0 has left without a default route, which happens if
+    /// it attaches them during a detach. Returns whether there were any.
+    fn stop_unrouted_previous(&self) -> Outcome<bool> {
+        let model = self.world.model().clone();
+        let mut unrouted = kernel::unrouted(self.world, &model);
+        unrouted.retain(|container| self.world.host_of(container).was_previous);
+        unrouted.iter().try_for_each(|container| self.world.stop(container, false))?;
+        Ok(!unrouted.is_empty())
+    }
+
+    fn converge(&self, phase: impl FnMut() -> Differences) -> Outcome {
+        self.converge_within(self.timeout, phase)
+    }
+
+    fn converge_within(
+        &self,
+        timeout: Duration,
+        mut phase: impl FnMut() -> Differences,
+    ) -> Outcome {
+        let (start, mut last) = (Instant::now(), None);
+        let attempt = || {
+            let differences = phase().unwrap_or_else(Failure::into_violations);
+            last = differences.first().cloned().or_else(|| last.take());
+            differences
+        };
+        let differences = repeat(timeout, attempt, Vec::is_empty);
+        if !differences.is_empty() {
+            return Err(Failure::Violated(differences));
+        }
+        if let Some(Violation { kind, detail }) = last.filter(|_| start.elapsed() > SLOW) {
+            self.journal.note(&format!("  waited {:.0?} for {kind}: {detail}", start.elapsed()));
+        }
+        Ok(())
+    }
+}
+
+/// Returns a network's name and the start of its ID.
+fn describe(model: &Model, network: &str) -> String {
+    format!("{}/{}", model.network(network).map_or("removed", |it| &it.name), &network[..6])
+}
+
+/// The duration from which a phase is noted in the journal.
+const SLOW: Duration = Duration::from_secs(5);

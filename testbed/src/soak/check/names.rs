@@ -1,0 +1,101 @@
+//! Compares the DNS answers inside containers with the model.
+
+use std::{
+    net::{IpAddr, UdpSocket},
+    time::Duration,
+};
+
+use weft_testbed::{Question, query};
+
+use super::{Active, Differences};
+use crate::soak::{
+    declarations::{CONTAINERS, SERVICES},
+    model::{Container, Key, Model},
+    outcome::Violation,
+    world::World,
+};
+
+pub(super) fn compare(world: &World, model: &Model, active: &Active) -> Differences {
+    let mut differences = Vec::new();
+    for (id, network) in model.networks() {
+        for client in model.clients(id) {
+            let names = answers(model, active, id, client).into_iter();
+            let names =
+                names.map(|(name, it)| (format!("{name}.{}.weft.internal", network.name), it));
+            differences.extend(resolve(world, client, names)?);
+        }
+        // Every container has its own DNS sockets.
+        for client in model.members(id) {
+            let name = format!("{}.{}", client.spec.name, network.name);
+            differences.extend(resolve(
+                world,
+                client,
+                [(name, model.addresses(id, client).to_vec())],
+            )?);
+        }
+    }
+    Ok(differences)
+}
+
+/// Returns every name that steps use, with the addresses that `client` must get for it.
+fn answers(
+    model: &Model,
+    active: &Active,
+    network: &str,
+    client: &Container,
+) -> Vec<(String, Vec<IpAddr>)> {
+    let addresses = |container: &Container| model.addresses(network, container).to_vec();
+    let own =
+        |name: &str| (name.to_owned(), model.container(name).map(addresses).unwrap_or_default());
+    let mut answers = CONTAINERS.map(own).to_vec();
+    for name in SERVICES {
+        // A client gets only the backends of its own project, unless the service is declared.
+        let is_fellow =
+            |it: &Container| it.spec.project.is_some() && it.spec.project == client.spec.project;
+        let is_scoped = model.service(network, name).is_none()
+            && model.backends(network, name).into_iter().any(is_fellow);
+        let backends = active[&(network.to_owned(), name.to_owned())].iter();
+        let tasks: Vec<_> =
+            backends.filter(|it| !is_scoped || is_fellow(it)).flat_map(addresses).collect();
+        let vips = model.vips.get(&Key::Service(network.to_owned(), name.to_owned()));
+        answers.push((
+            name.to_owned(),
+            vips.filter(|vips| !vips.is_empty()).unwrap_or(&tasks).clone(),
+        ));
+        answers.push((format!("tasks.{name}"), tasks));
+    }
+    answers
+}
+
+fn resolve(
+    world: &World,
+    client: &Container,
+    names: impl IntoIterator<Item = (String, Vec<IpAddr>)>,
+) -> Differences {
+    let socket = world.netns(client).enter(|| UdpSocket::bind("0.0.0.0:0"))?;
+    socket.connect("127.0.0.11:53")?;
+    let (who, mut differences) = (format!("{} on h{}", client.uid, client.host), Vec::new());
+    for (name, addresses) in names {
+        for question in [Question::A, Question::Aaaa] {
+            let mut expected = addresses.clone();
+            expected.retain(|address| address.is_ipv4() == (question == Question::A));
+            expected.sort();
+            let mut reply = match query(&socket, &name, question, Duration::from_secs(2)) {
+                Ok(reply) => reply,
+                Err(error) => {
+                    return Ok(vec![Violation::new("dns-silent", format!("{who}: {error:#}"))]);
+                }
+            };
+            reply.addresses.sort();
+            if reply.addresses != expected || ![NOERROR, NXDOMAIN].contains(&reply.rcode) {
+                let detail =
+                    format!("{who} gets {reply:?} for {name} {question:?}, not {expected:?}");
+                differences.push(Violation::new("dns-answer", detail));
+            }
+        }
+    }
+    Ok(differences)
+}
+
+const NOERROR: u8 = 0;
+const NXDOMAIN: u8 = 3;

@@ -1,0 +1,118 @@
+//! Derives the findings that `weft status` reports in a healed cluster.
+
+use std::collections::BTreeMap;
+
+use super::{Container, Model};
+use crate::soak::declarations::{LABEL_PORTS, SERVICES, ServiceLabels, is_default};
+
+/// The least and the greatest number of findings with each ID. Other IDs must not appear.
+#[derive(Debug, Default)]
+pub(in crate::soak) struct Findings(pub(in crate::soak) BTreeMap<&'static str, (usize, usize)>);
+
+impl Findings {
+    fn exactly(&mut self, id: &'static str, count: usize) {
+        self.0.insert(id, (count, count));
+    }
+
+    fn require(&mut self, id: &'static str) {
+        self.0.insert(id, (1, usize::MAX));
+    }
+
+    fn permit(&mut self, id: &'static str) {
+        self.0.entry(id).or_insert((0, usize::MAX));
+    }
+}
+
+impl Model {
+    pub(in crate::soak) fn findings(&self, host: u8) -> Findings {
+        let mut findings = Findings::default();
+        // This one depends on the machine.
+        findings.permit("encryption-slow");
+        if !self.conflicts.is_empty() {
+            findings.permit("change-lost");
+        }
+        if self.conflicts.values().any(|is_lost| *is_lost) {
+            findings.require("change-lost");
+        }
+        let mut ports = self.services().flat_map(|(.., service)| &service.published);
+        if ports.any(|port| self.declared_claims(port.host_port()).len() > 1) {
+            if self.is_mixed {
+                findings.permit("port-conflict")
+            } else {
+                findings.require("port-conflict")
+            }
+        }
+        findings.exactly("host-drained", self.is_host_drained(host).into());
+        let services = self.networks().flat_map(|(id, _)| SERVICES.map(|name| (id, name)));
+        findings.exactly("service-down", services.filter(|it| self.is_down(it.0, it.1)).count());
+        for container in self.containers.values() {
+            self.add_label_findings(container, &mut findings);
+            if container.host == host && self.may_bypass_egress_policy(container) {
+                findings.permit("egress-bypass");
+            }
+        }
+        findings
+    }
+
+    fn is_down(&self, network: &str, name: &str) -> bool {
+        let backends = self.backends(network, name);
+        let is_labelled = backends.iter().any(|backend| !is_default(&backend.spec.labels));
+        (self.service(network, name).is_some() || is_labelled && self.allows_labels(network))
+            && !backends.is_empty()
+            && self.groups(network, name).iter().all(|group| group.ready.is_empty())
+    }
+
+    fn may_bypass_egress_policy(&self, container: &Container) -> bool {
+        let networks = self.networks_of(container);
+        let mut policies = networks.iter().flat_map(|network| self.policies(network));
+        networks.len() > 1
+            && policies.any(|it| !it.to_cidr.is_empty() && container.is_selected(&it.from))
+    }
+
+    /// Adds the findings in the table "Conflicts" of the guide to service labels.
+    fn add_label_findings(&self, container: &Container, findings: &mut Findings) {
+        let labels = &container.spec.labels;
+        let Some(name) = container.spec.service.as_ref().filter(|_| !is_default(labels)) else {
+            return;
+        };
+        let ServiceLabels { publish, check, prefer } = labels;
+        // It is enough that one of the container's networks applies the labels.
+        let mut networks = self.networks_of(container);
+        if networks.iter().any(|network| self.allows_labels(network)) {
+            networks.retain(|network| self.allows_labels(network));
+        }
+        for network in &networks {
+            if let Some(service) = self.service(network, name) {
+                if publish.as_ref().is_some_and(|port| !service.published.contains(port))
+                    || *check && !service.check
+                    || prefer.is_some_and(|prefer| prefer != service.prefer)
+                {
+                    findings.require("label-conflict");
+                }
+                continue;
+            }
+            if !self.allows_labels(network) {
+                findings.require("label-ignored");
+                continue;
+            }
+            if prefer.is_some_and(|prefer| prefer != self.preference(network, name, container)) {
+                findings.require("label-conflict");
+            }
+            let Some(port) = publish else { continue };
+            if !LABEL_PORTS.contains(&port.port) {
+                findings.require("label-ignored");
+                continue;
+            }
+            let listeners = self.listeners(port.host_port());
+            let own = listeners.iter().filter(|listener| {
+                listener.definition.is_none()
+                    && listener.members.iter().any(|member| member.uid == container.uid)
+            });
+            match own.count() {
+                0 => findings.require("label-conflict"),
+                count if count < listeners.len() => findings.permit("label-conflict"),
+                _ => {}
+            }
+        }
+    }
+}

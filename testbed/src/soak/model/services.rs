@@ -1,0 +1,157 @@
+//! Derives backends and published ports from declarations and container labels.
+
+use std::collections::BTreeMap;
+
+use super::{Age, Container, Fact, Key, Model, NetworkId};
+use crate::soak::declarations::{LABEL_PORTS, Prefer, Protocol, Publication, Service};
+
+/// Backends that share a preference: those of a declared service, or else those of one project.
+#[derive(Debug)]
+pub(in crate::soak) struct Group<'a> {
+    pub(in crate::soak) prefer: Prefer,
+    pub(in crate::soak) ready: Vec<&'a Container>,
+}
+
+/// A service's claim to a host port.
+#[derive(Clone, Debug)]
+pub(in crate::soak) struct Listener<'a> {
+    pub(in crate::soak) network: &'a NetworkId,
+    pub(in crate::soak) service: &'a str,
+    pub(in crate::soak) publication: &'a Publication,
+    /// The backends behind the port, in any state.
+    pub(in crate::soak) members: Vec<&'a Container>,
+    pub(in crate::soak) prefer: Prefer,
+    /// `None` for a claim from labels.
+    pub(in crate::soak) definition: Option<&'a Service>,
+}
+
+impl Model {
+    /// Returns the declared services.
+    pub(in crate::soak) fn services(
+        &self,
+    ) -> impl Iterator<Item = (&NetworkId, &String, &Service)> {
+        self.facts.iter().filter_map(|entry| match entry {
+            (Key::Service(network, name), Fact::Service(service)) => Some((network, name, service)),
+            _ => None,
+        })
+    }
+
+    pub(in crate::soak) fn service(&self, network: &str, name: &str) -> Option<&Service> {
+        self.services().find(|it| it.0 == network && it.1 == name).map(|it| it.2)
+    }
+
+    pub(in crate::soak) fn allows_labels(&self, network: &str) -> bool {
+        self.facts.contains_key(&Key::LabelPorts(network.to_owned()))
+    }
+
+    /// Returns whether the backends' labels configure the service.
+    pub(super) fn follows_labels(&self, network: &str, name: &str) -> bool {
+        self.allows_labels(network) && self.service(network, name).is_none()
+    }
+
+    pub(in crate::soak) fn backends(&self, network: &str, name: &str) -> Vec<&Container> {
+        let mut members = self.members(network);
+        members.retain(|member| member.spec.service.as_deref() == Some(name));
+        members
+    }
+
+    pub(in crate::soak) fn groups(&self, network: &str, name: &str) -> Vec<Group<'_>> {
+        let declared = self.service(network, name);
+        let follows_labels = self.follows_labels(network, name);
+        let mut groups = BTreeMap::new();
+        for backend in self.backends(network, name) {
+            let project = backend.spec.project.as_ref().filter(|_| declared.is_none());
+            let prefer = self.preference(network, name, backend);
+            let group =
+                groups.entry(project).or_insert_with(|| Group { prefer, ready: Vec::new() });
+            let is_checked = declared.is_some_and(|service| service.check)
+                || follows_labels && backend.spec.labels.check;
+            let endpoint = self.facts.get(&backend.endpoint(network));
+            let is_draining = matches!(endpoint, Some(Fact::Endpoint { draining: true, .. }));
+            if !(is_draining || is_checked && backend.sick) {
+                group.ready.push(backend);
+            }
+        }
+        groups.into_values().collect()
+    }
+
+    /// Returns the preference that applies to `backend`.
+    pub(super) fn preference(&self, network: &str, name: &str, backend: &Container) -> Prefer {
+        if !self.follows_labels(network, name) {
+            return self.service(network, name).map(|service| service.prefer).unwrap_or_default();
+        }
+        let replicas = self.backends(network, name).into_iter();
+        let replicas = replicas.filter(|replica| replica.spec.project == backend.spec.project);
+        replicas.filter_map(|replica| replica.spec.labels.prefer).max().unwrap_or_default()
+    }
+
+    /// Returns the containers that may have been the first of `containers` to join `network`.
+    pub(in crate::soak) fn oldest<'a>(
+        &self,
+        network: &str,
+        containers: &[&'a Container],
+    ) -> Vec<&'a Container> {
+        possibly_first(containers, |container| vec![self.ages[&container.endpoint(network)]])
+    }
+
+    /// Returns the claims that may hold a host port. There are several if the model cannot tell
+    /// which one is the oldest.
+    pub(in crate::soak) fn listeners(&self, port: (Protocol, u16)) -> Vec<Listener<'_>> {
+        // The service that admits fewer clients wins, then the lower network ID and name.
+        let declared = self.declared_claims(port).into_iter();
+        if let Some(winner) = declared.min_by_key(|it| it.publication.allow_from.is_empty()) {
+            return vec![winner];
+        }
+        possibly_first(&self.label_claims(port), |claim| {
+            claim.members.iter().map(|member| self.ages[&member.endpoint(claim.network)]).collect()
+        })
+    }
+
+    pub(super) fn declared_claims(&self, port: (Protocol, u16)) -> Vec<Listener<'_>> {
+        let mut declared = Vec::new();
+        for (network, name, service) in self.services() {
+            let own = service.published.iter().filter(|it| it.host_port() == port);
+            declared.extend(own.map(|publication| Listener {
+                network,
+                service: name,
+                publication,
+                members: self.backends(network, name),
+                prefer: service.prefer,
+                definition: Some(service),
+            }));
+        }
+        declared
+    }
+
+    fn label_claims(&self, port: (Protocol, u16)) -> Vec<Listener<'_>> {
+        let mut claims = BTreeMap::new();
+        for (network, _) in self.networks().filter(|_| LABEL_PORTS.contains(&port.1)) {
+            for member in self.members(network) {
+                let spec = &member.spec;
+                if let (Some(service), Some(publication)) = (&spec.service, &spec.labels.publish)
+                    && publication.host_port() == port
+                    && self.follows_labels(network, service)
+                {
+                    let claim = claims.entry((network, service, &spec.project, publication));
+                    let claim = claim.or_insert_with(|| Listener {
+                        network,
+                        service,
+                        publication,
+                        members: Vec::new(),
+                        prefer: self.preference(network, service, member),
+                        definition: None,
+                    });
+                    claim.members.push(member);
+                }
+            }
+        }
+        claims.into_values().collect()
+    }
+}
+
+/// Returns the items with an age that no item's age certainly precedes.
+fn possibly_first<T: Clone>(items: &[T], ages: impl Fn(&T) -> Vec<Age>) -> Vec<T> {
+    let all: Vec<Age> = items.iter().flat_map(&ages).collect();
+    let is_first = |own: Age| !all.iter().any(|other| other.precedes(own));
+    items.iter().filter(|item| ages(item).into_iter().any(is_first)).cloned().collect()
+}

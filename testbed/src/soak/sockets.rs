@@ -1,0 +1,145 @@
+//! Opens many connections at once from the lab's network namespaces, without starting a process.
+
+use std::{
+    fs::File,
+    io::{self, ErrorKind, Read as _},
+    net::{IpAddr, SocketAddr},
+    os::fd::AsFd as _,
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
+
+use nix::{
+    errno::Errno,
+    poll::{PollFd, PollFlags, PollTimeout, poll},
+    sched::{CloneFlags, setns},
+};
+use socket2::{Domain, Socket, Type};
+
+use super::declarations::Protocol;
+
+/// A reference to a network namespace that does not keep it alive.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Netns(Weak<File>);
+
+impl Netns {
+    pub(super) fn of(file: &Arc<File>) -> Self {
+        Self(Arc::downgrade(file))
+    }
+
+    /// Runs `work` with the calling thread in the namespace.
+    pub(super) fn enter<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        thread_local! {
+            static HOME: File = File::open("/proc/thread-self/ns/net").expect("/proc is mounted");
+        }
+        let namespace = self.0.upgrade().ok_or(ErrorKind::NotFound)?;
+        HOME.with(|home| {
+            setns(&namespace, CloneFlags::CLONE_NEWNET)?;
+            let result = work();
+            setns(home, CloneFlags::CLONE_NEWNET).expect("the thread came from this namespace");
+            result
+        })
+    }
+}
+
+/// A connection to try.
+#[derive(Clone, Debug)]
+pub(super) struct Dial {
+    pub(super) from: Netns,
+    pub(super) bind: Option<SocketAddr>,
+    pub(super) to: SocketAddr,
+    pub(super) protocol: Protocol,
+}
+
+impl Dial {
+    /// Returns a non-blocking socket that has started to connect.
+    pub(super) fn connect(&self) -> io::Result<Socket> {
+        let kind = match self.protocol {
+            Protocol::Tcp => Type::STREAM,
+            Protocol::Udp => Type::DGRAM,
+        };
+        let open = || Socket::new(Domain::for_address(self.to), kind.nonblocking(), None);
+        let socket = self.from.enter(open)?;
+        // A socket that lingers would keep its namespace alive.
+        socket.set_linger(Some(Duration::ZERO))?;
+        if let Some(address) = self.bind {
+            socket.set_reuse_address(true)?;
+            socket.bind(&address.into())?;
+        }
+        match socket.connect(&self.to.into()) {
+            Err(error) if error.raw_os_error() != Some(Errno::EINPROGRESS as i32) => Err(error),
+            _ => Ok(socket),
+        }
+    }
+
+    fn start(&self) -> io::Result<Socket> {
+        let socket = self.connect()?;
+        if self.protocol == Protocol::Udp {
+            socket.send(b"?")?;
+        }
+        Ok(socket)
+    }
+}
+
+/// The first line from a [`Server`](super::server::Server).
+#[derive(Clone, Debug)]
+pub(super) struct Greeting {
+    pub(super) server: String,
+    /// The source address that the server saw.
+    pub(super) client: IpAddr,
+}
+
+impl Greeting {
+    fn read(mut socket: &Socket) -> io::Result<Self> {
+        let mut buffer = [0; 512];
+        let length = socket.read(&mut buffer)?;
+        let text = String::from_utf8_lossy(&buffer[..length]);
+        let words = text.lines().next().and_then(|line| line.split_once(' '));
+        let (server, client) = words.ok_or(ErrorKind::UnexpectedEof)?;
+        Ok(Self { server: server.to_owned(), client: client.parse().map_err(io::Error::other)? })
+    }
+}
+
+/// Opens all connections at once, and returns each with its greeting.
+pub(super) fn exchange<'a>(
+    dials: impl IntoIterator<Item = &'a Dial>,
+    timeout: Duration,
+) -> Vec<io::Result<(Greeting, Socket)>> {
+    let (mut results, mut waiting) = (Vec::new(), Vec::new());
+    for (index, dial) in dials.into_iter().enumerate() {
+        results.push(Err(match dial.start() {
+            Ok(socket) => {
+                waiting.push((index, socket));
+                ErrorKind::TimedOut.into()
+            }
+            Err(error) => error,
+        }));
+    }
+    let end = Instant::now() + timeout;
+    while !waiting.is_empty() {
+        let left = end.saturating_duration_since(Instant::now());
+        let left = PollTimeout::try_from(left).expect("the timeout is short");
+        let ready = readable(waiting.iter().map(|(_, socket)| socket), left);
+        if ready.is_empty() {
+            break;
+        }
+        for at in ready.into_iter().rev() {
+            let (index, socket) = waiting.swap_remove(at);
+            results[index] = Greeting::read(&socket).map(|greeting| (greeting, socket));
+        }
+    }
+    results
+}
+
+/// Waits until sockets have data or an error, and returns their positions in ascending order.
+pub(super) fn readable<'a>(
+    sockets: impl Iterator<Item = &'a Socket>,
+    timeout: PollTimeout,
+) -> Vec<usize> {
+    let mut fds: Vec<_> = sockets.map(|it| PollFd::new(it.as_fd(), PollFlags::POLLIN)).collect();
+    while poll(&mut fds, timeout) == Err(Errno::EINTR) {}
+    (0..fds.len()).filter(|&at| fds[at].any().unwrap_or(true)).collect()
+}
+
+/// The time for which a TCP connection survives an outage.
+pub(super) const TCP_TIMEOUT: Duration = Duration::from_secs(900);

@@ -1,0 +1,182 @@
+//! Steps, and the file that records them for a replay.
+
+use std::{collections::BTreeMap, fs, path::Path};
+
+use anyhow::Context as _;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::declarations::{Policy, Service, ServiceLabels, is_default};
+
+/// A lab and the steps to take in it. In a file, each is one line of JSON.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Script {
+    pub(super) setup: Setup,
+    pub(super) steps: Vec<Step>,
+}
+
+impl Script {
+    pub(super) fn load(path: &Path) -> anyhow::Result<Self> {
+        let text = fs::read_to_string(path).map_err(anyhow::Error::from);
+        text.and_then(|text| Self::parse(&text))
+            .with_context(|| format!("cannot read the steps in {}", path.display()))
+    }
+
+    pub(super) fn parse(text: &str) -> anyhow::Result<Self> {
+        let mut lines = text.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty());
+        let (first, _) = lines.next().context("the file is empty")?;
+        let setup: Setup = serde_json::from_str(first).context("invalid setup in line 1")?;
+        anyhow::ensure!((2..=9).contains(&setup.hosts), "a lab needs 2 to 9 hosts");
+        let step = |(line, number): (&str, u32)| {
+            serde_json::from_str(line).with_context(|| format!("invalid step in line {number}"))
+        };
+        Ok(Self { setup, steps: lines.map(step).collect::<anyhow::Result<_>>()? })
+    }
+
+    pub(super) fn text(&self) -> String {
+        let steps = self.steps.iter().map(Step::line);
+        let lines = [json!(self.setup).to_string()].into_iter().chain(steps);
+        lines.map(|line| line + "\n").collect()
+    }
+}
+
+/// The hosts of a lab, which are numbered from 1.
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Setup {
+    pub(super) hosts: u8,
+    /// The hosts that run Docker.
+    #[serde(default)]
+    pub(super) docker: Vec<u8>,
+    /// The hosts that start with the previous release.
+    #[serde(default)]
+    pub(super) previous: Vec<u8>,
+}
+
+/// An operation, a fault or a check.
+///
+/// A step refers to objects by name and is skipped if it does not apply, so any subsequence of a
+/// run can be replayed.
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+#[serde(tag = "step", rename_all = "kebab-case", deny_unknown_fields)]
+pub(super) enum Step {
+    CreateNetwork { host: u8, network: NewNetwork },
+    RemoveNetwork { host: u8, network: String },
+    AllowLabels { host: u8, network: String, allowed: bool },
+    Run { host: u8, network: String, container: NewContainer },
+    Stop { container: String, graceful: bool },
+    Attach { container: String, network: String },
+    Detach { container: String, network: String },
+    SetHealth { container: String, sick: bool },
+    Drain { container: String, draining: bool },
+    DrainHost { host: u8, draining: bool },
+    PutService { host: u8, network: String, name: String, service: Service },
+    RemoveService { host: u8, network: String, name: String },
+    AddPolicy { host: u8, network: String, policy: Policy },
+    RemovePolicy { host: u8, network: String, policy: Policy },
+    // Without a manifest, the file has only its owner.
+    Apply { host: u8, manifest: Option<Manifest> },
+    Rename { host: u8, via: u8 },
+    Together { steps: Vec<Self> },
+
+    Kill { host: u8, graceful: bool },
+    CrashDuring { host: u8, after_ms: u64, operation: Box<Self> },
+    Freeze { host: u8 },
+    PowerOff { host: u8 },
+    // Drops the packets from the first host of each pair to the second.
+    Cut { pairs: Vec<(u8, u8)> },
+    Flush { host: u8 },
+    Damage { host: u8, network: String, part: Part },
+    Unplug { container: String },
+    Readdress { host: u8 },
+    Evict { host: u8 },
+    Rejoin { host: u8 },
+    Upgrade { host: u8 },
+    Start { host: u8 },
+    Mend,
+    Pause { seconds: u64 },
+
+    Check,
+    CheckDegraded,
+    CheckEmpty,
+}
+
+impl Step {
+    /// Returns the name that the steps file and `--without` use.
+    pub(super) fn kind(&self) -> String {
+        json!(self)["step"].as_str().expect("steps are tagged").to_owned()
+    }
+
+    pub(super) fn line(&self) -> String {
+        serde_json::to_string(self).expect("steps have only string keys")
+    }
+}
+
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct NewNetwork {
+    pub(super) name: String,
+    /// The second byte of the IPv4 subnet. Without it, weft chooses the subnets.
+    pub(super) subnet: Option<u8>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) encrypted: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) ipv6: bool,
+    /// Whether the agents add the network to Docker.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) docker: bool,
+}
+
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct NewContainer {
+    pub(super) name: String,
+    pub(super) runtime: Runtime,
+    /// The value of the label `role`, which policies select.
+    pub(super) role: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) service: Option<String>,
+    /// The Compose project of a Docker container.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) project: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) labels: ServiceLabels,
+    /// The host port that forwards to the container's port 80.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) port: Option<u16>,
+    /// The last byte of a static IPv4 address.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) address: Option<u8>,
+}
+
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Runtime {
+    #[default]
+    WeftRun,
+    /// A namespace from `ip netns add`, attached by its path.
+    Netns,
+    Docker,
+}
+
+/// The contents of the network that `weft apply` declares.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Manifest {
+    pub(super) services: BTreeMap<String, Service>,
+    pub(super) policies: Vec<Policy>,
+}
+
+/// A part of a network's kernel state that a careless script could remove or take down.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Part {
+    Uplink,
+    UplinkState,
+    Tunnel,
+    Bridge,
+    BridgeState,
+    Rules,
+    Neighbours,
+    Namespace,
+}

@@ -1,0 +1,231 @@
+//! A real cluster beside its model. Each step changes both.
+
+mod containers;
+mod declarations;
+mod docker;
+mod faults;
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr},
+    path::Path,
+    sync::{
+        Mutex, MutexGuard,
+        atomic::{AtomicUsize, Ordering},
+    },
+    thread,
+    time::Duration,
+};
+
+use anyhow::Context as _;
+use weft_testbed::{Lab, pace};
+
+use self::{containers::Sandbox, faults::Faults};
+use super::{
+    locked,
+    model::{Container, Model, NetworkId, Uid},
+    node::{Node, Power},
+    outcome::{Failure, Outcome, need, optional, repeat},
+    server::Server,
+    sockets::Netns,
+    step::{Setup, Step},
+    traffic::Traffic,
+};
+
+/// The addresses of two clients outside the cluster. The first also has a server, for egress.
+pub(super) const OUTSIDE: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::new(10, 99, 0, 1)), IpAddr::V4(Ipv4Addr::new(10, 99, 0, 2))];
+pub(super) const OUTSIDE_SERVER: &str = "outside";
+
+/// Steps take `&self`, because several can run at once. No lock is held during a request.
+#[derive(Debug)]
+pub(super) struct World {
+    pub(super) traffic: Traffic,
+    pub(super) outside: Server,
+    pub(super) nodes: Vec<Node>,
+    pub(super) lab: Lab,
+
+    model: Mutex<Model>,
+    sandboxes: Mutex<BTreeMap<Uid, Sandbox>>,
+    faults: Mutex<Faults>,
+    /// The number of the current step. Concurrent operations share it.
+    step: AtomicUsize,
+}
+
+impl World {
+    /// Builds a lab and forms its cluster. `previous` is the binary of the previous release.
+    pub(super) fn build(setup: &Setup, previous: Option<&Path>) -> anyhow::Result<Self> {
+        let lab = Lab::builder().hosts(setup.hosts).build()?;
+        // Without a fixed MAC, the bridge's changes when a host reboots.
+        lab.underlay_sh(&format!(
+            "ip link set br0 address 02:99:00:00:00:ff
+             ip address add {}/24 dev br0
+             nft 'add table bridge cut
+                  add chain bridge cut cut {{ type filter hook forward priority 0; }}'",
+            OUTSIDE[1]
+        ))?;
+        let node = |number| {
+            let binary = setup.previous.contains(&number).then(|| {
+                previous.context("these steps need the previous release: set WEFT_PREVIOUS")
+            });
+            Node::new(&lab, number, setup.docker.contains(&number), binary.transpose()?)
+        };
+        let nodes = (1..=setup.hosts).map(node).collect::<anyhow::Result<Vec<_>>>()?;
+        lab.form_cluster()?;
+        let world = Self {
+            traffic: Traffic::start(),
+            outside: Server::start(&lab.underlay_namespace(), OUTSIDE_SERVER)?,
+            nodes,
+            lab,
+
+            model: Mutex::default(),
+            sandboxes: Mutex::default(),
+            faults: Mutex::default(),
+            step: AtomicUsize::default(),
+        };
+        world.model().is_mixed = !setup.previous.is_empty();
+        for node in &world.nodes {
+            node.update(|state| state.power = Power::Up);
+            world.record_node(node, false);
+        }
+        Ok(world)
+    }
+
+    /// Removes the lab.
+    pub(super) fn finish(self) {
+        drop((self.traffic, self.sandboxes, self.outside, self.nodes));
+        self.lab.finish();
+    }
+
+    pub(super) fn model(&self) -> MutexGuard<'_, Model> {
+        locked(&self.model)
+    }
+
+    /// Returns the hosts whose agent is running.
+    pub(super) fn running(&self) -> impl Iterator<Item = &Node> {
+        self.nodes.iter().filter(|node| node.power() == Power::Up)
+    }
+
+    pub(super) fn host_of(&self, container: &Container) -> &Node {
+        &self.nodes[usize::from(container.host) - 1]
+    }
+
+    pub(super) fn netns(&self, container: &Container) -> Netns {
+        locked(&self.sandboxes).get(&container.uid).map(|it| it.server.netns()).unwrap_or_default()
+    }
+
+    /// Performs an operation or a fault.
+    pub(super) fn take(&self, step: &Step) -> Outcome {
+        self.step.fetch_add(1, Ordering::Relaxed);
+        self.perform(step)
+    }
+
+    fn perform(&self, step: &Step) -> Outcome {
+        let up = |host: &u8| self.node(*host, &[Power::Up]);
+        let booted = |host: &u8| self.node(*host, &BOOTED);
+        match step {
+            Step::CreateNetwork { host, network } => self.create_network(up(host)?, network),
+            Step::RemoveNetwork { host, network } => self.remove_network(up(host)?, network),
+            Step::AllowLabels { host, network, allowed } => {
+                self.allow_labels(up(host)?, network, *allowed)
+            }
+            Step::Run { host, network, container } => self.run(up(host)?, network, container),
+            Step::Stop { container, graceful } => self.stop(&self.container(container)?, *graceful),
+            Step::Attach { container, network } => {
+                self.attach(&self.container(container)?, &self.network(network)?, None)
+            }
+            Step::Detach { container, network } => {
+                self.detach(&self.container(container)?, &self.network(network)?)
+            }
+            Step::SetHealth { container, sick } => {
+                self.set_health(&self.container(container)?, *sick)
+            }
+            Step::Drain { container, draining } => {
+                self.drain(&self.container(container)?, *draining)
+            }
+            Step::DrainHost { host, draining } => self.drain_host(up(host)?, *draining),
+            Step::PutService { host, network, name, service } => {
+                self.put_service(up(host)?, &self.network(network)?, name, service)
+            }
+            Step::RemoveService { host, network, name } => {
+                self.remove_service(up(host)?, &self.network(network)?, name)
+            }
+            Step::AddPolicy { host, network, policy } => {
+                self.add_policy(up(host)?, &self.network(network)?, policy)
+            }
+            Step::RemovePolicy { host, network, policy } => {
+                self.remove_policy(up(host)?, &self.network(network)?, policy)
+            }
+            Step::Apply { host, manifest } => self.apply(up(host)?, manifest.as_ref()),
+            Step::Rename { host, via } => self.rename(up(host)?, up(via)?),
+            Step::Together { steps } => self.together(steps),
+            Step::Kill { host, graceful } => self.kill(up(host)?, *graceful),
+            Step::CrashDuring { host, after_ms, operation } => {
+                self.crash_during(up(host)?, Duration::from_millis(*after_ms), operation)
+            }
+            Step::Freeze { host } => self.freeze(up(host)?),
+            Step::PowerOff { host } => self.power_off(booted(host)?),
+            Step::Cut { pairs } => self.cut(pairs),
+            Step::Flush { host } => self.flush(booted(host)?),
+            Step::Damage { host, network, part } => {
+                self.damage(booted(host)?, &self.network(network)?, *part)
+            }
+            Step::Unplug { container } => self.unplug(&self.container(container)?),
+            Step::Readdress { host } => {
+                self.readdress(self.node(*host, &[Power::Up, Power::AgentStopped])?)
+            }
+            Step::Evict { host } => self.evict(up(host)?, up(&1)?),
+            Step::Rejoin { host } => self.rejoin(up(host)?, up(&1)?),
+            Step::Upgrade { host } => self.upgrade(up(host)?),
+            Step::Start { host } => self.start(self.node(*host, &STARTABLE)?),
+            Step::Mend => self.mend(),
+            Step::Pause { seconds } => {
+                pace(Duration::from_secs(*seconds));
+                Ok(())
+            }
+            Step::Check | Step::CheckDegraded | Step::CheckEmpty => Err(Failure::Skipped),
+        }
+    }
+
+    /// Runs operations at the same time. Any of them may be refused.
+    fn together(&self, steps: &[Step]) -> Outcome {
+        self.faults().count += 1;
+        self.faults().is_racing = true;
+        let outcomes: Vec<_> = thread::scope(|scope| {
+            let threads: Vec<_> = steps.iter().map(|it| scope.spawn(|| self.perform(it))).collect();
+            threads.into_iter().map(|it| it.join().expect("steps do not panic")).collect()
+        });
+        self.faults().is_racing = false;
+        outcomes.into_iter().try_for_each(optional)
+    }
+
+    /// Sends a valid request. Without a fault, it must succeed once earlier changes have spread.
+    fn request<T>(&self, node: &Node, send: impl FnMut() -> Outcome<T>) -> Outcome<T> {
+        let timeout = Duration::from_secs(if self.has_faults() { 0 } else { 45 });
+        match repeat(timeout, send, |result| !matches!(result, Err(Failure::Refused(_)))) {
+            // The CLI and Docker report a lost connection to the agent as an ordinary error.
+            Err(Failure::Refused(why)) if self.is_crashing(node) => Err(Failure::Unanswered(why)),
+            result => result,
+        }
+    }
+
+    fn node(&self, number: u8, states: &[Power]) -> Outcome<&Node> {
+        let node = self.nodes.iter().find(|node| node.number == number).ok_or(Failure::Skipped)?;
+        need(states.contains(&node.power())).map(|()| node)
+    }
+
+    fn container(&self, name: &str) -> Outcome<Container> {
+        self.model().container(name).cloned().ok_or(Failure::Skipped)
+    }
+
+    fn network(&self, name: &str) -> Outcome<NetworkId> {
+        self.model().network_id(name).ok_or(Failure::Skipped)
+    }
+
+    fn step(&self) -> usize {
+        self.step.load(Ordering::Relaxed)
+    }
+}
+
+const BOOTED: [Power; 3] = [Power::Up, Power::AgentStopped, Power::AgentFrozen];
+const STARTABLE: [Power; 3] = [Power::AgentStopped, Power::AgentFrozen, Power::Off];
